@@ -39,7 +39,7 @@ _ROOMS = ("compression", "data", "models", "network", "optim", "strategies", "ta
 os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
 
 register("Run.model", "gossipsim.parts.trained.model_of")
-register("Results.plot", "gossipsim.report.figures.on_axes.plot")
+register("Results.plot", "gossipsim.report.figures.draw.plot")
 
 
 def __getattr__(name: str) -> Any:

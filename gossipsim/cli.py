@@ -1,30 +1,18 @@
-"""The program `gossipsim` and its list of commands. Each command is a module of `gossipsim.commands`."""
+"""The program `gossipsim` and its list of commands, which are defined in `gossipsim.commands`."""
 
 from __future__ import annotations
 
 import warnings
+from collections.abc import Callable
 from importlib.metadata import version
 from typing import Annotated, Any
 
 import typer
 
-from gossipsim.commands.animate import animate
-from gossipsim.commands.bench import bench
-from gossipsim.commands.check import check
-from gossipsim.commands.cite import cite
-from gossipsim.commands.compare import compare
-from gossipsim.commands.doctor import doctor
-from gossipsim.commands.export import export
-from gossipsim.commands.new import new
-from gossipsim.commands.plan import plan
-from gossipsim.commands.report import report
-from gossipsim.commands.reproduce import reproduce
-from gossipsim.commands.run import run
-from gossipsim.commands.schema import schema
-from gossipsim.commands.slurm import slurm
-from gossipsim.commands.table import table
-from gossipsim.commands.topology import topology
-from gossipsim.commands.watch import watch
+from gossipsim.commands.checks import bench, check, reproduce
+from gossipsim.commands.experiments import plan, run, slurm, watch
+from gossipsim.commands.results import animate, cite, compare, export, report, table
+from gossipsim.commands.tools import doctor, new, schema, topology
 from gossipsim.terminal import call
 
 app = typer.Typer(
@@ -50,25 +38,16 @@ def common(
     """Options of the program itself."""
 
 
-EXPERIMENTS, RESULTS, TOOLS = "Experiments", "Results", "Tools"
+PANELS: dict[str, tuple[Callable[..., None], ...]] = {
+    "Experiments": (run, plan, watch, slurm),
+    "Results": (report, table, export, compare, cite, animate),
+    "Tools": (new, topology, schema, doctor),
+    "Checks": (check, reproduce, bench),
+}
 
-app.command(rich_help_panel=EXPERIMENTS)(run)
-app.command(rich_help_panel=EXPERIMENTS)(plan)
-app.command(rich_help_panel=EXPERIMENTS)(check)
-app.command(rich_help_panel=EXPERIMENTS)(reproduce)
-app.command(rich_help_panel=EXPERIMENTS)(slurm)
-app.command(rich_help_panel=EXPERIMENTS)(watch)
-app.command(rich_help_panel=RESULTS)(report)
-app.command(rich_help_panel=RESULTS)(animate)
-app.command(rich_help_panel=RESULTS)(cite)
-app.command(rich_help_panel=RESULTS)(table)
-app.command(rich_help_panel=RESULTS)(compare)
-app.command(rich_help_panel=RESULTS)(export)
-app.command(rich_help_panel=EXPERIMENTS)(new)
-app.command(rich_help_panel=TOOLS)(topology)
-app.command(rich_help_panel=TOOLS)(schema)
-app.command(rich_help_panel=TOOLS)(doctor)
-app.command(rich_help_panel=TOOLS)(bench)
+for panel, commands in PANELS.items():
+    for command in commands:
+        app.command(rich_help_panel=panel)(command)
 
 
 def main() -> None:

@@ -65,7 +65,7 @@ from gossipsim.results.existing import (
     origin,
     stored_runs,
 )
-from gossipsim.results.manifest import ASIDE, set_aside
+from gossipsim.results.files import ASIDE, set_aside
 from gossipsim.world import Failure
 
 UNFINISHED = ".unfinished"

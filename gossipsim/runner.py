@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import typer
 
-from gossipsim.commands.run import run as run_command
+from gossipsim.commands.experiments import run as run_command
 from gossipsim.launch import run
 from gossipsim.terminal import call
 

@@ -13,7 +13,7 @@ import pytest
 import gossipsim
 from gossipsim.config import plan
 from gossipsim.parts import Parts
-from gossipsim.planning.cost import Estimator
+from gossipsim.planning.preview import Estimator
 from tests import helpers
 
 NODES, DIM = 6, 3

@@ -11,18 +11,7 @@ from typing import Any
 
 from rich.table import Table
 
-from gossipsim.bench import (
-    exchange,
-    gpu,
-    language,
-    linear_models,
-    many_nodes,
-    mixing,
-    networks,
-    one_node,
-    optimizers,
-    startup,
-)
+from gossipsim.bench import exchange, gpu, many_nodes, networks, one_node, optimizers, startup
 from gossipsim.bench.measuring import Figures, OthersWork, caution, machine
 from gossipsim.world import one_thread
 
@@ -30,12 +19,12 @@ SUITES: dict[str, Callable[[int], Figures]] = {
     "one_node": one_node.one_node,
     "many_nodes": many_nodes.against_naive,
     "engines": many_nodes.engines,
-    "linear_models": linear_models.linear_models,
+    "linear_models": many_nodes.linear_models,
     "networks": networks.networks,
-    "language": language.language,
+    "language": one_node.language,
     "thousand_nodes": many_nodes.thousand,
     "scaling": many_nodes.scaling,
-    "mixing": mixing.mixing,
+    "mixing": exchange.mixing,
     "exchange": exchange.exchange,
     "ring_step": exchange.ring_step,
     "ddp": exchange.ddp,

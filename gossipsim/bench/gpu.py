@@ -13,10 +13,9 @@ from typing import Any
 import torch
 
 from gossipsim.bench.jobs import CNN, Work, Workers, images, job, step_cost, without_gossip
-from gossipsim.bench.language import CONTEXT, GPT
 from gossipsim.bench.measuring import Figure, Figures, Interleaved
 from gossipsim.bench.networks import CIFAR, RESNET20, PlainLoop
-from gossipsim.bench.one_node import MOMENTUM
+from gossipsim.bench.one_node import CONTEXT, GPT, MOMENTUM
 from gossipsim.mixing import Mix
 from gossipsim.parts import Parts
 from gossipsim.world import Transport, World, gpus_for, now, repeatable

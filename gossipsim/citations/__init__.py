@@ -4,6 +4,198 @@
 ``ignores_graph.json`` lists the strategies that use neither topology nor weights, always or for some params.
 """
 
-from gossipsim.citations.citing import Citation, cite, entries, sources_of, specs_of
+from __future__ import annotations
 
-__all__ = ["Citation", "cite", "entries", "sources_of", "specs_of"]
+import functools
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from importlib.resources import files
+from pathlib import Path
+from typing import Any
+
+from gossipsim.config.shipped import experiment_file
+from gossipsim.results import find_experiments, read_json
+
+# Finds the citations for the components of runs: strategies, optimizers, models, tasks, ..., software.
+
+Spec = Mapping[str, Any]
+
+_SOFTWARE = {"gossipsim": "gossipsim", "torch": "paszke2019pytorch", "networkx": "hagberg2008networkx"}
+_NETWORK = ("topology", "weights", "links", "compression", "attack")
+_PARTS = ("strategy", "optimizer", "model", "task", "partition", *_NETWORK)
+
+
+@dataclass
+class Citation:
+    """An entry and the reasons for citing it.
+
+    Attributes:
+        key: BibTeX key.
+        bibtex: The whole entry.
+        reasons: For example "strategy gossipsim.strategies.EXTRA". For software, with its version.
+    """
+
+    key: str
+    bibtex: str
+    reasons: list[str]
+
+
+@functools.cache
+def entries() -> dict[str, str]:
+    """All entries of entries.bib, by key."""
+    text = (files(__package__) / "entries.bib").read_text(encoding="utf-8")
+    found = re.findall(r"^@\w+\{([^,]+),\n.*?^\}$", text, re.MULTILINE | re.DOTALL)
+    blocks = re.split(r"\n\n(?=@)", text.strip())
+    return dict(zip(found, blocks, strict=True))
+
+
+@functools.cache
+def _data(name: str) -> dict[str, Any]:
+    content: dict[str, Any] = json.loads((files(__package__) / name).read_text(encoding="utf-8"))
+    return content
+
+
+def sources_of(path: str, params: Mapping[str, Any], beside: Iterable[str] = ()) -> list[str]:
+    """BibTeX keys for a class with these params, or [] if none is known.
+
+    Args:
+        beside: Class paths of the other components of the run, which can change the citation.
+
+    >>> sources_of("gossipsim.strategies.gradient_tracking.GradientTracking", {"variant": "diging"})
+    ['nedic2017diging']
+    """
+    found: list[str] = []
+    for rule in _data("sources.json").get(_short(path), []):
+        if isinstance(rule, str):
+            found.append(rule)
+        elif _applies(rule, params, {_short(other) for other in beside}):
+            found += rule["cite"]
+    return list(dict.fromkeys(found))
+
+
+def _short(path: str) -> str:
+    """The package and name of a class, without the module: torch.optim.Adam for torch.optim.adam.Adam."""
+    parts = path.split(".")
+    kept = 1 if parts[0] == "networkx" else 2
+    return ".".join([*parts[: min(kept, len(parts) - 1)], parts[-1]])
+
+
+def _applies(rule: Mapping[str, Any], params: Mapping[str, Any], beside: set[str]) -> bool:
+    """Whether a rule of sources.json applies. null in a list of values matches a missing param."""
+    if "with" in rule and beside.isdisjoint(rule["with"]):
+        return False
+    if any(params.get(name) in values for name, values in rule.get("unless", {}).items()):
+        return False
+    return all(params.get(name) in values for name, values in rule.get("params", {}).items())
+
+
+def cite(runs: Iterable[Spec], packages: Mapping[str, str]) -> tuple[list[Citation], list[str]]:
+    """The citations for runs, each entry once, and the class paths without a known one.
+
+    Args:
+        runs: Resolved runs, as in `spec` of run.json.
+        packages: Versions of packages, as in env.json.
+    """
+    cited: dict[str, Citation] = {}
+    unknown: dict[str, None] = {}
+    for run in runs:
+        for kind, spec, beside in _used(run):
+            keys = sources_of(spec["class"], spec.get("params") or {}, beside)
+            if not keys and not spec["class"].startswith(("gossipsim.", "torch.", "networkx.")):
+                unknown[spec["class"]] = None
+            for key in keys:
+                _note(cited, key, f"{kind} {spec['class']}")
+    for package, key in _SOFTWARE.items():
+        version = packages.get(package)
+        _note(cited, key, f"software {package}{f' {version}' if version else ''}", version)
+    order = [*_PARTS, "software"]
+    return sorted(cited.values(), key=lambda one: order.index(one.reasons[0].split()[0])), list(unknown)
+
+
+def _note(cited: dict[str, Citation], key: str, reason: str, version: str | None = None) -> None:
+    bibtex = entries()[key]
+    if version:
+        bibtex = f"{bibtex[:-1]}  note = {{Version {version}}},\n}}"
+    citation = cited.setdefault(key, Citation(key, bibtex, []))
+    if reason not in citation.reasons:
+        citation.reasons.append(reason)
+
+
+def _used(run: Spec) -> Iterator[tuple[str, Spec, list[str]]]:
+    """Yields (kind, spec, class paths of all components) for each component that the run used, including nested specs.
+
+    With a single node, network and partition are not used. Some strategies do not use the graph.
+    """
+    network = run.get("network") or {}
+    network = {**network, "attack": network.get("byzantine", {}).get("attack")}
+    skipped = {"strategy", "partition", *_NETWORK} if network.get("nodes", 1) == 1 else set[str]()
+    if _ignores_graph(run["strategy"]):
+        skipped |= {"topology", "weights"}
+    parts = {kind: network.get(kind) if kind in _NETWORK else run.get(kind) for kind in _PARTS}
+    used = {kind: spec for kind, spec in parts.items() if spec and kind not in skipped}
+    paths = [spec["class"] for spec in used.values()]
+    for kind, spec in used.items():
+        for inside in _nested(spec):
+            yield kind, inside, paths
+
+
+def _ignores_graph(strategy: Spec) -> bool:
+    conditions = _data("ignores_graph.json").get(_short(strategy["class"]))
+    return conditions is not None and _applies({"params": conditions}, strategy.get("params") or {}, set())
+
+
+def _nested(value: Any) -> Iterator[Spec]:
+    """Yields a spec and the specs inside it, outermost first."""
+    if isinstance(value, Mapping):
+        if isinstance(value.get("class"), str):
+            yield value
+        for each in value.values():
+            yield from _nested(each)
+    elif isinstance(value, list):
+        for each in value:
+            yield from _nested(each)
+
+
+def specs_of(path: Path) -> tuple[list[dict[str, Any]], dict[str, str]]:
+    """The runs of a run directory, experiment, workflow or experiment file, and the package versions they used.
+
+    Raises:
+        FileNotFoundError: if the path is none of these.
+        ValueError: for a damaged file, or an experiment without a started run.
+    """
+    configuration = path if path.exists() else Path(experiment_file(str(path)))
+    if configuration.is_file():
+        from gossipsim.config import plan
+
+        return [run.resolved() for run in plan(configuration).runs], {}
+    if (path / "run.json").is_file():
+        return [read_json(path / "run.json")["spec"]], _packages(path)
+    experiment = path if (path / "resolved.json").is_file() else _newest(path)
+    records = [
+        experiment / entry["directory"] / "run.json" for entry in read_json(experiment / "resolved.json")["runs"]
+    ]
+    specs = [read_json(record)["spec"] for record in records if record.is_file()]
+    if not specs:
+        raise ValueError(f"{experiment}: no run has started; use its experiment file instead")
+    return specs, _packages(experiment)
+
+
+def _newest(path: Path) -> Path:
+    for candidate in reversed(find_experiments(path)):
+        if (candidate / "resolved.json").is_file():
+            return candidate
+    raise FileNotFoundError(
+        f"{path}: not a run (with run.json), experiment (with resolved.json), workflow directory or file"
+    )
+
+
+def _packages(directory: Path) -> dict[str, str]:
+    """Package versions in the env.json of the experiment that contains a directory."""
+    for folder in (directory, *directory.resolve().parents):
+        if (folder / "resolved.json").is_file():
+            environment = folder / "env.json"
+            packages: dict[str, str] = read_json(environment)["packages"] if environment.is_file() else {}
+            return packages
+    return {}

@@ -1,1 +1,1 @@
-"""The commands of `gossipsim`, one per module. Heavy modules are imported inside them: `--help` needs no torch."""
+"""The commands of `gossipsim`, one module per panel of `--help`. Heavy modules are imported inside functions."""

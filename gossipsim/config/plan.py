@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -11,7 +12,6 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
-from gossipsim.config.checks import is_checkable, spec_problems
 from gossipsim.config.documents import (
     Crossed,
     Document,
@@ -22,13 +22,12 @@ from gossipsim.config.documents import (
     with_points,
 )
 from gossipsim.config.expansion import Component, Group, Row, Step, rows, with_candidates, with_steps
-from gossipsim.config.files import input_files
 from gossipsim.config.formulas import as_listed, derived, paired_with_formulas, without_formulas
 from gossipsim.config.json_source import Source, plain
 from gossipsim.config.models import CROSSED, EXPERIMENT, SECTIONS, Experiment, shape_errors
 from gossipsim.config.names import cell_label, display, distinct, named_apart, short_paths
 from gossipsim.config.origins import Anchor, Errors, Origins
-from gossipsim.config.runs import Plan, RunSpec, canonical, final_sections, without_names
+from gossipsim.config.runs import Plan, RunSpec, canonical, final_sections, input_files, without_names
 from gossipsim.config.sweep import (
     ATTACKS,
     NETWORK_SPECS,
@@ -43,7 +42,19 @@ from gossipsim.config.sweep import (
 )
 from gossipsim.faults import Fault
 from gossipsim.files.paths import stored_path
-from gossipsim.spec import Path, allow_only, did_you_mean, dotted, use_import_path
+from gossipsim.spec import (
+    LocateError,
+    Path,
+    allow_only,
+    did_you_mean,
+    dotted,
+    locate,
+    signature_problems,
+    use_import_path,
+    with_objects,
+)
+from gossipsim.spec.build import passes_on
+from gossipsim.spec.kinds import KINDS, Kind
 from gossipsim.spec.locate import watch_modules
 from gossipsim.spec.own_code import OwnCode, class_paths, own_folders
 
@@ -427,3 +438,48 @@ def _is_written(origins: Origins, path: Path) -> bool:
     """Whether the value at a path was given, and is not a default."""
     anchor = origins.anchor(path)
     return anchor.known() == anchor.path
+
+
+# Checks a spec against the kind of part that it stands for, before anything is built.
+
+
+def _gives_a_value(target: Any, kind: Kind) -> str | None:
+    """Error message for a function whose return annotation is a plain value, not a part."""
+    if kind.called_with or not inspect.isfunction(target):
+        return None
+    returned = inspect.get_annotations(target).get("return", "")
+    name = returned if isinstance(returned, str) else getattr(returned, "__name__", str(returned))
+    return f"returns {name}" if name in ("None", "bool", "bytes", "complex", "float", "int", "str") else None
+
+
+def is_checkable(spec: Any) -> bool:
+    """Whether a spec has a class path, and an object as params. Other checks report its other mistakes."""
+    if isinstance(spec, str):
+        return True
+    return (
+        isinstance(spec, Mapping) and isinstance(spec.get("class"), str) and isinstance(spec.get("params", {}), Mapping)
+    )
+
+
+def spec_problems(kind_name: str, spec: Any) -> list[tuple[Path, str]]:
+    """Everything wrong with a spec that shows without building it; nothing if its shape is wrong already."""
+    kind = KINDS[kind_name]
+    if isinstance(spec, str):
+        spec = {"class": spec}
+    if not is_checkable(spec):
+        return []
+    spec = with_objects(spec)
+    try:
+        target = locate(spec["class"])
+    except LocateError:
+        target = None
+    wrong = kind.problem(target) if inspect.isclass(target) else _gives_a_value(target, kind)
+    if wrong:
+        return [(("class",), f"'{spec['class']}' cannot be {kind.noun}: it {wrong}")]
+    leading = kind.filled_in(target)
+    inside = kind.offered if passes_on(target) else kind.inside
+    problems = signature_problems(spec, offered=kind.offered, leading=leading, inside=inside)
+    if spec.get("schedule") is not None:
+        inner = spec_problems("schedule", spec["schedule"])
+        problems += [(("schedule", *path), message) for path, message in inner]
+    return problems

@@ -7,16 +7,16 @@ changed in the same way, on every process and after a resume.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
-from torch.utils.data import Subset, TensorDataset
+from torch.utils.data import Subset, TensorDataset, default_collate
 
 from gossipsim.data.rows import Entries, Rows
-from gossipsim.data.samples import BATCH, UNSIGNED, Column, Names, Samples
 from gossipsim.streams import seeded
 
 SHARE = 0.25
@@ -198,3 +198,233 @@ OnDemand.rules = {
     "nbytes": lambda rows: 0,
     "data_ptr": id,
 }
+
+
+# Reads samples of any map-style data set: (input, target) or dicts, of tensors, arrays or images; in batches if the
+# data set supports it.
+
+INPUTS = ("input", "inputs", "image", "images", "img", "pixel_values", "features", "x", "data", "input_ids")
+TARGETS = ("target", "targets", "label", "labels", "class", "fine_label", "y")
+"""Usual names of inputs and targets in samples that are dicts."""
+
+BATCH = 256
+"""Number of samples per read when a whole data set is read."""
+
+Names = tuple[str | None, str | None]
+"""Names of the input and the target in samples that are dicts; None: the usual names."""
+
+Column = Tensor | NDArray[np.str_]
+"""One part of some samples; strings stay strings."""
+
+UNSIGNED = (torch.uint16, torch.uint32, torch.uint64)
+"""Types with hardly any operations in torch."""
+
+
+class Samples:
+    """The samples of a data set by index.
+
+    Args:
+        data: a data set with a length, whose samples are (input, target) or dicts. Its ``__getitems__`` is used if it
+            has one, as in torch's DataLoader.
+        names: names of the input and the target in a dict.
+        more: names of further entries of a dict to read.
+
+    Attributes:
+        entries: names of all entries of the first sample except the target, the input first, if samples are dicts.
+
+    Raises:
+        ValueError: if the data set has no length, no samples, or samples of another kind.
+    """
+
+    def __init__(self, data: Any, names: Names = (None, None), more: Sequence[str] = ()) -> None:
+        self._kind, self._names, self._more = type(data).__name__, names, tuple(more)
+        if isinstance(data, Mapping) and hasattr(data, "num_rows"):  # of Hugging Face
+            raise ValueError(
+                f'is a {self._kind} with the splits {", ".join(data)}: choose one, with "split" in the params of '
+                "datasets.load_dataset, or with the folder of the split for datasets.load_from_disk"
+            )
+        if isinstance(data, Mapping) or not hasattr(data, "__len__") or not hasattr(data, "__getitem__"):
+            raise ValueError(f"is of {self._kind}, which has no length and no samples by number: use a TensorDataset")
+        if not len(data):
+            raise ValueError(f"is of {self._kind} and has no samples")
+        self._whole, self.data = data, _with_tensors(data) if hasattr(data, "with_format") else data
+        self.entries: tuple[str, ...] = ()
+        self._keys: tuple[str, ...] = ()
+        self._channels = ""
+        self._drawn: tuple[list[int], tuple[Column, ...]] = [], ()
+
+    def __len__(self) -> int:
+        return len(self.data)
+
+    def read(self, places: Sequence[int]) -> tuple[Column, ...]:
+        """(inputs, targets, further entries ...) of some samples."""
+        many = hasattr(self.data, "__getitems__")
+        found = self.data.__getitems__(list(places)) if many else [self.data[place] for place in places]
+        inputs, targets, *more = zip(*map(self._parts, found), strict=True)
+        columns = [("inputs", map(self._input, inputs)), ("targets", map(_target, targets))]
+        columns += [(name, map(_value, values)) for name, values in zip(self._more, more, strict=True)]
+        return tuple(self._column(what, list(values)) for what, values in columns)
+
+    def drawn(self, places: list[int]) -> tuple[Column, ...]:
+        """Like :meth:`read`, with random numbers that depend on the samples only.
+
+        The last result is cached, as inputs, targets and further entries are requested one after the other.
+        """
+        if places != self._drawn[0]:
+            with seeded(0, None, f"samples from {places[0]}"):
+                self._drawn = places, self.read(places)
+        return self._drawn[1]
+
+    def column(self, name: str) -> Sequence[Any]:
+        """One entry of all samples, which are dicts."""
+        names = getattr(self._whole, "column_names", None)
+        if names is not None and name in names:
+            return list(self._whole.with_format(None)[name])
+        try:
+            return [self.data[place][name] for place in range(len(self))]
+        except (KeyError, TypeError, IndexError):
+            raise ValueError(f"is of {self._kind}, whose samples have no {name!r}") from None
+
+    def targets(self) -> Column | None:
+        """The targets of all samples, if they are available without reading the inputs."""
+        data, places = self.data, None
+        while isinstance(data, Subset):
+            chosen = torch.as_tensor(data.indices, dtype=torch.int64)
+            data, places = data.dataset, chosen if places is None else chosen[places]
+        if names := getattr(data, "column_names", None):
+            name = self._names[1] or next((each for each in TARGETS if each in names), None)
+            found = None if name is None or data.format["type"] == "custom" else data[name][:]
+        else:
+            found = next((getattr(data, each) for each in ("targets", "labels") if hasattr(data, each)), None)
+        if found is None or getattr(data, "target_transform", None) is not None:
+            return None
+        whole = found if isinstance(found, Tensor) else self._column("targets", list(map(_target, found)))
+        return whole if places is None else whole[places]
+
+    def _parts(self, sample: Any) -> tuple[Any, ...]:
+        """(input, target, further entries ...) as the data set has them."""
+        if isinstance(sample, Mapping):
+            return self._entries_of(sample)
+        if not isinstance(sample, tuple | list):
+            raise ValueError(
+                f"is of {self._kind}, whose samples are not (input, target): use TensorDataset(inputs, targets)"
+            )
+        if len(sample) != 2:
+            raise ValueError(
+                f"is of {self._kind}, whose samples have {len(sample)} parts instead of two, (input, target): return "
+                'dicts, such as {"x": ..., "mask": ..., "target": ...}, whose other entries the model gets by name'
+            )
+        return tuple(sample)
+
+    def _entries_of(self, sample: Mapping[str, Any]) -> tuple[Any, ...]:
+        if not self._keys:
+            self._keys = tuple(self._key(sample, *each) for each in zip(self._names, (INPUTS, TARGETS), strict=True))
+            self.entries = self._keys[0], *(str(name) for name in sample if name not in self._keys)
+        try:
+            return tuple(sample[key] for key in (*self._keys, *self._more))
+        except KeyError as error:
+            raise ValueError(f"is of {self._kind}, which has samples without {error}") from None
+
+    def _key(self, sample: Mapping[str, Any], wanted: str | None, usual: Sequence[str]) -> str:
+        name = wanted or next((each for each in usual if each in sample), None)
+        if name is None or name not in sample:
+            what = "input" if usual is INPUTS else "target"
+            raise ValueError(
+                f"is of {self._kind}, whose samples have {', '.join(map(str, sample))}: say which is the {what}"
+            )
+        return name
+
+    def _input(self, value: Any) -> Any:
+        """Bytes as numbers from 0 to 1, and pictures, which must all have the same channels."""
+        if hasattr(value, "getbands"):
+            channels = _channels(value)
+            self._channels = self._channels or channels
+            if self._channels != channels:
+                raise ValueError(
+                    f"is of {self._kind}, some of whose pictures are {self._channels} and others {channels}: "
+                    'convert all of them to one mode in the data set, such as picture.convert("RGB")'
+                )
+        value = _value(value)
+        in_bytes = getattr(value, "dtype", None) in (torch.uint8, np.uint8)
+        return torch.as_tensor(value).float() / 255 if in_bytes else value
+
+    def _column(self, what: str, values: Sequence[Any]) -> Column:
+        """One part of some samples, (samples, ...)."""
+        texts = sum(map(_is_text, values))
+        if texts and (texts < len(values) or what != "targets"):
+            example = next(str(value) for value in values if _is_text(value))
+            raise ValueError(
+                f"is of {self._kind}, whose {what} are texts, such as {example[:40]!r}: turn them into numbers"
+                f"{', as a tokenizer does' if what == 'inputs' else ''}"
+            )
+        try:
+            found = np.array(values) if texts else default_collate(list(values))
+        except (TypeError, ValueError, RuntimeError) as error:
+            shapes = {tuple(getattr(value, "shape", ())) for value in values}
+            remedy = "; bring them to one shape: crop, resize or pad them" if len(shapes) > 1 else ""
+            reason = str(error).partition("\n")[0]
+            raise ValueError(f"is of {self._kind}, whose {what} do not make a tensor: {reason}{remedy}") from error
+        if not isinstance(found, np.ndarray) and type(found) is not Tensor:
+            raise ValueError(
+                f"is of {self._kind}, whose {what} are of {type(values[0]).__name__}: turn them into tensors"
+            )
+        return found
+
+
+def _with_tensors(data: Any) -> Any:
+    """A data set of Hugging Face with its numbers as tensors and its images as pictures, unless it has a transform."""
+    chosen = data.format
+    if chosen["type"] == "custom":
+        return data
+    names = data.column_names if chosen["output_all_columns"] else chosen["columns"]
+    numbers = [name for name in names if type(data.features[name]).__name__ != "Image"]
+    options = chosen["format_kwargs"] if chosen["type"] == "torch" else {}
+    return data.select_columns(names).with_format("torch", numbers, output_all_columns=True, **options)
+
+
+def _value(value: Any) -> Any:
+    """A list as an array, a picture as numbers, and unsigned integers that torch hardly knows as int64."""
+    if hasattr(value, "getbands"):
+        return _pixels(value)
+    if isinstance(value, list | tuple):
+        value = np.asarray(value)
+    if isinstance(value, Tensor):
+        return value.long() if value.dtype in UNSIGNED else value
+    large = isinstance(value, np.ndarray | np.generic) and value.dtype.kind == "u" and value.dtype.itemsize > 1
+    return value.astype(np.int64) if large else value
+
+
+def _target(value: Any) -> Any:
+    """A picture of one channel is a mask: its numbers are classes, with a palette those of the entries."""
+    if not hasattr(value, "getbands") or len(value.getbands()) > 1:
+        return _value(value)
+    return np.asarray(value, dtype=np.float32 if value.mode == "F" else np.int64)
+
+
+PALETTES = {"P": "RGB", "PA": "RGBA"}
+"""Modes of pictures with a palette, and what their colors are."""
+
+
+def _channels(picture: Any) -> str:
+    """The channels of a picture as a tensor: "L" for all modes that have one."""
+    return PALETTES.get(picture.mode) or ("".join(picture.getbands()) if len(picture.getbands()) > 1 else "L")
+
+
+def _pixels(picture: Any) -> Tensor:
+    """(channels, height, width) from 0 to 1."""
+    pixels = np.asarray(picture.convert(PALETTES[picture.mode]) if picture.mode in PALETTES else picture)
+    greatest = {"b": 1, "u": 255 if pixels.dtype.itemsize == 1 else 65535}.get(pixels.dtype.kind, 0)
+    if not greatest:
+        least, most = float(pixels.min()), float(pixels.max())
+        if picture.mode == "I" or not 0 <= least <= most <= 1:
+            raise ValueError(
+                f"has pictures of the mode {picture.mode}, here from {least:g} to {most:g}, whose range is not known: "
+                "return arrays from 0 to 1 instead, such as np.asarray(picture, np.float32)[None] / 65535"
+            )
+        greatest = 1
+    values = torch.from_numpy(pixels.astype(np.float32)) / greatest
+    return values[None] if values.dim() == 2 else values.permute(2, 0, 1).contiguous()
+
+
+def _is_text(value: Any) -> bool:
+    return isinstance(value, str) or (isinstance(value, np.ndarray) and value.dtype.kind == "U")

@@ -5,13 +5,16 @@ Also prints warnings, failures and the final table.
 
 from __future__ import annotations
 
+import os
+import sys
 import threading
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from functools import cache
 from types import TracebackType
-from typing import Any
+from typing import Any, TextIO
 
 from rich.console import Console, RenderableType
 from rich.live import Live
@@ -38,7 +41,6 @@ from gossipsim.progress import (
     short_title,
     values_of,
 )
-from gossipsim.progress.prompts import before_prompts
 from gossipsim.results import LABELS, Results, mean_table, recorded
 from gossipsim.results.metrics import MEAN_SQUARE_DISTANCE, RELATIVE, Mode, headlines, mode_of
 from gossipsim.results.selection import edge_warnings
@@ -344,3 +346,54 @@ def _varying(entries: Sequence[Entry]) -> set[str]:
     """The labels that differ between runs, and "seed" if the seeds differ."""
     names = {label for label in LABELS if len({entry.run.labels[label] for entry in entries}) > 1}
     return names | ({"seed"} if len({entry.run.seed for entry in entries}) > 1 else set())
+
+
+# Detects `breakpoint()` and `input()`, so that progress bars can be removed before they use the terminal.
+#
+# An audit hook is called before the debugger starts, and does not change the frame in which it stops. Hooks cannot be
+# removed from a process, so a single one is installed, which calls the current listeners.
+
+EVENTS = ("builtins.breakpoint", "pdb.Pdb", "builtins.input")
+
+
+@dataclass(frozen=True)
+class _Listener:
+    give_way: Callable[[], None]
+    streams: tuple[TextIO, TextIO]
+
+
+_listeners: list[_Listener] = []
+
+
+@contextmanager
+def before_prompts(give_way: Callable[[], None]) -> Iterator[None]:
+    """In this context, calls `give_way` before each prompt of this process, but not of its forks.
+
+    Forks print to the present streams. The streams of the progress bars need a thread that forks do not have.
+    """
+    _install()
+    listener = _Listener(give_way, (sys.stdout, sys.stderr))
+    _listeners.append(listener)
+    try:
+        yield
+    finally:
+        if listener in _listeners:
+            _listeners.remove(listener)
+
+
+@cache
+def _install() -> None:
+    sys.addaudithook(_on_event)
+    os.register_at_fork(after_in_child=_restore_streams)
+
+
+def _on_event(event: str, _: tuple[Any, ...]) -> None:
+    if event in EVENTS:
+        for listener in list(_listeners):
+            listener.give_way()
+
+
+def _restore_streams() -> None:
+    if _listeners:
+        sys.stdout, sys.stderr = _listeners[0].streams
+        _listeners.clear()

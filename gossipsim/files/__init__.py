@@ -2,6 +2,6 @@
 
 - :mod:`gossipsim.files.paths` finds and decompresses a file.
 - :mod:`gossipsim.files.text_table` reads any text table, with :mod:`gossipsim.files.numbers` for matrices.
-- :mod:`gossipsim.files.tables` reads samples in any format; :mod:`gossipsim.files.samples` selects their features.
-- :mod:`gossipsim.files.texts` reads text corpora, and :mod:`gossipsim.files.idx` images in MNIST's format.
+- :mod:`gossipsim.files.tables` reads samples in any format, and selects their features.
+- :mod:`gossipsim.files.idx` reads images in MNIST's format.
 """

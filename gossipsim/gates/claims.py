@@ -19,7 +19,7 @@ import numpy as np
 from gossipsim.config import Claim
 from gossipsim.gates.gates import lacking
 from gossipsim.results import RESULTS, Results, Run, compare, is_number, matches, summarize, value_of
-from gossipsim.results.targets import measured
+from gossipsim.results.selection import measured
 
 Verdict = Literal["PASS", "within its uncertainty", "FAIL"]
 

@@ -30,7 +30,6 @@ from scipy.sparse.csgraph import connected_components
 
 from gossipsim.config.topologies import PACKAGE, family_of
 from gossipsim.network.edges import check_nodes
-from gossipsim.network.rates import exact_after
 from gossipsim.network.spectrum import (
     DENSE_LIMIT,
     TOLERANCE,
@@ -39,6 +38,7 @@ from gossipsim.network.spectrum import (
     Spectrum,
     as_matrix,
     contraction,
+    exact_after,
     properties,
     spectrum,
 )

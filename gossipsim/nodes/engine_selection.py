@@ -43,9 +43,8 @@ from gossipsim.nodes.fast import (
 )
 from gossipsim.nodes.gradient_check import failed_trial
 from gossipsim.nodes.layout import zero_rows
-from gossipsim.nodes.loop_engine import Loop
+from gossipsim.nodes.loop_engine import Loop, PrivateLoop
 from gossipsim.nodes.node import Recipe, Streams, averages
-from gossipsim.nodes.private_engine import PrivateLoop
 from gossipsim.nodes.stacked import Unstackable
 from gossipsim.nodes.stacked_engine import BLOCK_BYTES, StackedEngine
 from gossipsim.optim.stacking import elementwise, stacking_obstacle

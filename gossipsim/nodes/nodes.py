@@ -26,9 +26,8 @@ from gossipsim.network import Mask
 from gossipsim.nodes.engine import Finiteness, Hosted
 from gossipsim.nodes.engine_selection import select_engine
 from gossipsim.nodes.layout import RowLayout, aligned, zero_rows
-from gossipsim.nodes.loop_engine import Loop
+from gossipsim.nodes.loop_engine import Loop, PrivateLoop
 from gossipsim.nodes.node import COMMON, MakeOptimizer, Node, Recipe, RowOptimizer, Streams, averages
-from gossipsim.nodes.private_engine import PrivateLoop
 from gossipsim.streams import draws
 from gossipsim.tasks.task import Task
 from gossipsim.world import World

@@ -20,8 +20,7 @@ from torch import nn
 from gossipsim.checkpoints import Tree
 from gossipsim.nodes.engine import Hosted, demands_finite, fill_rates, is_finite, made_finite, non_finite
 from gossipsim.nodes.layout import aligned, padded, restore_buffers, trainable
-from gossipsim.nodes.node import Node
-from gossipsim.nodes.optimizer_state import optimizer_tree, restore_optimizer, restore_scheduler, scheduler_tree
+from gossipsim.nodes.node import Node, optimizer_tree, restore_optimizer, restore_scheduler, scheduler_tree
 from gossipsim.nodes.stacked import Stacked, Unstackable, nodes_of, stack_exactly
 from gossipsim.optim.stacking import stack_parameters
 from gossipsim.streams import generator, global_stream

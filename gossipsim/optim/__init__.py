@@ -15,14 +15,13 @@ from torch.optim import Adam
 from gossipsim.optim import constraints
 from gossipsim.optim.adagrad_frank_wolfe import AdaGradSFW
 from gossipsim.optim.constrained import ConstrainedOptimizer
-from gossipsim.optim.decay import PowerDecay
+from gossipsim.optim.decay import PowerDecay, WarmupCosine, WarmupStepDecay
 from gossipsim.optim.frank_wolfe import FrankWolfe
 from gossipsim.optim.muon import Muon, muon_groups
 from gossipsim.optim.projected_sgd import ProjectedSGD
 from gossipsim.optim.scion import Scion, UnconstrainedScion, scion_sets
 from gossipsim.optim.step_sizes import step_size
 from gossipsim.optim.stochastic_frank_wolfe import StochasticFrankWolfe
-from gossipsim.optim.warmup import WarmupCosine, WarmupStepDecay
 
 __all__ = [
     "AdaGradSFW",

@@ -18,8 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossipsim.optim.constrained import Block, Member, Params, Sets
-from gossipsim.optim.lmo_based import LmoOptimizer
+from gossipsim.optim.constrained import Block, LmoOptimizer, Member, Params, Sets
 from gossipsim.optim.ranges import check_ranges
 from gossipsim.spec.ranges import Momentum, NonNegative, Positive, PositiveInt
 

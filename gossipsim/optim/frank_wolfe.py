@@ -6,7 +6,7 @@ x stays feasible, as a convex combination of feasible points. With gamma_0 = 1 t
 ``x.lerp_(v, gamma)``, which gives exactly v for gamma = 1. One node: the cited methods.
 
 On polytopes this is slow if the optimum lies in a face: f - f* ~ 1/t. The variants represent x as a combination of
-vertices (:mod:`~gossipsim.optim.active_set`) and also remove weight from bad ones. With a closed-loop step size they
+vertices (:mod:`~gossipsim.optim.frank_wolfe`) and also remove weight from bad ones. With a closed-loop step size they
 converge linearly for strongly convex f.
 
 In a network, averages of feasible parameters are feasible. Local steps followed by gossip converge to the wrong point
@@ -22,17 +22,17 @@ Pokutta, Zink, ICML 2017, arXiv 1610.05120.
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections.abc import Sequence
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, Literal, Self
 
 import torch
 from torch import Tensor
 
-from gossipsim.optim.active_set import VARIANTS, ActiveSet, Turn, Variant, cached_turn, turn_to
-from gossipsim.optim.constrained import Block, Member, Params, Sets
+from gossipsim.optim.constrained import Block, Member, Params, RuledOptimizer, Sets
 from gossipsim.optim.constraints import ConstraintSet
-from gossipsim.optim.lmo_based import RuledOptimizer
 from gossipsim.optim.ranges import check_ranges
 from gossipsim.optim.step_sizes import OpenLoop, Rule, dot
 from gossipsim.spec.ranges import NonNegative
@@ -179,3 +179,127 @@ def _split(flat: Tensor, members: list[Member]) -> list[Tensor]:
     """Splits a vector into one tensor per member."""
     parts = flat.split_with_sizes([member.x.numel() for member in members])
     return [part.view(member.x.shape) for part, member in zip(parts, members, strict=True)]
+
+
+# Active sets: x as a convex combination of atoms, and the directions of Frank-Wolfe variants within it.
+#
+#     x = sum_k w_k a_k,   w_k > 0,   sum_k w_k = 1
+#
+#     towards v                 d = v - x   gamma_max = 1               w <- (1 - gamma) w, w_v += gamma
+#     away from a               d = x - a   gamma_max = w_a/(1 - w_a)   w <- (1 + gamma) w, w_a -= gamma
+#     pairwise, from a to v     d = v - a   gamma_max = w_a             w_v += gamma, w_a -= gamma
+#
+# At gamma_max the atom a is removed. x is recomputed from the combination after every step, so it cannot drift out of
+# the set.
+
+Variant = Literal["vanilla", "away", "pairwise", "blended_pairwise"]
+VARIANTS: tuple[Variant, ...] = ("vanilla", "away", "pairwise", "blended_pairwise")
+
+
+@dataclass(frozen=True)
+class Turn:
+    """A direction d within an active set.
+
+    Attributes:
+        toward: Index of the atom to go to, or None.
+        away: Index of the atom to leave, or None.
+        progress: -<g, d>, the first-order decrease of the objective.
+    """
+
+    toward: int | None
+    away: int | None
+    progress: float
+
+
+class ActiveSet:
+    """Atoms (k, d) and their weights (k,), with the dtype and device of x."""
+
+    def __init__(self, atoms: Tensor, weights: Tensor) -> None:
+        self.atoms, self.weights = atoms, weights
+
+    @classmethod
+    def at(cls, x: Tensor, memory: dict[str, Any]) -> Self:
+        """The set saved by :meth:`keep` if x (d,) is bitwise unchanged, else a set with x as its only atom."""
+        if "x" in memory and torch.equal(memory["x"], x):
+            return cls(memory["atoms"], memory["weights"])
+        return cls(x[None], x.new_ones(1))
+
+    def keep(self, x: Tensor, memory: dict[str, Any]) -> None:
+        """Saves the set and its point in `memory`."""
+        memory |= {"atoms": self.atoms, "weights": self.weights, "x": x}
+
+    def point(self) -> Tensor:
+        """x (d,)."""
+        return self.weights @ self.atoms
+
+    def add(self, v: Tensor) -> int:
+        """The index of the atom v (d,), added with weight 0 if it is new; `shift` removes it if it stays unused."""
+        same = (self.atoms == v).all(1).nonzero()
+        if len(same):
+            return int(same[0])
+        self.atoms = torch.cat([self.atoms, v[None]])
+        self.weights = torch.cat([self.weights, self.weights.new_zeros(1)])
+        return len(self.atoms) - 1
+
+    def direction(self, turn: Turn, x: Tensor) -> Tensor:
+        """The direction (d,) from x, the point of this set."""
+        target = x if turn.toward is None else self.atoms[turn.toward]
+        return target - (x if turn.away is None else self.atoms[turn.away])
+
+    def gamma_max(self, turn: Turn) -> float:
+        """The largest step size, see the top of this module."""
+        if turn.away is None:
+            return 1.0
+        weight = float(self.weights[turn.away])
+        if turn.toward is not None:
+            return weight
+        rest = self.weights.clone()
+        rest[turn.away] = 0
+        return weight / float(rest.sum())
+
+    def shift(self, turn: Turn, gamma: float) -> None:
+        """Moves weight between atoms, and removes those with weight 0."""
+        leaves = gamma >= self.gamma_max(turn)
+        weights = self.weights * (1 + gamma * ((turn.toward is None) - (turn.away is None)))
+        if turn.toward != turn.away:
+            if turn.toward is not None:
+                weights[turn.toward] += gamma
+            if turn.away is not None:
+                weights[turn.away] = 0 if leaves else weights[turn.away] - gamma
+        stays = ~(weights <= 0)  # keeps NaN, so that divergence is visible
+        if not stays.all():
+            self.atoms, weights = self.atoms[stays], weights[stays]
+        self.weights = weights / weights.sum()
+
+
+def turn_to(variant: Variant, at_x: float, v: tuple[int, float], at_atoms: Tensor) -> Turn:
+    """The direction that a variant chooses.
+
+    Args:
+        variant: Name of the variant.
+        at_x: <g, x>.
+        v: Index and <g, v> of the oracle's vertex.
+        at_atoms: <g, a> for the atoms (k,).
+    """
+    toward, at_v = v
+    worst, best = int(at_atoms.argmax()), int(at_atoms.argmin())
+    at_worst = float(at_atoms[worst])
+    forward, local = at_x - at_v, at_worst - float(at_atoms[best])
+    if variant == "pairwise":
+        return Turn(toward, worst, at_worst - at_v)
+    if variant == "away" and at_worst - at_x > max(forward, 0.0):
+        return Turn(None, worst, at_worst - at_x)
+    if variant == "blended_pairwise" and local >= forward:
+        return Turn(best, worst, local)
+    return Turn(toward, None, forward)
+
+
+def cached_turn(variant: Variant, at_x: float, at_atoms: Tensor, wanted: float) -> Turn | None:
+    """The direction to the best atom instead of the oracle's vertex, or None if its progress is below `wanted`.
+
+    The progress must also exceed rounding errors: otherwise, after a gap of zero, any direction would be accepted.
+    """
+    best = int(at_atoms.argmin())
+    turn = turn_to(variant, at_x, (best, float(at_atoms[best])), at_atoms)
+    rounding = 4 * torch.finfo(at_atoms.dtype).eps * float(at_atoms.abs().max())
+    return turn if turn.progress >= wanted and rounding < turn.progress < math.inf else None

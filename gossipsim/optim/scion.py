@@ -40,10 +40,9 @@ from typing import Any, Literal, Self
 
 from torch import Tensor, nn
 
-from gossipsim.optim.constrained import Block, Member, Params, Sets
+from gossipsim.optim.constrained import Block, LmoOptimizer, Member, Params, Sets
 from gossipsim.optim.constraints import L2, ColumnNormBall, ConstraintSet, Linf, RowNormBall, SpectralBall
 from gossipsim.optim.constraints.base import matrix_shape
-from gossipsim.optim.lmo_based import LmoOptimizer
 from gossipsim.optim.muon import weight_matrices
 from gossipsim.optim.orthogonalize import Method
 from gossipsim.optim.ranges import check_ranges

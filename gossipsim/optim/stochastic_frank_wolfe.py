@@ -24,8 +24,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from gossipsim.optim.constrained import Block, Member, Params, Sets
-from gossipsim.optim.lmo_based import Gamma, RuledOptimizer
+from gossipsim.optim.constrained import Block, Gamma, Member, Params, RuledOptimizer, Sets
 from gossipsim.optim.ranges import check_ranges
 from gossipsim.optim.step_sizes import Objective, Rule
 from gossipsim.spec.ranges import Momentum, NonNegative

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+import zipfile
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -11,14 +12,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from gossipsim.data.in_memory import OnDemand, placed
+from gossipsim.data.in_memory import BATCH, OnDemand, placed
 from gossipsim.data.partition import classes_among
 from gossipsim.data.rows import Entries, Rows
-from gossipsim.data.samples import BATCH
-from gossipsim.models.initial import some
+from gossipsim.files.paths import existing_file
+from gossipsim.models.lora import LoRA
 from gossipsim.network import Links
 from gossipsim.nodes import RowLayout
-from gossipsim.optim.weight_decay import matrices_only
 from gossipsim.spec import BuildError, build_optimizer, in_one_line
 from gossipsim.spec.build import Spec
 from gossipsim.strategies import Claims
@@ -308,3 +308,97 @@ def _numbering(targets: Tensor, classes: int) -> str:
     return (
         f"; the targets go from {low} to {high}, and {classes} classes are numbered from 0 to {classes - 1}: {remedy}"
     )
+
+
+# Parameter groups that apply weight decay to some parameters only.
+
+
+def matrices_only(model: nn.Module) -> list[dict[str, Any]]:
+    """Parameter groups without weight decay for embeddings, normalization layers and biases.
+
+    Args:
+        model: The model.
+
+    >>> [len(group["params"]) for group in matrices_only(nn.Sequential(nn.Embedding(9, 4), nn.Linear(4, 2)))]
+    [1, 2]
+    """
+    embeddings = {id(module.weight) for module in model.modules() if isinstance(module, nn.Embedding)}
+    decaying: list[nn.Parameter] = []
+    others: list[nn.Parameter] = []
+    for p in model.parameters():
+        (decaying if p.dim() > 1 and id(p) not in embeddings else others).append(p)
+    groups: list[dict[str, Any]] = [{"params": decaying}, {"params": others, "weight_decay": 0.0}]
+    return [group for group in groups if group["params"]]
+
+
+# Initial weights of a model, from a file or from another model.
+
+NESTED = ("state_dict", "model_state_dict", "model")
+"""Usual keys of the weights in a training checkpoint."""
+
+
+def load_initial(model: nn.Module, initial: str | nn.Module) -> list[str]:
+    """Copies weights into a model, and returns the names of those that it has no use for.
+
+    A `LoRA` model also takes the weights of its base. Its `trained` modules keep their values if none fit.
+
+    Raises:
+        ValueError: The file is unreadable, or a weight is missing or has another shape.
+    """
+    source = initial if isinstance(initial, str) else type(initial).__name__
+    weights = read_weights(initial) if isinstance(initial, str) else initial.state_dict()
+    own = model.state_dict(keep_vars=True)
+    names, optional = {name: name for name in own}, set[str]()
+    if isinstance(model, LoRA) and not (own.keys() - model.base_names().keys()) & weights.keys():
+        names = model.base_names()
+        optional = {name for name, p in model.named_parameters() if p.requires_grad}
+    found = {name: weights[theirs] for name, theirs in names.items() if theirs in weights}
+    for name in [name for name, value in found.items() if _shape(value) != _shape(own[name])]:
+        if name not in optional:
+            shapes = f"{_shape(found[name])} in {source}, but {_shape(own[name])} in the model"
+            raise ValueError(f"{names[name]} has the shape {shapes}")
+        del found[name]
+    loaded = {id(own[name]) for name in found}  # files have tied weights only once
+    unused = sorted(weights.keys() - {names[name] for name in found})
+    if missing := [theirs for name, theirs in names.items() if id(own[name]) not in loaded and name not in optional]:
+        instead = f"; it has {some(unused)}" if unused else ""
+        raise ValueError(f"{source} does not have {some(missing)} of the model{instead}")
+    model.load_state_dict(found, strict=False)
+    return unused
+
+
+def read_weights(path: str) -> Mapping[str, Any]:
+    """The state dict in a file of safetensors or of `torch.save`. No code in the file is run.
+
+    Raises:
+        ValueError: The file is missing or has other contents.
+    """
+    from safetensors.torch import load_file
+
+    file = existing_file(path)
+    problem = f"{path} is not a file of weights; write it with torch.save(model.state_dict(), ...) or safetensors"
+    try:
+        if file.suffix.lower() == ".safetensors":
+            return load_file(file)
+        found = torch.load(file, map_location="cpu", weights_only=True, mmap=zipfile.is_zipfile(file))
+    except (PermissionError, MemoryError):
+        raise
+    except Exception as error:  # damaged files raise many kinds
+        raise ValueError(problem) from error
+    for weights in (*(found.get(key) for key in NESTED), found) if isinstance(found, Mapping) else ():
+        if isinstance(weights, Mapping) and any(isinstance(value, Tensor) for value in weights.values()):
+            return weights
+    raise ValueError(problem)
+
+
+def some(names: Sequence[str]) -> str:
+    """The first names, and the number of the others.
+
+    >>> some("abcde")
+    'a, b, c and 2 more'
+    """
+    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+
+
+def _shape(value: Any) -> tuple[int, ...]:
+    return tuple(getattr(value, "shape", ()))

@@ -23,7 +23,6 @@ from gossipsim.config import ConfigError, RunSpec
 from gossipsim.config.formulas import has_formulas, is_about_rounds, variables, with_length, with_rounds
 from gossipsim.data.augment import Augmentation
 from gossipsim.data.partition import seen_inputs
-from gossipsim.models.initial import load_initial
 from gossipsim.network import Byzantine, Links, Network, Schedule
 from gossipsim.network.network import check_growth
 from gossipsim.network.schedule import ScheduledNetwork
@@ -34,14 +33,14 @@ from gossipsim.parts.models import (
     apart,
     cast,
     default_dtype,
+    load_initial,
     loop_only,
     optimizer_of,
     ready,
     try_model,
     unfit,
 )
-from gossipsim.parts.rounds import rounds_of_run
-from gossipsim.parts.schedules import Course, rehearsed, steppable
+from gossipsim.parts.schedules import Course, rehearsed, rounds_of_run, steppable
 from gossipsim.parts.shards import check_shards, check_task, dealt, dealt_test, goes_by_groups, groups_of
 from gossipsim.parts.summary import about_data, about_network, costs, total_steps
 from gossipsim.parts.warnings import (
@@ -61,8 +60,8 @@ from gossipsim.spec.build import Spec
 from gossipsim.spec.kinds import NODE_COUNTS
 from gossipsim.strategies import Claims, claims_of
 from gossipsim.streams import generator, seeded, seeded_elsewhere
+from gossipsim.tasks.classification import SoftCrossEntropy
 from gossipsim.tasks.least_squares import LeastSquares
-from gossipsim.tasks.soft_targets import SoftCrossEntropy
 from gossipsim.tasks.task import Optimum, Project, Task
 from gossipsim.trainers import SupervisedTrainer
 

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import inspect
 import warnings
+from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from gossipsim.nodes.optimizer_state import restore_scheduler, scheduler_tree
-from gossipsim.spec import in_one_line
+from gossipsim.config import RunSpec
+from gossipsim.config.formulas import is_about_rounds, variables, with_rounds
+from gossipsim.nodes.node import restore_scheduler, scheduler_tree
+from gossipsim.spec import build, in_one_line
+from gossipsim.strategies import rounds_within
 
 NUMBERS = frozenset({"epoch", "step", "iteration", "t", "num_updates"})
 """Parameter names for the number of the epoch or step in `step` of a scheduler."""
@@ -134,3 +138,30 @@ def _parts(scheduler: Any, times: int) -> Iterator[tuple[Any, int, int]]:
     for one, start, end in zip(inner, starts, ends, strict=True):
         if start < times:
             yield one, start, min(end, times)
+
+
+# The number of rounds of a run, for formulas such as "=1-round/rounds".
+
+
+def rounds_of_run(run: RunSpec, steps: int) -> int:
+    """The number of complete rounds in `steps` local steps, at least 1.
+
+    If the local steps depend on this number themselves, it is the least one that the run does not exceed.
+    """
+
+    def played(rounds: int) -> int:
+        spec = run.strategy
+        if is_about_rounds(spec, run.cell):
+            spec = with_rounds(spec, {**run.cell, "rounds": rounds})
+        found = rounds_within(build(spec), steps, run.seed)
+        return steps if found is None else found
+
+    def suffices(rounds: int) -> bool:
+        try:
+            return played(rounds) <= rounds
+        except ValueError:  # the formula may be undefined beyond the last round
+            return False
+
+    if "rounds" not in variables(run.strategy):
+        return max(1, played(steps))
+    return bisect_left(range(steps), True, lo=1, key=suffices)

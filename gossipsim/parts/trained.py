@@ -12,9 +12,9 @@ import torch
 from torch import nn
 
 from gossipsim.config import ConfigError, Origins, RunSpec
-from gossipsim.config.files import digest_of
 from gossipsim.config.json_source import Source
 from gossipsim.config.origins import Anchor
+from gossipsim.config.runs import digest_of
 from gossipsim.nodes import Recipe, RowLayout
 from gossipsim.nodes.layout import restore_buffers
 from gossipsim.parts import Parts

@@ -3,12 +3,11 @@
 This package does not need torch. :mod:`gossipsim.progress.snapshot` reads the progress from an experiment's files.
 """
 
-from gossipsim.progress.estimate import Estimate, Pace, UnderWay, Work
-from gossipsim.progress.notebook import NotebookBar
-from gossipsim.progress.snapshot import RunState, Snapshot, read_snapshot
+from gossipsim.progress.snapshot import Estimate, Pace, RunState, Snapshot, UnderWay, Work, read_snapshot
 from gossipsim.progress.table import (
     STATUS_STYLES,
     Line,
+    NotebookBar,
     Overall,
     clock,
     draw,

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import math
 import re
+import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from html import escape
 from typing import Any
 
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
@@ -224,3 +226,41 @@ def _titles(labels: Mapping[str, str], seed: int, varying: Collection[str]) -> I
         own["cell"] = values_of(own["cell"])
     yield [*own.values(), *seeds]
     yield [*own.values(), *([str(seed)] if seeds else [])]
+
+
+# Progress of an experiment in a notebook: a single line with a bar, finished runs and remaining time.
+
+PAUSE = 0.5
+"""Seconds between updates. Each one is a message to the browser."""
+
+
+class NotebookBar:
+    """A progress bar that is updated in place."""
+
+    def __init__(self) -> None:
+        self._handle: Any = None
+        self._shown = 0.0
+
+    def is_due(self) -> bool:
+        """Whether `PAUSE` seconds have passed since the last update."""
+        return time.monotonic() - self._shown >= PAUSE
+
+    def show(self, lines: Sequence[Line], overall: Overall) -> None:
+        """Updates the bar."""
+        self._shown = time.monotonic()
+        begun = sum(line.step / line.total for line in lines if line.step and line.total)
+        share = (overall.ended + begun) / max(1, overall.total)
+        counts = ", ".join(text for text, _ in overall.counts())
+        left = f"ETA {clock(overall.remaining)}" if overall.ended < overall.total else clock(overall.elapsed)
+        figures = [line.metric for line in lines[:1] if line.metric]
+        text = f"{overall.ended}/{overall.total} runs: {', '.join([*([counts] if counts else []), *figures, left])}"
+        content = {
+            "text/plain": f"{share:.0%} {text}",
+            "text/html": f'<progress value="{share:.3f}" style="width: 16em"></progress> {escape(text)}',
+        }
+        if self._handle is None:
+            from IPython.display import display
+
+            self._handle = display(content, raw=True, display_id=True)  # type: ignore[no-untyped-call]
+        else:
+            self._handle.update(content, raw=True)

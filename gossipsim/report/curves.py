@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from gossipsim.results import Cell, Run, is_finite
 from gossipsim.results.metrics import COST_AXES
-from gossipsim.results.targets import measured
+from gossipsim.results.selection import measured
 
 MOST_POINTS = 1000  # more than a column-width figure can show
 

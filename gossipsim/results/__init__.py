@@ -5,15 +5,33 @@ A workflow contains experiments ``exp_0001, exp_0002, ...``. An experiment conta
 it does not import torch, and trains nothing.
 """
 
-from gossipsim.results.cells import Cell, Run, is_finite, is_number, matches, recorded
+from gossipsim.results.cells import (
+    ENDED,
+    FOLLOWING,
+    RESULTS,
+    Cell,
+    Run,
+    is_finite,
+    is_number,
+    matches,
+    recorded,
+    state_of,
+)
 from gossipsim.results.files import (
     LABELS,
+    MANIFEST,
+    OUTCOME,
+    RECORDS,
+    SEALED,
     TEMPORARY,
     CannotWrite,
     Changed,
     Vanished,
+    doubts,
     experiment_of,
     find_experiments,
+    is_brief,
+    is_sealed,
     next_experiment,
     read_json,
     read_jsonl,
@@ -21,21 +39,19 @@ from gossipsim.results.files import (
     replacing,
     run_directory,
     safe_name,
+    seal,
     unique_names,
     write_json,
     write_text,
     writing,
 )
 from gossipsim.results.lock import Holder, Occupied, holders, occupied
-from gossipsim.results.manifest import MANIFEST, OUTCOME, RECORDS, SEALED, doubts, is_brief, is_sealed, seal
 from gossipsim.results.metrics import COUNTERS, Mode, Modes, higher_is_better, mode_of
 from gossipsim.results.processes import Process
 from gossipsim.results.reading import ChangedResult, Results, experiment_in, load
-from gossipsim.results.selection import Candidate, Selection
-from gossipsim.results.states import ENDED, FOLLOWING, RESULTS, state_of
+from gossipsim.results.selection import Candidate, Selection, reached, target_columns, value_of
 from gossipsim.results.statistics import Comparison, Summary, compare, summarize
 from gossipsim.results.tables import export, mean_table, write_tables
-from gossipsim.results.targets import reached, target_columns, value_of
 
 __all__ = [
     "COUNTERS",

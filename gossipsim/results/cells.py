@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from gossipsim.hooks import hook
 from gossipsim.results.files import LABELS, read_jsonl
 from gossipsim.results.metrics import COUNTERS, Mode, Modes, mode_of
+from gossipsim.results.processes import Process
 from gossipsim.results.statistics import Summary, summarize
 
 
@@ -179,3 +180,33 @@ def _names(value: Any) -> list[Any]:
     if isinstance(value, str):
         return [value, value.rpartition(".")[2]]
     return [value] if isinstance(value, int | float) else []
+
+
+# The states of a run, and the transitions between them. run.json holds the state; only the lock holder changes it.
+#
+#     missing       no run.json, or that of another run
+#     running       in progress; run.json names the launcher
+#     complete      a result; manifest.json has the digests of its files
+#     diverged      also a result
+#     failed        run.json has the error
+#     interrupted   stopped; resumes from its checkpoint
+#
+# A launcher that is killed leaves "running" behind. If it is known to be dead, that counts as interrupted.
+
+RESULTS = ("complete", "diverged")
+"""States that are results: skipped when the experiment is started again."""
+
+ENDED = (*RESULTS, "failed")
+"""Final states, unless the run is repeated."""
+
+FOLLOWING = {"running": ("running", *ENDED, "interrupted")} | dict.fromkeys(
+    ("missing", *ENDED, "interrupted"), ("running",)
+)
+"""State -> the states that may follow."""
+
+
+def state_of(record: Mapping[str, Any]) -> str:
+    """The state of a run, from the contents of its run.json."""
+    state = str(record.get("status"))
+    launcher = Process.of(record.get("launcher")) if state == "running" else None
+    return "interrupted" if launcher is not None and launcher.lives() is False else state

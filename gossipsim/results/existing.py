@@ -23,8 +23,8 @@ from gossipsim.config.models import CROSSED, SECTIONS
 from gossipsim.config.names import candidate_name, cell_label, distinct, identity, named_apart, short_paths
 from gossipsim.config.runs import Plan, RunSpec, canonical, deciding, digest
 from gossipsim.config.sweep import is_spec_path, set_at
+from gossipsim.results.cells import RESULTS, state_of
 from gossipsim.results.files import LABELS, read_json, run_directory, unique_names, write_bytes, write_json
-from gossipsim.results.states import RESULTS, state_of
 
 _INPUTS = ("files", "code")
 """What determines a run besides its specs."""

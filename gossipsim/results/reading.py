@@ -14,15 +14,12 @@ from typing import Any
 
 from gossipsim.config import Figure
 from gossipsim.hooks import hook
-from gossipsim.results.cells import Cell, Run, is_number, recorded
-from gossipsim.results.files import LABELS, find_experiments, read_json, read_jsonl
+from gossipsim.results.cells import RESULTS, Cell, Run, is_number, recorded, state_of
+from gossipsim.results.files import LABELS, doubts, find_experiments, read_json, read_jsonl
 from gossipsim.results.long_format import Records, long_rows
-from gossipsim.results.manifest import doubts
 from gossipsim.results.metrics import COUNTERS, Modes, headlines, merged, mode_of
-from gossipsim.results.selection import Selection, select
-from gossipsim.results.states import RESULTS, state_of
+from gossipsim.results.selection import Selection, reached, select, target_columns
 from gossipsim.results.statistics import with_spread
-from gossipsim.results.targets import reached, target_columns
 from gossipsim.spec.own_code import class_paths
 
 

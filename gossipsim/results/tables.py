@@ -15,8 +15,8 @@ from gossipsim.results.cells import Run, is_number
 from gossipsim.results.files import LABELS, write_bytes, write_json, write_text
 from gossipsim.results.long_format import Records, Row, long_columns
 from gossipsim.results.reading import Results, load
+from gossipsim.results.selection import reached, target_columns
 from gossipsim.results.statistics import Summary, summarize
-from gossipsim.results.targets import reached, target_columns
 
 
 def write_tables(source: Path | str | Results) -> None:

@@ -3,8 +3,8 @@
 from gossipsim.tasks.averaging import AveragingTask
 from gossipsim.tasks.classification import Classification, DigitsSupervisedTask
 from gossipsim.tasks.dataset import DatasetTask
-from gossipsim.tasks.downloads import MissingDataError
 from gossipsim.tasks.femnist import FEMNISTSupervisedTask
+from gossipsim.tasks.images import MissingDataError
 from gossipsim.tasks.lasso import LassoTask
 from gossipsim.tasks.logistic import LogisticTask
 from gossipsim.tasks.markov_text import MarkovTextTask

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from typing import Any
+
 import torch
 from torch import Tensor
 from torch.nn import functional
@@ -10,6 +13,7 @@ from gossipsim.data.digits import digits
 from gossipsim.spec import keeps_arguments
 from gossipsim.streams import generator
 from gossipsim.tasks.closed_form import ClosedForm
+from gossipsim.tasks.outputs import labeled, logits_of
 from gossipsim.tasks.task import InMemory, check_sizes
 
 
@@ -75,3 +79,30 @@ class DigitsSupervisedTask(Classification):
         test, val = order[:test_size], order[test_size : test_size + val_size]
         train = order[test_size + val_size :][:train_size]
         super().__init__((inputs[train], labels[train]), (inputs[val], labels[val]), (inputs[test], labels[test]), 10)
+
+
+# The training loss for label smoothing and mixup: cross-entropy against probabilities.
+
+
+@dataclass(frozen=True)
+class SoftCrossEntropy:
+    """Mean cross-entropy against (1 - smoothing) target + smoothing / classes.
+
+    Targets are class indices, or probabilities (batch, classes).
+
+    Attributes:
+        class_dim: See :func:`~gossipsim.tasks.outputs.classes_last`.
+    """
+
+    smoothing: float = 0.0
+    class_dim: int | None = None
+
+    def __call__(self, output: Any, target: Tensor) -> Tensor:
+        if target.is_floating_point():
+            logits = logits_of(output)
+            target = functional.pad(target, (0, logits.shape[1] - target.shape[1]))  # outputs that are not a class
+        else:
+            logits, target = labeled(output, target, self.class_dim)
+        if not len(target):
+            return logits.sum()
+        return functional.cross_entropy(logits, target, label_smoothing=self.smoothing)

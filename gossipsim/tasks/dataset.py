@@ -13,9 +13,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import TensorDataset
 
-from gossipsim.data.in_memory import in_memory
+from gossipsim.data.in_memory import Samples, in_memory
 from gossipsim.data.rows import Entries, Rows
-from gossipsim.data.samples import Samples
 from gossipsim.spec import keeps_arguments
 from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.tasks.outputs import IGNORED, classes_last, labeled, logits_of, shaped_as

@@ -1,4 +1,4 @@
-"""Linear models: their detection, and their loss over all nodes as a function of the parameters.
+"""Linear models: their detection, their loss over all nodes as a function of the parameters, and its optimum.
 
 f(x) = sum_i w_i loss(<a_i, x>, t_i) + l2/2 ||x||^2,    w_i = 1 / (N m) for a sample of a node with m samples
 """
@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from gossipsim.data.sparse import SparseRows
 from gossipsim.streams import generator
 from gossipsim.tasks.objectives import Objective
+from gossipsim.tasks.task import Optimum, Project, projected_minimum
 
 _FACTORED = 2e11
 """Maximum number of multiplications to factorize the data: about a minute."""
@@ -164,3 +165,257 @@ class Problem:
         positive = replace(self, features=rows, outputs=1)
         ones = torch.ones(1, self.width, dtype=torch.float64)
         return steepest * float(positive.pull(self.weights.unsqueeze(1) * positive.apply(ones)).max()) + self.l2
+
+
+# The optimum of a linear model over all nodes, to rounding error.
+#
+#     f(x) = sum_i w_i loss(<a_i, x>, t_i) + l2/2 ||x||^2,    w_i = 1 / (N m) for a sample of a node with m samples
+#
+# Smooth losses are minimized by Newton's method, with conjugate gradients for its steps (Dembo, Eisenstat, Steihaug,
+# SIAM J. Numer. Anal. 19, 1982). The preconditioner is the triangular factor of the data and the curvature of the
+# losses, so badly scaled columns cost nothing. Directions in which all samples are equal remain zero. The result is
+# therefore the minimizer with the least norm, to which gradient methods from zero converge. Least squares needs only
+# the triangular factor.
+#
+# The hinge loss with a penalty, a support vector machine with m_i = y_i a_i, is solved through its dual:
+#
+#     max_a sum_i a_i - ||sum_i a_i m_i||^2 / (2 l2)  subject to  0 <= a_i <= w_i;    x = sum_i a_i m_i / l2
+#
+# An interior-point method, whose equations have the size of x (Ferris and Munson, SIAM J. Optim. 13, 2002), identifies
+# the samples on the margin, <m_i, x> = 1. x then follows from linear equations.
+
+_STEPS = 100
+_WORK = 2e11
+"""Maximum number of multiplications, about a minute. Larger or worse conditioned problems are not solved."""
+
+_FEWEST = 300
+"""Minimum number of products with the data. If _WORK does not allow them, the problem is not started."""
+
+_PRECISION = 0.1
+"""Relative precision of a Newton step."""
+
+_MANY = 8
+"""Number of products in a step after which the preconditioner is adapted."""
+
+_ROWS = 8
+"""Number of samples per column with which the preconditioner is adapted."""
+
+_STILL = 0.1
+"""Maximum change of an output in the last Newton step. If f has no minimizer, every step changes some by about 1."""
+
+
+class _Preconditioner:
+    """Preconditioner: approximately H^-1, initially for constant curvature, later for the curvature at some samples.
+
+    The common part of several classes' outputs does not change the loss and is removed. If there are too many columns
+    to factorize, the preconditioner is a scalar.
+    """
+
+    def __init__(self, problem: Problem) -> None:
+        self.scale = 1 / problem.curvature
+        self.T: Tensor | None = None  # (width, r): the columns of A T are orthonormal
+        self.factors: Tensor | None = None  # of a matrix (r, r) for each output
+        if problem.factor is not None:
+            _, S, V = torch.linalg.svd(problem.factor[:, :-1], full_matrices=False)
+            distinct = 8 * len(S) * torch.finfo(S.dtype).eps * S[0] < S
+            self.T, self.penalty = V[distinct].T / S[distinct], problem.l2 / S[distinct].square()
+
+    def __call__(self, g: Tensor) -> Tensor:
+        g = g - g.mean(0) if len(g) > 1 else g
+        if self.T is None:
+            return g * self.scale
+        u = g @ self.T
+        if self.factors is None:
+            u = u / (1 + self.penalty)
+        else:
+            u = torch.cholesky_solve(u.unsqueeze(2), self.factors).squeeze(2)
+        found = u @ self.T.T
+        return found - found.mean(0) if len(g) > 1 else found
+
+    def adapt(self, problem: Problem, z: Tensor) -> None:
+        """Adapts to the curvature of the losses at the outputs `z`."""
+        if self.T is None:
+            return
+        some = slice(None, None, max(1, len(z) // (_ROWS * self.T.shape[1])))
+        A = problem.part(some) @ self.T
+        weights = problem.weights[some].unsqueeze(1) * problem.objective.curvatures(z[some], problem.targets[some])
+        weights *= problem.weights.sum() / problem.weights[some].sum().clamp(min=1e-300)
+        ridges = (
+            weights.sum(0).clamp(min=1e-9).unsqueeze(1) / 1000 + self.penalty
+        )  # for directions in which these samples are equal
+        matrices = [(A * w.unsqueeze(1)).T @ A + torch.diag(r) for w, r in zip(weights.T, ridges, strict=True)]
+        self.factors = torch.linalg.cholesky(torch.stack(matrices))
+
+
+def minimizer(problem: Problem) -> Tensor | None:
+    """The minimizer x (outputs, width) with the least norm; None if f has no minimizer, or it takes too long.
+
+    Without l2, f has no minimizer if some samples are linearly separable from the others.
+    """
+    preconditioner = _Preconditioner(problem)
+    x: Tensor | None = torch.zeros(problem.outputs, problem.width, dtype=torch.float64)
+    for stage in _stages(problem):
+        x = None if x is None else _newton(stage, preconditioner, x)
+    return x
+
+
+def _stages(problem: Problem) -> Iterator[Problem]:
+    """A sequence of problems, each started at the previous solution: Newton steps for the Huber loss converge only
+    locally.
+
+    It begins with squared errors, and then reduces the weight of large errors.
+    """
+    if problem.objective.name == "huber":
+        delta = float(problem.targets.abs().max())
+        while delta > problem.objective.delta:
+            yield replace(problem, objective=Objective("huber", delta))
+            delta /= 4
+    yield problem
+
+
+def _newton(problem: Problem, preconditioner: _Preconditioner, x: Tensor) -> Tensor | None:
+    """The minimizer, starting from x."""
+    left, moved, preconditioner.factors = int(_WORK / problem.size), 0.0, None
+    if left < _FEWEST:
+        return None
+    attained = problem.l2 > 0 or problem.objective.name in ("least_squares", "huber")
+    z = problem.apply(x)
+    g, value = problem.gradient(x, z), problem.value(x, z)
+    size = _norm(g, preconditioner)
+    for _ in range(_STEPS):
+        if size == 0:
+            return x
+        before = left
+        direction, left = _newton_step(problem, preconditioner, z, g, left)
+        change = problem.apply(direction)
+        decrease = float((g * direction).sum())
+        at_rounding = decrease <= 1e-14 * abs(value)  # f cannot measure progress any more, only the gradient can
+        step, new = 1.0, problem.value(x - direction, z - change)
+        while not at_rounding and step > 1e-10 and new > value - 1e-4 * step * decrease:
+            step /= 2
+            new = problem.value(x - step * direction, z - step * change)
+        ahead = x - step * direction
+        z_ahead = problem.apply(ahead)
+        g_ahead = problem.gradient(ahead, z_ahead)
+        size_ahead = _norm(g_ahead, preconditioner)
+        if at_rounding and size_ahead > size / 2:
+            return x if attained or moved < _STILL else None
+        if left <= 0:
+            return None
+        moved = step * float(change.abs().max())
+        x, z, g, value, size = ahead, z_ahead, g_ahead, new, size_ahead
+        if before - left > _MANY:
+            preconditioner.adapt(problem, z)
+            size = _norm(g, preconditioner)
+    return None
+
+
+def _norm(g: Tensor, preconditioner: _Preconditioner) -> float:
+    return math.sqrt(max(0.0, float((g * preconditioner(g)).sum())))
+
+
+def _newton_step(
+    problem: Problem, preconditioner: _Preconditioner, z: Tensor, g: Tensor, left: int
+) -> tuple[Tensor, int]:
+    """H^-1 g to a relative precision of _PRECISION, and the remaining number of products with H."""
+    hessian, weights = problem.objective.hessian(z, problem.targets), problem.weights.unsqueeze(1)
+    step, residual, p = torch.zeros_like(g), g.clone(), preconditioner(g)
+    size = start = float((residual * p).sum())
+    until = left - 2 * g.numel() - 100  # more are needed only if rounding dominates
+    while left > max(0, until) and size > _PRECISION**2 * start:
+        H_p = problem.pull(weights * hessian(problem.apply(p))) + problem.l2 * p
+        left -= 1
+        curvature = float((p * H_p).sum())
+        if curvature <= 0:
+            break
+        step += size / curvature * p
+        residual -= size / curvature * H_p
+        nearer = preconditioner(residual)
+        before, size = size, float((residual * nearer).sum())
+        p = nearer + size / before * p
+    return (step if step.any() else p), left
+
+
+def optimum(problem: Problem) -> Optimum | None:
+    """The minimum of f; None if there is none, or it takes too long."""
+    problem = problem.smaller()
+    x = minimizer(problem)
+    return None if x is None else Optimum(problem.flat(x), problem.value(x))
+
+
+def constrained_optimum(problem: Problem, project: Project, free: Optimum | None) -> Optimum | None:
+    """The minimum over the set that `project` projects onto. `free` is the unconstrained one."""
+    known = None if free is None else free.x
+    if known is not None and project(known).equal(known):
+        return free
+    if problem.objective.name == "hinge":
+        return None
+    problem = problem.smaller()
+    start = torch.zeros(problem.outputs * problem.width, dtype=torch.float64) if known is None else known
+    gradient = lambda at: problem.flat(problem.gradient(problem.rows(at)))  # noqa: E731
+    steps = min(50_000, int(_WORK / problem.size))
+    x = projected_minimum(gradient, problem.curvature, project, project(start), steps)
+    return None if x is None else Optimum(x, problem.value(problem.rows(x)))
+
+
+_INTERIOR_STEPS = 100
+_CELLS = 1 << 26
+"""Maximum number of entries of a dense table: half a gigabyte."""
+
+_GAP = 1e-13
+"""Relative duality gap at which the method ends."""
+
+
+def hinge_optimum(problem: Problem) -> Optimum | None:
+    """The minimum for the hinge loss; None without l2, if the table is too large, or after too many steps."""
+    if problem.l2 == 0 or not problem.few_columns or len(problem.weights) * problem.width > _CELLS:
+        return None
+    there = problem.weights > 0
+    y = 2 * problem.targets[there] - 1
+    M = torch.cat([A for _, A in problem.blocks()])[there] * y.unsqueeze(1)
+    found = _dual(M, problem.weights[there], problem.l2)
+    if found is None:
+        return None
+    x = _exact(M, problem.weights[there], problem.l2, *found)
+    rows = x.unsqueeze(0)
+    return Optimum(problem.flat(rows), problem.value(rows))
+
+
+def _dual(M: Tensor, w: Tensor, l2: float) -> tuple[Tensor, Tensor] | None:
+    """a (samples,) and x (columns,) to a relative gap of _GAP."""
+    a, identity = w / 2, l2 * torch.eye(M.shape[1], dtype=M.dtype)
+    low, high = torch.ones_like(w), torch.ones_like(w)  # multipliers of 0 <= a and a <= w
+    for _ in range(_INTERIOR_STEPS):
+        x = M.T @ a / l2
+        short, penalty = 1 - M @ x, l2 / 2 * float(x.square().sum())
+        primal, dual = penalty + float(w @ short.clamp(min=0)), float(a.sum()) - penalty
+        if primal - dual <= _GAP * (1 + primal):
+            return a, x
+        mu = 0.1 * (a @ low + (w - a) @ high) / (2 * len(w))
+        D = low / a + high / (w - a)
+        r = short + mu / a - mu / (w - a)  # residual of the dual, with the multipliers eliminated
+        inner = M / D.unsqueeze(1)
+        step = (r - M @ torch.linalg.solve(identity + M.T @ inner, inner.T @ r)) / D
+        low_step, high_step = (mu - low * step) / a - low, (mu + high * step) / (w - a) - high
+        size = min(_room(a, step), _room(w - a, -step), _room(low, low_step), _room(high, high_step))
+        a, low, high = a + size * step, low + size * low_step, high + size * high_step
+    return None
+
+
+def _room(values: Tensor, step: Tensor) -> float:
+    """The largest fraction of a step that keeps positive numbers positive."""
+    return min(1.0, 0.995 / max(float((-step / values).max()), 1e-300))
+
+
+def _exact(M: Tensor, w: Tensor, l2: float, a: Tensor, x: Tensor) -> Tensor:
+    """x computed exactly from the samples on the margin; the given `x` if these are not clear."""
+    inside = (a > 1e-6 * w) & (a < (1 - 1e-6) * w)
+    fixed = M[~inside].T @ w[~inside].where(a[~inside] > w[~inside] / 2, 0)
+    margin = M[inside]
+    own = torch.linalg.lstsq(margin @ margin.T, l2 - margin @ fixed, driver="gelsd").solution if len(margin) else a[:0]
+    better = (fixed + margin.T @ own) / l2
+    return better if _value(M, w, l2, better) <= _value(M, w, l2, x) + 1e-15 else x
+
+
+def _value(M: Tensor, w: Tensor, l2: float, x: Tensor) -> float:
+    return l2 / 2 * float(x.square().sum()) + float(w @ (1 - M @ x).clamp(min=0))

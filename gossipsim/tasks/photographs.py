@@ -15,8 +15,7 @@ import torch
 
 from gossipsim.files.idx import data_root
 from gossipsim.spec import keeps_arguments
-from gossipsim.tasks.downloads import MissingDataError, ensure
-from gossipsim.tasks.images import Arrays, ImageTask
+from gossipsim.tasks.images import Arrays, ImageTask, MissingDataError, ensure
 
 
 @keeps_arguments

@@ -13,8 +13,7 @@ from torch import Tensor
 from gossipsim.files.idx import content_of, data_root, idx_files, is_published, read_idx
 from gossipsim.files.paths import FileError, unpacked
 from gossipsim.spec import keeps_arguments
-from gossipsim.tasks.downloads import MissingDataError, ensure
-from gossipsim.tasks.images import CLASSES, Arrays, ImageTask
+from gossipsim.tasks.images import CLASSES, Arrays, ImageTask, MissingDataError, ensure
 
 
 @keeps_arguments

@@ -11,20 +11,22 @@ Each law takes an experiment (a path or a dict, like :func:`gossipsim.run`) and 
 
 from gossipsim.testing.laws import (
     LAWS,
+    Config,
+    LawBroken,
     check,
     contraction,
     degenerate,
+    fingerprint,
     layout,
     light_cone,
     mean_preservation,
     relabelling,
+    resume,
     streams,
     traffic,
 )
 from gossipsim.testing.reference_loop import plain_loop
-from gossipsim.testing.resuming import resume
 from gossipsim.testing.rounds import states, trajectory
-from gossipsim.testing.subject import Config, LawBroken, fingerprint
 
 __all__ = [
     "LAWS",

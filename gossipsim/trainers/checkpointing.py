@@ -13,6 +13,7 @@ import time
 from typing import Any, Protocol
 
 from gossipsim.checkpoints import (
+    PAUSE,
     Checkpoint,
     Damaged,
     Folder,
@@ -24,7 +25,6 @@ from gossipsim.checkpoints import (
     deal,
     spread,
 )
-from gossipsim.checkpoints.files import PAUSE
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.record import Recorder

@@ -7,22 +7,23 @@ a held-out set. The results are collected in order.
 from __future__ import annotations
 
 import math
+import weakref
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from torch import nn
 
 from gossipsim.mixing import Mix
 from gossipsim.mixing.mix import mean_of
 from gossipsim.network import Mask
-from gossipsim.nodes import Nodes
+from gossipsim.nodes import Nodes, RowLayout
 from gossipsim.results import mode_of
 from gossipsim.streams import generator
 from gossipsim.tasks.metrics import metric_modes, metric_objects
 from gossipsim.tasks.task import Optimum
-from gossipsim.trainers.drift import Drift
 from gossipsim.trainers.metrics import (
     CHUNK,
     EvaluationModel,
@@ -426,3 +427,83 @@ class State:
     def all_distances(self) -> torch.Tensor:
         """The distances of all nodes to the mean, (N,)."""
         return self._evaluator.distances(self.mean)
+
+
+# `drift` in `log`: how much the nodes' local updates diverge in direction within a round.
+#
+#     u_i            update of x_i since the first gradient of the round
+#     drift_cosine   1/N sum_i <u_i, mean u> / (||u_i|| ||mean u||)        mean cosine with the mean update
+#     drift_norm     ||mean u|| / (1/N sum_i ||u_i||)                      norm of the mean update over the mean norm
+#
+# Both are 1 if all updates are equal. They are measured before the exchange, over the nodes that have moved. If a model
+# has several layers or groups of layers, both are also measured for the parameters of each.
+
+
+def groups_of(model: nn.Module) -> dict[str, slice]:
+    """The columns of each group of parameters, named after the first part in which parameter names differ.
+
+    >>> groups_of(nn.ModuleDict({"a": nn.Linear(2, 1), "b": nn.Linear(1, 1, bias=False)}))
+    {'a': slice(0, 3, None), 'b': slice(3, 4, None)}
+    """
+    names = [name.split(".") for name, p in model.named_parameters() if p.requires_grad]
+    depth = 0
+    while all(len(name) > depth + 1 for name in names) and len({name[depth] for name in names}) == 1:
+        depth += 1
+    found: dict[str, slice] = {}
+    for name, columns in zip(names, RowLayout(model).slices, strict=True):
+        group = "_".join(name[: depth + 1])
+        found[group] = slice(found.get(group, columns).start, columns.stop)
+    return found
+
+
+class Drift:
+    """Measures the local steps of the hosted nodes.
+
+    Args:
+        every: Steps between measurements.
+        total: Steps of the run. The last one is always measured.
+    """
+
+    def __init__(self, nodes: Nodes, mix: Mix, every: int, total: int) -> None:
+        self._nodes, self._mix = weakref.proxy(nodes), mix  # the nodes hold a reference to this object
+        self._every, self._total, self._groups = every, total, groups_of(nodes.template)
+        self._round, self._start = -1, nodes.X[:0]
+        self._measured: tuple[int, dict[str, float]] = (-1, {})
+        self._computing, self._worked = nodes.computing, nodes.worked
+        nodes.computing, nodes.worked = self._begin, self._note
+
+    def now(self) -> dict[str, float]:
+        """The values of the last step; empty if it was not measured."""
+        step, values = self._measured
+        return values if step == self._nodes.step else {}
+
+    def _begin(self, acting: Mask) -> None:
+        if self._round != self._mix.round:
+            self._round, self._start = self._mix.round, self._nodes.X.clone()
+        self._computing(acting)
+
+    def _note(self, acting: Mask) -> None:
+        self._worked(acting)
+        step = self._nodes.step + 1
+        if step % self._every == 0 or step >= self._total:
+            self._measured = step, self._measure(self._nodes.X - self._start)
+
+    def _measure(self, U: torch.Tensor) -> dict[str, float]:
+        """The values for the updates U (n, d) of the hosted nodes. Collective."""
+        world, columns = self._nodes.world, {"": slice(None)}
+        if len(self._groups) > 1:
+            columns |= {f"_{name}": own for name, own in self._groups.items()}
+        mean = world.mean(U).double()
+        mine = torch.zeros(len(U), 2 * len(columns), dtype=torch.float64)
+        for u, figures in zip(U.double(), mine, strict=True):  # bits must not depend on n
+            for k, own in enumerate(columns.values()):
+                figures[2 * k], figures[2 * k + 1] = (u[own] * u[own]).sum().sqrt(), (u[own] * mean[own]).sum()
+        everyone = world.all_gather(mine, world.nodes)
+        found = {}
+        for k, (name, own) in enumerate(columns.items()):
+            lengths, products = everyone[:, 2 * k], everyone[:, 2 * k + 1]
+            together, moved = float((mean[own] * mean[own]).sum().sqrt()), lengths != 0
+            if together != 0:
+                found[f"drift_cosine{name}"] = float((products[moved] / lengths[moved]).mean()) / together
+                found[f"drift_norm{name}"] = together * world.nodes / float(lengths.sum())
+        return found

@@ -23,8 +23,7 @@ from torch.utils import _pytree as pytree
 
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes, trainable
-from gossipsim.nodes.frozen import same_values
-from gossipsim.nodes.layout import restore_buffers
+from gossipsim.nodes.layout import restore_buffers, same_values
 from gossipsim.streams import generator
 from gossipsim.tasks.metrics import update
 from gossipsim.tasks.task import Task

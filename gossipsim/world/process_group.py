@@ -21,7 +21,7 @@ from torch.distributed.distributed_c10d import Store
 from torch.distributed.rendezvous import rendezvous
 
 from gossipsim.world.gpus import take_gpu
-from gossipsim.world.transport import Messages, PeerLost, Transfer, patience_with_machines
+from gossipsim.world.transport import Messages, PeerLost, Transfer, Transport, patience_with_machines
 
 T = TypeVar("T")
 
@@ -212,3 +212,26 @@ def _admit(store: Store, attempt: int, missing: set[int], patience: timedelta) -
         if missing and time.monotonic() > deadline:
             raise TimeoutError(f"rank {min(missing)} did not start within {patience.total_seconds():g} s")
         time.sleep(POLL_SECONDS)
+
+
+# Baseline of `gossipsim bench`: an exchange with torch.distributed's isend and irecv for every single parameter.
+#
+# Its processes must be connected by gloo.
+
+
+def parameter_exchange(shapes: list[torch.Size], transport: Transport) -> Callable[[], None]:
+    """A round on a ring: every parameter is sent to both neighbors, and replaced by the mean of three."""
+    mine = [torch.ones(shape) for shape in shapes]
+    peers = [(transport.rank - 1) % transport.size, (transport.rank + 1) % transport.size]
+    theirs = [[torch.empty(shape) for shape in shapes] for _ in peers]
+
+    def exchange() -> None:
+        requests = [dist.isend(p, peer) for peer in peers for p in mine]
+        requests += [dist.irecv(p, peer) for peer, received in zip(peers, theirs, strict=True) for p in received]
+        for request in requests:
+            assert request is not None
+            request.wait()
+        for p, a, b in zip(mine, *theirs, strict=True):
+            p.add_(a).add_(b).mul_(1 / 3)
+
+    return exchange

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from gossipsim.bench import exchange, language, linear_models, many_nodes, mixing, networks, one_node, startup
+from gossipsim.bench import exchange, many_nodes, networks, one_node, startup
 from gossipsim.bench.jobs import LOGISTIC, MLP, Workers, images, job
 from gossipsim.bench.many_nodes import Case, NaiveLoop
 from gossipsim.bench.measuring import Figures
@@ -24,12 +24,12 @@ SMALL: dict[str, tuple[Callable[[], Figures], int]] = {
     "one_node": (lambda: one_node.one_node(1, (("logistic", LOGISTIC, 20),)), 2),
     "many_nodes": (lambda: many_nodes.against_naive(1, (Case("logistic", LOGISTIC, 5, 20, 8.0),)), 1),
     "engines": (lambda: many_nodes.engines(1, (("logistic", LOGISTIC, 5, 20, ("auto", "stacked")),)), 2),
-    "linear_models": (lambda: linear_models.linear_models(1, steps=80, nodes=5), 5),
-    "language": (lambda: language.language(1, steps=8, nodes=2, model=TINY_GPT), 2),
+    "linear_models": (lambda: many_nodes.linear_models(1, steps=80, nodes=5), 5),
+    "language": (lambda: one_node.language(1, steps=8, nodes=2, model=TINY_GPT), 2),
     "networks": (lambda: networks.networks(1, [networks.Case("MLP", MLP, (9,), 4, 2, 3, {"fast": 3})]), 1),
     "thousand_nodes": (lambda: many_nodes.thousand(1, nodes=6, steps=20), 1),
     "scaling": (lambda: many_nodes.scaling(1, (4, 8), work=160), 1),
-    "mixing": (lambda: mixing.mixing(1, ((8, 100),)), 3),
+    "mixing": (lambda: exchange.mixing(1, ((8, 100),)), 3),
     "exchange": (lambda: exchange.exchange(1, size=3, rounds=2), 2),
     "ring_step": (lambda: exchange.ring_step(1, size=3, steps=4), 1),
     "ddp": (lambda: exchange.ddp(1, size=2, steps=4), 2),

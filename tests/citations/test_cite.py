@@ -12,10 +12,9 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from gossipsim.citations import cite, entries, sources_of
-from gossipsim.citations.citing import _data, _ignores_graph
+from gossipsim.citations import _data, _ignores_graph, cite, entries, sources_of
 from gossipsim.cli import app
-from gossipsim.schema.catalogue import Shipped, shipped
+from gossipsim.schema import Shipped, shipped
 from gossipsim.strategies import claims_of
 
 FOLKLORE = {

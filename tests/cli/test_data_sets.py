@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 import gossipsim
-from gossipsim.config.files import named_files
 from gossipsim.config.plan import _Planner
+from gossipsim.config.runs import named_files
 from tests.cli.conftest import Workplace
 from tests.files.test_idx import SIZES, save
 from tests.helpers import SGD, Config, config

@@ -10,7 +10,7 @@ import pytest
 
 import gossipsim
 from gossipsim.parts import Parts
-from gossipsim.planning.cost import kind_of
+from gossipsim.planning.preview import kind_of
 from tests.cli.conftest import Workplace
 from tests.helpers import DIGITS, SGD, config
 
@@ -53,7 +53,7 @@ def test_the_memory_of_many_rows_is_known_from_fewer(place: Workplace, monkeypat
     )
     loop = ("--set", "trainer.params.engine=loop")
     (whole,) = _plan(place, content, "--no-time", *loop)["cells"]
-    monkeypatch.setattr("gossipsim.planning.cost.MAX_ROW_BYTES", 3 * 650 * 8)
+    monkeypatch.setattr("gossipsim.planning.preview.MAX_ROW_BYTES", 3 * 650 * 8)
     (few,) = _plan(place, content, "--no-time", *loop)["cells"]
     assert few["cost"] == whole["cost"]
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from gossipsim.commands.slurm import _minutes
+from gossipsim.commands.experiments import _minutes
 from gossipsim.execution.slurm import shares
 from tests.cli.conftest import Workplace
 from tests.helpers import FULL_BATCHES, config

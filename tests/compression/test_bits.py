@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from gossipsim.compression.bits import pack, packed_bytes, unpack
+from gossipsim.compression.quantization import pack, packed_bytes, unpack
 
 
 @pytest.mark.parametrize("width", range(1, 17))

@@ -20,7 +20,7 @@ from typer.testing import CliRunner
 
 from gossipsim.cli import app
 from gossipsim.config import plan
-from gossipsim.schema import schema_of
+from gossipsim.schema import document_schema
 from tests.docs.blocks import Block, blocks
 from tests.docs.conftest import ROOT
 
@@ -83,7 +83,7 @@ def test_experiments_can_be_planned(block: Block, clone: Path) -> None:
     file = clone / "mine" / "experiment.json"
     file.write_text(json.dumps(experiment))
     assert plan(file).runs
-    jsonschema.Draft202012Validator(schema_of("experiment")).validate(experiment)
+    jsonschema.Draft202012Validator(document_schema("experiment")).validate(experiment)
 
 
 def command_lines(text: str) -> list[list[str]]:

@@ -11,7 +11,7 @@ import pytest
 import gossipsim
 from gossipsim.config import ConfigError, plan
 from gossipsim.faults import LEDGER, VARIABLE, Fault, from_text
-from gossipsim.schema import schema_of
+from gossipsim.schema import document_schema
 from tests.cli.conftest import Workplace
 from tests.faults.conftest import RANKS, experiment, files
 
@@ -81,7 +81,7 @@ def test_in_short_and_back(text: str) -> None:
 def test_the_schema_has_them() -> None:
     import jsonschema
 
-    validator = jsonschema.Draft202012Validator(schema_of("experiment"))
+    validator = jsonschema.Draft202012Validator(document_schema("experiment"))
     assert validator.is_valid(experiment(RAISE))
     assert not validator.is_valid(experiment({"fault": "fall", "rank": 0}))
     assert not validator.is_valid(experiment({"fault": "kill", "rnk": 0}))

@@ -3,7 +3,7 @@
 import numpy as np
 
 from gossipsim.files.tables import read_tables
-from gossipsim.files.texts import digest_of_texts
+from gossipsim.tasks.text import digest_of_texts
 
 
 def test_features_stay_with_their_rows(tmp_path):

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from gossipsim import data, network
-from gossipsim.config.files import digest_of
+from gossipsim.config.runs import digest_of
 
 
 def _owners(path):

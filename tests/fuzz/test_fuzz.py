@@ -75,7 +75,7 @@ def corpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Corpus]:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     monkeypatch.setattr("gossipsim.planning.preflight.forget", lambda: None)
-    monkeypatch.setattr("gossipsim.tasks.downloads._check_server", _out_of_reach)
+    monkeypatch.setattr("gossipsim.tasks.images._check_server", _out_of_reach)
     monkeypatch.setattr(vision, "_idx_arrays", functools.cache(vision._idx_arrays))
     limits = resource.getrlimit(resource.RLIMIT_DATA)
     held = re.search(r"VmData:\s+(\d+) kB", Path("/proc/self/status").read_text())

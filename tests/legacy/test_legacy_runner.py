@@ -13,8 +13,18 @@ from typer.testing import CliRunner
 
 import gossipsim.report
 from gossipsim.config import plan
-from gossipsim.legacy import CONSTRAINTS, Flags, Heterogeneity, Optimizer, Strategy, Task, checks, matrix, single
-from gossipsim.legacy_runner import legacy_command
+from gossipsim.legacy_runner import (
+    CONSTRAINTS,
+    Flags,
+    Heterogeneity,
+    Optimizer,
+    Strategy,
+    Task,
+    checks,
+    legacy_command,
+    matrix,
+    single,
+)
 from gossipsim.network import NAMES
 from gossipsim.results import load
 

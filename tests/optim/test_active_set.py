@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from gossipsim.optim.active_set import ActiveSet, Turn, turn_to
+from gossipsim.optim.frank_wolfe import ActiveSet, Turn, turn_to
 
 ATOMS = torch.tensor([[1.0, 0.0], [0.0, 1.0], [-1.0, 0.0]], dtype=torch.float64)
 WEIGHTS = torch.tensor([0.5, 0.3, 0.2], dtype=torch.float64)

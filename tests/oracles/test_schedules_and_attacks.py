@@ -15,11 +15,11 @@ import gossipsim
 from gossipsim import testing
 from gossipsim.config import ConfigError, plan
 from gossipsim.network import Schedule
-from gossipsim.planning.cost import Estimator
 from gossipsim.planning.preflight import preflight
+from gossipsim.planning.preview import Estimator
 from gossipsim.streams import draws
+from gossipsim.testing.laws import parts_of
 from gossipsim.testing.rounds import states
-from gossipsim.testing.subject import parts_of
 from tests.helpers import FULL_BATCHES, config, spec
 
 N, LR, STEPS = 7, 0.05, 6

@@ -17,9 +17,8 @@ from gossipsim import report
 from gossipsim.config import Figure
 from gossipsim.launch import make_plan
 from gossipsim.options import Options
-from gossipsim.report.composition import Composition
-from gossipsim.report.figures.custom import picture
-from gossipsim.report.style import Styles
+from gossipsim.report.figures.compose import picture
+from gossipsim.report.style import Composition, Styles
 from gossipsim.results import load
 from tests.helpers import config
 from tests.results import fake_experiment

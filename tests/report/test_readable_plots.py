@@ -12,15 +12,12 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
 from gossipsim import report
-from gossipsim.report.composition import Composition
 from gossipsim.report.curves import Curve
 from gossipsim.report.figures import draw, final_values
 from gossipsim.report.figures.axes import scale_horizontally, scale_vertically
-from gossipsim.report.figures.facets import facets
-from gossipsim.report.figures.legend import HALF, handles_of
+from gossipsim.report.figures.frame import HALF, LONGEST, facets, handles_of, shortened
 from gossipsim.report.figures.settings import set_up
-from gossipsim.report.figures.shorten import LONGEST, shortened
-from gossipsim.report.style import Styles
+from gossipsim.report.style import Composition, Styles
 from gossipsim.results import load
 from tests.results import fake_experiment
 

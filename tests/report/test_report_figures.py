@@ -13,10 +13,11 @@ from gossipsim import report
 from gossipsim.report import metrics as names
 from gossipsim.report.curves import MOST_POINTS, Curve, curve, horizontal
 from gossipsim.report.figures import draw as figures
-from gossipsim.report.figures import final_values, legend, targets
+from gossipsim.report.figures import final_values
+from gossipsim.report.figures import frame as frames
 from gossipsim.report.figures import topology as graphs
 from gossipsim.report.figures.axes import scale_horizontally
-from gossipsim.report.figures.facets import MOST_LINES
+from gossipsim.report.figures.frame import MOST_LINES
 from gossipsim.report.page.svg import MOST_EDGES, topology
 from gossipsim.report.style import MARKERS, PALETTE, Styles
 from gossipsim.results import Cell, Run, load
@@ -77,7 +78,7 @@ def test_a_legend_lists_only_what_is_drawn(tmp_path: Path, monkeypatch: pytest.M
 
     def spy(cells: list[Cell], *arguments: Any, guide: str) -> Any:
         listed.append({cell.labels["optimizer"] for cell in cells})
-        return legend.frame(cells, *arguments, guide=guide)
+        return frames.frame(cells, *arguments, guide=guide)
 
     monkeypatch.setattr(figures, "frame", spy)
     drawn = [path.name for path in report.plots(folder)]
@@ -340,7 +341,7 @@ def test_single_node_and_constant_runs_are_drawn(tmp_path: Path) -> None:
 def drawn(monkeypatch: pytest.MonkeyPatch) -> dict[str, Figure]:
     """The plots of the tests below by their names; none is written."""
     found: dict[str, Figure] = {}
-    for module in (figures, final_values, graphs, targets):
+    for module in (figures, final_values, graphs):
         monkeypatch.setattr(module, "save", lambda figure, plot, _: found.update({plot.png.name: figure}))
     return found
 
@@ -409,7 +410,7 @@ def test_cells_without_what_others_have_are_left_out_of_that_plot_only(
         if plot.section != "steps":
             seen[plot.png.name] = [list(np.asarray(line.get_xdata(), dtype=float)) for line in lines]
 
-    for module in (figures, final_values, graphs, targets):
+    for module in (figures, final_values, graphs):
         monkeypatch.setattr(module, "save", look)
     report.plots(folder)
     assert [len(x) for x in seen["consensus.png"]] == [4, 4, 4]

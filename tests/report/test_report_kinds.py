@@ -7,16 +7,14 @@ import numpy as np
 import pytest
 from matplotlib.figure import Figure
 
-from gossipsim.report.composition import Composition
 from gossipsim.report.curves import Curve, curve, further_axes
 from gossipsim.report.figures.axes import scale_vertically
-from gossipsim.report.figures.facets import CROWDED, facets
 from gossipsim.report.figures.final_values import series
-from gossipsim.report.figures.legend import handles_of
+from gossipsim.report.figures.frame import CROWDED, facets, handles_of
 from gossipsim.report.figures.lines import grouped, places_of
 from gossipsim.report.figures.theory import guides
 from gossipsim.report.figures.topology import networks, node_colours
-from gossipsim.report.style import Styles
+from gossipsim.report.style import Composition, Styles
 from gossipsim.results import Results, load
 from tests.results import fake_experiment
 

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from gossipsim import report
-from gossipsim.report.figures.facets import MOST_LINES
+from gossipsim.report.figures.frame import MOST_LINES
 from gossipsim.report.page.render import MOST_EMBEDDED, render
 from gossipsim.report.provenance import Provenance
 from gossipsim.results import load, write_tables

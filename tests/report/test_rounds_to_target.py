@@ -8,7 +8,7 @@ import pytest
 from matplotlib.figure import Figure
 
 from gossipsim import report
-from gossipsim.report.figures import draw, final_values, targets, topology
+from gossipsim.report.figures import draw, final_values, topology
 from tests.results import fake_experiment
 
 NODES = (2, 4, 8, 16)
@@ -37,7 +37,7 @@ def test_the_legend_has_the_slope(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     def keep(figure: Figure, plot: Any, _: Any) -> None:
         drawn[plot.png.name] = figure
 
-    for module in (draw, final_values, topology, targets):
+    for module in (draw, final_values, topology):
         monkeypatch.setattr(module, "save", keep)
     report.plots(experiment(tmp_path / "exp_0001", {"test_accuracy": [0.8, 0.99]}))
     assert [name for name in drawn if name.startswith("rounds_to")] == ["rounds_to_test_accuracy_0.8_vs_nodes.png"]
@@ -53,6 +53,6 @@ def test_the_legend_has_the_slope(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 
 def test_without_targets_there_is_no_such_plot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (draw, final_values, topology, targets):
+    for module in (draw, final_values, topology):
         monkeypatch.setattr(module, "save", lambda *_: None)
     assert not [path for path in report.plots(experiment(tmp_path / "exp_0001", {})) if "rounds_to" in path.name]

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from gossipsim.report.page.headline import headline
+from gossipsim.report.page.sections import headline
 from gossipsim.report.tables import Axes, Number, Row, Table, pivot, report_table, table_of_cells
 from gossipsim.report.typesetting import SPREADS, comma_separated, escape, latex, markdown, write
 from gossipsim.results import Results, load, summarize

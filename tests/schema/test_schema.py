@@ -13,9 +13,7 @@ import pytest
 from typer.testing import CliRunner
 
 from gossipsim.cli import app
-from gossipsim.schema import DOCUMENTS, schema_of
-from gossipsim.schema.catalogue import KIND_NAMES, shipped
-from gossipsim.schema.params import params_schema
+from gossipsim.schema import DOCUMENTS, KIND_NAMES, document_schema, params_schema, shipped
 from gossipsim.spec.signature import accepted_by
 
 ROOT = Path(__file__).parents[2]
@@ -27,7 +25,7 @@ TASK_FILES = sorted(ROOT.glob("configs/tasks/*/*.json"))
 
 @functools.cache
 def validator(document: str) -> Any:
-    schema = schema_of(document)
+    schema = document_schema(document)
     jsonschema.Draft202012Validator.check_schema(schema)
     return jsonschema.Draft202012Validator(schema)
 

@@ -20,7 +20,7 @@ from gossipsim.tasks import (
     FashionMNISTSupervisedTask,
     MissingDataError,
     MNISTSupervisedTask,
-    downloads,
+    images,
 )
 from tests import warm
 
@@ -132,9 +132,7 @@ def test_damaged_files(tmp_path):
 
 
 def test_missing_data_is_one_line_that_names_the_folder_and_the_alternative(tmp_path, monkeypatch):
-    monkeypatch.setattr(
-        downloads, "_check_server", lambda server: (_ for _ in ()).throw(ConnectionError("no\nnetwork"))
-    )
+    monkeypatch.setattr(images, "_check_server", lambda server: (_ for _ in ()).throw(ConnectionError("no\nnetwork")))
     with pytest.raises(MissingDataError) as caught:
         MNISTSupervisedTask(str(tmp_path / "nowhere"))
     message = str(caught.value)
@@ -144,8 +142,8 @@ def test_missing_data_is_one_line_that_names_the_folder_and_the_alternative(tmp_
 
 
 def test_a_server_that_does_not_answer_costs_seconds(tmp_path, monkeypatch):
-    monkeypatch.setattr(downloads, "_PATIENCE", 0.2)
-    monkeypatch.setattr(downloads.urllib.request, "urlopen", lambda *args, **kwargs: time.sleep(30))
+    monkeypatch.setattr(images, "_PATIENCE", 0.2)
+    monkeypatch.setattr(images.urllib.request, "urlopen", lambda *args, **kwargs: time.sleep(30))
     start = time.monotonic()
     with pytest.raises(MissingDataError, match="does not respond"):
         MNISTSupervisedTask(str(tmp_path))
@@ -153,7 +151,7 @@ def test_a_server_that_does_not_answer_costs_seconds(tmp_path, monkeypatch):
 
 
 def test_a_download_appears_as_a_whole_and_only_once(tmp_path, monkeypatch):
-    monkeypatch.setattr(downloads, "_check_server", lambda server: None)
+    monkeypatch.setattr(images, "_check_server", lambda server: None)
     calls = []
 
     def fetch(folder):
@@ -162,7 +160,7 @@ def test_a_download_appears_as_a_whole_and_only_once(tmp_path, monkeypatch):
         (folder / "set" / "data").write_text("x")
 
     for _ in range(2):
-        downloads.ensure("Set", tmp_path, lambda f: (f / "set" / "data").is_file(), fetch, "https://localhost")
+        images.ensure("Set", tmp_path, lambda f: (f / "set" / "data").is_file(), fetch, "https://localhost")
     assert len(calls) == 1
     assert not calls[0].exists()
 
@@ -171,14 +169,14 @@ def test_who_waited_for_a_failed_download_does_not_try_again(tmp_path):
     script = (
         "import sys, time\n"
         "from pathlib import Path\n"
-        "from gossipsim.tasks import downloads\n"
+        "from gossipsim.tasks import images\n"
         "def fetch(folder):\n"
         "    print('tried'); time.sleep(3); raise OSError('broken')\n"
-        "downloads._check_server = lambda server: None\n"
+        "images._check_server = lambda server: None\n"
         "print('ready', flush=True); sys.stdin.readline()\n"
         "try:\n"
-        "    downloads.ensure('Set', Path(sys.argv[1]), lambda f: False, lambda f: fetch(f), '')\n"
-        "except downloads.MissingDataError as error:\n"
+        "    images.ensure('Set', Path(sys.argv[1]), lambda f: False, lambda f: fetch(f), '')\n"
+        "except images.MissingDataError as error:\n"
         "    print(error)\n"
     ).replace("print('tried')", "(Path(sys.argv[1]) / 'tries').open('a').write('x')")
     jobs = [

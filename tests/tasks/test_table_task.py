@@ -11,7 +11,7 @@ from sklearn.datasets import dump_svmlight_file
 
 import gossipsim
 from gossipsim import testing
-from gossipsim.config.files import input_files
+from gossipsim.config.runs import input_files
 from gossipsim.data import ByGroup
 from gossipsim.data.sparse import SparseDataset
 from gossipsim.models import MLP, LogisticRegression, Vector

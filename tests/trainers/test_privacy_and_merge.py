@@ -13,11 +13,11 @@ from torch import nn
 import gossipsim
 from gossipsim import testing
 from gossipsim.config import ConfigError, plan
+from gossipsim.nodes.loop_engine import PrivateLoop
 from gossipsim.nodes.privacy import accountant
-from gossipsim.nodes.private_engine import PrivateLoop
 from gossipsim.planning.preflight import preflight
 from gossipsim.streams import generator
-from gossipsim.testing.subject import parts_of
+from gossipsim.testing.laws import parts_of
 from tests.helpers import DIGITS, FULL_BATCHES, config, spec
 
 PRIVACY = {"noise_multiplier": 1.5, "max_grad_norm": 2.0}

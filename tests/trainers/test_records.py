@@ -261,7 +261,7 @@ class TestDivergence:
     def test_exit_code_and_resumption(
         self, config: dict[str, Any], tmp_path: Path, capsys: pytest.CaptureFixture[str]
     ) -> None:
-        from gossipsim.commands.run import run_experiment
+        from gossipsim.commands.experiments import run_experiment
         from gossipsim.options import Options
 
         options = Options(config, processes=1, overrides={"workflow": str(tmp_path)}, report=False)

@@ -5,16 +5,31 @@ Optimizers, their state and schedules are those of the engine "stacked". Samples
 
 from __future__ import annotations
 
+import ctypes
 import itertools
+import math
 from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from torch import nn
 
 from gossipsim.checkpoints import Tree
-from gossipsim.nodes.closed.problem import Problem, Samples
-from gossipsim.nodes.engine import Hosted
+from gossipsim.data.sparse import SparseRows
+from gossipsim.models import LogisticRegression, Matrix, Vector
+from gossipsim.native import Code, Native
+from gossipsim.nodes.closed import dense
+from gossipsim.nodes.closed.losses import LOSSES
+from gossipsim.nodes.closed.sparse import ROOM, sparse
+from gossipsim.nodes.engine import Hosted, template
+from gossipsim.nodes.gradient_check import SAMPLES, agrees_with_autograd
+from gossipsim.nodes.layout import trainable
+from gossipsim.nodes.node import Recipe
 from gossipsim.nodes.stacked_engine import BLOCK_BYTES, Block, StackedEngine, equal_blocks
+from gossipsim.streams import generator
+from gossipsim.tasks.closed_form import ClosedForm, closed_form
+from gossipsim.tasks.linear_problem import Readout, readout
 
 
 class Closed(StackedEngine):
@@ -132,3 +147,152 @@ def _plain_rate(optimizer: torch.optim.Optimizer) -> float | None:
 def _offsets(counts: Iterable[int]) -> torch.Tensor:
     """Cumulative sums, starting with 0."""
     return torch.tensor([0, *itertools.accumulate(counts)])
+
+
+# Linear models whose loss has a gradient in closed form: detection, and evaluation by machine code.
+
+Data = tuple[torch.Tensor, torch.Tensor]
+
+Samples = tuple[torch.Tensor, torch.Tensor]
+"""The samples of several nodes: position of each node's first one, (nodes + 1,), and the indices of all samples."""
+
+LINEAR = {Vector, Matrix, LogisticRegression, nn.Linear, nn.Flatten, nn.Sequential}
+"""Modules that a linear model may consist of."""
+
+
+class Kind(NamedTuple):
+    """The loss, the type of model, and the machine code for both; shared by similar runs."""
+
+    form: ClosedForm
+    readout: Readout
+    code: Code
+
+
+class Problem:
+    """Computes the losses and gradients of a linear model.
+
+    Args:
+        data: (inputs, targets) of all samples. They are read in place, whether dense or sparse.
+
+    Attributes:
+        sparse: Whether the inputs are sparse.
+    """
+
+    def __init__(self, kind: Kind, data: Data) -> None:
+        (form, readout, code), (inputs, targets) = kind, data
+        self.sparse = isinstance(inputs, SparseRows)
+        self._arguments = kind, data
+        self._arrays = *_arrays(inputs), targets.to(inputs.dtype).contiguous()
+        self._scratch = torch.empty(max(4 * readout.outputs, 2 * ROOM), dtype=inputs.dtype)
+        self._non_finite = ctypes.c_int64()
+        loss = LOSSES.index(form.loss)
+        shape = math.prod(inputs.shape[1:]), int(readout.intercept), readout.outputs
+        self._about = *shape, loss, form.scale, form.delta, form.l2
+        self._data = [values.data_ptr() for values in self._arrays]
+        self._code, self._last = code, (ctypes.addressof(self._non_finite), self._scratch.data_ptr())
+
+    def __call__(
+        self,
+        samples: Samples,
+        rows: torch.Tensor,
+        losses: torch.Tensor,
+        out: torch.Tensor | None = None,
+        first: int = 0,
+        rate: float = 0.0,
+        *,
+        exact: bool = True,
+    ) -> bool:
+        """Writes the losses and gradients of some nodes. Returns whether all losses are finite.
+
+        Args:
+            samples: The samples of all hosted nodes.
+            rows: Parameters: (nodes, d), or (d,) for all nodes.
+            losses: Receives the losses, (nodes,).
+            out: Receives the gradients, (nodes, d). If they are only needed for the step: scratch memory, (d,).
+            first: The first node to evaluate.
+            rate: Learning rate of a step of gradient descent on `rows`; 0 leaves them unchanged.
+            exact: False computes losses faster that only show which are finite.
+        """
+        starts, index = samples
+        stride = rows.stride(0) if rows.dim() == 2 else 0
+        target = (0, exact, 0, 0)
+        if out is not None:
+            target = (1, exact, out.data_ptr(), out.stride(0) if out.dim() == 2 else 0)
+        where = starts.data_ptr() + 8 * first, index.data_ptr(), *self._data, rows.data_ptr(), stride, *target
+        self._code(losses.shape[0], *self._about, *where, rate, losses.data_ptr(), *self._last)
+        return not self._non_finite.value
+
+    def in_order(self, samples: torch.Tensor) -> tuple[Problem, torch.Tensor]:
+        """The problem with a contiguous copy of these samples, which is faster to read, and their indices there."""
+        kind, (inputs, targets) = self._arguments
+        return Problem(kind, (inputs[samples], targets[samples])), torch.arange(len(samples))
+
+
+def linear_kind(recipe: Recipe, task: Any, train: Data) -> Kind | str:
+    """The kind of problem that a run's nodes solve, or why it is not supported. Identical on every process."""
+    inputs, model = train[0], template(recipe)
+    name, dtype = type(model).__name__, str(inputs.dtype).removeprefix("torch.")
+    if recipe.augment is not None or type(inputs) not in (torch.Tensor, SparseRows):
+        return "batches are augmented" if recipe.augment is not None else "the samples are not in memory"
+    if inputs.device.type != "cpu":
+        return "it runs on CPUs only"
+    if not inputs.is_floating_point() or (found := _linear(model, inputs)) is None:
+        return f"{name} is not a linear model of the inputs"
+    if (form := closed_form(task, found.outputs)) is None or not are_targets_of(
+        train[1], form, len(inputs), found.outputs
+    ):
+        return f"{type(task).__name__} has no closed form for {name} and these targets"
+    if (code := _native(form, inputs).of(inputs.dtype)) is None:
+        return f"machine code for {dtype} is not available"
+    kind = Kind(form, found, code)
+    return kind if _agrees(Problem(kind, train), model, task, train) else "its gradients differ from PyTorch's"
+
+
+def _arrays(inputs: torch.Tensor) -> Sequence[torch.Tensor]:
+    """The arrays with the samples, as the machine code reads them."""
+    if not isinstance(inputs, SparseRows):
+        return (inputs.flatten(1).contiguous(),)
+    matrix = inputs.matrix
+    begins, places = matrix.indptr.astype(np.int64), matrix.indices.astype(np.int32, copy=False)
+    return [torch.from_numpy(values) for values in (begins, places, matrix.data)]
+
+
+def _native(form: ClosedForm, inputs: torch.Tensor) -> Native:
+    if isinstance(inputs, SparseRows):
+        return sparse
+    return dense.softmax if form.loss == "softmax" else dense.single
+
+
+def are_targets_of(targets: torch.Tensor, form: ClosedForm, samples: int, outputs: int) -> bool:
+    """Whether there is one target per sample, and for softmax a valid class."""
+    if targets.numel() != samples:
+        return False
+    if form.loss != "softmax":
+        return True
+    return not targets.is_floating_point() and int(targets.min()) >= 0 and int(targets.max()) < outputs
+
+
+def _linear(model: nn.Module, inputs: torch.Tensor) -> Readout | None:
+    """The structure of a linear model; None for other models, and for those with hooks or subclassed modules."""
+    modules = list(model.modules())
+    if any(type(module) not in LINEAR or module._forward_hooks or module._forward_pre_hooks for module in modules):
+        return None
+    return readout(model, tuple(inputs.shape[1:]))
+
+
+def _agrees(problem: Problem, model: nn.Module, task: Any, train: Data) -> bool:
+    """Whether the gradient equals PyTorch's at random parameters that give outputs around 1."""
+    stream = generator(0, None, "closed form")
+    with torch.no_grad():
+        for p in trainable(model):
+            p.copy_(torch.randn(p.shape, generator=stream, dtype=torch.float64))
+        size = float(model(train[0][:SAMPLES]).abs().max())
+        for p in trainable(model):
+            p.mul_(1.5 / max(size, 1e-6))  # on both sides of the kinks of losses
+
+    def gradient(row: torch.Tensor, inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+        found = torch.empty_like(row).unsqueeze(0)
+        problem((torch.tensor([0, len(inputs)]), torch.arange(len(inputs))), row, row.new_empty(1), found)
+        return found[0]
+
+    return agrees_with_autograd(gradient, model, task, train)

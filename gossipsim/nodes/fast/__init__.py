@@ -4,8 +4,8 @@ Small networks whose layers follow one another become machine code:
 
     tracing    reads the layers from a model's `forward`
     layers     record their forward and backward passes on a `tape`, as calls of `kernels`
-    network    replays these calls for each node; `steps` appends those of the optimizer
-    engine     connects them to the nodes
+    network    replays these calls for each node
+    engine     connects them to the nodes, and appends the calls of the optimizer
 
 Other convolutional networks keep autograd, with the faster kernels of `convolutional` and `group_norm`.
 """

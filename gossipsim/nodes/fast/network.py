@@ -12,8 +12,8 @@ import torch
 from torch import Tensor
 
 from gossipsim.native import Address, NotCompiled, Program, vector_width
+from gossipsim.nodes.closed.engine import are_targets_of
 from gossipsim.nodes.closed.losses import LOSSES
-from gossipsim.nodes.closed.problem import are_targets_of
 from gossipsim.nodes.fast import kernels
 from gossipsim.nodes.fast.layers import WEIGHTED, Backward, Dropout, Unsupported
 from gossipsim.nodes.fast.tape import GRADIENT, ROW, Call, Mask, Tape, grid, program_of

@@ -4,12 +4,11 @@ from gossipsim.optim.constraints.base import ConstraintSet, NormBall, Place, Sca
 from gossipsim.optim.constraints.birkhoff import Birkhoff
 from gossipsim.optim.constraints.boxes import Box, Ellipsoid, Unconstrained
 from gossipsim.optim.constraints.groups import ColumnNormBall, GroupL1, RowNormBall
-from gossipsim.optim.constraints.lanczos import top_singular
 from gossipsim.optim.constraints.norms import L1, L2, Linf, Lp
 from gossipsim.optim.constraints.ordered import KNormBall, OrderedWeightedL1, Permutahedron
 from gossipsim.optim.constraints.rules import ByName, ByShape
 from gossipsim.optim.constraints.simplices import Hypersimplex, KSparsePolytope, ProbabilitySimplex, UnitSimplex
-from gossipsim.optim.constraints.spectral import NuclearBall, SpectralBall, Spectraplex
+from gossipsim.optim.constraints.spectral import NuclearBall, SpectralBall, Spectraplex, top_singular
 
 __all__ = [
     "L1",

@@ -10,8 +10,16 @@ from typing import ClassVar, NoReturn
 import torch
 from torch import Tensor
 
-from gossipsim.optim.constraints.base import ConstraintSet, as_vectors, excess, nonzero, stable_norm
-from gossipsim.optim.constraints.entries import Entries, entries_like, freeze_entries
+from gossipsim.optim.constraints.base import (
+    ConstraintSet,
+    Entries,
+    as_vectors,
+    entries_like,
+    excess,
+    freeze_entries,
+    nonzero,
+    stable_norm,
+)
 from gossipsim.optim.constraints.projection import multiplier, project_with
 
 

@@ -21,8 +21,7 @@ from numpy.typing import NDArray
 from scipy import optimize
 from torch import Tensor
 
-from gossipsim.optim.constraints.base import NormBall, VectorSet, excess
-from gossipsim.optim.constraints.entries import entries_like, freeze_entries
+from gossipsim.optim.constraints.base import NormBall, VectorSet, entries_like, excess, freeze_entries
 from gossipsim.optim.constraints.norms import first_largest_of_each
 from gossipsim.optim.constraints.projection import project_with
 from gossipsim.optim.constraints.simplices import check_count, count_of

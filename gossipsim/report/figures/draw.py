@@ -8,34 +8,44 @@ are made once per set of cells and the curves in it replaced.
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import matplotlib as mpl
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 
+from gossipsim.config import Figure
+from gossipsim.config.models import Axis
+from gossipsim.config.names import short_paths
 from gossipsim.report import metrics as names
-from gossipsim.report.composition import Composition
 from gossipsim.report.curves import Curve, curve, further_axes, horizontal
 from gossipsim.report.figures.axes import scale_horizontally, scale_vertically
-from gossipsim.report.figures.compose import BANDS_UP_TO, draw_curves
-from gossipsim.report.figures.custom import draw_asked, texts_of
-from gossipsim.report.figures.facets import Facets, facets
+from gossipsim.report.figures.compose import BANDS_UP_TO, compose, draw_asked, draw_curves, texts_of
 from gossipsim.report.figures.final_values import draw_finals
-from gossipsim.report.figures.legend import GUIDE, MUTED, Frame, frame
-from gossipsim.report.figures.lines import Places, fitting, grouped
+from gossipsim.report.figures.frame import GUIDE, MUTED, Facets, Frame, facets, frame
+from gossipsim.report.figures.lines import (
+    FEWEST,
+    Places,
+    fitting,
+    grouped,
+    measuring,
+    notes_of,
+    places_of,
+    scalings,
+    values_of,
+)
 from gossipsim.report.figures.partition import drawn, heat_map, placements
-from gossipsim.report.figures.plot import Plot, save
-from gossipsim.report.figures.settings import set_up
-from gossipsim.report.figures.targets import draw_costs
+from gossipsim.report.figures.settings import Plot, save, set_up
 from gossipsim.report.figures.theory import NAME, guides
 from gossipsim.report.figures.topology import draw_networks
 from gossipsim.report.provenance import Provenance, plural
-from gossipsim.report.style import Styles
-from gossipsim.results import COUNTERS, Cell, Results, is_number, recorded, safe_name
+from gossipsim.report.style import Composition, Styles
+from gossipsim.results import COUNTERS, LABELS, Cell, Results, is_number, recorded, safe_name
+from gossipsim.spec import did_you_mean
 
 MOST_METRICS = 14  # per task and model
 MOST_STEP_METRICS = 6
@@ -190,3 +200,79 @@ def _draw_guides(axes: Axes, drawn: Sequence[tuple[Cell, Curve]], styles: Styles
         text = f"{name} {one.slem:.2f} " if late else f" {name} {one.slem:.2f}"
         side, up = ("right", "top") if late else ("left", "bottom")
         axes.text(one.x[at], one.y[at], text, fontsize=5.5, color=MUTED, ha=side, va=up)
+
+
+# Rounds to a target against a swept number, on log axes: ``rounds_to_<metric>_<target>_vs_<path>``.
+#
+# Each point is a cell: the mean over its seeds with the 95% confidence interval. Cells that differ only in the number
+# are fitted by cost = c number^slope (least squares of the logarithms).
+
+
+def draw_costs(
+    directory: Path,
+    cells: Sequence[Cell],
+    styles: Styles,
+    parts: Composition,
+    swept: Sequence[str],
+    targets: Mapping[str, Sequence[float]],
+    provenance: Provenance,
+) -> Iterator[Plot]:
+    """A figure for each target and each swept number with enough values for a slope."""
+    labels, log = cells[0].labels, Axis(scale="log")
+    for target in (f"{metric}_{value:g}" for metric, values in targets.items() for value in values):
+        for path, short in zip(swept, short_paths(swept), strict=True):
+            title = f"rounds to {target.replace('_', ' ')} against {short}"
+            figure = Figure(name=title[:48], metric=f"rounds_to_{target}", over=path, fit=True, x=log, y=log)
+            measure = measuring(figure, targets)
+            there = [cell for cell in cells if values_of(cell, measure)]
+            places = places_of(there, path, parts)
+            if not places.numeric or len(set(places.values)) < FEWEST or min(places.values) <= 0:
+                continue
+            without = (path, *parts.following(path))
+            laid_out = facets(there, styles, parts, without=without, share=len(set(places.values)))
+            groups, not_shown = fitting(grouped(there, places, laid_out))
+            found = scalings(groups, measure)
+            notes = [*notes_of(figure, found, there, len(cells) - len(there)), *not_shown]
+            png = directory / f"rounds_to_{safe_name(target)}_vs_{safe_name(short)}.png"
+            plot = Plot(labels["task"], labels["model"], "final", title, short, png)
+            drawn = compose(figure, found, there, laid_out, f"{plot.task} · {plot.model}", notes)
+            save(drawn, plot, provenance)
+            yield plot
+
+
+# Curves of an experiment on matplotlib axes of the user's own, for notebooks and papers.
+
+
+def plot(results: Results, metric: str, x: str = "epoch", ax: Any = None) -> Axes:
+    """Draws a metric against `x`: a line for each cell, the mean over its seeds, in a band of one standard deviation.
+
+    Raises:
+        ValueError: for a metric that no run has recorded.
+    """
+    if metric not in results.metrics:
+        near = did_you_mean(metric, results.metrics)
+        raise ValueError(f"no run has recorded {metric!r}{near}; there are {', '.join(results.metrics)}")
+    across = horizontal(results.runs) if x == "epoch" else x
+    found = [(cell, line) for cell in results.cells if (line := curve(cell, across, metric)) is not None]
+    if not found:
+        raise ValueError(f"no finished run has two values of {metric} to draw a line through")
+    if ax is None:
+        from matplotlib import pyplot
+
+        _, ax = pyplot.subplots(layout="constrained")
+    axes: Axes = ax
+    styles = Styles.of(results)
+    varying = [name for name in LABELS if len({cell.labels[name] for cell, _ in found}) > 1]
+    for cell, line in found:
+        style = styles(cell.labels["optimizer"], cell.labels["cell"])
+        label = ", ".join(cell.labels[name] for name in varying)
+        axes.plot(line.x, line.mean, color=style.colour, linestyle=style.dash, label=label or cell.labels["optimizer"])
+        if line.std is not None:
+            axes.fill_between(line.x, line.mean - line.std, line.mean + line.std, color=style.colour, alpha=0.15, lw=0)
+    curves = [line for _, line in found]
+    scale_vertically(axes, curves, metric, bands=True)
+    scale_horizontally(axes, curves, across)
+    axes.set_ylabel(names.label(metric))
+    if len(found) > 1:
+        axes.legend(frameon=False)
+    return axes

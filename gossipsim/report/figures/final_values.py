@@ -21,16 +21,13 @@ from numpy.typing import NDArray
 
 from gossipsim.config.names import short_paths
 from gossipsim.report import metrics as names
-from gossipsim.report.composition import TOPOLOGY, Composition
 from gossipsim.report.curves import Curve
 from gossipsim.report.figures.axes import OVERHANG, label_widths, scale_vertically, width
-from gossipsim.report.figures.facets import Facets, facets
-from gossipsim.report.figures.legend import HALF, frame
+from gossipsim.report.figures.frame import HALF, Facets, facets, frame, shortened
 from gossipsim.report.figures.lines import Group, Places, fitting, grouped, places_of, without_value
-from gossipsim.report.figures.plot import Plot, save
-from gossipsim.report.figures.shorten import shortened
+from gossipsim.report.figures.settings import Plot, save
 from gossipsim.report.provenance import Provenance
-from gossipsim.report.style import Style, Styles
+from gossipsim.report.style import TOPOLOGY, Composition, Style, Styles
 from gossipsim.results import Cell, safe_name
 
 MOST_VALUES = 12  # side by side

@@ -15,14 +15,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossipsim.config import Figure
-from gossipsim.report.composition import TOPOLOGY, Composition
 from gossipsim.report.curves import Curve, curve
-from gossipsim.report.figures.facets import MOST_LINES, Facets
-from gossipsim.report.figures.shorten import compounds, shorten
+from gossipsim.report.figures.frame import MOST_LINES, Facets, compounds, shorten
 from gossipsim.report.provenance import plural
-from gossipsim.report.style import PALETTE, Style
+from gossipsim.report.style import PALETTE, TOPOLOGY, Composition, Style
 from gossipsim.results import Cell, Run, is_number, matches, summarize, value_of
-from gossipsim.results.targets import Targets
+from gossipsim.results.selection import Targets
 
 LONGEST = 39  # characters of a name in the legend, before its slope
 FEWEST = 3  # points for a slope, seeds for an interval

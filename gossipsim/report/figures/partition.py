@@ -22,7 +22,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import FixedLocator
 from numpy.typing import NDArray
 
-from gossipsim.report.figures.shorten import shorten
+from gossipsim.report.figures.frame import shorten
 from gossipsim.report.provenance import plural
 from gossipsim.report.style import PALETTE
 from gossipsim.results import Results

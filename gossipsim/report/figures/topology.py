@@ -29,8 +29,7 @@ from matplotlib.figure import Figure
 from matplotlib.patches import FancyArrowPatch
 
 from gossipsim.config.names import phases_text
-from gossipsim.report.figures.plot import Plot, save
-from gossipsim.report.figures.settings import set_up
+from gossipsim.report.figures.settings import Plot, save, set_up
 from gossipsim.report.provenance import Provenance
 from gossipsim.report.style import PALETTE, Styles
 from gossipsim.results import Results, Run, is_finite, safe_name, unique_names

@@ -17,7 +17,7 @@ from markupsafe import Markup
 from gossipsim.config.names import display, short_paths
 from gossipsim.report import metrics as names
 from gossipsim.report.curves import Curve, curve, horizontal
-from gossipsim.report.figures.facets import MOST_LINES
+from gossipsim.report.figures.frame import MOST_LINES
 from gossipsim.report.page import svg
 from gossipsim.report.scales import limits, shows_start, spans_decades
 from gossipsim.report.style import Style, Styles

@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import base64
+import gzip
+import hashlib
 import json
+import pkgutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
+from markupsafe import Markup
 
 from gossipsim.report import metrics as names
 from gossipsim.report.figures.partition import placements
-from gossipsim.report.figures.plot import Plot
+from gossipsim.report.figures.settings import Plot
 from gossipsim.report.page import sections, svg
 from gossipsim.report.page.explorer import MOST_NUMBERS, Explorer, explorer
-from gossipsim.report.page.headline import Headline, headline
 from gossipsim.report.page.player import player
-from gossipsim.report.page.script import scripts
+from gossipsim.report.page.sections import Headline, headline
 from gossipsim.report.provenance import Provenance, plural, states
 from gossipsim.report.style import Styles
 from gossipsim.report.tables import TRAIN_SECONDS, Number, Table, report_table, seeds
@@ -193,3 +197,51 @@ def _configuration(directory: Path) -> str | None:
         return None
     text = json.dumps(read_json(path), indent=2, ensure_ascii=False)
     return text if len(text) <= MOST_CONFIGURATION else f"{text[:MOST_CONFIGURATION]}\n... (all of it in config.json)"
+
+
+# The scripts of report.html: its own, the embedded plotly.js, and a security policy that allows only these two.
+#
+# plotly.js is 4.8 MB; compressed it takes 2 MB of the page and unpacks in a few hundredths of a second.
+
+_TEMPLATES = Path(__file__).parent / "templates"
+_OURS = ("page.js", "curves.js", "player.js")
+
+
+@dataclass(frozen=True)
+class Scripts:
+    """``ours`` is the page's script, ``plotly`` the compressed library ("" if the page has no charts).
+
+    ``policy`` is the Content-Security-Policy: nothing is loaded from elsewhere, and only these scripts run, so a name
+    that ended up in the page as code would have no effect.
+    """
+
+    ours: Markup
+    plotly: Markup
+    policy: str
+
+
+def scripts(*, with_plotly: bool) -> Scripts:
+    ours = "\n".join(["", *((_TEMPLATES / name).read_text("utf-8") for name in _OURS)])
+    packed, checksum = _plotly() if with_plotly else ("", "")
+    allowed = [_checksum(ours.encode()), *([checksum] if checksum else [])]
+    policy = {
+        "default-src": "'none'",
+        "img-src": "data: blob:",
+        "style-src": "'unsafe-inline'",
+        "script-src": " ".join(f"'{one}'" for one in allowed),
+        "base-uri": "'none'",
+        "form-action": "'none'",
+    }
+    return Scripts(Markup(ours), Markup(packed), "; ".join(f"{name} {value}" for name, value in policy.items()))
+
+
+@cache
+def _plotly() -> tuple[str, str]:
+    """plotly.js, compressed and encoded as base64, and the checksum of the original."""
+    code = pkgutil.get_data("plotly", "package_data/plotly.min.js")
+    assert code is not None
+    return base64.b64encode(gzip.compress(code, 6, mtime=0)).decode(), _checksum(code)
+
+
+def _checksum(code: bytes) -> str:
+    return f"sha256-{base64.b64encode(hashlib.sha256(code).digest()).decode()}"

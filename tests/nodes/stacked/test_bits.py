@@ -13,8 +13,7 @@ from torch.nn import functional
 
 from gossipsim.models import CNN, MLP, LogisticRegression, Matrix, ResNet18, Vector
 from gossipsim.nodes.layout import aligned, is_aligned, padded
-from gossipsim.nodes.stacked import Stacked, Unstackable, nodes_of, stack_exactly
-from gossipsim.nodes.stacked.rules import product, vector_product
+from gossipsim.nodes.stacked import Stacked, Unstackable, nodes_of, product, stack_exactly, vector_product
 from gossipsim.tasks import LogisticTask
 
 DTYPES = (torch.float32, torch.float64)

@@ -5,18 +5,20 @@ The space for tick labels and the legend is computed here, since matplotlib's la
 
 from __future__ import annotations
 
+import itertools
+import re
 import textwrap
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass, field
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.text import Text
 
-from gossipsim.report.figures.facets import Facets
-from gossipsim.report.figures.shorten import LONGEST, shorten, shortened
-from gossipsim.report.style import Style, Styles
+from gossipsim.config.names import distinct
+from gossipsim.report.style import TOPOLOGY, Composition, Style, Styles
 from gossipsim.results import Cell
 
 # Inches. The default width is a column of a two-column paper.
@@ -200,3 +202,167 @@ def _handle(kind: str, name: str, style: Style, styles: Styles, dashes: bool) ->
         marker=style.marker if marked else "",
         label=name or "—",
     )
+
+
+# Small multiples: splits the curves of a crowded figure into panels by swept values.
+#
+# Panels are made for one or two of the swept paths, first of those that have neither a color nor a dash pattern.
+
+CROWDED = 8  # curves in one panel
+FULL = 12  # curves that a panel of several may hold
+MOST_LINES = 48  # in any panel; more cannot be told apart
+MOST_PANELS = 6
+
+_Key = Callable[[Cell], str]
+
+
+@dataclass(frozen=True)
+class Facets:
+    """The panels of a figure; ``of`` gives the title of a cell's panel, ``paths`` the swept paths in it."""
+
+    styles: Styles
+    paths: tuple[str, ...] = ()
+    keys: tuple[_Key, ...] = field(default=(), repr=False)
+
+    def of(self, cell: Cell) -> str:
+        return ", ".join(key(cell) for key in self.keys)
+
+    @property
+    def tells_topology(self) -> bool:
+        return TOPOLOGY in self.paths
+
+
+def facets(
+    cells: Sequence[Cell], styles: Styles, parts: Composition, *, without: Collection[str] = (), share: int = 1
+) -> Facets:
+    """A single panel if there are few curves, else the smallest number of panels that separates them.
+
+    Args:
+        without: swept paths that the figure shows otherwise.
+        share: number of cells per curve.
+    """
+    plain = Facets(styles.within(parts.rest(without)) if without else styles)
+    if len(cells) <= CROWDED * share:
+        return plain
+    choices = _dimensions(cells, plain.styles, parts, without)
+    for most in (CROWDED, FULL, 2 * FULL, MOST_LINES):
+        for count in (1, 2):
+            for chosen in itertools.combinations(choices, count):
+                keys = tuple(choices[path] for path in chosen)
+                sizes = Counter(tuple(key(cell) for key in keys) for cell in cells)
+                if 2 <= len(sizes) <= MOST_PANELS and max(sizes.values()) <= most * share:
+                    return Facets(_left(styles, parts, (*without, *chosen)), chosen, keys)
+    return plain
+
+
+def _left(styles: Styles, parts: Composition, told: tuple[str, ...]) -> Styles:
+    return styles.within(parts.rest([path for path in told if path != TOPOLOGY]))
+
+
+def _dimensions(cells: Sequence[Cell], styles: Styles, parts: Composition, without: Collection[str]) -> dict[str, _Key]:
+    """The swept paths that can form panels, best candidates first."""
+
+    def value(path: str) -> _Key:
+        return lambda cell: parts.value(cell.labels["cell"], path)
+
+    found: dict[str, _Key] = {path: value(path) for path in parts.paths() if path not in without}
+    topology: dict[str, _Key] = {} if TOPOLOGY in without else {TOPOLOGY: lambda c: styles.topology(c.labels["cell"])}
+    found = topology | found if styles.coloured == "rest" else found | topology
+    return {path: key for path, key in found.items() if len({key(cell) for cell in cells}) > 1}
+
+
+# Shortens names to the available space, keeping them distinct.
+
+LONGEST = 48  # characters in the width of a figure
+_NUMBERED = 5  # characters of " #12"
+_WORD = re.compile(r"[^\s,;:=(/_-]*[\s,;:=(/_-]+|[^\s,;:=(/_-]+")
+_LOOSE = " ,;"  # what may go beside an ellipsis
+
+
+def shorten(text: str, longest: int = LONGEST) -> str:
+    """One line of at most `longest` characters, with the middle left out.
+
+    >>> shorten("a name that is long", 12)
+    'a name…long'
+    """
+    text = " ".join(text.split())
+    half = longest // 2
+    return text if len(text) <= longest else f"{text[:half].rstrip()}…{text[1 - half :].lstrip()}"
+
+
+def shortened(names: Iterable[str], longest: int = LONGEST) -> dict[str, str]:
+    """Each name in at most `longest` characters; names that would become equal keep the parts in which they differ.
+
+    >>> names = ["momentum SGD, lr=0.1, no weight decay", "momentum SGD, lr=0.2, no weight decay"]
+    >>> list(shortened(names, 24).values())
+    ['momentum SGD, lr=0.1…', 'momentum SGD, lr=0.2…']
+    """
+    found = {name: shorten(name, longest) for name in names}
+    for group in _alike(found):
+        found |= dict(zip(group, _differing(group, longest), strict=True))
+    for group in _alike(found):  # they differ in more than there is room for
+        found |= {name: shorten(name, longest - _NUMBERED) for name in group}
+    return dict(zip(found, distinct(list(found.values())), strict=True))
+
+
+def compounds(rows: Sequence[Sequence[str]], longest: int = LONGEST) -> list[str]:
+    """Names of several parts, such as an optimizer and a topology; long parts use the space that short ones leave.
+
+    >>> compounds([["momentum SGD, lr=0.1, no weight decay", "ring"], ["Adam", "ring"]], 30)
+    ['momentum SGD…eight decay, ring', 'Adam, ring']
+    """
+    columns = [list(dict.fromkeys(column)) for column in zip(*rows, strict=True)]
+    room, short = longest - 2 * (len(columns) - 1), dict[int, dict[str, str]]()
+    widest = {number: max(map(len, column)) for number, column in enumerate(columns)}
+    for done, number in enumerate(sorted(widest, key=widest.__getitem__)):
+        share = min(widest[number], room // (len(columns) - done))
+        short[number] = shortened(columns[number], share)
+        room -= share
+    return [", ".join(filter(None, (short[number][part] for number, part in enumerate(row)))) for row in rows]
+
+
+def _alike(found: dict[str, str]) -> list[list[str]]:
+    groups: dict[str, list[str]] = {}
+    for name, text in found.items():
+        groups.setdefault(text, []).append(name)
+    return [group for group in groups.values() if len(group) > 1]
+
+
+def _differing(names: Sequence[str], longest: int) -> list[str]:
+    """The words in which names differ, the word before each, and as much of the beginning as fits."""
+    rows = _aligned([_WORD.findall(" ".join(name.split())) for name in names])
+    columns = range(len(rows[0]))
+    kept = {column for column in columns if len({row[column] for row in rows}) > 1}
+
+    def fits(column: int) -> bool:
+        return all(len(_joined(row, kept | {column})) <= longest for row in rows)
+
+    kept |= {column - 1 for column in sorted(kept) if column and fits(column - 1)}
+    for column in itertools.takewhile(fits, columns):
+        kept.add(column)
+    return [shorten(_joined(row, kept), longest) for row in rows]
+
+
+def _aligned(rows: list[list[str]]) -> list[list[str]]:
+    """Rows with equal numbers of words: if they differ, everything between the common ends counts as one word."""
+    if len(set(map(len, rows))) == 1:
+        return rows
+    start = _shared(rows)
+    end = _shared([row[start:][::-1] for row in rows])
+    return [[*row[:start], "".join(row[start : len(row) - end]), *row[len(row) - end :]] for row in rows]
+
+
+def _shared(rows: list[list[str]]) -> int:
+    """How many words rows have in common at their beginning."""
+    return sum(1 for _ in itertools.takewhile(lambda words: len(set(words)) == 1, zip(*rows, strict=False)))
+
+
+def _joined(words: Sequence[str], kept: set[int]) -> str:
+    """The kept words, an ellipsis for each stretch of others."""
+    text = ""
+    for number, word in enumerate(words):
+        if number in kept:
+            text += word.lstrip(_LOOSE) if text.endswith("…") else word
+        elif not text.endswith("…"):
+            text = f"{text.rstrip(_LOOSE)}…"
+    return text.strip()

@@ -1,18 +1,53 @@
-"""`gossipsim topology`."""
+"""The commands that help to set up an experiment: new, topology, schema and doctor."""
 
 from __future__ import annotations
 
 import inspect
 import json
+import shlex
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
+from rich.console import Console
 
-from gossipsim.commands.usage_errors import refuse
+from gossipsim.commands.arguments import refuse
+from gossipsim.scaffold import Kind, write_starting_files
 
 if TYPE_CHECKING:
     from gossipsim.network import Network
+
+
+def new(
+    kind: Annotated[
+        Kind, typer.Argument(help="experiment, strategy, optimizer, task, topology or partition.", metavar="KIND")
+    ],
+    name: Annotated[
+        str, typer.Argument(help="Name of the experiment, or of the class (MyGossip) or its module (my_gossip).")
+    ],
+    folder: Annotated[Path, typer.Option("--output", "-o", help="Folder for the new files.", metavar="DIR")] = Path(),
+    force: Annotated[bool, typer.Option("--force", help="Overwrite existing files.")] = False,
+) -> None:
+    """Create an experiment file, or a component with tests and an example: gossipsim new strategy MyGossip
+
+    `gossipsim new experiment my_first` writes my_first.json; start it with `gossipsim run my_first`. Components need no
+    registration: an experiment refers to a class by its import path, e.g. my_gossip.MyGossip, and its own folder is
+    searched first.
+    """
+    try:
+        written = write_starting_files(kind, name, folder, force=force)
+    except (ValueError, OSError) as error:
+        refuse(str(error))
+    for path in written:
+        typer.echo(f"wrote {path}")
+    experiment = next(path for path in written if path.suffix == ".json")
+    typer.echo("\nNext:")
+    typer.echo(f"  gossipsim plan {shlex.quote(str(experiment))}")
+    if kind != "experiment":
+        typer.echo(f"  python -m pytest {shlex.quote(str(written[-1]))}")
+    typer.echo(f"  gossipsim run {shlex.quote(str(experiment))}")
+    typer.echo(f"\nThen edit {shlex.quote(str(written[0]))}.")
+
 
 _DENSE = 512  # maximum number of nodes for all measures of speed, which then take seconds
 _ACCURACY, _DECAY = 1e-3, 0.99
@@ -93,3 +128,26 @@ def _speed(network: Network) -> dict[str, Any]:
     if network.period == 1:
         found |= {"decay": _DECAY, "effective_neighbours": effective_neighbours(rounds[0], _DECAY)}
     return found
+
+
+Document = Literal["experiment", "task", "models", "optimizers"]
+
+
+def schema(
+    of: Annotated[
+        Document, typer.Option(help="Kind of file: an experiment, or task, models or optimizers of a task directory.")
+    ] = "experiment",
+) -> None:
+    """Print the JSON Schema of a config file, for completion in editors: gossipsim schema > experiment.schema.json"""
+    from gossipsim.schema import document_schema
+
+    typer.echo(json.dumps(document_schema(of), indent=2))
+
+
+def doctor() -> None:
+    """Show versions, cores, GPUs and folders of this machine, e.g. for a bug report: gossipsim doctor"""
+    from gossipsim.environment import offers
+
+    console = Console()
+    for name, value in offers().items():
+        console.print(f"{name:<22} {value}", highlight=False, markup=False)

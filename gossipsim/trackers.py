@@ -1,22 +1,32 @@
-"""Tracks runs: checks and opens trackers, and forwards the records of running runs to them."""
+"""Trackers: send the records of runs to TensorBoard, Weights & Biases or Trackio.
+
+Training code does not depend on them. The process that starts the runs reads `steps.jsonl` and `history.jsonl` while
+they are written and forwards new records, so tracking does not change the results.
+"""
 
 from __future__ import annotations
 
 import importlib
 import json
+import os
+import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from contextvars import Context
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
 from types import TracebackType
-from typing import IO, TYPE_CHECKING, Any, Protocol
+from typing import IO, TYPE_CHECKING, Any, ClassVar, Protocol
 
-from gossipsim.results import is_finite
+from gossipsim.results import LABELS, is_finite, safe_name
 
 if TYPE_CHECKING:
     from gossipsim.experiment import Entry
     from gossipsim.world import Failure
+
+
+# Tracks runs: checks and opens trackers, and forwards the records of running runs to them.
 
 TRACKERS = {
     "tensorboard": "pip install 'gossipsim[tensorboard]'",
@@ -65,8 +75,6 @@ def open_trackers(names: Sequence[str], experiment: Path, project: str) -> dict[
     Args:
         project: Name of the project in wandb and trackio.
     """
-    from gossipsim.trackers.tensorboard import TensorBoard
-    from gossipsim.trackers.wandb import Trackio, Wandb
 
     opened: dict[str, Tracker] = {}
     for name in names:
@@ -200,3 +208,115 @@ class GrowingRecords:
             self._files[kind] = path.open("rb")
         *lines, self._rest[kind] = (self._rest[kind] + self._files[kind].read()).split(b"\n")
         return [json.loads(line) for line in lines]
+
+
+# TensorBoard event files: `<experiment>/tensorboard/<task>/<model>/<optimizer>/<cell>/seed_<s>`.
+
+
+class TensorBoard:
+    """Writes a folder of event files per run. Running it again replaces the folder."""
+
+    def __init__(self, experiment: Path) -> None:
+        self.experiment = experiment
+
+    def start(self, entry: Entry) -> TensorBoardRun:
+        from torch.utils.tensorboard import SummaryWriter
+
+        folder = self.experiment / "tensorboard" / entry.directory.relative_to(self.experiment / "runs")
+        shutil.rmtree(folder, ignore_errors=True)
+        writer = SummaryWriter(folder, flush_secs=10)
+        about = {"key": entry.run.key, **entry.run.resolved()}
+        writer.add_text("run", f"    {json.dumps(about, indent=2)}".replace("\n", "\n    "))  # a Markdown code block
+        return TensorBoardRun(writer)
+
+
+class TensorBoardRun:
+    """Scalars `steps/<field>` and `history/<metric>`."""
+
+    def __init__(self, writer: Any) -> None:
+        self._writer = writer
+
+    def record(self, kind: str, step: int, values: Mapping[str, float]) -> None:
+        for name, value in values.items():
+            self._writer.add_scalar(f"{kind}/{name}", value, step)
+
+    def end(self, status: str) -> None:
+        self._writer.add_text("status", status)
+        self._writer.close()
+
+
+# Weights & Biases, and Trackio, which has the same interface. Runs are grouped by cell.
+
+_LONGEST = 128  # maximum length of a name in wandb
+
+
+class WandbLike:
+    """Shared part of both. Subclasses define additional arguments of `init` and `finish`."""
+
+    library: ClassVar[str]
+
+    def __init__(self, experiment: Path, project: str) -> None:
+        self.experiment = experiment.resolve()
+        self.project = safe_name(project)
+
+    def start(self, entry: Entry) -> WandbLikeRun:
+        self.prepare()
+        module = importlib.import_module(self.library)
+        labels = entry.run.labels
+        group = " / ".join(labels[name] for name in LABELS if labels[name] != "default")
+        arguments = {
+            "project": self.project,
+            "name": entry.title[-_LONGEST:],
+            "group": group[-_LONGEST:],
+            "config": {**entry.run.resolved(), "swept": entry.run.cell, "labels": dict(labels), "key": entry.run.key},
+            **self.init_arguments(module),
+        }
+        run = Context().run(lambda: module.init(**arguments))  # trackio would end the previous run of the same context
+        return WandbLikeRun(run, self)
+
+    def prepare(self) -> None:
+        """Called before the library is imported."""
+
+    def init_arguments(self, module: Any) -> dict[str, Any]:
+        return {}
+
+    def finish_arguments(self, failed: bool) -> dict[str, Any]:
+        return {}
+
+
+class Wandb(WandbLike):
+    """Files under `<experiment>/wandb`; WANDB_MODE=offline needs no network and no account."""
+
+    library = "wandb"
+
+    def init_arguments(self, module: Any) -> dict[str, Any]:
+        settings = module.Settings(silent=True, console="off")  # its console capture would record the progress bars
+        return {"dir": str(self.experiment), "reinit": "create_new", "settings": settings}
+
+    def finish_arguments(self, failed: bool) -> dict[str, Any]:
+        return {"exit_code": int(failed)}
+
+
+class Trackio(WandbLike):
+    """A database in `<experiment>/trackio`, or in the folder TRACKIO_DIR."""
+
+    library = "trackio"
+
+    def prepare(self) -> None:
+        os.environ.setdefault("TRACKIO_DIR", str(self.experiment / "trackio"))  # read when trackio is imported
+
+    def init_arguments(self, module: Any) -> dict[str, Any]:
+        return {"embed": False}
+
+
+class WandbLikeRun:
+    """Metrics `steps/<field>` and `history/<metric>` against optimizer steps."""
+
+    def __init__(self, run: Any, tracker: WandbLike) -> None:
+        self._run, self._tracker = run, tracker
+
+    def record(self, kind: str, step: int, values: Mapping[str, float]) -> None:
+        self._run.log({f"{kind}/{name}": value for name, value in values.items()}, step=step)
+
+    def end(self, status: str) -> None:
+        self._run.finish(**self._tracker.finish_arguments(status not in ("complete", "diverged")))
