@@ -18,10 +18,13 @@ from gossipsim.data.partition import Ints, sorted_shards
 from gossipsim.files.numbers import TEXTS, load_numpy, read_numbers
 from gossipsim.files.paths import FileError, content_of, existing_file
 from gossipsim.files.text_table import read_text_table
+from gossipsim.spec import checked
+from gossipsim.spec.ranges import NonNegativeInt
 
 _UNOWNED = -1
 
 
+@checked
 @dataclass(frozen=True)
 class ByColumn:
     """Each node owns a range of the values of one column of the inputs, node 0 the smallest; no draws.
@@ -40,11 +43,7 @@ class ByColumn:
     [[1], [0, 2]]
     """
 
-    column: int
-
-    def __post_init__(self) -> None:
-        if self.column < 0:
-            raise ValueError(f"column must be at least 0, got {self.column}")
+    column: NonNegativeInt
 
     def __call__(self, labels: Tensor, nodes: int, generator: torch.Generator, inputs: Tensor) -> list[Tensor]:
         columns = inputs.reshape(len(inputs), -1)

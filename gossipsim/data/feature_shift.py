@@ -20,8 +20,11 @@ import torch
 from torch import Tensor
 
 from gossipsim.data.partition import IID, shards_of
+from gossipsim.spec import checked
+from gossipsim.spec.ranges import NonNegative
 
 
+@checked
 @dataclass(frozen=True)
 class FeatureShift:
     """Rotates or adds noise to the training inputs, by an amount that increases with the node index.
@@ -44,14 +47,10 @@ class FeatureShift:
     """
 
     kind: Literal["rotation", "noise"]
-    strength: float
+    strength: NonNegative
     base: Callable[..., list[Tensor]] = IID()  # noqa: RUF009  frozen
 
     def __post_init__(self) -> None:
-        if self.kind not in ("rotation", "noise"):
-            raise ValueError(f'kind must be "rotation" or "noise", got {self.kind!r}')
-        if not 0 <= self.strength < math.inf:
-            raise ValueError(f"strength must be a number >= 0, got {self.strength}")
         if self.kind == "rotation" and self.strength > 180:
             raise ValueError(f"strength must be at most 180 degrees for a rotation, got {self.strength}")
         if not callable(self.base):

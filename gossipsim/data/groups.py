@@ -15,6 +15,8 @@ import torch
 from torch import Tensor
 
 from gossipsim.data.partition import Ints, numpy_generator, sorted_shards
+from gossipsim.spec import checked
+from gossipsim.spec.ranges import Probability
 
 
 @dataclass(frozen=True)
@@ -52,6 +54,7 @@ class Groups:
         return torch.tensor([places.get(name, -1) for name in self.names], dtype=torch.int64)[self.index]
 
 
+@checked
 @dataclass(frozen=True)
 class ByGroup:
     """Natural heterogeneity: each node owns whole groups of samples, such as writers, users or domains.
@@ -71,11 +74,7 @@ class ByGroup:
     [[0, 2], [1, 3]]
     """
 
-    skew: float = 1.0
-
-    def __post_init__(self) -> None:
-        if not 0 <= self.skew <= 1:
-            raise ValueError(f"skew must be between 0 (at random) and 1 (each node its own groups), got {self.skew}")
+    skew: Probability = 1.0
 
     @property
     def homogeneous(self) -> bool:

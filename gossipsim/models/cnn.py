@@ -8,7 +8,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from gossipsim.spec import checked
+from gossipsim.spec.ranges import PositiveInt, Probability
 
+
+@checked
 class CNN(nn.Module):
     """Convolution 5x5 with stride 2, convolution 3x3, max-pooling, a hidden layer, `num_classes` logits; ReLU.
 
@@ -34,15 +38,15 @@ class CNN(nn.Module):
         self,
         input_shape: Sequence[int],
         num_classes: int,
-        channels: Sequence[int] = (8, 16),
-        hidden: int = 64,
-        dropout: float = 0.0,
+        channels: Sequence[PositiveInt] = (8, 16),
+        hidden: PositiveInt = 64,
+        dropout: Probability = 0.0,
     ) -> None:
         super().__init__()
         if len(input_shape) != 3 or min(input_shape[1:]) < 4:
             raise ValueError(f"CNN takes images (channels, height >= 4, width >= 4), got {tuple(input_shape)}")
-        if len(channels) != 2 or min(channels) < 1 or hidden < 1:
-            raise ValueError(f"channels must be two positive numbers, hidden one, got {list(channels)} and {hidden}")
+        if len(channels) != 2:
+            raise ValueError(f"channels must be two numbers, got {list(channels)}")
         depth, height, width = input_shape
         self.conv1 = nn.Conv2d(depth, channels[0], 5, stride=2, padding=2)
         self.conv2 = nn.Conv2d(channels[0], channels[1], 3, padding=1)

@@ -19,11 +19,15 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import Literal
+from typing import Annotated, Literal
 
 import torch
+from annotated_types import Interval
 from torch import Tensor, nn
 from torch.nn import functional
+
+from gossipsim.spec import checked
+from gossipsim.spec.ranges import PositiveInt
 
 
 def _norm(x: Tensor) -> Tensor:
@@ -84,6 +88,7 @@ MOST_LAYERS = 1000
 """More layers are rejected as a mistake, before they fill the memory."""
 
 
+@checked
 class GPT(nn.Module):
     """A transformer over tokens: input (batch, length) of int64, output (batch, length, num_classes).
 
@@ -109,21 +114,17 @@ class GPT(nn.Module):
         self,
         input_shape: Sequence[int],
         num_classes: int,
-        width: int = 64,
-        layers: int = 2,
-        heads: int = 4,
+        width: PositiveInt = 64,
+        layers: Annotated[int, Interval(ge=1, le=MOST_LAYERS)] = 2,
+        heads: PositiveInt = 4,
         positions: Literal["rotary", "learned"] = "rotary",
         tied: bool = False,
     ) -> None:
         super().__init__()
         if len(input_shape) != 1:
             raise ValueError(f"GPT takes sequences of tokens, the task's inputs are {tuple(input_shape)}")
-        if min(width, layers, heads) < 1 or width % (2 * heads):
-            raise ValueError(f"width must be a multiple of 2 heads, got width={width}, layers={layers}, heads={heads}")
-        if layers > MOST_LAYERS:
-            raise ValueError(f"layers must be at most {MOST_LAYERS}, got {layers}")
-        if positions not in ("rotary", "learned"):
-            raise ValueError(f'positions must be "rotary" or "learned", got {positions!r}')
+        if width % (2 * heads):
+            raise ValueError(f"width must be a multiple of 2 heads, got width={width}, heads={heads}")
         self.tokens = nn.Embedding(num_classes, width)
         nn.init.normal_(self.tokens.weight, std=0.02)
         self.positions = nn.Embedding(input_shape[0], width) if positions == "learned" else None

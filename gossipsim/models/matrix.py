@@ -8,7 +8,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gossipsim.spec import checked
+from gossipsim.spec.ranges import PositiveInt
 
+
+@checked
 class Matrix(nn.Module):
     """One parameter `X` (rows, columns).
 
@@ -28,10 +32,8 @@ class Matrix(nn.Module):
     ([3.0, 4.0], [6.0])
     """
 
-    def __init__(self, rows: int, columns: int, init: float | list[Any] = 0.0) -> None:
+    def __init__(self, rows: PositiveInt, columns: PositiveInt, init: float | list[Any] = 0.0) -> None:
         super().__init__()
-        if rows < 1 or columns < 1:
-            raise ValueError(f"rows and columns must be at least 1, got {rows} and {columns}")
         start = torch.as_tensor(init, dtype=torch.get_default_dtype())
         if start.dim() != 0 and start.shape != (rows, columns):
             raise ValueError(f"init must be one number or {rows} lists of {columns} numbers, got {tuple(start.shape)}")

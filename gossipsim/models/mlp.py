@@ -8,6 +8,9 @@ from collections.abc import Sequence
 
 from torch import Tensor, nn
 
+from gossipsim.spec import checked
+from gossipsim.spec.ranges import PositiveInt
+
 
 class LogisticRegression(nn.Module):
     """Softmax regression: one linear layer on the flattened input, `num_classes` logits.
@@ -31,6 +34,7 @@ class LogisticRegression(nn.Module):
         return output
 
 
+@checked
 class MLP(nn.Module):
     """Multilayer perceptron: linear layers with ReLU in between.
 
@@ -48,10 +52,8 @@ class MLP(nn.Module):
     101770
     """
 
-    def __init__(self, input_shape: Sequence[int], num_classes: int, hidden: Sequence[int] = (128,)) -> None:
+    def __init__(self, input_shape: Sequence[int], num_classes: int, hidden: Sequence[PositiveInt] = (128,)) -> None:
         super().__init__()
-        if any(width < 1 for width in hidden):
-            raise ValueError(f"hidden must be widths of at least 1, got {list(hidden)}")
         widths = [math.prod(input_shape), *hidden]
         layers: list[nn.Module] = []
         for before, after in itertools.pairwise(widths):

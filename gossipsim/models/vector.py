@@ -9,7 +9,11 @@ from typing import Literal
 import torch
 from torch import Tensor, nn
 
+from gossipsim.spec import checked
+from gossipsim.spec.ranges import PositiveInt
 
+
+@checked
 class Vector(nn.Module):
     """One parameter `x` (dim,); the output for inputs `a` (batch, *input_shape) is <a, x>, of shape (batch,).
 
@@ -29,7 +33,7 @@ class Vector(nn.Module):
 
     def __init__(
         self,
-        dim: int | None = None,
+        dim: PositiveInt | None = None,
         init: float | list[float] | Literal["normal"] = 0.0,
         input_shape: Sequence[int] | None = None,
     ) -> None:
@@ -37,8 +41,8 @@ class Vector(nn.Module):
         entries = None if input_shape is None else math.prod(input_shape)
         if dim is None:
             dim = entries
-        if dim is None or dim < 1:
-            raise ValueError(f"dim must be an integer of at least 1, got {dim}")
+        if dim is None:
+            raise ValueError("dim is required without input_shape")
         if entries is not None and entries != dim:
             raise ValueError(f"dim is {dim} but an input of the task has {entries} entries: leave dim out")
         if isinstance(init, str) and init != "normal":

@@ -127,9 +127,8 @@ def mismatch(value: Any, annotation: Any) -> str | None:
 
 
 def argument_mismatch(value: Any, schema: Schema) -> str | None:
-    """The same for an argument in Python, which may also be an object or a number of numpy."""
-    if getattr(value, "ndim", None) == 0 and hasattr(value, "item"):
-        value = value.item()
+    """The same for an argument in Python, which may also be an object, a range, an array or a tensor."""
+    value = _as_json(value)
     members = schema.get("anyOf", [schema])
     objects = [member for member in members if not member or "instance" in member]
     if isinstance(value, bool | int | float | str):
@@ -140,6 +139,13 @@ def argument_mismatch(value: Any, schema: Schema) -> str | None:
     else:
         fits = bool(objects)
     return _message(value, schema) if fits is False else None
+
+
+def _as_json(value: Any) -> Any:
+    """Converts arrays, tensors and other sequences to lists, and their numbers to Python's."""
+    if isinstance(getattr(value, "ndim", None), int) and hasattr(value, "tolist"):
+        return value.tolist()
+    return [_as_json(item) for item in value] if isinstance(value, list | tuple | range) else value
 
 
 def is_limited(schema: Schema) -> bool:

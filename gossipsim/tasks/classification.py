@@ -10,11 +10,12 @@ from torch import Tensor
 from torch.nn import functional
 
 from gossipsim.data.digits import digits
-from gossipsim.spec import keeps_arguments
+from gossipsim.spec import checked, keeps_arguments
+from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
 from gossipsim.streams import generator
 from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.tasks.outputs import labeled, logits_of
-from gossipsim.tasks.task import InMemory, check_sizes
+from gossipsim.tasks.task import InMemory
 
 
 def accuracy(output: Tensor, target: Tensor) -> float:
@@ -46,6 +47,7 @@ class Classification(InMemory):
 
 
 @keeps_arguments
+@checked
 class DigitsSupervisedTask(Classification):
     """Handwritten digits of 8 x 8 pixels in 10 classes, included in the package: 1797 samples in [0, 1], (1, 8, 8).
 
@@ -65,10 +67,11 @@ class DigitsSupervisedTask(Classification):
     {'train': 1297, 'val': 200, 'test': 300}
     """
 
-    def __init__(self, train_size: int = 1297, val_size: int = 200, test_size: int = 300) -> None:
+    def __init__(
+        self, train_size: PositiveInt = 1297, val_size: NonNegativeInt = 200, test_size: NonNegativeInt = 300
+    ) -> None:
         images, labels = digits()
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
-        check_sizes(sizes)
         if sum(sizes.values()) > len(labels):
             raise ValueError(
                 f"train_size + val_size + test_size = {train_size} + {val_size} + {test_size} exceeds the "

@@ -14,13 +14,15 @@ import numpy as np
 import torch
 
 from gossipsim.files.idx import data_root
-from gossipsim.spec import keeps_arguments
+from gossipsim.spec import checked, keeps_arguments
+from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
 from gossipsim.tasks.images import Arrays, ImageTask, MissingDataError
 
 SIDE = 28
 
 
 @keeps_arguments
+@checked
 class FEMNISTSupervisedTask(ImageTask):
     """FEMNIST: 28 x 28 grayscale images of digits and letters in 62 classes, with their writers; inputs (1, 28, 28).
 
@@ -38,7 +40,11 @@ class FEMNISTSupervisedTask(ImageTask):
     """
 
     def __init__(
-        self, root: str | None = None, train_size: int | None = None, val_size: int = 0, test_size: int | None = None
+        self,
+        root: str | None = None,
+        train_size: PositiveInt | None = None,
+        val_size: NonNegativeInt = 0,
+        test_size: NonNegativeInt | None = None,
     ) -> None:
         folder = _folder(data_root(root))
         (training, writers), (held_out, others) = (_read(folder / name) for name in ("train", "test"))

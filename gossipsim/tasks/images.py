@@ -27,7 +27,6 @@ from torch import Tensor
 
 from gossipsim.spec import keeps_arguments
 from gossipsim.tasks.classification import Classification
-from gossipsim.tasks.task import check_sizes
 
 Arrays = tuple[Tensor, Tensor]
 
@@ -59,7 +58,6 @@ class ImageTask(Classification):
         std: tuple[float, ...] | None = None,
         groups: tuple[Sequence[str], Sequence[str]] | None = None,
     ) -> None:
-        check_sizes(sizes)
         train_size, val_size, test_size = sizes["train_size"], sizes["val_size"], sizes["test_size"]
         for key, size, most in (
             ("train_size", train_size, len(training[1])),

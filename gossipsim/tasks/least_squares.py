@@ -8,17 +8,19 @@ there is nothing to partition.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from functools import cached_property
 
 import torch
 from torch import Tensor
 
+from gossipsim.spec import checked
+from gossipsim.spec.ranges import NonNegative
 from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.tasks.task import InMemory, Optimum, Project, projected_minimum
 
 
+@checked
 class LeastSquares(InMemory):
     """One least-squares function per node, in float64.
 
@@ -35,9 +37,7 @@ class LeastSquares(InMemory):
         ValueError: The noise is negative, or the data are not finite.
     """
 
-    def __init__(self, A: Tensor, b: Tensor, noise: float = 0.0) -> None:
-        if not 0 <= noise < math.inf:
-            raise ValueError(f"noise must be a standard deviation >= 0, got {noise}")
+    def __init__(self, A: Tensor, b: Tensor, noise: NonNegative = 0.0) -> None:
         if not all(end.isfinite() for data in (A, b) for end in data.aminmax()):
             raise ValueError("A and b must be finite")
         self.A, self.b = A, b

@@ -6,23 +6,24 @@ f weights nodes equally, not samples, so the optimum depends on the partition.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from gossipsim.spec import keeps_arguments
+from gossipsim.spec import checked, keeps_arguments
+from gossipsim.spec.ranges import NonNegative, NonNegativeInt, Positive, PositiveInt
 from gossipsim.streams import generator
 from gossipsim.tasks.classification import accuracy
 from gossipsim.tasks.closed_form import ClosedForm
-from gossipsim.tasks.task import InMemory, Optimum, check_sizes
+from gossipsim.tasks.task import InMemory, Optimum
 
 _NEWTON_STEPS = 100
 
 
 @keeps_arguments
+@checked
 class LogisticTask(InMemory):
     """Two classes, Gaussian inputs a ~ N(0, I), labels Bernoulli(sigmoid(scale <a, u>)) with a random unit u.
 
@@ -45,23 +46,16 @@ class LogisticTask(InMemory):
 
     def __init__(
         self,
-        samples: int = 1000,
-        dim: int = 10,
-        l2: float = 1e-2,
+        samples: PositiveInt = 1000,
+        dim: PositiveInt = 10,
+        l2: Positive = 1e-2,
         *,
-        scale: float = 3.0,
+        scale: NonNegative = 3.0,
         seed: int = 0,
-        val_size: int = 200,
-        test_size: int = 500,
+        val_size: NonNegativeInt = 200,
+        test_size: NonNegativeInt = 500,
     ) -> None:
-        if dim < 1:
-            raise ValueError(f"dim must be at least 1, got {dim}")
-        if not 0 < l2 < math.inf:
-            raise ValueError(f"l2 must be a number above 0, got {l2}")
-        if not 0 <= scale < math.inf:
-            raise ValueError(f"scale must be a number >= 0, got {scale}")
         sizes = {"samples": samples, "val_size": val_size, "test_size": test_size}
-        check_sizes(sizes)
         self.l2 = l2
         draws = {"samples": "train", "val_size": "val", "test_size": "test"}
         direction = _normal(dim, seed, "direction")

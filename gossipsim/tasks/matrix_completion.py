@@ -11,12 +11,14 @@ Source: Candes and Recht, FoCM 2009; over networks: Wai, Lafond, Scaglione, Moul
 from __future__ import annotations
 
 import math
-from typing import Literal, get_args
+from typing import Annotated, Literal
 
 import torch
+from annotated_types import Interval
 from torch import Tensor
 
-from gossipsim.spec import keeps_arguments
+from gossipsim.spec import checked, keeps_arguments
+from gossipsim.spec.ranges import NonNegative, PositiveInt
 from gossipsim.streams import generator
 from gossipsim.tasks.task import InMemory, Optimum, Project, projected_minimum
 
@@ -24,6 +26,7 @@ By = Literal["rows", "entries"]
 
 
 @keeps_arguments
+@checked
 class MatrixCompletionTask(InMemory):
     """Completion of a random low-rank matrix whose entries have a mean square of 1.
 
@@ -55,24 +58,18 @@ class MatrixCompletionTask(InMemory):
 
     def __init__(
         self,
-        rows: int = 60,
-        columns: int = 40,
-        rank: int = 3,
-        observed: float = 0.4,
-        noise: float = 0.1,
+        rows: PositiveInt = 60,
+        columns: PositiveInt = 40,
+        rank: PositiveInt = 3,
+        observed: Annotated[float, Interval(gt=0, lt=1)] = 0.4,
+        noise: NonNegative = 0.1,
         by: By = "rows",
         *,
         nodes: int | None = None,
         seed: int = 0,
     ) -> None:
-        if min(rows, columns, rank) < 1 or rank > min(rows, columns):
+        if rank > min(rows, columns):
             raise ValueError(f"rank must lie between 1 and min(rows, columns) = {min(rows, columns)}, got {rank}")
-        if not 0 < observed < 1:
-            raise ValueError(f"observed must lie in (0, 1), got {observed}")
-        if not 0 <= noise < math.inf:
-            raise ValueError(f"noise must be a number >= 0, got {noise}")
-        if by not in get_args(By):
-            raise ValueError(f"by must be one of {', '.join(get_args(By))}, got {by!r}")
         self.truth = _low_rank(rows, columns, rank, seed)
         stream = generator(seed, None, "matrix completion: entries")
         order = torch.randperm(rows * columns, generator=stream)

@@ -14,11 +14,13 @@ import numpy as np
 import torch
 
 from gossipsim.files.idx import data_root
-from gossipsim.spec import keeps_arguments
+from gossipsim.spec import checked, keeps_arguments
+from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
 from gossipsim.tasks.images import Arrays, ImageTask, MissingDataError, ensure
 
 
 @keeps_arguments
+@checked
 class CIFAR10SupervisedTask(ImageTask):
     """CIFAR-10: 32 x 32 color images in 10 classes; inputs (3, 32, 32).
 
@@ -37,9 +39,9 @@ class CIFAR10SupervisedTask(ImageTask):
     def __init__(
         self,
         root: str | None = None,
-        train_size: int = 50_000,
-        val_size: int = 10_000,
-        test_size: int = 1_000,
+        train_size: PositiveInt = 50_000,
+        val_size: NonNegativeInt = 10_000,
+        test_size: NonNegativeInt = 1_000,
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
         files = [*(f"data_batch_{k}" for k in range(1, 6)), "test_batch", "batches.meta"]
@@ -48,6 +50,7 @@ class CIFAR10SupervisedTask(ImageTask):
 
 
 @keeps_arguments
+@checked
 class CIFAR100SupervisedTask(ImageTask):
     """CIFAR-100: 32 x 32 color images in 100 classes with 500 training images each; inputs (3, 32, 32).
 
@@ -66,9 +69,9 @@ class CIFAR100SupervisedTask(ImageTask):
     def __init__(
         self,
         root: str | None = None,
-        train_size: int = 50_000,
-        val_size: int = 10_000,
-        test_size: int = 1_000,
+        train_size: PositiveInt = 50_000,
+        val_size: NonNegativeInt = 10_000,
+        test_size: NonNegativeInt = 1_000,
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
         training, held_out = _cifar("CIFAR100", "cifar-100-python", ["train", "test", "meta"], data_root(root))
@@ -76,6 +79,7 @@ class CIFAR100SupervisedTask(ImageTask):
 
 
 @keeps_arguments
+@checked
 class SVHNSupervisedTask(ImageTask):
     """Street View House Numbers: 32 x 32 color images of digits in 10 classes; inputs (3, 32, 32).
 
@@ -94,9 +98,9 @@ class SVHNSupervisedTask(ImageTask):
     def __init__(
         self,
         root: str | None = None,
-        train_size: int = 73_257,
-        val_size: int = 10_000,
-        test_size: int = 10_000,
+        train_size: PositiveInt = 73_257,
+        val_size: NonNegativeInt = 10_000,
+        test_size: NonNegativeInt = 10_000,
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
         super().__init__("SVHN", *_svhn(data_root(root)), sizes)

@@ -13,7 +13,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, get_args
+from typing import Any
 from unicodedata import normalize
 
 import numpy as np
@@ -27,7 +27,8 @@ from gossipsim.files.cells import number_in
 from gossipsim.files.columns import names_in
 from gossipsim.files.paths import FileError
 from gossipsim.files.tables import Categories, Missing, Table, read_tables
-from gossipsim.spec import keeps_arguments
+from gossipsim.spec import checked, keeps_arguments
+from gossipsim.spec.ranges import NonNegative, Positive
 from gossipsim.streams import generator
 from gossipsim.tasks.classification import accuracy
 from gossipsim.tasks.closed_form import ClosedForm
@@ -43,6 +44,7 @@ DENSE_SHARE = 0.3
 
 
 @keeps_arguments
+@checked
 class TableTask(InMemory):
     """Linear models on a table of your own: SVMlight/LIBSVM, CSV, TSV, Parquet or numpy, packed or not.
 
@@ -91,7 +93,7 @@ class TableTask(InMemory):
         path: str,
         target: str | int | None = None,
         objective: Name | None = None,
-        l2: float = 0.0,
+        l2: NonNegative = 0.0,
         test: str | float | None = None,
         val: str | float | None = None,
         standardize: bool = False,
@@ -99,22 +101,20 @@ class TableTask(InMemory):
         encoding: str | None = None,
         delimiter: str | None = None,
         *,
-        delta: float = 1.0,
+        delta: Positive = 1.0,
         leave_out: Sequence[str | int] | str | int | None = None,
         missing: Missing = "error",
         categories: Categories = "one-hot",
         header: bool | None = None,
     ) -> None:
-        _check(objective, l2, delta, {"test": test, "val": val})
-        _check_choices({"missing": (missing, Missing), "categories": (categories, Categories)})
         held_out = {"test": test, "val": val}
+        shares = _shares(held_out)
         files = {"path": path} | {role: file for role, file in held_out.items() if isinstance(file, str)}
         leave_out = [leave_out] if isinstance(leave_out, str | int) else leave_out
         columns = {"leave_out": leave_out, "missing": missing, "categories": categories}
         read = read_tables(files, target, groups, encoding, delimiter, header=header, **columns)
         whole = read.pop("path")
         targets = Targets.of(whole, objective)
-        shares = {role: share for role, share in held_out.items() if isinstance(share, int | float)}
         rows = _split(len(whole.targets), shares)
         sets = {role: (whole.features[index], targets.tensor(whole)[index]) for role, index in rows.items()}
         for role, samples in read.items():
@@ -190,25 +190,15 @@ class TableTask(InMemory):
         return self.l2 / 2 * torch.stack([p.square().sum() for p in model.parameters()]).sum()
 
 
-def _check(objective: str | None, l2: float, delta: float, held_out: dict[str, Any]) -> None:
-    if objective is not None and objective not in get_args(Name):
-        raise ValueError(f"objective must be one of {', '.join(get_args(Name))}, got {objective!r}")
-    if not 0 <= l2 < math.inf:
-        raise ValueError(f"l2 must be a number >= 0, got {l2}")
-    if not 0 < delta < math.inf:
-        raise ValueError(f"delta must be a number above 0, got {delta}")
+def _shares(held_out: dict[str, Any]) -> dict[str, float]:
+    """The held-out sets that are fractions of the training file."""
     shares = {role: share for role, share in held_out.items() if isinstance(share, int | float)}
     for role, share in shares.items():
         if not 0 <= share < 1:
             raise ValueError(f"{role} must be a share of the samples from 0 to 1, such as 0.2, or a file, got {share}")
     if sum(shares.values()) >= 1:
         raise ValueError(f"test and val are {' and '.join(map(str, shares.values()))} of the samples: nothing is left")
-
-
-def _check_choices(params: dict[str, tuple[str, Any]]) -> None:
-    for name, (value, kind) in params.items():
-        if value not in get_args(kind):
-            raise ValueError(f"{name} must be one of {', '.join(get_args(kind))}, got {value!r}")
+    return shares
 
 
 def _split(samples: int, shares: dict[str, float]) -> dict[str, Any]:

@@ -27,7 +27,7 @@ named
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
@@ -175,11 +175,3 @@ def _in_order(dataset: TensorDataset | None, name: str, batch_size: int) -> Load
         raise ValueError(f"this task has no {name} set; set its size above 0")
     sampler = BatchSampler(SequentialSampler(dataset), batch_size, drop_last=False)
     return DataLoader(dataset, sampler=sampler, batch_size=None)
-
-
-def check_sizes(sizes: Mapping[str, int]) -> None:
-    """Raises ValueError unless val_size and test_size are at least 0 and any other size is at least 1."""
-    for name, size in sizes.items():
-        least = 0 if name in ("val_size", "test_size") else 1
-        if size < least:
-            raise ValueError(f"{name} must be at least {least}, got {size}")

@@ -22,7 +22,8 @@ from gossipsim.data.groups import Groups
 from gossipsim.data.in_memory import in_memory
 from gossipsim.files.cells import marked_encoding
 from gossipsim.files.paths import FileError, stored_path, unpacked
-from gossipsim.spec import keeps_arguments
+from gossipsim.spec import checked, keeps_arguments
+from gossipsim.spec.ranges import PositiveInt
 from gossipsim.tasks.outputs import logits_of
 
 Tokens = NDArray[Any]
@@ -54,6 +55,7 @@ class LanguageModeling:
 
 
 @keeps_arguments
+@checked
 class TextTask(LanguageModeling):
     """Next-token prediction on a text: inputs (context,), with a class for the token after each position.
 
@@ -78,15 +80,13 @@ class TextTask(LanguageModeling):
     def __init__(
         self,
         path: str | None = None,
-        context: int = 64,
+        context: PositiveInt = 64,
         tokens: str = "bytes",
         test: float = 0.1,
         val: float = 0.0,
         groups: Literal["file"] | str | None = "file",
         num_tokens: int | None = None,
     ) -> None:
-        if context < 1:
-            raise ValueError(f"context must be at least 1, got {context}")
         if not (0 <= test < 1 and 0 <= val < 1 and test + val < 1):
             raise ValueError(f"test and val must be fractions with a sum below 1, got {test} and {val}")
         parts, self.num_classes, self.bytes_per_token = _tokenized(path, tokens, groups, num_tokens)

@@ -12,11 +12,13 @@ from torch import Tensor
 
 from gossipsim.files.idx import content_of, data_root, idx_files, is_published, read_idx
 from gossipsim.files.paths import FileError, unpacked
-from gossipsim.spec import keeps_arguments
+from gossipsim.spec import checked, keeps_arguments
+from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
 from gossipsim.tasks.images import CLASSES, Arrays, ImageTask, MissingDataError, ensure
 
 
 @keeps_arguments
+@checked
 class MNISTSupervisedTask(ImageTask):
     """MNIST: 28 x 28 grayscale images of handwritten digits in 10 classes; inputs (1, 28, 28).
 
@@ -37,9 +39,9 @@ class MNISTSupervisedTask(ImageTask):
     def __init__(
         self,
         root: str | None = None,
-        train_size: int = 60_000,
-        val_size: int = 10_000,
-        test_size: int = 1_000,
+        train_size: PositiveInt = 60_000,
+        val_size: NonNegativeInt = 10_000,
+        test_size: NonNegativeInt = 1_000,
         verify: bool = True,
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
@@ -53,6 +55,7 @@ class MNISTSupervisedTask(ImageTask):
 
 
 @keeps_arguments
+@checked
 class FashionMNISTSupervisedTask(ImageTask):
     """FashionMNIST: 28 x 28 grayscale images of clothes in 10 classes; inputs (1, 28, 28).
 
@@ -73,9 +76,9 @@ class FashionMNISTSupervisedTask(ImageTask):
     def __init__(
         self,
         root: str | None = None,
-        train_size: int = 60_000,
-        val_size: int = 10_000,
-        test_size: int = 1_000,
+        train_size: PositiveInt = 60_000,
+        val_size: NonNegativeInt = 10_000,
+        test_size: NonNegativeInt = 1_000,
         verify: bool = True,
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
@@ -89,6 +92,7 @@ class FashionMNISTSupervisedTask(ImageTask):
 
 
 @keeps_arguments
+@checked
 class EMNISTSupervisedTask(ImageTask):
     """EMNIST: 28 x 28 grayscale images of handwritten digits and letters; inputs (1, 28, 28).
 
@@ -111,12 +115,10 @@ class EMNISTSupervisedTask(ImageTask):
         self,
         root: str | None = None,
         split: Literal["balanced", "byclass", "bymerge", "letters", "digits", "mnist"] = "balanced",
-        train_size: int | None = None,
-        val_size: int = 10_000,
-        test_size: int = 1_000,
+        train_size: PositiveInt | None = None,
+        val_size: NonNegativeInt = 10_000,
+        test_size: NonNegativeInt = 1_000,
     ) -> None:
-        if split not in (splits := ("balanced", "byclass", "bymerge", "letters", "digits", "mnist")):
-            raise ValueError(f"split must be one of {', '.join(splits)}, got {split!r}")
         found = _idx_arrays("EMNIST", data_root(root), verify=False, split=split)
         training, held_out = (
             (images.transpose(2, 3), labels) for images, labels in found

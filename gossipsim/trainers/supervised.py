@@ -112,9 +112,9 @@ class SupervisedTrainer:
 
     def __init__(
         self,
-        epochs: int = 10,
+        epochs: PositiveInt = 10,
         batch_size: PositiveInt | None = 32,
-        steps: int | None = None,
+        steps: PositiveInt | None = None,
         dtype: Dtype = "float32",
         device: str = "cpu",
         log_every: PositiveInt = 10,
@@ -123,7 +123,7 @@ class SupervisedTrainer:
         init: Init = "same",
         engine: Engine = "auto",
         augment: list[Callable[..., Any]] | Any = None,
-        local_eval: bool | int = True,
+        local_eval: bool | PositiveInt = True,
         optimizer_state: OptimizerState = "local",
         on_divergence: OnDivergence = "stop",
         checkpoint_every: int | str | None = "60s",
@@ -137,9 +137,6 @@ class SupervisedTrainer:
         merge: bool = False,
         privacy: dict[str, float] | None = None,
     ) -> None:
-        for name, length in (("epochs", epochs), ("steps", steps)):
-            if length is not None and length < 1:
-                raise ValueError(f"{name} must be at least 1, got {length}")
         if precision != "full" and dtype != "float32":
             raise ValueError(f'precision must be "full" with dtype "{dtype}", got {precision!r}')
         if not isinstance(initial, str | torch.nn.Module | None):
@@ -148,8 +145,6 @@ class SupervisedTrainer:
             raise ValueError("merge needs a run of fixed length; remove until")
         check_device(device)
         augment = augment if Augmentation.of(augment).steps else None
-        if not isinstance(local_eval, bool) and local_eval < 1:
-            raise ValueError(f"local_eval must be true, false or a number of nodes, got {local_eval}")
         if checkpoint_every is not None:
             Frequency.of(checkpoint_every)
         self.epochs, self.batch_size, self.steps, self.eval_every = epochs, batch_size, steps, eval_every

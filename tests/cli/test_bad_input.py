@@ -43,7 +43,7 @@ MISTAKES = {
     "bool for a number": (
         config(trainer=FULL_BATCHES | {"steps": True}),
         '"steps"',
-        "trainer.params.steps: expected an integer or null, got true",
+        "trainer.params.steps: expected an integer >= 1 or null, got true",
     ),
     "misspelt class": (
         config(optimizer="torch.optim.SDG"),
@@ -219,7 +219,7 @@ def test_mistakes_in_all_files_at_once_and_sorted(place: Workplace) -> None:
 def test_what_only_building_can_tell_is_told_at_once_and_sorted(place: Workplace) -> None:
     content = config(
         optimizer=with_params(SGD, lr=-1),
-        trainer=FULL_BATCHES | {"steps": 0},
+        trainer=FULL_BATCHES | {"precision": "bf16"},
         seeds=[0, 1, 2],
         **_network(topology="networkx.empty_graph"),
     )
@@ -230,7 +230,7 @@ def test_what_only_building_can_tell_is_told_at_once_and_sorted(place: Workplace
     assert [line.split(": ")[1] for line in lines] == [
         "tasks[0].models[1]",
         "tasks[0].optimizers[0]",
-        "trainer.params.steps",
+        "trainer.params.precision",
         "network.topology",
     ]
 

@@ -11,6 +11,7 @@ import pytest
 import torch
 from pydantic import Field
 
+from gossipsim.models import MLP, Vector
 from gossipsim.spec import build, checked, mismatch, signature_problems
 from gossipsim.spec.annotations import range_of, schema_of
 from gossipsim.spec.ranges import Fraction, Momentum, NonNegative, NonNegativeInt, Positive, PositiveInt
@@ -72,3 +73,11 @@ def test_a_configuration_says_the_same_before_anything_is_built() -> None:
     problems = signature_problems({"class": path, "params": {"weight": 1.5}})
     assert problems == [(("params", "weight"), "expected a number in (0, 1], got 1.5")]
     assert build({"class": path, "params": {"weight": 1}}).weight == 1
+
+
+@pytest.mark.parametrize("numbers", [np.arange, torch.arange, range, lambda *ends: tuple(np.arange(*ends))])
+def test_lists_can_be_arrays_tensors_and_ranges(numbers: Any) -> None:
+    assert [len(p) for p in MLP((4,), 2, numbers(3, 5)).parameters()] == [3, 3, 4, 4, 2, 2]
+    assert Vector(2, numbers(3, 5)).x.tolist() == [3, 4]
+    with pytest.raises(ValueError, match=r"hidden: expected a list, each an integer >= 1, got \[0, 1\]"):
+        MLP((4,), 2, numbers(0, 2))

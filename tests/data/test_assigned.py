@@ -61,7 +61,7 @@ def test_columns_count_along_the_flattened_inputs():
     with pytest.raises(ValueError, match="column 0 has 1 distinct values for 4 nodes"):
         ByColumn(0)(labels, 4, STREAM, images)  # no digit reaches the corner
     assert ByColumn(0)(labels, 1, STREAM, images)[0].equal(torch.arange(len(labels)))
-    with pytest.raises(ValueError, match=r"^column must be at least 0, got -1"):
+    with pytest.raises(ValueError, match=r"^column: expected an integer >= 0, got -1"):
         ByColumn(-1)
 
 

@@ -142,5 +142,5 @@ def test_what_cannot_be_shifted():
     ],
 )
 def test_parameters_out_of_range(build, field):
-    with pytest.raises(ValueError, match=f"^{field} "):
+    with pytest.raises(ValueError, match=f"^{field}[: ]"):
         build()

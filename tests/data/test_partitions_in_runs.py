@@ -65,7 +65,7 @@ def test_what_does_not_fit_is_said_before_anything_runs(tmp_path: Any) -> None:
     for partition, learner, message in [
         (shift, LOGISTIC, r'partition: kind "rotation" turns images .*: use "noise"'),
         ({**BY_COLUMN, "params": {"column": 64}}, DIGITS, "partition: column must be from 0 to 63"),
-        ({**BY_COLUMN, "params": {"column": -1}}, DIGITS, r"partition.params.column: .* at least 0, got -1"),
+        ({**BY_COLUMN, "params": {"column": -1}}, DIGITS, r"partition.params.column: .* >= 0, got -1"),
         ({"class": "gossipsim.data.FromFile", "params": {"path": "none.csv"}}, DIGITS, "partition: path: there is no"),
         ({"class": "gossipsim.data.ClassesPerNode", "params": {"classes_per_node": 1}}, DIGITS, "at least 10 nodes"),
         ({**SHIFT, "params": {**SHIFT["params"], "base": "iid"}}, DIGITS, "base must be a partition"),

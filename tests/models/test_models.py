@@ -87,14 +87,14 @@ def test_vector():
 @pytest.mark.parametrize(
     ("build", "message"),
     [
-        (Vector, "dim must be"),
-        (lambda: Vector(0), "dim must be"),
+        (Vector, "dim is required"),
+        (lambda: Vector(0), "dim: expected an integer >= 1"),
         (lambda: Vector(3, input_shape=(4,)), "dim is 3 but an input of the task has 4"),
         (lambda: Vector(3, init=[1.0, 2.0]), "init must be"),
         (lambda: CNN((5,), 2), "CNN takes images"),
         (lambda: CNN((1, 8, 8), 2, channels=[4]), "channels must be"),
         (lambda: ResNet18((5,), 2), "ResNet18 takes images"),
-        (lambda: MLP((5,), 2, hidden=[0]), "hidden must be"),
+        (lambda: MLP((5,), 2, hidden=[0]), "hidden: expected a list, each an integer >= 1"),
     ],
 )
 def test_parameters_out_of_range(build, message):

@@ -138,7 +138,7 @@ class TestMatrixCompletion:
             ({"rank": 41}, "rank"),
             ({"observed": 1.0}, "observed"),
             ({"noise": -1.0}, "noise"),
-            ({"by": "columns"}, "by must be"),
+            ({"by": "columns"}, "by: expected one of"),
             ({"nodes": 61}, "leave node"),
         ],
     )
@@ -154,5 +154,5 @@ def test_matrix_model():
     with pytest.raises(ValueError, match="entries"):
         model(torch.ones(5, 7))
     for wrong in ({"rows": 0, "columns": 1}, {"rows": 2, "columns": 2, "init": [1.0, 2.0]}):
-        with pytest.raises(ValueError, match=r"rows and columns|init"):
+        with pytest.raises(ValueError, match=r"rows|columns|init"):
             Matrix(**wrong)

@@ -54,7 +54,7 @@ def test_digits():
     assert smaller.test.tensors[0].equal(task.test.tensors[0])
     with pytest.raises(ValueError, match=r"1400 .* exceeds the 1797 available digits"):
         DigitsSupervisedTask(train_size=1400)
-    with pytest.raises(ValueError, match="train_size must be at least 1"):
+    with pytest.raises(ValueError, match="train_size: expected an integer >= 1"):
         DigitsSupervisedTask(train_size=0)
 
 

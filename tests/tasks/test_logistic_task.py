@@ -64,5 +64,5 @@ def test_data_are_seeded():
 
 @pytest.mark.parametrize("params", [{"l2": 0}, {"samples": 0}, {"dim": 0}, {"scale": -1}, {"val_size": -1}])
 def test_parameters_out_of_range(params):
-    with pytest.raises(ValueError, match=f"^{next(iter(params))} "):
+    with pytest.raises(ValueError, match=f"^{next(iter(params))}[: ]"):
         LogisticTask(**params)

@@ -83,7 +83,7 @@ def test_emnist_has_several_sets_in_one_folder(tmp_path: Path) -> None:
     assert task.train.tensors[1][:3].tolist() == [0, 1, 2]
     upright = images.transpose(0, 2, 1)[:, None]
     torch.testing.assert_close(task.train.tensors[0], _normalised(upright, upright))
-    with pytest.raises(ValueError, match="split must be one of balanced, "):
+    with pytest.raises(ValueError, match='split: expected one of "balanced", '):
         EMNISTSupervisedTask(str(tmp_path), "letter")  # type: ignore[arg-type]
 
 

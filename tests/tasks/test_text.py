@@ -131,7 +131,7 @@ def test_gpt_sees_the_past_only(options: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize(
     ("sizes", "message"),
-    [({"width": 12}, "width must be a multiple"), ({"layers": 10**9}, "layers must be at most 1000")],
+    [({"width": 12}, "width must be a multiple"), ({"layers": 10**9}, "layers: expected an integer in .1, 1,000")],
 )
 def test_sizes_of_gpt_that_cannot_be_are_refused(sizes: dict[str, int], message: str) -> None:
     with pytest.raises(ValueError, match=message):
