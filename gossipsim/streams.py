@@ -14,6 +14,7 @@ import hashlib
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -46,15 +47,18 @@ def generator(seed: int, node: int | None, purpose: str, device: torch.device | 
     >>> bool(torch.rand((), generator=a) == torch.rand((), generator=b))
     False
     """
-    entropy = seed_sequence(seed, node, purpose)
     if torch.device(device).type != "cpu":
-        return torch.Generator(device).manual_seed(int(entropy.generate_state(1, np.uint64)[0]))
-    words = entropy.generate_state(_WORDS, np.uint32)
+        return torch.Generator(device).manual_seed(stream_key(seed, node, purpose)[0])
+    return torch.Generator().set_state(_initial_state(seed, node, purpose))
+
+
+@lru_cache(maxsize=256, typed=True)  # every node builds its model from the same stream
+def _initial_state(seed: int, node: int | None, purpose: str) -> torch.Tensor:
+    words = seed_sequence(seed, node, purpose).generate_state(_WORDS, np.uint32)
     words[0] = 1 << 31  # as numpy's MT19937 does: not all bits are zero
-    stream = torch.Generator()
-    state = stream.manual_seed(0).get_state()
+    state = torch.Generator().manual_seed(0).get_state()
     state[_STATE_OFFSET : _STATE_OFFSET + 8 * _WORDS].view(torch.int64)[:] = torch.from_numpy(words.astype(np.int64))
-    return stream.set_state(state)
+    return state
 
 
 def draws(seed: int, purpose: str, index: int) -> np.random.Generator:
@@ -71,6 +75,7 @@ def draws(seed: int, purpose: str, index: int) -> np.random.Generator:
 Integers = np.ndarray[Any, np.dtype[np.uint64]]
 
 
+@lru_cache(maxsize=256, typed=True)
 def stream_key(seed: int, node: int | None, purpose: str) -> tuple[int, int]:
     """Two integers of 64 bits for one (seed, node, purpose)."""
     first, second = seed_sequence(seed, node, purpose).generate_state(2, np.uint64)
@@ -166,6 +171,6 @@ def seeded(seed: int, node: int | None, purpose: str) -> Iterator[None]:
     ...     a == (np.random.rand(), random.random(), float(torch.rand(())))
     True
     """
-    entropy = int(seed_sequence(seed, node, f"{purpose}, elsewhere").generate_state(1, np.uint64)[0])
+    entropy = stream_key(seed, node, f"{purpose}, elsewhere")[0]
     with seeded_elsewhere(entropy), global_stream(generator(seed, node, purpose)):
         yield

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable
+from functools import cache
 from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
@@ -35,10 +36,7 @@ def program(native: Native, itemsize: int, name: str) -> str:
         "ShortIntegers": types.CPointer(types.int32),
         "Floats": types.CPointer(number),
     }
-    options: dict[str, Any] = {"error_model": "numpy", "no_cpython_wrapper": True, "no_cfunc_wrapper": True}
-    if native.contracts:
-        options["fastmath"] = {"contract", "reassoc", "nsz"}
-    found = _compilable(native.function, options, {"LANES": 32 // itemsize, "WIDTH": _Vector(number).width})
+    found = _compilable(native.function, _Vector(number), native.contracts, inlined=False)
     found.compile(types.void(*(kinds[kind] for kind in native.kinds)))
     (result,) = found.overloads.values()
     text: str = result.library.get_llvm_str()
@@ -58,17 +56,20 @@ def _entry(function: str, kinds: list[str], number: str, name: str) -> str:
     return f'\ndefine void @"{name}"(ptr %arguments) {{\n' + "\n".join(lines) + "\n}\n"
 
 
-def _compilable(function: Any, options: dict[str, Any], constants: dict[str, int]) -> Any:
+@cache  # kernels share the functions that they call
+def _compilable(function: Any, vector: _Vector, contracts: bool, *, inlined: bool = True) -> Any:
     """The function as a numba dispatcher, with the functions that it calls inlined."""
     known = {name: function.__globals__.get(name) for name in function.__code__.co_names}
     called = {
-        name: _INTRINSICS[one] if one in _INTRINSICS else _compilable(one, options | {"forceinline": True}, constants)
+        name: _INTRINSICS[one] if one in _INTRINSICS else _compilable(one, vector, contracts)
         for name, one in known.items()
         if isinstance(one, FunctionType)
     }
-    names = function.__globals__ | called | constants
-    alone = FunctionType(function.__code__, names, function.__name__)
-    return numba.njit(**options)(alone)
+    names = function.__globals__ | called | {"LANES": 256 // vector.number.bitwidth, "WIDTH": vector.width}
+    options: dict[str, Any] = {"error_model": "numpy", "no_cpython_wrapper": True, "no_cfunc_wrapper": True}
+    if contracts:
+        options["fastmath"] = {"contract", "reassoc", "nsz"}
+    return numba.njit(forceinline=inlined, **options)(FunctionType(function.__code__, names, function.__name__))
 
 
 class _Vector(types.Type):  # type: ignore[misc]

@@ -135,7 +135,7 @@ class _ImportPath:
     """The folders that configurations have added to ``sys.path``, and the modules loaded before."""
 
     def __init__(self) -> None:
-        self.added: dict[str, frozenset[str]] = {}  # folder -> top-level modules loaded before it was added
+        self.added: dict[str, Mapping[str, object]] = {}  # folder -> modules loaded before it was added
         self.used: Sequence[str] = ()
         self.read: dict[str, tuple[pathlib.Path, int | None]] = {}  # own module -> file, and its time
 
@@ -149,8 +149,7 @@ class _ImportPath:
             if folder in sys.path:
                 sys.path.remove(folder)
             else:
-                loaded = frozenset(name.partition(".")[0] for name in sys.modules)
-                self.added.setdefault(folder, loaded)
+                self.added.setdefault(folder, sys.modules.copy())
             sys.path.insert(0, folder)
         importlib.invalidate_caches()
 
@@ -164,15 +163,11 @@ class _ImportPath:
 
     def _forget(self, folder: str) -> None:
         """Removes a folder and the modules imported from it."""
-        loaded_before = self.added.pop(folder)
+        new = sys.modules.keys() - self.added.pop(folder)
         if folder in sys.path:
             sys.path.remove(folder)
-        ours = {
-            name
-            for name, module in list(sys.modules.items())
-            if "." not in name and name not in loaded_before and _lies_in(module, folder)
-        }
-        for name in [name for name in sys.modules if name.partition(".")[0] in ours]:
+        ours = {name for name in new if "." not in name and _lies_in(sys.modules[name], folder)}
+        for name in [name for name in sys.modules if name.partition(".")[0] in ours] if ours else []:
             del sys.modules[name]
 
 

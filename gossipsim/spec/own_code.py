@@ -26,6 +26,7 @@ from typing import Any
 from gossipsim.spec.locate import import_path
 
 _INSTALLED = {"site-packages", "dist-packages"}
+_LIBRARIES = Path(__file__).parents[1], Path(sysconfig.get_path("stdlib"))
 _DYNAMIC = {"globals", "vars", "eval", "exec", "__import__", "import_module", "modules"}
 """Names through which code can use any definition of its module."""
 
@@ -111,14 +112,11 @@ class OwnCode:
             if place in needed:
                 continue
             needed.add(place)
-            statement = source.statements[place]
-            used = {node.id for node in ast.walk(statement) if isinstance(node, ast.Name)}
-            dynamic = used | {node.attr for node in ast.walk(statement) if isinstance(node, ast.Attribute)}
-            waiting += source.places(None if dynamic & _DYNAMIC else used & source.defined.keys())
-            for imported in ast.walk(statement):
-                if isinstance(imported, ast.Import | ast.ImportFrom):
-                    for path in self._imported(module, imported):
-                        self._need(path)
+            names, imports = _uses(source.statements[place])
+            waiting += source.places(None if names is None else names & source.defined.keys())
+            for imported in imports:
+                for path in self._imported(module, imported):
+                    self._need(path)
 
     def _imported(self, module: str, statement: ast.Import | ast.ImportFrom) -> list[str]:
         """The dotted paths that an import in an own module names."""
@@ -178,7 +176,21 @@ class _Source:
         """The SHA-256 of some statements, or of the file for a compiled module."""
         if not self._readable:
             return hashlib.sha256(self._content).hexdigest()
-        return hashlib.sha256(repr([_plain(self.statements[place]) for place in sorted(places)]).encode()).hexdigest()
+        return _digest(*(self.statements[place] for place in sorted(places)))
+
+
+@lru_cache(maxsize=4096)
+def _uses(statement: ast.stmt) -> tuple[set[str] | None, list[ast.Import | ast.ImportFrom]]:
+    """The names that a statement uses, None if it can use any; and its imports."""
+    nodes = list(ast.walk(statement))
+    names = {node.id for node in nodes if isinstance(node, ast.Name)}
+    dynamic = _DYNAMIC & (names | {node.attr for node in nodes if isinstance(node, ast.Attribute)})
+    return None if dynamic else names, [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
+
+
+@lru_cache(maxsize=256)
+def _digest(*statements: ast.stmt) -> str:
+    return hashlib.sha256(repr(_plain(list(statements))).encode()).hexdigest()
 
 
 def _acts(statement: ast.stmt) -> bool:
@@ -249,9 +261,7 @@ def _origin(module: str) -> Path | None:
 
 def _is_own(file: Path, folders: Iterable[Path]) -> bool:
     """Whether a file is the user's own source code."""
-    here = Path(__file__).parents[1]
-    standard = Path(sysconfig.get_path("stdlib"))
-    if _INSTALLED & set(file.parts) or file.is_relative_to(here) or file.is_relative_to(standard):
+    if _INSTALLED & set(file.parts) or any(map(file.is_relative_to, _LIBRARIES)):
         return False
     return any(file.is_relative_to(folder) for folder in folders)
 

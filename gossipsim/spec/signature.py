@@ -188,6 +188,13 @@ def _parameters(target: Any) -> Mapping[str, inspect.Parameter]:
 
 
 def _read(target: Any, leading: int) -> Accepted | None:
+    """Signatures of built-in parts are read once; those of users can change in a notebook."""
+    built_in = inspect.isclass(target) and str(target.__module__).startswith(("gossipsim.", "torch."))
+    return (_signature if built_in else _signature.__wrapped__)(target, leading)
+
+
+@functools.lru_cache(maxsize=256)
+def _signature(target: Any, leading: int) -> Accepted | None:
     try:
         parameters = list(parameters_of(target).values())
     except (TypeError, ValueError):

@@ -252,13 +252,12 @@ def stability_limit(characteristic: Characteristic, eigenvalues: Sequence[float]
     Infinite if eta h = 1000 is still stable, 0 if no step size is.
     """
     tried = np.geomspace(0.01, 1000, 400)
-    stable = [convergence_rate(characteristic, eigenvalues, a) < 1 for a in tried]
-    if not any(stable):
+    stable = enumerate(convergence_rate(characteristic, eigenvalues, a) < 1 for a in tried)
+    if not any(is_stable for _, is_stable in stable):  # stops at the first stable one
         return 0.0
-    first = stable.index(True)
-    if all(stable[first:]):
+    end = next((k for k, is_stable in stable if not is_stable), None)
+    if end is None:
         return math.inf
-    end = stable.index(False, first)
     low, high = tried[end - 1], tried[end]
     while high - low > 1e-9 * high:
         middle = (low + high) / 2
