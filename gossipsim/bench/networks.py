@@ -68,6 +68,7 @@ def networks(repeats: int, cases: Sequence[Case] = CASES) -> Figures:
             MOMENTUM,
             batch_size=case.batch,
             log_every=case.steps,
+            log={"nodes": case.steps},  # a run has about 100 snapshots, which here would be one per step
         )
         runs = {variant: cpu(make(**VARIANTS[variant])) for variant in case.goals if has_bf16 or "bf16" not in variant}
         found = Interleaved(runs | {"plain": partial(PlainLoop(make()).step_seconds, case.steps)}, repeats)

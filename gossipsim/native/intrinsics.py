@@ -23,7 +23,7 @@ def registers(like: Any) -> Any:
 
 
 def vectors(like: Any) -> Any:
-    """Like :func:`registers`, for 16 vectors."""
+    """Like :func:`registers`, for 36 vectors."""
     raise _not_compiled()
 
 

@@ -139,7 +139,7 @@ def _registers(_: Any, like: Any) -> Any:
 @_implementation
 def _vectors(_: Any, like: Any) -> Any:
     vector = _Vector(like.dtype)
-    return _emits(types.CPointer(vector)(like), lambda builder, _: cgutils.alloca_once(builder, vector.llvm, size=16))
+    return _emits(types.CPointer(vector)(like), lambda builder, _: cgutils.alloca_once(builder, vector.llvm, size=36))
 
 
 @_implementation

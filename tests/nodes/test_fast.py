@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -55,6 +56,11 @@ class Residual(nn.Module):
 
     def forward(self, x):
         return self.head(functional.avg_pool2d(self.block(x) + x, 4).view(len(x), -1))
+
+
+def normalized() -> nn.Module:
+    convolutions = nn.Conv2d(1, 16, 1), nn.BatchNorm2d(16), nn.Conv2d(16, 16, 3, padding=1), nn.ReLU(inplace=True)
+    return nn.Sequential(*convolutions, nn.Flatten(), nn.Linear(1024, 10))
 
 
 def layers() -> nn.Module:
@@ -358,3 +364,32 @@ def test_faster_kernels(layer, shape, dtype, rounding):
     ours, theirs = ([y, *torch.autograd.grad(y, [x, *module.parameters()], slopes)] for y in (found, expected))
     for a, b in zip(ours, theirs, strict=True):
         assert (a - b).norm() <= rounding * b.norm()
+
+
+@pytest.mark.parametrize("shape", [(19, 16, 7, 8), (2, 48, 30, 41), (17, 128, 8, 7)])
+@pytest.mark.parametrize(
+    ("dtype", "rounding"), [(torch.float32, 5e-6), pytest.param(torch.float64, 1e-14, marks=pytest.mark.slow)]
+)
+def test_winograd_convolutions_and_their_first_two_derivatives(shape, dtype, rounding):
+    """The shapes have incomplete tiles, an incomplete group of images, and rows with gaps."""
+    torch.manual_seed(0)
+    module, images = nn.Conv2d(shape[1], 32, 3, padding=1), torch.randn(shape)
+
+    def results(context, dtype):
+        x, weights = images.to(dtype, copy=True).requires_grad_(), list(module.to(dtype).parameters())
+        with context:
+            y = module(x)
+        first = torch.autograd.grad(y.square().sum(), [x, *weights], retain_graph=True)
+        again = torch.autograd.grad(y.square().sum(), [x, *weights], create_graph=True)
+        return [y, *first, *torch.autograd.grad(sum(g.square().sum() for g in again), [x, *weights])]
+
+    ours, theirs = results(FasterKernels(), dtype), results(nullcontext(), torch.float64)
+    assert ours[0].grad_fn.next_functions[0][0].name() == "_ConvolutionBackward"
+    for a, b in zip(ours, theirs, strict=True):
+        assert (a - b).norm() <= rounding * b.norm()
+
+
+def test_the_laws_hold_with_winograd_convolutions():
+    config = _config(f"{MODULE}.normalized", nodes=3, steps=4, batch_size=19)
+    testing.layout(config, (1, 2))
+    testing.resume(config)

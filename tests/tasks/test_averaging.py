@@ -45,5 +45,5 @@ def test_the_mean_of_the_vectors_is_kept(tmp_path: Path) -> None:
 
 
 def test_a_word_that_is_no_start_is_refused() -> None:
-    with pytest.raises(ValueError, match='init: expected a number or a list.*"normal"'):
+    with pytest.raises(ValueError, match=r'init: expected a number or a list.*"normal"'):
         gossipsim.models.Vector(3, init="uniform")

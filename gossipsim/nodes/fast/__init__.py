@@ -7,7 +7,7 @@ Small networks whose layers follow one another become machine code:
     network    replays these calls for each node
     engine     connects them to the nodes, and appends the calls of the optimizer
 
-Other convolutional networks keep autograd, with the faster kernels of `convolutional` and `group_norm`.
+Other convolutional networks keep autograd, with the faster kernels of `convolutional`, `winograd` and `group_norm`.
 """
 
 from gossipsim.nodes.fast.convolutional import ConvolutionalLoop, convolutional_obstacle

@@ -1,7 +1,7 @@
 """The engine "fast" for convolutional networks of any structure: the loop, with faster kernels under autograd.
 
-The model is not changed. While it runs, images are in channels_last, group normalization has a compiled kernel, and
-convolutions of tiny images with many channels are matrix products.
+The model is not changed. While it runs, images are in channels_last, group normalization has a compiled kernel, most
+3 x 3 convolutions use Winograd's algorithm, and those of tiny images with many channels are matrix products.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from torch.nn.modules.utils import _pair as pair
 from torch.overrides import TorchFunctionMode
 
 from gossipsim.nodes.fast.group_norm import group_norm
+from gossipsim.nodes.fast.winograd import winograd_applies, winograd_convolution
 from gossipsim.nodes.gradient_check import failed_trial, trial_batch, trial_model
 from gossipsim.nodes.layout import trainable
 from gossipsim.nodes.loop_engine import Loop
@@ -57,6 +58,8 @@ def _convolution(
         plain = groups == 1 and pair(dilation) == (1, 1) and not isinstance(padding, str)
         if plain and x.shape[1] >= WIDE and x.shape[2:].numel() <= TINY * steps[0] * steps[1]:
             return _as_product(x, weight, bias, steps, pair(padding))
+        if plain and steps == pair(padding) == (1, 1) and winograd_applies(x, weight):
+            return winograd_convolution(x, weight, bias)
     return functional.conv2d(x, weight, bias, stride, padding, dilation, groups)
 
 

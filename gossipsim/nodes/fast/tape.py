@@ -116,7 +116,7 @@ class Tape:
         shape = a.rows.size, a.columns.size, b.columns.size
         fitting = CACHE_BYTES // (max(shape[1], 1) * self.width * self.dtype.itemsize)
         start = kernels.OUTPUT if adds else kernels.ZERO if bias is None else kernels.BIAS
-        self.add(kernels.product, *shape, max(fitting // 3, 2) * 3, *a, *b, *out, start, bias or ROW)
+        self.add(kernels.product, *shape, max(fitting // 3, 2) * 3, *a, *b, *out, start, bias or out.address)
         self.products += math.prod(shape) * self.width
 
     def cover(self, count: int) -> Offsets:
