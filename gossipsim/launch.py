@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from gossipsim.results import Results
     from gossipsim.world import Transport
 
+_FEW_RANKS = 4
+
 Planned = tuple["Plan", list[str]]
 """What :func:`make_plan` returns: the plan, and warnings."""
 
@@ -167,10 +169,14 @@ def launch(
         return finished
     from gossipsim.execution import Local
 
-    # Imported once here, not in every forked rank: by autograd, and by the first optimizer unless that is deferred.
-    import_module("torch.fx.experimental.symbolic_shapes" if options.owns_process else "torch._dynamo")
+    executor = Local(options.processes, options.jobs)
+    # Imported once here, not in every forked rank: by the first optimizer unless that is deferred, and by some engines.
+    if not options.owns_process:
+        import_module("torch._dynamo")
+    elif len(plan.runs) > 1 or executor.count(plan.runs[0]) > _FEW_RANKS:
+        import_module("torch.fx.experimental.symbolic_shapes")
     with _opened(plan, options) as (experiment, pending):
-        return _execute(experiment, pending, warnings, Local(options.processes, options.jobs), options, console)
+        return _execute(experiment, pending, warnings, executor, options, console)
 
 
 def _finished(plan: Plan, console: Console) -> Results | None:

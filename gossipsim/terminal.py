@@ -33,6 +33,8 @@ NEEDS_UNIX = (
 
 def call(app: typer.Typer) -> None:
     """Runs a program. After an interrupt, it exits at once, without waiting for torch to shut down."""
+    # Idle threads of OpenBLAS would spin for 2^28 cycles after every start and fork.
+    os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
     atexit.register(_skip_final_collections)
     _open_streams()
     output, errors = Output(sys.stdout), Output(sys.stderr)

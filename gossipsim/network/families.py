@@ -14,9 +14,8 @@ import math
 
 import networkx as nx
 import numpy as np
+import scipy  # loads subpackages on first use
 from scipy.sparse.csgraph import minimum_spanning_tree
-from scipy.spatial import KDTree
-from scipy.spatial.distance import pdist, squareform
 
 from gossipsim.network.edges import read_edges
 from gossipsim.network.topologies import DiGraph, Graph, check_size, directed, undirected
@@ -113,9 +112,11 @@ def geometric(n: int, radius: float | None = None, seed: int = 0) -> Graph:
     if not radius > 0:
         raise ValueError(f"geometric: radius must be positive, got {radius!r}")
     points = np.random.default_rng(seed).random((n, 2))
-    graph = undirected(n, sorted(KDTree(points).query_pairs(radius)))
+    graph = undirected(n, sorted(scipy.spatial.KDTree(points).query_pairs(radius)))
     if not nx.is_connected(graph):
-        needed = float(minimum_spanning_tree(squareform(pdist(points))).max())
+        needed = float(
+            minimum_spanning_tree(scipy.spatial.distance.squareform(scipy.spatial.distance.pdist(points))).max()
+        )
         raise ValueError(
             f"geometric: {n} nodes drawn with seed {seed} are not connected at radius {radius:.6g}; "
             f"take a radius of at least {math.ceil(needed * 1e4) / 1e4:.4f}, or another seed"

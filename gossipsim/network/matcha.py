@@ -30,11 +30,10 @@ from typing import Any, TypeVar
 
 import numpy as np
 import numpy.typing as npt
+import scipy  # loads subpackages on first use
 from scipy import sparse
 from scipy.linalg import eigh, eigvalsh  # numpy's own threads would wait for those of scipy's optimizer
-from scipy.optimize import LinearConstraint, minimize, minimize_scalar
 from scipy.sparse.linalg import LinearOperator, lobpcg, splu
-from scipy.special import logsumexp, softmax
 
 from gossipsim.network.pairwise import base_graph
 from gossipsim.network.spectrum import DENSE_LIMIT, Matrix, as_matrix, bandwidth
@@ -236,19 +235,19 @@ def _smoothed(eigenvalues: Callable[[_Dense], _Eigenvalues], count: int, budget:
 
     def loss(p: _Dense, mu: float) -> tuple[float, _Dense]:
         lambdas, slopes = eigenvalues(p)
-        value = mu * (logsumexp(-lambdas / mu) + (p * p).sum())
-        return float(value), 2 * mu * p - slopes(softmax(-lambdas / mu))
+        value = mu * (scipy.special.logsumexp(-lambdas / mu) + (p * p).sum())
+        return float(value), 2 * mu * p - slopes(scipy.special.softmax(-lambdas / mu))
 
     options: Any = {
         "jac": True,
         "method": "SLSQP",
         "bounds": [(0, 1)] * count,
-        "constraints": LinearConstraint(np.ones((1, count)), budget * count, budget * count),
+        "constraints": scipy.optimize.LinearConstraint(np.ones((1, count)), budget * count, budget * count),
         "options": {"maxiter": 300, "ftol": 1e-12},
     }
     p = np.full(count, budget)
     for mu in _SMOOTHING:
-        p = minimize(loss, p, args=(mu,), **options).x
+        p = scipy.optimize.minimize(loss, p, args=(mu,), **options).x
     return p
 
 
@@ -289,7 +288,7 @@ def _edge_weight_of_large(n: int, matchings: list[list[_Edge]], p: _Dense) -> tu
 
 
 def _least(function: Callable[[float], float], bound: float) -> float:
-    best: Any = minimize_scalar(function, bounds=(0, bound), method="bounded", options={"xatol": 1e-9})
+    best: Any = scipy.optimize.minimize_scalar(function, bounds=(0, bound), method="bounded", options={"xatol": 1e-9})
     return float(best.x)
 
 

@@ -13,8 +13,6 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Literal, get_args
 
-from gossipsim.results import write_text
-
 Part = Literal["strategy", "optimizer", "task", "topology", "partition"]
 Kind = Literal["experiment", Part]
 KINDS: tuple[str, ...] = get_args(Part)
@@ -76,6 +74,8 @@ def write_starting_files(kind: str, name: str, folder: Path, *, force: bool = Fa
     Raises:
         FileExistsError: naming existing files, unless `force`.
     """
+    from gossipsim.results import write_text  # `--help` needs neither numpy nor pydantic
+
     texts = {folder / target: text for target, text in starting_files(kind, name).items()}
     there = [str(path) for path in texts if path.exists()]
     if there and not force:

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 import numpy as np
+import scipy  # loads subpackages on first use
 import torch
 from numpy.typing import NDArray
-from scipy import optimize
 from torch import Tensor
 
 from gossipsim.optim.constraints.base import ConstraintSet, as_matrix, excess
@@ -79,7 +79,7 @@ class Birkhoff(ConstraintSet):
 
 def _assignment(cost: Tensor) -> tuple[Tensor, Tensor]:
     """Rows and columns of the permutation of least cost."""
-    rows, columns = optimize.linear_sum_assignment(cost.detach().double().cpu().numpy())
+    rows, columns = scipy.optimize.linear_sum_assignment(cost.detach().double().cpu().numpy())
     return torch.from_numpy(rows), torch.from_numpy(columns)
 
 

@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 import numpy as np
+import scipy  # loads subpackages on first use
 import torch
 from numpy.typing import NDArray
-from scipy import optimize
 from torch import Tensor
 
 from gossipsim.optim.constraints.base import NormBall, VectorSet, entries_like, excess, freeze_entries
@@ -233,7 +233,7 @@ def _first(vectors: Tensor) -> Tensor:
 
 def _pooled(values: Array) -> Any:
     """The closest non-increasing vector `x`, and its `blocks` of equal entries."""
-    return optimize.isotonic_regression(values, increasing=False)
+    return scipy.optimize.isotonic_regression(values, increasing=False)
 
 
 def _ordered_ball(largest: Array, weights: Array) -> Array:

@@ -13,8 +13,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+import scipy  # loads subpackages on first use
 import torch
-from scipy import optimize
 from torch import Tensor
 
 ROUNDINGS = 4
@@ -107,4 +107,4 @@ def multiplier(residual: Callable[[float], float], low: float, high: float) -> f
     at_low, at_high = residual(low), residual(high)
     if at_low * at_high >= 0:
         return low if abs(at_low) <= abs(at_high) else high
-    return float(optimize.brentq(residual, low, high, xtol=1e-300, rtol=1e-15, maxiter=500))
+    return float(scipy.optimize.brentq(residual, low, high, xtol=1e-300, rtol=1e-15, maxiter=500))
