@@ -21,7 +21,13 @@ ROUNDING = {torch.float32: 1e-4, torch.float64: 1e-10}
 
 
 def trial_model(recipe: Recipe) -> nn.Module:
-    """A model that is the same for all seeds, which share the results of trials."""
+    """A model that is the same for all seeds, which share the results of trials.
+
+    Models with frozen parameters are an exception: another copy of them would double the memory of the run.
+    """
+    model = recipe.initial_model(0)
+    if recipe.seed == 0 or not all(p.requires_grad for p in model.parameters()):
+        return model
     return Recipe(recipe.model, recipe.optimizer, seed=0).initial_model(0)
 
 

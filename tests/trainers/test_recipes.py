@@ -2,6 +2,8 @@
 
 import hashlib
 import pickle
+from dataclasses import replace
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -114,6 +116,14 @@ def test_frozen_parameters_stay_shared(model):
     models = [nodes.template, *(node.model for node in nodes)]
     places = {torch._C._data_address(p) for one in models for p in one.parameters() if not p.requires_grad}
     assert len(places) == len(nodes.layout.frozen)
+
+
+def test_nodes_and_trials_of_engines_build_one_base_model():
+    parts = Parts(plan(small(LORA) | {"seeds": [3]}).runs[0])
+    build = mock.Mock(wraps=parts.model)
+    recipe = replace(parts.recipe(), model=build, findings={})
+    Nodes(World(parts.count), parts.task, recipe, parts.shards, parts.task.train.tensors)
+    assert build.call_count == 1
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,6 @@ The model is not changed. While it runs, images are in channels_last, group norm
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable
 from typing import Any
 
@@ -103,7 +102,7 @@ def convolutional_obstacle(recipe: Recipe, task: Any, train: tuple[Tensor, Tenso
     if not any(isinstance(module, nn.Conv2d) for module in model.modules()):
         return "it has no convolutions"
     try:
-        twin, (inputs, targets) = copy.deepcopy(model), trial_batch(recipe, task, train)
+        twin, (inputs, targets) = trial_model(recipe), trial_batch(recipe, task, train)
         with seeded(0, None, "trial"), torch.no_grad():
             expected = loss_fn(twin(inputs), targets)
         with seeded(0, None, "trial"), FasterKernels():
