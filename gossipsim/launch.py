@@ -311,7 +311,7 @@ def _execute(
         raise KeyboardInterrupt(f"{done}; to resume, run: {_resuming(sys.argv)}") from None
     finally:
         results = experiment.finish(failures.by_directory)
-        page = _make_report(results, console, full=options.report and finished)
+        page = _make_report(results, console, full=options.report and finished, plots=options.plots)
     return replace(results, report=page)
 
 
@@ -321,7 +321,7 @@ def _resuming(command: list[str]) -> str:
 
 
 @_fewer_collections()
-def _make_report(results: Results, console: Console, *, full: bool) -> Path | None:
+def _make_report(results: Results, console: Console, *, full: bool, plots: bool) -> Path | None:
     """Writes README.md and, if `full`, report.html, whose path is returned.
 
     An error is printed and not raised: the results are complete, and `gossipsim report` can be run again.
@@ -330,7 +330,7 @@ def _make_report(results: Results, console: Console, *, full: bool) -> Path | No
         from gossipsim.report import build, write_readme
 
         write_readme(results)
-        return build(results) if full else None
+        return build(results, figures=plots) if full else None
     except Exception as error:
         reason = f"{type(error).__name__}: {in_one_line(error)}{in_the_way(error)}"
         warning = f"warning: the report failed ({reason}); try again with `gossipsim report {results.directory}`"

@@ -17,6 +17,7 @@ class Options:
     Attributes:
         reuse: Whether to return the results of a finished experiment instead of running it again.
         owns_process: Whether the process runs only this command, so that it may defer the import of torch's compiler.
+        plots: Whether the report comes with PNG and PDF files.
     """
 
     config: str | Path | Mapping[str, Any]
@@ -32,6 +33,7 @@ class Options:
     track: Sequence[str] = ()
     allow: Sequence[str] = ()
     owns_process: bool = False
+    plots: bool = True
 
 
 _DIGITS = 20

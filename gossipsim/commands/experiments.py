@@ -70,6 +70,9 @@ def run(
         ),
     ] = None,
     allow: Allow = None,
+    no_plots: Annotated[
+        bool, typer.Option("--no-plots", help="Skip the PNG and PDF files. `gossipsim report` draws them later.")
+    ] = False,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Check the config and list its runs without running them.")
     ] = False,
@@ -104,6 +107,7 @@ def run(
             track=parse_track(track or [], speaks=speaks()),
             allow=parse_allow(allow or []),
             owns_process=True,
+            plots=not no_plots,
         )
     except ValueError as error:
         refuse(str(error))

@@ -21,13 +21,14 @@ def plots(source: Path | str | Results) -> list[Path]:
     return [plot.png for plot in draw(results, Provenance.of(results))]
 
 
-def build(source: Path | str | Results) -> Path:
+def build(source: Path | str | Results, *, figures: bool = True) -> Path:
     """Draws ``plots/``, writes ``tables/`` and the self-contained ``report.html`` of an experiment.
 
-    `source` is an experiment directory, a workflow (its newest experiment is taken) or loaded results.
+    `source` is an experiment directory, a workflow (its newest experiment is taken) or loaded results. Without
+    `figures`, ``plots/`` is skipped; the page draws its curves and graphs itself.
 
     Returns:
-        The path of the latter.
+        The path of the page.
 
     Raises:
         FileNotFoundError: when there is no experiment.
@@ -40,5 +41,5 @@ def build(source: Path | str | Results) -> Path:
     provenance = Provenance.of(results)
     write(results)
     page = results.directory / "report.html"
-    write_text(page, render(results, draw(results, provenance), provenance))
+    write_text(page, render(results, draw(results, provenance) if figures else [], provenance))
     return page

@@ -93,7 +93,7 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Workplace
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     monkeypatch.setattr(
-        gossipsim.report, "build", lambda results: results.directory / "report.html"
+        gossipsim.report, "build", lambda results, **_: results.directory / "report.html"
     )  # 2 s of plots per experiment
     before = list(sys.path)
     yield Workplace(tmp_path)

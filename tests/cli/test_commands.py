@@ -100,15 +100,18 @@ def test_doctor(place: Workplace) -> None:
 
 
 def test_report_rebuilds_from_files(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
-    place.run(config())
     monkeypatch.undo()
     monkeypatch.chdir(place.folder)
+    assert place.run(config(), "--no-plots").code == 0
+    assert "suboptimality" in (place.folder / "wf/exp_0001/report.html").read_text()
+    assert not list(place.folder.rglob("*.pdf"))
     (place.folder / "wf/exp_0001/results.csv").unlink()
     outcome = place.call("report", "wf")
     assert outcome.code == 0
     page = place.folder / "wf/exp_0001/report.html"
     assert outcome.out.strip() == "report: wf/exp_0001/report.html"
     assert page.read_text().lstrip().lower().startswith("<!doctype html")
+    assert list(place.folder.rglob("suboptimality.pdf"))
     assert (place.folder / "wf/exp_0001/results.csv").is_file()
 
 

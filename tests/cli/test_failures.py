@@ -146,7 +146,7 @@ def test_ranks_that_cannot_be_started(place: Workplace, monkeypatch: pytest.Monk
 def test_a_report_that_cannot_be_made_does_not_spoil_the_results(
     place: Workplace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(directory: Path) -> None:
+    def refuse(directory: Path, **_: object) -> None:
         raise OSError(f"no font for {directory}")
 
     monkeypatch.setattr("gossipsim.report.build", refuse)

@@ -289,7 +289,7 @@ class TestStopping:
 def test_an_experiment_whose_report_was_cut_short_is_gone_on_with(
     place: Workplace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def stop(results: Results) -> None:
+    def stop(results: Results, **_: object) -> None:
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patched:
@@ -297,7 +297,7 @@ def test_an_experiment_whose_report_was_cut_short_is_gone_on_with(
         assert place.run(config()).code == 130
     first, made = place.folder / "wf" / "exp_0001", list[Results]()
     written = (first / "results.csv").read_bytes()
-    monkeypatch.setattr("gossipsim.report.build", lambda results: made.append(results) or results.directory)
+    monkeypatch.setattr("gossipsim.report.build", lambda results, **_: made.append(results) or results.directory)
     assert place.run(config()).code == 0
     assert [results.directory.name for results in made] == ["exp_0001"]
     assert (first / "results.csv").read_bytes() == written

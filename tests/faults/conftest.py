@@ -106,7 +106,7 @@ class Scene:
             signal.signal(signal.SIGINT, signal.default_int_handler)
             os.environ.update(environment)
             os.chdir(self.folder)
-            gossipsim.report.build = lambda directory: directory  # type: ignore[assignment]
+            gossipsim.report.build = lambda directory, **_: directory  # type: ignore[assignment]
             main(mode)
             code = 0
         except SystemExit as end:

@@ -82,7 +82,7 @@ QUICK = {"LocalThenGossip", "CHOCO, top-k", f"{MLP}, auto", f"{MLP}, loop", "Muo
 
 @pytest.fixture(autouse=True)
 def _no_report(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gossipsim.report, "build", lambda results: results.directory)
+    monkeypatch.setattr(gossipsim.report, "build", lambda results, **_: results.directory)
 
 
 @pytest.fixture

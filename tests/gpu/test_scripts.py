@@ -25,7 +25,7 @@ pytestmark = pytest.mark.usefixtures("no_report")
 
 @pytest.fixture
 def no_report(monkeypatch, tmp_path):
-    monkeypatch.setattr("gossipsim.report.build", lambda results: results.directory)
+    monkeypatch.setattr("gossipsim.report.build", lambda results, **_: results.directory)
     monkeypatch.chdir(tmp_path)
 
 

@@ -42,7 +42,7 @@ def call(*arguments: str) -> tuple[int, str, str]:
 @pytest.fixture
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(gossipsim.report, "build", lambda directory: directory)  # seconds of plots per experiment
+    monkeypatch.setattr(gossipsim.report, "build", lambda directory, **_: directory)  # seconds of plots per experiment
     return tmp_path
 
 
