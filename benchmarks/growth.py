@@ -1,7 +1,7 @@
 """Time and memory of jobs of 1, 3 and 10 times the size, and how they grow.
 
     python benchmarks/growth.py
-    python benchmarks/growth.py "plan runs" "certify MATCHA"
+    python benchmarks/growth.py "plan runs" "analyze MATCHA"
 
 Each job runs in a process of its own. The last column is b of time ~ size^b, fitted to the three sizes; 1 is linear.
 
@@ -85,7 +85,7 @@ def train_nodes(nodes: int, folder: Path) -> Iterator[None]:
     gossipsim.run(experiment(nodes=nodes, topology="random_regular", steps=20), workflow=folder)
 
 
-def deal_samples(samples: int, folder: Path) -> Iterator[None]:
+def partition_samples(samples: int, folder: Path) -> Iterator[None]:
     import torch
 
     from gossipsim.data import Dirichlet
@@ -94,7 +94,7 @@ def deal_samples(samples: int, folder: Path) -> Iterator[None]:
     Dirichlet(0.5)(torch.arange(samples) % 10, 100, torch.Generator().manual_seed(0))
 
 
-def certify(name: str) -> Job:
+def analyze(name: str) -> Job:
     def job(nodes: int, folder: Path) -> Iterator[int]:
         from gossipsim import network
 
@@ -105,7 +105,7 @@ def certify(name: str) -> Job:
     return job
 
 
-def certify_dense(degree: int, folder: Path) -> Iterator[int]:
+def analyze_dense(degree: int, folder: Path) -> Iterator[int]:
     from gossipsim import network
 
     graph = network.random_regular(10_000, degree)
@@ -113,7 +113,7 @@ def certify_dense(degree: int, folder: Path) -> Iterator[int]:
     network.Network(10_000, graph).certificate()
 
 
-def certify_matcha(nodes: int, folder: Path) -> Iterator[int]:
+def analyze_matcha(nodes: int, folder: Path) -> Iterator[int]:
     from gossipsim import network
 
     graph = network.random_regular(nodes)
@@ -127,11 +127,11 @@ JOBS: dict[str, tuple[int, Job]] = {
     "report runs": (30, report_runs),
     "read records": (2000, read_records),
     "train nodes": (1000, train_nodes),
-    "deal samples": (300_000, deal_samples),
-    "certify ring": (10_000, certify("ring")),
-    "certify dense": (4, certify_dense),
-    "certify exponential": (10_000, certify("exponential")),
-    "certify MATCHA": (1000, certify_matcha),
+    "partition samples": (300_000, partition_samples),
+    "analyze ring": (10_000, analyze("ring")),
+    "analyze dense": (4, analyze_dense),
+    "analyze exponential": (10_000, analyze("exponential")),
+    "analyze MATCHA": (1000, analyze_matcha),
 }
 
 

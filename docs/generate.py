@@ -314,7 +314,8 @@ def _params(part: Any) -> Iterator[str]:
         default = "required" if name in required else f"`{json.dumps(each['default'])}`" if "default" in each else ""
         default = "filled in" if name in part.offered and not default else default
         shared = RADIUS if (part.kind, name) == ("constraint", "radius") else SHARED.get(name, "")
-        yield f"| `{name}` | {_type(each)} | {default} | {_cell(each.get('description', shared))} |"
+        text = re.sub(r"^(a|[a-z]{3,})(?= )", lambda word: word[0].capitalize(), each.get("description", shared))
+        yield f"| `{name}` | {_type(each)} | {default} | {_cell(text)} |"
 
 
 def _cell(text: str) -> str:

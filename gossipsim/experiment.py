@@ -370,8 +370,8 @@ class Experiment:
     def _describe(self, command: Sequence[str] | None) -> None:
         before = [one.directory for one in self._stored]
         listed = listing(self.plan, self.key, self._gathered, self.directory, before)
-        adds, anew = bool(self._gathered.others), bool(self.pending())
-        about = origin(self.directory, environment(command, self.plan.search_paths), anew=anew, adds=adds)
+        adds, pending = bool(self._gathered.others), bool(self.pending())
+        about = origin(self.directory, environment(command, self.plan.search_paths), pending=pending, adds=adds)
         if adds:
             keep_configuration(self.directory, self.plan.document)
         keep_code(self.directory, self.plan.own_files)

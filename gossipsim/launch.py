@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 _FEW_RANKS = 4
 
 Planned = tuple["Plan", list[str]]
-"""What :func:`make_plan` returns: the plan, and warnings."""
+"""The result of :func:`make_plan`: the plan, and warnings."""
 
 
 def run(

@@ -62,9 +62,9 @@ def _initial_state(seed: int, node: int | None, purpose: str) -> torch.Tensor:
 
 
 def draws(seed: int, purpose: str, index: int) -> np.random.Generator:
-    """What all nodes draw together in event number `index`: a function of its arguments, without a state to keep.
+    """The random numbers that all nodes share in event number `index`. They depend only on the arguments.
 
-    For what happens to the network and to who takes part in a round: every process draws the same.
+    They decide link failures and participation, identically on every process.
 
     >>> float(draws(0, "links", 7).random()) == float(draws(0, "links", 7).random())
     True
@@ -88,7 +88,7 @@ def orders(keys: Integers, passes: np.ndarray[Any, Any], m: int) -> np.ndarray[A
     Sorts m numbers of the stream's own SplitMix64 generator, of which the pass sets the start.
 
     Args:
-        keys: what :func:`stream_key` gives, (n, 2). passes: non-negative integers, (n,).
+        keys: results of :func:`stream_key`, (n, 2). passes: non-negative integers, (n,).
 
     Source: Steele, Lea and Flood, "Fast Splittable Pseudorandom Number Generators", OOPSLA 2014.
     """

@@ -124,7 +124,7 @@ def derived(choice: Mapping[Path, Any], sections: Mapping[str, Any]) -> tuple[di
 
     Args:
         choice: {("grid" | "zip", dotted path, position in its list): value}.
-        sections: of the experiment, for what the params take.
+        sections: Sections of the experiment, which determine the types of the params.
     """
     swept = {str(path): value for (_, path, *_), value in choice.items()}
     found, problems = dict[Path, Any](), list[Problem]()
@@ -147,7 +147,7 @@ def with_length(optimizer: Any, cell: Swept, length: Mapping[str, int]) -> tuple
 
     Args:
         cell: swept values of the run.
-        length: of the run, by the names in :data:`LENGTHS`.
+        length: Length of the run, by the names in :data:`LENGTHS`.
     """
     wrong: list[Problem] = []
     own = {name: number for name, number in length.items() if not _is_swept(name, cell)}

@@ -44,7 +44,7 @@ class Source:
     lines: dict[Path, int] = field(default_factory=dict)
     problems: list[tuple[int | None, Path, str]] = field(default_factory=list)
     broken: set[Path] = field(default_factory=set)  # values that were reported here and are null now
-    readable: bool = True  # False where no value could be read at all
+    readable: bool = True  # False if no value could be read at all
 
 
 class _UnreadableError(Exception):

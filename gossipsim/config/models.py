@@ -275,7 +275,7 @@ class Axis(Strict):
 class Line(Strict):
     """One line of a figure: its runs, name and color."""
 
-    where: Where = Field(description="Selects runs, as that of a gate does, one cell for each value of the axis.")
+    where: Where = Field(description="Selects one cell for each value of the axis, like `where` of a gate.")
     name: str | None = Field(
         default=None, min_length=1, max_length=39, description="Name in the legend. Default: the selection."
     )

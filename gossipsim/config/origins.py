@@ -111,7 +111,7 @@ class Errors:
         return bool(self._found)
 
     def add(self, anchor: Anchor, message: str) -> None:
-        """A message about a path of a source; the path is shown in full even where the source lacks it."""
+        """A message about a path of a source; the path is shown in full even if the source lacks it."""
         if anchor.path in anchor.source.broken:
             return
         path = anchor.path[:-1] if anchor.is_bare_spec() else anchor.path

@@ -419,7 +419,7 @@ class _Planner:
 
 
 def _cell_labels(found: list[_Cell], rows_of: list[list[Row]], swept: list[str]) -> list[str]:
-    """``lr=0.1, topology=ring``. A whole task, model or optimizer has a label of its own and is told here only where
+    """``lr=0.1, topology=ring``. A whole task, model or optimizer has a label of its own and appears here only if
     that is not enough to tell all runs apart.
     """
     for paths in ([path for path in swept if path not in CROSSED], swept):

@@ -35,7 +35,7 @@ class FeatureShift:
         kind: "rotation" rotates images (channels, height, width) counterclockwise, bilinear, the border repeated;
             "noise" adds Gaussian noise, drawn once.
         strength: "rotation": the angle of the last node in degrees, at most 180, and minus that of the first. "noise":
-            the standard deviation at the last node, in the units of the inputs; the first has none. 0 is no shift.
+            the standard deviation at the last node, in the units of the inputs; the first has none. 0 disables it.
         base: the partition of the samples. Another :class:`FeatureShift` is applied first.
 
     Raises:

@@ -39,7 +39,7 @@ class Columns:
         values: the columns.
         place: returns the position of a row in the file, for messages: ``data.csv:7``.
         named: whether the file has names of columns.
-        choice: what was guessed, in words.
+        choice: the reader's guess, as text.
         plain: converts a cell to Python's notation of numbers.
         indexed: whether the first column is known to be an index.
         cells: returns the cells of a row as written.

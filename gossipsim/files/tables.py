@@ -262,7 +262,7 @@ class Table:
         groups: (samples,) texts; None if none were requested, or the file has none.
         names: names of the features, "" for those without one.
         place: returns file and line of a sample, for messages.
-        choices: what was detected and may be wrong, in one line.
+        choices: the reader's guesses, in one line.
     """
 
     features: Any
@@ -411,7 +411,7 @@ class Roles:
         return names, found
 
     def _choices(self, table: Columns) -> str:
-        """What was detected and may be wrong, in one line."""
+        """The reader's guesses, in one line."""
         assert self._first is not None
         index = self._first.index if self.leave_out is None or len(self.leave_out) else None
         texts = [self._first.title(place) for place, texts in self._features.items() if texts]
@@ -451,7 +451,7 @@ def _text_among_numbers(table: Columns, place: int) -> FileError:
 
 
 def _check_last_row(table: Columns) -> None:
-    """Raises FileError where the last row has the sums or means of the others."""
+    """Raises FileError if the last row has the sums or means of the others."""
     for values in table.values:
         last = values[len(values) - 1] if is_text(values) and len(values) > 2 else ""
         if last.lower().rstrip(":") in _TOTALS and (values == last).sum() == 1:

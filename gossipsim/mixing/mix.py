@@ -132,7 +132,7 @@ class _Round:
 
 @dataclass
 class Mix:
-    """`mix(X)`: what a strategy calls to average with its neighbours, on the graph of the current round.
+    """`mix(X)`: averages each row with those of its neighbors, on the graph of the current round.
 
     Args:
         links: Model of drops and delays. None: reliable links, no simulated time.

@@ -89,7 +89,7 @@ class Noise:
 
 
 class ALittleIsEnough:
-    """The attack "alie": sends mean - z std of the receiver's honest rows, which is hard to tell from them.
+    """The attack "alie": sends mean - z std of the receiver's honest rows, which is hard to detect.
 
     Args:
         z: Number of standard deviations. Default, for f forged rows among m: the normal quantile of (m - f - s) /

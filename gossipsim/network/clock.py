@@ -8,7 +8,7 @@
 
 A node waits for its neighbors only: after k exchanges a straggler has delayed the nodes within k hops. Nobody waits
 for dropped messages. The clock of an absent node is never behind those of all nodes online. Asynchronous algorithms ask
-for the next node to finish instead, and nobody waits.
+for the next node to finish instead, and no node waits.
 
 **Messages.** m_ij is the travel time of a message of b bytes, one of k_i that node i sends at once in equal shares:
 

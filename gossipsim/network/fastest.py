@@ -3,7 +3,7 @@
     minimize s    subject to    -s I <= I - L(w) - J <= s I,    L(w) = sum over edges of w_ij (e_i - e_j)(e_i - e_j)^T
 
 W = I - L(w) then has slem s, J = 11^T/n. FDLA, fastest distributed linear averaging, leaves the weights w free:
-some may be negative. FMMC, the fastest mixing Markov chain, asks for w >= 0 and diag(L) <= 1, so that W >= 0.
+some may be negative. FMMC, the fastest mixing Markov chain, requires w >= 0 and diag(L) <= 1, so that W >= 0.
 FDLA is at least as fast as every other symmetric W on the graph, FMMC as every nonnegative one, such as
 Metropolis-Hastings. One node has W = [[1.]].
 

@@ -156,7 +156,7 @@ class ScheduledNetwork(Network):
         return self._slem
 
     def problems(self, needs: frozenset[str]) -> tuple[list[str], list[str]]:
-        """Those of all phases. Nodes that never reach each other cause a warning: they can be merged at the end."""
+        """Errors and warnings of all phases. Disconnected nodes only cause a warning: they can be merged at the end."""
         errors, warnings, where = list[str](), list[str](), self._where("topology")
         if "static" in needs:
             errors.append(f"{where} changes from round to round; use a static one such as {PACKAGE}ring")

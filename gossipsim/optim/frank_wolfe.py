@@ -6,7 +6,7 @@ x stays feasible, as a convex combination of feasible points. With gamma_0 = 1 t
 ``x.lerp_(v, gamma)``, which gives exactly v for gamma = 1. One node: the cited methods.
 
 On polytopes this is slow if the optimum lies in a face: f - f* ~ 1/t. The variants represent x as a combination of
-vertices (:mod:`~gossipsim.optim.frank_wolfe`) and also remove weight from bad ones. With a closed-loop step size they
+vertices (the active set) and also remove weight from bad ones. With a closed-loop step size they
 converge linearly for strongly convex f.
 
 In a network, averages of feasible parameters are feasible. Local steps followed by gossip converge to the wrong point

@@ -55,7 +55,7 @@ def model_of(run: Run, node: int | None) -> nn.Module:
 
 
 def _put(model: nn.Module, layout: RowLayout, theirs: list[dict[str, torch.Tensor]]) -> None:
-    """What is in no row: a node's own, or what the mean model has of all nodes'."""
+    """The buffers and frozen parameters of a node, or those of the mean model."""
     beside, names = layout.buffers_of(model), list(theirs[0])
     if missing := sorted(beside.keys() - theirs[0].keys() - layout.frozen):
         text = f"the files of this run do not have {', '.join(missing)}, which earlier versions did not store"

@@ -143,12 +143,12 @@ class Styles:
 
     @property
     def coloured(self) -> str:
-        """What colors distinguish: optimizers if there are several, else the rest, else topologies."""
+        """The meaning of colors: optimizers if there are several, else the rest, else topologies."""
         return next((kind for kind in ("optimizer", "rest", "topology") if len(self._slots[kind]) > 1), "optimizer")
 
     @property
     def marked(self) -> str:
-        """What markers distinguish: the rest if it varies, else the same as colors, for grayscale."""
+        """The meaning of markers: the rest if it varies, else the same as colors, for grayscale."""
         return "rest" if len(self._slots["rest"]) > 1 else self.coloured
 
     @cached_property

@@ -60,8 +60,8 @@ class Table:
         """The meaning of numbers and marks, and the number of seeds.
 
         Args:
-            best, tie: how the table shows these marks.
-            spread: what follows ±.
+            best, tie: the table's marks for the best value and its ties.
+            spread: the statistic after ±.
         """
         counts = sorted({len(cell.complete) for cell in self.cells if cell.complete})
         seeds = f"n = {counts[0]}" if len(counts) == 1 else f"n = {counts[0]} to {counts[-1]}" if counts else ""
@@ -197,7 +197,7 @@ class Axes:
         return axis if short in LABELS else short
 
     def value(self, cell: Cell, axis: str) -> str:
-        """What a cell has at an axis, in words."""
+        """A cell's value on an axis, as text."""
         if axis == "optimizer" and cell.tuned is not None:
             return str(cell.tuned["optimizer"])
         if axis in LABELS and axis not in self.swept:

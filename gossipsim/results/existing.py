@@ -27,7 +27,7 @@ from gossipsim.results.cells import RESULTS, state_of
 from gossipsim.results.files import LABELS, read_json, run_directory, unique_names, write_bytes, write_json
 
 _INPUTS = ("files", "code")
-"""What determines a run besides its specs."""
+"""The inputs of a run besides its specs."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -35,7 +35,7 @@ class Stored:
     """A run that an experiment has, according to resolved.json and its run.json.
 
     Attributes:
-        deciding: what its key is made of. If the run has not begun: that of another seed, or {}.
+        deciding: the inputs of its key. If the run has not begun: that of another seed, or {}.
         tuned: for a candidate, as in :class:`~gossipsim.results.Run`.
         listed: whether resolved.json lists it.
     """
@@ -342,7 +342,7 @@ def name_cells(cells: Sequence[NamedCell], swept: Sequence[str]) -> tuple[list[N
 
 
 def _methods(cells: Sequence[NamedCell]) -> list[dict[str, Any]]:
-    """What determines each cell, without its seed and its tuned values; {} if unknown."""
+    """The inputs of each cell's key, without its seed and its tuned values; {} if unknown."""
     tuned: dict[str, dict[str, None]] = {}
     for cell in cells:
         if cell.tuned:
@@ -505,12 +505,12 @@ def in_package(module: str, file: Path) -> Path:
     return Path(*(packages if file.stem == "__init__" else packages[:-1]), file.name)
 
 
-def origin(experiment: Path, now: Mapping[str, Any], *, anew: bool, adds: bool) -> dict[str, Any]:
+def origin(experiment: Path, now: Mapping[str, Any], *, pending: bool, adds: bool) -> dict[str, Any]:
     """The contents of env.json: the environment of the results, and the commands that reproduce them.
 
     Args:
         now: the current environment and command.
-        anew: whether there is something to run; else the stored environment is kept.
+        pending: whether there is something to run; else the stored environment is kept.
         adds: whether the experiment has runs of earlier commands that this one does not produce.
     """
     try:
@@ -519,7 +519,7 @@ def origin(experiment: Path, now: Mapping[str, Any], *, anew: bool, adds: bool) 
     except (OSError, ValueError, KeyError, TypeError):
         return dict(now)
     commands += [] if now["command"] in commands else [now["command"]]
-    return {**(now if anew else before), "command": _THEN.join(commands)}
+    return {**(now if pending else before), "command": _THEN.join(commands)}
 
 
 def _about(plan: Plan, key: str, swept: Sequence[str], rows: list[Row]) -> dict[str, Any]:

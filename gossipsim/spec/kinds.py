@@ -12,7 +12,7 @@ NODE_COUNTS = ("n", "nodes", "num_nodes", "n_nodes")
 """Names under which a topology takes the number of nodes."""
 
 TASK_PARTS = ("input_shape", "num_classes", "train", "loss_fn", "metrics_fn")
-"""What every task has."""
+"""The required attributes of a task."""
 
 Check = Callable[[type], str | None]
 """Returns why a class is not of a kind, such as "has no method fit"; None if it is."""

@@ -42,7 +42,7 @@ Event = tuple[int, int]
 
 
 class ADPSGD:
-    """One event per node: `G_i = G(read_i)`; average with a neighbour; `apply(G_i)`; `read_i = X_i`."""
+    """One event per node: `G_i = G(read_i)`; average with a neighbor; `apply(G_i)`; `read_i = X_i`."""
 
     claims = Claims(
         exact=False,

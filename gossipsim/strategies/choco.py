@@ -19,7 +19,7 @@ The consensus step gamma. If it is too large for Q, the estimates fall behind an
     default    delta/(2 - delta)
 
 The default solves E(1 - gamma beta T)^2 = 1 for beta = 2, the largest possible, and T rounds between two messages about
-an entry, geometric with mean 1/delta as RandK's are: 1 for Q = I, half of delta where that is small. In pure
+an entry, geometric with mean 1/delta as RandK's are: 1 for Q = I, half of delta if that is small. In pure
 gossip (d = 400, eight graphs with beta from 1 to 1.9) RandK diverged from 1.25 to 2 delta on, scaled QSGD(1) from 2 to
 4 delta, TopK and LowRank, whose delta is a bound on the worst row, from 3 to 20 delta; the proved one was 1/15 to
 1/3000 of delta. The delta of Sign, 1/d, is too small to be useful: set gamma to 0.1 to 0.5.

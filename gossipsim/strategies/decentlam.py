@@ -4,8 +4,8 @@
     M <- beta M + G~
     X <- X - eta M
 
-The fixed point is that of D-SGD with the step eta, at any beta. For symmetric W: where W has complex eigenvalues, as on
-directed graphs, the iteration may diverge at any step size. Optimizers that normalize the direction minimize sum_i f_i
+The fixed point is that of D-SGD with the step eta, at any beta. It assumes a symmetric W. With complex eigenvalues, as
+on directed graphs, the iteration may diverge at any step size. Optimizers that normalize the direction minimize sum_i f_i
 + |X|^2_(I - W)/(2 eta), since their input includes the consensus error. eta is each optimizer's learning rate. One
 node: heavy-ball momentum.
 

@@ -1,4 +1,4 @@
-"""Push-DIGing: gradient tracking on directed graphs, exact where push-sum is biased.
+"""Push-DIGing: gradient tracking on directed graphs, without the bias of push-sum.
 
     Y <- P Y - G_old + G                       the first Y is G; the sum of Y is the sum of G
     X <- P (X - eta Y),   w <- P w,   Z = X / w

@@ -58,7 +58,7 @@ class QGDSGDm:
         return self.mu * kept + (1 - self.mu) * moved
 
     def _characteristic(self, w: float, a: float) -> tuple[float, float, float]:
-        """Of the matrix [[w (1 - a), -w beta], [(1 - mu)(1 - w (1 - a)), mu + (1 - mu) w beta]] of (X, eta M^)."""
+        """(X, eta M^) has the matrix [[w (1 - a), -w beta], [(1 - mu)(1 - w (1 - a)), mu + (1 - mu) w beta]]."""
         beta, mu = self.momentum, self.mu
         trace = w * (1 - a) + mu + (1 - mu) * w * beta
         return 1, -trace, w * ((1 - a) * mu + (1 - mu) * beta)

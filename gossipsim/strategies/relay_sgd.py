@@ -1,7 +1,7 @@
 """RelaySGD: messages are relayed through a tree, so every node averages the half steps of all nodes with some delay.
 
     psi_i  = X_i - eta G(X_i)
-    m_ij   = psi_i + sum of m_ki over the neighbors k of i except j       m_ki: of the last round, 0 at first
+    m_ij   = psi_i + sum of m_ki over the neighbors k of i except j       m_ki is from the last round, 0 at first
     X_i    = (psi_i + sum of m_ji over all neighbors j + (N - count_i) start_i) / N
 
 Each message also carries the number of half steps in it. After as many rounds as the tree's diameter, count_i is N, and

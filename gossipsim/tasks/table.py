@@ -1,4 +1,4 @@
-"""A table of one's own as the task of a linear model, with its optimum.
+"""A user's table as the task of a linear model, with its optimum.
 
     f = mean_i f_i,  f_i(x) = mean over node i's samples of loss(<a, x>, target) + l2/2 ||x||^2
 
@@ -46,43 +46,43 @@ DENSE_SHARE = 0.3
 @keeps_arguments
 @checked
 class TableTask(InMemory):
-    """Linear models on a table of your own: SVMlight/LIBSVM, CSV, TSV, Parquet or numpy, packed or not.
+    """Linear models on a table of your own: SVMlight/LIBSVM, CSV, TSV, Parquet or numpy, optionally compressed.
 
     Works with :class:`gossipsim.models.Vector` (no intercept, for anything but `softmax`) and with
     :class:`gossipsim.models.LogisticRegression` (a linear layer with intercepts); :meth:`optimum` is known for both.
 
     Args:
-        path: the training set. A relative path starts in the working directory.
-        target: name or number, from 0, of the column to predict; None: the one called target, label, y or class.
-        objective: the loss; None: "logistic" for two labels, "softmax" for names and for up to 20 whole numbers that
-            recur, else "least_squares".
-        l2: l2/2 ||parameters||^2 is added to every loss.
-        test: the test set: a share of the samples, such as 0.2, or a file, which gets the columns, labels and scales of
+        path: Training set. A relative path starts in the working directory.
+        target: Name or index (from 0) of the column to predict. Default: the column called target, label, y or class.
+        objective: Loss. Default: "logistic" for two labels, "softmax" for names and for up to 20 recurring integers,
+            otherwise "least_squares".
+        l2: Weight of the penalty l2/2 ||parameters||^2, which is added to every loss.
+        test: Test set: a fraction of the samples, such as 0.2, or a file. A file gets the columns, labels and scales of
             the training set.
-        val: the validation set, likewise.
-        standardize: scale columns to mean 0 and variance 1 on the training set; those of SVMlight files, whose zeros
-            stay, to a mean square of 1. Constant columns become ones.
-        groups: name or number of a column that says who a sample is from, or "qid" in an SVMlight file; no feature, but
-            for :class:`gossipsim.data.ByGroup`.
-        encoding: of a text table, such as "cp1252"; None: detected.
-        delimiter: of a text table: a character, or "tab"; None: detected.
-        delta: Huber's loss is quadratic up to this error, and linear beyond.
-        leave_out: names or numbers of columns that are not features. An index column is left out anyway, unless this is
+        val: Validation set, in the same form as `test`.
+        standardize: Scale columns to mean 0 and variance 1 on the training set. Columns of SVMlight files keep their
+            zeros and get a mean square of 1. Constant columns become ones.
+        groups: Name or index of the column that groups samples for :class:`gossipsim.data.ByGroup`; not used as a
+            feature. "qid" in SVMlight files.
+        encoding: Encoding of a text table, such as "cp1252". Default: detected.
+        delimiter: Delimiter of a text table: a character, or "tab". Default: detected.
+        delta: Error at which Huber's loss changes from quadratic to linear.
+        leave_out: Names or indices of columns that are not features. An index column is also left out, unless this is
             an empty list.
-        missing: "error": reject a table with missing cells; "drop": leave out their rows; "mean": fill in the mean of
-            the column over the training set.
-        categories: "one-hot": replace a column of texts by a column of 0 and 1 for each text; "error": reject it.
-        header: whether the first row has the names of the columns; None: detected.
+        missing: Treatment of missing cells. "error" rejects the table, "drop" omits their rows, "mean" fills in the
+            mean of the column over the training set.
+        categories: Treatment of text columns. "one-hot" encodes them, "error" rejects them.
+        header: Whether the first row has the names of the columns. Default: detected.
 
     Attributes:
-        objective: the loss that is used.
-        classes: the labels, in the order of the outputs; empty where the targets are numbers.
-        columns: names of the features, "" where one has none.
-        choices: what was detected and may be meant in another way, in a line: an index column, and categories.
-        groups, test_groups: :class:`gossipsim.data.Groups` of the training and of the test samples, or None.
+        objective: The selected loss.
+        classes: Labels in the order of the outputs; empty for a regression.
+        columns: Names of the features; "" for unnamed ones.
+        choices: The reader's guesses in one line: header, index column and categories.
+        groups, test_groups: :class:`gossipsim.data.Groups` of the training and test samples, or None.
 
     Raises:
-        ValueError: for a value out of range, and for a file that is no table of numbers, naming the place.
+        ValueError: A value is out of range, or the file is not a table of numbers.
     """
 
     file_params = ("test", "val")
@@ -157,9 +157,8 @@ class TableTask(InMemory):
     def optimum(self, model: nn.Module, shards: Sequence[Tensor], project: Project | None = None) -> Optimum | None:
         """The minimum of f for the nodes' `shards`, over the set that `project` maps onto; once for equal problems.
 
-        None where it is not known: for a model that is not linear; without l2 where classes can be separated, so that f
-        has no minimum; for the hinge loss without l2, or with a set that leaves out the free minimum, since gradients
-        do not lead to its corners.
+        None in three cases: the model is not linear; the classes are separable and l2 is 0, so f has no minimum; the
+        hinge loss has no l2, or a set that excludes its free minimum, since gradients do not lead to its corners.
         """
         inputs, targets = self.train.tensors
         kind = readout(model, self.input_shape)
@@ -260,7 +259,7 @@ def _dense(features: Any) -> Tensor:
 
 
 def _groups(samples: Table, rows: Any = ...) -> Groups | None:
-    """Who these samples are from."""
+    """The groups of these samples."""
     if samples.groups is None or rows is None:
         return None
     names, index = names_in(samples.groups)

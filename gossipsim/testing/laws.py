@@ -352,7 +352,7 @@ def hold(condition: bool, message: str) -> None:
 
 
 def fingerprint(result: Run) -> dict[str, Any]:
-    """What must not depend on the number of processes: the bytes of the records, and the parameters' hash."""
+    """The bytes of the records and the hash of the parameters, which must not depend on the number of processes."""
     paths = {name: result.directory / name for name in ("history.jsonl", "steps.jsonl", "nodes.jsonl")}
     files = {name: path.read_bytes() if path.exists() else b"" for name, path in paths.items()}
     return files | {"params_sha256": result.summary["params_sha256"]}

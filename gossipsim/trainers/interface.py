@@ -1,4 +1,4 @@
-"""What other packages expect of a trainer.
+"""The interface of trainers.
 
 A trainer has the method `fit` of :class:`~gossipsim.trainers.SupervisedTrainer`, and its attributes `batch_size` and
 `dtype`. :class:`Features` lists its optional attributes.

@@ -1,4 +1,4 @@
-"""What a run records at which steps: the fields of steps.jsonl, and the snapshots of the nodes in nodes.jsonl."""
+"""The schedule of records: the fields of steps.jsonl, and the snapshots of the nodes in nodes.jsonl."""
 
 from __future__ import annotations
 

@@ -19,6 +19,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
+from torch.nn.grad import conv2d_weight
 
 from gossipsim.native import Address, Floats, Program, ShortIntegers, native, vector_width
 from gossipsim.native.intrinsics import WIDTH, Vector, broadcast, load, moved, multiply_add, store, vectors
@@ -55,7 +56,7 @@ class _Convolution(torch.autograd.Function):
     def forward(ctx: Any, x: Tensor, weight: Tensor) -> Tensor:
         ctx.save_for_backward(x, weight)
         y = torch.empty(len(x), len(weight), *x.shape[2:], dtype=x.dtype, memory_format=torch.channels_last)
-        taps = weight.unflatten(0, (-1, vector_width(x.dtype))).permute(3, 4, 0, 2, 1).reshape(9, -1)
+        taps = torch.unflatten(weight, 0, (-1, vector_width(x.dtype))).permute(3, 4, 0, 2, 1).reshape(9, -1)
         _run(x, y, _filter_transform(x.dtype) @ taps, gradient=False)
         return y
 
@@ -66,7 +67,7 @@ class _Convolution(torch.autograd.Function):
         if ctx.needs_input_grad[0]:
             dx = winograd_convolution(dy, weight.flip(2, 3).transpose(0, 1), None)
         if ctx.needs_input_grad[1] and torch.is_grad_enabled():  # a second derivative will follow
-            dw = torch.nn.grad.conv2d_weight(x, weight.shape, dy, padding=1)  # type: ignore[no-untyped-call]
+            dw = conv2d_weight(x, weight.shape, dy, padding=1)  # type: ignore[no-untyped-call]
         elif ctx.needs_input_grad[1]:
             sums = x.new_zeros(36, weight.shape[:2].numel())
             _run(x, dy, sums, gradient=True)

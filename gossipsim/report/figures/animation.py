@@ -57,7 +57,7 @@ class Look:
 
     Attributes:
         metric: the upper curve; default: the metric that ranks the report's table.
-        value: what colors the nodes: "distance" (to the mean) or a metric of their own, such as "local_test_accuracy".
+        value: color of the nodes: "distance" (to the mean) or a metric of their own, such as "local_test_accuracy".
         most: maximum number of frames.
         fps: frames per second.
     """

@@ -22,7 +22,7 @@ def draw(measured: dict[str, Any], path: Path) -> None:
     """Writes the picture; the format is that of the suffix of `path`.
 
     Args:
-        measured: what `gossipsim bench --json` prints.
+        measured: the output of `gossipsim bench --json`.
     """
     goals, curve = _against_goals(measured), _curve(measured)
     panels: list[tuple[Callable[[Axes], None], float]] = []

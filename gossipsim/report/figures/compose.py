@@ -57,7 +57,7 @@ class _Published:
     colour: str
     marker: str
     panels: frozenset[str]
-    """Those that have the line; nothing: it is in all of them."""
+    """The panels that have the line; empty for all of them."""
 
     @property
     def curve(self) -> Curve:
@@ -308,7 +308,7 @@ def _composed(
 
 
 def _cells(results: Results, figure: Figure) -> list[Cell]:
-    """Those that a figure, or one of its lines, selects."""
+    """The cells that a figure, or one of its lines, selects."""
     wanted = [figure.where | line.where for line in figure.lines] or [figure.where]
     return [
         cell

@@ -208,7 +208,7 @@ def values_of(cell: Cell, measure: Callable[[Run], float | None]) -> list[float]
 
 
 def measuring(figure: Figure, targets: Targets) -> Callable[[Run], float | None]:
-    """What a figure shows of a run."""
+    """The value of a run that a figure shows."""
     return lambda run: value_of(run, figure.metric, targets, figure.value)
 
 

@@ -49,7 +49,7 @@ class Placement:
 
     Attributes:
         cells: cells with this partition; [] if all cells of the task have it.
-        kind: what the columns are, "class" or "group".
+        kind: meaning of the columns, "class" or "group".
         counts: (nodes, columns); None, like `distances`, for data without classes or groups.
     """
 
@@ -154,7 +154,7 @@ def heat_map(placement: Placement) -> Figure:
 
 
 def _shared(cells: list[str]) -> str:
-    """What the labels of the cells have in common, else all of them."""
+    """The common part of the cells' labels, or all labels if there is none."""
     parts = [cell.split(", ") for cell in cells]
     common = [part for part in parts[0] if all(part in other for other in parts)] if parts else []
     return ", ".join(common) or "; ".join(filter(None, cells))

@@ -321,7 +321,7 @@ def _hypercube_edges(n: int) -> set[tuple[int, int]]:
 
 
 def _lattice(graph: Any) -> Places | None:
-    """Rows and columns, where it is a grid or a torus with nodes counted row by row."""
+    """Rows and columns, if it is a grid or a torus with nodes counted row by row."""
     n = len(graph)
     for rows in (rows for rows in range(2, math.isqrt(n) + 1) if n % rows == 0):
         columns = n // rows

@@ -147,7 +147,7 @@ def dimensions(swept: Sequence[str]) -> dict[str, str]:
 
 
 def value_text(value: Any) -> str:
-    """What a swept value is called.
+    """The display name of a swept value.
 
     >>> value_text("networkx.cycle_graph"), value_text({"class": "a.B", "params": {"k": 1}}), value_text(0.1)
     ('cycle_graph', 'B(k=1)', '0.1')
