@@ -64,6 +64,7 @@ from gossipsim.tasks.classification import SoftCrossEntropy
 from gossipsim.tasks.least_squares import LeastSquares
 from gossipsim.tasks.task import Optimum, Project, Task
 from gossipsim.trainers import SupervisedTrainer
+from gossipsim.world import give_back_memory
 
 T = TypeVar("T")
 MIB = 1 << 20
@@ -153,6 +154,7 @@ class Parts:
     """
 
     def __init__(self, run: RunSpec) -> None:
+        self._model_bytes = 0
         self.run = self._as_written = run
         self.count: int = run.network["nodes"]
         self.schedule_every: str = (run.optimizer.get("schedule") or {}).get("every", "epoch")
@@ -373,10 +375,13 @@ class Parts:
 
     def _new_model(self) -> nn.Module:
         task = self.task
+        if self._model_bytes > 32 * MIB:
+            give_back_memory()  # malloc does not reuse all memory of the last model
         with self.blame("model"), default_dtype(self.dtype):
             model = self._built(task)
             if not isinstance(model, nn.Module):
                 raise ValueError(f"{self.run.model['class']} gave a {type(model).__name__}, not a torch.nn.Module")
+            self._model_bytes = sum(p.numel() * p.itemsize for p in model.parameters() if type(p) is nn.Parameter)
             if not any(p.requires_grad for p in model.parameters()):
                 raise ValueError(f"{self.run.model['class']} has no trainable parameters")
             return ready(model, self.dtype, task)

@@ -5,9 +5,9 @@
     X <- X - eta M
 
 The fixed point is that of D-SGD with the step eta, at any beta. It assumes a symmetric W. With complex eigenvalues, as
-on directed graphs, the iteration may diverge at any step size. Optimizers that normalize the direction minimize sum_i f_i
-+ |X|^2_(I - W)/(2 eta), since their input includes the consensus error. eta is each optimizer's learning rate. One
-node: heavy-ball momentum.
+on directed graphs, the iteration may diverge at any step size. Optimizers that normalize the direction minimize
+sum_i f_i + |X|^2_(I - W)/(2 eta), since their input includes the consensus error. eta is each optimizer's learning
+rate. One node: heavy-ball momentum.
 
 Source: Yuan, Chen, Huang, Zhang, Pan, Xu and Yin, "DecentLaM: Decentralized Momentum SGD for Large-batch Deep
 Training", ICCV 2021, algorithm 2.

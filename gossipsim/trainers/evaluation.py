@@ -290,8 +290,9 @@ class Evaluator:
         most = max(1, MAX_DIFFERENCES // max(len(mean), 1))
         if len(self.nodes.X) <= most:
             return self._of_all(torch.linalg.vector_norm(self.nodes.X - mean, dim=1))
-        few = torch.split(self.nodes.X, most)
-        return self._of_all(torch.cat([torch.linalg.vector_norm(rows - mean, dim=1) for rows in few]))
+        scratch = mean.new_empty(most, len(mean))  # malloc would not reuse a new one for each part
+        differences = (torch.sub(rows, mean, out=scratch[: len(rows)]) for rows in torch.split(self.nodes.X, most))
+        return self._of_all(torch.cat([torch.linalg.vector_norm(rows, dim=1) for rows in differences]))
 
     def batch_loss(self) -> tuple[float, bool]:
         """The mean loss of the nodes' last batches, over nodes that have had one, and whether a node is non-finite."""

@@ -501,8 +501,11 @@ class _Run:
             return
         assert rows is not None
         self.recorder.verify()
+        give_back_memory()
         values = rows.cpu().numpy()
-        little_endian = np.ascontiguousarray(values, dtype=values.dtype.newbyteorder("<"))
+        digest = hashlib.sha256()
+        for row in values:  # rows have gaps between them, so all at once would need a copy
+            digest.update(np.ascontiguousarray(row, dtype=row.dtype.newbyteorder("<")).data)
         arrays: dict[str, Any] = {"params": values, **buffers}
         with replacing(directory / "parameters.npz", durable=False) as file:
             np.savez(file, **arrays)
@@ -514,7 +517,7 @@ class _Run:
             "rounds": self.mix.round,
             "last": self.recorder.last(),
             "best": self.recorder.best(evaluator.modes),
-            "params_sha256": hashlib.sha256(little_endian.data).hexdigest(),
+            "params_sha256": digest.hexdigest(),
         }
         if self.origin is not None:
             summary["diverged"] = self.origin
