@@ -8,6 +8,7 @@ import shutil
 import signal
 import sys
 import tempfile
+from collections import defaultdict
 from collections.abc import Iterator
 from functools import cache, lru_cache
 from pathlib import Path
@@ -50,6 +51,19 @@ if "TMPDIR" not in os.environ and MEMORY.is_dir() and shutil.disk_usage(MEMORY).
     folder = MEMORY / f"tests-{os.getuid()}"  # a run waits for the disk after each file that it writes
     folder.mkdir(exist_ok=True)
     os.environ["TMPDIR"] = tempfile.tempdir = str(folder)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Keeps n cases of each test with the mark `sampled(n)` in the fast suite, and marks the others as slow."""
+    tests = defaultdict(list)
+    for item in items:
+        if (mark := item.get_closest_marker("sampled")) and not item.get_closest_marker("slow"):
+            tests[item.nodeid.partition("[")[0], *mark.args].append(item)
+    for (_, count), cases in tests.items():
+        # Multiples of the golden ratio spread evenly, whatever the sizes of the crossed parameters.
+        for k in sorted(range(len(cases)), key=lambda k: k * 0.618034 % 1)[count:]:
+            cases[k].add_marker("slow")
 
 
 @pytest.fixture(autouse=True, scope="session")

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 PROGRAM = """
 import sys
 import torch
@@ -30,6 +32,7 @@ call(compare)
 """
 
 
+@pytest.mark.slow
 def test_optimizers_do_not_import_the_compiler():
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=120, check=False)
     assert (done.stdout, done.stderr) == ("False [0.125, -0.25]\nTrue\n", "")

@@ -59,6 +59,7 @@ def _planned(config: dict[str, Any]) -> Any:
     return estimator.cost(run, Parts(run).costs(), processes=1)
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize(
     ("config", "rounds"),
     [

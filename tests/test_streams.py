@@ -10,6 +10,7 @@ from gossipsim import testing
 from gossipsim.streams import generator, global_stream, seed_sequence
 
 
+@pytest.mark.slow
 def test_no_two_keys_collide() -> None:
     testing.streams(seeds=20, nodes=300)
 

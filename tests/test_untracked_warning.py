@@ -60,6 +60,7 @@ def test_a_task_with_shards_of_its_own(centers: list[float], expected: bool, tmp
     assert _warned(config, tmp_path) is expected
 
 
+@pytest.mark.slow
 def test_plan_says_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(Path(__file__).parents[1])
     arguments = ["plan", "configs/experiments/lasso_defw.json"]

@@ -56,6 +56,7 @@ def test_a_loaded_machine_is_told() -> None:
     assert "other work kept 1.5 of 2 cores busy" in str(caution([0.1, 1.5, None], cores=2))
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/stat").exists(), reason="the system does not tell what its cores do")
 def test_own_work_is_not_that_of_others() -> None:
     others, busy_before, started = OthersWork(), measuring._busy_seconds(), time.perf_counter()

@@ -45,11 +45,8 @@ def _single_thread() -> Iterator[None]:
         yield
 
 
-LONG = ("linear_models", "language", "startup")
-"""They read large tables, evaluate a language model or import torch again."""
-
-
-@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.slow] * (name in LONG)) for name in SMALL])
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("name", SMALL)
 def test_a_suite_measures_something(name: str) -> None:
     suite, goals = SMALL[name]
     figures = suite()
@@ -90,6 +87,7 @@ def test_auto_takes_the_engine_that_is_meant(model: dict[str, Any], engine: str)
     assert nodes.engine.name == engine, nodes.engine_choice
 
 
+@pytest.mark.slow
 def test_a_rank_that_fails_is_told() -> None:
     def fail(transport: Transport) -> float:
         raise ZeroDivisionError("on purpose")

@@ -82,6 +82,7 @@ def _tree_of(node: int) -> Tree:
     return values | ({"history": [torch.ones(node)]} if node % 2 else {})
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("write", "read"), [(1, 7), (2, 3), (7, 1)])
 def test_any_number_of_processes_reads_what_another_has_written(write: int, read: int, way: str) -> None:
     def writes(transport: Transport) -> Any:

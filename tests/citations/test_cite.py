@@ -182,6 +182,7 @@ def experiment(folder: Path, *, started: bool = True) -> Path:
     return directory
 
 
+@pytest.mark.slow
 def test_a_run_an_experiment_and_a_workflow_without_torch(tmp_path: Path) -> None:
     directory = experiment(tmp_path)
     script = "import sys; sys.modules['torch'] = None; from gossipsim.cli import main; main()"

@@ -42,6 +42,7 @@ def test_the_list_measures_nothing(place: Workplace) -> None:
     assert {"one_node", "many_nodes", "mixing", "exchange", "startup", "scaling"} <= set(names)
 
 
+@pytest.mark.slow
 def test_files(place: Workplace) -> None:
     outcome = place.call("bench", "frank_wolfe_step", "--repeats", "1", "-o", "f.json", "--plot", "f.svg")
     assert outcome.code == 0, outcome.err

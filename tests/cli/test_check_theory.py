@@ -76,6 +76,7 @@ def test_ones_own_is_held_to_its_claims(place: Workplace, monkeypatch: pytest.Mo
     assert "its recursion in every eigenspace of W" in broken
 
 
+@pytest.mark.slow
 def test_the_command_prints_gates_and_laws(place: Workplace) -> None:
     place.write("own.py", OWN)
     outcome = place.call("check", "--strategy", "own.TwiceTheTraffic")

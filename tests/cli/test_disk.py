@@ -78,6 +78,7 @@ def small() -> dict[str, Any]:
     return spoiling("nothing")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("processes", [1, 2])
 def test_a_disk_that_fills_up(processes: int, place: Workplace) -> None:
     def body() -> None:
@@ -185,6 +186,7 @@ def test_somebody_without_permission(place: Workplace) -> None:
     assert contents() == earlier
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("processes", [1, 2])
 def test_a_run_that_is_removed_while_it_is_under_way(processes: int, place: Workplace) -> None:
     outcome = place.run(spoiling("nothing", "remove the run", "no more"), processes=processes)

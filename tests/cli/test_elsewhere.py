@@ -35,6 +35,7 @@ def test_macos(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     assert [record["status"] for record in place.records()] == ["complete"]
 
 
+@pytest.mark.slow
 def test_windows(place: Workplace) -> None:
     """Runs are for other systems; what reads their results is tested in tests/results/test_without_torch.py."""
     place.write("c.json", config())

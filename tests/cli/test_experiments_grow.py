@@ -150,6 +150,7 @@ def test_a_whole_optimizer_that_is_swept_has_its_label_in_every_table(place: Wor
             assert {row["optimizer"] for row in table} == {"mine", "mine #2"}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("short", "long", "changes"),
     [

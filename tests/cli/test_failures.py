@@ -48,6 +48,7 @@ def check(place: Workplace, content: Config, processes: int, kind: str, message:
     return error
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("processes", "node", "rank"), [(1, None, 0), (2, None, 1), (4, 3, 3)])
 def test_a_strategy_that_raises(processes: int, node: int | None, rank: int, place: Workplace) -> None:
     content = breaking("raise")
@@ -64,6 +65,7 @@ def test_a_strategy_that_raises(processes: int, node: int | None, rank: int, pla
     assert f"failed at {place_name}: RuntimeError: strategy gave up" in outcome.out
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("processes", [1, 4])
 def test_an_optimizer_that_raises_on_one_node(processes: int, place: Workplace) -> None:
     content = config(optimizer={"class": "mine.StopsAtNodeThree", "params": {"lr": 0.1}})
@@ -72,6 +74,7 @@ def test_an_optimizer_that_raises_on_one_node(processes: int, place: Workplace) 
     assert (error["node"], error["rank"]) == (3, processes - 1)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("processes", [1, 4])
 def test_a_model_that_raises_on_one_node(processes: int, place: Workplace) -> None:
     content = config(model="mine.GivesUp")
@@ -89,6 +92,7 @@ def test_an_optimizer_that_rebinds_its_parameters(processes: int, place: Workpla
     assert "Rebinds rebound the data of a parameter instead of updating it in place" in outcome.out
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("how", "processes", "message"),
     [

@@ -135,6 +135,7 @@ def test_a_dry_run_writes_nothing(place: Workplace) -> None:
     assert place.experiments() == ["exp_0001"]
 
 
+@pytest.mark.slow
 def test_processes_and_jobs_do_not_change_a_byte(place: Workplace) -> None:
     content = config(seeds=[0, 1, 2])
     place.run(content, "--workflow", "alone")

@@ -66,6 +66,7 @@ def called(output: Callable[[], None], *arguments: object) -> tuple[int | None, 
     return process.exitcode, Path("stderr").read_text()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize(
     ("output", "told"),
@@ -83,6 +84,7 @@ def test_runs_go_on(output: Callable[[], None], told: str, processes: int, place
     assert Path("wf/exp_0001/results.csv").read_text().count("complete") == 2
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize("output", [full, left, closed, both_full])
 def test_a_strategy_that_prints(output: Callable[[], None], processes: int, place: Workplace) -> None:
@@ -96,6 +98,7 @@ def test_a_strategy_that_prints(output: Callable[[], None], processes: int, plac
         assert "said" not in file.read_text()
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(("output", "told"), [(full, f"{TAKES_NO_MORE} (No space left on device)\n"), (left, "")])
 @pytest.mark.parametrize("command", ["schema", "doctor", "topology", "plan", "run"])
 def test_what_was_asked_for_and_cannot_be_printed(

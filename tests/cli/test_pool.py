@@ -41,6 +41,7 @@ def results(place: Workplace, experiment: int) -> dict[str, bytes]:
     return {str(path.relative_to(folder)): path.read_bytes() for path in files}
 
 
+@pytest.mark.slow
 def test_a_group_of_ranks_per_size(place: Workplace, forked: list[Ranks]) -> None:
     content = config(grid={"strategy": ["gossipsim.strategies.LocalThenGossip"], "network.nodes": [2, 3]}, seeds=[0, 1])
     assert place.run(content).code == 0
@@ -70,6 +71,7 @@ def test_two_jobs_of_one_process(place: Workplace, forked: list[Ranks]) -> None:
     assert not left_behind(place)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("how", ["raise", "kill"])
 def test_a_failure_costs_one_group(how: str, place: Workplace, forked: list[Ranks]) -> None:
     content = config(strategy={"class": "mine.Breaks"}, grid={"strategy.params.how": ["not", how, "never"]})
@@ -80,6 +82,7 @@ def test_a_failure_costs_one_group(how: str, place: Workplace, forked: list[Rank
     assert not left_behind(place)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("jobs", [1, 2])
 def test_ctrl_c_between_two_runs_keeps_what_is_finished(
     jobs: int, place: Workplace, forked: list[Ranks], monkeypatch: pytest.MonkeyPatch
@@ -103,6 +106,7 @@ def test_ctrl_c_between_two_runs_keeps_what_is_finished(
     assert place.experiments() == ["exp_0001"]
 
 
+@pytest.mark.slow
 def test_jobs_auto(place: Workplace, forked: list[Ranks], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(4)))
     assert place.run(config(), "--seeds", "0:4", "--jobs", "auto", processes=2).code == 0

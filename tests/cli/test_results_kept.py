@@ -61,6 +61,7 @@ def remove(path: Path) -> str:
 ASIDE = "the run will be repeated, and its files moved to set_aside"
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("harm", [truncate, flip, remove])
 @pytest.mark.parametrize("name", ["history.jsonl", "steps.jsonl", "parameters.npz", "summary.json", "timing.jsonl"])
 def test_what_has_changed_is_named_and_run_again(harm: Callable[[Path], str], name: str, place: Workplace) -> None:
@@ -155,6 +156,7 @@ def dying(name: str, when: int) -> Callable[[], None]:
     return before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["replace", "fsync"])
 def test_killed_between_any_two_writes(name: str, place: Workplace) -> None:
     """Of the whole command, from its first file to its last."""

@@ -123,6 +123,7 @@ def finish(processes: int, expected: dict[str, bytes]) -> None:
     assert len(list(Path("wf").iterdir())) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [(1, 2, 1), (2, 1, 4)])
 def test_killed_again_and_again(processes: tuple[int, ...], place: Workplace, expected: dict[str, bytes]) -> None:
     for step, count in zip((8, 20), processes[:-1], strict=True):
@@ -156,6 +157,7 @@ def killing(name: str, when: int, ending: str) -> Callable[[], None]:
     return before
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize(
     ("name", "ending"), [("fsync", ".pt"), ("replace", ".pt"), ("fsync", ".json"), ("replace", ".json"), ("unlink", "")]
@@ -170,6 +172,7 @@ def test_killed_while_a_checkpoint_is_written(
     finish(3 - processes, expected)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("damage", ["newest", "all", "records"])
 def test_damage_is_told_and_what_is_whole_is_used(
     damage: str, place: Workplace, expected: dict[str, bytes], capsys: pytest.CaptureFixture[str]
@@ -228,6 +231,7 @@ def test_how_often_a_run_is_saved_does_not_change_its_key(place: Workplace) -> N
 class TestStopping:
     """Ctrl-C once saves and stops; twice, or where no round ends, it just stops."""
 
+    @pytest.mark.sampled(1)
     @pytest.mark.parametrize(
         ("number", "processes"), [(signal.SIGINT, 1), (signal.SIGTERM, 1), (signal.SIGINT, 4), (signal.SIGTERM, 2)]
     )
@@ -243,6 +247,7 @@ class TestStopping:
         assert 0 < saved_step() < STEPS
         finish(3, expected)
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("processes", [1, 2])
     def test_twice(self, processes: int, place: Workplace) -> None:
         with self._command(processes, pause=30.0) as process:
@@ -257,6 +262,7 @@ class TestStopping:
         assert process.exitcode == 130
         assert statuses() == ["interrupted"]
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("processes", [1, 2])
     def test_a_round_without_end(self, processes: int, place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(stopping, "PATIENCE", 0.5)

@@ -69,6 +69,7 @@ def test_what_slurm_refuses(slurm: Workplace) -> None:
     assert line.startswith("Slurm rejected the jobs: Invalid partition name specified; check --partition, ")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGUSR2, 7), (signal.SIGTERM, 1)], ids=["time", "cancelled"])
 def test_a_job_that_must_end_saves_its_runs(number: signal.Signals, code: int, slurm: Workplace) -> None:
     """Slurm signals every process of a job; submitit's handler, which ends it with a code here, puts it back."""

@@ -117,6 +117,7 @@ def _fixed_point(graph: str, gamma: float) -> Array:
     return np.linalg.solve(np.eye(N * D) - W @ (np.eye(N * D) - ETA * H), ETA * W @ Hb).reshape(N, D)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("name", "graph"), [*((name, "ring") for name in COMPRESSORS), ("top 4", "star"), ("QSGD, blocks", "star")]
 )
@@ -193,6 +194,7 @@ def _all(folder: Path, **trainer: Any) -> dict[str, Any]:
     return config | {"grid": {"strategy": [config["strategy"] | {"params": params} for params in specs]}}
 
 
+@pytest.mark.slow
 def test_layout_and_recorded_bytes(tmp_path: Path) -> None:
     """The same bytes on one and three processes, and directed edges x bytes of a message x rounds of traffic."""
     prints = []
@@ -208,6 +210,7 @@ def test_layout_and_recorded_bytes(tmp_path: Path) -> None:
     assert len({one["params_sha256"] for one in prints[0]}) == len(COMPRESSORS)
 
 
+@pytest.mark.sampled(3)
 @compressors
 def test_one_node_is_the_plain_optimizer_to_the_bit(name: str, tmp_path: Path) -> None:
     spec, _, gamma = COMPRESSORS[name]

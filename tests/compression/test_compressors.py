@@ -108,6 +108,7 @@ def test_sizes_by_hand() -> None:
     assert TopK(k=3).nbytes(2**31, 4, []) == 3 * (4 + 8)  # the indices no longer fit into int32
 
 
+@pytest.mark.sampled(24)
 @compressors
 @pytest.mark.parametrize(
     ("kind", "scale"), [("Gaussian", 1.0), ("Gaussian", 1e30), ("one entry", 1e-30), ("equal", 1e30), ("graded", 1e-30)]
@@ -188,6 +189,7 @@ def test_qsgd_is_unbiased(levels: int) -> None:
     assert np.abs(_z(scaled, row)).max() > 4.5
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("unbiased", [True, False])
 def test_rand_k_is_unbiased_where_it_says_so(unbiased: bool) -> None:
     row, stream, compressor = _row(20), _stream(), RandK(k=7, unbiased=unbiased)

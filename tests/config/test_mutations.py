@@ -7,6 +7,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -117,6 +118,7 @@ def _outcome(config: Any, overrides: dict[str, Any]) -> Plan | list[str]:
         return error.errors
 
 
+@pytest.mark.slow
 @settings(max_examples=400, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
 def test_a_mutated_config_gives_a_plan_or_a_config_error(data: st.DataObject) -> None:
@@ -153,6 +155,7 @@ def test_a_mutated_config_gives_a_plan_or_a_config_error(data: st.DataObject) ->
         assert all(line and "\n" not in line for line in found)
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
 def test_a_mutated_file_gives_a_plan_or_a_config_error(data: st.DataObject, workplace: Path) -> None:

@@ -10,6 +10,7 @@ import doctest
 import itertools
 import json
 import shlex
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -76,6 +77,11 @@ def as_experiment(text: str) -> dict[str, Any]:
     return {"name": "shown", "tasks": [task], "network": {"nodes": 8}, "partition": partition, **shown}
 
 
+@cache
+def validator() -> Any:
+    return jsonschema.Draft202012Validator(document_schema("experiment"))
+
+
 @pytest.mark.parametrize("block", of("json"))
 def test_experiments_can_be_planned(block: Block, clone: Path) -> None:
     write_titled(next(page for page in PAGES if page.name == block.page))
@@ -83,7 +89,7 @@ def test_experiments_can_be_planned(block: Block, clone: Path) -> None:
     file = clone / "mine" / "experiment.json"
     file.write_text(json.dumps(experiment))
     assert plan(file).runs
-    jsonschema.Draft202012Validator(document_schema("experiment")).validate(experiment)
+    validator().validate(experiment)
 
 
 def command_lines(text: str) -> list[list[str]]:

@@ -24,6 +24,7 @@ def config(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     return experiment
 
 
+@pytest.mark.slow
 def test_it_runs_on_one_process_and_on_two_with_the_same_bytes(tmp_path: Path) -> None:
     alone, packed = (
         gossipsim.run(FOLDER / "experiment.json", processes=p, overrides=SHORT, workflow=tmp_path / str(p))
@@ -34,12 +35,14 @@ def test_it_runs_on_one_process_and_on_two_with_the_same_bytes(tmp_path: Path) -
     assert {"test_loss", "test_absolute_error", "local_test_absolute_error_worst"} <= set(alone.runs[0].history[-1])
 
 
+@pytest.mark.slow
 def test_it_learns(tmp_path: Path) -> None:
     results = gossipsim.run(FOLDER / "experiment.json", workflow=tmp_path)
     for run in results.runs:
         assert run.history[-1]["train_loss"] < 0.6 * run.history[0]["train_loss"]
 
 
+@pytest.mark.slow
 def test_the_strategy_obeys_the_laws(config: dict[str, Any]) -> None:
     testing.layout(config, processes=(1, 3))
     testing.light_cone(config, node=2)

@@ -133,6 +133,7 @@ def test_a_file_of_ones_choice_is_corrupted(tmp_path: Path, untouched: dict[str,
     assert files(run) == untouched
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize("name", ["history", "steps", "nodes", "timing"])
 def test_records_that_somebody_changes_are_no_result(

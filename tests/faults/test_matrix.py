@@ -101,6 +101,7 @@ MATRIX = [
 ]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("name", "mode"), MATRIX)
 def test_the_matrix(
     name: str, mode: str, scene: Scene, untouched: dict[str, bytes], record_property: pytest.RecordProperty

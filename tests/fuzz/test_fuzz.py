@@ -164,9 +164,10 @@ def hunt(corpus: Corpus, numbers: range, watch: Watch, say: Callable[[str], None
     assert 0.1 < plans / len(numbers) < 0.9, "most mutants are told apart late, not at their first character"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "numbers",
-    [range(100), *(pytest.param(range(first, first + 200), marks=pytest.mark.slow) for first in (1000, 1200))],
+    [range(100), range(1000, 1200), range(1200, 1400)],
     ids=str,
 )
 def test_mutants(corpus: Corpus, data_root: Path, numbers: range) -> None:

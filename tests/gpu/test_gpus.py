@@ -97,6 +97,7 @@ def _run(config: dict[str, Any], folder: Path, device: str = "cuda", **how: Any)
     return results
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[] if name in QUICK else pytest.mark.slow) for name in CASES]
 )
@@ -109,6 +110,7 @@ def test_it_runs_as_on_the_processor(name: str, tmp_path: Path) -> None:
         assert np.allclose(there.parameters(), here.parameters(), rtol=1e-3, atol=1e-4)
 
 
+@pytest.mark.slow
 def test_each_rank_has_a_gpu_of_its_own(four: Driver, tmp_path: Path) -> None:
     rows = [_run(experiment(MLP, nodes=4), tmp_path, processes=count).runs[0].parameters() for count in (1, 2, 4)]
     assert np.allclose(rows[0], rows[1:], rtol=1e-5)
@@ -116,6 +118,7 @@ def test_each_rank_has_a_gpu_of_its_own(four: Driver, tmp_path: Path) -> None:
     assert not four.is_initialized()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("four")
 def test_runs_at_a_time_share_the_gpus_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     taken: list[list[int]] = []
@@ -135,6 +138,7 @@ def test_runs_at_a_time_share_the_gpus_out(tmp_path: Path, monkeypatch: pytest.M
         taken.clear()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("four")
 def test_a_run_goes_on_from_its_checkpoint(tmp_path: Path) -> None:
     whole = _run(experiment(MLP, nodes=4), tmp_path / "whole", processes=1).runs[0]

@@ -61,6 +61,7 @@ def test_a_script_that_asks_before_it_imports_gossipsim(driver, monkeypatch):
     assert devices(config("cuda" if driver.is_available() else "cpu")) == {"cuda:0"}
 
 
+@pytest.mark.slow
 def test_a_notebook_that_has_trained_on_the_cpu(driver):
     assert devices(config("cpu", grid={"network.nodes": [1, 4]})) == {"cpu"}
     assert driver.threads == os.getpid()
@@ -118,6 +119,7 @@ def test_recurrent_layers_and_fused_optimizers(driver, monkeypatch):
     assert devices(config(optimizer=helpers.spec("torch.optim.AdamW", fused=True)), processes=1) == {"cuda:0"}
 
 
+@pytest.mark.slow
 def test_the_second_pair_of_gpus():
     Path("c.json").write_text(json.dumps(config(seeds=[0, 1])))
     with pretended.gpus(4):

@@ -39,6 +39,7 @@ def start(task, model, count=4, device="cuda", **settings):
     return nodes, Mix(world, parts.network)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("task", "model", "settings"),
     [
@@ -65,6 +66,7 @@ def test_stacked_nodes_equal_the_loop_and_neither_waits(task, model, settings, d
     torch.testing.assert_close(*found)
 
 
+@pytest.mark.slow
 def test_kernels_of_resnet_20_do_not_grow_with_the_nodes(driver):
     counts = {}
     for count, engine in ((1, "loop"), (4, "stacked"), (8, "auto")):

@@ -46,6 +46,7 @@ def test_layout_of_compressed_exchanges(tmp_path: Path) -> None:
     assert len(check_layout(config, 3, tmp_path)) == len(COMPRESSORS)
 
 
+@pytest.mark.slow
 def test_layout_of_choco(tmp_path: Path) -> None:
     config = experiment(LEARNER, nodes=5, steps=4)
     compressors = [compressor for name, compressor in COMPRESSORS.items() if not name.startswith("unbiased")]
@@ -70,6 +71,7 @@ def test_a_compressed_exchange_keeps_the_mean_and_costs_what_the_formula_says(na
     assert mix.traffic.bytes_sent == 12 * each == parts.costs()["bytes_per_round"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["low rank", "sign"])
 def test_numbers_beside_a_row_go_whole(name: str) -> None:
     """Push-sum's weight is no parameter: it is 1 on a doubly stochastic W, and costs one number per edge."""

@@ -56,7 +56,9 @@ def _matrix(learner: str, *topologies: str) -> dict[str, Any]:
 @pytest.mark.parametrize("learner", [pytest.param(CNN, marks=pytest.mark.slow), FRANK_WOLFE])
 def test_layout_of_every_strategy(learner: str, tmp_path: Path) -> None:
     """The same bytes on 1 and 2 processes."""
-    reference = check_layout(_matrix(learner, "Erdos-Renyi"), 2, tmp_path)
+    config = _matrix(learner, "Erdos-Renyi")
+    config["trainer"]["params"] |= {"local_eval": 2, "eval_every": None} if learner != CNN else {}
+    reference = check_layout(config, 2, tmp_path)
     digests = dict(zip(_usable("Erdos-Renyi"), (one["params_sha256"] for one in reference), strict=True))
     # W is doubly stochastic here, and the push methods are what they say they then are; all others differ
     assert digests["push-sum"] == digests["LocalThenGossip"]
@@ -64,12 +66,14 @@ def test_layout_of_every_strategy(learner: str, tmp_path: Path) -> None:
     assert len(set(digests.values())) == len(digests) - 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", TREES)
 def test_layout_of_strategies_on_trees(strategy: str) -> None:
     """The same bytes on 1, 2 and N processes."""
     testing.layout(experiment(CNN, strategy, "star", nodes=5), processes=(1, 2, 5))
 
 
+@pytest.mark.slow
 def test_layout_of_every_optimizer(tmp_path: Path) -> None:
     """The same bytes on 1 and 3 processes, combined with gradient tracking."""
     config = experiment(strategy="GT-atc", nodes=4, steps=5)
@@ -78,6 +82,7 @@ def test_layout_of_every_optimizer(tmp_path: Path) -> None:
     assert len(check_layout(config, 3, tmp_path)) == len(OPTIMIZERS)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("optimizer", CLOSURES)
 def test_layout_of_optimizers_with_a_closure(optimizer: str) -> None:
     testing.layout(experiment(optimizer, nodes=4, steps=5), processes=(1, 3))
@@ -109,17 +114,20 @@ def test_layout_of_every_strategy_on_more_processes_and_under_torchrun(half: int
     assert [testing.fingerprint(run) for run in gossipsim.load(tmp_path / "torchrun").runs] == reference
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("learner", LEARNERS)
 def test_layout_of_every_learner(learner: str) -> None:
     """Also where nodes are split unevenly over processes."""
     testing.layout(experiment(learner, "GT-atc", "star", nodes=7), processes=(1, 4))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("topology", ["exponential", "one-peer exponential", "hyper-hypercube"])
 def test_layout_of_directed_and_changing_graphs(topology: str) -> None:
     testing.layout(experiment(QUADRATIC, "GT-diging", topology), processes=(1, 3))
 
 
+@pytest.mark.slow
 def test_layout_of_a_graph_with_weights_of_its_own() -> None:
     config = experiment(QUADRATIC, "GT-atc", nodes=7)
     topology = {"class": "gossipsim.network.BaseGraph", "params": {"k": 2}}
@@ -144,6 +152,7 @@ CHANGING: dict[str, tuple[dict[str, Any], str]] = {
 """Graphs that change at random or bring their weights, with the weights."""
 
 
+@pytest.mark.slow
 def test_layout_of_random_and_finite_time_graphs(tmp_path: Path) -> None:
     topologies, weights = map(list, zip(*CHANGING.values(), strict=True))
     config = experiment(QUADRATIC, "GT-semi", nodes=6)
@@ -158,6 +167,7 @@ def test_random_and_finite_time_graphs_keep_the_mean(name: str) -> None:
     testing.mean_preservation(config)
 
 
+@pytest.mark.slow
 def test_laws_of_ceca() -> None:
     config = experiment("logistic task, Adam", nodes=7)
     config["network"] = {"nodes": 7, "topology": "gossipsim.network.CECA"}

@@ -118,6 +118,7 @@ def test_layout_of_a_network_with_dropout_and_mixed_optimizer_state(tmp_path: Pa
     _check_layout(config, tmp_path, 2)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("strategy", ["3 local steps", "GT-diging", "push-sum", "AllReduce"])
 @pytest.mark.parametrize("kind", ["one-sided drop, kept by the sender", "absences", "churn"])
 def test_other_laws(strategy: str, kind: str, tmp_path: Path) -> None:

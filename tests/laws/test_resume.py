@@ -58,12 +58,14 @@ def test_optimizers_with_strategies(learner: str, strategy: str) -> None:
     assert testing.resume(experiment(learner, strategy, "star", nodes=3)) in (2, 3)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("hosted", [(LOOP, STACKED, LOOP), (STACKED, LOOP, STACKED)], ids=["loop", "stacked"])
 @pytest.mark.parametrize("learner", STACKABLE)
 def test_an_engine_goes_on_with_what_the_other_has_written(learner: str, hosted: Any) -> None:
     assert testing.resume(experiment(learner, "GT-atc", nodes=5, local_eval=False), hosted=hosted) == 3
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("hosted", [((2, "loop"), LOOP, LOOP), (LOOP, (3, "loop"), (2, "loop"))], ids=["2-1", "1-3"])
 @pytest.mark.parametrize(("learner", "strategy"), [(CNN, "SCAFFOLD"), ("away steps", "AD-PSGD"), ("STORM", "D2")])
 def test_any_number_of_processes(learner: str, strategy: str, hosted: Any) -> None:
@@ -91,6 +93,7 @@ def _mlp(optimizer: Any, **changes: Any) -> dict[str, Any]:
     return config | changes
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("kind", _TORCH)
 def test_optimizers_of_torch_on_both_engines(kind: str) -> None:
     optimizer = {"class": f"torch.optim.{kind}", "params": {"lr": 0.01} | _TORCH[kind]}

@@ -202,6 +202,7 @@ def _config(subject: str, optimizer: str = "momentum", **trainer: Any) -> dict[s
     return helpers.config(task, model, chosen, name="brought", trainer=params)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("subject", SUBJECTS)
 def test_layout(subject: str) -> None:
     """The same bytes on 1 and 2 processes, also where every node starts from its own draw."""

@@ -24,7 +24,12 @@ def _network(name: str, nodes: int) -> Network:
 
 
 @pytest.mark.parametrize(
-    ("name", "nodes"), [(name, nodes) for name in SIZED for nodes in ((10,) if name == "matcha" else (10, 300, 1000))]
+    ("name", "nodes"),
+    [
+        pytest.param(name, nodes, marks=[pytest.mark.slow] * (nodes == 1000))
+        for name in SIZED
+        for nodes in ((10,) if name == "matcha" else (10, 300, 1000))
+    ],
 )
 def test_an_exchange_keeps_the_mean_but_for_rounding(name: str, nodes: int) -> None:
     network = _network(name, nodes)

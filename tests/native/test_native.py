@@ -80,6 +80,7 @@ def test_other_numbers_have_no_code() -> None:
     assert Native(_add).of(torch.bfloat16) is None
 
 
+@pytest.mark.slow
 def test_numba_is_not_imported_where_code_is_there() -> None:
     """It would cost every start half a second."""
     program = (

@@ -125,6 +125,7 @@ def test_strategy_is_its_recursion(nodes: int, ports: int, tmp_path: Any) -> Non
     np.testing.assert_allclose(results.runs[0].parameters(), recursion(110, ports, nodes), rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_laws(tmp_path: Any) -> None:
     testing.layout(config(tmp_path, steps=5, nodes=5))
     testing.mean_preservation(config(tmp_path))

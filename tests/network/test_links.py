@@ -204,6 +204,7 @@ def test_one_sided_losses_agree_on_something_else():
     assert np.ptp(X, axis=0).max() > 1e-2  # and they do not agree
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("absences", [(), [{"nodes": [4], "leave": 3, "back": 50}]])
 def test_push_sum_finds_the_mean_where_senders_keep_what_is_lost(absences):
     """X / w, with push weights for both, on a directed graph."""

@@ -80,6 +80,7 @@ def cutting_planes(parts, budget):
     return best, -found.fun
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("budget", BUDGETS)
 @pytest.mark.parametrize("name", GRAPHS)
 def test_probabilities_maximise_lambda_2(name, budget):
@@ -95,6 +96,7 @@ def test_probabilities_maximise_lambda_2(name, budget):
     assert bound * (1 - 2e-4) <= reached <= bound * (1 + 2e-6)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("graph", ["ring", "torus", "path", "small_world", "random_regular"])
 def test_large_graphs_are_solved_by_their_slow_directions(graph, monkeypatch):
     dense = Matcha(100, graph, budget=0.5)
@@ -128,6 +130,7 @@ def second_moment(matcha, alpha):
     return mean
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("budget", BUDGETS)
 @pytest.mark.parametrize("name", ["path", "even ring", "odd ring", "star", "torus", "complete", "barbell"])
 def test_alpha_minimises_the_expected_contraction(name, budget):

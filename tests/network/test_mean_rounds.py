@@ -26,6 +26,7 @@ def test_a_known_period_is_counted_exactly(topology):
     assert net.mean_slem == net.certificate()["slem"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("make", RANDOM.values(), ids=RANDOM)
 def test_closed_forms_are_what_many_rounds_come_to(make):
     """Without closed forms, sampled rounds give the same values within five standard errors."""

@@ -55,6 +55,7 @@ def test_expected_contraction_of_matchings(n):
     assert RandomMatching(n).expected_slem == pytest.approx(np.sqrt(squared), abs=1e-14)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("n", [4, 5, 16])
 def test_measured_contraction_of_matchings(n):
     """The expected contraction is the same from every start; the mean over many rounds agrees within its error."""

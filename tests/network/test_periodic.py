@@ -38,6 +38,7 @@ def smooth(n, bound):
     return True
 
 
+@pytest.mark.sampled(64)
 @pytest.mark.parametrize("make", [BaseGraph, SimpleBaseGraph])
 @pytest.mark.parametrize("k", PEERS)
 @pytest.mark.parametrize("n", SIZES)
@@ -53,6 +54,7 @@ def test_base_graph_is_exact_after_its_period(n, k, make):
     assert n == 1 or len(rounds) <= 2 * math.log(n, k + 1) + 2  # Theorem 1
 
 
+@pytest.mark.sampled(16)
 @pytest.mark.parametrize("make", [BaseGraph, SimpleBaseGraph])
 @pytest.mark.parametrize("n", SIZES)
 def test_base_graph_repeats_and_needs_all_its_rounds(n, make):

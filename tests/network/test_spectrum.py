@@ -149,6 +149,7 @@ def test_refuses_what_is_no_mixing_matrix(W):
         spectrum(W)
 
 
+@pytest.mark.slow
 def test_hundred_thousand_nodes():
     start = time.process_time()
     net = Network(100_000, network.ring(100_000))
@@ -160,6 +161,7 @@ def test_hundred_thousand_nodes():
     assert net.certificate()["spectral_gap"] == pytest.approx(gap, rel=1e-5)
 
 
+@pytest.mark.slow
 def test_large_directed_graphs():
     """Eigenvalues of circulant matrices are sums of roots of unity; those of the exponential graph cluster."""
     for graph, hops in (

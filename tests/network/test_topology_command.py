@@ -85,6 +85,7 @@ def width_and_height(png):
     return int.from_bytes(content[16:20], "big"), int.from_bytes(content[20:24], "big")
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("arguments", "wide"),
     [
@@ -111,6 +112,7 @@ def test_pictures(arguments, wide, tmp_path):
     assert wide is None or (width > 1.2 * height) == wide
 
 
+@pytest.mark.slow
 def test_what_does_not_fit_in_memory(monkeypatch):
     monkeypatch.setattr("gossipsim.planning.memory.SHARE_OF_MEMORY", 1)
     outcome = call("complete", "-n", 7000)
@@ -128,6 +130,7 @@ def test_a_graph_that_fits_in_memory_but_not_its_matrix(monkeypatch):
     assert "MemoryError: needs more memory than is free" in outcome.output
 
 
+@pytest.mark.slow
 def test_one_panel_for_each_round_up_to_eight(tmp_path):
     """Equal panels: one row of 3 or 4, two rows of 3, and at most two rows of 4."""
     sizes = {}

@@ -190,6 +190,7 @@ def test_a_plain_step_in_one_pass_has_the_bits_of_a_gradient_and_a_step(task: An
     assert torch.equal(one.X, two.X)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "config",
     [

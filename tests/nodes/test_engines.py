@@ -63,6 +63,7 @@ STOCHASTIC_FRANK_WOLFE = {
 SCHEDULED = SGD | {"schedule": {"class": "torch.optim.lr_scheduler.ExponentialLR", "params": {"gamma": 0.9}}}
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize(
     "config",
     [

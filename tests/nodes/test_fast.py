@@ -132,6 +132,7 @@ def test_runs_equal_those_of_the_loop(model: str, optimizer: Any, strategy: str,
     np.testing.assert_allclose(fast, _parameters(config, tmp_path / "loop"), rtol=1e-7, atol=1e-9)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("model", "optimizer"),
     [
@@ -389,6 +390,7 @@ def test_winograd_convolutions_and_their_first_two_derivatives(shape, dtype, rou
         assert (a - b).norm() <= rounding * b.norm()
 
 
+@pytest.mark.slow
 def test_the_laws_hold_with_winograd_convolutions():
     config = _config(f"{MODULE}.normalized", nodes=3, steps=4, batch_size=19)
     testing.layout(config, (1, 2))

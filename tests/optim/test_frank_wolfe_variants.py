@@ -65,6 +65,7 @@ def line(xs, ys):
     return slope.item(), (1 - (y - slope * x).square().sum() / y.square().sum()).item()
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("variant", ACTIVE)
 @pytest.mark.parametrize(("kind", "where"), CASES)
 def test_linear_convergence(variant, kind, where):
@@ -87,6 +88,7 @@ def test_plain_steps_zigzag_towards_a_face(kind):
     assert errors[-1] > 1e-3
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("variant", ACTIVE)
 @pytest.mark.parametrize("rule", [Backtracking(), LineSearch()], ids=repr)
 @pytest.mark.parametrize(("kind", "where"), [("simplex", "face"), ("l1", "face"), ("box", "inside")])
@@ -96,6 +98,7 @@ def test_other_closed_loop_rules(variant, rule, kind, where):
     assert problem.ball.contains(problem.x.detach(), tol=1e-14)
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("variant", ["vanilla", *ACTIVE])
 @pytest.mark.parametrize(("kind", "where"), CASES)
 def test_lazy_oracles(variant, kind, where):
@@ -152,6 +155,7 @@ def test_open_loop_steps_stay_feasible(variant, rule):
         assert error < 0.01
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("variant", "kind", "dtype", "steps"),
     [

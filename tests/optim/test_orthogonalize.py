@@ -81,6 +81,7 @@ def test_exact_fast_does_without_an_svd_where_that_is_good_enough(monkeypatch):
     assert len(calls) == 1
 
 
+@pytest.mark.slow
 def test_exact_methods_on_graded_low_rank_matrices():
     """Like gradients of networks with dead units; plain eigh of the Gram matrix fails for about 1 % of these."""
     draw = torch.Generator().manual_seed(3)

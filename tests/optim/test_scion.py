@@ -102,6 +102,7 @@ def train_on_digits(make, epochs=5):
         return iterates, oracle, float((model(unseen).argmax(1) == answers).float().mean())
 
 
+@pytest.mark.slow
 def test_exact_orthogonalisation_stays_feasible_in_training_and_newton_schulz_does_not():
     def small_balls(method):
         sets = ByShape(SpectralBall(1.0, method), L2(1.0))
@@ -117,6 +118,7 @@ def test_exact_orthogonalisation_stays_feasible_in_training_and_newton_schulz_do
     assert oracle > 0.15
 
 
+@pytest.mark.slow
 def test_the_recipe_learns_the_digits():
     iterates, _, accuracy = train_on_digits(lambda model: Scion.for_model(model, momentum=0.5))
     assert iterates <= 1e-6

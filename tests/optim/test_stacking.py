@@ -113,6 +113,7 @@ LAYOUTS: tuple[tuple[int, Layout], ...] = ((1, in_rows), (2, torch.Tensor.contig
 CASES = list(zip(LAYOUTS, (torch.float32, torch.float64, torch.float32), strict=True))
 
 
+@pytest.mark.sampled(25)
 @pytest.mark.parametrize("shapes", SHAPES, ids=str)
 @pytest.mark.parametrize("make", TORCHS.values(), ids=TORCHS)
 def test_optimizers(make, shapes):
@@ -125,6 +126,7 @@ PAIRS = [(_NAMES[(k + more) % len(_NAMES)], one) for k, one in enumerate(SETS) f
 """Each set with three methods, and each method with several sets."""
 
 
+@pytest.mark.sampled(20)
 @pytest.mark.filterwarnings("ignore:lr=")
 @pytest.mark.parametrize(("method", "one"), PAIRS)
 def test_methods_over_sets(method, one):
@@ -134,6 +136,7 @@ def test_methods_over_sets(method, one):
     check(lambda params: make(params, SETS[one]), shapes, 3, torch.float64, columns_first)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("one", SETS.values(), ids=SETS)
 def test_sets_of_other_shapes(one):
     for shapes in (((5,),), ((3, 259),)):
@@ -141,6 +144,7 @@ def test_sets_of_other_shapes(one):
         check(lambda params: ProjectedSGD(params, one, lr=0.3), shapes, 3, torch.float32)
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("one", SQUARES.values(), ids=SQUARES)
 @pytest.mark.parametrize("method", METHODS.values(), ids=METHODS)
 def test_methods_over_sets_of_one_shape(method, one):
@@ -148,11 +152,13 @@ def test_methods_over_sets_of_one_shape(method, one):
         check(lambda params: method(params, one), ((6, 6),), 3, dtype)
 
 
+@pytest.mark.slow
 def test_64_rows():
     for make in (TORCHS["Adam"], lambda params: StochasticFrankWolfe(params, L1(3.0))):
         check(make, ((10, 784), (10,)), 64, torch.float32)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("method", METHODS.values(), ids=METHODS)
 def test_rows_may_be_worked_on_in_parts(method, monkeypatch):
     for part in (1, 100, 300):

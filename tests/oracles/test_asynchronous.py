@@ -131,6 +131,7 @@ def test_late_rows_are_sent_once(parts: Parts) -> None:
     assert mix.traffic.bytes_sent == mix.traffic.messages * D * 8
 
 
+@pytest.mark.slow
 @on_every_graph
 def test_delays_do_not_move_the_fixed_point(parts: Parts) -> None:
     """(I - W (I - eta H))^-1 eta W H b, that of D-SGD, whatever the delays."""
@@ -149,6 +150,7 @@ def test_delays_do_not_move_the_fixed_point(parts: Parts) -> None:
     assert np.abs(nodes.X.numpy() - optimum).max() > 1e-2
 
 
+@pytest.mark.slow
 def test_delays_move_the_mean(parts: Parts) -> None:
     """Without gradients the nodes agree, on another average of the start than the mean; without delay on the mean."""
     mean = _start().mean(0)
@@ -286,6 +288,7 @@ def test_a_straggler_delays_nobody_else(parts: Parts) -> None:
     assert nobody == pytest.approx(6 / 5.1, rel=0.03)
 
 
+@pytest.mark.slow
 def test_unequal_speeds_weigh_the_functions(parts: Parts) -> None:
     """With node 3 ten times as slow the rows stay closer to the optimum of sum_i p_i f_i than to that of the mean."""
     A, b = problem(N)

@@ -66,6 +66,7 @@ def test_many_local_steps_have_a_limit() -> None:
     assert stability_limit(claims.characteristic, [1.0, 0.5, -0.3]) == pytest.approx(2)
 
 
+@pytest.mark.sampled(12)
 @pytest.mark.parametrize("graph", ["ring", "star"])
 @pytest.mark.parametrize("method", MEASURED)
 def test_just_below_the_limit_it_converges_and_just_above_it_diverges(method: str, graph: str) -> None:

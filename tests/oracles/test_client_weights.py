@@ -60,6 +60,7 @@ def _run(config: dict[str, Any], folder: Path) -> Any:
     return run
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("name", "params"),
     [
@@ -103,6 +104,7 @@ def test_nodes_with_as_many_samples_count_the_same_to_the_bit(name: str, tmp_pat
     assert one.summary["warnings"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["SCAFFOLD", "AllReduce"])
 def test_every_process_knows_them(name: str) -> None:
     testing.layout(_config(name, 20), processes=(1, 3))

@@ -55,6 +55,7 @@ def test_trajectory_with_nodes_that_are_away(method: str, steps: int, tmp_path: 
     assert np.abs(X - recursion(steps, absences, "ring")).max() <= 1e-10
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("strategy", "links"),
     [
@@ -212,6 +213,7 @@ def test_time_of_random_participation(tmp_path: Path) -> None:
     assert last["sim_time"] == pytest.approx(time.max(), abs=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["FedAvg, 4 steps of a half", "SCAFFOLD of a half", "DiLoCo"])
 def test_the_server_is_the_same_on_every_process(method: str) -> None:
     """Also where nodes come and go, and with a process that hosts nobody."""

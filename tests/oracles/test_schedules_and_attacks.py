@@ -181,6 +181,7 @@ def test_metrics_and_the_mean_model_cover_honest_nodes() -> None:
     np.testing.assert_allclose(next(run.model().parameters()).detach(), mean)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "experiment",
     [

@@ -86,6 +86,7 @@ def test_matcha_saves_the_time_that_its_budget_says() -> None:
     assert times[0.5] / times[1.0] == pytest.approx(0.5, abs=0.06)
 
 
+@pytest.mark.slow
 def test_a_straggler_holds_up_everyone_but_ad_psgd() -> None:
     """Lian et al., ICML 2018. One of 16 nodes takes ten times as long: each other one takes a step more in 15."""
     slow = FAST | {"compute": spec("gossipsim.network.Stragglers", base=1.0, nodes=[3], slowdown=10)}

@@ -126,6 +126,7 @@ def test_traffic_is_that_of_the_fragments(tmp_path: Path) -> None:
     assert signs["bytes_sent"] == 4 * 2 * N * (8 + 1)  # a scale, and a byte of signs
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("over", ["server", "graph"])
 @pytest.mark.parametrize(("latency", "delay"), [(0.4, 1), (0.4, 2), (1.5, 1), (1.5, 2)])
 def test_messages_travel_during_the_delay(over: str, latency: float, delay: int, tmp_path: Path) -> None:
@@ -138,6 +139,7 @@ def test_messages_travel_during_the_delay(over: str, latency: float, delay: int,
         assert last["sim_time"] == pytest.approx(5 * (4 + waits))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("after", [4, 5, 6, 7])
 def test_a_run_that_is_cut_off_within_a_delay_resumes_to_the_same_bytes(after: int) -> None:
     """Steps 4 to 6 are a round, whose fragment is on its way from step 4 on."""

@@ -93,6 +93,7 @@ def test_a_run_directory(results: Results, tmp_path: Path) -> None:
     assert (tmp_path / "out.gif").read_bytes()[:4] == b"GIF8"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("ffmpeg") is None, reason="ffmpeg is not installed")
 def test_mp4(results: Results, tmp_path: Path) -> None:
     path = animate(results, results.runs[0], tmp_path / "out.mp4", Look(most=2))

@@ -107,6 +107,7 @@ def test_pdf_fonts_are_ones_that_journals_accept(plots: list[Path]) -> None:
     assert re.search(rb"/FontFile2", pdf)
 
 
+@pytest.mark.slow
 def test_same_results_give_the_same_files(plots: list[Path], directory: Path) -> None:
     before = {path: path.read_bytes() for path in (directory / "plots").rglob("*.p*")}
     report.plots(directory)

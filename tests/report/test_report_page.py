@@ -124,6 +124,7 @@ def test_numbers_of_the_curves_are_of_the_runs(page: Page, directory: Path) -> N
             np.testing.assert_allclose(std, expected, rtol=1e-2)
 
 
+@pytest.mark.slow
 def test_one_seed_of_one_cell_has_neither_filter_nor_band(tmp_path: Path) -> None:
     options: dict[str, Any] = {"models": ("M",), "optimizers": ("SGD",), "cells": {"": {}}}
     fake_experiment.experiment(tmp_path / "exp_0001", **options, seeds=(0,))
@@ -261,6 +262,7 @@ def test_importing_the_report_loads_neither_torch_nor_matplotlib() -> None:
     assert output.strip() == "set()"
 
 
+@pytest.mark.slow
 def test_building_a_report_needs_no_torch(tmp_path: Path) -> None:
     directory = fake_experiment.experiment(tmp_path / "exp_0001", models=("M",), optimizers=("SGD",), cells={"": {}})
     code = (

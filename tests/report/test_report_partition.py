@@ -130,6 +130,7 @@ def test_every_node_of_many_has_a_row_of_pixels(nodes: int) -> None:
     assert figure.get_figheight() < 16
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("shape", [(1, 1), (1, 10), (2, 2), (24, 16), (24, 100), (40, 2)])
 def test_small_and_wide_ones(shape: tuple[int, int], tmp_path: Path) -> None:
     figure = heat_map(placement(np.full(shape, 100_000)))

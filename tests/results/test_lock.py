@@ -84,6 +84,7 @@ def test_it_is_free_when_its_holder_is_killed(tmp_path: Path) -> None:
             assert holder.process.pid == os.getpid()
 
 
+@pytest.mark.slow
 def test_what_a_killed_holder_has_left_is_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A child has inherited the lock, and dies a moment later."""
     ours, theirs = FORK.Pipe()

@@ -31,6 +31,7 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return fake_experiment.experiment(folder, models=("MLP",), cells=cells)
 
 
+@pytest.mark.slow
 def test_results_are_read_without_torch(directory: Path, tmp_path: Path) -> None:
     commands = [
         f"report|{directory}",

@@ -43,6 +43,7 @@ def fresh_modules(folder: Path) -> Iterator[None]:
 QUICK = ("optimizer",)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind", [kind if kind in QUICK else pytest.param(kind, marks=pytest.mark.slow) for kind in KINDS]
 )

@@ -248,6 +248,7 @@ def test_what_is_probably_a_mistake(
     assert warning is None or warning in printed
 
 
+@pytest.mark.slow
 def test_laws_take_objects() -> None:
     task, model = gs.tasks.DigitsSupervisedTask(train_size=40), lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
     config = {

@@ -107,6 +107,7 @@ def _on_disk(folder: Path) -> dict[str, Any]:
     return {"class": "datasets.load_from_disk", "params": {"dataset_path": str(folder)}}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["own", "batches of dicts", "Hugging Face", "torchvision", "masked"])
 def test_the_same_bytes_on_one_and_more_processes_in_memory_or_not(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

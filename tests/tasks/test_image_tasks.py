@@ -165,6 +165,7 @@ def test_a_download_appears_as_a_whole_and_only_once(tmp_path, monkeypatch):
     assert not calls[0].exists()
 
 
+@pytest.mark.slow
 def test_who_waited_for_a_failed_download_does_not_try_again(tmp_path):
     script = (
         "import sys, time\n"

@@ -180,6 +180,7 @@ def test_sparse_tables_stay_sparse(sparse):
     assert np.sqrt(scaled.power(2).mean(axis=0)).max() == pytest.approx(1)
 
 
+@pytest.mark.slow
 def test_sparse_tables_obey_the_laws(sparse):
     """With batches that are kept from step to step, the same bytes on two processes and after an interruption."""
     task = spec("gossipsim.tasks.TableTask", path=sparse, l2=0.01)
@@ -189,6 +190,7 @@ def test_sparse_tables_obey_the_laws(sparse):
     testing.resume(experiment)
 
 
+@pytest.mark.slow
 def test_the_example_of_the_documentation(tmp_path, monkeypatch):
     """Twelve lines at most, from an empty folder: EXTRA reaches the optimum, DGD does not."""
     monkeypatch.chdir(tmp_path)

@@ -66,6 +66,7 @@ def run_of(
     return run
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("engine", ["loop", "stacked", "closed"])
 @pytest.mark.parametrize("processes", [1, 2])
 def test_the_first_node_is_named_not_its_victims(tmp_path: Path, processes: int, engine: str) -> None:
@@ -102,6 +103,7 @@ FACTORISING = [
 ]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("optimizer", FACTORISING, ids=["FrankWolfe", "ProjectedSGD"])
 @pytest.mark.parametrize(("engine", "processes"), [("loop", 1), ("stacked", 1), ("loop", 2)])
 def test_oracles_that_cannot_factorise_nan_end_as_diverged(

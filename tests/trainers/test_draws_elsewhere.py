@@ -54,6 +54,7 @@ def drawing(**trainer: Any) -> dict[str, Any]:
     return config(task=task, model=f"{HERE}.Dropped", nodes=4, trainer=params)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("trainer", [{}, {"accumulate": 2}])
 def test_each_process_draws_the_same(trainer: dict[str, Any], tmp_path: Path) -> None:
     found = []

@@ -120,6 +120,7 @@ def test_running_again_replaces_what_an_earlier_attempt_left(tmp_path: Path) -> 
     assert _only(config, tmp_path).frames() == before
 
 
+@pytest.mark.slow
 def test_frames_do_not_depend_on_the_number_of_processes(tmp_path: Path) -> None:
     config = _config("LogisticTask", nodes=4, steps=5)
     fingerprint = testing.fingerprint(_only(config, tmp_path))

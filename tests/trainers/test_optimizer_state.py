@@ -55,6 +55,7 @@ def test_momentum_against_a_recursion(policy: str, local_steps: int, tmp_path: P
 ADAM = {"class": "torch.optim.Adam", "params": {"lr": 0.05}}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("optimizer", [None, ADAM], ids=["SGD", "Adam"])
 def test_layout(optimizer: Any) -> None:
     testing.layout(_config("mixed", optimizer), processes=(1, 2, 5))

@@ -48,6 +48,7 @@ def nodes_of(experiment):
     return parts, Nodes(World(3), parts.task, parts.recipe(), parts.shards, parts.task.train.tensors)
 
 
+@pytest.mark.slow
 def test_the_laws_hold_with_all_options():
     save_file(base().state_dict(), "w.safetensors")
     augment = ["gossipsim.data.RandomCrop", "gossipsim.data.Mixup", spec(f"{__name__}.noise", std=0.2)]

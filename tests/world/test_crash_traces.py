@@ -4,9 +4,12 @@ import os
 import signal
 import time
 
+import pytest
+
 from gossipsim.world import processes
 
 
+@pytest.mark.slow
 def test_a_process_that_answers_late_is_waited_for() -> None:
     traces = processes.CrashTraces()
     child = os.fork()

@@ -91,6 +91,7 @@ def _stuck(transport: Transport) -> None:
 OTHERS = {"exchange": _meet, "are stuck": _stuck, "have finished": lambda transport: None}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("then", OTHERS)
 def test_an_exception_names_the_culprit_and_the_node(then: str) -> None:
@@ -101,6 +102,7 @@ def test_an_exception_names_the_culprit_and_the_node(then: str) -> None:
     assert "in _raise" in (failure.traceback or "")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("then", OTHERS)
 def test_a_killed_rank_is_the_culprit(then: str) -> None:
@@ -109,6 +111,7 @@ def test_a_killed_rank_is_the_culprit(then: str) -> None:
     assert failure.message == "rank 1 was killed by SIGKILL before the run had finished"
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("then", OTHERS)
 @pytest.mark.parametrize("code", [0, 3])
 def test_a_rank_that_leaves_early_is_the_culprit(then: str, code: int) -> None:
@@ -182,6 +185,7 @@ def test_the_death_of_an_idle_rank_is_noticed(fork: Callable[..., Ranks]) -> Non
     assert ranks.failure.message == "rank 1 was killed by SIGKILL before the run had finished"
 
 
+@pytest.mark.slow
 def test_sixteen_ranks_meet_soon(fork: Callable[..., Ranks]) -> None:
     started = time.monotonic()
 
@@ -223,6 +227,7 @@ time.sleep(60)
 """
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.skipif(sys.platform != "linux", reason="ranks follow their launcher by a Linux system call")
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("state", ["busy", "idle"])
@@ -253,6 +258,7 @@ def _lives(pid: int) -> bool:
     return stat.rpartition(")")[2].split()[0] != "Z"
 
 
+@pytest.mark.slow
 def test_who_is_silent_is_the_culprit_where_nobody_knows_whom_he_has_lost() -> None:
     """As by nccl."""
 

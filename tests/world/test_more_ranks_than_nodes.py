@@ -21,6 +21,7 @@ def fingerprints(config: dict[str, Any], processes: int, workflow: Path) -> list
     return [testing.fingerprint(run) for run in results.runs]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("learner", [FRANK_WOLFE, pytest.param(CNN, marks=pytest.mark.slow)])
 def test_every_strategy(learner: str, tmp_path: Path) -> None:
     """One node on three ranks, which the last cell has use for: the bytes of one process."""
@@ -33,6 +34,7 @@ def test_every_strategy(learner: str, tmp_path: Path) -> None:
     assert fingerprints(config, 3, tmp_path / "3") == fingerprints(config, 1, tmp_path / "1")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_a_run_that_is_resumed(nodes: int) -> None:
     """Cut off on three ranks, and gone on with by two or four."""

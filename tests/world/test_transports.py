@@ -47,6 +47,7 @@ def _everyone_to_everyone(transport: Transport) -> bool:
     return right
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.usefixtures("way")
 def test_all_types_and_sizes_arrive() -> None:
     assert on_ranks(3, _everyone_to_everyone) == [True] * 3
@@ -165,6 +166,7 @@ def test_messages_that_do_not_fit_are_noticed() -> None:
     memory.close()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("way")
 def test_a_stopped_rank_is_named_by_those_who_wait_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GOSSIPSIM_TIMEOUT", "1")
@@ -211,6 +213,7 @@ NAMES: dict[str, Callable[[int], str]] = {
 }
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("where", NAMES)
 def test_ranks_of_a_machine_share_memory_and_machines_use_gloo(where: str, tmp_path: Path) -> None:
     def work(transport: Transport) -> list[Any]:

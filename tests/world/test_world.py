@@ -63,6 +63,7 @@ def test_blocks_are_contiguous_even_and_complete(items: int, size: int) -> None:
     assert max(lengths) - min(lengths) <= 1
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("processes", PROCESSES)
 def test_a_sum_runs_in_node_order_wherever_the_nodes_live(processes: int) -> None:
@@ -79,6 +80,7 @@ def test_a_sum_runs_in_node_order_wherever_the_nodes_live(processes: int) -> Non
     assert on_ranks(processes, work) == [[_digest(expected), _digest(expected / NODES)]] * processes
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("processes", PROCESSES)
 def test_tables_collections_and_words(processes: int) -> None:
@@ -112,6 +114,7 @@ def _collected(world: World, X: torch.Tensor) -> str | None:
     return None if rows is None else _digest(rows)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("processes", [2, 3, 8])
 def test_an_exchange_brings_the_rows_that_were_asked_for(processes: int) -> None:
@@ -137,6 +140,7 @@ def test_an_exchange_brings_the_rows_that_were_asked_for(processes: int) -> None
     assert all(exchanged == 0 for _, exchanged in found[hosting:])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("graph", [ring(6), star(6), exponential(6)], ids=["ring", "star", "exponential"])
 def test_with_one_process_per_node_the_counted_bytes_are_the_real_ones(graph: Any) -> None:
     network = Network(6, graph)

@@ -138,6 +138,7 @@ def tensor(values: np.ndarray, shape: tuple[int, ...]) -> torch.Tensor:
     return torch.from_numpy(values[: math.prod(shape)].copy()).view(shape)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("case", POLYTOPES.values(), ids=POLYTOPES)
 def test_polytope(case):
     assert case.constraint.polytope
@@ -169,6 +170,7 @@ def hull_point(vertices: np.ndarray, x: np.ndarray) -> np.ndarray:
     return vertices.T @ (combination / combination.sum())
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("case", POLYTOPES.values(), ids=POLYTOPES)
 def test_polytope_membership(case):
     rng = np.random.default_rng(0)
@@ -297,6 +299,7 @@ CURVED = {
 }
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("case", CURVED.values(), ids=CURVED)
 def test_curved_set(case):
     assert not case.constraint.polytope
