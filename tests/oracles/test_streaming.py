@@ -21,6 +21,7 @@ from tests.subjects import experiment
 
 FRAGMENTS = [slice(0, 1), slice(1, D)]
 W = metropolis_hastings(GRAPHS["ring"])
+ALL_COMMON = helpers.spec("gossipsim.compression.RandK", fraction=1.0, common=True)
 SIGN = {"class": "gossipsim.compression.Sign", "params": {}}
 
 
@@ -88,8 +89,9 @@ def play(folder: Path, steps: int, links: dict[str, Any] | None = None, **params
             {"local_steps": 3, "delay": 2, "alpha": 0.5, "compressor": SIGN},
             {"averaging": np.full((N, N), 1 / N), "Q": sign},
         ),
+        ({"local_steps": 3, "delay": 1, "alpha": 0.5, "compressor": ALL_COMMON}, {"averaging": np.full((N, N), 1 / N)}),
     ],
-    ids=["in turn", "delayed", "graph", "compressed"],
+    ids=["in turn", "delayed", "graph", "compressed", "common entries"],
 )
 def test_trajectory(params: dict[str, Any], expected: dict[str, Any], steps: int, tmp_path: Path) -> None:
     found = play(tmp_path, steps, **params).parameters()
