@@ -84,13 +84,18 @@ class Choice(NamedTuple):
     network: Network | None = None
 
 
+class Placeholder(Loop):
+    """The engine of a process without nodes, while the nodes of the others share their models and optimizers."""
+
+
 class Compiled(NamedTuple):
-    """A way to run the engine "closed" or "fast"."""
+    """A way to run the engine "closed" or "fast". `empty` is the engine of a process without nodes."""
 
     make: Callable[[Hosted], Engine]
     name: str
     how: str = ""
     network: Network | None = None
+    empty: type[Loop] = Loop
 
 
 def select_engine(hosted: Hosted, shards: list[torch.Tensor], nodes: int, *, compiled: bool = True) -> Choice:
@@ -112,7 +117,7 @@ def select_engine(hosted: Hosted, shards: list[torch.Tensor], nodes: int, *, com
         found = compiled_engine(hosted.recipe, hosted.task, hosted.train)
         if isinstance(found, Compiled):
             reason = f"{found.name}: {found.how}{'equal up to rounding' if requested == 'auto' else 'requested'}"
-            return Choice(found.make(hosted) if len(hosted.ids) else Loop(hosted), reason, found.network)
+            return Choice(found.make(hosted) if len(hosted.ids) else found.empty(hosted), reason, found.network)
         if requested != "auto":
             raise ValueError(refusal(found, requested))
     return Choice(*_loop_or_stacked(hosted, shards, requested))
@@ -124,7 +129,7 @@ def compiled_engine(recipe: Recipe, task: Task, train: Data) -> Compiled | str:
         return PRIVATE
     problem = closed_problem(recipe, task, train)
     if isinstance(problem, Problem):
-        return Compiled(partial(Closed, problem=problem), "closed")
+        return Compiled(partial(Closed, problem=problem), "closed", empty=Placeholder)
     return problem if recipe.engine == "closed" else _fast(recipe, task, train)
 
 
@@ -135,7 +140,7 @@ def _fast(recipe: Recipe, task: Task, train: Data) -> Compiled | str:
     if isinstance(network, Network):
         kind = Fast if _sharing_obstacle(recipe) is None else FastLoop
         how = "compiled layers in float32 instead of bf16, " if recipe.bf16 else "compiled layers, "
-        return Compiled(partial(kind, network=network), "fast", how, network)
+        return Compiled(partial(kind, network=network), "fast", how, network, Placeholder if kind is Fast else Loop)
     if recipe.engine == "auto" and math.prod(getattr(task, "input_shape", None) or ()) < SMALL_IMAGES:
         return network
     if (obstacle := _once(recipe, "convolutional", lambda: convolutional_obstacle(recipe, task, train))) is not None:

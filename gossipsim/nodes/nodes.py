@@ -24,7 +24,7 @@ from gossipsim.data.batches import Batches
 from gossipsim.mixing import Compressed, row_bytes
 from gossipsim.network import Mask
 from gossipsim.nodes.engine import Finiteness, Hosted
-from gossipsim.nodes.engine_selection import select_engine
+from gossipsim.nodes.engine_selection import Placeholder, select_engine
 from gossipsim.nodes.layout import RowLayout, aligned, zero_rows
 from gossipsim.nodes.loop_engine import Loop, PrivateLoop
 from gossipsim.nodes.node import COMMON, MakeOptimizer, Node, Recipe, RowOptimizer, Streams, averages
@@ -390,7 +390,7 @@ class Nodes:
 
     def _need_individual_nodes(self) -> None:
         """Continues with the loop if "auto" has selected an engine whose nodes share models and optimizers."""
-        if self.recipe.engine != "auto" or isinstance(self.engine, Loop):
+        if self.recipe.engine != "auto" or (isinstance(self.engine, Loop) and not isinstance(self.engine, Placeholder)):
             return
         rows, states, count = self.X.clone(), self.engine.node_states(), self.engine.gradient_evals
         self.engine, self.engine_choice, self.compiled = (

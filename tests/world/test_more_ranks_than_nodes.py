@@ -9,6 +9,8 @@ import pytest
 
 import gossipsim
 from gossipsim import testing
+from gossipsim.strategies import LocalThenGossip
+from tests import helpers
 from tests.subjects import STRATEGIES, experiment
 
 FRANK_WOLFE = "logistic regression, Frank-Wolfe"
@@ -22,7 +24,7 @@ def fingerprints(config: dict[str, Any], processes: int, workflow: Path) -> list
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("learner", [FRANK_WOLFE, pytest.param(CNN, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("learner", [FRANK_WOLFE, CNN])
 def test_every_strategy(learner: str, tmp_path: Path) -> None:
     """One node on three ranks, which the last cell has use for: the bytes of one process."""
     config = experiment(learner, topology="star", steps=4)
@@ -41,3 +43,17 @@ def test_a_run_that_is_resumed(nodes: int) -> None:
     config = experiment(CNN, "GT-atc", nodes=nodes, steps=6)
     hosted = ((3, "auto"), (6 - 2 * nodes, "auto"), (1, "auto"))
     assert testing.resume(config, hosted=hosted) > 0
+
+
+class VisitsNodes(LocalThenGossip):
+    def round(self, nodes, mix):
+        list(nodes)
+        super().round(nodes, mix)
+
+
+def test_all_ranks_leave_compiled_evaluations_when_a_strategy_visits_nodes(tmp_path: Path) -> None:
+    """The third rank hosts no node of the first cell, but evaluates a part of the test set."""
+    task = helpers.spec("gossipsim.tasks.LogisticTask", samples=20, dim=50, test_size=8000)
+    config = helpers.config(task, "gossipsim.models.MLP", trainer={"steps": 8, "local_eval": False})
+    config |= {"strategy": f"{__name__}.VisitsNodes", "grid": {"network.nodes": [2, 3]}}
+    assert fingerprints(config, 3, tmp_path / "3") == fingerprints(config, 1, tmp_path / "1")
