@@ -257,7 +257,6 @@ def _select_devices(suites: list[str]) -> None:
 
 def _show(measured: dict[str, Any]) -> None:
     from gossipsim.bench import table
-    from gossipsim.terminal import terminal
 
     console = terminal()
     console.print(table(measured))

@@ -30,7 +30,7 @@ from gossipsim.commands.arguments import (
     refuse,
     report_errors,
 )
-from gossipsim.launch import make_plan
+from gossipsim.launch import launch, make_plan
 from gossipsim.options import (
     Options,
     overrides_of,
@@ -117,7 +117,6 @@ def run(
 def run_experiment(options: Options) -> int:
     """Runs an experiment and prints its results. Returns the exit code."""
     from gossipsim.config import ConfigError
-    from gossipsim.launch import launch
     from gossipsim.results import CannotWrite
 
     console = terminal(quiet=not speaks(), lasting=True)
@@ -158,7 +157,6 @@ def _sigterm_as_ctrl_c() -> Iterator[None]:
 def preview(options: Options, form: Literal["text", "json"]) -> int:
     """Checks the configuration and lists its runs without writing anything. Returns the exit code."""
     from gossipsim.config import ConfigError
-    from gossipsim.launch import make_plan
 
     try:
         plan, warnings = make_plan(options)
