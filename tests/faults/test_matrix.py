@@ -149,7 +149,7 @@ def _is_told(scene: Scene, outcome: Outcome, expected: str, node: int, *, alone:
 
 
 def _tells_where_it_hangs(scene: Scene, outcome: Outcome, mode: str) -> None:
-    assert 'faulty_strategy.py", line' in outcome.out
+    assert 'faults.py", line' in outcome.out
     assert "in _hang" in outcome.out
     if mode == "forked":
         assert "in _hang" in scene.record()["error"]["traceback"]
