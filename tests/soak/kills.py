@@ -144,7 +144,8 @@ class Soak:
         while any(alive(rank) for rank in ranks):
             assert time.monotonic() < deadline, "ranks outlive their launcher"
             time.sleep(0.02)
-        return -signal.SIGKILL
+        finished = any(place.glob("wf/exp_*/report.html")) and not any(place.glob("wf/exp_*/.unfinished"))
+        return 0 if finished else -signal.SIGKILL  # repeating a finished experiment would start a new one
 
 
 def launch(place: Path, processes: str) -> int:
@@ -211,9 +212,15 @@ def moment(place: Path) -> str:
     return REPORT if states["complete"] == whole else "runs"
 
 
+def only_experiment(place: Path) -> Path:
+    """The experiment. A launcher that was killed before it stored its configuration leaves a folder without runs."""
+    (runs,) = place.glob("wf/exp_*/runs")
+    return runs.parent
+
+
 def files(place: Path) -> Iterator[tuple[str, bytes]]:
     """The files of an experiment that must be the same, by their names."""
-    (experiment,) = place.glob("wf/exp_*")
+    experiment = only_experiment(place)
     wanted = [*experiment.glob("runs/**/*"), *experiment.glob("results*.csv"), *experiment.glob("tables/**/*")]
     for path in sorted(wanted):
         if path.is_file() and path.name not in DIFFERENT:
@@ -226,7 +233,7 @@ def compare(one: Path, other: Path) -> None:
     assert expected.keys() == found.keys(), expected.keys() ^ found.keys()
     different = [name for name in expected if expected[name] != found[name]]
     assert not different, different
-    assert (next(other.glob("wf/exp_*")) / "report.html").stat().st_size > 100_000
+    assert (only_experiment(other) / "report.html").stat().st_size > 100_000
 
 
 def too_long(*_: object) -> NoReturn:
