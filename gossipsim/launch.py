@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from gossipsim.world import Transport
 
 _FEW_RANKS = 4
+"""Up to this many ranks of a single run import sympy themselves, if their engine needs it."""
 
 Planned = tuple["Plan", list[str]]
 """The result of :func:`make_plan`: the plan, and warnings."""

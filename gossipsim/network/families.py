@@ -114,9 +114,8 @@ def geometric(n: int, radius: float | None = None, seed: int = 0) -> Graph:
     points = np.random.default_rng(seed).random((n, 2))
     graph = undirected(n, sorted(scipy.spatial.KDTree(points).query_pairs(radius)))
     if not nx.is_connected(graph):
-        needed = float(
-            minimum_spanning_tree(scipy.spatial.distance.squareform(scipy.spatial.distance.pdist(points))).max()
-        )
+        distances = scipy.spatial.distance.cdist(points, points)
+        needed = float(minimum_spanning_tree(distances).max())
         raise ValueError(
             f"geometric: {n} nodes drawn with seed {seed} are not connected at radius {radius:.6g}; "
             f"take a radius of at least {math.ceil(needed * 1e4) / 1e4:.4f}, or another seed"
