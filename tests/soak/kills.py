@@ -21,6 +21,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NoReturn
@@ -130,22 +131,18 @@ class Soak:
         self.kills[victim] += 1
         self.moments[moment(place)] += 1
         if victim == "rank":
-            os.kill(self.rng.choice(ranks), signal.SIGKILL)
+            kill(self.rng.choice(ranks))
             code = wait(launcher, HANGS * self.whole)  # the run has failed, and the others go on
             assert code is not None, f"the launcher of a rank that was killed still runs after {HANGS * self.whole} s"
             return code
         for process in [launcher, *ranks] if victim == "everyone" else [launcher]:
-            try:
-                os.kill(process, signal.SIGKILL)
-            except ProcessLookupError:
-                continue
+            kill(process)
         assert wait(launcher, 10.0) is not None
         deadline = time.monotonic() + 10.0
         while any(alive(rank) for rank in ranks):
             assert time.monotonic() < deadline, "ranks outlive their launcher"
             time.sleep(0.02)
-        finished = any(place.glob("wf/exp_*/report.html")) and not any(place.glob("wf/exp_*/.unfinished"))
-        return 0 if finished else -signal.SIGKILL  # repeating a finished experiment would start a new one
+        return 0 if is_finished(place) else -signal.SIGKILL  # repeating a finished experiment would start a new one
 
 
 def launch(place: Path, processes: str) -> int:
@@ -184,6 +181,12 @@ def wait(process: int, seconds: float | None) -> int | None:
         time.sleep(0.005)
 
 
+def kill(process: int) -> None:
+    """Kills a process, unless it has just ended."""
+    with suppress(ProcessLookupError):
+        os.kill(process, signal.SIGKILL)
+
+
 def children(process: int) -> list[int]:
     """The processes that a process has started."""
     try:
@@ -210,6 +213,11 @@ def moment(place: Path) -> str:
     states = Counter(json.loads(path.read_text())["status"] for path in runs)
     whole = len(CONFIG["seeds"]) * len(CONFIG["tasks"][0]["optimizers"])
     return REPORT if states["complete"] == whole else "runs"
+
+
+def is_finished(place: Path) -> bool:
+    """Whether all runs are complete and reported. A report alone is no proof: failed runs get one, too."""
+    return moment(place) == REPORT and not (only_experiment(place) / ".unfinished").exists()
 
 
 def only_experiment(place: Path) -> Path:
