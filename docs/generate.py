@@ -338,6 +338,8 @@ def _type(schema: Schema) -> str:  # noqa: PLR0911
         kinds = [_value(kind) for kind in sorted(set(re.findall(r"defs/(\w+?)_object", inside)))]
         others = [_type(each) for each in schema.get("else", {}).get("anyOf", [])]
         return " or ".join(sorted([*others, *kinds], key=lambda each: each == "null"))
+    if "prefixItems" in schema:
+        return f"[{', '.join(map(_type, schema['prefixItems']))}]"
     if schema.get("type") == "array":
         items = _type(schema.get("items", {}))
         return f"list of {_plural(items)}" if items else "list"

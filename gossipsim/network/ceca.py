@@ -18,8 +18,9 @@ from __future__ import annotations
 
 from typing import Literal
 
-from gossipsim.network.topologies import DiGraph, Graph, check_size, directed, undirected
+from gossipsim.network.topologies import DiGraph, Graph, directed, undirected
 from gossipsim.spec import checked
+from gossipsim.spec.ranges import PositiveInt
 
 
 @checked
@@ -41,8 +42,7 @@ class CECA:
         ValueError: If `ports` is neither 1 nor 2, or 1 for an odd `n`.
     """
 
-    def __init__(self, n: int, ports: Literal[1, 2] = 2) -> None:
-        check_size("ceca", n)
+    def __init__(self, n: PositiveInt, ports: Literal[1, 2] = 2) -> None:
         if ports == 1 and n % 2 and n > 1:
             raise ValueError(f"ceca: ports = 1 pairs all nodes, so n must be even, got {n}; use ports = 2")
         self.n, self.ports = n, ports

@@ -29,7 +29,7 @@ import numpy as np
 from scipy import sparse
 
 from gossipsim.network.spectrum import Matrix, as_matrix
-from gossipsim.network.topologies import DiGraph, Graph, check_size, directed, undirected
+from gossipsim.network.topologies import DiGraph, Graph, directed, undirected
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Fraction, PositiveInt
 
@@ -52,8 +52,8 @@ class DEquiStatic:
 
     period = 1
 
-    def __init__(self, n: int, M: PositiveInt | None = None, seed: int = 0) -> None:
-        self.n, self.hops = n, _draw_hops("d_equistatic", n, _logarithm(n) if M is None else M, seed)
+    def __init__(self, n: PositiveInt, M: PositiveInt | None = None, seed: int = 0) -> None:
+        self.n, self.hops = n, _draw_hops(n, _logarithm(n) if M is None else M, seed)
 
     def graph(self, round: int) -> DiGraph:  # noqa: A002  the protocol's name
         """The directed graph, the same in every round."""
@@ -82,8 +82,8 @@ class UEquiStatic:
 
     period = 1
 
-    def __init__(self, n: int, M: PositiveInt | None = None, seed: int = 0) -> None:
-        self.n, self.hops = n, _draw_hops("u_equistatic", n, _logarithm(n) if M is None else M, seed)
+    def __init__(self, n: PositiveInt, M: PositiveInt | None = None, seed: int = 0) -> None:
+        self.n, self.hops = n, _draw_hops(n, _logarithm(n) if M is None else M, seed)
 
     def graph(self, round: int) -> Graph:  # noqa: A002  the protocol's name
         """The graph, the same in every round."""
@@ -116,8 +116,8 @@ class ODEquiDyn:
         ValueError: If `M` is not a positive integer or `eta` not in (0, 1].
     """
 
-    def __init__(self, n: int, M: PositiveInt | None = None, eta: Fraction = 0.5, seed: int = 0) -> None:
-        self.n, self.hops = n, _hops_of_rounds("od_equidyn", n, M, seed)
+    def __init__(self, n: PositiveInt, M: PositiveInt | None = None, eta: Fraction = 0.5, seed: int = 0) -> None:
+        self.n, self.hops = n, _hops_of_rounds(n, M, seed)
         self.eta, self.seed = eta, seed
         waves = np.exp(2j * np.pi * np.outer(self.hops, np.arange(1, n)) / n)
         kept = 1 - self.eta * (n - 1) / n
@@ -159,8 +159,8 @@ class OUEquiDyn:
         ValueError: If `M` is not a positive integer or `eta` not in (0, 1].
     """
 
-    def __init__(self, n: int, M: PositiveInt | None = None, eta: Fraction = 0.5, seed: int = 0) -> None:
-        self.n, self.hops = n, _hops_of_rounds("ou_equidyn", n, M, seed)
+    def __init__(self, n: PositiveInt, M: PositiveInt | None = None, eta: Fraction = 0.5, seed: int = 0) -> None:
+        self.n, self.hops = n, _hops_of_rounds(n, M, seed)
         self.eta, self.seed = eta, seed
         kept = 1 - self.eta * (n - 1) / n
         # The exchange P is its own inverse; its mean over the first node of the pairing is circulant.
@@ -194,11 +194,10 @@ def _logarithm(n: int) -> int:
     return max(1, (n - 1).bit_length())
 
 
-def _draw_hops(family: str, n: int, count: int, seed: int) -> list[int]:
+def _draw_hops(n: int, count: int, seed: int) -> list[int]:
     """`count` random numbers from 1 to n - 1, redrawn until they connect all nodes; none for a single node."""
     from gossipsim.streams import draws
 
-    check_size(family, n)
     if n == 1:
         return []
     hops: list[int] = []
@@ -209,9 +208,8 @@ def _draw_hops(family: str, n: int, count: int, seed: int) -> list[int]:
     return hops
 
 
-def _hops_of_rounds(family: str, n: int, M: int | None, seed: int) -> list[int]:
-    check_size(family, n)
-    return list(range(1, n)) if M is None else _draw_hops(family, n, M, seed)
+def _hops_of_rounds(n: int, M: int | None, seed: int) -> list[int]:
+    return list(range(1, n)) if M is None else _draw_hops(n, M, seed)
 
 
 def _arcs(n: int, hops: Iterable[int]) -> Iterable[tuple[int, int]]:

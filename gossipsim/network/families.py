@@ -18,26 +18,29 @@ import scipy  # loads subpackages on first use
 from scipy.sparse.csgraph import minimum_spanning_tree
 
 from gossipsim.network.edges import read_edges
-from gossipsim.network.topologies import DiGraph, Graph, check_size, directed, undirected
+from gossipsim.network.topologies import DiGraph, Graph, directed, undirected
+from gossipsim.spec import checked
+from gossipsim.spec.ranges import PositiveInt
 
 
-def directed_ring(n: int) -> DiGraph:
+@checked
+def directed_ring(n: PositiveInt) -> DiGraph:
     """A directed ring: node i sends only to i + 1 (mod n). The fewest messages that connect all nodes.
 
     >>> sorted(directed_ring(3).edges)
     [(0, 1), (1, 2), (2, 0)]
     """
-    check_size("directed_ring", n)
     return directed(n, ((i, (i + 1) % n) for i in range(n) if n > 1))
 
 
-def binary_tree(n: int) -> Graph:
+@checked
+def binary_tree(n: PositiveInt) -> Graph:
     """A binary tree: node i > 0 exchanges with its parent (i - 1) // 2; the last level is filled from the left."""
-    check_size("binary_tree", n)
     return undirected(n, (((i - 1) // 2, i) for i in range(1, n)))
 
 
-def caterpillar(n: int, spine: int | None = None) -> Graph:
+@checked
+def caterpillar(n: PositiveInt, spine: PositiveInt | None = None) -> Graph:
     """A caterpillar tree: a path with leaves.
 
     Args:
@@ -47,21 +50,21 @@ def caterpillar(n: int, spine: int | None = None) -> Graph:
     Raises:
         ValueError: If `spine` is not from 1 to n.
     """
-    check_size("caterpillar", n)
     length = _part("caterpillar", "spine", spine, default=(n + 1) // 2, largest=n)
     leaves = ((leaf % length, leaf) for leaf in range(length, n))
     return undirected(n, itertools.chain(itertools.pairwise(range(length)), leaves))
 
 
-def two_cliques(n: int) -> Graph:
+@checked
+def two_cliques(n: PositiveInt) -> Graph:
     """Two complete graphs of half the nodes each, joined by one edge; the first is larger if `n` is odd."""
-    check_size("two_cliques", n)
     half = (n + 1) // 2
     bridge = [(half - 1, half)] if n > 1 else []
     return undirected(n, [*_clique(0, half), *bridge, *_clique(half, n)])
 
 
-def barbell(n: int, clique: int | None = None) -> Graph:
+@checked
+def barbell(n: PositiveInt, clique: PositiveInt | None = None) -> Graph:
     """A barbell: two cliques joined by a path. The relaxation time grows like n^3 if all three parts grow.
 
     Args:
@@ -71,7 +74,6 @@ def barbell(n: int, clique: int | None = None) -> Graph:
     Raises:
         ValueError: If `clique` is not from 1 to n / 2.
     """
-    check_size("barbell", n)
     size = _part("barbell", "clique", clique, default=max(n // 3, 1), largest=max(n // 2, 1))
     if n == 1:
         return undirected(1, ())
@@ -79,7 +81,8 @@ def barbell(n: int, clique: int | None = None) -> Graph:
     return undirected(n, [*_clique(0, size), *bridge, *_clique(n - size, n)])
 
 
-def lollipop(n: int, clique: int | None = None) -> Graph:
+@checked
+def lollipop(n: PositiveInt, clique: PositiveInt | None = None) -> Graph:
     """A lollipop: a clique with a path attached to it.
 
     Args:
@@ -89,12 +92,12 @@ def lollipop(n: int, clique: int | None = None) -> Graph:
     Raises:
         ValueError: If `clique` is not from 1 to n.
     """
-    check_size("lollipop", n)
     size = _part("lollipop", "clique", clique, default=(n + 1) // 2, largest=n)
     return undirected(n, [*_clique(0, size), *itertools.pairwise(range(size - 1, n))])
 
 
-def geometric(n: int, radius: float | None = None, seed: int = 0) -> Graph:
+@checked
+def geometric(n: PositiveInt, radius: float | None = None, seed: int = 0) -> Graph:
     """A random geometric graph: nodes at random points of the unit square exchange if they are close.
 
     Args:
@@ -106,7 +109,6 @@ def geometric(n: int, radius: float | None = None, seed: int = 0) -> Graph:
     Raises:
         ValueError: If `radius` is not positive, or the drawn points are not connected at it.
     """
-    check_size("geometric", n)
     if radius is None:
         radius = math.sqrt(2 * math.log(max(n, 2)) / n)
     if not radius > 0:
@@ -123,7 +125,8 @@ def geometric(n: int, radius: float | None = None, seed: int = 0) -> Graph:
     return graph
 
 
-def barabasi_albert(n: int, m: int = 2, seed: int = 0) -> Graph:
+@checked
+def barabasi_albert(n: PositiveInt, m: PositiveInt = 2, seed: int = 0) -> Graph:
     """A scale-free graph with hubs (preferential attachment): nodes join one by one and prefer neighbors of high
     degree.
 
@@ -135,8 +138,7 @@ def barabasi_albert(n: int, m: int = 2, seed: int = 0) -> Graph:
     Raises:
         ValueError: If `m` is not from 1 to n - 1.
     """
-    check_size("barabasi_albert", n)
-    if isinstance(m, bool) or not isinstance(m, int) or not 1 <= m < n:
+    if m >= n:
         allowed = (
             f"m must be an integer from 1 to n - 1 = {n - 1}, got {m!r}" if n > 1 else "n must be at least 2, got 1"
         )
@@ -144,7 +146,8 @@ def barabasi_albert(n: int, m: int = 2, seed: int = 0) -> Graph:
     return undirected(n, nx.barabasi_albert_graph(n, m, seed=seed).edges)
 
 
-def expander(n: int) -> Graph:
+@checked
+def expander(n: PositiveInt) -> Graph:
     """The Margulis-Gabber-Galil expander: at most eight neighbors, and a spectral gap bounded away from zero as n
     grows.
 
@@ -154,7 +157,6 @@ def expander(n: int) -> Graph:
     Raises:
         ValueError: If `n` is not a square number.
     """
-    check_size("expander", n)
     side = math.isqrt(n)
     if side * side != n:
         raise ValueError(f"expander: n must be a square number, got {n}; nearest valid: {side**2} or {(side + 1) ** 2}")
@@ -207,6 +209,6 @@ def _part(family: str, name: str, value: int | None, *, default: int, largest: i
     """Validates the size of a part of the graph."""
     if value is None:
         return default
-    if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= largest:
+    if value > largest:
         raise ValueError(f"{family}: {name} must be an integer from 1 to {largest}, got {value!r}")
     return value

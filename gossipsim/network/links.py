@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, TypedDict, get_args
+from typing import Any, Literal, TypedDict
 
 import numpy as np
 from scipy import sparse
@@ -26,6 +26,8 @@ from scipy import sparse
 from gossipsim.network.clock import Clock, EdgeModel, Ids, Mask, NodeModel, Seconds, ends
 from gossipsim.network.durations import PerEdge, check_size, edge_model, node_model, width_model
 from gossipsim.network.spectrum import Matrix, as_matrix
+from gossipsim.spec import checked
+from gossipsim.spec.ranges import ProperFraction
 from gossipsim.streams import draws
 
 Renormalise = Literal["receiver", "sender"]
@@ -76,6 +78,7 @@ def among(W: Matrix, members: Mask) -> Matrix:
     return renormalized(W, (receivers != senders) & ~(members[receivers] & members[senders]))
 
 
+@checked
 class Links:
     """Drops messages, takes nodes offline, and simulates time.
 
@@ -109,7 +112,7 @@ class Links:
 
     def __init__(
         self,
-        drop: float | PerEdge = 0.0,
+        drop: ProperFraction | PerEdge = 0.0,
         symmetric: bool = True,
         renormalise: Renormalise = "receiver",
         absences: Sequence[Absence] = (),
@@ -123,8 +126,6 @@ class Links:
         overlap: bool | None = None,
     ) -> None:
         self._drop = _probabilities(drop, symmetric=symmetric)
-        if renormalise not in get_args(Renormalise):
-            raise ValueError(f"renormalise must be one of {', '.join(get_args(Renormalise))}, got {renormalise!r}")
         self.symmetric, self.renormalise = symmetric, renormalise
         self._absences = tuple(_absence(one) for one in absences)
         self._churn = None if churn is None else _churn(churn)
@@ -272,8 +273,8 @@ def _probabilities(drop: float | PerEdge, *, symmetric: bool) -> float | PerEdge
             u, v = np.argwhere(drop.matrix != drop.matrix.T)[0]
             raise ValueError(f"drop differs between the directions of edge {u}-{v}; set symmetric to false")
         return drop
-    if isinstance(drop, bool) or not isinstance(drop, int | float) or not 0 <= drop < 1:
-        raise ValueError(f"drop must be a number in [0, 1) or a PerEdge, got {drop!r}")
+    if not isinstance(drop, int | float):
+        raise ValueError(f"drop must be a number or a PerEdge, got {drop!r}")
     return drop
 
 

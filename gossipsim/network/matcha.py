@@ -39,7 +39,7 @@ from gossipsim.network.pairwise import base_graph
 from gossipsim.network.spectrum import DENSE_LIMIT, Matrix, as_matrix, bandwidth
 from gossipsim.network.topologies import Graph, undirected
 from gossipsim.spec import checked
-from gossipsim.spec.ranges import Fraction
+from gossipsim.spec.ranges import Fraction, PositiveInt
 
 _Dense = npt.NDArray[np.float64]
 _Edge = tuple[int, int]
@@ -88,7 +88,7 @@ class Matcha:
             `budget` is not in (0, 1].
     """
 
-    def __init__(self, n: int, graph: str | Graph = "ring", budget: Fraction = 0.5, seed: int = 0) -> None:
+    def __init__(self, n: PositiveInt, graph: str | Graph = "ring", budget: Fraction = 0.5, seed: int = 0) -> None:
         self.support = base_graph("matcha", graph, n)
         self.n, self.seed = n, seed
         self.matchings = edge_coloring(self.support)

@@ -23,12 +23,14 @@ import networkx as nx
 from gossipsim.config.topologies import path_of
 from gossipsim.network.network import check_growth
 from gossipsim.network.spectrum import extremes
-from gossipsim.network.topologies import Graph, check_size, numbering, undirected
+from gossipsim.network.topologies import Graph, numbering, undirected
 from gossipsim.network.weights import MaxDegree, adjacency
-from gossipsim.spec import BuildError, build
+from gossipsim.spec import BuildError, build, checked
 from gossipsim.spec.kinds import NODE_COUNTS
+from gossipsim.spec.ranges import PositiveInt
 
 
+@checked
 class RandomMatching:
     """A random perfect matching in each round; one node is left out if `n` is odd.
 
@@ -44,8 +46,7 @@ class RandomMatching:
     (8, 0.466667)
     """
 
-    def __init__(self, n: int, seed: int = 0) -> None:
-        check_size("random_matching", n)
+    def __init__(self, n: PositiveInt, seed: int = 0) -> None:
         self.n, self.seed = n, seed
         self.expected_messages = n - n % 2
         paired = self.expected_messages / n
@@ -59,6 +60,7 @@ class RandomMatching:
         return undirected(self.n, zip(order[::2], order[1::2], strict=False))
 
 
+@checked
 class PairwiseGossip:
     """Random edges of a graph: one per round, or a maximal matching.
 
@@ -81,7 +83,7 @@ class PairwiseGossip:
         ValueError: If the graph is directed, not connected, changing, or has another number of nodes.
     """
 
-    def __init__(self, n: int, graph: str | Graph = "complete", maximal: bool = False, seed: int = 0) -> None:
+    def __init__(self, n: PositiveInt, graph: str | Graph = "complete", maximal: bool = False, seed: int = 0) -> None:
         self.support = base_graph("pairwise", graph, n)
         self.n, self.maximal, self.seed = n, maximal, seed
         self._edges = sorted((min(edge), max(edge)) for edge in self.support.edges)
@@ -121,7 +123,6 @@ def base_graph(family: str, graph: str | Graph, n: int) -> Graph:
     Raises:
         ValueError: If it is directed, not connected, changing, or has another number of nodes.
     """
-    check_size(family, n)
     built: Any = graph
     if isinstance(graph, str):
         path = graph if "." in graph else path_of(graph)

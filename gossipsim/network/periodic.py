@@ -28,7 +28,7 @@ import numpy as np
 from scipy import sparse
 
 from gossipsim.network.spectrum import Matrix, as_matrix
-from gossipsim.network.topologies import Graph, check_size, undirected
+from gossipsim.network.topologies import Graph, undirected
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import PositiveInt
 
@@ -53,8 +53,7 @@ class HyperHypercube:
         ValueError: If `n` has a prime factor above k + 1, or `k` is not a positive integer.
     """
 
-    def __init__(self, n: int, k: PositiveInt = 1) -> None:
-        check_size("hyper_hypercube", n)
+    def __init__(self, n: PositiveInt, k: PositiveInt = 1) -> None:
         rough = n // _smooth_part(n, k + 1)
         if rough > 1:
             prime = next(p for p in range(2, rough + 1) if rough % p == 0)
@@ -88,8 +87,7 @@ class BaseGraph:
         ValueError: If `n` or `k` is not a positive integer.
     """
 
-    def __init__(self, n: int, k: PositiveInt = 1) -> None:
-        check_size("base", n)
+    def __init__(self, n: PositiveInt, k: PositiveInt = 1) -> None:
         self.n = n
         self._rounds = _base(range(n), k) or [{}]
         self.period = len(self._rounds)
@@ -120,8 +118,7 @@ class SimpleBaseGraph:
         ValueError: If `n` or `k` is not a positive integer.
     """
 
-    def __init__(self, n: int, k: PositiveInt = 1) -> None:
-        check_size("simple_base", n)
+    def __init__(self, n: PositiveInt, k: PositiveInt = 1) -> None:
         self.n = n
         self._rounds = _simple_base(range(n), k) or [{}]
         self.period = len(self._rounds)

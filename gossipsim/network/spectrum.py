@@ -21,14 +21,18 @@ import itertools
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import numpy as np
 import numpy.typing as npt
+from annotated_types import Interval
 from scipy import sparse
 from scipy.linalg import eigh_tridiagonal, eigvals, eigvalsh
 from scipy.sparse.csgraph import reverse_cuthill_mckee
 from scipy.sparse.linalg import ArpackError, LinearOperator, cg, eigs, eigsh, splu
+
+from gossipsim.spec import checked
+from gossipsim.spec.ranges import ProperFraction
 
 if TYPE_CHECKING:
     Matrix = sparse.csr_array[Any, tuple[int, int]]
@@ -375,7 +379,8 @@ _NEGLIGIBLE = 1e-17
 _DOUBLINGS = 60
 
 
-def effective_neighbours(W: Any, decay: float) -> float:
+@checked
+def effective_neighbours(W: Any, decay: ProperFraction) -> float:
     """Effective number of neighbors: the factor from 1 to n by which gossip reduces the variance of a random walk.
 
     The nodes follow x <- W (sqrt(decay) x + noise). The stationary variance is 1 / (1 - decay) without gossip (W = I),
@@ -391,8 +396,6 @@ def effective_neighbours(W: Any, decay: float) -> float:
     Raises:
         ValueError: If `decay` is not in [0, 1), or W is not doubly stochastic.
     """
-    if not 0 <= decay < 1:
-        raise ValueError(f"effective_neighbours: decay must be at least 0 and less than 1, got {decay!r}")
     _require_doubly_stochastic("effective_neighbours", [W])
     step = _deviation(W)
     n = len(step)
@@ -412,7 +415,8 @@ def effective_neighbours(W: Any, decay: float) -> float:
     return alone / ((alone + float(np.trace(covariance))) / n)
 
 
-def mixing_time(rounds: Sequence[Any], accuracy: float) -> int | None:
+@checked
+def mixing_time(rounds: Sequence[Any], accuracy: Annotated[float, Interval(gt=0, lt=1)]) -> int | None:
     """Number of rounds that reduce sqrt(consensus) to `accuracy` times its initial value, from any start.
 
     This is the first t with ||W_t ... W_1 - J||_2 <= accuracy, or None if there is none.
@@ -427,8 +431,6 @@ def mixing_time(rounds: Sequence[Any], accuracy: float) -> int | None:
     Raises:
         ValueError: If `accuracy` is not between 0 and 1, there are no rounds, or a W is not doubly stochastic.
     """
-    if not 0 < accuracy < 1:
-        raise ValueError(f"mixing_time: accuracy must be between 0 and 1, got {accuracy!r}")
     _require_doubly_stochastic("mixing_time", rounds)
     n = as_matrix(rounds[0]).shape[0]
     if n == 1:

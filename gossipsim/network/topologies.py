@@ -20,6 +20,9 @@ from typing import TYPE_CHECKING, Any
 import networkx as nx
 import numpy as np
 
+from gossipsim.spec import checked
+from gossipsim.spec.ranges import NonNegativeInt, PositiveInt, Probability
+
 if TYPE_CHECKING:
     Graph = nx.Graph[Any]
     DiGraph = nx.DiGraph[Any]
@@ -27,59 +30,59 @@ else:
     Graph, DiGraph = nx.Graph, nx.DiGraph
 
 
-def ring(n: int) -> Graph:
+@checked
+def ring(n: PositiveInt) -> Graph:
     """A ring: each node exchanges with its two neighbors. Two nodes share one edge.
 
     >>> sorted(ring(4).edges)
     [(0, 1), (0, 3), (1, 2), (2, 3)]
     """
-    check_size("ring", n)
     return undirected(n, ((i, (i + 1) % n) for i in range(n) if n > 1))
 
 
-def path(n: int) -> Graph:
+@checked
+def path(n: PositiveInt) -> Graph:
     """A path: the slowest connected graph for its number of edges."""
-    check_size("path", n)
     return undirected(n, ((i, i + 1) for i in range(n - 1)))
 
 
-def star(n: int) -> Graph:
+@checked
+def star(n: PositiveInt) -> Graph:
     """A star: node 0 exchanges with all others. (networkx's star_graph(n) has n + 1 nodes.)"""
-    check_size("star", n)
     return undirected(n, ((0, i) for i in range(1, n)))
 
 
-def federated_star(n: int) -> Graph:
+@checked
+def federated_star(n: PositiveInt) -> Graph:
     """The star of federated learning, the same as :func:`star`: node 0 is the server, the others are clients."""
-    check_size("federated_star", n)
     return star(n)
 
 
-def complete(n: int) -> Graph:
+@checked
+def complete(n: PositiveInt) -> Graph:
     """The complete graph: all nodes exchange with each other, and one round gives the exact mean."""
-    check_size("complete", n)
     return undirected(n, itertools.combinations(range(n), 2))
 
 
-def grid(n: int) -> Graph:
+@checked
+def grid(n: PositiveInt) -> Graph:
     """A grid, rows x columns as square as possible, without wrap-around; a prime `n` gives a path.
 
     >>> max(dict(grid(12).degree).values())
     4
     """
-    check_size("grid", n)
     rows = _most_square(n, smallest_side=1)
     assert rows is not None
     return _lattice(rows, n // rows, wrap=False)
 
 
-def torus(n: int) -> Graph:
+@checked
+def torus(n: PositiveInt) -> Graph:
     """A torus, rows x columns as square as possible: every node has four neighbors.
 
     Raises:
         ValueError: If `n` is not a product of two factors >= 3.
     """
-    check_size("torus", n)
     rows = _most_square(n, smallest_side=3)
     if rows is None:
         below = next((m for m in range(n - 1, 8, -1) if _most_square(m, smallest_side=3)), None)
@@ -89,13 +92,13 @@ def torus(n: int) -> Graph:
     return _lattice(rows, n // rows, wrap=True)
 
 
-def hypercube(n: int) -> Graph:
+@checked
+def hypercube(n: PositiveInt) -> Graph:
     """A hypercube: nodes whose binary labels differ in one bit exchange; log2(n) neighbors each.
 
     Raises:
         ValueError: If `n` is not a power of two.
     """
-    check_size("hypercube", n)
     dimension = n.bit_length() - 1
     if n != 1 << dimension:
         raise ValueError(
@@ -104,7 +107,8 @@ def hypercube(n: int) -> Graph:
     return undirected(n, ((i, i ^ (1 << k)) for i in range(n) for k in range(dimension) if i < i ^ (1 << k)))
 
 
-def erdos_renyi(n: int, p: float | None = None, seed: int = 0) -> Graph:
+@checked
+def erdos_renyi(n: PositiveInt, p: Probability | None = None, seed: int = 0) -> Graph:
     """A random graph in which each pair of nodes exchanges with probability `p`. Can be disconnected.
 
     Args:
@@ -115,14 +119,13 @@ def erdos_renyi(n: int, p: float | None = None, seed: int = 0) -> Graph:
     Raises:
         ValueError: If `p` is not in [0, 1].
     """
-    check_size("erdos_renyi", n)
     if p is None:
         p = min(1.0, 2 * math.log(n) / (n - 1)) if n > 1 else 0.0
-    check_probability("erdos_renyi", p)
     return undirected(n, nx.fast_gnp_random_graph(n, p, seed=seed).edges)
 
 
-def random_regular(n: int, degree: int = 4, seed: int = 0) -> Graph:
+@checked
+def random_regular(n: PositiveInt, degree: NonNegativeInt = 4, seed: int = 0) -> Graph:
     """A uniformly random graph in which every node has `degree` neighbors.
 
     Args:
@@ -133,8 +136,7 @@ def random_regular(n: int, degree: int = 4, seed: int = 0) -> Graph:
     Raises:
         ValueError: If there is no such graph: 0 <= degree < n and an even n x degree are required.
     """
-    check_size("random_regular", n)
-    if isinstance(degree, bool) or not isinstance(degree, int) or not 0 <= degree < n:
+    if degree >= n:
         raise ValueError(f"random_regular: degree must be an integer from 0 to n - 1 = {n - 1}, got {degree!r}")
     if n * degree % 2:
         degrees = " or ".join(str(d) for d in (degree - 1, degree + 1) if d > 0)
@@ -145,7 +147,8 @@ def random_regular(n: int, degree: int = 4, seed: int = 0) -> Graph:
     return undirected(n, nx.random_regular_graph(degree, n, seed=seed).edges)
 
 
-def small_world(n: int, k: int = 4, p: float = 0.1, seed: int = 0) -> Graph:
+@checked
+def small_world(n: PositiveInt, k: PositiveInt = 4, p: Probability = 0.1, seed: int = 0) -> Graph:
     """A small-world graph (Watts-Strogatz): a ring with additional neighbors and randomly rewired edges.
 
     Args:
@@ -157,9 +160,7 @@ def small_world(n: int, k: int = 4, p: float = 0.1, seed: int = 0) -> Graph:
     Raises:
         ValueError: If `k` is not an even number from 2 to n - 1 or `p` not in [0, 1].
     """
-    check_size("small_world", n)
-    check_probability("small_world", p)
-    if isinstance(k, bool) or not isinstance(k, int) or k < 2 or k % 2:
+    if k % 2:
         raise ValueError(f"small_world: k must be an even number of at least 2, got {k!r}")
     if k >= n:
         smaller = f"take k = {(n - 1) // 2 * 2}" if n > 2 else "use gossipsim.network.ring"
@@ -167,16 +168,17 @@ def small_world(n: int, k: int = 4, p: float = 0.1, seed: int = 0) -> Graph:
     return undirected(n, nx.watts_strogatz_graph(n, k, p, seed=seed).edges)
 
 
-def exponential(n: int) -> DiGraph:
+@checked
+def exponential(n: PositiveInt) -> DiGraph:
     """The static exponential graph, directed: node i sends to i + 1, i + 2, i + 4, ... (mod n).
 
     >>> sorted(exponential(6).successors(0))
     [1, 2, 4]
     """
-    check_size("exponential", n)
     return directed(n, ((i, (i + hop) % n) for hop in _hops(n) for i in range(n)))
 
 
+@checked
 class OnePeerExponential:
     """The one-peer exponential graph: in round t node i sends only to i + 2^(t mod tau), tau = ceil(log2 n).
 
@@ -186,8 +188,7 @@ class OnePeerExponential:
         n: Number of nodes.
     """
 
-    def __init__(self, n: int) -> None:
-        check_size("one_peer_exponential", n)
+    def __init__(self, n: PositiveInt) -> None:
         self.n = n
         self.period = max(1, len(_hops(n)))
 
@@ -222,18 +223,6 @@ def les_miserables() -> Graph:
     """The 77 characters of Les Misérables; those that appear in the same chapter exchange."""
     graph: Graph = nx.les_miserables_graph()
     return graph
-
-
-def check_size(family: str, n: int) -> None:
-    """Raises ValueError unless `n` is a positive integer."""
-    if isinstance(n, bool) or not isinstance(n, int) or n < 1:
-        raise ValueError(f"{family}: n must be a positive integer, got {n!r}")
-
-
-def check_probability(family: str, p: float) -> None:
-    """Raises ValueError unless `p` is in [0, 1]."""
-    if not 0 <= p <= 1:
-        raise ValueError(f"{family}: p must be a probability from 0 to 1, got {p!r}")
 
 
 def numbering(graph: Graph) -> dict[Any, int]:

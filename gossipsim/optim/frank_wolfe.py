@@ -97,8 +97,6 @@ class FrankWolfe(RuledOptimizer):
                 f"step_size: {', '.join(map(repr, self._rules))}: a rule that evaluates the objective supports "
                 "only one parameter group; put all parameters into one group, or use ShortStep(L)"
             )
-        if group["variant"] not in VARIANTS:
-            raise ValueError(f"variant must be one of {', '.join(VARIANTS)}, got {group['variant']!r}")
         if not keeps_atoms(group):
             return
         _check_polytopes(group, self._sets[-1])
@@ -193,7 +191,6 @@ def _split(flat: Tensor, members: list[Member]) -> list[Tensor]:
 # the set.
 
 Variant = Literal["vanilla", "away", "pairwise", "blended_pairwise"]
-VARIANTS: tuple[Variant, ...] = ("vanilla", "away", "pairwise", "blended_pairwise")
 
 
 @dataclass(frozen=True)

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, ClassVar, Literal, Self
 
 import torch
@@ -125,7 +125,7 @@ class Muon(torch.optim.Optimizer):
         ns_dtype: Literal["float32", "float64", "bfloat16"] | None = None,
         adjust_lr: Literal["original", "match_rms_adamw"] = "original",
         adam_lr: NonNegative = 3e-3,
-        adam_betas: Sequence[float] = (0.9, 0.999),
+        adam_betas: tuple[Momentum, Momentum] = (0.9, 0.999),
         adam_eps: NonNegative = 1e-8,
         adam_weight_decay: NonNegative = 0.0,
     ) -> None:
@@ -268,20 +268,14 @@ def _tensor(entry: Tensor | tuple[str, Tensor]) -> Tensor:
 
 
 def _check_muon(group: dict[str, Any]) -> None:
+    check_ranges(Muon, group)
     check_method(group["orthogonalization"], group["ns_steps"])
     if group["ns_dtype"] is not None:
-        if group["ns_dtype"] not in _DTYPES:
-            raise ValueError(f"ns_dtype must be one of {', '.join(_DTYPES)} or null, got {group['ns_dtype']!r}")
         check_method(group["orthogonalization"], dtype=_DTYPES[group["ns_dtype"]])
-    if group["adjust_lr"] not in ("original", "match_rms_adamw"):
-        raise ValueError(f'adjust_lr must be "original" or "match_rms_adamw", got {group["adjust_lr"]!r}')
     for p in group.get("params", []):
         if p.ndim == 0:
             raise ValueError("use_muon: a scalar is not a matrix; leave scalars to Adam")
-    check_ranges(Muon, group)
 
 
 def _check_adam(group: dict[str, Any]) -> None:
-    if len(group["betas"]) != 2 or not all(0 <= beta < 1 for beta in group["betas"]):
-        raise ValueError(f"adam_betas must be two numbers in [0, 1), got {group['betas']}")
     check_ranges(Muon, group, "adam_")

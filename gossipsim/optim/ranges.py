@@ -1,16 +1,17 @@
-"""Checks the options of parameter groups against the ranges in the annotations of an optimizer's constructor."""
+"""Checks the options of parameter groups against the ranges and choices in an optimizer's annotations."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from functools import cache
-from typing import Annotated, Any, get_origin, get_type_hints
+from typing import Any, get_type_hints
 
-from gossipsim.spec import mismatch
+from torch import Tensor
+
+from gossipsim.spec.annotations import Schema, checked_argument, is_limited, schema_of
 
 
-def check_ranges(kind: type, group: Mapping[str, Any], prefix: str = "", **hints: str) -> None:
-    """Raises ValueError for the first option outside its range.
+def check_ranges(kind: type, group: dict[str, Any], prefix: str = "", **hints: str) -> None:
+    """Raises ValueError for the first option that does not fit, and converts numbers of another type.
 
     Args:
         prefix: Start of the constructor's names for the options of this group, such as ``adam_``.
@@ -18,14 +19,19 @@ def check_ranges(kind: type, group: Mapping[str, Any], prefix: str = "", **hints
     """
     ranges = _ranges(kind)
     for name, value in group.items():
-        if (annotation := ranges.get(prefix + name)) is None:
+        if (schema := ranges.get(prefix + name)) is None:
             continue
-        if wrong := mismatch(value.item() if hasattr(value, "item") else value, annotation):
-            rule = wrong.replace("expected a number in", "lie in", 1).replace("expected", "be", 1)
-            raise ValueError(f"{prefix}{name} must {rule}" + (f": {hints[name]}" if name in hints else ""))
+        try:
+            if isinstance(value, Tensor) and value.numel() == 1:  # PyTorch takes it for a number, whatever its shape
+                checked_argument(value.item(), schema)
+            else:
+                group[name] = checked_argument(value, schema)
+        except ValueError as error:
+            rule = str(error).replace("expected a number in", "lie in", 1).replace("expected", "be", 1)
+            raise ValueError(f"{prefix}{name} must {rule}" + (f": {hints[name]}" if name in hints else "")) from None
 
 
 @cache
-def _ranges(kind: type) -> dict[str, Any]:
+def _ranges(kind: type) -> dict[str, Schema]:
     hints = get_type_hints(vars(kind)["__init__"], include_extras=True)
-    return {name: hint for name, hint in hints.items() if get_origin(hint) is Annotated}
+    return {name: schema for name, hint in hints.items() if is_limited(schema := schema_of(hint))}

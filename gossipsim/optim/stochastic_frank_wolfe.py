@@ -69,8 +69,7 @@ class StochasticFrankWolfe(RuledOptimizer):
     ) -> None:
         if step_size is not None and lr != 0.1:
             warnings.warn(f"lr={lr} is ignored, since step_size={step_size!r} is given", stacklevel=2)
-        if estimator not in ("momentum", "nesterov", "storm"):
-            raise ValueError(f'estimator must be "momentum", "nesterov" or "storm", got {estimator!r}')
+        check_ranges(StochasticFrankWolfe, {"estimator": estimator})
         self._estimator = estimator
         super().__init__(params, constraint, {"lr": lr, "momentum": momentum, "rescale": rescale}, step_size)
 
@@ -83,11 +82,6 @@ class StochasticFrankWolfe(RuledOptimizer):
         super().add_param_group(group)
         group, rule = self.param_groups[-1], self._rules[-1]
         check_ranges(StochasticFrankWolfe, group)
-        momentum = group["momentum"]
-        if momentum != DECREASING and (isinstance(momentum, str) or not 0 <= momentum < 1):
-            raise ValueError(f'momentum must lie in [0, 1) or be "{DECREASING}", got {momentum!r}')
-        if group["rescale"] not in ("diameter", "gradient", None):
-            raise ValueError(f'rescale must be "diameter", "gradient" or null, got {group["rescale"]!r}')
         if rule is not None and rule.needs_closure:
             raise ValueError(
                 f"step_size: {rule} needs a descent direction, which the averaged gradient may not give; use "

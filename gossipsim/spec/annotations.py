@@ -6,8 +6,8 @@
 
 Two keywords are not part of JSON Schema. "instance" stands for a Python object, which a configuration describes by its
 class path. "text" marks lists that may be a string as well, such as Sequence[str].
-Ranges are those of annotated-types, or of pydantic's ``Field``. ``true`` is not an integer, ``"8"`` is not 8, and an
-integer is a number.
+Ranges are those of annotated-types, or of pydantic's ``Field``. In JSON, ``true`` is not an integer, ``"8"`` is not 8,
+and an integer is a number.
 """
 
 from __future__ import annotations
@@ -15,9 +15,11 @@ from __future__ import annotations
 import collections.abc
 import math
 import os
+import sys
 import types
 import typing
 from collections.abc import Callable, Iterable, Mapping
+from numbers import Real
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 from gossipsim.spec.ranges import Formula
@@ -126,19 +128,44 @@ def mismatch(value: Any, annotation: Any) -> str | None:
     return _message(value, schema) if _fits(value, schema) is False else None
 
 
-def argument_mismatch(value: Any, schema: Schema) -> str | None:
-    """The same for an argument in Python, which may also be an object, a range, an array or a tensor."""
-    value = _as_json(value)
+def checked_argument(value: Any, schema: Schema) -> Any:
+    """An argument in Python, which may also be an object, a range, an array or a tensor.
+
+    Numbers count by their value, and are converted if only their type is wrong. Infinity is a count without limit.
+
+    Raises:
+        ValueError: if it does not fit, with the message of :func:`mismatch`.
+
+    >>> [checked_argument(value, {"type": "integer", "minimum": 0}) for value in (1e3, False, math.inf)]
+    [1000, 0, inf]
+    """
+    given = _as_json(value)
+    unlimited = isinstance(given, float) and given == math.inf and _is_count(schema)
+    if _argument_fits(sys.maxsize if unlimited else given, schema):
+        return given if isinstance(given, int) else value  # numpy's integers overflow, and lack methods of int
+    if _argument_fits(converted := _by_value(given), schema):
+        return converted
+    raise ValueError(_message(given, schema))
+
+
+def _argument_fits(value: Any, schema: Schema) -> bool:
     members = schema.get("anyOf", [schema])
     objects = [member for member in members if not member or "instance" in member]
-    if isinstance(value, bool | int | float | str):
+    if isinstance(value, Real | str):
         others = [member for member in members if member not in objects]
-        fits = _fits(value, {"anyOf": others}) if others else None
-    elif isinstance(value, list | tuple | Mapping) or value is None:
-        fits = _fits(value, schema)
-    else:
-        fits = bool(objects)
-    return _message(value, schema) if fits is False else None
+        return not others or _fits(value, {"anyOf": others}) is not False
+    if isinstance(value, list | Mapping) or value is None:
+        return _fits(value, schema) is not False
+    return bool(objects)
+
+
+def _by_value(value: Any) -> Any:
+    """Converts whole numbers to int, and other real numbers to float. True becomes 1.0: as a count it is a mistake."""
+    if isinstance(value, list):
+        return [_by_value(item) for item in value]
+    if isinstance(value, Real):
+        return math.trunc(value) if value % 1 == 0 and value is not True else float(value)
+    return value
 
 
 def _as_json(value: Any) -> Any:
@@ -162,7 +189,10 @@ def is_count(annotation: Any) -> bool:
     >>> is_count(int | None), is_count(float)
     (True, False)
     """
-    schema = schema_of(annotation)
+    return _is_count(schema_of(annotation))
+
+
+def _is_count(schema: Schema) -> bool:
     kinds = {member.get("type") for member in schema.get("anyOf", [schema])}
     return "integer" in kinds and "number" not in kinds
 

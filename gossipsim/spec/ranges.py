@@ -2,9 +2,9 @@
 
     def __init__(self, participation: Fraction = 1.0, penalty: Annotated[float, Interval(gt=0, le=10)] = 0.5) -> None:
 
-A configuration is checked against them before a run, and so are arguments in Python if the class is decorated with
-:func:`gossipsim.spec.checked`. Schemas, error messages and the reference pages show them. A number in a range is
-finite.
+A configuration is checked against them before a run, and so are arguments in Python if the class or function is
+decorated with :func:`gossipsim.spec.checked`. Schemas, error messages and the reference pages show them. A float in a
+range is finite.
 """
 
 from typing import Annotated
@@ -21,6 +21,9 @@ Fraction = Annotated[float, Interval(gt=0, le=1)]
 
 Momentum = Annotated[float, Interval(ge=0, lt=1)]
 """In [0, 1): the weight of the old value in a moving average."""
+
+ProperFraction = Annotated[float, Interval(ge=0, lt=1)]
+"""In [0, 1): a probability, or a part, that is never the whole."""
 
 Probability = Annotated[float, Interval(ge=0, le=1)]
 """In [0, 1]."""

@@ -8,13 +8,13 @@ import inspect
 import math
 import re
 import sys
-from collections.abc import Collection, Hashable, Mapping
+from collections.abc import Callable, Collection, Hashable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from gossipsim.spec.annotations import (
     Schema,
-    argument_mismatch,
+    checked_argument,
     expects_object,
     is_limited,
     items_of,
@@ -28,6 +28,7 @@ from gossipsim.spec.trust import homes, within
 Problem = tuple[Path, str]
 
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
 
 SPEC_KEYS = ("class", "params", "name")
 
@@ -293,11 +294,11 @@ def shape_problems(value: Mapping[str, Any], keys: Collection[str] = SPEC_KEYS) 
     return problems
 
 
-def checked(kind: type[T]) -> type[T]:
-    """Class decorator: checks the arguments of the constructor against the ranges and choices in their annotations.
+def checked(target: F) -> F:
+    """Decorator: checks the arguments of a class or function against the ranges and choices in their annotations.
 
     Raises:
-        ValueError: from the constructor, with the name of the argument and what is allowed.
+        ValueError: from the call, with the name of the argument and what is allowed.
 
     >>> from gossipsim.spec.ranges import Momentum
     >>> @checked
@@ -307,25 +308,28 @@ def checked(kind: type[T]) -> type[T]:
     Traceback (most recent call last):
     ValueError: momentum: expected a number in [0, 1), got 1
     """
-    initialize = kind.__init__
+    if inspect.isclass(target):
+        setattr(target, "__init__", checked(target.__init__))  # noqa: B010  mypy takes no assignment
+        return target
 
-    @functools.cache  # not before the first call: annotations may name what the module defines below the class
-    def limits() -> tuple[list[str], dict[str, Schema]]:
-        """The names of the parameters in their order, and the schemas of those to check."""
-        hints = (_read(initialize, 1) or Accepted()).hints
-        schemas = {name: schema_of(hint) for name, hint in hints.items()}
-        return list(hints), {name: schema for name, schema in schemas.items() if is_limited(schema)}
+    @functools.cache  # not before the first call: annotations may name what the module defines further down
+    def schemas() -> dict[str, Schema | None]:
+        """The parameters in their order, with a schema for those to check."""
+        found = {name: schema_of(hint) for name, hint in (_read(target, 0) or Accepted()).hints.items()}
+        return {name: schema if is_limited(schema) else None for name, schema in found.items()}
 
-    @functools.wraps(initialize)
-    def check_and_initialize(self: Any, *args: Any, **kwargs: Any) -> None:
-        names, schemas = limits()
-        for name, value in (*zip(names, args, strict=False), *kwargs.items()):
-            if name in schemas and (wrong := argument_mismatch(value, schemas[name])):
-                raise ValueError(f"{name}: {wrong}")
-        initialize(self, *args, **kwargs)
+    def check(name: str, value: Any) -> Any:
+        try:
+            return checked_argument(value, schema) if (schema := schemas().get(name)) else value
+        except ValueError as error:
+            raise ValueError(f"{name}: {error}") from None
 
-    setattr(kind, "__init__", check_and_initialize)  # noqa: B010  mypy takes no assignment
-    return kind
+    @functools.wraps(target)
+    def check_and_call(*args: Any, **kwargs: Any) -> Any:
+        positional = (*map(check, schemas(), args), *args[len(schemas()) :])
+        return target(*positional, **{name: check(name, value) for name, value in kwargs.items()})
+
+    return cast(F, check_and_call)
 
 
 def keeps_arguments(kind: type[T]) -> type[T]:

@@ -23,7 +23,7 @@ from gossipsim.data.in_memory import in_memory
 from gossipsim.files.cells import marked_encoding
 from gossipsim.files.paths import FileError, stored_path, unpacked
 from gossipsim.spec import checked, keeps_arguments
-from gossipsim.spec.ranges import PositiveInt
+from gossipsim.spec.ranges import PositiveInt, ProperFraction
 from gossipsim.tasks.outputs import logits_of
 
 Tokens = NDArray[Any]
@@ -82,12 +82,12 @@ class TextTask(LanguageModeling):
         path: str | None = None,
         context: PositiveInt = 64,
         tokens: str = "bytes",
-        test: float = 0.1,
-        val: float = 0.0,
+        test: ProperFraction = 0.1,
+        val: ProperFraction = 0.0,
         groups: Literal["file"] | str | None = "file",
         num_tokens: int | None = None,
     ) -> None:
-        if not (0 <= test < 1 and 0 <= val < 1 and test + val < 1):
+        if test + val >= 1:
             raise ValueError(f"test and val must be fractions with a sum below 1, got {test} and {val}")
         parts, self.num_classes, self.bytes_per_token = _tokenized(path, tokens, groups, num_tokens)
         self.input_shape = (context,)

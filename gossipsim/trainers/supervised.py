@@ -112,7 +112,7 @@ class SupervisedTrainer:
 
     def __init__(
         self,
-        epochs: PositiveInt = 10,
+        epochs: PositiveInt | None = 10,
         batch_size: PositiveInt | None = 32,
         steps: PositiveInt | None = None,
         dtype: Dtype = "float32",
@@ -137,6 +137,8 @@ class SupervisedTrainer:
         merge: bool = False,
         privacy: dict[str, float] | None = None,
     ) -> None:
+        if epochs is None and steps is None:
+            raise ValueError("epochs or steps must be given")
         if precision != "full" and dtype != "float32":
             raise ValueError(f'precision must be "full" with dtype "{dtype}", got {precision!r}')
         if not isinstance(initial, str | torch.nn.Module | None):
@@ -196,7 +198,7 @@ class SupervisedTrainer:
 
     def total(self, epoch_length: int) -> int:
         """Steps of the run."""
-        return self.steps if self.steps is not None else self.epochs * epoch_length
+        return self.steps if self.steps is not None else (self.epochs or 0) * epoch_length
 
     def snapshots(self, nodes: int, epoch_length: int, *, doubling: bool = True) -> Snapshots:
         """The steps with a snapshot in nodes.jsonl; for `doubling` see :meth:`Snapshots.plan`."""

@@ -31,8 +31,16 @@ MIXED["trainer"] = with_params(MIXED["trainer"], optimizer_state="mixed")
 # (configuration, a text on the line that is named, what the one line says after "c.json:LINE: network.links")
 MISTAKES: dict[str, tuple[dict[str, Any], str, str]] = {
     "unknown parameter": (_with_links(drip=1), '"drip"', f".params.drip: {CLASS} takes no 'drip'"),
-    "a probability of one": (_with_links(drop=1), '"drop"', f".params.drop: {CLASS}: drop must be a number in [0, 1)"),
-    "not a probability": (_with_links(drop="0.1"), '"drop"', f".params.drop: {CLASS}: drop must be a number in [0, 1)"),
+    "a probability of one": (
+        _with_links(drop=1),
+        '"drop"',
+        ".params.drop: expected a number in [0, 1)",
+    ),
+    "not a probability": (
+        _with_links(drop="0.1"),
+        '"drop"',
+        f".params.drop: {CLASS}: drop: expected a number in [0, 1)",
+    ),
     "wrong word": (_with_links(renormalise="both"), '"both"', '.params.renormalise: expected one of "receiver"'),
     "no list": (_with_links(absences={"nodes": [1]}), '"absences"', ".params.absences: expected a list"),
     "unknown key": (_with_links(absences=[{"nodes": [1], "until": 3}]), '"absences"', ".params.absences: "),

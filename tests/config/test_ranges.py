@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import fractions
 import inspect
 import math
 from typing import Annotated, Any, Literal
 
+import networkx as nx
 import numpy as np
 import pytest
 import torch
-from pydantic import Field
+from pydantic import Field, TypeAdapter
 
+from gossipsim import network
 from gossipsim.models import MLP, Vector
-from gossipsim.spec import build, checked, mismatch, signature_problems
+from gossipsim.optim import Muon
+from gossipsim.spec import accepted_by, build, checked, mismatch, signature_problems
 from gossipsim.spec.annotations import range_of, schema_of
 from gossipsim.spec.ranges import Fraction, Momentum, NonNegative, NonNegativeInt, Positive, PositiveInt
+from gossipsim.strategies import FedAvg, GradientTracking
+from gossipsim.trainers import SupervisedTrainer
 
 RANGES: dict[str, tuple[Any, list[Any], list[Any], str]] = {
     "PositiveInt": (PositiveInt, [1, 10**30], [0, -1, 1.0, True, "1"], " >= 1"),
@@ -32,6 +38,8 @@ def test_ranges(annotation: Any, inside: list[Any], outside: list[Any], text: st
     assert [value for value in inside if mismatch(value, annotation)] == []
     assert [value for value in outside if not mismatch(value, annotation)] == []
     assert range_of(schema_of(annotation)) == text
+    for outer in (annotation, annotation | None, list[annotation], dict[str, annotation]):
+        assert schema_of(outer) == TypeAdapter(outer).json_schema()
 
 
 def test_a_number_out_of_range_does_not_fit_another_member_that_only_takes_objects() -> None:
@@ -63,9 +71,50 @@ def test_arguments_in_python() -> None:
         Part(object())  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="missing 1 required positional argument"):
         Part()  # type: ignore[call-arg]
-    for weight in (np.float32(0.5), np.int64(1), torch.tensor(0.5)):
+    assert repr(Part(np.int64(1)).weight) == "1"
+    for weight in (np.float32(0.5), torch.tensor(0.5)):
         assert Part(weight).weight is weight
     assert list(inspect.signature(Part).parameters) == ["weight", "over", "inner"]
+
+
+def test_numbers_in_python_count_by_their_value() -> None:
+    trainer = SupervisedTrainer(2.0, steps=1e3, batch_size=np.float64(8), eval_every=math.inf)
+    assert repr((trainer.epochs, trainer.steps, trainer.batch_size, trainer.eval_every)) == "(2, 1000, 8, inf)"
+    assert repr(Part(fractions.Fraction(1, 4)).weight) == "0.25"
+    assert repr(FedAvg(local_steps=4.0).local_steps) == "4"
+    assert GradientTracking(sarah=math.inf).sarah == math.inf
+    (group,) = Muon([torch.ones(2, 2)], lr=fractions.Fraction(1, 4), weight_decay=False).param_groups
+    assert repr((group["lr"], group["weight_decay"])) == "(0.25, 0)"
+
+
+@pytest.mark.parametrize("steps", [2.5, 0.0, False, True, math.nan, -math.inf, fractions.Fraction(5, 2), "8"])
+def test_a_count_is_never_rounded(steps: Any) -> None:
+    with pytest.raises(ValueError, match=r"^steps: expected an integer >= 1 or null, got "):
+        SupervisedTrainer(steps=steps)
+
+
+def test_steps_need_no_epochs() -> None:
+    assert SupervisedTrainer(epochs=None, steps=7).total(100) == 7
+    with pytest.raises(ValueError, match="epochs or steps must be given"):
+        SupervisedTrainer(epochs=None)
+
+
+def test_functions_are_checked_like_classes() -> None:
+    problems = signature_problems({"class": "gossipsim.network.erdos_renyi", "params": {"n": 4, "p": 1.5}})
+    assert problems == [(("params", "p"), "expected a number in [0, 1] or null, got 1.5")]
+    with pytest.raises(TypeError, match="takes 1 positional argument but 2 were given"):
+        network.ring(4, 5)
+
+
+def test_topologies_take_sizes_from_numpy_and_reject_zero() -> None:
+    parts = filter(callable, (getattr(network, name) for name in network.__all__))
+    sized = [part for part in parts if (found := accepted_by(part)) and found.required == ["n"]]
+    assert len(sized) > 30
+    for make in sized:
+        graphs = [made if isinstance(made, nx.Graph) else made.graph(0) for made in (make(16), make(np.int64(16)))]
+        assert nx.utils.graphs_equal(*graphs), make
+        with pytest.raises(ValueError, match=r"^n: expected an integer >= 1, got 0$"):
+            make(0)
 
 
 def test_a_configuration_says_the_same_before_anything_is_built() -> None:

@@ -154,7 +154,7 @@ def test_strategy_refuses_other_exchanges(network_: dict[str, Any], says: str, t
     [
         (lambda: CECA(5, ports=1), "ceca: ports = 1 pairs all nodes, so n must be even, got 5; use ports = 2"),
         (lambda: CECA(4, ports=3), "ports: expected one of 1, 2, got 3"),
-        (lambda: CECA(0), "ceca: n must be a positive integer, got 0"),
+        (lambda: CECA(0), "n: expected an integer >= 1, got 0"),
     ],
 )
 def test_refusals(call: Any, says: str) -> None:

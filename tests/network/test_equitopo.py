@@ -158,7 +158,7 @@ def test_one_peer_per_round_and_a_round_of_its_own(make):
         (lambda: UEquiStatic(8, M=True), "M: expected an integer >= 1 or null, got true"),
         (lambda: ODEquiDyn(8, eta=0), "eta: expected a number in (0, 1], got 0"),
         (lambda: OUEquiDyn(8, eta=1.5), "got 1.5"),
-        (lambda: OUEquiDyn(0), "ou_equidyn: n must be a positive integer, got 0"),
+        (lambda: OUEquiDyn(0), "n: expected an integer >= 1, got 0"),
     ],
 )
 def test_refusals(call, says):

@@ -181,7 +181,7 @@ def test_gossip_ends_at_the_mean():
 @pytest.mark.parametrize(
     ("call", "says"),
     [
-        (lambda: RandomMatching(0), "random_matching: n must be a positive integer, got 0"),
+        (lambda: RandomMatching(0), "n: expected an integer >= 1, got 0"),
         (lambda: PairwiseGossip(5, "torus"), "pairwise: graph: gossipsim.network.torus: torus: n must be a product"),
         (lambda: PairwiseGossip(5, "rnig"), "did you mean 'ring'?"),
         (lambda: PairwiseGossip(5, "networkx.cycle_grph"), "did you mean 'cycle_graph'?"),

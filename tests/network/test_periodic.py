@@ -166,5 +166,5 @@ def test_own_weights_are_checked_like_all_others():
 @pytest.mark.parametrize("make", [BaseGraph, SimpleBaseGraph, HyperHypercube])
 @pytest.mark.parametrize(("n", "k"), [(0, 1), (4, 0), (4, True), (4, 1.5)])
 def test_refusals(make, n, k):
-    with pytest.raises(ValueError, match=r"must be a positive integer|expected an integer >= 1"):
+    with pytest.raises(ValueError, match=r"expected an integer >= 1"):
         make(n, k)

@@ -161,9 +161,9 @@ def test_no_dense_product_for_thousands_of_nodes(monkeypatch):
 @pytest.mark.parametrize(
     ("call", "says"),
     [
-        (lambda: effective_neighbours(np.eye(2), 1.0), "decay must be at least 0 and less than 1, got 1.0"),
+        (lambda: effective_neighbours(np.eye(2), 1.0), "decay: expected a number in [0, 1), got 1.0"),
         (lambda: effective_neighbours(Uniform()(network.star(5)), 0.5), "matrix 0 range from 0.7 to 2.2"),
-        (lambda: mixing_time([np.eye(2)], 0), "accuracy must be between 0 and 1, got 0"),
+        (lambda: mixing_time([np.eye(2)], 0), "accuracy: expected a number in (0, 1), got 0"),
         (lambda: mixing_time([], 0.1), "rounds is empty"),
         (lambda: mixing_time([np.eye(5), Uniform()(network.star(5))], 0.1), "of matrix 1 range"),
         (lambda: exact_after([]), "rounds is empty"),

@@ -298,7 +298,7 @@ def test_sets_without_vertices(one, options):
 
 def test_what_cannot_be():
     x, y = nn.Parameter(torch.zeros(2)), nn.Parameter(torch.zeros(2, dtype=torch.float64))
-    with pytest.raises(ValueError, match="variant must be one of vanilla, away"):
+    with pytest.raises(ValueError, match='variant must be one of "vanilla", "away"'):
         FrankWolfe([x], L1(1.0), variant="fast")
     with pytest.raises(ValueError, match="same dtype and device"):
         FrankWolfe([x, y], L1(1.0), ShortStep(1.0), variant="away")

@@ -296,7 +296,7 @@ def test_from_a_configuration():
         ({"norms": {"hidden": "Max"}}, r"^norms: the norm of 'hidden' must be one of 'Spectral', .* got 'Max'"),
         ({"norms": {"vector": "Sign"}}, r"^norm 'Sign' requires a matrix"),
         ({"radius": -1.0}, r"^radius must be a number > 0"),
-        ({"method": "qr"}, r"^method must be one of 'svd'"),
+        ({"method": "qr"}, r'^method: expected one of "svd"'),
         ({"constraint": Linf(1.0), "radius": 2.0}, r"^constraint cannot be combined"),
     ],
     ids=str,

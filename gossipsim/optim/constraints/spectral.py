@@ -11,7 +11,6 @@ import functools
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import get_args
 
 import torch
 from torch import Tensor
@@ -28,6 +27,7 @@ from gossipsim.optim.constraints.base import (
 )
 from gossipsim.optim.constraints.projection import ROUNDINGS, clip_to_sum, project_with
 from gossipsim.optim.orthogonalize import Method, orthogonalize
+from gossipsim.spec import checked
 
 _EPS = torch.finfo(torch.float64).eps
 
@@ -102,6 +102,7 @@ class NuclearBall(NormBall):
         return 2 * self.r
 
 
+@checked
 @dataclass(frozen=True)
 class SpectralBall(NormBall):
     """The largest singular value <= radius. The oracle returns -radius U V^T for g = U S V^T, and 0 for g = 0.
@@ -117,12 +118,6 @@ class SpectralBall(NormBall):
     """
 
     method: Method = "svd"
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if self.method not in get_args(Method):
-            allowed = ", ".join(map(repr, get_args(Method)))
-            raise ValueError(f"method must be one of {allowed}, got {self.method!r}")
 
     def norm(self, x: Tensor) -> Tensor:
         return _singular_values(x).amax()

@@ -78,7 +78,7 @@ WRONG = {
     "groups leave a gap": (lambda: GroupL1(1.0, [[0], [2]]), r"^groups must be"),
     "empty group": (lambda: GroupL1(1.0, [[0], []]), r"^groups must be"),
     "groups of 0": (lambda: GroupL1(1.0, 0), r"^groups must be .* got 0"),
-    "unknown method": (lambda: SpectralBall(1.0, "qr"), r"^method must be one of 'svd', .* got 'qr'"),
+    "unknown method": (lambda: SpectralBall(1.0, "qr"), r'^method: expected one of "svd", .* got "qr"'),
 }
 
 
