@@ -15,6 +15,7 @@ _LOG_FROM = 5.0  # ratio of the largest to the smallest value from which a log a
 _LOG_COST_FROM = 20.0  # the same for the lengths of curves along a cost axis
 _ROOM = 1.3  # factor beyond the values on a log axis
 _DECADES = 16  # smaller fractions of the largest value are rounding errors
+_SHADED_DECADES = 12  # the same for the colors of nodes
 _TINY, _GAP = 1e-8, 1e3  # rounding errors: below this fraction of the largest value, and this far below the next
 _SQUEEZED = 0.5  # a linear axis leaves out the untrained model if all others fill less than this part of it
 _LEAST = 0.1  # but it shows at least this part of the whole range
@@ -120,3 +121,17 @@ def _above_rounding(values: NDArray[Any]) -> float:
     ordered = np.sort(values)
     wide = np.flatnonzero((ordered[1:] > _GAP * ordered[:-1]) & (ordered[:-1] < _TINY * ordered[-1]))
     return float(ordered[wide[-1] + 1] if len(wide) else ordered[0])
+
+
+def distance_limits(distances: NDArray[Any]) -> tuple[float, float]:
+    """Limits of the log scale for the distances of nodes to their mean, (frames, nodes).
+
+    The first frame is ignored: nodes that start together differ only by rounding errors.
+    """
+    later = distances[1:]
+    known = later[np.isfinite(later) & (later > 0)]
+    if not known.size:
+        return 0.1, 1.0
+    high = float(known.max())
+    low = max(float(known.min()), high * 10.0**-_SHADED_DECADES)
+    return (low, high) if high > 1.01 * low else (low / 3, high * 3)

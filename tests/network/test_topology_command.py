@@ -11,7 +11,8 @@ from typer.testing import CliRunner
 from gossipsim import network
 from gossipsim.cli import app
 from gossipsim.network import MetropolisHastings, effective_neighbours, mixing_time
-from gossipsim.report.figures.topology import caption, places
+from gossipsim.report.figures.topology import caption
+from gossipsim.report.graphs import places
 
 PNG, PDF = b"\x89PNG\r\n\x1a\n", b"%PDF-"
 

@@ -29,7 +29,9 @@ from gossipsim.report import metrics as names
 from gossipsim.report.curves import Curve
 from gossipsim.report.figures.axes import scale_horizontally, scale_vertically
 from gossipsim.report.figures.settings import set_up
-from gossipsim.report.figures.topology import SHADES, draw_edges, graph_of, is_light, places
+from gossipsim.report.figures.topology import SHADES, GraphArtists
+from gossipsim.report.graphs import Drawing, graph_of
+from gossipsim.report.scales import distance_limits
 from gossipsim.report.style import Styles
 from gossipsim.results import Mode, Results, Run, is_finite, safe_name
 from gossipsim.results.files import write_bytes
@@ -41,9 +43,7 @@ _SIZE, _DPI = (8.8, 4.5), 100
 _GRAPH = (0.02, 0.155, 0.45, 0.665)
 _BAR = (0.12, 0.105, 0.25, 0.022)
 _UPPER, _LOWER = (0.585, 0.53, 0.385, 0.32), (0.585, 0.125, 0.385, 0.32)
-_LARGEST, _SMALLEST = 12.0, 2.0  # radius of a node, in points
 _LABELLED = 40
-_DECADES = 12
 _UNKNOWN = (0.85, 0.85, 0.85, 1.0)
 _INK, _MUTED, _FAINT = "#1d2430", "#5b6472", "#d5d9e0"
 _RIM = "#3a4250"
@@ -276,7 +276,7 @@ class _Colours:
     def of(cls, shown: Film) -> _Colours:
         values = shown.values
         if shown.value == DISTANCE:
-            low, high = _span(values)
+            low, high = distance_limits(values)
             return cls(LogNorm(low, high, clip=True), SHADES, "distance to the mean")
         known = values[np.isfinite(values)]
         low, high = (float(known.min()), float(known.max())) if known.size else (0.0, 1.0)
@@ -292,54 +292,16 @@ class _Colours:
         return shades
 
 
-def _span(distances: Numbers) -> tuple[float, float]:
-    """Limits of the log scale, ignoring the first frame: nodes that start together differ only by rounding errors."""
-    later = distances[1:]
-    known = later[np.isfinite(later) & (later > 0)]
-    if not known.size:
-        return 0.1, 1.0
-    high = float(known.max())
-    low = max(float(known.min()), high * 10.0**-_DECADES)
-    return (low, high) if high > 1.01 * low else (low / 3, high * 3)
-
-
 def _graph(figure: Figure, shown: Film, colours: _Colours) -> Panel:
-    axes = figure.add_axes(_GRAPH)
-    axes.axis("off")
-    at = places(shown.graph)
-    n = len(at)
-    axes.update_datalim(at)
-    axes.set_aspect("equal", adjustable="datalim")
-    axes.margins(0.09)
-    axes.autoscale_view()
-    radius = _radius(axes, at)
-    draw_edges(axes, shown.graph, at, radius)
-    dots = axes.scatter(at[:, 0], at[:, 1], s=(2 * radius) ** 2, linewidths=0.8, edgecolors=_RIM, zorder=2)
-    size = radius * 0.85
-    texts = [
-        axes.text(x, y, str(node), size=size, ha="center", va="center_baseline", zorder=3)
-        for node, (x, y) in enumerate(at if n <= _LABELLED else [])
-    ]
+    graph = GraphArtists(figure.add_axes(_GRAPH), Drawing.of(shown.graph))
     number = figure.text(0.245, 0.835, "", size=11, color=_INK, ha="center", va="center")
     _bar(figure, colours)
 
     def show(frame: int) -> None:
-        shades = colours(shown.values[frame])
-        dots.set_facecolor(list(map(tuple, shades)))
-        for text, light in zip(texts, is_light(shades), strict=False):
-            text.set_color(_INK if light else "white")
+        graph.paint(colours(shown.values[frame]))
         number.set_text(f"round {shown.rounds[frame]:g}")
 
-    return Panel([dots, *texts, number], show)
-
-
-def _radius(axes: Axes, at: Numbers) -> float:
-    """Radius of a node in points, so that nodes do not touch."""
-    if len(at) < 2:
-        return _LARGEST
-    pixels = axes.transData.transform(at)
-    gaps = np.linalg.norm(pixels[:, None] - pixels[None], axis=2) + np.diag(np.full(len(at), np.inf))
-    return float(np.clip(0.3 * gaps.min() * 72 / _DPI, _SMALLEST, _LARGEST))
+    return Panel([graph.dots, *graph.labels, number], show)
 
 
 def _bar(figure: Figure, colours: _Colours) -> None:
@@ -387,7 +349,7 @@ def _curve(figure: Figure, shown: Film) -> Panel:
 def _nodes(figure: Figure, shown: Film, colours: _Colours) -> Panel:
     """The distance of each node to the mean."""
     axes = figure.add_axes(_LOWER)
-    low, high = _span(shown.distances)
+    low, high = distance_limits(shown.distances)
     heights = np.clip(np.nan_to_num(shown.distances, nan=high), low, high)
     scale_vertically(
         axes, [Curve("", "", shown.rounds, column, None) for column in heights.T], "consensus", bands=False

@@ -22,7 +22,7 @@ from gossipsim.report.curves import Curve
 from gossipsim.report.figures.topology import SHADES
 from gossipsim.report.page import svg
 from gossipsim.report.page.explorer import rounded, script_json
-from gossipsim.report.scales import limits
+from gossipsim.report.scales import distance_limits, limits
 from gossipsim.results import Results, Run
 from gossipsim.results.metrics import PRIMARY
 
@@ -30,8 +30,6 @@ MOST_BYTES = 900_000
 MOST_FRAMES = 120  # of a run
 MOST_METRICS = 2  # of the nodes' own, beside their distance
 _LEVELS = 65_535  # this level: the node is at the mean
-_DECADES = 12  # below the largest distance: what is further down is rounding
-_UNITS = 1000  # half the width of the picture
 
 _LOCAL = "local_"
 
@@ -67,7 +65,7 @@ def player(results: Results) -> Player | None:
     films: list[Film] = []
     data: list[dict[str, Any]] = []
     graphs: dict[str, int] = {}
-    drawn: list[dict[str, Any]] = []
+    drawn: list[str] = []
     metrics: list[str] = []
     room, runs = MOST_BYTES, _recorded(results)
     for run in runs:
@@ -81,7 +79,7 @@ def player(results: Results) -> Player | None:
         identity = f"{nodes} {graph}"
         if identity not in graphs:
             graphs[identity] = len(drawn)
-            drawn.append(_graph(nodes, graph))
+            drawn.append(svg.graph(nodes, graph["edges"], directed=graph["directed"]))
         data.append({"graph": graphs[identity], **film})
         labels = run.labels
         group = " · ".join((labels["task"], labels["model"], labels["optimizer"]))
@@ -146,25 +144,12 @@ def _film(run: Run, frames: Sequence[Mapping[str, Any]], metrics: list[str]) -> 
 def quantised(distances: NDArray[np.float64]) -> tuple[float, float, NDArray[np.int64]]:
     """The smallest and largest distance of the scale, and the level of each distance between them.
 
-    The scale ignores the first frame: nodes that start together differ only by rounding errors. A node at the mean, or
-    with non-finite parameters, has level 65,535.
+    A node at the mean, or with non-finite parameters, has level 65,535.
     """
     known = np.where(np.isfinite(distances) & (distances > 0), distances, np.nan)
-    scale = known[1:][~np.isnan(known[1:])]
-    if not scale.size:
-        return 1.0, 1.0, np.full(distances.shape, _LEVELS)
-    high = float(scale.max())
-    low = max(float(scale.min()), high * 10.0**-_DECADES)
-    span = math.log(high / low) or 1.0
-    levels = np.clip(np.log(known / low) / span, 0, 1) * (_LEVELS - 1)
+    low, high = distance_limits(distances)
+    levels = np.clip(np.log(known / low) / math.log(high / low), 0, 1) * (_LEVELS - 1)
     return low, high, np.where(np.isnan(levels), _LEVELS, np.round(levels)).astype(np.int64)
-
-
-def _graph(nodes: int, graph: Mapping[str, Any]) -> dict[str, Any]:
-    edges = graph["edges"]
-    at = _UNITS * svg.arrangement(nodes, edges, directed=graph["directed"])
-    path = svg.links(at, edges, directed=graph["directed"], digits=0)[0] if len(edges) <= svg.MOST_EDGES else ""
-    return {"at": np.round(at).astype(int).tolist(), "path": path, "opacity": svg.opacity(len(edges))}
 
 
 def _number(value: Any) -> float:

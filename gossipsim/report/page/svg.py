@@ -7,73 +7,41 @@ from collections.abc import Sequence
 
 import numpy as np
 from markupsafe import Markup, escape
-from numpy.typing import NDArray
 
-from gossipsim.report.figures.topology import edges_of, graph_of, places
+from gossipsim.report.graphs import MOST_EDGES, Drawing, Places, circle, graph_of
 from gossipsim.report.style import Style
 
-MOST_EDGES = 3000
-_RADIUS = 92.0
-_ARRANGED = 64  # nodes; springs take longer for more, and show less
-
-Places = NDArray[np.float64]
+_UNITS = 1000  # SVG units per unit of a drawing
+_ARRANGED = 64  # larger graphs are drawn on a circle: spring layouts take longer and show less
 
 
 def topology(nodes: int, edges: Sequence[Sequence[int]], *, directed: bool) -> Markup | None:
-    """The graph, with nodes placed as in the figures; None if it has too many edges.
-
-    Edges in both directions are lines; one-way edges have an arrowhead.
-    """
+    """A picture of a graph; None if it has too many edges."""
     if len(edges) > MOST_EDGES:
         return None
-    at = _RADIUS * arrangement(nodes, edges, directed=directed)
-    dot = min(7.0, max(1.6, 120 / max(nodes, 1)))
-    dots = "".join(f'<circle cx="{x:.1f}" cy="{y:.1f}" r="{dot:.1f}"/>' for x, y in at)
-    lines, heads = links(at, edges, directed=directed, dot=dot)
     return Markup(
-        f'<svg class="topology" viewBox="-104 -104 208 208" overflow="visible" role="img" '
-        f'aria-label="graph of {nodes} nodes">'
-        f'<path class="edges" d="{lines}" opacity="{opacity(len(edges)):.2f}"/>'
-        f'<path class="heads" d="{heads}"/><g class="nodes">{dots}</g></svg>'
+        f'<svg class="topology" viewBox="-1130 -1130 2260 2260" role="img" '
+        f'aria-label="graph of {nodes} nodes">{graph(nodes, edges, directed=directed)}</svg>'
     )
 
 
-def arrangement(nodes: int, edges: Sequence[Sequence[int]], *, directed: bool) -> Places:
-    """Positions of the nodes in a square from -1 to 1, y downward; on a circle if there are many."""
-    shown = [(u, v) for u, v in edges if u != v] if nodes <= _ARRANGED else []
-    graph = graph_of(nodes, {"edges": shown, "directed": directed})
-    at = np.asarray(places(graph)) * (1, -1)
-    at = at - (at.max(axis=0) + at.min(axis=0)) / 2
-    return np.asarray(at / (np.abs(at).max() or 1.0))
+def graph(nodes: int, edges: Sequence[Sequence[int]], *, directed: bool) -> str:
+    """The SVG elements of a graph; only its nodes if it has too many edges."""
+    shown = graph_of(nodes, {"edges": edges if len(edges) <= MOST_EDGES else [], "directed": directed})
+    drawing = Drawing.of(shown, circle(nodes) if nodes > _ARRANGED else None)
+    lines = "".join("M{} {}Q{} {} {} {}".format(*line) for line in _coordinates(drawing.lines))
+    heads = "".join("M{} {}L{} {} {} {}Z".format(*head) for head in _coordinates(drawing.heads))
+    radius = round(_UNITS * drawing.radius)
+    dots = "".join(f'<circle cx="{x}" cy="{y}" r="{radius}"/>' for x, y in _coordinates(drawing.nodes))
+    return (
+        f'<path class="edges" d="{lines}" opacity="{drawing.opacity:.2f}"/>'
+        f'<path class="heads" d="{heads}"/><g class="nodes">{dots}</g>'
+    )
 
 
-def links(
-    at: Places, edges: Sequence[Sequence[int]], *, directed: bool, digits: int = 1, dot: float = 0.0
-) -> tuple[str, str]:
-    """Two paths: the lines of a graph, and their arrowheads at nodes of radius `dot`."""
-    lines, heads = [], []
-    for u, v, one_way, bend in edges_of(graph_of(len(at), {"edges": edges, "directed": directed}), at, MOST_EDGES):
-        dx, dy = at[v] - at[u]
-        control = (at[u] + at[v]) / 2 + bend * np.array([-dy, dx])
-        start, middle, end = (f"{x:.{digits}f} {y:.{digits}f}" for x, y in (at[u], control, at[v]))
-        lines.append(f"M{start}Q{middle} {end}" if bend else f"M{start}L{end}")
-        if one_way:
-            heads.append(_arrowhead(control, at[v], dot))
-    return "".join(lines), "".join(heads)
-
-
-def opacity(edges: int) -> float:
-    """Opacity of the edges of a graph: the more there are, the fainter."""
-    return round(0.75 if edges < 100 else max(0.12, 60 / edges), 2)
-
-
-def _arrowhead(start: Places, end: Places, dot: float) -> str:
-    ux, uy = (end - start) / (float(np.hypot(*(end - start))) or 1.0)
-    x, y = end[0] - dot * ux, end[1] - dot * uy
-    back, side = 7.0, 3.0
-    left = (x - back * ux - side * uy, y - back * uy + side * ux)
-    right = (x - back * ux + side * uy, y - back * uy - side * ux)
-    return f"M{x:.1f} {y:.1f}L{left[0]:.1f} {left[1]:.1f}L{right[0]:.1f} {right[1]:.1f}Z"
+def _coordinates(shapes: Places) -> list[list[int]]:
+    """x, y, x, y, ... of each shape in SVG units, with y downward."""
+    return [shape.ravel().tolist() for shape in np.rint(shapes * (_UNITS, -_UNITS)).astype(int)]
 
 
 def sample(style: Style) -> Markup:

@@ -24,7 +24,7 @@ function player(element) {
   let film, levels, circles = [], drawn = false, playing = 0, looked = -1;
 
   const number = () => Number(slider.value);
-  const count = () => graphs[film.graph].at.length;
+  const count = () => circles.length;
   const distance = (frame, node) => {
     const level = levels[frame * count() + node];
     return level === MEAN ? 0 : film.low * (film.high / film.low) ** (level / (MEAN - 1));
@@ -104,18 +104,15 @@ function player(element) {
     levels = Uint16Array.from({ length: bytes.length / 2 }, (_, k) => view.getUint16(2 * k, true));
     for (const option of colour.options) option.disabled = option.value !== "" && !(option.value in film.local);
     if (colour.selectedOptions[0].disabled) colour.value = "";
-    const { at, path, opacity } = graphs[film.graph];
-    graph.querySelector(".edges").setAttribute("d", path);
-    graph.querySelector(".edges").style.opacity = opacity;
-    const mean = film.sizes.length ? film.sizes.reduce((a, b) => a + b, 0) / film.sizes.length : 1;
-    const varies = film.sizes.length > 0 && Math.max(...film.sizes) > 1.2 * Math.min(...film.sizes);
-    const radius = Math.min(105, 640 / Math.sqrt(at.length) / 2.2, at.length > 64 ? 2400 / at.length : Infinity);
-    const dots = at.map(([x, y], node) => {
-      const size = varies ? Math.sqrt(Math.min(2.4, Math.max(0.4, film.sizes[node] / mean))) : 1;
-      return `<circle cx="${x}" cy="${y}" r="${(radius * size).toFixed(1)}" data-node="${node}"/>`;
-    });
-    graph.querySelector(".nodes").innerHTML = dots.join("");
+    graph.innerHTML = graphs[film.graph];
     circles = [...graph.querySelectorAll("circle")];
+    const path = graph.querySelector(".edges").getAttribute("d");
+    const largest = Math.max(...film.sizes);
+    const varies = film.sizes.length > 0 && largest > 1.2 * Math.min(...film.sizes);
+    circles.forEach((circle, node) => {
+      circle.dataset.node = node;
+      if (varies) circle.r.baseVal.value *= Math.sqrt(Math.max(0.2, film.sizes[node] / largest));
+    });
     find(".means").textContent = [
       colour.value === "" ? "Distance of each node to the mean model (log scale)." : "Metric of each node's own model.",
       varies ? "Area: number of samples." : "", path ? "" : "Too many edges to draw.",
