@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import os
 import shutil
@@ -20,6 +21,11 @@ import typer.testing
 
 # Imports and collection create millions of objects that stay, and each full garbage collection visits them all.
 gc.set_threshold(50_000)
+
+# A worker has reported all results when it exits. Freeing those objects one by one would take several seconds.
+IS_WORKER = "PYTEST_XDIST_WORKER" in os.environ and sys.orig_argv[1:3] == ["-u", "-c"]
+if IS_WORKER:
+    atexit.register(os._exit, 0)
 
 # Idle threads of OpenBLAS spin for 2^28 cycles after every start and fork. With this setting they sleep at once.
 os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
@@ -78,7 +84,14 @@ def _ready_to_fork() -> Iterator[None]:
     threadpoolctl.threadpool_limits(1, user_api="blas")
     gc.freeze()
     yield
-    gc.unfreeze()  # extension modules report frozen objects as leaks at exit
+    if not IS_WORKER:
+        gc.unfreeze()  # extension modules report frozen objects as leaks at exit
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _few_finders() -> None:
+    """Python keeps a finder for every folder that it has searched, and each configuration refreshes them all."""
+    sys.path_importer_cache.clear()
 
 
 @pytest.fixture(autouse=True, scope="session")

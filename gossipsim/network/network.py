@@ -518,13 +518,10 @@ def _normalize(graph: Graph, numbers: dict[Any, int]) -> Graph:
 
 def _stray_entry(W: Matrix, graph: Graph) -> tuple[int, int] | None:
     """A nonzero entry (i, j) of W although j does not send to i, or None."""
-    stray = abs(W) - abs(W).multiply(adjacency(graph))
-    stray.setdiag(0)
-    stray.eliminate_zeros()
-    if not stray.nnz:
-        return None
-    receivers, senders = stray.nonzero()
-    return int(receivers[0]), int(senders[0])
+    listeners = dict(graph.adjacency())
+    receivers = np.repeat(np.arange(W.shape[0]), np.diff(W.indptr))
+    entries = zip(receivers.data, W.indices.data, strict=True)  # Python integers, without a list of them
+    return next(((i, j) for i, j in entries if i != j and i not in listeners[j]), None)
 
 
 def _max_degree(graph: Graph) -> int:

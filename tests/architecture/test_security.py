@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
@@ -46,12 +45,14 @@ def _dotted(node: ast.expr) -> str:
     return node.id if isinstance(node, ast.Name) else ""
 
 
-def _imported() -> Iterator[tuple[Path, ast.AST, str]]:
-    for file, node in _nodes():
-        if isinstance(node, ast.Import | ast.ImportFrom):
-            module = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
-            for alias in node.names:
-                yield file, node, module + alias.name
+@cache
+def _imported() -> list[tuple[Path, ast.AST, str]]:
+    return [
+        (file, node, f"{node.module}.{alias.name}" if isinstance(node, ast.ImportFrom) else alias.name)
+        for file, node in _nodes()
+        if isinstance(node, ast.Import | ast.ImportFrom)
+        for alias in node.names
+    ]
 
 
 def _constant(call: ast.Call, keyword: str) -> object:

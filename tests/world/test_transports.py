@@ -26,7 +26,7 @@ DTYPES = [torch.float32, torch.float64, torch.int64, torch.uint8, torch.bool]
 def _messages(source: int, target: int, dtype: torch.dtype) -> list[torch.Tensor]:
     """What `source` sends to `target`: nothing, a little, and more than a pipe or a socket holds."""
     sizes = (0, 1, 1000 + source, 700_000 + target)
-    return [(torch.arange(size) * (source + 2) + target).to(dtype) for size in sizes]
+    return [torch.arange(size, dtype=torch.int32).mul_(source + 2).add_(target).to(dtype) for size in sizes]
 
 
 def _everyone_to_everyone(transport: Transport) -> bool:
