@@ -313,20 +313,23 @@ def checked(target: F) -> F:
         return target
 
     @functools.cache  # not before the first call: annotations may name what the module defines further down
-    def schemas() -> dict[str, Schema | None]:
-        """The parameters in their order, with a schema for those to check."""
+    def limits() -> tuple[list[str], dict[str, Schema]]:
+        """The names of the positional parameters, and the schemas of all parameters to check."""
         found = {name: schema_of(hint) for name, hint in (_read(target, 0) or Accepted()).hints.items()}
-        return {name: schema if is_limited(schema) else None for name, schema in found.items()}
+        names = [name for name, one in inspect.signature(target).parameters.items() if one.kind < one.VAR_POSITIONAL]
+        return names, {name: schema for name, schema in found.items() if is_limited(schema)}
 
     def check(name: str, value: Any) -> Any:
+        _, schemas = limits()
         try:
-            return checked_argument(value, schema) if (schema := schemas().get(name)) else value
+            return checked_argument(value, schemas[name]) if name in schemas else value
         except ValueError as error:
             raise ValueError(f"{name}: {error}") from None
 
     @functools.wraps(target)
     def check_and_call(*args: Any, **kwargs: Any) -> Any:
-        positional = (*map(check, schemas(), args), *args[len(schemas()) :])
+        names, _ = limits()
+        positional = (*map(check, names, args), *args[len(names) :])
         return target(*positional, **{name: check(name, value) for name, value in kwargs.items()})
 
     return cast(F, check_and_call)

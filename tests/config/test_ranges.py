@@ -106,6 +106,16 @@ def test_functions_are_checked_like_classes() -> None:
         network.ring(4, 5)
 
 
+def test_further_positional_arguments_are_not_taken_for_keywords() -> None:
+    @checked
+    def circulant(n: PositiveInt, *hops: int, p: Fraction = 1.0) -> tuple[Any, ...]:
+        return n, hops, p
+
+    assert circulant(8, 2, 3) == (8, (2, 3), 1.0)
+    with pytest.raises(ValueError, match=r"^p: "):
+        circulant(8, 1, p=2)
+
+
 def test_topologies_take_sizes_from_numpy_and_reject_zero() -> None:
     parts = filter(callable, (getattr(network, name) for name in network.__all__))
     sized = [part for part in parts if (found := accepted_by(part)) and found.required == ["n"]]
