@@ -344,7 +344,7 @@ class Roles:
         out = {own, index, *grouped, *(table.find(each, "leave_out") for each in self.leave_out or ())}
         places = [place for place in range(len(table.values)) if place not in out]
         if not places:
-            raise FileError(f"{table.path}: there is no column beside the target; {table.listed()}")
+            raise FileError(f"{table.path}: no column is left for the features; {table.listed()}")
         return {place: self._categories(table, place) for place in places}
 
     def _categories(self, table: Columns, place: int) -> list[str] | None:

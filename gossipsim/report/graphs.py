@@ -119,14 +119,14 @@ def places(graph: Any) -> Places:
     connected = nx.is_connected(graph.to_undirected())
     start = nx.kamada_kawai_layout(graph.to_undirected()) if connected and n <= 150 else None
     spread = nx.spring_layout(graph, pos=start, seed=0, iterations=30 if start else 200)
-    return _lying(np.array([spread[node] for node in range(n)]))
+    return _horizontal(np.array([spread[node] for node in range(n)]))
 
 
-def _lying(at: Places) -> Places:
-    """Turned so that what is long lies down, node 0 to the left and below."""
-    centred = at - at.mean(axis=0)
-    _, axes = np.linalg.eigh(centred.T @ centred)
-    turned = centred @ axes[:, ::-1]
+def _horizontal(at: Places) -> Places:
+    """The layout with its longest axis horizontal, and node 0 at the lower left."""
+    centered = at - at.mean(axis=0)
+    _, axes = np.linalg.eigh(centered.T @ centered)
+    turned = centered @ axes[:, ::-1]
     return np.asarray(turned * np.where(turned[0] > 0, -1, 1))
 
 
@@ -143,7 +143,7 @@ def _is_circulant(graph: Any) -> bool:
 
 
 def _projection(dimension: int) -> Places:
-    """A hypercube: each bit of a node's number goes its own way, some a little further so that no two nodes meet."""
+    """A hypercube in the plane. Each bit has a direction and a length, chosen so that no two nodes coincide."""
     bits = np.arange(1 << dimension)[:, None] >> np.arange(dimension) & 1
     angles = np.pi * (np.arange(dimension) + 0.5) / dimension
     lengths = 1 + (0.0 if dimension in (2, 4) else 0.2) * np.arange(dimension)
@@ -172,7 +172,7 @@ def _lattice(graph: Any) -> Places | None:
 
 
 def _tree(graph: Any) -> Places:
-    """Paths from left to right, as spines with leaves; a hub in the middle; other trees from their middle down."""
+    """Paths and caterpillars run from left to right, stars surround their hub, and other trees get levels."""
     n, at = len(graph), np.zeros((len(graph), 2))
     hub = max(graph, key=graph.degree)
     if graph.degree[hub] == 2:
@@ -201,7 +201,7 @@ def _along(path: Any) -> list[int]:
 
 
 def _levels(tree: Any) -> Places:
-    """The middle on top, each parent above its children; leaves from left to right."""
+    """The center on top, each parent above its children; leaves from left to right."""
     root = min(nx.center(tree))
     depth = nx.shortest_path_length(tree, root)
     children = nx.bfs_tree(tree, root)

@@ -35,9 +35,9 @@ from gossipsim.results import Results, Run, is_finite, safe_name, unique_names
 FORMATS = (".png", ".pdf", ".svg")
 MOST_ROUNDS = 8
 UNENDING_ROUNDS = 4  # shown of a topology that never repeats
-_LABELLED = 40  # nodes, at most, that have their number on them
+_LABELLED = 40  # largest graph with numbered nodes
 _LEGIBLE = 3.5  # smallest radius of a numbered node, in points
-_PLACED = 1000  # nodes, at most, that have a place each
+_PLACED = 1000  # larger graphs are shown as an adjacency matrix
 _CELLS = 250  # rows of the picture of an adjacency matrix
 _SIDE = 4.2  # inches, of a square picture
 _DPI = 144
