@@ -127,6 +127,8 @@ def compiled_engine(recipe: Recipe, task: Task, train: Data) -> Compiled | str:
     """How "closed" or "fast" runs the recipe, or why neither does; the same on every process."""
     if recipe.privacy is not None:
         return PRIVATE
+    if recipe.plain_loop is not None:
+        return recipe.plain_loop
     problem = closed_problem(recipe, task, train)
     if isinstance(problem, Problem):
         return Compiled(partial(Closed, problem=problem), "closed", empty=Placeholder)
@@ -233,6 +235,8 @@ def stacked_obstacle(
     exact = recipe.engine == "auto" if exact is None else exact
     if recipe.privacy is not None:
         return PRIVATE
+    if recipe.plain_loop is not None:
+        return recipe.plain_loop
     if recipe.loss is not None and not on_gpu:
         return SOFT
     return recipe.loop_only or recipe.unstacked or _obstacle(recipe, keys, exact=exact and not on_gpu, on_gpu=on_gpu)

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.checkpoints import Tree, is_tree
+from gossipsim.data.batches import Batches
 from gossipsim.data.sparse import restored, stored
 from gossipsim.nodes.layout import FrozenBase, RowLayout, restore_buffers, trainable
 from gossipsim.nodes.privacy import Privacy
@@ -47,6 +48,8 @@ class Recipe:
         loss: The training loss, if it is not that of the task.
         base: The frozen parameters that the models share.
         privacy: Settings of DP-SGD, or None.
+        plain_loop: Why the data or the loss need the engine "loop" with PyTorch's own kernels, or None.
+        order: Creates the data order, with the arguments of :class:`~gossipsim.data.Batches`.
     """
 
     model: Callable[[], nn.Module]
@@ -68,6 +71,8 @@ class Recipe:
     loss: Callable[[Any, torch.Tensor], torch.Tensor] | None = None
     base: FrozenBase = field(default_factory=FrozenBase, compare=False)
     privacy: Privacy | None = None
+    plain_loop: str | None = None
+    order: Callable[[Sequence[Tensor], int | None, int, Sequence[int]], Batches] = Batches
 
     def casting(self, device: torch.device) -> AbstractContextManager[Any]:
         """A context that computes losses in the requested precision."""

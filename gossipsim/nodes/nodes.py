@@ -20,7 +20,6 @@ from torch.utils._pytree import tree_map_only
 
 from gossipsim.checkpoints import Tree
 from gossipsim.compression import Compressor, Shapes, compress
-from gossipsim.data.batches import Batches
 from gossipsim.mixing import Compressed, row_bytes
 from gossipsim.network import Mask
 from gossipsim.nodes.engine import Finiteness, Hosted
@@ -97,7 +96,7 @@ class Nodes:
             self.layout,
             self._rows,
             train,
-            Batches(shards, recipe.batch_size, recipe.seed, keys),
+            recipe.order(shards, recipe.batch_size, recipe.seed, keys),
             Streams(recipe.seed, keys, world.device),
             Finiteness(len(self.ids)),
         )
