@@ -17,16 +17,18 @@ from gossipsim.hooks import register
 
 if TYPE_CHECKING:
     from gossipsim.config import ConfigError
+    from gossipsim.data.forms import per_node
     from gossipsim.launch import run
     from gossipsim.results import Results, load
     from gossipsim.scripting import sweep, train
 
-__all__ = ["ConfigError", "Results", "load", "run", "sweep", "train"]
+__all__ = ["ConfigError", "Results", "load", "per_node", "run", "sweep", "train"]
 
 _HOMES = {
     "ConfigError": "gossipsim.config",
     "Results": "gossipsim.results",
     "load": "gossipsim.results",
+    "per_node": "gossipsim.data.forms",
     "run": "gossipsim.launch",
     "sweep": "gossipsim.scripting",
     "train": "gossipsim.scripting",
@@ -40,6 +42,10 @@ os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
 
 register("Run.model", "gossipsim.parts.trained.model_of")
 register("Results.plot", "gossipsim.report.figures.draw.plot")
+register("replicate", "gossipsim.objects.replicas.replicate")
+register("describe_optimizer", "gossipsim.objects.optimizers.describe_optimizer")
+register("optimizer_factory", "gossipsim.objects.optimizers.optimizer_factory")
+register("scheduler_factory", "gossipsim.objects.optimizers.scheduler_factory")
 
 
 def __getattr__(name: str) -> Any:

@@ -19,6 +19,7 @@ from gossipsim.checkpoints import Checkpoint, Damaged, Folder, Packed
 from gossipsim.config import RunSpec
 from gossipsim.config.runs import digest
 from gossipsim.parts import Parts
+from gossipsim.parts.fingerprints import Fingerprint, find_mismatch
 from gossipsim.results import RESULTS, read_json, replacing
 from gossipsim.results.existing import Stored
 from gossipsim.trainers.record_schedule import Snapshots
@@ -39,12 +40,17 @@ class ShorterRuns:
         self.refused = Counter[str]()
         self._stored = stored
 
-    def of(self, run: RunSpec) -> tuple[Path, ...]:
+    def of(self, run: RunSpec, fingerprint: Fingerprint | None = None) -> tuple[Path, ...]:
         """Directories of shorter runs with a checkpoint, longest first. Empty if `run` itself has been started."""
         if not self._stored or run.key in self._started:
             return ()
         decides = run.deciding
         found = self._shorter(decides, schedule=True)
+        reasons = [find_mismatch(run, fingerprint, shorter.fingerprint) for shorter in found]
+        if reasons and all(reasons):
+            self.refused[str(reasons[0])] += 1
+            return ()
+        found = [shorter for shorter, reason in zip(found, reasons, strict=True) if reason is None]
         saved = {
             one.directory: names[0] for one in found if (names := Folder.of_result(one.directory, one.key).names())
         }
@@ -116,7 +122,7 @@ def continue_from(shorter: Sequence[Path], parts: Parts, directory: Path) -> Non
     trainer, nodes = parts.trainer, parts.network.nodes
     if not isinstance(trainer, SupervisedTrainer) or parts.depends_on_length:
         return
-    length = trainer.epoch_length(sum(map(len, parts.shards)), nodes)
+    length = parts.epoch_length
     total, snapshots = trainer.total(length), trainer.snapshots(nodes, length)
     for source in shorter:
         folder = Folder.of_result(source, read_json(source / "run.json")["key"])

@@ -11,7 +11,7 @@ import os
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from importlib.metadata import version
 from pathlib import Path
@@ -22,6 +22,7 @@ from gossipsim.config import ConfigError, Plan, RunSpec
 from gossipsim.config.runs import canonical
 from gossipsim.continuation import ShorterRuns
 from gossipsim.environment import environment
+from gossipsim.parts.fingerprints import Fingerprint, find_mismatch, take_fingerprints
 from gossipsim.results import (
     FOLLOWING,
     LABELS,
@@ -88,11 +89,13 @@ class Entry:
 
     Attributes:
         shorter: Directories of shorter runs that it can continue from, longest first.
+        fingerprint: What the user's code builds now; None if the run has no such code.
     """
 
     run: RunSpec
     directory: Path
     shorter: tuple[Path, ...] = ()
+    fingerprint: Fingerprint | None = field(default=None, compare=False)
 
     @property
     def title(self) -> str:
@@ -102,7 +105,7 @@ class Entry:
 
     def resolved(self) -> Entry:
         """The entry with absolute paths."""
-        return Entry(self.run, self.directory.resolve(), tuple(path.resolve() for path in self.shorter))
+        return replace(self, directory=self.directory.resolve(), shorter=tuple(path.resolve() for path in self.shorter))
 
     def status(self) -> str:
         """The status in run.json. "missing" if there is none, or it belongs to another run."""
@@ -114,9 +117,25 @@ class Entry:
         return state_of({"status": "missing"} | self._record())
 
     def doubts(self) -> list[str] | None:
-        """How the files of a result differ from its manifest. None if there is no result."""
+        """How a result differs from its manifest, or from what the code builds now. None if there is no result."""
+        if (status := self.status()) not in RESULTS:
+            return None
+        return [*doubts(self.directory, self.run.key, status), *filter(None, [self.mismatch()])]
+
+    def mismatch(self) -> str | None:
+        """Why the result or the checkpoints do not belong to what the user's code builds now; None if they do."""
+        if self.fingerprint is None or not self._has_progress():
+            return None
+        return find_mismatch(self.run, self.fingerprint, self._record().get("fingerprint"))
+
+    def is_unverified(self) -> bool:
+        """Whether a result or a checkpoint of the user's code is used, although it has no fingerprint."""
+        unknown = self.fingerprint is not None and "fingerprint" not in self._record()
+        return unknown and self._has_progress() and not self.mismatch()
+
+    def _has_progress(self) -> bool:
         status = self.status()
-        return doubts(self.directory, self.run.key, status) if status in RESULTS else None
+        return status in RESULTS or (status != "missing" and bool(Folder(self.directory, self.run.key).names()))
 
     def has_result(self) -> bool:
         """Whether the run has a result with unchanged files."""
@@ -134,6 +153,8 @@ class Entry:
         """
         status = self.status()
         resumes = status not in ("missing", *RESULTS)
+        if resumes and self.mismatch():  # before run.json gets the new fingerprint
+            Folder(self.directory, self.run.key).clear()
         changed = bool(self.doubts()) or (status == "missing" and is_sealed(self.directory))
         with writing(self.directory):
             if not experiment_of(self.directory).is_dir():
@@ -194,6 +215,7 @@ class Entry:
                 "spec": self.run.resolved(),
                 **({"files": self.run.files} if self.run.files else {}),
                 **({"code": self.run.code} if self.run.code else {}),
+                **({"fingerprint": self.fingerprint} if self.fingerprint else {}),
                 "version": VERSION,
             },
             durable=durable,
@@ -209,8 +231,11 @@ class Experiment:
     @cached_property
     def entries(self) -> list[Entry]:
         """The runs of the plan, each with its existing directory or a new one."""
-        found = self._gathered
-        return [Entry(run, place, self._shorter.of(run)) for run, place in zip(found.runs, found.places, strict=True)]
+        fingerprints = take_fingerprints(self.plan)
+        return [
+            Entry(run, place, self._shorter.of(run, fingerprints.get(run.key)), fingerprints.get(run.key))
+            for run, place in zip(self._gathered.runs, self._gathered.places, strict=True)
+        ]
 
     @cached_property
     def _stored(self) -> list[Stored]:
@@ -256,7 +281,8 @@ class Experiment:
         """Links the results of runs that do not use the edited code."""
         there = {one.key: one for one in stored_runs(earlier) if one.status in RESULTS}
         for entry in self.entries:
-            if (found := there.get(entry.run.key)) is not None:
+            found = there.get(entry.run.key)
+            if found is not None and not find_mismatch(entry.run, entry.fingerprint, found.fingerprint):
                 shutil.copytree(found.directory, entry.directory, copy_function=_linked)
 
     @classmethod
@@ -283,7 +309,7 @@ class Experiment:
         for directory in reversed([] if new else existing):
             known, there = configurations(directory), cls(plan, directory)
             key = usual if there.plan is plan else there.key
-            if key not in known:
+            if key not in known or there.mismatch():
                 continue
             if (directory / UNFINISHED).exists() or there.pending():
                 return directory
@@ -314,13 +340,27 @@ class Experiment:
         """The runs without a result, or with one whose files were changed."""
         return [entry for entry in self.entries if not entry.has_result()]
 
-    def repeats(self) -> Path | None:
+    def mismatch(self) -> str | None:
+        """Why a stored run does not belong to what the user's code builds now; None if all do."""
+        entries = self.entries if take_fingerprints(self.plan) else []
+        return next(filter(None, (entry.mismatch() for entry in entries)), None)
+
+    @cached_property
+    def _previous(self) -> Experiment | None:
         """The newest earlier experiment with the same configuration, or None."""
         earlier = [directory for directory in find_experiments(self.directory.parent) if directory < self.directory]
-        return next((directory for directory in reversed(earlier) if self.key in configurations(directory)), None)
+        return next(
+            (Experiment(self.plan, path) for path in reversed(earlier) if self.key in configurations(path)), None
+        )
+
+    def repeats(self) -> Path | None:
+        """The newest earlier experiment with the same runs, or None."""
+        return None if self._previous is None or self._previous.mismatch() else self._previous.directory
 
     def changes(self, pending: Sequence[Entry]) -> str | None:
-        """Names the user's files and modules that have changed since the same runs were last executed."""
+        """Names what has changed since the same runs were last executed: files, modules, or what these build."""
+        if pending and self._previous is not None and (reason := self._previous.mismatch()):
+            return f"training again instead of using {self._previous.directory}: {reason}; its results are kept"
         runs = {canonical([entry.run.files, entry.run.code]): entry.run for entry in reversed(pending)}
         concerned = [run for run in runs.values() if run.files or run.code]
         earlier = [one for one in find_experiments(self.directory.parent) if one < self.directory]
@@ -341,7 +381,23 @@ class Experiment:
             lines.append(f"{len(changed) - MOST_LISTED} more results have changed files")
         if unsealed := sum(not is_sealed(entry.directory) for entry in results):
             lines.append(f"{unsealed} of {len(results)} results have no {MANIFEST} and could not be verified")
-        return lines + self._shorter.warnings()
+        return lines + self._fingerprint_warnings() + self._shorter.warnings()
+
+    def _fingerprint_warnings(self) -> list[str]:
+        entries = [entry for entry in self.entries if entry.fingerprint]
+        reasons = {entry.directory: entry.mismatch() for entry in entries if entry.status() not in RESULTS}
+        lines = [f"{path}: {reason}; it starts from step 0" for path, reason in reasons.items() if reason][:MOST_LISTED]
+        if unverified := sum(entry.is_unverified() for entry in entries):
+            lines.append(
+                f"{unverified} stored runs with your own code have no fingerprint: they are used unverified, and may "
+                "differ from runs of this version; --new trains them again"
+            )
+        if shared := sorted({name for entry in entries for name in (entry.fingerprint or {}).get("shared", ())}):
+            lines.append(
+                f"training changes {', '.join(shared)}, which all nodes of a process share and checkpoints omit; "
+                "if the result depends on it, keep it in a buffer of the model"
+            )
+        return lines
 
     def restart(self) -> list[Entry]:
         """Removes all checkpoints and returns all runs, to start them from step 0."""

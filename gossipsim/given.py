@@ -2,6 +2,8 @@
 
 The digits identify the object, so runs, keys and reports work as with class paths in JSON. Importable classes keep
 their own path, such as ``torch.optim.SGD`` or ``my_parts.Net``. Objects only exist in this process and its forks.
+
+The path holds its object, so an object lives as long as a plan or results name it. Stored files have only the text.
 """
 
 from __future__ import annotations
@@ -14,12 +16,43 @@ import secrets
 import sys
 import types
 import warnings
+import weakref
+from collections.abc import Callable, Mapping
 from typing import Any
 
+from gossipsim.hooks import hook
 from gossipsim.spec.identity import identify
 
 _DIGITS = 12
 _MISSING = object()
+
+
+class ObjectPath(str):
+    """The class path of a Python object.
+
+    Attributes:
+        value: The object.
+        factory: The class or function that the path names.
+    """
+
+    value: Any
+    factory: Any
+
+    def __deepcopy__(self, memo: Any) -> ObjectPath:
+        return self
+
+    def __reduce__(self) -> tuple[type[str], tuple[str]]:
+        return str, (str.__str__(self),)
+
+
+_paths: weakref.WeakValueDictionary[int, ObjectPath] = weakref.WeakValueDictionary()
+"""The paths in use by address, the newest last."""
+
+_models: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
+"""Models and their factories that the user still has, for ``gossipsim.load(...).model()``."""
+
+_definitions: dict[str, types.FunctionType] = {}
+"""Lambdas without a closure, which hold no data, for the same purpose."""
 
 
 def spec_of(value: Any, *, inside: bool = False) -> str | dict[str, Any]:
@@ -32,16 +65,65 @@ def spec_of(value: Any, *, inside: bool = False) -> str | dict[str, Any]:
     >>> spec_of(functools.partial(functools.reduce, initial=0))["params"]
     {'initial': 0}
     """
-    if isinstance(value, functools.partial) and not inside and not value.args and (path := _importable(value.func)):
-        return {"class": path, "params": dict(value.keywords)}
-    makes_part = not inside and (inspect.isclass(value) or inspect.isroutine(value))
-    if makes_part and (path := _importable(value)):
-        return path
-    if (found := _by_constructor(value)) is not None:
-        return found
-    name = _name(value)
-    path = _keep(value, name, value if makes_part else _factory(value))
-    return {"class": path, "params": {}, "name": name}
+    if not inside and (spec := _spec_of_factory(value)) is not None:
+        return spec
+    return _by_constructor(value) or _register(value, _name(value), _factory(value, copies=not _is_shared(value)))
+
+
+def constant(value: Any) -> dict[str, Any]:
+    """The spec of a param that stays the same object, even if it is a list, an array or a module."""
+
+    def factory() -> Any:
+        return value
+
+    return _register(value, _name(value), factory)
+
+
+def objects_in(value: Any) -> list[ObjectPath]:
+    """The paths of the Python objects in specs that exist in this process."""
+    if isinstance(value, Mapping | list):
+        return [path for item in (value.values() if isinstance(value, Mapping) else value) for path in objects_in(item)]
+    if isinstance(value, str) and value.startswith(f"{__name__}."):
+        return [value] if isinstance(value, ObjectPath) else [path for path in _paths.values() if path == value][-1:]
+    return []
+
+
+def is_instance(value: Any, module: str, name: str) -> bool:
+    """isinstance() for a class of a module that may not have been imported."""
+    return isinstance(value, getattr(sys.modules.get(module), name, ()))
+
+
+def is_scheduler(value: Any) -> bool:
+    """Whether a value is the lr_scheduler of an optimizer."""
+    return hasattr(value, "step") and is_instance(getattr(value, "optimizer", None), "torch.optim", "Optimizer")
+
+
+def _spec_of_factory(value: Any) -> str | dict[str, Any] | None:
+    """The spec of a class, function, partial, optimizer or scheduler; None for other objects."""
+    if isinstance(value, functools.partial):
+        return _spec_of_partial(value)
+    if inspect.isclass(value) or inspect.isroutine(value):
+        return _importable(value) or _register(value, _name(value), value)
+    if is_instance(value, "torch.optim", "Optimizer"):
+        return _register(value, hook("describe_optimizer")(value), hook("optimizer_factory")(value))
+    if is_scheduler(value):
+        return _register(value, type(value).__name__, hook("scheduler_factory")(value))
+    return None
+
+
+def _spec_of_partial(partial: functools.partial[Any]) -> dict[str, Any]:
+    """Class and params if the function is importable. Arrays stay arrays, except for the parts of gossipsim."""
+    path = None if partial.args else _importable(partial.func)
+    if path is not None:
+        arrays = [name for name, value in partial.keywords.items() if getattr(value, "ndim", 0)]
+        objects = {} if path.startswith("gossipsim.") else {name: constant(partial.keywords[name]) for name in arrays}
+        return {"class": path, "params": partial.keywords | objects}
+    arguments = [("", value) for value in partial.args] + [(f"{k}=", value) for k, value in partial.keywords.items()]
+    shown = [f"{key}{value}" for key, value in arguments if isinstance(value, int | float | str)]
+    factory = functools.partial(partial)
+    if hasattr(partial.func, "for_model") and not partial.args:
+        vars(factory)["for_model"] = functools.partial(partial.func.for_model, **partial.keywords)
+    return _register(partial, _name(partial.func) + (f"({', '.join(shown)})" if shown else ""), factory)
 
 
 def _importable(value: Any) -> str | None:
@@ -94,8 +176,8 @@ def _name(value: Any) -> str:
     return f"{type(value).__name__}({', '.join(shown)})" if shown else type(value).__name__
 
 
-def _keep(value: Any, name: str, maker: Any) -> str:
-    """Registers an object for :func:`gossipsim.spec.locate`, and returns its class path.
+def _register(value: Any, name: str, factory: Any) -> dict[str, Any]:
+    """Registers an object for :func:`gossipsim.spec.locate`, and returns its spec.
 
     An object that cannot be identified gets a new path each time, so its results are never reused.
     """
@@ -104,33 +186,38 @@ def _keep(value: Any, name: str, maker: Any) -> str:
         warnings.warn(f"{name} cannot be identified because of {', '.join(unknown)}: it trains each time", stacklevel=2)
         job = [os.environ.get(each) for each in ("TORCHELASTIC_RUN_ID", "MASTER_PORT")]  # the same on all ranks
         digest = identify([digest, job if any(job) else secrets.token_hex()]).digest
-    digits = digest[:_DIGITS]
     word = name.partition("(")[0]
-    identifier = f"{word if word.isidentifier() else 'object'}_{digits}"
-    path = f"{__name__}.{identifier}"
-    globals()[identifier] = maker
-    return path
+    identifier = f"{word if word.isidentifier() else 'object'}_{digest[:_DIGITS]}"
+    path = ObjectPath(f"{__name__}.{identifier}")
+    path.value, path.factory = value, factory
+    _paths[id(path)] = path
+    if is_instance(value, "torch.nn", "Module") or factory is value:
+        _models[identifier] = value
+    if factory is value and inspect.isfunction(value) and not (value.__closure__ or value.__defaults__ or vars(value)):
+        _definitions[identifier] = value
+    return {"class": path, "params": {}, "name": name}
 
 
-def _factory(value: Any) -> Any:
-    """A class that returns the object when called, or a copy if a run can change it."""
+def _factory(value: Any, *, copies: bool) -> Callable[[], Any]:
+    """A class with the interface of the object that returns the object, or a copy, when called."""
     kind = type(value)
 
     def given(_: type | None = None) -> Any:
-        return value if _is_shared(value) else copy.deepcopy(value)
+        if copies and is_instance(value, "torch.nn", "Module"):
+            return hook("replicate")(value)
+        return copy.deepcopy(value) if copies else value
 
     try:
         body = {"__new__": given, "__signature__": inspect.Signature(), "__module__": kind.__module__}
         return types.new_class(kind.__name__, (kind,), {}, lambda namespace: namespace.update(body))
-    except TypeError:  # a function, or another class that has no subclasses
+    except Exception:  # a function, or another class that rejects subclasses
         given.__signature__ = inspect.Signature()  # type: ignore[attr-defined]
         return given
 
 
 def _is_shared(value: Any) -> bool:
     """Whether runs can share the object: data, graphs and functions, but not models."""
-    torch = sys.modules.get("torch")
-    if torch is not None and isinstance(value, torch.nn.Module):
+    if is_instance(value, "torch.nn", "Module"):
         return False
     return inspect.isroutine(value) or inspect.isclass(value) or hasattr(value, "__getitem__")
 
@@ -138,4 +225,8 @@ def _is_shared(value: Any) -> bool:
 def __getattr__(name: str) -> Any:
     if name.startswith("__"):
         raise AttributeError(name)
+    if paths := objects_in(f"{__name__}.{name}"):
+        return paths[0].factory
+    if (model := _models.get(name, _definitions.get(name))) is not None:
+        return _factory(model, copies=True) if is_instance(model, "torch.nn", "Module") else model
     raise AttributeError(f"{name} was given as a Python object, which only exists while that script or notebook runs")

@@ -7,21 +7,32 @@ import inspect
 import re
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from os import PathLike, fspath
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from gossipsim.config import ConfigError
-from gossipsim.given import spec_of
+from gossipsim.config.names import display
+from gossipsim.given import constant, is_instance, is_scheduler, spec_of
 from gossipsim.launch import launch, share_weights
 from gossipsim.options import Options
 from gossipsim.results import Results
-from gossipsim.spec import did_you_mean
+from gossipsim.spec import BuildError, build, is_spec
 from gossipsim.terminal import complain, speaks, terminal
 
+_DATASET_TASK = "gossipsim.tasks.DatasetTask"
+
 OPTIMIZER = {"class": "torch.optim.SGD", "params": {"lr": 0.05, "momentum": 0.9}}
-"""Default optimizer, not tuned: the best of five on the digits with a CNN and an MLP, IID and Dirichlet(0.1)."""
+"""The default optimizer."""
+
+
+class _Default(int):
+    """The value of an argument that was not passed."""
+
+
+_BATCH_SIZE, _EVAL_EVERY = _Default(32), _Default(1)
 
 
 @dataclass(frozen=True)
@@ -66,7 +77,7 @@ def train(
     partition: Any = "gossipsim.data.IID",
     epochs: Any = None,
     steps: Any = None,
-    batch_size: Any = 32,
+    batch_size: Any = _BATCH_SIZE,
     seeds: Any = (0,),
     device: Any = "cpu",
     name: str | None = None,
@@ -81,34 +92,46 @@ def train(
     merge: Any = None,
     privacy: Any = None,
     byzantine: Any = None,
+    training_step: Callable[..., Any] | None = None,
+    collate: Callable[..., Any] | None = None,
+    schedule_every: str | None = None,
+    eval_every: Any = _EVAL_EVERY,
+    eval_batch_size: Any = None,
+    patience: Any = None,
+    keep_best: Any = None,
+    watch: Any = None,
 ) -> Results:
     """Trains a model on several nodes and returns the results.
 
-    Any argument except the data, `loss`, `metrics`, `seeds`, `name`, `processes` and `new` can be a :func:`sweep`. All
-    combinations are run.
+    Any argument except the data, its functions, `seeds`, `name`, `processes` and `new` can be a :func:`sweep`. All
+    combinations are run. The objects that are passed are not changed.
 
     Args:
         model: Module whose weights are the initial ones of all nodes, or a class or function that creates a module,
             with different weights for each seed.
-        train, test, val: Data set, (inputs, targets), DataFrame, or path of a table. `train` can also be a task.
-        target: Target column of a table, or key of the target if samples are dicts.
+        train, test, val: Data set, DataLoader, (inputs, targets), DataFrame, path of a table, or
+            :func:`~gossipsim.per_node` of these. `train` can also be a task, and the others a share such as 0.2.
+        target: Target column of a table, or key or position of the target in samples.
+        training_step: Function (model, batch) that returns the loss, or a dict with "loss" and further metrics.
+        collate: Function that makes a batch of a list of samples.
         loss: Function (output, target) -> scalar. None: cross-entropy for classes, else the mean squared error.
         metrics: Name -> function (output, target) -> number, or a metric of torchmetrics.
         optimizer: Optimizer, its class, or a function that creates it from the parameters or, if its argument is called
             `model`, from the model.
         lr: Learning rate, overriding that of `optimizer`.
-        schedule: Function or class that creates an lr_scheduler from an optimizer. It steps once per epoch.
-        nodes: Number of nodes. None: that of the graph, or 8.
+        schedule: An lr_scheduler, or a function or class that creates one from an optimizer.
+        schedule_every: When the scheduler steps: "epoch", the default, or "step".
+        nodes: Number of nodes. None: that of the data per node or of the graph, or 8.
         topology: A networkx graph, a function of the number of nodes, or a name such as "ring".
         mixing: Mixing matrix, or a function of the graph. None: Metropolis-Hastings.
         epochs, steps: Length of the runs. Default: 10 epochs.
-        batch_size: Batch size per node. None: all samples of a node.
+        batch_size: Batch size per node. Default: that of the DataLoader, or 32. None: all samples of a node.
         name: Name of the folder in `workflow`. None: the name of the script.
         processes: Ranks per run, as for :func:`gossipsim.run`.
         new: Whether to train again even if there are results.
         overrides: {dotted path: value} for other keys of the configuration, as `--set` on the command line.
-        augment, label_smoothing, eval_samples, ema, initial, merge, privacy: See
-            :class:`gossipsim.trainers.SupervisedTrainer`.
+        augment, label_smoothing, eval_samples, ema, initial, merge, privacy, eval_every, eval_batch_size, patience,
+            keep_best, watch: See :class:`gossipsim.trainers.SupervisedTrainer`.
         byzantine: Malicious nodes: {"nodes": [2, 7], "attack": "sign_flip"}. The attack can be a function.
 
     Raises:
@@ -119,36 +142,33 @@ def train(
     if epochs is None and steps is None:
         epochs = 10
     if nodes is None:
-        nodes = len(topology) if hasattr(topology, "nodes") else 8
+        nodes = _count_nodes(train, partition, topology)
     _refuse_inner_sweeps(model=model, optimizer=optimizer, schedule=schedule, strategy=strategy, partition=partition)
     models, grid = _each(model), _Grid()
     share_weights([models, _each(initial)])
-    trainer = {"epochs": epochs, "steps": steps, "batch_size": batch_size, "device": device}
-    trainer |= {"augment": augment, "label_smoothing": label_smoothing, "eval_samples": eval_samples}
-    trainer |= {"ema": ema, "initial": initial, "merge": merge, "privacy": privacy}
-    params = {key: grid.one(f"trainer.params.{key}", value) for key, value in trainer.items()}
-    config = {
+    functions = {"loss": loss, "metrics": metrics, "training_step": training_step, "collate": collate}
+    if batch_size is _BATCH_SIZE and not (_is_per_node(train) or is_instance(train, "torch.utils.data", "DataLoader")):
+        batch_size = int(batch_size)
+    trainer = {"epochs": epochs, "steps": steps, "batch_size": batch_size, "device": device, "augment": augment}
+    trainer |= {"label_smoothing": label_smoothing, "eval_samples": eval_samples, "ema": ema, "initial": initial}
+    trainer |= {"merge": merge, "privacy": privacy, "eval_every": eval_every, "eval_batch_size": eval_batch_size}
+    params = _trainer_params(trainer | {"patience": patience, "keep_best": keep_best, "watch": watch}, grid)
+    specs = [_spec(value) for value in models]
+    optimizers = [
+        _optimizer(_scheduled_optimizer(value, scheduler, lr), lr, specs, [model, functions])
+        | _schedule(scheduler, schedule_every)
+        for value in _each(optimizer)
+        for scheduler in _each(schedule)
+    ]
+    task = _task(train, {"test": test, "val": val, "target": target} | functions)
+    network = {"nodes": grid.one("network.nodes", nodes), "topology": grid.one("network.topology", topology, _topology)}
+    config: dict[str, Any] = {
         "name": name or _script(),
-        "tasks": [
-            {
-                "task": _task(train, {"test": test, "val": val}, target, loss, metrics),
-                "models": [_spec(one) for one in models],
-                "optimizers": [
-                    _optimizer(one, lr, how) for one in _each(optimizer or OPTIMIZER) for how in _each(schedule)
-                ],
-            }
-        ],
-        "trainer": {
-            "class": "gossipsim.trainers.SupervisedTrainer",
-            "params": {key: value for key, value in params.items() if value is not None or key == "batch_size"},
-        },
-        "network": {
-            "nodes": grid.one("network.nodes", nodes),
-            "topology": grid.one("network.topology", topology, _topology),
-            **({} if byzantine is None else {"byzantine": grid.one("network.byzantine", byzantine)}),
-        },
+        "tasks": [{"task": task, "models": specs, "optimizers": optimizers}],
+        "trainer": {"class": "gossipsim.trainers.SupervisedTrainer", "params": params},
+        "network": network | ({} if byzantine is None else {"byzantine": grid.one("network.byzantine", byzantine)}),
         "strategy": grid.one("strategy", strategy),
-        "partition": grid.one("partition", partition),
+        "partition": grid.one("partition", partition, _partition),
         "seeds": list(seeds),
     }
     if isinstance(lr, Sweep):
@@ -157,7 +177,7 @@ def train(
         config["network"]["weights"] = grid.one("network.weights", mixing, _weights)
     if grid.swept:
         config["grid"] = grid.swept
-    if speaks() and len(config["seeds"]) > 1 and any(_is_instance(one, "torch.nn", "Module") for one in models):
+    if speaks() and len(config["seeds"]) > 1 and any(is_instance(one, "torch.nn", "Module") for one in models):
         complain("warning: all seeds start from the weights of this model; a class or function varies them", "yellow")
     return _launch(Options(config, processes, dict(overrides or {}), new=new, reuse=not new, report=False))
 
@@ -221,64 +241,128 @@ def _spec(value: Any) -> Any:
     return value if isinstance(value, str | Mapping) else spec_of(value)
 
 
-def _optimizer(given: Any, lr: Any, schedule: Any) -> dict[str, Any]:
-    """The spec of an optimizer, with its learning rate and schedule."""
-    value, name = given if isinstance(given, Named) else (given, None)
-    if _is_instance(value, "torch.optim", "Optimizer"):
-        if len(value.param_groups) > 1:
-            raise ConfigError(
-                ["optimizer has several parameter groups; use a function: lambda model: SGD(groups(model))"]
-            )
-        kind: Any = type(value)
-        value = functools.partial(kind, **_settings(value))
-    elif inspect.isfunction(value) and next(iter(inspect.signature(value).parameters), None) == "model":
+def _unnamed(value: Any) -> tuple[Any, str | None]:
+    return value if isinstance(value, Named) else (value, None)
+
+
+def _count_nodes(train: Any, partition: Any, topology: Any) -> int:
+    """The number of nodes that the other arguments imply."""
+    for lists in (train.data if _is_per_node(train) else None, partition):
+        if isinstance(lists, list | tuple):
+            return len(lists)
+    return len(topology) if hasattr(topology, "nodes") else 8
+
+
+def _trainer_params(arguments: Mapping[str, Any], grid: _Grid) -> dict[str, Any]:
+    """The params of the trainer that were passed. The others stay out of the keys of the runs."""
+    params = {key: grid.one(f"trainer.params.{key}", value) for key, value in arguments.items()}
+    passed = {key: value for key, value in params.items() if not isinstance(value, _Default)}
+    return {key: value for key, value in passed.items() if value is not None or key in ("batch_size", "eval_every")}
+
+
+def _scheduled_optimizer(optimizer: Any, schedule: Any, lr: Any) -> Any:
+    """The optimizer, or its default. A scheduler object only works with its own one."""
+    scheduler, _ = _unnamed(schedule)
+    if not is_scheduler(scheduler):
+        return optimizer or OPTIMIZER
+    if lr is not None or (optimizer is not None and _unnamed(optimizer)[0] is not scheduler.optimizer):
+        kind, other = type(scheduler).__name__, "optimizer" if lr is None else "lr"
+        raise ConfigError(
+            [f"schedule: {kind} was created for another {other}; pass a function: lambda opt: {kind}(opt, ...)"]
+        )
+    return optimizer or scheduler.optimizer
+
+
+def _optimizer(given: Any, lr: Any, models: list[Any], users: list[Any]) -> dict[str, Any]:
+    """The spec of an optimizer, with its learning rate.
+
+    Args:
+        models: The specs of the models.
+        users: Objects that may refer to the optimizer.
+    """
+    value, name = _unnamed(given)
+    parameters = _parameter_names(value)
+    if lr is not None and inspect.isroutine(value) and "lr" not in parameters:
+        raise ConfigError([f"lr={lr}: not supported if the optimizer is a function, which sets its own learning rate"])
+    if is_instance(value, "torch.optim", "Optimizer"):
+        value = _as_settings(value, models, users) or value
+    elif parameters[:1] == ["model"] and not hasattr(value, "for_model"):
         value = _of_model(value)
     elif inspect.isfunction(value):
         name = name or _what_it_makes(value)
-    found = _spec(value if name is None else Named(value, name))
-    found = {"class": found} if isinstance(found, str) else dict(found)
+    spec = _full_spec(value if name is None else Named(value, name))
     if lr is not None and not isinstance(lr, Sweep):
-        if inspect.isfunction(value):
-            raise ConfigError(
-                [f"lr={lr}: not supported if the optimizer is a function, which sets its own learning rate"]
-            )
-        found["params"] = {**found.get("params", {}), "lr": lr}
-    return found if schedule is None else {**found, "schedule": _spec(_schedule(schedule))}
+        spec["params"] = {**spec.get("params", {}), "lr": lr}
+        if name is None and "name" in spec:
+            spec["name"] = re.sub(r"\blr=[^,)]+", f"lr={lr}", spec["name"])
+    return spec
 
 
-def _schedule(value: Any) -> Any:
-    """Wraps functions, so that their parameter can have any name."""
-    if not inspect.isfunction(value):
-        return value
+def _as_settings(optimizer: Any, models: list[Any], users: list[Any]) -> functools.partial[Any] | None:
+    """An optimizer of torch as its class and settings, if that is known to be the same. All engines can use these."""
+    from torch import nn
+
+    from gossipsim.objects.optimizers import constructor_arguments, equals_its_settings
+    from gossipsim.objects.replicas import reachable
+    from gossipsim.streams import seeded
+
+    settings = constructor_arguments(optimizer)
+    is_plain = all(isinstance(value, int | float | str | tuple | None) for value in settings.values())
+    if not (is_plain and type(optimizer).__module__.startswith("torch.optim.")) or id(optimizer) in reachable(users):
+        return None
+    for spec in models:
+        model = getattr(spec["class"], "value", None) if isinstance(spec, Mapping) else None
+        with suppress(BuildError, ValueError), seeded(0, None, "trial"):  # it may need the sizes of the task
+            model = model if isinstance(model, nn.Module) else build(spec)
+        if not equals_its_settings(optimizer, model if isinstance(model, nn.Module) else None):
+            return None
+    kind: Any = type(optimizer)
+    return functools.partial(kind, **settings)
+
+
+def _schedule(given: Any, every: str | None) -> dict[str, Any]:
+    """The entry "schedule" of an optimizer's spec. The parameter of a function can have any name."""
+    value, name = _unnamed(given)
+    if value is None:
+        if every is not None:
+            raise ConfigError(["schedule_every has no effect without a schedule"])
+        return {}
 
     def schedule(optimizer: Any) -> Any:
         return value(optimizer)
 
-    return schedule
+    is_function = inspect.isfunction(value) or (callable(value) and "optimizer" not in _parameter_names(value))
+    factory = schedule if is_function and not is_scheduler(value) else value
+    return {
+        "schedule": _full_spec(factory if name is None else Named(factory, name)) | ({"every": every} if every else {})
+    }
 
 
-def _settings(optimizer: Any) -> dict[str, Any]:
-    """The arguments of an optimizer that differ from its defaults."""
-    usual = inspect.signature(type(optimizer)).parameters
-    return {k: v for k, v in optimizer.defaults.items() if k in usual and v != usual[k].default}
+def _full_spec(value: Any) -> dict[str, Any]:
+    spec = _spec(value)
+    return {"class": spec} if isinstance(spec, str) else dict(spec)
+
+
+def _parameter_names(function: Any) -> list[str]:
+    return list(inspect.signature(function).parameters) if callable(function) else []
 
 
 def _what_it_makes(make: Callable[..., Any]) -> str:
     """The name of the optimizer that a function creates, with its settings."""
     import torch
 
+    from gossipsim.objects.optimizers import describe_optimizer
+
     try:
-        made = make([torch.nn.Parameter(torch.zeros(2, 2))])
-        shown = [f"{name}={value}" for name, value in _settings(made).items()]
+        return describe_optimizer(make([torch.nn.Parameter(torch.zeros(2, 2))]))
     except Exception:  # a function that inspects its parameters
         return make.__name__.strip("<>")
-    return f"{type(made).__name__}({', '.join(shown)})" if shown else type(made).__name__
 
 
 def _of_model(make: Callable[..., Any]) -> Any:
     """Wraps a function of a model like an optimizer class with the hook `for_model`."""
 
-    def optimizer(params: Any) -> Any:
+    def optimizer(params: Any, **settings: Any) -> Any:
         raise TypeError("this optimizer is created from a model")
 
     optimizer.for_model = make  # type: ignore[attr-defined]
@@ -294,80 +378,65 @@ def _weights(value: Any) -> Any:
     return (lambda graph: value) if hasattr(value, "__array__") or hasattr(value, "tocsr") else value
 
 
-def _task(train: Any, others: dict[str, Any], target: Any, loss: Any, metrics: Any) -> Any:
-    """The spec of a task with the given data."""
+def _partition(value: Any) -> Any:
+    """Converts a list with the indices of each node to a partition."""
+
+    def indices(labels: Any, nodes: int, generator: Any) -> list[Any]:
+        if any(not 0 <= index < len(labels) for shard in value for index in shard):
+            raise ValueError(f"expected indices of samples from 0 to {len(labels) - 1}")
+        return list(value)
+
+    return indices if isinstance(value, list | tuple) else value
+
+
+def _task(train: Any, arguments: dict[str, Any]) -> Any:
+    """The spec of the task. The adapter for each form of `train` removes the arguments that it uses."""
+    arguments = {name: value for name, value in arguments.items() if value is not None}
+    if swept := [name for name, value in {"train": train, **arguments}.items() if isinstance(value, Sweep)]:
+        raise ConfigError([f"{swept[0]} cannot be a sweep; call train once for each value"])
     if isinstance(train, str | PathLike):
-        given = {"path": fspath(train), "target": target, **others}
-        return {"class": "gossipsim.tasks.TableTask", "params": {k: v for k, v in given.items() if v is not None}}
-    if hasattr(train, "loss_fn"):
-        return train
-    if _is_instance(train, "torch.utils.data", "DataLoader"):
-        size = train.batch_size
+        task = _table_task(train, arguments)
+    elif hasattr(getattr(train, "func", train), "loss_fn") or (
+        isinstance(train, dict) and isinstance(train.get("class"), str)
+    ):
+        task = train
+    else:
+        return _dataset_task(train, arguments)
+    if arguments.keys() & {"loss", "training_step"}:  # the task provides only its samples
+        spec = _full_spec(task)
+        return {"class": _DATASET_TASK, "params": {"train": spec, **arguments}, "name": display(spec)}
+    if arguments:
+        remedy = "pass loss or training_step as well, to use only its samples"
         raise ConfigError(
-            [f"train is a DataLoader; use its data set, loader.dataset, and batch_size={size}, which is per node"]
+            [f"{name} has no effect on a table or task with its own loss; {remedy}" for name in arguments]
         )
-    if not hasattr(train, "__len__"):
-        kind = type(train).__name__
-        raise ConfigError([f"train is a {kind}, which has no length; use a TensorDataset or (inputs, targets)"])
-    sets = {"train": train} | {role: data for role, data in others.items() if data is not None}
-    if hasattr(train, "columns") and hasattr(train, "dtypes"):
-        sets, target = _frames(sets, target), None
-    params = {role: _dataset(data) for role, data in sets.items()} | {
-        "target": target,
-        "loss": loss,
-        "metrics": metrics,
-    }
-    return {
-        "class": "gossipsim.tasks.DatasetTask",
-        "params": {key: value for key, value in params.items() if value is not None},
-        "name": "data" if isinstance(train, tuple | list) else type(train).__name__,
-    }
+    return task
 
 
-def _dataset(data: Any) -> Any:
-    """Converts (inputs, targets) to a data set. Other values are returned unchanged."""
-    if not isinstance(data, tuple | list) or len(data) != 2 or not hasattr(data[0], "shape"):
-        return data
-    import numpy as np
-    import torch
-
-    from gossipsim.data.sparse import dataset
-
-    inputs, targets = data
-    if hasattr(inputs, "tocsr"):
-        from gossipsim.data.sparse import SparseRows
-
-        return dataset(SparseRows(inputs.tocsr()), torch.as_tensor(targets))
-    inputs, targets = (one if isinstance(one, torch.Tensor) else torch.tensor(np.asarray(one)) for one in data)
-    return dataset(inputs.float() if inputs.dtype == torch.float64 else inputs, targets)
+def _table_task(path: str | PathLike[str], arguments: dict[str, Any]) -> dict[str, Any]:
+    params = {name: arguments.pop(name) for name in ("target", "test", "val") if name in arguments}
+    return {"class": "gossipsim.tasks.TableTask", "params": {"path": fspath(path), **params}}
 
 
-def _frames(sets: Mapping[str, Any], target: Any) -> dict[str, Any]:
-    """Converts DataFrames to (inputs, targets). If the targets are strings, classes get the same numbers in all of
-    them.
-    """
-    columns = list(sets["train"].columns)
-    if target not in columns:
-        near = did_you_mean(str(target), list(map(str, columns)))
-        raise ConfigError([f"target={target!r}: not a column of the table{near}: {', '.join(map(str, columns[:10]))}"])
-    features = [column for column in columns if column != target]
-    if texts := [str(column) for column in features if sets["train"][column].dtype.kind not in "biuf"]:
-        raise ConfigError([f"train: the columns {', '.join(texts)} are not numeric; remove or encode them"])
-    labels = sets["train"][target]
-    classes = None if labels.dtype.kind in "biuf" else {name: k for k, name in enumerate(sorted(set(labels)))}
-    return {
-        role: (
-            table[features].to_numpy("float32"),
-            (table[target] if classes is None else table[target].map(classes)).to_numpy(),
-        )
-        for role, table in sets.items()
-    }
+def _dataset_task(train: Any, arguments: dict[str, Any]) -> dict[str, Any]:
+    """Converts arrays and DataFrames now, so that only their numbers identify them. Data per node stays as it is."""
+    from gossipsim.data.forms import is_frame, to_datasets
+
+    held_out = [role for role in ("test", "val") if not isinstance(arguments.get(role), int | float | None)]
+    sets = {"train": train} | {role: arguments.pop(role) for role in held_out}
+    if not any(_is_per_node(data) or isinstance(data, str | PathLike) for data in sets.values()):
+        try:
+            sets = to_datasets(sets, arguments.pop("target", None) if any(map(is_frame, sets.values())) else None)
+        except ValueError as error:
+            raise ConfigError([str(error)]) from None
+    params = {role: data if isinstance(data, str) or is_spec(data) else constant(data) for role, data in sets.items()}
+    source = train.dataset if is_instance(train, "torch.utils.data", "DataLoader") else train
+    name = "data" if isinstance(source, tuple | list | dict) or _is_per_node(source) else type(source).__name__
+    return {"class": _DATASET_TASK, "params": params | arguments, "name": name}
 
 
-def _is_instance(value: Any, module: str, name: str) -> bool:
-    """isinstance() for a class of a module that may not have been imported."""
-    kind = getattr(sys.modules.get(module), name, None)
-    return kind is not None and isinstance(value, kind)
+def _is_per_node(data: Any) -> bool:
+    return is_instance(data, "gossipsim.data.forms", "PerNode")
 
 
 def _script() -> str:
@@ -379,6 +448,7 @@ _ARGUMENTS = {
     "tasks[0].task.params.": "",
     "tasks[0].task": "train",
     "tasks[0].models": "model",
+    "tasks[0].optimizers.schedule": "schedule",
     "tasks[0].optimizers": "optimizer",
     "network.topology": "topology",
     "network.weights": "mixing",

@@ -174,3 +174,9 @@ def seeded(seed: int, node: int | None, purpose: str) -> Iterator[None]:
     entropy = stream_key(seed, node, f"{purpose}, elsewhere")[0]
     with seeded_elsewhere(entropy), global_stream(generator(seed, node, purpose)):
         yield
+
+
+def has_drawn(seed: int, node: int | None, purpose: str) -> bool:
+    """Within :func:`seeded` with the same arguments: whether anything has been drawn."""
+    elsewhere = seeded_elsewhere(stream_key(seed, node, f"{purpose}, elsewhere")[0])
+    return elsewhere.drawn() or not torch.equal(torch.get_rng_state(), generator(seed, node, purpose).get_state())

@@ -14,16 +14,20 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from json.decoder import scanstring  # type: ignore[attr-defined]  # json's own, absent from typeshed
+from numbers import Real
 from os import PathLike, fspath
 from typing import Any
 
 from gossipsim.files.cells import marked_encoding
-from gossipsim.given import spec_of
+from gossipsim.given import ObjectPath, constant, spec_of
 from gossipsim.spec import Path, show
 
 MAX_BYTES = 4 * 2**20
 MAX_DEPTH = 64
 _MAX_INTEGER = 2**63
+
+_OBJECT_PARAMS = ("train", "val", "test", "loss", "training_step", "collate")
+"""Params of tasks whose Python objects are neither copied nor converted to JSON."""
 
 _BLANK = re.compile(r"[ \t\r\n]*")
 _COMMENT = re.compile(r"//[^\n]*|#[^\n]*|/\*.*?\*/", re.DOTALL)
@@ -265,7 +269,13 @@ def plain(value: Any, path: Path, problems: list[tuple[Path, str]]) -> Any:  # n
     if len(path) > MAX_DEPTH:
         problems.append((path[:3], f"nested more than {MAX_DEPTH} levels deep"))
         return None
+    if isinstance(value, ObjectPath):
+        return value
+    if path[-2:-1] == ("params",) and path[-1] in _OBJECT_PARAMS and _has_objects(value):
+        return constant(value)
     if isinstance(value, Mapping):
+        if callable(value.get("class")):
+            value = _with_class_path(value)
         for key in value:
             if not isinstance(key, str) or _has_surrogate(key):
                 problems.append((path, f"keys are strings, got {show(key)}"))
@@ -283,6 +293,26 @@ def plain(value: Any, path: Path, problems: list[tuple[Path, str]]) -> Any:  # n
         problems.append((path, wrong))
         return None
     return value
+
+
+def _has_objects(value: Any) -> bool:
+    """Whether a value is a Python object, or a container that starts with one, as opposed to JSON or a spec."""
+    if isinstance(value, list | tuple | dict):
+        is_spec = isinstance(value, dict) and "class" in value
+        items = value.values() if isinstance(value, dict) else value[:3]
+        return not is_spec and any(map(_has_objects, items))
+    return not isinstance(value, str | Real | PathLike | None)
+
+
+def _with_class_path(spec: Mapping[str, Any]) -> dict[str, Any]:
+    """A spec whose "class" is a Python object, with the class path of that."""
+    inner = spec_of(spec["class"])
+    if isinstance(inner, str):
+        return {**spec, "class": inner}
+    params = inner["params"] | spec["params"] if isinstance(spec.get("params"), dict) else inner["params"]
+    shown = ", ".join(f"{key}={value}" for key, value in params.items() if isinstance(value, int | float | str))
+    name = {"name": f"{inner['name']}({shown})" if shown else inner["name"]} if "name" in inner else {}
+    return {**name, **spec, "class": inner["class"], "params": params}
 
 
 def _not_json(value: Any) -> str | None:

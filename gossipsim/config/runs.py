@@ -100,6 +100,7 @@ class Plan:
     claims: list[Claim] = field(default_factory=list)
     figures: list[Figure] = field(default_factory=list)
     own_files: dict[str, FilePath] = field(default_factory=dict)  # the user's own modules that runs need -> their files
+    fingerprints: dict[str, dict[str, Any]] = field(default_factory=dict)  # see gossipsim.parts.fingerprints
 
 
 def deciding(resolved: Mapping[str, Any], files: Mapping[str, str], code: Mapping[str, str]) -> dict[str, Any]:

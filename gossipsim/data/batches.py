@@ -63,6 +63,10 @@ class Batches:
         """Indices of all samples of the k-th node, unshuffled."""
         return self._samples[self._starts[k] : self._ends[k]]
 
+    def smallest(self, k: int) -> int:
+        """Size of the smallest batch of the k-th node."""
+        return int(self.sizes[k])
+
     def next(self, k: int) -> torch.Tensor:
         """Indices of the next batch of the k-th node, (sizes[k],)."""
         begin, length, size = self._extents[k]

@@ -1,23 +1,26 @@
 """Converts any map-style data set to two tensors (inputs, targets), which are read on demand if they are too large.
 
-Random transforms of samples that are read on demand use a stream of their own: the same samples in the same order are
-changed in the same way, on every process and after a resume.
+The tensors are a shortcut for samples that are fixed. If reading a sample draws random numbers, or gives another value
+the second time, the tensors are one draw, for evaluations and partitions. Training then reads every batch again.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, ClassVar
+from functools import cached_property
+from typing import Any, ClassVar, Literal
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
-from torch.utils.data import Subset, TensorDataset, default_collate
+from torch.utils.data import ConcatDataset, Subset, TensorDataset, default_collate
 
 from gossipsim.data.rows import Entries, Rows
-from gossipsim.streams import seeded
+from gossipsim.data.sparse import join_rows
+from gossipsim.spec.identity import identify
+from gossipsim.streams import has_drawn, seeded
 
 SHARE = 0.25
 """Fraction of the machine's memory that the inputs of a data set may take; larger ones are read on demand."""
@@ -26,27 +29,69 @@ ALWAYS_FITS = 1 << 28
 """Bytes of samples that any GPU has room for."""
 
 
+_SEVERAL_PARTS = (
+    "set target to its position, such as -1, to pass the others to the model; or use dicts or training_step"
+)
+
+Pair = tuple[Tensor, Tensor]
+
+
 class Held(TensorDataset):
     """The tensors (inputs, targets) of another kind of data set.
 
     Args:
+        samples: The samples that they were read from.
         classes: names of the classes, if the targets are strings.
+        conversions: The functions that have been applied to the tensors since.
+
+    Attributes:
         entries: names of all entries of a sample except the target, the input first, if samples are dicts.
     """
 
     def __init__(
-        self, inputs: Tensor, targets: Tensor, classes: Sequence[str] = (), entries: Sequence[str] = ()
+        self,
+        tensors: Pair,
+        samples: Samples,
+        classes: Sequence[str] = (),
+        conversions: Sequence[Callable[[Tensor, Tensor], Pair]] = (),
     ) -> None:
-        super().__init__(inputs, targets)
-        self.classes, self.entries = tuple(classes), tuple(entries)
+        super().__init__(*tensors)
+        self.samples, self.classes, self.conversions = samples, tuple(classes), tuple(conversions)
+        self.entries = samples.entries
+
+    def draw(self, index: Tensor) -> Pair:
+        """Reads samples from the data set again, with the global random generators."""
+        tensors = self.samples.to_pair(self.samples.read(index.tolist()), self.classes)
+        for convert in self.conversions:
+            tensors = convert(*tensors)
+        return tensors
+
+
+def convert_tensors(data: Any, convert: Callable[[Tensor, Tensor], Pair]) -> TensorDataset:
+    """Applies a function of (inputs, targets) to a result of :func:`in_memory`, and to its later draws."""
+    if isinstance(data, Held):
+        return Held(convert(*data.tensors), data.samples, data.classes, (*data.conversions, convert))
+    return TensorDataset(*convert(*data.tensors))
+
+
+def scale_bytes(inputs: Tensor, targets: Tensor) -> Pair:
+    """Inputs of the type uint8 as numbers from 0 to 1."""
+    if inputs.dtype != torch.uint8:
+        return inputs, targets
+    if isinstance(inputs, Entries):
+        name, values = next(iter(inputs.entries.items()))
+        return Entries({**inputs.entries, name: scale_bytes(values, targets)[0]}), targets
+    if isinstance(inputs, OnDemand) or 4 * inputs.nbytes > max(SHARE * _memory(), ALWAYS_FITS):
+        return OnDemand(lambda rows: inputs[rows].float() / 255, inputs.shape, torch.float32, inputs.device), targets
+    return inputs.float() / 255, targets
 
 
 def in_memory(data: Any, names: Names = (None, None), entries: Sequence[str] = ()) -> Any:
-    """Returns `data` itself if it has ``tensors = (inputs, targets)``, else a TensorDataset of its samples.
+    """Returns a TensorDataset itself, and the samples of any other data set as a TensorDataset.
 
-    A Subset, as returned by ``random_split``, selects rows of the tensors. Any other data set is read once, so random
-    transforms are applied once and are the same in every run. Inputs or targets that need more than a quarter of the
-    machine's memory are read batch by batch. Strings as targets become class numbers, in alphabetical order.
+    Subsets and concatenations of TensorDatasets select rows of the tensors. Any other data set is read, with the same
+    random numbers in every run. Inputs or targets that need more than a quarter of the machine's memory are read batch
+    by batch. Strings as targets become class numbers, in alphabetical order.
 
     Args:
         names: names of the input and the target, if samples are dicts.
@@ -59,30 +104,39 @@ def in_memory(data: Any, names: Names = (None, None), entries: Sequence[str] = (
     >>> in_memory(Subset(Subset(TensorDataset(x, 2 * x), [3, 1, 0]), [0, 2])).tensors
     (tensor([3., 0.]), tensor([6., 0.]))
     """
-    if hasattr(data, "tensors"):
-        if (count := len(data.tensors)) != 2:
-            remedy = "if the inputs are also the targets, pass them twice"
-            if count > 1:
-                remedy = "join some of them into one, or use a data set whose samples are dicts"
-            raise ValueError(f"has {count} tensors, expected two, (inputs, targets): {remedy}")
-        if not any(tensor.dtype in UNSIGNED for tensor in data.tensors):
-            return data
-        return TensorDataset(*(tensor.long() if tensor.dtype in UNSIGNED else tensor for tensor in data.tensors))
-    whole, places = data, None
-    while isinstance(whole, Subset):
-        chosen = torch.as_tensor(whole.indices, dtype=torch.int64)
-        whole, places = whole.dataset, chosen if places is None else chosen[places]
-    if places is not None and hasattr(whole, "tensors"):
-        return TensorDataset(*(tensor[places] for tensor in in_memory(whole).tensors))
-    samples = Samples(data, names, entries)
-    inputs, targets, *more = _columns(samples)
-    classes: Sequence[str] = ()
-    if not isinstance(targets, Tensor):
-        names_of_classes, numbers = np.unique(targets, return_inverse=True)
-        classes, targets = names_of_classes.tolist(), torch.from_numpy(numbers.reshape(targets.shape))
-    if entries:
-        inputs = Entries(dict(zip((samples.entries[0], *entries), (inputs, *more), strict=True)))
-    return Held(inputs, targets, classes, samples.entries)
+    if (tensors := _tensors_of(data)) is None:
+        samples = Samples(data, names, entries)
+        columns = _columns(samples)
+        classes = () if isinstance(columns[1], Tensor) else np.unique(columns[1]).tolist()
+        return Held(samples.to_pair(columns, classes), samples, classes)
+    if (count := len(tensors)) != 2:
+        remedy = "if the inputs are also the targets, pass them twice, or use training_step"
+        if count > 1:
+            remedy = _SEVERAL_PARTS
+        raise ValueError(f"has {count} tensors, expected two, (inputs, targets): {remedy}")
+    if hasattr(data, "tensors") and not any(tensor.dtype in UNSIGNED for tensor in tensors):
+        return data
+    return TensorDataset(*(tensor.long() if tensor.dtype in UNSIGNED else tensor for tensor in tensors))
+
+
+def _tensors_of(data: Any) -> Sequence[Tensor] | None:
+    """The tensors whose rows are the samples, if only torch's own `__getitem__` is involved; else None."""
+    getitem = getattr(type(data), "__getitem__", None)
+    if getitem in (TensorDataset.__getitem__, None) and not hasattr(data, "__getitems__"):
+        return getattr(data, "tensors", None)
+    if type(data) is Subset and (whole := _tensors_of(data.dataset)) is not None:
+        rows = torch.as_tensor(data.indices, dtype=torch.int64)
+        return [(tensor.long() if tensor.dtype in UNSIGNED else tensor)[rows] for tensor in whole]
+    if type(data) is ConcatDataset:
+        parts = [_tensors_of(part) or () for part in data.datasets]
+        if all(parts) and len({tuple(tensor.shape[1:] for tensor in part) for part in parts}) == 1:
+            return [join_rows(column) for column in zip(*parts, strict=True)]
+    return None
+
+
+def fetch_samples(data: Any, indices: Sequence[int]) -> Any:
+    """The samples at some indices, read as a DataLoader does."""
+    return data.__getitems__(list(indices)) if getattr(data, "__getitems__", None) else [data[i] for i in indices]
 
 
 def _columns(samples: Samples) -> Sequence[Any]:
@@ -115,6 +169,7 @@ def _read(samples: Samples, parts: slice = slice(None)) -> list[Column]:
     with seeded(0, None, "data set"):
         for start in range(0, len(samples), BATCH):
             found.append(samples.read(range(start, min(start + BATCH, len(samples))))[parts])
+        samples.has_drawn = has_drawn(0, None, "data set")
     return [_joined(columns) for columns in zip(*found, strict=True)]
 
 
@@ -125,7 +180,7 @@ def _joined(columns: Sequence[Any]) -> Column:
     if shapes := [column.shape[1:] for column in columns if column.shape[1:] != columns[0].shape[1:]]:
         raise ValueError(
             f"has samples of different shapes, {tuple(columns[0].shape[1:])} and {tuple(shapes[0])}: "
-            "crop, resize or pad them"
+            "crop, resize or pad them, or pass collate"
         )
     return np.concatenate(columns) if isinstance(columns[0], np.ndarray) else torch.cat(list(columns))
 
@@ -220,6 +275,20 @@ UNSIGNED = (torch.uint16, torch.uint32, torch.uint64)
 """Types with hardly any operations in torch."""
 
 
+Randomness = Literal["global", "own"]
+"""Samples are drawn from the global generators of torch, numpy and Python, or depend on a state of the data set."""
+
+
+def find_randomness(read: Callable[[Sequence[int]], Any], length: int) -> Randomness | None:
+    """Reads up to BATCH evenly spaced samples twice with the same random numbers. None if they are fixed."""
+    indices, digests = range(0, length, -(-length // BATCH)), set()
+    for _ in range(2):
+        with seeded(0, None, "data set"):
+            digests.add(identify(read(indices)).digest)
+            drawn = has_drawn(0, None, "data set")
+    return "own" if len(digests) > 1 else "global" if drawn else None
+
+
 class Samples:
     """The samples of a data set by index.
 
@@ -231,6 +300,7 @@ class Samples:
 
     Attributes:
         entries: names of all entries of the first sample except the target, the input first, if samples are dicts.
+        has_drawn: Whether reading the whole set has drawn from a global random generator.
 
     Raises:
         ValueError: if the data set has no length, no samples, or samples of another kind.
@@ -247,7 +317,8 @@ class Samples:
             raise ValueError(f"is of {self._kind}, which has no length and no samples by number: use a TensorDataset")
         if not len(data):
             raise ValueError(f"is of {self._kind} and has no samples")
-        self._whole, self.data = data, _with_tensors(data) if hasattr(data, "with_format") else data
+        self._whole, self.data = data, with_tensors(data)
+        self.has_drawn = False
         self.entries: tuple[str, ...] = ()
         self._keys: tuple[str, ...] = ()
         self._channels = ""
@@ -258,12 +329,22 @@ class Samples:
 
     def read(self, places: Sequence[int]) -> tuple[Column, ...]:
         """(inputs, targets, further entries ...) of some samples."""
-        many = hasattr(self.data, "__getitems__")
-        found = self.data.__getitems__(list(places)) if many else [self.data[place] for place in places]
-        inputs, targets, *more = zip(*map(self._parts, found), strict=True)
+        inputs, targets, *more = zip(*map(self._parts, fetch_samples(self.data, places)), strict=True)
         columns = [("inputs", map(self._input, inputs)), ("targets", map(_target, targets))]
         columns += [(name, map(_value, values)) for name, values in zip(self._more, more, strict=True)]
         return tuple(self._column(what, list(values)) for what, values in columns)
+
+    def to_pair(self, columns: Sequence[Any], classes: Sequence[str]) -> Pair:
+        """(inputs, targets) of the columns that :meth:`read` returns."""
+        inputs, targets, *more = columns
+        if more:
+            inputs = Entries(dict(zip((self.entries[0], *self._more), (inputs, *more), strict=True)))
+        return inputs, torch.from_numpy(np.searchsorted(classes, targets)) if classes else targets
+
+    @cached_property
+    def randomness(self) -> Randomness | None:
+        """Why samples differ between accesses; None if they are fixed."""
+        return find_randomness(self.read, len(self)) or ("global" if self.has_drawn else None)
 
     def drawn(self, places: list[int]) -> tuple[Column, ...]:
         """Like :meth:`read`, with random numbers that depend on the samples only.
@@ -299,7 +380,9 @@ class Samples:
         if found is None or getattr(data, "target_transform", None) is not None:
             return None
         whole = found if isinstance(found, Tensor) else self._column("targets", list(map(_target, found)))
-        return whole if places is None else whole[places]
+        listed, some = whole if places is None else whole[places], list(range(0, len(self), -(-len(self) // BATCH)))
+        is_unchanged = len(listed) == len(self) and np.array_equal(listed[some], self.drawn(some)[1])
+        return listed if is_unchanged else None  # `__getitem__` may convert them
 
     def _parts(self, sample: Any) -> tuple[Any, ...]:
         """(input, target, further entries ...) as the data set has them."""
@@ -307,12 +390,13 @@ class Samples:
             return self._entries_of(sample)
         if not isinstance(sample, tuple | list):
             raise ValueError(
-                f"is of {self._kind}, whose samples are not (input, target): use TensorDataset(inputs, targets)"
+                f"is of {self._kind}, whose samples are not (input, target): use TensorDataset(inputs, targets), "
+                "or pass training_step"
             )
         if len(sample) != 2:
             raise ValueError(
-                f"is of {self._kind}, whose samples have {len(sample)} parts instead of two, (input, target): return "
-                'dicts, such as {"x": ..., "mask": ..., "target": ...}, whose other entries the model gets by name'
+                f"is of {self._kind}, whose samples have {len(sample)} parts instead of two, (input, target): "
+                f"{_SEVERAL_PARTS}"
             )
         return tuple(sample)
 
@@ -335,7 +419,7 @@ class Samples:
         return name
 
     def _input(self, value: Any) -> Any:
-        """Bytes as numbers from 0 to 1, and pictures, which must all have the same channels."""
+        """An input as numbers. Pictures must all have the same channels."""
         if hasattr(value, "getbands"):
             channels = _channels(value)
             self._channels = self._channels or channels
@@ -344,9 +428,7 @@ class Samples:
                     f"is of {self._kind}, some of whose pictures are {self._channels} and others {channels}: "
                     'convert all of them to one mode in the data set, such as picture.convert("RGB")'
                 )
-        value = _value(value)
-        in_bytes = getattr(value, "dtype", None) in (torch.uint8, np.uint8)
-        return torch.as_tensor(value).float() / 255 if in_bytes else value
+        return _value(value)
 
     def _column(self, what: str, values: Sequence[Any]) -> Column:
         """One part of some samples, (samples, ...)."""
@@ -361,7 +443,7 @@ class Samples:
             found = np.array(values) if texts else default_collate(list(values))
         except (TypeError, ValueError, RuntimeError) as error:
             shapes = {tuple(getattr(value, "shape", ())) for value in values}
-            remedy = "; bring them to one shape: crop, resize or pad them" if len(shapes) > 1 else ""
+            remedy = "; bring them to one shape: crop, resize or pad them, or pass collate" if len(shapes) > 1 else ""
             reason = str(error).partition("\n")[0]
             raise ValueError(f"is of {self._kind}, whose {what} do not make a tensor: {reason}{remedy}") from error
         if not isinstance(found, np.ndarray) and type(found) is not Tensor:
@@ -371,10 +453,9 @@ class Samples:
         return found
 
 
-def _with_tensors(data: Any) -> Any:
+def with_tensors(data: Any) -> Any:
     """A data set of Hugging Face with its numbers as tensors and its images as pictures, unless it has a transform."""
-    chosen = data.format
-    if chosen["type"] == "custom":
+    if not hasattr(data, "with_format") or (chosen := data.format)["type"] == "custom":
         return data
     names = data.column_names if chosen["output_all_columns"] else chosen["columns"]
     numbers = [name for name in names if type(data.features[name]).__name__ != "Image"]

@@ -7,12 +7,13 @@ row, so the result of a row does not depend on the other rows of the batch.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import cached_property
 from typing import Any, ClassVar
 
 import numpy as np
 import torch
-from scipy.sparse import csr_array
+from scipy.sparse import csr_array, vstack
 from torch import Tensor
 from torch.utils.data import TensorDataset
 
@@ -81,6 +82,14 @@ class SparseDataset(TensorDataset):
 def dataset(inputs: Tensor, targets: Tensor) -> TensorDataset:
     """A data set of these tensors, sparse or dense."""
     return SparseDataset(inputs.matrix, targets) if isinstance(inputs, SparseRows) else TensorDataset(inputs, targets)
+
+
+def join_rows(parts: Sequence[Tensor]) -> Tensor:
+    """Concatenates dense or sparse rows."""
+    if not any(isinstance(part, SparseRows) for part in parts):
+        return torch.cat(list(parts))
+    matrices = [part.matrix if isinstance(part, SparseRows) else csr_array(part.numpy()) for part in parts]
+    return SparseRows(csr_array(vstack(matrices)))
 
 
 def stored(batch: Batch | None) -> Any:

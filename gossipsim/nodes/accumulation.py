@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.utils import _pytree
 
 from gossipsim.nodes.layout import restore_buffers
+from gossipsim.tasks.dataset import loads_batches
 
 
 class Term(NamedTuple):
@@ -37,8 +38,11 @@ class Term(NamedTuple):
 def is_mean_over_samples(task: Any, targets: Tensor) -> bool:
     """Whether the loss of every batch is known to be the mean over its samples.
 
-    That holds for the losses of this package, unless the targets have negative classes, which it ignores.
+    That holds for the losses of this package, unless the targets have negative classes, which it ignores. A loss of
+    loaded batches is treated as one, as in an ordinary loop with accumulation.
     """
+    if loads_batches(task):
+        return True
     built_in = type(task).loss_fn.__module__.partition(".")[0] == "gossipsim"
     built_in = built_in and getattr(task, "own_loss", None) is None
     return built_in and (targets.is_floating_point() or not bool((targets < 0).any()))
@@ -52,7 +56,7 @@ def accumulate(
     targets: Tensor,
     stream: torch.Generator,
 ) -> Iterator[Term]:
-    """The terms of a batch's loss, one per micro-batch.
+    """The terms of a batch's loss, which the caller backpropagates in turn: the loss, then each micro-batch.
 
     Args:
         compute: Calls a function with arguments, drawing random numbers from `stream`.
@@ -63,17 +67,17 @@ def accumulate(
     with torch.no_grad():
         output, floating = _join([compute(model, inputs) for inputs in micro_batches], list(map(len, micro_batches)))
     loss = compute(loss_fn, output, targets)
-    found = torch.autograd.grad(loss, floating, allow_unused=True)
-    end, value = stream.get_state(), loss.detach()
-    gradients = [torch.zeros_like(y) if g is None else g for y, g in zip(floating, found, strict=True)]
-    del output, floating, loss, found
+    end = stream.get_state()
+    yield Term([loss], None, loss)  # gives the outputs their gradients, and parameters those of a penalty
+    gradients = [torch.zeros_like(y) if y.grad is None else y.grad for y in floating]
+    del output, floating, loss
     stream.set_state(start)
     restore_buffers(model, buffers)
     first = 0
     for inputs in micro_batches:
         own = [gradient[first : first + len(inputs)] for gradient in gradients]
         pairs = [(y, g) for y, g in zip(_floating(compute(model, inputs)), own, strict=True) if y.requires_grad]
-        yield Term([y for y, _ in pairs], [g for _, g in pairs], value if first == 0 else torch.zeros(()))
+        yield Term([y for y, _ in pairs], [g for _, g in pairs], torch.zeros(()))
         first += len(inputs)
     stream.set_state(end)
 

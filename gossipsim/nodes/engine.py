@@ -16,10 +16,13 @@ from torch import nn
 from gossipsim.checkpoints import Tree
 from gossipsim.data.augment import Augmentation
 from gossipsim.data.batches import Batches
+from gossipsim.data.in_memory import Held
+from gossipsim.data.rows import Entries
 from gossipsim.nodes.accumulation import is_mean_over_samples
 from gossipsim.nodes.layout import RowLayout
 from gossipsim.nodes.node import Node, Recipe, Streams
 from gossipsim.streams import everywhere
+from gossipsim.tasks.dataset import loads_batches
 from gossipsim.tasks.task import Task
 
 
@@ -131,7 +134,7 @@ class Hosted:
     @cached_property
     def batch_stays(self) -> bool:
         """Whether every batch of a node is its whole, unchanged shard. Engines then keep it."""
-        return self.recipe.batch_size is None and self.recipe.augment is None
+        return self.recipe.batch_size is None and self.recipe.augment is None and self.recipe.plain_loop is None
 
     @cached_property
     def augment(self) -> Augmentation:
@@ -140,13 +143,49 @@ class Hosted:
 
     def samples(self, index: torch.Tensor, k: int) -> tuple[torch.Tensor, torch.Tensor]:
         """The augmented batch of the k-th node with these samples."""
-        inputs, targets = self.train
-        index = index.to(inputs.device, non_blocking=True)
-        inputs, targets = inputs.index_select(0, index), targets.index_select(0, index)
+        inputs, targets = read_batch(self.task, self.train, index, lambda: self.streams.of("samples", k))
         if self.augment.steps:
             with everywhere(self.streams.of("global augment", k)) if self.augment.custom else nullcontext():
                 return self.augment(inputs, targets, self.task.num_classes, self.streams.of("augment", k))
         return inputs, targets
+
+
+def read_batch(
+    task: Task, train: tuple[torch.Tensor, torch.Tensor], index: torch.Tensor, stream: Callable[[], torch.Generator]
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """(inputs, targets) of some training samples. For a task that loads its batches: (indices, random seeds).
+
+    Args:
+        train: The training tensors, on the device.
+        stream: Returns the node's stream for random transforms.
+    """
+    if loads_batches(task):
+        return index.cpu(), torch.randint(2**62, index.shape, generator=stream())
+    if isinstance(data := getattr(task, "train", None), Held) and data.samples.randomness:
+        with everywhere(stream()):
+            inputs, targets = map(_like, data.draw(index), train)
+        return inputs, targets
+    index = index.to(train[0].device, non_blocking=True)
+    return train[0].index_select(0, index), train[1].index_select(0, index)
+
+
+def _like(values: torch.Tensor, held: torch.Tensor) -> torch.Tensor:
+    """Samples with the dtype and the device of the held ones."""
+    if isinstance(values, Entries) and isinstance(held, Entries):
+        return Entries({name: _like(entry, held.entries[name]) for name, entry in values.entries.items()})
+    return values.to(held.device, held.dtype)
+
+
+def compute_loss(
+    task: Any, loss_fn: Callable[..., Any] | None, model: nn.Module, inputs: torch.Tensor, targets: torch.Tensor
+) -> torch.Tensor:
+    """The loss of a result of :func:`read_batch`. `loss_fn` replaces that of the task."""
+    loss: torch.Tensor = (
+        task.batch_loss(model, inputs.cpu(), int(targets[0]))
+        if loads_batches(task)
+        else (loss_fn or task.loss_fn)(model(inputs), targets)
+    )
+    return loss
 
 
 class Finiteness:

@@ -34,12 +34,17 @@ class RowLayout:
         sizes = [shape.numel() for shape in self.shapes]
         self.slices = [slice(sum(sizes[:k]), sum(sizes[: k + 1])) for k in range(len(sizes))]
         self.d = sum(sizes)
-        self.frozen = frozenset(name for name, p in model.named_parameters() if not p.requires_grad)
+        dense = ((name, p) for name, p in model.named_parameters() if p.layout == torch.strided)
+        self.frozen = frozenset(name for name, p in dense if not p.requires_grad)
 
     def buffers_of(self, model: nn.Module) -> dict[str, torch.Tensor]:
-        """All buffers and frozen parameters by name: the state that is not part of a row."""
+        """All buffers and frozen parameters by name: the state that is not part of a row.
+
+        Sparse buffers, such as an adjacency matrix, are constants of the model.
+        """
         frozen = {name: p.detach() for name, p in model.named_parameters() if name in self.frozen}
-        return dict(model.named_buffers()) | frozen
+        state = dict(model.named_buffers()) | frozen
+        return {name: value for name, value in state.items() if value.layout == torch.strided}
 
     def views(self, row: torch.Tensor) -> list[torch.Tensor]:
         """The parameters as views into `row` (d,)."""
@@ -184,4 +189,6 @@ def _can_be_copied(model: nn.Module) -> bool:
     """Whether it is a LoRA model without closures, whose copies would still refer to the original."""
     attributes = (value for module in model.modules() for value in vars(module).values())
     values = (one for value in attributes for one in (value.values() if isinstance(value, dict) else [value]))
-    return isinstance(model, LoRA) and not any(getattr(one, "__closure__", None) for one in values)
+    if not isinstance(model, LoRA) or any(p._backward_hooks for p in model.parameters()):
+        return False
+    return not any(getattr(value, "__closure__", None) for value in values)

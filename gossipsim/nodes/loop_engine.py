@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -15,10 +16,12 @@ from torch.func import functional_call, grad_and_value, vmap
 
 from gossipsim.checkpoints import Tree
 from gossipsim.nodes.accumulation import Term, accumulate
-from gossipsim.nodes.engine import Hosted, demands_finite, fill_rates, is_finite, made_finite
+from gossipsim.nodes.engine import Hosted, compute_loss, demands_finite, fill_rates, is_finite, made_finite
 from gossipsim.nodes.layout import aligned, same_values, zero_rows
-from gossipsim.nodes.node import Blame, Node, averages, needs_closure
+from gossipsim.nodes.node import COMPLETE, Blame, Node, averages, needs_closure
 from gossipsim.nodes.privacy import Privacy
+from gossipsim.streams import everywhere, global_stream
+from gossipsim.tasks.dataset import bind_task
 
 
 class Loop:
@@ -46,6 +49,8 @@ class Loop:
                     node.optimizer.train()  # type: ignore[attr-defined]
                 node.places = [p.data_ptr() for p in node.parameters]
                 self._nodes.append(node)
+        binds = hosted.recipe.plain_loop is not None
+        self._tasks = {id(node.model): bind_task(hosted.task, node.model) for node in self._nodes if binds}
         self._needs_rows = hosted.noise is not None or any(node.needs_closure for node in self._nodes)
         self._demands_finite = any(demands_finite(node.optimizer) for node in self._nodes)
         self.optimizers = [node.optimizer for node in self._nodes]
@@ -108,11 +113,7 @@ class Loop:
                 if node.gradients is not None:  # autograd would add to them
                     for p in node.parameters:
                         p.grad = None
-                value = 0.0
-                for tensors, gradients, loss in self._terms(k):
-                    torch.autograd.backward(tensors, gradients)  # into p.grad, which the optimizer reads
-                    value += self._number(loss)
-                self._note_loss(k, value)
+                self._backward(k)
                 node.unused = []
                 for place, p in enumerate(node.parameters):
                     if p.grad is None:
@@ -178,13 +179,15 @@ class Loop:
                 yield Term([loss], None, loss)
         else:
             stream, compute = hosted.streams.of("model", k), partial(self._compute, k)
-            yield from accumulate(compute, node.model, self._hosted.loss_fn, inputs.chunk(parts), targets, stream)
+            loss_fn = hosted.recipe.loss or self._tasks.get(id(node.model), hosted.task).loss_fn
+            yield from accumulate(compute, node.model, loss_fn, inputs.chunk(parts), targets, stream)
             if hosted.regularizer is not None:
                 added = compute(hosted.regularizer, node.model)
                 yield Term([added], None, added)
 
     def _loss(self, model: nn.Module, inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-        loss: torch.Tensor = self._hosted.loss_fn(model(inputs), targets)
+        task = self._tasks.get(id(model), self._hosted.task)
+        loss = compute_loss(task, self._hosted.recipe.loss, model, inputs, targets)
         return loss if self._hosted.regularizer is None else loss + self._hosted.regularizer(model)
 
     def _compute(self, k: int, function: Callable[..., Any], *arguments: Any) -> Any:
@@ -193,21 +196,30 @@ class Loop:
         with recipe.drawing(stream), recipe.casting(self._hosted.X.device):
             return function(*arguments)
 
+    def _backward(self, k: int) -> None:
+        """Adds the node's gradient on its batch to `p.grad`, and notes the loss."""
+        value, hosted = 0.0, self._hosted
+        for tensors, gradients, loss in self._terms(k):
+            with global_stream(hosted.streams.of("model", k)) if hosted.recipe.user_code else nullcontext():
+                torch.autograd.backward(tensors, gradients)
+            value += self._number(loss)
+        self._note_loss(k, value)
+
     def _gradient(self, k: int, out: torch.Tensor) -> None:
         """Writes the node's gradient on its batch into `out` (d,)."""
         node, noise = self._nodes[k], self._hosted.noise
-        value, gradients = 0.0, list[torch.Tensor | None]()
-        for tensors, directions, loss in self._terms(k):
-            found = torch.autograd.grad(tensors, node.parameters, directions, allow_unused=True)
-            gradients = [_sum(*pair) for pair in zip(gradients, found, strict=True)] if gradients else list(found)
-            value += self._number(loss)
+        for p in node.parameters:
+            p.grad = None
+        self._backward(k)
+        gradients = [p.grad for p in node.parameters]
+        for p in node.parameters:
+            p.grad = None
         node.unused = [place for place, gradient in enumerate(gradients) if gradient is None]
         pairs = zip(gradients, node.parameters, strict=True)
         dense = [torch.zeros_like(p) if g is None else g.to_dense() if g.is_sparse else g for g, p in pairs]
         self._hosted.layout.flatten(dense, out)
         if noise is not None:
             out += noise(self._hosted.streams.of("noise", k), out)
-        self._note_loss(k, value)
 
     def _set_gradients(self, node: Node) -> None:
         """Sets `p.grad` to the buffered gradients.
@@ -260,16 +272,28 @@ class Loop:
     def _step_node(self, k: int) -> None:
         node = self._nodes[k]
         self._clip(node)
-        if node.needs_closure:
-            node.optimizer.step(self._closure(k))
-        else:
-            node.optimizer.step()
+        with self._drawing_in_step(k) if self._hosted.recipe.user_code else nullcontext():
+            if node.needs_closure:
+                node.optimizer.step(self._closure(k))
+            else:
+                node.optimizer.step()
         for p, place in zip(node.parameters, node.places, strict=True):
             if p.data_ptr() != place:
                 raise ValueError(
                     f"{type(node.optimizer).__name__} rebound the data of a parameter instead of updating it in "
                     "place, so its row no longer follows; write `p.copy_(...)` for `p.data = ...`"
                 )
+
+    @contextmanager
+    def _drawing_in_step(self, k: int) -> Iterator[None]:
+        """A context in which an optimizer and its hooks draw from the node's streams. A closure uses the model's."""
+        node, streams = self._nodes[k], self._hosted.streams
+        built_in = type(node.optimizer).__module__.partition(".")[0] in COMPLETE
+        with (
+            nullcontext() if built_in and not node.needs_closure else everywhere(streams.of("step", k)),
+            nullcontext() if node.needs_closure else global_stream(streams.of("model", k)),
+        ):
+            yield
 
     def _closure(self, k: int) -> Callable[[], float]:
         """A closure that re-evaluates the gradient of the node's batch, for optimizers such as LBFGS."""
@@ -298,11 +322,6 @@ def _keep_in_row(model: nn.Module) -> None:
         if isinstance(module, nn.RNNBase):
             vars(module)["flatten_parameters"] = lambda: None
             warnings.filterwarnings("ignore", "RNN module weights are not part of single contiguous chunk")
-
-
-def _sum(a: torch.Tensor | None, b: torch.Tensor | None) -> torch.Tensor | None:
-    """The sum of two gradients; None if there is none."""
-    return b if a is None else a if b is None else a + b
 
 
 def _stored_buffers(hosted: Hosted, buffers: Sequence[dict[str, torch.Tensor]]) -> list[dict[str, torch.Tensor]]:
@@ -371,7 +390,7 @@ class PrivateLoop(Loop):
     def _at_once(self, k: int, index: Tensor) -> list[tuple[Tensor, float]]:
         """The gradients (samples, d) with the sum of their losses; empty if they cannot be vectorized."""
         hosted, model = self._hosted, self._nodes[k].model
-        if hosted.regularizer is not None or hosted.noise is not None or hosted.augment.custom:
+        if hosted.regularizer is not None or hosted.noise is not None or hosted.augment.custom or self._tasks:
             return []
 
         def loss(parameters: dict[str, Tensor], x: Tensor, y: Tensor) -> Tensor:

@@ -49,6 +49,7 @@ class Recipe:
         base: The frozen parameters that the models share.
         privacy: Settings of DP-SGD, or None.
         plain_loop: Why the data or the loss need the engine "loop" with PyTorch's own kernels, or None.
+        user_code: Whether the user's code may run in the backward pass or the step, and draw random numbers there.
         order: Creates the data order, with the arguments of :class:`~gossipsim.data.Batches`.
     """
 
@@ -72,6 +73,7 @@ class Recipe:
     base: FrozenBase = field(default_factory=FrozenBase, compare=False)
     privacy: Privacy | None = None
     plain_loop: str | None = None
+    user_code: bool = False
     order: Callable[[Sequence[Tensor], int | None, int, Sequence[int]], Batches] = Batches
 
     def casting(self, device: torch.device) -> AbstractContextManager[Any]:
@@ -148,6 +150,7 @@ class Node:
             "unused": self.unused,
             "loss": self.loss,
             "batch": stored(self.batch),
+            **({"attributes": attributes} if (attributes := _module_attributes(self.model)) else {}),
         }
 
     def load_state_dict(self, state: Tree) -> None:
@@ -155,7 +158,21 @@ class Node:
         restore_optimizer(self.optimizer, [state["optimizer"]])
         restore_scheduler(self.scheduler, state["scheduler"])
         restore_buffers(self.model, state["buffers"])
+        for name, attributes in state.get("attributes", {}).items():
+            vars(self.model.get_submodule(name)).update(attributes)
         self.loss, self.batch, self.unused = state["loss"], restored(state["batch"]), state.get("unused", [])
+
+
+def _module_attributes(model: nn.Module) -> dict[str, dict[str, Any]]:
+    """The numeric attributes of the user's modules, such as a step counter, by the name of the module."""
+    numbers = {
+        name: {
+            key: value for key, value in vars(module).items() if type(value) in (bool, int, float) and key != "training"
+        }
+        for name, module in model.named_modules()
+        if type(module).__module__.partition(".")[0] not in COMPLETE
+    }
+    return {name: attributes for name, attributes in numbers.items() if attributes}
 
 
 class RowOptimizer:

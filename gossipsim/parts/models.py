@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 import zipfile
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,9 +20,11 @@ from gossipsim.files.paths import existing_file
 from gossipsim.models.lora import LoRA
 from gossipsim.network import Links
 from gossipsim.nodes import RowLayout
-from gossipsim.spec import BuildError, build_optimizer, in_one_line
+from gossipsim.objects.optimizers import parameters_of
+from gossipsim.spec import BuildError, build_optimizer, in_one_line, locate
 from gossipsim.spec.build import Spec
 from gossipsim.strategies import Claims
+from gossipsim.tasks.dataset import loads_batches
 from gossipsim.tasks.outputs import IGNORED, class_dims
 
 Tensors = tuple[torch.Tensor, torch.Tensor]
@@ -38,7 +41,23 @@ def optimizer_of(spec: Spec, model: nn.Module) -> torch.optim.Optimizer:
         takes = "gossipsim.optim.Muon gives those to Adam" if spec["class"].endswith("Muon") else _SPLIT
         reason = f"{error.message.rstrip('.')}. It takes all but {some(refused)}; {takes}"
         raise BuildError(error.path, reason) from error
+    if not inspect.isclass(locate(spec["class"])):
+        _check_parameters(optimizer, model)
     return optimizer
+
+
+def _check_parameters(optimizer: Any, model: nn.Module) -> None:
+    """Rejects an optimizer with parameters that are not part of the node's model."""
+    if not hasattr(optimizer, "param_groups"):
+        raise ValueError(f"expected a function that returns one optimizer, got a {type(optimizer).__name__}")
+    own = set(map(id, model.parameters()))
+    outside = [p for p in parameters_of(optimizer) if id(p) not in own and p.requires_grad]
+    if outside:
+        raise ValueError(
+            f"{type(optimizer).__name__} has parameters that are not part of the node's model, of the shapes "
+            f"{some([str(tuple(p.shape)) for p in outside])}; register them in the model. A function must use its "
+            "argument: lambda model: SGD(model.head.parameters(), lr=0.1)"
+        )
 
 
 _SPLIT = "a class of yours with for_model(model, ...) can give those to another optimizer"
@@ -87,12 +106,27 @@ def ready(model: nn.Module, dtype: torch.dtype, task: Any) -> nn.Module:
         lambda t: t.to(kinds[t.is_complex()]) if t.is_complex() or t.is_floating_point() else t
     )
     if any(map(is_lazy, (*model.parameters(), *model.buffers()))):
-        data = getattr(task, "train", None)
-        inputs = torch.zeros(2, *task.input_shape) if data is None else data.tensors[0][:2]
-        with torch.no_grad():
-            model.eval()(_cast(inputs, inputs.device, dtype))
-        model.train()
+        data, modes = getattr(task, "train", None), [module.training for module in model.modules()]
+        if loads_batches(task):
+            task.for_model(model, trial_samples(task, dtype, 1))
+        else:
+            inputs = torch.zeros(2, *task.input_shape) if data is None else data.tensors[0][:2].clone()
+            with torch.no_grad():
+                model.eval()(_cast(inputs, inputs.device, dtype))
+        for module, training in zip(model.modules(), modes, strict=True):
+            module.training = training
     return model
+
+
+def trial_samples(task: Any, dtype: torch.dtype, batch_size: int | None) -> Tensors:
+    """A few rows of the training tensors, with different targets. If the task loads its batches: the first batch."""
+    inputs, targets = task.train.tensors
+    if loads_batches(task):
+        index = task.batches.split(task.batches.sources[0].selected, None, batch_size)[0]
+    else:
+        spread = torch.arange(0, len(inputs), math.ceil(len(inputs) / 5))
+        index = torch.unique(torch.cat([spread, _telling(targets, targets, torch.arange(len(inputs)))]))
+    return cast((inputs[index], targets[index]), torch.device("cpu"), dtype)
 
 
 def loop_only(name: str, claims: Claims, links: Links | None, trainer: Any) -> str | None:
@@ -128,6 +162,8 @@ class Tried(NamedTuple):
         apart: Name of a randomly initialized buffer or frozen parameter that differs between nodes, if any.
         draws_elsewhere: Whether the model or its loss uses numpy.random or random.
         unused: Names of the `initial` weights that do not fit the model.
+        binds_loss: Whether the loss refers to the model itself, as a penalty does.
+        loss_warnings: Warnings about the user's loss.
     """
 
     outputs: int | None
@@ -136,6 +172,8 @@ class Tried(NamedTuple):
     apart: str | None
     draws_elsewhere: bool
     unused: tuple[str, ...] = ()
+    binds_loss: bool = False
+    loss_warnings: tuple[str, ...] = ()
 
 
 def apart(first: nn.Module, second: nn.Module) -> str | None:
@@ -167,7 +205,7 @@ def try_model(
         samples = _telling(inputs, targets, used if name == "train" else torch.arange(len(inputs)))
         try:
             with torch.no_grad():
-                output = model.train(name == "train")(inputs[samples])
+                output = (model if name == "train" else model.eval())(inputs[samples])
                 loss = task.loss_fn(output, targets[samples])
                 if name == "train":
                     normalized = _is_normalized(task, output, targets[samples], loss)
@@ -246,6 +284,7 @@ def unfit(tried: Tried, name: str, task: Any) -> Iterator[tuple[str, str]]:
                 f'where it takes their number, set it: "params": {{"num_classes": {classes}}}'
             ),
         )
+    yield from ((loss_argument(task), text) for text in tried.loss_warnings)
     if tried.unused:
         yield "trainer.params.initial", f"{some(tried.unused)} not loaded: the model has no such name and shape"
     if tried.normalized:
@@ -270,6 +309,13 @@ def unfit(tried: Tried, name: str, task: Any) -> Iterator[tuple[str, str]]:
                 'trained on top of that fit none of them; set init to "same"'
             ),
         )
+
+
+def loss_argument(task: Any) -> str:
+    """The path of the param that defines the loss of a task."""
+    if getattr(task, "training_step", None) is not None:
+        return "task.params.training_step"
+    return "task" if getattr(task, "own_loss", None) is None else "task.params.loss"
 
 
 def _counts_classes(task: Any, classes: int) -> bool:

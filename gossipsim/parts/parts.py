@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 import json
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cached_property
 from typing import Any, Generic, TypeVar
@@ -21,12 +21,28 @@ from torch import nn
 from gossipsim.compression import Compressor
 from gossipsim.config import ConfigError, RunSpec
 from gossipsim.config.formulas import has_formulas, is_about_rounds, variables, with_length, with_rounds
+from gossipsim.config.runs import class_attribute
 from gossipsim.data.augment import Augmentation
+from gossipsim.data.batches import Batches
+from gossipsim.data.in_memory import Held
 from gossipsim.data.partition import seen_inputs
+from gossipsim.data.sources import LoaderOrder
+from gossipsim.given import is_scheduler
 from gossipsim.network import Byzantine, Links, Network, Schedule
 from gossipsim.network.network import check_growth
 from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.nodes import Recipe, RowLayout, trainable
+from gossipsim.objects.optimizers import parameters_of
+from gossipsim.objects.replicas import replicate
+from gossipsim.parts.inspection import (
+    ModelTraits,
+    check_loss,
+    fit_task,
+    has_bytes,
+    has_user_code,
+    inspect_model,
+    set_training_mode,
+)
 from gossipsim.parts.models import (
     Tensors,
     Tried,
@@ -35,14 +51,16 @@ from gossipsim.parts.models import (
     default_dtype,
     load_initial,
     loop_only,
+    loss_argument,
     optimizer_of,
     ready,
+    trial_samples,
     try_model,
     unfit,
 )
 from gossipsim.parts.schedules import Course, rehearsed, rounds_of_run, steppable
 from gossipsim.parts.shards import check_shards, check_task, dealt, dealt_test, goes_by_groups, groups_of
-from gossipsim.parts.summary import about_data, about_network, costs, total_steps
+from gossipsim.parts.summary import about_data, about_network, costs
 from gossipsim.parts.warnings import (
     by_samples,
     default_rate,
@@ -54,13 +72,16 @@ from gossipsim.parts.warnings import (
     unmet,
     unstable,
     untracked,
+    warn_data,
+    warn_unoptimized,
 )
-from gossipsim.spec import BuildError, build, build_callable, build_schedule, dotted, in_one_line
+from gossipsim.spec import BuildError, build, build_callable, build_schedule, dotted, in_one_line, locate
 from gossipsim.spec.build import Spec
 from gossipsim.spec.kinds import NODE_COUNTS
 from gossipsim.strategies import Claims, claims_of
 from gossipsim.streams import generator, seeded, seeded_elsewhere
 from gossipsim.tasks.classification import SoftCrossEntropy
+from gossipsim.tasks.dataset import DatasetTask, bind_task, loads_batches
 from gossipsim.tasks.least_squares import LeastSquares
 from gossipsim.tasks.task import Optimum, Project, Task
 from gossipsim.trainers import SupervisedTrainer
@@ -126,7 +147,9 @@ _shards: Cache[list[torch.Tensor]] = Cache(2, lambda shards: sum(s.nbytes for s 
 
 _optima: Cache[Optimum | None] = Cache(64)
 _courses: Cache[Course] = Cache(64)
-_accepted: Cache[tuple[str, ...]] = Cache(64)
+_fitted: Cache[Task] = Cache(2, _task_bytes, budget=256 * MIB)
+_traits: Cache[ModelTraits] = Cache(64)
+_switched: Cache[dict[str, bool]] = Cache(64)
 _tried: Cache[Tried] = Cache(64)
 _cautions: Cache[list[tuple[str, str]]] = Cache(64)
 _findings: Cache[dict[Any, Any]] = Cache(64)
@@ -134,7 +157,19 @@ _findings: Cache[dict[Any, Any]] = Cache(64)
 
 def forget() -> None:
     """Clears the caches, since files and the user's modules may have changed since the last experiment."""
-    for cache in (_tasks, _networks, _optima, _shards, _accepted, _courses, _tried, _cautions, _findings):
+    for cache in (
+        _tasks,
+        _networks,
+        _optima,
+        _shards,
+        _fitted,
+        _traits,
+        _switched,
+        _courses,
+        _tried,
+        _cautions,
+        _findings,
+    ):
         cache.clear()
 
 
@@ -216,24 +251,53 @@ class Parts:
         return cache_key([self.run.task, self.count])
 
     @cached_property
-    def task(self) -> Task:
-        task = _tasks.get([self.run.task, self.count], self._build_task)
-        if not hasattr(task, "with_entries"):
-            return task
-        names = _accepted.get([self.run.task, self.count, self.run.model], lambda: self._accepted(task))
-        with self.blame("task"):
-            found: Task = task.with_entries(names)
-            return found
+    def data(self) -> Task:
+        """The task as its spec builds it, which is the same for all models."""
+        return _tasks.get([self.run.task, self.count], self._build_task)
 
-    def _accepted(self, task: Any) -> tuple[str, ...]:
-        """The additional entries of the samples that the model accepts."""
-        if not task.entries:
-            return ()
-        try:
-            with self.blame("model"), seeded(self.run.seed, 0, "init"):
-                return tuple(task.accepted(self._built(task)))
-        except ConfigError:  # building the model for the run reports it
-            return ()
+    @cached_property
+    def task(self) -> Task:
+        """The task, adapted to the model."""
+        if not (hasattr(self.data, "with_entries") or has_bytes(self.data)):
+            return self.data
+        subject = [self.task_key, self.run.model, str(self.dtype), self._batch_size, self.run.metrics]
+        return _fitted.get(subject, self._fit_task)
+
+    @property
+    def _batch_size(self) -> Any:
+        """The batch size, even if the trainer is invalid."""
+        return self.run.trainer["params"].get("batch_size", 32)
+
+    def _fit_task(self) -> Task:
+        task: Any = self.data
+        with seeded(0, 0, "init"):
+            if getattr(task, "entries", ()):
+                with self.blame("model"):
+                    names = tuple(task.accepted(self._built()))
+                with self.blame("task"):
+                    task = task.with_entries(names)
+            measured = any(metric["class"] for metric in self.run.metrics.values())
+            with self.blame(loss_argument(task)):
+                fitted: Task = fit_task(task, self._model_for, self.dtype, self._batch_size, measured=measured)
+        return fitted
+
+    def with_implied_settings(self) -> Parts:
+        """The parts with the trainer's params that the user's objects imply: float64, and a loader's batch size."""
+        trainer, implied = self.run.trainer, dict[str, Any]()
+        if not has_user_code([self.run.task, self.run.model]):
+            return self
+        with suppress(ConfigError):  # the checks report it
+            if isinstance(self.trainer, SupervisedTrainer) and self.traits.dtypes == {torch.float64}:
+                implied["dtype"] = "float64"
+            if self._order is not None and all(source.loader is not None for source in self._order.sources.sources):
+                implied["batch_size"] = self._order.sources.sources[0].batch_size
+        if implied.keys() <= trainer["params"].keys():
+            return self
+        return Parts(replace(self._as_written, trainer=trainer | {"params": implied | trainer["params"]}))
+
+    @property
+    def _order(self) -> LoaderOrder | None:
+        return self.data.order if isinstance(self.data, DatasetTask) else None
 
     @cached_property
     def network(self) -> Network:
@@ -374,21 +438,54 @@ class Parts:
         return None
 
     def _new_model(self) -> nn.Module:
-        task = self.task
+        model = self._model_for(self.task)
+        for name, trains in self.requires_grad.items():
+            model.get_parameter(name).requires_grad_(trains)
+        return model
+
+    @cached_property
+    def requires_grad(self) -> dict[str, bool]:
+        """The parameters that the user's optimizer freezes or unfreezes when it is created, with their new state."""
+
+        def compare() -> dict[str, bool]:
+            with seeded(self.run.seed, 0, "init"):
+                model = self._model_for(self.task)
+                before = {name: p.requires_grad for name, p in model.named_parameters()}
+                self.optimizer(model)
+            after = {name: p.requires_grad for name, p in model.named_parameters()}
+            if list(after) != list(before):
+                where = self.run.origins.of("optimizer")
+                raise ConfigError([f"{where}: it adds or replaces parameters of the model; do that in the model"])
+            return {name: trains for name, trains in after.items() if trains != before[name]}
+
+        subject = [self.task_key, self.run.model, self.run.optimizer]
+        return _switched.get(subject, compare) if has_user_code({"class": self.run.optimizer["class"]}) else {}
+
+    @cached_property
+    def traits(self) -> ModelTraits:
+        """Properties of the model as the user's code builds it."""
+        if not has_user_code(self.run.model):
+            return ModelTraits()
+        with self.blame("model"), seeded(self.run.seed, 0, "init"):
+            return _traits.get([self.task_key, self.run.model], lambda: inspect_model(self._built))
+
+    def _model_for(self, task: Task) -> nn.Module:
+        is_shared = self.traits.is_shared
         if self._model_bytes > 32 * MIB:
             give_back_memory()  # malloc does not reuse all memory of the last model
         with self.blame("model"), default_dtype(self.dtype):
-            model = self._built(task)
+            model = replicate(self._built()) if is_shared else self._built()
             if not isinstance(model, nn.Module):
                 raise ValueError(f"{self.run.model['class']} gave a {type(model).__name__}, not a torch.nn.Module")
             self._model_bytes = sum(p.numel() * p.itemsize for p in model.parameters() if type(p) is nn.Parameter)
             if not any(p.requires_grad for p in model.parameters()):
                 raise ValueError(f"{self.run.model['class']} has no trainable parameters")
+            set_training_mode(model)
             return ready(model, self.dtype, task)
 
-    def _built(self, task: Task) -> Any:
+    def _built(self) -> Any:
         """Builds the spec of the model."""
-        return build(self.run.model, input_shape=task.input_shape, num_classes=task.num_classes)
+        return build(self.run.model, input_shape=self.data.input_shape, num_classes=self.data.num_classes)
 
     @property
     def tried(self) -> Tried:
@@ -405,13 +502,60 @@ class Parts:
             unused = self._load_initial(model)
             try:
                 with seeded_elsewhere(0) as others:
-                    found = try_model(model, self.task, {"train": train} | held_out, torch.cat(self.shards))
+                    sets = {} if loads_batches(self.task) else {"train": train} | held_out
+                    found = try_model(model, bind_task(self.task, model), sets, torch.cat(self.shards))
                     draws_elsewhere = others.drawn()
             except ValueError as error:
                 where, name = self.run.origins.of("model"), self.run.model["class"]
                 raise ConfigError([f"{where}: {name} does not fit {self.run.task['class']} {error}"]) from error
+            binds_loss, loss_warnings = bind_task(self.task, model) is not self.task, self._try_loss(held_out)
         own = apart(*map(self.recipe(tried=False).initial_model, (0, 1))) if independent else None
-        return Tried(*found, own, draws_elsewhere, tuple(unused))
+        return Tried(*found, own, draws_elsewhere, tuple(unused), binds_loss, tuple(loss_warnings))
+
+    def _try_loss(self, held_out: Mapping[str, Tensors]) -> list[str]:
+        """Checks the user's loss in training mode, and on a loaded batch of each held-out set. Returns warnings."""
+        task = self.task
+        if not isinstance(task, DatasetTask) or (task.own_loss is None and task.batches is None):
+            return []
+        model = self._new_model()
+        with self.blame(loss_argument(task)):
+            warnings = check_loss(task, model, trial_samples(task, self.dtype, self._batch_size))
+        for name, (index, _) in held_out.items():
+            if task.batches is not None:
+                with self.blame(f"task.params.{name}"), torch.set_grad_enabled(task.needs_grad):
+                    task.bound_to(model).batch_loss(
+                        model.eval(), task.batches.split(index, None, self._batch_size)[0], 0
+                    )
+        return warnings
+
+    @property
+    def _plain_loop(self) -> str | None:
+        """Why the user's data or loss needs the plain loop, or None."""
+        train = self.task.train
+        reasons = {
+            "training_step is Python code": getattr(self.task, "training_step", None) is not None,
+            "batches are collated from the data set": loads_batches(self.task),
+            "a DataLoader defines the batches": self._order is not None,
+            "the data set has random transforms": isinstance(train, Held) and train.samples.randomness is not None,
+            "the loss refers to the model": self.tried.binds_loss,
+        }
+        return next((reason for reason, applies in reasons.items() if applies), None)
+
+    @property
+    def _copied_optimizer(self) -> str | None:
+        """The reason against one optimizer for several nodes, if it is a copy of the user's."""
+        specs = filter(None, (self.run.optimizer, self.run.optimizer.get("schedule")))
+        is_copied = any(class_attribute(spec, "is_copied") for spec in specs)
+        return "each node has a copy of the optimizer" if is_copied else None
+
+    @property
+    def watched(self) -> str | None:
+        """The metric for `patience`, `keep_best` and a scheduler that needs one; None without any of these."""
+        trainer, mode = self.trainer, None if (course := self.course) is None else course.mode
+        if not isinstance(trainer, SupervisedTrainer) or not (mode or trainer.patience or trainer.keep_best):
+            return None
+        has_val = getattr(self.task, "val", None) is not None
+        return trainer.watch or ("val_accuracy" if mode == "max" else "val_loss" if has_val else "train_loss")
 
     def optimizer(self, model: nn.Module) -> tuple[torch.optim.Optimizer, Any]:
         """The optimizer of one node's model, and its learning-rate scheduler or None."""
@@ -421,17 +565,22 @@ class Parts:
         if schedule is None:
             return optimizer, None
         with self.blame("optimizer.schedule"):
-            scheduler = build_schedule({key: value for key, value in schedule.items() if key != "every"}, optimizer)
+            spec = {key: value for key, value in schedule.items() if key != "every"}
+            scheduler = build_schedule(spec, optimizer, model)
+            if is_scheduler(scheduler) and not {*parameters_of(scheduler.optimizer)} & {*parameters_of(optimizer)}:
+                raise ValueError("the scheduler belongs to another optimizer; a function must use its argument")
             return optimizer, steppable(schedule["class"], scheduler)
 
     @property
     def steps(self) -> int | None:
         """Local steps of the run; None if the trainer is not a `SupervisedTrainer`."""
-        return total_steps(self.trainer, sum(map(len, self.shards)), self.count)
+        return self.trainer.total(self.epoch_length) if isinstance(self.trainer, SupervisedTrainer) else None
 
     @property
     def epoch_length(self) -> int:
         """Local steps per epoch."""
+        if self._order is not None:
+            return self._order.epoch_length(self.trainer.batch_size, self.count)
         length: int = self.trainer.epoch_length(sum(map(len, self.shards)), self.count)
         return length
 
@@ -442,14 +591,14 @@ class Parts:
         if schedule is None or steps is None:
             return None
         times = steps if self.schedule_every == "step" else steps // self.epoch_length
-        subject = [self.task_key, self.run.model, self.run.optimizer["class"], schedule, times]
+        subject = [self.task_key, self.run.model, self.run.optimizer, times]
         return _courses.get(subject, lambda: self._rehearse(times))
 
     def _rehearse(self, times: int) -> Course:
         with seeded(self.run.seed, 0, "init"):
-            _, scheduler = self.optimizer(self.model())
+            optimizer, scheduler = self.optimizer(self.model())
         with self.blame("optimizer.schedule"):
-            return rehearsed(scheduler, times)
+            return rehearsed(optimizer, scheduler, times)
 
     def recipe(self, *, tried: bool = True) -> Recipe:
         """The recipe for building a node.
@@ -471,7 +620,12 @@ class Parts:
             clip_grad_norm=run.optimizer.get("clip_grad_norm"),
             draws_elsewhere=tried and self.tried.draws_elsewhere,
             engine=getattr(trainer, "engine", "loop"),
-            loop_only=loop_only(self.run.strategy["class"], self.claims, self.links, trainer),
+            loop_only=(loop_only(run.strategy["class"], self.claims, self.links, trainer) or self._copied_optimizer)
+            if tried
+            else None,
+            plain_loop=self._plain_loop if tried else None,
+            user_code=has_user_code([run.task, run.model, run.optimizer]),
+            order=self._order or Batches,
             unstacked=getattr(self.task, "loop_only", None),
             every_state=self.count > 1 and getattr(trainer, "mixes_state", False),
             findings=_findings.get([self.task_key, run.model, run.optimizer, run.trainer, run.partition], dict),
@@ -566,12 +720,8 @@ class Parts:
         if self.links is not None:
             for text in self.links.cautions(self.network.certificate(), claims.needs, claims.over):
                 yield "network.links", text
-        if self.count > 1:
-            data = self.task if self.partition is None else self.partition
-            for text in untracked(name, claims, run.optimizer["class"], data):
-                yield "strategy", text
-        for text in incomplete(name, {"optimizer": run.optimizer, "topology": run.network["topology"]}):
-            yield "strategy", text
+        yield from self._warn_optimizer()
+        yield from self._warn_objects()
         if choices := getattr(self.task, "choices", ""):
             yield "task", choices
         yield from unfit(self.tried, run.model["class"], self.task)
@@ -583,6 +733,34 @@ class Parts:
             for text in unstable(name, claims, self.network):
                 yield "network.weights", text
 
+    def _warn_optimizer(self) -> Iterator[tuple[str, str]]:
+        """Warnings about the optimizer that is built, however it was passed."""
+        path, strategy = self.run.optimizer["class"], self.run.strategy["class"]
+        kind = locate(path)
+        if has_user_code({"class": path}):
+            with seeded(self.run.seed, 0, "init"):
+                kind, _ = self.optimizer(model := self._new_model())
+            path = path if inspect.isclass(locate(path)) else type(kind).__name__
+            yield from (("optimizer", text) for text in warn_unoptimized(kind, model))
+        oracles = self.count > 1 and getattr(kind, "lmo_based", False)
+        for text in untracked(strategy, self.claims, path, self.partition or self.task, oracles=oracles):
+            yield "strategy", text
+        for text in incomplete(strategy, {"optimizer": {"class": path}, "topology": self.run.network["topology"]}):
+            yield "strategy", text
+
+    def _warn_objects(self) -> Iterator[tuple[str, str]]:
+        """Warnings about the user's data and model, and about the watched metric."""
+        yield from warn_data(self.task, self.run)
+        if self.traits.mode_warning:
+            yield "model", self.traits.mode_warning
+        if others := sorted(map(str, self.traits.dtypes - {torch.float32, self.dtype})):
+            yield "model", f"its {', '.join(others)} parameters are trained in {self.dtype}, the trainer's dtype"
+        chosen = self.run.trainer["params"].get("watch")
+        if self.watched == "train_loss" and chosen is None:
+            yield "trainer", "train_loss is watched, because there is no validation set; pass one, or set watch"
+        elif self.watched is None and chosen is not None:
+            yield "trainer.params.watch", "has no effect without patience, keep_best or ReduceLROnPlateau"
+
     def _unusual_network(self) -> list[str]:
         if self.count == 1 or self.claims.over != "graph":
             return []
@@ -592,7 +770,12 @@ class Parts:
     def describe(self) -> dict[str, Any]:
         """The parts in a run's summary.json: split, shards, network, warnings."""
         groups = groups_of(self.task) if goes_by_groups(self.partition) else None
-        return about_data(self.task, self.shards, groups) | about_network(self.network) | {"warnings": self.warnings()}
+        about = about_data(self.task, self.shards, groups) | about_network(self.network)
+        return (
+            about
+            | ({"requires_grad": self.requires_grad} if self.requires_grad else {})
+            | {"warnings": self.warnings()}
+        )
 
     def costs(self) -> dict[str, Any]:
         """See :func:`gossipsim.parts.summary.costs`."""

@@ -13,9 +13,13 @@ from gossipsim.config.formulas import is_about_rounds, variables, with_rounds
 from gossipsim.nodes.node import restore_scheduler, scheduler_tree
 from gossipsim.spec import build, in_one_line
 from gossipsim.strategies import rounds_within
+from gossipsim.trainers.watching import OnMetric
 
 NUMBERS = frozenset({"epoch", "step", "iteration", "t", "num_updates"})
 """Parameter names for the number of the epoch or step in `step` of a scheduler."""
+
+METRICS = frozenset({"metrics", "metric", "loss", "val_loss"})
+"""Parameter names for the watched metric in `step` of a scheduler."""
 
 LENGTHS = ("total_steps", "total_iters", "total_size", "T_max", "T_0", "t_initial")
 """Attributes of the schedulers of torch and timm: length of a phase in steps."""
@@ -54,10 +58,10 @@ class Numbered:
 
 
 def steppable(name: str, scheduler: Any) -> Any:
-    """The scheduler, wrapped if its `step` requires the number of the epoch or step.
+    """The scheduler, wrapped if its `step` requires the number of the epoch or step, or a metric.
 
     Raises:
-        ValueError: for a scheduler that needs other arguments, such as a metric.
+        ValueError: for a scheduler that needs other arguments.
     """
     parameters = inspect.signature(scheduler.step).parameters.values()
     required = [
@@ -67,10 +71,9 @@ def steppable(name: str, scheduler: Any) -> Any:
         return scheduler
     if len(required) == 1 and required[0] in NUMBERS:
         return Numbered(scheduler)
-    raise ValueError(
-        f"{name} needs a metric at every step ({', '.join(required)}), and nodes have none in common while they train; "
-        "use a schedule of the step alone, such as torch.optim.lr_scheduler.StepLR or CosineAnnealingLR"
-    )
+    if len(required) == 1 and required[0] in METRICS:
+        return OnMetric(scheduler)
+    raise ValueError(f"{name}.step needs {', '.join(required)}; it can get either `epoch` or `metrics`")
 
 
 class Course(NamedTuple):
@@ -80,20 +83,25 @@ class Course(NamedTuple):
         times: Number of steps of the schedule.
         ahead: Phases that the run does not reach or leaves before half of them, such as "LinearLR(total_iters=20)".
         rising: (length, length of its phase) for cosines that reach their minimum early and rise again.
+        rates: The sum of the groups' learning rates after each step.
+        mode: "min" or "max" for a scheduler that follows a metric.
     """
 
     times: int
     ahead: tuple[str, ...]
     rising: tuple[tuple[float, int], ...]
+    rates: list[float]
+    mode: str | None
 
 
-def rehearsed(scheduler: Any, times: int) -> Course:
+def rehearsed(optimizer: Any, scheduler: Any, times: int) -> Course:
     """Steps a scheduler as often as in the run, without steps of its optimizer.
 
     Raises:
         ValueError: if it fails before the end.
     """
-    course = Course(times, tuple(_ahead(scheduler, times)), tuple(_rising(scheduler, times)))
+    mode = getattr(scheduler.scheduler, "mode", "min") if isinstance(scheduler, OnMetric) else None
+    course = Course(times, tuple(_ahead(scheduler, times)), tuple(_rising(scheduler, times)), [], mode)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # torch warns of steps of the scheduler before those of the optimizer
         for done in range(min(times, MOST)):
@@ -103,6 +111,7 @@ def rehearsed(scheduler: Any, times: int) -> Course:
                 reason = f"the run steps the schedule {times} times, and it fails after {done}: {in_one_line(error)}"
                 remedy = 'make it as long as the run; in its params, "=steps" and "=epochs" are that length'
                 raise ValueError(f"{reason.rstrip('.')}; {remedy}") from error
+            course.rates.append(sum(float(group.get("lr") or 0) for group in optimizer.param_groups))
     return course
 
 

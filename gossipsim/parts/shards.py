@@ -12,6 +12,7 @@ from gossipsim.data.groups import Groups, dealt_alike
 from gossipsim.data.in_memory import in_memory
 from gossipsim.data.partition import classes_among, shards_of
 from gossipsim.spec.kinds import TASK_PARTS
+from gossipsim.tasks.dataset import DatasetTask, loads_batches
 from gossipsim.tasks.task import Task
 
 
@@ -38,7 +39,14 @@ def dealt(partition: Any, task: Task, nodes: int, generator: torch.Generator) ->
             f"{type(task).__name__} has no groups: give it an attribute `groups` with a number or string for each "
             "sample"
         )
-    return shards_of(partition, labels, inputs, nodes, generator, groups)
+    if loads_batches(task) and "inputs" in inspect.signature(partition).parameters:
+        raise ValueError("it needs the inputs as one tensor, which training_step and collate rule out; use per_node")
+    selected = task.selected if isinstance(task, DatasetTask) else None
+    if selected is None or len(selected) == len(labels):
+        return shards_of(partition, labels, inputs, nodes, generator, groups)
+    groups = groups and Groups(groups.index[selected], groups.names)
+    inputs = inputs[selected] if "inputs" in inspect.signature(partition).parameters else inputs
+    return [selected[shard] for shard in shards_of(partition, labels[selected], inputs, nodes, generator, groups)]
 
 
 def dealt_test(
@@ -48,7 +56,8 @@ def dealt_test(
 
     None if the nodes have the same distribution, or if there are neither groups nor classes.
     """
-    if partition is None and (own := getattr(task, "test_shards", None)) is not None and len(shards) > 1:
+    own = getattr(task, "test_shards", None)
+    if (partition is None or isinstance(task, DatasetTask)) and own is not None and len(shards) > 1:
         return list(own)
     if getattr(task, "test", None) is None or getattr(partition or task, "homogeneous", False) or len(shards) == 1:
         return None
@@ -84,7 +93,7 @@ def _hold_in_memory(task: Any, name: str) -> None:
         return
     try:
         found = in_memory(data)
-        if classes := getattr(found, "classes", ()):  # each set would number its own
+        if found is not data and (classes := getattr(found, "classes", ())):  # each set would number its own
             raise ValueError(f"has texts as targets, such as {classes[0]!r}: number them, or use DatasetTask")
     except ValueError as error:
         raise ValueError(f"{type(task).__name__}.{name} {error}") from error

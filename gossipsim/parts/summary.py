@@ -12,6 +12,7 @@ from gossipsim.data.groups import Groups
 from gossipsim.data.partition import class_histogram, classes_among, total_variation
 from gossipsim.network import Network
 from gossipsim.strategies import Claims
+from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.task import Task
 from gossipsim.trainers import SupervisedTrainer
 
@@ -33,6 +34,8 @@ def about_data(task: Task, shards: Sequence[torch.Tensor], groups: Groups | None
         name: len(data.tensors[0]) if (data := getattr(task, name, None)) is not None else 0
         for name in ("train", "val", "test")
     }
+    if isinstance(task, DatasetTask) and task.order is not None:  # samplers select a part of their data sets
+        sizes["train"] = sum(len(source.selected) for source in task.order.sources.sources)
     about: dict[str, Any] = {"split": sizes}
     requested = getattr(task, "requested_split", None)
     if requested is not None and requested != sizes:

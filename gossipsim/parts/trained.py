@@ -15,32 +15,43 @@ from gossipsim.config import ConfigError, Origins, RunSpec
 from gossipsim.config.json_source import Source
 from gossipsim.config.origins import Anchor
 from gossipsim.config.runs import digest_of
+from gossipsim.given import objects_in
 from gossipsim.nodes import Recipe, RowLayout
 from gossipsim.nodes.layout import restore_buffers
+from gossipsim.objects.replicas import forget_original
 from gossipsim.parts import Parts
+from gossipsim.parts.fingerprints import find_model_change
 from gossipsim.results import Run, experiment_of, read_json
-from gossipsim.trainers.buffers import buffers_of_node, first_and_mean, flatten, restore_mean
+from gossipsim.trainers.buffers import Arrays, buffers_of_node, first_and_mean, flatten, restore_mean
+from gossipsim.trainers.watching import BEST
 from gossipsim.world import World
 
 SECTIONS = ("task", "model", "optimizer", "trainer", "strategy", "partition", "network", "seed")
 
 
-def model_of(run: Run, node: int | None) -> nn.Module:
+def model_of(run: Run, node: int | None, best: bool = False) -> nn.Module:
     """See :meth:`gossipsim.results.Run.model`."""
     rows = torch.from_numpy(run.parameters())
     if node is not None and not 0 <= node < len(rows):
         raise ValueError(f"node {node}: the run has the nodes 0 to {len(rows) - 1}")
-    try:
-        recipe = _recipe(run, without=("augment", "initial"))
-        model = recipe.initial_model(node or 0)
-        if RowLayout(model).frozen and (initial := run.spec["trainer"]["params"].get("initial")):
-            _check_unchanged(run, initial)
-            recipe = _recipe(run, without=("augment",))
-            model = recipe.initial_model(node or 0)
-    except ConfigError as error:
-        raise ValueError(f"{error}; a class of your own must be importable: put its folder on sys.path") from error
     with np.load(run.directory / "parameters.npz", allow_pickle=False) as stored:
         arrays = {name: stored[name] for name in stored if name != "params"}
+    if best:
+        arrays = {name.removeprefix(BEST): values for name, values in arrays.items() if name.startswith(BEST)}
+        if node is not None or not arrays:
+            raise ValueError("best=True needs a run with keep_best or patience, and gives only the mean model")
+        rows, node = torch.from_numpy(arrays["params"]), 0
+    try:
+        return _load_model(run, rows, arrays, node)
+    except ConfigError as error:
+        raise ValueError(f"{error}; a class of your own must be importable: put its folder on sys.path") from error
+
+
+def _load_model(run: Run, rows: torch.Tensor, arrays: Arrays, node: int | None) -> nn.Module:
+    recipe, model = _build_verified(run)
+    if node and recipe.init == "independent":
+        model = recipe.initial_model(node)
+    forget_original(model)
     byzantine = set(run.spec["network"].get("byzantine", {}).get("nodes", ()))
     nodes = [k for k in range(len(rows)) if k not in byzantine] if node is None else [node]
     layout, theirs = RowLayout(model), [buffers_of_node(arrays, k) for k in nodes]
@@ -52,6 +63,22 @@ def model_of(run: Run, node: int | None) -> nn.Module:
             p.copy_(view)
         _put(model, layout, theirs)
     return model.eval()
+
+
+def _build_verified(run: Run) -> tuple[Recipe, nn.Module]:
+    """The recipe of a run, and the initial model of node 0. Raises ValueError if that is not the model of the run."""
+    parts = _parts(run, without=("augment", "initial"))
+    model = (recipe := parts.recipe(tried=False)).initial_model(0)
+    if RowLayout(model).frozen and (initial := run.spec["trainer"]["params"].get("initial")):
+        _check_unchanged(run, initial)
+        model = (recipe := _parts(run, without=("augment",)).recipe(tried=False)).initial_model(0)
+    fingerprint = read_json(run.directory / "run.json").get("fingerprint", {})
+    if changed := find_model_change(model, parts.task.input_shape, fingerprint):
+        raise ValueError(
+            f"the model has changed since the run, in its {changed}; restore the code, variables and files that it is "
+            "built from. run.parameters() has the trained weights"
+        )
+    return recipe, model
 
 
 def _put(model: nn.Module, layout: RowLayout, theirs: list[dict[str, torch.Tensor]]) -> None:
@@ -74,8 +101,8 @@ def _check_unchanged(run: Run, initial: Any) -> None:
         raise ValueError(f"{initial} is missing or has changed since the run; restore it: it has the frozen parameters")
 
 
-def _recipe(run: Run, without: tuple[str, ...]) -> Recipe:
-    """The recipe of the nodes, without some params of the trainer, whose files or objects may no longer exist."""
+def _parts(run: Run, without: tuple[str, ...]) -> Parts:
+    """The parts of a run, without some params of the trainer, whose files or objects may no longer exist."""
     _find_modules(run)
     written = Anchor(Source(str(run.directory / "run.json"), run.spec))
     spec: dict[str, Any] = {name: run.spec[name] for name in SECTIONS}
@@ -84,8 +111,11 @@ def _recipe(run: Run, without: tuple[str, ...]) -> Recipe:
         spec["trainer"] = {**spec["trainer"], "params": params}
     parts = Parts(RunSpec(**spec, cell=run.swept, labels=run.labels, origins=Origins({(): written})))
     if takes := run.summary.get("model_takes"):  # the data need not be there
-        parts.task = SimpleNamespace(**{name: _as_given(value) for name, value in takes.items()})
-    return parts.recipe(tried=False)
+        parts.data = parts.task = SimpleNamespace(**{name: _as_given(value) for name, value in takes.items()})
+        if parts.traits.is_lazy and objects_in(run.spec["task"]):  # batches can be more than the shape tells
+            del parts.data, parts.task
+    parts.requires_grad = run.summary.get("requires_grad", {})
+    return parts
 
 
 def _as_given(value: Any) -> Any:

@@ -9,9 +9,12 @@ from typing import Any
 import numpy as np
 import torch
 
+from gossipsim.config import RunSpec
+from gossipsim.data.in_memory import Held
 from gossipsim.network import Network
+from gossipsim.objects.optimizers import parameters_of
+from gossipsim.parts.models import some
 from gossipsim.parts.schedules import Course
-from gossipsim.spec import locate
 from gossipsim.strategies import (
     Claims,
     convergence_rate,
@@ -21,6 +24,7 @@ from gossipsim.strategies import (
     steps_per_round,
 )
 from gossipsim.strategies.named import COMPANIONS
+from gossipsim.tasks.dataset import DatasetTask, loads_batches
 from gossipsim.trainers.evaluation import evaluated_nodes
 
 MAX_EIGENVALUES = 500
@@ -58,7 +62,7 @@ def ill_timed(course: Course, steps: int, *, chosen: bool) -> Iterator[str]:
         steps: Steps of the run.
         chosen: Whether the unit of the schedule, epochs or steps, was set explicitly.
     """
-    per_epoch = course.times < steps
+    per_epoch = course.times < steps and course.mode is None
     often = f"once an epoch, {course.times} times in all" if per_epoch else f"{course.times} times"
     if course.ahead:
         remedy = f'if it counts steps, of which the run has {steps}, set "every": "step"'
@@ -131,14 +135,51 @@ def _eigenvalues(network: Network) -> list[float]:
     return found
 
 
-def untracked(name: str, claims: Claims, optimizer: str, data: Any) -> Iterator[str]:
+def untracked(name: str, claims: Claims, optimizer: str, data: Any, *, oracles: bool) -> Iterator[str]:
     """Linear minimization oracles with a strategy `name` that is biased for them; `data` is a partition or a task."""
-    oracles = getattr(locate(optimizer), "lmo_based", False)
     if claims.exact_lmo is False and oracles and not getattr(data, "homogeneous", False):
         yield (
             f"{optimizer} with {name} converges to the wrong point if the nodes' data differ, even on a complete "
             "graph; use gossipsim.strategies.GradientTracking"
         )
+
+
+def warn_unoptimized(optimizer: torch.optim.Optimizer, model: torch.nn.Module) -> Iterator[str]:
+    """Trainable parameters that the optimizer does not have."""
+    optimized = set(map(id, parameters_of(optimizer)))
+    if names := [name for name, p in model.named_parameters() if p.requires_grad and id(p) not in optimized]:
+        yield f"it does not train {some(names)}, which are still exchanged; freeze them with requires_grad_(False)"
+
+
+def warn_data(task: Any, run: RunSpec) -> Iterator[tuple[str, str]]:
+    """Assumptions about the user's data, and settings that it overrides, with their places."""
+    yield from (("task", text) for text in getattr(task, "assumptions", ()))
+    samples = task if loads_batches(task) else task.train.samples if isinstance(task.train, Held) else None
+    if samples is not None and samples.randomness == "own":
+        yield (
+            "task",
+            (
+                "the data set has a state or a random generator of its own, so results depend on the number of "
+                "processes and on interruptions; draw from the global generators of torch, numpy.random or random"
+            ),
+        )
+    if not isinstance(task, DatasetTask):
+        return
+    if task.shards is not None and run.partition["class"] != "gossipsim.data.IID":
+        yield "partition", "has no effect, because each node has its own data"
+    if (order := task.order) is None:
+        return
+    sources, size = order.sources.sources, run.trainer["params"].get("batch_size")
+    if size is not None and all(order.batch_size(source, size) != size for source in sources):
+        yield "trainer.params.batch_size", "has no effect, because the DataLoaders define their batches"
+    elif size is not None and order.shared and size != sources[0].batch_size:
+        yield "trainer.params.batch_size", f"{size} replaces the batch size {sources[0].batch_size} of the DataLoader"
+    if order.shared and sources[0].has_own_batches and run.network["nodes"] > 1:
+        yield "task", "each node takes its own samples of each batch of the batch_sampler; per_node keeps batches whole"
+    if any(getattr(source.loader, "worker_init_fn", None) for source in sources):
+        yield "task", "worker_init_fn is not called: each node reads its samples itself, with its own random streams"
+    if run.trainer["params"].get("privacy") is not None:
+        yield "trainer.params.privacy", "Poisson sampling replaces the order of the DataLoader"
 
 
 def unmet(name: str, strategy: Any, steps: int | None, seed: int) -> Iterator[str]:

@@ -18,6 +18,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from gossipsim.config import NETWORK, ConfigError, Figure, Plan
 from gossipsim.config.formulas import share_in
 from gossipsim.data.augment import Augmentation
+from gossipsim.data.in_memory import Held
 from gossipsim.nodes import (
     RowOptimizer,
     compiled_engine,
@@ -26,6 +27,7 @@ from gossipsim.nodes import (
     stacked_obstacle,
     trainable,
 )
+from gossipsim.nodes.engine import compute_loss, read_batch
 from gossipsim.nodes.node import MORE_SAMPLES, needs_more_samples
 from gossipsim.nodes.privacy import accountant
 from gossipsim.parts import Parts, forget
@@ -37,6 +39,7 @@ from gossipsim.spec import did_you_mean, in_one_line
 from gossipsim.strategies import CHOCO, MoTEF
 from gossipsim.streams import seeded
 from gossipsim.tasks.classification import SoftCrossEntropy
+from gossipsim.tasks.dataset import loads_batches
 from gossipsim.tasks.metrics import Adapted, metric_modes, metric_objects
 from gossipsim.trainers.interface import Features
 from gossipsim.trainers.metrics import named_numbers
@@ -63,7 +66,7 @@ def preflight(plan: Plan) -> list[str]:
     with one_thread(), within_memory():
         for i, run in enumerate(plan.runs):
             try:
-                parts = Parts(run)
+                parts = Parts(run).with_implied_settings()
                 plan.runs[i] = parts.run
                 check(parts, done)
                 judge(plan, parts, done)
@@ -101,6 +104,8 @@ def check(parts: Parts, done: set[str]) -> None:
         (_privacy, (run.task, run.model, run.optimizer, run.partition, run.strategy, run.trainer, parts.count)),
         (_state, (run.strategy, run.trainer)),
         (_shards, (run.task, run.partition, parts.count, run.seed)),
+        (_needs_tensors, (run.task, run.trainer, run.partition)),
+        (_watch, (run.task, run.trainer, run.optimizer)),
         (_model, (run.task, run.model, run.trainer, parts.count)),
         (_training_batch, (run.task, run.model, run.trainer, parts.count)),
         (_single_samples, (run.task, run.model, run.trainer, run.partition, run.strategy, parts.count, run.seed)),
@@ -250,6 +255,38 @@ def _compression(parts: Parts) -> None:
         parts.costs()
 
 
+def _needs_tensors(parts: Parts) -> None:
+    """Rejects settings that change or separate held samples, if batches are read from the data set."""
+    task = parts.data
+    for name in ("augment", "label_smoothing", "privacy") if loads_batches(task) else ():
+        if parts.run.trainer["params"].get(name):
+            with parts.blame(f"trainer.params.{name}"):
+                raise ValueError("it needs samples (input, target) of one shape, without training_step and collate")
+    is_random = isinstance(task.train, Held) and task.train.samples.randomness
+    if (is_random or loads_batches(task)) and hasattr(parts.partition, "transform"):
+        with parts.blame("partition"):
+            raise ValueError("it changes fixed inputs, but batches are read from the data set; use per_node instead")
+
+
+def _watch(parts: Parts) -> None:
+    """Checks that the watched metric is evaluated, and has the direction that the scheduler expects."""
+    if (metric := parts.watched) is None:
+        return
+    with parts.blame("trainer.params.watch"):
+        split, expected = metric.partition("_")[0], parts.course and parts.course.mode
+        if parts.trainer.eval_every is None:
+            raise ValueError(
+                "patience, keep_best and ReduceLROnPlateau need evaluations during the run; set eval_every"
+            )
+        if split in ("val", "test") and getattr(parts.task, split, None) is None:
+            raise ValueError(f"{metric} is watched, but there is no {split} set; pass one, or set watch")
+        modes = metric_modes(parts.task, parts.run.metrics, metric_objects(parts.task, parts.run.metrics))
+        if (mode := mode_of(metric, modes)) is None:
+            raise ValueError(unknown_mode(metric))
+        if expected not in (None, mode):
+            raise ValueError(f'{metric} is watched, which needs a scheduler with mode="{mode}", not "{expected}"')
+
+
 def _model(parts: Parts) -> None:
     """Checks that the model fits the task. Without a backward pass, after which this process could no longer fork."""
     _ = parts.tried  # raises an error if it does not fit
@@ -260,7 +297,7 @@ def _training_batch(parts: Parts) -> None:
     """Checks that augmentation and label smoothing fit the samples and the loss."""
     augment, task = Augmentation.of(parts.trainer.augment), parts.task
     smooths = bool(getattr(parts.trainer, "label_smoothing", 0))
-    if not (augment.steps or smooths):
+    if not (augment.steps or smooths) or loads_batches(task):
         return
     _ = parts.tried  # reports a model that does not fit
     train, _held_out = parts.tensors(torch.device("cpu"), parts.dtype)
@@ -316,13 +353,15 @@ def _size(parts: Parts) -> None:
 def _single_samples(parts: Parts) -> None:
     """Checks that no node trains on single samples if the model needs more, as with batch norm."""
     batch_size, name = parts.trainer.batch_size, parts.run.model["class"]
-    alone = next((k for k, shard in enumerate(parts.shards) if 1 in (len(shard), batch_size)), None)
+    order = parts.recipe(tried=False).order(parts.shards, batch_size, parts.run.seed, range(parts.count))
+    alone = next((k for k in range(parts.count) if order.smallest(k) == 1), None)
     if alone is None or not parts.claims.everyone:
         return
-    (inputs, _), _ = parts.tensors(torch.device("cpu"), parts.dtype)
+    train, _ = parts.tensors(torch.device("cpu"), parts.dtype)
     try:
         with torch.no_grad(), seeded(parts.run.seed, 0, "init"):
-            parts.model()(inputs[parts.shards[alone][:1]])
+            batch = read_batch(parts.task, train, parts.shards[alone][:1], torch.Generator)
+            compute_loss(parts.task, None, parts.model(), *batch)
     except ConfigError:
         raise
     except Exception as error:  # other errors are reported by the run
@@ -330,7 +369,8 @@ def _single_samples(parts: Parts) -> None:
             own = "task" if parts.partition is None else "partition"
             at = parts.run.origins.of("trainer.params.batch_size" if batch_size == 1 else own)
             what = f"node {alone} trains on one sample at a time, and {name} normalizes over a batch"
-            raise ConfigError([f"{at}: {what}: {MORE_SAMPLES}"]) from error
+            last = "" if order.sizes[alone] == 1 else "that is the last batch of a pass; set drop_last=True"
+            raise ConfigError([f"{at}: {what}: {last or MORE_SAMPLES}"]) from error
 
 
 def _optimizer(parts: Parts) -> None:
@@ -493,7 +533,7 @@ def _try(parts: Parts, objects: Mapping[str, Any]) -> None:
     objects = {name: metric for name, metric in objects.items() if isinstance(metric, Adapted) and metric.is_built_in}
     sets = [getattr(parts.task, split, None) for split in ("test", "val")]
     held_out = next((data for data in sets if data is not None and len(data.tensors[0])), None)
-    if not objects or held_out is None:
+    if not objects or held_out is None or loads_batches(parts.task):
         return
     samples = _telling(held_out.tensors[1])
     inputs, targets = cast(tuple(each[samples] for each in held_out.tensors), torch.device("cpu"), parts.dtype)

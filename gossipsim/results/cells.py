@@ -15,6 +15,7 @@ from typing import Any, TypeGuard
 import numpy as np
 from numpy.typing import NDArray
 
+from gossipsim.given import objects_in
 from gossipsim.hooks import hook
 from gossipsim.results.files import LABELS, read_jsonl
 from gossipsim.results.metrics import COUNTERS, Mode, Modes, mode_of
@@ -58,6 +59,9 @@ class Run:
     doubts: list[str] = field(default_factory=list)
     modes: Modes = field(default_factory=dict)
 
+    def __post_init__(self) -> None:
+        vars(self)["_objects"] = objects_in(self.spec)  # keeps them alive for `model()` and `Results.config()`
+
     def mode(self, metric: str) -> Mode | None:
         """ "max" if higher is better, "min" if lower is; None if unknown."""
         return mode_of(metric, self.modes)
@@ -75,16 +79,19 @@ class Run:
             rows: NDArray[Any] = stored["params"]
         return rows
 
-    def model(self, node: int | None = None) -> Any:
+    def model(self, node: int | None = None, *, best: bool = False) -> Any:
         """The trained model, a ``torch.nn.Module`` in evaluation mode: the mean over all nodes, or one node's own.
 
         Imports the class of the model, builds it as for the run, and loads the stored parameters.
 
+        Args:
+            best: The mean model of the best evaluation instead of the last one. Needs `keep_best` or `patience`.
+
         Raises:
             FileNotFoundError: if the run has no result.
-            ValueError: for a node that does not exist, or if the model cannot be built here.
+            ValueError: for a node that does not exist, or if the model cannot be built here or has changed.
         """
-        return hook("Run.model")(self, node)
+        return hook("Run.model")(self, node, best)
 
     def frames(self) -> list[dict[str, Any]]:
         """The snapshots of single nodes in nodes.jsonl; [] without the file."""

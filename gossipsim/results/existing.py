@@ -38,6 +38,7 @@ class Stored:
         deciding: the inputs of its key. If the run has not begun: that of another seed, or {}.
         tuned: for a candidate, as in :class:`~gossipsim.results.Run`.
         listed: whether resolved.json lists it.
+        fingerprint: see :mod:`gossipsim.parts.fingerprints`.
     """
 
     directory: Path
@@ -49,6 +50,7 @@ class Stored:
     deciding: dict[str, Any] = field(default_factory=dict)
     tuned: dict[str, Any] | None = None
     listed: bool = True
+    fingerprint: dict[str, Any] | None = None
 
     @cached_property
     def cell(self) -> str:
@@ -89,7 +91,7 @@ def _read(directory: Path, listed: Mapping[str, Any] | None) -> Stored | None:
         about = listed if listed is not None and listed["key"] == record["key"] else record
         state, decides = state_of(record), deciding(record["spec"], record.get("files", {}), record.get("code", {}))
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
-        about, state, decides = listed or {}, "missing", {}
+        about, state, decides, record = listed or {}, "missing", {}, {}
     try:
         labels = {label: about[label] for label in LABELS}
         return Stored(
@@ -102,6 +104,7 @@ def _read(directory: Path, listed: Mapping[str, Any] | None) -> Stored | None:
             decides,
             about.get("tuned"),
             listed is not None,
+            record.get("fingerprint"),
         )
     except (KeyError, TypeError):
         return None

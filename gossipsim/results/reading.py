@@ -157,9 +157,9 @@ class Results:
             )
         return (max if mode == "max" else min)(found, key=lambda run: run.last[metric])
 
-    def model(self, metric: str | None = None) -> Any:
-        """The trained model of the :meth:`best` run, the mean over its nodes, in evaluation mode."""
-        return self.best(metric).model()
+    def model(self, metric: str | None = None, *, best: bool = False) -> Any:
+        """The trained model of the :meth:`best` run, the mean over its nodes; see :meth:`Run.model`."""
+        return self.best(metric).model(best=best)
 
     def config(self) -> dict[str, Any]:
         """The configuration. A warning lists Python objects that have no class path."""

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from gossipsim.spec.locate import LocateError, locate
-from gossipsim.spec.signature import is_augment_function, names_optimizer, parameters_of, shape_problems
+from gossipsim.spec.signature import is_batch_function, names_optimizer, parameters_of, shape_problems
 from gossipsim.spec.text import Path, dotted, in_one_line, show
 
 Spec = dict[str, Any]
@@ -132,12 +132,17 @@ def build_optimizer(spec: str | Mapping[str, Any], model: Any, groups: Any = Non
     return _call(spec, path, hook, (model,), params)
 
 
-def build_schedule(spec: str | Mapping[str, Any], optimizer: Any) -> Any:
+def build_schedule(spec: str | Mapping[str, Any], optimizer: Any, model: Any = None) -> Any:
     """A learning-rate scheduler for an optimizer. Nested schedulers, as in SequentialLR, get the same optimizer.
+
+    A scheduler that the user has created is copied for the `model`.
 
     Raises:
         BuildError: as :func:`build`.
     """
+    spec = normalise(spec)
+    if getattr(target := _target(spec, ()), "is_copied", False):
+        return _call(spec, (), target.for_model, (model, optimizer), {})
     return build_with_inner(spec, optimizer=optimizer)
 
 
@@ -149,7 +154,8 @@ def _build(spec: Spec, path: Path, offered: Mapping[str, Any], inside: Mapping[s
         parameters = parameters_of(target)
     except (TypeError, ValueError):
         return _call(spec, path, target, (), params)
-    params |= {name: value for name, value in offered.items() if name in parameters and name not in params}
+    taken = {*params, *(target.keywords if isinstance(target, functools.partial) else ())}
+    params |= {name: value for name, value in offered.items() if name in parameters and name not in taken}
     positional = [
         params.pop(name)
         for name, parameter in parameters.items()
@@ -170,7 +176,7 @@ def _build_inside(value: Any, path: Path, inside: Mapping[str, Any]) -> Any:
     if is_spec(value):
         if names_optimizer(value["class"]):
             return functools.partial(build_optimizer, value, path=path)
-        if is_augment_function(value, path):
+        if is_batch_function(value, path):
             return build_callable(value)
         return _build(value, path, inside, inside)
     return {key: _build_inside(item, (*path, key), inside) for key, item in value.items()}

@@ -8,12 +8,17 @@ the same in every process with the same version of Python.
 
 from __future__ import annotations
 
-import builtins
+import dis
 import functools
 import hashlib
+import inspect
+import os
 import sys
+import sysconfig
 import types
-from collections.abc import Iterable
+import weakref
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from gossipsim.spec.own_code import OwnCode, own_folders
@@ -23,6 +28,9 @@ _NOT_OF_A_CLASS = {
     *("_abc_impl", "__abstractmethods__", "__annotate_func__", "__annotations_cache__"),
 }
 """Attributes of a class that depend on its place in a file, or follow from the others."""
+
+_OF_A_RANK = ("RANK", "LOCAL_RANK", "GROUP_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_PORT")
+"""Environment variables that depend on the layout of a job."""
 
 
 class Identity(NamedTuple):
@@ -74,9 +82,11 @@ class _Reader:
         if isinstance(value, set | frozenset):
             return sorted(self.digest(item, path) for item in value)
         if isinstance(value, dict | types.MappingProxyType):
-            return sorted(_joined([self.digest(k, path), self.digest(v, f"{path}[{k!r}]")]) for k, v in value.items())
+            return self._entries(value, path)
         if (content := _content(value)) is not None:
-            return content
+            return [*content, *(self.digest(hook, path) for hook in _tensor_hooks(value))]
+        if isinstance(value, weakref.ref):
+            return [self.digest(value(), path)]
         if isinstance(value, types.ModuleType):
             return self._module(value)
         if isinstance(value, types.CodeType):
@@ -93,23 +103,40 @@ class _Reader:
             return self._definition(value, path)
         return self._state(value, path)
 
+    def _entries(self, entries: Mapping[Any, Any], path: str) -> Iterable[bytes]:
+        """The order of a dict counts if it holds layers or functions. Elsewhere it may come from that of a set."""
+        if isinstance(entries, OrderedDict) and all(isinstance(key, int) for key in entries) and "hooks" in path[-40:]:
+            return [self.digest(hook, path) for hook in entries.values()]  # torch numbers them across all models
+        places = {id(key): repr(key) if isinstance(key, str | int) else "..." for key in entries}
+        items = [
+            _joined([self.digest(k, path), self.digest(v, f"{path}[{places[id(k)]}]")]) for k, v in entries.items()
+        ]
+        return items if isinstance(entries, OrderedDict) or all(map(callable, entries.values())) else sorted(items)
+
+    def _variables(self, variables: Mapping[str, Any], path: str) -> bytes:
+        """The digest of names with their values, in any order."""
+        items = (_joined([self.digest(k, path), self.digest(v, f"{path}[{k!r}]")]) for k, v in variables.items())
+        return _joined([b"dict", *sorted(items)])
+
     def _definition(self, value: Any, path: str) -> Iterable[bytes]:
         """A function or class: by name if it can be imported, else by its contents."""
         module, name = getattr(value, "__module__", None) or "builtins", value.__qualname__
-        if module != "__main__" and "<" not in name and module in sys.modules:
+        function = value if isinstance(value, types.FunctionType) else None
+        is_wrapper = function is not None and function.__globals__.get("__name__") == "__main__"  # functools.wraps
+        if module != "__main__" and "<" not in name and module in sys.modules and not is_wrapper:
             return [f"{module}.{name}".encode(), *self._own([f"{module}.{name}"])]
         if isinstance(value, type):
             inside = {key: each for key, each in vars(value).items() if key not in _NOT_OF_A_CLASS}
             inside = {key: each for key, each in inside.items() if not isinstance(each, types.GetSetDescriptorType)}
-            return [self.digest(value.__bases__, path), self.digest(inside, path)]
-        if not isinstance(value, types.FunctionType):
+            if _is_torch(value, "optim", "Optimizer"):  # torch wraps `step` when the first instance is created
+                inside["step"] = inspect.unwrap(value.step, stop=lambda step: not hasattr(step, "hooked"))  # type: ignore[attr-defined]
+            return [self.digest(value.__bases__, path), self._variables(inside, path)]
+        if function is None:
             return [name.encode()]
-        closure = {}
-        for variable, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
-            closure[variable] = cell.cell_contents if _is_filled(cell) else None
-        used = {key: value.__globals__[key] for key in _names(value.__code__) if key in value.__globals__}
-        parts = [value.__code__, value.__defaults__, value.__kwdefaults__, closure, used, vars(value)]
-        return [self.digest(part, path) for part in parts]
+        parts = [self.digest(part, path) for part in (value.__code__, value.__defaults__, value.__kwdefaults__)]
+        closure, used = closure_of(function), loaded_globals(function)
+        used |= _settings_read(function, [*closure.values(), *used.values()])
+        return [*parts, *(self._variables(variables, path) for variables in (closure, used, vars(value)))]
 
     def _code(self, code: types.CodeType, path: str) -> Iterable[bytes]:
         """Compiled code, without file names, line numbers and docstring."""
@@ -137,6 +164,14 @@ class _Reader:
 
 
 def _reduced(value: Any) -> tuple[Any, ...]:
+    if _is_torch(type(value), "optim", "Optimizer"):  # its pickled state has no hooks and no further attributes
+        return type(value), vars(value)
+    if _is_torch(type(value), "utils.data", "DataLoader"):  # persistent workers leave their iterator
+        return type(value), vars(value) | {"_iterator": None}
+    if _is_torch(type(value), "nn", "Module") and hasattr(value, "parametrizations"):  # cannot be pickled
+        return type(value).__bases__, vars(value)
+    if value is os.environ:  # the variables that a function reads are among its settings
+        return ()
     found = value.__reduce_ex__(4)
     if isinstance(found, str):
         return (found,)
@@ -145,12 +180,23 @@ def _reduced(value: Any) -> tuple[Any, ...]:
     return function, arguments, state, None if items is None else list(items), None if pairs is None else list(pairs)
 
 
+def _is_torch(kind: type, module: str, name: str) -> bool:
+    """issubclass() for a class of torch, which may not have been imported."""
+    return issubclass(kind, getattr(sys.modules.get(f"torch.{module}"), name, ()))
+
+
+def _tensor_hooks(value: Any) -> list[Any]:
+    registered = (getattr(value, name, None) or {} for name in ("_backward_hooks", "_post_accumulate_grad_hooks"))
+    return [hook for hooks in registered for hook in hooks.values()]
+
+
 def _content(value: Any) -> Iterable[bytes] | None:
     """Type, shape and numbers of arrays and tensors, or the fingerprint of a Hugging Face data set; else None."""
     torch, numpy = sys.modules.get("torch"), sys.modules.get("numpy")
     if torch is not None and isinstance(value, torch.Tensor) and type(value) in (torch.Tensor, torch.nn.Parameter):
         if value.layout != torch.strided:
-            return None
+            sparse = value.detach().to_sparse_coo().coalesce()
+            return [identify([sparse.indices(), sparse.values(), tuple(sparse.shape)]).digest.encode()]
         flat = value.detach().cpu().contiguous().reshape(-1)
         return [
             str((value.dtype, tuple(value.shape))).encode(),
@@ -185,15 +231,52 @@ def _is_documented(code: types.CodeType) -> bool:
 
 
 def _constants_used(code: types.CodeType) -> set[int]:
-    import dis
-
     return {one.arg for one in dis.get_instructions(code) if one.opcode in dis.hasconst and one.arg is not None}
 
 
-def _names(code: types.CodeType) -> set[str]:
-    """Global names that a function and its inner functions use."""
-    inner = (each for each in code.co_consts if isinstance(each, types.CodeType))
-    return {*code.co_names, *(name for each in inner for name in _names(each))} - vars(builtins).keys()
+def closure_of(function: types.FunctionType) -> dict[str, Any]:
+    """The variables of enclosing functions that a function uses; None for those without a value yet."""
+    cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+    return {name: cell.cell_contents if _is_filled(cell) else None for name, cell in cells}
+
+
+def loaded_globals(function: types.FunctionType) -> dict[str, Any]:
+    """The global variables that a function and its inner functions read."""
+    scope = function.__globals__
+    return {name: scope[name] for name in _global_names(function.__code__) if name in scope}
+
+
+def is_library_code(file: str) -> bool:
+    """Whether a file belongs to an installed package, to Python or to gossipsim."""
+    libraries = sysconfig.get_path("stdlib") + os.sep, os.path.dirname(os.path.dirname(__file__)) + os.sep, "<frozen"
+    return "-packages" + os.sep in file or file.startswith(libraries)
+
+
+@functools.lru_cache(maxsize=1024)
+def _global_names(code: types.CodeType) -> list[str]:
+    instructions = (instruction for block in _blocks(code) for instruction in dis.get_instructions(block))
+    return sorted({step.argval for step in instructions if step.opname in ("LOAD_GLOBAL", "LOAD_NAME")})
+
+
+def _blocks(code: types.CodeType) -> Iterator[types.CodeType]:
+    """The code of a function and of its inner functions."""
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, types.CodeType):
+            yield from _blocks(constant)
+
+
+def _settings_read(function: types.FunctionType, variables: Iterable[Any]) -> dict[str, Any]:
+    """The current values of the environment variables, and attributes of the user's modules, that a function names."""
+    names = {name for block in _blocks(function.__code__) for name in block.co_names}
+    settings: dict[str, Any] = {}
+    for module in variables:
+        if isinstance(module, types.ModuleType) and not is_library_code(vars(module).get("__file__") or "<frozen"):
+            settings |= {f"{module.__name__}.{name}": vars(module)[name] for name in names & vars(module).keys()}
+    if names & {"environ", "getenv"}:
+        texts = {text for block in _blocks(function.__code__) for text in block.co_consts if isinstance(text, str)}
+        settings |= {f"${name}": value for name, value in os.environ.items() if name in texts - set(_OF_A_RANK)}
+    return settings
 
 
 def _joined(parts: Iterable[bytes]) -> bytes:

@@ -8,7 +8,7 @@ import inspect
 import math
 import re
 import sys
-from collections.abc import Callable, Collection, Hashable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeVar, cast
 
@@ -89,12 +89,12 @@ def names_optimizer(path: str) -> bool:
     return base is not None and inspect.isclass(target) and issubclass(target, base)
 
 
-def is_augment_function(spec: Mapping[str, Any], path: Path) -> bool:
-    """Whether a nested spec is a function (batch, generator) in a param `augment`. It is called later, for each batch.
+def is_batch_function(spec: Mapping[str, Any], path: Path) -> bool:
+    """Whether a nested spec is a function that is called later, for each batch, such as a loss or an augmentation.
 
-    A function that needs no more than its params creates the augmentation instead.
+    A function that needs no more than its params creates such a function instead.
     """
-    if "augment" not in path[-2:]:
+    if not {"augment", "loss", "metrics", "training_step", "collate"} & set(path[-2:]):
         return False
     try:
         target = locate(spec["class"])
@@ -175,12 +175,18 @@ def _hints_of(path: str) -> Mapping[str, Any]:
 
 
 def parameters_of(target: Any) -> Mapping[str, inspect.Parameter]:
-    """The parameters of a callable by name, cached.
+    """The parameters of a callable by name; cached for built-in parts.
 
     Raises:
         TypeError, ValueError: if it has no signature.
     """
-    return _parameters(target) if isinstance(target, Hashable) else inspect.signature(target).parameters
+    return _parameters(target) if _is_built_in(target) else inspect.signature(target).parameters
+
+
+def _is_built_in(target: Any) -> bool:
+    """Whether it is a class of gossipsim or torch. Those with a `__signature__` can stand for an object of the user."""
+    in_library = inspect.isclass(target) and str(target.__module__).startswith(("gossipsim.", "torch."))
+    return in_library and "__signature__" not in vars(target)
 
 
 @functools.lru_cache(maxsize=256)
@@ -190,8 +196,7 @@ def _parameters(target: Any) -> Mapping[str, inspect.Parameter]:
 
 def _read(target: Any, leading: int) -> Accepted | None:
     """Signatures of built-in parts are read once; those of users can change in a notebook."""
-    built_in = inspect.isclass(target) and str(target.__module__).startswith(("gossipsim.", "torch."))
-    return (_signature if built_in else _signature.__wrapped__)(target, leading)
+    return (_signature if _is_built_in(target) else _signature.__wrapped__)(target, leading)
 
 
 @functools.lru_cache(maxsize=256)
@@ -272,10 +277,17 @@ def _nested_problems(value: Any, path: Path, inside: Collection[str]) -> list[Pr
         return []
     if "class" in value:
         shape = shape_problems(value)
-        leading = 0 if shape else 2 if is_augment_function(value, path) else int(names_optimizer(value["class"]))
+        leading = 0 if shape else _leading_arguments(value, path)
         found = shape or signature_problems(value, offered=inside, leading=leading, inside=inside)
         return [((*path, *inner), message) for inner, message in found]
     return [each for key, item in value.items() for each in _nested_problems(item, (*path, key), inside)]
+
+
+def _leading_arguments(spec: Mapping[str, Any], path: Path) -> int:
+    """Number of positional arguments that a nested spec gets later."""
+    if is_batch_function(spec, path):
+        return 1 if path[-1] == "collate" else 2
+    return int(names_optimizer(spec["class"]))
 
 
 def shape_problems(value: Mapping[str, Any], keys: Collection[str] = SPEC_KEYS) -> list[Problem]:

@@ -1,44 +1,59 @@
-"""Tasks from any data set with a length, by class path: torch, torchvision, Hugging Face `datasets`, or custom ones."""
+"""The task for the user's own data, loss and metrics.
+
+A batch is ``collate([dataset[i] for i in indices])``, and its loss is ``training_step(model, batch)`` or
+``loss(model(inputs), targets)``. If samples are stacked and there is no `training_step`, they are held as two tensors,
+which all engines can use. Otherwise the tensors of a set are (indices, labels), and :meth:`DatasetTask.step` loads each
+batch.
+"""
 
 from __future__ import annotations
 
 import copy
-import inspect
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
-from torch.utils.data import TensorDataset
+from torch.utils.data import Dataset, TensorDataset
 
-from gossipsim.data.in_memory import Samples, in_memory
+from gossipsim.data.in_memory import Randomness, Samples, convert_tensors, find_randomness, in_memory
 from gossipsim.data.rows import Entries, Rows
+from gossipsim.data.sources import Sources
+from gossipsim.objects.replicas import rebind
 from gossipsim.spec import keeps_arguments
+from gossipsim.streams import seeded, seeded_elsewhere
+from gossipsim.tasks.batches import Unpacking, convert_batch, forward_parameters, read_labels, step_results
 from gossipsim.tasks.closed_form import ClosedForm
-from gossipsim.tasks.outputs import IGNORED, classes_last, labeled, logits_of, shaped_as
+from gossipsim.tasks.conventions import Call, DefaultMetric, compute_default_metric, find_call, find_default_metric
+from gossipsim.tasks.outputs import IGNORED, classes_last, logits_of, shaped_as
+from gossipsim.tasks.sets import ROLES, Sets
 
 FEW = 20
 """Number of distinct string targets that are always accepted as classes; more must occur repeatedly."""
 
 
+class BroadcastLoss(ValueError):
+    """The user's loss compares every output with every target."""
+
+
 @keeps_arguments
 class DatasetTask:
-    """Classification or regression on map-style data sets, whose samples are (input, target) or dicts.
+    """Training on map-style data sets or DataLoaders, whose samples are (input, target), dicts, or of any structure.
 
     Integer, string and boolean targets are classes, with cross-entropy and `accuracy`; sequences and images can have a
     class per position. Labels of -100 are ignored. Other targets use the mean squared error and `rmse`. Pictures become
     tensors (channels, height, width) from 0 to 1. Further entries of dicts, such as an attention mask, are passed to
     models whose `forward` has a parameter of that name. If the inputs need more than a quarter of the memory, they are
-    read in batches during training.
+    read in batches during training. Random transforms are drawn for every batch.
 
     Args:
-        train: Training set, in a configuration {"class": ..., "params": {...}}.
-        test: Test set, if any.
-        val: Validation set, if any.
+        train: Training set, in a configuration {"class": ..., "params": {...}}. A task provides all its sets.
+        test: Test set, or a share of the training set such as 0.2.
+        val: Validation set, in the same form as `test`.
         input: Name of the input in samples that are dicts. Default: the usual names, such as "image".
-        target: Name of the target in samples that are dicts. Default: the usual names, such as "label".
+        target: Name of the target in dicts, or its position in tuples. Default: the usual names, such as "label".
         groups: Name of the entry that identifies the group of each sample, for :class:`gossipsim.data.ByGroup`.
         num_classes: Number of classes. Default: one more than the largest target.
         class_dim: Dimension of the model's outputs that contains the classes: -1, or 1 as in U-Nets. Default: the one
@@ -46,6 +61,9 @@ class DatasetTask:
         loss: Loss function (output, target) -> scalar, replacing the default.
         metrics: name -> (output, target) -> number, or a metric of torchmetrics. They are added to `accuracy`, and
             replace `rmse`.
+        training_step: Function (model, batch) that returns the loss, or a dict with "loss" and further metrics.
+        collate: Function that makes a batch of a list of samples. Default: that of the DataLoader, or stacking.
+        nodes: Number of nodes, for data per node.
 
     Raises:
         ValueError: Names the data set and the problem with its samples.
@@ -54,49 +72,60 @@ class DatasetTask:
     train: Any
     val: Any
     test: Any
+    batches: Sources | None = None
+    entries: tuple[str, ...] = ()
+    classes: tuple[str, ...] = ()
+    loop_only: str | None = None
+    _has_booleans = False
+
+    # Set for each model by `for_model`:
+    assumptions: tuple[str, ...] = ()
+    needs_grad = False  # whether evaluations must enable autograd
+    _unpack: Unpacking | None = None
+    _dtype: torch.dtype | None = None  # of floating-point numbers in batches; None: as they are
+    _logits_only = _copies_inputs = _uses_model_loss = False
 
     def __init__(
         self,
-        train: Any,
-        test: Any = None,
-        val: Any = None,
+        train: Dataset[Any] | list[Any],
+        test: Dataset[Any] | list[Any] | float | None = None,
+        val: Dataset[Any] | list[Any] | float | None = None,
         input: str | None = None,  # noqa: A002  the name that users expect
-        target: str | None = None,
+        target: str | int | None = None,
         groups: str | None = None,
         num_classes: int | None = None,
         class_dim: int | None = None,
         loss: Callable[..., Any] | None = None,
         metrics: Mapping[str, Any] | None = None,
+        training_step: Callable[..., Any] | None = None,
+        collate: Callable[..., Any] | None = None,
+        nodes: int | None = None,
     ) -> None:
-        self.own_loss = loss
-        self.metrics = {name: one for name, one in (metrics or {}).items() if hasattr(one, "update")}
-        self._functions = {name: one for name, one in (metrics or {}).items() if name not in self.metrics}
         if class_dim not in (None, 1, -1):
             raise ValueError(f"class_dim must be 1, -1 or None, got {class_dim}")
-        self.class_dim, self._names, self._groups = class_dim, (input, target), groups
-        self._given = {"train": train, "val": val, "test": test}
-        self._variants: dict[tuple[str, ...], DatasetTask] = {}
-        self._hold(())
-        if groups is not None:
-            self.groups = Samples(train, self._names).column(groups)
-            if test is not None:
-                self.test_groups = Samples(test, self._names).column(groups)
-        if not self.entries:
-            self._given = {}  # no further entries to read later
-        inputs, targets = self.train.tensors
-        self.input_shape = tuple(inputs.shape[1:])
-        if num_classes is None:
-            every = [data.tensors[1] for data in (self.train, self.val, self.test) if data is not None]
-            num_classes = 1 + max(int(each.max()) for each in every) if self.classifies else targets[0].numel()
-            if num_classes < 1:
-                raise ValueError(f"all targets are negative; classes are numbered from 0, and {IGNORED} is ignored")
-        self.num_classes = num_classes
+        if loss is not None and training_step is not None:
+            raise ValueError("loss has no effect with training_step, which computes the loss; remove one of them")
+        self.own_loss, self.training_step, self.class_dim, self._groups = loss, training_step, class_dim, groups
+        self._loss = None if loss is None else Call(loss)
+        self.metrics = {name: metric for name, metric in (metrics or {}).items() if hasattr(metric, "update")}
+        self._functions = {name: Call(metric) for name, metric in (metrics or {}).items() if name not in self.metrics}
+        base: Any = train if hasattr(train, "loss_fn") else None
+        data = {"train": train if base is None else None, "val": val, "test": test}
+        data = {role: getattr(base, role, None) if value is None else value for role, value in data.items()}
+        self._sets = Sets({role: value for role, value in data.items() if value is not None}, target, collate, nodes)
+        self._names: tuple[str | None, Any] = input, self._sets.target
+        self._read_sets()
+        self._read_layout(base, test is None)
+        self.num_classes: int = num_classes or getattr(base, "num_classes", None) or self._count_outputs()
+        self._default_metric: DefaultMetric | None = "accuracy" if self.classifies else "rmse"
+
+    # Losses and metrics
 
     def loss_fn(self, output: Any, target: Tensor) -> Tensor:
         """The loss of a batch: `loss`, or the default. Without any labels, cross-entropy is 0."""
-        if self.own_loss is not None:
-            own: Tensor = self.own_loss(output, target)
-            return own
+        if self._loss is not None or self._uses_model_loss:
+            loss: Tensor = output["loss"] if self._loss is None else self._loss(output, target)
+            return loss
         if not self.classifies:
             return functional.mse_loss(shaped_as(output, target), target)
         logits = classes_last(output, target, self.class_dim)
@@ -107,26 +136,141 @@ class DatasetTask:
     def closed_form(self, outputs: int) -> ClosedForm | None:
         """See :mod:`gossipsim.tasks.closed_form`."""
         loss = self.own_loss
-        if any(type(values) is not Tensor for values in self.train.tensors):
+        if self.batches is not None or any(type(values) is not Tensor for values in self.train.tensors):
             return None
         if not self.classifies:
             return ClosedForm("least_squares", scale=2) if loss is None and outputs == 1 else None
         usual = loss is None or loss is functional.cross_entropy
-        if type(loss) is nn.CrossEntropyLoss and loss.weight is None:
+        if type(loss) is nn.CrossEntropyLoss and loss.weight is None and not loss._forward_hooks:
             usual = (loss.reduction, loss.label_smoothing, loss.ignore_index) == ("mean", 0, IGNORED)
         return ClosedForm("softmax") if usual and outputs > 1 else None
 
     def metrics_fn(self, output: Any, target: Tensor) -> dict[str, float]:
-        """`accuracy` over all labels, or `rmse`, and the metrics that are functions."""
+        """`accuracy` over all labels or `rmse` if it fits the loss, and the metrics that are functions."""
         own = {name: function(output, target) for name, function in self._functions.items()}
-        if not self.classifies:
-            return own or {"rmse": float((shaped_as(output, target) - target).square().mean().sqrt())}
-        logits, labels = labeled(output, target, self.class_dim)
-        return ({"accuracy": float((logits.argmax(-1) == labels).double().mean())} if len(labels) else {}) | own
+        default = None if own and self._default_metric == "rmse" else self._default_metric
+        return compute_default_metric(default, output, target, self.class_dim) | own
+
+    # Batches that are loaded from the data sets
+
+    def load(self, index: Tensor, device: torch.device) -> Any:
+        """The batch of the samples with these indices. Draws from the global random generators."""
+        assert self.batches is not None
+        batch = self.batches.load(index)
+        return batch if device.type == "cpu" and self._dtype is None else convert_batch(batch, device, self._dtype)
+
+    @property
+    def predicts(self) -> bool:
+        """Whether the loss or a metric needs :meth:`predict`."""
+        return self._unpack is not None
+
+    def predict(self, model: nn.Module, batch: Any) -> tuple[Any, Any]:
+        """(output, target) for a batch."""
+        assert self._unpack is not None
+        return self._unpack(model, batch)
+
+    def step(self, model: nn.Module, batch: Any) -> dict[str, Any]:
+        """The "loss" of a batch, and the further results of the `training_step`."""
+        step = self.training_step
+        return step_results(self.loss_fn(*self.predict(model, batch)) if step is None else step(model, batch))
+
+    def batch_loss(self, model: nn.Module, index: Tensor, seed: int) -> Tensor:
+        """The training loss of some samples. The seed determines their transforms, and all draws outside of torch."""
+        with seeded(seed, None, "samples"):
+            batch = self.load(index, next(model.parameters()).device)
+        with seeded_elsewhere(seed):
+            loss: Tensor = self.step(model, batch)["loss"]
+        return loss
+
+    @cached_property
+    def randomness(self) -> Randomness | None:
+        """Why the training samples that :meth:`load` reads differ between accesses; None if they do not."""
+        kinds = {find_randomness(source.samples, len(source)) for source in self._sets.sources["train"]}
+        return "own" if "own" in kinds else "global" if "global" in kinds else None
+
+    # Variants for a model
+
+    def for_model(self, model: nn.Module, samples: tuple[Tensor, Tensor], *, measured: bool = False) -> DatasetTask:
+        """The task with the calling conventions that work for a model, found by trying them.
+
+        Args:
+            samples: Some rows of the training tensors.
+            measured: Whether the experiment has further metrics of the outputs.
+
+        Raises:
+            Exception: from the user's code.
+        """
+        if self.batches is None:
+            task, inputs = copy.copy(self), samples[0].clone() if type(samples[0]) is Tensor else samples[0]
+            with torch.no_grad():
+                in_training = model(inputs)
+                task._find_conventions(model.eval()(inputs), samples[1], in_training)
+            task._copies_inputs = type(inputs) is Tensor and inputs._version > 0
+            return task
+        errors: list[Exception] = []
+        dtype = next(p.dtype for p in model.parameters() if p.requires_grad)
+        for options in ((None, False), (dtype, False), (None, True), (dtype, True)):
+            task = copy.copy(self)
+            task._dtype, task.needs_grad = options
+            try:
+                with torch.set_grad_enabled(task.needs_grad):
+                    task._try_batch(model.eval(), samples[0], measured)
+            except Exception as error:
+                errors.append(error)
+            else:
+                return task
+        raise errors[-1]
+
+    def _try_batch(self, model: nn.Module, index: Tensor, measured: bool) -> None:
+        cpu = torch.device("cpu")
+        if self.training_step is None or self.metrics or self._functions or measured:
+            batch = self.load(index, cpu)
+            self._unpack = Unpacking(model, batch, self._names)
+            output, target = self._unpack(model, batch)
+            has_loss = self._unpack.passes_labels and isinstance(output, Mapping) and "loss" in output
+            self._uses_model_loss = has_loss and self._loss is None
+            self.classifies = isinstance(target, Tensor) and not target.is_floating_point()
+            self._default_metric = "accuracy" if self.classifies else "rmse"
+            self.assumptions += (self._unpack.note,) if self._unpack.note else ()
+            self._find_conventions(output, target)
+            if self.training_step is not None or (self._uses_model_loss and target.dim() > 1):
+                self._default_metric = None  # a language model shifts its labels
+        self.bound_to(model).step(model, self.load(index, cpu))
+
+    def _find_conventions(self, output: Any, target: Any, in_training: Any = None) -> None:
+        """Tries the functions on an output. The one in training mode can have more parts, such as auxiliary logits."""
+        richest = output if isinstance(in_training, Tensor | None) else in_training
+        find = partial(find_call, output=output, target=target, boolean=self._has_booleans)
+        self._functions = {name: find(call.function) for name, call in self._functions.items()}
+        calls = list(self._functions.values())
+        if self._loss is not None:
+            self._loss = find(self._loss.function, output=richest)
+            if self._loss.reshaped:
+                raise BroadcastLoss(
+                    f"the model returns {tuple(logits_of(output).shape)} for targets {tuple(target.shape)}, and the "
+                    "loss broadcasts them against each other; use output.view_as(target) in the loss"
+                )
+            self._default_metric = find_default_metric(self._loss, output, target, self.class_dim)
+            calls.append(self._loss)
+        if reshaped := [name for name, call in self._functions.items() if call.reshaped]:
+            self.assumptions += (
+                f"outputs get the shape of the targets for {', '.join(reshaped)}, which would broadcast",
+            )
+        inherited = type(self).loss_fn is DatasetTask.loss_fn and type(self).metrics_fn is DatasetTask.metrics_fn
+        self._logits_only = inherited and not isinstance(richest, Tensor) and all(call.logits for call in calls)
+
+    def bound_to(self, model: nn.Module) -> DatasetTask:
+        """The task whose functions refer to a node's model where they refer to its original; itself if none does."""
+        functions = self.training_step, self._loss, self._functions
+        if (bound := rebind(functions, model)) is functions:
+            return self
+        task = copy.copy(self)
+        task.training_step, task._loss, task._functions = bound
+        return task
 
     def accepted(self, model: nn.Module) -> tuple[str, ...]:
         """The :attr:`entries` that a model accepts by name."""
-        names = _parameters(model)
+        names = forward_parameters(model)
         if self._input_name not in names:
             names = names[1:]  # the first parameter receives the input
         return tuple(name for name in self.entries if name in names)
@@ -135,42 +279,106 @@ class DatasetTask:
         """The same task with further entries of the samples in its inputs."""
         if not names:
             return self
-        if (key := tuple(names)) not in self._variants:
-            self._variants[key] = copy.copy(self)
-            self._variants[key]._hold(key)
-        return self._variants[key]
+        task = copy.copy(self)
+        task._hold(names)
+        return task
 
     def adapt_model(self, model: nn.Module) -> None:
-        """Registers hooks on a new model that pass further entries by name, and return only its logits."""
+        """Registers the hooks that a new model needs for held tensors: entries by name, copied inputs, logits only."""
         if isinstance(self.train.tensors[0], Entries):
-            by_name = self._input_name in _parameters(model)
+            by_name = self._input_name in forward_parameters(model)
             model.register_forward_pre_hook(partial(_unpacked, by_name), with_kwargs=True)
-        kind = type(self)
-        if kind.loss_fn is DatasetTask.loss_fn and kind.metrics_fn is DatasetTask.metrics_fn:
+        if self._copies_inputs:
+            model.register_forward_pre_hook(_copy_inputs, prepend=True)
+        if self._logits_only and self.batches is None:
             model.register_forward_hook(_logits_alone)
 
+    # Reading the data
+
+    def _read_sets(self) -> None:
+        sets = self._sets
+        if self.training_step is None and not isinstance(sets.target, int) and sets.can_be_stacked():
+            try:
+                self._hold(())
+                return
+            except ValueError:  # samples of different shapes are valid if they never share a batch
+                if not sets.per_node and all(source.loader is None for source in sets.all):
+                    raise
+        if empty := [role for role, sources in sets.sources.items() if not all(map(len, sources))]:
+            raise ValueError(f"{empty[0]} has a data set without samples")
+        self.batches, labels = Sources(sets.all), read_labels(sets.all, sets.target)
+        self.train = self.val = self.test = None
+        starts = iter(self.batches.starts)
+        for role, sources in sets.sources.items():
+            index = torch.cat(
+                [next(starts) + (torch.arange(len(s)) if role == "train" else s.evaluated) for s in sources]
+            )
+            setattr(self, role, TensorDataset(index, labels[index]))
+        with seeded(0, None, "data set"):
+            sample = sets.all[0].samples([0])[0]
+        self.input_shape = tuple(getattr(sample[0] if isinstance(sample, tuple | list) else sample, "shape", ()))
+        self.classifies, self._ignores = not labels.is_floating_point(), True
+
+    def _read_layout(self, base: Any, has_its_test_set: bool) -> None:
+        """Sets the attributes that assign samples to nodes and batches."""
+        sets = self._sets
+        self.shards, self.test_shards, self.order = sets.shards("train"), sets.shards("test"), sets.order()
+        self.selected = None if self.order is None or self.shards else sets.all[0].selected
+        sizes = [source.batch_size for role in ROLES[1:] for source in sets.sources.get(role, ())]
+        self.eval_batch_size = min(filter(None, sizes), default=None)
+        for name in ("shards", "groups", *(("test_shards", "test_groups") if has_its_test_set else ())):
+            if getattr(base, name, None) is not None:
+                setattr(self, name, getattr(base, name))
+        for role, name in {"train": "groups", "test": "test_groups"}.items():
+            if self._groups is not None and role in sets.sources:
+                setattr(self, name, Samples(sets.dataset(role), self._names).column(self._groups))
+
+    def _count_outputs(self) -> int:
+        """The number of classes, or of numbers per target."""
+        targets = [data.tensors[1] for data in (self.train, self.val, self.test) if data is not None]
+        count = 1 + max(int(values.max()) for values in targets) if self.classifies else targets[0][0].numel()
+        if self.batches is not None:  # the labels may be identifiers
+            return count if 0 < count <= max(FEW, len(self.train)) else 1
+        if count < 1:
+            raise ValueError(f"all targets are negative; classes are numbered from 0, and {IGNORED} is ignored")
+        return count
+
     def _hold(self, entries: Sequence[str]) -> None:
-        """Reads the data sets."""
+        """Reads the data sets into tensors."""
         held: dict[str, Any] = {}
-        for role, data in self._given.items():
+        for role in ROLES:
+            data = self._sets.dataset(role) if role in self._sets.sources else None
             try:
                 held[role] = None if data is None else in_memory(data, self._names, entries)
             except ValueError as error:
                 raise ValueError(f"{role} {error}") from error
         self._input_name: str | None
         self._input_name, *others = getattr(held["train"], "entries", ()) or (None,)
+        if self._input_name is None and self._names[1] is not None:
+            raise ValueError(f"target={self._names[1]!r} has no effect: the samples have no named entries; remove it")
+        self._has_booleans = held["train"].tensors[1].dtype == torch.bool
         self.entries = tuple(name for name in others if name not in (self._groups, *entries))
         self.classes = _classes(held)
         self.train, self.val, self.test = (
             None if data is None else _numbered(data, self.classes) for data in held.values()
         )
         inputs, targets = self.train.tensors
-        self.classifies = not targets.is_floating_point()
+        self.input_shape, self.classifies = tuple(inputs.shape[1:]), not targets.is_floating_point()
         sets = [data for data in (self.train, self.val, self.test) if data is not None]
         self._ignores = self.classifies and any(_may_ignore(data.tensors[1]) for data in sets)
-        self.loop_only: str | None = getattr(inputs, "loop_only", None)
+        self.loop_only = getattr(inputs, "loop_only", None)
         if self.loop_only is None and self._ignores:
             self.loop_only = f"labels of {IGNORED} are ignored, and their number can differ between nodes"
+
+
+def loads_batches(task: Any) -> bool:
+    """Whether the tensors of a task are (indices, labels), and it loads each batch from its data sets."""
+    return isinstance(task, DatasetTask) and task.batches is not None
+
+
+def bind_task(task: Any, model: nn.Module) -> Any:
+    """See :meth:`DatasetTask.bound_to`. Other tasks are the same for all models."""
+    return task.bound_to(model) if isinstance(task, DatasetTask) else task
 
 
 def _classes(held: Mapping[str, Any]) -> tuple[str, ...]:
@@ -192,12 +400,12 @@ def _classes(held: Mapping[str, Any]) -> tuple[str, ...]:
 
 def _numbered(data: Any, classes: Sequence[str]) -> Any:
     """The data set with class indices (int64) as targets."""
-    inputs, targets = data.tensors
     if classes:
-        targets = torch.tensor([classes.index(name) for name in data.classes])[targets]
-    elif targets.is_floating_point() or targets.dtype == torch.int64:
+        numbers = torch.tensor([classes.index(name) for name in data.classes])
+        return convert_tensors(data, lambda inputs, targets: (inputs, numbers[targets]))
+    if data.tensors[1].is_floating_point() or data.tensors[1].dtype == torch.int64:
         return data
-    return TensorDataset(inputs, targets.to(torch.int64))
+    return convert_tensors(data, lambda inputs, targets: (inputs, targets.to(torch.int64)))
 
 
 def _may_ignore(targets: Tensor) -> bool:
@@ -205,11 +413,9 @@ def _may_ignore(targets: Tensor) -> bool:
     return isinstance(targets, Rows) or bool((targets == IGNORED).any())
 
 
-def _parameters(model: nn.Module) -> list[str]:
-    """The parameters of a model's `forward` that can be passed by name."""
-    model = model.get_submodule("model") if getattr(model, "wraps_model", False) else model
-    found = inspect.signature(model.forward).parameters.values()
-    return [each.name for each in found if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)]
+def _copy_inputs(_: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+    """Protects the held samples from a model that changes its inputs in place."""
+    return tuple(values.clone() for values in inputs)
 
 
 def _unpacked(by_name: bool, _: nn.Module, inputs: tuple[Any, ...], options: dict[str, Any]) -> Any:

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 from unicodedata import normalize
@@ -21,15 +21,15 @@ import torch
 from scipy.sparse import csr_array, diags_array
 from torch import Tensor, nn
 
+from gossipsim.data.forms import held_out_shares, split_rows
 from gossipsim.data.groups import Groups
 from gossipsim.data.sparse import SparseRows
 from gossipsim.files.cells import number_in
-from gossipsim.files.columns import names_in
+from gossipsim.files.columns import column_of, names_in
 from gossipsim.files.paths import FileError
 from gossipsim.files.tables import Categories, Missing, Table, read_tables
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegative, Positive
-from gossipsim.streams import generator
 from gossipsim.tasks.classification import accuracy
 from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.tasks.linear_problem import Problem, Readout, constrained_optimum, hinge_optimum, optimum, readout
@@ -108,14 +108,14 @@ class TableTask(InMemory):
         header: bool | None = None,
     ) -> None:
         held_out = {"test": test, "val": val}
-        shares = _shares(held_out)
+        shares = held_out_shares(held_out)
         files = {"path": path} | {role: file for role, file in held_out.items() if isinstance(file, str)}
         leave_out = [leave_out] if isinstance(leave_out, str | int) else leave_out
         columns = {"leave_out": leave_out, "missing": missing, "categories": categories}
         read = read_tables(files, target, groups, encoding, delimiter, header=header, **columns)
         whole = read.pop("path")
         targets = Targets.of(whole, objective)
-        rows = _split(len(whole.targets), shares)
+        rows = split_rows(len(whole.targets), shares)
         sets = {role: (whole.features[index], targets.tensor(whole)[index]) for role, index in rows.items()}
         for role, samples in read.items():
             sets[role] = samples.features, _blamed(role, targets, samples)
@@ -189,26 +189,15 @@ class TableTask(InMemory):
         return self.l2 / 2 * torch.stack([p.square().sum() for p in model.parameters()]).sum()
 
 
-def _shares(held_out: dict[str, Any]) -> dict[str, float]:
-    """The held-out sets that are fractions of the training file."""
-    shares = {role: share for role, share in held_out.items() if isinstance(share, int | float)}
-    for role, share in shares.items():
-        if not 0 <= share < 1:
-            raise ValueError(f"{role} must be a share of the samples from 0 to 1, such as 0.2, or a file, got {share}")
-    if sum(shares.values()) >= 1:
-        raise ValueError(f"test and val are {' and '.join(map(str, shares.values()))} of the samples: nothing is left")
-    return shares
+def read_pairs(files: Mapping[str, str], target: str | int | None) -> dict[str, tuple[Tensor, Tensor]]:
+    """(inputs, targets) of several tables with the same columns. Classes are numbered over all of them."""
+    tables = read_tables(files, target)
 
+    def join(name: str) -> Any:
+        return column_of(np.concatenate([np.asarray(getattr(table, name)) for table in tables.values()]))
 
-def _split(samples: int, shares: dict[str, float]) -> dict[str, Any]:
-    """Rows of the training set, ascending, and of held-out shares: the same ones for every seed."""
-    order, sets = torch.randperm(samples, generator=generator(0, None, "table split")).numpy(), {}
-    for role, share in shares.items():
-        count = max(1, round(share * samples)) if share else 0
-        sets[role], order = order[:count], order[count:]
-    if not len(order):
-        raise ValueError(f"test and val leave none of {samples} samples for training: hold out fewer")
-    return {"train": np.sort(order)} | sets
+    targets = Targets.of(replace(next(iter(tables.values())), targets=join("targets"), labels=join("labels")), None)
+    return {name: (_dense(table.features), _blamed(name, targets, table)) for name, table in tables.items()}
 
 
 def _blamed(role: str, targets: Targets, samples: Table) -> Tensor:

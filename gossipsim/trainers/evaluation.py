@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any, NamedTuple
 
@@ -20,18 +20,23 @@ from gossipsim.mixing import Mix
 from gossipsim.mixing.mix import mean_of
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes, RowLayout
+from gossipsim.nodes.layout import same_values
 from gossipsim.results import mode_of
 from gossipsim.streams import generator
+from gossipsim.tasks.dataset import bind_task, loads_batches
 from gossipsim.tasks.metrics import metric_modes, metric_objects
 from gossipsim.tasks.task import Optimum
+from gossipsim.trainers.batch_metrics import BatchMetrics
 from gossipsim.trainers.metrics import (
     CHUNK,
     EvaluationModel,
     Figures,
     Objective,
+    Part,
     SetMetrics,
     Tensors,
     all_gather_json,
+    average,
 )
 
 MAX_LOCAL = 32
@@ -81,6 +86,7 @@ class Evaluator:
         test_shards: Index tensors into the test set for all nodes, if they have test data of their own.
         samples: Size of the subsets of the data; see :meth:`use_subsets`.
         honest: Mask (N,) of the nodes that metrics cover. None: all.
+        batch_size: Maximum number of samples per forward pass. None: the default.
 
     Attributes:
         modes: "max" or "min" for metrics whose name does not imply the direction.
@@ -101,8 +107,9 @@ class Evaluator:
         test_shards: Sequence[torch.Tensor] | None = None,
         samples: int | None = None,
         honest: Mask | None = None,
+        batch_size: int | None = None,
     ) -> None:
-        self.nodes, self.world, self.task = nodes, nodes.world, nodes.task
+        self.nodes, self.world = nodes, nodes.world
         self._shards, self._held_out = shards, held_out
         self._honest = honest
         covered = self.covered(torch.arange(self.world.nodes))
@@ -112,11 +119,18 @@ class Evaluator:
         self._constraints = [(p, one) for p, one in sets if math.isfinite(one.diameter(p.shape))]
         self._start_moved = float(getattr(optimizer, "start_moved", 0.0))
         self._counts_lmo = hasattr(optimizer, "lmo_calls")
-        self._model = EvaluationModel(nodes, honest)
+        self._model, self.task = EvaluationModel(nodes, honest), bind_task(nodes.task, nodes.template)
         objects = metric_objects(self.task, metrics or {})
         self.modes = metric_modes(self.task, metrics or {}, objects)
-        self._metrics = SetMetrics(self._model, self.task, objects)
-        self._objective = Objective(self._model, self.task, train, self._metrics)
+        self._chunk: int = batch_size or getattr(self.task, "eval_batch_size", None) or CHUNK
+        self._metrics: SetMetrics
+        self._objective: Callable[..., float]
+        if loads_batches(self.task):
+            self._metrics = BatchMetrics(self._model, self.task, objects, batch_size)
+            self._objective = self._metrics.objective
+        else:
+            self._metrics = SetMetrics(self._model, self.task, objects, self._chunk)
+            self._objective = Objective(self._model, self.task, train, self._metrics)
         for inputs, _ in (train, *held_out.values()):
             self._metrics.sizes(inputs)  # runs the model before it has the state of any node
         self._own_test = self._own_test_data(test_shards or [])
@@ -177,12 +191,31 @@ class Evaluator:
     def all_metrics(self, mean: torch.Tensor, distances: torch.Tensor, own: OwnMetrics) -> Figures:
         """All metrics of a record in history.jsonl, in its order."""
         loss, gradient = self.train_loss(mean, gradient=bool(self._constraints))
-        metrics = {"train_loss": loss} | self.held_out_metrics(mean) | self.over_nodes(own)
+        metrics = {"train_loss": loss} | self._step_metrics() | self.held_out_metrics(mean) | self.over_nodes(own)
         metrics["consensus"] = consensus(distances)
         metrics |= self.optimality(mean, loss)
         if gradient is not None:
             metrics |= {"fw_gap": self._gap(mean, gradient), "feasibility": self._violation(mean)}
         return metrics
+
+    def _step_metrics(self) -> Figures:
+        """The further results of the `training_step` in the last :meth:`train_loss`, as means over the nodes."""
+        if not isinstance(self._metrics, BatchMetrics):
+            return {}
+        by_node = all_gather_json(self.world, [self._metrics.of_shards[id(shard)] for shard in self._shards])
+        means = average([Part(1, by_node[node]) for node in self.covered(torch.arange(len(by_node))).tolist()])
+        return {f"train_{name}": value for name, value in means.items()}
+
+    def mean_buffers(self) -> dict[str, torch.Tensor]:
+        """Copies of the mean model's buffers, and of those frozen parameters that training has changed."""
+        self._model.load_mean_buffers()
+        layout = self.nodes.layout
+        initial = layout.buffers_of(self.nodes.recipe.initial_model(0, self.world.device)) if layout.frozen else {}
+        return {
+            name: value.to("cpu", copy=True)
+            for name, value in layout.buffers_of(self._model.module).items()
+            if name not in layout.frozen or not same_values(value, initial[name])
+        }
 
     def selected_metrics(self, names: list[str], mean: torch.Tensor) -> Figures:
         """The requested EXTRA_STEP_FIELDS that apply to this run, in the order of `names`."""
@@ -218,7 +251,7 @@ class Evaluator:
         """f(row) = mean over nodes of f_i(row), and on request its gradient (d,)."""
         engine = self.nodes.engine
         at_once = engine.settled and not gradient and self._shards is self._whole[0]
-        if at_once and (found := engine.objectives(row, self._shards, CHUNK)) is not None:
+        if at_once and (found := engine.objectives(row, self._shards, self._chunk)) is not None:
             return self._node_mean(found), None
         self._model.move_to(row)
         self._model.load_mean_buffers()
@@ -233,9 +266,14 @@ class Evaluator:
         """f_i(row) on the shards of the hosted nodes, (n,) float64. The evaluation model must be at `row`."""
         if self._stacks_objectives is None:
             whole = self._shards is self._whole[0]  # engines may keep the samples of their shards
-            self._stacks_objectives = whole and max(map(len, self._shards), default=0) <= CHUNK and self._can_stack(row)
+            self._stacks_objectives = (
+                whole and max(map(len, self._shards), default=0) <= self._chunk and self._can_stack(row)
+            )
             self._model.move_to(row)
-        if self._stacks_objectives and (found := self.nodes.engine.objectives(row, self._shards, CHUNK)) is not None:
+        if (
+            self._stacks_objectives
+            and (found := self.nodes.engine.objectives(row, self._shards, self._chunk)) is not None
+        ):
             return found
         return torch.tensor([self._objective(shard) for shard in self._shards], dtype=torch.float64)
 
@@ -245,7 +283,7 @@ class Evaluator:
         Compares them at a random point, because special ones such as zero give equal bits by any method.
         """
         nearby = row + torch.randn(row.shape, generator=torch.Generator().manual_seed(0)).to(row)
-        stacked = self.nodes.engine.objectives(nearby, self._shards, CHUNK)
+        stacked = self.nodes.engine.objectives(nearby, self._shards, self._chunk)
         if stacked is None:
             return False
         self._model.move_to(nearby)

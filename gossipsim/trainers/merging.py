@@ -17,6 +17,7 @@ from gossipsim.mixing import Mix
 from gossipsim.network import Collective
 from gossipsim.nodes import Nodes
 from gossipsim.streams import generator
+from gossipsim.tasks.dataset import DatasetTask, bind_task, loads_batches
 from gossipsim.trainers.metrics import EvaluationModel
 
 COLLECTIVE: Collective = "ring"
@@ -43,8 +44,26 @@ def merge(nodes: Nodes, mix: Mix, inputs: torch.Tensor, shards: Sequence[torch.T
     model.move_to(mean)
     model.load_mean_buffers()
     with model.drawing(0):
-        update_bn((inputs.index_select(0, batch) for batch in batches), model.module)
+        if loads_batches(nodes.task):
+            task = bind_task(nodes.task, model.module)
+            loaded = task.batches.split(chosen, None, nodes.recipe.batch_size)
+            update_bn([batch for batch in loaded if len(batch) > 1] or loaded, _Stepping(task, model.module))
+            model.module.eval()
+        else:
+            update_bn((inputs.index_select(0, batch) for batch in batches), model.module)
     for own in nodes.engine.buffers():
         for prefix, norm in norms.items():
             for name, value in norm.named_buffers(prefix):
                 own[name].copy_(value)
+
+
+class _Stepping(torch.nn.Module):
+    """A model that takes the indices of a batch, for tasks that load their batches."""
+
+    def __init__(self, task: DatasetTask, model: torch.nn.Module) -> None:
+        super().__init__()
+        self.task, self.model = task, model
+
+    def forward(self, index: torch.Tensor) -> None:
+        with torch.set_grad_enabled(self.task.needs_grad):
+            self.task.batch_loss(self.model, index, int(index[0]))

@@ -57,13 +57,14 @@ class SetMetrics:
 
     Args:
         objects: Metrics with update, compute and reset, by name.
+        chunk: Maximum number of samples per forward pass.
 
     Attributes:
         in_parts: Whether a set was too large to be measured as a whole.
     """
 
-    def __init__(self, model: EvaluationModel, task: Task, objects: Mapping[str, Any]) -> None:
-        self._model, self._world, self._task = model, model.world, task
+    def __init__(self, model: EvaluationModel, task: Task, objects: Mapping[str, Any], chunk: int = CHUNK) -> None:
+        self._model, self._world, self._task, self._chunk = model, model.world, task, chunk
         self._objects = {
             name: one.to(model.world.device) if hasattr(one, "to") else one for name, one in objects.items()
         }
@@ -73,11 +74,11 @@ class SetMetrics:
     def sizes(self, inputs: torch.Tensor) -> tuple[int, int]:
         """For a data set: samples per forward pass, and samples whose outputs are kept at a time."""
         if inputs.data_ptr() not in self._sizes:
-            few = inputs[:2]
+            few = inputs[: min(2, self._chunk)]
             with torch.no_grad():
                 size = sum(tensor.nbytes for tensor in tensors_of(self._model(few, 0))) // len(few)
             kept = max(1, KEPT_BYTES // max(size, 1))
-            chunk = min(CHUNK, kept)
+            chunk = min(self._chunk, kept)
             self._sizes[inputs.data_ptr()] = chunk, kept // chunk * chunk
         return self._sizes[inputs.data_ptr()]
 
@@ -144,8 +145,15 @@ class SetMetrics:
     def _of_part(self, output: Any, targets: torch.Tensor) -> Part:
         """The loss and the results of `metrics_fn`."""
         with alone(), self._model.drawing(AFTER_THE_MODEL):
-            values = {"loss": self._task.loss_fn(output, targets)} | dict(self._task.metrics_fn(output, targets) or {})
-        return Part(len(targets), undefined_as_none(values, lambda: is_finite(output)))
+            values = self._values(output, targets)
+        return Part(self._count(targets), undefined_as_none(values, lambda: is_finite(output)))
+
+    def _values(self, output: Any, targets: torch.Tensor) -> dict[str, Any]:
+        return {"loss": self._task.loss_fn(output, targets)} | dict(self._task.metrics_fn(output, targets) or {})
+
+    def _count(self, targets: Any) -> int:
+        """The weight of a part in the mean over a set."""
+        return len(targets)
 
 
 class Objective:
@@ -171,7 +179,7 @@ class Objective:
             with torch.set_grad_enabled(out is not None):
                 loss = self._regularizer(self._model.module)
             total += loss.item()
-            self._add_gradient(out, [loss], [torch.ones_like(loss)])
+            self._model.add_gradient(out, [loss], [torch.ones_like(loss)])
         return total
 
     def _of_batch(self, batch: torch.Tensor, out: torch.Tensor | None) -> float:
@@ -179,7 +187,7 @@ class Objective:
         inputs, targets = (values.index_select(0, batch) for values in self._train)
         with torch.set_grad_enabled(out is not None), self._model.drawing(0):
             loss = self._task.loss_fn(self._model.forward(inputs), targets)
-        self._add_gradient(out, [loss], [torch.ones_like(loss)])
+        self._model.add_gradient(out, [loss], [torch.ones_like(loss)])
         return loss.item()
 
     def _of_part(self, samples: torch.Tensor, start: int, total: int, out: torch.Tensor | None) -> float:
@@ -203,19 +211,8 @@ class Objective:
             again = tensors_of(self._model(inputs.index_select(0, batch), first + i))
             again = [t for t in again if t.is_floating_point()]
             pairs = [(t, g) for t, g in zip(again, gradients, strict=True) if g is not None and t.requires_grad]
-            self._add_gradient(out, [t for t, _ in pairs], [g for _, g in pairs])
+            self._model.add_gradient(out, [t for t, _ in pairs], [g for _, g in pairs])
         return loss.item()
-
-    def _add_gradient(
-        self, out: torch.Tensor | None, values: Sequence[torch.Tensor], weights: Sequence[torch.Tensor]
-    ) -> None:
-        """Adds the gradient of the weighted sum of some values to `out`."""
-        if out is None or not values:
-            return
-        parameters: Any = self._model.parameters
-        gradients = torch.autograd.grad(list(values), parameters, list(weights), materialize_grads=True)
-        for view, g in zip(self._model.nodes.layout.views(out), gradients, strict=True):
-            view.add_(g)
 
 
 class EvaluationModel:
@@ -246,6 +243,18 @@ class EvaluationModel:
         if network is None or self._row is None or torch.is_grad_enabled() or not network.accepts(inputs):
             return self.module(inputs)
         return network.outputs(self._row, inputs)
+
+    def add_gradient(
+        self, out: torch.Tensor | None, values: Sequence[torch.Tensor], weights: Sequence[torch.Tensor]
+    ) -> None:
+        """Adds the gradient of the weighted sum of some values to the row `out`."""
+        if out is None or not values:
+            return
+        torch.autograd.backward(list(values), list(weights))  # `grad` does not support reentrant checkpoints
+        for view, p in zip(self.nodes.layout.views(out), self.parameters, strict=True):
+            if p.grad is not None:
+                view.add_(p.grad)
+            p.grad = None
 
     def move_to(self, row: torch.Tensor) -> None:
         """Sets the parameters to views into `row`."""

@@ -37,12 +37,13 @@ from gossipsim.spec import checked
 from gossipsim.spec.ranges import Momentum, PositiveInt, Probability
 from gossipsim.strategies import Strategy
 from gossipsim.tasks.task import Optimum, Task
-from gossipsim.trainers.buffers import stored_buffers
+from gossipsim.trainers.buffers import PREFIX, stored_buffers
 from gossipsim.trainers.checkpointing import Checkpointing
 from gossipsim.trainers.evaluation import Evaluator, OwnMetrics, State, consensus
 from gossipsim.trainers.merging import merge
 from gossipsim.trainers.metrics import Tensors
 from gossipsim.trainers.record_schedule import SNAPSHOTS, Snapshots, extra_fields, log_frequencies, snapshot
+from gossipsim.trainers.watching import BEST, OnMetric, Watch
 from gossipsim.world import Transport, World, check_device, chosen_device, give_back_memory, now
 from gossipsim.world.launcher import Emit
 
@@ -108,6 +109,12 @@ class SupervisedTrainer:
             statistics of the result are recomputed on training data.
         privacy: DP-SGD on every node: {"noise_multiplier": 1.0, "max_grad_norm": 1.0, "delta": 1e-5}. Only the
             first is required. Batches are Poisson samples of expected size `batch_size`. Evaluations add `epsilon`.
+        eval_batch_size: Samples per forward pass in evaluations. null: that of a held-out DataLoader; else `batch_size`
+            with `training_step` or `collate`; else 1000.
+        patience: Early stopping: the run completes after this number of evaluations without a better `watch` metric.
+        keep_best: Store the mean model of the best evaluation, for `model(best=True)`. null: if `patience` is set.
+        watch: The metric for `patience`, `keep_best` and ReduceLROnPlateau. null: `val_loss`, or `train_loss` without a
+            validation set; `val_accuracy` for a scheduler with the mode "max".
     """
 
     def __init__(
@@ -136,6 +143,10 @@ class SupervisedTrainer:
         initial: str | torch.nn.Module | None = None,
         merge: bool = False,
         privacy: dict[str, float] | None = None,
+        eval_batch_size: PositiveInt | None = None,
+        patience: PositiveInt | None = None,
+        keep_best: bool | None = None,
+        watch: str | None = None,
     ) -> None:
         if epochs is None and steps is None:
             raise ValueError("epochs or steps must be given")
@@ -143,8 +154,14 @@ class SupervisedTrainer:
             raise ValueError(f'precision must be "full" with dtype "{dtype}", got {precision!r}')
         if not isinstance(initial, str | torch.nn.Module | None):
             raise ValueError(f"initial must be the path of a file or a torch.nn.Module, got a {type(initial).__name__}")
-        if merge and until:
-            raise ValueError("merge needs a run of fixed length; remove until")
+        if merge and (until or patience):
+            raise ValueError(f"merge needs a run of fixed length; remove {'until' if until else 'patience'}")
+        if eval_samples is not None and (patience or keep_best):
+            raise ValueError(
+                "eval_samples makes the last evaluation incomparable for patience and keep_best; remove it"
+            )
+        self.eval_batch_size, self.patience, self.watch = eval_batch_size, patience, watch
+        self.keep_best = patience is not None if keep_best is None else keep_best
         check_device(device)
         augment = augment if Augmentation.of(augment).steps else None
         if checkpoint_every is not None:
@@ -221,6 +238,8 @@ class RunParts(Protocol):
     shards: list[torch.Tensor]
     test_shards: list[torch.Tensor] | None
     schedule_every: str
+    epoch_length: int
+    watched: str | None
 
     def recipe(self) -> Recipe: ...
     def tensors(self, device: torch.device, dtype: torch.dtype) -> tuple[Tensors, dict[str, Tensors]]: ...
@@ -262,16 +281,19 @@ class _Run:
             parts.test_shards,
             trainer.eval_samples,
             None if parts.byzantine is None else parts.byzantine.honest,
+            trainer.eval_batch_size,
         )
         self.mix = connect(self.nodes, parts.network, parts.links, parts.compressor, parts.byzantine)
         self._merge = partial(merge, self.nodes, self.mix, train[0], parts.shards)
-        self.epoch_length = trainer.epoch_length(sum(map(len, parts.shards)), world.nodes)
+        self.epoch_length = parts.epoch_length
         self.total = trainer.total(self.epoch_length)
         self.snapshots = trainer.snapshots(world.nodes, self.epoch_length)
         self.evaluator.watch_drift(self.mix, trainer.frequencies.get("drift"), self.total)
         self._log_periods = frozenset(trainer.frequencies.values())
         self._evaluation_period = trainer.evaluation_length(self.epoch_length) or 0  # 0: never on the way
         self._early_stopping = EarlyStopping(trainer.until, self.evaluator.modes)
+        self._watch = None if parts.watched is None else Watch(parts.watched, self.evaluator.modes)
+        self._recorded_engine = self.nodes.engine_choice
         self.recorded, self.diverged, self.start_loss = 0, False, math.inf
         self.origin: dict[str, int | None] | None = None
         self.evaluated_at = self.train_seconds = self.eval_seconds = 0.0
@@ -406,7 +428,7 @@ class _Run:
             self.start_loss = record["train_loss"]
         self.diverged = has_diverged(record["train_loss"], self.evaluator.batch_loss()[0], state, self.start_loss)
         stops = self.diverged and self.trainer.on_divergence == "stop"
-        logged, reached = self._logs(step), self._early_stopping.reached(record)
+        logged, reached = self._logs(step), self._follow_metric(record, state) or self._early_stopping.reached(record)
         if reached:
             self.total = step
         if self.snapshots and (last or stops or reached or self.snapshots.due(step)):
@@ -415,8 +437,8 @@ class _Run:
         self.evaluated_at = now(self.nodes.world.device)
         self.eval_seconds += self.evaluated_at - started
         timing: dict[str, Any] = {"step": step, "train_seconds": self.train_seconds, "eval_seconds": self.eval_seconds}
-        if step == 0:
-            timing["engine"] = self.nodes.engine_choice
+        if step == 0 or self.nodes.engine_choice != self._recorded_engine:
+            timing["engine"] = self._recorded_engine = self.nodes.engine_choice
             timing["device"] = str(self.nodes.world.device)
         self.recorder.write("timing", timing)
         if self.diverged:
@@ -425,6 +447,20 @@ class _Run:
             self._write_step(dict.fromkeys(self.trainer.frequencies, True), state)
         if stops:
             raise _Diverged
+
+    def _follow_metric(self, record: Mapping[str, Any], state: State) -> bool:
+        """Passes the watched metric to the schedulers, and keeps the best model. Returns whether to stop."""
+        watch = self._watch
+        value = math.nan if watch is None else watch.read(record)
+        if watch is None or not self.nodes.step:
+            return False
+        for scheduler in self.nodes.engine.schedulers:
+            if isinstance(scheduler, OnMetric):
+                scheduler.scheduler.step(value)
+        if watch.improves(self.nodes.step, value) and self.trainer.keep_best:
+            buffers = {f"{PREFIX}{name}": buffer for name, buffer in self.evaluator.mean_buffers().items()}
+            watch.model = {"params": state.mean.to("cpu", copy=True), **buffers}
+        return watch.stale == self.trainer.patience
 
     def _history_record(self, state: State, own: OwnMetrics) -> dict[str, Any]:
         epoch = self.nodes.step / self.epoch_length
@@ -472,6 +508,7 @@ class _Run:
             "diverged": self.origin,
             "start_loss": self.start_loss,
             "start": self._early_stopping.start,
+            **({} if self._watch is None else {"watch": self._watch.state_dict()}),
             "train_seconds": self.train_seconds + now(self.nodes.world.device) - self.evaluated_at,
             "eval_seconds": self.eval_seconds,
         }
@@ -482,6 +519,8 @@ class _Run:
         self.mix.load_state_dict(shared["mix"])
         if hasattr(self.parts.strategy, "load_state_dict"):
             self.parts.strategy.load_state_dict(shared["strategy"])
+        if self._watch is not None:
+            self._watch.load_state_dict(shared["watch"])
         if "frames" in shared:
             self.snapshots = Snapshots(*shared["frames"])
         else:
@@ -509,6 +548,8 @@ class _Run:
         for row in values:  # rows have gaps between them, so all at once would need a copy
             digest.update(np.ascontiguousarray(row, dtype=row.dtype.newbyteorder("<")).data)
         arrays: dict[str, Any] = {"params": values, **buffers}
+        if self._watch is not None:
+            arrays |= {f"{BEST}{name}": value[None].cpu().numpy() for name, value in self._watch.model.items()}
         with replacing(directory / "parameters.npz", durable=False) as file:
             np.savez(file, **arrays)
         summary = {
@@ -523,6 +564,8 @@ class _Run:
         }
         if self.origin is not None:
             summary["diverged"] = self.origin
+        if self._watch is not None:
+            summary["watch"] = {"metric": self._watch.metric, **self._watch.best}
         if evaluator.modes:
             summary["metric_modes"] = dict(evaluator.modes)
         model_takes = {"input_shape": nodes.task.input_shape, "num_classes": nodes.task.num_classes}

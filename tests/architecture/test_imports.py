@@ -44,7 +44,7 @@ TOP_DOWN = (
     ("network",),
     ("optim",),
     ("tasks",),
-    ("models",),
+    ("models", "objects"),
     ("data",),
     ("terminal", "progress"),
     ("results",),

@@ -49,11 +49,6 @@ class Slower(gs.strategies.LocalThenGossip):  # type: ignore[name-defined,misc]
         self.gamma = gamma
 
 
-@pytest.fixture(autouse=True)
-def _place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-
-
 def train(**changes: Any) -> gs.Results:
     """A run of two steps."""
     given = {"model": Net, "train": DATA, "nodes": 4, "steps": 2, "batch_size": 4, "name": "t"} | changes
@@ -189,7 +184,6 @@ def test_what_cannot_be_identified_trains_each_time() -> None:
     ("changes", "message"),
     [
         ({"seeds": 3}, r"seeds=3: use range\(3\) for the seeds 0 to 2, or \[3\]"),
-        ({"train": torch.utils.data.DataLoader(DATA, batch_size=5)}, r"train is a DataLoader; .* and batch_size=5"),
         ({"train": iter(DATA)}, r"train is a \w+, which has no length"),
         ({"topology": "rng"}, r"topology: 'gossipsim.network' has no 'rng' \(did you mean 'ring'\?\)"),
         (

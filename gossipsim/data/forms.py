@@ -1,0 +1,209 @@
+"""The forms in which users have their data, and their conversion to data sets.
+
+    arrays       (inputs, targets, ...) as tensors, numpy or sparse arrays, DataFrames or Series; or a dict of arrays
+    table        a DataFrame with a target column
+    fraction     a held-out share of the training set, such as 0.2
+    per node     :func:`per_node`, with any of these for each node
+
+Data sets and DataLoaders stay as they are. All sets are converted together: they must agree on the order of columns and
+on the numbers of classes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader, Dataset, IterableDataset, StackDataset, Subset, TensorDataset
+
+from gossipsim.data.sparse import SparseRows, dataset
+from gossipsim.spec import did_you_mean
+from gossipsim.streams import generator
+
+
+@dataclass(frozen=True)
+class PerNode:
+    """The data of each node, created by :func:`per_node`."""
+
+    data: tuple[Any, ...] | Callable[[int], Any]
+
+    def entries(self, nodes: int | None) -> Sequence[Any]:
+        """The data of the nodes 0, 1, ... Raises ValueError if it is for another number of nodes."""
+        if not isinstance(self.data, tuple):
+            return [self.data(node) for node in range(nodes or 1)]
+        if nodes not in (None, len(self.data)):
+            raise ValueError(f"has data for {len(self.data)} nodes, but the run has {nodes}")
+        return self.data
+
+
+def per_node(data: Iterable[Any] | Callable[[int], Any]) -> PerNode:
+    """Gives each node its own data, instead of a share of one data set.
+
+    Args:
+        data: The data of the nodes 0, 1, ..., or a function of the node's ID. Entries are anything that
+            :func:`gossipsim.train` accepts. A node's own DataLoader keeps its order and its batch size.
+
+    >>> per_node(lambda node: f"clinic_{node}.csv").entries(2)
+    ['clinic_0.csv', 'clinic_1.csv']
+    """
+    if callable(data):
+        return PerNode(data)
+    if isinstance(data, str | Mapping | Dataset | DataLoader) or not (entries := tuple(data)):
+        raise ValueError("per_node takes a list with the data of each node, or a function of the node's ID")
+    return PerNode(entries)
+
+
+def is_frame(data: Any) -> bool:
+    """Whether a value is a pandas DataFrame."""
+    return hasattr(data, "columns") and hasattr(data, "dtypes") and hasattr(data, "iloc")
+
+
+def is_arrays(data: Any) -> bool:
+    """Whether a value is (inputs, targets, ...), as opposed to a list of samples."""
+    fits = isinstance(data, tuple) or (isinstance(data, list) and len(data) == 2)
+    return fits and len(data) > 0 and hasattr(data[0], "shape") and not hasattr(data[0], "column_names")
+
+
+def to_datasets(sets: Mapping[str, Any], target: str | int | None) -> dict[str, Any]:
+    """Converts arrays and tables to data sets.
+
+    Args:
+        sets: The data by its name in messages, the training data first.
+        target: The target column of tables.
+
+    Raises:
+        ValueError: Names the set, and the column at fault.
+    """
+    sets = {name: _split_table(name, data, target) if is_frame(data) else data for name, data in sets.items()}
+    arrays = _number_classes(_align_columns({name: list(data) for name, data in sets.items() if is_arrays(data)}))
+    datasets: dict[str, Any] = {name: _dataset_of_arrays(name, columns) for name, columns in arrays.items()}
+    for name, data in sets.items():
+        if isinstance(data, Mapping) and data and all(hasattr(values, "__array__") for values in data.values()):
+            entries: dict[str, Any] = {key: _to_tensor(name, values) for key, values in data.items()}
+            datasets[name] = StackDataset(**entries)
+        elif name not in datasets:
+            _check_dataset(name, data)
+    return {name: datasets.get(name, data) for name, data in sets.items()}
+
+
+def split_rows(samples: int, shares: Mapping[str, float]) -> dict[str, Any]:
+    """Rows of the training set, ascending, and of held-out shares: the same ones for every seed."""
+    order, sets = torch.randperm(samples, generator=generator(0, None, "table split")).numpy(), {}
+    for role, share in shares.items():
+        count = max(1, round(share * samples)) if share else 0
+        sets[role], order = order[:count], order[count:]
+    if not len(order):
+        raise ValueError(f"test and val leave none of {samples} samples for training: hold out fewer")
+    return {"train": np.sort(order)} | sets
+
+
+def held_out_shares(held_out: Mapping[str, Any]) -> dict[str, float]:
+    """The held-out sets that are fractions of the training data."""
+    shares = {role: share for role, share in held_out.items() if isinstance(share, int | float)}
+    for role, share in shares.items():
+        if not 0 <= share < 1:
+            raise ValueError(f"{role} must be a share of the samples from 0 to 1, such as 0.2, or a file, got {share}")
+    if sum(shares.values()) >= 1:
+        raise ValueError(f"test and val are {' and '.join(map(str, shares.values()))} of the samples: nothing is left")
+    return shares
+
+
+def hold_out(data: Any, shares: Mapping[str, float]) -> dict[str, Any]:
+    """Splits a data set into "train" and the held-out shares."""
+    if isinstance(data, DataLoader):
+        raise ValueError(
+            f"{next(iter(shares))} cannot be a share of a DataLoader; split its data set with random_split"
+        )
+    return {role: Subset(data, rows.tolist()) for role, rows in split_rows(len(data), shares).items() if len(rows)}
+
+
+def _check_dataset(name: str, data: Any) -> None:
+    inner = data.dataset if isinstance(data, DataLoader) else data
+    if isinstance(inner, IterableDataset) or not (hasattr(inner, "__len__") or hasattr(inner, "tensors")):
+        raise ValueError(
+            f"{name} is a {type(inner).__name__}, which has no length or no samples by index; "
+            "use a list of the samples, a TensorDataset or (inputs, targets)"
+        )
+    first = data[0] if isinstance(data, list | tuple) and data else None
+    if isinstance(first, Dataset | DataLoader) or is_frame(first) or hasattr(first, "column_names"):
+        raise ValueError(f"{name} is a list of data sets; to give each node its own, use gossipsim.per_node([...])")
+
+
+def _split_table(name: str, table: Any, target: str | int | None) -> tuple[Any, Any]:
+    columns = list(table.columns)
+    if target not in columns:
+        near = did_you_mean(str(target), list(map(str, columns)))
+        table_name = "the table" if name == "train" else name
+        raise ValueError(f"target={target!r}: not a column of {table_name}{near}: {', '.join(map(str, columns[:10]))}")
+    features = table.drop(columns=[target])
+    numeric = {column: float for column, kind in features.dtypes.items() if kind.kind in "biuf"}
+    _check_complete(name, features)
+    return features.astype(numeric), table[target]
+
+
+def _align_columns(sets: dict[str, list[Any]]) -> dict[str, list[Any]]:
+    """Gives all DataFrames the columns of the first one, in its order."""
+    expected: dict[int, Any] = {}
+    for name, arrays in sets.items():
+        for position, frame in enumerate(arrays):
+            if is_frame(frame) and not (columns := expected.setdefault(position, frame.columns)).equals(frame.columns):
+                if missing := [str(column) for column in columns if column not in frame.columns]:
+                    raise ValueError(f"{name} lacks the columns {', '.join(missing)} of the training data")
+                arrays[position] = frame[list(columns)]
+    return sets
+
+
+def _number_classes(sets: dict[str, list[Any]]) -> dict[str, list[Any]]:
+    """Replaces targets that are strings by their position in alphabetical order over all sets."""
+    texts = {}
+    for name, arrays in sets.items():
+        if len(arrays) > 1 and not isinstance(arrays[-1], Tensor):
+            _check_complete(name, arrays[-1])
+            labels = np.asarray(arrays[-1])
+            if labels.size and isinstance(labels.flat[0], str):
+                texts[name] = labels.astype(str)
+    if texts and (numeric := [name for name in sets if name not in texts]):
+        raise ValueError(f"the targets of {next(iter(texts))} are strings, but those of {numeric[0]} are numbers")
+    classes = sorted({label for labels in texts.values() for label in np.unique(labels).tolist()})
+    for name, labels in texts.items():
+        sets[name][-1] = np.searchsorted(classes, labels)
+    return sets
+
+
+def _check_complete(name: str, values: Any) -> None:
+    """Rejects missing cells of a DataFrame or a Series."""
+    if hasattr(values, "isna") and hasattr(values, "iloc"):
+        counts = (values if is_frame(values) else values.to_frame()).isna().sum()
+        if missing := [f"{column} ({count})" for column, count in counts.items() if count]:
+            raise ValueError(f"{name} has missing cells in the columns {', '.join(missing)}; use dropna() or fillna()")
+
+
+def _dataset_of_arrays(name: str, arrays: Sequence[Any]) -> TensorDataset:
+    tensors = [_to_tensor(name, values) for values in arrays]
+    if len({tensor.shape[:1] for tensor in tensors}) > 1 or not tensors[0].dim():
+        shapes = " and ".join(str(tuple(tensor.shape)) for tensor in tensors)
+        raise ValueError(f"{name} has arrays of the shapes {shapes}; all need one row per sample")
+    return dataset(*tensors) if len(tensors) == 2 else TensorDataset(*tensors)
+
+
+def _to_tensor(name: str, values: Any) -> Tensor:
+    if isinstance(values, Tensor):
+        return values.detach() if values.requires_grad else values
+    if hasattr(values, "tocsr"):
+        return SparseRows(values.tocsr())
+    _check_complete(name, values)
+    if is_frame(values) and (texts := [str(key) for key, kind in values.dtypes.items() if kind.kind not in "biuf"]):
+        raise ValueError(f"{name}: the columns {', '.join(texts)} are not numeric; remove or encode them")
+    try:
+        array = np.asarray(values)
+        array = np.array(array.tolist()) if array.dtype == object else array  # columns of several types
+        return torch.from_numpy(np.array(array, array.dtype.newbyteorder("="), order="C"))
+    except (TypeError, ValueError) as error:
+        raise ValueError(
+            f"{name} has a {type(values).__name__} that is not an array of numbers; encode it, or pass a list of "
+            "samples with collate="
+        ) from error

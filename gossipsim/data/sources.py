@@ -1,0 +1,250 @@
+"""Data sets and DataLoaders as sources of batches: ``collate([dataset[i] for i in indices])``.
+
+A DataLoader is never iterated. Its data set, sampler, batch size and `collate_fn` are used in the node's process, with
+the node's random streams. The state of a node is thus its position, and checkpoints need nothing else.
+"""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import math
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils import data as torch_data
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, default_collate
+
+from gossipsim.data.batches import Batches
+from gossipsim.data.in_memory import fetch_samples, with_tensors
+from gossipsim.streams import seeded
+
+Collate = Callable[[list[Any]], Any]
+
+MAX_EMPTY_PASSES = 1000
+"""Consecutive passes of a sampler without a sample of a node, after which the run fails."""
+
+
+class Source:
+    """One data set or DataLoader.
+
+    Args:
+        collate: Replaces the default collation.
+        shared: Whether several nodes divide the samples. A DistributedSampler then covers all of them.
+
+    Attributes:
+        batch_size: That of the loader; None without a loader, or if its sampler defines the batches.
+        has_own_batches: Whether the sampler defines the batches, and not only the order.
+        is_plain: Whether batches are stacked samples.
+    """
+
+    def __init__(self, data: Any, collate: Collate | None = None, *, shared: bool = True) -> None:
+        self.loader: DataLoader[Any] | None = data if isinstance(data, DataLoader) else None
+        self.dataset: Any = data if self.loader is None else data.dataset
+        self._collate: Callable[[Any], Any] = collate or default_collate
+        self.batch_size: int | None = None
+        self.drop_last = self.has_own_batches = self._unbatched = False
+        self._sampler: Any = None
+        if self.loader is not None:
+            self._read_loader(self.loader, collate, shared)
+        self.is_plain = self._collate is default_collate and not (self._unbatched or self.has_own_batches)
+
+    def _read_loader(self, loader: DataLoader[Any], collate: Collate | None, shared: bool) -> None:
+        if collate is not None and loader.collate_fn not in (default_collate, collate):
+            raise ValueError("collate has no effect on a DataLoader with its own collate_fn; remove one of them")
+        self._collate, batches = collate or loader.collate_fn, loader.batch_sampler
+        self._unbatched = batches is None
+        if type(batches) is BatchSampler:
+            self._sampler, self.batch_size, self.drop_last = batches.sampler, batches.batch_size, batches.drop_last
+        elif batches is None and not isinstance(loader.sampler, BatchSampler):  # each sample is a batch
+            self._sampler, self.batch_size = loader.sampler, 1
+        else:
+            self._sampler, self.has_own_batches = loader.sampler if batches is None else batches, True
+        if shared and isinstance(sampler := self._sampler, DistributedSampler):
+            self._sampler = DistributedSampler(self.dataset, 1, 0, sampler.shuffle, sampler.seed)
+
+    def __len__(self) -> int:
+        return len(self.dataset)
+
+    @property
+    def has_fixed_batch_size(self) -> bool:
+        """Whether the loader cannot work with another batch size."""
+        return self._unbatched or self.has_own_batches
+
+    @cached_property
+    def _readable(self) -> Any:
+        """The data set; with tensors instead of lists if it is one of Hugging Face, and samples are stacked."""
+        return with_tensors(self.dataset) if self.is_plain else self.dataset
+
+    def samples(self, indices: Sequence[int]) -> Any:
+        """The samples at these indices."""
+        return fetch_samples(self._readable, indices)
+
+    def load(self, indices: list[int]) -> Any:
+        """The batch of the samples at these indices."""
+        if self._unbatched:
+            return self._collate(self.dataset[indices if self.has_own_batches else indices[0]])
+        return self._collate(self.samples(indices))
+
+    def passes(self, seed: int, node: int | None) -> Iterator[list[list[int]]]:
+        """The passes of a copy of the sampler: its own batches, or one list with all indices of the pass."""
+        original: Any = self._sampler if self.loader is not None else RandomSampler(self.dataset)
+        state = original, getattr(self.loader, "generator", None)
+        sampler, stream = copy.deepcopy(state, {id(self.dataset): self.dataset})
+        for epoch in itertools.count():
+            if hasattr(sampler, "set_epoch"):
+                sampler.set_epoch(epoch)
+            with seeded(seed, node, f"sampler, pass {epoch}"):
+                torch.empty((), dtype=torch.int64).random_(generator=stream)  # a DataLoader draws a seed first
+                batches = [list(map(int, batch)) for batch in (sampler if self.has_own_batches else [sampler])]
+            yield batches
+
+    @cached_property
+    def first_pass(self) -> list[list[int]]:
+        """One fixed pass, in the format of :meth:`passes`."""
+        return [list(range(len(self)))] if self.loader is None else next(self.passes(0, None))
+
+    @cached_property
+    def selected(self) -> Tensor:
+        """The indices that the sampler can draw, ascending. All, if it is unknown and they vary between passes."""
+        if type(self._sampler) is torch_data.WeightedRandomSampler:
+            return self._sampler.weights.nonzero().flatten()
+        if type(self._sampler) is RandomSampler:
+            return torch.arange(len(self._sampler.data_source))
+        if self.loader is not None:
+            drawn = {frozenset(itertools.chain(*batches)) for batches in itertools.islice(self.passes(0, None), 3)}
+            if len(drawn) == 1:
+                return torch.tensor(sorted(drawn.pop()), dtype=torch.int64)
+        return torch.arange(len(self))
+
+    @cached_property
+    def evaluated(self) -> Tensor:
+        """The indices that one pass over a held-out set covers."""
+        indices = list(itertools.chain(*self.first_pass))
+        dropped = len(indices) % self.batch_size if self.drop_last and self.batch_size else 0
+        return torch.tensor(indices[: len(indices) - dropped], dtype=torch.int64)
+
+    def batches_per_pass(self, batch_size: int | None, nodes: int) -> int:
+        """Steps in which some nodes make one pass together."""
+        if self.has_own_batches or batch_size is None:
+            return len(self.first_pass)
+        steps = len(self.first_pass[0]) / (nodes * batch_size)
+        return max(1, math.floor(steps)) if self.drop_last else math.ceil(steps)
+
+
+class Sources:
+    """Several sources, whose samples are numbered consecutively."""
+
+    def __init__(self, sources: Sequence[Source]) -> None:
+        self.sources = list(sources)
+        self.starts = [0, *itertools.accumulate(map(len, sources))]
+
+    def locate(self, index: int) -> tuple[Source, int]:
+        """The source of a sample, and the number of its first sample."""
+        position = bisect_right(self.starts, index) - 1
+        return self.sources[position], self.starts[position]
+
+    def load(self, index: Tensor) -> Any:
+        """The batch of some samples of one source."""
+        source, start = self.locate(int(index[0]))
+        return source.load((index - start).tolist())
+
+    def split(self, index: Tensor, requested: int | None, default: int | None) -> list[Tensor]:
+        """Splits samples into batches for an evaluation.
+
+        Args:
+            requested: The batch size, if the user has chosen one.
+            default: The batch size of sources without a loader. None: all samples.
+        """
+        batches: list[Tensor] = []
+        for source, start in zip(self.sources, self.starts, strict=False):
+            own = index[(index >= start) & (index < start + len(source))]
+            if len(own) and source.has_own_batches:
+                members = set((own - start).tolist())
+                groups = ([i + start for i in batch if i in members] for batch in source.first_pass)
+                batches += [torch.tensor(group) for group in groups if group]
+            elif len(own):
+                size = 1 if source.has_fixed_batch_size else requested or source.batch_size or default
+                batches += torch.split(own, size or len(own))
+        return batches
+
+
+class LoaderOrder:
+    """The data order of training data with DataLoaders.
+
+    Args:
+        shared: Whether the nodes divide one source, instead of having one each.
+    """
+
+    def __init__(self, sources: Sequence[Source], *, shared: bool) -> None:
+        self.sources, self.shared = Sources(sources), shared
+
+    def batch_size(self, source: Source, of_trainer: int | None) -> int | None:
+        """The batch size of a source. The trainer's applies unless a node has its own loader."""
+        own = source.has_fixed_batch_size or (source.loader is not None and not self.shared)
+        return source.batch_size if own else of_trainer
+
+    def epoch_length(self, batch_size: int | None, nodes: int) -> int:
+        """Steps per epoch: the mean number of batches in a pass of a node."""
+        sources, sharing = self.sources.sources, nodes if self.shared else 1
+        lengths = [source.batches_per_pass(self.batch_size(source, batch_size), sharing) for source in sources]
+        return math.ceil(sum(lengths) / len(lengths))
+
+    def __call__(self, shards: Sequence[Tensor], batch_size: int | None, seed: int, keys: Sequence[int]) -> Batches:
+        """The order of some nodes, with the arguments of :class:`Batches`."""
+        return LoaderBatches(self, shards, batch_size, seed, keys)
+
+
+class LoaderBatches(Batches):
+    """Each node follows the sampler, and skips the samples of other nodes. The last batch of a pass can be smaller.
+
+    `positions` counts batches.
+    """
+
+    def __init__(
+        self, order: LoaderOrder, shards: Sequence[Tensor], batch_size: int | None, seed: int, keys: Sequence[int]
+    ) -> None:
+        super().__init__(shards, batch_size, seed, keys)
+        self._loaders, self._batch_size = order, batch_size
+        self.go_to([0] * len(shards), [0] * len(shards))
+
+    def go_to(self, passes: Sequence[int], positions: Sequence[int]) -> None:
+        """Repeats the passes so far, since a sampler can have a state."""
+        super().go_to(passes, positions)
+        self._coming = [self._passes_of(k) for k in range(len(passes))]
+        self._current = [
+            next(itertools.islice(coming, begun - 1, None)) if begun else []
+            for coming, begun in zip(self._coming, passes, strict=True)
+        ]
+
+    def next(self, k: int) -> Tensor:
+        for _ in range(MAX_EMPTY_PASSES):
+            if (position := int(self.positions[k])) < len(self._current[k]):
+                self.positions[k] += 1
+                return self._current[k][position].clone()
+            self._current[k], self.positions[k] = next(self._coming[k]), 0
+            self.passes[k] += 1
+        raise ValueError(f"the sampler drew none of this node's samples in {MAX_EMPTY_PASSES} passes; use fewer nodes")
+
+    def smallest(self, k: int) -> int:
+        return min(map(len, next(self._passes_of(k))), default=0)
+
+    def _passes_of(self, k: int) -> Iterator[list[Tensor]]:
+        shard = self.shard(k)
+        source, start = self._loaders.sources.locate(int(shard[0]))
+        size = self._loaders.batch_size(source, self._batch_size)
+        skipped = np.zeros(len(source), dtype=bool)
+        skipped[source.selected.numpy()], skipped[shard.numpy() - start] = True, False
+        for drawn in source.passes(self._seed, self._keys[k]):
+            arrays = (np.array(batch, dtype=np.int64) for batch in drawn)
+            batches = [torch.from_numpy(own + start) for batch in arrays if len(own := batch[~skipped[batch]])]
+            if batches and size is not None:
+                batches = list(torch.split(batches[0], size))
+                if source.drop_last and len(batches[-1]) < size and len(batches) > 1:
+                    batches.pop()
+            yield batches

@@ -1,0 +1,174 @@
+"""Optimizers and schedulers that the user has already created, as factories for each node.
+
+An optimizer of the model that the nodes copy is copied with it: parameter subsets, groups, state and hooks survive.
+An optimizer of another model only provides its settings, and is rejected if it has more than that.
+"""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils._pytree import tree_map_only
+
+from gossipsim.objects.replicas import copy_for, counterparts
+from gossipsim.spec.identity import identify
+
+_REMEDY = "pass the module that it was created for, or a function: optimizer=lambda model: ..."
+
+_NOT_SETTINGS = {"state", "defaults", "param_groups", "_opt_called", "_warned_capturable_if_run_uncaptured"}
+_OF_SCHEDULERS = {"initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum"}
+
+
+def optimizer_factory(original: Optimizer) -> Callable[..., Any]:
+    """A stand-in for an optimizer class, whose `for_model(model, **settings)` gives the optimizer of a node."""
+
+    def for_model(model: nn.Module, **settings: Any) -> Optimizer:
+        copies = counterparts(model)
+        if any(id(p) in copies for p in parameters_of(original)):
+            optimizer = copy_for(original, model)
+            _move_state(optimizer)
+        else:
+            optimizer = _recreate(original, model)
+        _override(optimizer, settings)
+        return optimizer
+
+    def factory(params: Any, **settings: Any) -> Optimizer:
+        raise TypeError("this optimizer is created from a model")
+
+    vars(factory).update(for_model=for_model, is_copied=True)
+    return factory
+
+
+def scheduler_factory(original: Any) -> Callable[..., Any]:
+    """A stand-in for a scheduler class, whose `for_model(model, optimizer)` gives the scheduler of a node."""
+
+    def for_model(model: nn.Module, optimizer: Optimizer) -> Any:
+        for group, old in zip(optimizer.param_groups, original.optimizer.param_groups, strict=True):
+            group.update(tree_map_only(Tensor, torch.clone, {key: old[key] for key in old if key != "params"}))
+        if "step" not in vars(optimizer) and "step" in vars(original.optimizer):  # torch's scheduler has wrapped it
+            vars(optimizer)["step"] = copy_for(original.optimizer.step, model, {id(original.optimizer): optimizer})
+        return copy_for(original, model, {id(original.optimizer): optimizer})
+
+    def factory(optimizer: Optimizer) -> Any:
+        raise TypeError("this scheduler is copied with its model")
+
+    vars(factory).update(for_model=for_model, is_copied=True)
+    return factory
+
+
+def parameters_of(optimizer: Optimizer) -> list[Tensor]:
+    """The parameters of all groups."""
+    return [p for group in optimizer.param_groups for p in group["params"]]
+
+
+def constructor_arguments(optimizer: Optimizer) -> dict[str, Any]:
+    """The arguments that differ from the defaults of its class, as far as an optimizer keeps them.
+
+    >>> constructor_arguments(torch.optim.SGD([torch.zeros(1)], lr=0.1))
+    {'lr': 0.1}
+    """
+    values = dict(optimizer.defaults)
+    if len(optimizer.param_groups) == 1 and "initial_lr" not in optimizer.param_groups[0]:
+        values |= optimizer.param_groups[0]
+    values |= {name.lstrip("_"): value for name, value in vars(optimizer).items() if name.lstrip("_") not in values}
+    named = dict(list(inspect.signature(type(optimizer)).parameters.items())[1:])
+    differing = (name for name in values if name in named and not _equal(values[name], named[name].default))
+    forwards = any(parameter.kind is parameter.VAR_KEYWORD for parameter in named.values())
+    return (dict(optimizer.defaults) if forwards else {}) | {name: values[name] for name in differing}
+
+
+def describe_optimizer(optimizer: Optimizer) -> str:
+    """The display name: class and settings, with the learning rate of each group if they differ."""
+    settings = constructor_arguments(optimizer)
+    rates = dict.fromkeys(str(group.get("initial_lr", group.get("lr"))) for group in optimizer.param_groups)
+    settings |= {"lr": "/".join(rates)} if len(rates) > 1 else {}
+    shown = [f"{name}={value}" for name, value in settings.items() if isinstance(value, int | float | str | tuple)]
+    return f"{type(optimizer).__name__}({', '.join(shown)})" if shown else type(optimizer).__name__
+
+
+def equals_its_settings(optimizer: Optimizer, model: nn.Module | None) -> bool:
+    """Whether its class with :func:`constructor_arguments`, for all parameters of a model, can take its place.
+
+    For an unknown model, that is certain only if its parameters are placeholders.
+    """
+    if model is None:
+        return not any(p.requires_grad for p in parameters_of(optimizer)) and _has_only_settings(optimizer)
+    own, trained = parameters_of(optimizer), [id(p) for p in model.parameters() if p.requires_grad]
+    if not set(trained) & set(map(id, own)):
+        return _has_only_settings(optimizer) and not _is_for_a_part(optimizer, model)
+    unused = not optimizer.state and "initial_lr" not in optimizer.param_groups[0]
+    return unused and [id(p) for p in own if p.requires_grad] == trained and _has_only_settings(optimizer)
+
+
+def _recreate(original: Optimizer, model: nn.Module) -> Optimizer:
+    """An optimizer with the same settings for another model."""
+    kind: Any = type(original)
+    if not _has_only_settings(original):
+        raise ValueError(
+            f"{kind.__name__} has the parameters of another model, and parameter groups, hooks or attributes that "
+            f"cannot be transferred; {_REMEDY}"
+        )
+    if _is_for_a_part(original, model):
+        raise ValueError(f"{kind.__name__} has only some parameters of another model; {_REMEDY}")
+    settings = constructor_arguments(original)
+    optimizer: Optimizer = (
+        kind.for_model(model, **settings) if hasattr(kind, "for_model") else kind(model.parameters(), **settings)
+    )
+    return optimizer
+
+
+def _is_for_a_part(optimizer: Optimizer, model: nn.Module) -> bool:
+    """Whether the shapes of its parameters are those of some layers of a model. A lone zero is a placeholder."""
+    own = [p for p in parameters_of(optimizer) if p.requires_grad]
+    if any(map(nn.parameter.is_lazy, (*own, *model.parameters()))) or all(p.numel() == 1 and not p for p in own):
+        return False
+    return Counter(p.shape for p in own) < Counter(p.shape for p in model.parameters() if p.requires_grad)
+
+
+def _has_only_settings(optimizer: Optimizer) -> bool:
+    """Whether its constructor gives an equal optimizer, apart from the state and the effects of a scheduler."""
+    try:
+        rebuilt = type(optimizer)(copy.deepcopy(parameters_of(optimizer)), **constructor_arguments(optimizer))
+    except Exception:  # the constructor needs more than the optimizer keeps
+        return False
+    scheduled = "initial_lr" in optimizer.param_groups[0]
+    ignored = {"params", "param_names", *(_OF_SCHEDULERS | {"lr", "momentum", "betas"} if scheduled else ())}
+
+    def settings(of: Optimizer) -> list[Any]:
+        attributes = {name: value for name, value in vars(of).items() if name not in _NOT_SETTINGS}
+        if hasattr(of.step, "_wrapped_by_lr_sched") and getattr(of.step, "__wrapped__", None) is type(of).step:
+            del attributes["step"]
+        groups = [{name: group[name] for name in group if name not in ignored} for group in of.param_groups]
+        return [sorted(attributes.items()), groups]
+
+    return identify(settings(rebuilt)) == identify(settings(optimizer))
+
+
+def _equal(value: Any, default: Any) -> bool:
+    return not isinstance(value, Tensor) and (value == default) is True
+
+
+def _move_state(optimizer: Optimizer) -> None:
+    """Gives the state the dtype and the device of its parameter. Step counters stay as they are."""
+    for p in parameters_of(optimizer):
+        for name, value in optimizer.state.get(p, {}).items():
+            if isinstance(value, Tensor) and name != "step" and value.shape == p.shape:
+                optimizer.state[p][name] = value.to(p.device, p.dtype if value.is_floating_point() else value.dtype)
+
+
+def _override(optimizer: Optimizer, settings: dict[str, Any]) -> None:
+    """Changes settings such as `lr` in all groups."""
+    for name, value in settings.items():
+        values = {str(group[name]) for group in optimizer.param_groups if name in group}
+        if len(values) != 1:
+            problem = "differs between the parameter groups" if values else "is not a setting"
+            raise ValueError(f"{name} {problem} of {type(optimizer).__name__}; set it when you create the optimizer")
+        for group in optimizer.param_groups:
+            group.update({key: value for key in (name, f"initial_{name}") if key in group})

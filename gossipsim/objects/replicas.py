@@ -1,0 +1,261 @@
+"""Copies a model together with the objects that refer to it.
+
+`copy.deepcopy` is not enough. It drops hooks of tensors and most attributes of optimizers, and a copied hook or loss
+would still refer to the original model through its closure and globals. A :class:`Replica` remembers which object
+corresponds to which, so an optimizer, a scheduler and a loss can follow their model later.
+
+Objects that do not refer to the model, such as a teacher or a list for logging, are shared by all copies.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+import types
+import weakref
+from collections import defaultdict
+from collections.abc import Container, Iterable, Mapping
+from typing import Any, TypeVar
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from gossipsim.spec.identity import closure_of, is_library_code, loaded_globals
+
+T = TypeVar("T")
+Memo = dict[int, Any]
+"""Address of an object -> its copy, as for `copy.deepcopy`."""
+
+ATTRIBUTE = "_replica"
+"""The attribute of a copied model that holds its :class:`Replica`."""
+
+MAX_ENTRIES = 10_000
+"""Larger lists and dicts are data, and are not searched for references to the model."""
+
+_ATOMS = (str, bytes, int, float, complex, type, types.NoneType, types.ModuleType, types.BuiltinFunctionType)
+_TENSOR_HOOKS = {
+    "_backward_hooks": "register_hook",
+    "_post_accumulate_grad_hooks": "register_post_accumulate_grad_hook",
+}
+
+
+class Replica:
+    """The pairs (original, copy) of one copied model.
+
+    The copy of the root module is left out: a reference cycle would keep large models in memory.
+    """
+
+    def __init__(self, original: nn.Module, pairs: Iterable[tuple[Any, Any]]) -> None:
+        self.original = original
+        self.pairs = [pair for pair in pairs if pair[0] is not original]
+
+    def __deepcopy__(self, memo: Memo) -> Replica:
+        """The pairs for a deep copy of the model, whose other attributes have been copied before this one."""
+        return Replica(self.original, ((old, memo[id(new)]) for old, new in self.pairs if id(new) in memo))
+
+
+def replicate(model: nn.Module) -> nn.Module:
+    """A copy of a model whose hooks refer to the copy.
+
+    >>> model = nn.Linear(2, 1)
+    >>> other = replicate(model)
+    >>> rebind(lambda original=model: original.weight, other)() is other.weight
+    True
+    """
+    replica, pairs = _copy(model, {}, owned=True)
+    vars(replica)[ATTRIBUTE] = Replica(model, pairs)
+    return replica
+
+
+def copy_for(value: T, model: nn.Module, known: Mapping[int, Any] | None = None) -> T:
+    """A copy of an optimizer or a scheduler, with its state, that refers to `model` instead of its original.
+
+    Args:
+        known: Further copies by the address of their originals.
+    """
+    result, pairs = _copy(value, counterparts(model) | dict(known or {}), owned=True)
+    if (replica := vars(model).get(ATTRIBUTE)) is not None:
+        replica.pairs += pairs
+    return result
+
+
+def rebind(function: T, model: nn.Module) -> T:
+    """A function or callable that refers to `model` instead of its original; itself if it does not refer to that."""
+    memo = counterparts(model)
+    return _copy(function, memo, owned=False)[0] if memo else function
+
+
+def counterparts(model: nn.Module) -> Memo:
+    """The parts of a model by the address of their originals; empty if it is not a copy."""
+    memo: Memo = {}
+    for module in model.modules():  # wrappers such as LoRA contain a copy
+        if (replica := vars(module).get(ATTRIBUTE)) is not None:
+            memo |= {id(old): new for old, new in replica.pairs} | {id(replica.original): module}
+            buffers = dict(module.named_buffers())  # a change of dtype or device replaces them
+            memo |= {id(old): buffers[name] for name, old in replica.original.named_buffers() if name in buffers}
+    return memo
+
+
+def forget_original(model: nn.Module) -> None:
+    """Removes the references of a copy to its original."""
+    for module in model.modules():
+        vars(module).pop(ATTRIBUTE, None)
+
+
+def reachable(value: Any) -> Mapping[int, Any]:
+    """The objects that a value refers to, at any depth, by address."""
+    return _References(value, ()).objects
+
+
+class _References:
+    """The graph of the objects that a value refers to, up to those at the addresses `ends`."""
+
+    def __init__(self, root: Any, ends: Container[int]) -> None:
+        self.objects: Memo = {id(root): root}
+        self._children: dict[int, list[int]] = defaultdict(list)
+        self._parents: dict[int, list[int]] = defaultdict(list)
+        waiting = [root]
+        while waiting:
+            parent = waiting.pop()
+            for child in () if id(parent) in ends else _referents(parent):
+                if isinstance(child, _ATOMS):
+                    continue
+                self._parents[id(child)].append(id(parent))
+                if not isinstance(parent, types.FunctionType | weakref.ref):
+                    self._children[id(parent)].append(id(child))
+                if id(child) not in self.objects:
+                    self.objects[id(child)] = child
+                    waiting.append(child)
+
+    def state_of(self, root: Any) -> set[int]:
+        """The mutable objects that a deep copy of `root` contains."""
+        immutable = types.FunctionType, weakref.ref, tuple
+        return {key for key in _closure([id(root)], self._children) if not isinstance(self.objects[key], immutable)}
+
+    def leading_to(self, addresses: Iterable[int]) -> set[int]:
+        """These objects, and all that refer to one of them."""
+        return _closure(addresses, self._parents)
+
+
+def _closure(start: Iterable[int], edges: Mapping[int, list[int]]) -> set[int]:
+    reached = set(start)
+    waiting = list(reached)
+    while waiting:
+        new = set(edges.get(waiting.pop(), ())) - reached
+        reached |= new
+        waiting += new
+    return reached
+
+
+def _referents(value: Any) -> list[Any]:
+    """The objects that a value refers to directly."""
+    direct = [] if isinstance(value, (Replica, *_ATOMS)) else list(getattr(value, "__dict__", {}).values())
+    if isinstance(value, dict | list | tuple | set | frozenset) and len(value) <= MAX_ENTRIES:
+        direct += [*value, *value.values()] if isinstance(value, dict) else value
+    elif isinstance(value, types.FunctionType):
+        direct += [*closure_of(value).values(), *_own_globals(value).values(), value.__defaults__, value.__kwdefaults__]
+    elif isinstance(value, types.MethodType):
+        direct = [value.__func__, value.__self__]
+    elif isinstance(value, functools.partial):
+        direct += [value.func, value.args, value.keywords]
+    elif isinstance(value, weakref.ref):
+        direct.append(value())
+    elif isinstance(value, Tensor):
+        direct += [getattr(value, name, None) for name in _TENSOR_HOOKS]
+    return direct
+
+
+def _own_globals(function: types.FunctionType) -> dict[str, Any]:
+    return {} if is_library_code(function.__code__.co_filename) else loaded_globals(function)
+
+
+def _copy(root: T, known: Memo, *, owned: bool) -> tuple[T, list[tuple[Any, Any]]]:
+    """Copies the objects below `root` that refer to `known` ones. Returns the result, and the new pairs.
+
+    Args:
+        owned: Whether to copy the whole state of `root`, too.
+    """
+    graph = _References(root, known)
+    anchors = (graph.objects.keys() & known.keys()) | (graph.state_of(root) if owned else set())
+    affected = graph.leading_to(anchors) - known.keys()
+    originals = [value for key, value in graph.objects.items() if key in affected]
+    memo = {key: value for key, value in graph.objects.items() if key not in affected} | known
+    shells = _create_shells(originals, memo)
+    result = copy.deepcopy(root, memo)
+    for value in shells:
+        vars(memo[id(value)]).update(copy.deepcopy(dict(vars(value)), memo))
+        if isinstance(value, types.FunctionType):
+            _fill_function(value, memo)
+    copied = [(value, memo[id(value)]) for value in originals if memo.get(id(value), value) is not value]
+    for old, new in copied:
+        if isinstance(old, Tensor):
+            _copy_hooks(old, new, memo)
+    return result, copied
+
+
+def _create_shells(originals: list[Any], memo: Memo) -> list[Any]:
+    """Enters the objects that `copy.deepcopy` would not copy correctly. Returns those whose copies are still empty."""
+    functions = [value for value in originals if isinstance(value, types.FunctionType)]
+    for function in functions:
+        memo[id(function)] = _empty_function(function, memo)
+    methods = [value for value in originals if isinstance(value, types.MethodType) and value.__func__ in functions]
+    references = [value for value in originals if isinstance(value, weakref.ref)]
+    owners = [*(method.__self__ for method in methods), *(reference() for reference in references)]
+    shells: list[Any] = [*functions]
+    for value in (*(value for value in originals if isinstance(value, Optimizer)), *owners):
+        if isinstance(value, Optimizer | nn.Module) and id(value) not in memo:
+            memo[id(value)] = object.__new__(type(value))
+            shells.append(value)
+    for value in originals:
+        if isinstance(value, Tensor) and not value.is_leaf:  # left by pruning, or by the last forward pass
+            memo[id(value)] = value.detach().clone()
+    for reference in references:
+        memo[id(reference)] = weakref.ref(copy.deepcopy(reference(), memo))
+    for method in methods:
+        memo[id(method)] = types.MethodType(memo[id(method.__func__)], copy.deepcopy(method.__self__, memo))
+    return shells
+
+
+class _Scope(dict[str, Any]):
+    """The global variables of a copied function: its own ones, and the current values of all others."""
+
+    def __init__(self, original: dict[str, Any]) -> None:
+        super().__init__({name: value for name, value in original.items() if name.startswith("__")})
+        self._original = original
+
+    def __missing__(self, name: str) -> Any:
+        return self._original[name]
+
+
+def _is_copied(value: Any, memo: Memo) -> bool:
+    return not isinstance(value, _ATOMS) and memo.get(id(value)) is not value
+
+
+def _empty_function(function: types.FunctionType, memo: Memo) -> types.FunctionType:
+    """A function with the same code. It has its own variables for copied objects, and shares the others."""
+    variables = zip(function.__closure__ or (), closure_of(function).values(), strict=True)
+    cells = tuple(types.CellType() if _is_copied(value, memo) else cell for cell, value in variables)
+    scope = function.__globals__
+    if any(_is_copied(value, memo) for value in _own_globals(function).values()):
+        scope = _Scope(scope)
+    return types.FunctionType(function.__code__, scope, function.__name__, None, cells or None)
+
+
+def _fill_function(function: types.FunctionType, memo: Memo) -> None:
+    new = memo[id(function)]
+    new.__defaults__, new.__kwdefaults__ = copy.deepcopy((function.__defaults__, function.__kwdefaults__), memo)
+    for cell, value in zip(new.__closure__ or (), closure_of(function).values(), strict=True):
+        if _is_copied(value, memo):
+            cell.cell_contents = copy.deepcopy(value, memo)
+    for name, value in _own_globals(function).items():
+        if _is_copied(value, memo):
+            new.__globals__[name] = copy.deepcopy(value, memo)
+
+
+def _copy_hooks(old: Tensor, new: Tensor, memo: Memo) -> None:
+    """Copies the hooks of a tensor, and the attributes of a parameter."""
+    if isinstance(old, nn.Parameter):
+        vars(new).update(copy.deepcopy(dict(vars(old)), memo))
+    for attribute, register in _TENSOR_HOOKS.items() if new.requires_grad else ():
+        for hook in (getattr(old, attribute, None) or {}).values():
+            getattr(new, register)(copy.deepcopy(hook, memo))

@@ -1,0 +1,117 @@
+"""`gossipsim.train` equals a plain PyTorch loop for generated combinations of objects, or refuses them.
+
+`python -m tests.differential.test_differential 0 2000` counts the outcomes of a range of seeds.
+"""
+
+import contextlib
+import io
+import sys
+import tempfile
+import warnings
+from collections import Counter
+from functools import partial
+
+import networkx as nx
+import numpy as np
+import pytest
+import torch
+
+import gossipsim as gs
+from tests.differential import plain_loop, scripts
+
+EPOCHS = 4
+MIXING = {1: [[1.0]], 3: [[0.7, 0.3, 0.0], [0.3, 0.5, 0.2], [0.0, 0.2, 0.8]]}
+TOLERANCE = {torch.float32: 1e-4, torch.float64: 1e-10}
+
+
+def data_arguments(choice, script):
+    part = partial(script.loader, kind=choice.loader) if choice.loader else script.container
+    arguments = {"val": script.container(choice.nodes, choice.nodes + 1), "collate": script.collate}
+    if not choice.loader:
+        arguments["batch_size"] = scripts.SHARD if choice.seed % 3 else None
+    if choice.per_node:
+        return arguments | {"train": gs.per_node([part(k, k + 1) for k in range(choice.nodes)])}
+    shards = torch.arange(choice.nodes * scripts.SHARD).view(choice.nodes, -1).tolist()
+    return arguments | {"train": part(0, choice.nodes), "partition": shards}
+
+
+def object_arguments(choice, script):
+    if choice.form == "objects":
+        return {"model": script.model, "optimizer": script.optimizer, "schedule": script.scheduler}
+    model, schedule = partial(scripts.build_model, choice.model, choice.dtype), scripts.SCHEDULERS[choice.scheduler][0]
+    plain = scripts.PLAIN_OPTIMIZERS.get(choice.optimizer)
+    arguments = {"model": model, "optimizer": plain, "schedule": schedule}
+    if choice.form == "functions":
+        arguments = {
+            "model": lambda: model(),  # noqa: PLW0108
+            "optimizer": plain and (lambda parameters: plain(parameters)),  # noqa: PLW0108
+            "schedule": schedule and (lambda opt: schedule(opt)),  # noqa: PLW0108
+        }
+    arguments["optimizer"] = arguments["optimizer"] or scripts.MODEL_OPTIMIZERS[choice.optimizer]
+    return arguments | ({"model": script.model} if choice.loss == "penalty" else {})
+
+
+def loss_arguments(choice, script):
+    step = script.step
+    if choice.loss.startswith("step"):
+        return {"training_step": (lambda model, batch: step(model, batch)["loss"]) if choice.loss == "step" else step}
+    return {} if choice.loss in ("default", "regression") else {"loss": script.loss}
+
+
+def compare(choice):
+    """Returns the engine. Raises AssertionError if the results differ, and ConfigError if the call is refused."""
+    script, mixing = scripts.Script(choice), MIXING[choice.nodes]
+    (run,) = gs.train(
+        **data_arguments(choice, script) | object_arguments(choice, script) | loss_arguments(choice, script),
+        schedule_every="step" if script.schedule_every == "step" else None,
+        topology=nx.path_graph(choice.nodes),
+        mixing=np.array(mixing),
+        epochs=EPOCHS,
+        name="differential",
+        overrides={"trainer.params.engine": choice.engine},
+    ).runs
+    assert run.status == "complete", run.error
+    models, mean, history = plain_loop.train(partial(scripts.Script, choice), mixing, EPOCHS)
+    close = partial(torch.testing.assert_close, atol=TOLERANCE[choice.dtype], rtol=TOLERANCE[choice.dtype])
+    for node, model in [*enumerate(models), (None, mean)]:
+        close(run.model(node).state_dict(), model.state_dict())
+    for record, expected in zip(run.history[1:], history, strict=True):
+        close({name: record[name] for name in record if name == "train_loss" or name.startswith("val_")}, expected)
+    untouched = scripts.Script(choice)
+    close([script.model.state_dict(), script.x], [untouched.model.state_dict(), untouched.x], atol=0, rtol=0)
+    return run.timing[0]["engine"].partition(":")[0]
+
+
+@pytest.mark.sampled(24)
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("seed", range(200))
+def test_train_equals_plain_pytorch(seed, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    choice = scripts.choose(seed)
+    try:
+        compare(choice)
+    except gs.ConfigError as error:
+        if f'"{choice.engine}" does not support this run' not in str(error):
+            raise
+        choice.engine = "auto"
+        compare(choice)
+
+
+def count_outcomes(seeds):
+    outcomes = Counter()
+    for choice in map(scripts.choose, seeds):
+        try:
+            with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):  # noqa: SIM117
+                with contextlib.redirect_stdout(io.StringIO()):
+                    outcomes[f"equal ({compare(choice)})"] += 1
+        except Exception as error:
+            outcome = "refused" if isinstance(error, gs.ConfigError) else "different"
+            outcomes[outcome] += 1
+            print(outcome, *vars(choice).values(), repr(error)[:400], sep=" | ")
+    return dict(outcomes)
+
+
+if __name__ == "__main__":
+    warnings.simplefilter("ignore")
+    torch.set_num_threads(1)
+    print(count_outcomes(range(*map(int, sys.argv[1:]))))
