@@ -10,9 +10,9 @@ import csv
 import io
 import json
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import networkx as nx
@@ -32,15 +32,20 @@ _NUMBERED = (("0", "1"), ("1", "2"))
 _MOST_HEADINGS = 5
 _BEGINNING = 1 << 20  # bytes
 _ATTRIBUTES = r"\{[^{}\n]*\}[ \t]*$"  # what networkx.write_edgelist adds
+_WEIGHT_ATTRIBUTE = r"'weight': ([^,}]+)"
 
 
 @dataclass(frozen=True)
 class Edges:
-    """The contents of a file: `nodes` in order, `pairs` of their names, and `notes` about what was ignored."""
+    """The contents of a file: `nodes` in order, `pairs` of their names, and `notes` about what was ignored.
+
+    `hint` is another way to read the first line, for errors about the size or the components of the graph.
+    """
 
     nodes: list[str]
     pairs: list[tuple[str, str]]
     notes: list[str]
+    hint: str = ""
 
 
 @dataclass(frozen=True)
@@ -113,16 +118,24 @@ def read_edges(path: str, most: int | None = None) -> Edges:
     if kind := format_of(content):
         if most is not None:
             raise FileError(f"{path}: cannot read only the beginning of a file in the format {kind}")
-        return Edges(*read_graph(path, content, kind), [])
+        return read_graph(path, content, kind)
     try:
         text = text_of(content)
     except ValueError as error:
         raise FileError(f"{path}: {error}") from None
+    return _read_edge_list(path, text)
+
+
+def _read_edge_list(path: str, text: str) -> Edges:
     cells = _Cells.of(path, text)
     columns = _columns(cells)
     found = [_ends(cells, row, columns) for row in range(columns.start, len(cells.rows))]
+    notes = _unused(cells, columns) or _note_weights(re.findall(_WEIGHT_ATTRIBUTE, text))
+    if _starts_with_node_count(found):
+        notes.append(f"line {cells.lines[columns.start]} is read as the number of nodes; if it is a node, move it down")
+        found, columns = found[1:], replace(columns, start=columns.start + 1)
+    hint = _suggest_header(cells.lines[columns.start], found) if found else ""
     known = {name: _as_number(name) for ends in found for name in ends}
-    notes = _unused(cells, columns)
     words = [name for name, number in known.items() if number is None]
     if len(words) < len(known) and all(is_missing(name) or " " in name for name in words):
         for row, ends in enumerate(found, columns.start):
@@ -134,7 +147,29 @@ def read_edges(path: str, most: int | None = None) -> Edges:
         nodes = list(known)
         if len(words) < len(known):
             notes.append(f"nodes are numbered in order of appearance, since {words[0]!r} is not a number")
-    return Edges(nodes, [(ends[0], ends[1]) for ends in found if len(ends) == 2], notes)
+    return Edges(nodes, [(ends[0], ends[1]) for ends in found if len(ends) == 2], notes, hint)
+
+
+def _starts_with_node_count(rows: Sequence[Sequence[str]]) -> bool:
+    """Whether the first row is the number of nodes in the other rows, and does not begin a list of nodes."""
+    if len(rows) < 2 or len(rows[0]) != 1 or len(rows[1]) != 2:
+        return False
+    nodes = {_as_number(name) or name for row in rows[1:] for name in row}
+    return _as_number(rows[0][0]) == str(len(nodes)) and str(len(nodes)) not in nodes
+
+
+def _suggest_header(line: int, rows: Sequence[Sequence[str]]) -> str:
+    """A hint if the first row may be a header: its names appear nowhere else, or it counts the nodes and edges."""
+    first, nodes = rows[0], {name for row in rows[1:] for name in row}
+    if nodes and (nodes.isdisjoint(first) or list(first) == [str(len(nodes)), str(len(rows) - 1)]):
+        return f"if the first line ({' '.join(first)!r}, line {line}) is a header, remove it or begin it with #"
+    return ""
+
+
+def format_header_hint(topology: Any) -> str:
+    """The :attr:`Edges.hint` of a graph from a file, to be appended to an error."""
+    hint = topology.graph.get("header_hint") if isinstance(topology, nx.Graph) else None
+    return f"; {hint}" if hint else ""
 
 
 def _as_number(name: str) -> str | None:
@@ -199,7 +234,9 @@ def _headings(rows: Sequence[Sequence[str]]) -> int:
         named = any(word in words for word in _SENDERS) and any(word in words for word in _RECEIVERS)
         if named and not any(cell in found for other in below for cell in other if cell):
             return row + 1
-        if len(found) == 2 and _is_pair(words) and not any(cell in other for other in below for cell in found):
+        is_edge = row > 0 and _only(found, numbers=True) and _only(rows[0], numbers=True)  # below nodes or their count
+        is_pair = len(found) == 2 and _is_pair(words) and not is_edge
+        if is_pair and not any(cell in other for other in below for cell in found):
             return row + 1
         if below and not found[0] and len(found) > 2 and counts_from([other[0] for other in below]) is not None:
             return row + 1  # pandas' index column
@@ -235,8 +272,11 @@ def _has_weights(edges: Sequence[Sequence[str]]) -> bool:
 def _unused(cells: _Cells, columns: _Columns) -> list[str]:
     if columns.weight is None:
         return []
-    weights = {row[columns.weight] for row in cells.rows[columns.start :] if len(row) > columns.weight}
-    if len(weights) < 2:
+    return _note_weights(row[columns.weight] for row in cells.rows[columns.start :] if len(row) > columns.weight)
+
+
+def _note_weights(weights: Iterable[str]) -> list[str]:
+    if len(set(weights)) < 2:
         return []
     return ["the weights in the file are ignored; set network.weights, for example to gossipsim.network.FromFile"]
 
@@ -276,7 +316,7 @@ def format_of(content: bytes) -> str | None:
     return next(found, "METIS" if len(content) > 3 and _is_metis(content) else None)
 
 
-def read_graph(path: str, content: bytes, kind: str) -> tuple[list[str], list[tuple[str, str]]]:
+def read_graph(path: str, content: bytes, kind: str) -> Edges:
     """The nodes of a graph, integers in ascending order, and its edges, in both directions if it is undirected.
 
     Raises:
@@ -291,7 +331,14 @@ def read_graph(path: str, content: bytes, kind: str) -> tuple[list[str], list[tu
     nodes = list(map(str, graph))
     if all(map(str.isdecimal, nodes)):
         nodes.sort(key=int)
-    return nodes, [(str(one), str(other)) for one, other in graph.to_directed().edges()]
+    pairs = [(str(sender), str(receiver)) for sender, receiver in graph.to_directed().edges()]
+    return Edges(nodes, pairs, _note_weights(str(weight) for *_, weight in graph.edges(data="weight", default=1.0)))
+
+
+def _parse_gml(content: bytes) -> Any:
+    """Reads every file as a multigraph: networkx rejects parallel links unless the file declares them."""
+    text = re.sub(r"(?m)^(\s*graph\s*\[)", r"\1 multigraph 1 ", text_of(content), count=1)
+    return nx.parse_gml(text, label="id")
 
 
 def _matrix_market(content: bytes) -> Any:
@@ -344,7 +391,7 @@ def _is_metis(content: bytes) -> bool:
 _READERS: dict[str, Callable[[bytes], Any]] = {
     "Matrix Market": _matrix_market,
     "GraphML": lambda content: nx.parse_graphml(content.decode()),
-    "GML": lambda content: nx.parse_gml(text_of(content), label="id"),
+    "GML": _parse_gml,
     "Pajek": lambda content: nx.parse_pajek(text_of(content)),
     "JSON": _json,
     "adjacency list": _adjacency,

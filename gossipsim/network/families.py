@@ -179,7 +179,7 @@ def edge_list(path: str, directed_edges: bool = False) -> Graph:
 
     A line with a single name is a node. Text after ``#`` is a comment. Nodes are numbered in the order of their names
     if all are integers, else in order of appearance. Column headings such as ``source,target,weight`` are recognized;
-    weights are ignored.
+    so is a first line with the number of nodes. Weights are ignored.
 
     Args:
         path: The file. Relative paths start in the working directory.
@@ -198,6 +198,7 @@ def edge_list(path: str, directed_edges: bool = False) -> Graph:
     pairs = ((index[one], index[other]) for one, other in found.pairs)
     graph = directed(len(index), pairs) if directed_edges else undirected(len(index), pairs)
     graph.graph.update({"notes": found.notes} if found.notes else {})
+    graph.graph.update({"header_hint": found.hint} if found.hint else {})
     return graph
 
 

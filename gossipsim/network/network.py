@@ -21,6 +21,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from numbers import Real
 from typing import Any, TypeVar
 
 import networkx as nx
@@ -29,7 +30,7 @@ from scipy.linalg import eigh
 from scipy.sparse.csgraph import connected_components
 
 from gossipsim.config.topologies import PACKAGE, family_of
-from gossipsim.network.edges import check_nodes
+from gossipsim.network.edges import check_nodes, format_header_hint
 from gossipsim.network.spectrum import (
     DENSE_LIMIT,
     TOLERANCE,
@@ -54,6 +55,7 @@ _ROUNDS_WITHOUT_PERIOD = 16  # examined for topologies without a `period`
 _KEPT_ROUNDS = 4
 _MOST_SAMPLED, _LEAST_SAMPLED, _SAMPLED_NODES = 256, 16, 2**14  # see _sample
 _EXPONENTIAL = ("binomial_tree", "dorogovtsev_goltsev_mendes_graph", "hypercube_graph", "mycielski_graph")
+_WEIGHTED_BUILT_INS = (f"{PACKAGE}karate", f"{PACKAGE}les_miserables")  # their weights count encounters
 _LARGEST_EXPONENT = 12
 _SUMS = {"row_stochastic": ((1, "rows"),), "column_stochastic": ((0, "columns"),)}
 """Axes and names of the sums that must be one; both for doubly stochastic matrices."""
@@ -233,6 +235,7 @@ class Network:
             )
         for part in ("topology", "weights"):
             warnings.extend(f"{self._where(part)}: {note}" for note in _notes_of(getattr(self, part)))
+        warnings.extend(self._describe_ignored_weights())
         if not errors and len(self._component_sizes) == 1 and self._holds("doubly_stochastic"):
             warnings.extend(self._not_contracting())
         return errors, warnings
@@ -326,8 +329,24 @@ class Network:
             f"{self._where('topology')} is not {'strongly ' if self._union.is_directed() else ''}connected{when}: "
             f"{len(self._component_sizes)} components of {sizes} nodes cannot reach a common average; add edges "
             "(random graphs: increase the density or change the seed), or use a connected topology such as "
-            f"{PACKAGE}ring"
+            f"{PACKAGE}ring{format_header_hint(self.topology)}"
         )
+
+    def _describe_ignored_weights(self) -> list[str]:
+        """A warning if the edges of the user's graph have weights that are not those of W."""
+        graph = self._given_graph(0)
+        weighted = [edge for edge in graph.edges(data="weight", default=1) if isinstance(edge[2], Real)]
+        if self.name in _WEIGHTED_BUILT_INS or all(weight == 1 for *_, weight in weighted):
+            return []
+        numbers, W = self._numbers_of(graph), self.matrix(0)
+        senders, receivers = ([numbers[edge[end]] for edge in weighted] for end in (0, 1))
+        weights = [float(weight) for *_, weight in weighted]
+        if np.allclose(W[receivers, senders], weights) or np.allclose(W[senders, receivers], weights):
+            return []
+        return [
+            f"{self._where('topology')}: the weights of its edges are ignored; to mix with them, pass "
+            f"mixing=networkx.to_numpy_array(graph).T to gossipsim.train, or set network.weights to {PACKAGE}FromFile"
+        ]
 
     def _not_stochastic(self, wanted: str) -> str:
         details = []
@@ -396,6 +415,7 @@ class Network:
         last = self.name.rpartition(".")[2]
         suggested = None if self.name.startswith(PACKAGE) else _replacement(last, graph, self.nodes)
         message = f"network.topology: {self.name} has {count} nodes but network.nodes is {self.nodes}"
+        message += format_header_hint(graph)
         if suggested is None:
             return f"{message}; set network.nodes to {count}, or use a topology that takes the number of nodes"
         return f"{message}; use {PACKAGE}{suggested}, which takes the number of nodes"
@@ -499,6 +519,8 @@ def _class_path(thing: Any) -> str:
 
 def _notes_of(part: Any) -> list[str]:
     """Notes of a topology or weights read from a file: the attribute `notes`, for graphs in ``graph.graph``."""
+    if not hasattr(part, "notes"):
+        part = getattr(part, "support", part)
     notes = part.graph.get("notes") if isinstance(part, nx.Graph) else getattr(part, "notes", None)
     return notes if isinstance(notes, list) else []
 

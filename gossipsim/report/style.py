@@ -166,6 +166,20 @@ class Styles:
         }
 
 
+def make_distinct(styles: Sequence[Style]) -> list[Style]:
+    """Styles for lines that share their axes, and may differ in anything, such as the model or a tuned value.
+
+    Styles that all differ in color or marker are kept. Otherwise, each line gets its own color and marker.
+
+    >>> [style.colour for style in make_distinct([Style("red", "-", "o")] * 2)]
+    ['#0072B2', '#D55E00']
+    """
+    if len({(style.colour, style.marker) for style in styles}) == len(styles):
+        return list(styles)
+    looks = zip(styles, itertools.cycle(PALETTE), itertools.cycle(MARKERS))
+    return [Style(colour, style.dash, marker) for style, colour, marker in looks]
+
+
 def _places(names: Iterable[str], known: Mapping[str, int], families: Mapping[str, str]) -> dict[str, int]:
     """A number for each name: that of its family if free, else the lowest free one."""
     distinct = list(dict.fromkeys(names))

@@ -43,7 +43,7 @@ from gossipsim.report.figures.settings import Plot, save, set_up
 from gossipsim.report.figures.theory import NAME, guides
 from gossipsim.report.figures.topology import draw_networks
 from gossipsim.report.provenance import Provenance, plural
-from gossipsim.report.style import Composition, Styles
+from gossipsim.report.style import Composition, Styles, make_distinct
 from gossipsim.results import COUNTERS, LABELS, Cell, Results, is_number, recorded, safe_name
 from gossipsim.spec import did_you_mean
 
@@ -263,10 +263,12 @@ def plot(results: Results, metric: str, x: str = "epoch", ax: Any = None) -> Axe
     axes: Axes = ax
     styles = Styles.of(results)
     varying = [name for name in LABELS if len({cell.labels[name] for cell, _ in found}) > 1]
-    for cell, line in found:
-        style = styles(cell.labels["optimizer"], cell.labels["cell"])
-        label = ", ".join(cell.labels[name] for name in varying)
-        axes.plot(line.x, line.mean, color=style.colour, linestyle=style.dash, label=label or cell.labels["optimizer"])
+    looks = make_distinct([styles(cell.labels["optimizer"], cell.labels["cell"]) for cell, _ in found])
+    shares_colors = len({style.colour for style in looks}) < len(looks)
+    for (cell, line), style in zip(found, looks, strict=True):
+        label = ", ".join(cell.labels[name] for name in varying) or cell.labels["optimizer"]
+        markers: dict[str, Any] = {"marker": style.marker, "markevery": 0.15} if shares_colors else {}
+        axes.plot(line.x, line.mean, color=style.colour, linestyle=style.dash, label=label, **markers)
         if line.std is not None:
             axes.fill_between(line.x, line.mean - line.std, line.mean + line.std, color=style.colour, alpha=0.15, lw=0)
     curves = [line for _, line in found]
@@ -274,5 +276,5 @@ def plot(results: Results, metric: str, x: str = "epoch", ax: Any = None) -> Axe
     scale_horizontally(axes, curves, across)
     axes.set_ylabel(names.label(metric))
     if len(found) > 1:
-        axes.legend(frameon=False)
+        axes.legend(frameon=False, handlelength=3.5)  # long enough for every dash pattern
     return axes

@@ -1,0 +1,76 @@
+"""Graphs as other tools write them: parallel links, first lines that are not edges, and weights."""
+
+import networkx as nx
+import numpy as np
+import pytest
+
+from gossipsim.network import Network, PairwiseGossip, edge_list, karate
+
+WEIGHTS = 0.9 * np.eye(4) + 0.05 * nx.to_numpy_array(nx.cycle_graph(4))
+
+
+@pytest.fixture
+def read(tmp_path):
+    def read_text(text):
+        (tmp_path / "graph").write_text(text)
+        return edge_list(str(tmp_path / "graph"))
+
+    return read_text
+
+
+def list_warnings(graph, weights=None, name=None):
+    return Network(len(graph), graph, weights, name).problems(frozenset())[1]
+
+
+@pytest.mark.parametrize("start", ["graph [", 'Creator "x"\ngraph\n[', "graph [ multigraph 1", "graph [ multigraph 0"])
+def test_parallel_links_in_gml_are_one_edge(read, start):
+    nodes = "".join(f"node [ id {node} ]\n" for node in range(3))
+    edges = "".join(f"edge [ source {u} target {v} ]\n" for u, v in [(0, 1), (0, 1), (1, 0), (1, 2)])
+    assert sorted(read(f"{start}\n{nodes}{edges}]\n").edges) == [(0, 1), (1, 2)]
+
+
+@pytest.mark.parametrize("edges", ["0 1\n1 2\n", "1 2\n2 3\n", "x,y\ny,z\n", "0 1 0.5\n1 2 0.5\n"])
+def test_first_line_can_be_the_number_of_nodes(read, edges):
+    graph = read(f"3\n{edges}")
+    assert (len(graph), sorted(graph.edges)) == (3, [(0, 1), (1, 2)])
+
+
+@pytest.mark.parametrize("text", ["7\n0 1\n1 2\n", "3\n2\n1\n0\n0 1\n"])
+def test_first_line_can_be_a_node(read, text):
+    assert len(read(text)) == 4
+
+
+@pytest.mark.parametrize("header", ["left,right", "Site A,Site B", "i,j"])
+def test_any_two_words_above_numbers_are_a_header(read, header):
+    assert sorted(read(f"{header}\n0,1\n1,2\n").edges) == [(0, 1), (1, 2)]
+
+
+@pytest.mark.parametrize("text", ["left,right\nBern,Rome\nRome,Oslo\n", "3 3\n0 1\n1 2\n2 0\n"])
+def test_errors_suggest_that_the_first_line_is_a_header(read, text):
+    graph = read(text)
+    with pytest.raises(ValueError, match=r"first line .* is a header"):
+        Network(3, graph)
+    assert "is a header" in list_warnings(graph)[0]
+
+
+@pytest.mark.parametrize("kind", [nx.Graph, nx.DiGraph, nx.MultiGraph])
+def test_weights_of_a_graph_are_used_or_reported(kind):
+    graph = nx.from_numpy_array(WEIGHTS, create_using=kind)
+    assert "weights of its edges are ignored" in list_warnings(graph)[0]
+    assert list_warnings(graph, lambda _: nx.to_numpy_array(graph).T) == []
+
+
+def test_unit_weights_and_built_in_graphs_are_not_reported():
+    assert list_warnings(nx.from_numpy_array(1 - np.eye(3))) == []
+    assert list_warnings(karate(), name="gossipsim.network.karate") == []
+
+
+@pytest.mark.parametrize("generate", [nx.generate_gml, nx.generate_graphml, nx.generate_edgelist])
+def test_weights_in_graph_files_are_reported(read, generate):
+    graph = read("\n".join(generate(nx.from_numpy_array(WEIGHTS))))
+    assert "weights in the file are ignored" in list_warnings(graph)[0]
+
+
+def test_weights_below_a_random_topology_are_reported():
+    network = Network(4, PairwiseGossip(4, graph=nx.from_numpy_array(WEIGHTS)))
+    assert "weights of its edges are ignored" in network.problems(frozenset())[1][0]
