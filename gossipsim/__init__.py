@@ -9,23 +9,25 @@ Public names are resolved when they are first used, so that `import gossipsim` c
 
 from __future__ import annotations
 
-import os
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from gossipsim.hooks import register
 
 if TYPE_CHECKING:
+    from gossipsim.caller import ExperimentWarning
     from gossipsim.config import ConfigError
     from gossipsim.data.forms import per_node
     from gossipsim.launch import run
     from gossipsim.results import Results, load
     from gossipsim.scripting import sweep, train
 
-__all__ = ["ConfigError", "Results", "load", "per_node", "run", "sweep", "train"]
+__all__ = ["ConfigError", "ExperimentWarning", "Results", "load", "per_node", "run", "sweep", "train"]
 
 _HOMES = {
     "ConfigError": "gossipsim.config",
+    "ExperimentWarning": "gossipsim.caller",
     "Results": "gossipsim.results",
     "load": "gossipsim.results",
     "per_node": "gossipsim.data.forms",
@@ -37,9 +39,6 @@ _HOMES = {
 _ROOMS = ("compression", "data", "models", "network", "optim", "strategies", "tasks", "testing", "trainers")
 """Packages with parts of an experiment, which are imported when they are first used."""
 
-# Lets `torch.cuda.is_available()` answer without initializing CUDA, after which no ranks could be forked.
-os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
-
 register("Run.model", "gossipsim.parts.trained.model_of")
 register("Results.plot", "gossipsim.report.figures.draw.plot")
 register("replicate", "gossipsim.objects.replicas.replicate")
@@ -50,10 +49,19 @@ register("scheduler_factory", "gossipsim.objects.optimizers.scheduler_factory")
 
 def __getattr__(name: str) -> Any:
     if name in _HOMES:
-        return getattr(import_module(_HOMES[name]), name)
+        return getattr(_import_lazily(_HOMES[name]), name)
     if name in _ROOMS:
-        return import_module(f"gossipsim.{name}")
+        return _import_lazily(f"gossipsim.{name}")
     raise AttributeError(f"module 'gossipsim' has no attribute {name!r}")
+
+
+def _import_lazily(module: str) -> Any:
+    if module in sys.modules:
+        return import_module(module)
+    from gossipsim.caller import undo_import_effects
+
+    with undo_import_effects():
+        return import_module(module)
 
 
 def __dir__() -> list[str]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import os
+import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -19,9 +20,11 @@ from warnings import warn
 
 from rich.console import Console
 
+from gossipsim.caller import preserve_process, warn_caller
 from gossipsim.options import Options, parse_allow
 from gossipsim.spec import in_one_line, in_the_way
-from gossipsim.terminal import as_typed, under_torchrun
+from gossipsim.spec.own_code import describe_edited_modules
+from gossipsim.terminal import as_typed, speaks, under_torchrun
 
 if TYPE_CHECKING:
     from gossipsim.config import Plan, RunSpec
@@ -65,6 +68,9 @@ def run(
     Raises:
         ConfigError: listing every error of the configuration; nothing has been written.
         CannotWrite: if the tables cannot be written, e.g. on a full disk. The files of the runs remain.
+
+    Warns:
+        ExperimentWarning: for each warning that `gossipsim run` would print.
     """
     share_weights(config)
     changes = dict(overrides or {}) | ({"workflow": str(workflow)} if workflow is not None else {})
@@ -79,7 +85,7 @@ def share_weights(given: Any) -> None:
     if isinstance(given, Mapping | list | tuple):
         for inside in given.values() if isinstance(given, Mapping) else given:
             share_weights(inside)
-    elif under_torchrun() and hasattr(given, "buffers") and hasattr(given, "parameters"):
+    elif under_torchrun() and "torch" in sys.modules and isinstance(given, sys.modules["torch"].nn.Module):
         from gossipsim.world import from_first_rank
 
         from_first_rank([*given.parameters(), *given.buffers()])
@@ -118,7 +124,7 @@ def make_plan(options: Options) -> Planned:
         problems = error.errors
     if problems := problems + _process_problems(made, options):  # after the user's modules, which may use CUDA
         raise ConfigError(problems)
-    return made, warnings
+    return made, warnings + describe_edited_modules()
 
 
 def _process_problems(plan: Plan, options: Options) -> list[str]:
@@ -133,6 +139,40 @@ def _process_problems(plan: Plan, options: Options) -> list[str]:
     if isinstance(options.processes, int) and not 1 <= options.processes <= largest:
         return [f"--processes {options.processes}: {allowed}"]
     return Local(options.processes, options.jobs).device_problems(plan.runs)
+
+
+class _Warnings:
+    """Reports each warning of an experiment once: on the console, and as a Python warning if `to_python`."""
+
+    def __init__(self, console: Console, *, to_python: bool) -> None:
+        self._console, self._to_python = console, to_python
+        self._seen: set[str] = set()
+        self._pending: list[str] = []
+
+    def add(self, messages: Sequence[str]) -> None:
+        """Prints new warnings."""
+        from gossipsim.execution.display import print_warnings
+
+        # Stored runs repeat the warnings of their plan, with the file and line of that time.
+        contents = {message: re.sub(r"^.+?:\d+: ", "", message) for message in messages}
+        unseen = [message for message, content in contents.items() if content not in self._seen]
+        self._seen.update(contents.values())
+        self._pending += unseen
+        print_warnings(self._console, unseen)
+
+    def add_from_results(self, results: Results) -> None:
+        """Prints the new warnings of runs, targets and selections."""
+        from gossipsim.execution.display import valueless
+        from gossipsim.results.selection import edge_warnings
+
+        self.add([message for run in results.runs for message in run.summary.get("warnings", ())])
+        self.add(valueless(results) + edge_warnings(results.selections))
+
+    def issue(self) -> None:
+        """Issues the Python warnings. Filters can turn them into errors, so no other rank may be waiting."""
+        messages, self._pending = self._pending, []
+        if self._to_python:
+            warn_caller(messages, show=self._console.quiet and speaks())
 
 
 @overload
@@ -154,7 +194,8 @@ def launch(
 
     Args:
         console: Where progress and warnings are printed. None: nowhere.
-        planned: Return value of :func:`make_plan`, if the caller has it already.
+        planned: Return value of :func:`make_plan`, if the caller has it already. Without it, warnings are also issued
+            as Python warnings, unless the process is that of a command.
         everywhere: Whether every rank of a torchrun job returns the results. False: only rank 0, others return None.
 
     Raises:
@@ -163,9 +204,23 @@ def launch(
         KeyboardInterrupt: after Ctrl-C, once the runs in progress have been saved.
     """
     console = console or Console(quiet=True)
-    plan, warnings = planned or make_plan(options)
-    if under_torchrun():
-        return _launch_with_torchrun(options, plan, warnings, console, everywhere=everywhere)
+    warnings = _Warnings(console, to_python=planned is None and not options.owns_process)
+    with preserve_process():
+        plan, messages = planned or make_plan(options)
+        warnings.add(messages)
+        warnings.issue()
+        if under_torchrun():
+            results = _launch_with_torchrun(options, plan, warnings, console, everywhere=everywhere)
+        else:
+            results = _launch_locally(options, plan, warnings, console)
+        if results is not None:
+            warnings.add_from_results(results)
+        warnings.issue()
+        return results
+
+
+def _launch_locally(options: Options, plan: Plan, warnings: _Warnings, console: Console) -> Results:
+    """Runs an experiment in this process or its forks, unless its results can be reused."""
     if options.reuse and (finished := _finished(plan, console)) is not None:
         return finished
     from gossipsim.execution import Local
@@ -193,35 +248,32 @@ def _finished(plan: Plan, console: Console) -> Results | None:
 
 
 def _launch_with_torchrun(
-    options: Options, plan: Plan, warnings: list[str], console: Console, *, everywhere: bool
+    options: Options, plan: Plan, warnings: _Warnings, console: Console, *, everywhere: bool
 ) -> Results | None:
     """Joins the other ranks of a torchrun job for all runs."""
     from gossipsim.config import ConfigError
     from gossipsim.execution import Joined
-    from gossipsim.world import joined_by_torchrun
+    from gossipsim.results import load
+    from gossipsim.world import join_torchrun
 
-    try:
-        joined = joined_by_torchrun(plan.runs[0].trainer["params"].get("device", "cpu"))
-    except ValueError as error:
-        raise ConfigError([str(error)]) from error
-    assert joined is not None
-    transport, attempt = joined
-    results = None
-    if transport.rank == 0:
-        results = _launch_rank_0(options, plan, warnings, transport, console, first=attempt == 1)
-    else:
-        _follow_rank_0(plan, transport)
-    if everywhere:
-        from gossipsim.results import load
-
-        directory = Joined(transport).agree(None if results is None else str(results.directory.resolve()))
-        results = load(directory) if results is None else results
-    transport.close()
-    return results
+    with ExitStack() as stack:
+        try:
+            transport, attempt = stack.enter_context(join_torchrun(plan.runs[0].trainer["params"].get("device", "cpu")))
+        except ValueError as error:
+            raise ConfigError([str(error)]) from error
+        results = None
+        if transport.rank == 0:
+            results = _launch_rank_0(options, plan, warnings, transport, console, first=attempt == 1)
+        else:
+            _follow_rank_0(plan, transport)
+        if everywhere:
+            directory = Joined(transport).agree(None if results is None else str(results.directory.resolve()))
+            results = load(directory) if results is None else results
+        return results
 
 
 def _launch_rank_0(
-    options: Options, plan: Plan, warnings: list[str], transport: Transport, console: Console, *, first: bool
+    options: Options, plan: Plan, warnings: _Warnings, transport: Transport, console: Console, *, first: bool
 ) -> Results:
     """Tells the other ranks which runs to execute, executes them and writes all files of the experiment.
 
@@ -286,7 +338,7 @@ def _opened(plan: Plan, options: Options) -> Iterator[tuple[Experiment, list[Ent
 def _execute(
     experiment: Experiment,
     pending: list[Entry],
-    warnings: list[str],
+    warnings: _Warnings,
     executor: Executor,
     options: Options,
     console: Console,
@@ -296,7 +348,8 @@ def _execute(
     from gossipsim.execution.executor import Failures, Observers, TotalSteps
     from gossipsim.trackers import Tracking, open_trackers
 
-    announce(console, experiment, pending, warnings + experiment.warnings(), new=options.new)
+    warnings.add(experiment.warnings())
+    announce(console, experiment, pending, new=options.new)
     trackers = open_trackers(options.track, experiment.directory, experiment.plan.name)
     failures, finished = Failures(), False
     try:

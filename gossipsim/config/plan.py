@@ -55,7 +55,6 @@ from gossipsim.spec import (
 )
 from gossipsim.spec.build import passes_on
 from gossipsim.spec.kinds import KINDS, Kind
-from gossipsim.spec.locate import watch_modules
 from gossipsim.spec.own_code import OwnCode, class_paths, own_folders
 
 MAX_RUNS = 100_000
@@ -74,6 +73,9 @@ def plan(
     `overrides` maps dotted paths to values and is applied first; an override of a swept path ends that sweep,
     and one below a swept path holds in every cell. `seeds` replaces those of the configuration. Class paths are
     limited to those that begin with one of `allow`, where there are any, and to gossipsim's parts.
+
+    That limit and the import path stay in effect, so that the parts of the runs can be built: until the next plan, or
+    the end of the enclosing :func:`gossipsim.caller.preserve_process`.
 
     Raises:
         ConfigError: with every mistake that was found.
@@ -132,7 +134,6 @@ class _Planner:
         metrics = {name: metric.model_dump(by_alias=True) for name, metric in experiment.metrics.items()}
         runs = self.runs(found, swept, faults, metrics)
         own_files = {name: file for own in self.own_code.values() for name, file in own.files.items()}
-        watch_modules(own_files)
         name = document.value["name"]
         given = dict(self.overrides) | ({} if self.seeds is None else {"seeds": self.seeds})
         return Plan(

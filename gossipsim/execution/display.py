@@ -5,14 +5,17 @@ Also prints warnings, failures and the final table.
 
 from __future__ import annotations
 
+import bdb
+import builtins
 import os
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, wraps
 from types import TracebackType
 from typing import Any, TextIO
 
@@ -43,7 +46,6 @@ from gossipsim.progress import (
 )
 from gossipsim.results import LABELS, Results, mean_table, recorded
 from gossipsim.results.metrics import MEAN_SQUARE_DISTANCE, RELATIVE, Mode, headlines, mode_of
-from gossipsim.results.selection import edge_warnings
 from gossipsim.results.statistics import with_spread
 from gossipsim.spec import did_you_mean
 from gossipsim.world import Failure
@@ -255,15 +257,12 @@ def print_failure(console: Console, failure: Failure) -> None:
     console.print(f"failed{place}: {failure.message}", markup=False, style="red", soft_wrap=True)
 
 
-def announce(
-    console: Console, experiment: Experiment, pending: Sequence[Entry], warnings: list[str], *, new: bool = False
-) -> None:
-    """Prints warnings, the number of runs, and the experiment directory.
+def announce(console: Console, experiment: Experiment, pending: Sequence[Entry], *, new: bool = False) -> None:
+    """Prints the number of runs and the experiment directory.
 
     Args:
         new: Whether a new experiment was requested with --new.
     """
-    print_warnings(console, warnings)
     existing = len(experiment.entries) - len(pending)
     note = f", {existing} already finished" if existing else ""
     runs = f"{len(experiment.entries)} run{'s' if len(experiment.entries) > 1 else ''}"
@@ -303,7 +302,6 @@ def close(console: Console, results: Results) -> None:
     console.print(table)
     if any(row["n"] > 1 for row in rows):
         _plain(console, "mean ± standard deviation of the last value over n complete seeds")
-    print_warnings(console, valueless(results) + edge_warnings(results.selections))
     if results.failed:
         console.print(f"{len(results.failed)} run(s) failed; see the error in run.json of each", style="red")
     made = ("report", results.report) if results.report else ("results", results.directory / "results.csv")
@@ -350,19 +348,11 @@ def _varying(entries: Sequence[Entry]) -> set[str]:
 
 # Detects `breakpoint()` and `input()`, so that progress bars can be removed before they use the terminal.
 #
-# An audit hook is called before the debugger starts, and does not change the frame in which it stops. Hooks cannot be
-# removed from a process, so a single one is installed, which calls the current listeners.
+# Debuggers are detected by their base class. A wrapper of `sys.breakpointhook` would make them stop in its own frame.
 
-EVENTS = ("builtins.breakpoint", "pdb.Pdb", "builtins.input")
+_PROMPTS = ((bdb.Bdb, "__init__"), (builtins, "input"))
 
-
-@dataclass(frozen=True)
-class _Listener:
-    give_way: Callable[[], None]
-    streams: tuple[TextIO, TextIO]
-
-
-_listeners: list[_Listener] = []
+_plain_streams: ContextVar[tuple[TextIO, TextIO] | None] = ContextVar("plain_streams", default=None)
 
 
 @contextmanager
@@ -371,29 +361,33 @@ def before_prompts(give_way: Callable[[], None]) -> Iterator[None]:
 
     Forks print to the present streams. The streams of the progress bars need a thread that forks do not have.
     """
-    _install()
-    listener = _Listener(give_way, (sys.stdout, sys.stderr))
-    _listeners.append(listener)
-    try:
+    process = os.getpid()
+
+    def wrap_prompt(prompt: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(prompt)
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            if os.getpid() == process:
+                give_way()
+            return prompt(*args, **kwargs)
+
+        return wrapper
+
+    _register_fork_handler()
+    with ExitStack() as restore:
+        restore.callback(_plain_streams.reset, _plain_streams.set((sys.stdout, sys.stderr)))
+        for owner, name in _PROMPTS:
+            restore.callback(setattr, owner, name, getattr(owner, name))
+            setattr(owner, name, wrap_prompt(getattr(owner, name)))
         yield
-    finally:
-        if listener in _listeners:
-            _listeners.remove(listener)
 
 
 @cache
-def _install() -> None:
-    sys.addaudithook(_on_event)
+def _register_fork_handler() -> None:
+    """The handler has no effect outside of :func:`before_prompts`."""
     os.register_at_fork(after_in_child=_restore_streams)
 
 
-def _on_event(event: str, _: tuple[Any, ...]) -> None:
-    if event in EVENTS:
-        for listener in list(_listeners):
-            listener.give_way()
-
-
 def _restore_streams() -> None:
-    if _listeners:
-        sys.stdout, sys.stderr = _listeners[0].streams
-        _listeners.clear()
+    if (streams := _plain_streams.get()) is not None:
+        sys.stdout, sys.stderr = streams
+        _plain_streams.set(None)

@@ -17,7 +17,8 @@ from gossipsim.spec.build import (
     is_spec,
     normalise,
 )
-from gossipsim.spec.locate import LocateError, import_path, in_the_way, locate, use_import_path
+from gossipsim.spec.imports import import_path, importing_from, use_import_path
+from gossipsim.spec.locate import LocateError, in_the_way, locate
 from gossipsim.spec.signature import accepted_by, checked, keeps_arguments, signature_problems, with_objects
 from gossipsim.spec.text import Path, as_markdown, did_you_mean, dotted, in_one_line, is_text, printable, show
 from gossipsim.spec.trust import allow_only
@@ -38,6 +39,7 @@ __all__ = [
     "did_you_mean",
     "dotted",
     "import_path",
+    "importing_from",
     "in_one_line",
     "in_the_way",
     "is_count",

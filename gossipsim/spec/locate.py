@@ -1,4 +1,4 @@
-"""Finds the object of a class path, and manages the folders with the user's own modules."""
+"""Finds the object of a class path."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import pathlib
 import pkgutil
 import re
 import sys
-from collections.abc import Iterator, Mapping, Sequence
-from functools import lru_cache
+from collections.abc import Iterator
 from types import ModuleType
 from typing import Any
 
+from gossipsim.spec.imports import get_locate_cache, import_path
 from gossipsim.spec.kinds import PACKAGES
 from gossipsim.spec.text import did_you_mean
 from gossipsim.spec.trust import allowed, refusal_of_object, refusal_of_text
@@ -39,12 +39,15 @@ def locate(path: str) -> Any:
     Traceback (most recent call last):
     gossipsim.spec.locate.LocateError: 'collections' has no 'OrderdDict' (did you mean 'OrderedDict'?)
     """
-    return _located(path, allowed())
+    if path.startswith("gossipsim.given."):  # a cache would keep the caller's objects alive
+        return _resolve_path(path)
+    cache, key = get_locate_cache(), (path, allowed())
+    if key not in cache:
+        cache[key] = _resolve_path(path)
+    return cache[key]
 
 
-@lru_cache(maxsize=1 << 10)
-def _located(path: str, _: tuple[str, ...]) -> Any:
-    """Cached for all runs of an experiment."""
+def _resolve_path(path: str) -> Any:
     parts = path.split(".")
     if len(parts) < 2 or not all(part.isidentifier() for part in parts):
         near = next(_homes(path), None) if path.isidentifier() else None
@@ -104,11 +107,11 @@ def _one_line(error: BaseException) -> str:
 
 def in_the_way(error: BaseException) -> str:
     """Hint for an error caused by a module of the user that hides another one, such as Python's html."""
-    others = [folder for folder in sys.path if str(pathlib.Path(folder).absolute()) not in _import_path.used]
+    others = [folder for folder in sys.path if str(pathlib.Path(folder).absolute()) not in import_path()]
     hidden = set(sys.stdlib_module_names) | {module.name for module in pkgutil.iter_modules(others)}
     files = [
         file
-        for folder in _import_path.used
+        for folder in import_path()
         for module in pkgutil.iter_modules([folder])
         if module.name in hidden and re.search(rf"\b{module.name}\b", str(error))
         for file in [pathlib.Path(folder, module.name if module.ispkg else f"{module.name}.py")]
@@ -129,85 +132,3 @@ def _names_near(parent: Any, name: str) -> str:
     if near or not 0 < len(public) <= _FEW:
         return near
     return f"; it has {', '.join(public)}"
-
-
-class _ImportPath:
-    """The folders that configurations have added to ``sys.path``, and the modules loaded before."""
-
-    def __init__(self) -> None:
-        self.added: dict[str, Mapping[str, object]] = {}  # folder -> modules loaded before it was added
-        self.used: Sequence[str] = ()
-        self.read: dict[str, tuple[pathlib.Path, int | None]] = {}  # own module -> file, and its time
-
-    def use(self, folders: Sequence[str]) -> None:
-        self.used = folders
-        _located.cache_clear()
-        self._forget_changed()
-        for folder in [folder for folder in self.added if folder not in folders]:
-            self._forget(folder)
-        for folder in reversed(folders):
-            if folder in sys.path:
-                sys.path.remove(folder)
-            else:
-                self.added.setdefault(folder, sys.modules.copy())
-            sys.path.insert(0, folder)
-        importlib.invalidate_caches()
-
-    def _forget_changed(self) -> None:
-        """Unloads the user's own modules if one of them has changed."""
-        if any(_changed_at(file) not in (then, None) for file, then in self.read.values()):
-            names = {name[:end] for name in self.read for end in range(1, len(name) + 1) if name[end:][:1] in (".", "")}
-            for name in names:
-                sys.modules.pop(name, None)
-        self.read = {}
-
-    def _forget(self, folder: str) -> None:
-        """Removes a folder and the modules imported from it."""
-        new = sys.modules.keys() - self.added.pop(folder)
-        if folder in sys.path:
-            sys.path.remove(folder)
-        ours = {name for name in new if "." not in name and _lies_in(sys.modules[name], folder)}
-        for name in [name for name in sys.modules if name.partition(".")[0] in ours] if ours else []:
-            del sys.modules[name]
-
-
-def _changed_at(file: pathlib.Path) -> int | None:
-    """Modification time of a file; None if it cannot be read."""
-    try:
-        return file.stat().st_mtime_ns
-    except OSError:
-        return None
-
-
-def _lies_in(module: ModuleType, folder: str) -> bool:
-    file = getattr(module, "__file__", None)
-    if not isinstance(file, str):
-        return any(pathlib.Path(place).parent == pathlib.Path(folder) for place in getattr(module, "__path__", []))
-    parent = pathlib.Path(file).parent
-    return pathlib.Path(folder) in (parent, parent.parent if file.endswith("__init__.py") else parent)
-
-
-_import_path = _ImportPath()
-
-
-def use_import_path(folders: Sequence[str | pathlib.Path]) -> None:
-    """Puts folders at the start of ``sys.path``, in order and without duplicates.
-
-    Removes folders of earlier calls that are not among these, and the modules imported from them: two configurations in
-    one process may each have a ``my_parts.py`` beside them.
-    """
-    _import_path.use(list(dict.fromkeys(str(folder) for folder in folders)))
-
-
-def watch_modules(files: Mapping[str, pathlib.Path]) -> None:
-    """Makes the next :func:`use_import_path` reload the user's own modules if their files have changed.
-
-    Args:
-        files: Dotted name -> file.
-    """
-    _import_path.read = {name: (file, _changed_at(file)) for name, file in files.items()}
-
-
-def import_path() -> Sequence[str]:
-    """The folders of the last :func:`use_import_path`: that of the experiment's file, and the working directory."""
-    return _import_path.used

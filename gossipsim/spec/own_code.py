@@ -7,26 +7,31 @@ A definition depends on itself, on the definitions of its module that it names, 
 modules, and on all statements of these modules that do more than define a name, such as calls and decorators. The
 digest is that of the syntax tree, without comments, docstrings and formatting. It misses indirect dependencies, such as
 files that the code opens, or computed names in `getattr`.
+
+Digests describe the code that runs: a module that is already imported keeps its digest when its file is edited.
 """
 
 from __future__ import annotations
 
 import ast
+import copy
 import hashlib
 import os
 import sys
-import sysconfig
 from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
 from importlib.machinery import PathFinder
 from importlib.util import find_spec, resolve_name
 from pathlib import Path
+from types import ModuleType
 from typing import Any
+from weakref import WeakKeyDictionary
 
-from gossipsim.spec.locate import import_path
+from gossipsim.spec.imports import is_known_current, is_own, own_folders
+from gossipsim.spec.loaded_code import find_differences
 
-_INSTALLED = {"site-packages", "dist-packages"}
-_LIBRARIES = Path(__file__).parents[1], Path(sysconfig.get_path("stdlib"))
+__all__ = ["OwnCode", "class_paths", "describe_edited_modules", "own_folders"]
+
 _DYNAMIC = {"globals", "vars", "eval", "exec", "__import__", "import_module", "modules"}
 """Names through which code can use any definition of its module."""
 
@@ -43,12 +48,6 @@ def class_paths(value: Any) -> Iterator[str]:
     elif isinstance(value, list):
         for item in value:
             yield from class_paths(item)
-
-
-def own_folders() -> list[str]:
-    """The folders of own modules: of the experiment's file, the working directory, and of the script."""
-    script = getattr(sys.modules.get("__main__"), "__file__", None)
-    return [*(import_path() or [os.getcwd()]), *([] if script is None else [str(Path(script).absolute().parent)])]
 
 
 class OwnCode:
@@ -134,10 +133,10 @@ class OwnCode:
         """The source of an own module; None for other, missing and unreadable modules."""
         if module not in self._found:
             file = _origin(module)
-            own = file is not None and _is_own(file, self._folders) and os.access(file, os.R_OK)
+            own = file is not None and is_own(file, self._folders) and os.access(file, os.R_OK)
             self._found[module] = file if own else None
         found = self._found[module]
-        return None if found is None else _source(found)
+        return None if found is None else _find_running_source(module, found)
 
 
 class _Source:
@@ -147,12 +146,14 @@ class _Source:
         statements: Statements at the top level.
         always: Indices of the statements that do more than define a name, and are always needed.
         defined: Name -> indices of the statements that define it.
+        differences: Index of a statement -> the code that was imported instead of it.
     """
 
     def __init__(self, content: bytes, *, readable: bool) -> None:
         self._content, self._readable = content, readable
         self.statements: list[ast.stmt] = ast.parse(content).body if readable else []
         self.always: list[int] = []
+        self.differences: dict[int, str] = {}
         self.defined: dict[str, list[int]] = {}
         for place, statement in enumerate(self.statements):
             if _acts(statement):
@@ -176,7 +177,10 @@ class _Source:
         """The SHA-256 of some statements, or of the file for a compiled module."""
         if not self._readable:
             return hashlib.sha256(self._content).hexdigest()
-        return _digest(*(self.statements[place] for place in sorted(places)))
+        places = sorted(places)
+        digest = _digest(*(self.statements[place] for place in places))
+        loaded = [self.differences[place] for place in places if place in self.differences]
+        return hashlib.sha256(repr([digest, loaded]).encode()).hexdigest() if loaded else digest
 
 
 @lru_cache(maxsize=4096)
@@ -259,11 +263,40 @@ def _origin(module: str) -> Path | None:
     return Path(places[0]).absolute() if places else None
 
 
-def _is_own(file: Path, folders: Iterable[Path]) -> bool:
-    """Whether a file is the user's own source code."""
-    if _INSTALLED & set(file.parts) or any(map(file.is_relative_to, _LIBRARIES)):
-        return False
-    return any(file.is_relative_to(folder) for folder in folders)
+_imported_sources: WeakKeyDictionary[ModuleType, tuple[object, _Source]] = WeakKeyDictionary()
+"""The `__spec__` of each imported module, which a reload replaces, and its source when it was first needed."""
+
+
+def _find_running_source(name: str, file: Path) -> _Source:
+    """The source of a module as this process has imported it, or would import it."""
+    module = sys.modules.get(name)
+    if not isinstance(module, ModuleType) or getattr(module, "__file__", None) is None:
+        return _source(file)
+    if module not in _imported_sources or _imported_sources[module][0] is not module.__spec__:
+        source = copy.copy(_source(file))
+        source.differences = {} if is_known_current(module) else find_differences(module, file, source.statements)
+        _imported_sources[module] = module.__spec__, source
+    return _imported_sources[module][1]
+
+
+def describe_edited_modules() -> list[str]:
+    """Warnings about own modules whose imported code is not the code in their files."""
+    folders = [Path(folder) for folder in own_folders()]
+    return [
+        f"{file} differs from the module that this process has imported, and the imported code is used; "
+        f"to use the file, call importlib.reload({module.__name__}) or restart Python"
+        for module, (spec, source) in list(_imported_sources.items())
+        if sys.modules.get(module.__name__) is module and module.__spec__ is spec
+        if is_own(file := Path(str(module.__file__)), folders) and _differs_from_file(source, file)
+    ]
+
+
+def _differs_from_file(source: _Source, file: Path) -> bool:
+    try:
+        stored = _source(file)
+    except (OSError, SyntaxError):
+        return True
+    return source.digest(source.places(None)) != stored.digest(stored.places(None))
 
 
 def _source(file: Path) -> _Source:

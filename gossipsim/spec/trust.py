@@ -15,7 +15,7 @@ import re
 import sys
 import sysconfig
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from contextvars import ContextVar
 from types import ModuleType
 from typing import Any
 
@@ -51,24 +51,18 @@ _DENIED = re.compile(
 _LIBRARY = pathlib.Path(sysconfig.get_path("stdlib"))
 
 
-@dataclass
-class _Limit:
-    """The prefixes of `--allow`. Empty: no further limit."""
-
-    prefixes: tuple[str, ...] = ()
-
-
-_limit = _Limit()
+_prefixes: ContextVar[tuple[str, ...]] = ContextVar("allowed_prefixes", default=())
+"""The prefixes of `--allow`. Empty: no further limit."""
 
 
 def allow_only(prefixes: Sequence[str]) -> None:
     """Restricts class paths to these prefixes and the parts of gossipsim. Empty: no such limit."""
-    _limit.prefixes = tuple(prefixes)
+    _prefixes.set(tuple(prefixes))
 
 
 def allowed() -> tuple[str, ...]:
     """The prefixes of the last :func:`allow_only`."""
-    return _limit.prefixes
+    return _prefixes.get()
 
 
 def refusal_of_text(path: str) -> str | None:
@@ -138,9 +132,9 @@ def _refused(path: str, home: str) -> str | None:
         wrong = "it can run, load, fetch or write anything"
     if wrong:
         return f"{what} is refused: {wrong}; if you need it, call it in a function of your own"
-    if not _limit.prefixes or within(home, _limit.prefixes):
+    if not allowed() or within(home, allowed()):
         return None
-    return f"{what} is outside of what --allow names: {', '.join(_limit.prefixes)}"
+    return f"{what} is outside of what --allow names: {', '.join(allowed())}"
 
 
 def within(path: str, prefixes: Sequence[str]) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tempfile
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -13,6 +14,7 @@ import networkx as nx
 import numpy as np
 import torch
 
+from gossipsim.caller import ExperimentWarning, preserve_process
 from gossipsim.config import RunSpec, plan
 from gossipsim.launch import run
 from gossipsim.mixing import Mix
@@ -27,6 +29,7 @@ from gossipsim.world import Alone, Ranks, Transport, World, one_thread, watch
 from gossipsim.world.launcher import Emit
 
 
+@preserve_process()
 def layout(config: Config, processes: Sequence[int] = (1, 2, 4)) -> None:
     """Law 1: history, steps, snapshots and final parameters are byte-identical for every number of processes."""
     with tempfile.TemporaryDirectory(prefix="gossipsim-law-") as folder:
@@ -40,6 +43,7 @@ def layout(config: Config, processes: Sequence[int] = (1, 2, 4)) -> None:
             )
 
 
+@preserve_process()
 def degenerate(config: Config, steps: int = 12) -> None:
     """Law 2: a single node is bitwise identical to a hand-written PyTorch loop."""
     alone = {"network": {"nodes": 1, "topology": "gossipsim.network.complete"}, "trainer.params.steps": steps}
@@ -53,6 +57,7 @@ def degenerate(config: Config, steps: int = 12) -> None:
     hold(bool(np.array_equal(found, expected)), f"degenerate: one node differs from a plain loop by {difference}")
 
 
+@preserve_process()
 def mean_preservation(config: Config, rounds: int = 20, tolerance: float = 1e-12) -> None:
     """Law 3: mixing with a doubly stochastic W preserves the mean of the rows (float64)."""
     parts = parts_of(config)
@@ -67,6 +72,7 @@ def mean_preservation(config: Config, rounds: int = 20, tolerance: float = 1e-12
     hold(drift <= tolerance, f"mean: {rounds} rounds moved the average by {drift:.2e} > {tolerance:.0e}")
 
 
+@preserve_process()
 def contraction(config: Config, tolerance: float = 1e-8) -> None:
     """Law 4: gossip contracts the distance to consensus by a factor of ||W - J||_2 or less, as `spectrum` predicts.
 
@@ -89,6 +95,7 @@ def contraction(config: Config, tolerance: float = 1e-8) -> None:
     raise LawBroken(f"contraction: measured {ratio}, spectrum predicts {predicted}")
 
 
+@preserve_process()
 def light_cone(config: Config, node: int = 0, rounds: int = 3) -> None:
     """Law 5: after k exchanges, a change at one node has reached exactly nodes within k hops."""
     parts = parts_of(config)
@@ -105,6 +112,7 @@ def light_cone(config: Config, node: int = 0, rounds: int = 3) -> None:
         hold(node in reached, f"light cone: a change at node {node} has disappeared")
 
 
+@preserve_process()
 def relabelling(config: Config, rounds: int = 5, tolerance: float = 1e-9) -> None:
     """Law 6: permuting the nodes, with their streams and shards, permutes the results (up to rounding, in float64)."""
     parts = parts_of(config, {"trainer.params.dtype": "float64"})
@@ -127,6 +135,7 @@ def streams(seeds: int = 10, nodes: int = 200, purposes: Sequence[str] = ("data"
                 seen[words] = key
 
 
+@preserve_process()
 def traffic(config: Config, processes: Sequence[int] = (1, 2), rounds: int = 4) -> None:
     """Law 9: the recorded bytes equal the traffic claimed by the strategy, for every number of processes.
 
@@ -203,6 +212,7 @@ Hosted = tuple[int, str]
 """Number of processes and engine of a run."""
 
 
+@preserve_process()
 def resume(config: Config, after: int | None = None, hosted: Sequence[Hosted] | None = None) -> int:
     """Law 7: a run that is interrupted, and resumed by other processes or another engine, writes identical bytes.
 
@@ -319,6 +329,7 @@ LAWS: dict[str, Callable[[Config], object]] = {
 """The laws for experiments, by name."""
 
 
+@preserve_process()
 def check(config: Config) -> None:
     """Checks all laws that apply to an experiment.
 
@@ -362,7 +373,8 @@ def only_run(config: Config, processes: int, workflow: Path, overrides: Mapping[
     first = plan(config, overrides=overrides or {}).runs[0]
     cell = first.cell if processes <= first.network["nodes"] else {}  # otherwise choose a run that can use this many
     alone = {**(overrides or {}), **cell, "seeds": [first.seed]}
-    result = run(config, processes=processes, overrides=alone, workflow=workflow).runs[0]
+    with warnings.catch_warnings(action="ignore", category=ExperimentWarning):  # the laws choose unusual settings
+        result = run(config, processes=processes, overrides=alone, workflow=workflow).runs[0]
     hold(
         result.status in ("complete", "diverged"),
         f"the run on {processes} processes {result.status}: {result.error}",

@@ -7,13 +7,15 @@ from dataclasses import replace
 from typing import Any
 
 import numpy as np
+from threadpoolctl import ThreadpoolController
 
 from gossipsim.mixing import Mix
 from gossipsim.network import Delivery, Links, Mask, Matrix, Network, as_matrix
 from gossipsim.nodes import Nodes
 from gossipsim.parts import Parts
 from gossipsim.trainers.supervised import connect, run_round
-from gossipsim.world import World, one_thread
+from gossipsim.world import World
+from gossipsim.world.processes import limit_threads
 
 
 def trajectory(
@@ -46,7 +48,8 @@ def states(
     network = parts.network if permutation is None else _Permuted(parts.network, order)
     world = World(parts.count)
     train, _ = parts.tensors(world.device, parts.trainer.dtype)
-    with one_thread():
+    pools = ThreadpoolController()
+    with limit_threads(pools):
         nodes = Nodes(world, parts.task, parts.recipe(), [parts.shards[i] for i in order], train, streams=order)
         links = parts.links
         if links is not None and permutation is not None:
@@ -56,9 +59,10 @@ def states(
         if change is not None:
             nodes.X[change] += 1.0
         parts.strategy.init(nodes, mix)
-        for _ in range(rounds):
+    for _ in range(rounds):
+        with limit_threads(pools):  # not across the yield: the caller may never resume the generator
             run_round(parts.strategy, nodes, mix)
-            yield nodes, mix
+        yield nodes, mix
 
 
 class _Permuted(Network):

@@ -1,5 +1,6 @@
 """Which rows this process hosts, and the only way to bring a row from elsewhere."""
 
+from gossipsim.allocator import give_back_memory
 from gossipsim.world.gpus import (
     can_fork,
     check_device,
@@ -14,8 +15,8 @@ from gossipsim.world.gpus import (
 )
 from gossipsim.world.launcher import Failure, Ranks, watch
 from gossipsim.world.process_group import ProcessGroup, alone, has_told_torchrun, tell_torchrun
-from gossipsim.world.processes import end_stuck, give_back_memory, one_thread, raising_exits
-from gossipsim.world.rendezvous import from_first_rank, joined_by_torchrun
+from gossipsim.world.processes import end_stuck, one_thread, raising_exits, reopen_files
+from gossipsim.world.rendezvous import from_first_rank, join_torchrun, joined_by_torchrun
 from gossipsim.world.stopping import PATIENCE, Request, deferred, hearing, listening, stop_requested, stoppable
 from gossipsim.world.transport import Alone, PeerLost, Transfer, Transport, environment_problems
 from gossipsim.world.world import Addresses, Arriving, Chosen, World, blocks
@@ -48,11 +49,13 @@ __all__ = [
     "has_told_torchrun",
     "hearing",
     "is_gpu",
+    "join_torchrun",
     "joined_by_torchrun",
     "listening",
     "now",
     "one_thread",
     "raising_exits",
+    "reopen_files",
     "repeatable",
     "require_gpus",
     "stop_requested",

@@ -16,8 +16,7 @@ from typing import Any
 
 import torch
 
-NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
-"""The environment variable that `import gossipsim` sets, so that scripts can ask for CUDA before ranks are forked."""
+from gossipsim.caller import NVML_CHECK
 
 WORKSPACE = "CUBLAS_WORKSPACE_CONFIG"
 """The environment variable that makes the order of sums in cuBLAS reproducible."""

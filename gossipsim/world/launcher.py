@@ -25,6 +25,7 @@ from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection, wait
 from typing import Any
 
+from gossipsim.allocator import keep_freed_memory
 from gossipsim.results import CannotWrite
 from gossipsim.world import processes
 from gossipsim.world.gpus import require_gpus
@@ -285,6 +286,8 @@ def _rank_main(
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher handles Ctrl-C
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     processes.die_with(parent)
+    processes.reopen_files()
+    keep_freed_memory()
     traces.enable()
 
     def emit(message: dict[str, Any]) -> None:

@@ -7,6 +7,7 @@ import json
 import os
 import re
 import secrets
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -61,7 +62,10 @@ class _Posted:
 
 
 class ProcessGroup:
-    """The default torch.distributed process group: gloo for CPU tensors, nccl for rows on GPUs.
+    """A torch.distributed process group: gloo for CPU tensors, nccl for rows on GPUs.
+
+    If a script under torchrun has initialized the default group, this is a subgroup of it with all ranks, so the
+    script's backend, timeout and pending messages do not matter. Otherwise it is the default group until it is closed.
 
     Args:
         rank: Rank of this process.
@@ -85,12 +89,18 @@ class ProcessGroup:
         if init_method == "env://":
             store, attempt = join_attempt(store, rank, size, startup)
             self.attempt = attempt - next(_groups_joined)
-        dist.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=patience, device_id=gpu)
-        group = dist.group.WORLD
+        if init_method == "env://" and dist.is_initialized():
+            if (dist.get_rank(), dist.get_world_size()) != (rank, size):
+                raise ValueError("the script's process group must have the ranks of torchrun: RANK and WORLD_SIZE")
+            group = dist.new_group(backend=backend, timeout=patience)
+        else:
+            excepthook = sys.excepthook  # torch wraps it for every new default group
+            dist.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=patience, device_id=gpu)
+            group, sys.excepthook = dist.group.WORLD, excepthook
         assert group is not None
         self._group = group
         if self.device.type == "cuda":  # NCCL needs a collective call first
-            _as_peer_lost(lambda: dist.all_reduce(torch.zeros(1, device=self.device)))
+            _as_peer_lost(lambda: dist.all_reduce(torch.zeros(1, device=self.device), group=group))
 
     def begin(self, sends: Messages, receives: Messages) -> Transfer:
         """Starts all operations, receives first, because sending is faster if the receiver is ready.
@@ -99,8 +109,8 @@ class ProcessGroup:
         them, to combine all operations.
         """
         if any(tensor.is_cuda for _, tensor in (*sends, *receives)):
-            operations = [dist.P2POp(dist.irecv, tensor, peer) for peer, tensor in receives]
-            operations += [dist.P2POp(dist.isend, tensor, peer) for peer, tensor in sends]
+            operations = [dist.P2POp(dist.irecv, tensor, peer, self._group) for peer, tensor in receives]
+            operations += [dist.P2POp(dist.isend, tensor, peer, self._group) for peer, tensor in sends]
             return _Posted([(work, None) for work in _as_peer_lost(lambda: dist.batch_isend_irecv(operations))])
         works: list[tuple[dist.Work, int | None]] = []
         for post, messages in ((self._group.recv, receives), (self._group.send, sends)):
@@ -116,7 +126,7 @@ class ProcessGroup:
 
     def broadcast(self, tensor: torch.Tensor, source: int) -> None:
         if tensor.is_cuda:
-            _as_peer_lost(lambda: dist.broadcast(tensor, source))
+            _as_peer_lost(lambda: dist.broadcast(tensor, source, group=self._group))
             return
         # a tree like in gloo, but with single messages, so that errors can name the lost rank
         place = (self.rank - source) % self.size
@@ -129,7 +139,7 @@ class ProcessGroup:
     def gather(self, tensor: torch.Tensor) -> torch.Tensor:
         everyone, own = tensor.new_empty(self.size, *tensor.shape), tensor.contiguous()
         if tensor.is_cuda:
-            _as_peer_lost(lambda: dist.all_gather(list(everyone), own))
+            _as_peer_lost(lambda: dist.all_gather(list(everyone), own, group=self._group))
             return everyone
         everyone[self.rank] = own
         others = [rank for rank in range(self.size) if rank != self.rank]
@@ -138,8 +148,12 @@ class ProcessGroup:
         return everyone
 
     def close(self) -> None:
-        _as_peer_lost(dist.barrier)  # without it, 1 in 8 runs aborted at exit
-        dist.destroy_process_group()
+        _as_peer_lost(lambda: dist.barrier(self._group))  # without it, 1 in 8 runs aborted at exit
+        self.leave()
+
+    def leave(self) -> None:
+        """Destroys the group without waiting for the other ranks."""
+        dist.destroy_process_group(self._group)
 
 
 def _as_peer_lost(communicate: Callable[[], T]) -> T:

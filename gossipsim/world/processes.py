@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import ctypes
 import faulthandler
+import fcntl
 import math
 import os
 import select
 import signal
+import stat
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NoReturn
 
 import torch
-from threadpoolctl import threadpool_limits
+from threadpoolctl import ThreadpoolController
 
+from gossipsim.allocator import give_back_memory, warm_up_allocator
 from gossipsim.results.processes import state_of_process
 
 CHECK_SECONDS = 0.5
@@ -95,13 +98,55 @@ class StoppedProcesses:
         return stopped >= MAX_STOPPED_CHECKS
 
 
+_PR_SET_PDEATHSIG, _PR_GET_PDEATHSIG = 1, 2
+
+
 def die_with(parent: int) -> None:
     """Makes Linux kill this process when its parent dies for any reason."""
     if sys.platform == "linux":
-        pr_set_pdeathsig = 1
-        ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGKILL)
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
         os._exit(1)
+
+
+@contextmanager
+def supervised_by_parent() -> Iterator[None]:
+    """In this context, the process dies with its parent, and writes stack traces on a crash and on TRACE_SIGNAL."""
+    with ExitStack() as restore:
+        if sys.platform == "linux":
+            prctl, death_signal = ctypes.CDLL(None).prctl, ctypes.c_int()
+            prctl(_PR_GET_PDEATHSIG, ctypes.byref(death_signal))
+            restore.callback(prctl, _PR_SET_PDEATHSIG, death_signal.value)
+        die_with(os.getppid())
+        stderr = 2  # a script may have replaced sys.stderr by an object without a file
+        if not faulthandler.is_enabled():
+            faulthandler.enable(stderr)
+            restore.callback(faulthandler.disable)
+        faulthandler.register(TRACE_SIGNAL, stderr)
+        restore.callback(faulthandler.unregister, TRACE_SIGNAL)
+        yield
+
+
+def reopen_files() -> None:
+    """Gives a forked process its own offsets in the regular files that are open for reading.
+
+    Otherwise, a data set that seeks in an open file would move the offset for all ranks and their parent. Outputs stay
+    shared: files open only for writing or for appending, and those of stdout and stderr. Does nothing without /proc.
+    """
+    links = {int(link.name): link for link in Path("/proc/self/fd").glob("*")}
+    outputs = [os.fstat(descriptor) for descriptor in (1, 2) if os.path.exists(f"/proc/self/fd/{descriptor}")]
+    for descriptor, link in links.items():
+        with suppress(OSError):  # closed by now, or no longer accessible
+            status, flags = os.fstat(descriptor), fcntl.fcntl(descriptor, fcntl.F_GETFL)
+            is_output = flags & (os.O_WRONLY | os.O_APPEND) or any(os.path.samestat(status, out) for out in outputs)
+            if is_output or not stat.S_ISREG(status.st_mode) or os.readlink(link).startswith("/memfd:gossipsim"):
+                continue
+            reopened = os.open(link, flags & ~(os.O_NOFOLLOW | os.O_TMPFILE))
+            try:
+                os.lseek(reopened, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
+                os.dup2(reopened, descriptor, inheritable=os.get_inheritable(descriptor))
+            finally:
+                os.close(reopened)
 
 
 @contextmanager
@@ -155,43 +200,26 @@ def one_thread() -> Iterator[None]:
     """A context in which torch and numpy's linear algebra use one thread in this process.
 
     The number of threads changes bits. On a busy machine, several threads also wait for each other a hundred times as
-    long as they compute. Freed memory is kept for reuse until the end.
+    long as they compute. Freed memory is returned to the system at the end.
     """
-    keep_freed_memory()
-    before = torch.get_num_threads()
-    torch.set_num_threads(1)
+    warm_up_allocator()
     try:
-        with threadpool_limits(1, user_api="blas"):
+        with limit_threads(ThreadpoolController()):
             yield
     finally:
-        torch.set_num_threads(before)
         give_back_memory()
 
 
-def keep_freed_memory() -> None:
-    """Makes glibc keep freed memory for reuse instead of returning it to the system.
-
-    A step allocates and frees several tensors of a model's size. Page faults on new memory cost 10 to 15 % of a step of
-    an MLP with 100,000 parameters, and beyond 32 MiB five times as much as copying a tensor. Does nothing for other C
-    libraries.
-    """
-    m_trim_threshold, m_mmap_threshold, kept = -1, -3, (1 << 31) - 1
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None) if sys.platform == "linux" else None
-    if mallopt is not None:
-        any(
-            mallopt(m_mmap_threshold, largest) for largest in (1 << 30, 32 << 20)
-        )  # old versions accept only the second
-        mallopt(m_trim_threshold, kept)
-
-
-def give_back_memory() -> None:
-    """Returns freed memory to the system, in 0.5 ms.
-
-    That is 1 to 3 MB per rank after creating and evaluating a model with 100,000 parameters.
-    """
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # glibc only
-    if trim is not None:
-        trim(0)
+@contextmanager
+def limit_threads(pools: ThreadpoolController) -> Iterator[None]:
+    """The thread limit of :func:`one_thread` for frequent use. Finding the `pools` takes milliseconds."""
+    before = torch.get_num_threads()
+    torch.set_num_threads(1)
+    try:
+        with pools.limit(limits=1, user_api="blas"):
+            yield
+    finally:
+        torch.set_num_threads(before)
 
 
 TRACE_SIGNAL = signal.SIGUSR1
@@ -204,13 +232,6 @@ MAX_TRACE_SECONDS = 5.0
 
 MAX_TRACE_BYTES = 1 << 16
 """Maximum size of the traces that are read."""
-
-
-def enable_crash_traces(file: int | None = None) -> None:
-    """Makes this process write its stack trace, to a file or stderr, on a crash and on TRACE_SIGNAL."""
-    output = sys.stderr if file is None else file
-    faulthandler.enable(output)
-    faulthandler.register(TRACE_SIGNAL, output)
 
 
 def request_trace(process: int) -> None:
@@ -241,9 +262,10 @@ class CrashTraces:
         self._file = os.memfd_create("gossipsim-stacks") if hasattr(os, "memfd_create") else None
 
     def enable(self) -> None:
-        """Makes this process write its traces to the file."""
+        """Makes this process write its stack trace to the file, on a crash and on TRACE_SIGNAL."""
         if self._file is not None:
-            enable_crash_traces(self._file)
+            faulthandler.enable(self._file)
+            faulthandler.register(TRACE_SIGNAL, self._file)
 
     def read(self) -> str | None:
         """The traces written so far, or None."""

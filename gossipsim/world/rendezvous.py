@@ -1,7 +1,7 @@
 """How ranks connect to each other: through shared memory on one machine, by a process group between machines.
 
 Rendezvous           for ranks forked by the launcher
-joined_by_torchrun   for ranks started by torchrun, on one machine or several
+join_torchrun        for ranks started by torchrun, on one machine or several
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ import os
 import secrets
 import shutil
 import tempfile
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,9 +19,9 @@ import torch
 from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
 
 from gossipsim.results.processes import BOOT
-from gossipsim.world.gpus import chosen_device, require_gpus, take_gpu
+from gossipsim.world.gpus import chosen_device, require_gpus, take_gpu, uses_cuda
 from gossipsim.world.process_group import ProcessGroup
-from gossipsim.world.processes import die_with, enable_crash_traces
+from gossipsim.world.processes import supervised_by_parent
 from gossipsim.world.shared_memory import Shared, SharedMemory
 from gossipsim.world.transport import Alone, Loan, Messages, Transfer, Transport, demanded
 
@@ -37,32 +37,50 @@ def joined_by_torchrun(device: str = "cpu") -> tuple[Transport, int] | None:
     """
     if "TORCHELASTIC_RUN_ID" not in os.environ:
         return None
+    group = _join_group(device)
+    return within_machines(group), group.attempt
+
+
+@contextmanager
+def join_torchrun(device: str = "cpu") -> Iterator[tuple[Transport, int]]:
+    """:func:`joined_by_torchrun` as a context, whose end disconnects the ranks and restores the process. Collective."""
+    with supervised_by_parent(), ExitStack() as restore:  # otherwise ranks would outlive torchrun
+        if uses_cuda():
+            restore.callback(torch.cuda.set_device, torch.cuda.current_device())
+        group = _join_group(device)
+        try:
+            transport = within_machines(group)
+            if isinstance(transport, HybridTransport):
+                restore.callback(transport.memory.close)
+            yield transport, group.attempt
+        except BaseException:
+            group.leave()
+            raise
+        transport.close()
+
+
+def _join_group(device: str) -> ProcessGroup:
     device = chosen_device(device)
     require_gpus(device, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
-    die_with(os.getppid())  # otherwise ranks would outlive torchrun
-    enable_crash_traces()
-    group = ProcessGroup(
+    return ProcessGroup(
         int(os.environ["RANK"]),
         int(os.environ["WORLD_SIZE"]),
         "env://",
         device=device,
         local_rank=int(os.environ["LOCAL_RANK"]),
     )
-    return within_machines(group), group.attempt
 
 
 def from_first_rank(tensors: Iterable[torch.Tensor]) -> None:
     """Copies tensors from the first rank of a torchrun job to all others, in place."""
-    joined = joined_by_torchrun()
-    if joined is None:
+    if "TORCHELASTIC_RUN_ID" not in os.environ:
         return
-    transport, _ = joined
-    for tensor in tensors:
-        if not isinstance(tensor, UninitializedParameter | UninitializedBuffer) and tensor.numel():
-            values = tensor.detach().cpu().contiguous()
-            transport.broadcast(values.reshape(-1).view(torch.uint8), 0)
-            tensor.detach().copy_(values)
-    transport.close()
+    with join_torchrun() as (transport, _):
+        for tensor in tensors:
+            if not isinstance(tensor, UninitializedParameter | UninitializedBuffer) and tensor.numel():
+                values = tensor.detach().cpu().contiguous()
+                transport.broadcast(values.reshape(-1).view(torch.uint8), 0)
+                tensor.detach().copy_(values)
 
 
 def within_machines(group: ProcessGroup) -> Transport:
@@ -88,8 +106,7 @@ def within_machines(group: ProcessGroup) -> Transport:
     if not all(usable[rank] for rank in local):
         memory.close()
         return group
-    shared = Shared(memory, local.index(group.rank), local)
-    return HybridTransport(group, shared, local, alone=len(local) == group.size)
+    return HybridTransport(group, memory, local, alone=len(local) == group.size)
 
 
 def _ask_all(group: ProcessGroup, yes: bool) -> list[bool]:
@@ -143,11 +160,12 @@ class HybridTransport:
         alone: Whether there is no other machine.
     """
 
-    def __init__(self, group: ProcessGroup, shared: Shared, local: Sequence[int], *, alone: bool) -> None:
+    def __init__(self, group: ProcessGroup, memory: SharedMemory, local: Sequence[int], *, alone: bool) -> None:
         self.rank, self.size, self.device = group.rank, group.size, group.device
-        self._group, self._shared = group, shared
+        self.memory = memory
+        self._group, self._shared = group, Shared(memory, local.index(group.rank), local)
         self._places = {rank: place for place, rank in enumerate(local)}
-        self._everyone: Transport = shared if alone else group
+        self._everyone: Transport = self._shared if alone else group
 
     def begin(self, sends: Messages, receives: Messages) -> Transfer:
         far = [[(rank, tensor) for rank, tensor in them if rank not in self._places] for them in (sends, receives)]

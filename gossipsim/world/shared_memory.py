@@ -72,6 +72,7 @@ class SharedMemory:
         self._outboxes = -(-self._length // PAGE) * PAGE
         self.file = self._create() if file is None else self._checked(file)
         self._address = mapped(self.file, 0, self._length)
+        self._windows: list[Window] = []
         self._words = memoryview((ctypes.c_uint64 * words).from_address(self._address + self._letters))
         self._words = self._words.cast("B").cast("Q")
         if file is None:
@@ -146,10 +147,13 @@ class SharedMemory:
 
     def outbox(self, rank: int) -> Window:
         """A view of the outbox of a process."""
-        return Window(self.file, self._outboxes + rank * OUTBOX)
+        self._windows.append(Window(self.file, self._outboxes + rank * OUTBOX))
+        return self._windows[-1]
 
     def close(self) -> None:
         """Releases the memory. Other processes can keep using it."""
+        for window in self._windows:
+            window.close()
         self._words.release()
         unmap(self._address, self._length)
         os.close(self.file)
@@ -164,11 +168,16 @@ class Window:
     def address(self, start: int, stop: int) -> int:
         """The address of byte `start`, with all bytes up to `stop` mapped. Valid until the next call."""
         if stop > self._length:
-            if self._length:
-                unmap(self._address, self._length)
+            self.close()
             self._length = max(PAGE, 1 << (stop - 1).bit_length())
             self._address = mapped(self._file, self._start, self._length)
         return self._address + start
+
+    def close(self) -> None:
+        """Unmaps the outbox."""
+        if self._length:
+            unmap(self._address, self._length)
+        self._length = 0
 
 
 @dataclass

@@ -51,7 +51,7 @@ TOP_DOWN = (
     ("config",),
     ("faults",),
     ("files",),
-    ("given",),
+    ("given", "caller", "allocator"),
     ("spec",),
     ("streams",),
     ("native",),

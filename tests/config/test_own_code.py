@@ -132,14 +132,10 @@ def test_class_paths_are_found_at_any_depth() -> None:
 
 
 def test_edited_modules_are_imported_again(folder: Path) -> None:
-    from gossipsim.spec.locate import watch_modules
-
     use_import_path([folder])
     rules = importlib.import_module("kit.rules")
-    watch_modules(OwnCode(["kit.rules.rule"], [str(folder)]).files)
     use_import_path([folder])
     assert importlib.import_module("kit.rules") is rules
-    watch_modules(OwnCode(["kit.rules.rule"], [str(folder)]).files)
     (folder / "kit/base.py").write_text("BASE = 10  # longer\n")
     use_import_path([folder])
     assert importlib.import_module("kit.rules").rule(1) == 10

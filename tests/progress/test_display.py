@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import pdb
 import re
 import sys
 from pathlib import Path
@@ -109,14 +110,18 @@ def test_lines_where_there_is_no_terminal(entries: list[Entry], now: list[float]
     assert lines[-1].endswith("seed 1 120.0 s")
 
 
-def test_bars_on_a_terminal_go_away_before_a_prompt(entries: list[Entry]) -> None:
+@pytest.mark.parametrize("prompt", ["debugger", "input"])
+def test_bars_on_a_terminal_go_away_before_a_prompt(
+    entries: list[Entry], prompt: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "stdin", io.StringIO("yes\n"))
     screen, file = console(80, terminal=True)
     before = sys.stdout
     with Display(screen, entries, entries) as display:
         display.started(entries[0])
         display.progressed(entries[0], message(40))
         assert sys.stdout is not before
-        sys.audit("builtins.breakpoint")
+        assert pdb.Pdb().stdout is before if prompt == "debugger" else input() == "yes"
         assert sys.stdout is before
         drawn = len(file.getvalue())
         display.progressed(entries[0], message(50))

@@ -1,0 +1,82 @@
+"""The program that calls gossipsim from Python: restores the state of its process, and passes warnings on to it."""
+
+from __future__ import annotations
+
+import inspect
+import io
+import os
+import sys
+import warnings
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext, redirect_stderr
+
+from gossipsim.spec.imports import import_scope
+from gossipsim.spec.trust import allow_only, allowed
+
+NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
+"""Lets `torch.cuda.is_available()` answer without initializing CUDA, after which no ranks could be forked."""
+
+_VARIABLES = (
+    NVML_CHECK,
+    "CUBLAS_WORKSPACE_CONFIG",
+    "TORCHINDUCTOR_CACHE_DIR",
+    "KMP_DUPLICATE_LIB_OK",
+    "KMP_INIT_AT_FORK",
+)
+"""Environment variables that runs set if they are missing, or that torch and scikit-learn set on import."""
+
+_GENERATORS = (
+    ("random", "getstate", "setstate"),
+    ("numpy.random", "get_state", "set_state"),
+    ("torch", "get_rng_state", "set_rng_state"),
+)
+"""Modules with a global random generator, and their functions that read and write its state."""
+
+
+class ExperimentWarning(UserWarning):
+    """A setting of an experiment is unusual or has no effect, or a result needs attention."""
+
+
+@contextmanager
+def undo_import_effects() -> Iterator[None]:
+    """Restores what modules change when they are imported: warning filters, environment variables, random state."""
+    with warnings.catch_warnings(), ExitStack() as restore:
+        for variable in _VARIABLES:
+            if variable not in os.environ:
+                restore.callback(os.environ.pop, variable, None)
+        for name, getter, setter in _GENERATORS:
+            if (module := sys.modules.get(name)) is not None:
+                restore.callback(getattr(module, setter), getattr(module, getter)())
+        yield
+
+
+@contextmanager
+def preserve_process() -> Iterator[None]:
+    """The context of a public call. Its end undoes the settings of the call, and releases the cached parts."""
+    import resource
+
+    with undo_import_effects(), import_scope(), ExitStack() as restore:
+        restore.callback(allow_only, allowed())
+        restore.callback(resource.setrlimit, resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE))
+        restore.callback(_release_parts)
+        os.environ.setdefault(NVML_CHECK, "1")
+        yield
+
+
+def _release_parts() -> None:
+    if (parts := sys.modules.get("gossipsim.parts")) is not None:  # importing it would load torch
+        parts.forget()
+
+
+def warn_caller(messages: Iterable[str], *, show: bool = True) -> None:
+    """Issues an :class:`ExperimentWarning` for each message, at the line that has called gossipsim.
+
+    Args:
+        show: False for messages that are printed elsewhere. Filters and `catch_warnings` still receive them.
+    """
+    frame, level = inspect.currentframe(), 1
+    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in ("gossipsim", "contextlib"):
+        frame, level = frame.f_back, level + 1
+    for message in messages:
+        with nullcontext() if show else redirect_stderr(io.StringIO()):
+            warnings.warn(message, ExperimentWarning, stacklevel=level)

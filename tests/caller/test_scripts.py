@@ -1,0 +1,84 @@
+"""State that only a new interpreter shows: the allocator, audit hooks, first imports, and process groups."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.cli.test_torchrun import free_port
+
+pytestmark = pytest.mark.slow
+
+START = """
+import os, sys, torch
+environment = dict(os.environ)
+import gossipsim as gs
+assert dict(os.environ) == environment
+from tests.caller.state import list_changes, read_state
+
+class Net(torch.nn.Linear):
+    def __init__(self):
+        super().__init__(4, 2)
+
+def train(model, **options):
+    data = torch.linspace(0, 1, 64).reshape(16, 4), torch.arange(16) % 2
+    before = read_state()
+    run = gs.train(model, data, nodes=2, steps=2, batch_size=4, **options).runs[0]
+    assert not list_changes(before), list_changes(before)
+    return run.summary["params_sha256"]
+"""
+
+ALONE = """
+import networkx as nx
+hooks = []
+sys.addaudithook(lambda event, _: hooks.append(event) if event == "sys.addaudithook" else None)
+train(Net, processes=1, topology=nx.Graph([(0, 1, {"weight": 0.1})]))
+assert not hooks
+count_resident_pages = lambda: int(open("/proc/self/statm").read().split()[1])
+start = count_resident_pages()
+torch.ones(75_000_000)
+assert (count_resident_pages() - start) * os.sysconf("SC_PAGE_SIZE") < 50e6
+"""
+
+RANKS = """
+import torch.distributed as dist
+expected = train(Net)
+dist.init_process_group("gloo")
+for _ in range(2):
+    torch.manual_seed(dist.get_rank())
+    train(Net())
+    assert train(Net) == expected
+    try:
+        train(Net, overrides={"workflow": "script.py/below"})
+    except gs.ConfigError:
+        total = torch.ones(1)
+    dist.all_reduce(total)
+    assert total == 2
+dist.destroy_process_group()
+assert train(Net) == expected
+assert "memfd:gossipsim" not in open("/proc/self/maps").read()
+print("finished")
+"""
+
+
+def run_script(folder, text, *launcher, **variables):
+    (folder / "script.py").write_text(START + text)
+    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2]), **variables}
+    environment.pop("TORCHINDUCTOR_CACHE_DIR", None)
+    command = [sys.executable, *launcher, "script.py"]
+    job = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=180, check=False)
+    assert job.returncode == 0, job.stderr
+    return job.stdout + job.stderr
+
+
+def test_first_call_on_a_terminal_leaves_no_trace_and_warns_once(tmp_path):
+    assert run_script(tmp_path, ALONE, FORCE_COLOR="1", TERM="xterm").count("edges are ignored") == 1
+
+
+@pytest.mark.parametrize("transport", ["gloo", "shared"])
+def test_train_works_before_within_and_after_the_process_group_of_a_script(tmp_path, transport):
+    torchrun = "-m", "torch.distributed.run", "--nproc_per_node=2", "--master_addr=127.0.0.1"
+    variables = {"GOSSIPSIM_TRANSPORT": transport, "GLOO_SOCKET_IFNAME": "lo"}
+    assert run_script(tmp_path, RANKS, *torchrun, f"--master_port={free_port()}", **variables).count("finished") == 2
