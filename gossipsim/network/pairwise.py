@@ -144,6 +144,6 @@ def base_graph(family: str, graph: str | Graph, n: int) -> Graph:
         raise ValueError(f'{family}: graph: {problem}; use one of any size, such as "ring", or a spec')
     index = numbering(built)
     support = undirected(n, ((index[u], index[v]) for u, v in built.edges() if u != v))
-    if built is graph and any(weight != 1 for *_, weight in built.edges(data="weight", default=1)):
+    if not isinstance(graph, str) and any(weight != 1 for *_, weight in built.edges(data="weight", default=1)):
         support.graph["notes"] = ["the weights of its edges are ignored"]
     return support

@@ -22,10 +22,11 @@ _LITERALS = (bool, int, float, str, bytes, tuple, list, dict, type(None))
 
 def find_differences(module: ModuleType, file: Path, statements: list[ast.stmt]) -> dict[int, str]:
     """Index of each top-level statement that does not match the loaded module -> description of the loaded code."""
-    is_plain_import = type(module.__loader__) is SourceFileLoader  # other loaders, such as pytest's, rewrite code
-    if not is_plain_import or file.stat().st_ctime < _read_process_start():
+    loader = module.__loader__  # other loaders, such as pytest's, rewrite code
+    if type(loader) is not SourceFileLoader or file.stat().st_ctime < _read_process_start():
         return {}
-    comparison = _Comparison(ast.Module(statements, []), str(module.__file__))
+    tree = ast.Module(statements, [])
+    comparison = _Comparison(tree, loader.source_to_code(tree, str(module.__file__)))  # never executed
     return comparison.compare_block(statements, vars(module))
 
 
@@ -41,9 +42,9 @@ def _read_process_start() -> float:
 class _Comparison:
     """Compares the definitions in a file with loaded objects. Skips names that the file itself modifies."""
 
-    def __init__(self, tree: ast.Module, filename: str) -> None:
-        self._filename = filename
-        self._compiled = set(map(_describe_code, _walk_code(compile(tree, filename, "exec", dont_inherit=True))))
+    def __init__(self, tree: ast.Module, code: CodeType) -> None:
+        self._filename = code.co_filename
+        self._compiled = set(map(_describe_code, _walk_code(code)))
         self._modified = {name for node in ast.walk(tree) for name in _list_modified_names(node)}
 
     def compare_block(self, statements: Sequence[ast.stmt], namespace: Mapping[str, Any]) -> dict[int, str]:

@@ -18,6 +18,7 @@ from typing import TypeVar
 
 import torch
 import torch.distributed as dist
+from torch.distributed.distributed_c10d import ProcessGroup as TorchGroup
 from torch.distributed.distributed_c10d import Store
 from torch.distributed.rendezvous import rendezvous
 
@@ -92,15 +93,15 @@ class ProcessGroup:
         if init_method == "env://" and dist.is_initialized():
             if (dist.get_rank(), dist.get_world_size()) != (rank, size):
                 raise ValueError("the script's process group must have the ranks of torchrun: RANK and WORLD_SIZE")
-            group = dist.new_group(backend=backend, timeout=patience)
+            group: object = dist.new_group(backend=backend, timeout=patience)
         else:
             excepthook = sys.excepthook  # torch wraps it for every new default group
             dist.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=patience, device_id=gpu)
             group, sys.excepthook = dist.group.WORLD, excepthook
-        assert group is not None
+        assert isinstance(group, TorchGroup)
         self._group = group
         if self.device.type == "cuda":  # NCCL needs a collective call first
-            _as_peer_lost(lambda: dist.all_reduce(torch.zeros(1, device=self.device), group=group))
+            _as_peer_lost(lambda: dist.all_reduce(torch.zeros(1, device=self.device), group=self._group))
 
     def begin(self, sends: Messages, receives: Messages) -> Transfer:
         """Starts all operations, receives first, because sending is faster if the receiver is ready.
