@@ -228,6 +228,7 @@ class EvaluationModel:
         self.module = nodes.template.eval()
         self.parameters = trainable(self.module)
         self._row: torch.Tensor | None = None
+        self._of_a_node: set[str] = set()  # buffers that may differ from those on other ranks
         self._streams: dict[int, tuple[torch.Generator, torch.Tensor]] = {}
         self._initial_buffers = frozenset(nodes.layout.buffers_of(self.module))
         self.bare = not self._initial_buffers and not any(module._buffers for module in self.module.modules())
@@ -264,6 +265,8 @@ class EvaluationModel:
 
     def load_buffers(self, buffers: Mapping[str, torch.Tensor]) -> None:
         """Takes the buffers and frozen parameters of a node."""
+        held = self.nodes.layout.buffers_of(self.module)
+        self._of_a_node |= {name for name in held.keys() & buffers if not same_values(held[name], buffers[name])}
         restore_buffers(self.module, buffers)
 
     def load_mean_buffers(self) -> None:
@@ -294,7 +297,8 @@ class EvaluationModel:
 
     def _changed(self, mine: Mapping[str, torch.Tensor], by_node: Sequence[Mapping[str, torch.Tensor]]) -> list[str]:
         """The names whose value differs from this model's on any node; none for a frozen backbone."""
-        differ = [[float(any(not same_values(own[name], value) for own in by_node)) for name, value in mine.items()]]
+        unequal = {name for name, value in mine.items() if any(not same_values(own[name], value) for own in by_node)}
+        differ, self._of_a_node = [[float(name in unequal or name in self._of_a_node) for name in mine]], set()
         counts = self.world.all_gather(torch.tensor(differ, dtype=torch.float64), self.world.size).sum(0).tolist()
         return [name for name, count in zip(mine, counts, strict=True) if count]
 

@@ -149,6 +149,11 @@ def test_sparse_buffer_is_a_constant():
     assert_equals_loop(train(model, data, nodes=2, topology="complete"), model, batches=[data])
 
 
+def test_mean_model_has_the_mean_statistics_with_one_node_per_process():
+    run = train(net(nn.BatchNorm1d(4)), test=(X, Y), nodes=2, processes=2)
+    assert run.last["test_loss"] == pytest.approx(cross_entropy(run.model(), (X, Y)).item())
+
+
 class Pretrained(nn.Sequential):
     from_pretrained = None
 
