@@ -9,6 +9,7 @@ Public names are resolved when they are first used, so that `import gossipsim` c
 
 from __future__ import annotations
 
+import os
 import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -38,6 +39,9 @@ _HOMES = {
 
 _ROOMS = ("compression", "data", "models", "network", "optim", "strategies", "tasks", "testing", "trainers")
 """Packages with parts of an experiment, which are imported when they are first used."""
+
+# Lets `torch.cuda.is_available()` answer without initializing CUDA, after which no ranks could be forked.
+os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
 
 register("Run.model", "gossipsim.parts.trained.model_of")
 register("Results.plot", "gossipsim.report.figures.draw.plot")

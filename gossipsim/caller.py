@@ -13,11 +13,7 @@ from contextlib import ExitStack, contextmanager, nullcontext, redirect_stderr
 from gossipsim.spec.imports import import_scope
 from gossipsim.spec.trust import allow_only, allowed
 
-NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
-"""Lets `torch.cuda.is_available()` answer without initializing CUDA, after which no ranks could be forked."""
-
 _VARIABLES = (
-    NVML_CHECK,
     "CUBLAS_WORKSPACE_CONFIG",
     "TORCHINDUCTOR_CACHE_DIR",
     "KMP_DUPLICATE_LIB_OK",
@@ -59,7 +55,6 @@ def preserve_process() -> Iterator[None]:
         restore.callback(allow_only, allowed())
         restore.callback(resource.setrlimit, resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE))
         restore.callback(_release_parts)
-        os.environ.setdefault(NVML_CHECK, "1")
         yield
 
 

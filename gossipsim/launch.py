@@ -10,7 +10,7 @@ import gc
 import os
 import re
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from importlib import import_module
@@ -21,6 +21,7 @@ from warnings import warn
 from rich.console import Console
 
 from gossipsim.caller import preserve_process, warn_caller
+from gossipsim.given import is_instance
 from gossipsim.options import Options, parse_allow
 from gossipsim.spec import in_one_line, in_the_way
 from gossipsim.spec.own_code import describe_edited_modules
@@ -81,14 +82,18 @@ def run(
 
 
 def share_weights(given: Any) -> None:
-    """Under torchrun, gives the modules among Python objects the weights that they have on rank 0."""
+    """Under torchrun, gives the modules and optimizers among Python objects the weights that they have on rank 0."""
+    if not under_torchrun():
+        return
+    from gossipsim.world import from_first_rank
+
     if isinstance(given, Mapping | list | tuple):
         for inside in given.values() if isinstance(given, Mapping) else given:
             share_weights(inside)
-    elif under_torchrun() and "torch" in sys.modules and isinstance(given, sys.modules["torch"].nn.Module):
-        from gossipsim.world import from_first_rank
-
+    elif is_instance(given, "torch.nn", "Module"):
         from_first_rank([*given.parameters(), *given.buffers()])
+    elif is_instance(given, "torch.optim", "Optimizer"):
+        from_first_rank([p for group in given.param_groups for p in group["params"]])
 
 
 @contextmanager
@@ -144,8 +149,8 @@ def _process_problems(plan: Plan, options: Options) -> list[str]:
 class _Warnings:
     """Reports each warning of an experiment once: on the console, and as a Python warning if `to_python`."""
 
-    def __init__(self, console: Console, *, to_python: bool) -> None:
-        self._console, self._to_python = console, to_python
+    def __init__(self, console: Console, reword: Callable[[str], str], *, to_python: bool) -> None:
+        self._console, self._reword, self._to_python = console, reword, to_python
         self._seen: set[str] = set()
         self._pending: list[str] = []
 
@@ -155,7 +160,7 @@ class _Warnings:
 
         # Stored runs repeat the warnings of their plan, with the file and line of that time.
         contents = {message: re.sub(r"^.+?:\d+: ", "", message) for message in messages}
-        unseen = [message for message, content in contents.items() if content not in self._seen]
+        unseen = [self._reword(message) for message, content in contents.items() if content not in self._seen]
         self._seen.update(contents.values())
         self._pending += unseen
         print_warnings(self._console, unseen)
@@ -204,7 +209,7 @@ def launch(
         KeyboardInterrupt: after Ctrl-C, once the runs in progress have been saved.
     """
     console = console or Console(quiet=True)
-    warnings = _Warnings(console, to_python=planned is None and not options.owns_process)
+    warnings = _Warnings(console, options.reword, to_python=planned is None and not options.owns_process)
     with preserve_process():
         plan, messages = planned or make_plan(options)
         warnings.add(messages)
@@ -253,8 +258,11 @@ def _launch_with_torchrun(
     """Joins the other ranks of a torchrun job for all runs."""
     from gossipsim.config import ConfigError
     from gossipsim.execution import Joined
+    from gossipsim.parts.fingerprints import take_fingerprints
     from gossipsim.results import load
     from gossipsim.world import join_torchrun
+
+    take_fingerprints(plan)  # before a GPU is taken, and on all ranks, which would otherwise time out waiting for one
 
     with ExitStack() as stack:
         try:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ class Options:
         reuse: Whether to return the results of a finished experiment instead of running it again.
         owns_process: Whether the process runs only this command, so that it may defer the import of torch's compiler.
         plots: Whether the report comes with PNG and PDF files.
+        reword: Puts warnings into the caller's terms.
     """
 
     config: str | Path | Mapping[str, Any]
@@ -34,6 +35,7 @@ class Options:
     allow: Sequence[str] = ()
     owns_process: bool = False
     plots: bool = True
+    reword: Callable[[str], str] = str
 
 
 _DIGITS = 20

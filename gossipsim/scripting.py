@@ -13,6 +13,7 @@ from os import PathLike, fspath
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from gossipsim.caller import preserve_process, warn_caller
 from gossipsim.config import ConfigError
 from gossipsim.config.names import display
 from gossipsim.given import constant, is_instance, is_scheduler, spec_of
@@ -58,6 +59,7 @@ def sweep(*values: Any, **named: Any) -> Any:
     return Sweep((*values, *named.values()), (*(None for _ in values), *named))
 
 
+@preserve_process()
 def train(
     model: Any,
     train: Any,
@@ -144,8 +146,10 @@ def train(
     if nodes is None:
         nodes = _count_nodes(train, partition, topology)
     _refuse_inner_sweeps(model=model, optimizer=optimizer, schedule=schedule, strategy=strategy, partition=partition)
+    if is_instance(model, "torch.nn.parallel", "DistributedDataParallel"):  # gossip replaces its all-reduce
+        model = model.module
     models, grid = _each(model), _Grid()
-    share_weights([models, _each(initial)])
+    share_weights([models, _each(initial), _each(optimizer)])
     functions = {"loss": loss, "metrics": metrics, "training_step": training_step, "collate": collate}
     if batch_size is _BATCH_SIZE and not (_is_per_node(train) or is_instance(train, "torch.utils.data", "DataLoader")):
         batch_size = int(batch_size)
@@ -177,9 +181,16 @@ def train(
         config["network"]["weights"] = grid.one("network.weights", mixing, _weights)
     if grid.swept:
         config["grid"] = grid.swept
-    if speaks() and len(config["seeds"]) > 1 and any(is_instance(one, "torch.nn", "Module") for one in models):
-        complain("warning: all seeds start from the weights of this model; a class or function varies them", "yellow")
-    return _launch(Options(config, processes, dict(overrides or {}), new=new, reuse=not new, report=False))
+    _warn_same_weights(models, config["seeds"])
+    changes = dict(overrides or {})
+    return _launch(Options(config, processes, changes, new=new, reuse=not new, report=False, reword=_by_argument))
+
+
+def _warn_same_weights(models: list[Any], seeds: list[int]) -> None:
+    if speaks() and len(seeds) > 1 and any(is_instance(_unnamed(model)[0], "torch.nn", "Module") for model in models):
+        message = "all seeds start from the weights of this model; a class or function varies them"
+        complain(f"warning: {message}", "yellow")
+        warn_caller([message], show=False)
 
 
 def _launch(options: Options) -> Results:
@@ -459,9 +470,11 @@ _ARGUMENTS = {
 
 
 def _by_argument(line: str) -> str:
-    """Replaces the path in the configuration at the start of an error by the argument of :func:`train`."""
+    """An error or a warning in the terms of :func:`train`, instead of the paths and keys of the configuration."""
+    line = re.sub(r"(gossipsim\.given\.\w+|gossipsim\.tasks\.DatasetTask): ", "", line)
+    line = re.sub(r"gossipsim\.given\.(\w+)_[0-9a-f]{12}", r"\1", line).replace('"every": ', "schedule_every=")
     text = re.sub(r"^(tasks\[0\]\.\w+)\[0\]", r"\1", line.removeprefix("<config>: "))
     for path, argument in _ARGUMENTS.items():
         if text.startswith(path):
-            return argument + text.removeprefix(path)
+            return re.sub(r"^(\w+): (?=\1\b)", "", argument + text.removeprefix(path))
     return text

@@ -18,7 +18,6 @@ import typer
 from rich.console import Console
 
 from gossipsim.allocator import keep_freed_memory
-from gossipsim.caller import NVML_CHECK
 from gossipsim.spec.locate import UNIX
 
 OK, FAILED, BAD_CONFIGURATION, INTERRUPTED = 0, 1, 2, 130
@@ -37,7 +36,6 @@ def call(app: typer.Typer) -> None:
     """Runs a program. After an interrupt, it exits at once, without waiting for torch to shut down."""
     # Idle threads of OpenBLAS would spin for 2^28 cycles after every start and fork.
     os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
-    os.environ.setdefault(NVML_CHECK, "1")
     keep_freed_memory()
     atexit.register(_skip_final_collections)
     _open_streams()

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from gossipsim.caller import NVML_CHECK
 from gossipsim.config import RunSpec
 from gossipsim.execution.executor import Observer, begin, end, interrupt, located, pass_on, simulate
 from gossipsim.experiment import Entry
@@ -86,8 +85,7 @@ class Local:
                 if not self._stays_here(run) and not self._can_fork(run):
                     raise ValueError(
                         "device: CUDA is already initialized in this process, so it cannot start workers; "
-                        "use --processes 1 and --jobs 1, or torchrun, or a new process; "
-                        f"torch.cuda.is_available() initializes CUDA unless {NVML_CHECK}=1 is set"
+                        "use --processes 1 and --jobs 1, or torchrun, or a new process that imports gossipsim first"
                     )
             except ValueError as error:
                 problems[f"{run.origins.of('trainer.params.device')}: {error}"] = None

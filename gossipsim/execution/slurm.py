@@ -25,7 +25,6 @@ from typing import Any
 from rich.console import Console
 
 from gossipsim.allocator import keep_freed_memory
-from gossipsim.caller import NVML_CHECK
 from gossipsim.checkpoints import Folder
 from gossipsim.config import ConfigError
 from gossipsim.execution.display import Display
@@ -117,7 +116,6 @@ class Share:
 
     def __call__(self) -> dict[str, int]:
         """Executes the runs that have no result yet. Returns the number of runs per status."""
-        os.environ.setdefault(NVML_CHECK, "1")
         keep_freed_memory()
         allow_only(self.allow)
         use_import_path([str(path) for path in self.search_paths])

@@ -37,7 +37,7 @@ from gossipsim.parts.parts import Parts
 from gossipsim.spec import in_one_line
 from gossipsim.spec.identity import closure_of, identify, is_library_code, loaded_globals
 from gossipsim.streams import seeded
-from gossipsim.tasks.dataset import loads_batches
+from gossipsim.tasks.dataset import DatasetTask, loads_batches
 from gossipsim.tasks.outputs import logits_of
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.metrics import tensors_of
@@ -125,6 +125,8 @@ def _describe_run(parts: Parts, samples: dict[str, str]) -> Fingerprint:
         samples[key] = _digest(list(_read_samples(task)))
     model = parts.recipe().initial_model(0)
     digests = {"samples": samples[key], "partition": _digest(torch.cat(parts.shards), list(map(len, parts.shards)))}
+    if isinstance(task, DatasetTask) and task.order is not None:
+        digests["data order"] = _digest([np.concatenate(source.first_pass) for source in task.order.sources.sources])
     digests |= _describe_model(model)
     digests["initial weights"] = _digest([p.data for p in model.parameters() if p.requires_grad], [*model.buffers()])
     outputs = _probe_outputs(model, task.input_shape) if has_user_code(run.model) else []

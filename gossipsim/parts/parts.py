@@ -64,6 +64,7 @@ from gossipsim.parts.summary import about_data, about_network, costs
 from gossipsim.parts.warnings import (
     by_samples,
     default_rate,
+    forget_eigenvalues,
     ill_timed,
     incomplete,
     often_evaluated,
@@ -171,6 +172,7 @@ def forget() -> None:
         _findings,
     ):
         cache.clear()
+    forget_eigenvalues()
 
 
 def tasks_in_memory() -> frozenset[str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import warnings
 from types import SimpleNamespace
 from typing import Any
@@ -11,6 +10,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from gossipsim.caller import undo_import_effects
 from gossipsim.config import ConfigError, Origins, RunSpec
 from gossipsim.config.json_source import Source
 from gossipsim.config.origins import Anchor
@@ -19,9 +19,10 @@ from gossipsim.given import objects_in
 from gossipsim.nodes import Recipe, RowLayout
 from gossipsim.nodes.layout import restore_buffers
 from gossipsim.objects.replicas import forget_original
-from gossipsim.parts import Parts
+from gossipsim.parts import Parts, forget
 from gossipsim.parts.fingerprints import find_model_change
 from gossipsim.results import Run, experiment_of, read_json
+from gossipsim.spec import importing_from
 from gossipsim.trainers.buffers import Arrays, buffers_of_node, first_and_mean, flatten, restore_mean
 from gossipsim.trainers.watching import BEST
 from gossipsim.world import World
@@ -41,10 +42,15 @@ def model_of(run: Run, node: int | None, best: bool = False) -> nn.Module:
         if node is not None or not arrays:
             raise ValueError("best=True needs a run with keep_best or patience, and gives only the mean model")
         rows, node = torch.from_numpy(arrays["params"]), 0
+    environment = experiment_of(run.directory) / "env.json"
+    folders = read_json(environment).get("import_path", []) if environment.exists() else []
     try:
-        return _load_model(run, rows, arrays, node)
+        with undo_import_effects(), importing_from(folders, read_json(run.directory / "run.json").get("code", ())):
+            return _load_model(run, rows, arrays, node)
     except ConfigError as error:
         raise ValueError(f"{error}; a class of your own must be importable: put its folder on sys.path") from error
+    finally:
+        forget()
 
 
 def _load_model(run: Run, rows: torch.Tensor, arrays: Arrays, node: int | None) -> nn.Module:
@@ -86,7 +92,7 @@ def _put(model: nn.Module, layout: RowLayout, theirs: list[dict[str, torch.Tenso
     beside, names = layout.buffers_of(model), list(theirs[0])
     if missing := sorted(beside.keys() - theirs[0].keys() - layout.frozen):
         text = f"the files of this run do not have {', '.join(missing)}, which earlier versions did not store"
-        warnings.warn(text, stacklevel=4)
+        warnings.warn(text, stacklevel=5)
     if len(theirs) == 1:
         restore_buffers(model, theirs[0])
     elif names:
@@ -103,7 +109,6 @@ def _check_unchanged(run: Run, initial: Any) -> None:
 
 def _parts(run: Run, without: tuple[str, ...]) -> Parts:
     """The parts of a run, without some params of the trainer, whose files or objects may no longer exist."""
-    _find_modules(run)
     written = Anchor(Source(str(run.directory / "run.json"), run.spec))
     spec: dict[str, Any] = {name: run.spec[name] for name in SECTIONS}
     if spec["trainer"]["class"].startswith("gossipsim.trainers."):
@@ -121,10 +126,3 @@ def _parts(run: Run, without: tuple[str, ...]) -> Parts:
 def _as_given(value: Any) -> Any:
     """JSON has no tuples, and a shape is one."""
     return tuple(value) if isinstance(value, list) else value
-
-
-def _find_modules(run: Run) -> None:
-    """Lets classes be found that lay beside the experiment file."""
-    environment = experiment_of(run.directory) / "env.json"
-    folders = read_json(environment).get("import_path", []) if environment.exists() else []
-    sys.path += [folder for folder in folders if folder not in sys.path]

@@ -135,6 +135,11 @@ def _eigenvalues(network: Network) -> list[float]:
     return found
 
 
+def forget_eigenvalues() -> None:
+    """Clears the cache, which keeps the user's graphs alive."""
+    _eigenvalues.cache_clear()
+
+
 def untracked(name: str, claims: Claims, optimizer: str, data: Any, *, oracles: bool) -> Iterator[str]:
     """Linear minimization oracles with a strategy `name` that is biased for them; `data` is a partition or a task."""
     if claims.exact_lmo is False and oracles and not getattr(data, "homogeneous", False):

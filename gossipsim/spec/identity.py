@@ -14,13 +14,14 @@ import hashlib
 import inspect
 import os
 import sys
-import sysconfig
 import types
 import weakref
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
 from typing import Any, NamedTuple
 
+from gossipsim.spec.imports import is_library
 from gossipsim.spec.own_code import OwnCode, own_folders
 
 _NOT_OF_A_CLASS = {
@@ -28,6 +29,13 @@ _NOT_OF_A_CLASS = {
     *("_abc_impl", "__abstractmethods__", "__annotate_func__", "__annotations_cache__"),
 }
 """Attributes of a class that depend on its place in a file, or follow from the others."""
+
+_BY_ATTRIBUTES = {
+    ("optim", "Optimizer"): (),  # its pickled state has no hooks and no further attributes
+    ("utils.data", "DataLoader"): ("_iterator",),  # left by persistent workers
+    ("utils.data", "DistributedSampler"): ("rank",),  # all ranks need the same key
+}
+"""Classes of torch that are identified by their attributes, except these."""
 
 _OF_A_RANK = ("RANK", "LOCAL_RANK", "GROUP_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_PORT")
 """Environment variables that depend on the layout of a job."""
@@ -122,8 +130,7 @@ class _Reader:
         """A function or class: by name if it can be imported, else by its contents."""
         module, name = getattr(value, "__module__", None) or "builtins", value.__qualname__
         function = value if isinstance(value, types.FunctionType) else None
-        is_wrapper = function is not None and function.__globals__.get("__name__") == "__main__"  # functools.wraps
-        if module != "__main__" and "<" not in name and module in sys.modules and not is_wrapper:
+        if module != "__main__" and "<" not in name and module in sys.modules and not _is_misnamed(value):
             return [f"{module}.{name}".encode(), *self._own([f"{module}.{name}"])]
         if isinstance(value, type):
             inside = {key: each for key, each in vars(value).items() if key not in _NOT_OF_A_CLASS}
@@ -163,11 +170,22 @@ class _Reader:
             return [f"{kind.__module__}.{kind.__qualname__}".encode()]
 
 
+def _is_misnamed(definition: Any) -> bool:
+    """Whether the user's code has the name of something else: after a reload, or by `functools.wraps`."""
+    module = sys.modules[definition.__module__ or "builtins"]
+    is_function = isinstance(definition, types.FunctionType)
+    if is_library_code(definition.__code__.co_filename if is_function else getattr(module, "__file__", None)):
+        return False
+    named: Any = module
+    for name in definition.__qualname__.split("."):
+        named = getattr(named, name, None)
+    return getattr(named, "__func__", named) is not definition
+
+
 def _reduced(value: Any) -> tuple[Any, ...]:
-    if _is_torch(type(value), "optim", "Optimizer"):  # its pickled state has no hooks and no further attributes
-        return type(value), vars(value)
-    if _is_torch(type(value), "utils.data", "DataLoader"):  # persistent workers leave their iterator
-        return type(value), vars(value) | {"_iterator": None}
+    for (module, name), ignored in _BY_ATTRIBUTES.items():
+        if _is_torch(type(value), module, name):
+            return type(value), vars(value) | dict.fromkeys(ignored)
     if _is_torch(type(value), "nn", "Module") and hasattr(value, "parametrizations"):  # cannot be pickled
         return type(value).__bases__, vars(value)
     if value is os.environ:  # the variables that a function reads are among its settings
@@ -246,10 +264,10 @@ def loaded_globals(function: types.FunctionType) -> dict[str, Any]:
     return {name: scope[name] for name in _global_names(function.__code__) if name in scope}
 
 
-def is_library_code(file: str) -> bool:
-    """Whether a file belongs to an installed package, to Python or to gossipsim."""
-    libraries = sysconfig.get_path("stdlib") + os.sep, os.path.dirname(os.path.dirname(__file__)) + os.sep, "<frozen"
-    return "-packages" + os.sep in file or file.startswith(libraries)
+@functools.lru_cache(maxsize=1024)
+def is_library_code(file: str | None) -> bool:
+    """Whether the file of a function or module, if it has one, belongs to Python, a package or gossipsim."""
+    return file is None or file.startswith("<frozen") or is_library(Path(file))
 
 
 @functools.lru_cache(maxsize=1024)
@@ -271,7 +289,7 @@ def _settings_read(function: types.FunctionType, variables: Iterable[Any]) -> di
     names = {name for block in _blocks(function.__code__) for name in block.co_names}
     settings: dict[str, Any] = {}
     for module in variables:
-        if isinstance(module, types.ModuleType) and not is_library_code(vars(module).get("__file__") or "<frozen"):
+        if isinstance(module, types.ModuleType) and not is_library_code(vars(module).get("__file__")):
             settings |= {f"{module.__name__}.{name}": vars(module)[name] for name in names & vars(module).keys()}
     if names & {"environ", "getenv"}:
         texts = {text for block in _blocks(function.__code__) for text in block.co_consts if isinstance(text, str)}

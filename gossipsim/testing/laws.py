@@ -383,4 +383,4 @@ def only_run(config: Config, processes: int, workflow: Path, overrides: Mapping[
 
 
 def parts_of(config: Config, overrides: Mapping[str, Any] | None = None) -> Parts:
-    return Parts(plan(config, overrides=overrides or {}).runs[0])
+    return Parts(plan(config, overrides=overrides or {}).runs[0]).with_implied_settings()

@@ -12,27 +12,29 @@ import numpy as np
 import torch
 
 from gossipsim.data.augment import Augmentation
-from gossipsim.data.batches import Batches
 from gossipsim.nodes import needs_closure, trainable
 from gossipsim.nodes.accumulation import is_mean_over_samples
+from gossipsim.nodes.engine import compute_loss, read_batch
 from gossipsim.nodes.node import averages
 from gossipsim.parts import Parts, Tensors
 from gossipsim.strategies.local_steps import steps_of
 from gossipsim.strategies.strategy import Alone, Claims, Fragments
 from gossipsim.streams import everywhere, generator, global_stream, seeded
+from gossipsim.tasks.dataset import bind_task
 
 
 def plain_loop(parts: Parts, steps: int) -> np.ndarray[Any, Any]:
     """Trains one node in an ordinary PyTorch loop, and returns the final parameters (d,)."""
     trainer, seed = parts.trainer, parts.run.seed
-    (inputs, targets), _ = parts.tensors(torch.device("cpu"), trainer.dtype)
+    train, _ = parts.tensors(torch.device("cpu"), trainer.dtype)
     with seeded(seed, 0, "init"):
         model = parts.model()
     optimizer, scheduler = parts.optimizer(model)
     if averages(optimizer):
         optimizer.train()  # type: ignore[attr-defined]
-    batches = Batches(parts.shards[:1], trainer.batch_size, seed, keys=[0])
-    epoch = trainer.epoch_length(len(parts.shards[0]), 1)
+    batches = parts.recipe(tried=False).order(parts.shards[:1], trainer.batch_size, seed, [0])
+    epoch = parts.epoch_length if parts.count == 1 else trainer.epoch_length(len(parts.shards[0]), 1)
+    transforms = generator(seed, 0, "samples")
     alone, kept = parts.claims.alone, [torch.zeros_like(p) for p in trainable(model)]
     outer = None if parts.claims.outer is None else _Outer(parts.claims, model)
     sarah = None if parts.claims.sarah is None else _Sarah(parts, model)
@@ -42,8 +44,9 @@ def plain_loop(parts: Parts, steps: int) -> np.ndarray[Any, Any]:
         for step in range(1, steps + 1):
             whole = sarah is not None and (step - 1) % sarah.every == 0
             batch = parts.shards[0] if whole else batches.next(0)
+            samples = read_batch(parts.task, train, batch, lambda: transforms)
             with everywhere(elsewhere) if augment.custom else nullcontext():
-                samples = augment(inputs[batch], targets[batch], parts.task.num_classes, stream)
+                samples = augment(*samples, parts.task.num_classes, stream)
             backward = partial(_backward, parts, model, samples)
             backward()
             if sarah is not None:
@@ -156,7 +159,8 @@ def _backward(parts: Parts, model: torch.nn.Module, batch: Tensors) -> torch.Ten
     total = torch.zeros(())
     for some, theirs in zip(inputs.chunk(accumulate), targets.chunk(accumulate), strict=True):
         with _casting(parts):
-            loss = (parts.training_loss or parts.task.loss_fn)(model(some), theirs) + _regularizer(parts, model)
+            loss = compute_loss(bind_task(parts.task, model), parts.training_loss, model, some, theirs)
+            loss = loss + _regularizer(parts, model)
         loss = loss / (len(inputs) / len(some))
         torch.autograd.backward(loss)
         total = total + loss.detach()

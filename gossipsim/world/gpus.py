@@ -16,7 +16,8 @@ from typing import Any
 
 import torch
 
-from gossipsim.caller import NVML_CHECK
+NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
+"""The environment variable that `import gossipsim` sets, so that scripts can ask for CUDA before ranks are forked."""
 
 WORKSPACE = "CUBLAS_WORKSPACE_CONFIG"
 """The environment variable that makes the order of sums in cuBLAS reproducible."""

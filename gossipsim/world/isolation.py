@@ -14,6 +14,7 @@ from multiprocessing.connection import Connection, Pipe
 from typing import NoReturn, TypeVar
 
 from gossipsim.world.gpus import can_fork, uses_cuda
+from gossipsim.world.processes import reopen_files
 
 T = TypeVar("T")
 
@@ -61,6 +62,7 @@ def _serve(functions: Sequence[Callable[[], T]], sender: Connection) -> NoReturn
                 os.dup2(nowhere.fileno(), descriptor)
             sys.stdout = sys.stderr = nowhere
             sys.breakpointhook = lambda *args, **kwargs: None
+            reopen_files()
             faulthandler.disable()
             warnings.simplefilter("ignore")
             for function in functions:

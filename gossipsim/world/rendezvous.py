@@ -77,7 +77,8 @@ def from_first_rank(tensors: Iterable[torch.Tensor]) -> None:
         return
     with join_torchrun() as (transport, _):
         for tensor in tensors:
-            if not isinstance(tensor, UninitializedParameter | UninitializedBuffer) and tensor.numel():
+            is_lazy = isinstance(tensor, UninitializedParameter | UninitializedBuffer)
+            if not is_lazy and tensor.numel() and tensor.layout == torch.strided:
                 values = tensor.detach().cpu().contiguous()
                 transport.broadcast(values.reshape(-1).view(torch.uint8), 0)
                 tensor.detach().copy_(values)

@@ -19,8 +19,8 @@ PICKLERS = ("cloudpickle", "concurrent.futures", "copyreg", "dill", "joblib", "m
 FORK_ONLY = {"get_context", "connection", "parent_process"}
 """What of multiprocessing may be used: processes that are forked, who has forked them, and pipes, which carry bytes."""
 
-EVALUATES = {"gossipsim/spec/signature.py": {"eval"}}
-"""Postponed annotations of modules that are imported already."""
+EVALUATES = {"gossipsim/spec/signature.py": {"eval"}, "gossipsim/spec/loaded_code.py": {"loader.source_to_code"}}
+"""Both concern modules that are imported already: postponed annotations, and bytecode that is compared but not run."""
 
 
 def _where(file: Path, node: ast.AST) -> str:
@@ -97,7 +97,7 @@ def test_nothing_is_evaluated() -> None:
     found = [
         f"{_where(file, node)} {text}"
         for file, node, text in _calls()
-        if text in ("eval", "exec", "compile", "os.system", "os.popen", "__import__")
+        if (text in ("eval", "exec", "compile", "os.system", "os.popen", "__import__") or "source_to_code" in text)
         and text not in EVALUATES.get(str(file.relative_to(ROOT)), ())
     ]
     assert found == []

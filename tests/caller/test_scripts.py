@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 
 START = """
 import os, sys, torch
-environment = dict(os.environ)
+environment = {"PYTORCH_NVML_BASED_CUDA_CHECK": "1", **os.environ}
 import gossipsim as gs
 assert dict(os.environ) == environment
 from tests.caller.state import list_changes, read_state
@@ -56,6 +56,14 @@ for _ in range(2):
         total = torch.ones(1)
     dist.all_reduce(total)
     assert total == 2
+samples = [(torch.full((4,), k / 16), k % 2) for k in range(16)]
+loader = torch.utils.data.DataLoader(samples, 4, sampler=torch.utils.data.DistributedSampler(samples))
+wrapped = torch.nn.parallel.DistributedDataParallel(Net())
+wrapped.module.register_buffer("adjacency", torch.eye(2).to_sparse())
+results = gs.train(wrapped, loader, optimizer=torch.optim.SGD([wrapped.module.bias], lr=0.1), nodes=2, epochs=1)
+assert results.runs[0].summary["shard_sizes"] == [8, 8]
+assert torch.equal(results.model().weight, wrapped.module.weight)
+del wrapped
 dist.destroy_process_group()
 assert train(Net) == expected
 assert "memfd:gossipsim" not in open("/proc/self/maps").read()

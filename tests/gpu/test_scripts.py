@@ -52,13 +52,12 @@ def test_auto_takes_a_gpu_if_there_is_one():
             assert devices(config("auto", name=f"with{count}", workflow=str(count))) == {expected}
 
 
-def test_a_script_that_asks_for_cuda_through_nvml_keeps_all_gpus(driver, monkeypatch):
-    monkeypatch.setenv("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
+def test_a_script_that_asks_for_cuda_keeps_all_gpus(driver):
     assert devices(config("cuda" if driver.is_available() else "cpu"), processes=2) == {"cuda:0"}
 
 
-def test_a_script_that_asks_for_cuda_trains_in_its_own_process(driver, monkeypatch):
-    monkeypatch.delenv("PYTORCH_NVML_BASED_CUDA_CHECK", raising=False)
+def test_a_script_that_asks_before_it_imports_gossipsim(driver, monkeypatch):
+    monkeypatch.delenv("PYTORCH_NVML_BASED_CUDA_CHECK")
     assert devices(config("cuda" if driver.is_available() else "cpu")) == {"cuda:0"}
 
 

@@ -189,7 +189,7 @@ class Langevin(torch.optim.SGD):
     def step(self):
         super().step()
         for p in self.param_groups[0]["params"]:
-            p += 0.01 * torch.randn_like(p)
+            p.add_(torch.randn_like(p), alpha=0.01)
 
 
 class WarmingUp(nn.Sequential):
@@ -227,7 +227,7 @@ def test_laws_hold_for_random_data_steps_and_optimizers(params, law):
         "name": "laws",
         "tasks": [{"task": task, "models": [WarmingUp], "optimizers": [partial(Langevin, lr=0.1)]}],
         "trainer": {"class": "gossipsim.trainers.SupervisedTrainer", "params": {"steps": 12, "batch_size": 3}},
-        "network": {"nodes": 3},
+        "network": {"nodes": 4},
         "strategy": gs.strategies.LocalThenGossip if law == "degenerate" else gs.strategies.GradientTracking,
     }
     getattr(gs.testing, law)(config)

@@ -25,10 +25,12 @@ def test_one_node_equals_the_loop_and_four_nodes_learn(name, split):
 
 
 def test_vae_reaches_the_bound_of_its_loop():
-    """The two draw other random numbers."""
+    """The two draw other random numbers. Four nodes take a quarter of the steps, and beat independent pixels."""
     script = runpy.run_path(str(SCRIPTS / "vae.py"))
-    last = script["decentralized"]().runs[0].last
-    assert last["test_loss"] == pytest.approx(script["loop"](), rel=0.05)
+    alone, last = (script["decentralized"](nodes).runs[0].last for nodes in (1, 4))
+    assert alone["test_loss"] == pytest.approx(script["loop"](), rel=0.05)
+    frequencies, test = script["images"][:1500].mean(0), script["images"][1500:]
+    assert last["test_loss"] < -torch.distributions.Bernoulli(frequencies).log_prob(test).sum(1).mean()
     assert last["train_loss"] == pytest.approx(last["train_reconstruction"] + last["train_kl"])
 
 

@@ -62,6 +62,6 @@ def test_laws_hold_with_a_plateau_and_patience(law):
         "name": "laws",
         "tasks": [{"task": task, "models": [normed], "optimizers": [optimizer]}],
         "trainer": {"class": "gossipsim.trainers.SupervisedTrainer", "params": {"steps": 30, "patience": 20}},
-        "network": {"nodes": 3},
+        "network": {"nodes": 4},
     }
     getattr(gs.testing, law)(config)
