@@ -22,7 +22,7 @@ from gossipsim.config import ConfigError, Plan, RunSpec
 from gossipsim.config.runs import canonical
 from gossipsim.continuation import ShorterRuns
 from gossipsim.environment import environment
-from gossipsim.parts.fingerprints import Fingerprint, find_mismatch, take_fingerprints
+from gossipsim.parts.fingerprints import Fingerprint, find_mismatch, take_fingerprints, warn_hidden_state
 from gossipsim.results import (
     FOLLOWING,
     LABELS,
@@ -392,12 +392,7 @@ class Experiment:
                 f"{unverified} stored runs with your own code have no fingerprint: they are used unverified, and may "
                 "differ from runs of this version; --new trains them again"
             )
-        if shared := sorted({name for entry in entries for name in (entry.fingerprint or {}).get("shared", ())}):
-            lines.append(
-                f"training changes {', '.join(shared)}, which all nodes of a process share and checkpoints omit; "
-                "if the result depends on it, keep it in a buffer of the model"
-            )
-        return lines
+        return lines + warn_hidden_state(self.plan.fingerprints.values())
 
     def restart(self) -> list[Entry]:
         """Removes all checkpoints and returns all runs, to start them from step 0."""

@@ -183,7 +183,7 @@ def _register(value: Any, name: str, factory: Any) -> dict[str, Any]:
     """
     digest, unknown = identify(value)
     if unknown:
-        warnings.warn(f"{name} cannot be identified because of {', '.join(unknown)}: it trains each time", stacklevel=2)
+        warnings.warn(f"{name} cannot be identified because of {unknown[0]}: it trains each time", stacklevel=2)
         job = [os.environ.get(each) for each in ("TORCHELASTIC_RUN_ID", "MASTER_PORT")]  # the same on all ranks
         digest = identify([digest, job if any(job) else secrets.token_hex()]).digest
     word = name.partition("(")[0]

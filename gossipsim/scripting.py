@@ -157,7 +157,7 @@ def train(
     trainer |= {"label_smoothing": label_smoothing, "eval_samples": eval_samples, "ema": ema, "initial": initial}
     trainer |= {"merge": merge, "privacy": privacy, "eval_every": eval_every, "eval_batch_size": eval_batch_size}
     params = _trainer_params(trainer | {"patience": patience, "keep_best": keep_best, "watch": watch}, grid)
-    specs = [_spec(value) for value in models]
+    specs = [_spec(_as_factory(value)) for value in models]
     optimizers = [
         _optimizer(_scheduled_optimizer(value, scheduler, lr), lr, specs, [model, functions])
         | _schedule(scheduler, schedule_every)
@@ -252,6 +252,18 @@ def _spec(value: Any) -> Any:
     return value if isinstance(value, str | Mapping) else spec_of(value)
 
 
+def _as_factory(value: Any) -> Any:
+    """An object that creates a model or an optimizer when it is called, as a function. Other values are unchanged."""
+    if isinstance(value, Named):
+        return value._replace(value=_as_factory(value.value))
+    is_factory = isinstance(value, type | functools.partial) or inspect.isroutine(value)
+    return (
+        value
+        if is_factory or not callable(value) or is_instance(value, "torch.nn", "Module")
+        else functools.partial(value)
+    )
+
+
 def _unnamed(value: Any) -> tuple[Any, str | None]:
     return value if isinstance(value, Named) else (value, None)
 
@@ -291,7 +303,7 @@ def _optimizer(given: Any, lr: Any, models: list[Any], users: list[Any]) -> dict
         models: The specs of the models.
         users: Objects that may refer to the optimizer.
     """
-    value, name = _unnamed(given)
+    value, name = _unnamed(_as_factory(given))
     parameters = _parameter_names(value)
     if lr is not None and inspect.isroutine(value) and "lr" not in parameters:
         raise ConfigError([f"lr={lr}: not supported if the optimizer is a function, which sets its own learning rate"])

@@ -310,9 +310,7 @@ def _with_class_path(spec: Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(inner, str):
         return {**spec, "class": inner}
     params = inner["params"] | spec["params"] if isinstance(spec.get("params"), dict) else inner["params"]
-    shown = ", ".join(f"{key}={value}" for key, value in params.items() if isinstance(value, int | float | str))
-    name = {"name": f"{inner['name']}({shown})" if shown else inner["name"]} if "name" in inner else {}
-    return {**name, **spec, "class": inner["class"], "params": params}
+    return {**spec, "class": inner["class"], "params": params}
 
 
 def _not_json(value: Any) -> str | None:

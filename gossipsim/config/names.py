@@ -26,7 +26,8 @@ def display(spec: str | Mapping[str, Any]) -> str:
     params = spec.get("params")
     given = dict(params) if isinstance(params, Mapping) else {}
     given |= {key: value for key, value in spec.items() if key not in ("class", "params", "name")}
-    last = str(spec["class"]).rpartition(".")[2]
+    module, _, last = str(spec["class"]).rpartition(".")
+    last = last.rpartition("_")[0] if module == "gossipsim.given" else last  # without the digest
     shown: list[str] = []
     for key, value in given.items():
         if value is None and key in spec:

@@ -64,6 +64,8 @@ def is_frame(data: Any) -> bool:
 
 def is_arrays(data: Any) -> bool:
     """Whether a value is (inputs, targets, ...), as opposed to a list of samples."""
+    if isinstance(data, tuple) and len(data) == 2 and isinstance(data[0], list) and len(data[0]) > 2:
+        return True
     fits = isinstance(data, tuple) or (isinstance(data, list) and len(data) == 2)
     return fits and len(data) > 0 and hasattr(data[0], "shape") and not hasattr(data[0], "column_names")
 

@@ -20,6 +20,7 @@ from gossipsim.nodes.engine import Hosted, compute_loss, demands_finite, fill_ra
 from gossipsim.nodes.layout import aligned, same_values, zero_rows
 from gossipsim.nodes.node import COMPLETE, Blame, Node, averages, needs_closure
 from gossipsim.nodes.privacy import Privacy
+from gossipsim.objects.optimizers import parameters_of
 from gossipsim.streams import everywhere, global_stream
 from gossipsim.tasks.dataset import bind_task
 
@@ -47,7 +48,8 @@ class Loop:
                 node.needs_closure = needs_closure(node.optimizer)
                 if averages(node.optimizer):
                     node.optimizer.train()  # type: ignore[attr-defined]
-                node.places = [p.data_ptr() for p in node.parameters]
+                self._return_to_row(node)
+                node.frozen = [p for p in parameters_of(node.optimizer) if not p.requires_grad]
                 self._nodes.append(node)
         binds = hosted.recipe.plain_loop is not None
         self._tasks = {id(node.model): bind_task(hosted.task, node.model) for node in self._nodes if binds}
@@ -204,6 +206,13 @@ class Loop:
                 torch.autograd.backward(tensors, gradients)
             value += self._number(loss)
         self._note_loss(k, value)
+        if hosted.recipe.user_code:
+            self._return_to_row(node := self._nodes[k])
+            if any(p.requires_grad for p in node.frozen):
+                raise ValueError(
+                    "a parameter was unfrozen during the run, but only those that are trainable at the start are "
+                    "exchanged; start with requires_grad=True and freeze it in the first step, or train in two calls"
+                )
 
     def _gradient(self, k: int, out: torch.Tensor) -> None:
         """Writes the node's gradient on its batch into `out` (d,)."""
@@ -229,7 +238,7 @@ class Loop:
         """
         assert node.gradients is not None
         for p, gradient in zip(node.parameters, node.gradients, strict=True):
-            p.grad = gradient
+            p.grad = gradient.to_sparse(1) if isinstance(node.optimizer, torch.optim.SparseAdam) else gradient
         for place in node.unused if not self._hosted.recipe.every_state else ():
             if not node.gradients[place].any():
                 node.parameters[place].grad = None
@@ -277,12 +286,16 @@ class Loop:
                 node.optimizer.step(self._closure(k))
             else:
                 node.optimizer.step()
-        for p, place in zip(node.parameters, node.places, strict=True):
-            if p.data_ptr() != place:
-                raise ValueError(
-                    f"{type(node.optimizer).__name__} rebound the data of a parameter instead of updating it in "
-                    "place, so its row no longer follows; write `p.copy_(...)` for `p.data = ...`"
-                )
+        self._return_to_row(node)
+
+    def _return_to_row(self, node: Node) -> None:
+        """Makes parameters views into the row again after `p.data = ...`, with their new values."""
+        for p, view, address in zip(node.parameters, node.views, node.places, strict=True):
+            if p.data_ptr() != address:
+                for name, value in (state := node.optimizer.state.get(p, {})).items():
+                    if isinstance(value, Tensor) and not value.is_sparse and value.data_ptr() == address:
+                        state[name] = value.clone()  # the optimizer has kept the old values
+                p.data = view.copy_(p.data)
 
     @contextmanager
     def _drawing_in_step(self, k: int) -> Iterator[None]:
@@ -312,7 +325,9 @@ class Loop:
         return closure
 
     def _use_row(self, node: Node, row: torch.Tensor) -> None:
-        for p, view in zip(node.parameters, self._hosted.layout.views(row), strict=True):
+        node.views = self._hosted.layout.views(row)
+        node.places = [view.data_ptr() for view in node.views]
+        for p, view in zip(node.parameters, node.views, strict=True):
             p.data = view
 
 

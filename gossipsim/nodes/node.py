@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import cache
@@ -126,7 +126,9 @@ class Node:
     Attributes:
         gradients: Views into the buffer with the gradients that the optimizer reads, once it exists.
         unused: Indices of the parameters without a gradient in the last backward pass; their entries in its row are 0.
-        places: Memory addresses of the parameters in the row.
+        views: The parameters in the row.
+        places: Their memory addresses.
+        frozen: The parameters of the optimizer that are not part of the row.
     """
 
     def __init__(self, ident: int, model: nn.Module) -> None:
@@ -136,7 +138,9 @@ class Node:
         self.parameters = trainable(model)
         self.gradients: list[torch.Tensor] | None = None
         self.unused: list[int] = []
+        self.views: list[Tensor]
         self.places: list[int]
+        self.frozen: list[Tensor]
         self.optimizer: torch.optim.Optimizer
         self.needs_closure: bool
         self.scheduler: Any
@@ -150,7 +154,7 @@ class Node:
             "unused": self.unused,
             "loss": self.loss,
             "batch": stored(self.batch),
-            **({"attributes": attributes} if (attributes := _module_attributes(self.model)) else {}),
+            **({"attributes": attributes} if (attributes := read_attributes(self.model)) else {}),
         }
 
     def load_state_dict(self, state: Tree) -> None:
@@ -158,21 +162,26 @@ class Node:
         restore_optimizer(self.optimizer, [state["optimizer"]])
         restore_scheduler(self.scheduler, state["scheduler"])
         restore_buffers(self.model, state["buffers"])
-        for name, attributes in state.get("attributes", {}).items():
-            vars(self.model.get_submodule(name)).update(attributes)
+        restore_attributes(self.model, state.get("attributes", {}))
         self.loss, self.batch, self.unused = state["loss"], restored(state["batch"]), state.get("unused", [])
 
 
-def _module_attributes(model: nn.Module) -> dict[str, dict[str, Any]]:
-    """The numeric attributes of the user's modules, such as a step counter, by the name of the module."""
-    numbers = {
-        name: {
-            key: value for key, value in vars(module).items() if type(value) in (bool, int, float) and key != "training"
-        }
-        for name, module in model.named_modules()
+def read_attributes(model: nn.Module) -> dict[str, float]:
+    """The numeric attributes of the user's modules, such as a step counter or a temperature, by dotted name."""
+    return {
+        f"{path}.{name}".lstrip("."): float(value) if isinstance(value, float) else value
+        for path, module in model.named_modules()
         if type(module).__module__.partition(".")[0] not in COMPLETE
+        for name, value in vars(module).items()
+        if (isinstance(value, float) or type(value) in (bool, int)) and name != "training"
     }
-    return {name: attributes for name, attributes in numbers.items() if attributes}
+
+
+def restore_attributes(model: nn.Module, attributes: Mapping[str, float]) -> None:
+    """Restores attributes returned by :func:`read_attributes`."""
+    for dotted, value in attributes.items():
+        path, _, name = dotted.rpartition(".")
+        vars(model.get_submodule(path))[name] = value
 
 
 class RowOptimizer:

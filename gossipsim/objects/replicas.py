@@ -17,6 +17,7 @@ from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping
 from typing import Any, TypeVar
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -62,7 +63,11 @@ def replicate(model: nn.Module) -> nn.Module:
     >>> rebind(lambda original=model: original.weight, other)() is other.weight
     True
     """
-    replica, pairs = _copy(model, {}, owned=True)
+    with torch.no_grad():
+        replica, pairs = _copy(model, {}, owned=True)
+    for old, new in zip(model.parameters(), replica.parameters(), strict=True):  # TorchScript hides and clones them
+        new.requires_grad = old.requires_grad
+        pairs.append((old, new))
     vars(replica)[ATTRIBUTE] = Replica(model, pairs)
     return replica
 

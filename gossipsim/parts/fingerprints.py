@@ -13,7 +13,7 @@ import math
 import platform
 import re
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
@@ -23,7 +23,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from gossipsim.config import Plan, RunSpec
 from gossipsim.data.in_memory import BATCH, OnDemand
@@ -31,6 +31,7 @@ from gossipsim.data.rows import Entries
 from gossipsim.data.sparse import SparseRows
 from gossipsim.given import objects_in
 from gossipsim.nodes import Nodes, OutOfSteps
+from gossipsim.nodes.node import read_attributes, restore_attributes
 from gossipsim.objects.replicas import reachable
 from gossipsim.parts.inspection import CPU, has_user_code
 from gossipsim.parts.parts import Parts
@@ -74,6 +75,19 @@ def take_fingerprints(plan: Plan) -> Mapping[str, Fingerprint]:
         fingerprint = outcome or {"error": "the trial steps crashed or did not end"}
         plan.fingerprints.update({form.key: fingerprint for form in (run, *run.earlier)})
     return plan.fingerprints
+
+
+def warn_hidden_state(fingerprints: Iterable[Fingerprint]) -> list[str]:
+    """Warnings about state that the trial steps have changed outside of the nodes' parameters and buffers."""
+    effects = {
+        "shared": "all nodes of a process share and checkpoints omit",
+        "unsaved": "evaluations and checkpoints omit",
+    }
+    changed = {(kind, name) for fingerprint in fingerprints for kind in effects for name in fingerprint.get(kind, ())}
+    return [
+        f"training changes {name}, which {effects[kind]}; if the result depends on it, make it a buffer of the model"
+        for kind, name in sorted(changed)[:5]
+    ]
 
 
 def find_mismatch(run: RunSpec, current: Fingerprint | None, stored: Fingerprint | None) -> str | None:
@@ -142,6 +156,8 @@ def _describe_run(parts: Parts, samples: dict[str, str]) -> Fingerprint:
         nodes = _take_first_steps(parts)
         if changed := sorted(name for name, value in _shared_numbers(run).items() if before.get(name, value) != value):
             fingerprint["shared"] = changed
+        if unsaved := _changed_tensors(nodes.template, next(iter(nodes)).model):
+            fingerprint["unsaved"] = unsaved
         metrics = _evaluate_few(parts, nodes)
         digests |= {"first updates": _digest(nodes.X), "first metrics": _digest(metrics)}
         fingerprint["loss"] = [loss for loss in nodes.losses()[:1, 0].tolist() if math.isfinite(loss)]
@@ -191,6 +207,7 @@ def _probe_outputs(model: nn.Module, input_shape: Any) -> list[float]:
     buffers = [buffer for buffer in model.buffers() if buffer.is_floating_point() and buffer.layout == torch.strided]
     parameters = [p for p in model.parameters() if p.requires_grad]
     values, outputs = [tensor.data for tensor in (*parameters, *buffers)], []
+    attributes = read_attributes(model)
     with one_thread(), seeded(0, None, "fingerprint"):
         for p in parameters:
             p.data = torch.randn(p.shape, dtype=p.dtype) / math.sqrt(max(1, math.prod(p.shape[1:])))
@@ -205,6 +222,7 @@ def _probe_outputs(model: nn.Module, input_shape: Any) -> list[float]:
                 break
     for tensor, value in zip((*parameters, *buffers), values, strict=True):
         tensor.data = value
+    restore_attributes(model, attributes)
     return outputs if all(map(math.isfinite, outputs)) else []
 
 
@@ -252,6 +270,20 @@ def _shared_numbers(run: RunSpec) -> dict[str, str]:
         if inspect.isfunction(function) and not is_library_code(function.__code__.co_filename):
             variables |= closure_of(function) | loaded_globals(function)
     return {name: repr(value) for name, value in variables.items() if isinstance(value, int | float)}
+
+
+def _changed_tensors(initial: nn.Module, trained: nn.Module) -> list[str]:
+    """The tensors of a model that training has changed, among those that are neither parameters nor dense buffers."""
+
+    def digests(model: nn.Module) -> dict[str, str]:
+        tensors = {
+            f"{path}.{name}": value for path, module in model.named_modules() for name, value in vars(module).items()
+        }
+        tensors |= {name: buffer for name, buffer in model.named_buffers() if buffer.layout != torch.strided}
+        return {name: _digest(value) for name, value in tensors.items() if type(value) is Tensor and value.is_leaf}
+
+    before = digests(initial)
+    return [name.lstrip(".") for name, digest in digests(trained).items() if before.get(name, digest) != digest]
 
 
 def _digest(*values: Any) -> str:

@@ -18,12 +18,20 @@ from gossipsim.config.runs import digest_of
 from gossipsim.given import objects_in
 from gossipsim.nodes import Recipe, RowLayout
 from gossipsim.nodes.layout import restore_buffers
+from gossipsim.nodes.node import restore_attributes
 from gossipsim.objects.replicas import forget_original
 from gossipsim.parts import Parts, forget
 from gossipsim.parts.fingerprints import find_model_change
 from gossipsim.results import Run, experiment_of, read_json
 from gossipsim.spec import importing_from
-from gossipsim.trainers.buffers import Arrays, buffers_of_node, first_and_mean, flatten, restore_mean
+from gossipsim.trainers.buffers import (
+    Arrays,
+    attributes_of_node,
+    buffers_of_node,
+    first_and_mean,
+    flatten,
+    restore_mean,
+)
 from gossipsim.trainers.watching import BEST
 from gossipsim.world import World
 
@@ -68,6 +76,7 @@ def _load_model(run: Run, rows: torch.Tensor, arrays: Arrays, node: int | None) 
         for p, view in zip((p for p in model.parameters() if p.requires_grad), layout.views(row), strict=True):
             p.copy_(view)
         _put(model, layout, theirs)
+    restore_attributes(model, attributes_of_node(arrays, node or 0))
     return model.eval()
 
 

@@ -24,6 +24,8 @@ _REMEDY = "pass training_step=f(model, batch), which returns the loss"
 
 def is_nested(sample: Any) -> bool:
     """Whether a sample has several inputs or targets, which a DataLoader would collate one by one."""
+    if isinstance(sample, Mapping):
+        return any(isinstance(sample.get(name), Mapping) for name in (*INPUTS, *TARGETS))
     if not isinstance(sample, tuple | list):
         return False
     lists = [part for part in sample if isinstance(part, tuple | list) and part]

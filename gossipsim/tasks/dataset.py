@@ -105,6 +105,7 @@ class DatasetTask:
             raise ValueError(f"class_dim must be 1, -1 or None, got {class_dim}")
         if loss is not None and training_step is not None:
             raise ValueError("loss has no effect with training_step, which computes the loss; remove one of them")
+        loss = loss() if isinstance(loss, type) else loss
         self.own_loss, self.training_step, self.class_dim, self._groups = loss, training_step, class_dim, groups
         self._loss = None if loss is None else Call(loss)
         self.metrics = {name: metric for name, metric in (metrics or {}).items() if hasattr(metric, "update")}

@@ -22,6 +22,7 @@ named
 - ``adapt_model(model)``: called with each new model, to register hooks that change its inputs and outputs.
 - ``with_entries(names)``: the task with further entries of the samples in its inputs, chosen from ``entries``.
 - ``accepted(model)``: the names of the ``entries`` that a model accepts.
+- ``assumptions``: sentences about how the data is interpreted, which are shown as warnings.
 - ``class_dim``: dimension of the outputs that contains the classes, -1 or 1. None: see :func:`~.outputs.classes_last`.
 """
 

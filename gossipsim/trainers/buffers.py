@@ -12,10 +12,15 @@ from gossipsim.checkpoints import collect
 from gossipsim.mixing.mix import mean_of
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes
+from gossipsim.nodes.loop_engine import Loop
+from gossipsim.nodes.node import read_attributes
 from gossipsim.world import World
 
 PREFIX = "beside."
 """Prefix of their names in parameters.npz."""
+
+ATTRIBUTE = "attribute."
+"""Prefix of numeric attributes of the user's modules in parameters.npz."""
 
 Arrays = dict[str, np.ndarray[Any, Any]]
 
@@ -39,6 +44,18 @@ def stored_buffers(nodes: Nodes) -> Arrays:
             rows = torch.stack(values[:1] if same else values)
             arrays[f"{PREFIX}{name}"] = (rows.float() if rows.dtype == torch.bfloat16 else rows).numpy()
     return arrays
+
+
+def hosted_attributes(nodes: Nodes) -> list[dict[str, float]]:
+    """The numeric attributes of the hosted nodes' modules. Only the loop runs models that change them."""
+    if nodes.recipe.user_code and isinstance(nodes.engine, Loop):
+        return [read_attributes(node.model) for node in nodes.engine]
+    return [{}] * len(nodes)
+
+
+def attributes_of_node(arrays: Arrays, node: int) -> dict[str, float]:
+    """The numeric attributes of one node's modules that training has changed."""
+    return {name.removeprefix(ATTRIBUTE): arrays[name][node].item() for name in arrays if name.startswith(ATTRIBUTE)}
 
 
 def buffers_of_node(arrays: Mapping[str, np.ndarray[Any, Any]], node: int) -> dict[str, torch.Tensor]:

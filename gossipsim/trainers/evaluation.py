@@ -21,12 +21,14 @@ from gossipsim.mixing.mix import mean_of
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes, RowLayout
 from gossipsim.nodes.layout import same_values
+from gossipsim.nodes.node import restore_attributes
 from gossipsim.results import mode_of
 from gossipsim.streams import generator
 from gossipsim.tasks.dataset import bind_task, loads_batches
 from gossipsim.tasks.metrics import metric_modes, metric_objects
 from gossipsim.tasks.task import Optimum
 from gossipsim.trainers.batch_metrics import BatchMetrics
+from gossipsim.trainers.buffers import ATTRIBUTE, hosted_attributes
 from gossipsim.trainers.metrics import (
     CHUNK,
     EvaluationModel,
@@ -217,6 +219,16 @@ class Evaluator:
             if name not in layout.frozen or not same_values(value, initial[name])
         }
 
+    def changed_attributes(self) -> dict[str, torch.Tensor]:
+        """The numeric attributes of modules that training has changed, (N,) each, by their names in parameters.npz."""
+        by_node = all_gather_json(self.world, hosted_attributes(self.nodes)) if self.nodes.recipe.user_code else [{}]
+        columns = {name: [own.get(name, value) for own in by_node] for name, value in by_node[0].items()}
+        return {
+            f"{ATTRIBUTE}{name}": torch.from_numpy(np.array(values))
+            for name, values in columns.items()
+            if set(values) != {self._model.initial_attributes.get(name)}
+        }
+
     def selected_metrics(self, names: list[str], mean: torch.Tensor) -> Figures:
         """The requested EXTRA_STEP_FIELDS that apply to this run, in the order of `names`."""
         values: Figures = {}
@@ -354,9 +366,11 @@ class Evaluator:
         if not self._local or not self._held_out:
             return {}
         mine: list[Figures] = []
+        attributes = hosted_attributes(self.nodes)
         buffers = [] if self._model.bare else self.nodes.engine.buffers()
         for k in (k for k, node in enumerate(self.nodes.ids) if node in self._local):
             self._model.move_to(self.nodes.X[k])
+            restore_attributes(self._model.module, attributes[k])
             if buffers:
                 self._model.load_buffers(buffers[k])
             found = {f"local_{split}": self._metrics.alone(data) for split, data in self._held_out.items()}

@@ -24,10 +24,11 @@ from torch.utils import _pytree as pytree
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes, trainable
 from gossipsim.nodes.layout import restore_buffers, same_values
+from gossipsim.nodes.node import read_attributes, restore_attributes
 from gossipsim.streams import generator
 from gossipsim.tasks.metrics import update
 from gossipsim.tasks.task import Task
-from gossipsim.trainers.buffers import first_and_mean, flatten, restore_mean
+from gossipsim.trainers.buffers import first_and_mean, flatten, hosted_attributes, restore_mean
 from gossipsim.world import World, alone
 
 CHUNK = 1000
@@ -228,6 +229,7 @@ class EvaluationModel:
         self.module = nodes.template.eval()
         self.parameters = trainable(self.module)
         self._row: torch.Tensor | None = None
+        self.initial_attributes = read_attributes(self.module)
         self._of_a_node: set[str] = set()  # buffers that may differ from those on other ranks
         self._streams: dict[int, tuple[torch.Generator, torch.Tensor]] = {}
         self._initial_buffers = frozenset(nodes.layout.buffers_of(self.module))
@@ -258,8 +260,8 @@ class EvaluationModel:
             p.grad = None
 
     def move_to(self, row: torch.Tensor) -> None:
-        """Sets the parameters to views into `row`."""
-        self._row = row
+        """Sets the parameters to views into `row`; into a copy if the user's forward pass could change them."""
+        self._row = row = row.clone() if self.nodes.recipe.user_code and self.nodes.compiled is None else row
         for p, view in zip(self.parameters, self.nodes.layout.views(row), strict=True):
             p.data = view
 
@@ -272,8 +274,11 @@ class EvaluationModel:
     def load_mean_buffers(self) -> None:
         """Takes the mean of the nodes' buffers and frozen parameters; integers are those of node 0. Collective.
 
-        Where all nodes have the same value, the mean is bitwise identical to it.
+        Where all nodes have the same value, the mean is bitwise identical to it. Numeric attributes of modules
+        are those of node 0.
         """
+        if self.nodes.recipe.user_code:
+            restore_attributes(self.module, all_gather_json(self.world, hosted_attributes(self.nodes)[:1])[0])
         if self.bare:
             return
         for name in self.nodes.layout.buffers_of(self.module).keys() - self._initial_buffers:

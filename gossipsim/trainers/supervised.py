@@ -460,6 +460,7 @@ class _Run:
         if watch.improves(self.nodes.step, value) and self.trainer.keep_best:
             buffers = {f"{PREFIX}{name}": buffer for name, buffer in self.evaluator.mean_buffers().items()}
             watch.model = {"params": state.mean.to("cpu", copy=True), **buffers}
+            watch.model |= {name: values[0] for name, values in self.evaluator.changed_attributes().items()}
         return watch.stale == self.trainer.patience
 
     def _history_record(self, state: State, own: OwnMetrics) -> dict[str, Any]:
@@ -538,6 +539,7 @@ class _Run:
         """
         nodes, evaluator = self.nodes, self.evaluator
         rows, buffers = nodes.world.gather(nodes.X), stored_buffers(nodes)
+        buffers |= {name: values.numpy() for name, values in evaluator.changed_attributes().items()}
         if nodes.world.rank != 0:
             return
         assert rows is not None

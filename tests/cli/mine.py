@@ -131,13 +131,6 @@ class StopsAtNodeThree(torch.optim.SGD):
         return super().step(closure)
 
 
-class Rebinds(torch.optim.SGD):
-    def step(self, closure=None):
-        for group in self.param_groups:
-            for p in group["params"]:
-                p.data = p.data - 0.1 * p.grad
-
-
 class GivesUp(Vector):
     """Fails in training, on node 3."""
 

@@ -17,7 +17,7 @@ import pytest
 
 from tests import warm
 from tests.cli.conftest import Workplace
-from tests.helpers import SGD, Config, config, with_params
+from tests.helpers import SGD, Config, config
 
 BREAKS = {"class": "mine.Breaks"}
 
@@ -81,15 +81,6 @@ def test_a_model_that_raises_on_one_node(processes: int, place: Workplace) -> No
     content["tasks"][0]["models"].append("gossipsim.models.Vector")
     error = check(place, content, processes, "LookupError", "model gave up")
     assert (error["node"], error["rank"]) == (3, processes - 1)
-
-
-@pytest.mark.parametrize("processes", [1, 4])
-def test_an_optimizer_that_rebinds_its_parameters(processes: int, place: Workplace) -> None:
-    outcome = place.run(
-        config(optimizer=with_params({"class": "mine.Rebinds", "params": {}}, lr=0.1)), processes=processes
-    )
-    assert outcome.code == 1
-    assert "Rebinds rebound the data of a parameter instead of updating it in place" in outcome.out
 
 
 @pytest.mark.sampled(1)

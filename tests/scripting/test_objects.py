@@ -154,6 +154,51 @@ def test_mean_model_has_the_mean_statistics_with_one_node_per_process():
     assert run.last["test_loss"] == pytest.approx(cross_entropy(run.model(), (X, Y)).item())
 
 
+class Annealed(nn.Linear):
+    """Changes its weights and an attribute in the forward pass, also in evaluations."""
+
+    temperature = 1.0
+
+    def forward(self, x):
+        self.weight.data = self.weight.data.clamp(-0.2, 0.2)
+        self.bias.data.clamp_(-0.01, 0.01)
+        if self.training:
+            self.temperature *= 0.8
+        return super().forward(x) / self.temperature
+
+
+class HeavyBall(SGD):
+    """Replaces the data of its parameters, and keeps the old one."""
+
+    def step(self):
+        for p in self.param_groups[0]["params"]:
+            previous, self.state[p]["previous"] = self.state[p].get("previous", p.data), p.data
+            p.data = p.data - 0.1 * p.grad + 0.5 * (p.data - previous)
+
+
+@pytest.mark.parametrize("strategy", [gs.strategies.LocalThenGossip, gs.strategies.GradientTracking])
+def test_forward_and_step_may_replace_weights_and_attributes(strategy):
+    run = train(model := Annealed(5, 3), optimizer=HeavyBall, strategy=strategy)
+    assert run.model().temperature == pytest.approx(0.8**3)
+    assert_equals_loop(run, model, HeavyBall(model.parameters()))
+    assert run.last["train_loss"] == pytest.approx(cross_entropy(model.eval(), (X, Y)).item())
+
+
+def test_unfreezing_during_a_run_fails_it():
+    def step(model, batch):
+        return cross_entropy(model.requires_grad_(True), batch)
+
+    (run,) = gs.train(net(nn.Linear(4, 4).requires_grad_(False)), (X, Y), training_step=step, nodes=1).runs
+    assert "unfrozen during the run" in run.error["message"]
+
+
+def test_sparse_adam_with_gradient_tracking():
+    model, data = nn.Embedding(24, 3, sparse=True), (torch.arange(24), Y)
+    optimizer = torch.optim.SparseAdam(list(model.parameters()), lr=0.1)
+    run = train(model, data, optimizer=optimizer, strategy=gs.strategies.GradientTracking)
+    assert_equals_loop(run, model, optimizer, batches=[data])
+
+
 class Pretrained(nn.Sequential):
     from_pretrained = None
 

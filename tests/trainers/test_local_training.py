@@ -29,7 +29,7 @@ NODES, DIM = 4, 3
 
 
 class Rebinding(torch.optim.Optimizer):
-    """Does to the first parameter what an optimizer must not do here."""
+    """SGD that replaces the data of its parameter."""
 
     def __init__(self, params: Any) -> None:
         super().__init__(params, {})
@@ -315,14 +315,10 @@ def test_a_corrected_direction_and_a_closure_do_not_go_together() -> None:
 
 
 @pytest.mark.parametrize("processes", [1, 2])
-def test_an_optimizer_that_rebinds_its_parameters_is_found_out(processes: int, tmp_path: Path) -> None:
+def test_an_optimizer_that_rebinds_its_parameters_equals_sgd(processes: int, tmp_path: Path) -> None:
     run = _only(_quadratic({"class": f"{__name__}.Rebinding"}), tmp_path, processes)
-    assert run.status == "failed"
-    assert run.error is not None
-    assert run.error["message"].startswith("ValueError: Rebinding rebound the data of a parameter")
-    assert "p.copy_" in run.error["message"]
-    assert run.error["node"] in ((0,) if processes == 1 else (0, 2))
-    assert run.error["rank"] in range(processes)
+    plain = _only(_quadratic({"class": "torch.optim.SGD", "params": {"lr": 0.1}}), tmp_path, 1)
+    torch.testing.assert_close(run.parameters(), plain.parameters())
 
 
 @pytest.mark.parametrize(
