@@ -23,10 +23,14 @@ from gossipsim.compression import Compressor, Shapes, compress
 from gossipsim.mixing import Compressed, row_bytes
 from gossipsim.network import Mask
 from gossipsim.nodes.engine import Finiteness, Hosted
-from gossipsim.nodes.engine_selection import Placeholder, select_engine
+from gossipsim.nodes.engine_selection import Choice, Placeholder, get_requested_engine, refusal, select_engine
+from gossipsim.nodes.fast import Fast, FastLoop
+from gossipsim.nodes.features import GLOBAL_HOOKS, HAS_GLOBAL_HOOKS
 from gossipsim.nodes.layout import RowLayout, aligned, zero_rows
 from gossipsim.nodes.loop_engine import Loop, PrivateLoop
 from gossipsim.nodes.node import COMMON, MakeOptimizer, Node, Recipe, RowOptimizer, Streams, averages
+from gossipsim.nodes.stacked import Unstackable
+from gossipsim.nodes.stacked_engine import UNEQUAL_BATCHES, StackedEngine
 from gossipsim.streams import draws
 from gossipsim.tasks.task import Task
 from gossipsim.world import World
@@ -48,7 +52,6 @@ class Nodes:
         streams: The nodes' random streams.
         finiteness: The first non-finite step of each node.
         engine: Computes gradients and steps.
-        engine_choice: The name of the engine, and why it was selected.
         compiled: The model as machine code if the engine uses that, otherwise None.
         acting: Mask (N,) of the nodes that take part at present, on all processes; see :meth:`only`.
         keeps_loss: Hook: whether the loss of the given step will be read.
@@ -101,9 +104,16 @@ class Nodes:
             Finiteness(len(self.ids)),
         )
         self.batches, self.streams, self.finiteness = hosted.batches, hosted.streams, hosted.finiteness
-        self._select_engine = partial(select_engine, hosted, shards, world.nodes)
+        self._select_engine = partial(select_engine, hosted, shards, world)
         self._hosted = hosted
-        self.engine, self.engine_choice, self.compiled = self._select_engine()
+        self._switch: str | None = None  # why and when the run has switched to the loop
+        self._use_engine(self._select_engine())
+
+    @property
+    def engine_choice(self) -> str:
+        """The name of the current engine, and why it was selected."""
+        exception = self.engine.autograd_reason if isinstance(self.engine, FastLoop) and not self._switch else None
+        return self._reason if exception is None else f"{self._reason}; autograd if {exception}"
 
     @property
     def X(self) -> torch.Tensor:  # noqa: N802  the field's name for a matrix
@@ -274,7 +284,8 @@ class Nodes:
         self._begin()
         rows = self._acting_rows()
         G = torch.empty_like(self.X) if len(rows) == len(self) else torch.zeros_like(self.X)
-        self.engine.gradients(rows, at, G, self.keeps_loss(self.step + 1))
+        keep_losses = self.keeps_loss(self.step + 1)
+        self._call_engine(lambda pending: self.engine.gradients(pending, at, G, keep_losses))
         return G
 
     def grad_on_shards(self) -> torch.Tensor:
@@ -296,13 +307,14 @@ class Nodes:
         """
         if G.shape != self.X.shape:
             raise ValueError(f"apply: G must be {tuple(self.X.shape)}, a row per hosted node, not {tuple(G.shape)}")
-        self.engine.step(self._acting_rows(), G)
+        self._call_engine(lambda pending: self.engine.step(pending, G))
         self._step_taken()
 
     def descend(self) -> None:
         """`apply(grad())`, a plain local step of every node, with bitwise identical results but faster."""
         self._begin()
-        self.engine.descend(self._acting_rows(), self.keeps_loss(self.step + 1))
+        keep_losses = self.keeps_loss(self.step + 1)
+        self._call_engine(lambda pending: self.engine.descend(pending, keep_losses))
         self._step_taken()
 
     def losses(self) -> torch.Tensor:
@@ -326,16 +338,18 @@ class Nodes:
 
     def state_dict(self) -> Tree:
         """The state between two rounds that is identical on every process. Collective."""
-        counts = torch.tensor([[self.engine.gradient_evals]], dtype=torch.float64)
+        counts = torch.tensor([[self.engine.gradient_evals, self._switch is not None]], dtype=torch.float64)
+        gradient_evals, switched = self.world.all_gather(counts, self.world.size).sum(0).tolist()
         return {
             "step": self.step,
             "events": self._events,
             "unseen_step": self._unseen_step,
-            "gradient_evals": int(self.world.all_gather(counts, self.world.size).sum()),
+            "gradient_evals": int(gradient_evals),
             "server": self._server,
             "server_outer": [one.state_dict() for one in self._server_outer],
             "closed": self._engine_name == "closed",
             "fast": self._engine_name == "fast",
+            "switch": next(filter(None, self.world.all_gather_text(self._switch or "")), None) if switched else None,
         }
 
     def node_states(self) -> list[Tree]:
@@ -360,8 +374,7 @@ class Nodes:
 
     def load_state_dict(self, shared: Tree, trees: Sequence[Tree]) -> None:
         """Restores states returned by :meth:`state_dict` and :meth:`node_states`."""
-        if self._engine_name in ("closed", "fast") and not shared.get(self._engine_name, False):
-            self.engine, self.engine_choice, self.compiled = self._select_engine(compiled=False)  # keeps the bits
+        self._restore_engine(shared, trees)
         self.step, self._events, self._unseen_step = shared["step"], shared["events"], shared["unseen_step"]
         self.engine.gradient_evals = shared["gradient_evals"] if self.world.rank == 0 else 0
         for name, vector in shared["server"].items():
@@ -379,29 +392,94 @@ class Nodes:
                 self.rows(name, len(row))[k] = row
             for purpose, state in tree["streams"].items():
                 self.streams.of(purpose, k).set_state(state)
-        self.engine.load_state_dict(trees)
+        self._load_engine_state(trees)
         self.batches.go_to([tree["pass"] for tree in trees], [tree["position"] for tree in trees])
 
     @property
     def _engine_name(self) -> str:
         """The selected engine. A process without nodes runs an empty loop in its place."""
-        return self.engine_choice.partition(":")[0]
+        return self._reason.partition(":")[0]
+
+    def _use_engine(self, choice: Choice) -> None:
+        self.engine, self._reason, self.compiled, self._compiled_code = choice
+        self._shares_models = isinstance(self.engine, StackedEngine | Placeholder)
+
+    def _restore_engine(self, shared: Tree, trees: Sequence[Tree]) -> None:
+        """Selects an engine that continues a checkpoint with the bits of an uninterrupted run."""
+        if get_requested_engine(self._hosted) != "auto":
+            return
+        if switch := shared.get("switch"):
+            self._use_loop(switch)
+        elif self._engine_name in ("closed", "fast") and not shared.get(self._engine_name, False):
+            self._use_engine(self._select_engine(compiled=False))
+        if type(self.engine) is StackedEngine and not self.engine.can_load(trees):
+            self._use_loop("the nodes differ in their buffers or step counts")
+
+    def _load_engine_state(self, trees: Sequence[Tree]) -> None:
+        if self._engine_name != "closed":  # which keeps only the indices of a batch
+            trees = [
+                tree | {"batch": self._hosted.samples(tree["samples"], k)} if "samples" in tree else tree
+                for k, tree in enumerate(trees)
+            ]
+        self.engine.load_state_dict(trees)
+
+    def _use_loop(self, reason: str) -> None:
+        """Selects the loop. Individual nodes stay, since a strategy may hold them. Others return to their start."""
+        if isinstance(self.engine, FastLoop):
+            self.engine.drop_network()
+        self._use_engine(Choice(Loop(self._hosted) if self._shares_models else self.engine, f"loop: {reason}"))
+        self._switch = reason
+
+    def _switch_to_loop(self, reason: str) -> None:
+        """Continues in the loop, with the present state of all nodes.
+
+        Raises:
+            ValueError: Another engine was requested.
+        """
+        if (requested := get_requested_engine(self._hosted)) != "auto":
+            raise ValueError(f"trainer.params.engine: {refusal(reason, requested)}")
+        previous, rows = self.engine, self.X.clone()
+        self._use_loop(f"{reason} (from step {self.step + 1})")
+        if self.engine is not previous:
+            self.X[:], self.engine.gradient_evals = rows, previous.gradient_evals
+            self._load_engine_state(tree_map_only(torch.Tensor, torch.clone, previous.node_states()))
 
     def _need_individual_nodes(self) -> None:
         """Continues with the loop if "auto" has selected an engine whose nodes share models and optimizers."""
-        if self.recipe.engine != "auto" or (isinstance(self.engine, Loop) and not isinstance(self.engine, Placeholder)):
+        if self._shares_models and get_requested_engine(self._hosted) == "auto":
+            self._switch_to_loop("the strategy uses single nodes")
+
+    def _call_engine(self, call: Callable[[Sequence[int]], None]) -> None:
+        """Calls the engine for the acting nodes. The loop takes over those that can no longer be stacked.
+
+        Both give the same results, so the processes need not agree on it.
+        """
+        rows = self._acting_rows()
+        try:
+            call(rows)
             return
-        rows, states, count = self.X.clone(), self.engine.node_states(), self.engine.gradient_evals
-        self.engine, self.engine_choice, self.compiled = (
-            Loop(self._hosted),
-            "loop: the strategy uses single nodes",
-            None,
-        )
-        for k, state in enumerate(states):
-            if "samples" in state:  # the engine "closed" keeps only the indices of a batch
-                state["batch"] = self._hosted.samples(state["samples"], k)
-        self.X[:], self.engine.gradient_evals = rows, count
-        self.engine.load_state_dict(tree_map_only(torch.Tensor, torch.clone, states))
+        except Unstackable as error:
+            if (requested := get_requested_engine(self._hosted)) != "auto":
+                error.args = (f"trainer.params.engine: {refusal(str(error), requested)}",)
+                raise
+            reason, pending = str(error), rows[error.done :]
+        self._switch_to_loop(reason)
+        call(pending)
+
+    def _find_new_obstacle(self) -> str | None:
+        """Why an engine that does not call each node's model cannot compute the next gradient, or None. Collective."""
+        if any(GLOBAL_HOOKS):
+            return HAS_GLOBAL_HOOKS
+        if self._compiled_code is None:
+            return None
+        if (variable := self._compiled_code.find_changed_variable()) is not None:
+            return f"the model reads the variable {variable}, which has changed"
+        if not (self._shares_models and self._hosted.augment.custom):
+            return None
+        local = self.engine.describe_batches() if isinstance(self.engine, Fast) else torch.empty(0, 2).double()
+        batches = self.world.all_gather(local, self.world.nodes).tolist()
+        by_size = dict(batches)
+        return UNEQUAL_BATCHES if any(shapes < 0 or shapes != by_size[size] for size, shapes in batches) else None
 
     def _begin(self) -> None:
         """Runs before each gradient."""
@@ -411,6 +489,8 @@ class Nodes:
         if not (self._begun or self._events_per_step):
             self._begun = True
             self.computing(self.acting)
+        if (self._shares_models or self.compiled is not None) and (obstacle := self._find_new_obstacle()):
+            self._switch_to_loop(obstacle)
 
     def _acting_rows(self) -> Sequence[int]:
         """The positions of the hosted nodes that take part."""

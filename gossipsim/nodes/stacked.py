@@ -9,6 +9,7 @@ bitwise identical results. On GPUs, `torch.vmap` computes them up to rounding. U
 from __future__ import annotations
 
 import operator
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
@@ -27,7 +28,15 @@ from gossipsim.nodes.layout import aligned, padded
 
 
 class Unstackable(Exception):
-    """An operation is not supported for many nodes at once."""
+    """An operation is not supported for many nodes at once.
+
+    Attributes:
+        done: Number of nodes for which the engine has completed the call. It has not changed the others.
+    """
+
+    def __init__(self, reason: str, done: int = 0) -> None:
+        super().__init__(reason)
+        self.done = done
 
 
 Rule = Callable[..., Any]
@@ -36,7 +45,20 @@ Drawing = Callable[[int], AbstractContextManager[Any]]
 """The position of a node -> a context in which random numbers come from its stream."""
 
 RULES: dict[str, Rule] = {}
-"""Implementations of torch functions and methods, by name without leading and trailing underscores."""
+"""Implementations of torch functions and methods, by name. That of the operator `__add__` is "add"."""
+
+VIEWS = frozenset({"flatten", "unflatten", "reshape", "view", "squeeze", "unsqueeze", "to"})
+"""Rules whose result can share its memory with their input."""
+
+IN_PLACE = (
+    {f"i{name}": name for name in ("add", "sub", "mul", "div", "truediv")}
+    | {
+        f"{name}_": name
+        for name in ("add", "sub", "mul", "div", "neg", "abs", "square", "sqrt", "pow", "clamp", "exp", "log")
+    }
+    | {f"{name}_": name for name in ("relu", "leaky_relu", "hardtanh", "elu", "sigmoid", "tanh")}
+)
+"""In-place operations, and the rules that compute their values. See :func:`_apply_in_place`."""
 
 
 @dataclass
@@ -92,9 +114,15 @@ def rule(*names: str) -> Callable[[Rule], Rule]:
 
 
 class Stacked(Tensor):
-    """n tensors of equal shape that look like one tensor of that shape; :attr:`nodes` is (n, *shape)."""
+    """n tensors of equal shape that look like one tensor of that shape.
+
+    Attributes:
+        nodes: The tensors, (n, *shape).
+        aliases: All views of the same intermediate result. None for parameters, batches and their views.
+    """
 
     nodes: Tensor
+    aliases: list[weakref.ref[Stacked]] | None = None
 
     @staticmethod
     def __new__(cls, nodes: Tensor) -> Stacked:
@@ -110,17 +138,15 @@ class Stacked(Tensor):
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
     ) -> Any:
-        name = getattr(func, "__name__", str(func)).strip("_")
+        name = getattr(func, "__name__", "").removeprefix("__").removesuffix("__") or str(func)
         if name in _SAME_FOR_ONE_NODE or (name == "get" and _property(func) in _SAME_FOR_ONE_NODE):
             with torch._C.DisableTorchFunctionSubclass():
                 return func(*args, **(kwargs or {}))
         if _now.drawing is not None and name not in _NOT_MAPPED:
             return (_node_by_node if _draws(name, kwargs or {}) else _mapped)(func, args, kwargs or {})
-        found = RULES.get(name)
-        if found is None:
-            what = f"the property {_property(func)}" if name == "get" else name
-            raise Unstackable(f"{what} is not supported for stacked nodes")
-        return found(*args, **(kwargs or {}))
+        if name == "get":
+            raise Unstackable(f"the property {_property(func)} is not supported for stacked nodes")
+        return _apply_rule(name, args, dict(kwargs or {}))
 
     @classmethod
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
@@ -139,6 +165,33 @@ _SAME_FOR_ONE_NODE = frozenset(
 
 _NOT_MAPPED = frozenset({"view", "contiguous", "to"})
 """Operations that always use their rule, because the memory of stacked nodes is not laid out like that of one."""
+
+
+def _apply_rule(name: str, args: Sequence[Any], options: dict[str, Any]) -> Any:
+    if IN_PLACE.get(name, name) not in RULES or options.get("out") is not None:
+        raise Unstackable(f"{name} is not supported for stacked nodes")
+    if options.pop("inplace", False) or name in IN_PLACE:
+        return _apply_in_place(name, args, options)
+    result = RULES[name](*args, **options)
+    if not args or result is not args[0]:
+        result.aliases = args[0].aliases if name in VIEWS else []
+        if result.aliases is not None:
+            result.aliases.append(weakref.ref(result))
+    return result
+
+
+def _apply_in_place(name: str, args: Sequence[Any], options: dict[str, Any]) -> Any:
+    """Replaces the values of an intermediate result. That equals writing to it as long as it has no other view."""
+    target, result = args[0], RULES[IN_PLACE.get(name, name)](*args, **options)
+    if result is target:
+        return target
+    if sum(alias() is not None for alias in getattr(target, "aliases", None) or ()) != 1:
+        raise Unstackable(f"in-place {name} of a parameter, batch or view is not supported for stacked nodes")
+    old, new = target.nodes, result.nodes
+    if (old.shape, old.dtype) != (new.shape, new.dtype) or (old.requires_grad and not new.requires_grad):
+        raise Unstackable(f"in-place {name} with another type or without autograd is not supported for stacked nodes")
+    target.nodes = new
+    return target
 
 
 def _mapped(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -202,7 +255,6 @@ def nodes_of(value: Any) -> Any:
 ROUNDED: dict[str, Callable[..., Any]] = {
     "add": operator.add,
     "radd": lambda a, b: b + a,
-    "iadd": operator.add,
     "sub": operator.sub,
     "rsub": lambda a, b: b - a,
     "mul": operator.mul,
@@ -225,12 +277,10 @@ BY_SERIES: dict[str, Callable[..., Any]] = {
 
 
 def _entrywise(function: Callable[..., Any], prepare: Callable[[Tensor], Tensor]) -> Callable[..., Any]:
-    def apply(*args: Any, inplace: bool = False, **kwargs: Any) -> Stacked:
-        result = function(*_broadcastable(args, prepare), **kwargs)
-        if inplace and isinstance(args[0], Stacked):
-            args[0].nodes = result
-            return args[0]
-        return Stacked(result)
+    def apply(*args: Any, **kwargs: Any) -> Stacked:
+        if any(isinstance(option, Stacked) for option in kwargs.values()):
+            raise Unstackable(f"{function.__name__} with a tensor as a keyword is not supported for stacked nodes")
+        return Stacked(function(*_broadcastable(args, prepare), **kwargs))
 
     return apply
 
@@ -339,7 +389,7 @@ def _contiguous(X: Stacked, memory_format: torch.memory_format = torch.contiguou
 
 
 @rule("dropout")
-def _dropout(X: Stacked, p: float = 0.5, training: bool = True, inplace: bool = False) -> Stacked:
+def _dropout(X: Stacked, p: float = 0.5, training: bool = True) -> Stacked:
     if training and p > 0:
         raise Unstackable("dropout draws random numbers per node, which is not supported for stacked nodes")
     return X

@@ -4,13 +4,16 @@ The nodes of a block share a model and an optimizer. The model's parameters are
 :class:`~gossipsim.nodes.stacked.Stacked` views of the block's rows, (rows, *shape). A block is as large as the cache
 allows. On CPUs the nodes also share its buffers, so models whose buffers can differ between nodes are not stacked. On
 GPUs, floating-point buffers are stacked too, and a step waits for the GPU only if its losses are recorded.
+
+A block that meets something unsupported undoes its forward pass and keeps its batches, so the loop can take over.
 """
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -21,8 +24,9 @@ from gossipsim.checkpoints import Tree
 from gossipsim.nodes.engine import Hosted, demands_finite, fill_rates, is_finite, made_finite, non_finite
 from gossipsim.nodes.layout import aligned, padded, restore_buffers, trainable
 from gossipsim.nodes.node import Node, optimizer_tree, restore_optimizer, restore_scheduler, scheduler_tree
-from gossipsim.nodes.stacked import Stacked, Unstackable, nodes_of, stack_exactly
-from gossipsim.optim.stacking import stack_parameters
+from gossipsim.nodes.stacked import Drawing, Stacked, Unstackable, nodes_of, stack_exactly
+from gossipsim.nodes.structure import describe_structure, describe_value
+from gossipsim.optim.stacking import COUNTERS, stack_parameters
 from gossipsim.streams import generator, global_stream
 
 BLOCK_BYTES = {"cpu": 16 << 20, "cuda": 2 << 30}
@@ -34,6 +38,11 @@ ACTIVATIONS = 3
 Gradients = Sequence[torch.Tensor | None]
 """The gradient of each parameter, (rows, *shape), or None."""
 
+Batch = tuple[torch.Tensor, torch.Tensor]
+
+UNEQUAL_MODELS = "the models of the nodes differ in more than their parameters"
+UNEQUAL_BATCHES = "the augmentation changes the shape or type of batches"
+
 
 class StackedEngine:
     """Computes the gradients block by block.
@@ -42,6 +51,9 @@ class StackedEngine:
         exactly: Require results that are bitwise identical to those of a node by itself.
         exact_losses: The losses are bitwise identical too.
         division: The blocks as ranges of hosted nodes. Default: :func:`blocks_of`.
+
+    Raises:
+        Unstackable: The models of the nodes differ in their structure.
     """
 
     name = "stacked"
@@ -53,17 +65,26 @@ class StackedEngine:
     ) -> None:
         self._hosted, self._exactly, self.exact_losses = hosted, exactly, exact_losses
         self.gradient_evals = 0
-        self._evaluation_model = _ModelWithParameters(hosted.recipe.initial_model(hosted.keys[0]).to(hosted.X.device))
-        self._has_no_buffers = not hosted.layout.buffers_of(self._evaluation_model.model)
         self.blocks: list[Block] = []
         for rows in blocks_of(hosted, self._evaluation_model.model) if division is None else division:
             model = hosted.recipe.initial_model(hosted.keys[0]).to(hosted.X.device)
             self.blocks.append(Block(hosted, rows, model))
+        self._has_no_buffers = not any(
+            module._buffers for block in self.blocks[:1] for module in block.shell.model.modules()
+        )
         self._initialize()
         self.optimizers = [block.optimizer for block in self.blocks]
         self.schedulers = [block.scheduler for block in self.blocks if block.scheduler is not None]
         self._demands_finite = any(map(demands_finite, self.optimizers))
         self._losses = torch.zeros(len(hosted.ids), 3, dtype=torch.float64)
+
+    @cached_property
+    def _evaluation_model(self) -> _ModelWithParameters:
+        return _ModelWithParameters(self._hosted.recipe.initial_model(0).to(self._hosted.X.device).eval())
+
+    @cached_property
+    def _unused_stream(self) -> torch.Generator:
+        return generator(0, None, "stacked", self._hosted.X.device)
 
     def __iter__(self) -> Iterator[Node]:
         raise TypeError("stacked nodes have no individual models; set trainer.params.engine to loop to access them")
@@ -107,11 +128,17 @@ class StackedEngine:
     def objectives(self, row: torch.Tensor, shards: Sequence[torch.Tensor], most: int) -> torch.Tensor | None:
         if not (self.exact_losses and self._has_no_buffers) or row.is_cuda:
             return None
+        try:
+            with self._no_draws():
+                return self._compute_objectives(row, shards, most)
+        except Exception:  # evaluation mode can use other operations; if it is a bug, single nodes will raise it
+            return None
+
+    def _compute_objectives(self, row: torch.Tensor, shards: Sequence[torch.Tensor], most: int) -> torch.Tensor | None:
         model, hosted, lengths = self._evaluation_model.model, self._hosted, np.array([len(shard) for shard in shards])
         features = sum(values[0].numel() * values.element_size() for values in hosted.train)
         totals = torch.zeros(len(shards), dtype=torch.float64)
         views = hosted.layout.views(row.clone())
-        model.eval()
         self._evaluation_model.set_parameters(views)
         added = 0.0 if hosted.regularizer is None else hosted.regularizer(model).item()
         for rows in equal_blocks(lengths, BLOCK_BYTES["cpu"] // (features * min(most, int(lengths.max(initial=1))))):
@@ -124,10 +151,8 @@ class StackedEngine:
                     inputs, targets = (Stacked(values) for values in self._samples(index))
                     loss = hosted.task.loss_fn(model(inputs), targets) * share
                 if not exactness.losses:
-                    model.train()
                     return None
                 totals[rows.start : rows.stop] += nodes_of(loss).to("cpu", torch.float64)
-        model.train()
         return totals + added
 
     def buffers(self) -> list[dict[str, torch.Tensor]]:
@@ -146,6 +171,22 @@ class StackedEngine:
         for k, tree in enumerate(trees):
             self._losses[k, :2] = torch.tensor([tree["loss"] or 0.0, tree["loss"] is not None])
 
+    def can_load(self, trees: Sequence[Tree]) -> bool:
+        """Whether the states of the nodes are equal in all that a block stores only once."""
+        on_gpu = self._hosted.X.is_cuda
+        return all(
+            len({_describe_shared_state(tree, on_gpu) for tree in trees[block.slice]}) == 1 for block in self.blocks
+        )
+
+    def draw_batches(self, block: Block) -> list[Batch]:
+        """The current, augmented batch of each of a block's nodes."""
+        if block.batch is not None:
+            return list(zip(*block.batch, strict=True))
+        if not block.drawn:
+            index = self._hosted.batches.next_of(block.rows).to(self._hosted.X.device, non_blocking=True)
+            block.drawn = [self._hosted.samples(samples, k) for samples, k in zip(index, block.rows, strict=True)]
+        return block.drawn
+
     def _initialize(self) -> None:
         hosted = self._hosted
         for block in self.blocks if hosted.X.is_cuda and not self._has_no_buffers else ():
@@ -153,15 +194,40 @@ class StackedEngine:
         if hosted.recipe.init == "same":
             hosted.X[:] = self.blocks[0].start
             return
+        structure = describe_structure(hosted.recipe.initial_model(0))
         for k, key in enumerate(hosted.keys):
-            own = trainable(hosted.recipe.initial_model(key))
-            hosted.layout.flatten([p.detach().to(hosted.X.device) for p in own], hosted.X[k])
+            model = hosted.recipe.initial_model(key)
+            if describe_structure(model) != structure:
+                raise Unstackable(UNEQUAL_MODELS)
+            hosted.layout.flatten([p.detach().to(hosted.X.device) for p in trainable(model)], hosted.X[k])
 
-    def _stacking(self, rows: range) -> AbstractContextManager[Any]:
-        """The context for a forward pass of some nodes."""
-        if not self._hosted.X.is_cuda:
-            return stack_exactly(self._exactly)
-        return stack_exactly(False, lambda k: global_stream(self._hosted.streams.of("model", rows[k])))
+    @contextmanager
+    def _attempt_pass(self, block: Block) -> Iterator[Drawing | None]:
+        """A context that restores a block's buffers and random streams after an error. Yields how its nodes draw.
+
+        Raises:
+            Unstackable: Also for other errors, unless this engine was requested. The loop raises those that are bugs.
+        """
+        streams: dict[torch.Generator, torch.Tensor] = {}
+
+        def drawing(k: int) -> AbstractContextManager[Any]:
+            stream = self._hosted.streams.of("model", block.rows[k])
+            streams.setdefault(stream, stream.get_state())
+            return global_stream(stream)
+
+        modules = () if self._has_no_buffers else block.shell.model.modules()
+        buffers = [(module, name, _copy_buffer(value)) for module in modules for name, value in module._buffers.items()]
+        try:
+            yield drawing if self._hosted.X.is_cuda else None
+        except Exception as error:
+            if self._hosted.recipe.engine == "stacked":
+                raise
+            for stream, state in streams.items():
+                stream.set_state(state)
+            for module, name, value in buffers:
+                module._buffers[name] = value
+            reason = str(error) if isinstance(error, Unstackable) else f"{type(error).__name__} when stacked: {error}"
+            raise Unstackable(" ".join(reason.split()), block.rows.start) from error
 
     def _buffers_of(self, block: Block) -> list[dict[str, torch.Tensor]]:
         """The buffers and frozen parameters of each of a block's nodes.
@@ -185,19 +251,19 @@ class StackedEngine:
 
     def _forget_batch(self, block: Block) -> None:
         if not self._hosted.batch_stays:
-            block.batch = None
+            block.batch, block.drawn = None, []
 
     def _batch(self, block: Block) -> tuple[torch.Tensor, torch.Tensor]:
         """Inputs and targets, (rows, batch, ...) each, aligned for every node."""
-        if block.batch is None:
-            hosted = self._hosted
-            index = hosted.batches.next_of(block.rows).to(hosted.X.device, non_blocking=True)
-            if hosted.recipe.augment is not None:
-                drawn = [hosted.samples(index[k], block.rows[k]) for k in range(len(block.rows))]
-                inputs, targets = (aligned(torch.stack(values)) for values in zip(*drawn, strict=True))
-                block.batch = inputs, targets
-            else:
-                block.batch = self._samples(index)
+        hosted = self._hosted
+        if block.batch is None and (block.drawn or hosted.recipe.augment is not None):
+            drawn = self.draw_batches(block)
+            if hosted.augment.custom and len(set(map(describe_batch, drawn))) > 1:
+                raise Unstackable(UNEQUAL_BATCHES, block.rows.start)
+            inputs, targets = (aligned(torch.stack(values)) for values in zip(*drawn, strict=True))
+            block.batch, block.drawn = (inputs, targets), []
+        elif block.batch is None:
+            block.batch = self._samples(hosted.batches.next_of(block.rows).to(hosted.X.device, non_blocking=True))
         return block.batch
 
     def _samples(self, index: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
@@ -214,23 +280,24 @@ class StackedEngine:
         if at is not None:
             leaves = [nn.Parameter(view) for view in hosted.layout.stacked_views(at[block.slice])]
         inputs, targets = self._batch(block)
-        with nullcontext() if self.gradient_evals else self._no_draws(), self._stacking(block.rows) as exactness:
-            block.shell.set_parameters([Stacked(p) for p in leaves])
-            output = block.shell.model(Stacked(inputs))
-            loss = hosted.loss_fn(output, Stacked(targets))
-            if hosted.regularizer is not None:
-                loss = loss + hosted.regularizer(block.shell.model)
-        if not (self._has_no_buffers or hosted.X.is_cuda):
-            self._buffers_of(block)
-        losses: torch.Tensor = nodes_of(loss)
-        gradients: Gradients = torch.autograd.grad(losses, leaves, torch.ones_like(losses), allow_unused=True)
+        with self._attempt_pass(block) as drawing:
+            with self._no_draws(), stack_exactly(self._exactly, drawing) as exactness:
+                block.shell.set_parameters([Stacked(p) for p in leaves])
+                output = block.shell.model(Stacked(inputs))
+                loss = hosted.loss_fn(output, Stacked(targets))
+                if hosted.regularizer is not None:
+                    loss = loss + hosted.regularizer(block.shell.model)
+            if not (self._has_no_buffers or hosted.X.is_cuda):
+                self._buffers_of(block)
+            values = losses = nodes_of(loss)
+            gradients: Gradients = torch.autograd.grad(losses, leaves, torch.ones_like(losses), allow_unused=True)
+            if keep_losses and not (losses.is_cuda or (self.exact_losses and exactness.losses)):
+                values = self._losses_one_by_one(block, leaves, nodes_of(output), targets)
         block.unused = [place for place, gradient in enumerate(gradients) if gradient is None]
         self.gradient_evals += len(block.rows)
         if (keep_losses or not losses.is_cuda) and not is_finite([losses.detach()]):
             self._mark_non_finite(block, [losses.detach()])
         if keep_losses:
-            one_by_one = not (losses.is_cuda or (self.exact_losses and exactness.losses))
-            values = self._losses_one_by_one(block, leaves, nodes_of(output), targets) if one_by_one else losses
             self._losses[block.slice, 0] = values.detach().to("cpu", torch.float64)
             self._losses[block.slice, 1] = 1.0
         return gradients
@@ -279,7 +346,7 @@ class StackedEngine:
             if not there.any():
                 directions[place] = None
             elif not there.all():
-                raise Unstackable("only some nodes have a gradient for a parameter; set trainer.params.engine to loop")
+                raise Unstackable("only some nodes have a gradient for a parameter", block.rows.start)
         return directions
 
     @contextmanager
@@ -289,7 +356,7 @@ class StackedEngine:
         Raises:
             Unstackable: Random numbers were drawn.
         """
-        stream = generator(0, None, "stacked", self._hosted.X.device)
+        stream = self._unused_stream
         before = stream.get_state()
         with global_stream(stream):
             yield
@@ -342,7 +409,8 @@ class Block:
         self.places = [p.data_ptr() for p in self.parameters]
         self.shell = _ModelWithParameters(model)
         self.shell.set_parameters(self.parameters)  # frees the initial ones
-        self.batch: tuple[torch.Tensor, torch.Tensor] | None = None
+        self.batch: Batch | None = None
+        self.drawn: list[Batch] = []  # the batches of its nodes until they are stacked
         self.unused: list[int] = []  # indices of the parameters without a gradient in the last backward pass
 
     @property
@@ -361,11 +429,12 @@ class Block:
 
     def state_dict(self, row: int) -> Tree:
         """The state of one of its rows."""
+        batch = None if self.batch is None else tuple(values[row] for values in self.batch)
         return {
             "optimizer": optimizer_tree(self.optimizer, row),
             "scheduler": scheduler_tree(self.scheduler),
             "unused": self.unused,
-            "batch": None if self.batch is None else tuple(values[row] for values in self.batch),
+            "batch": self.drawn[row] if self.drawn else batch,
         }
 
     def load_state_dict(self, trees: Sequence[Tree]) -> None:
@@ -374,10 +443,8 @@ class Block:
         restore_scheduler(self.scheduler, trees[0]["scheduler"])
         self.set_buffers([tree["buffers"] for tree in trees])
         self.unused = trees[0].get("unused", [])
-        batches = [tree["batch"] for tree in trees]
-        if batches[0] is not None:
-            inputs, targets = (aligned(torch.stack(values)) for values in zip(*batches, strict=True))
-            self.batch = inputs, targets
+        if trees[0]["batch"] is not None:
+            self.batch, self.drawn = None, [tree["batch"] for tree in trees]
 
 
 class _ModelWithParameters:
@@ -396,6 +463,26 @@ class _ModelWithParameters:
     def set_parameters(self, values: Sequence[torch.Tensor]) -> None:
         for module, name, index in self._places:
             module._parameters[name] = values[index]  # type: ignore[assignment]
+
+
+def describe_batch(batch: Batch) -> str:
+    """A text that is equal for batches that can be stacked."""
+    return str([(values.shape, values.dtype) for values in batch])
+
+
+def _copy_buffer(value: torch.Tensor | None) -> torch.Tensor | None:
+    if isinstance(value, Stacked):
+        return Stacked(value.nodes.clone())
+    return None if value is None else value.clone()
+
+
+def _describe_shared_state(tree: Tree, on_gpu: bool) -> Hashable:
+    """The part of a node's state that a block stores only once."""
+    buffers = [value for value in tree["buffers"].values() if not (on_gpu and value.is_floating_point())]
+    states = tree["optimizer"].get("state", {})
+    counters = [[key, *(entries.get(name) for name in COUNTERS)] for key, entries in states.items()]
+    groups = tree["optimizer"].get("groups")
+    return describe_value([buffers, counters, groups, tree.get("unused"), tree["batch"] is None])
 
 
 def _clipped(gradients: Gradients, most: float) -> Gradients:
@@ -422,11 +509,10 @@ def _layer_bytes(model: nn.Module, inputs: torch.Tensor) -> int:
 
     layers = [module for module in model.modules() if not list(module.children())]
     hooks = [layer.register_forward_hook(note) for layer in layers]
-    model.eval()
     try:
-        model(inputs)
+        with global_stream(generator(0, None, "stacked", inputs.device)):
+            model(inputs.clone())
     finally:
-        model.train()
         for hook in hooks:
             hook.remove()
     return sum(sizes)

@@ -8,7 +8,9 @@ rows. Optimizers of this package that use a parameter as a whole do so row by ro
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Sequence
+from functools import cache
 from typing import Any
 
 import torch
@@ -91,8 +93,27 @@ def elementwise(optimizer: torch.optim.Optimizer) -> bool:
     With a single parameter group, a matrix of all rows can then be one parameter. True for the elementwise optimizers
     of torch and for classes with ``elementwise = True``. These must update in place, have the same step counters for
     all entries, and use only sums, products, quotients, roots and maxima, whose bits do not depend on the position.
+    A subclass that overrides `step` must declare it again.
     """
-    return type(optimizer) in ELEMENTWISE or bool(getattr(type(optimizer), "elementwise", False))
+    cls = type(optimizer)
+    if not getattr(cls, "elementwise", False):
+        return cls in ELEMENTWISE
+    return inspect.unwrap(cls.step) is inspect.unwrap(getattr(_owner(cls, "elementwise"), "step", cls.step))
+
+
+def uses_only_options(optimizer: torch.optim.Optimizer, options: frozenset[str]) -> bool:
+    """Whether all other options of an optimizer of torch are off, in every group."""
+    cls: type = type(optimizer)
+    for name in _list_other_options(cls, options):
+        for group in optimizer.param_groups:
+            if group.get(name):
+                return False
+    return True
+
+
+@cache
+def _list_other_options(cls: type, options: frozenset[str]) -> tuple[str, ...]:
+    return tuple(inspect.signature(cls).parameters.keys() - options - {"params", "foreach"})
 
 
 def stacking_obstacle(optimizer: torch.optim.Optimizer, *, exact: bool = True) -> str | None:
@@ -107,8 +128,8 @@ def stacking_obstacle(optimizer: torch.optim.Optimizer, *, exact: bool = True) -
     obstacles = {
         "evaluates the objective of a node within its step": getattr(optimizer, "needs_closure", False),
         "may depend on a parameter as a whole": not known,
-        "has hooks, which may depend on a parameter as a whole": optimizer._optimizer_step_pre_hooks
-        or optimizer._optimizer_step_post_hooks,
+        "has hooks, which may depend on a parameter as a whole": known
+        and (optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks),
         "is fused, which does not support views of several rows": any(
             group.get("fused") for group in optimizer.param_groups
         ),

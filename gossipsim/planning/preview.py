@@ -115,6 +115,7 @@ def _cell(entries: list[Entry], to_do: set[Entry], estimator: Estimator, local: 
         "parameters": costs["parameters"],
         "bytes_per_round": costs["bytes_per_round"],
         "cost": vars(estimator.cost(run, costs, processes)),
+        "engine": estimator.describe_engine(run),
     }
 
 
@@ -161,6 +162,7 @@ def list_cells(console: Console, experiment: Experiment, found: dict[str, Any]) 
         table.add_row(*[escape(row[name]) for name in labels], *shown)
     console.print(table)
     _print_claims(console, experiment)
+    _print_engines(console, rows, labels)
     for text in dict.fromkeys(phases_text(row["phases"]) for row in rows if "phases" in row):
         _plain(console, f"phases: {text}")
     if any(number > 1 for number in found["candidates"].values()):
@@ -172,6 +174,16 @@ def list_cells(console: Console, experiment: Experiment, found: dict[str, Any]) 
     if found["seconds"] is not None:
         extrapolated = f" ({found['untimed']} cells extrapolated)" if found["untimed"] else ""
         _plain(console, f"estimated time: {_duration(found['seconds'])}, plus the report{extrapolated}")
+
+
+def _print_engines(console: Console, rows: list[dict[str, Any]], labels: list[str]) -> None:
+    """Prints each engine with the reason for it, and with the labels that set its cells apart."""
+    for engine in dict.fromkeys(row["engine"] for row in rows if row["engine"] is not None):
+        names: list[str] = []
+        for label in labels:
+            values = dict.fromkeys(row[label] for row in rows if row["engine"] == engine)
+            names += values if len(values) < len({row[label] for row in rows}) else ()
+        _plain(console, f"engine {engine}" + (f" [{', '.join(names)}]" if names else ""))
 
 
 def _print_claims(console: Console, experiment: Experiment) -> None:
@@ -275,6 +287,7 @@ class Measured:
     Attributes:
         rounds_per_step: Exchanges per local step.
         state, optimizers, data: Bytes of the strategy's state, of all optimizers' states, and of the data sets.
+        engine: The engine, and why it was selected.
         setup: Time to build a run. None: times were not measured.
         step, record, evaluation: Time for one step of all nodes, one record of steps.jsonl, and one evaluation.
     """
@@ -283,6 +296,7 @@ class Measured:
     state: int
     optimizers: int
     data: int
+    engine: str
     setup: float | None = None
     step: float = 0.0
     record: float = 0.0
@@ -347,7 +361,7 @@ def measure(run: RunSpec, seconds: float | None) -> Measured | None:
         sets = [tensor for pair in (train, *held_out.values()) for tensor in pair]
         data = sum(tensor.nbytes for tensor in sets)
         if seconds is None:
-            return Measured(mix.round / max(nodes.step, 1), *nodes.state_bytes(), data)
+            return Measured(mix.round / max(nodes.step, 1), *nodes.state_bytes(), data, nodes.engine_choice)
         first, started, until = nodes.step, clock(), time.perf_counter() + seconds / 2
         for _ in range(most):
             run_round(parts.strategy, nodes, mix, mixes_state=trainer.mixes_state)
@@ -356,7 +370,9 @@ def measure(run: RunSpec, seconds: float | None) -> Measured | None:
         step = (clock() - started) / max(nodes.step - first, 1)
         record, evaluation = _observing(parts, nodes, train, held_out, clock)
         rounds_per_step = mix.round / max(nodes.step, 1)
-        return Measured(rounds_per_step, *nodes.state_bytes(), data, setup, step, record, evaluation)
+        return Measured(
+            rounds_per_step, *nodes.state_bytes(), data, nodes.engine_choice, setup, step, record, evaluation
+        )
 
 
 def _nodes(parts: Parts) -> tuple[Nodes, Tensors, dict[str, Tensors]]:
@@ -453,6 +469,11 @@ class Estimator:
         sent = bytes_sent(costs["messages_in_turn"], parts.claims, parts.network, rounds, begun=begun)
         sent += rows_sent(COLLECTIVE, parts.count) * row if trainer.merge else 0
         return Cost(steps, rounds, sent, memory, seconds)
+
+    def describe_engine(self, run: RunSpec) -> str | None:
+        """The engine of a run in a single process, and why it is selected; None if the run cannot be measured."""
+        measured = self._measure(run)
+        return None if measured is None else measured.engine
 
     def _work(self, trainer: SupervisedTrainer, found: Measured, steps: int, length: int) -> float:
         unit = 1 if trainer.steps is not None else length

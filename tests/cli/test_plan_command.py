@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from torch import nn
 
 import gossipsim
 from gossipsim.parts import Parts
@@ -186,3 +187,14 @@ def test_a_round_of_a_million_steps_is_not_tried_as_a_whole(place: Workplace) ->
     strategy = {"class": "gossipsim.strategies.DiLoCo", "params": {"local_steps": 1_000_000, "over": "graph"}}
     (cell,) = _plan(place, config(strategy=strategy, trainer={"steps": 3_000_000}))["cells"]
     assert cell["cost"]["rounds"] == 3
+
+
+def softplus_network() -> nn.Module:
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 8), nn.Softplus(), nn.Linear(8, 10))
+
+
+def test_plan_names_the_operation_that_prevents_compilation(place: Workplace) -> None:
+    content = config(task=DIGITS, model=f"{__name__}.softplus_network", nodes=3, trainer={"steps": 2, "batch_size": 8})
+    (cell,) = _plan(place, content, "--no-time")["cells"]
+    assert cell["engine"] == "loop: fewer than 4 nodes in this process; not compiled: softplus has no kernel"
+    assert f"engine {cell['engine']}" in place.call("plan", "c.json", "--no-time").out

@@ -4,6 +4,7 @@ import math
 
 import pytest
 import torch
+from torch import nn
 
 from gossipsim.bench.jobs import images, job
 from gossipsim.mixing import Mix
@@ -64,6 +65,24 @@ def test_stacked_nodes_equal_the_loop_and_neither_waits(task, model, settings, d
         resumed.apply(resumed.grad())
         found.append([resumed.X, resumed.losses(), resumed.engine.buffers()])
     torch.testing.assert_close(*found)
+
+
+class LateBranch(nn.Sequential):
+    def __init__(self):
+        super().__init__(nn.Flatten(), nn.Linear(192, 10), nn.BatchNorm1d(10), nn.Dropout())
+
+    def forward(self, x):
+        x = super().forward(x)
+        return x.tanh() if self[2].num_batches_tracked > 1 and x.max() > 0 else x
+
+
+def test_a_switch_to_the_loop_restores_buffers_and_random_streams():
+    model = spec(f"{__name__}.LateBranch")
+    auto, loop = (start(IMAGES, model, engine=engine, dtype="float64")[0] for engine in ("auto", "loop"))
+    for nodes in (auto, loop) * 3:
+        nodes.descend()
+    assert auto.engine_choice.endswith("(from step 2)")
+    torch.testing.assert_close([auto.X, auto.engine.buffers()], [loop.X, loop.engine.buffers()])
 
 
 @pytest.mark.slow

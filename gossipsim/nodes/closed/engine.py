@@ -23,13 +23,17 @@ from gossipsim.nodes.closed import dense
 from gossipsim.nodes.closed.losses import LOSSES
 from gossipsim.nodes.closed.sparse import ROOM, sparse
 from gossipsim.nodes.engine import Hosted, template
-from gossipsim.nodes.gradient_check import SAMPLES, agrees_with_autograd
 from gossipsim.nodes.layout import trainable
 from gossipsim.nodes.node import Recipe
 from gossipsim.nodes.stacked_engine import BLOCK_BYTES, Block, StackedEngine, equal_blocks
+from gossipsim.nodes.trials import SAMPLES, agrees_with_autograd
+from gossipsim.optim.stacking import uses_only_options
 from gossipsim.streams import generator
 from gossipsim.tasks.closed_form import ClosedForm, closed_form
 from gossipsim.tasks.linear_problem import Readout, readout
+
+PLAIN_OPTIONS = frozenset({"lr", "dampening"})
+"""The options of SGD with which the machine code takes the step. Dampening has no effect without momentum."""
 
 
 class Closed(StackedEngine):
@@ -67,15 +71,15 @@ class Closed(StackedEngine):
         whole = len(self.blocks) == 1
         for block, X in zip(self.blocks, self._rows, strict=True):
             own = G if whole else G[block.slice]
-            if (rate := _plain_rate(block.optimizer)) is None:
+            if (rate := _plain_rate(block)) is None:
                 self._step(block, own.clone())  # an optimizer may modify its gradients
             else:
                 X.add_(own, alpha=-rate)
 
     def descend(self, rows: Sequence[int], keep_losses: bool) -> None:
         self._require_all(rows)
-        rates = {_plain_rate(optimizer) for optimizer in self.optimizers}
-        if self._hosted.noise is None and len(rates) == 1 and (rate := rates.pop()):
+        rates = {_plain_rate(block) for block in self.blocks}
+        if self._hosted.noise is None and len(rates) == 1 and (rate := rates.pop()) and rate > 0:
             self._evaluate(0, self._hosted.X, self._scratch, keep_losses, rate)
             return
         for block, X in zip(self.blocks, self._rows, strict=True):
@@ -134,12 +138,12 @@ class Closed(StackedEngine):
         self._optimizer_step(block, self._hosted.layout.stacked_views(G))
 
 
-def _plain_rate(optimizer: torch.optim.Optimizer) -> float | None:
-    """The learning rate of plain SGD, x <- x - lr g; None for any other optimizer or setting."""
+def _plain_rate(block: Block) -> float | None:
+    """The learning rate of plain SGD on the whole row, x <- x - lr g; None for any other optimizer or setting."""
+    optimizer, group = block.optimizer, block.optimizer.param_groups[0]
     if type(optimizer) is not torch.optim.SGD or len(optimizer.param_groups) > 1:
         return None
-    group = optimizer.param_groups[0]
-    if group["momentum"] or group["weight_decay"] or group["maximize"]:
+    if len(group["params"]) != len(block.parameters) or not uses_only_options(optimizer, PLAIN_OPTIONS):
         return None
     return float(group["lr"])
 
@@ -232,8 +236,8 @@ def linear_kind(recipe: Recipe, task: Any, train: Data) -> Kind | str:
     """The kind of problem that a run's nodes solve, or why it is not supported. Identical on every process."""
     inputs, model = train[0], template(recipe)
     name, dtype = type(model).__name__, str(inputs.dtype).removeprefix("torch.")
-    if recipe.augment is not None or type(inputs) not in (torch.Tensor, SparseRows):
-        return "batches are augmented" if recipe.augment is not None else "the samples are not in memory"
+    if type(inputs) not in (torch.Tensor, SparseRows):
+        return "the samples are not in memory"
     if inputs.device.type != "cpu":
         return "it runs on CPUs only"
     if not inputs.is_floating_point() or (found := _linear(model, inputs)) is None:
@@ -273,9 +277,8 @@ def are_targets_of(targets: torch.Tensor, form: ClosedForm, samples: int, output
 
 
 def _linear(model: nn.Module, inputs: torch.Tensor) -> Readout | None:
-    """The structure of a linear model; None for other models, and for those with hooks or subclassed modules."""
-    modules = list(model.modules())
-    if any(type(module) not in LINEAR or module._forward_hooks or module._forward_pre_hooks for module in modules):
+    """The structure of a linear model; None for other models, and for those with subclassed modules."""
+    if any(type(module) not in LINEAR for module in model.modules()):
         return None
     return readout(model, tuple(inputs.shape[1:]))
 

@@ -7,20 +7,22 @@ The model is not changed. While it runs, images are in channels_last, group norm
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import cache
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn import functional
 from torch.nn.modules.utils import _pair as pair
 from torch.overrides import TorchFunctionMode
 
 from gossipsim.nodes.fast.group_norm import group_norm
 from gossipsim.nodes.fast.winograd import winograd_applies, winograd_convolution
-from gossipsim.nodes.gradient_check import failed_trial, trial_batch, trial_model
 from gossipsim.nodes.layout import trainable
 from gossipsim.nodes.loop_engine import Loop
 from gossipsim.nodes.node import Recipe
+from gossipsim.nodes.trials import RELU_ROUNDING, failed_trial, trial_batch, trial_model
 from gossipsim.streams import seeded
 
 WIDE, TINY = 256, 16
@@ -41,10 +43,37 @@ class ConvolutionalLoop(Loop):
 
 
 class FasterKernels(TorchFunctionMode):
-    """A context that replaces some of PyTorch's functions."""
+    """A context that replaces some of PyTorch's functions.
+
+    Attributes:
+        reordered: The name of a random operation whose images had to be copied to the usual memory order, or None.
+    """
+
+    reordered: str | None = None
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        return (_REPLACEMENTS.get(function, function) if args else function)(*args, **kwargs or {})
+        name, options = getattr(function, "__name__", ""), kwargs or {}
+        if args and _is_random(name) and _is_channels_last(args[0]):
+            in_place = name.endswith("_") or options.get("inplace")
+            draws = options.get("training", True) and (not name.endswith("dropout") or options.get("p", True))
+            if draws and (in_place or function not in _REPLACEMENTS):
+                self.reordered = name
+                result = function(args[0].contiguous(), *args[1:], **options)
+                return args[0].copy_(result) if in_place else result
+        return (_REPLACEMENTS.get(function, function) if args else function)(*args, **options)
+
+
+@cache
+def _is_random(name: str) -> bool:
+    """Whether an operation assigns random numbers to the entries of its input, which it does in the order of memory."""
+    operation = getattr(torch.ops.aten, name, None)
+    if not isinstance(operation, torch._ops.OpOverloadPacket) or "attention" in name:
+        return False
+    return any(torch.Tag.nondeterministic_seeded in getattr(operation, overload).tags for overload in operation)
+
+
+def _is_channels_last(x: Any) -> bool:
+    return isinstance(x, Tensor) and x.is_contiguous(memory_format=torch.channels_last) and not x.is_contiguous()
 
 
 def _convolution(
@@ -97,17 +126,22 @@ _REPLACEMENTS: dict[Any, Callable[..., Tensor]] = {
 
 
 def convolutional_obstacle(recipe: Recipe, task: Any, train: tuple[Tensor, Tensor]) -> str | None:
-    """Why the faster kernels do not apply to a run, or None; the same on every process and for every seed."""
-    model, loss_fn = trial_model(recipe), recipe.loss or task.loss_fn
-    if not any(isinstance(module, nn.Conv2d) for module in model.modules()):
-        return "it has no convolutions"
+    """Why the faster kernels do not apply to a run, or None; the same on every process."""
+
+    def differentiate(context: AbstractContextManager[Any]) -> tuple[Tensor, Tensor]:
+        model, (inputs, targets) = trial_model(recipe), trial_batch(recipe, task, train)
+        with seeded(0, None, "trial"):
+            with context:
+                loss = (recipe.loss or task.loss_fn)(model(inputs), targets)
+            gradients = torch.autograd.grad(loss, trainable(model), materialize_grads=True)
+        return loss.detach(), torch.cat([gradient.to_dense().reshape(-1) for gradient in gradients])
+
+    kernels = FasterKernels()
     try:
-        twin, (inputs, targets) = trial_model(recipe), trial_batch(recipe, task, train)
-        with seeded(0, None, "trial"), torch.no_grad():
-            expected = loss_fn(twin(inputs), targets)
-        with seeded(0, None, "trial"), FasterKernels():
-            loss = loss_fn(model(trial_batch(recipe, task, train)[0]), targets)
-        torch.autograd.grad(loss, trainable(model), allow_unused=True)
+        (expected_loss, expected), (loss, gradient) = differentiate(nullcontext()), differentiate(kernels)
     except Exception as error:  # from custom code; if it is a bug, the loop will raise it with its location
         return failed_trial(error)
-    return None if torch.isclose(loss, expected, rtol=ROUNDING) else "its loss depends on the memory format"
+    if kernels.reordered is not None or not torch.isclose(loss, expected_loss, rtol=ROUNDING):
+        return f"{kernels.reordered or 'its loss'} depends on the memory format"
+    differs = gradient.sub_(expected).norm() > RELU_ROUNDING * expected.norm()
+    return "its gradient depends on the memory format" if differs else None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -19,7 +20,18 @@ from gossipsim.nodes.fast.tape import GRADIENT, ROW, Call, program_of
 from gossipsim.nodes.layout import RowLayout, padded, zero_rows
 from gossipsim.nodes.loop_engine import Loop
 from gossipsim.nodes.node import Blame
-from gossipsim.nodes.stacked_engine import BLOCK_BYTES, Block, StackedEngine, equal_blocks
+from gossipsim.nodes.stacked import Unstackable
+from gossipsim.nodes.stacked_engine import (
+    BLOCK_BYTES,
+    UNEQUAL_BATCHES,
+    UNEQUAL_MODELS,
+    Block,
+    StackedEngine,
+    describe_batch,
+    equal_blocks,
+)
+from gossipsim.nodes.structure import ModelWatch, describe_structure
+from gossipsim.optim.stacking import uses_only_options
 
 
 class Fast(StackedEngine):
@@ -33,12 +45,22 @@ class Fast(StackedEngine):
         super().__init__(hosted, exactly=True, division=equal_blocks(hosted.batches.sizes, BLOCK_BYTES["cpu"] // node))
         self._network, self._gradient = network, torch.empty_like(hosted.X[0])
         self._steps: list[CompiledStep] = []
-        if supported(self.optimizers[0]):
+        if type(self.optimizers[0]) in KERNEL_OPTIONS:
             self._steps = [CompiledStep(block, hosted.layout, hosted.X[block.slice]) for block in self.blocks]
             self._step_alone = program_of(self._steps[0].calls, hosted.X.dtype)
 
+    def describe_batches(self) -> Tensor:
+        """Draws the current batches. For each node, (n, 2) float64: its batch size before the augmentation, and a
+        checksum of the shapes and types after it, or -1 if the network does not accept the batch."""
+        checksums = [
+            zlib.crc32(describe_batch(batch).encode()) if self._network.accepts_batch(*batch) else -1
+            for block in self.blocks
+            for batch in self.draw_batches(block)
+        ]
+        return torch.from_numpy(np.column_stack([self._hosted.batches.sizes, checksums])).double()
+
     def step(self, rows: Sequence[int], G: Tensor) -> None:
-        if not self._steps:
+        if not (self._steps and supported(self.optimizers[0])):
             super().step(rows, G)
             return
         self._require_all(rows)
@@ -48,7 +70,7 @@ class Fast(StackedEngine):
     def descend(self, rows: Sequence[int], keep_losses: bool) -> None:
         self._require_all(rows)
         for number, block in enumerate(self.blocks):
-            step = self._steps[number] if self._steps else None
+            step = self._steps[number] if self._steps and supported(block.optimizer) else None
             if step is not None and self._hosted.noise is None:
                 self._backpropagate(block, step.begin() | {"gradient": self._gradient}, keep_losses, step.calls)
             else:
@@ -88,20 +110,51 @@ class Fast(StackedEngine):
 
 
 class FastLoop(Loop):
-    """The loop with compiled gradients, for nodes that miss steps, clip gradients or cannot share an optimizer."""
+    """The loop with compiled gradients, for nodes that miss steps, clip gradients or cannot share an optimizer.
+
+    Strategies and optimizers can change the model of a node. That node then uses autograd, as it does for a batch that
+    the network does not accept. Both depend on the node alone, so the processes need not agree on it.
+
+    Attributes:
+        autograd_reason: Why a hosted node has used autograd, or None.
+
+    Raises:
+        Unstackable: The initial models of the nodes differ in their structure.
+    """
 
     name = "fast"
 
     def __init__(self, hosted: Hosted, network: Network) -> None:
         super().__init__(hosted)
-        self._network = network
+        self._network, self._watches = network, [ModelWatch(node.model) for node in self._nodes]
+        self._models = [node.model for node in self._nodes]
+        self.autograd_reason: str | None = None
+        if hosted.recipe.init == "independent":
+            structure = describe_structure(hosted.recipe.initial_model(0))
+            if any(describe_structure(model) != structure for model in self._models):
+                raise Unstackable(UNEQUAL_MODELS)
+
+    def drop_network(self) -> None:
+        """Continues as the plain loop, with the same models and optimizers."""
+        self.name = "loop"
+
+    def _can_use_network(self, k: int, inputs: Tensor, targets: Tensor) -> bool:
+        if self.name == "loop":
+            return False
+        if self._nodes[k].model is not self._models[k] or self._watches[k].has_changed():
+            self.autograd_reason = "the model of a node has changed"
+        elif self._hosted.augment.custom and not self._network.accepts_batch(inputs, targets):
+            self.autograd_reason = UNEQUAL_BATCHES
+        else:
+            return len(inputs) <= LARGEST_BATCH
+        return False
 
     def _terms(self, k: int) -> Iterator[Term]:
         node, hosted = self._nodes[k], self._hosted
         if node.batch is None:
             node.batch = hosted.samples(hosted.batches.next(k), k)
         inputs, targets = node.batch
-        if len(inputs) > LARGEST_BATCH:
+        if not self._can_use_network(k, inputs, targets):
             yield from super()._terms(k)
             return
         row = node.parameters[0].detach().as_strided((hosted.layout.d,), (1,))
@@ -133,6 +186,14 @@ def _backpropagate(
 # Steps of SGD, Adam and AdamW as machine code: one pass over a node's parameters, while its gradient is in the cache.
 #
 # The optimizer object keeps the settings and the state, so schedules and checkpoints work as usual.
+
+_ADAM_OPTIONS = frozenset({"lr", "betas", "eps", "weight_decay", "decoupled_weight_decay"})
+KERNEL_OPTIONS: dict[type, frozenset[str]] = {
+    torch.optim.SGD: frozenset({"lr", "momentum", "nesterov", "weight_decay"}),
+    torch.optim.Adam: _ADAM_OPTIONS,
+    torch.optim.AdamW: _ADAM_OPTIONS,
+}
+"""The optimizers that have a kernel, and the options that it implements."""
 
 SETTINGS = 8
 """Numbers that describe the step of one parameter."""
@@ -206,9 +267,9 @@ class CompiledStep:
 
 
 def supported(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether a kernel takes this optimizer's step."""
-    unusual = any(group.get(name) for group in optimizer.param_groups for name in ("dampening", "maximize", "amsgrad"))
-    return type(optimizer) in (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW) and not unusual
+    """Whether a kernel takes this optimizer's next step. A scheduler can change any option between steps."""
+    options = KERNEL_OPTIONS.get(type(optimizer))
+    return options is not None and uses_only_options(optimizer, options)
 
 
 @native()

@@ -18,9 +18,9 @@ from gossipsim.nodes.fast import kernels
 from gossipsim.nodes.fast.layers import WEIGHTED, Backward, Dropout, Unsupported
 from gossipsim.nodes.fast.tape import GRADIENT, ROW, Call, Mask, Tape, grid, program_of
 from gossipsim.nodes.fast.tracing import Architecture, trace
-from gossipsim.nodes.gradient_check import agrees_with_autograd, failed_trial, trial_batch, trial_model
 from gossipsim.nodes.layout import RowLayout
 from gossipsim.nodes.node import Recipe
+from gossipsim.nodes.trials import agrees_with_autograd, failed_trial, trial_batch, trial_model
 from gossipsim.streams import generator, global_stream, seeded
 from gossipsim.tasks.closed_form import ClosedForm, closed_form
 
@@ -108,6 +108,13 @@ class Network:
             self._dtype,
         )
 
+    def accepts_batch(self, inputs: Tensor, targets: Tensor) -> bool:
+        """Whether :meth:`backpropagate` works for this batch of one node."""
+        if not len(inputs) or (inputs.shape[1:], inputs.dtype) != (self._training.input_shape, self._dtype):
+            return False
+        outputs = math.prod(self._evaluated.shape[1:])
+        return self.form is None or are_targets_of(targets, self.form, len(inputs), outputs)
+
     def outputs(self, row: Tensor, inputs: Tensor) -> Tensor:
         """The outputs in evaluation mode at a row (d,). That of a sample does not depend on the others."""
         count, passes = len(inputs), self._evaluated
@@ -142,13 +149,9 @@ class Network:
             stream: The random stream of a node, for dropout.
             loss: Used if there is no closed form.
             then: Calls that follow the gradient of each node, while it is in the cache.
-
-        Raises:
-            ValueError: An augmentation has changed the shape or type of the inputs.
         """
         inputs, targets = batch
-        if inputs.shape[2:] != self._training.input_shape or inputs.dtype != self._dtype:
-            raise ValueError('the shape or type of the inputs has changed; set trainer.params.engine to "loop"')
+        assert (inputs.shape[2:], inputs.dtype) == (self._training.input_shape, self._dtype)
         count, passes = len(inputs), self._passes(inputs.shape[1])
         if then not in passes.programs:
             passes.programs[then] = program_of([*self._calls(passes), *then], self._dtype)
@@ -195,7 +198,7 @@ def _draw(mask: Mask, inputs: Tensor, stream: Callable[[int], torch.Generator]) 
 
 
 def network_of(recipe: Recipe, task: Any, train: tuple[Tensor, Tensor]) -> Network | str:
-    """The compiled network of a run, or why there is none; the same on every process and for every seed."""
+    """The compiled network of a run, or why there is none; the same on every process."""
     model = trial_model(recipe)
     try:
         with seeded(0, None, "trace"):
@@ -212,10 +215,10 @@ def _checked_network(model: torch.nn.Module, recipe: Recipe, task: Any, train: t
     inputs, targets = train
     if type(inputs) is not Tensor or type(targets) is not Tensor or inputs.dtype != recipe.dtype:
         raise Unsupported("the samples are not floating-point tensors in memory")
-    if RowLayout(model).buffers_of(model):
-        raise Unsupported("it has buffers or frozen parameters")
     some, theirs = trial_batch(recipe, task, train)
-    evaluation, training = trace(model.eval(), inputs[0]), trace(model.train(), some[0])
+    batch_size = min(recipe.batch_size or len(inputs), LARGEST_BATCH)
+    training = trace(model, some[0], batch_size)
+    evaluation = trace(trial_model(recipe).eval(), inputs[0], batch_size)
     if any(isinstance(layer, Dropout) for layer in evaluation.layers):
         raise Unsupported("it applies dropout in evaluations")
     outputs = model(some.clone()).numel() // len(some)

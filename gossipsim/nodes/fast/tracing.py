@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import dis
-import inspect
-from collections.abc import Callable, Iterator, Sequence
-from types import CodeType, FunctionType, ModuleType
+from collections.abc import Callable, Sequence
+from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 import torch
@@ -16,15 +14,23 @@ from torch.overrides import TorchFunctionMode
 from gossipsim.nodes.fast import kernels, layers
 from gossipsim.nodes.fast.layers import Layer, Unsupported
 from gossipsim.nodes.layout import RowLayout, trainable
+from gossipsim.nodes.python_code import list_instructions, read_closure
 
 QUERIES = frozenset({"size", "dim", "numel", "__len__", "shape", "ndim", "dtype", "device"})
 """Methods and attributes of tensors that do not depend on their values."""
 
 RESHAPES = frozenset({"flatten", "unflatten", "view", "reshape", "squeeze", "unsqueeze", "contiguous"})
 SMOOTH = {"tanh": kernels.tanh, "sigmoid": kernels.sigmoid, "silu": kernels.silu, "gelu": kernels.gelu}
+IN_PLACE = {f"{name}_": name for name in ("relu", "leaky_relu", "tanh", "sigmoid", "dropout", "squeeze", "unsqueeze")}
+"""In-place operations that equal a layer, because only the next layer reads their input."""
 
 PURE_BUILTINS = frozenset({"len", "range", "zip", "enumerate", "reversed", "super", "isinstance", "int", "tuple"})
-EFFECTS = frozenset({"STORE_ATTR", "STORE_GLOBAL", "STORE_DEREF", "STORE_SUBSCR", "IMPORT_NAME", "RAISE_VARARGS"})
+EFFECTS = {
+    **dict.fromkeys(("STORE_ATTR", "STORE_GLOBAL", "STORE_DEREF"), "an assignment to a shared variable"),
+    **dict.fromkeys(("STORE_SUBSCR", "STORE_SLICE"), "an assignment to an item"),
+    "IMPORT_NAME": "an import",
+    "RAISE_VARARGS": "an assert or raise statement",
+}
 """Python instructions by which a forward pass may do more than compute its output."""
 
 
@@ -40,16 +46,16 @@ class Architecture(NamedTuple):
         return outputs.log_softmax(1) if self.log_softmax else outputs
 
 
-def trace(model: nn.Module, sample: Tensor) -> Architecture:
-    """The layers that a model applies to inputs like `sample`.
+def trace(model: nn.Module, sample: Tensor, batch_size: int) -> Architecture:
+    """The layers that a model applies to inputs like `sample`, in small batches and in those of this size.
 
     Raises:
         Unsupported: They do not follow one another, one has no kernel, or the model has other effects.
     """
     for module in model.modules():
         _require_pure(module)
-    first, second = (_trace(model, torch.stack([sample] * batch)) for batch in (2, 3))
-    if first != second:
+    first, *others = (_trace(model, torch.stack([sample] * batch)) for batch in (2, 3, batch_size))
+    if any(other != first for other in others):
         raise Unsupported("its layers depend on the batch")
     return first
 
@@ -84,10 +90,12 @@ class _Tracer(TorchFunctionMode):
         result = function(*args, **options)
         if name in QUERIES:
             return result
-        name = name.strip("_")
+        name = IN_PLACE.get(name, name.removeprefix("__").removesuffix("__"))
+        if name not in RESHAPES and name not in SMOOTH and not hasattr(self, f"on_{name}"):
+            raise Unsupported(f"{name} has no kernel")
         options.pop("inplace", None)
         if not args or args[0] is not self.last or self.log_softmax or not torch.is_grad_enabled():
-            raise Unsupported("its layers do not follow one another")
+            raise Unsupported(f"its layers do not follow one another at {name}")
         found = self._layers(name, args[1:], options, result)
         if found is None:
             raise Unsupported(f"{name} has no kernel for these arguments")
@@ -101,9 +109,7 @@ class _Tracer(TorchFunctionMode):
             return [layers.Reshape(tuple(result.shape[1:]))] if keeps_samples else None
         if name in SMOOTH:
             return [layers.Activation(SMOOTH[name])] if options in ({}, {"approximate": "none"}) else None
-        handler: Callable[..., list[Layer] | None] | None = getattr(self, f"on_{name}", None)
-        if handler is None:
-            raise Unsupported(f"{name} has no kernel")
+        handler: Callable[..., list[Layer] | None] = getattr(self, f"on_{name}")
         return handler(*args, **options)
 
     def _take(self, weight: Tensor, bias: Tensor | None) -> tuple[int, int | None]:
@@ -179,18 +185,8 @@ class _Tracer(TorchFunctionMode):
         return [] if self.last.dim() == 2 and dim in (1, -1, None) and dtype is None else None
 
 
-def _has_hooks(module: nn.Module) -> bool:
-    """Whether a call may run more than `forward`. The hooks of built-in tasks only unpack inputs and outputs."""
-    kinds = module._forward_hooks, module._forward_pre_hooks, module._backward_hooks, module._backward_pre_hooks
-    hooks = [getattr(hook, "func", hook) for kind in kinds for hook in kind.values()]
-    custom = any(not getattr(hook, "__module__", "").startswith("gossipsim.tasks.") for hook in hooks)
-    return custom or "forward" in vars(module) or any(p._backward_hooks for p in module.parameters(recurse=False))
-
-
 def _require_pure(module: nn.Module) -> None:
     """Raises if a forward pass may count, print, or read anything but its input: compiled code would skip that."""
-    if _has_hooks(module):
-        raise Unsupported("it has hooks")
     names = ["forward", "__call__"]
     for name in names:  # grows during the loop
         if name in vars(module) and not _is_inert(vars(module)[name]):
@@ -205,24 +201,17 @@ def _require_pure(module: nn.Module) -> None:
 
 def _attributes(function: FunctionType) -> set[str]:
     """The names of the attributes that a function reads. Raises if it has effects, or uses more than PyTorch."""
-    outside, found = function.__globals__ | dict(inspect.getclosurevars(function).nonlocals), set()
-    for step in _instructions(function.__code__):
+    outside, found = function.__globals__ | read_closure(function), set()
+    for step in list_instructions(function.__code__):
         name = step.argval
         if step.opname in EFFECTS:
-            raise Unsupported("its forward pass has side effects")
+            raise Unsupported(f"its forward pass has {EFFECTS[step.opname]}")
         if step.opname.endswith(("_ATTR", "_METHOD")):
             found.add(name)
         free = step.opname == "LOAD_GLOBAL" or (step.opname == "LOAD_DEREF" and name in function.__code__.co_freevars)
         if free and not (_is_inert(outside[name]) if name in outside else name in PURE_BUILTINS):
             raise Unsupported(f"its forward pass uses {name}")
     return found
-
-
-def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
-    yield from dis.get_instructions(code)
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _instructions(constant)
 
 
 def _is_inert(value: Any) -> bool:
