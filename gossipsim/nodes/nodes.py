@@ -442,7 +442,10 @@ class Nodes:
         self._use_loop(f"{reason} (from step {self.step + 1})")
         if self.engine is not previous:
             self.X[:], self.engine.gradient_evals = rows, previous.gradient_evals
-            self._load_engine_state(tree_map_only(torch.Tensor, torch.clone, previous.node_states()))
+            states = previous.node_states()  # batches stay where they are, since bits depend on their alignment
+            self._load_engine_state(
+                [tree_map_only(torch.Tensor, torch.clone, state) | {"batch": state["batch"]} for state in states]
+            )
 
     def _need_individual_nodes(self) -> None:
         """Continues with the loop if "auto" has selected an engine whose nodes share models and optimizers."""

@@ -22,7 +22,7 @@ from torch import nn
 
 from gossipsim.checkpoints import Tree
 from gossipsim.nodes.engine import Hosted, demands_finite, fill_rates, is_finite, made_finite, non_finite
-from gossipsim.nodes.layout import aligned, padded, restore_buffers, trainable
+from gossipsim.nodes.layout import ALIGNMENT, aligned, padded, restore_buffers, trainable
 from gossipsim.nodes.node import Node, optimizer_tree, restore_optimizer, restore_scheduler, scheduler_tree
 from gossipsim.nodes.stacked import Drawing, Stacked, Unstackable, nodes_of, stack_exactly
 from gossipsim.nodes.structure import describe_structure, describe_value
@@ -258,13 +258,21 @@ class StackedEngine:
         hosted = self._hosted
         if block.batch is None and (block.drawn or hosted.recipe.augment is not None):
             drawn = self.draw_batches(block)
-            if hosted.augment.custom and len(set(map(describe_batch, drawn))) > 1:
-                raise Unstackable(UNEQUAL_BATCHES, block.rows.start)
+            if hosted.augment.custom and not self.settled:
+                self._require_stackable(block, drawn)
             inputs, targets = (aligned(torch.stack(values)) for values in zip(*drawn, strict=True))
             block.batch, block.drawn = (inputs, targets), []
         elif block.batch is None:
             block.batch = self._samples(hosted.batches.next_of(block.rows).to(hosted.X.device, non_blocking=True))
         return block.batch
+
+    def _require_stackable(self, block: Block, batches: Sequence[Batch]) -> None:
+        """Raises if the batches differ in their shapes, or if a product with an aligned copy could have other bits."""
+        if len(set(map(describe_batch, batches))) > 1:
+            raise Unstackable(UNEQUAL_BATCHES, block.rows.start)
+        read_in_place = (inputs for inputs, _ in batches if inputs.dim() <= 2 or inputs.is_contiguous())
+        if self._exactly and any(inputs.data_ptr() % ALIGNMENT for inputs in read_in_place):
+            raise Unstackable("the augmentation returns an unaligned slice of its input", block.rows.start)
 
     def _samples(self, index: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Inputs and targets, (n, batch, ...) each, for indices (n, batch), aligned for every node."""

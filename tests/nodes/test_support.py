@@ -448,7 +448,7 @@ def test_an_augmentation_can_drop_samples(model, engine, monkeypatch):
     monkeypatch.setattr("gossipsim.nodes.engine_selection.FEW_PRODUCTS", 0)
     first, last = compare_with_loop(model=model, augment=RareDrop(), loss=nn.MSELoss, seed=1)
     assert first.startswith(engine)
-    assert last.startswith("loop: the augmentation changes the shape")
+    assert last.startswith("loop: the augmentation")
 
 
 def test_a_requested_engine_fails_instead_of_switching():
