@@ -22,7 +22,7 @@ from gossipsim.config import ConfigError, Plan, RunSpec
 from gossipsim.config.runs import canonical
 from gossipsim.continuation import ShorterRuns
 from gossipsim.environment import environment
-from gossipsim.parts.fingerprints import Fingerprint, find_mismatch, take_fingerprints, warn_hidden_state
+from gossipsim.parts.fingerprints import Fingerprint, find_mismatch, take_fingerprints, warn_about_trials
 from gossipsim.results import (
     FOLLOWING,
     LABELS,
@@ -392,7 +392,7 @@ class Experiment:
                 f"{unverified} stored runs with your own code have no fingerprint: they are used unverified, and may "
                 "differ from runs of this version; --new trains them again"
             )
-        return lines + warn_hidden_state(self.plan.fingerprints.values())
+        return lines + warn_about_trials(self.plan.fingerprints.values())
 
     def restart(self) -> list[Entry]:
         """Removes all checkpoints and returns all runs, to start them from step 0."""
@@ -407,9 +407,8 @@ class Experiment:
         Raises:
             ConfigError: if they cannot be written.
         """
-        with _as_config_error():
-            with writing(self.directory):
-                self._tidy()
+        with _as_config_error(), writing(self.directory):
+            self._tidy()
             self._describe(command)
 
     def _tidy(self) -> None:

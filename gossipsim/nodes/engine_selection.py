@@ -31,6 +31,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
+from gossipsim.data.in_memory import Held
 from gossipsim.nodes import support
 from gossipsim.nodes.closed import Closed, Data, Problem, linear_kind
 from gossipsim.nodes.closed.engine import LINEAR
@@ -51,6 +52,7 @@ from gossipsim.nodes.python_code import CodeReport
 from gossipsim.nodes.stacked import Unstackable
 from gossipsim.nodes.stacked_engine import BLOCK_BYTES, UNEQUAL_MODELS, StackedEngine
 from gossipsim.nodes.trials import try_stacking, try_steps
+from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.task import Task
 from gossipsim.world import World
 
@@ -205,6 +207,8 @@ def _select_compiled(profile: RunProfile, task: Task, train: Data) -> Compiled |
 
 def _find_problem(profile: RunProfile, task: Task, train: Data) -> Problem | str:
     obstacle = profile.find_obstacle(support.CLOSED)
+    if profile.recipe.engine == "auto" and isinstance(task, DatasetTask) and isinstance(task.train, Held):
+        obstacle = obstacle or "the last bits would depend on whether the data set fits into memory"
     kind = obstacle or profile.compute_once("closed", lambda: linear_kind(profile.recipe, task, train))
     if isinstance(kind, str):
         return kind

@@ -18,8 +18,9 @@ from gossipsim.checkpoints import Tree
 from gossipsim.nodes.accumulation import Term, accumulate
 from gossipsim.nodes.engine import Hosted, compute_loss, demands_finite, fill_rates, is_finite, made_finite
 from gossipsim.nodes.layout import aligned, same_values, zero_rows
-from gossipsim.nodes.node import COMPLETE, Blame, Node, averages, needs_closure
+from gossipsim.nodes.node import COMPLETE, Blame, Node, averages, needs_closure, read_attributes
 from gossipsim.nodes.privacy import Privacy
+from gossipsim.nodes.python_code import CodeReport
 from gossipsim.objects.optimizers import parameters_of
 from gossipsim.streams import everywhere, global_stream
 from gossipsim.tasks.dataset import bind_task
@@ -50,7 +51,11 @@ class Loop:
                     node.optimizer.train()  # type: ignore[attr-defined]
                 self._return_to_row(node)
                 node.frozen = [p for p in parameters_of(node.optimizer) if not p.requires_grad]
+                if hosted.recipe.user_code:
+                    node.initial_attributes = read_attributes(node.model, of_layers=True)
                 self._nodes.append(node)
+        code = [self._nodes[0].model, hosted.loss_fn] if self._nodes and hosted.recipe.user_code else []
+        self._may_draw_later = not hosted.recipe.draws_elsewhere and "random" in CodeReport(code).custom_names
         binds = hosted.recipe.plain_loop is not None
         self._tasks = {id(node.model): bind_task(hosted.task, node.model) for node in self._nodes if binds}
         self._needs_rows = hosted.noise is not None or any(node.needs_closure for node in self._nodes)
@@ -195,7 +200,8 @@ class Loop:
     def _compute(self, k: int, function: Callable[..., Any], *arguments: Any) -> Any:
         """Calls a function with the node's random stream, in the requested precision."""
         recipe, stream = self._hosted.recipe, self._hosted.streams.of("model", k)
-        with recipe.drawing(stream), recipe.casting(self._hosted.X.device):
+        later = everywhere(self._hosted.streams.of("late draws", k)) if self._may_draw_later else nullcontext()
+        with later, recipe.drawing(stream), recipe.casting(self._hosted.X.device):
             return function(*arguments)
 
     def _backward(self, k: int) -> None:

@@ -129,6 +129,7 @@ class Node:
         views: The parameters in the row.
         places: Their memory addresses.
         frozen: The parameters of the optimizer that are not part of the row.
+        initial_attributes: See :func:`read_attributes`; empty if no code of the user can change them.
     """
 
     def __init__(self, ident: int, model: nn.Module) -> None:
@@ -141,6 +142,7 @@ class Node:
         self.views: list[Tensor]
         self.places: list[int]
         self.frozen: list[Tensor]
+        self.initial_attributes: dict[str, float] = {}
         self.optimizer: torch.optim.Optimizer
         self.needs_closure: bool
         self.scheduler: Any
@@ -154,8 +156,12 @@ class Node:
             "unused": self.unused,
             "loss": self.loss,
             "batch": stored(self.batch),
-            **({"attributes": attributes} if (attributes := read_attributes(self.model)) else {}),
+            **({"attributes": attributes} if (attributes := self._changed_attributes()) else {}),
         }
+
+    def _changed_attributes(self) -> dict[str, float]:
+        current = read_attributes(self.model, of_layers=True) if self.initial_attributes else {}
+        return {name: value for name, value in current.items() if self.initial_attributes.get(name) != value}
 
     def load_state_dict(self, state: Tree) -> None:
         """Restores a state returned by :meth:`state_dict`, with the node's buffers."""
@@ -166,14 +172,18 @@ class Node:
         self.loss, self.batch, self.unused = state["loss"], restored(state["batch"]), state.get("unused", [])
 
 
-def read_attributes(model: nn.Module) -> dict[str, float]:
-    """The numeric attributes of the user's modules, such as a step counter or a temperature, by dotted name."""
+def read_attributes(model: nn.Module, *, of_layers: bool = False) -> dict[str, float]:
+    """The numeric attributes of the user's modules, such as a step counter or a temperature, by dotted name.
+
+    Args:
+        of_layers: Include those of built-in layers, such as dropout rates, and the modes of all modules.
+    """
     return {
         f"{path}.{name}".lstrip("."): float(value) if isinstance(value, float) else value
         for path, module in model.named_modules()
-        if type(module).__module__.partition(".")[0] not in COMPLETE
+        if of_layers or type(module).__module__.partition(".")[0] not in COMPLETE
         for name, value in vars(module).items()
-        if (isinstance(value, float) or type(value) in (bool, int)) and name != "training"
+        if (isinstance(value, float) or type(value) in (bool, int)) and (of_layers or name != "training")
     }
 
 

@@ -10,8 +10,7 @@ import builtins
 import dis
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property, lru_cache, partial
 from itertools import pairwise
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
@@ -20,6 +19,8 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor, nn
+
+from gossipsim.spec.identity import closure_of
 
 CONSTANTS = (type(None), int, float, complex, str, bytes, torch.dtype, torch.device, np.generic)
 CONTAINERS = (list, dict, set, deque)
@@ -70,15 +71,6 @@ def list_instructions(code: CodeType) -> tuple[dis.Instruction, ...]:
     """The instructions of a function and of those defined within it."""
     nested = [list_instructions(constant) for constant in code.co_consts if isinstance(constant, CodeType)]
     return sum(nested, tuple(dis.get_instructions(code)))
-
-
-def read_closure(function: FunctionType) -> dict[str, Any]:
-    """The variables of enclosing functions that a function uses, by name."""
-    variables = {}
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        with suppress(ValueError):  # not assigned yet
-            variables[name] = cell.cell_contents
-    return variables
 
 
 class CodeReport:
@@ -173,7 +165,9 @@ class CodeReport:
     def _read_attributes(self) -> Iterator[Any]:
         """The attributes of all objects so far that any code so far names."""
         for owner, done in self._owners:
-            attributes = getattr(owner, "__dict__", {})
+            attributes = getattr(owner, "__dict__", None)
+            if not isinstance(attributes, Mapping):  # a proxy can answer any name
+                continue
             for name in sorted((attributes.keys() & self._names) - done):
                 done.add(name)
                 if isinstance(owner, type | ModuleType):
@@ -185,7 +179,7 @@ class CodeReport:
         yield getattr(function, "__wrapped__", None)
         if package == "gossipsim":
             self._names.update(function.__code__.co_names)
-            yield from filter(callable, read_closure(function).values())
+            yield from filter(callable, closure_of(function).values())
         elif package not in PURE_PACKAGES:
             self._functions += 1
             if package in sys.stdlib_module_names or self._functions > MAX_FUNCTIONS:
@@ -203,7 +197,7 @@ class CodeReport:
         if instruction.opname == "LOAD_GLOBAL":
             value = self._watch_variable(name, partial(function.__globals__.get, name, vars(builtins).get(name)))
         elif instruction.opname == "LOAD_DEREF" and name in function.__code__.co_freevars:
-            value = self._watch_variable(name, lambda: read_closure(function).get(name))
+            value = self._watch_variable(name, lambda: closure_of(function).get(name))
         else:
             return None
         if isinstance(value, FunctionType) and value.__module__ == "torch.utils.checkpoint":

@@ -12,7 +12,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from gossipsim.nodes.python_code import CONSTANTS, IGNORED, read_closure
+from gossipsim.nodes.python_code import CONSTANTS, IGNORED
+from gossipsim.spec.identity import closure_of
 
 _NOT_SETTINGS = IGNORED | (vars(nn.Module()).keys() - {"training"})
 
@@ -45,7 +46,7 @@ def describe_value(value: Any, depth: int = MAX_DEPTH) -> Hashable:
         return value.shape, _compute_checksum(value)
     label: Hashable = type(value).__qualname__
     if isinstance(value, FunctionType):
-        label, parts = value.__code__, [*(value.__defaults__ or ()), *read_closure(value).values()]
+        label, parts = value.__code__, [*(value.__defaults__ or ()), *closure_of(value).values()]
     elif isinstance(value, MethodType):
         parts = [value.__func__, value.__self__]
     elif isinstance(value, partial):

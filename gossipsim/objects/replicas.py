@@ -154,7 +154,8 @@ def _closure(start: Iterable[int], edges: Mapping[int, list[int]]) -> set[int]:
 
 def _referents(value: Any) -> list[Any]:
     """The objects that a value refers to directly."""
-    direct = [] if isinstance(value, (Replica, *_ATOMS)) else list(getattr(value, "__dict__", {}).values())
+    attributes = None if isinstance(value, (Replica, *_ATOMS)) else getattr(value, "__dict__", None)
+    direct = list(attributes.values()) if isinstance(attributes, dict) else []
     if isinstance(value, dict | list | tuple | set | frozenset) and len(value) <= MAX_ENTRIES:
         direct += [*value, *value.values()] if isinstance(value, dict) else value
     elif isinstance(value, types.FunctionType):

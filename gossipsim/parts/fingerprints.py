@@ -13,7 +13,7 @@ import math
 import platform
 import re
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
@@ -77,14 +77,17 @@ def take_fingerprints(plan: Plan) -> Mapping[str, Fingerprint]:
     return plan.fingerprints
 
 
-def warn_hidden_state(fingerprints: Iterable[Fingerprint]) -> list[str]:
-    """Warnings about state that the trial steps have changed outside of the nodes' parameters and buffers."""
+def warn_about_trials(fingerprints: Collection[Fingerprint]) -> list[str]:
+    """Warnings about trial steps that have failed, or have changed state outside of parameters and buffers."""
+    errors = sorted({fingerprint["error"] for fingerprint in fingerprints if "error" in fingerprint})
     effects = {
         "shared": "all nodes of a process share and checkpoints omit",
         "unsaved": "evaluations and checkpoints omit",
     }
     changed = {(kind, name) for fingerprint in fingerprints for kind in effects for name in fingerprint.get(kind, ())}
     return [
+        f"a run cannot be reused or resumed, because its trial on the CPU failed: {error}" for error in errors[:1]
+    ] + [
         f"training changes {name}, which {effects[kind]}; if the result depends on it, make it a buffer of the model"
         for kind, name in sorted(changed)[:5]
     ]
@@ -227,10 +230,15 @@ def _probe_outputs(model: nn.Module, input_shape: Any) -> list[float]:
 
 
 def _take_first_steps(parts: Parts) -> Nodes:
-    """Takes STEPS steps with node 0 alone, or with all nodes if the strategy or the network is the user's."""
-    recipe = parts.recipe()
-    recipe = replace(recipe, engine="loop", batch_size=min(recipe.batch_size or TRIAL_SAMPLES, TRIAL_SAMPLES))
-    together = has_user_code([parts.run.strategy, parts.run.network]) and parts.count <= MAX_NODES
+    """Takes STEPS steps with node 0 alone, or with all nodes for a strategy or network of a script.
+
+    Those that a configuration file names are left out: no script has changed their modules since the key was read.
+    """
+    recipe = replace(parts.recipe(), engine="loop")
+    if recipe.plain_loop is None:  # loaders and training steps may rely on their batch size
+        recipe = replace(recipe, batch_size=min(recipe.batch_size or TRIAL_SAMPLES, TRIAL_SAMPLES))
+    from_script = bool(objects_in(parts.run.deciding)) and has_user_code([parts.run.strategy, parts.run.network])
+    together = from_script and parts.count <= MAX_NODES
     together = together and parts.count * parts.costs()["parameters"] <= MAX_ENTRIES
     shards = parts.shards if together else parts.shards[:1]
     nodes = Nodes(World(len(shards)), parts.task, recipe, shards, parts.tensors(CPU, parts.dtype)[0])

@@ -14,7 +14,6 @@ from gossipsim.network import Network
 from gossipsim.strategies import Claims
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.task import Task
-from gossipsim.trainers import SupervisedTrainer
 
 MAX_DRAWN_EDGES = 5000
 """Graphs with more edges than this are not stored in a run's summary."""
@@ -110,13 +109,6 @@ def bytes_sent(messages: Sequence[int], claims: Claims, network: Network, rounds
     turns, rest = divmod(rounds, len(messages))
     begun = begun and claims.over == "server" and claims.fragments is None
     return round((turns * sum(messages) + sum(messages[:rest]) + begun * messages[0] / 2) * each)
-
-
-def total_steps(trainer: Any, samples: int, nodes: int) -> int | None:
-    """Local steps of a run on `samples` training samples; None if the trainer is not a `SupervisedTrainer`."""
-    if not isinstance(trainer, SupervisedTrainer):
-        return None
-    return trainer.total(trainer.epoch_length(samples, nodes))
 
 
 def _as_lists(values: Any) -> Any:

@@ -272,7 +272,8 @@ def _watch(parts: Parts) -> None:
     """Checks that the watched metric is evaluated, and has the direction that the scheduler expects."""
     if (metric := parts.watched) is None:
         return
-    with parts.blame("trainer.params.watch"):
+    given = [f"trainer.params.{name}" for name in ("watch", "patience", "keep_best") if getattr(parts.trainer, name)]
+    with parts.blame(given[0] if given else "optimizer.schedule"):
         split, expected = metric.partition("_")[0], parts.course and parts.course.mode
         if parts.trainer.eval_every is None:
             raise ValueError(
@@ -401,7 +402,7 @@ def _engine(parts: Parts) -> None:
     requested, obstacle = Features.of(parts.trainer).engine, None
     on_gpu = is_gpu(getattr(parts.trainer, "device", "cpu"))
     if requested == "stacked":
-        obstacle = stacked_obstacle(parts.recipe(), on_gpu=on_gpu)
+        obstacle = stacked_obstacle(parts.recipe(), on_gpu=on_gpu, task=parts.task)
     elif requested == "closed" and on_gpu:
         obstacle = "it runs only on CPUs"
     elif requested in ("closed", "fast") and not on_gpu and not gpus_for("cuda"):  # see gossipsim.world.gpus

@@ -26,7 +26,7 @@ from gossipsim.network import rows_sent
 from gossipsim.nodes import Nodes
 from gossipsim.options import Options
 from gossipsim.parts import Parts
-from gossipsim.parts.summary import bytes_sent, total_steps
+from gossipsim.parts.summary import bytes_sent
 from gossipsim.parts.warnings import known_eigenvalues
 from gossipsim.results import LABELS
 from gossipsim.strategies import rounds_within, stability_limit, steps_after_rounds
@@ -449,8 +449,7 @@ class Estimator:
         trainer = parts.trainer
         if not isinstance(trainer, SupervisedTrainer):
             return Cost(None, None, None, None, None)
-        samples = sum(map(len, parts.shards))
-        length, steps = trainer.epoch_length(samples, parts.count), total_steps(trainer, samples, parts.count)
+        length, steps = parts.epoch_length, parts.steps
         assert steps is not None
         if found is None:
             return Cost(steps, None, None, None, None)

@@ -153,7 +153,7 @@ def _read_modification_time(module: ModuleType) -> int | None:
 
 def _detect_edits(modules: Iterable[ModuleType]) -> bool:
     """Whether the file of any managed module has changed. Removes its bytecode, which Python dates only by seconds."""
-    edited = [module for module in modules if _read_modification_time(module) != _managed[module].modified]
+    edited = [module for module in modules if _read_modification_time(module) not in (_managed[module].modified, None)]
     for module in edited:
         if (module.__file__ or "").endswith(".py"):
             with suppress(OSError):

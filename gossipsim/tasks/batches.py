@@ -160,7 +160,8 @@ def step_results(returned: Any) -> dict[str, Any]:
 def convert_batch(batch: Any, device: torch.device, dtype: torch.dtype | None) -> Any:
     """A batch on a device. Floating-point tensors get `dtype`, unless that is None."""
     if isinstance(batch, Tensor | PackedSequence):
-        return batch.to(device).to(dtype if dtype and batch.data.is_floating_point() else batch.data.dtype)
+        values: Any = batch
+        return values.to(device=device, dtype=dtype if batch.data.is_floating_point() else None)
     if isinstance(batch, Mapping):
         converted: Any = copy.copy(batch)
         converted.update({name: convert_batch(value, device, dtype) for name, value in batch.items()})

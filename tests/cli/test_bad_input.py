@@ -118,9 +118,12 @@ MISTAKES = {
         "tasks[0].optimizers[0]: torch.optim.Muon: Muon only supports 2D parameters",
     ),
     "schedule that needs a metric": (
-        config(optimizer=SGD | {"schedule": "torch.optim.lr_scheduler.ReduceLROnPlateau"}),
+        config(
+            optimizer=SGD
+            | {"schedule": {"class": "torch.optim.lr_scheduler.ReduceLROnPlateau", "params": {"mode": "max"}}}
+        ),
         '"schedule"',
-        "tasks[0].optimizers[0].schedule: torch.optim.lr_scheduler.ReduceLROnPlateau needs a metric",
+        "tasks[0].optimizers[0].schedule: val_accuracy is watched, but there is no val set",
     ),
     "model that does not fit the data": (
         config(DIGITS, "gossipsim.models.Vector"),

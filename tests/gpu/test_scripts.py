@@ -19,6 +19,7 @@ from gossipsim.data import in_memory
 from gossipsim.world import processes
 from tests import helpers, warm
 from tests.gpu import pretended
+from tests.scripting import small
 
 pytestmark = pytest.mark.usefixtures("no_report")
 
@@ -172,3 +173,14 @@ def test_the_quota_of_a_container(quota, cores, monkeypatch, tmp_path):
 def test_the_benchmark(driver):
     figures = bench.gpu(1, [("MLP", images(64), MLP)], [4], steps=1, d=10)
     assert [figure.value > 0 for figure in figures.values()] == [True] * 3
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("step", [small.cross_entropy, None])
+def test_loaders_and_optimizer_objects_follow_the_model_to_the_gpu(driver, step):
+    model = small.net()
+    optimizer = torch.optim.Adagrad(model[2].parameters(), lr=0.1)
+    loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(small.X, small.Y), 7)
+    run = small.train(model, loader, val=loader, training_step=step, optimizer=optimizer, device="cuda", patience=5)
+    assert run.timing[0]["device"] == "cuda:0"
+    small.assert_equals_loop(run, model, optimizer, batches=loader)

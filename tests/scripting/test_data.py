@@ -199,7 +199,18 @@ class WarmingUp(nn.Sequential):
 
     def forward(self, x):
         self.steps += self.training
+        if self.steps == 2:
+            self[1].p = 0.4
         return super().forward(x) * (1 + self.steps / 10)
+
+
+def test_late_draws_from_numpy_use_the_stream_of_the_node():
+    class Late(WarmingUp):
+        def forward(self, x):
+            return super().forward(x + (np.random.rand() if self.training and self.steps > 3 else 0))
+
+    runs = [train(Late, nodes=2, epochs=6, processes=processes, new=True) for processes in (1, 2)]
+    assert runs[0].history == runs[1].history
 
 
 def noisy_step(model, batch):

@@ -14,7 +14,8 @@ from torch.overrides import TorchFunctionMode
 from gossipsim.nodes.fast import kernels, layers
 from gossipsim.nodes.fast.layers import Layer, Unsupported
 from gossipsim.nodes.layout import RowLayout, trainable
-from gossipsim.nodes.python_code import list_instructions, read_closure
+from gossipsim.nodes.python_code import list_instructions
+from gossipsim.spec.identity import closure_of
 
 QUERIES = frozenset({"size", "dim", "numel", "__len__", "shape", "ndim", "dtype", "device"})
 """Methods and attributes of tensors that do not depend on their values."""
@@ -201,7 +202,7 @@ def _require_pure(module: nn.Module) -> None:
 
 def _attributes(function: FunctionType) -> set[str]:
     """The names of the attributes that a function reads. Raises if it has effects, or uses more than PyTorch."""
-    outside, found = function.__globals__ | read_closure(function), set()
+    outside, found = function.__globals__ | closure_of(function), set()
     for step in list_instructions(function.__code__):
         name = step.argval
         if step.opname in EFFECTS:
