@@ -212,9 +212,10 @@ def _create_shells(originals: list[Any], memo: Memo) -> list[Any]:
         if isinstance(value, Optimizer | nn.Module) and id(value) not in memo:
             memo[id(value)] = object.__new__(type(value))
             shells.append(value)
+    storages: Memo = {}  # views stay views of each other
     for value in originals:
-        if isinstance(value, Tensor) and not value.is_leaf:  # left by pruning, or by the last forward pass
-            memo[id(value)] = value.detach().clone()
+        if type(value) is Tensor:  # pruning and forward passes leave tensors with a graph
+            memo[id(value)] = copy.deepcopy(value if value.is_leaf else value.detach(), storages)
     for reference in references:
         memo[id(reference)] = weakref.ref(copy.deepcopy(reference(), memo))
     for method in methods:

@@ -294,8 +294,8 @@ def describe_edited_modules() -> list[str]:
 def _differs_from_file(source: _Source, file: Path) -> bool:
     try:
         stored = _source(file)
-    except (OSError, SyntaxError):
-        return True
+    except (OSError, SyntaxError) as error:
+        return isinstance(error, SyntaxError)
     return source.digest(source.places(None)) != stored.digest(stored.places(None))
 
 
