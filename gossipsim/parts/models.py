@@ -26,6 +26,7 @@ from gossipsim.spec.build import Spec
 from gossipsim.strategies import Claims
 from gossipsim.tasks.dataset import loads_batches
 from gossipsim.tasks.outputs import IGNORED, class_dims
+from gossipsim.trainers.interface import TrainerConfig
 
 Tensors = tuple[torch.Tensor, torch.Tensor]
 
@@ -129,7 +130,7 @@ def trial_samples(task: Any, dtype: torch.dtype, batch_size: int | None) -> Tens
     return cast((inputs[index], targets[index]), torch.device("cpu"), dtype)
 
 
-def loop_only(name: str, claims: Claims, links: Links | None, trainer: Any) -> str | None:
+def loop_only(name: str, claims: Claims, links: Links | None, config: TrainerConfig) -> str | None:
     """Reason why nodes cannot be stacked with the strategy `name`, apart from model and optimizer; None if they can."""
     if not claims.everyone:
         return f"with {name} nodes miss steps"
@@ -137,7 +138,7 @@ def loop_only(name: str, claims: Claims, links: Links | None, trainer: Any) -> s
         return f"{name} asks for gradients on whole shards"
     if links is not None and links.loses:
         return "network.links lose messages or nodes, which then miss steps"
-    return 'optimizer_state is "mixed"' if getattr(trainer, "mixes_state", False) else None
+    return 'optimizer_state is "mixed"' if config.mixes_state else None
 
 
 def cast(tensors: tuple[torch.Tensor, ...], device: torch.device, dtype: torch.dtype) -> Tensors:
@@ -273,7 +274,7 @@ def _with_length(inputs: Tensor, dim: int, length: int) -> Tensor:
     return torch.cat([inputs, inputs], dim).narrow(dim, 0, length)
 
 
-def unfit(tried: Tried, name: str, task: Any) -> Iterator[tuple[str, str]]:
+def warn_model_mismatch(tried: Tried, name: str, task: Any) -> Iterator[tuple[str, str]]:
     """Warnings about a valid model, with their places."""
     classes = task.num_classes or 0
     if tried.outputs is not None and tried.outputs > classes > 1 and _counts_classes(task, classes):

@@ -6,13 +6,11 @@ anything is written.
 
 from __future__ import annotations
 
-import inspect
-import json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cached_property
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -31,12 +29,12 @@ from gossipsim.given import is_scheduler
 from gossipsim.network import Byzantine, Links, Network, Schedule
 from gossipsim.network.network import check_growth
 from gossipsim.network.schedule import ScheduledNetwork
-from gossipsim.nodes import Recipe, RowLayout, trainable
+from gossipsim.nodes import Recipe
 from gossipsim.objects.optimizers import parameters_of
 from gossipsim.objects.replicas import replicate
+from gossipsim.parts.cache import Cache, cache_key
 from gossipsim.parts.inspection import (
     ModelTraits,
-    check_loss,
     fit_task,
     has_bytes,
     has_user_code,
@@ -46,7 +44,6 @@ from gossipsim.parts.inspection import (
 from gossipsim.parts.models import (
     Tensors,
     Tried,
-    apart,
     cast,
     default_dtype,
     load_initial,
@@ -54,80 +51,26 @@ from gossipsim.parts.models import (
     loss_argument,
     optimizer_of,
     ready,
-    trial_samples,
-    try_model,
-    unfit,
 )
+from gossipsim.parts.optimum import find_optimum
 from gossipsim.parts.schedules import Course, rehearsed, rounds_of_run, steppable
 from gossipsim.parts.shards import check_shards, check_task, dealt, dealt_test, goes_by_groups, groups_of
 from gossipsim.parts.summary import about_data, about_network, costs
-from gossipsim.parts.warnings import (
-    by_samples,
-    default_rate,
-    forget_eigenvalues,
-    ill_timed,
-    incomplete,
-    often_evaluated,
-    too_large,
-    unlogged,
-    unmet,
-    unstable,
-    untracked,
-    warn_data,
-    warn_unoptimized,
-)
-from gossipsim.spec import BuildError, build, build_callable, build_schedule, dotted, in_one_line, locate
+from gossipsim.parts.validation import validate_model
+from gossipsim.parts.warnings import collect_warnings
+from gossipsim.spec import BuildError, build, build_callable, build_schedule, dotted, in_one_line
 from gossipsim.spec.build import Spec
 from gossipsim.spec.kinds import NODE_COUNTS
 from gossipsim.strategies import Claims, claims_of
-from gossipsim.streams import generator, seeded, seeded_elsewhere
+from gossipsim.streams import generator, seeded
 from gossipsim.tasks.classification import SoftCrossEntropy
-from gossipsim.tasks.dataset import DatasetTask, bind_task, loads_batches
-from gossipsim.tasks.least_squares import LeastSquares
-from gossipsim.tasks.task import Optimum, Project, Task
+from gossipsim.tasks.dataset import DatasetTask, loads_batches
+from gossipsim.tasks.task import Optimum, Task
 from gossipsim.trainers import SupervisedTrainer
+from gossipsim.trainers.interface import TrainerConfig
 from gossipsim.world import give_back_memory
 
-T = TypeVar("T")
 MIB = 1 << 20
-
-
-class Cache(Generic[T]):
-    """A cache of the objects built from specs.
-
-    Args:
-        size: Minimum number of objects to keep. The oldest is removed first.
-        nbytes: Memory of an object.
-        budget: Total memory up to which more than `size` objects are kept.
-    """
-
-    def __init__(self, size: int, nbytes: Callable[[T], int] | None = None, budget: int = 0) -> None:
-        self._size, self._nbytes, self._budget = size, nbytes or (lambda _: 0), budget
-        self._used = 0
-        self._made: dict[str, T] = {}
-
-    def get(self, spec: Any, make: Callable[[], T]) -> T:
-        """Returns the cached object for a spec, or builds it by `make()`."""
-        key = cache_key(spec)
-        if key not in self._made:
-            self._made[key] = made = make()
-            self._used += self._nbytes(made)
-            while len(self._made) > self._size and self._used >= self._budget:
-                self._used -= self._nbytes(self._made.pop(next(iter(self._made))))
-        return self._made[key]
-
-    def keys(self) -> frozenset[str]:
-        """The :func:`cache_key` of every cached object."""
-        return frozenset(self._made)
-
-    def clear(self) -> None:
-        self._made.clear()
-        self._used = 0
-
-
-def cache_key(spec: Any) -> str:
-    """A text that is equal for equal specs."""
-    return json.dumps(spec, sort_keys=True)
 
 
 def _task_bytes(task: Task) -> int:
@@ -152,27 +95,7 @@ _fitted: Cache[Task] = Cache(2, _task_bytes, budget=256 * MIB)
 _traits: Cache[ModelTraits] = Cache(64)
 _switched: Cache[dict[str, bool]] = Cache(64)
 _tried: Cache[Tried] = Cache(64)
-_cautions: Cache[list[tuple[str, str]]] = Cache(64)
 _findings: Cache[dict[Any, Any]] = Cache(64)
-
-
-def forget() -> None:
-    """Clears the caches, since files and the user's modules may have changed since the last experiment."""
-    for cache in (
-        _tasks,
-        _networks,
-        _optima,
-        _shards,
-        _fitted,
-        _traits,
-        _switched,
-        _courses,
-        _tried,
-        _cautions,
-        _findings,
-    ):
-        cache.clear()
-    forget_eigenvalues()
 
 
 def tasks_in_memory() -> frozenset[str]:
@@ -239,10 +162,15 @@ class Parts:
             return build(self.run.trainer)
 
     @property
+    def config(self) -> TrainerConfig:
+        """The settings of the trainer."""
+        return TrainerConfig.of(self.trainer)
+
+    @property
     def dtype(self) -> torch.dtype:
         """The dtype of the trainer; float32 if the trainer is invalid, so that the other parts can be checked."""
         try:
-            dtype: torch.dtype = self.trainer.dtype
+            dtype: torch.dtype = self.config.dtype
         except ConfigError:
             return torch.float32
         return dtype
@@ -275,7 +203,7 @@ class Parts:
         with seeded(0, 0, "init"):
             if getattr(task, "entries", ()):
                 with self.blame("model"):
-                    names = tuple(task.accepted(self._built()))
+                    names = tuple(task.accepted(self._build_spec()))
                 with self.blame("task"):
                     task = task.with_entries(names)
             measured = any(metric["class"] for metric in self.run.metrics.values())
@@ -412,8 +340,8 @@ class Parts:
 
     def model(self) -> nn.Module:
         """A new model in the dtype of the trainer. Uses torch's global random generator."""
-        model = self._new_model()
-        self._load_initial(model)
+        model = self.new_model()
+        self.load_initial_weights(model)
         return model
 
     @property
@@ -423,7 +351,7 @@ class Parts:
             return None
         return self.trainer.initial
 
-    def _load_initial(self, model: nn.Module) -> list[str]:
+    def load_initial_weights(self, model: nn.Module) -> list[str]:
         """Gives a model the initial weights, and returns the names of unused ones."""
         with self.blame("trainer.params.initial"):
             return [] if self._initial is None else load_initial(model, self._initial)
@@ -432,14 +360,15 @@ class Parts:
     def training_loss(self) -> SoftCrossEntropy | None:
         """The loss with label smoothing or mixed classes; None if nodes train with the loss of the task."""
         smoothing, mixes = (
-            getattr(self.trainer, "label_smoothing", 0.0),
-            Augmentation.of(self.trainer.augment).mixes_targets,
+            self.config.label_smoothing,
+            Augmentation.of(self.config.augment).mixes_targets,
         )
         if smoothing or (mixes and not self.task.train.tensors[1].is_floating_point()):
             return SoftCrossEntropy(smoothing, getattr(self.task, "class_dim", None))
         return None
 
-    def _new_model(self) -> nn.Module:
+    def new_model(self) -> nn.Module:
+        """Like :meth:`model`, without the `initial` weights."""
         model = self._model_for(self.task)
         for name, trains in self.requires_grad.items():
             model.get_parameter(name).requires_grad_(trains)
@@ -469,14 +398,14 @@ class Parts:
         if not has_user_code(self.run.model):
             return ModelTraits()
         with self.blame("model"), seeded(self.run.seed, 0, "init"):
-            return _traits.get([self.task_key, self.run.model], lambda: inspect_model(self._built))
+            return _traits.get([self.task_key, self.run.model], lambda: inspect_model(self._build_spec))
 
     def _model_for(self, task: Task) -> nn.Module:
         is_shared = self.traits.is_shared
         if self._model_bytes > 32 * MIB:
             give_back_memory()  # malloc does not reuse all memory of the last model
         with self.blame("model"), default_dtype(self.dtype):
-            model = replicate(self._built()) if is_shared else self._built()
+            model = replicate(self._build_spec()) if is_shared else self._build_spec()
             if not isinstance(model, nn.Module):
                 raise ValueError(f"{self.run.model['class']} gave a {type(model).__name__}, not a torch.nn.Module")
             self._model_bytes = sum(p.numel() * p.itemsize for p in model.parameters() if type(p) is nn.Parameter)
@@ -485,7 +414,7 @@ class Parts:
             set_training_mode(model)
             return ready(model, self.dtype, task)
 
-    def _built(self) -> Any:
+    def _build_spec(self) -> Any:
         """Builds the spec of the model."""
         return build(self.run.model, input_shape=self.data.input_shape, num_classes=self.data.num_classes)
 
@@ -495,40 +424,7 @@ class Parts:
         run = self.run
         independent = self.count > 1 and run.trainer["params"].get("init") == "independent"
         subject = [run.task, self.count, run.model, str(self.dtype), independent, run.trainer["params"].get("initial")]
-        return _tried.get(subject, lambda: self._try_model(independent))
-
-    def _try_model(self, independent: bool) -> Tried:
-        train, held_out = self.tensors(torch.device("cpu"), self.dtype)
-        with seeded(self.run.seed, 0, "init"):
-            model = self._new_model()
-            unused = self._load_initial(model)
-            try:
-                with seeded_elsewhere(0) as others:
-                    sets = {} if loads_batches(self.task) else {"train": train} | held_out
-                    found = try_model(model, bind_task(self.task, model), sets, torch.cat(self.shards))
-                    draws_elsewhere = others.drawn()
-            except ValueError as error:
-                where, name = self.run.origins.of("model"), self.run.model["class"]
-                raise ConfigError([f"{where}: {name} does not fit {self.run.task['class']} {error}"]) from error
-            binds_loss, loss_warnings = bind_task(self.task, model) is not self.task, self._try_loss(held_out)
-        own = apart(*map(self.recipe(tried=False).initial_model, (0, 1))) if independent else None
-        return Tried(*found, own, draws_elsewhere, tuple(unused), binds_loss, tuple(loss_warnings))
-
-    def _try_loss(self, held_out: Mapping[str, Tensors]) -> list[str]:
-        """Checks the user's loss in training mode, and on a loaded batch of each held-out set. Returns warnings."""
-        task = self.task
-        if not isinstance(task, DatasetTask) or (task.own_loss is None and task.batches is None):
-            return []
-        model = self._new_model()
-        with self.blame(loss_argument(task)):
-            warnings = check_loss(task, model, trial_samples(task, self.dtype, self._batch_size))
-        for name, (index, _) in held_out.items():
-            if task.batches is not None:
-                with self.blame(f"task.params.{name}"), torch.set_grad_enabled(task.needs_grad):
-                    task.bound_to(model).batch_loss(
-                        model.eval(), task.batches.split(index, None, self._batch_size)[0], 0
-                    )
-        return warnings
+        return _tried.get(subject, lambda: validate_model(self, independent))
 
     @property
     def _plain_loop(self) -> str | None:
@@ -581,10 +477,13 @@ class Parts:
     @property
     def epoch_length(self) -> int:
         """Local steps per epoch."""
+        return self.count_epoch_steps(self.trainer)
+
+    def count_epoch_steps(self, trainer: SupervisedTrainer) -> int:
+        """Local steps per epoch with the batch size of a trainer, or with the DataLoaders of the task."""
         if self._order is not None:
-            return self._order.epoch_length(self.trainer.batch_size, self.count)
-        length: int = self.trainer.epoch_length(sum(map(len, self.shards)), self.count)
-        return length
+            return self._order.epoch_length(trainer.batch_size, self.count)
+        return trainer.epoch_length(sum(map(len, self.shards)), self.count)
 
     @property
     def course(self) -> Course | None:
@@ -608,28 +507,27 @@ class Parts:
         Args:
             tried: Whether to use the results of trying the model, which training requires.
         """
-        trainer, run = self.trainer, self.run
+        trainer, config, run = self.trainer, self.config, self.run
+        single_nodes = loop_only(run.strategy["class"], self.claims, self.links, config) if tried else None
         return Recipe(
             model=self.model,
             optimizer=self.optimizer,
             seed=run.seed,
-            batch_size=trainer.batch_size,
-            dtype=trainer.dtype,
-            init=trainer.init,
-            bf16=getattr(trainer, "precision", "full") == "bf16",
-            accumulate=getattr(trainer, "accumulate", 1),
-            augment=trainer.augment,
+            batch_size=config.batch_size,
+            dtype=config.dtype,
+            init=config.init,
+            bf16=config.precision == "bf16",
+            accumulate=config.accumulate,
+            augment=config.augment,
             clip_grad_norm=run.optimizer.get("clip_grad_norm"),
             draws_elsewhere=tried and self.tried.draws_elsewhere,
-            engine=getattr(trainer, "engine", "loop"),
-            loop_only=(loop_only(run.strategy["class"], self.claims, self.links, trainer) or self._copied_optimizer)
-            if tried
-            else None,
+            engine=config.engine,
+            loop_only=single_nodes or self._copied_optimizer,
             plain_loop=self._plain_loop if tried else None,
             user_code=has_user_code([run.task, run.model, run.optimizer]),
             order=self._order or Batches,
             unstacked=getattr(self.task, "loop_only", None),
-            every_state=self.count > 1 and getattr(trainer, "mixes_state", False),
+            every_state=self.count > 1 and config.mixes_state,
             findings=_findings.get([self.task_key, run.model, run.optimizer, run.trainer, run.partition], dict),
             loss=self.training_loss if tried else None,
             privacy=trainer.privacy if isinstance(trainer, SupervisedTrainer) else None,
@@ -659,115 +557,11 @@ class Parts:
             return None
         run, dealt_by = self.run, None if self.partition is None else [self.run.partition, self.run.seed]
         subject = [run.task, self.count, run.model, run.optimizer, dealt_by, run.network.get("byzantine")]
-        return _optima.get(subject, lambda: self._find_optimum(optimum))
-
-    def _find_optimum(self, optimum: Callable[..., Optimum | None]) -> Optimum | None:
-        with self.blame("task"), seeded(self.run.seed, 0, "init"):
-            model = self.model().double()
-            offered = {"model": model, "shards": self.shards, "project": self._projection(model)}
-            if self.byzantine is not None:
-                task, honest = self.task, np.flatnonzero(self.byzantine.honest).tolist()
-                offered["shards"] = [self.shards[i] for i in honest]
-                if isinstance(task, LeastSquares) and type(task).optimum is LeastSquares.optimum:
-                    optimum = LeastSquares(task.A[honest], task.b[honest]).optimum
-                elif "shards" not in inspect.signature(optimum).parameters:
-                    return None
-            found: Optimum | None = call_with(optimum, offered)
-            return found
-
-    def _projection(self, model: nn.Module) -> Project | None:
-        """The Euclidean projection of a row onto the feasible sets of the optimizer; None without any."""
-        optimizer, _ = self.optimizer(model)
-        sets = {id(p): one for p, one in getattr(optimizer, "constraints", list)()}
-        if not sets:
-            return None
-        layout, parameters = RowLayout(model), trainable(model)
-
-        def project(x: torch.Tensor) -> torch.Tensor:
-            nearest = x.clone()
-            for p, view in zip(parameters, layout.views(nearest), strict=True):
-                if id(p) in sets:
-                    view.copy_(sets[id(p)].project(view))
-            return nearest
-
-        return project
+        return _optima.get(subject, lambda: find_optimum(self, optimum))
 
     def warnings(self) -> list[str]:
         """Warnings about settings that are unusual or have no effect."""
-        with self.blame_network():
-            said = list(self._said())
-        return self._unusual_network() + [f"{self.run.origins.of(path)}: {text}" for path, text in said]
-
-    def _said(self) -> Iterator[tuple[str, str]]:
-        """Warnings with their places."""
-        run, sizes = self.run, [len(shard) for shard in self.shards]
-        specs = [run.task, run.model, run.optimizer, run.trainer, run.network, run.strategy, run.partition]
-        yield from _cautions.get(specs, lambda: list(self._said_of_specs()))
-        steps = self.steps
-        yield from (("trainer.params", text) for text in often_evaluated(self.trainer, steps, sum(sizes), self.count))
-        if steps is not None and (course := self.course) is not None:
-            every = run.origins.anchor(("optimizer", "schedule", "every"))
-            chosen = self.trainer.steps is None or every.known() == every.path
-            yield from (("optimizer.schedule", text) for text in ill_timed(course, steps, chosen=chosen))
-        if self.count > 1:
-            name = run.strategy["class"]
-            for text in (*unmet(name, self.strategy, steps, run.seed), *by_samples(name, self.claims, sizes)):
-                yield "strategy", text
-
-    def _said_of_specs(self) -> Iterator[tuple[str, str]]:
-        """Warnings that do not depend on the seed."""
-        run, claims, name = self.run, self.claims, self.run.strategy["class"]
-        for text in unlogged(getattr(self.trainer, "requested", ()), self.task):
-            yield "trainer.params.log", text
-        if self.links is not None:
-            for text in self.links.cautions(self.network.certificate(), claims.needs, claims.over):
-                yield "network.links", text
-        yield from self._warn_optimizer()
-        yield from self._warn_objects()
-        if choices := getattr(self.task, "choices", ""):
-            yield "task", choices
-        yield from unfit(self.tried, run.model["class"], self.task)
-        for text in default_rate(run.optimizer, self.task):
-            yield "optimizer", text
-        for text in too_large(name, claims, self.network, run.optimizer, self.task):
-            yield "optimizer", text
-        if self.count > 1 and claims.over == "graph":
-            for text in unstable(name, claims, self.network):
-                yield "network.weights", text
-
-    def _warn_optimizer(self) -> Iterator[tuple[str, str]]:
-        """Warnings about the optimizer that is built, however it was passed."""
-        path, strategy = self.run.optimizer["class"], self.run.strategy["class"]
-        kind = locate(path)
-        if has_user_code({"class": path}):
-            with seeded(self.run.seed, 0, "init"):
-                kind, _ = self.optimizer(model := self._new_model())
-            path = path if inspect.isclass(locate(path)) else type(kind).__name__
-            yield from (("optimizer", text) for text in warn_unoptimized(kind, model))
-        oracles = self.count > 1 and getattr(kind, "lmo_based", False)
-        for text in untracked(strategy, self.claims, path, self.partition or self.task, oracles=oracles):
-            yield "strategy", text
-        for text in incomplete(strategy, {"optimizer": {"class": path}, "topology": self.run.network["topology"]}):
-            yield "strategy", text
-
-    def _warn_objects(self) -> Iterator[tuple[str, str]]:
-        """Warnings about the user's data and model, and about the watched metric."""
-        yield from warn_data(self.task, self.run)
-        if self.traits.mode_warning:
-            yield "model", self.traits.mode_warning
-        if others := sorted(map(str, self.traits.dtypes - {torch.float32, self.dtype})):
-            yield "model", f"its {', '.join(others)} parameters are trained in {self.dtype}, the trainer's dtype"
-        chosen = self.run.trainer["params"].get("watch")
-        if self.watched == "train_loss" and chosen is None:
-            yield "trainer", "train_loss is watched, because there is no validation set; pass one, or set watch"
-        elif self.watched is None and chosen is not None:
-            yield "trainer.params.watch", "has no effect without patience, keep_best or ReduceLROnPlateau"
-
-    def _unusual_network(self) -> list[str]:
-        if self.count == 1 or self.claims.over != "graph":
-            return []
-        with self.blame_network():
-            return self.network.problems(self.claims.needs - {"reliable"})[1]
+        return collect_warnings(self)
 
     def describe(self) -> dict[str, Any]:
         """The parts in a run's summary.json: split, shards, network, warnings."""
@@ -782,7 +576,7 @@ class Parts:
     def costs(self) -> dict[str, Any]:
         """See :func:`gossipsim.parts.summary.costs`."""
         with seeded(self.run.seed, 0, "init"):
-            shapes = [p.shape for p in self._new_model().parameters() if p.requires_grad]
+            shapes = [p.shape for p in self.new_model().parameters() if p.requires_grad]
         return costs(shapes, self.dtype.itemsize, self.claims, self.network, self.compressor)
 
     @contextmanager
@@ -818,8 +612,3 @@ class Parts:
         except (Exception, SystemExit) as error:
             kind = "" if isinstance(error, ValueError) else f"{type(error).__name__}: "
             raise ConfigError([f"{self.run.origins.of(path)}: {kind}{in_one_line(error)}"]) from error
-
-
-def call_with(function: Callable[..., Any], offered: Mapping[str, Any]) -> Any:
-    names = inspect.signature(function).parameters
-    return function(**{name: value for name, value in offered.items() if name in names})

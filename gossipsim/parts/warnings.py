@@ -1,10 +1,11 @@
-"""Warnings about a run's configuration, as plain text without file and line."""
+"""Warnings about a run's configuration, which :func:`collect_warnings` gives their file and line."""
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from functools import lru_cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -13,8 +14,11 @@ from gossipsim.config import RunSpec
 from gossipsim.data.in_memory import Held
 from gossipsim.network import Network
 from gossipsim.objects.optimizers import parameters_of
-from gossipsim.parts.models import some
+from gossipsim.parts.cache import Cache
+from gossipsim.parts.inspection import has_user_code
+from gossipsim.parts.models import some, warn_model_mismatch
 from gossipsim.parts.schedules import Course
+from gossipsim.spec import locate
 from gossipsim.strategies import (
     Claims,
     convergence_rate,
@@ -24,8 +28,13 @@ from gossipsim.strategies import (
     steps_per_round,
 )
 from gossipsim.strategies.named import COMPANIONS
+from gossipsim.streams import seeded
 from gossipsim.tasks.dataset import DatasetTask, loads_batches
 from gossipsim.trainers.evaluation import evaluated_nodes
+
+if TYPE_CHECKING:
+    from gossipsim.parts.parts import Parts
+
 
 MAX_EIGENVALUES = 500
 """Maximum number of nodes for computing all eigenvalues of W."""
@@ -34,7 +43,101 @@ MANY_SAMPLES = 10_000_000
 """Samples evaluated in a run, above which slow evaluations get a warning."""
 
 
-def unlogged(requested: Iterable[str], task: Any) -> Iterator[str]:
+_cautions: Cache[list[tuple[str, str]]] = Cache(64)
+_eigenvalues: WeakKeyDictionary[Network, list[float]] = WeakKeyDictionary()
+
+
+def collect_warnings(parts: Parts) -> list[str]:
+    """Warnings about settings that are unusual or have no effect."""
+    with parts.blame_network():
+        warnings = list(_warn_for_seed(parts))
+    return _warn_network(parts) + [f"{parts.run.origins.of(path)}: {text}" for path, text in warnings]
+
+
+def _warn_for_seed(parts: Parts) -> Iterator[tuple[str, str]]:
+    """Warnings with their places."""
+    run, sizes = parts.run, [len(shard) for shard in parts.shards]
+    specs = [run.task, run.model, run.optimizer, run.trainer, run.network, run.strategy, run.partition]
+    yield from _cautions.get(specs, lambda: list(_warn_for_all_seeds(parts)))
+    steps = parts.steps
+    yield from (
+        ("trainer.params", text) for text in warn_frequent_evaluations(parts.trainer, steps, sum(sizes), parts.count)
+    )
+    if steps is not None and (course := parts.course) is not None:
+        every = run.origins.anchor(("optimizer", "schedule", "every"))
+        chosen = parts.trainer.steps is None or every.known() == every.path
+        yield from (("optimizer.schedule", text) for text in warn_schedule_length(course, steps, chosen=chosen))
+    if parts.count > 1:
+        name = run.strategy["class"]
+        for text in (
+            *warn_no_exchange(name, parts.strategy, steps, run.seed),
+            *warn_sample_weights(name, parts.claims, sizes),
+        ):
+            yield "strategy", text
+
+
+def _warn_for_all_seeds(parts: Parts) -> Iterator[tuple[str, str]]:
+    """Warnings that do not depend on the seed."""
+    run, claims, name = parts.run, parts.claims, parts.run.strategy["class"]
+    for text in warn_unlogged_fields(parts.config.requested, parts.task):
+        yield "trainer.params.log", text
+    if parts.links is not None:
+        for text in parts.links.cautions(parts.network.certificate(), claims.needs, claims.over):
+            yield "network.links", text
+    yield from _warn_optimizer(parts)
+    yield from _warn_objects(parts)
+    if choices := getattr(parts.task, "choices", ""):
+        yield "task", choices
+    yield from warn_model_mismatch(parts.tried, run.model["class"], parts.task)
+    for text in warn_default_rate(run.optimizer, parts.task):
+        yield "optimizer", text
+    for text in warn_unstable_rate(name, claims, parts.network, run.optimizer, parts.task):
+        yield "optimizer", text
+    if parts.count > 1 and claims.over == "graph":
+        for text in warn_unstable_weights(name, claims, parts.network):
+            yield "network.weights", text
+
+
+def _warn_optimizer(parts: Parts) -> Iterator[tuple[str, str]]:
+    """Warnings about the optimizer that is built, however it was passed."""
+    path, strategy = parts.run.optimizer["class"], parts.run.strategy["class"]
+    kind = locate(path)
+    if has_user_code({"class": path}):
+        with seeded(parts.run.seed, 0, "init"):
+            kind, _ = parts.optimizer(model := parts.new_model())
+        path = path if inspect.isclass(locate(path)) else type(kind).__name__
+        yield from (("optimizer", text) for text in warn_unoptimized(kind, model))
+    oracles = parts.count > 1 and getattr(kind, "lmo_based", False)
+    for text in warn_missing_tracking(strategy, parts.claims, path, parts.partition or parts.task, oracles=oracles):
+        yield "strategy", text
+    for text in warn_incomplete_method(
+        strategy, {"optimizer": {"class": path}, "topology": parts.run.network["topology"]}
+    ):
+        yield "strategy", text
+
+
+def _warn_objects(parts: Parts) -> Iterator[tuple[str, str]]:
+    """Warnings about the user's data and model, and about the watched metric."""
+    yield from warn_data(parts.task, parts.run)
+    if parts.traits.mode_warning:
+        yield "model", parts.traits.mode_warning
+    if others := sorted(map(str, parts.traits.dtypes - {torch.float32, parts.dtype})):
+        yield "model", f"its {', '.join(others)} parameters are trained in {parts.dtype}, the trainer's dtype"
+    chosen = parts.run.trainer["params"].get("watch")
+    if parts.watched == "train_loss" and chosen is None:
+        yield "trainer", "train_loss is watched, because there is no validation set; pass one, or set watch"
+    elif parts.watched is None and chosen is not None:
+        yield "trainer.params.watch", "has no effect without patience, keep_best or ReduceLROnPlateau"
+
+
+def _warn_network(parts: Parts) -> list[str]:
+    if parts.count == 1 or parts.claims.over != "graph":
+        return []
+    with parts.blame_network():
+        return parts.network.problems(parts.claims.needs - {"reliable"})[1]
+
+
+def warn_unlogged_fields(requested: Iterable[str], task: Any) -> Iterator[str]:
     """Fields in `trainer.params.log` for data sets that the task does not have."""
     for name in requested:
         split = name.split("_")[0]
@@ -42,10 +145,9 @@ def unlogged(requested: Iterable[str], task: Any) -> Iterator[str]:
             yield f"{name} is not logged: {type(task).__name__} has no {split} set"
 
 
-def often_evaluated(trainer: Any, steps: int | None, samples: int, nodes: int) -> Iterator[str]:
+def warn_frequent_evaluations(trainer: Any, steps: int | None, samples: int, nodes: int) -> Iterator[str]:
     """Evaluations that take much longer than the training, except in small runs."""
-    every, batch = getattr(trainer, "eval_every", None), getattr(trainer, "batch_size", None)
-    if steps is None or trainer.steps is None or every is None or batch is None:
+    if steps is None or trainer.steps is None or not (every := trainer.eval_every) or not (batch := trainer.batch_size):
         return
     seen = steps // every * samples * (1 + len(evaluated_nodes(nodes, trainer.local_eval)))
     if seen > max(MANY_SAMPLES, 10 * 3 * steps * nodes * batch):  # a step costs three times an evaluation
@@ -55,7 +157,7 @@ def often_evaluated(trainer: Any, steps: int | None, samples: int, nodes: int) -
         )
 
 
-def ill_timed(course: Course, steps: int, *, chosen: bool) -> Iterator[str]:
+def warn_schedule_length(course: Course, steps: int, *, chosen: bool) -> Iterator[str]:
     """Phases of a schedule that do not fit the length of the run.
 
     Args:
@@ -82,7 +184,7 @@ def ill_timed(course: Course, steps: int, *, chosen: bool) -> Iterator[str]:
         )
 
 
-def unstable(name: str, claims: Claims, network: Network) -> Iterator[str]:
+def warn_unstable_weights(name: str, claims: Claims, network: Network) -> Iterator[str]:
     """An eigenvalue of W below the lower bound of the strategy `name`."""
     bound = claims.lambda_min
     found = None if bound is None or network.period != 1 else network.certificate()["lambda_min"]
@@ -93,14 +195,16 @@ def unstable(name: str, claims: Claims, network: Network) -> Iterator[str]:
         )
 
 
-def default_rate(optimizer: Mapping[str, Any], task: Any) -> Iterator[str]:
+def warn_default_rate(optimizer: Mapping[str, Any], task: Any) -> Iterator[str]:
     """SGD without a learning rate, on a task with gradients: PyTorch's default is rarely intended."""
     missing = optimizer["class"] == "torch.optim.SGD" and "lr" not in optimizer.get("params", {})
     if missing and getattr(task, "curvature", None) != 0:
         yield "torch.optim.SGD has no lr and takes PyTorch's 0.001, which is small for most models: set it"
 
 
-def too_large(name: str, claims: Claims, network: Network, optimizer: dict[str, Any], task: Any) -> Iterator[str]:
+def warn_unstable_rate(
+    name: str, claims: Claims, network: Network, optimizer: dict[str, Any], task: Any
+) -> Iterator[str]:
     """An unstable learning rate of plain SGD, for the strategy `name` on quadratics with the task's curvature."""
     params = optimizer.get("params", {})
     plain = optimizer["class"] == "torch.optim.SGD" and not params.get("momentum") and "schedule" not in optimizer
@@ -125,22 +229,12 @@ def known_eigenvalues(claims: Claims, network: Network) -> list[float] | None:
         return [1.0]
     if not network.certificate()["symmetric"]:
         return None
-    return _eigenvalues(network)
+    if network not in _eigenvalues:
+        _eigenvalues[network] = np.linalg.eigvalsh(network.matrix(0).toarray()).tolist()
+    return _eigenvalues[network]
 
 
-@lru_cache(maxsize=64)
-def _eigenvalues(network: Network) -> list[float]:
-    """Cached for all runs on a network."""
-    found: list[float] = np.linalg.eigvalsh(network.matrix(0).toarray()).tolist()
-    return found
-
-
-def forget_eigenvalues() -> None:
-    """Clears the cache, which keeps the user's graphs alive."""
-    _eigenvalues.cache_clear()
-
-
-def untracked(name: str, claims: Claims, optimizer: str, data: Any, *, oracles: bool) -> Iterator[str]:
+def warn_missing_tracking(name: str, claims: Claims, optimizer: str, data: Any, *, oracles: bool) -> Iterator[str]:
     """Linear minimization oracles with a strategy `name` that is biased for them; `data` is a partition or a task."""
     if claims.exact_lmo is False and oracles and not getattr(data, "homogeneous", False):
         yield (
@@ -187,7 +281,7 @@ def warn_data(task: Any, run: RunSpec) -> Iterator[tuple[str, str]]:
         yield "trainer.params.privacy", "Poisson sampling replaces the order of the DataLoader"
 
 
-def unmet(name: str, strategy: Any, steps: int | None, seed: int) -> Iterator[str]:
+def warn_no_exchange(name: str, strategy: Any, steps: int | None, seed: int) -> Iterator[str]:
     """Local steps at the end of a run, or in all of it, without a later exchange."""
     rounds = None if steps is None else rounds_within(strategy, steps, seed)
     if steps is None or rounds is None:
@@ -207,7 +301,7 @@ def unmet(name: str, strategy: Any, steps: int | None, seed: int) -> Iterator[st
         yield f"the last {left} of {steps} steps end in no exchange{often}; {steps - left}{more} steps end with one"
 
 
-def by_samples(name: str, claims: Claims, sizes: Sequence[int]) -> Iterator[str]:
+def warn_sample_weights(name: str, claims: Claims, sizes: Sequence[int]) -> Iterator[str]:
     """Shards of different sizes, if the strategy `name` minimizes the mean over samples, not the reported one."""
     if claims.by_samples and min(sizes) < max(sizes):
         yield (
@@ -216,7 +310,7 @@ def by_samples(name: str, claims: Claims, sizes: Sequence[int]) -> Iterator[str]
         )
 
 
-def incomplete(name: str, specs: Mapping[str, Any]) -> Iterator[str]:
+def warn_incomplete_method(name: str, specs: Mapping[str, Any]) -> Iterator[str]:
     """A warning if a published method lacks the optimizer or the topology that belongs to it."""
     if name in COMPANIONS:
         kind, wanted = COMPANIONS[name]

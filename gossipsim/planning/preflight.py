@@ -41,7 +41,6 @@ from gossipsim.streams import seeded
 from gossipsim.tasks.classification import SoftCrossEntropy
 from gossipsim.tasks.dataset import loads_batches
 from gossipsim.tasks.metrics import Adapted, metric_modes, metric_objects
-from gossipsim.trainers.interface import Features
 from gossipsim.trainers.metrics import named_numbers
 from gossipsim.world import alone, gpus_for, is_gpu, one_thread
 
@@ -152,7 +151,7 @@ def _links(parts: Parts) -> None:
     if links is None:
         return
     there = links.present(0, parts.count, parts.run.seed)
-    if there is not None and not there.all() and Features.of(parts.trainer).mixes_state:
+    if there is not None and not there.all() and parts.config.mixes_state:
         raise ConfigError(
             [
                 f"{parts.run.origins.of('network.links.params.absences')}: nodes that are absent in round 0 have no "
@@ -201,9 +200,9 @@ def _byzantine(parts: Parts) -> None:
                 f"attacks forge messages on the graph, which {parts.run.strategy['class']} does not use; "
                 "use LocalThenGossip, ClippedGossip or RobustGossip on gossipsim.network.complete"
             )
-        if getattr(parts.trainer, "merge", False):
+        if parts.config.merge:
             raise ValueError("the final merge would trust the Byzantine nodes; remove trainer.params.merge")
-        if "drift" in Features.of(parts.trainer).requested:
+        if "drift" in parts.config.requested:
             raise ValueError("drift would include the Byzantine nodes; remove it from trainer.params.log")
 
 
@@ -218,7 +217,7 @@ def _privacy(parts: Parts) -> None:
             "the model computes statistics across samples; use GroupNorm or LayerNorm": any(
                 isinstance(one, _BatchNorm) or getattr(one, "track_running_stats", False) for one in model.modules()
             ),
-            "augment mixes samples; remove Mixup": Augmentation.of(parts.trainer.augment).mixes_targets,
+            "augment mixes samples; remove Mixup": Augmentation.of(parts.config.augment).mixes_targets,
             "the optimizer reads the loss; use one without a closure": needs_closure(parts.optimizer(model)[0]),
             "the strategy needs gradients on whole shards; remove sarah": parts.claims.sarah is not None,
             "the shards have a sample twice; use a disjoint partition": len(torch.unique(samples)) < len(samples),
@@ -229,7 +228,7 @@ def _privacy(parts: Parts) -> None:
 
 def _state(parts: Parts) -> None:
     """Optimizer states can be mixed only if all nodes take part in every step."""
-    if Features.of(parts.trainer).mixes_state and not parts.claims.everyone:
+    if parts.config.mixes_state and not parts.claims.everyone:
         raise ConfigError(
             [
                 f'{parts.run.origins.of("trainer.params.optimizer_state")}: "mixed" is not supported with '
@@ -296,13 +295,13 @@ def _model(parts: Parts) -> None:
 
 def _training_batch(parts: Parts) -> None:
     """Checks that augmentation and label smoothing fit the samples and the loss."""
-    augment, task = Augmentation.of(parts.trainer.augment), parts.task
-    smooths = bool(getattr(parts.trainer, "label_smoothing", 0))
+    augment, task = Augmentation.of(parts.config.augment), parts.task
+    smooths = bool(parts.config.label_smoothing)
     if not (augment.steps or smooths) or loads_batches(task):
         return
     _ = parts.tried  # reports a model that does not fit
     train, _held_out = parts.tensors(torch.device("cpu"), parts.dtype)
-    inputs, targets = (values.index_select(0, parts.shards[0][: parts.trainer.batch_size]) for values in train)
+    inputs, targets = (values.index_select(0, parts.shards[0][: parts.config.batch_size]) for values in train)
     with parts.building("trainer.params.augment"):
         one_class = targets.dim() == 1 and not (targets < 0).any()
         if augment.mixes_targets and not (inputs.is_floating_point() and (targets.is_floating_point() or one_class)):
@@ -353,7 +352,7 @@ def _size(parts: Parts) -> None:
 
 def _single_samples(parts: Parts) -> None:
     """Checks that no node trains on single samples if the model needs more, as with batch norm."""
-    batch_size, name = parts.trainer.batch_size, parts.run.model["class"]
+    batch_size, name = parts.config.batch_size, parts.run.model["class"]
     order = parts.recipe(tried=False).order(parts.shards, batch_size, parts.run.seed, range(parts.count))
     alone = next((k for k in range(parts.count) if order.smallest(k) == 1), None)
     if alone is None or not parts.claims.everyone:
@@ -399,8 +398,8 @@ def _schedule(parts: Parts) -> object:
 
 def _engine(parts: Parts) -> None:
     """Checks that the requested engine supports the run."""
-    requested, obstacle = Features.of(parts.trainer).engine, None
-    on_gpu = is_gpu(getattr(parts.trainer, "device", "cpu"))
+    requested, obstacle = parts.config.engine, None
+    on_gpu = is_gpu(parts.config.device)
     if requested == "stacked":
         obstacle = stacked_obstacle(parts.recipe(), on_gpu=on_gpu, task=parts.task)
     elif requested == "closed" and on_gpu:

@@ -153,7 +153,7 @@ def _gradient(p: torch.Tensor) -> torch.Tensor:
 def _backward(parts: Parts, model: torch.nn.Module, batch: Tensors) -> torch.Tensor:
     """Backpropagates the loss of a batch, and returns it."""
     model.zero_grad()
-    (inputs, targets), accumulate = batch, getattr(parts.trainer, "accumulate", 1)
+    (inputs, targets), accumulate = batch, parts.config.accumulate
     if accumulate > 1 and not is_mean_over_samples(parts.task, parts.task.train.tensors[1]):
         return _in_two_passes(parts, model, inputs.chunk(accumulate), targets)
     total = torch.zeros(())
@@ -192,7 +192,7 @@ def _in_two_passes(
 
 
 def _casting(parts: Parts) -> torch.autocast:
-    return torch.autocast("cpu", torch.bfloat16, enabled=getattr(parts.trainer, "precision", "full") == "bf16")
+    return torch.autocast("cpu", torch.bfloat16, enabled=parts.config.precision == "bf16")
 
 
 def _regularizer(parts: Parts, model: torch.nn.Module) -> torch.Tensor | float:

@@ -1,7 +1,7 @@
 """The interface of trainers.
 
-A trainer has the method `fit` of :class:`~gossipsim.trainers.SupervisedTrainer`, and its attributes `batch_size` and
-`dtype`. :class:`Features` lists its optional attributes.
+A trainer has the method `fit` of :class:`~gossipsim.trainers.SupervisedTrainer`. Its attributes with the names of
+:class:`TrainerConfig` determine how the nodes are built and checked.
 """
 
 from __future__ import annotations
@@ -9,32 +9,36 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+import torch
+
 
 @dataclass(frozen=True)
-class Features:
-    """Optional attributes of a trainer, and their values for a trainer without them.
+class TrainerConfig:
+    """The settings of :class:`~gossipsim.trainers.SupervisedTrainer` that other parts read, for a trainer of any class.
 
     Attributes:
-        engine: How gradients are computed, as for :class:`~gossipsim.trainers.SupervisedTrainer`.
         mixes_state: Whether the states of the optimizers are averaged with the parameters.
-        precision: "full" or "bf16".
-        accumulate: Number of micro-batches per batch.
-        eval_every: Epochs (or steps) between evaluations. None: only the first and last.
         requested: Fields of steps.jsonl that the user has asked for.
     """
 
+    batch_size: int | None = 32
+    dtype: torch.dtype = torch.float32
+    device: str = "cpu"
+    init: str = "same"
     engine: str = "loop"
-    mixes_state: bool = False
     precision: str = "full"
     accumulate: int = 1
-    eval_every: int | None = None
+    augment: Any = None
+    label_smoothing: float = 0.0
+    merge: bool = False
+    mixes_state: bool = False
     requested: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, trainer: Any) -> Features:
-        """The features of a trainer of any class.
+    def of(cls, trainer: object) -> TrainerConfig:
+        """The attributes of a trainer, with defaults for those that it does not have.
 
-        >>> Features.of(object()).engine
+        >>> TrainerConfig.of(object()).engine
         'loop'
         """
         return cls(**{name: getattr(trainer, name, default) for name, default in vars(cls()).items()})

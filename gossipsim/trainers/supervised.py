@@ -238,9 +238,9 @@ class RunParts(Protocol):
     shards: list[torch.Tensor]
     test_shards: list[torch.Tensor] | None
     schedule_every: str
-    epoch_length: int
     watched: str | None
 
+    def count_epoch_steps(self, trainer: SupervisedTrainer) -> int: ...
     def recipe(self) -> Recipe: ...
     def tensors(self, device: torch.device, dtype: torch.dtype) -> tuple[Tensors, dict[str, Tensors]]: ...
     def optimum(self) -> Optimum | None: ...
@@ -285,7 +285,7 @@ class _Run:
         )
         self.mix = connect(self.nodes, parts.network, parts.links, parts.compressor, parts.byzantine)
         self._merge = partial(merge, self.nodes, self.mix, train[0], parts.shards)
-        self.epoch_length = parts.epoch_length
+        self.epoch_length = parts.count_epoch_steps(trainer)
         self.total = trainer.total(self.epoch_length)
         self.snapshots = trainer.snapshots(world.nodes, self.epoch_length)
         self.evaluator.watch_drift(self.mix, trainer.frequencies.get("drift"), self.total)
