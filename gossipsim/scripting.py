@@ -102,6 +102,7 @@ def train(
     patience: Any = None,
     keep_best: Any = None,
     watch: Any = None,
+    callbacks: Any = None,
 ) -> Results:
     """Trains a model on several nodes and returns the results.
 
@@ -133,7 +134,7 @@ def train(
         new: Whether to train again even if there are results.
         overrides: {dotted path: value} for other keys of the configuration, as `--set` on the command line.
         augment, label_smoothing, eval_samples, ema, initial, merge, privacy, eval_every, eval_batch_size, patience,
-            keep_best, watch: See :class:`gossipsim.trainers.SupervisedTrainer`.
+            keep_best, watch, callbacks: See :class:`gossipsim.trainers.SupervisedTrainer`.
         byzantine: Malicious nodes: {"nodes": [2, 7], "attack": "sign_flip"}. The attack can be a function.
 
     Raises:
@@ -156,7 +157,8 @@ def train(
     trainer = {"epochs": epochs, "steps": steps, "batch_size": batch_size, "device": device, "augment": augment}
     trainer |= {"label_smoothing": label_smoothing, "eval_samples": eval_samples, "ema": ema, "initial": initial}
     trainer |= {"merge": merge, "privacy": privacy, "eval_every": eval_every, "eval_batch_size": eval_batch_size}
-    params = _trainer_params(trainer | {"patience": patience, "keep_best": keep_best, "watch": watch}, grid)
+    trainer |= {"patience": patience, "keep_best": keep_best, "watch": watch, "callbacks": callbacks}
+    params = _trainer_params(trainer, grid)
     specs = [_spec(_as_factory(value)) for value in models]
     optimizers = [
         _optimizer(_scheduled_optimizer(value, scheduler, lr), lr, specs, [model, functions])

@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
 from torch import nn
 
 from gossipsim.nodes import RowLayout, trainable
+from gossipsim.parts.interface import BuiltParts
 from gossipsim.streams import seeded
 from gossipsim.tasks.least_squares import LeastSquares
 from gossipsim.tasks.task import Optimum, Project
 
-if TYPE_CHECKING:
-    from gossipsim.parts.parts import Parts
 
-
-def find_optimum(parts: Parts, optimum: Callable[..., Optimum | None]) -> Optimum | None:
+def find_optimum(parts: BuiltParts, optimum: Callable[..., Optimum | None]) -> Optimum | None:
     """Calls the task's `optimum` with the arguments that it names."""
     with parts.blame("task"), seeded(parts.run.seed, 0, "init"):
         model = parts.model().double()
@@ -35,7 +33,7 @@ def find_optimum(parts: Parts, optimum: Callable[..., Optimum | None]) -> Optimu
         return result
 
 
-def _build_projection(parts: Parts, model: nn.Module) -> Project | None:
+def _build_projection(parts: BuiltParts, model: nn.Module) -> Project | None:
     """The Euclidean projection of a row onto the feasible sets of the optimizer; None without any."""
     optimizer, _ = parts.optimizer(model)
     sets = {id(p): one for p, one in getattr(optimizer, "constraints", list)()}

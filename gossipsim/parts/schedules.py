@@ -13,7 +13,7 @@ from gossipsim.config.formulas import is_about_rounds, variables, with_rounds
 from gossipsim.nodes.node import restore_scheduler, scheduler_tree
 from gossipsim.spec import build, in_one_line
 from gossipsim.strategies import rounds_within
-from gossipsim.trainers.watching import OnMetric
+from gossipsim.trainers.early_stopping import OnMetric
 
 NUMBERS = frozenset({"epoch", "step", "iteration", "t", "num_updates"})
 """Parameter names for the number of the epoch or step in `step` of a scheduler."""

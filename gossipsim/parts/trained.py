@@ -32,7 +32,7 @@ from gossipsim.trainers.buffers import (
     flatten,
     restore_mean,
 )
-from gossipsim.trainers.watching import BEST
+from gossipsim.trainers.early_stopping import BEST
 from gossipsim.world import World
 
 SECTIONS = ("task", "model", "optimizer", "trainer", "strategy", "partition", "network", "seed")
@@ -82,11 +82,11 @@ def _load_model(run: Run, rows: torch.Tensor, arrays: Arrays, node: int | None) 
 
 def _build_verified(run: Run) -> tuple[Recipe, nn.Module]:
     """The recipe of a run, and the initial model of node 0. Raises ValueError if that is not the model of the run."""
-    parts = _parts(run, without=("augment", "initial"))
+    parts = _parts(run, without=("augment", "callbacks", "initial"))
     model = (recipe := parts.recipe(tried=False)).initial_model(0)
     if RowLayout(model).frozen and (initial := run.spec["trainer"]["params"].get("initial")):
         _check_unchanged(run, initial)
-        model = (recipe := _parts(run, without=("augment",)).recipe(tried=False)).initial_model(0)
+        model = (recipe := _parts(run, without=("augment", "callbacks")).recipe(tried=False)).initial_model(0)
     fingerprint = read_json(run.directory / "run.json").get("fingerprint", {})
     if changed := find_model_change(model, parts.task.input_shape, fingerprint):
         raise ValueError(

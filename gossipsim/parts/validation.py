@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 import torch
 
@@ -11,6 +10,7 @@ from gossipsim.config import ConfigError
 from gossipsim.parts.inspection import (
     check_loss,
 )
+from gossipsim.parts.interface import BuiltParts
 from gossipsim.parts.models import (
     Tensors,
     Tried,
@@ -22,11 +22,8 @@ from gossipsim.parts.models import (
 from gossipsim.streams import seeded, seeded_elsewhere
 from gossipsim.tasks.dataset import DatasetTask, bind_task, loads_batches
 
-if TYPE_CHECKING:
-    from gossipsim.parts.parts import Parts
 
-
-def validate_model(parts: Parts, independent: bool) -> Tried:
+def validate_model(parts: BuiltParts, independent: bool) -> Tried:
     """Raises ConfigError unless the model fits its task. `independent`: whether nodes draw their own weights."""
     train, held_out = parts.tensors(torch.device("cpu"), parts.dtype)
     with seeded(parts.run.seed, 0, "init"):
@@ -45,7 +42,7 @@ def validate_model(parts: Parts, independent: bool) -> Tried:
     return Tried(*outputs, own, draws_elsewhere, tuple(unused), binds_loss, tuple(loss_warnings))
 
 
-def _validate_loss(parts: Parts, held_out: Mapping[str, Tensors]) -> list[str]:
+def _validate_loss(parts: BuiltParts, held_out: Mapping[str, Tensors]) -> list[str]:
     """Checks the user's loss in training mode, and on a loaded batch of each held-out set. Returns warnings."""
     task = parts.task
     if not isinstance(task, DatasetTask) or (task.own_loss is None and task.batches is None):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -16,6 +16,7 @@ from gossipsim.network import Network
 from gossipsim.objects.optimizers import parameters_of
 from gossipsim.parts.cache import Cache
 from gossipsim.parts.inspection import has_user_code
+from gossipsim.parts.interface import BuiltParts
 from gossipsim.parts.models import some, warn_model_mismatch
 from gossipsim.parts.schedules import Course
 from gossipsim.spec import locate
@@ -32,10 +33,6 @@ from gossipsim.streams import seeded
 from gossipsim.tasks.dataset import DatasetTask, loads_batches
 from gossipsim.trainers.evaluation import evaluated_nodes
 
-if TYPE_CHECKING:
-    from gossipsim.parts.parts import Parts
-
-
 MAX_EIGENVALUES = 500
 """Maximum number of nodes for computing all eigenvalues of W."""
 
@@ -47,14 +44,14 @@ _cautions: Cache[list[tuple[str, str]]] = Cache(64)
 _eigenvalues: WeakKeyDictionary[Network, list[float]] = WeakKeyDictionary()
 
 
-def collect_warnings(parts: Parts) -> list[str]:
+def collect_warnings(parts: BuiltParts) -> list[str]:
     """Warnings about settings that are unusual or have no effect."""
     with parts.blame_network():
         warnings = list(_warn_for_seed(parts))
     return _warn_network(parts) + [f"{parts.run.origins.of(path)}: {text}" for path, text in warnings]
 
 
-def _warn_for_seed(parts: Parts) -> Iterator[tuple[str, str]]:
+def _warn_for_seed(parts: BuiltParts) -> Iterator[tuple[str, str]]:
     """Warnings with their places."""
     run, sizes = parts.run, [len(shard) for shard in parts.shards]
     specs = [run.task, run.model, run.optimizer, run.trainer, run.network, run.strategy, run.partition]
@@ -76,7 +73,7 @@ def _warn_for_seed(parts: Parts) -> Iterator[tuple[str, str]]:
             yield "strategy", text
 
 
-def _warn_for_all_seeds(parts: Parts) -> Iterator[tuple[str, str]]:
+def _warn_for_all_seeds(parts: BuiltParts) -> Iterator[tuple[str, str]]:
     """Warnings that do not depend on the seed."""
     run, claims, name = parts.run, parts.claims, parts.run.strategy["class"]
     for text in warn_unlogged_fields(parts.config.requested, parts.task):
@@ -84,6 +81,8 @@ def _warn_for_all_seeds(parts: Parts) -> Iterator[tuple[str, str]]:
     if parts.links is not None:
         for text in parts.links.cautions(parts.network.certificate(), claims.needs, claims.over):
             yield "network.links", text
+    if parts.config.mixes_state and claims.over != "graph":
+        yield "trainer.params.optimizer_state", f'"mixed" has no effect: {name} does not exchange over the graph'
     yield from _warn_optimizer(parts)
     yield from _warn_objects(parts)
     if choices := getattr(parts.task, "choices", ""):
@@ -98,7 +97,7 @@ def _warn_for_all_seeds(parts: Parts) -> Iterator[tuple[str, str]]:
             yield "network.weights", text
 
 
-def _warn_optimizer(parts: Parts) -> Iterator[tuple[str, str]]:
+def _warn_optimizer(parts: BuiltParts) -> Iterator[tuple[str, str]]:
     """Warnings about the optimizer that is built, however it was passed."""
     path, strategy = parts.run.optimizer["class"], parts.run.strategy["class"]
     kind = locate(path)
@@ -116,7 +115,7 @@ def _warn_optimizer(parts: Parts) -> Iterator[tuple[str, str]]:
         yield "strategy", text
 
 
-def _warn_objects(parts: Parts) -> Iterator[tuple[str, str]]:
+def _warn_objects(parts: BuiltParts) -> Iterator[tuple[str, str]]:
     """Warnings about the user's data and model, and about the watched metric."""
     yield from warn_data(parts.task, parts.run)
     if parts.traits.mode_warning:
@@ -130,7 +129,7 @@ def _warn_objects(parts: Parts) -> Iterator[tuple[str, str]]:
         yield "trainer.params.watch", "has no effect without patience, keep_best or ReduceLROnPlateau"
 
 
-def _warn_network(parts: Parts) -> list[str]:
+def _warn_network(parts: BuiltParts) -> list[str]:
     if parts.count == 1 or parts.claims.over != "graph":
         return []
     with parts.blame_network():

@@ -143,6 +143,9 @@ def _network(parts: Parts) -> None:
             errors, _ = network.problems(claims.needs - {"reliable"})
         if errors:
             raise ConfigError([parts.of_network(error) for error in errors])
+    if hasattr(parts.strategy, "check_network"):
+        with parts.blame("strategy"):
+            parts.strategy.check_network(network)
 
 
 def _links(parts: Parts) -> None:

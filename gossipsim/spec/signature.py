@@ -94,7 +94,7 @@ def is_batch_function(spec: Mapping[str, Any], path: Path) -> bool:
 
     A function that needs no more than its params creates such a function instead.
     """
-    if not {"augment", "loss", "metrics", "training_step", "collate"} & set(path[-2:]):
+    if not {"augment", "loss", "metrics", "training_step", "collate", "callbacks"} & set(path[-2:]):
         return False
     try:
         target = locate(spec["class"])
@@ -286,7 +286,7 @@ def _nested_problems(value: Any, path: Path, inside: Collection[str]) -> list[Pr
 def _leading_arguments(spec: Mapping[str, Any], path: Path) -> int:
     """Number of positional arguments that a nested spec gets later."""
     if is_batch_function(spec, path):
-        return 1 if path[-1] == "collate" else 2
+        return 1 if {"collate", "callbacks"} & set(path[-2:]) else 2
     return int(names_optimizer(spec["class"]))
 
 

@@ -34,13 +34,17 @@ class CECA:
     )
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
-        if mix.network.nodes == 1:
+        self.check_network(mix.network)
+
+    def check_network(self, graphs: network.Network) -> None:
+        """Raises ValueError for any other topology or weights than those of the method."""
+        if graphs.nodes == 1:
             return
-        if not isinstance(mix.network.topology, network.CECA):
+        if not isinstance(graphs.topology, network.CECA):
             raise ValueError(
-                f'CECA needs its own topology, not {mix.network.name}; write "topology": "gossipsim.network.CECA"'
+                f'CECA needs its own topology, not {graphs.name}; write "topology": "gossipsim.network.CECA"'
             )
-        if not (np.unique(mix.network.matrix(0).data) == 0.5).all():
+        if not (np.unique(graphs.matrix(0).data) == 0.5).all():
             raise ValueError("CECA needs weights of 1/2; use gossipsim.network.MetropolisHastings")
 
     def round(self, nodes: Nodes, mix: Mix) -> None:

@@ -1,5 +1,6 @@
 """The training loop and its evaluations."""
 
+from gossipsim.trainers.callbacks import Callback, Training
 from gossipsim.trainers.supervised import SupervisedTrainer
 
-__all__ = ["SupervisedTrainer"]
+__all__ = ["Callback", "SupervisedTrainer", "Training"]

@@ -49,15 +49,17 @@ class Resumable(Protocol):
     """A run that can be saved between two rounds.
 
     Attributes:
-        total: Steps of the run.
         evaluated_at: Time since which training is measured.
     """
 
     nodes: Nodes
     mix: Mix
     recorder: Recorder
-    total: int
     evaluated_at: float
+
+    @property
+    def total(self) -> int:
+        """Steps of the run."""
 
     def state_dict(self) -> Tree:
         """The state that is identical on all processes, and the recorder's files on rank 0. Collective."""

@@ -301,10 +301,15 @@ class Evaluator:
         self._model.move_to(nearby)
         return all(float(stacked[k]) == self._objective(self._shards[k]) for k in (0, -1))
 
-    def held_out_metrics(self, row: torch.Tensor) -> Figures:
-        """`val_loss`, `test_accuracy`, ... of the model at `row`."""
+    def model_at(self, row: torch.Tensor) -> nn.Module:
+        """The model for evaluations, with these parameters and the mean of the nodes' buffers."""
         self._model.move_to(row)
         self._model.load_mean_buffers()
+        return self._model.module
+
+    def held_out_metrics(self, row: torch.Tensor) -> Figures:
+        """`val_loss`, `test_accuracy`, ... of the model at `row`."""
+        self.model_at(row)
         found = {split: self._metrics.together(data) for split, data in self._held_out.items()}
         return {f"{split}_{name}": value for split, each in found.items() for name, value in each.items()}
 

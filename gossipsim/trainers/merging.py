@@ -18,12 +18,24 @@ from gossipsim.network import Collective
 from gossipsim.nodes import Nodes
 from gossipsim.streams import generator
 from gossipsim.tasks.dataset import DatasetTask, bind_task, loads_batches
+from gossipsim.trainers.callbacks import Callback, Training
 from gossipsim.trainers.metrics import EvaluationModel
 
 COLLECTIVE: Collective = "ring"
 
 SAMPLES, BATCH = 10_000, 250
 """Maximum number of samples for the statistics, in total and per batch."""
+
+
+class FinalMerge(Callback):
+    """Calls :func:`merge` after the last step."""
+
+    def __init__(self, mix: Mix, inputs: torch.Tensor, shards: Sequence[torch.Tensor]) -> None:
+        self._mix, self._inputs, self._shards = mix, inputs, shards
+
+    def on_step(self, run: Training) -> None:
+        if run.step >= run.total:
+            merge(run.nodes, self._mix, self._inputs, self._shards)
 
 
 def merge(nodes: Nodes, mix: Mix, inputs: torch.Tensor, shards: Sequence[torch.Tensor]) -> None:

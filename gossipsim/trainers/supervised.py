@@ -3,7 +3,7 @@
     SupervisedTrainer.fit     builds this process's nodes, trains, writes parameters.npz and summary.json
     _Run.train                runs one round after the other until the last step
     run_round                 one round: local steps and an exchange
-    _Run.record               after every local step: writes the records and evaluations that are due
+    _Run.record               after every local step: runs the callbacks, and records what is due
 
 Every process runs the same loop on its own nodes. One node on one process is ordinary supervised training.
 """
@@ -14,7 +14,6 @@ import hashlib
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import astuple
-from functools import partial
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
@@ -30,20 +29,19 @@ from gossipsim.network import Byzantine, Links, Network
 from gossipsim.nodes import Node, Nodes, OutOfSteps, Recipe
 from gossipsim.nodes.privacy import Privacy
 from gossipsim.record import FLUSH_SECONDS, Recorder
-from gossipsim.results import mode_of, replacing, write_json
-from gossipsim.results.metrics import RELATIVE, Modes, unknown_mode
-from gossipsim.results.selection import is_reached
+from gossipsim.results import COUNTERS, replacing, write_json
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Momentum, PositiveInt, Probability
 from gossipsim.strategies import Strategy
 from gossipsim.tasks.task import Optimum, Task
-from gossipsim.trainers.buffers import PREFIX, stored_buffers
+from gossipsim.trainers.buffers import stored_buffers
+from gossipsim.trainers.callbacks import Callback, MovingAverage, Schedulers, Training, UserCallback
 from gossipsim.trainers.checkpointing import Checkpointing
+from gossipsim.trainers.early_stopping import BEST, Targets, Watch
 from gossipsim.trainers.evaluation import Evaluator, OwnMetrics, State, consensus
-from gossipsim.trainers.merging import merge
+from gossipsim.trainers.merging import FinalMerge
 from gossipsim.trainers.metrics import Tensors
 from gossipsim.trainers.record_schedule import SNAPSHOTS, Snapshots, extra_fields, log_frequencies, snapshot
-from gossipsim.trainers.watching import BEST, OnMetric, Watch
 from gossipsim.world import Transport, World, check_device, chosen_device, give_back_memory, now
 from gossipsim.world.launcher import Emit
 
@@ -60,12 +58,11 @@ MANY_RANKS = 32
 LARGE = 64 << 20
 """Rows of at least this many bytes fragment the heap, so the memory is returned when the run ends."""
 
+SECOND_MOMENTS = frozenset({"exp_avg_sq", "max_exp_avg_sq", "exp_inf", "square_avg", "acc_delta", "sum", "variance"})
+"""Names of optimizer state that must not be negative."""
+
 MAX_IDLE_ROUNDS = 1000
 """Consecutive rounds without a local step after which a run fails, because it would never end."""
-
-
-EMA = "trainer.ema"
-"""Name of the rows with the moving averages of the parameters."""
 
 
 @checked
@@ -115,6 +112,8 @@ class SupervisedTrainer:
         keep_best: Store the mean model of the best evaluation, for `model(best=True)`. null: if `patience` is set.
         watch: The metric for `patience`, `keep_best` and ReduceLROnPlateau. null: `val_loss`, or `train_loss` without a
             validation set; `val_accuracy` for a scheduler with the mode "max".
+        callbacks: Functions of the run that return further metrics for each evaluation, or objects with methods of
+            `gossipsim.trainers.Callback`.
     """
 
     def __init__(
@@ -147,6 +146,7 @@ class SupervisedTrainer:
         patience: PositiveInt | None = None,
         keep_best: bool | None = None,
         watch: str | None = None,
+        callbacks: list[Callback | Callable[..., Any]] | None = None,
     ) -> None:
         if epochs is None and steps is None:
             raise ValueError("epochs or steps must be given")
@@ -161,6 +161,7 @@ class SupervisedTrainer:
                 "eval_samples makes the last evaluation incomparable for patience and keep_best; remove it"
             )
         self.eval_batch_size, self.patience, self.watch = eval_batch_size, patience, watch
+        self.callbacks = [UserCallback(callback) for callback in callbacks or ()]
         self.keep_best = patience is not None if keep_best is None else keep_best
         check_device(device)
         augment = augment if Augmentation.of(augment).steps else None
@@ -255,7 +256,6 @@ class _Run:
     """One run in progress. All processes call its methods together.
 
     Attributes:
-        total: Steps of the run; early stopping lowers it.
         recorded: The last step that was recorded.
         diverged: Whether the last evaluation showed divergence.
         origin: The "node" that diverged first (None if it was no single node) and the "step"; None while all is finite.
@@ -284,19 +284,38 @@ class _Run:
             trainer.eval_batch_size,
         )
         self.mix = connect(self.nodes, parts.network, parts.links, parts.compressor, parts.byzantine)
-        self._merge = partial(merge, self.nodes, self.mix, train[0], parts.shards)
         self.epoch_length = parts.count_epoch_steps(trainer)
-        self.total = trainer.total(self.epoch_length)
+        stop_delay = int(trainer.merge or trainer.eval_samples is not None)  # these must know the last step in advance
+        self._training = Training(self.nodes, self.evaluator, trainer.total(self.epoch_length), stop_delay)
         self.snapshots = trainer.snapshots(world.nodes, self.epoch_length)
         self.evaluator.watch_drift(self.mix, trainer.frequencies.get("drift"), self.total)
         self._log_periods = frozenset(trainer.frequencies.values())
         self._evaluation_period = trainer.evaluation_length(self.epoch_length) or 0  # 0: never on the way
-        self._early_stopping = EarlyStopping(trainer.until, self.evaluator.modes)
-        self._watch = None if parts.watched is None else Watch(parts.watched, self.evaluator.modes)
+        metric, modes = parts.watched, self.evaluator.modes
+        self._targets = Targets(trainer.until, modes)
+        self._watch = Watch(metric, modes, trainer.patience, keeps_model=trainer.keep_best) if metric else None
+        self._callbacks = self._list_callbacks(train[0])
         self._recorded_engine = self.nodes.engine_choice
         self.recorded, self.diverged, self.start_loss = 0, False, math.inf
         self.origin: dict[str, int | None] | None = None
         self.evaluated_at = self.train_seconds = self.eval_seconds = 0.0
+
+    def _list_callbacks(self, inputs: torch.Tensor) -> list[Callback]:
+        trainer, parts = self.trainer, self.parts
+        callbacks = [
+            None if trainer.ema is None else MovingAverage(trainer.ema),
+            Schedulers(self.epoch_length if parts.schedule_every == "epoch" else 1),
+            *trainer.callbacks,
+            FinalMerge(self.mix, inputs, parts.shards) if trainer.merge else None,
+            self._watch,
+            self._targets,
+        ]
+        return [callback for callback in callbacks if callback is not None]
+
+    @property
+    def total(self) -> int:
+        """Steps of the run; early stopping lowers it."""
+        return self._training.total
 
     def train(self, checkpoints: Checkpointing) -> str:
         """Trains from the start, or from the newest checkpoint, to the end. Returns the run's status."""
@@ -306,7 +325,7 @@ class _Run:
             if not checkpoints.resume(self):
                 self._record_start()
             nodes.between_steps = self._between_steps  # a round can have several local steps
-            nodes.keeps_loss = lambda step: self._logs(step) or self._evaluates(step)
+            nodes.keeps_loss = lambda step: bool(self.trainer.callbacks) or self._logs(step) or self._evaluates(step)
             if nodes.world.size >= MANY_RANKS:
                 give_back_memory()
             while nodes.step < self.total:
@@ -314,6 +333,7 @@ class _Run:
                 try:
                     run_round(strategy, nodes, self.mix, mixes_state=self.trainer.mixes_state)
                 except OutOfSteps:
+                    self.record()
                     break
                 idle_rounds = idle_rounds + 1 if nodes.step == first_step else 0
                 if idle_rounds == MAX_IDLE_ROUNDS:
@@ -332,29 +352,26 @@ class _Run:
 
     def _between_steps(self) -> None:
         """Runs before the next local step of a round."""
-        self.record()
+        if not (self.trainer.merge and self.nodes.step >= self.total):  # absent nodes would undo a merge in a round
+            self.record()
         if self.nodes.step >= self.total:
             raise OutOfSteps
 
     def _record_start(self) -> None:
-        if self.trainer.ema is not None:
-            self.nodes.rows(EMA).copy_(self.nodes.X)
+        for callback in self._callbacks:
+            callback.on_start(self._training)
         state = State(self.evaluator)
         self._log(self._due_fields(0) | {"batch_loss": False}, state)
         self._evaluate(state)
 
     def record(self) -> None:
-        """Steps the schedulers and writes what is due after the last local step, once per step."""
+        """Runs the callbacks and writes what is due after the last local step, once per step."""
         step = self.nodes.step
         if step == self.recorded:
             return
         self.recorded = step
-        if (decay := self.trainer.ema) is not None:  # not lerp_, whose rounding depends on the number of rows
-            self.nodes.rows(EMA).mul_(decay).add_(self.nodes.X * (1 - decay))
-        if self.parts.schedule_every != "epoch" or step % self.epoch_length == 0:
-            self.nodes.step_schedulers()
-        if self.trainer.merge and step >= self.total:
-            self._merge()
+        for callback in self._callbacks:
+            callback.on_step(self._training)
         logs, evaluates, has_snapshot = self._logs(step), self._evaluates(step), self.snapshots.due(step)
         if not (logs or evaluates or has_snapshot):
             return
@@ -415,11 +432,12 @@ class _Run:
             _Diverged: The run has diverged and is to stop.
         """
         started, step = now(self.nodes.world.device), self.nodes.step
+        logged = self._logs(step)
         if step:
             self.train_seconds += started - self.evaluated_at
         own = self.evaluator.own_metrics()
         record = self._history_record(state, own)
-        if self.trainer.eval_samples is not None and not last and self._early_stopping.reached(record):
+        if self.trainer.eval_samples is not None and not last and self._targets.reached(record):
             self.evaluator.use_subsets(False)  # all samples decide whether the run ends
             own = self.evaluator.own_metrics()
             record = self._history_record(state, own)
@@ -428,9 +446,9 @@ class _Run:
             self.start_loss = record["train_loss"]
         self.diverged = has_diverged(record["train_loss"], self.evaluator.batch_loss()[0], state, self.start_loss)
         stops = self.diverged and self.trainer.on_divergence == "stop"
-        logged, reached = self._logs(step), self._follow_metric(record, state) or self._early_stopping.reached(record)
-        if reached:
-            self.total = step
+        for callback in self._callbacks:
+            callback.on_evaluation(self._training, record)
+        reached = step >= self.total
         if self.snapshots and (last or stops or reached or self.snapshots.due(step)):
             self._write_snapshot(state, own)
         self.emit({"step": step, "total": self.total, "metrics": record})
@@ -448,21 +466,6 @@ class _Run:
         if stops:
             raise _Diverged
 
-    def _follow_metric(self, record: Mapping[str, Any], state: State) -> bool:
-        """Passes the watched metric to the schedulers, and keeps the best model. Returns whether to stop."""
-        watch = self._watch
-        value = math.nan if watch is None else watch.read(record)
-        if watch is None or not self.nodes.step:
-            return False
-        for scheduler in self.nodes.engine.schedulers:
-            if isinstance(scheduler, OnMetric):
-                scheduler.scheduler.step(value)
-        if watch.improves(self.nodes.step, value) and self.trainer.keep_best:
-            buffers = {f"{PREFIX}{name}": buffer for name, buffer in self.evaluator.mean_buffers().items()}
-            watch.model = {"params": state.mean.to("cpu", copy=True), **buffers}
-            watch.model |= {name: values[0] for name, values in self.evaluator.changed_attributes().items()}
-        return watch.stale == self.trainer.patience
-
     def _history_record(self, state: State, own: OwnMetrics) -> dict[str, Any]:
         epoch = self.nodes.step / self.epoch_length
         record: dict[str, Any] = {
@@ -471,10 +474,11 @@ class _Run:
             "round": self.mix.round,
         }
         record |= self.evaluator.all_metrics(state.mean, state.distances, own)
-        if self.trainer.ema is not None:
-            average = self.evaluator.mean(self.nodes.rows(EMA))
-            metrics = {"train_loss": self.evaluator.train_loss(average)[0]} | self.evaluator.held_out_metrics(average)
-            record |= {f"ema_{name}": value for name, value in metrics.items()}
+        for callback in self._callbacks:
+            metrics = callback.metrics(self._training)
+            if taken := sorted(metrics.keys() & {*record, *COUNTERS}):
+                raise ValueError(f"a callback returns {', '.join(taken)}, which is already recorded; use another name")
+            record |= metrics
         if self.trainer.privacy is not None:
             record["epsilon"] = self.nodes.epsilon()
         record |= {"bytes_sent": self.mix.traffic.bytes_sent, "messages": self.mix.traffic.messages}
@@ -508,11 +512,17 @@ class _Run:
             "recorded": self.recorded,
             "diverged": self.origin,
             "start_loss": self.start_loss,
-            "start": self._early_stopping.start,
+            "start": self._targets.start,
             **({} if self._watch is None else {"watch": self._watch.state_dict()}),
+            **({"callbacks": self._callback_state()} if self.trainer.callbacks else {}),
             "train_seconds": self.train_seconds + now(self.nodes.world.device) - self.evaluated_at,
             "eval_seconds": self.eval_seconds,
         }
+
+    def _callback_state(self) -> Tree:
+        """The states of the user's callbacks, and the step at which one has asked to stop."""
+        stop = self.total if self.total < self.trainer.total(self.epoch_length) else None
+        return {"states": [callback.state_dict() for callback in self.trainer.callbacks], "stop": stop}
 
     def load_state_dict(self, shared: Tree, nodes: list[Tree]) -> None:
         """Restores a state returned by :meth:`state_dict`, with the states of the hosted nodes."""
@@ -522,12 +532,16 @@ class _Run:
             self.parts.strategy.load_state_dict(shared["strategy"])
         if self._watch is not None:
             self._watch.load_state_dict(shared["watch"])
+        if self.trainer.callbacks:
+            self._training.total = shared["callbacks"]["stop"] or self.total
+            for callback, state in zip(self.trainer.callbacks, shared["callbacks"]["states"], strict=True):
+                callback.load_state_dict(state)
         if "frames" in shared:
             self.snapshots = Snapshots(*shared["frames"])
         else:
             self.snapshots = self.trainer.snapshots(self.nodes.world.nodes, self.epoch_length, doubling=False)
         self.recorded, self.origin = shared["recorded"], shared["diverged"]
-        self.start_loss, self._early_stopping.start = shared.get("start_loss", math.inf), shared.get("start", {})
+        self.start_loss, self._targets.start = shared.get("start_loss", math.inf), shared.get("start", {})
         self.train_seconds, self.eval_seconds = shared["train_seconds"], shared["eval_seconds"]
         self.evaluated_at = now(self.nodes.world.device)
 
@@ -617,7 +631,8 @@ def run_round(strategy: Strategy, nodes: Nodes, mix: Mix, *, mixes_state: bool =
 def mix_optimizer_state(nodes: Nodes, mix: Mix) -> None:
     """S <- W S for all optimizer state with the shape of a parameter, such as momentum and second moments.
 
-    Each entry of the state costs as many bytes as a row of parameters. With one node, nothing changes.
+    Each entry of the state costs as many bytes as a row of parameters. With one node, nothing changes. Compressed
+    gossip is not a convex combination: where it would make a second moment negative, the node keeps its own.
 
     Source: Yu, Jin and Yang, "On the Linear Speedup Analysis of Communication Efficient Momentum SGD for Distributed
     Non-Convex Optimization", ICML 2019; Gao and Huang, arXiv 2010.11166.
@@ -628,7 +643,10 @@ def mix_optimizer_state(nodes: Nodes, mix: Mix) -> None:
         rows = [
             [_state_like(node, p)[name] for p in node.parameters if name in _state_like(node, p)] for node in members
         ]
-        mixed = mix(torch.stack([torch.cat([entry.reshape(-1) for entry in row]) for row in rows]))
+        own = torch.stack([torch.cat([entry.reshape(-1) for entry in row]) for row in rows])
+        mixed = mix(own)
+        if name in SECOND_MOMENTS:
+            mixed = torch.where((mixed < 0) & (own >= 0), own, mixed)
         for row, values in zip(rows, mixed, strict=True):
             for entry, piece in zip(row, values.split([entry.numel() for entry in row]), strict=True):
                 entry.copy_(piece.view(entry.shape))
@@ -643,50 +661,13 @@ def _state_like(node: Node, p: torch.Tensor) -> dict[str, torch.Tensor]:
     }
 
 
-# When a run ends before its last step: it has reached the targets of `until`, or it has diverged.
+# Divergence
 
 MAX_LOSS = 1e6
 """Largest loss of a run that has not diverged, in multiples of the initial loss (at least 1)."""
 
 MAX_DISTANCE = 1e6
 """Largest distance of the nodes from their mean, in multiples of its norm (at least 1)."""
-
-
-class EarlyStopping:
-    """The targets of one run.
-
-    Args:
-        until: {metric: value}, as in `targets` of an experiment. Without targets, the run continues to its last step.
-        modes: "max" or "min" for metrics whose name does not imply the direction.
-
-    Attributes:
-        start: The first record, which relative targets refer to.
-    """
-
-    def __init__(self, until: Mapping[str, float] | None, modes: Modes) -> None:
-        self._until, self._modes = dict(until or {}), modes
-        self.start: dict[str, Any] = {}
-
-    def reached(self, record: Mapping[str, Any]) -> bool:
-        """Whether a record of history.jsonl reaches all targets.
-
-        Raises:
-            ValueError: A metric is not recorded, or its direction is unknown.
-        """
-        if not self._until:
-            return False
-        self.start = self.start or dict(record)
-        reached = [self._reaches(metric, target, record) for metric, target in self._until.items()]
-        return all(reached)  # not lazily, so that the first evaluation rejects any unknown metric
-
-    def _reaches(self, metric: str, target: float, record: Mapping[str, Any]) -> bool:
-        base = metric.removeprefix(RELATIVE)
-        if metric not in record and base not in record:
-            raise ValueError(f"until: {metric} is not recorded; recorded are {', '.join(record)}")
-        mode = mode_of(base, self._modes)
-        if mode is None:
-            raise ValueError(f"until: {unknown_mode(base)}")
-        return is_reached(metric, target, record, self.start, mode)
 
 
 def has_diverged(train_loss: float, batch_loss: float, state: State, start_loss: float) -> bool:

@@ -144,9 +144,8 @@ def test_laws(tmp_path: Any) -> None:
 def test_strategy_refuses_other_exchanges(network_: dict[str, Any], says: str, tmp_path: Any) -> None:
     told = config(tmp_path)
     told["network"] |= network_
-    (run,) = gossipsim.run(told).runs
-    assert run.status == "failed"
-    assert says in run.error["message"]
+    with pytest.raises(gossipsim.ConfigError, match=says):
+        gossipsim.run(told)
 
 
 @pytest.mark.parametrize(

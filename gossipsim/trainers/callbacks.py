@@ -1,0 +1,158 @@
+"""Callbacks: code that runs after the steps and at the evaluations of a run, on every process.
+
+A run calls them in this order: moving average, schedulers, the user's own, final merge, early stopping.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from torch import Tensor, nn
+
+from gossipsim.checkpoints import Tree, is_tree
+from gossipsim.nodes import Nodes
+from gossipsim.streams import seeded
+from gossipsim.trainers.evaluation import Evaluator
+from gossipsim.trainers.metrics import all_gather_json, named_numbers
+
+HOOKS = ("on_start", "on_step", "metrics", "on_evaluation")
+
+EMA = "trainer.ema"
+"""Name of the rows with the moving averages of the parameters."""
+
+
+class Training:
+    """The run in progress, as callbacks see it. All processes must call its methods together.
+
+    Args:
+        stop_delay: Steps between a request to stop and the end.
+
+    Attributes:
+        nodes: The nodes of this process.
+        total: Steps of the run.
+    """
+
+    def __init__(self, nodes: Nodes, evaluator: Evaluator, total: int, stop_delay: int) -> None:
+        self.nodes, self.evaluator, self.total, self._stop_delay = nodes, evaluator, total, stop_delay
+
+    @property
+    def step(self) -> int:
+        """Local steps per node so far."""
+        return self.nodes.step
+
+    def parameters(self) -> Tensor:
+        """A copy of the parameters of all nodes, (N, d), on the CPU."""
+        X, world = self.nodes.X, self.nodes.world
+        return world.all_gather(X.double().cpu(), world.nodes).to(X.dtype, copy=True).contiguous()
+
+    def mean_model(self) -> nn.Module:
+        """The mean model in evaluation mode. It is valid until the callback returns."""
+        return self.evaluator.model_at(self.evaluator.mean(self.nodes.X).clone())
+
+    def stop(self) -> None:
+        """Completes the run at this step; with `merge` or `eval_samples` at the next one."""
+        self.total = min(self.total, self.step + self._stop_delay)
+
+
+class Callback:
+    """Base class of callbacks, whose methods do nothing. Your own needs no base class, and only the methods it uses."""
+
+    def on_start(self, run: Training) -> None:
+        """Runs before the first evaluation, and not again after a resume."""
+
+    def on_step(self, run: Training) -> None:
+        """Runs after each local step, and after the exchange if the step ends a round."""
+
+    def metrics(self, run: Training) -> Mapping[str, Any]:
+        """Further numbers for the record of an evaluation, by name."""
+        return {}
+
+    def on_evaluation(self, run: Training, record: Mapping[str, Any]) -> None:
+        """Runs after each evaluation, with its record in history.jsonl."""
+
+
+class MovingAverage(Callback):
+    """An exponential moving average of each node's parameters, and the metrics of their mean."""
+
+    def __init__(self, decay: float) -> None:
+        self._decay = decay
+
+    def on_start(self, run: Training) -> None:
+        run.nodes.rows(EMA).copy_(run.nodes.X)
+
+    def on_step(self, run: Training) -> None:
+        # not lerp_, whose rounding depends on the number of rows
+        run.nodes.rows(EMA).mul_(self._decay).add_(run.nodes.X * (1 - self._decay))
+
+    def metrics(self, run: Training) -> Mapping[str, Any]:
+        average = run.evaluator.mean(run.nodes.rows(EMA))
+        metrics = {"train_loss": run.evaluator.train_loss(average)[0]} | run.evaluator.held_out_metrics(average)
+        return {f"ema_{name}": value for name, value in metrics.items()}
+
+
+class Schedulers(Callback):
+    """Steps the nodes' learning-rate schedulers every `period` steps."""
+
+    def __init__(self, period: int) -> None:
+        self._period = period
+
+    def on_step(self, run: Training) -> None:
+        if run.step % self._period == 0:
+            run.nodes.step_schedulers()
+
+
+class UserCallback(Callback):
+    """A callback of the user: an object or a class with some of the HOOKS, or a function that serves as `metrics`.
+
+    Its random numbers depend only on the seed and the step. Rank 0 decides whether the run stops.
+
+    Raises:
+        ValueError: It is none of these.
+    """
+
+    def __init__(self, callback: Any) -> None:
+        self._callback = callback = callback() if isinstance(callback, type) else callback
+        methods = {name: method for name in HOOKS if callable(method := getattr(callback, name, None))}
+        if not methods and not callable(callback):
+            kind = type(callback).__name__
+            raise ValueError(f"callbacks: a {kind} is not a function, and has none of the methods {', '.join(HOOKS)}")
+        inherited = [getattr(Callback, name) for name in HOOKS]
+        hooks = {name: method for name, method in methods.items() if getattr(method, "__func__", None) not in inherited}
+        self._hooks = hooks if methods else {"metrics": callback}
+
+    def _call(self, hook: str, run: Training, *arguments: Any) -> Any:
+        if hook not in self._hooks:
+            return None
+        with seeded(run.nodes.recipe.seed, None, f"{hook} at step {run.step}"):
+            result = self._hooks[hook](run, *arguments)
+        (run.total,) = run.nodes.world.agree(run.total)
+        return result
+
+    def on_start(self, run: Training) -> None:
+        self._call("on_start", run)
+
+    def on_step(self, run: Training) -> None:
+        self._call("on_step", run)
+
+    def metrics(self, run: Training) -> Mapping[str, Any]:
+        metrics = self._call("metrics", run)
+        if not isinstance(metrics, Mapping | None):
+            raise ValueError(f"a callback must return a dict of metrics or None, got a {type(metrics).__name__}")
+        return all_gather_json(run.nodes.world, [dict(named_numbers(metrics or {}))])[0]
+
+    def on_evaluation(self, run: Training, record: Mapping[str, Any]) -> None:
+        self._call("on_evaluation", run, dict(record))
+
+    def state_dict(self) -> Tree:
+        """The callback's own `state_dict()`, or its attributes that are numbers, tensors or containers of these."""
+        if hasattr(self._callback, "state_dict"):
+            return self._callback.state_dict()
+        return {name: value for name, value in getattr(self._callback, "__dict__", {}).items() if is_tree(value)}
+
+    def load_state_dict(self, state: Tree) -> None:
+        """Restores a state returned by :meth:`state_dict`."""
+        if hasattr(self._callback, "state_dict"):
+            self._callback.load_state_dict(state)
+        elif state:
+            vars(self._callback).update(state)

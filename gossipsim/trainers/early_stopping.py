@@ -1,0 +1,128 @@
+"""Callbacks that follow metrics of the mean model: for `patience`, `keep_best`, ReduceLROnPlateau and `until`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from torch import Tensor
+
+from gossipsim.checkpoints import Tree
+from gossipsim.nodes.node import restore_scheduler, scheduler_tree
+from gossipsim.results import Modes, mode_of
+from gossipsim.results.metrics import RELATIVE, unknown_mode
+from gossipsim.results.selection import is_reached
+from gossipsim.spec import did_you_mean
+from gossipsim.trainers.buffers import PREFIX
+from gossipsim.trainers.callbacks import Callback, Training
+
+BEST = "best."
+"""Prefix of the arrays of the best model in parameters.npz."""
+
+
+class OnMetric:
+    """A scheduler such as ReduceLROnPlateau. It steps after each evaluation, with the watched metric."""
+
+    def __init__(self, scheduler: Any) -> None:
+        self.scheduler = scheduler
+
+    def step(self) -> None:
+        """Steps and epochs have no effect."""
+
+    def state_dict(self) -> Tree:
+        return scheduler_tree(self.scheduler)
+
+    def load_state_dict(self, state: Tree) -> None:
+        restore_scheduler(self.scheduler, state)
+
+
+class Watch(Callback):
+    """Passes a metric to the schedulers, and tracks its best evaluation. That of the initial model does not count.
+
+    Attributes:
+        best: Its "step" and "value"; empty before the first one.
+        model: The arrays of its mean model, if they are kept.
+        stale: Evaluations since then.
+    """
+
+    def __init__(self, metric: str, modes: Modes, patience: int | None, *, keeps_model: bool) -> None:
+        self._patience, self._keeps_model = patience, keeps_model
+        self.metric, self._sign = metric, -1 if mode_of(metric, modes) == "max" else 1
+        self.best: dict[str, float] = {}
+        self.model: dict[str, Tensor] = {}
+        self.stale = 0
+
+    def on_evaluation(self, run: Training, record: Mapping[str, Any]) -> None:
+        value, evaluator = self._read(record), run.evaluator
+        if not run.step:
+            return
+        for scheduler in run.nodes.engine.schedulers:
+            if isinstance(scheduler, OnMetric):
+                scheduler.scheduler.step(value)
+        if self._improves(run.step, value) and self._keeps_model:
+            self.model = {"params": evaluator.mean(run.nodes.X).to("cpu", copy=True)}
+            self.model |= {f"{PREFIX}{name}": buffer for name, buffer in evaluator.mean_buffers().items()}
+            self.model |= {name: values[0] for name, values in evaluator.changed_attributes().items()}
+        if self.stale == self._patience:
+            run.stop()
+
+    def _read(self, record: Mapping[str, Any]) -> float:
+        """The metric in a record of history.jsonl; NaN if it is undefined. Raises ValueError if it is not recorded."""
+        if self.metric not in record:
+            near = did_you_mean(self.metric, record)
+            raise ValueError(f"watch: {self.metric} is not recorded{near}; recorded are {', '.join(record)}")
+        return math.nan if record[self.metric] is None else float(record[self.metric])
+
+    def _improves(self, step: int, value: float) -> bool:
+        """Notes an evaluation, and returns whether it is the best one so far."""
+        better = self._sign * value < (self._sign * self.best["value"] if self.best else math.inf)
+        self.best, self.stale = ({"step": step, "value": value}, 0) if better else (self.best, self.stale + 1)
+        return better
+
+    def state_dict(self) -> Tree:
+        return {"best": self.best, "model": self.model, "stale": self.stale}
+
+    def load_state_dict(self, state: Tree) -> None:
+        self.best, self.model, self.stale = state["best"], state["model"], state["stale"]
+
+
+class Targets(Callback):
+    """Completes a run at the first evaluation that reaches all targets.
+
+    Args:
+        until: {metric: value}, as in `targets` of an experiment. Without targets, the run continues to its last step.
+        modes: "max" or "min" for metrics whose name does not imply the direction.
+
+    Attributes:
+        start: The first record, which relative targets refer to.
+    """
+
+    def __init__(self, until: Mapping[str, float] | None, modes: Modes) -> None:
+        self._until, self._modes = dict(until or {}), modes
+        self.start: dict[str, Any] = {}
+
+    def on_evaluation(self, run: Training, record: Mapping[str, Any]) -> None:
+        if self.reached(record):
+            run.total = run.step  # without a delay: such an evaluation has used all samples
+
+    def reached(self, record: Mapping[str, Any]) -> bool:
+        """Whether a record of history.jsonl reaches all targets.
+
+        Raises:
+            ValueError: A metric is not recorded, or its direction is unknown.
+        """
+        if not self._until:
+            return False
+        self.start = self.start or dict(record)
+        reached = [self._reaches(metric, target, record) for metric, target in self._until.items()]
+        return all(reached)  # not lazily, so that the first evaluation rejects any unknown metric
+
+    def _reaches(self, metric: str, target: float, record: Mapping[str, Any]) -> bool:
+        base = metric.removeprefix(RELATIVE)
+        if metric not in record and base not in record:
+            raise ValueError(f"until: {metric} is not recorded; recorded are {', '.join(record)}")
+        mode = mode_of(base, self._modes)
+        if mode is None:
+            raise ValueError(f"until: {unknown_mode(base)}")
+        return is_reached(metric, target, record, self.start, mode)
