@@ -16,8 +16,8 @@ from typing import Any
 
 import numpy as np
 
-from gossipsim.bench.jobs import LR, VECTOR, job, step_cost
-from gossipsim.parts import Parts
+from gossipsim.builder import Parts
+from gossipsim.cli.bench.jobs import LR, VECTOR, job, step_cost
 from gossipsim.world import Alone, one_thread
 
 PEER = Path(__file__).with_name("peers") / "decent_bench_dgd.py"

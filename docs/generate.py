@@ -68,7 +68,7 @@ def pages() -> dict[str, str]:
 
 def markdown(text: str) -> str:
     """A docstring as Markdown: indented formulas are code already, roles become code, "Source:" stands out."""
-    from gossipsim.schema import plain
+    from gossipsim.config.schema import plain
 
     text = re.sub(r":\w+:`~?(?:[\w.]+\.)?(\w+)`", r"`\1`", text)
     text = re.split(r"^(?:Args|Raises|Returns|Attributes|Notes|Example|Examples):$", plain(text), flags=re.MULTILINE)[0]
@@ -162,7 +162,7 @@ def methods() -> str:
 
 
 def _choice() -> Iterator[str]:
-    from gossipsim.schema import shipped
+    from gossipsim.config.schema import shipped
 
     parts = {part.name: part for part in shipped("strategy") if part.ours}
     if differ := parts.keys() ^ {name for group in CHOICE.values() for name in group}:
@@ -218,7 +218,7 @@ def _default_claims(part: Any, **params: Any) -> Any:
 
 def algorithms() -> str:
     """The introduction of docs/algorithms.head.md, then a section per strategy, from its module."""
-    from gossipsim.schema import shipped
+    from gossipsim.config.schema import shipped
 
     head = (ROOT / "docs" / "algorithms.head.md").read_text()
     sections = [head]
@@ -281,7 +281,7 @@ def _claims(part: Any) -> str:
 
 def parts() -> str:
     """A section per kind, a heading per class."""
-    from gossipsim.schema import shipped
+    from gossipsim.config.schema import shipped
 
     lines = [
         "# Parts",
@@ -302,7 +302,7 @@ def parts() -> str:
 
 
 def _params(part: Any) -> Iterator[str]:
-    from gossipsim.schema import params_schema
+    from gossipsim.config.schema import params_schema
 
     schema = params_schema(part)
     if not part.ours or schema is None or not schema["properties"]:

@@ -14,36 +14,39 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from gossipsim.hooks import register
+from gossipsim.utils.aliases import DeprecatedModules
+from gossipsim.utils.hooks import register
 
 if TYPE_CHECKING:
+    from gossipsim.api import sweep, train
     from gossipsim.caller import ExperimentWarning
     from gossipsim.config import ConfigError
     from gossipsim.data.forms import per_node
-    from gossipsim.launch import run
+    from gossipsim.execution.launch import run
     from gossipsim.results import Results, load
-    from gossipsim.scripting import sweep, train
 
 __all__ = ["ConfigError", "ExperimentWarning", "Results", "load", "per_node", "run", "sweep", "train"]
 
-_HOMES = {
+_LAZY_EXPORTS = {
     "ConfigError": "gossipsim.config",
     "ExperimentWarning": "gossipsim.caller",
     "Results": "gossipsim.results",
     "load": "gossipsim.results",
     "per_node": "gossipsim.data.forms",
-    "run": "gossipsim.launch",
-    "sweep": "gossipsim.scripting",
-    "train": "gossipsim.scripting",
+    "run": "gossipsim.execution.launch",
+    "sweep": "gossipsim.api",
+    "train": "gossipsim.api",
 }
 
-_ROOMS = ("compression", "data", "models", "network", "optim", "strategies", "tasks", "testing", "trainers")
+_SUBPACKAGES = ("compression", "data", "models", "network", "optim", "strategies", "tasks", "testing", "trainers")
 """Packages with parts of an experiment, which are imported when they are first used."""
 
 # Lets `torch.cuda.is_available()` answer without initializing CUDA, after which no ranks could be forked.
 os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
 
-register("Run.model", "gossipsim.parts.trained.model_of")
+sys.meta_path.append(DeprecatedModules())  # last, so only imports that would fail reach it
+
+register("Run.model", "gossipsim.builder.trained.model_of")
 register("Results.plot", "gossipsim.report.figures.draw.plot")
 register("replicate", "gossipsim.objects.replicas.replicate")
 register("describe_optimizer", "gossipsim.objects.optimizers.describe_optimizer")
@@ -52,9 +55,9 @@ register("scheduler_factory", "gossipsim.objects.optimizers.scheduler_factory")
 
 
 def __getattr__(name: str) -> Any:
-    if name in _HOMES:
-        return getattr(_import_lazily(_HOMES[name]), name)
-    if name in _ROOMS:
+    if name in _LAZY_EXPORTS:
+        return getattr(_import_lazily(_LAZY_EXPORTS[name]), name)
+    if name in _SUBPACKAGES:
         return _import_lazily(f"gossipsim.{name}")
     raise AttributeError(f"module 'gossipsim' has no attribute {name!r}")
 
@@ -69,4 +72,4 @@ def _import_lazily(module: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    return sorted([*globals(), *__all__, *_ROOMS])
+    return sorted([*globals(), *__all__, *_SUBPACKAGES])

@@ -59,7 +59,7 @@ def preserve_process() -> Iterator[None]:
 
 
 def _release_parts() -> None:
-    if (parts := sys.modules.get("gossipsim.parts")) is not None:  # importing it would load torch
+    if (parts := sys.modules.get("gossipsim.builder")) is not None:  # importing it would load torch
         parts.forget()
 
 

@@ -20,8 +20,8 @@ import weakref
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from gossipsim.hooks import hook
 from gossipsim.spec.identity import identify
+from gossipsim.utils.hooks import hook
 
 _DIGITS = 12
 _MISSING = object()

@@ -14,12 +14,12 @@ from typing import Annotated, Any, Literal, get_args
 
 import typer
 
-from gossipsim.commands.arguments import refuse
-from gossipsim.commands.checks import exit_code, gates_pass
-from gossipsim.commands.experiments import preview, run_experiment
-from gossipsim.options import Options, parse_processes, parse_seeds
+from gossipsim.cli.commands.arguments import refuse
+from gossipsim.cli.commands.checks import exit_code, gates_pass
+from gossipsim.cli.commands.experiments import preview, run_experiment
+from gossipsim.execution.options import Options, parse_processes, parse_seeds
+from gossipsim.execution.terminal import BAD_CONFIGURATION, INTERRUPTED, call
 from gossipsim.results import experiment_in, load
-from gossipsim.terminal import BAD_CONFIGURATION, INTERRUPTED, call
 
 Mode = Literal["single", "matrix", "checks"]
 
@@ -365,7 +365,7 @@ def named_topology(name: str) -> Spec:
     Raises:
         ValueError: for an unknown name.
     """
-    from gossipsim.config.topologies import path_of
+    from gossipsim.spec.topologies import path_of
 
     return {"class": path_of(name), "name": name}
 

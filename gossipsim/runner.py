@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import typer
 
-from gossipsim.commands.experiments import run as run_command
-from gossipsim.launch import run
-from gossipsim.terminal import call
+from gossipsim.cli.commands.experiments import run as run_command
+from gossipsim.execution.launch import run
+from gossipsim.execution.terminal import call
 
 __all__ = ["main", "run"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from copy import deepcopy
 from typing import Any
 
-from gossipsim.gates.theory import shipped
+from gossipsim.verification.theory import shipped
 
 Config = dict[str, Any]
 

@@ -11,11 +11,11 @@ from typing import Any
 import numpy as np
 from pydantic import TypeAdapter
 
+from gossipsim.config.faults import VARIABLE, Fault, from_text
 from gossipsim.config.json_source import Source, parse, plain, read
 from gossipsim.config.models import MODELS, OPTIMIZERS, TASK, Figure, shape_errors
 from gossipsim.config.origins import Anchor, ConfigError, Errors, Origins
 from gossipsim.config.shipped import experiment_file, is_name, nearest_names, shipped
-from gossipsim.faults import VARIABLE, Fault, from_text
 from gossipsim.files.paths import FileError, existing_file, near_name, stored_path
 from gossipsim.files.text_table import read_text_table
 from gossipsim.spec import Path, did_you_mean, show

@@ -25,9 +25,9 @@ from pydantic import (
 )
 from pydantic_core import CoreSchema, PydanticCustomError
 
-from gossipsim.config.formulas import as_listed, is_for_all
-from gossipsim.faults import Fault
+from gossipsim.config.faults import Fault
 from gossipsim.spec import Path, did_you_mean, is_text, show
+from gossipsim.spec.formulas import as_listed, is_for_all
 
 DEFAULT_TRAINER = "gossipsim.trainers.SupervisedTrainer"
 DEFAULT_STRATEGY = "gossipsim.strategies.LocalThenGossip"

@@ -22,7 +22,7 @@ from gossipsim.config.documents import (
     with_points,
 )
 from gossipsim.config.expansion import Component, Group, Row, Step, rows, with_candidates, with_steps
-from gossipsim.config.formulas import as_listed, derived, paired_with_formulas, without_formulas
+from gossipsim.config.faults import Fault
 from gossipsim.config.json_source import Source, plain
 from gossipsim.config.models import CROSSED, EXPERIMENT, SECTIONS, Experiment, shape_errors
 from gossipsim.config.names import cell_label, display, distinct, named_apart, short_paths
@@ -40,7 +40,6 @@ from gossipsim.config.sweep import (
     set_at,
     take_own_weights,
 )
-from gossipsim.faults import Fault
 from gossipsim.files.paths import stored_path
 from gossipsim.spec import (
     LocateError,
@@ -54,6 +53,7 @@ from gossipsim.spec import (
     with_objects,
 )
 from gossipsim.spec.build import passes_on
+from gossipsim.spec.formulas import as_listed, derived, paired_with_formulas, without_formulas
 from gossipsim.spec.kinds import KINDS, Kind
 from gossipsim.spec.own_code import OwnCode, class_paths, own_folders
 

@@ -12,10 +12,10 @@ from functools import cached_property, lru_cache
 from pathlib import Path as FilePath
 from typing import Any
 
+from gossipsim.config.faults import Fault
 from gossipsim.config.models import Claim, Figure, Gate
 from gossipsim.config.origins import Origins
 from gossipsim.config.sweep import NETWORK_SPECS
-from gossipsim.faults import Fault
 from gossipsim.files.idx import AS_PUBLISHED
 from gossipsim.files.paths import beside_the_experiment
 from gossipsim.spec import LocateError, is_spec, locate, normalise, with_objects
@@ -100,7 +100,7 @@ class Plan:
     claims: list[Claim] = field(default_factory=list)
     figures: list[Figure] = field(default_factory=list)
     own_files: dict[str, FilePath] = field(default_factory=dict)  # the user's own modules that runs need -> their files
-    fingerprints: dict[str, dict[str, Any]] = field(default_factory=dict)  # see gossipsim.parts.fingerprints
+    fingerprints: dict[str, dict[str, Any]] = field(default_factory=dict)  # see gossipsim.builder.fingerprints
 
 
 def deciding(resolved: Mapping[str, Any], files: Mapping[str, str], code: Mapping[str, str]) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from gossipsim.streams import orders, stream_key
+from gossipsim.utils.streams import orders, stream_key
 
 
 class Batches:

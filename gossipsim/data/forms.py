@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, StackDataset,
 
 from gossipsim.data.sparse import SparseRows, dataset
 from gossipsim.spec import did_you_mean
-from gossipsim.streams import generator
+from gossipsim.utils.streams import generator
 
 
 @dataclass(frozen=True)

@@ -20,7 +20,7 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset, default_colla
 from gossipsim.data.rows import Entries, Rows
 from gossipsim.data.sparse import join_rows
 from gossipsim.spec.identity import identify
-from gossipsim.streams import has_drawn, seeded
+from gossipsim.utils.streams import has_drawn, seeded
 
 SHARE = 0.25
 """Fraction of the machine's memory that the inputs of a data set may take; larger ones are read on demand."""

@@ -22,7 +22,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Rando
 
 from gossipsim.data.batches import Batches
 from gossipsim.data.in_memory import fetch_samples, with_tensors
-from gossipsim.streams import seeded
+from gossipsim.utils.streams import seeded
 
 Collate = Callable[[list[Any]], Any]
 

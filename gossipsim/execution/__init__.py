@@ -1,10 +1,8 @@
-"""Executes runs: on this machine, on the ranks of a torchrun job, or as Slurm jobs.
+"""Executes experiments: on this machine, on the ranks of a torchrun job, or as Slurm jobs.
 
-All use :func:`gossipsim.execution.executor.simulate`. They differ in the transport and in how failures are detected.
+Start with :mod:`~gossipsim.execution.launch`. This file imports no executor, so `report` and `watch` need no torch.
 """
 
-from gossipsim.execution.executor import Executor, Observer
-from gossipsim.execution.local import Local
-from gossipsim.execution.torchrun import Joined
+from gossipsim.utils.aliases import forward_names
 
-__all__ = ["Executor", "Joined", "Local", "Observer"]
+forward_names(__name__)

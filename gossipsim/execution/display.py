@@ -27,8 +27,8 @@ from rich.text import Text
 
 from gossipsim.config.names import short_paths
 from gossipsim.execution.executor import Silent
-from gossipsim.experiment import Entry, Experiment
-from gossipsim.progress import (
+from gossipsim.execution.experiment import Entry, Experiment
+from gossipsim.execution.progress import (
     STATUS_STYLES,
     Estimate,
     Line,

@@ -7,13 +7,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol
 
-from gossipsim.checkpoints import Folder
+from gossipsim.builder import Parts
 from gossipsim.config import RunSpec
-from gossipsim.continuation import continue_from
-from gossipsim.experiment import Entry
-from gossipsim.faults import inject
-from gossipsim.parts import Parts
+from gossipsim.execution.continuation import continue_from
+from gossipsim.execution.experiment import Entry
+from gossipsim.execution.faults import inject
 from gossipsim.results import RESULTS, CannotWrite
+from gossipsim.trainers.checkpoints import Folder
 from gossipsim.world import Failure, Transport, blocks, repeatable
 from gossipsim.world.launcher import Emit
 
@@ -28,7 +28,7 @@ class Observer(Protocol):
 
 
 class Executor(Protocol):
-    """:class:`gossipsim.execution.Local` or :class:`gossipsim.execution.Joined`."""
+    """:class:`gossipsim.execution.local.Local` or :class:`gossipsim.execution.torchrun.Joined`."""
 
     def execute(self, entries: list[Entry], observer: Observer) -> None: ...
 

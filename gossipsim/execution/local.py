@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
+from gossipsim.builder import Parts, tasks_in_memory
 from gossipsim.config import RunSpec
 from gossipsim.execution.executor import Observer, begin, end, interrupt, located, pass_on, simulate
-from gossipsim.experiment import Entry
+from gossipsim.execution.experiment import Entry
 from gossipsim.mixing import compile_kernels
-from gossipsim.parts import Parts, tasks_in_memory
 from gossipsim.world import (
     Alone,
     Failure,

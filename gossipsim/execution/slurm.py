@@ -1,6 +1,6 @@
 """Runs an experiment as Slurm jobs, or as local processes. Each job executes a share of the runs.
 
-submitit (the extra `gossipsim[slurm]`) writes and submits the jobs. A job that reaches its time limit is requeued and
+submitit writes and submits the jobs. A job that reaches its time limit is requeued and
 continues with the runs that have no result yet.
 """
 
@@ -24,16 +24,16 @@ from typing import Any
 
 from rich.console import Console
 
-from gossipsim.allocator import keep_freed_memory
-from gossipsim.checkpoints import Folder
 from gossipsim.config import ConfigError
 from gossipsim.execution.display import Display
+from gossipsim.execution.experiment import Entry, Experiment
 from gossipsim.execution.local import Local
-from gossipsim.experiment import Entry, Experiment
+from gossipsim.execution.terminal import lasting_output
 from gossipsim.results import RESULTS, occupied, read_json, write_json
 from gossipsim.spec import allow_only, use_import_path
 from gossipsim.spec.own_code import OwnCode, class_paths, own_folders
-from gossipsim.terminal import lasting_output
+from gossipsim.trainers.checkpoints import Folder
+from gossipsim.utils.allocator import keep_freed_memory
 
 SLURM = {
     "slurm_setup": ["export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK"],  # since 22.05, srun does not take sbatch's
@@ -63,7 +63,7 @@ def check_cluster(kind: str) -> None:
     try:
         import submitit
     except ImportError:
-        raise ConfigError(["gossipsim slurm needs submitit: pip install 'gossipsim[slurm]'"]) from None
+        raise ConfigError(["gossipsim slurm needs submitit: pip install submitit"]) from None
     if kind == "slurm" and submitit.SlurmExecutor.affinity() < 0:
         raise ConfigError(["--executor slurm: srun was not found on this machine; --executor local needs no cluster"])
 

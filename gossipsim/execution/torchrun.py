@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Any, NoReturn
 
 from gossipsim.execution.executor import Observer, begin, end, interrupt, located, only_node, pass_on, simulate
-from gossipsim.experiment import Entry
+from gossipsim.execution.experiment import Entry
 from gossipsim.results import CannotWrite
 from gossipsim.world import (
     Failure,

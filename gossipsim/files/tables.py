@@ -100,7 +100,7 @@ def _parquet(path: str, content: bytes) -> Columns:
 
         table: Any = pd.read_parquet(io.BytesIO(content))
     except ImportError:
-        raise FileError(f"{path}: Parquet needs pyarrow: pip install 'gossipsim[parquet]', or save it as CSV") from None
+        raise FileError(f"{path}: Parquet needs pyarrow: pip install pyarrow, or save it as CSV") from None
     except (ValueError, OSError) as error:
         raise FileError(f"{path}: {error}") from error
     indexed = bool(table.index.name)  # set_index was called: still a column that may be asked for

@@ -29,7 +29,7 @@ from gossipsim.network import (
     rows_sent,
 )
 from gossipsim.network.clock import Seconds
-from gossipsim.streams import draws
+from gossipsim.utils.streams import draws
 from gossipsim.world import Arriving, World
 
 Weights = np.ndarray[Any, np.dtype[np.float64]]

@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from typing import Any
 
-from gossipsim.config.topologies import TOPOLOGIES, resolve
 from gossipsim.network.attacks import ALittleIsEnough, Byzantine, Dissensus, Neighborhood, Noise, SignFlip
 from gossipsim.network.ceca import CECA
 from gossipsim.network.clock import Clock, Collective, Mask, rows_sent
@@ -70,6 +69,7 @@ from gossipsim.network.weights import (
     Uniform,
     Weights,
 )
+from gossipsim.spec.topologies import TOPOLOGIES, resolve
 
 __all__ = [
     "CECA",

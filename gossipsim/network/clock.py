@@ -39,7 +39,7 @@ from typing import Any, Literal, Protocol
 import numpy as np
 
 from gossipsim.network.spectrum import Matrix
-from gossipsim.streams import draws
+from gossipsim.utils.streams import draws
 
 Seconds = np.ndarray[Any, np.dtype[np.float64]]
 Ids = np.ndarray[Any, np.dtype[np.int64]]

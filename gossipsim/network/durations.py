@@ -19,7 +19,7 @@ from gossipsim.files.paths import stored_path
 from gossipsim.network.clock import EdgeModel, Ids, Mask, NodeModel, Seconds
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegative, Positive, Probability
-from gossipsim.streams import draws
+from gossipsim.utils.streams import draws
 
 
 @checked

@@ -133,7 +133,7 @@ class ODEquiDyn:
         return as_matrix((1 - self.eta) * sparse.eye_array(self.n) + self.eta * _basis(self.n, self._hop(round)))
 
     def _hop(self, round: int) -> list[int]:  # noqa: A002
-        from gossipsim.streams import draws
+        from gossipsim.utils.streams import draws
 
         return [self.hops[draws(self.seed, "od_equidyn", round).integers(len(self.hops))]] if self.hops else []
 
@@ -182,7 +182,7 @@ class OUEquiDyn:
         return as_matrix(W + sparse.diags_array(1 - np.asarray(W.sum(axis=1))))
 
     def _exchange(self, round: int) -> list[tuple[int, int]]:  # noqa: A002
-        from gossipsim.streams import draws
+        from gossipsim.utils.streams import draws
 
         if not self.hops:
             return []
@@ -196,7 +196,7 @@ def _logarithm(n: int) -> int:
 
 def _draw_hops(n: int, count: int, seed: int) -> list[int]:
     """`count` random numbers from 1 to n - 1, redrawn until they connect all nodes; none for a single node."""
-    from gossipsim.streams import draws
+    from gossipsim.utils.streams import draws
 
     if n == 1:
         return []

@@ -1,4 +1,4 @@
-"""The fastest symmetric mixing matrices on a graph, by semidefinite programming: ``pip install 'gossipsim[fdla]'``.
+"""The fastest symmetric mixing matrices on a graph, by semidefinite programming: ``pip install cvxpy``.
 
     minimize s    subject to    -s I <= I - L(w) - J <= s I,    L(w) = sum over edges of w_ij (e_i - e_j)(e_i - e_j)^T
 
@@ -105,4 +105,4 @@ def _cvxpy(name: str) -> Any:
     try:
         return importlib.import_module("cvxpy")
     except ImportError as error:
-        raise ValueError(f"{name} needs cvxpy, which is not installed: pip install 'gossipsim[fdla]'") from error
+        raise ValueError(f"{name} needs cvxpy, which is not installed: pip install cvxpy") from error

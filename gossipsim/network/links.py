@@ -28,7 +28,7 @@ from gossipsim.network.durations import PerEdge, check_size, edge_model, node_mo
 from gossipsim.network.spectrum import Matrix, as_matrix
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import ProperFraction
-from gossipsim.streams import draws
+from gossipsim.utils.streams import draws
 
 Renormalise = Literal["receiver", "sender"]
 

@@ -109,7 +109,7 @@ class Matcha:
         return as_matrix(W + sparse.diags_array(1 - np.asarray(W.sum(axis=1))))
 
     def _links(self, round: int) -> list[_Edge]:  # noqa: A002
-        from gossipsim.streams import draws
+        from gossipsim.utils.streams import draws
 
         used = draws(self.seed, "matcha", round).random(len(self.matchings)) < self.probabilities
         return [edge for matching, chosen in zip(self.matchings, used, strict=True) if chosen for edge in matching]

@@ -29,7 +29,6 @@ import numpy as np
 from scipy.linalg import eigh
 from scipy.sparse.csgraph import connected_components
 
-from gossipsim.config.topologies import PACKAGE, family_of
 from gossipsim.network.edges import check_nodes, format_header_hint
 from gossipsim.network.spectrum import (
     DENSE_LIMIT,
@@ -45,6 +44,7 @@ from gossipsim.network.spectrum import (
 )
 from gossipsim.network.topologies import Graph, numbering
 from gossipsim.network.weights import MetropolisHastings, Own, Weights, adjacency
+from gossipsim.spec.topologies import PACKAGE, family_of
 
 NEEDS = frozenset(
     {"connected", "doubly_stochastic", "row_stochastic", "column_stochastic", "symmetric", "static", "tree"}

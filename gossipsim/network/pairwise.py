@@ -20,7 +20,6 @@ from typing import Any
 
 import networkx as nx
 
-from gossipsim.config.topologies import path_of
 from gossipsim.network.network import check_growth
 from gossipsim.network.spectrum import extremes
 from gossipsim.network.topologies import Graph, numbering, undirected
@@ -28,6 +27,7 @@ from gossipsim.network.weights import MaxDegree, adjacency
 from gossipsim.spec import BuildError, build, checked
 from gossipsim.spec.kinds import NODE_COUNTS
 from gossipsim.spec.ranges import PositiveInt
+from gossipsim.spec.topologies import path_of
 
 
 @checked
@@ -54,7 +54,7 @@ class RandomMatching:
 
     def graph(self, round: int) -> Graph:  # noqa: A002  the protocol's name
         """The pairs of one round; `round` counts from 0."""
-        from gossipsim.streams import draws
+        from gossipsim.utils.streams import draws
 
         order = draws(self.seed, "random_matching", round).permutation(self.n).tolist()
         return undirected(self.n, zip(order[::2], order[1::2], strict=False))
@@ -100,7 +100,7 @@ class PairwiseGossip:
 
     def graph(self, round: int) -> Graph:  # noqa: A002  the protocol's name
         """The pairs of one round; `round` counts from 0."""
-        from gossipsim.streams import draws
+        from gossipsim.utils.streams import draws
 
         drawn = draws(self.seed, "pairwise", round)
         if not self._edges:

@@ -19,15 +19,15 @@ from typing import Any
 import networkx as nx
 from scipy.sparse import eye_array
 
-from gossipsim.config.formulas import ByRound, is_formula, share_in, work_out
-from gossipsim.config.topologies import PACKAGE, path_of
 from gossipsim.network.network import Network, union_of
 from gossipsim.network.spectrum import Matrix, Properties, as_matrix
 from gossipsim.network.topologies import Graph
 from gossipsim.network.weights import Own, Weights
 from gossipsim.spec import build, build_callable, checked
+from gossipsim.spec.formulas import ByRound, is_formula, share_in, work_out
 from gossipsim.spec.kinds import NODE_COUNTS
 from gossipsim.spec.ranges import Formula, Probability
+from gossipsim.spec.topologies import PACKAGE, path_of
 
 SILENT = "no communication"
 

@@ -1,14 +1,12 @@
 """The nodes that a process hosts: their parameters as rows of a matrix, and the verbs `grad` and `apply`.
 
-Start with :class:`Nodes`. An engine computes for it: :mod:`~gossipsim.nodes.loop_engine` one node after the other,
-:mod:`~gossipsim.nodes.stacked_engine` many nodes at once, :mod:`~gossipsim.nodes.closed` linear models in closed form,
-:mod:`~gossipsim.nodes.fast` neural networks in machine code.
+An engine of :mod:`gossipsim.engines` computes for them.
 """
 
-from gossipsim.nodes.engine_selection import closed_problem, compiled_engine, fast_network, refusal, stacked_obstacle
-from gossipsim.nodes.layout import RowLayout, trainable
-from gossipsim.nodes.node import MakeOptimizer, Node, Recipe, RowOptimizer, needs_closure
+from gossipsim.engines.layout import RowLayout, trainable
+from gossipsim.engines.node import MakeOptimizer, Node, Recipe, RowOptimizer, needs_closure
 from gossipsim.nodes.nodes import Nodes, OutOfSteps
+from gossipsim.utils.aliases import forward_names
 
 __all__ = [
     "MakeOptimizer",
@@ -18,11 +16,8 @@ __all__ = [
     "Recipe",
     "RowLayout",
     "RowOptimizer",
-    "closed_problem",
-    "compiled_engine",
-    "fast_network",
     "needs_closure",
-    "refusal",
-    "stacked_obstacle",
     "trainable",
 ]
+
+forward_names(__name__)

@@ -18,21 +18,21 @@ import numpy as np
 import torch
 from torch.utils._pytree import tree_map_only
 
-from gossipsim.checkpoints import Tree
 from gossipsim.compression import Compressor, Shapes, compress
+from gossipsim.engines.base import Finiteness, Hosted
+from gossipsim.engines.fast import Fast, FastLoop
+from gossipsim.engines.features import GLOBAL_HOOKS, HAS_GLOBAL_HOOKS
+from gossipsim.engines.layout import RowLayout, aligned, zero_rows
+from gossipsim.engines.loop import Loop, PrivateLoop
+from gossipsim.engines.node import COMMON, MakeOptimizer, Node, Recipe, RowOptimizer, Streams, averages
+from gossipsim.engines.selection import Choice, Placeholder, get_requested_engine, refusal, select_engine
+from gossipsim.engines.stacked.engine import UNEQUAL_BATCHES, StackedEngine
+from gossipsim.engines.stacked.tensor import Unstackable
 from gossipsim.mixing import Compressed, row_bytes
 from gossipsim.network import Mask
-from gossipsim.nodes.engine import Finiteness, Hosted
-from gossipsim.nodes.engine_selection import Choice, Placeholder, get_requested_engine, refusal, select_engine
-from gossipsim.nodes.fast import Fast, FastLoop
-from gossipsim.nodes.features import GLOBAL_HOOKS, HAS_GLOBAL_HOOKS
-from gossipsim.nodes.layout import RowLayout, aligned, zero_rows
-from gossipsim.nodes.loop_engine import Loop, PrivateLoop
-from gossipsim.nodes.node import COMMON, MakeOptimizer, Node, Recipe, RowOptimizer, Streams, averages
-from gossipsim.nodes.stacked import Unstackable
-from gossipsim.nodes.stacked_engine import UNEQUAL_BATCHES, StackedEngine
-from gossipsim.streams import draws
 from gossipsim.tasks.task import Task
+from gossipsim.utils.streams import draws
+from gossipsim.utils.trees import Tree
 from gossipsim.world import World
 
 

@@ -17,8 +17,8 @@ from typing import Any
 
 from gossipsim.config.names import cell_label, display, short_paths
 from gossipsim.config.sweep import is_spec_path
-from gossipsim.config.topologies import TOPOLOGIES, family_of
 from gossipsim.results import Results, Run
+from gossipsim.spec.topologies import TOPOLOGIES, family_of
 
 PALETTE = (
     *("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000", "#8C6D31", "#7F7F7F"),

@@ -24,9 +24,6 @@ from gossipsim.results.files import (
     RECORDS,
     SEALED,
     TEMPORARY,
-    CannotWrite,
-    Changed,
-    Vanished,
     doubts,
     experiment_of,
     find_experiments,
@@ -43,15 +40,15 @@ from gossipsim.results.files import (
     unique_names,
     write_json,
     write_text,
-    writing,
 )
 from gossipsim.results.lock import Holder, Occupied, holders, occupied
 from gossipsim.results.metrics import COUNTERS, Mode, Modes, higher_is_better, mode_of
-from gossipsim.results.processes import Process
 from gossipsim.results.reading import ChangedResult, Results, experiment_in, load
 from gossipsim.results.selection import Candidate, Selection, reached, target_columns, value_of
 from gossipsim.results.statistics import Comparison, Summary, compare, summarize
 from gossipsim.results.tables import export, mean_table, write_tables
+from gossipsim.utils.processes import Process
+from gossipsim.utils.write_errors import CannotWrite, Changed, Vanished, writing
 
 __all__ = [
     "COUNTERS",

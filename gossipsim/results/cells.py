@@ -16,11 +16,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossipsim.given import objects_in
-from gossipsim.hooks import hook
 from gossipsim.results.files import LABELS, read_jsonl
 from gossipsim.results.metrics import COUNTERS, Mode, Modes, mode_of
-from gossipsim.results.processes import Process
 from gossipsim.results.statistics import Summary, summarize
+from gossipsim.utils.hooks import hook
+from gossipsim.utils.processes import Process
 
 
 def is_number(value: Any) -> TypeGuard[int | float]:

@@ -38,7 +38,7 @@ class Stored:
         deciding: the inputs of its key. If the run has not begun: that of another seed, or {}.
         tuned: for a candidate, as in :class:`~gossipsim.results.Run`.
         listed: whether resolved.json lists it.
-        fingerprint: see :mod:`gossipsim.parts.fingerprints`.
+        fingerprint: see :mod:`gossipsim.builder.fingerprints`.
     """
 
     directory: Path

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import hashlib
 import json
 import os
@@ -14,6 +13,8 @@ from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import IO, Any
+
+from gossipsim.utils.write_errors import writing
 
 LABELS = ("task", "model", "optimizer", "cell")
 
@@ -218,69 +219,6 @@ def next_experiment(workflow: Path) -> Path:
         except FileExistsError:
             continue
         return directory
-
-
-_MAKE_ROOM = "free some space, then run the same command to resume"
-_ALLOW = "make it writable, or write elsewhere"
-_CLEAR_THE_WAY = "move the existing file or folder"
-
-_WAYS_OUT = {
-    errno.ENOSPC: _MAKE_ROOM,
-    errno.EDQUOT: _MAKE_ROOM,
-    errno.EFBIG: "raise the file size limit (ulimit -f), then run the same command to resume",
-    errno.EROFS: _ALLOW,
-    errno.EACCES: _ALLOW,
-    errno.EPERM: _ALLOW,
-    errno.EEXIST: _CLEAR_THE_WAY,
-    errno.ENOTDIR: _CLEAR_THE_WAY,
-    errno.EISDIR: _CLEAR_THE_WAY,
-    errno.ENOENT: "its directory was removed; run the same command to create it again",
-    errno.ENAMETOOLONG: "write to a shorter path",
-}
-
-
-class CannotWrite(OSError):
-    """A failed write: path, cause and remedy in one line.
-
-    >>> print(CannotWrite(Path("wf/run.json"), OSError(errno.EROFS, "Read-only file system")))
-    wf/run.json: cannot be written (Read-only file system): make it writable, or write elsewhere
-    """
-
-    def __init__(self, path: Path, cause: OSError) -> None:
-        reason = cause.strerror or " ".join(str(cause).split())
-        way_out = _WAYS_OUT.get(cause.errno or 0)
-        super().__init__(f"{path}: cannot be written ({reason})" + (f": {way_out}" if way_out else ""))
-
-
-class Vanished(CannotWrite):
-    """A file or folder was removed or replaced during the run."""
-
-    def __init__(self, path: Path) -> None:
-        OSError.__init__(
-            self, f"{path}: was removed or replaced during the run; run the same command to repeat the run"
-        )
-
-
-class Changed(CannotWrite):
-    """A file was changed by another process during the run."""
-
-    def __init__(self, path: Path) -> None:
-        OSError.__init__(self, f"{path}: was changed during the run; run the same command to repeat the run")
-
-
-@contextmanager
-def writing(path: Path) -> Iterator[None]:
-    """Turns errors of file operations in the block into :class:`CannotWrite` for `path`."""
-    try:
-        yield
-    except CannotWrite:
-        raise
-    except OSError as error:
-        raise CannotWrite(path, error) from error
-    except UnicodeEncodeError as error:
-        letters = error.object[error.start : error.end]
-        reason = f"file names on this system cannot contain {letters!r}; set PYTHONUTF8=1"
-        raise CannotWrite(path, OSError(0, reason)) from error
 
 
 # manifest.json: size and SHA-256 of each file of a result, to detect later changes.

@@ -16,8 +16,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO
 
-from gossipsim.results.files import writing
-from gossipsim.results.processes import Process
+from gossipsim.utils.processes import Process
+from gossipsim.utils.write_errors import writing
 
 LOCK = ".lock"
 

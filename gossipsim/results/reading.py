@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 from gossipsim.config import Figure
-from gossipsim.hooks import hook
 from gossipsim.results.cells import RESULTS, Cell, Run, is_number, recorded, state_of
 from gossipsim.results.files import LABELS, doubts, find_experiments, read_json, read_jsonl
 from gossipsim.results.long_format import Records, long_rows
@@ -21,6 +20,7 @@ from gossipsim.results.metrics import COUNTERS, Modes, headlines, merged, mode_o
 from gossipsim.results.selection import Selection, reached, select, target_columns
 from gossipsim.results.statistics import with_spread
 from gossipsim.spec.own_code import class_paths
+from gossipsim.utils.hooks import hook
 
 
 class ChangedResult(UserWarning):

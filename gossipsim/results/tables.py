@@ -150,7 +150,7 @@ def _parquet(results: Results, rows: Iterator[Row]) -> bytes:
         import pyarrow as pa  # type: ignore[import-untyped]
         from pyarrow import parquet
     except ModuleNotFoundError as missing:
-        hint = "Parquet needs pyarrow: pip install 'gossipsim[parquet]', or export to .csv"
+        hint = "Parquet needs pyarrow: pip install pyarrow, or export to .csv"
         raise ModuleNotFoundError(hint, name=missing.name) from missing
     columns = long_columns(results.paths)
     types: dict[str, Any] = dict.fromkeys(columns, pa.string())

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 
 from gossipsim.spec.imports import is_library
 from gossipsim.spec.own_code import OwnCode, own_folders
+from gossipsim.utils.aliases import find_stored_path
 
 _NOT_OF_A_CLASS = {
     *("__module__", "__dict__", "__weakref__", "__doc__", "__firstlineno__", "__static_attributes__", "__slotnames__"),
@@ -131,7 +132,7 @@ class _Reader:
         module, name = getattr(value, "__module__", None) or "builtins", value.__qualname__
         function = value if isinstance(value, types.FunctionType) else None
         if module != "__main__" and "<" not in name and module in sys.modules and not _is_misnamed(value):
-            return [f"{module}.{name}".encode(), *self._own([f"{module}.{name}"])]
+            return [find_stored_path(module, name).encode(), *self._own([f"{module}.{name}"])]
         if isinstance(value, type):
             inside = {key: each for key, each in vars(value).items() if key not in _NOT_OF_A_CLASS}
             inside = {key: each for key, each in inside.items() if not isinstance(each, types.GetSetDescriptorType)}
@@ -153,7 +154,7 @@ class _Reader:
         return [code.co_code, *(self.digest(part, path) for part in (constants, *names, shape))]
 
     def _module(self, module: types.ModuleType) -> Iterable[bytes]:
-        return [module.__name__.encode(), *self._own([module.__name__])]
+        return [find_stored_path(module.__name__).encode(), *self._own([module.__name__])]
 
     def _own(self, paths: Iterable[str]) -> list[bytes]:
         """The parts of the user's own modules that definitions need; empty for installed packages."""

@@ -154,5 +154,7 @@ KINDS = {
     ),
 }
 
-PACKAGES = tuple(sorted({"bench.jobs", *(kind.package.partition(".")[0] for kind in KINDS.values() if kind.package)}))
+PACKAGES = tuple(
+    sorted({"cli.bench.jobs", *(kind.package.partition(".")[0] for kind in KINDS.values() if kind.package)})
+)
 """Packages and modules of gossipsim that hold parts of an experiment. The others run, read and write."""

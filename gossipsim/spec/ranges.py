@@ -29,4 +29,4 @@ Probability = Annotated[float, Interval(ge=0, le=1)]
 """In [0, 1]."""
 
 Formula = Annotated[str, "formula"]
-"""A formula of the round, such as "=1-round/rounds"; see :mod:`gossipsim.config.formulas`."""
+"""A formula of the round, such as "=1-round/rounds"; see :mod:`gossipsim.spec.formulas`."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 import torch
 
 from gossipsim.compression import Compressor
-from gossipsim.config.formulas import ByRound, share_in
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
+from gossipsim.spec.formulas import ByRound, share_in
 from gossipsim.spec.ranges import Formula, Fraction
 
 Gamma = Fraction | Formula | ByRound | None

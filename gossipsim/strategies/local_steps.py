@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from typing import Protocol
 
-from gossipsim.config.formulas import work_out
 from gossipsim.spec import checked
+from gossipsim.spec.formulas import work_out
 from gossipsim.spec.ranges import Formula, NonNegativeInt, PositiveInt
 
 

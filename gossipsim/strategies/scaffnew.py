@@ -30,7 +30,7 @@ from gossipsim.nodes import Nodes
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Fraction
 from gossipsim.strategies.strategy import Claims
-from gossipsim.streams import draws
+from gossipsim.utils.streams import draws
 
 _COINS = 1000
 """Steps whose coin flips are computed before a run. Later ones are estimated by their mean."""

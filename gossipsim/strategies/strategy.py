@@ -17,10 +17,10 @@ import torch
 from torch import Size, Tensor
 
 from gossipsim.compression import Compressor
-from gossipsim.config.formulas import is_formula
 from gossipsim.mixing import Mix
 from gossipsim.network import Collective, rows_sent
 from gossipsim.nodes import MakeOptimizer, Nodes
+from gossipsim.spec.formulas import is_formula
 from gossipsim.strategies.local_steps import Steps, rounds_of
 
 Alone = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]

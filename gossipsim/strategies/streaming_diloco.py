@@ -41,7 +41,7 @@ from gossipsim.strategies.fedavg import ClientWeights, start, weights_of
 from gossipsim.strategies.local_steps import Steps, steps_of
 from gossipsim.strategies.outer import LR, MOMENTUM, NESTEROV, outer_steps
 from gossipsim.strategies.strategy import Claims, Fragments
-from gossipsim.streams import generator
+from gossipsim.utils.streams import generator
 
 
 @keeps_arguments

@@ -14,7 +14,7 @@ from torch.nn.utils.rnn import PackedSequence
 
 from gossipsim.data.in_memory import BATCH, INPUTS, TARGETS
 from gossipsim.data.sources import Source
-from gossipsim.streams import seeded
+from gossipsim.utils.streams import seeded
 
 Key = str | int | None
 """The name or position of a part of a sample. None: the usual one."""

@@ -12,10 +12,10 @@ from torch.nn import functional
 from gossipsim.data.digits import digits
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
-from gossipsim.streams import generator
 from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.tasks.outputs import labeled, logits_of
 from gossipsim.tasks.task import InMemory
+from gossipsim.utils.streams import generator
 
 
 def accuracy(output: Tensor, target: Tensor) -> float:

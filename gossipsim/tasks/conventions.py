@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from gossipsim.streams import seeded
 from gossipsim.tasks.outputs import IGNORED, class_dims, classes_last, labeled, logits_of, shaped_as
+from gossipsim.utils.streams import seeded
 
 Function = Callable[[Any, Any], Any]
 """A loss or a metric: (output, target) -> number."""

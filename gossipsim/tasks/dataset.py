@@ -23,12 +23,12 @@ from gossipsim.data.rows import Entries, Rows
 from gossipsim.data.sources import Sources
 from gossipsim.objects.replicas import rebind
 from gossipsim.spec import keeps_arguments
-from gossipsim.streams import seeded, seeded_elsewhere
 from gossipsim.tasks.batches import Unpacking, convert_batch, forward_parameters, read_labels, step_results
 from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.tasks.conventions import Call, DefaultMetric, compute_default_metric, find_call, find_default_metric
 from gossipsim.tasks.outputs import IGNORED, classes_last, logits_of, shaped_as
 from gossipsim.tasks.sets import ROLES, Sets
+from gossipsim.utils.streams import seeded, seeded_elsewhere
 
 FEW = 20
 """Number of distinct string targets that are always accepted as classes; more must occur repeatedly."""

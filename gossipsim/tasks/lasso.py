@@ -17,8 +17,8 @@ from torch import Tensor
 
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegative, PositiveInt
-from gossipsim.streams import generator
 from gossipsim.tasks.least_squares import LeastSquares
+from gossipsim.utils.streams import generator
 
 
 @keeps_arguments

@@ -15,9 +15,9 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.data.sparse import SparseRows
-from gossipsim.streams import generator
 from gossipsim.tasks.objectives import Objective
 from gossipsim.tasks.task import Optimum, Project, projected_minimum
+from gossipsim.utils.streams import generator
 
 _FACTORED = 2e11
 """Maximum number of multiplications to factorize the data: about a minute."""

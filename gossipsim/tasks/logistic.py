@@ -14,10 +14,10 @@ from torch.nn import functional
 
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegative, NonNegativeInt, Positive, PositiveInt
-from gossipsim.streams import generator
 from gossipsim.tasks.classification import accuracy
 from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.tasks.task import InMemory, Optimum
+from gossipsim.utils.streams import generator
 
 _NEWTON_STEPS = 100
 

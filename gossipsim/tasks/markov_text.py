@@ -20,9 +20,9 @@ from torch.utils.data import TensorDataset
 from gossipsim.data.partition import numpy_generator
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegativeInt, Positive, PositiveInt, Probability
-from gossipsim.streams import generator
 from gossipsim.tasks.task import Optimum
 from gossipsim.tasks.text import LanguageModeling
+from gossipsim.utils.streams import generator
 
 Matrix = NDArray[np.float64]
 

@@ -19,8 +19,8 @@ from torch import Tensor
 
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegative, PositiveInt
-from gossipsim.streams import generator
 from gossipsim.tasks.task import InMemory, Optimum, Project, projected_minimum
+from gossipsim.utils.streams import generator
 
 By = Literal["rows", "entries"]
 

@@ -16,8 +16,8 @@ from gossipsim.files.numbers import load_numpy
 from gossipsim.files.paths import FileError, existing_file
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegative, PositiveInt
-from gossipsim.streams import generator
 from gossipsim.tasks.least_squares import LeastSquares
+from gossipsim.utils.streams import generator
 
 _AT_ONCE = 1 << 20
 """Number of matrix entries that are generated at a time."""

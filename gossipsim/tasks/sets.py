@@ -12,9 +12,9 @@ from torch.utils.data import ConcatDataset, Subset
 
 from gossipsim.data.forms import PerNode, held_out_shares, hold_out, is_frame, to_datasets
 from gossipsim.data.sources import Collate, LoaderOrder, Source
-from gossipsim.streams import seeded
 from gossipsim.tasks.batches import Key, is_nested
 from gossipsim.tasks.table import read_pairs
+from gossipsim.utils.streams import seeded
 
 ROLES = ("train", "val", "test")
 

@@ -14,17 +14,18 @@ import networkx as nx
 import numpy as np
 import torch
 
+from gossipsim.builder import Parts
 from gossipsim.caller import ExperimentWarning, preserve_process
 from gossipsim.config import RunSpec, plan
-from gossipsim.launch import run
+from gossipsim.engines.selection import compiled_engine
+from gossipsim.execution.launch import run
 from gossipsim.mixing import Mix
 from gossipsim.network import Network, spectrum
-from gossipsim.nodes import compiled_engine, trainable
-from gossipsim.parts import Parts
+from gossipsim.nodes import trainable
 from gossipsim.results import RECORDS, SEALED, Run
-from gossipsim.streams import generator, seeded
 from gossipsim.testing.reference_loop import plain_loop
 from gossipsim.testing.rounds import exchanges, states, trajectory
+from gossipsim.utils.streams import generator, seeded
 from gossipsim.world import Alone, Ranks, Transport, World, one_thread, watch
 from gossipsim.world.launcher import Emit
 

@@ -11,16 +11,16 @@ from typing import Any
 import numpy as np
 import torch
 
+from gossipsim.builder import Parts, Tensors
 from gossipsim.data.augment import Augmentation
+from gossipsim.engines.accumulation import is_mean_over_samples
+from gossipsim.engines.base import compute_loss, read_batch
+from gossipsim.engines.node import averages
 from gossipsim.nodes import needs_closure, trainable
-from gossipsim.nodes.accumulation import is_mean_over_samples
-from gossipsim.nodes.engine import compute_loss, read_batch
-from gossipsim.nodes.node import averages
-from gossipsim.parts import Parts, Tensors
 from gossipsim.strategies.local_steps import steps_of
 from gossipsim.strategies.strategy import Alone, Claims, Fragments
-from gossipsim.streams import everywhere, generator, global_stream, seeded
 from gossipsim.tasks.dataset import bind_task
+from gossipsim.utils.streams import everywhere, generator, global_stream, seeded
 
 
 def plain_loop(parts: Parts, steps: int) -> np.ndarray[Any, Any]:

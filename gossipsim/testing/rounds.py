@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 from threadpoolctl import ThreadpoolController
 
+from gossipsim.builder import Parts
 from gossipsim.mixing import Mix
 from gossipsim.network import Delivery, Links, Mask, Matrix, Network, as_matrix
 from gossipsim.nodes import Nodes
-from gossipsim.parts import Parts
 from gossipsim.trainers.supervised import connect, run_round
 from gossipsim.world import World
 from gossipsim.world.processes import limit_threads

@@ -14,7 +14,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossipsim.streams import seeded
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.outputs import IGNORED
 from gossipsim.trainers.metrics import (
@@ -29,6 +28,7 @@ from gossipsim.trainers.metrics import (
     named_numbers,
     tensors_of,
 )
+from gossipsim.utils.streams import seeded
 from gossipsim.world import alone
 
 

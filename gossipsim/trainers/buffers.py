@@ -8,12 +8,12 @@ from typing import Any
 import numpy as np
 import torch
 
-from gossipsim.checkpoints import collect
+from gossipsim.engines.loop import Loop
+from gossipsim.engines.node import read_attributes
 from gossipsim.mixing.mix import mean_of
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes
-from gossipsim.nodes.loop_engine import Loop
-from gossipsim.nodes.node import read_attributes
+from gossipsim.trainers.checkpoints import collect
 from gossipsim.world import World
 
 PREFIX = "beside."

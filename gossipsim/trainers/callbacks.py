@@ -10,11 +10,11 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from gossipsim.checkpoints import Tree, is_tree
 from gossipsim.nodes import Nodes
-from gossipsim.streams import seeded
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.metrics import all_gather_json, named_numbers
+from gossipsim.utils.streams import seeded
+from gossipsim.utils.trees import Tree, is_tree
 
 HOOKS = ("on_start", "on_step", "metrics", "on_evaluation")
 

@@ -12,23 +12,12 @@ from __future__ import annotations
 import time
 from typing import Any, Protocol
 
-from gossipsim.checkpoints import (
-    PAUSE,
-    Checkpoint,
-    Damaged,
-    Folder,
-    Frequency,
-    Packed,
-    Tree,
-    Unsaveable,
-    collect,
-    deal,
-    spread,
-)
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
-from gossipsim.record import Recorder
 from gossipsim.results import CannotWrite
+from gossipsim.trainers.checkpoints import PAUSE, Checkpoint, Damaged, Folder, Frequency, collect, deal, spread
+from gossipsim.trainers.recorder import Recorder
+from gossipsim.utils.trees import Packed, Tree, Unsaveable
 from gossipsim.world import PeerLost, now, stop_requested
 from gossipsim.world.launcher import Emit
 

@@ -8,14 +8,14 @@ from typing import Any
 
 from torch import Tensor
 
-from gossipsim.checkpoints import Tree
-from gossipsim.nodes.node import restore_scheduler, scheduler_tree
+from gossipsim.engines.node import restore_scheduler, scheduler_tree
 from gossipsim.results import Modes, mode_of
 from gossipsim.results.metrics import RELATIVE, unknown_mode
 from gossipsim.results.selection import is_reached
 from gossipsim.spec import did_you_mean
 from gossipsim.trainers.buffers import PREFIX
 from gossipsim.trainers.callbacks import Callback, Training
+from gossipsim.utils.trees import Tree
 
 BEST = "best."
 """Prefix of the arrays of the best model in parameters.npz."""

@@ -16,14 +16,13 @@ import numpy as np
 import torch
 from torch import nn
 
+from gossipsim.engines.layout import same_values
+from gossipsim.engines.node import restore_attributes
 from gossipsim.mixing import Mix
 from gossipsim.mixing.mix import mean_of
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes, RowLayout
-from gossipsim.nodes.layout import same_values
-from gossipsim.nodes.node import restore_attributes
 from gossipsim.results import mode_of
-from gossipsim.streams import generator
 from gossipsim.tasks.dataset import bind_task, loads_batches
 from gossipsim.tasks.metrics import metric_modes, metric_objects
 from gossipsim.tasks.task import Optimum
@@ -40,6 +39,7 @@ from gossipsim.trainers.metrics import (
     all_gather_json,
     average,
 )
+from gossipsim.utils.streams import generator
 
 MAX_LOCAL = 32
 """With more nodes than this, `local_eval: true` evaluates this many of them, evenly spaced."""

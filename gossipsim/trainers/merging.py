@@ -16,10 +16,10 @@ from torch.optim.swa_utils import update_bn
 from gossipsim.mixing import Mix
 from gossipsim.network import Collective
 from gossipsim.nodes import Nodes
-from gossipsim.streams import generator
 from gossipsim.tasks.dataset import DatasetTask, bind_task, loads_batches
 from gossipsim.trainers.callbacks import Callback, Training
 from gossipsim.trainers.metrics import EvaluationModel
+from gossipsim.utils.streams import generator
 
 COLLECTIVE: Collective = "ring"
 

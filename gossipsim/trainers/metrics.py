@@ -21,14 +21,14 @@ import numpy as np
 import torch
 from torch.utils import _pytree as pytree
 
+from gossipsim.engines.layout import restore_buffers, same_values
+from gossipsim.engines.node import read_attributes, restore_attributes
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes, trainable
-from gossipsim.nodes.layout import restore_buffers, same_values
-from gossipsim.nodes.node import read_attributes, restore_attributes
-from gossipsim.streams import generator
 from gossipsim.tasks.metrics import update
 from gossipsim.tasks.task import Task
 from gossipsim.trainers.buffers import first_and_mean, flatten, hosted_attributes, restore_mean
+from gossipsim.utils.streams import generator
 from gossipsim.world import World, alone
 
 CHUNK = 1000

@@ -20,15 +20,13 @@ from typing import Any, Literal, Protocol
 import numpy as np
 import torch
 
-from gossipsim.checkpoints import Folder, Frequency, Tree, is_tree
 from gossipsim.compression import Compressor
 from gossipsim.config import RunSpec
 from gossipsim.data.augment import Augmentation
+from gossipsim.engines.privacy import Privacy
 from gossipsim.mixing import Mix
 from gossipsim.network import Byzantine, Links, Network
 from gossipsim.nodes import Node, Nodes, OutOfSteps, Recipe
-from gossipsim.nodes.privacy import Privacy
-from gossipsim.record import FLUSH_SECONDS, Recorder
 from gossipsim.results import COUNTERS, replacing, write_json
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Momentum, PositiveInt, Probability
@@ -37,11 +35,14 @@ from gossipsim.tasks.task import Optimum, Task
 from gossipsim.trainers.buffers import stored_buffers
 from gossipsim.trainers.callbacks import Callback, MovingAverage, Schedulers, Training, UserCallback
 from gossipsim.trainers.checkpointing import Checkpointing
+from gossipsim.trainers.checkpoints import Folder, Frequency
 from gossipsim.trainers.early_stopping import BEST, Targets, Watch
 from gossipsim.trainers.evaluation import Evaluator, OwnMetrics, State, consensus
 from gossipsim.trainers.merging import FinalMerge
 from gossipsim.trainers.metrics import Tensors
 from gossipsim.trainers.record_schedule import SNAPSHOTS, Snapshots, extra_fields, log_frequencies, snapshot
+from gossipsim.trainers.recorder import FLUSH_SECONDS, Recorder
+from gossipsim.utils.trees import Tree, is_tree
 from gossipsim.world import Transport, World, check_device, chosen_device, give_back_memory, now
 from gossipsim.world.launcher import Emit
 
@@ -227,7 +228,7 @@ class SupervisedTrainer:
 
 
 class RunParts(Protocol):
-    """The inputs of a trainer; :class:`gossipsim.parts.Parts` builds them from a configuration."""
+    """The inputs of a trainer; :class:`gossipsim.builder.Parts` builds them from a configuration."""
 
     run: RunSpec
     task: Task

@@ -1,6 +1,6 @@
 """Which rows this process hosts, and the only way to bring a row from elsewhere."""
 
-from gossipsim.allocator import give_back_memory
+from gossipsim.utils.allocator import give_back_memory
 from gossipsim.world.gpus import (
     can_fork,
     check_device,

@@ -25,8 +25,8 @@ from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection, wait
 from typing import Any
 
-from gossipsim.allocator import keep_freed_memory
-from gossipsim.results import CannotWrite
+from gossipsim.utils.allocator import keep_freed_memory
+from gossipsim.utils.write_errors import CannotWrite
 from gossipsim.world import processes
 from gossipsim.world.gpus import require_gpus
 from gossipsim.world.processes import CrashTraces, request_trace

@@ -20,8 +20,8 @@ from typing import NoReturn
 import torch
 from threadpoolctl import ThreadpoolController
 
-from gossipsim.allocator import give_back_memory, warm_up_allocator
-from gossipsim.results.processes import state_of_process
+from gossipsim.utils.allocator import give_back_memory, warm_up_allocator
+from gossipsim.utils.processes import state_of_process
 
 CHECK_SECONDS = 0.5
 """Seconds between checks of a process."""

@@ -18,7 +18,7 @@ from pathlib import Path
 import torch
 from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
 
-from gossipsim.results.processes import BOOT
+from gossipsim.utils.processes import BOOT
 from gossipsim.world.gpus import chosen_device, require_gpus, take_gpu, uses_cuda
 from gossipsim.world.process_group import ProcessGroup
 from gossipsim.world.processes import supervised_by_parent

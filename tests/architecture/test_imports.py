@@ -1,4 +1,4 @@
-"""Imports point downward, rooms form no cycles, and heavy libraries stay in the rooms that own them."""
+"""Imports point downward, modules form no cycles, and heavy libraries stay in the packages that own them."""
 
 from __future__ import annotations
 
@@ -11,55 +11,12 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+from importlinter.cli import lint_imports
 
 from tests.architecture.source import parsed
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "gossipsim"
-
-TOP_DOWN = (
-    ("cli", "__main__", "runner", "legacy_runner"),
-    ("commands", "bench", "legacy"),
-    ("gates",),
-    ("schema", "scaffold", "citations"),
-    ("testing",),
-    ("scripting",),
-    ("launch",),
-    ("report",),
-    ("planning",),
-    ("execution",),
-    ("options",),
-    ("trackers",),
-    ("experiment",),
-    ("environment", "continuation"),
-    ("parts",),
-    ("trainers",),
-    ("strategies",),
-    ("record",),
-    ("nodes",),
-    ("checkpoints",),
-    ("mixing",),
-    ("compression",),
-    ("world",),
-    ("network",),
-    ("optim",),
-    ("tasks",),
-    ("models", "objects"),
-    ("data",),
-    ("terminal", "progress"),
-    ("results",),
-    ("config",),
-    ("faults",),
-    ("files",),
-    ("given", "caller", "allocator"),
-    ("spec",),
-    ("streams",),
-    ("native",),
-    ("hooks",),
-)
-"""The rooms of the package. A module may import from its own room, from its level, and from the levels below."""
-
-LEVEL = {room: level for level, rooms in enumerate(TOP_DOWN) for room in rooms}
 
 OWNERS = {
     "torch.distributed": {"world"},
@@ -70,9 +27,7 @@ OWNERS = {
     "pandas": {"files"},
     "sklearn": {"files"},
 }
-"""Libraries that only these rooms may import."""
-
-WITHOUT_TORCH = ("report", "progress", "results", "config", "faults", "files", "spec", "citations")
+"""Libraries that only these packages may import."""
 
 
 @dataclass(frozen=True)
@@ -96,7 +51,7 @@ def _module(file: Path) -> str:
 MODULES = {_module(file): file for file in PACKAGE.rglob("*.py")}
 
 
-def _room(module: str) -> str:
+def _package(module: str) -> str:
     return module.split(".")[1]
 
 
@@ -134,22 +89,13 @@ def _target(name: str) -> str:
     return name
 
 
-def test_every_room_has_a_level() -> None:
-    assert {_room(module) for module in MODULES if module != "gossipsim"} <= set(LEVEL)
+def test_layers_of_pyproject_hold() -> None:
+    assert lint_imports(config_filename=str(ROOT / "pyproject.toml"), no_cache=True) == 0
 
 
 def test_nothing_imports_the_lazy_front_door() -> None:
-    """Names of `gossipsim` itself are for users; inside, an import says which room it means."""
+    """Names of `gossipsim` itself are for users; inside, an import says which package it means."""
     assert [str(found) for found in _own() if _target(found.name) == "gossipsim"] == []
-
-
-def test_imports_point_downward() -> None:
-    upward = [
-        str(found)
-        for found in _own()
-        if _target(found.name) != "gossipsim" and LEVEL[_room(_target(found.name))] < LEVEL[_room(found.importer)]
-    ]
-    assert upward == []
 
 
 def test_no_cycles() -> None:
@@ -170,7 +116,7 @@ def test_a_library_stays_with_its_owner(library: str) -> None:
         str(found)
         for found in _all()
         if f"{found.name}.".startswith(f"{library}.")
-        and (found.importer == "gossipsim" or _room(found.importer) not in OWNERS[library])
+        and (found.importer == "gossipsim" or _package(found.importer) not in OWNERS[library])
     ]
     assert elsewhere == []
 
@@ -178,15 +124,3 @@ def test_a_library_stays_with_its_owner(library: str) -> None:
 @pytest.mark.parametrize("library", ["torchvision", "pandas", "sklearn"])
 def test_a_library_for_data_is_imported_only_when_a_task_needs_it(library: str) -> None:
     assert [str(found) for found in _all() if found.top and found.name.split(".")[0] == library] == []
-
-
-@pytest.mark.parametrize("room", WITHOUT_TORCH)
-def test_readers_of_files_need_no_torch(room: str) -> None:
-    """Neither themselves nor through what they import from the package."""
-    seen: set[str] = set()
-    queue = [module for module in MODULES if module != "gossipsim" and _room(module) == room]
-    while queue:
-        module = queue.pop()
-        seen.add(module)
-        queue += [t for f in _own() if f.importer == module and (t := _target(f.name)) not in seen | {"gossipsim"}]
-    assert [str(f) for f in _all() if f.importer in seen and f.name.split(".")[0] == "torch"] == []

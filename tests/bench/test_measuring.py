@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from gossipsim.bench import SUITES, measure, measuring, summary_of, table
-from gossipsim.bench.measuring import Figure, Interleaved, OthersWork, caution
+from gossipsim.cli.bench import SUITES, measure, measuring, summary_of, table
+from gossipsim.cli.bench.measuring import Figure, Interleaved, OthersWork, caution
 from gossipsim.report.figures.benchmarks import draw
 
 

@@ -10,10 +10,10 @@ import pytest
 import torch
 from torch import nn
 
-from gossipsim.bench import exchange, many_nodes, networks, one_node, startup
-from gossipsim.bench.jobs import LOGISTIC, MLP, Workers, images, job
-from gossipsim.bench.many_nodes import Case, NaiveLoop
-from gossipsim.bench.measuring import Figures
+from gossipsim.cli.bench import exchange, many_nodes, networks, one_node, startup
+from gossipsim.cli.bench.jobs import LOGISTIC, MLP, Workers, images, job
+from gossipsim.cli.bench.many_nodes import Case, NaiveLoop
+from gossipsim.cli.bench.measuring import Figures
 from gossipsim.nodes import Nodes
 from gossipsim.world import World, one_thread
 from gossipsim.world.transport import Transport

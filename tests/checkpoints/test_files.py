@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from gossipsim.checkpoints import Checkpoint, Damaged, Folder, Packed
 from gossipsim.results import CannotWrite
+from gossipsim.trainers.checkpoints import Checkpoint, Damaged, Folder
+from gossipsim.utils.trees import Packed
 
 KEY = "a key"
 

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from gossipsim.checkpoints import Frequency
+from gossipsim.trainers.checkpoints import Frequency
 
 
 @pytest.mark.parametrize("every", [0, -1, True, 1.5, "60", "s", "0s", "-1s", "1d", "", "10 steps", None, [1]])

@@ -11,7 +11,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossipsim.checkpoints import Packed, Tree, Unsaveable, collect, deal, spread
+from gossipsim.trainers.checkpoints import collect, deal, spread
+from gossipsim.utils.trees import Packed, Tree, Unsaveable
 from gossipsim.world import World
 from gossipsim.world.transport import Transport
 from tests.world.test_world import on_ranks

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from gossipsim.citations import _data, _ignores_graph, cite, entries, sources_of
 from gossipsim.cli import app
-from gossipsim.schema import Shipped, shipped
+from gossipsim.config.schema import Shipped, shipped
+from gossipsim.report.citations import _data, _ignores_graph, cite, entries, sources_of
 from gossipsim.strategies import claims_of
 
 FOLKLORE = {

@@ -16,8 +16,8 @@ from typer.testing import CliRunner
 
 import gossipsim.report
 from gossipsim.cli import app
+from gossipsim.execution.terminal import one_line
 from gossipsim.spec import use_import_path
-from gossipsim.terminal import one_line
 
 MINE = Path(__file__).with_name("mine.py").read_text()
 

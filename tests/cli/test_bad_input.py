@@ -326,7 +326,7 @@ def test_self_loops_and_odd_optimizers_that_work(place: Workplace) -> None:
 @pytest.mark.parametrize("dim", [10**8, 10**15])
 def test_what_does_not_fit_in_memory(place: Workplace, monkeypatch: pytest.MonkeyPatch, dim: int) -> None:
     """As if 400 MB were free; afterwards there is no limit."""
-    monkeypatch.setattr("gossipsim.planning.memory.SHARE_OF_MEMORY", 1)
+    monkeypatch.setattr("gossipsim.builder.memory.SHARE_OF_MEMORY", 1)
     before = resource.getrlimit(resource.RLIMIT_DATA)
     model = {"class": "gossipsim.models.MLP", "params": {"hidden": [dim]}}
     (line,) = place.refused(config(DIGITS, model))

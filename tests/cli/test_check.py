@@ -10,7 +10,7 @@ import pytest
 
 import gossipsim
 from gossipsim.config import Gate, plan
-from gossipsim.gates import judge
+from gossipsim.verification import judge
 from tests.cli.conftest import Workplace
 from tests.helpers import config
 

@@ -8,9 +8,9 @@ import pytest
 
 import gossipsim
 from gossipsim.config.names import display
-from gossipsim.gates import shipped
-from gossipsim.gates.theory import Outcome, named, of_networks, of_oracles, of_strategy, subject_of
 from gossipsim.spec import normalise
+from gossipsim.verification import shipped
+from gossipsim.verification.theory import Outcome, named, of_networks, of_oracles, of_strategy, subject_of
 from tests.cli.conftest import Workplace
 
 OWN = """

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from gossipsim.bench.measuring import machine
-from gossipsim.terminal import NEEDS_UNIX
+from gossipsim.cli.bench.measuring import machine
+from gossipsim.execution.terminal import NEEDS_UNIX
 from tests.cli.conftest import Workplace
 from tests.helpers import config
 

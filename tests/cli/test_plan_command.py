@@ -10,8 +10,8 @@ import pytest
 from torch import nn
 
 import gossipsim
-from gossipsim.parts import Parts
-from gossipsim.planning.preview import kind_of
+from gossipsim.builder import Parts
+from gossipsim.execution.preview import kind_of
 from tests.cli.conftest import Workplace
 from tests.helpers import DIGITS, SGD, config
 
@@ -54,7 +54,7 @@ def test_the_memory_of_many_rows_is_known_from_fewer(place: Workplace, monkeypat
     )
     loop = ("--set", "trainer.params.engine=loop")
     (whole,) = _plan(place, content, "--no-time", *loop)["cells"]
-    monkeypatch.setattr("gossipsim.planning.preview.MAX_ROW_BYTES", 3 * 650 * 8)
+    monkeypatch.setattr("gossipsim.execution.preview.MAX_ROW_BYTES", 3 * 650 * 8)
     (few,) = _plan(place, content, "--no-time", *loop)["cells"]
     assert few["cost"] == whole["cost"]
 

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from gossipsim.config import plan
-from gossipsim.gates.papers import papers
 from gossipsim.spec import as_markdown
+from gossipsim.verification.papers import papers
 from tests.cli.conftest import Workplace
 
 ROOT = Path(__file__).parents[2]

@@ -17,7 +17,7 @@ import pytest
 import typer
 
 import gossipsim
-from gossipsim.commands.experiments import run
+from gossipsim.cli.commands.experiments import run
 from gossipsim.config import plan
 from gossipsim.results import Results
 from gossipsim.world import stopping

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from gossipsim.commands.experiments import _minutes
+from gossipsim.cli.commands.experiments import _minutes
 from gossipsim.execution.slurm import shares
 from tests.cli.conftest import Workplace
 from tests.helpers import FULL_BATCHES, config
@@ -138,7 +138,7 @@ def test_without_submitit(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> 
     place.write("c.json", config())
     outcome = place.call("slurm", "c.json")
     assert outcome.code == 2
-    assert outcome.err == "gossipsim slurm needs submitit: pip install 'gossipsim[slurm]'\n"
+    assert outcome.err == "gossipsim slurm needs submitit: pip install submitit\n"
     assert not Path("wf").exists()
 
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from gossipsim.compression import QSGD, Compressor, Identity, LowRank, RandK, Sign, TopK, compress
-from gossipsim.streams import generator
+from gossipsim.utils.streams import generator
 from tests.compression import references
 from tests.compression.references import Reference
 

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from gossipsim.config import ConfigError, plan
-from gossipsim.config.formulas import work_out
-from gossipsim.launch import make_plan
-from gossipsim.options import Options
+from gossipsim.execution.launch import make_plan
+from gossipsim.execution.options import Options
+from gossipsim.spec.formulas import work_out
 from tests.config.conftest import errors_of
 from tests.helpers import DIGITS, SGD, config, spec, with_params
 

@@ -9,7 +9,7 @@ from scipy import ndimage
 
 from gossipsim.data import IID, ByColumn, Dirichlet, FeatureShift, Sorted
 from gossipsim.data.partition import seen_inputs, shards_of
-from gossipsim.streams import generator
+from gossipsim.utils.streams import generator
 
 
 def pictures(count=6, channels=2, height=7, width=7, dtype=torch.float64):

@@ -19,7 +19,7 @@ from gossipsim.data import (
     skews,
     total_variation,
 )
-from gossipsim.streams import generator
+from gossipsim.utils.streams import generator
 
 PARTITIONS = [
     IID(),

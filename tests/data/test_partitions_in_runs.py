@@ -8,8 +8,8 @@ import torch
 
 import gossipsim
 from gossipsim import testing
+from gossipsim.builder import Parts
 from gossipsim.config import plan
-from gossipsim.parts import Parts
 from tests.subjects import experiment
 
 SHIFT = {

@@ -12,11 +12,11 @@ from torch import nn
 from torch.utils.data import ConcatDataset, Dataset, IterableDataset, Subset, TensorDataset, random_split
 
 import gossipsim
+from gossipsim.builder import Parts
+from gossipsim.builder.shards import check_task
 from gossipsim.config import plan
 from gossipsim.data.in_memory import in_memory
 from gossipsim.data.partition import class_histogram
-from gossipsim.parts import Parts
-from gossipsim.parts.shards import check_task
 from gossipsim.tasks import DigitsSupervisedTask
 from tests import helpers
 

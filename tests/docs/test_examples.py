@@ -21,7 +21,7 @@ from typer.testing import CliRunner
 
 from gossipsim.cli import app
 from gossipsim.config import plan
-from gossipsim.schema import document_schema
+from gossipsim.config.schema import document_schema
 from tests.docs.blocks import Block, blocks
 from tests.docs.conftest import ROOT
 

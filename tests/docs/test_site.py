@@ -13,7 +13,7 @@ from types import ModuleType
 import pytest
 
 from gossipsim.config import experiment_schema
-from gossipsim.schema import shipped
+from gossipsim.config.schema import shipped
 from tests.docs.conftest import ROOT
 
 

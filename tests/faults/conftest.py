@@ -20,7 +20,8 @@ import pytest
 
 import gossipsim
 import gossipsim.report
-from gossipsim.faults import LEDGER, Fault
+from gossipsim.config.faults import Fault
+from gossipsim.execution.faults import LEDGER
 from gossipsim.results import Run
 from tests import warm
 from tests.cli.conftest import place

@@ -10,8 +10,9 @@ import pytest
 
 import gossipsim
 from gossipsim.config import ConfigError, plan
-from gossipsim.faults import LEDGER, VARIABLE, Fault, from_text
-from gossipsim.schema import document_schema
+from gossipsim.config.faults import VARIABLE, Fault, from_text
+from gossipsim.config.schema import document_schema
+from gossipsim.execution.faults import LEDGER
 from tests.cli.conftest import Workplace
 from tests.faults.conftest import RANKS, experiment, files
 
@@ -150,7 +151,7 @@ def test_records_that_somebody_changes_are_no_result(
 
 
 def test_nothing_is_done_where_there_are_no_faults() -> None:
-    from gossipsim.faults import inject
+    from gossipsim.execution.faults import inject
 
     strategy = object()
     with inject((), strategy, Path("nowhere"), print) as same:

@@ -7,7 +7,7 @@ import random
 import types
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
-from gossipsim.schema import Shipped, shipped
+from gossipsim.config.schema import Shipped, shipped
 from gossipsim.spec.signature import accepted_by
 from tests.fuzz.pieces import NUMBERS, STRINGS
 

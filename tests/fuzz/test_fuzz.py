@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 
 from gossipsim.config import ConfigError, Plan
-from gossipsim.launch import make_plan
-from gossipsim.options import Options, parse_overrides, parse_processes, parse_seeds
+from gossipsim.execution.launch import make_plan
+from gossipsim.execution.options import Options, parse_overrides, parse_processes, parse_seeds
 from gossipsim.spec import is_text, printable, use_import_path
 from gossipsim.tasks import vision
 from gossipsim.world.gpus import count_gpus
@@ -74,7 +74,7 @@ def corpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Corpus]:
     (tmp_path / "own.py").write_text(Path(__file__).with_name("own.py.txt").read_text())
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
-    monkeypatch.setattr("gossipsim.planning.preflight.forget", lambda: None)
+    monkeypatch.setattr("gossipsim.builder.preflight.forget", lambda: None)
     monkeypatch.setattr("gossipsim.tasks.images._check_server", _out_of_reach)
     monkeypatch.setattr(vision, "_idx_arrays", functools.cache(vision._idx_arrays))
     limits = resource.getrlimit(resource.RLIMIT_DATA)

@@ -12,14 +12,14 @@ from torch import nn
 from typer.testing import CliRunner
 
 import gossipsim
-from gossipsim.bench import gpu as bench
-from gossipsim.bench.jobs import MLP, images
 from gossipsim.cli import app
+from gossipsim.cli.bench import gpu as bench
+from gossipsim.cli.bench.jobs import MLP, images
 from gossipsim.data import in_memory
 from gossipsim.world import processes
 from tests import helpers, warm
+from tests.api import small
 from tests.gpu import pretended
-from tests.scripting import small
 
 pytestmark = pytest.mark.usefixtures("no_report")
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from gossipsim.bench.jobs import images, job
+from gossipsim.cli.bench.jobs import images, job
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.optim.orthogonalize import orthogonalize, orthogonalize_all

@@ -11,9 +11,9 @@ import torch
 
 import gossipsim
 from gossipsim import testing
+from gossipsim.builder import Parts
 from gossipsim.config import plan
 from gossipsim.nodes import Nodes
-from gossipsim.parts import Parts
 from gossipsim.trainers.supervised import connect
 from gossipsim.world import World, one_thread
 from tests.laws.grids import check_layout

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from gossipsim import testing
+from gossipsim.builder.preflight import preflight
 from gossipsim.config import ConfigError, plan
-from gossipsim.planning.preflight import preflight
 from tests.subjects import experiment
 
 CNN = "CNN with dropout, SGD momentum"

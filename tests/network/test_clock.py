@@ -21,7 +21,7 @@ from gossipsim.network import (
     exponential,
     ring,
 )
-from gossipsim.streams import draws
+from gossipsim.utils.streams import draws
 
 N = 8
 EVERYONE = np.ones(N, dtype=bool)

@@ -16,7 +16,7 @@ ACCURACY = 2e-7  # the solver's 1e-8 on s, and the roundings of the weights of o
 
 @pytest.fixture(scope="module")
 def solver():
-    return pytest.importorskip("cvxpy", reason="needs the extra gossipsim[fdla]")
+    return pytest.importorskip("cvxpy", reason="needs cvxpy")
 
 
 def small_example():
@@ -145,5 +145,5 @@ def test_without_cvxpy_it_says_how_to_get_it(monkeypatch):
 
     monkeypatch.delitem(sys.modules, "cvxpy", raising=False)
     monkeypatch.setattr(importlib, "import_module", missing)
-    with pytest.raises(ValueError, match=r"FDLA needs cvxpy, which is not installed: pip install 'gossipsim\[fdla\]'"):
+    with pytest.raises(ValueError, match=r"FDLA needs cvxpy, which is not installed: pip install cvxpy"):
         Network(4, network.ring(4), FDLA()).matrix(0)

@@ -115,7 +115,7 @@ def test_pictures(arguments, wide, tmp_path):
 
 @pytest.mark.slow
 def test_what_does_not_fit_in_memory(monkeypatch):
-    monkeypatch.setattr("gossipsim.planning.memory.SHARE_OF_MEMORY", 1)
+    monkeypatch.setattr("gossipsim.builder.memory.SHARE_OF_MEMORY", 1)
     outcome = call("complete", "-n", 7000)
     assert outcome.exit_code == 2
     assert "MemoryError: needs more memory than is free" in outcome.output

@@ -6,8 +6,8 @@ import networkx as nx
 import numpy as np
 import pytest
 
+from gossipsim.builder import Parts
 from gossipsim.config import plan
-from gossipsim.parts import Parts
 from tests.helpers import SGD
 
 ROOM = "gossipsim.network."

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor, nn
 
-from gossipsim.nodes.layout import padded
+from gossipsim.engines.layout import padded
 from gossipsim.optim.stacking import stack_parameters, stacking_obstacle
 
 Make = Callable[[list[nn.Parameter]], torch.optim.Optimizer]

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import gossipsim.optim
-from gossipsim.nodes.layout import padded
+from gossipsim.engines.layout import padded
 from gossipsim.optim import (
     AdaGradSFW,
     FrankWolfe,

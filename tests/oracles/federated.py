@@ -17,7 +17,7 @@ import torch
 import gossipsim
 import gossipsim.strategies
 from gossipsim.network import RandomMatching
-from gossipsim.streams import draws
+from gossipsim.utils.streams import draws
 from tests import helpers
 from tests.oracles.quadratics import D, gradient, metropolis_hastings, saved
 

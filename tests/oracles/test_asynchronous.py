@@ -13,14 +13,14 @@ import numpy as np
 import pytest
 import torch
 
+from gossipsim.builder import Parts
 from gossipsim.config import plan
 from gossipsim.mixing import Mix
 from gossipsim.network import Links
 from gossipsim.nodes import Nodes
-from gossipsim.parts import Parts
 from gossipsim.strategies import ADPSGD, LocalThenGossip, StaleGossip, Strategy, ad_psgd
-from gossipsim.streams import draws
 from gossipsim.trainers.supervised import connect, run_round
+from gossipsim.utils.streams import draws
 from gossipsim.world import World
 from tests import helpers
 from tests.oracles.quadratics import D, gradient, metropolis_hastings, problem, saved

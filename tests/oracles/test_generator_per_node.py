@@ -16,11 +16,11 @@ import torch
 from torch import Tensor
 
 from gossipsim import testing
+from gossipsim.builder import Parts
 from gossipsim.config import plan
 from gossipsim.data.batches import Batches
 from gossipsim.models import CNN
-from gossipsim.parts import Parts
-from gossipsim.streams import generator, global_stream
+from gossipsim.utils.streams import generator, global_stream
 from tests import helpers
 
 NODES, STEPS, LR, BATCH = 6, 9, 0.05, 8

@@ -11,8 +11,8 @@ import torch
 
 import gossipsim
 from gossipsim import testing
+from gossipsim.builder import Parts
 from gossipsim.config import plan
-from gossipsim.parts import Parts
 from tests import helpers
 
 Array = np.ndarray[Any, Any]

@@ -13,13 +13,13 @@ from scipy.stats import norm, trim_mean
 
 import gossipsim
 from gossipsim import testing
+from gossipsim.builder.preflight import preflight
 from gossipsim.config import ConfigError, plan
+from gossipsim.execution.preview import Estimator
 from gossipsim.network import Schedule
-from gossipsim.planning.preflight import preflight
-from gossipsim.planning.preview import Estimator
-from gossipsim.streams import draws
 from gossipsim.testing.laws import parts_of
 from gossipsim.testing.rounds import states
+from gossipsim.utils.streams import draws
 from tests.helpers import FULL_BATCHES, config, spec
 
 N, LR, STEPS = 7, 0.05, 6

@@ -15,8 +15,8 @@ from rich.console import Console
 
 from gossipsim.config import plan
 from gossipsim.execution.display import HEARTBEAT, Display, close
-from gossipsim.experiment import Entry, Experiment
-from gossipsim.progress import Estimate, Line, Overall, Pace, UnderWay, Work, draw
+from gossipsim.execution.experiment import Entry, Experiment
+from gossipsim.execution.progress import Estimate, Line, Overall, Pace, UnderWay, Work, draw
 from gossipsim.results import load, mean_table
 from tests.helpers import config
 from tests.results import fake_experiment

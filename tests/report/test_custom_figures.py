@@ -15,8 +15,8 @@ from matplotlib.lines import Line2D
 import gossipsim
 from gossipsim import report
 from gossipsim.config import Figure
-from gossipsim.launch import make_plan
-from gossipsim.options import Options
+from gossipsim.execution.launch import make_plan
+from gossipsim.execution.options import Options
 from gossipsim.report.figures.compose import picture
 from gossipsim.report.style import Composition, Styles
 from gossipsim.results import load

@@ -89,7 +89,7 @@ def test_what_cannot_be_written_is_said(results: Results, tmp_path: Path, monkey
     with pytest.raises(ValueError, match="'rows' is not one of history, steps, runs"):
         list(results.long("rows"))  # type: ignore[arg-type]
     monkeypatch.setitem(sys.modules, "pyarrow", None)
-    with pytest.raises(ModuleNotFoundError, match=r"pip install 'gossipsim\[parquet\]'"):
+    with pytest.raises(ModuleNotFoundError, match=r"pip install pyarrow"):
         export(results, tmp_path / "out.parquet")
     assert list(tmp_path.iterdir()) == []
 

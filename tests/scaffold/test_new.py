@@ -13,8 +13,8 @@ import pytest
 from typer.testing import CliRunner
 
 from gossipsim.cli import app
+from gossipsim.cli.scaffold import KINDS, names
 from gossipsim.config import plan
-from gossipsim.scaffold import KINDS, names
 
 NAMES = {kind: f"FreshMade{kind.capitalize()}" for kind in KINDS}
 

@@ -13,7 +13,7 @@ import pytest
 from typer.testing import CliRunner
 
 from gossipsim.cli import app
-from gossipsim.schema import DOCUMENTS, KIND_NAMES, document_schema, params_schema, shipped
+from gossipsim.config.schema import DOCUMENTS, KIND_NAMES, document_schema, params_schema, shipped
 from gossipsim.spec.signature import accepted_by
 
 ROOT = Path(__file__).parents[2]

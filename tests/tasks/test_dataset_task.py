@@ -18,9 +18,9 @@ from torch.utils.data import TensorDataset
 
 import gossipsim
 from gossipsim import testing
+from gossipsim.builder import Parts
 from gossipsim.config import ConfigError, plan
 from gossipsim.data import in_memory
-from gossipsim.parts import Parts
 from gossipsim.tasks import DatasetTask
 from gossipsim.tasks.outputs import classes_last
 from tests import helpers

@@ -10,9 +10,9 @@ from gossipsim.data import Dirichlet
 from gossipsim.data.sparse import SparseRows
 from gossipsim.models import MLP, LogisticRegression, Vector
 from gossipsim.optim.constraints import L1, L2
-from gossipsim.streams import generator
 from gossipsim.tasks import LogisticTask, TableTask
 from gossipsim.tasks import table as table_module
+from gossipsim.utils.streams import generator
 
 NODES = 4
 

@@ -5,8 +5,8 @@ import torch
 
 from gossipsim.data import Dirichlet
 from gossipsim.models import MLP, LogisticRegression, Vector
-from gossipsim.streams import generator
 from gossipsim.tasks import LogisticTask
+from gossipsim.utils.streams import generator
 
 
 @pytest.mark.parametrize("l2", [1e-4, 1e-2, 1.0])

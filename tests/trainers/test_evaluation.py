@@ -12,10 +12,10 @@ from torch import nn
 
 import gossipsim
 from gossipsim import testing
+from gossipsim.builder import Parts
 from gossipsim.config import plan
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
-from gossipsim.parts import Parts
 from gossipsim.trainers.evaluation import MAX_LOCAL, Evaluator, evaluated_nodes
 from gossipsim.world import World
 from tests import helpers

@@ -12,12 +12,12 @@ from torch import nn
 
 import gossipsim
 from gossipsim import testing
+from gossipsim.builder.preflight import preflight
 from gossipsim.config import ConfigError, plan
-from gossipsim.nodes.loop_engine import PrivateLoop
-from gossipsim.nodes.privacy import accountant
-from gossipsim.planning.preflight import preflight
-from gossipsim.streams import generator
+from gossipsim.engines.loop import PrivateLoop
+from gossipsim.engines.privacy import accountant
 from gossipsim.testing.laws import parts_of
+from gossipsim.utils.streams import generator
 from tests.helpers import DIGITS, FULL_BATCHES, config, spec
 
 PRIVACY = {"noise_multiplier": 1.5, "max_grad_norm": 2.0}

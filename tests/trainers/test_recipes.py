@@ -13,10 +13,10 @@ from torch.nn import functional
 
 import gossipsim
 from gossipsim import testing
+from gossipsim.builder import Parts
 from gossipsim.config import plan
 from gossipsim.models import MLP, LoRA
 from gossipsim.nodes import Nodes
-from gossipsim.parts import Parts
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.world import World
 from tests.helpers import DIGITS, SGD, config, spec
@@ -108,7 +108,7 @@ def test_objects_from_python():
     assert results.runs[0].history[0]["train_loss"] == pytest.approx(expected)
 
 
-@pytest.mark.parametrize("model", [LORA, "tests.nodes.test_beside_rows.Frozen"])
+@pytest.mark.parametrize("model", [LORA, "tests.engines.test_beside_rows.Frozen"])
 def test_frozen_parameters_stay_shared(model):
     parts, nodes = nodes_of(small(model))
     nodes.descend()

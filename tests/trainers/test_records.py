@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 import gossipsim
+from gossipsim.builder import Parts
 from gossipsim.config import plan
-from gossipsim.parts import Parts
 from gossipsim.results import Run
 from gossipsim.tasks import QuadraticTask
 from gossipsim.trainers import SupervisedTrainer
@@ -261,8 +261,8 @@ class TestDivergence:
     def test_exit_code_and_resumption(
         self, config: dict[str, Any], tmp_path: Path, capsys: pytest.CaptureFixture[str]
     ) -> None:
-        from gossipsim.commands.experiments import run_experiment
-        from gossipsim.options import Options
+        from gossipsim.cli.commands.experiments import run_experiment
+        from gossipsim.execution.options import Options
 
         options = Options(config, processes=1, overrides={"workflow": str(tmp_path)}, report=False)
         assert run_experiment(options) == 0

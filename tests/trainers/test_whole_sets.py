@@ -13,9 +13,9 @@ from torchmetrics.classification import MulticlassAUROC, MulticlassF1Score
 
 import gossipsim
 from gossipsim import testing
+from gossipsim.builder import Parts
 from gossipsim.config import plan
 from gossipsim.nodes import Nodes
-from gossipsim.parts import Parts
 from gossipsim.trainers import metrics
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.metrics import join_outputs

@@ -1,0 +1,494 @@
+"""Experiments from Python objects: :func:`train` builds a configuration and runs it like any other."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import re
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from os import PathLike, fspath
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from gossipsim.caller import preserve_process, warn_caller
+from gossipsim.config import ConfigError
+from gossipsim.config.names import display
+from gossipsim.execution.launch import launch, share_weights
+from gossipsim.execution.options import Options
+from gossipsim.execution.terminal import complain, speaks, terminal
+from gossipsim.given import constant, is_instance, is_scheduler, spec_of
+from gossipsim.results import Results
+from gossipsim.spec import BuildError, build, is_spec
+
+_DATASET_TASK = "gossipsim.tasks.DatasetTask"
+
+OPTIMIZER = {"class": "torch.optim.SGD", "params": {"lr": 0.05, "momentum": 0.9}}
+"""The default optimizer."""
+
+
+class _Default(int):
+    """The value of an argument that was not passed."""
+
+
+_BATCH_SIZE, _EVAL_EVERY = _Default(32), _Default(1)
+
+
+@dataclass(frozen=True)
+class Sweep:
+    """Several values for one argument, created by :func:`sweep`."""
+
+    values: tuple[Any, ...]
+    names: tuple[str | None, ...]
+
+    def __repr__(self) -> str:
+        named = zip(self.names, self.values, strict=True)
+        return f"sweep({', '.join(repr(value) if name is None else f'{name}={value!r}' for name, value in named)})"
+
+
+def sweep(*values: Any, **named: Any) -> Any:
+    """Several values for one argument of :func:`train`. Keywords are the names of their values in reports.
+
+    >>> sweep(0.1, 0.3, large=1.0)
+    sweep(0.1, 0.3, large=1.0)
+    """
+    if not values and not named:
+        raise ValueError("a sweep requires at least one value: sweep(0.1, 0.3)")
+    return Sweep((*values, *named.values()), (*(None for _ in values), *named))
+
+
+@preserve_process()
+def train(
+    model: Any,
+    train: Any,
+    *,
+    test: Any = None,
+    val: Any = None,
+    target: str | int | None = None,
+    loss: Callable[..., Any] | None = None,
+    metrics: Mapping[str, Any] | None = None,
+    optimizer: Any = None,
+    lr: Any = None,
+    schedule: Any = None,
+    nodes: Any = None,
+    topology: Any = "ring",
+    mixing: Any = None,
+    strategy: Any = "gossipsim.strategies.LocalThenGossip",
+    partition: Any = "gossipsim.data.IID",
+    epochs: Any = None,
+    steps: Any = None,
+    batch_size: Any = _BATCH_SIZE,
+    seeds: Any = (0,),
+    device: Any = "cpu",
+    name: str | None = None,
+    processes: int | str = 1,
+    new: bool = False,
+    overrides: Mapping[str, Any] | None = None,
+    augment: Any = None,
+    label_smoothing: Any = None,
+    eval_samples: Any = None,
+    ema: Any = None,
+    initial: Any = None,
+    merge: Any = None,
+    privacy: Any = None,
+    byzantine: Any = None,
+    training_step: Callable[..., Any] | None = None,
+    collate: Callable[..., Any] | None = None,
+    schedule_every: str | None = None,
+    eval_every: Any = _EVAL_EVERY,
+    eval_batch_size: Any = None,
+    patience: Any = None,
+    keep_best: Any = None,
+    watch: Any = None,
+    callbacks: Any = None,
+) -> Results:
+    """Trains a model on several nodes and returns the results.
+
+    Any argument except the data, its functions, `seeds`, `name`, `processes` and `new` can be a :func:`sweep`. All
+    combinations are run. The objects that are passed are not changed.
+
+    Args:
+        model: Module whose weights are the initial ones of all nodes, or a class or function that creates a module,
+            with different weights for each seed.
+        train, test, val: Data set, DataLoader, (inputs, targets), DataFrame, path of a table, or
+            :func:`~gossipsim.per_node` of these. `train` can also be a task, and the others a share such as 0.2.
+        target: Target column of a table, or key or position of the target in samples.
+        training_step: Function (model, batch) that returns the loss, or a dict with "loss" and further metrics.
+        collate: Function that makes a batch of a list of samples.
+        loss: Function (output, target) -> scalar. None: cross-entropy for classes, else the mean squared error.
+        metrics: Name -> function (output, target) -> number, or a metric of torchmetrics.
+        optimizer: Optimizer, its class, or a function that creates it from the parameters or, if its argument is called
+            `model`, from the model.
+        lr: Learning rate, overriding that of `optimizer`.
+        schedule: An lr_scheduler, or a function or class that creates one from an optimizer.
+        schedule_every: When the scheduler steps: "epoch", the default, or "step".
+        nodes: Number of nodes. None: that of the data per node or of the graph, or 8.
+        topology: A networkx graph, a function of the number of nodes, or a name such as "ring".
+        mixing: Mixing matrix, or a function of the graph. None: Metropolis-Hastings.
+        epochs, steps: Length of the runs. Default: 10 epochs.
+        batch_size: Batch size per node. Default: that of the DataLoader, or 32. None: all samples of a node.
+        name: Name of the folder in `workflow`. None: the name of the script.
+        processes: Ranks per run, as for :func:`gossipsim.run`.
+        new: Whether to train again even if there are results.
+        overrides: {dotted path: value} for other keys of the configuration, as `--set` on the command line.
+        augment, label_smoothing, eval_samples, ema, initial, merge, privacy, eval_every, eval_batch_size, patience,
+            keep_best, watch, callbacks: See :class:`gossipsim.trainers.SupervisedTrainer`.
+        byzantine: Malicious nodes: {"nodes": [2, 7], "attack": "sign_flip"}. The attack can be a function.
+
+    Raises:
+        ConfigError: naming the invalid arguments.
+    """
+    if isinstance(seeds, int):
+        raise ConfigError([f"seeds={seeds}: use range({seeds}) for the seeds 0 to {seeds - 1}, or [{seeds}]"])
+    if epochs is None and steps is None:
+        epochs = 10
+    if nodes is None:
+        nodes = _count_nodes(train, partition, topology)
+    _refuse_inner_sweeps(model=model, optimizer=optimizer, schedule=schedule, strategy=strategy, partition=partition)
+    if is_instance(model, "torch.nn.parallel", "DistributedDataParallel"):  # gossip replaces its all-reduce
+        model = model.module
+    models, grid = _each(model), _Grid()
+    share_weights([models, _each(initial), _each(optimizer)])
+    functions = {"loss": loss, "metrics": metrics, "training_step": training_step, "collate": collate}
+    if batch_size is _BATCH_SIZE and not (_is_per_node(train) or is_instance(train, "torch.utils.data", "DataLoader")):
+        batch_size = int(batch_size)
+    trainer = {"epochs": epochs, "steps": steps, "batch_size": batch_size, "device": device, "augment": augment}
+    trainer |= {"label_smoothing": label_smoothing, "eval_samples": eval_samples, "ema": ema, "initial": initial}
+    trainer |= {"merge": merge, "privacy": privacy, "eval_every": eval_every, "eval_batch_size": eval_batch_size}
+    trainer |= {"patience": patience, "keep_best": keep_best, "watch": watch, "callbacks": callbacks}
+    params = _trainer_params(trainer, grid)
+    specs = [_spec(_as_factory(value)) for value in models]
+    optimizers = [
+        _optimizer(_scheduled_optimizer(value, scheduler, lr), lr, specs, [model, functions])
+        | _schedule(scheduler, schedule_every)
+        for value in _each(optimizer)
+        for scheduler in _each(schedule)
+    ]
+    task = _task(train, {"test": test, "val": val, "target": target} | functions)
+    network = {"nodes": grid.one("network.nodes", nodes), "topology": grid.one("network.topology", topology, _topology)}
+    config: dict[str, Any] = {
+        "name": name or _script(),
+        "tasks": [{"task": task, "models": specs, "optimizers": optimizers}],
+        "trainer": {"class": "gossipsim.trainers.SupervisedTrainer", "params": params},
+        "network": network | ({} if byzantine is None else {"byzantine": grid.one("network.byzantine", byzantine)}),
+        "strategy": grid.one("strategy", strategy),
+        "partition": grid.one("partition", partition, _partition),
+        "seeds": list(seeds),
+    }
+    if isinstance(lr, Sweep):
+        grid.one("optimizer.params.lr", lr)
+    if mixing is not None:
+        config["network"]["weights"] = grid.one("network.weights", mixing, _weights)
+    if grid.swept:
+        config["grid"] = grid.swept
+    _warn_same_weights(models, config["seeds"])
+    changes = dict(overrides or {})
+    return _launch(Options(config, processes, changes, new=new, reuse=not new, report=False, reword=_by_argument))
+
+
+def _warn_same_weights(models: list[Any], seeds: list[int]) -> None:
+    if speaks() and len(seeds) > 1 and any(is_instance(_unnamed(model)[0], "torch.nn", "Module") for model in models):
+        message = "all seeds start from the weights of this model; a class or function varies them"
+        complain(f"warning: {message}", "yellow")
+        warn_caller([message], show=False)
+
+
+def _launch(options: Options) -> Results:
+    """Runs the experiment. Errors name the arguments of :func:`train`."""
+    try:
+        return launch(options, terminal(quiet=not speaks()))
+    except ConfigError as error:
+        raise ConfigError([_by_argument(line) for line in error.errors]) from None
+
+
+def _refuse_inner_sweeps(**arguments: Any) -> None:
+    """Raises an error for sweeps inside a component. Only whole arguments can be swept."""
+    for argument, given in arguments.items():
+        for one in _each(given):
+            value = one.value if isinstance(one, Named) else one
+            inside = value.keywords if isinstance(value, functools.partial) else getattr(value, "__dict__", {})
+            for name, part in inside.items():
+                if isinstance(part, Sweep):
+                    kind = getattr(value, "func", type(value)).__name__
+                    each = ", ".join(f"{kind}({name}={one!r})" for one in part.values)
+                    raise ConfigError([f"{argument}: sweep whole arguments: {argument}=sweep({each})"])
+
+
+class _Grid:
+    """Collects the swept values: path in the configuration -> values."""
+
+    def __init__(self) -> None:
+        self.swept: dict[str, list[Any]] = {}
+
+    def one(self, path: str, value: Any, convert: Callable[[Any], Any] = lambda value: value) -> Any:
+        """Returns the value, or the first one of a sweep, which is recorded."""
+        if not isinstance(value, Sweep):
+            return convert(value)
+        self.swept[path] = [
+            each if name is None else _spec(Named(each, name))
+            for each, name in zip(map(convert, value.values), value.names, strict=True)
+        ]
+        return self.swept[path][0]
+
+
+class Named(NamedTuple):
+    """A value of a sweep, with its name in reports."""
+
+    value: Any
+    name: str
+
+
+def _each(value: Any) -> list[Any]:
+    if not isinstance(value, Sweep):
+        return [value]
+    return [each if name is None else Named(each, name) for each, name in zip(value.values, value.names, strict=True)]
+
+
+def _spec(value: Any) -> Any:
+    """The spec of a component, as in a configuration."""
+    if isinstance(value, Named):
+        found = _spec(value.value)
+        return {"class": found, "name": value.name} if isinstance(found, str) else {**found, "name": value.name}
+    return value if isinstance(value, str | Mapping) else spec_of(value)
+
+
+def _as_factory(value: Any) -> Any:
+    """An object that creates a model or an optimizer when it is called, as a function. Other values are unchanged."""
+    if isinstance(value, Named):
+        return value._replace(value=_as_factory(value.value))
+    is_factory = isinstance(value, type | functools.partial) or inspect.isroutine(value)
+    return (
+        value
+        if is_factory or not callable(value) or is_instance(value, "torch.nn", "Module")
+        else functools.partial(value)
+    )
+
+
+def _unnamed(value: Any) -> tuple[Any, str | None]:
+    return value if isinstance(value, Named) else (value, None)
+
+
+def _count_nodes(train: Any, partition: Any, topology: Any) -> int:
+    """The number of nodes that the other arguments imply."""
+    for lists in (train.data if _is_per_node(train) else None, partition):
+        if isinstance(lists, list | tuple):
+            return len(lists)
+    return len(topology) if hasattr(topology, "nodes") else 8
+
+
+def _trainer_params(arguments: Mapping[str, Any], grid: _Grid) -> dict[str, Any]:
+    """The params of the trainer that were passed. The others stay out of the keys of the runs."""
+    params = {key: grid.one(f"trainer.params.{key}", value) for key, value in arguments.items()}
+    passed = {key: value for key, value in params.items() if not isinstance(value, _Default)}
+    return {key: value for key, value in passed.items() if value is not None or key in ("batch_size", "eval_every")}
+
+
+def _scheduled_optimizer(optimizer: Any, schedule: Any, lr: Any) -> Any:
+    """The optimizer, or its default. A scheduler object only works with its own one."""
+    scheduler, _ = _unnamed(schedule)
+    if not is_scheduler(scheduler):
+        return optimizer or OPTIMIZER
+    if lr is not None or (optimizer is not None and _unnamed(optimizer)[0] is not scheduler.optimizer):
+        kind, other = type(scheduler).__name__, "optimizer" if lr is None else "lr"
+        raise ConfigError(
+            [f"schedule: {kind} was created for another {other}; pass a function: lambda opt: {kind}(opt, ...)"]
+        )
+    return optimizer or scheduler.optimizer
+
+
+def _optimizer(given: Any, lr: Any, models: list[Any], users: list[Any]) -> dict[str, Any]:
+    """The spec of an optimizer, with its learning rate.
+
+    Args:
+        models: The specs of the models.
+        users: Objects that may refer to the optimizer.
+    """
+    value, name = _unnamed(_as_factory(given))
+    parameters = _parameter_names(value)
+    if lr is not None and inspect.isroutine(value) and "lr" not in parameters:
+        raise ConfigError([f"lr={lr}: not supported if the optimizer is a function, which sets its own learning rate"])
+    if is_instance(value, "torch.optim", "Optimizer"):
+        value = _as_settings(value, models, users) or value
+    elif parameters[:1] == ["model"] and not hasattr(value, "for_model"):
+        value = _of_model(value)
+    elif inspect.isfunction(value):
+        name = name or _what_it_makes(value)
+    spec = _full_spec(value if name is None else Named(value, name))
+    if lr is not None and not isinstance(lr, Sweep):
+        spec["params"] = {**spec.get("params", {}), "lr": lr}
+        if name is None and "name" in spec:
+            spec["name"] = re.sub(r"\blr=[^,)]+", f"lr={lr}", spec["name"])
+    return spec
+
+
+def _as_settings(optimizer: Any, models: list[Any], users: list[Any]) -> functools.partial[Any] | None:
+    """An optimizer of torch as its class and settings, if that is known to be the same. All engines can use these."""
+    from torch import nn
+
+    from gossipsim.objects.optimizers import constructor_arguments, equals_its_settings
+    from gossipsim.objects.replicas import reachable
+    from gossipsim.utils.streams import seeded
+
+    settings = constructor_arguments(optimizer)
+    is_plain = all(isinstance(value, int | float | str | tuple | None) for value in settings.values())
+    if not (is_plain and type(optimizer).__module__.startswith("torch.optim.")) or id(optimizer) in reachable(users):
+        return None
+    for spec in models:
+        model = getattr(spec["class"], "value", None) if isinstance(spec, Mapping) else None
+        with suppress(BuildError, ValueError), seeded(0, None, "trial"):  # it may need the sizes of the task
+            model = model if isinstance(model, nn.Module) else build(spec)
+        if not equals_its_settings(optimizer, model if isinstance(model, nn.Module) else None):
+            return None
+    kind: Any = type(optimizer)
+    return functools.partial(kind, **settings)
+
+
+def _schedule(given: Any, every: str | None) -> dict[str, Any]:
+    """The entry "schedule" of an optimizer's spec. The parameter of a function can have any name."""
+    value, name = _unnamed(given)
+    if value is None:
+        if every is not None:
+            raise ConfigError(["schedule_every has no effect without a schedule"])
+        return {}
+
+    def schedule(optimizer: Any) -> Any:
+        return value(optimizer)
+
+    is_function = inspect.isfunction(value) or (callable(value) and "optimizer" not in _parameter_names(value))
+    factory = schedule if is_function and not is_scheduler(value) else value
+    return {
+        "schedule": _full_spec(factory if name is None else Named(factory, name)) | ({"every": every} if every else {})
+    }
+
+
+def _full_spec(value: Any) -> dict[str, Any]:
+    spec = _spec(value)
+    return {"class": spec} if isinstance(spec, str) else dict(spec)
+
+
+def _parameter_names(function: Any) -> list[str]:
+    return list(inspect.signature(function).parameters) if callable(function) else []
+
+
+def _what_it_makes(make: Callable[..., Any]) -> str:
+    """The name of the optimizer that a function creates, with its settings."""
+    import torch
+
+    from gossipsim.objects.optimizers import describe_optimizer
+
+    try:
+        return describe_optimizer(make([torch.nn.Parameter(torch.zeros(2, 2))]))
+    except Exception:  # a function that inspects its parameters
+        return make.__name__.strip("<>")
+
+
+def _of_model(make: Callable[..., Any]) -> Any:
+    """Wraps a function of a model like an optimizer class with the hook `for_model`."""
+
+    def optimizer(params: Any, **settings: Any) -> Any:
+        raise TypeError("this optimizer is created from a model")
+
+    optimizer.for_model = make  # type: ignore[attr-defined]
+    return optimizer
+
+
+def _topology(value: Any) -> Any:
+    return f"gossipsim.network.{value}" if isinstance(value, str) and "." not in value else value
+
+
+def _weights(value: Any) -> Any:
+    """Converts a matrix to a function of the graph."""
+    return (lambda graph: value) if hasattr(value, "__array__") or hasattr(value, "tocsr") else value
+
+
+def _partition(value: Any) -> Any:
+    """Converts a list with the indices of each node to a partition."""
+
+    def indices(labels: Any, nodes: int, generator: Any) -> list[Any]:
+        if any(not 0 <= index < len(labels) for shard in value for index in shard):
+            raise ValueError(f"expected indices of samples from 0 to {len(labels) - 1}")
+        return list(value)
+
+    return indices if isinstance(value, list | tuple) else value
+
+
+def _task(train: Any, arguments: dict[str, Any]) -> Any:
+    """The spec of the task. The adapter for each form of `train` removes the arguments that it uses."""
+    arguments = {name: value for name, value in arguments.items() if value is not None}
+    if swept := [name for name, value in {"train": train, **arguments}.items() if isinstance(value, Sweep)]:
+        raise ConfigError([f"{swept[0]} cannot be a sweep; call train once for each value"])
+    if isinstance(train, str | PathLike):
+        task = _table_task(train, arguments)
+    elif hasattr(getattr(train, "func", train), "loss_fn") or (
+        isinstance(train, dict) and isinstance(train.get("class"), str)
+    ):
+        task = train
+    else:
+        return _dataset_task(train, arguments)
+    if arguments.keys() & {"loss", "training_step"}:  # the task provides only its samples
+        spec = _full_spec(task)
+        return {"class": _DATASET_TASK, "params": {"train": spec, **arguments}, "name": display(spec)}
+    if arguments:
+        remedy = "pass loss or training_step as well, to use only its samples"
+        raise ConfigError(
+            [f"{name} has no effect on a table or task with its own loss; {remedy}" for name in arguments]
+        )
+    return task
+
+
+def _table_task(path: str | PathLike[str], arguments: dict[str, Any]) -> dict[str, Any]:
+    params = {name: arguments.pop(name) for name in ("target", "test", "val") if name in arguments}
+    return {"class": "gossipsim.tasks.TableTask", "params": {"path": fspath(path), **params}}
+
+
+def _dataset_task(train: Any, arguments: dict[str, Any]) -> dict[str, Any]:
+    """Converts arrays and DataFrames now, so that only their numbers identify them. Data per node stays as it is."""
+    from gossipsim.data.forms import is_frame, to_datasets
+
+    held_out = [role for role in ("test", "val") if not isinstance(arguments.get(role), int | float | None)]
+    sets = {"train": train} | {role: arguments.pop(role) for role in held_out}
+    if not any(_is_per_node(data) or isinstance(data, str | PathLike) for data in sets.values()):
+        try:
+            sets = to_datasets(sets, arguments.pop("target", None) if any(map(is_frame, sets.values())) else None)
+        except ValueError as error:
+            raise ConfigError([str(error)]) from None
+    params = {role: data if isinstance(data, str) or is_spec(data) else constant(data) for role, data in sets.items()}
+    source = train.dataset if is_instance(train, "torch.utils.data", "DataLoader") else train
+    name = "data" if isinstance(source, tuple | list | dict) or _is_per_node(source) else type(source).__name__
+    return {"class": _DATASET_TASK, "params": params | arguments, "name": name}
+
+
+def _is_per_node(data: Any) -> bool:
+    return is_instance(data, "gossipsim.data.forms", "PerNode")
+
+
+def _script() -> str:
+    """Default name of an experiment: the script or "notebook"."""
+    return "notebook" if "ipykernel" in sys.modules else Path(sys.argv[0] or "python").stem or "python"
+
+
+_ARGUMENTS = {
+    "tasks[0].task.params.": "",
+    "tasks[0].task": "train",
+    "tasks[0].models": "model",
+    "tasks[0].optimizers.schedule": "schedule",
+    "tasks[0].optimizers": "optimizer",
+    "network.topology": "topology",
+    "network.weights": "mixing",
+    "network.nodes": "nodes",
+    "network.byzantine": "byzantine",
+    "trainer.params.": "",
+}
+
+
+def _by_argument(line: str) -> str:
+    """An error or a warning in the terms of :func:`train`, instead of the paths and keys of the configuration."""
+    line = re.sub(r"(gossipsim\.given\.\w+|gossipsim\.tasks\.DatasetTask): ", "", line)
+    line = re.sub(r"gossipsim\.given\.(\w+)_[0-9a-f]{12}", r"\1", line).replace('"every": ', "schedule_every=")
+    text = re.sub(r"^(tasks\[0\]\.\w+)\[0\]", r"\1", line.removeprefix("<config>: "))
+    for path, argument in _ARGUMENTS.items():
+        if text.startswith(path):
+            return re.sub(r"^(\w+): (?=\1\b)", "", argument + text.removeprefix(path))
+    return text

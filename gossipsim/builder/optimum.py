@@ -1,0 +1,56 @@
+"""Asks a task for the optimum of the honest nodes' objective, over the feasible set of the optimizer."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from gossipsim.builder.interface import BuiltParts
+from gossipsim.nodes import RowLayout, trainable
+from gossipsim.tasks.least_squares import LeastSquares
+from gossipsim.tasks.task import Optimum, Project
+from gossipsim.utils.streams import seeded
+
+
+def find_optimum(parts: BuiltParts, optimum: Callable[..., Optimum | None]) -> Optimum | None:
+    """Calls the task's `optimum` with the arguments that it names."""
+    with parts.blame("task"), seeded(parts.run.seed, 0, "init"):
+        model = parts.model().double()
+        offered = {"model": model, "shards": parts.shards, "project": _build_projection(parts, model)}
+        if parts.byzantine is not None:
+            task, honest = parts.task, np.flatnonzero(parts.byzantine.honest).tolist()
+            offered["shards"] = [parts.shards[i] for i in honest]
+            if isinstance(task, LeastSquares) and type(task).optimum is LeastSquares.optimum:
+                optimum = LeastSquares(task.A[honest], task.b[honest]).optimum
+            elif "shards" not in inspect.signature(optimum).parameters:
+                return None
+        result: Optimum | None = call_with(optimum, offered)
+        return result
+
+
+def _build_projection(parts: BuiltParts, model: nn.Module) -> Project | None:
+    """The Euclidean projection of a row onto the feasible sets of the optimizer; None without any."""
+    optimizer, _ = parts.optimizer(model)
+    sets = {id(p): one for p, one in getattr(optimizer, "constraints", list)()}
+    if not sets:
+        return None
+    layout, parameters = RowLayout(model), trainable(model)
+
+    def project(x: torch.Tensor) -> torch.Tensor:
+        nearest = x.clone()
+        for p, view in zip(parameters, layout.views(nearest), strict=True):
+            if id(p) in sets:
+                view.copy_(sets[id(p)].project(view))
+        return nearest
+
+    return project
+
+
+def call_with(function: Callable[..., Any], offered: Mapping[str, Any]) -> Any:
+    names = inspect.signature(function).parameters
+    return function(**{name: value for name, value in offered.items() if name in names})

@@ -1,0 +1,137 @@
+"""The trained model of a run, built as it was for the run and filled from its files: `run.model()`."""
+
+from __future__ import annotations
+
+import warnings
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from gossipsim.builder import Parts, forget
+from gossipsim.builder.fingerprints import find_model_change
+from gossipsim.caller import undo_import_effects
+from gossipsim.config import ConfigError, Origins, RunSpec
+from gossipsim.config.json_source import Source
+from gossipsim.config.origins import Anchor
+from gossipsim.config.runs import digest_of
+from gossipsim.engines.layout import restore_buffers
+from gossipsim.engines.node import restore_attributes
+from gossipsim.given import objects_in
+from gossipsim.nodes import Recipe, RowLayout
+from gossipsim.objects.replicas import forget_original
+from gossipsim.results import Run, experiment_of, read_json
+from gossipsim.spec import importing_from
+from gossipsim.trainers.buffers import (
+    Arrays,
+    attributes_of_node,
+    buffers_of_node,
+    first_and_mean,
+    flatten,
+    restore_mean,
+)
+from gossipsim.trainers.early_stopping import BEST
+from gossipsim.world import World
+
+SECTIONS = ("task", "model", "optimizer", "trainer", "strategy", "partition", "network", "seed")
+
+
+def model_of(run: Run, node: int | None, best: bool = False) -> nn.Module:
+    """See :meth:`gossipsim.results.Run.model`."""
+    rows = torch.from_numpy(run.parameters())
+    if node is not None and not 0 <= node < len(rows):
+        raise ValueError(f"node {node}: the run has the nodes 0 to {len(rows) - 1}")
+    with np.load(run.directory / "parameters.npz", allow_pickle=False) as stored:
+        arrays = {name: stored[name] for name in stored if name != "params"}
+    if best:
+        arrays = {name.removeprefix(BEST): values for name, values in arrays.items() if name.startswith(BEST)}
+        if node is not None or not arrays:
+            raise ValueError("best=True needs a run with keep_best or patience, and gives only the mean model")
+        rows, node = torch.from_numpy(arrays["params"]), 0
+    environment = experiment_of(run.directory) / "env.json"
+    folders = read_json(environment).get("import_path", []) if environment.exists() else []
+    try:
+        with undo_import_effects(), importing_from(folders, read_json(run.directory / "run.json").get("code", ())):
+            return _load_model(run, rows, arrays, node)
+    except ConfigError as error:
+        raise ValueError(f"{error}; a class of your own must be importable: put its folder on sys.path") from error
+    finally:
+        forget()
+
+
+def _load_model(run: Run, rows: torch.Tensor, arrays: Arrays, node: int | None) -> nn.Module:
+    recipe, model = _build_verified(run)
+    if node and recipe.init == "independent":
+        model = recipe.initial_model(node)
+    forget_original(model)
+    byzantine = set(run.spec["network"].get("byzantine", {}).get("nodes", ()))
+    nodes = [k for k in range(len(rows)) if k not in byzantine] if node is None else [node]
+    layout, theirs = RowLayout(model), [buffers_of_node(arrays, k) for k in nodes]
+    if layout.frozen and len(nodes) > 1 and recipe.init == "independent":  # what came with the model is not stored
+        theirs = [layout.buffers_of(recipe.initial_model(k)) | own for k, own in zip(nodes, theirs, strict=True)]
+    row = World(len(nodes)).mean(rows[nodes] if byzantine else rows) if node is None else rows[node]
+    with torch.no_grad():
+        for p, view in zip((p for p in model.parameters() if p.requires_grad), layout.views(row), strict=True):
+            p.copy_(view)
+        _put(model, layout, theirs)
+    restore_attributes(model, attributes_of_node(arrays, node or 0))
+    return model.eval()
+
+
+def _build_verified(run: Run) -> tuple[Recipe, nn.Module]:
+    """The recipe of a run, and the initial model of node 0. Raises ValueError if that is not the model of the run."""
+    parts = _parts(run, without=("augment", "callbacks", "initial"))
+    model = (recipe := parts.recipe(tried=False)).initial_model(0)
+    if RowLayout(model).frozen and (initial := run.spec["trainer"]["params"].get("initial")):
+        _check_unchanged(run, initial)
+        model = (recipe := _parts(run, without=("augment", "callbacks")).recipe(tried=False)).initial_model(0)
+    fingerprint = read_json(run.directory / "run.json").get("fingerprint", {})
+    if changed := find_model_change(model, parts.task.input_shape, fingerprint):
+        raise ValueError(
+            f"the model has changed since the run, in its {changed}; restore the code, variables and files that it is "
+            "built from. run.parameters() has the trained weights"
+        )
+    return recipe, model
+
+
+def _put(model: nn.Module, layout: RowLayout, theirs: list[dict[str, torch.Tensor]]) -> None:
+    """The buffers and frozen parameters of a node, or those of the mean model."""
+    beside, names = layout.buffers_of(model), list(theirs[0])
+    if missing := sorted(beside.keys() - theirs[0].keys() - layout.frozen):
+        text = f"the files of this run do not have {', '.join(missing)}, which earlier versions did not store"
+        warnings.warn(text, stacklevel=5)
+    if len(theirs) == 1:
+        restore_buffers(model, theirs[0])
+    elif names:
+        restore_mean(
+            beside, names, *first_and_mean(World(len(theirs)), torch.stack([flatten(own, names) for own in theirs]))
+        )
+
+
+def _check_unchanged(run: Run, initial: Any) -> None:
+    """Raises ValueError if the file with the frozen parameters is not the one that the run has read."""
+    if isinstance(initial, str) and digest_of(initial) != read_json(run.directory / "run.json")["files"].get(initial):
+        raise ValueError(f"{initial} is missing or has changed since the run; restore it: it has the frozen parameters")
+
+
+def _parts(run: Run, without: tuple[str, ...]) -> Parts:
+    """The parts of a run, without some params of the trainer, whose files or objects may no longer exist."""
+    written = Anchor(Source(str(run.directory / "run.json"), run.spec))
+    spec: dict[str, Any] = {name: run.spec[name] for name in SECTIONS}
+    if spec["trainer"]["class"].startswith("gossipsim.trainers."):
+        params = {name: value for name, value in spec["trainer"]["params"].items() if name not in without}
+        spec["trainer"] = {**spec["trainer"], "params": params}
+    parts = Parts(RunSpec(**spec, cell=run.swept, labels=run.labels, origins=Origins({(): written})))
+    if takes := run.summary.get("model_takes"):  # the data need not be there
+        parts.data = parts.task = SimpleNamespace(**{name: _as_given(value) for name, value in takes.items()})
+        if parts.traits.is_lazy and objects_in(run.spec["task"]):  # batches can be more than the shape tells
+            del parts.data, parts.task
+    parts.requires_grad = run.summary.get("requires_grad", {})
+    return parts
+
+
+def _as_given(value: Any) -> Any:
+    """JSON has no tuples, and a shape is one."""
+    return tuple(value) if isinstance(value, list) else value

@@ -1,0 +1,59 @@
+"""Tries the model and the loss of a run on a few samples, before anything is written."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import torch
+
+from gossipsim.builder.inspection import (
+    check_loss,
+)
+from gossipsim.builder.interface import BuiltParts
+from gossipsim.builder.models import (
+    Tensors,
+    Tried,
+    apart,
+    loss_argument,
+    trial_samples,
+    try_model,
+)
+from gossipsim.config import ConfigError
+from gossipsim.tasks.dataset import DatasetTask, bind_task, loads_batches
+from gossipsim.utils.streams import seeded, seeded_elsewhere
+
+
+def validate_model(parts: BuiltParts, independent: bool) -> Tried:
+    """Raises ConfigError unless the model fits its task. `independent`: whether nodes draw their own weights."""
+    train, held_out = parts.tensors(torch.device("cpu"), parts.dtype)
+    with seeded(parts.run.seed, 0, "init"):
+        model = parts.new_model()
+        unused = parts.load_initial_weights(model)
+        try:
+            with seeded_elsewhere(0) as others:
+                sets = {} if loads_batches(parts.task) else {"train": train} | held_out
+                outputs = try_model(model, bind_task(parts.task, model), sets, torch.cat(parts.shards))
+                draws_elsewhere = others.drawn()
+        except ValueError as error:
+            where, name = parts.run.origins.of("model"), parts.run.model["class"]
+            raise ConfigError([f"{where}: {name} does not fit {parts.run.task['class']} {error}"]) from error
+        binds_loss, loss_warnings = bind_task(parts.task, model) is not parts.task, _validate_loss(parts, held_out)
+    own = apart(*map(parts.recipe(tried=False).initial_model, (0, 1))) if independent else None
+    return Tried(*outputs, own, draws_elsewhere, tuple(unused), binds_loss, tuple(loss_warnings))
+
+
+def _validate_loss(parts: BuiltParts, held_out: Mapping[str, Tensors]) -> list[str]:
+    """Checks the user's loss in training mode, and on a loaded batch of each held-out set. Returns warnings."""
+    task = parts.task
+    if not isinstance(task, DatasetTask) or (task.own_loss is None and task.batches is None):
+        return []
+    model = parts.new_model()
+    with parts.blame(loss_argument(task)):
+        warnings = check_loss(task, model, trial_samples(task, parts.dtype, parts.config.batch_size))
+    for name, (index, _) in held_out.items():
+        if task.batches is not None:
+            with parts.blame(f"task.params.{name}"), torch.set_grad_enabled(task.needs_grad):
+                task.bound_to(model).batch_loss(
+                    model.eval(), task.batches.split(index, None, parts.config.batch_size)[0], 0
+                )
+    return warnings

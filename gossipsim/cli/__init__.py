@@ -1,0 +1,64 @@
+"""The program `gossipsim` and its list of commands, which are defined in `gossipsim.cli.commands`."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from importlib.metadata import version
+from typing import Annotated, Any
+
+import typer
+
+from gossipsim.cli.commands.checks import bench, check, reproduce
+from gossipsim.cli.commands.experiments import plan, run, slurm, watch
+from gossipsim.cli.commands.results import animate, cite, compare, export, report, table
+from gossipsim.cli.commands.tools import doctor, new, schema, topology
+from gossipsim.execution.terminal import call
+
+app = typer.Typer(
+    add_completion=False,
+    no_args_is_help=True,
+    pretty_exceptions_enable=False,
+    help="Simulate decentralized training, in one process or many, with identical results.",
+)
+
+
+def _print_version(wanted: bool) -> None:
+    if wanted:
+        typer.echo(f"gossipsim {version('gossipsim')}")
+        raise typer.Exit
+
+
+@app.callback()
+def common(
+    version_: Annotated[
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")
+    ] = False,
+) -> None:
+    """Options of the program itself."""
+
+
+PANELS: dict[str, tuple[Callable[..., None], ...]] = {
+    "Experiments": (run, plan, watch, slurm),
+    "Results": (report, table, export, compare, cite, animate),
+    "Tools": (new, topology, schema, doctor),
+    "Checks": (check, reproduce, bench),
+}
+
+for panel, commands in PANELS.items():
+    for command in commands:
+        app.command(rich_help_panel=panel)(command)
+
+
+def main() -> None:
+    """Entry point of the program `gossipsim`."""
+    warnings.showwarning = _show_warning
+    call(app)
+
+
+def _show_warning(
+    message: Warning | str, category: type[Warning], filename: str, lineno: int, file: Any = None, line: Any = None
+) -> None:
+    """Prints warnings of gossipsim in one line: they are about the user's files, not about a line of code."""
+    text = warnings.formatwarning(message, category, filename, lineno)
+    typer.echo(f"warning: {message}\n" if category.__module__.startswith("gossipsim.") else text, err=True, nl=False)

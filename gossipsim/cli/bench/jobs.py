@@ -1,0 +1,266 @@
+"""Shared by the benchmarks: random data, configurations of runs, and ranks that are reused."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from statistics import fmean
+from types import TracebackType
+from typing import Any
+
+import numpy as np
+import torch
+from scipy.sparse import csr_array
+from torch import Tensor
+from torch.nn import functional
+from torch.utils.data import TensorDataset
+
+from gossipsim.builder import Parts
+from gossipsim.cli.bench.measuring import Action
+from gossipsim.config import plan
+from gossipsim.data.sparse import SparseDataset
+from gossipsim.mixing import compile_kernels
+from gossipsim.tasks.closed_form import ClosedForm
+from gossipsim.world import Alone, Ranks, watch
+from gossipsim.world.launcher import Emit
+from gossipsim.world.transport import Transport
+
+LR = 0.05
+NEVER = 1 << 30
+
+
+class RandomImages:
+    """Random images with the shape of MNIST, or another one."""
+
+    num_classes = 10
+    val = test = None
+
+    def __init__(self, samples: int = 20_000, shape: Sequence[int] = (1, 28, 28)) -> None:
+        self.input_shape = tuple(shape)
+        stream = torch.Generator().manual_seed(0)
+        images = torch.randn(samples, *self.input_shape, generator=stream)
+        self.train = TensorDataset(images, torch.randint(0, self.num_classes, (samples,), generator=stream))
+
+    def loss_fn(self, output: Tensor, target: Tensor) -> Tensor:
+        """Cross-entropy."""
+        return functional.cross_entropy(output, target)
+
+    def closed_form(self, outputs: int) -> ClosedForm:
+        return ClosedForm("softmax")
+
+    def metrics_fn(self, output: Tensor, target: Tensor) -> dict[str, float]:
+        return {}
+
+
+class RandomVectors:
+    """Random vectors in two classes, for a model with one logit."""
+
+    num_classes = 2
+    val = test = None
+
+    def __init__(self, samples: int, dim: int = 57) -> None:
+        stream = torch.Generator().manual_seed(0)
+        self.input_shape = (dim,)
+        vectors = torch.randn(samples, dim, generator=stream)
+        self.train = TensorDataset(vectors, torch.randint(0, 2, (samples,), generator=stream))
+
+    def loss_fn(self, output: Tensor, target: Tensor) -> Tensor:
+        """Binary cross-entropy."""
+        return functional.binary_cross_entropy_with_logits(output, target.to(output.dtype))
+
+    def closed_form(self, outputs: int) -> ClosedForm | None:
+        return ClosedForm("logistic") if outputs == 1 else None
+
+    def metrics_fn(self, output: Tensor, target: Tensor) -> dict[str, float]:
+        return {}
+
+
+class SparseVectors(RandomVectors):
+    """Random sparse binary vectors in two classes, with the size of common data sets."""
+
+    loop_only = "the inputs are sparse"
+
+    def __init__(self, samples: int, dim: int, filled: int) -> None:
+        stream = np.random.default_rng(0)
+        self.input_shape = (dim,)
+        places = np.sort(stream.integers(0, dim // filled, (samples, filled)) + np.arange(filled) * (dim // filled))
+        begins = np.arange(0, samples * filled + 1, filled)
+        features = csr_array((np.ones(samples * filled), places.ravel(), begins), shape=(samples, dim))
+        self.train: TensorDataset = SparseDataset(features, torch.from_numpy(stream.integers(0, 2, samples)))
+
+
+LOGISTIC = {"class": "gossipsim.models.LogisticRegression"}
+MLP = {"class": "gossipsim.models.MLP", "params": {"hidden": [128]}}
+CNN = {"class": "gossipsim.models.CNN"}
+VECTOR = {"class": "gossipsim.models.Vector"}
+
+
+def images(samples: int = 20_000, **params: Any) -> dict[str, Any]:
+    """The spec of :class:`RandomImages`."""
+    return {"class": f"{__name__}.RandomImages", "params": {"samples": samples, **params}}
+
+
+def vectors(samples: int) -> dict[str, Any]:
+    """The spec of :class:`RandomVectors`."""
+    return {"class": f"{__name__}.RandomVectors", "params": {"samples": samples}}
+
+
+def sparse_vectors(samples: int, dim: int, filled: int) -> dict[str, Any]:
+    """The spec of :class:`SparseVectors`, with `filled` nonzero values per sample."""
+    return {"class": f"{__name__}.SparseVectors", "params": {"samples": samples, "dim": dim, "filled": filled}}
+
+
+def job(
+    task: dict[str, Any],
+    model: dict[str, Any],
+    steps: int,
+    nodes: int = 1,
+    topology: str = "ring",
+    strategy: dict[str, Any] | None = None,
+    momentum: float = 0.0,
+    optimizer: dict[str, Any] | None = None,
+    **trainer: Any,
+) -> Parts:
+    """The parts of a run, by default with SGD, batches of 32, and evaluations only at the start and end."""
+    sgd = {"class": "torch.optim.SGD", "params": {"lr": LR, "momentum": momentum}}
+    settings = {"steps": steps, "batch_size": 32, "eval_every": None, "log_every": 10, "local_eval": False}
+    config = {
+        "name": "bench",
+        "tasks": [{"task": task, "models": [model], "optimizers": [optimizer or sgd]}],
+        "trainer": {"class": "gossipsim.trainers.SupervisedTrainer", "params": settings | trainer},
+        "network": {"nodes": nodes, "topology": f"gossipsim.network.{topology}"},
+        "strategy": strategy or {"class": "gossipsim.strategies.LocalThenGossip"},
+    }
+    return Parts(plan(config).runs[0])
+
+
+def without_gossip() -> dict[str, Any]:
+    """The spec of a strategy without communication."""
+    return {"class": "gossipsim.strategies.LocalThenGossip", "params": {"local_steps": NEVER}}
+
+
+@dataclass
+class Cost:
+    """Seconds per step of a process, measured between the first and the last record."""
+
+    wall: float
+    cpu: float
+
+
+@dataclass
+class _Clocks:
+    """Receives the messages of a run and measures its time."""
+
+    tell: Callable[[int], None] | None = None
+    marks: list[tuple[int, float, float]] = field(default_factory=list)
+
+    def __call__(self, message: dict[str, Any]) -> None:
+        step = message.get("step", 0) if "loss" in message else 0  # otherwise, the message is about an evaluation
+        if step > 0:
+            if not self.marks or step == message["total"]:  # reading the clocks takes longer than a small step
+                self.marks.append((step, time.perf_counter(), time.process_time()))
+            if self.tell is not None:
+                self.tell(step)
+
+    def cost(self) -> Cost:
+        (first, wall, cpu), (last, wall_after, cpu_after) = self.marks[0], self.marks[-1]
+        return Cost((wall_after - wall) / (last - first), (cpu_after - cpu) / (last - first))
+
+
+def train(parts: Parts, transport: Transport | None = None, tell: Callable[[int], None] | None = None) -> _Clocks:
+    """Trains like an ordinary run, including its files. `tell` is called with each recorded step."""
+    clocks = _Clocks(tell)
+    with tempfile.TemporaryDirectory(prefix="gossipsim-bench-") as folder:
+        parts.trainer.fit(parts, transport or Alone(), Path(folder), clocks)
+    return clocks
+
+
+def step_cost(parts: Parts, transport: Transport | None = None) -> Cost:
+    """Cost of a step in this process, including records, without start and evaluations."""
+    return train(parts, transport).cost()
+
+
+Work = Callable[[Transport], float]
+"""Executed by a rank. Returns a measured value."""
+
+
+class Workers:
+    """Forked ranks that execute named pieces of work.
+
+    Args:
+        transport: Value of GOSSIPSIM_TRANSPORT. None: the default.
+    """
+
+    def __init__(self, size: int, work: Mapping[str, Work], transport: str | None = None, device: str = "cpu") -> None:
+        def target(link: Transport, emit: Emit, name: str) -> None:
+            emit({"rank": link.rank, "value": work[name](link)})
+
+        compile_kernels()
+        with _chosen(transport):
+            self._ranks = Ranks(size, target, device=device)
+
+    def __enter__(self) -> Workers:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+        self._ranks.stop()
+
+    def largest(self, name: str) -> Action:
+        """Executes the work and returns the largest value of all ranks."""
+        return lambda: max(self._do(name))
+
+    def mean(self, name: str) -> Action:
+        """Executes the work and returns the mean value of all ranks."""
+        return lambda: fmean(self._do(name))
+
+    def _do(self, name: str) -> list[float]:
+        """Executes the work and returns the value of each rank.
+
+        Raises:
+            RuntimeError: if a rank failed.
+        """
+        found: dict[int, float] = {}
+        self._ranks.begin(name)
+        while self._ranks.busy:
+            watch([self._ranks], timeout=1.0)
+            found |= {message["rank"]: message["value"] for message in self._ranks.poll()}
+        if self._ranks.failure is not None:
+            raise RuntimeError(f"bench: {self._ranks.size} ranks failed: {self._ranks.failure}")
+        return [found[rank] for rank in sorted(found)]
+
+
+def cpu(parts: Parts) -> Action:
+    """CPU time of a step in this process."""
+    return lambda: step_cost(parts).cpu
+
+
+def wall_on_ranks(parts: Parts) -> Work:
+    """Wall time of a step on ranks. The data is loaded now, so that ranks forked later share it."""
+    parts.task  # noqa: B018
+    return lambda transport: step_cost(parts, transport).wall
+
+
+def cpu_on_ranks(parts: Parts) -> Work:
+    """CPU time of a step on ranks, see :func:`wall_on_ranks`."""
+    parts.task  # noqa: B018
+    return lambda transport: step_cost(parts, transport).cpu
+
+
+@contextmanager
+def _chosen(transport: str | None) -> Iterator[None]:
+    name = "GOSSIPSIM_TRANSPORT"
+    before = os.environ.get(name)
+    if transport is not None:
+        os.environ[name] = transport
+    try:
+        yield
+    finally:
+        if transport is not None:
+            os.environ.pop(name)
+            if before is not None:
+                os.environ[name] = before

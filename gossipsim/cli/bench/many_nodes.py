@@ -1,0 +1,215 @@
+"""Many nodes in few processes, with D-SGD on a ring: compared with a naive loop, and between engines."""
+
+from __future__ import annotations
+
+import copy
+import time
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+
+from gossipsim.builder import Parts
+from gossipsim.cli.bench.jobs import (
+    CNN,
+    LOGISTIC,
+    LR,
+    MLP,
+    VECTOR,
+    Workers,
+    cpu,
+    cpu_on_ranks,
+    images,
+    job,
+    sparse_vectors,
+    vectors,
+    wall_on_ranks,
+)
+from gossipsim.cli.bench.measuring import Action, Figure, Figures, Interleaved
+
+PROCESSES = 2
+NOISE = 0.97
+"""Goal for `auto` compared with the loop. If `auto` selects the loop, they differ only by noise."""
+
+
+@dataclass(frozen=True)
+class Case:
+    """A model with a number of nodes, and the goal for its speedup over the naive loop."""
+
+    name: str
+    model: dict[str, Any]
+    nodes: int
+    steps: int
+    goal: float
+
+
+CASES = (Case("logistic", LOGISTIC, 256, 80, 8.0), Case("mlp", MLP, 64, 80, 4.0))
+
+
+def against_naive(repeats: int, cases: tuple[Case, ...] = CASES) -> Figures:
+    """Two processes that share the nodes, compared with one that loops over them and copies state dicts."""
+    figures: Figures = {}
+    for case in cases:
+        parts = job(images(), case.model, case.steps, case.nodes)
+        rounds = max(case.steps // 4, 1)
+        naive = NaiveLoop(parts)
+        with Workers(PROCESSES, {"ours": wall_on_ranks(parts)}) as workers:
+            found = Interleaved({"ours": workers.largest("ours"), "naive": partial(naive.seconds, rounds)}, repeats)
+        name = f"{case.name} N={case.nodes}"
+        figures |= {
+            f"{name}: node-steps per second": Figure(case.nodes / found.median("ours"), "1/s"),
+            f"{name}: naive loop": Figure(case.nodes / found.median("naive"), "1/s"),
+            f"{name}: times as fast": Figure(found.ratio("naive", "ours"), "x", at_least=case.goal),
+        }
+    return figures
+
+
+class NaiveLoop:
+    """One process with one model per node. Deep copies of the state dicts are averaged after every step."""
+
+    def __init__(self, parts: Parts) -> None:
+        self.inputs, self.targets = parts.task.train.tensors
+        self.loss, self.shards = parts.task.loss_fn, parts.shards
+        self.models = [parts.model() for _ in range(parts.count)]
+        self.optimizers = [torch.optim.SGD(model.parameters(), lr=LR) for model in self.models]
+
+    def seconds(self, rounds: int) -> float:
+        """Mean time of a round."""
+        started = time.perf_counter()
+        for _ in range(rounds):
+            self._round()
+        return (time.perf_counter() - started) / rounds
+
+    def _round(self) -> None:
+        for model, optimizer, shard in zip(self.models, self.optimizers, self.shards, strict=True):
+            batch = shard[torch.randint(len(shard), (32,))]
+            optimizer.zero_grad()
+            torch.autograd.backward(self.loss(model(self.inputs[batch]), self.targets[batch]))
+            optimizer.step()
+        states = [copy.deepcopy(model.state_dict()) for model in self.models]
+        for i, model in enumerate(self.models):
+            near = [states[j % len(states)] for j in (i - 1, i, i + 1)]
+            model.load_state_dict({key: torch.stack([s[key] for s in near]).mean(0) for key in near[0]})
+
+
+ENGINES = (
+    ("logistic N=256", LOGISTIC, 256, 40, ("auto",)),
+    ("mlp N=64", MLP, 64, 40, ("auto",)),
+    ("cnn N=32", CNN, 32, 30, ("auto", "stacked")),
+)
+
+
+def engines(
+    repeats: int, cases: tuple[tuple[str, dict[str, Any], int, int, tuple[str, ...]], ...] = ENGINES
+) -> Figures:
+    """The engines `auto` and `stacked`, compared with `loop`: CPU time of one process."""
+    figures: Figures = {}
+    for name, model, nodes, steps, kinds in cases:
+        runs = {kind: job(images(), model, steps, nodes, engine=kind) for kind in ("loop", *kinds)}
+        found = Interleaved({kind: cpu(parts) for kind, parts in runs.items()}, repeats)
+        goals = {"auto": NOISE, "stacked": 1.3}
+        for kind in kinds:
+            gain = Figure(found.ratio("loop", kind), "x", at_least=goals[kind])
+            figures[f"{name}: {kind}, times as fast as loop"] = gain
+    return figures
+
+
+def thousand(repeats: int, nodes: int = 1000, steps: int = 110) -> Figures:
+    """A thousand nodes in one process, with a logistic model of 57 parameters."""
+    parts = job(vectors(50 * nodes), VECTOR, steps, nodes)
+    found = Interleaved({"ours": cpu(parts)}, repeats)
+    rate = Figure(nodes / found.median("ours"), "1/s", at_least=200_000)
+    return {f"logistic N={nodes} d=57: node-steps per CPU-second": rate}
+
+
+SIZES = (64, 256, 1024, 4096)
+
+
+def scaling(repeats: int, sizes: tuple[int, ...] = SIZES, work: int = 1 << 17) -> Figures:
+    """Cost of a node-step in one process, for increasing numbers of nodes (d = 57)."""
+    runs = {n: job(vectors(50 * n), VECTOR, max(work // n // 10, 3) * 10, n) for n in sizes}
+    found = Interleaved({str(n): cpu(parts) for n, parts in runs.items()}, repeats)
+    figures = {f"N={n}: CPU time of a node-step": Figure(found.median(str(n)) / n * 1e6, "us") for n in sizes}
+    first, last = sizes[0], sizes[-1]
+    growth = Figure(found.ratio(str(last), str(first)) * first / last, "x", at_most=1.5)
+    return figures | {f"growth from N={sizes[0]} to N={sizes[-1]}": growth}
+
+
+# Linear models, with gradients in closed form: cost of a round, and D-SGD compared with a naive loop.
+
+
+def linear_models(repeats: int, steps: int = 2000, nodes: int = 256) -> Figures:
+    """CPU time of linear models: rounds of quadratics, and logistic regression compared with a naive loop."""
+    tracking = _quadratics(8, 10, "GradientTracking", steps)
+    autograd = _quadratics(8, 10, "GradientTracking", steps // 4, engine="stacked")
+    descent = _quadratics(100, 20, "LocalAndGossip", steps)
+    found = Interleaved({"tracking": cpu(tracking), "autograd": cpu(autograd), "descent": cpu(descent)}, repeats)
+    name = "gradient tracking, 8 nodes, d = 10"
+    return {
+        f"{name}: a round": Figure(found.median("tracking") * 1e6, "us", at_most=60),
+        f"{name}: times as fast as stacked": Figure(found.ratio("autograd", "tracking"), "x", at_least=7),
+        "DGD, 100 nodes, d = 20: a round": Figure(found.median("descent") * 1e6, "us"),
+        f"logistic N={nodes}: times as fast as a naive loop": _against_naive(repeats, nodes, max(steps // 25, 20)),
+        **_sparse(repeats, max(steps // 10, 20)),
+    }
+
+
+def _sparse(repeats: int, steps: int) -> Figures:
+    """Sparse data of the size of a9a, with full gradients, and of rcv1, with batches."""
+    a9a = _on_sparse(steps, 32_561, 123, 14, batch_size=None)
+    small, large = (_on_sparse(steps, 20_242, 47_236, 74, batch_size=size) for size in (32, 320))
+    actions = {"round": cpu(a9a), "product": _product(a9a), "small": cpu(small), "large": cpu(large)}
+    found = Interleaved(actions, repeats)
+    return {
+        "32,561 x 123, sparse, 20 nodes: a round over one product with the data": Figure(
+            found.ratio("round", "product"), "x", at_most=2
+        ),
+        "20,242 x 47,236, sparse, 20 nodes: a round with batches of 320 over one with 32": Figure(
+            found.ratio("large", "small"), "x", at_most=5
+        ),
+    }
+
+
+def _on_sparse(steps: int, samples: int, dim: int, filled: int, batch_size: int | None) -> Parts:
+    task = sparse_vectors(samples, dim, filled)
+    strategy = {"class": "gossipsim.strategies.LocalAndGossip"}
+    return job(task, VECTOR, steps, 20, strategy=strategy, dtype="float64", batch_size=batch_size)
+
+
+def _product(parts: Parts, times: int = 20) -> Action:
+    """CPU time of a product of the run's data with a vector, in scipy."""
+    train: Any = parts.task.train
+    features = train.features
+    weights = np.zeros(features.shape[1])
+
+    def multiply() -> float:
+        started = time.process_time()
+        for _ in range(times):
+            features @ weights
+        return (time.process_time() - started) / times
+
+    return multiply
+
+
+def _quadratics(nodes: int, dim: int, strategy: str, steps: int, **trainer: Any) -> Parts:
+    """Runs with full gradients in float64, and a record every tenth round."""
+    task = {"class": "gossipsim.tasks.QuadraticTask", "params": {"dim": dim}}
+    spec = {"class": f"gossipsim.strategies.{strategy}"}
+    return job(task, VECTOR, steps, nodes, "ring", spec, batch_size=None, dtype="float64", **trainer)
+
+
+def _against_naive(repeats: int, nodes: int, steps: int) -> Figure:
+    """CPU time of one process with a naive loop, divided by that of the slower of two ranks that share the nodes."""
+    parts = job(images(), LOGISTIC, steps, nodes)
+    naive, rounds = NaiveLoop(parts), max(steps // 10, 1)
+
+    def loop() -> float:
+        started = time.process_time()
+        naive.seconds(rounds)
+        return (time.process_time() - started) / rounds
+
+    with Workers(PROCESSES, {"ours": cpu_on_ranks(parts)}) as workers:
+        found = Interleaved({"ours": workers.largest("ours"), "naive": loop}, repeats)
+    return Figure(found.ratio("naive", "ours"), "x", at_least=20)

@@ -1,0 +1,131 @@
+"""Measurement and results of benchmarks: interleaved runs, medians, and ratios of consecutive runs."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from statistics import median
+from typing import Any
+
+import torch
+
+from gossipsim.execution.environment import offers
+from gossipsim.world.processes import cores
+
+
+@dataclass(frozen=True)
+class Figure:
+    """A measured value, its unit ("x" for a ratio), and its goal, if there is one."""
+
+    value: float
+    unit: str
+    at_most: float | None = None
+    at_least: float | None = None
+
+    @property
+    def goal(self) -> str:
+        """E.g. `<= 2.5`. Empty if there is no goal."""
+        if self.at_most is not None:
+            return f"<= {self.at_most:,g}"
+        return "" if self.at_least is None else f">= {self.at_least:,g}"
+
+    @property
+    def holds(self) -> bool | None:
+        """Whether the goal is reached. None if there is no goal."""
+        if self.at_most is not None:
+            return self.value <= self.at_most
+        return None if self.at_least is None else self.value >= self.at_least
+
+    def as_dict(self) -> dict[str, Any]:
+        """The figure as JSON values."""
+        return {"value": self.value, "unit": self.unit, "goal": self.goal or None, "holds": self.holds}
+
+
+Figures = dict[str, Figure]
+"""Figures by name, in the order of the table."""
+
+Action = Callable[[], float]
+"""Executes something once and returns its cost."""
+
+
+class Interleaved:
+    """Measures the cost of several actions in turns, so that other load on the machine affects all of them.
+
+    Args:
+        actions: Actions by name. Each is executed once before the measurement.
+    """
+
+    def __init__(self, actions: dict[str, Action], repeats: int) -> None:
+        for action in actions.values():
+            action()
+        self.rows = [{name: action() for name, action in actions.items()} for _ in range(repeats)]
+
+    def median(self, name: str) -> float:
+        """The median cost of an action."""
+        return median(row[name] for row in self.rows)
+
+    def ratio(self, name: str, to: str) -> float:
+        """The median ratio of the costs of two actions in the same turn."""
+        return median(row[name] / row[to] for row in self.rows)
+
+
+def seconds(action: Callable[[], Any]) -> Action:
+    """Measures the wall time of a function."""
+
+    def timed() -> float:
+        started = time.perf_counter()
+        action()
+        return time.perf_counter() - started
+
+    return timed
+
+
+def machine() -> dict[str, Any]:
+    """Versions, processor and cores of this machine."""
+    return offers() | {"cores": cores(), "threads per process": torch.get_num_threads()}
+
+
+class OthersWork:
+    """Measures the number of cores used by other processes since its creation, without this process and its ranks."""
+
+    def __init__(self) -> None:
+        self._busy, self._own, self._started = _busy_seconds(), _own_seconds(), time.perf_counter()
+
+    def cores(self) -> float | None:
+        """Average number of cores so far. None if it is unknown."""
+        if self._busy is None or (busy := _busy_seconds()) is None:
+            return None
+        others = busy - self._busy - (_own_seconds() - self._own)
+        return max(0.0, others / max(time.perf_counter() - self._started, 1e-9))
+
+
+def caution(others: Iterable[float | None], cores: int) -> str | None:
+    """A warning if other processes used the machine, or None.
+
+    Args:
+        others: Number of cores that they used, per benchmark.
+    """
+    most = max((busy for busy in others if busy is not None), default=0.0)
+    if most <= 0.1 * cores:
+        return None
+    return (
+        f"other work kept {most:.1f} of {cores} cores busy; ratios may be inaccurate, and absolute times certainly are"
+    )
+
+
+def _own_seconds() -> float:
+    """CPU time of this process and its finished children."""
+    times = os.times()
+    return times.user + times.system + times.children_user + times.children_system
+
+
+def _busy_seconds() -> float | None:
+    """CPU time of all processes since the start of the machine."""
+    try:
+        with open("/proc/stat") as lines:
+            user, nice, system = lines.readline().split()[1:4]
+    except OSError:
+        return None
+    return (int(user) + int(nice) + int(system)) / os.sysconf("SC_CLK_TCK")

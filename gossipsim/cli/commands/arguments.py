@@ -1,0 +1,75 @@
+"""Arguments and options shared by several commands, and the report of their wrong usage."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Annotated, NoReturn
+
+import typer
+
+from gossipsim.execution.terminal import BAD_CONFIGURATION, speaks
+from gossipsim.spec import printable
+
+EXPERIMENT = "Experiment file, or name of a built-in experiment. `gossipsim run` lists them."
+
+Config = Annotated[Path, typer.Argument(help=EXPERIMENT, metavar="CONFIG")]
+
+Directory = Annotated[
+    Path, typer.Argument(help="Experiment directory (exp_0001), or a workflow directory for its newest experiment.")
+]
+
+Processes = Annotated[
+    str, typer.Option(help="Ranks per run: auto (min(nodes, cores)), nodes (one per node) or a number. Use 1 to debug.")
+]
+
+Jobs = Annotated[str, typer.Option(help="Concurrent runs: a number or auto (cores / ranks per run).")]
+
+Set = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--set",
+        metavar="A.B=V",
+        help="Value in JSON for a key of the config, e.g. trainer.params.epochs=3. Repeatable.",
+    ),
+]
+
+Seeds = Annotated[str | None, typer.Option(help="Seeds, overriding the config: 0:5 (0 to 4), 1,7 or 3.")]
+
+Workflow = Annotated[Path | None, typer.Option(help="Output directory, overriding the config.")]
+
+Device = Annotated[str | None, typer.Option(help="Device, overriding the config: cpu, cuda or auto.")]
+
+ExpId = Annotated[
+    int | None, typer.Option(min=1, help="Number of the experiment directory to continue, e.g. 3 for exp_0003.")
+]
+
+New = Annotated[bool, typer.Option("--new", help="Always start a new experiment directory.")]
+
+Allow = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="PREFIX",
+        help="Allowed prefix of class paths, e.g. torch.optim. Others are errors, except gossipsim. Repeatable.",
+    ),
+]
+
+
+SECONDS_TO_SPEAK = 5.0
+"""Delay before the other ranks of a torchrun job exit, so that rank 0 can print the errors."""
+
+
+def refuse(message: str) -> NoReturn:
+    """Prints an error on stderr and exits with the code for bad usage."""
+    raise typer.Exit(report_errors(message.split("\n")))
+
+
+def report_errors(errors: Iterable[str]) -> int:
+    """Prints one line per error, on one rank only. Returns the exit code for bad usage."""
+    if speaks():
+        for line in errors:
+            typer.echo(printable(line), err=True)
+    else:
+        time.sleep(SECONDS_TO_SPEAK)  # torchrun ends rank 0 as soon as another rank exits
+    return BAD_CONFIGURATION

@@ -1,0 +1,267 @@
+"""The commands that measure gossipsim itself: check, reproduce and bench."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+from rich.console import Console
+
+from gossipsim.cli.commands.arguments import Allow, Processes, Seeds, Set, Workflow, refuse
+from gossipsim.execution.options import Options, parse_allow, parse_overrides, parse_processes, parse_seeds
+from gossipsim.execution.terminal import FAILED, INTERRUPTED, OK, as_typed, terminal
+
+
+def check(
+    config: Annotated[
+        Path | None,
+        typer.Argument(
+            help="Experiment file or name with `gates`. Default: the built-in checks.",
+            metavar="CONFIG",
+            show_default=False,
+        ),
+    ] = None,
+    processes: Processes = "auto",
+    set_: Set = None,
+    seeds: Seeds = None,
+    workflow: Workflow = None,
+    allow: Allow = None,
+    strategy: Annotated[
+        str | None,
+        typer.Option(help="Strategy to check: a class path, or JSON with class and params.", show_default=False),
+    ] = None,
+    json_: Annotated[bool, typer.Option("--json", help="Print the verdicts as JSON. Requires CONFIG.")] = False,
+) -> None:
+    """Re-run an experiment and check its convergence gates: gossipsim check lasso_defw
+
+    Gates are thresholds on the results. The verdicts are printed, and written to check.md in the experiment directory.
+    Without CONFIG, the built-in graphs and strategies are compared with theory. With --strategy, one strategy is
+    compared with theory, and the laws of the simulator are checked for it: after `gossipsim new strategy MyGossip`, try
+    `gossipsim check --strategy my_gossip.MyGossip`. Exit codes: 0 all gates pass, 1 a gate or a run failed, 2 bad usage
+    or configuration, 130 interrupted.
+    """
+    if config is not None and strategy is not None:
+        refuse("check: CONFIG and --strategy are mutually exclusive")
+    if config is None and (json_ or allow):
+        refuse("check: --json and --allow require CONFIG")
+    try:
+        overrides = parse_overrides(set_ or []) | ({} if workflow is None else {"workflow": str(workflow)})
+        listed = parse_seeds(seeds) if seeds is not None else None
+        ranks, allowed = parse_processes(processes), parse_allow(allow or [])
+    except ValueError as error:
+        refuse(str(error))
+    if config is None:
+        raise typer.Exit(exit_code(lambda: _theory_holds(strategy)))
+    options = Options(config, processes=ranks, overrides=overrides, seeds=listed, new=True, allow=allowed)
+    raise typer.Exit(exit_code(lambda: gates_pass(options, as_json=json_)))
+
+
+def exit_code(passes: Callable[[], bool]) -> int:
+    """Runs a check and returns its exit code."""
+    from gossipsim.config import ConfigError
+
+    try:
+        return OK if passes() else FAILED
+    except ConfigError as error:
+        refuse("\n".join(error.errors))
+    except ValueError as error:
+        refuse(str(error))
+    except KeyboardInterrupt:
+        return INTERRUPTED
+
+
+def _theory_holds(strategy: str | None) -> bool:
+    """Compares one strategy with theory and checks its laws, or compares all built-in strategies and graphs."""
+    from gossipsim.verification import check_theory, named, shipped
+
+    if strategy is not None:
+        return check_theory(terminal(), [named(strategy)], shared=False, with_laws=True)
+    return check_theory(terminal(), shipped(), shared=True, with_laws=False)
+
+
+def gates_pass(options: Options, *, as_json: bool = False) -> bool:
+    """Runs an experiment and evaluates its gates. Writes check.md and prints a table, or only JSON."""
+    from gossipsim.execution.launch import launch, make_plan
+    from gossipsim.results import write_text
+    from gossipsim.verification import judge, markdown, plain, table
+
+    made, warnings = make_plan(options)
+    if not made.gates:
+        raise ValueError(
+            f'{options.config}: no gates to check; add "gates", e.g. '
+            '[{"metric": "train_loss", "comparison": "<=", "threshold": 0.1}]'
+        )
+    console = terminal(quiet=as_json, lasting=not as_json)
+    results = launch(options, console, (made, warnings))
+    verdicts = judge(results, made.gates)
+    write_text(results.directory / "check.md", markdown(made.name, verdicts))
+    console.print(table(verdicts))
+    console.print(f"check: {results.directory / 'check.md'}", markup=False, highlight=False, soft_wrap=True)
+    passed = all(verdict.passed for verdict in verdicts) and not results.failed
+    if as_json:
+        found = {"passed": passed, "directory": str(results.directory), "failed_runs": len(results.failed)}
+        typer.echo(json.dumps(found | {"gates": plain(verdicts)}, indent=2))
+    return passed
+
+
+def reproduce(
+    names: Annotated[
+        list[str] | None,
+        typer.Argument(
+            help="Papers by name, or experiment files with `claims`. Default: all built-in papers.", metavar="NAME"
+        ),
+    ] = None,
+    list_: Annotated[bool, typer.Option("--list", help="List the built-in papers and exit.")] = False,
+    quick: Annotated[bool, typer.Option("--quick", help="Skip slow claims.")] = False,
+    json_: Annotated[bool, typer.Option("--json", help="Print the table as JSON.")] = False,
+    output: Annotated[
+        Path | None, typer.Option("--output", "-o", help="Markdown file for the table, with figures.")
+    ] = None,
+    workflow: Workflow = None,
+) -> None:
+    """Reproduce published results and compare: gossipsim reproduce extra
+
+    All runs are started again. The table shows the published and the measured value of each claim, the latter with a
+    95% confidence interval if there are several seeds or a fit. PASS: the whole interval agrees with the paper; FAIL:
+    no part of it does. Exit codes: 0 no claim fails except known failures, 1 a claim or a run failed, 2 bad usage or
+    configuration, 130 interrupted.
+    """
+    from gossipsim.verification.papers import papers, quick_papers
+
+    if list_:
+        if names or quick or output or workflow:
+            refuse("reproduce: --list can only be combined with --json")
+        raise typer.Exit(exit_code(lambda: _list(as_json=json_)))
+    chosen = names or (quick_papers() if quick else list(papers()))
+    raise typer.Exit(exit_code(lambda: _reproduce(chosen, quick, json_, output, workflow)))
+
+
+def _list(*, as_json: bool) -> bool:
+    """Prints the claims of all built-in papers."""
+    from gossipsim.config import plan
+    from gossipsim.verification.papers import papers
+
+    claims = {name: plan(file).claims for name, file in papers().items()}
+    if as_json:
+        listed = [
+            {"name": name, "claim": claim.statement, "source": claim.source and claim.source.model_dump()}
+            for name, found in claims.items()
+            for claim in found
+        ]
+        typer.echo(json.dumps(listed, indent=2))
+        return True
+    for name, found in claims.items():
+        source = found[0].source
+        assert source is not None
+        typer.echo(f"{name:<20} {source.title} ({source.year}), {len(found)} claims")
+    return True
+
+
+def _reproduce(names: list[str], quick: bool, as_json: bool, output: Path | None, workflow: Path | None) -> bool:
+    """Reproduces papers one after the other and prints the comparison. Returns whether no claim failed."""
+    from gossipsim.execution.environment import machine
+    from gossipsim.report.provenance import plural
+    from gossipsim.results.files import write_bytes
+    from gossipsim.verification import papers
+    from gossipsim.verification.claims import FAIL
+    from gossipsim.verification.papers import draw
+    from gossipsim.verification.papers import reproduce as run_paper
+
+    console = terminal(quiet=as_json)
+    overrides = {} if workflow is None else {"workflow": str(workflow)}
+    done = []
+    with console.status("") as status:
+        for k, name in enumerate(names, 1):
+            status.update(f"{k} of {len(names)}: {name}")
+            done.append(run_paper(name, overrides, quick=quick))
+    if output is not None:
+        folder = output.parent / output.stem
+        figures = {each.name: [f"{output.stem}/{file}" for file in draw(each, folder)] for each in done}
+        text = papers.page(done, as_typed(sys.argv), machine(), _kept(output), figures)
+        write_bytes(output, text.encode())
+    if as_json:
+        typer.echo(json.dumps(papers.as_json(done), indent=2))
+    console.print(papers.comparison(done))
+    seconds = sum(each.seconds for each in done)
+    console.print(f"{plural(sum(len(each.findings) for each in done), 'claim')} in {seconds:.0f} s", highlight=False)
+    failed = [finding for each in done for finding in each.findings if finding.verdict == FAIL]
+    return all(finding.claim.known_failure and not finding.reason for finding in failed)
+
+
+def _kept(page: Path) -> str:
+    """The handwritten part of a page, above the table of an earlier call."""
+    from gossipsim.verification.papers import BELOW
+
+    return page.read_text("utf-8").partition(BELOW)[0] if page.is_file() else ""
+
+
+def bench(
+    suites: Annotated[list[str] | None, typer.Argument(help="Benchmarks to run. Default: all but gpu.")] = None,
+    repeats: Annotated[int, typer.Option(min=1, help="Interleaved repetitions; the table shows medians.")] = 5,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    output: Annotated[
+        Path | None, typer.Option("-o", "--output", help="JSON file to write after every benchmark.")
+    ] = None,
+    plot: Annotated[Path | None, typer.Option(help="File for a plot of the figures: .png, .pdf or .svg.")] = None,
+    listing: Annotated[bool, typer.Option("--list", help="List the benchmarks and exit.")] = False,
+) -> None:
+    """Measure speed on this machine, compared with plain PyTorch loops: gossipsim bench --repeats 7"""
+    from gossipsim.cli.bench import SUITES, measure, summary_of
+
+    if unknown := sorted(set(suites or ()) - set(SUITES)):
+        refuse(f"unknown benchmark {', '.join(unknown)}; available: {', '.join(SUITES)}")
+    if plot is not None and plot.suffix not in (".png", ".pdf", ".svg"):
+        refuse(f"--plot {plot}: the file name must end in .png, .pdf or .svg")
+    for file in (output, plot):
+        if file is not None and not file.absolute().parent.is_dir():
+            refuse(f"{file}: the folder {file.parent} does not exist; create it first")
+    if listing:
+        for name in suites or SUITES:
+            typer.echo(f"{name:18} {summary_of(name)}")
+        return
+    _select_devices(suites or [])
+    telling = Console(stderr=True)
+
+    def keep(measured: dict[str, Any]) -> None:
+        if output is not None:
+            output.write_text(json.dumps(measured, indent=2) + "\n")
+
+    measured = measure(repeats, suites, lambda name: telling.print(f"measuring {name} ..."), keep)
+    if plot is not None:
+        from gossipsim.report.figures.benchmarks import draw
+
+        draw(measured, plot)
+    if as_json:
+        typer.echo(json.dumps(measured, indent=2))
+    else:
+        _show(measured)
+
+
+def _select_devices(suites: list[str]) -> None:
+    """Hides the GPUs from benchmarks of CPUs, which could otherwise not fork ranks after a backward pass."""
+    from gossipsim.world import gpus_for
+
+    if "gpu" not in suites:
+        if gpus_for("cuda"):
+            os.environ["CUDA_VISIBLE_DEVICES"] = ""
+    elif len(suites) > 1:
+        refuse("the benchmark gpu needs a command of its own: gossipsim bench gpu")
+    elif not gpus_for("cuda"):
+        refuse("the benchmark gpu needs a GPU, and this machine has none")
+
+
+def _show(measured: dict[str, Any]) -> None:
+    from gossipsim.cli.bench import table
+
+    console = terminal()
+    console.print(table(measured))
+    about = measured["machine"]
+    names = ("processor", "cores", "threads per process", "python", "torch", "numpy", "gossipsim")
+    console.print("; ".join(f"{name}: {about[name]}" for name in names), highlight=False)
+    if measured["caution"]:
+        console.print(measured["caution"], style="yellow")

@@ -1,0 +1,414 @@
+"""The commands that run experiments: run, plan, watch and slurm."""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+import typer
+
+from gossipsim.cli.commands.arguments import (
+    EXPERIMENT,
+    Allow,
+    Config,
+    Device,
+    Directory,
+    ExpId,
+    Jobs,
+    New,
+    Processes,
+    Seeds,
+    Set,
+    Workflow,
+    refuse,
+    report_errors,
+)
+from gossipsim.execution.launch import launch, make_plan
+from gossipsim.execution.options import (
+    Options,
+    overrides_of,
+    parse_allow,
+    parse_jobs,
+    parse_processes,
+    parse_seeds,
+    parse_track,
+)
+from gossipsim.execution.terminal import FAILED, INTERRUPTED, OK, complain, speaks, terminal, under_torchrun
+
+if TYPE_CHECKING:
+    from rich.console import Console, RenderableType
+
+    from gossipsim.execution.experiment import Experiment
+    from gossipsim.execution.progress import Snapshot
+
+
+def run(
+    config: Annotated[Path | None, typer.Argument(help=EXPERIMENT, metavar="CONFIG", show_default=False)] = None,
+    config_option: Annotated[Path | None, typer.Option("--config", help="Same as CONFIG.", show_default=False)] = None,
+    processes: Processes = "auto",
+    set_: Set = None,
+    seeds: Seeds = None,
+    exp_id: ExpId = None,
+    new: New = False,
+    no_skip_existing: Annotated[
+        bool, typer.Option("--no-skip-existing", help="Also re-run what already has results.")
+    ] = False,
+    workflow: Workflow = None,
+    device: Device = None,
+    jobs: Jobs = "1",
+    track: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="TRACKER", help="Tracker that also gets the records: tensorboard, wandb or trackio. Repeatable."
+        ),
+    ] = None,
+    allow: Allow = None,
+    no_plots: Annotated[
+        bool, typer.Option("--no-plots", help="Skip the PNG and PDF files. `gossipsim report` draws them later.")
+    ] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Check the config and list its runs without running them.")
+    ] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON. Requires --dry-run.")] = False,
+) -> None:
+    """Run an experiment: gossipsim run quickstart
+
+    Run the same command again to resume an interrupted experiment. To use the ranks of a torchrun job, start `python -m
+    gossipsim.runner --config CONFIG` with torchrun. Exit codes: 0 every run has a result, 1 a run or the report failed,
+    2 bad usage or configuration, 130 interrupted.
+    """
+    try:
+        if (config is None) == (config_option is None):
+            from gossipsim.config.shipped import shipped
+
+            raise ValueError(
+                f"expected an experiment file or the name of a built-in experiment: {', '.join(shipped())}"
+            )
+        if as_json and not dry_run:
+            raise ValueError("--json requires --dry-run; for results, use `gossipsim export`")
+        if exp_id is not None and new:
+            raise ValueError("--exp-id and --new are mutually exclusive")
+        options = Options(
+            config=config or config_option or Path(),
+            processes=parse_processes(processes),
+            overrides=overrides_of(set_, workflow, device),
+            seeds=parse_seeds(seeds) if seeds is not None else None,
+            exp_id=exp_id,
+            new=new,
+            skip_existing=not no_skip_existing,
+            jobs=parse_jobs(jobs),
+            track=parse_track(track or [], speaks=speaks()),
+            allow=parse_allow(allow or []),
+            owns_process=True,
+            plots=not no_plots,
+        )
+    except ValueError as error:
+        refuse(str(error))
+    raise typer.Exit(preview(options, "json" if as_json else "text") if dry_run else run_experiment(options))
+
+
+def run_experiment(options: Options) -> int:
+    """Runs an experiment and prints its results. Returns the exit code."""
+    from gossipsim.config import ConfigError
+    from gossipsim.results import CannotWrite
+
+    console = terminal(quiet=not speaks(), lasting=True)
+    try:
+        with nullcontext() if under_torchrun() else _sigterm_as_ctrl_c():
+            results = launch(options, console, everywhere=False)
+    except ConfigError as error:
+        return report_errors(error.errors)
+    except CannotWrite as error:
+        complain(str(error))
+        return FAILED
+    except KeyboardInterrupt as interrupt:
+        if speaks():
+            complain(f"interrupted; {interrupt}" if str(interrupt) else "interrupted", style="yellow")
+        return INTERRUPTED
+    if results is None:
+        return OK
+    from gossipsim.execution.display import close
+
+    close(console, results)
+    return FAILED if results.failed or (options.report and results.report is None) else OK
+
+
+@contextmanager
+def _sigterm_as_ctrl_c() -> Iterator[None]:
+    """Handles SIGTERM, which schedulers send, like Ctrl-C: runs are saved and marked as interrupted."""
+
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    before = signal.signal(signal.SIGTERM, interrupt)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+def preview(options: Options, form: Literal["text", "json"]) -> int:
+    """Checks the configuration and lists its runs without writing anything. Returns the exit code."""
+    from gossipsim.config import ConfigError
+
+    try:
+        plan, warnings = make_plan(options)
+        from gossipsim.execution.display import print_warnings
+        from gossipsim.execution.preview import list_runs, runs_survey, would_run
+
+        experiment, pending = would_run(plan, options)
+    except ConfigError as error:
+        return report_errors(error.errors)
+    console = terminal(quiet=not speaks())
+    warnings += experiment.warnings()
+    if form == "json":
+        console.print_json(data=runs_survey(experiment, pending) | {"warnings": warnings})
+        return OK
+    print_warnings(console, warnings)
+    list_runs(console, experiment, pending)
+    return OK
+
+
+def plan(
+    config: Config,
+    processes: Processes = "auto",
+    set_: Set = None,
+    seeds: Seeds = None,
+    exp_id: ExpId = None,
+    workflow: Workflow = None,
+    jobs: Jobs = "1",
+    allow: Allow = None,
+    no_time: Annotated[bool, typer.Option("--no-time", help="Skip the time estimates.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+) -> None:
+    """List the runs of an experiment and estimate their cost, without running them: gossipsim plan quickstart
+
+    Each row of the table is a cell: finished runs, nodes, λ2 and SLEM of the mixing matrix, model parameters, bytes
+    sent by all nodes per round and per run, rounds, memory per process (in addition to Python and torch), and time per
+    run. Times are measured on a few rounds of each kind of run, for up to 2 s each and 20 s in total. Nothing is
+    written.
+    """
+    from gossipsim.config import ConfigError
+
+    try:
+        options = Options(
+            config,
+            processes=parse_processes(processes),
+            overrides=overrides_of(set_, workflow, device=None),
+            seeds=parse_seeds(seeds) if seeds is not None else None,
+            exp_id=exp_id,
+            jobs=parse_jobs(jobs),
+            allow=parse_allow(allow or []),
+        )
+        made, warnings = make_plan(options)
+        from gossipsim.execution.preview import list_cells, survey, would_run
+
+        experiment, pending = would_run(made, options)
+        warnings += experiment.warnings()
+    except ConfigError as error:
+        refuse("\n".join(error.errors))
+    except ValueError as error:
+        refuse(str(error))
+    found = survey(experiment, pending, options, timed=not no_time)
+    if as_json:
+        typer.echo(json.dumps(found | {"warnings": warnings}, indent=2))
+        return
+    from gossipsim.execution.display import print_warnings
+
+    console = terminal()
+    print_warnings(console, warnings)
+    list_cells(console, experiment, found)
+
+
+ABANDONED = "no process is running this experiment; run its command again to resume it"
+
+
+def watch(
+    directory: Directory,
+    once: Annotated[bool, typer.Option("--once", help="Print the current state and exit.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON line per update.")] = False,
+    interval: Annotated[float, typer.Option(min=0.1, help="Seconds between updates.")] = 1.0,
+) -> None:
+    """Show the progress of a running experiment: gossipsim watch workflow/quickstart
+
+    The display shows step, latest loss, speed and remaining time of the current runs, and the status of the others. It
+    is read from the experiment's files, so it also works on another machine with the same disk. The command exits when
+    every run is complete, diverged or failed; it exits with code 1 if runs remain but no process is executing them. If
+    the output is not a terminal, a line is printed whenever a run ends.
+    """
+    from gossipsim.execution.progress import read_snapshot
+    from gossipsim.results import experiment_in
+
+    console = terminal()
+    try:
+        snapshot = read_snapshot(experiment_in(directory))
+        if as_json:
+            snapshot = _print_json(snapshot, once, interval)
+        elif once:
+            console.print(_picture(snapshot))
+        else:
+            snapshot = _follow(console, snapshot, interval)
+    except (FileNotFoundError, ValueError) as error:
+        refuse(str(error))
+    except KeyboardInterrupt:
+        raise typer.Exit from None
+    raise typer.Exit(FAILED if snapshot.abandoned and not once else OK)
+
+
+def _print_json(snapshot: Snapshot, once: bool, interval: float) -> Snapshot:
+    from gossipsim.execution.progress import read_snapshot
+
+    typer.echo(json.dumps(snapshot.as_json()))
+    while not (once or snapshot.ended or snapshot.abandoned):
+        time.sleep(interval)
+        snapshot = read_snapshot(snapshot.directory, snapshot)
+        typer.echo(json.dumps(snapshot.as_json()))
+    return snapshot
+
+
+def _follow(console: Console, snapshot: Snapshot, interval: float) -> Snapshot:
+    """Updates a display on a terminal, or prints a line whenever a run ends. Returns the last snapshot."""
+    from rich.live import Live
+
+    from gossipsim.execution.progress import read_snapshot
+
+    printed = None
+    with Live(console=console, auto_refresh=False, transient=not console.is_terminal) as live:
+        while True:
+            if console.is_terminal:
+                live.update(_picture(snapshot), refresh=True)
+            elif printed != (printed := snapshot.statuses):
+                _plain(console, snapshot.sentence())
+            if snapshot.abandoned and not console.is_terminal:
+                _plain(console, ABANDONED)
+            if snapshot.ended or snapshot.abandoned:
+                return snapshot
+            time.sleep(interval)
+            snapshot = read_snapshot(snapshot.directory, snapshot)
+
+
+def _plain(console: Console, text: str) -> None:
+    console.print(text, markup=False, highlight=False, soft_wrap=True)
+
+
+def _picture(snapshot: Snapshot) -> RenderableType:
+    from rich.console import Group
+    from rich.text import Text
+
+    from gossipsim.execution.progress import draw
+
+    head = Text(f"{snapshot.name}  ", style="bold").append(str(snapshot.directory), style="dim not bold")
+    parts: list[RenderableType] = [
+        head,
+        draw([run.line() for run in snapshot.under_way], snapshot.overall(), snapshot.varying),
+    ]
+    if snapshot.abandoned:
+        parts.append(Text(ABANDONED, style="dim"))
+    return Group(*parts)
+
+
+def slurm(
+    config: Config,
+    job_count: Annotated[int | None, typer.Option(min=1, help="Number of jobs that share the runs.")] = None,
+    runs_per_job: Annotated[int | None, typer.Option(min=1, help="Runs per job (alternative to --job-count).")] = None,
+    partition: Annotated[str | None, typer.Option(help="Slurm partition.")] = None,
+    time: Annotated[
+        str, typer.Option(help="Time limit per job (minutes or HH:MM:SS). Unfinished jobs are requeued.")
+    ] = "60",
+    cpus: Annotated[int, typer.Option(min=1, help="Cores per job.")] = 8,
+    gpus: Annotated[int, typer.Option(min=0, help="GPUs per job. With 0, runs on cuda get one per process.")] = 0,
+    executor: Annotated[
+        Literal["slurm", "local"], typer.Option(help="Where jobs run: on Slurm, or in local processes.")
+    ] = "slurm",
+    processes: Processes = "auto",
+    jobs: Annotated[
+        str, typer.Option(help="Concurrent runs within a job: a number or auto (cores / ranks per run).")
+    ] = "auto",
+    set_: Set = None,
+    seeds: Seeds = None,
+    allow: Allow = None,
+    exp_id: ExpId = None,
+    new: New = False,
+    workflow: Workflow = None,
+    device: Device = None,
+    wait: Annotated[bool, typer.Option("--wait", help="Wait for all jobs, then make tables and report.")] = False,
+) -> None:
+    """Run an experiment as Slurm jobs: gossipsim slurm quickstart --runs-per-job 8 --time 02:00:00
+
+    Without --wait, run `gossipsim report DIR` once the jobs have ended, to make tables and report. Run the same command
+    again to submit the runs that still have no result. For a single run on several machines, use launch/slurm.sbatch.
+    """
+    try:
+        if job_count is not None and runs_per_job is not None:
+            raise ValueError("--job-count and --runs-per-job are mutually exclusive")
+        overrides = overrides_of(set_, workflow, device)
+        wanted = None if seeds is None else parse_seeds(seeds)
+        parameters: dict[str, Any] = {"timeout_min": _minutes(time), "cpus_per_task": cpus, "name": "gossipsim"}
+        ranks, at_a_time = parse_processes(processes), parse_jobs(jobs)
+        allowed = parse_allow(allow or [])
+    except ValueError as error:
+        refuse(str(error))
+    if partition is not None:
+        parameters["slurm_partition"] = partition
+    from gossipsim.builder.preflight import preflight
+    from gossipsim.config import ConfigError, plan
+    from gossipsim.execution.display import print_warnings
+    from gossipsim.execution.experiment import Experiment
+    from gossipsim.execution.local import Local, gpus_needed
+    from gossipsim.execution.slurm import Cluster, check_cluster, submit
+
+    try:
+        check_cluster(executor)
+        made = plan(config, overrides=overrides, seeds=wanted, allow=allowed)
+        warnings = preflight(made)
+        experiment = Experiment.open(made, exp_id=exp_id, new=new)
+        print_warnings(terminal(), warnings + experiment.warnings())
+        if needed := gpus or max(gpus_needed(run, ranks) for run in made.runs):
+            parameters["gpus_per_node"] = needed
+        cluster = Cluster(experiment.directory, executor, parameters)
+        submitted = submit(
+            experiment,
+            Local(ranks, at_a_time, in_process=False),
+            cluster,
+            job_count=job_count,
+            runs_per_job=runs_per_job,
+        )
+    except ConfigError as error:
+        refuse("\n".join(error.errors))
+    ids = ", ".join(job.job_id for job in submitted) or "none; every run has a result"
+    typer.echo(f"{made.name}: jobs {ids} -> {experiment.directory}")
+    if not wait:
+        typer.echo(f"when all jobs have ended, run: gossipsim report {experiment.directory}")
+        return
+    for failure in cluster.failures(submitted):
+        typer.echo(failure, err=True)
+    raise typer.Exit(_finish(experiment))
+
+
+def _minutes(text: str) -> int:
+    found = re.fullmatch(r"(\d+)(?::(\d\d):(\d\d))?", text)
+    if not found:
+        raise ValueError(f"--time {text}: expected minutes or HH:MM:SS")
+    first, minutes, seconds = found.groups()
+    total = int(first) if minutes is None else 60 * int(first) + int(minutes) + (int(seconds) > 0)
+    if total == 0:
+        raise ValueError(f"--time {text}: must be at least one minute")
+    return total
+
+
+def _finish(experiment: Experiment) -> int:
+    """Makes tables and report, even if jobs have failed. Returns the exit code."""
+    from gossipsim.execution.display import close
+    from gossipsim.report import build, write_readme
+
+    results = experiment.finish({})
+    write_readme(results)
+    close(terminal(), replace(results, report=build(results)))
+    return FAILED if results.failed or experiment.pending() else OK

@@ -1,0 +1,364 @@
+"""The commands that read results: report, table, export, compare, cite and animate."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict
+from enum import StrEnum
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from gossipsim.cli.commands.arguments import Directory, refuse
+from gossipsim.execution.terminal import FAILED, terminal
+
+if TYPE_CHECKING:
+    from gossipsim.results import Results, Run
+    from gossipsim.results.comparison import Compared, Pair
+
+
+def report(
+    directory: Directory,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print the paths of the report, plots and tables as JSON.")
+    ] = False,
+) -> None:
+    """Make the tables, plots and report.html of an experiment again: gossipsim report workflow/quickstart/exp_0001"""
+    from gossipsim.report import build, write_readme
+    from gossipsim.results import load, write_tables
+
+    try:
+        results = load(directory)
+    except (FileNotFoundError, ValueError) as error:
+        refuse(str(error))
+    write_tables(results)
+    write_readme(results)
+    page = build(results)
+    if as_json:
+        plots = sorted((results.directory / "plots").rglob("*.png"))
+        tables = [results.directory / name for name in ("results.csv", "results_mean.csv", "summary.json")]
+        made = {"report": str(page), "plots": list(map(str, plots)), "tables": list(map(str, tables))}
+        typer.echo(json.dumps(made, indent=2))
+    else:
+        typer.echo(f"report: {page}")
+
+
+class Format(StrEnum):
+    """Choices of --format."""
+
+    MARKDOWN = "markdown"
+    LATEX = "latex"
+    CSV = "csv"
+
+
+class Spread(StrEnum):
+    """Choices of --spread."""
+
+    STD = "std"
+    CI95 = "ci95"
+
+
+def table(
+    directory: Directory,
+    format_: Annotated[Format, typer.Option("--format", help="Output format.")] = Format.MARKDOWN,
+    metrics: Annotated[
+        str | None, typer.Option(metavar="A,B", help="Metrics to show. Rows are ranked by the first.")
+    ] = None,
+    rows: Annotated[
+        str | None,
+        typer.Option(
+            metavar="AXIS,...",
+            help="Row axes, with --columns. The best value of the last axis is marked. Default: optimizer.",
+        ),
+    ] = None,
+    columns: Annotated[
+        str | None, typer.Option(metavar="AXIS", help="Column axis, for a table of one metric against two axes.")
+    ] = None,
+    where: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="AXIS=VALUE",
+            help="Filter: only cells with this value, or with AXIS!=VALUE, without it. Repeatable.",
+        ),
+    ] = None,
+    spread: Annotated[
+        Spread,
+        typer.Option(help="Value after ±: standard deviation, or half the width of the 95% confidence interval."),
+    ] = Spread.STD,
+) -> None:
+    """Print results as a table: gossipsim table workflow/quickstart --columns topology --rows strategy,optimizer
+
+    By default, the table has a row per cell and a column per metric. With --columns, it shows one metric, with a row
+    per optimizer (or per value of --rows) and a column per value of the column axis. An axis is task, model, optimizer,
+    cell or a swept parameter. Values are mean ± spread over seeds; the best one and its ties are marked.
+    """
+    from gossipsim.report.tables import Axes, pivot, table_of_cells
+    from gossipsim.report.typesetting import comma_separated, latex, markdown
+    from gossipsim.results import load
+
+    wanted = metrics.split(",") if metrics else []
+    try:
+        results = load(directory)
+        cells = Axes(results.swept).where(results.selected_cells, where or [])
+        if columns is None and rows is not None:
+            raise ValueError("--rows requires --columns")
+        if columns is None:
+            grid = table_of_cells(cells, wanted)
+        elif len(wanted) > 1:
+            raise ValueError(f"--metrics {metrics}: with --columns, give a single metric")
+        else:
+            grid = pivot(cells, results.swept, (rows or "optimizer").split(","), columns, wanted[0] if wanted else None)
+    except (FileNotFoundError, ValueError) as error:
+        refuse(str(error))
+    if format_ is Format.CSV:
+        typer.echo(comma_separated(grid), nl=False)
+    else:
+        made = latex if format_ is Format.LATEX else markdown
+        typer.echo(made(grid, spread=spread.value), nl=False)
+
+
+class Records(StrEnum):
+    """Choices of --records."""
+
+    HISTORY = "history"
+    STEPS = "steps"
+    RUNS = "runs"
+
+
+def export(
+    directory: Directory,
+    output: Annotated[Path, typer.Option("-o", "--output", help="File to write: .csv or .parquet.")],
+    records: Annotated[
+        Records,
+        typer.Option(help="Records to export: evaluations (history), logged steps, or last and best values (runs)."),
+    ] = Records.HISTORY,
+) -> None:
+    """Export results as a table in long format: gossipsim export workflow/quickstart -o results.csv
+
+    Each row holds one value: task, model, optimizer, cell, the swept parameters, seed, status, step, epoch, round,
+    metric, value. Parquet requires pyarrow (pip install pyarrow).
+    """
+    from gossipsim.results import export as write
+    from gossipsim.results import load
+
+    try:
+        write(load(directory), output, records.value)
+    except (OSError, ValueError, ModuleNotFoundError) as error:
+        refuse(str(error))
+    typer.echo(f"{records}: {output}")
+
+
+def compare(
+    a: Annotated[
+        Path,
+        typer.Argument(
+            help="Reference: an experiment directory (exp_0001), or a workflow directory for its newest experiment."
+        ),
+    ],
+    b: Annotated[Path, typer.Argument(help="Experiment or workflow directory to compare with A.")],
+    metric: Annotated[
+        str | None,
+        typer.Option(
+            help="Metric to compare, e.g. test_accuracy. Default: test_accuracy, or else the first main metric in both."
+        ),
+    ] = None,
+    json_: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    fail_on_regression: Annotated[
+        bool, typer.Option("--fail-on-regression", help="Exit with code 1 if a cell is worse in B.")
+    ] = False,
+    tolerance: Annotated[float, typer.Option(min=0, help="Allowed regression per cell.")] = 0.0,
+) -> None:
+    """Compare two experiments cell by cell: gossipsim compare workflow/quickstart/exp_0001 workflow/quickstart/exp_0002
+
+    The table shows, for each cell, the difference B - A of the metric's last value with its 95% confidence interval and
+    p-value (paired by seed), and how many runs end with bitwise identical parameters. Below it, differences in
+    configuration and versions are listed. A cell is worse if its whole interval lies beyond the tolerance in the wrong
+    direction, or if it has fewer complete seeds. To try the example, run `gossipsim run quickstart` twice first.
+    """
+    from gossipsim.results import load
+    from gossipsim.results.comparison import compare_experiments
+    from gossipsim.results.metrics import unknown_mode
+
+    try:
+        first, second = load(a), load(b)
+        compared = compare_experiments(first, second, _metric(first, second, metric))
+    except (FileNotFoundError, ValueError) as error:
+        refuse(str(error))
+    if fail_on_regression and any(pair.mode is None for pair in compared.pairs):
+        refuse(f"--fail-on-regression: {unknown_mode(compared.metric)}")
+    if not compared.pairs:
+        refuse(f"{a} and {b} have no common cell (same task, model, optimizer and swept values)")
+    if json_:
+        typer.echo(json.dumps(compared.as_json(tolerance), indent=2))
+    else:
+        _print_table(compared, tolerance)
+    worse = sum(pair.worse(compared.metric, tolerance) for pair in compared.pairs)
+    raise typer.Exit(FAILED if fail_on_regression and worse else 0)
+
+
+def _metric(a: Results, b: Results, metric: str | None) -> str:
+    """The metric to compare.
+
+    Raises:
+        ValueError: naming the available metrics, if `metric` is not one of both experiments.
+    """
+    from gossipsim.report.metrics import primary
+
+    both = [name for name in a.metrics if name in b.metrics]
+    found = metric or primary(both, b.cells[0].modes)
+    if found is None or found not in both:
+        raise ValueError(f"--metric {metric}: not recorded in both experiments; available: {', '.join(both) or 'none'}")
+    return found
+
+
+def _print_table(compared: Compared, tolerance: float) -> None:
+    from rich.markup import escape
+    from rich.table import Table
+
+    console = terminal()
+    table = Table("cell", "A", "B", "B - A", "95% interval", "p", "identical", "")
+    for pair in compared.pairs:
+        table.add_row(*map(escape, _row(pair, compared.metric, tolerance)))
+    what = "mean ± standard deviation over complete seeds"
+    console.print(f"{compared.metric}, last value: {what}", markup=False, highlight=False)
+    console.print(table)
+
+    def say(text: str) -> None:
+        console.print(text, markup=False, highlight=False, soft_wrap=True)
+
+    for pair in compared.pairs:
+        for part, (in_a, in_b) in pair.classes.items():
+            say(f"warning: {' · '.join(pair.labels)}: the {part} is {in_a} in A, but {in_b} in B")
+    for name, labels in (("A", compared.only_a), ("B", compared.only_b)):
+        for each in labels:
+            say(f"only in {name}: {' · '.join(each)}")
+    for kind, differences in (("configuration", compared.configuration), ("environment", compared.environment)):
+        for path, (in_a, in_b) in differences.items():
+            say(f"{kind}: {path}: {json.dumps(in_a)} -> {json.dumps(in_b)}")
+    worse = sum(pair.worse(compared.metric, tolerance) for pair in compared.pairs)
+    same = sum(pair.same_bits == pair.shared > 0 for pair in compared.pairs)
+    say(f"{len(compared.pairs)} cells in both: {same} bitwise identical, {worse} worse in B")
+
+
+def _row(pair: Pair, metric: str, tolerance: float) -> list[str]:
+    from gossipsim.report.metrics import number, with_spread
+
+    change, labels = pair.change, " · ".join(pair.labels)
+    means = [with_spread(each.mean, each.std, metric) if each else "" for each in (pair.a, pair.b)]
+    interval = p = ""
+    if change is not None and change.low is not None and change.high is not None and change.p is not None:
+        interval, p = f"[{change.low:+.3g}, {change.high:+.3g}]", f"{change.p:.2g}"
+    elif change is not None:
+        interval = "one seed only"
+    missing = f", {len(pair.incomplete)} seeds incomplete" if pair.incomplete else ""
+    verdict = f"worse{missing}" if pair.worse(metric, tolerance) else ""
+    difference = "" if change is None else f"{'+' if change.difference > 0 else ''}{number(change.difference)}"
+    return [labels, *means, difference, interval, p, f"{pair.same_bits}/{pair.shared}", verdict]
+
+
+def cite(
+    path: Annotated[
+        Path, typer.Argument(help="Run, experiment or workflow directory, or an experiment file.", metavar="PATH")
+    ],
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+) -> None:
+    """Print the BibTeX entries to cite for a run: gossipsim cite workflow/quickstart > references.bib
+
+    The entries cover strategy, optimizer, feasible set, topology, weights, compression, partition, data and software,
+    as far as the run used them. Only files are read.
+    """
+    from gossipsim.config import ConfigError
+    from gossipsim.report.citations import cite, specs_of
+    from gossipsim.spec import in_one_line
+
+    try:
+        citations, unknown = cite(*specs_of(path))
+    except ConfigError as error:
+        refuse("\n".join(error.errors))
+    except (OSError, ValueError) as error:
+        refuse(in_one_line(error))
+    if as_json:
+        typer.echo(json.dumps({"citations": [asdict(one) for one in citations], "unknown": unknown}, indent=2))
+        return
+    for one in citations:
+        typer.echo("".join(f"% {reason}\n" for reason in one.reasons) + one.bibtex + "\n")
+    for class_path in unknown:
+        typer.echo(f"% no entry for {class_path}")
+    if unknown:
+        typer.echo(f"no entry for {', '.join(unknown)}: add its citation yourself", err=True)
+
+
+def animate(
+    directory: Annotated[
+        Path, typer.Argument(help="Run (.../seed_0), experiment (exp_0001) or workflow directory.", metavar="RUN")
+    ],
+    output: Annotated[
+        Path | None,
+        typer.Option(
+            "-o", "--output", help="File to write: .gif or .mp4. Default: a .gif in the experiment's folder animations."
+        ),
+    ] = None,
+    run: Annotated[
+        str | None,
+        typer.Option("--run", help="Words that select a run of the experiment by its labels, e.g. 'Adam ring seed_1'."),
+    ] = None,
+    metric: Annotated[str | None, typer.Option(help="Metric to plot in the upper panel, e.g. train_loss.")] = None,
+    value: Annotated[
+        str,
+        typer.Option(
+            help="Color of the nodes: distance (to their mean), or a metric of each node such as local_test_accuracy."
+        ),
+    ] = "distance",
+    frames: Annotated[int, typer.Option(min=2, help="Maximum number of frames.")] = 100,
+    fps: Annotated[float, typer.Option(min=0.5, max=50, help="Frames per second.")] = 12.0,
+) -> None:
+    """Animate a finished run: gossipsim animate workflow/quickstart --run 'ring seed_0' -o out.gif
+
+    The animation shows the graph, with nodes colored by their distance to the mean, next to the curves. For an
+    experiment, it shows the first complete run that matches --run. Writing .mp4 requires ffmpeg.
+    """
+    from gossipsim.report.figures.animation import Look, animate
+
+    try:
+        results, chosen = _choose(directory, run)
+        written = animate(results, chosen, output, Look(metric, value, frames, fps))
+    except (OSError, ValueError) as error:
+        refuse(str(error))
+    typer.echo(f"run: {chosen.directory}")
+    typer.echo(f"animation: {written}")
+
+
+def _choose(directory: Path, selector: str | None) -> tuple[Results, Run]:
+    """The selected run, and the results of its experiment.
+
+    Raises:
+        ValueError: if no run matches.
+        FileNotFoundError: if there is no experiment.
+    """
+    from gossipsim.results import load
+
+    if (directory / "run.json").is_file():
+        if selector is not None:
+            raise ValueError(f"--run {selector!r}: {directory} is a single run; omit --run")
+        above = next((path for path in directory.resolve().parents if (path / "resolved.json").is_file()), None)
+        if above is None:
+            raise ValueError(f"{directory}: no parent folder of this run is an experiment (with resolved.json)")
+        results = load(above)
+        return results, next(run for run in results.runs if run.directory.resolve() == directory.resolve())
+    results = load(directory)
+    words = (selector or "").lower().split()
+    fitting = [run for run in results.runs if all(word in _described(run) for word in words)]
+    if not fitting:
+        known = ", ".join(dict.fromkeys(_described(run) for run in results.runs[:5]))
+        raise ValueError(f"--run {selector!r}: no run matches all these words; available: {known}, ...")
+    with_frames = [run for run in fitting if run.status in ("complete", "diverged") and run.frames()]
+    if not with_frames:
+        raise ValueError(
+            f"{directory}: none of the {len(fitting)} runs is finished and has snapshots of its nodes (nodes.jsonl)"
+        )
+    return results, min(with_frames, key=lambda run: run.status != "complete")
+
+
+def _described(run: Run) -> str:
+    return " ".join((*run.labels.values(), f"seed_{run.seed}")).lower()

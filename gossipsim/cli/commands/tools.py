@@ -1,0 +1,153 @@
+"""The commands that help to set up an experiment: new, topology, schema and doctor."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import shlex
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+import typer
+from rich.console import Console
+
+from gossipsim.cli.commands.arguments import refuse
+from gossipsim.cli.scaffold import Kind, write_starting_files
+
+if TYPE_CHECKING:
+    from gossipsim.network import Network
+
+
+def new(
+    kind: Annotated[
+        Kind, typer.Argument(help="experiment, strategy, optimizer, task, topology or partition.", metavar="KIND")
+    ],
+    name: Annotated[
+        str, typer.Argument(help="Name of the experiment, or of the class (MyGossip) or its module (my_gossip).")
+    ],
+    folder: Annotated[Path, typer.Option("--output", "-o", help="Folder for the new files.", metavar="DIR")] = Path(),
+    force: Annotated[bool, typer.Option("--force", help="Overwrite existing files.")] = False,
+) -> None:
+    """Create an experiment file, or a component with tests and an example: gossipsim new strategy MyGossip
+
+    `gossipsim new experiment my_first` writes my_first.json; start it with `gossipsim run my_first`. Components need no
+    registration: an experiment refers to a class by its import path, e.g. my_gossip.MyGossip, and its own folder is
+    searched first.
+    """
+    try:
+        written = write_starting_files(kind, name, folder, force=force)
+    except (ValueError, OSError) as error:
+        refuse(str(error))
+    for path in written:
+        typer.echo(f"wrote {path}")
+    experiment = next(path for path in written if path.suffix == ".json")
+    typer.echo("\nNext:")
+    typer.echo(f"  gossipsim plan {shlex.quote(str(experiment))}")
+    if kind != "experiment":
+        typer.echo(f"  python -m pytest {shlex.quote(str(written[-1]))}")
+    typer.echo(f"  gossipsim run {shlex.quote(str(experiment))}")
+    typer.echo(f"\nThen edit {shlex.quote(str(written[0]))}.")
+
+
+_DENSE = 512  # maximum number of nodes for all measures of speed, which then take seconds
+_ACCURACY, _DECAY = 1e-3, 0.99
+
+
+def topology(
+    name: Annotated[str, typer.Argument(help="Topology: ring, star, torus, karate, ... or a class path.")],
+    n: Annotated[int | None, typer.Option("-n", min=1, help="Number of nodes.", show_default=False)] = None,
+    weights: Annotated[
+        str | None,
+        typer.Option(
+            help="Class path of the mixing weights.", show_default="Metropolis-Hastings, or those of the topology"
+        ),
+    ] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    plot: Annotated[
+        Path | None,
+        typer.Option(help="File for a drawing of the graph: .png, .pdf or .svg.", show_default=False, metavar="FILE"),
+    ] = None,
+) -> None:
+    """Show the properties of a graph and its mixing matrix: gossipsim topology ring -n 16 --plot ring.png"""
+    from gossipsim.builder.memory import within_memory
+    from gossipsim.spec import BuildError, LocateError, in_one_line
+
+    try:
+        with within_memory():
+            properties = _properties(name, n, weights, plot)
+    except (BuildError, LocateError, ValueError) as error:
+        refuse(in_one_line(error))
+    except MemoryError as error:  # while computing the properties; one of the graph itself is a BuildError
+        refuse(f"MemoryError: {in_one_line(error)}")
+    if as_json:
+        typer.echo(json.dumps(properties, indent=2))
+        return
+    width = max(map(len, properties))
+    for key, value in properties.items():
+        typer.echo(f"{key:<{width}}  {value:.10g}" if isinstance(value, float) else f"{key:<{width}}  {value}")
+    if plot is not None:
+        typer.echo(f"{'plot':<{width}}  {plot}")
+
+
+def _properties(name: str, n: int | None, weights: str | None, plot: Path | None) -> dict[str, Any]:
+    """Properties of the graph, by default with 16 nodes if it has no fixed size. Draws it if `plot` is given."""
+    from gossipsim.network import Network
+    from gossipsim.spec import build, build_callable, locate
+    from gossipsim.spec.kinds import NODE_COUNTS
+    from gossipsim.spec.topologies import path_of
+
+    if plot is not None:
+        from gossipsim.report.figures.topology import MOST_ROUNDS, UNENDING_ROUNDS, check_format, draw_topology
+
+        check_format(plot)
+    path = name if "." in name else path_of(name)
+    sized = bool(set(NODE_COUNTS) & set(inspect.signature(locate(path)).parameters))
+    if n is not None and not sized:
+        raise ValueError(f"{name} has a fixed number of nodes; omit -n")
+    size = n or 16
+    topology = build(path, seed=0, **dict.fromkeys(NODE_COUNTS, size))
+    given = None if weights is None else build_callable(weights)
+    first = topology.graph(0) if callable(getattr(topology, "graph", None)) else topology
+    network = Network(size if sized else len(first), topology, given, name=name)
+    properties = network.certificate() | _speed(network)
+    if plot is not None:
+        shown = UNENDING_ROUNDS if network.period is None else min(network.period, MOST_ROUNDS)
+        draw_topology(plot, [network.graph(t) for t in range(shown)], properties)
+    return properties
+
+
+def _speed(network: Network) -> dict[str, Any]:
+    """Measures of speed, for periodic networks with a doubly stochastic matrix and up to `_DENSE` nodes."""
+    from gossipsim.network import effective_neighbours, exact_after, mixing_time
+
+    if network.period is None or network.nodes > _DENSE or not network.certificate()["doubly_stochastic"]:
+        return {}
+    rounds = [network.matrix(t) for t in range(network.period)]
+    found: dict[str, Any] = {"exact_after": exact_after(rounds)}
+    found |= {"accuracy": _ACCURACY, "mixing_time": mixing_time(rounds, _ACCURACY)}
+    if network.period == 1:
+        found |= {"decay": _DECAY, "effective_neighbours": effective_neighbours(rounds[0], _DECAY)}
+    return found
+
+
+Document = Literal["experiment", "task", "models", "optimizers"]
+
+
+def schema(
+    of: Annotated[
+        Document, typer.Option(help="Kind of file: an experiment, or task, models or optimizers of a task directory.")
+    ] = "experiment",
+) -> None:
+    """Print the JSON Schema of a config file, for completion in editors: gossipsim schema > experiment.schema.json"""
+    from gossipsim.config.schema import document_schema
+
+    typer.echo(json.dumps(document_schema(of), indent=2))
+
+
+def doctor() -> None:
+    """Show versions, cores, GPUs and folders of this machine, e.g. for a bug report: gossipsim doctor"""
+    from gossipsim.execution.environment import offers
+
+    console = Console()
+    for name, value in offers().items():
+        console.print(f"{name:<22} {value}", highlight=False, markup=False)

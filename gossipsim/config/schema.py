@@ -1,0 +1,438 @@
+"""JSON Schemas (draft 2020-12) of the configuration files, for completion and checks in editors.
+
+The keys come from the pydantic models of :mod:`gossipsim.config`, class paths and params from the built-in parts. Other
+class paths are allowed, with any params.
+"""
+
+from __future__ import annotations
+
+import collections.abc
+import copy
+import inspect
+import json
+import re
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from importlib import import_module
+from typing import Any, get_args, get_origin
+
+from gossipsim.config import experiment_schema
+from gossipsim.spec import locate
+from gossipsim.spec.annotations import Schema, schema_of
+from gossipsim.spec.kinds import KINDS
+from gossipsim.spec.signature import accepted_by
+from gossipsim.spec.topologies import TOPOLOGIES
+
+# The schema of each configuration file: the keys of the pydantic models, with suggestions of built-in parts.
+
+DOCUMENTS = ("experiment", "task", "models", "optimizers")
+"""Files with a schema: an experiment, and the three files of a task directory."""
+
+KIND_NAMES = tuple(kind for kind in KINDS if kind != "metric")
+"""The kinds that :func:`shipped` lists."""
+
+_KIND_OF_KEY = {"models": "model", "optimizers": "optimizer"} | {kind: kind for kind in KIND_NAMES}
+_BASE_OF_KIND = {"optimizer": "OptimizerSpec", "schedule": "ScheduleSpec"}
+_SWEPT = ("strategy", "partition", "trainer", "network.topology", "network.weights", "network.compression")
+
+
+def document_schema(document: str) -> Schema:
+    """The JSON Schema of one of the :data:`DOCUMENTS`.
+
+    >>> document_schema("experiment")["required"]
+    ['name']
+    """
+    parts = {kind: shipped(kind) for kind in KIND_NAMES}
+    experiment = experiment_schema()
+    bases = experiment.pop("$defs")
+    definitions = copy.deepcopy(bases)
+    for kind in KIND_NAMES:
+        definitions |= _kind_schemas(kind, bases[_BASE_OF_KIND.get(kind, "Spec")], parts[kind])
+    definitions |= _all_params(parts)
+    root = experiment if document == "experiment" else _root(document)
+    whole: Schema = {"$schema": experiment["$schema"], **root, "title": f"gossipsim: {document}", "$defs": definitions}
+    _point_to_kinds(whole)
+    if document == "experiment":
+        _suggest_sweeps(whole)
+    return _used(_tidy(whole))
+
+
+def _root(document: str) -> Schema:
+    if document == "task":
+        return {"$ref": "#/$defs/task"}
+    kind = _KIND_OF_KEY[document]
+    return {"type": "array", "minItems": 1, "items": {"$ref": f"#/$defs/{kind}"}}
+
+
+def _kind_schemas(kind: str, base: Schema, parts: list[Shipped]) -> dict[str, Schema]:
+    """Schemas for specs of one kind: a class path or an object, and the object alone for nested specs."""
+    text, fields = copy.deepcopy(base["anyOf"])
+    bare = [part for part in parts if not required_params(part)]
+    text["anyOf"] = [*_suggestions(bare), {"type": "string"}]
+    fields["properties"]["class"]["anyOf"] = [*_suggestions(parts), {"type": "string"}]
+    inside = f"{kind}_object"
+    return {kind: {"anyOf": [text, {"$ref": f"#/$defs/{inside}"}]}, inside: fields | _conditions(parts)}
+
+
+def _suggestions(parts: list[Shipped]) -> list[Schema]:
+    return [{"const": part.path, "description": first_sentence(part)} for part in parts]
+
+
+def _conditions(parts: list[Shipped]) -> Schema:
+    """Conditions for the params of each class."""
+    rules: list[Schema] = []
+    for part in parts:
+        params = params_schema(part)
+        if params is None:
+            continue
+        then: Schema = {"properties": {"params": {"$ref": f"#/$defs/{_params_name(part)}"}}}
+        if params.get("required"):
+            then["required"] = ["params"]
+        rules.append({"if": {"properties": {"class": {"const": part.path}}, "required": ["class"]}, "then": then})
+    return {"allOf": rules} if rules else {}
+
+
+def _all_params(parts: Mapping[str, list[Shipped]]) -> dict[str, Schema]:
+    schemas = {_params_name(part): params_schema(part) for kind in parts.values() for part in kind}
+    for part in (*parts["optimizer"], *parts["schedule"]):
+        if (schema := schemas[_params_name(part)]) is not None:
+            schema["properties"] = {name: _or_formula(each) for name, each in schema["properties"].items()}
+    return {name: schema for name, schema in schemas.items() if schema is not None}
+
+
+def _or_formula(schema: Schema) -> Schema:
+    """Allows formulas such as "=steps" in place of numbers."""
+    if schema.get("type") in ("integer", "number"):
+        return schema | {"type": [schema["type"], "string"], "pattern": "^="}
+    if "anyOf" in schema:
+        return schema | {"anyOf": [_or_formula(each) for each in schema["anyOf"]]}
+    if "prefixItems" in schema:
+        return schema | {"prefixItems": [_or_formula(each) for each in schema["prefixItems"]]}
+    return schema | {"items": _or_formula(schema["items"])} if "items" in schema else schema
+
+
+def _params_name(part: Shipped) -> str:
+    return f"params-{part.path}"
+
+
+def _point_to_kinds(whole: Schema) -> None:
+    """Replaces the schema of every spec by that of its kind."""
+    for holder in [whole, *whole["$defs"].values()]:
+        for key, value in holder.get("properties", {}).items():
+            if key in _KIND_OF_KEY:
+                _replace_reference(value, f"#/$defs/{_KIND_OF_KEY[key]}")
+
+
+def _replace_reference(value: Any, reference: str) -> None:
+    if isinstance(value, list):
+        for each in value:
+            _replace_reference(each, reference)
+    if isinstance(value, dict):
+        if value.get("$ref") in ("#/$defs/Spec", "#/$defs/OptimizerSpec", "#/$defs/ScheduleSpec"):
+            value["$ref"] = reference
+        for each in value.values():
+            _replace_reference(each, reference)
+
+
+def _suggest_sweeps(whole: Schema) -> None:
+    """Suggests common paths for grid and zip, which accept any dotted path."""
+    lists: dict[str, Schema] = {
+        path: {"items": {"$ref": f"#/$defs/{path.rpartition('.')[2]}"}, "description": f"Values of {path}."}
+        for path in _SWEPT
+    }
+    compression = lists["network.compression"]
+    compression["items"] = {"anyOf": [compression["items"], {"type": "null"}]}  # it is optional
+    lists["network.nodes"] = {"items": {"type": "integer", "minimum": 1}, "description": "Numbers of nodes."}
+    trainer = whole["$defs"]["params-gossipsim.trainers.SupervisedTrainer"]["properties"]
+    for name, param in trainer.items():
+        lists[f"trainer.params.{name}"] = {"items": {}, "description": param.get("description", "")}
+    for key in ("grid", "zip"):
+        whole["properties"][key]["properties"] = {
+            path: {"type": "array", "minItems": 1} | (_OR_FORMULA if _is_number(path) else {}) | each
+            for path, each in lists.items()
+        }
+
+
+_OR_FORMULA: Schema = {"type": ["array", "string"], "pattern": "^="}
+
+
+def _is_number(path: str) -> bool:
+    """Whether a swept path accepts formulas."""
+    return path == "network.nodes" or ".params." in path
+
+
+def _tidy(value: Any) -> Any:
+    """Removes pydantic's titles and defaults of null, and shortens default specs to class paths."""
+    if isinstance(value, list):
+        return [_tidy(each) for each in value]
+    if not isinstance(value, dict):
+        return value
+    found = {}
+    for key, each in value.items():
+        if key == "title" and isinstance(each, str) and not each.startswith("gossipsim"):
+            continue
+        if key == "default" and (each is None or (each in ([], {}) and isinstance(each, list | dict))):
+            continue
+        found[key] = each["class"] if key == "default" and _is_spec(each) else _tidy(each)
+    return found
+
+
+def _is_spec(value: Any) -> bool:
+    return isinstance(value, dict) and "class" in value
+
+
+def _used(whole: Schema) -> Schema:
+    """Removes unused definitions."""
+    kept: dict[str, Any] = {}
+    queue = [{key: value for key, value in whole.items() if key != "$defs"}]
+    while queue:
+        for name in _references(queue.pop()):
+            if name not in kept:
+                kept[name] = whole["$defs"][name]
+                queue.append(kept[name])
+    return {**{key: value for key, value in whole.items() if key != "$defs"}, "$defs": dict(sorted(kept.items()))}
+
+
+def _references(value: Any) -> set[str]:
+    if isinstance(value, list):
+        return {name for each in value for name in _references(each)}
+    if not isinstance(value, dict):
+        return set()
+    own = {value["$ref"].removeprefix("#/$defs/")} if isinstance(value.get("$ref"), str) else set()
+    return own | {name for each in value.values() for name in _references(each)}
+
+
+# The JSON Schema for the params of a class: names, types, defaults and descriptions from its docstring.
+
+_OBJECTS = (dict, collections.abc.Mapping)
+_KIND_OF_CLASS = {name: kind for kind, each in KINDS.items() for name in each.annotations}
+
+_ARGUMENT = re.compile(r"^(?: {4})?(\w+(?:, \w+)*): (.*)$")
+
+
+def params_schema(part: Shipped) -> Schema | None:
+    """The schema of the object "params"; None if the signature cannot be read.
+
+    Classes of gossipsim reject unknown params, so a typo is an error. Others accept any.
+    """
+    accepted = accepted_by(part.target, part.leading)
+    if accepted is None:
+        return None
+    told = _arguments(part.text, accepted.hints)
+    properties: dict[str, Schema] = {}
+    for name, hint in accepted.hints.items():
+        default = accepted.defaults.get(name, ...)
+        properties[name] = _with_default(_typed(hint, default), default)
+        if name in told:
+            properties[name]["description"] = told[name]
+    closed = part.ours and not accepted.anything
+    required = [name for name in accepted.required if name not in part.offered] if part.ours else []
+    schema: Schema = {"type": "object", "properties": properties}
+    if closed:
+        schema["additionalProperties"] = False
+    return schema | ({"required": required} if required else {})
+
+
+def required_params(part: Shipped) -> bool:
+    """Whether the part has required params, so a bare class path is not enough."""
+    return bool((params_schema(part) or {}).get("required"))
+
+
+def _typed(hint: Any, default: Any) -> Schema:
+    """The schema of a parameter; empty if its type is unknown."""
+    kinds = sorted(_kinds(hint) | _kind_of_default(default))
+    fitting = _json(schema_of(hint))
+    if not kinds:
+        if default is None and fitting and "null" not in json.dumps(fitting):
+            return {"anyOf": [fitting, {"type": "null"}]}
+        return dict(fitting)
+    specs: list[Schema] = [{"$ref": f"#/$defs/{kind}_object"} for kind in kinds]
+    spec = specs[0] if len(specs) == 1 else {"anyOf": specs}
+    if (get_origin(hint) or hint) in _OBJECTS:
+        return {"type": "object", "additionalProperties": spec}
+    # Numbers, lists and strings are allowed; an object is a spec. Editors complete the schema under "then".
+    others = [_json(schema_of(member)) for member in get_args(hint) if not _kinds(member)]
+    only = {"else": {"anyOf": others}} if others and all("type" in other for other in others) else {}
+    return {"if": {"type": "object"}, "then": spec} | only
+
+
+def _kinds(hint: Any) -> set[str]:
+    """The kinds of parts that an annotation names, at any depth."""
+    found = {_KIND_OF_CLASS[hint.__name__]} if getattr(hint, "__name__", "") in _KIND_OF_CLASS else set()
+    for argument in get_args(hint):
+        found |= _kinds(argument)
+    return found
+
+
+def _kind_of_default(default: Any) -> set[str]:
+    """The kind "partition" if the default is one."""
+    return {"partition"} if type(default).__module__ == "gossipsim.data.partition" else set()
+
+
+def _json(schema: Schema) -> Schema:
+    """Reduces the schema of an annotation to JSON Schema; empty for Python objects."""
+    if "instance" in schema:
+        return {}
+    found = {key: value for key, value in schema.items() if key != "text"}
+    for key in ("anyOf", "prefixItems"):
+        if key in schema:
+            found[key] = [_json(each) for each in schema[key]]
+    for key in ("items", "additionalProperties"):
+        if key in schema:
+            found[key] = _json(schema[key])
+    return {key: value for key, value in found.items() if value != {} and (key != "anyOf" or any(value))}
+
+
+def _with_default(schema: Schema, default: Any) -> Schema:
+    if isinstance(default, tuple):
+        default = list(default)
+    if default is ... or default is None or not isinstance(default, bool | int | float | str | list):
+        return schema
+    return schema | {"default": default}
+
+
+def _arguments(text: str, names: Collection[str]) -> dict[str, str]:
+    """The descriptions in the Args section of a docstring, by parameter.
+
+    >>> _arguments("A ball.\\n\\nArgs:\\n    low, high: its\\n        bounds. p: its norm.", ["low", "high", "p"])
+    {'low': 'its bounds.', 'high': 'its bounds.', 'p': 'its norm.'}
+    """
+    section = re.search(r"^Args:\n((?:(?: {4}.*)?\n?)+)", text, re.MULTILINE)
+    entries: list[tuple[str, str]] = []
+    for line in section.group(1).splitlines() if section else []:
+        start = _ARGUMENT.match(line)
+        if start and not line.startswith("     "):
+            entries.append((start.group(1), start.group(2)))
+        elif entries and line.strip():
+            entries[-1] = entries[-1][0], f"{entries[-1][1]} {line.strip()}"
+    found: dict[str, str] = {}
+    for described, value in entries:
+        own, *others = re.split(rf"(?<=[.;]) ({'|'.join(names)}): ", value)
+        found |= dict.fromkeys(described.split(", "), plain(own))
+        found |= {name: plain(each) for name, each in zip(others[::2], others[1::2], strict=True)}
+    return found
+
+
+def plain(text: str) -> str:
+    """Removes the markup of reStructuredText."""
+    text = re.sub(r":\w+:`~?(?:[\w.]+\.)?(\w+)`", r"\1", text)
+    return re.sub(r"``([^`]*)``", r"`\1`", text)
+
+
+def first_sentence(part: Shipped) -> str:
+    """The first sentence of the docstring of a part, or of its module."""
+    text = part.text or part.module_text
+    return plain(" ".join(text.partition("\n\n")[0].split()))
+
+
+# Lists the built-in parts by kind, from the public names of their packages.
+#
+# This is for the JSON Schema, the reference pages and the tests. It is not a registry: a configuration can name any
+# importable class or function.
+
+
+@dataclass(frozen=True)
+class Shipped:
+    """A built-in part, or a common one of another package.
+
+    Attributes:
+        path: Class path.
+        target: The class or function.
+        kind: Key of :data:`gossipsim.spec.kinds.KINDS`, such as "strategy".
+    """
+
+    path: str
+    target: Any
+    kind: str
+
+    @property
+    def name(self) -> str:
+        return self.path.rpartition(".")[2]
+
+    @property
+    def ours(self) -> bool:
+        """Whether it is defined in gossipsim, not in torch or networkx."""
+        return self.path.startswith("gossipsim.") and self.target.__module__.startswith("gossipsim.")
+
+    @property
+    def text(self) -> str:
+        """Its docstring. Classes do not inherit one."""
+        own = self.target.__dict__.get("__doc__") if inspect.isclass(self.target) else self.target.__doc__
+        return inspect.cleandoc(own) if own else ""
+
+    @property
+    def module_text(self) -> str:
+        """The docstring of its module, with formula, source and the case of one node."""
+        return inspect.getdoc(inspect.getmodule(self.target)) or ""
+
+    @property
+    def leading(self) -> int:
+        """Number of positional parameters that are filled in, such as an optimizer's model parameters."""
+        return KINDS[self.kind].filled_in(self.target)
+
+    @property
+    def offered(self) -> tuple[str, ...]:
+        """Parameters that are filled in if the signature names them."""
+        return KINDS[self.kind].offered
+
+
+_FOREIGN: Mapping[str, list[str]] = {
+    "topology": [
+        *(f"networkx.{topology.networkx}" for topology in TOPOLOGIES if topology.networkx),
+        "networkx.circulant_graph",
+    ],
+    "optimizer": [
+        f"torch.optim.{name}" for name in ("SGD", "Adam", "AdamW", "NAdam", "RAdam", "RMSprop", "Adagrad", "Adamax")
+    ],
+    "schedule": [
+        f"torch.optim.lr_scheduler.{name}"
+        for name in (
+            "StepLR",
+            "MultiStepLR",
+            "ExponentialLR",
+            "CosineAnnealingLR",
+            "LinearLR",
+            "PolynomialLR",
+            "OneCycleLR",
+        )
+    ],
+}
+"""Common parts of other packages."""
+
+
+def _public(package: str) -> Iterator[tuple[str, Any]]:
+    module = import_module(package)
+    for name in getattr(module, "__all__", None) or [name for name in vars(module) if not name.startswith("_")]:
+        yield name, getattr(module, name)
+
+
+def _topologies() -> list[tuple[str, Any]]:
+    network = import_module("gossipsim.network")
+    listed = [*network.NAMES.values(), network.edge_list, network.Schedule]
+    return [(f"gossipsim.network.{target.__name__}", target) for target in listed]
+
+
+def shipped(kind: str) -> list[Shipped]:
+    """The parts of a kind by name, those of gossipsim first.
+
+    >>> [part.name for part in shipped("trainer")]
+    ['SupervisedTrainer']
+    """
+    package, wanted = f"gossipsim.{KINDS[kind].package}", KINDS[kind]
+    found = _topologies() if kind == "topology" else []
+    if wanted.package and kind != "topology":
+        found = [
+            (f"{package}.{name}", target)
+            for name, target in _public(package)
+            if inspect.isclass(target) and not _unfinished(target)
+            if wanted.problem(target) is None and wanted.belongs(target)
+        ]
+    parts = [Shipped(path, target, kind) for path, target in sorted(found, key=lambda each: each[0].lower())]
+    return parts + [Shipped(path, locate(path), kind) for path in _FOREIGN.get(kind, ())]
+
+
+def _unfinished(target: type) -> bool:
+    """Whether a class is a protocol or a base class."""
+    name = f"{target.__module__}.{target.__name__}"
+    bases = {"gossipsim.optim.constrained.ConstrainedOptimizer", "gossipsim.optim.constraints.base.ConstraintSet"}
+    return getattr(target, "_is_protocol", False) or inspect.isabstract(target) or name in bases

@@ -1,0 +1,109 @@
+"""Gradient accumulation for any loss: the gradient of a batch whose micro-batches pass through the model one by one.
+
+    y_j = f(x_j, w)                      outputs of all micro-batches, without their graphs
+    g = dL(y_1, ..., y_m; targets)/dy    from the loss of the whole batch
+    dL/dw = sum_j (dy_j/dw)^T g_j        per micro-batch: a second forward pass, and the backward pass
+
+The mean of the micro-batches' losses would have another gradient if their weights differ from their shares of the
+samples, as with ignored labels and class weights.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.utils import _pytree
+
+from gossipsim.engines.layout import restore_buffers
+from gossipsim.tasks.dataset import loads_batches
+
+
+class Term(NamedTuple):
+    """A part of a batch's loss to backpropagate.
+
+    Attributes:
+        tensors: The tensors where backpropagation starts.
+        gradients: Gradients of the batch's loss with respect to them; None if they are losses.
+        loss: The contribution to the loss of the batch.
+    """
+
+    tensors: Sequence[Tensor]
+    gradients: Sequence[Tensor] | None
+    loss: Tensor
+
+
+def is_mean_over_samples(task: Any, targets: Tensor) -> bool:
+    """Whether the loss of every batch is known to be the mean over its samples.
+
+    That holds for the losses of this package, unless the targets have negative classes, which it ignores. A loss of
+    loaded batches is treated as one, as in an ordinary loop with accumulation.
+    """
+    if loads_batches(task):
+        return True
+    built_in = type(task).loss_fn.__module__.partition(".")[0] == "gossipsim"
+    built_in = built_in and getattr(task, "own_loss", None) is None
+    return built_in and (targets.is_floating_point() or not bool((targets < 0).any()))
+
+
+def accumulate(
+    compute: Callable[..., Any],
+    model: nn.Module,
+    loss_fn: Callable[[Any, Tensor], Tensor],
+    micro_batches: Sequence[Tensor],
+    targets: Tensor,
+    stream: torch.Generator,
+) -> Iterator[Term]:
+    """The terms of a batch's loss, which the caller backpropagates in turn: the loss, then each micro-batch.
+
+    Args:
+        compute: Calls a function with arguments, drawing random numbers from `stream`.
+        micro_batches: The inputs.
+        targets: The targets of the whole batch.
+    """
+    start, buffers = stream.get_state(), {name: value.clone() for name, value in model.named_buffers()}
+    with torch.no_grad():
+        output, floating = _join([compute(model, inputs) for inputs in micro_batches], list(map(len, micro_batches)))
+    loss = compute(loss_fn, output, targets)
+    end = stream.get_state()
+    yield Term([loss], None, loss)  # gives the outputs their gradients, and parameters those of a penalty
+    gradients = [torch.zeros_like(y) if y.grad is None else y.grad for y in floating]
+    del output, floating, loss
+    stream.set_state(start)
+    restore_buffers(model, buffers)
+    first = 0
+    for inputs in micro_batches:
+        own = [gradient[first : first + len(inputs)] for gradient in gradients]
+        pairs = [(y, g) for y, g in zip(_floating(compute(model, inputs)), own, strict=True) if y.requires_grad]
+        yield Term([y for y, _ in pairs], [g for _, g in pairs], torch.zeros(()))
+        first += len(inputs)
+    stream.set_state(end)
+
+
+def _join(outputs: Sequence[Any], sizes: Sequence[int]) -> tuple[Any, list[Tensor]]:
+    """The output for the whole batch, and its floating-point tensors.
+
+    Raises:
+        ValueError: A tensor does not have one entry per sample.
+    """
+    flat = [_pytree.tree_leaves(output) for output in outputs]
+    joined = []
+    for values in zip(*flat, strict=True):
+        whole = values[0]
+        if isinstance(whole, Tensor):
+            if any(value.dim() == 0 or len(value) != size for value, size in zip(values, sizes, strict=True)):
+                raise ValueError(
+                    f"the model's output has a tensor of shape {tuple(whole.shape)} for {sizes[0]} samples, but "
+                    "trainer.params.accumulate needs one entry per sample; set accumulate to 1"
+                )
+            whole = torch.cat(values)
+            whole.requires_grad_(whole.is_floating_point())
+        joined.append(whole)
+    output = _pytree.tree_unflatten(joined, _pytree.tree_structure(outputs[0]))
+    return output, _floating(output)
+
+
+def _floating(output: Any) -> list[Tensor]:
+    return [leaf for leaf in _pytree.tree_leaves(output) if isinstance(leaf, Tensor) and leaf.is_floating_point()]

@@ -1,0 +1,245 @@
+"""The interface of engines, which evaluate gradients and take optimizer steps for the hosted nodes, and their input."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, Protocol
+
+import numpy as np
+import torch
+from torch import nn
+
+from gossipsim.data.augment import Augmentation
+from gossipsim.data.batches import Batches
+from gossipsim.data.in_memory import Held
+from gossipsim.data.rows import Entries
+from gossipsim.engines.accumulation import is_mean_over_samples
+from gossipsim.engines.layout import RowLayout
+from gossipsim.engines.node import Node, Recipe, Streams
+from gossipsim.tasks.dataset import loads_batches
+from gossipsim.tasks.task import Task
+from gossipsim.utils.streams import everywhere
+from gossipsim.utils.trees import Tree
+
+
+class Engine(Protocol):
+    """Evaluates gradients and takes optimizer steps.
+
+    Nodes are addressed by their position in the process (`rows`).
+
+    Attributes:
+        name: "loop", "stacked", "closed" or "fast".
+        settled: Whether every process uses this engine and results for a node depend on that node alone. Then
+            :meth:`objectives` need not be compared with those of one node after the other.
+        gradient_evals: Gradients evaluated so far, over the hosted nodes.
+        optimizers: Optimizers of one or more nodes each.
+        schedulers: Their lr_schedulers, without None.
+    """
+
+    name: str
+    settled: bool
+    gradient_evals: int
+    optimizers: list[torch.optim.Optimizer]
+    schedulers: list[Any]
+
+    def __iter__(self) -> Iterator[Node]:
+        """The individual nodes."""
+
+    def forget_batches(self, rows: Sequence[int]) -> None:
+        """Makes these nodes draw a new batch for their next gradient."""
+
+    def gradients(self, rows: Sequence[int], at: torch.Tensor | None, G: torch.Tensor, keep_losses: bool) -> None:
+        """Writes these nodes' gradients on their batches, at X or at the rows `at`, into their rows of G (n, d)."""
+
+    def step(self, rows: Sequence[int], G: torch.Tensor) -> None:
+        """Steps the optimizers of these nodes with their rows of G (n, d) as gradients."""
+
+    def descend(self, rows: Sequence[int], keep_losses: bool) -> None:
+        """:meth:`gradients` followed by :meth:`step`, with bitwise identical results."""
+
+    def losses(self) -> torch.Tensor:
+        """For each node, (n, 3) float64: the loss of its last batch for which losses were kept, whether there is one,
+        and the first step at which the node was non-finite, or 0."""
+
+    def learning_rates(self, out: torch.Tensor) -> None:
+        """Writes the current learning rate of every entry of the rows into `out`; 0 if there is none."""
+
+    def objectives(self, row: torch.Tensor, shards: Sequence[torch.Tensor], most: int) -> torch.Tensor | None:
+        """The nodes' objectives on their shards, all at one row (d,): (n,).
+
+        None if the engine cannot evaluate them at once.
+
+        Args:
+            most: Maximum number of samples per node and forward pass.
+        """
+
+    def buffers(self) -> list[dict[str, torch.Tensor]]:
+        """All buffers and frozen parameters of each hosted node, by name. Read-only."""
+
+    def node_states(self) -> list[Tree]:
+        """The state of each node between steps, without its row. The format is the same for all engines."""
+
+    def load_state_dict(self, trees: Sequence[Tree]) -> None:
+        """Restores states returned by :meth:`node_states`."""
+
+
+@dataclass(frozen=True)
+class Hosted:
+    """The nodes of this process, as engines see them.
+
+    Attributes:
+        ids: IDs of the nodes.
+        keys: IDs of the nodes whose random streams they use.
+        X: Rows (n, d), each aligned in memory.
+        train: (inputs, targets) of the whole training set, on the device.
+        batches: Data order of the nodes.
+        finiteness: First non-finite step of the nodes.
+    """
+
+    ids: range
+    keys: Sequence[int]
+    task: Task
+    recipe: Recipe
+    layout: RowLayout
+    X: torch.Tensor
+    train: tuple[torch.Tensor, torch.Tensor]
+    batches: Batches
+    streams: Streams
+    finiteness: Finiteness
+
+    @cached_property
+    def loss_fn(self) -> Callable[[Any, torch.Tensor], torch.Tensor]:
+        """The training loss."""
+        return self.recipe.loss or self.task.loss_fn
+
+    @cached_property
+    def regularizer(self) -> Any:
+        """The task's `regularizer` (model -> penalty), or None."""
+        return getattr(self.task, "regularizer", None)
+
+    @cached_property
+    def noise(self) -> Any:
+        """The task's `gradient_noise` ((generator, gradient) -> noise), or None."""
+        return getattr(self.task, "gradient_noise", None)
+
+    @cached_property
+    def means_over_samples(self) -> bool:
+        """See :func:`~gossipsim.engines.accumulation.is_mean_over_samples`."""
+        return is_mean_over_samples(self.task, self.train[1])
+
+    @cached_property
+    def batch_stays(self) -> bool:
+        """Whether every batch of a node is its whole, unchanged shard. Engines then keep it."""
+        return self.recipe.batch_size is None and self.recipe.augment is None and self.recipe.plain_loop is None
+
+    @cached_property
+    def augment(self) -> Augmentation:
+        """The augmentation of the batches."""
+        return Augmentation.of(self.recipe.augment)
+
+    def samples(self, index: torch.Tensor, k: int) -> tuple[torch.Tensor, torch.Tensor]:
+        """The augmented batch of the k-th node with these samples."""
+        inputs, targets = read_batch(self.task, self.train, index, lambda: self.streams.of("samples", k))
+        if self.augment.steps:
+            with everywhere(self.streams.of("global augment", k)) if self.augment.custom else nullcontext():
+                return self.augment(inputs, targets, self.task.num_classes, self.streams.of("augment", k))
+        return inputs, targets
+
+
+def read_batch(
+    task: Task, train: tuple[torch.Tensor, torch.Tensor], index: torch.Tensor, stream: Callable[[], torch.Generator]
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """(inputs, targets) of some training samples. For a task that loads its batches: (indices, random seeds).
+
+    Args:
+        train: The training tensors, on the device.
+        stream: Returns the node's stream for random transforms.
+    """
+    if loads_batches(task):
+        return index.cpu(), torch.randint(2**62, index.shape, generator=stream())
+    if isinstance(data := getattr(task, "train", None), Held) and data.samples.randomness:
+        with everywhere(stream()):
+            inputs, targets = map(_like, data.draw(index), train)
+        return inputs, targets
+    index = index.to(train[0].device, non_blocking=True)
+    return train[0].index_select(0, index), train[1].index_select(0, index)
+
+
+def _like(values: torch.Tensor, held: torch.Tensor) -> torch.Tensor:
+    """Samples with the dtype and the device of the held ones."""
+    if isinstance(values, Entries) and isinstance(held, Entries):
+        return Entries({name: _like(entry, held.entries[name]) for name, entry in values.entries.items()})
+    return values.to(held.device, held.dtype)
+
+
+def compute_loss(
+    task: Any, loss_fn: Callable[..., Any] | None, model: nn.Module, inputs: torch.Tensor, targets: torch.Tensor
+) -> torch.Tensor:
+    """The loss of a result of :func:`read_batch`. `loss_fn` replaces that of the task."""
+    loss: torch.Tensor = (
+        task.batch_loss(model, inputs.cpu(), int(targets[0]))
+        if loads_batches(task)
+        else (loss_fn or task.loss_fn)(model(inputs), targets)
+    )
+    return loss
+
+
+class Finiteness:
+    """The first step at which each hosted node's loss or gradient was not finite.
+
+    Attributes:
+        step: The number of the current step.
+        since: The first non-finite step of each node, (n,); 0 if there was none.
+    """
+
+    def __init__(self, count: int) -> None:
+        self.step = 1
+        self.since: np.ndarray[Any, np.dtype[np.int64]] = np.zeros(count, dtype=np.int64)
+
+    def mark_non_finite(self, rows: Iterable[int]) -> None:
+        """Marks these nodes as non-finite since the current step, unless they already were."""
+        for k in rows:
+            self.since[k] = self.since[k] or self.step
+
+
+def demands_finite(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether its step may raise for non-finite gradients: oracles and projections factorize matrices."""
+    return hasattr(optimizer, "lmo_based")
+
+
+def is_finite(values: Iterable[torch.Tensor]) -> bool:
+    """Whether all entries are finite. A finite sum proves it at half the cost; a non-finite one may be an overflow."""
+    return all(math.isfinite(tensor.sum().item()) or bool(tensor.isfinite().all()) for tensor in values)
+
+
+def non_finite(values: Sequence[torch.Tensor]) -> torch.Tensor:
+    """The mask (n,) of the nodes with a non-finite entry in any of the values (n, ...)."""
+    return ~torch.stack([each.isfinite().reshape(len(each), -1).all(1) for each in values]).all(0)
+
+
+@contextmanager
+def made_finite(gradients: Sequence[torch.Tensor], X: torch.Tensor) -> Iterator[None]:
+    """A context for a step, in which non-finite gradients (n, ...) are zero. Their rows of X (n, d) then become NaN."""
+    rows = non_finite(gradients)
+    for gradient in gradients:
+        gradient.masked_fill_(rows.view(-1, *[1] * (gradient.dim() - 1)), 0)
+    yield
+    X.masked_fill_(rows.unsqueeze(1), math.nan)
+
+
+def template(recipe: Recipe) -> nn.Module:
+    """A model that belongs to no node. It has a random stream of its own, so the nodes' draws do not change."""
+    return recipe.initial_model(0)
+
+
+def fill_rates(
+    optimizer: torch.optim.Optimizer, parameters: Sequence[torch.Tensor], views: Sequence[torch.Tensor]
+) -> None:
+    """Fills each parameter's view with its current learning rate; 0 if it has none."""
+    rates = {id(p): float(group.get("lr", 0)) for group in optimizer.param_groups for p in group["params"]}
+    for p, view in zip(parameters, views, strict=True):
+        view.fill_(rates.get(id(p), 0))

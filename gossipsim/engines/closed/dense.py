@@ -1,0 +1,285 @@
+"""Losses and gradients of linear models on dense data, as machine code for many nodes at once.
+
+Node i has the samples a_j with targets t_j, for j = samples[starts[i]] ... samples[starts[i + 1] - 1], and a row with
+its weights w (outputs, columns), followed by its intercepts b if there are any:
+
+    f_i = scale/m sum_j loss(w a_j + b, t_j) + l2/2 ||w, b||^2
+
+Samples are read in place. Results for a node depend only on its own row and samples, so they are bitwise identical for
+any number of processes. Products and sums may be fused.
+"""
+
+from __future__ import annotations
+
+from gossipsim.engines.closed.losses import LARGEST, begin_gradient, cross_entropy, descend, loss_of, penalty
+from gossipsim.native import Floats, Integers, native, registers
+
+
+@native(contracts=True)
+def single(
+    nodes: int,
+    columns: int,
+    intercept: int,
+    classes: int,
+    loss: int,
+    scale: float,
+    delta: float,
+    l2: float,
+    starts: Integers,
+    samples: Integers,
+    inputs: Floats,
+    targets: Floats,
+    rows: Floats,
+    stride: int,
+    gradient: int,
+    exact: int,
+    out: Floats,
+    out_stride: int,
+    rate: float,
+    losses: Floats,
+    non_finite: Integers,
+    outputs: Floats,
+) -> None:
+    """Models with one output.
+
+    Args:
+        nodes: Number of nodes.
+        columns: Number of features.
+        intercept: Whether the model has an intercept, 0 or 1.
+        classes: Number of outputs, 1 here.
+        loss: Index of the loss in LOSSES.
+        scale: Factor of the loss.
+        delta: Parameter of the Huber loss.
+        l2: Weight of the squared norm.
+        starts: Position of each node's first sample in `samples`, (nodes + 1,).
+        samples: Indices of the samples.
+        inputs: Features of all samples.
+        targets: Targets of all samples.
+        rows: Parameters. Row i begins at rows[i * stride].
+        stride: Distance between rows; 0 uses the same row for all nodes.
+        gradient: Whether to compute gradients, 0 or 1.
+        exact: Whether to compute losses. 0 only shows which are finite, and saves a logarithm.
+        out: Receives the gradients.
+        out_stride: Distance between rows of `out`.
+        rate: Learning rate of a gradient step on the rows; 0 leaves them unchanged.
+        losses: Receives f_i, (nodes,).
+        non_finite: Receives the number of non-finite losses, (1,).
+        outputs: Scratch memory for 4 * classes numbers.
+    """
+    non_finite[0] = 0
+    for i in range(nodes):
+        x, g, first, last = i * stride, i * out_stride, starts[i], starts[i + 1]
+        weight, total, size = scale / (last - first), 0.0, columns + intercept
+        begin_gradient(size if gradient else 0, l2, rows, x, out, g)
+        for j in range(first, last, 4):
+            total += _singles(
+                columns,
+                intercept,
+                loss,
+                weight,
+                delta,
+                samples,
+                j,
+                last,
+                inputs,
+                targets,
+                rows,
+                x,
+                gradient,
+                exact,
+                out,
+                g,
+            )
+        losses[i] = weight * total + penalty(l2, size, rows, x)
+        descend(size if rate > 0 else 0, rate, rows, x, out, g)
+        non_finite[0] += not abs(losses[i]) <= LARGEST
+
+
+def _singles(
+    columns: int,
+    intercept: int,
+    loss: int,
+    weight: float,
+    delta: float,
+    samples: Integers,
+    first: int,
+    last: int,
+    inputs: Floats,
+    targets: Floats,
+    rows: Floats,
+    x: int,
+    gradient: int,
+    exact: int,
+    out: Floats,
+    g: int,
+) -> float:
+    """The sum of up to four samples' losses. Adds their gradient to `out`."""
+    places, products, slopes, total = registers(samples), registers(rows), registers(rows), 0.0
+    for s in range(4):
+        places[s], products[s], slopes[s] = samples[min(first + s, last - 1)] * columns, 0.0, 0.0
+    for c in range(columns):
+        for s in range(4):
+            products[s] += inputs[places[s] + c] * rows[x + c]
+    for s in range(min(last - first, 4)):
+        z = products[s] + rows[x + columns] if intercept else products[s]
+        value, slope = loss_of(loss, z, targets[samples[first + s]], delta, exact)
+        total += value
+        slopes[s] = weight * slope
+    if gradient:
+        for c in range(columns):
+            sum_ = out[g + c]
+            for s in range(4):
+                sum_ += slopes[s] * inputs[places[s] + c]
+            out[g + c] = sum_
+        if intercept:
+            for s in range(4):
+                out[g + columns] += slopes[s]
+    return total
+
+
+@native(contracts=True)
+def softmax(
+    nodes: int,
+    columns: int,
+    intercept: int,
+    classes: int,
+    loss: int,
+    scale: float,
+    delta: float,
+    l2: float,
+    starts: Integers,
+    samples: Integers,
+    inputs: Floats,
+    targets: Floats,
+    rows: Floats,
+    stride: int,
+    gradient: int,
+    exact: int,
+    out: Floats,
+    out_stride: int,
+    rate: float,
+    losses: Floats,
+    non_finite: Integers,
+    outputs: Floats,
+) -> None:
+    """Models with one output per class; see :func:`single`."""
+    non_finite[0] = 0
+    for i in range(nodes):
+        x, g, first, last = i * stride, i * out_stride, starts[i], starts[i + 1]
+        weight, total, size = scale / (last - first), 0.0, classes * (columns + intercept)
+        begin_gradient(size if gradient else 0, l2, rows, x, out, g)
+        for j in range(first, last, 4):
+            total += _several(
+                columns,
+                intercept,
+                classes,
+                weight,
+                samples,
+                j,
+                last,
+                inputs,
+                targets,
+                rows,
+                x,
+                gradient,
+                out,
+                g,
+                outputs,
+            )
+        losses[i] = weight * total + penalty(l2, size, rows, x)
+        descend(size if rate > 0 else 0, rate, rows, x, out, g)
+        non_finite[0] += not abs(losses[i]) <= LARGEST
+
+
+def _several(
+    columns: int,
+    intercept: int,
+    classes: int,
+    weight: float,
+    samples: Integers,
+    first: int,
+    last: int,
+    inputs: Floats,
+    targets: Floats,
+    rows: Floats,
+    x: int,
+    gradient: int,
+    out: Floats,
+    g: int,
+    outputs: Floats,
+) -> float:
+    """Like :func:`_singles`, for two classes at a time."""
+    places, total, c = registers(samples), 0.0, 0
+    for s in range(4):
+        places[s] = samples[min(first + s, last - 1)] * columns
+    while classes - c >= 2:
+        _outputs(2, columns, classes, places, inputs, rows, x, c, outputs)
+        c += 2
+    if c < classes:
+        _outputs(1, columns, classes, places, inputs, rows, x, c, outputs)
+    for s in range(min(last - first, 4)):
+        for c in range(classes if intercept else 0):
+            outputs[s * classes + c] += rows[x + classes * columns + c]
+        total += cross_entropy(classes, outputs, s * classes, int(targets[samples[first + s]]), weight)
+    for p in range(min(last - first, 4) * classes, 4 * classes):
+        outputs[p] = 0.0  # padding
+    if gradient:
+        c = 0
+        while classes - c >= 2:
+            _add_gradients(2, columns, classes, places, inputs, outputs, c, out, g)
+            c += 2
+        if c < classes:
+            _add_gradients(1, columns, classes, places, inputs, outputs, c, out, g)
+        for s in range(4):
+            for c in range(classes if intercept else 0):
+                out[g + classes * columns + c] += outputs[s * classes + c]
+    return total
+
+
+def _outputs(
+    width: int,
+    columns: int,
+    classes: int,
+    places: Integers,
+    inputs: Floats,
+    rows: Floats,
+    x: int,
+    c: int,
+    outputs: Floats,
+) -> None:
+    """The outputs of four samples for `width` classes."""
+    products = registers(rows)
+    for p in range(4 * width):
+        products[p] = 0.0
+    w = x + c * columns
+    for k in range(columns):
+        for q in range(width):
+            for s in range(4):
+                products[s * width + q] += inputs[places[s] + k] * rows[w + q * columns + k]
+    for s in range(4):
+        for q in range(width):
+            outputs[s * classes + c + q] = products[s * width + q]
+
+
+def _add_gradients(
+    width: int,
+    columns: int,
+    classes: int,
+    places: Integers,
+    inputs: Floats,
+    outputs: Floats,
+    c: int,
+    out: Floats,
+    g: int,
+) -> None:
+    """Adds the gradients of four samples for `width` classes."""
+    slopes, w = registers(out), g + c * columns
+    for s in range(4):
+        for q in range(width):
+            slopes[s * width + q] = outputs[s * classes + c + q]
+    for k in range(columns):
+        for q in range(width):
+            sum_ = out[w + q * columns + k]
+            for s in range(4):
+                sum_ += slopes[s * width + q] * inputs[places[s] + k]
+            out[w + q * columns + k] = sum_

@@ -1,0 +1,301 @@
+"""The engine "closed" for linear models: gradients in closed form, in one call of machine code for all nodes.
+
+Optimizers, their state and schedules are those of the engine "stacked". Samples are read in place, without a copy.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import itertools
+import math
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import nn
+
+from gossipsim.data.sparse import SparseRows
+from gossipsim.engines.base import Hosted, template
+from gossipsim.engines.closed import dense
+from gossipsim.engines.closed.losses import LOSSES
+from gossipsim.engines.closed.sparse import ROOM, sparse
+from gossipsim.engines.layout import trainable
+from gossipsim.engines.node import Recipe
+from gossipsim.engines.stacked.engine import BLOCK_BYTES, Block, StackedEngine, equal_blocks
+from gossipsim.engines.trials import SAMPLES, agrees_with_autograd
+from gossipsim.models import LogisticRegression, Matrix, Vector
+from gossipsim.native import Code, Native
+from gossipsim.optim.stacking import uses_only_options
+from gossipsim.tasks.closed_form import ClosedForm, closed_form
+from gossipsim.tasks.linear_problem import Readout, readout
+from gossipsim.utils.streams import generator
+from gossipsim.utils.trees import Tree
+
+PLAIN_OPTIONS = frozenset({"lr", "dampening"})
+"""The options of SGD with which the machine code takes the step. Dampening has no effect without momentum."""
+
+
+class Closed(StackedEngine):
+    """Results for a node depend only on its own row and samples."""
+
+    name = "closed"
+    settled = True
+
+    def __init__(self, hosted: Hosted, problem: Problem) -> None:
+        count, row = len(hosted.ids), hosted.X[:1].nbytes
+        most = max(1, BLOCK_BYTES["cpu"] // max(row, 1))
+        super().__init__(hosted, exactly=True, division=equal_blocks(np.zeros(count), most))
+        self._problem, self._values = problem, hosted.X.new_zeros(count)
+        self._rows = [hosted.X[block.slice] for block in self.blocks]
+        self._scratch = hosted.X.new_empty(hosted.X.shape[1])
+        self._equal_batches = list(equal_blocks(hosted.batches.sizes, count))
+        self._starts = _offsets(hosted.batches.sizes.tolist())
+        self._samples_in_use: Samples | None = None
+        self._shards: Samples | None = None
+        if hosted.batch_stays and problem.sparse:
+            self._problem, order = problem.in_order(self._next())
+            self._samples_in_use = self._shards = self._starts, order
+
+    def forget_batches(self, rows: Sequence[int]) -> None:
+        if not self._hosted.batch_stays:
+            self._samples_in_use = None
+
+    def gradients(self, rows: Sequence[int], at: torch.Tensor | None, G: torch.Tensor, keep_losses: bool) -> None:
+        self._require_all(rows)
+        X = self._hosted.X if at is None else at
+        self._evaluate(0, X if X.stride(1) == 1 else X.contiguous(), G, keep_losses)
+
+    def step(self, rows: Sequence[int], G: torch.Tensor) -> None:
+        self._require_all(rows)
+        whole = len(self.blocks) == 1
+        for block, X in zip(self.blocks, self._rows, strict=True):
+            own = G if whole else G[block.slice]
+            if (rate := _plain_rate(block)) is None:
+                self._step(block, own.clone())  # an optimizer may modify its gradients
+            else:
+                X.add_(own, alpha=-rate)
+
+    def descend(self, rows: Sequence[int], keep_losses: bool) -> None:
+        self._require_all(rows)
+        rates = {_plain_rate(block) for block in self.blocks}
+        if self._hosted.noise is None and len(rates) == 1 and (rate := rates.pop()) and rate > 0:
+            self._evaluate(0, self._hosted.X, self._scratch, keep_losses, rate)
+            return
+        for block, X in zip(self.blocks, self._rows, strict=True):
+            G = torch.empty_like(X)
+            self._evaluate(block.rows.start, X, G, keep_losses)
+            self._step(block, G)
+
+    def objectives(self, row: torch.Tensor, shards: Sequence[torch.Tensor], most: int) -> torch.Tensor:
+        if self._shards is None:
+            self._shards = _offsets(map(len, shards)), torch.cat(list(shards))
+        values = torch.empty_like(self._values)
+        self._problem(self._shards, row, values)
+        return values.double()
+
+    def node_states(self) -> list[Tree]:
+        trees = super().node_states()
+        if self._samples_in_use is not None and not self._hosted.batch_stays:
+            index = torch.split(self._samples_in_use[1], self._hosted.batches.sizes.tolist())
+            for tree, samples in zip(trees, index, strict=True):
+                tree["samples"] = samples
+        return trees
+
+    def load_state_dict(self, trees: Sequence[Tree]) -> None:
+        super().load_state_dict(trees)
+        if "samples" in trees[0]:
+            self._samples_in_use = self._starts, torch.cat([tree["samples"] for tree in trees])
+        else:
+            self.forget_batches(range(len(trees)))
+
+    def _next(self) -> torch.Tensor:
+        """The samples of the next batches of all nodes."""
+        batches = [self._hosted.batches.next_of(some).reshape(-1) for some in self._equal_batches]
+        return batches[0] if len(batches) == 1 else torch.cat(batches)
+
+    def _evaluate(self, first: int, X: torch.Tensor, G: torch.Tensor, keep_losses: bool, rate: float = 0.0) -> None:
+        """Writes the gradients of the nodes from `first` on, at their rows X (n, d), to G (n, d).
+
+        If `rate` is positive, the rows also take a step with this learning rate, and G (d,) is scratch memory.
+        """
+        hosted, count = self._hosted, X.shape[0]
+        if self._samples_in_use is None:
+            self._samples_in_use = self._starts, self._next()
+        values = self._values if count == self._values.shape[0] else self._values[first : first + count]
+        finite = self._problem(self._samples_in_use, X, values, G, first, rate, exact=keep_losses)
+        if hosted.noise is not None:
+            for k, row in enumerate(G, first):
+                row.add_(hosted.noise(hosted.streams.of("noise", k), row))
+        self.gradient_evals += count
+        if not finite:
+            hosted.finiteness.mark_non_finite((~values.isfinite()).nonzero().flatten().add_(first).tolist())
+        if keep_losses:
+            self._losses[first : first + count, 0] = values
+            self._losses[first : first + count, 1] = 1.0
+
+    def _step(self, block: Block, G: torch.Tensor) -> None:
+        self._optimizer_step(block, self._hosted.layout.stacked_views(G))
+
+
+def _plain_rate(block: Block) -> float | None:
+    """The learning rate of plain SGD on the whole row, x <- x - lr g; None for any other optimizer or setting."""
+    optimizer, group = block.optimizer, block.optimizer.param_groups[0]
+    if type(optimizer) is not torch.optim.SGD or len(optimizer.param_groups) > 1:
+        return None
+    if len(group["params"]) != len(block.parameters) or not uses_only_options(optimizer, PLAIN_OPTIONS):
+        return None
+    return float(group["lr"])
+
+
+def _offsets(counts: Iterable[int]) -> torch.Tensor:
+    """Cumulative sums, starting with 0."""
+    return torch.tensor([0, *itertools.accumulate(counts)])
+
+
+# Linear models whose loss has a gradient in closed form: detection, and evaluation by machine code.
+
+Data = tuple[torch.Tensor, torch.Tensor]
+
+Samples = tuple[torch.Tensor, torch.Tensor]
+"""The samples of several nodes: position of each node's first one, (nodes + 1,), and the indices of all samples."""
+
+LINEAR = {Vector, Matrix, LogisticRegression, nn.Linear, nn.Flatten, nn.Sequential}
+"""Modules that a linear model may consist of."""
+
+
+class Kind(NamedTuple):
+    """The loss, the type of model, and the machine code for both; shared by similar runs."""
+
+    form: ClosedForm
+    readout: Readout
+    code: Code
+
+
+class Problem:
+    """Computes the losses and gradients of a linear model.
+
+    Args:
+        data: (inputs, targets) of all samples. They are read in place, whether dense or sparse.
+
+    Attributes:
+        sparse: Whether the inputs are sparse.
+    """
+
+    def __init__(self, kind: Kind, data: Data) -> None:
+        (form, readout, code), (inputs, targets) = kind, data
+        self.sparse = isinstance(inputs, SparseRows)
+        self._arguments = kind, data
+        self._arrays = *_arrays(inputs), targets.to(inputs.dtype).contiguous()
+        self._scratch = torch.empty(max(4 * readout.outputs, 2 * ROOM), dtype=inputs.dtype)
+        self._non_finite = ctypes.c_int64()
+        loss = LOSSES.index(form.loss)
+        shape = math.prod(inputs.shape[1:]), int(readout.intercept), readout.outputs
+        self._about = *shape, loss, form.scale, form.delta, form.l2
+        self._data = [values.data_ptr() for values in self._arrays]
+        self._code, self._last = code, (ctypes.addressof(self._non_finite), self._scratch.data_ptr())
+
+    def __call__(
+        self,
+        samples: Samples,
+        rows: torch.Tensor,
+        losses: torch.Tensor,
+        out: torch.Tensor | None = None,
+        first: int = 0,
+        rate: float = 0.0,
+        *,
+        exact: bool = True,
+    ) -> bool:
+        """Writes the losses and gradients of some nodes. Returns whether all losses are finite.
+
+        Args:
+            samples: The samples of all hosted nodes.
+            rows: Parameters: (nodes, d), or (d,) for all nodes.
+            losses: Receives the losses, (nodes,).
+            out: Receives the gradients, (nodes, d). If they are only needed for the step: scratch memory, (d,).
+            first: The first node to evaluate.
+            rate: Learning rate of a step of gradient descent on `rows`; 0 leaves them unchanged.
+            exact: False computes losses faster that only show which are finite.
+        """
+        starts, index = samples
+        stride = rows.stride(0) if rows.dim() == 2 else 0
+        target = (0, exact, 0, 0)
+        if out is not None:
+            target = (1, exact, out.data_ptr(), out.stride(0) if out.dim() == 2 else 0)
+        where = starts.data_ptr() + 8 * first, index.data_ptr(), *self._data, rows.data_ptr(), stride, *target
+        self._code(losses.shape[0], *self._about, *where, rate, losses.data_ptr(), *self._last)
+        return not self._non_finite.value
+
+    def in_order(self, samples: torch.Tensor) -> tuple[Problem, torch.Tensor]:
+        """The problem with a contiguous copy of these samples, which is faster to read, and their indices there."""
+        kind, (inputs, targets) = self._arguments
+        return Problem(kind, (inputs[samples], targets[samples])), torch.arange(len(samples))
+
+
+def linear_kind(recipe: Recipe, task: Any, train: Data) -> Kind | str:
+    """The kind of problem that a run's nodes solve, or why it is not supported. Identical on every process."""
+    inputs, model = train[0], template(recipe)
+    name, dtype = type(model).__name__, str(inputs.dtype).removeprefix("torch.")
+    if type(inputs) not in (torch.Tensor, SparseRows):
+        return "the samples are not in memory"
+    if inputs.device.type != "cpu":
+        return "it runs on CPUs only"
+    if not inputs.is_floating_point() or (found := _linear(model, inputs)) is None:
+        return f"{name} is not a linear model of the inputs"
+    if (form := closed_form(task, found.outputs)) is None or not are_targets_of(
+        train[1], form, len(inputs), found.outputs
+    ):
+        return f"{type(task).__name__} has no closed form for {name} and these targets"
+    if (code := _native(form, inputs).of(inputs.dtype)) is None:
+        return f"machine code for {dtype} is not available"
+    kind = Kind(form, found, code)
+    return kind if _agrees(Problem(kind, train), model, task, train) else "its gradients differ from PyTorch's"
+
+
+def _arrays(inputs: torch.Tensor) -> Sequence[torch.Tensor]:
+    """The arrays with the samples, as the machine code reads them."""
+    if not isinstance(inputs, SparseRows):
+        return (inputs.flatten(1).contiguous(),)
+    matrix = inputs.matrix
+    begins, places = matrix.indptr.astype(np.int64), matrix.indices.astype(np.int32, copy=False)
+    return [torch.from_numpy(values) for values in (begins, places, matrix.data)]
+
+
+def _native(form: ClosedForm, inputs: torch.Tensor) -> Native:
+    if isinstance(inputs, SparseRows):
+        return sparse
+    return dense.softmax if form.loss == "softmax" else dense.single
+
+
+def are_targets_of(targets: torch.Tensor, form: ClosedForm, samples: int, outputs: int) -> bool:
+    """Whether there is one target per sample, and for softmax a valid class."""
+    if targets.numel() != samples:
+        return False
+    if form.loss != "softmax":
+        return True
+    return not targets.is_floating_point() and int(targets.min()) >= 0 and int(targets.max()) < outputs
+
+
+def _linear(model: nn.Module, inputs: torch.Tensor) -> Readout | None:
+    """The structure of a linear model; None for other models, and for those with subclassed modules."""
+    if any(type(module) not in LINEAR for module in model.modules()):
+        return None
+    return readout(model, tuple(inputs.shape[1:]))
+
+
+def _agrees(problem: Problem, model: nn.Module, task: Any, train: Data) -> bool:
+    """Whether the gradient equals PyTorch's at random parameters that give outputs around 1."""
+    stream = generator(0, None, "closed form")
+    with torch.no_grad():
+        for p in trainable(model):
+            p.copy_(torch.randn(p.shape, generator=stream, dtype=torch.float64))
+        size = float(model(train[0][:SAMPLES]).abs().max())
+        for p in trainable(model):
+            p.mul_(1.5 / max(size, 1e-6))  # on both sides of the kinks of losses
+
+    def gradient(row: torch.Tensor, inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+        found = torch.empty_like(row).unsqueeze(0)
+        problem((torch.tensor([0, len(inputs)]), torch.arange(len(inputs))), row, row.new_empty(1), found)
+        return found[0]
+
+    return agrees_with_autograd(gradient, model, task, train)

@@ -1,0 +1,17 @@
+"""The engine "fast": neural networks on CPUs, equal to PyTorch up to rounding.
+
+Small networks whose layers follow one another become machine code:
+
+    tracing    reads the layers from a model's `forward`
+    layers     record their forward and backward passes on a `tape`, as calls of `kernels`
+    network    replays these calls for each node
+    engine     connects them to the nodes, and appends the calls of the optimizer
+
+Other convolutional networks keep autograd, with the faster kernels of `convolutional`, `winograd` and `group_norm`.
+"""
+
+from gossipsim.engines.fast.convolutional import ConvolutionalLoop, convolutional_obstacle
+from gossipsim.engines.fast.engine import Fast, FastLoop
+from gossipsim.engines.fast.network import LARGEST_BATCH, Network, network_of
+
+__all__ = ["LARGEST_BATCH", "ConvolutionalLoop", "Fast", "FastLoop", "Network", "convolutional_obstacle", "network_of"]

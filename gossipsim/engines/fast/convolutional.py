@@ -1,0 +1,147 @@
+"""The engine "fast" for convolutional networks of any structure: the loop, with faster kernels under autograd.
+
+The model is not changed. While it runs, images are in channels_last, group normalization has a compiled kernel, most
+3 x 3 convolutions use Winograd's algorithm, and those of tiny images with many channels are matrix products.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import cache
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+from torch.nn.modules.utils import _pair as pair
+from torch.overrides import TorchFunctionMode
+
+from gossipsim.engines.fast.group_norm import group_norm
+from gossipsim.engines.fast.winograd import winograd_applies, winograd_convolution
+from gossipsim.engines.layout import trainable
+from gossipsim.engines.loop import Loop
+from gossipsim.engines.node import Recipe
+from gossipsim.engines.trials import RELU_ROUNDING, failed_trial, trial_batch, trial_model
+from gossipsim.utils.streams import seeded
+
+WIDE, TINY = 256, 16
+"""With at least WIDE input channels and at most TINY output pixels, a matrix product is faster than oneDNN."""
+
+ROUNDING = 1e-5
+"""Allowed relative difference of the loss in a trial. Gradients differ more whenever rounding flips a ReLU."""
+
+
+class ConvolutionalLoop(Loop):
+    """One node after the other, equal to the loop up to rounding."""
+
+    name = "fast"
+
+    def _compute(self, k: int, function: Callable[..., Any], *arguments: Any) -> Any:
+        with FasterKernels():
+            return super()._compute(k, function, *arguments)
+
+
+class FasterKernels(TorchFunctionMode):
+    """A context that replaces some of PyTorch's functions.
+
+    Attributes:
+        reordered: The name of a random operation whose images had to be copied to the usual memory order, or None.
+    """
+
+    reordered: str | None = None
+
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name, options = getattr(function, "__name__", ""), kwargs or {}
+        if args and _is_random(name) and _is_channels_last(args[0]):
+            in_place = name.endswith("_") or options.get("inplace")
+            draws = options.get("training", True) and (not name.endswith("dropout") or options.get("p", True))
+            if draws and (in_place or function not in _REPLACEMENTS):
+                self.reordered = name
+                result = function(args[0].contiguous(), *args[1:], **options)
+                return args[0].copy_(result) if in_place else result
+        return (_REPLACEMENTS.get(function, function) if args else function)(*args, **options)
+
+
+@cache
+def _is_random(name: str) -> bool:
+    """Whether an operation assigns random numbers to the entries of its input, which it does in the order of memory."""
+    operation = getattr(torch.ops.aten, name, None)
+    if not isinstance(operation, torch._ops.OpOverloadPacket) or "attention" in name:
+        return False
+    return any(torch.Tag.nondeterministic_seeded in getattr(operation, overload).tags for overload in operation)
+
+
+def _is_channels_last(x: Any) -> bool:
+    return isinstance(x, Tensor) and x.is_contiguous(memory_format=torch.channels_last) and not x.is_contiguous()
+
+
+def _convolution(
+    x: Tensor, weight: Tensor, bias: Any = None, stride: Any = 1, padding: Any = 0, dilation: Any = 1, groups: int = 1
+) -> Tensor:
+    if weight.shape[2:] == (1, 1) and pair(stride) != (1, 1) and weight.shape[1] % 16:
+        x = x.contiguous()  # in channels_last, torch 2.15 corrupts memory if such channels do not fill a register
+    elif x.dim() == 4:
+        x, steps = x.contiguous(memory_format=torch.channels_last), pair(stride)
+        plain = groups == 1 and pair(dilation) == (1, 1) and not isinstance(padding, str)
+        if plain and x.shape[1] >= WIDE and x.shape[2:].numel() <= TINY * steps[0] * steps[1]:
+            return _as_product(x, weight, bias, steps, pair(padding))
+        if plain and steps == pair(padding) == (1, 1) and winograd_applies(x, weight):
+            return winograd_convolution(x, weight, bias)
+    return functional.conv2d(x, weight, bias, stride, padding, dilation, groups)
+
+
+def _as_product(x: Tensor, weight: Tensor, bias: Any, stride: tuple[int, ...], padding: tuple[int, ...]) -> Tensor:
+    """Patches have the order of the weights, which are larger than they are and therefore stay in place."""
+    if torch.is_autocast_enabled("cpu"):
+        x = x.to(torch.get_autocast_dtype("cpu"))
+    padded = functional.pad(x.permute(1, 2, 3, 0), (0, 0, padding[1], padding[1], padding[0], padding[0])).contiguous()
+    pixels = torch.arange(padded.shape[1:3].numel()).view(padded.shape[1:3])
+    taps = pixels.unfold(0, weight.shape[2], stride[0]).unfold(1, weight.shape[3], stride[1]).permute(2, 3, 0, 1)
+    patches = padded.flatten(1, 2).index_select(1, taps.flatten()).view(weight[0].numel(), -1)
+    y = functional.linear(patches.T, weight.flatten(1), bias).view(*taps.shape[2:], len(x), -1)
+    return y.permute(2, 3, 0, 1).contiguous(memory_format=torch.channels_last)
+
+
+def _view(x: Tensor, *shape: Any, **options: Any) -> Tensor:
+    """Models expect that they can flatten images with `view`."""
+    try:
+        return x.view(*shape, **options)
+    except RuntimeError:
+        return x.contiguous().view(*shape, **options)
+
+
+def _dropout(x: Tensor, p: float, training: bool, inplace: bool) -> Tensor:
+    """Random numbers are assigned in the order of memory, which must be that of the loop."""
+    return functional.dropout(x.contiguous() if p and training and not inplace else x, p, training, inplace)
+
+
+_REPLACEMENTS: dict[Any, Callable[..., Tensor]] = {
+    functional.conv2d: _convolution,
+    functional.conv_transpose2d: lambda x, *more, **options: torch.conv_transpose2d(x.contiguous(), *more, **options),
+    functional.group_norm: group_norm,
+    functional.dropout: _dropout,
+    Tensor.view: _view,
+}
+
+
+def convolutional_obstacle(recipe: Recipe, task: Any, train: tuple[Tensor, Tensor]) -> str | None:
+    """Why the faster kernels do not apply to a run, or None; the same on every process."""
+
+    def differentiate(context: AbstractContextManager[Any]) -> tuple[Tensor, Tensor]:
+        model, (inputs, targets) = trial_model(recipe), trial_batch(recipe, task, train)
+        with seeded(0, None, "trial"):
+            with context:
+                loss = (recipe.loss or task.loss_fn)(model(inputs), targets)
+            gradients = torch.autograd.grad(loss, trainable(model), materialize_grads=True)
+        return loss.detach(), torch.cat([gradient.to_dense().reshape(-1) for gradient in gradients])
+
+    kernels = FasterKernels()
+    try:
+        (expected_loss, expected), (loss, gradient) = differentiate(nullcontext()), differentiate(kernels)
+    except Exception as error:  # from custom code; if it is a bug, the loop will raise it with its location
+        return failed_trial(error)
+    if kernels.reordered is not None or not torch.isclose(loss, expected_loss, rtol=ROUNDING):
+        return f"{kernels.reordered or 'its loss'} depends on the memory format"
+    differs = gradient.sub_(expected).norm() > RELU_ROUNDING * expected.norm()
+    return "its gradient depends on the memory format" if differs else None

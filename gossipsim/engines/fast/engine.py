@@ -1,0 +1,301 @@
+"""The engine "fast" for compiled networks, with shared optimizers or with one per node."""
+
+from __future__ import annotations
+
+import math
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from gossipsim.engines.accumulation import Term
+from gossipsim.engines.base import Hosted, is_finite
+from gossipsim.engines.fast.network import LARGEST_BATCH, Network, contiguous_rows
+from gossipsim.engines.fast.tape import GRADIENT, ROW, Call, program_of
+from gossipsim.engines.layout import RowLayout, padded, zero_rows
+from gossipsim.engines.loop import Loop
+from gossipsim.engines.node import Blame
+from gossipsim.engines.stacked.engine import (
+    BLOCK_BYTES,
+    UNEQUAL_BATCHES,
+    UNEQUAL_MODELS,
+    Block,
+    StackedEngine,
+    describe_batch,
+    equal_blocks,
+)
+from gossipsim.engines.stacked.tensor import Unstackable
+from gossipsim.engines.structure import ModelWatch, describe_structure
+from gossipsim.native import Address, Floats, native
+from gossipsim.native.intrinsics import multiply_add
+from gossipsim.optim.stacking import uses_only_options
+
+
+class Fast(StackedEngine):
+    """One call of machine code computes the gradients of a block's nodes, and takes their steps if it can."""
+
+    name = "fast"
+    settled = True
+
+    def __init__(self, hosted: Hosted, network: Network) -> None:
+        node = hosted.X[:1].nbytes + int(hosted.batches.sizes.max()) * hosted.train[0][:1].nbytes
+        super().__init__(hosted, exactly=True, division=equal_blocks(hosted.batches.sizes, BLOCK_BYTES["cpu"] // node))
+        self._network, self._gradient = network, torch.empty_like(hosted.X[0])
+        self._steps: list[CompiledStep] = []
+        if type(self.optimizers[0]) in KERNEL_OPTIONS:
+            self._steps = [CompiledStep(block, hosted.layout, hosted.X[block.slice]) for block in self.blocks]
+            self._step_alone = program_of(self._steps[0].calls, hosted.X.dtype)
+
+    def describe_batches(self) -> Tensor:
+        """Draws the current batches. For each node, (n, 2) float64: its batch size before the augmentation, and a
+        checksum of the shapes and types after it, or -1 if the network does not accept the batch."""
+        checksums = [
+            zlib.crc32(describe_batch(batch).encode()) if self._network.accepts_batch(*batch) else -1
+            for block in self.blocks
+            for batch in self.draw_batches(block)
+        ]
+        return torch.from_numpy(np.column_stack([self._hosted.batches.sizes, checksums])).double()
+
+    def step(self, rows: Sequence[int], G: Tensor) -> None:
+        if not (self._steps and supported(self.optimizers[0])):
+            super().step(rows, G)
+            return
+        self._require_all(rows)
+        for block, step in zip(self.blocks, self._steps, strict=True):
+            self._step_block(step, contiguous_rows(G[block.slice].to(self._gradient)))
+
+    def descend(self, rows: Sequence[int], keep_losses: bool) -> None:
+        self._require_all(rows)
+        for number, block in enumerate(self.blocks):
+            step = self._steps[number] if self._steps and supported(block.optimizer) else None
+            if step is not None and self._hosted.noise is None:
+                self._backpropagate(block, step.begin() | {"gradient": self._gradient}, keep_losses, step.calls)
+            else:
+                G = padded((len(block.rows), len(self._gradient)), self._gradient)
+                self._write_gradients(block, None, G, keep_losses)
+                self._step_block(step, G) if step else self._optimizer_step(block, self._directions(block, G))
+            self._forget_batch(block)
+
+    def objectives(self, row: Tensor, shards: Sequence[Tensor], most: int) -> Tensor | None:
+        if (form := self._network.form) is None:
+            return None
+        lengths, totals = np.array([len(shard) for shard in shards]), torch.zeros(len(shards), dtype=torch.float64)
+        for rows in equal_blocks(lengths, most // int(lengths.max())):
+            for index in torch.split(torch.stack([shards[k] for k in rows]), most, dim=1):
+                share = index.shape[1] / lengths[rows.start]
+                totals[rows.start : rows.stop] += self._network.losses(row, *self._samples(index)).double() * share
+        return totals + form.l2 / 2 * row.double().square().sum() if form.l2 else totals
+
+    def _step_block(self, step: CompiledStep, G: Tensor) -> None:
+        self._step_alone.run(len(G), step.begin() | {"gradient": G})
+
+    def _write_gradients(self, block: Block, at: Tensor | None, rows: Tensor, keep_losses: bool) -> None:
+        X = self._hosted.X if at is None else at
+        self._backpropagate(block, {"row": X[block.slice], "gradient": rows}, keep_losses)
+        self._add_noise(block, rows)
+
+    def _backpropagate(
+        self, block: Block, tensors: Mapping[str, Tensor], keep_losses: bool, then: tuple[Call, ...] = ()
+    ) -> None:
+        losses = _backpropagate(self._network, self._hosted, block.rows, tensors, self._batch(block), then)
+        self.gradient_evals += len(block.rows)
+        if not is_finite([losses]):
+            self._mark_non_finite(block, [losses])
+        if keep_losses:
+            self._losses[block.slice, 0] = losses
+            self._losses[block.slice, 1] = 1.0
+
+
+class FastLoop(Loop):
+    """The loop with compiled gradients, for nodes that miss steps, clip gradients or cannot share an optimizer.
+
+    Strategies and optimizers can change the model of a node. That node then uses autograd, as it does for a batch that
+    the network does not accept. Both depend on the node alone, so the processes need not agree on it.
+
+    Attributes:
+        autograd_reason: Why a hosted node has used autograd, or None.
+
+    Raises:
+        Unstackable: The initial models of the nodes differ in their structure.
+    """
+
+    name = "fast"
+
+    def __init__(self, hosted: Hosted, network: Network) -> None:
+        super().__init__(hosted)
+        self._network, self._watches = network, [ModelWatch(node.model) for node in self._nodes]
+        self._models = [node.model for node in self._nodes]
+        self.autograd_reason: str | None = None
+        if hosted.recipe.init == "independent":
+            structure = describe_structure(hosted.recipe.initial_model(0))
+            if any(describe_structure(model) != structure for model in self._models):
+                raise Unstackable(UNEQUAL_MODELS)
+
+    def drop_network(self) -> None:
+        """Continues as the plain loop, with the same models and optimizers."""
+        self.name = "loop"
+
+    def _can_use_network(self, k: int, inputs: Tensor, targets: Tensor) -> bool:
+        if self.name == "loop":
+            return False
+        if self._nodes[k].model is not self._models[k] or self._watches[k].has_changed():
+            self.autograd_reason = "the model of a node has changed"
+        elif self._hosted.augment.custom and not self._network.accepts_batch(inputs, targets):
+            self.autograd_reason = UNEQUAL_BATCHES
+        else:
+            return len(inputs) <= LARGEST_BATCH
+        return False
+
+    def _terms(self, k: int) -> Iterator[Term]:
+        node, hosted = self._nodes[k], self._hosted
+        if node.batch is None:
+            node.batch = hosted.samples(hosted.batches.next(k), k)
+        inputs, targets = node.batch
+        if not self._can_use_network(k, inputs, targets):
+            yield from super()._terms(k)
+            return
+        row = node.parameters[0].detach().as_strided((hosted.layout.d,), (1,))
+        tensors = {"row": row, "gradient": torch.empty_like(row)}
+        (loss,) = _backpropagate(self._network, hosted, [k], tensors, (inputs[None], targets[None]))
+        yield Term(node.parameters, hosted.layout.views(tensors["gradient"]), loss)
+
+
+def _backpropagate(
+    network: Network,
+    hosted: Hosted,
+    rows: Sequence[int],
+    tensors: Mapping[str, Tensor],
+    batch: tuple[Tensor, Tensor],
+    then: tuple[Call, ...] = (),
+) -> Tensor:
+    """:meth:`Network.backpropagate` with the task's loss and the random streams of some hosted nodes."""
+
+    def stream(k: int) -> torch.Generator:
+        return hosted.streams.of("model", rows[k])
+
+    def loss(k: int, outputs: Tensor, targets: Tensor) -> Tensor:
+        with Blame(hosted.ids[rows[k]]), hosted.recipe.drawing(stream(k)):
+            return hosted.loss_fn(outputs, targets)
+
+    return network.backpropagate(tensors, batch, stream, loss, then)
+
+
+# Steps of SGD, Adam and AdamW as machine code: one pass over a node's parameters, while its gradient is in the cache.
+#
+# The optimizer object keeps the settings and the state, so schedules and checkpoints work as usual.
+
+_ADAM_OPTIONS = frozenset({"lr", "betas", "eps", "weight_decay", "decoupled_weight_decay"})
+KERNEL_OPTIONS: dict[type, frozenset[str]] = {
+    torch.optim.SGD: frozenset({"lr", "momentum", "nesterov", "weight_decay"}),
+    torch.optim.Adam: _ADAM_OPTIONS,
+    torch.optim.AdamW: _ADAM_OPTIONS,
+}
+"""The optimizers that have a kernel, and the options that it implements."""
+
+SETTINGS = 8
+"""Numbers that describe the step of one parameter."""
+
+
+class CompiledStep:
+    """The step of a block's optimizer, which must be :func:`supported`.
+
+    Attributes:
+        calls: One call per parameter.
+    """
+
+    def __init__(self, block: Block, layout: RowLayout, X: Tensor) -> None:
+        self._block, self._layout, self._X = block, layout, X
+        self._is_sgd = type(block.optimizer) is torch.optim.SGD
+        groups = {id(p): number for number, group in enumerate(block.optimizer.param_groups) for p in group["params"]}
+        self._groups = {place: groups[id(p)] for place, p in enumerate(block.parameters) if id(p) in groups}
+        self._settings = X.new_zeros(len(block.parameters) * SETTINGS)
+        self._state: dict[str, tuple[Tensor, list[Tensor]]] = {}
+        kernel, state = (sgd, ["momentum_buffer"]) if self._is_sgd else (adam, ["exp_avg", "exp_avg_sq"])
+        rows = [ROW, GRADIENT, *map(Address, state)]
+        self.calls: tuple[Call, ...] = tuple(
+            (kernel, s.stop - s.start, Address("settings", place * SETTINGS), *(each + s.start for each in rows))
+            for place, s in enumerate(layout.slices)
+            if place in self._groups
+        )
+
+    def begin(self) -> dict[str, Tensor]:
+        """Counts a step, and returns the tensors that the calls need besides the gradient."""
+        settings = self._settings.numpy().reshape(-1, SETTINGS)
+        for place, number in self._groups.items():
+            values = (self._sgd if self._is_sgd else self._adam)(place, self._block.optimizer.param_groups[number])
+            settings[place, : len(values)] = values
+        unused = {"momentum_buffer": self._X}
+        return (
+            unused
+            | {name: rows for name, (rows, _) in self._state.items()}
+            | {"row": self._X, "settings": self._settings}
+        )
+
+    def _sgd(self, place: int, group: dict[str, Any]) -> list[float]:
+        if group["momentum"]:
+            self._bind(place, "momentum_buffer")
+        return [-group["lr"], group["weight_decay"], group["momentum"], group["nesterov"]]
+
+    def _adam(self, place: int, group: dict[str, Any]) -> list[float]:
+        state = self._block.optimizer.state[self._block.parameters[place]]
+        step = state.setdefault("step", torch.tensor(0.0)).add_(1).item()
+        self._bind(place, "exp_avg")
+        self._bind(place, "exp_avg_sq")
+        lr, decay, (beta1, beta2) = group["lr"], group["weight_decay"], group["betas"]
+        decays = [0, 1 - lr * decay] if group["decoupled_weight_decay"] else [decay, 1]
+        return [
+            -lr / (1 - beta1**step),
+            *decays,
+            1 - beta1,
+            beta2,
+            1 - beta2,
+            1 / math.sqrt(1 - beta2**step),
+            group["eps"],
+        ]
+
+    def _bind(self, place: int, name: str) -> None:
+        """Makes an entry of the optimizer's state a view into rows like X."""
+        if name not in self._state:
+            rows = zero_rows(len(self._X), self._layout.d, self._X.dtype, self._X.device)
+            self._state[name] = rows, self._layout.stacked_views(rows)
+        state, view = self._block.optimizer.state[self._block.parameters[place]], self._state[name][1][place]
+        if (kept := state.get(name)) is not view:  # before the first step, or from a checkpoint
+            state[name] = view.zero_() if kept is None else view.copy_(kept)
+
+
+def supported(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether a kernel takes this optimizer's next step. A scheduler can change any option between steps."""
+    options = KERNEL_OPTIONS.get(type(optimizer))
+    return options is not None and uses_only_options(optimizer, options)
+
+
+@native()
+def sgd(count: int, settings: Floats, x: Floats, gradient: Floats, velocity: Floats) -> None:
+    """The step of torch.optim.SGD, rounded in the same places."""
+    rate, decay, momentum, nesterov = settings[0], settings[1], settings[2], settings[3]
+    if not momentum:
+        for k in range(count):
+            x[k] = multiply_add(rate, multiply_add(decay, x[k], gradient[k]), x[k])
+        return
+    for k in range(count):
+        g = multiply_add(decay, x[k], gradient[k])
+        v = momentum * velocity[k] + g
+        velocity[k], x[k] = v, multiply_add(rate, multiply_add(momentum, v, g) if nesterov else v, x[k])
+
+
+@native()
+def adam(count: int, settings: Floats, x: Floats, gradient: Floats, means: Floats, squares: Floats) -> None:
+    """The step of torch.optim.Adam and AdamW."""
+    rate, decay, shrinkage, gain1 = settings[0], settings[1], settings[2], settings[3]
+    beta2, gain2, correction, eps = settings[4], settings[5], settings[6], settings[7]
+    for k in range(count):
+        g = multiply_add(decay, x[k], gradient[k])
+        mean, square = multiply_add(gain1, g - means[k], means[k]), multiply_add(gain2 * g, g, beta2 * squares[k])
+        means[k], squares[k], x[k] = (
+            mean,
+            square,
+            shrinkage * x[k] + rate * mean / (math.sqrt(square) * correction + eps),
+        )

@@ -1,0 +1,332 @@
+"""Layers that record their forward and backward pass on a :class:`~gossipsim.engines.fast.tape.Tape`.
+
+`weight` and `bias` are the columns of a row at which these parameters begin.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Protocol
+
+import numpy as np
+
+from gossipsim.engines.fast import kernels
+from gossipsim.engines.fast.tape import CACHE_BYTES, GRADIENT, ROW, Features, Mask, Matrix, Offsets, Tape, grid
+from gossipsim.native import Address, Native
+
+Pair = tuple[int, int]
+
+Backward = Callable[[Address, bool], Address]
+"""Records a backward pass: (gradient of the output, whether that of the input is needed) -> gradient of the input.
+
+It may overwrite the gradient of the output.
+"""
+
+
+class Unsupported(Exception):
+    """A model cannot be compiled, for the reason in the message."""
+
+
+class Layer(Protocol):
+    """One step of a network."""
+
+    def record(self, tape: Tape, x: Features) -> tuple[Features, Backward]:
+        """Records the forward pass, which leaves x unchanged. Returns the output, and the backward pass."""
+
+
+@dataclass(frozen=True)
+class Linear:
+    """W x + b."""
+
+    weight: int
+    bias: int | None
+    outputs: int
+
+    def record(self, tape: Tape, x: Features) -> tuple[Features, Backward]:
+        if x.offsets.ndim != 1:
+            raise Unsupported("a linear layer gets samples that are not flat")
+        y, count = tape.features([self.outputs]), x.offsets.size
+        rows, columns = np.arange(self.outputs) * count, np.arange(count)
+        inputs, outputs = Matrix(x.address, x.offsets, x.groups), Matrix(y.address, y.offsets, y.groups)
+        order = np.argsort(x.offsets)  # flattened images are read twice as fast in the order of memory
+        tape.product(
+            Matrix(ROW + self.weight, rows, order), inputs._replace(rows=x.offsets[order]), outputs, _in_row(self.bias)
+        )
+
+        def backward(dy: Address, needed: bool) -> Address:
+            slopes = outputs._replace(address=dy)
+            _bias_gradient(tape, y, dy, self.bias)
+            if count < tape.width:
+                _weight_gradient(tape, inputs, slopes, Matrix(GRADIENT + self.weight, rows, columns))
+            else:  # vectors of inputs give the rows of the gradient without a transposition
+                table = tape.transposed(inputs, tape.allocate(tape.padded(count) * tape.padded(tape.batch)))
+                tape.product(
+                    Matrix(dy, y.offsets, tape.samples(y)[: tape.batch]),
+                    table._replace(columns=tape.cover(count)),
+                    Matrix(GRADIENT + self.weight, rows, tape.cover(count)),
+                )
+            if not needed:
+                return dy
+            dx = tape.allocate(x.size)
+            tape.product(Matrix(ROW + self.weight, columns, rows), slopes, inputs._replace(address=dx))
+            return dx
+
+        return y, backward
+
+
+@dataclass(frozen=True)
+class Convolution:
+    """A two-dimensional convolution: the product of the weights with the patches of the padded images."""
+
+    weight: int
+    bias: int | None
+    outputs: int
+    size: Pair
+    stride: Pair
+    padding: Pair
+    dilation: Pair
+
+    def record(self, tape: Tape, x: Features) -> tuple[Features, Backward]:
+        images = _images(tape, x, self.padding)
+        corners, window = _windows(images, self.size, self.stride, self.dilation)
+        y = tape.features([self.outputs, *corners.shape])
+        places = np.arange(self.outputs * len(x.offsets) * window.size).reshape(self.outputs, -1, *self.size)
+        weights = Matrix(ROW + self.weight, places[:, 0, 0, 0], grid(places[0, 0], places[0, :, 0, 0]))
+        patches = Matrix(images.address, grid(window, images.offsets[:, 0, 0]), grid(images.groups, corners))
+        outputs = Matrix(y.address, y.offsets[:, 0, 0], grid(y.groups, y.offsets[0]))
+        tape.product(weights, patches, outputs, _in_row(self.bias))
+
+        def backward(dy: Address, needed: bool) -> Address:
+            _bias_gradient(tape, y, dy, self.bias)
+            _weight_gradient(
+                tape, patches, outputs._replace(address=dy), weights._replace(address=GRADIENT + self.weight)
+            )
+            return self._input_gradient(tape, x, y._replace(address=dy), places) if needed else dy
+
+        return y, backward
+
+    def _input_gradient(self, tape: Tape, x: Features, dy: Features, places: Offsets) -> Address:
+        """One product for each set of pixels that the same taps of the kernel read: edges, and phases of the stride."""
+        dx = tape.allocate(x.size)
+        axes = [self._readers(axis, x.offsets.shape[1 + axis], dy.offsets.shape[1 + axis]) for axis in (0, 1)]
+        down, across = dy.offsets[0, :, 0], dy.offsets[0, 0]
+        for (rows, row_taps, row_readers), (columns, column_taps, column_readers) in itertools.product(*axes):
+            taps = places[0, 0][np.ix_(row_taps, column_taps)]
+            shifts = grid(down[row_readers[0]], across[column_readers[0]])
+            pixels = grid(down[row_readers[:, :1]].sum(1), across[column_readers[:, :1]].sum(1))
+            tape.product(
+                Matrix(ROW + self.weight, places[0, :, 0, 0], grid(taps, places[:, 0, 0, 0])),
+                Matrix(dy.address, grid(shifts - pixels[0], dy.offsets[:, 0, 0]), grid(dy.groups, pixels)),
+                Matrix(dx, x.offsets[:, 0, 0], grid(x.groups, x.offsets[0][np.ix_(rows, columns)])),
+            )
+        return dx
+
+    def _readers(self, axis: int, inputs: int, outputs: int) -> list[tuple[Offsets, Offsets, Offsets]]:
+        """Along one axis: sets of input positions, the taps that read them, and for which outputs (positions, taps)."""
+        reached = np.arange(inputs)[:, None] + self.padding[axis] - np.arange(self.size[axis]) * self.dilation[axis]
+        readers, rest = np.divmod(reached, self.stride[axis])
+        by_taps = defaultdict(list)
+        for position, valid in enumerate((rest == 0) & (readers >= 0) & (readers < outputs)):
+            by_taps[tuple(np.flatnonzero(valid))].append(position)
+        return [(np.array(some), np.array(taps, int), readers[some][:, list(taps)]) for taps, some in by_taps.items()]
+
+
+@dataclass(frozen=True)
+class Pooling:
+    """The maximum or the mean of each window. Only the maximum supports padding."""
+
+    size: Pair
+    stride: Pair
+    padding: Pair = (0, 0)
+    mean: bool = False
+
+    def record(self, tape: Tape, x: Features) -> tuple[Features, Backward]:
+        _require_images(x)
+        padded = np.pad(x.offsets, [(0, 0), *((p, p) for p in self.padding)], "edge")  # repeats change no maximum
+        views = np.lib.stride_tricks.sliding_window_view(padded, (1, *self.size))[
+            :, :: self.stride[0], :: self.stride[1]
+        ]
+        y, windows = tape.features(views.shape[:3]), np.moveaxis(views, 0, 2)
+        winners = tape.allocate(y.size)
+        shape = y.offsets.size, self.size[0] * self.size[1], np.ascontiguousarray(windows, np.int32), self.mean
+        groups = list(zip(x.groups, y.groups, strict=True))
+        for source, target in groups:
+            tape.add(kernels.pool, *shape, x.address + source, y.address + target, winners + target)
+
+        def backward(dy: Address, needed: bool) -> Address:
+            dx, vectors = tape.allocate(x.size), x.size // tape.width
+            adds = not np.array_equal(np.sort(windows, None), np.sort(x.offsets, None))
+            if adds:
+                tape.add(kernels.gather_vectors, vectors, dx, np.full(vectors, -1), dx)
+            for source, target in groups:
+                tape.add(kernels.unpool, *shape, dx + source, dy + target, winners + target, adds)
+            return dx
+
+        return y, backward
+
+
+@dataclass(frozen=True)
+class Rectifier:
+    """ReLU, or leaky ReLU with a slope."""
+
+    slope: float = 0.0
+
+    def record(self, tape: Tape, x: Features) -> tuple[Features, Backward]:
+        y = tape.like(x)
+        tape.add(kernels.rectify, x.size, self.slope, x.address, x.address, y.address)
+
+        def backward(dy: Address, needed: bool) -> Address:
+            tape.add(kernels.rectify, x.size, self.slope, x.address, dy, dy)
+            return dy
+
+        return y, backward
+
+
+@dataclass(frozen=True)
+class Activation:
+    """A smooth function of each number, whose kernel also writes the derivatives."""
+
+    kernel: Native
+
+    def record(self, tape: Tape, x: Features) -> tuple[Features, Backward]:
+        y, derivatives = tape.like(x), tape.like(x)
+        tape.add(self.kernel, x.size, x.address, y.address, derivatives.address)
+        return y, _multiplication(tape, derivatives)
+
+
+@dataclass(frozen=True)
+class Dropout:
+    """Multiplies by a mask that PyTorch has drawn, for each number or for whole `channels`."""
+
+    probability: float
+    channels: bool = False
+
+    def record(self, tape: Tape, x: Features) -> tuple[Features, Backward]:
+        y, mask, shape = tape.like(x), tape.like(x), x.offsets.shape
+        tape.read(Address(f"mask {len(tape.masks)}"), mask)
+        tape.masks.append(Mask(self.probability, (shape[0], 1, 1) if self.channels else shape, shape))
+        tape.add(kernels.multiply, x.size, mask.address, x.address, y.address)
+        return y, _multiplication(tape, mask)
+
+
+@dataclass(frozen=True)
+class Reshape:
+    """Gives each sample another shape."""
+
+    shape: tuple[int, ...]
+
+    def record(self, tape: Tape, x: Features) -> tuple[Features, Backward]:
+        return x._replace(offsets=x.offsets.reshape(self.shape)), lambda dy, needed: dy
+
+
+@dataclass(frozen=True)
+class Normalization:
+    """Gives each group of a sample's channels mean 0 and variance 1. With one group, this is layer normalization."""
+
+    groups: int
+    eps: float
+
+    def record(self, tape: Tape, x: Features) -> tuple[Features, Backward]:
+        members = x.offsets.reshape(self.groups, -1)
+        if not np.array_equal(members, members[:, :1] + members[0]):
+            raise Unsupported("a group normalization follows a reshape")
+        starts = grid(x.groups, members[:, 0])
+        sets = starts.size, members.shape[1], starts, np.sort(members[0])
+        y, scales = tape.like(x), tape.allocate(starts.size * tape.width)
+        tape.add(kernels.normalize, *sets, self.eps, x.address, y.address, scales)
+
+        def backward(dy: Address, needed: bool) -> Address:
+            tape.add(kernels.normalize_backward, *sets, y.address, scales, dy)
+            return dy
+
+        return y, backward
+
+
+@dataclass(frozen=True)
+class Affine:
+    """A weight and a bias for each channel, as they follow a normalization."""
+
+    weight: int
+    bias: int | None
+
+    def record(self, tape: Tape, x: Features) -> tuple[Features, Backward]:
+        y, channels = tape.features(x.offsets.shape), len(x.offsets)
+        if not np.array_equal(x.offsets, y.offsets):
+            raise Unsupported("a normalization with weights follows a reshape")
+        scaling = x.size // (channels * tape.width), channels, ROW + self.weight
+        tape.add(kernels.scale_channels, *scaling, self.bias is not None, ROW + (self.bias or 0), x.address, y.address)
+
+        def backward(dy: Address, needed: bool) -> Address:
+            _bias_gradient(tape, y, dy, self.bias)
+            tape.add(kernels.multiply, x.size, x.address, dy, y.address)  # later layers are done with y
+            _bias_gradient(tape, y, y.address, self.weight)
+            tape.add(kernels.scale_channels, *scaling, False, ROW, dy, dy)
+            return dy
+
+        return y, backward
+
+
+WEIGHTED = Linear, Convolution, Affine
+"""The layers with parameters."""
+
+
+def _in_row(column: int | None) -> Address | None:
+    return None if column is None else ROW + column
+
+
+def _multiplication(tape: Tape, factors: Features) -> Backward:
+    def backward(dy: Address, needed: bool) -> Address:
+        tape.add(kernels.multiply, factors.size, factors.address, dy, dy)
+        return dy
+
+    return backward
+
+
+def _bias_gradient(tape: Tape, y: Features, dy: Address, bias: int | None) -> None:
+    if bias is not None:
+        channels = len(y.offsets)
+        tape.add(kernels.sum_channels, y.size // (channels * tape.width), channels, dy, GRADIENT + bias)
+
+
+def _weight_gradient(tape: Tape, patches: Matrix, slopes: Matrix, out: Matrix) -> None:
+    """out = slopes patches^T, summed over the samples. Vectors hold output channels here."""
+    channels, inputs = tape.padded(slopes.rows.size), patches.rows.size
+    sums = Matrix(tape.allocate(inputs * channels), np.arange(inputs) * channels, tape.cover(channels))
+    step = max(CACHE_BYTES // (channels * tape.width * tape.dtype.itemsize), 16)
+    table = tape.allocate(step * tape.width * channels)
+    for first in range(0, slopes.columns.size, step):
+        some = slice(first, first + step)
+        transposed = tape.transposed(slopes._replace(columns=slopes.columns[some]), table)
+        samples = grid(patches.columns[some], np.arange(tape.width))
+        tape.product(patches._replace(columns=samples), transposed, sums, adds=first > 0)
+    sources = grid(np.arange(out.rows.size), sums.rows)
+    tape.add(kernels.copy_numbers, sources.size, sums.address, sources, out.address, grid(out.rows, out.columns))
+
+
+def _images(tape: Tape, x: Features, padding: Pair) -> Features:
+    """The images x with a border of zeros."""
+    _require_images(x)
+    if not any(padding):
+        return x
+    sources = np.pad(x.offsets, [(0, 0), *((p, p) for p in padding)], constant_values=-x.size)
+    padded = tape.features(sources.shape)
+    sources = grid(x.groups, np.moveaxis(sources, 0, -1))
+    tape.add(kernels.gather_vectors, sources.size, x.address, sources, padded.address)
+    return padded
+
+
+def _windows(x: Features, size: Pair, stride: Pair, dilation: Pair) -> tuple[Offsets, Offsets]:
+    """The offsets of the first pixel of each window (height, width), and those of the pixels within a window."""
+    reach = [(n - 1) * step + 1 for n, step in zip(size, dilation, strict=True)]
+    views = np.lib.stride_tricks.sliding_window_view(x.offsets[0], reach)
+    return views[:: stride[0], :: stride[1], 0, 0], views[0, 0, :: dilation[0], :: dilation[1]]
+
+
+def _require_images(x: Features) -> None:
+    if x.offsets.ndim != 3:
+        raise Unsupported("a convolution or pooling gets samples without channels")
+    if any(len(np.unique(np.diff(x.offsets, axis=axis))) > 1 for axis in range(3)):
+        raise Unsupported("a reshape mixes the channels and pixels of images")

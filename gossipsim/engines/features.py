@@ -1,0 +1,247 @@
+"""Derives the features of a run from its settings, and from a model and an optimizer built like those of a node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from typing import Any, TypeVar
+
+import torch
+from torch import nn
+from torch.nn.modules import module as torch_module
+from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
+
+from gossipsim.data.augment import Augmentation
+from gossipsim.engines.layout import trainable
+from gossipsim.engines.node import Recipe, averages
+from gossipsim.engines.python_code import CodeReport, is_built_in
+from gossipsim.engines.structure import (
+    ModelWatch,
+    describe_structure,
+    describe_value,
+    list_backward_hooks,
+    list_forward_hooks,
+)
+from gossipsim.engines.support import Feature, Support
+from gossipsim.optim.stacking import elementwise, stacking_obstacle
+from gossipsim.utils.streams import generator, global_stream
+
+Result = TypeVar("Result")
+
+Described = Iterator[tuple[Feature, str]]
+"""Features, each with a description for the user."""
+
+GLOBAL_HOOKS = (
+    torch_module._global_forward_pre_hooks,
+    torch_module._global_forward_hooks,
+    torch_module._global_backward_pre_hooks,
+    torch_module._global_backward_hooks,
+    _global_optimizer_pre_hooks,
+    _global_optimizer_post_hooks,
+)
+"""PyTorch's registries of hooks for all modules and optimizers."""
+
+HAS_GLOBAL_HOOKS = "there are global hooks for modules or optimizers"
+PRIVATE = "privacy needs the gradient of each sample"
+
+MAX_STRUCTURES = 8
+"""Number of model structures per configuration whose trials are cached."""
+
+
+class RunProfile:
+    """The features of a run. Neither the model nor the loss is called to derive them.
+
+    Args:
+        task: None leaves out the features of the loss.
+        keys: The nodes whose buffers are compared.
+
+    Attributes:
+        features: A description of each feature.
+        code: Properties of the model's Python code.
+        module_types: The classes of the model's modules.
+        elementwise: Whether the optimizer updates every entry by itself.
+    """
+
+    def __init__(self, recipe: Recipe, task: Any = None, keys: Sequence[int] = (0, 1), *, on_gpu: bool = False) -> None:
+        self.recipe, self.features = recipe, dict(_describe_settings(recipe))
+        self.code, self.module_types, self.elementwise = CodeReport(()), set[type](), False
+        self._structure: Hashable = None
+        if recipe.privacy is not None or recipe.plain_loop is not None:
+            return
+        model = recipe.initial_model(0)
+        buffers = (name for module in model.modules() for name in module._buffers)
+        self.code = CodeReport([model, getattr(task, "regularizer", None)], buffers)
+        self.module_types = set(map(type, model.modules()))
+        self._structure = describe_structure(model), self.code.describe_variables()
+        self._add_features(_describe_buffers(recipe, model, keys, on_gpu))
+        self._add_optimizer(model)
+        self._add_features(_describe_model_code(self.code))
+        self._add_features(_describe_shared_code(recipe, task))
+        self.code.release_objects()
+
+    def find_obstacle(self, support: Support) -> str | None:
+        """Why an engine does not support these features, or None."""
+        return support.find_obstacle(self.features, requested=self.recipe.engine != "auto")
+
+    def compute_once(self, subject: Hashable, compute: Callable[[], Result]) -> Result:
+        """The result of `compute`, shared by the seeds whose models have the same structure."""
+        structures = self.recipe.findings.setdefault("structures", {})
+        results: dict[Hashable, Result] = structures.setdefault(self._structure, {})
+        if len(structures) > MAX_STRUCTURES:
+            del structures[next(iter(structures))]
+        if subject not in results:
+            results[subject] = compute()
+        return results[subject]
+
+    def _add_features(self, features: Described) -> None:
+        for feature, description in features:
+            self.features.setdefault(feature, description)
+
+    def _add_optimizer(self, model: nn.Module) -> None:
+        """Builds the optimizer before it looks for hooks, because that can register some."""
+        recipe, watch, stream = self.recipe, ModelWatch(model), generator(0, None, "features")
+        before = stream.get_state()
+        with global_stream(stream):
+            optimizer, scheduler = recipe.optimizer(model)
+        self.elementwise = elementwise(optimizer)
+        self._add_features(_describe_modules(model.modules()))
+        if watch.has_changed():
+            self.features[Feature.OPTIMIZER_CHANGES_MODEL] = "creating the optimizer changes the model"
+        self._add_features(_describe_optimizer(optimizer, model))
+        if not torch.equal(before, stream.get_state()):
+            self.features.setdefault(Feature.OPTIMIZER_PER_NODE, "creating the optimizer draws random numbers")
+        if (obstacle := _find_sharing_obstacle(recipe, optimizer, scheduler)) is not None:
+            self.features.setdefault(Feature.OPTIMIZER_PER_NODE, obstacle)
+        elif (obstacle := stacking_obstacle(optimizer)) is not None:
+            self.features[Feature.INEXACT_OPTIMIZER] = obstacle
+
+
+def _describe_settings(recipe: Recipe) -> Described:
+    settings = {
+        Feature.PRIVACY: recipe.privacy is not None and PRIVATE,
+        Feature.PLAIN_LOOP: recipe.plain_loop,
+        Feature.BF16: recipe.bf16 and 'precision is "bf16"',
+        Feature.SOFT_TARGETS: recipe.loss is not None and "label smoothing or mixup changes the loss",
+        Feature.SINGLE_NODES: recipe.loop_only,
+        Feature.UNSTACKED_TASK: recipe.unstacked,
+        Feature.ACCUMULATION: recipe.accumulate > 1 and "accumulate is above 1",
+        Feature.OTHER_GENERATORS: recipe.draws_elsewhere and "the model draws from numpy.random or random",
+        Feature.CLIPPING: recipe.clip_grad_norm is not None and "clip_grad_norm is applied per node",
+        Feature.AUGMENTATION: recipe.augment is not None and "batches are augmented",
+        Feature.GLOBAL_HOOKS: any(GLOBAL_HOOKS) and HAS_GLOBAL_HOOKS,
+    }
+    return ((feature, description) for feature, description in settings.items() if isinstance(description, str))
+
+
+def _describe_buffers(recipe: Recipe, model: nn.Module, keys: Sequence[int], on_gpu: bool) -> Described:
+    """State of a model that is not part of its row."""
+    describe = f"{type(model).__name__} has {{}}, which can differ between nodes".format
+    buffers = list(model.buffers())
+    if has_floats := any(buffer.is_floating_point() or buffer.is_complex() for buffer in buffers):
+        yield Feature.FLOAT_BUFFERS, describe("buffers")
+    if is_frozen := not all(p.requires_grad for p in model.parameters()):
+        yield Feature.FROZEN_PARAMETERS, describe("frozen parameters")
+    if not all(buffer.is_floating_point() for buffer in buffers):
+        yield Feature.INTEGER_BUFFERS, describe("buffers")
+    if recipe.init == "same" or not (buffers and keys) or is_frozen or (has_floats and not on_gpu):
+        return
+    first = dict(recipe.initial_model(keys[0]).named_buffers())
+    for name, value in (named for key in keys[1:] for named in recipe.initial_model(key).named_buffers()):
+        if name not in first or value.layout != torch.strided or not torch.equal(value, first[name]):
+            yield Feature.UNEQUAL_BUFFERS, describe(f"the buffer {name}")
+            return
+
+
+def _describe_modules(modules: Iterable[nn.Module]) -> Described:
+    for module in modules:
+        name = type(module).__name__
+        if list_forward_hooks(module):
+            yield Feature.FORWARD_HOOKS, f"{name} has forward hooks"
+        if list_backward_hooks(module):
+            yield Feature.BACKWARD_HOOKS, f"{name} has hooks on its gradients"
+        if (method := _find_replaced_method(module, "forward")) is not None:
+            yield Feature.WRAPPED_FORWARD, f"{name}.{method} is wrapped or replaced"
+        for p in module._parameters.values():
+            if p is not None and p.requires_grad and type(p) is not nn.Parameter:
+                yield Feature.PARAMETER_SUBCLASSES, f"{name} has a parameter of the type {type(p).__name__}"
+
+
+def _find_replaced_method(instance: Any, main_method: str) -> str | None:
+    """A method that the instance replaces, or the main one if a built-in class was patched; otherwise None."""
+    cls = type(instance)
+    for name, value in vars(instance).items():
+        if callable(value) and callable(getattr(cls, name, None)) and not _is_scheduler_wrapper(value, cls):
+            return str(name)
+    return main_method if is_built_in(cls) and not is_built_in(getattr(cls, main_method)) else None
+
+
+def _is_scheduler_wrapper(function: Any, cls: Any) -> bool:
+    """Whether it is the wrapper with which PyTorch's schedulers notice the steps of an optimizer of this class."""
+    origin = getattr(function, "__globals__", {}).get("__name__")
+    return origin == "torch.optim.lr_scheduler" and getattr(function, "__wrapped__", None) is cls.step
+
+
+def _describe_model_code(code: CodeReport) -> Described:
+    if code.checkpoints:
+        yield Feature.CHECKPOINTING, "the model uses activation checkpointing"
+    if code.autograd_function:
+        yield Feature.MODEL_AUTOGRAD, f"the model uses the autograd function {code.autograd_function}"
+    if code.state:
+        yield Feature.MODEL_STATE, f"the model {code.state}"
+    if code.unknown:
+        yield Feature.UNKNOWN_MODEL_CODE, f"the model {code.unknown}"
+
+
+def _describe_shared_code(recipe: Recipe, task: Any) -> Described:
+    loss = CodeReport([recipe.loss or getattr(task, "loss_fn", None)])
+    for _, description in _describe_modules(value for value in loss.objects.values() if isinstance(value, nn.Module)):
+        yield Feature.LOSS_HOOKS, description
+    if loss.autograd_function or loss.checkpoints:
+        yield Feature.LOSS_AUTOGRAD, f"the loss uses {loss.autograd_function or 'activation checkpointing'}"
+    if loss.state:
+        yield Feature.SHARED_STATE, f"the loss {loss.state}"
+    if loss.unknown:
+        yield Feature.UNKNOWN_LOSS_CODE, f"the loss {loss.unknown}"
+    steps = Augmentation.of(recipe.augment).steps
+    if state := CodeReport(getattr(step, "with_targets", step) for step in steps).state:
+        yield Feature.SHARED_STATE, f"the augmentation {state}"
+
+
+def _describe_optimizer(optimizer: torch.optim.Optimizer, model: nn.Module) -> Described:
+    name, known = type(optimizer).__name__, set(map(id, model.parameters()))
+    if any(getattr(optimizer, f"_optimizer_step_{when}_hooks", None) for when in ("pre", "post")):
+        yield Feature.WRAPPED_STEP, f"{name} has hooks"
+    if (method := _find_replaced_method(optimizer, "step")) is not None:
+        yield Feature.WRAPPED_STEP, f"{name}.{method} is wrapped or replaced"
+    parameters = [id(p) for group in optimizer.param_groups for p in group["params"]]
+    if not known.issuperset(parameters):
+        yield Feature.EXTERNAL_PARAMETERS, f"{name} has parameters outside of the model"
+    if len(set(parameters)) < len(parameters):
+        yield Feature.OPTIMIZER_PER_NODE, f"{name} has a parameter twice"
+
+
+def _find_sharing_obstacle(recipe: Recipe, optimizer: torch.optim.Optimizer, scheduler: Any) -> str | None:
+    """Why nodes cannot share an optimizer and a scheduler like these, or None."""
+    name = type(optimizer).__name__
+    if averages(optimizer):
+        return f"{name} trains and evaluates at different points"
+    if recipe.init == "independent" and (not elementwise(optimizer) or _depends_on_node(recipe, optimizer)):
+        return f"{name} may depend on the initial parameters of a node"
+    if scheduler is not None:
+        code = CodeReport([scheduler.step, getattr(scheduler, "get_lr", None)])
+        holds_model = any(isinstance(value, nn.Module | nn.Parameter) for value in code.objects.values())
+        if holds_model or code.custom_names & {"params", "state", "add_param_group"}:
+            return f"{type(scheduler).__name__} uses the parameters or the optimizer state of a node"
+    return stacking_obstacle(optimizer, exact=False)
+
+
+def _depends_on_node(recipe: Recipe, optimizer: torch.optim.Optimizer) -> bool:
+    """Whether the optimizer of another node has other settings or state, or creating it changes the parameters."""
+    model = recipe.initial_model(1)
+    before = [(p, p.detach().clone()) for p in trainable(model)]
+    with global_stream(generator(0, None, "features")):
+        other, _ = recipe.optimizer(model)
+    first, second = (
+        describe_value([*({**group, "params": None} for group in built.param_groups), *built.state.values()])
+        for built in (optimizer, other)
+    )
+    return first != second or not all(torch.equal(p, initial) for p, initial in before)

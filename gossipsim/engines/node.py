@@ -1,0 +1,386 @@
+"""A single node: how its model and optimizer are created, its random streams, and its state between steps."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
+from functools import cache
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from gossipsim.data.batches import Batches
+from gossipsim.data.sparse import restored, stored
+from gossipsim.engines.layout import FrozenBase, RowLayout, restore_buffers, trainable
+from gossipsim.engines.privacy import Privacy
+from gossipsim.optim.stacking import entry_of_row, entry_of_rows
+from gossipsim.utils.streams import everywhere, generator, global_stream, seeded
+from gossipsim.utils.trees import Tree, is_tree
+
+MakeOptimizer = Callable[[nn.Module], torch.optim.Optimizer]
+
+
+@dataclass(frozen=True)
+class Recipe:
+    """How nodes are created and trained; identical on all processes.
+
+    Attributes:
+        model: Builds a new model in `dtype`, drawing from torch's global generator.
+        optimizer: Builds the optimizer of a model, and its lr_scheduler or None.
+        seed: Random seed of the run.
+        batch_size: Samples per node and step; None uses the whole shard.
+        dtype: Type of the parameters.
+        init: "same" initial parameters for all nodes, or "independent" draws.
+        bf16: Compute gradients with torch.autocast.
+        accumulate: Number of micro-batches per batch.
+        augment: One augmentation or a list, applied with the node's random stream; or None.
+        clip_grad_norm: Maximum norm of the gradient passed to a node's optimizer, or None.
+        draws_elsewhere: Whether the model or its loss also draws from numpy.random or random, not only from torch.
+        engine: "loop", "stacked", "closed", "fast" or "auto"; see :mod:`~gossipsim.engines.selection`.
+        loop_only: Why every node needs a model and an optimizer of its own, or None.
+        unstacked: Why the task does not support the engine "stacked", or None.
+        every_state: Step parameters without a gradient as if it were zero, so that all have optimizer state. Otherwise
+            they stay unchanged, as in PyTorch.
+        findings: Cache of expensive checks, shared by recipes that differ only in their seed.
+        loss: The training loss, if it is not that of the task.
+        base: The frozen parameters that the models share.
+        privacy: Settings of DP-SGD, or None.
+        plain_loop: Why the data or the loss need the engine "loop" with PyTorch's own kernels, or None.
+        user_code: Whether the user's code may run in the backward pass or the step, and draw random numbers there.
+        order: Creates the data order, with the arguments of :class:`~gossipsim.data.Batches`.
+    """
+
+    model: Callable[[], nn.Module]
+    optimizer: Callable[[nn.Module], tuple[torch.optim.Optimizer, Any]]
+    seed: int = 0
+    batch_size: int | None = 32
+    dtype: torch.dtype = torch.float32
+    init: str = "same"
+    bf16: bool = False
+    accumulate: int = 1
+    augment: Any = None
+    clip_grad_norm: float | None = None
+    draws_elsewhere: bool = False
+    engine: str = "loop"
+    loop_only: str | None = None
+    unstacked: str | None = None
+    every_state: bool = False
+    findings: dict[Any, Any] = field(default_factory=dict, compare=False)
+    loss: Callable[[Any, torch.Tensor], torch.Tensor] | None = None
+    base: FrozenBase = field(default_factory=FrozenBase, compare=False)
+    privacy: Privacy | None = None
+    plain_loop: str | None = None
+    user_code: bool = False
+    order: Callable[[Sequence[Tensor], int | None, int, Sequence[int]], Batches] = Batches
+
+    def casting(self, device: torch.device) -> AbstractContextManager[Any]:
+        """A context that computes losses in the requested precision."""
+        return torch.autocast(device.type, torch.bfloat16) if self.bf16 else nullcontext()
+
+    def drawing(self, stream: torch.Generator) -> AbstractContextManager[Any]:
+        """A context in which the model and its loss draw random numbers from `stream`."""
+        return everywhere(stream) if self.draws_elsewhere else global_stream(stream)
+
+    def initial_model(self, key: int, device: torch.device | None = None) -> nn.Module:
+        """The initial model of the node with this key."""
+        key = key if self.init == "independent" else 0
+
+        def build() -> nn.Module:
+            with seeded(self.seed, key, "init"):
+                return self.model()
+
+        return self.base.model(build, (self.model, self.seed, key), device)
+
+
+COMMON = "common"
+"""The purpose of streams that are identical for all nodes."""
+
+
+class Streams:
+    """The random streams of the hosted nodes, created on first use.
+
+    Attributes:
+        made: The existing streams by purpose and position of the node.
+    """
+
+    def __init__(self, seed: int, keys: Sequence[int], device: torch.device) -> None:
+        self._seed, self._keys, self._device = seed, keys, device
+        self.made: dict[tuple[str, int], torch.Generator] = {}
+
+    def of(self, purpose: str, k: int) -> torch.Generator:
+        """A stream of the k-th hosted node. The one for its model is on the device, others on the CPU."""
+        stream = self.made.get((purpose, k))
+        if stream is None:
+            device = self._device if purpose == "model" else "cpu"
+            key = None if purpose == COMMON else self._keys[k]
+            stream = self.made[purpose, k] = generator(self._seed, key, purpose, device)
+        return stream
+
+
+class Node:
+    """One node with its own model, whose parameters are views into its row, and its own optimizer.
+
+    Attributes:
+        gradients: Views into the buffer with the gradients that the optimizer reads, once it exists.
+        unused: Indices of the parameters without a gradient in the last backward pass; their entries in its row are 0.
+        views: The parameters in the row.
+        places: Their memory addresses.
+        frozen: The parameters of the optimizer that are not part of the row.
+        initial_attributes: See :func:`read_attributes`; empty if no code of the user can change them.
+    """
+
+    def __init__(self, ident: int, model: nn.Module) -> None:
+        self.id = ident
+        self.model = model
+        self.loss: float | None = None
+        self.parameters = trainable(model)
+        self.gradients: list[torch.Tensor] | None = None
+        self.unused: list[int] = []
+        self.views: list[Tensor]
+        self.places: list[int]
+        self.frozen: list[Tensor]
+        self.initial_attributes: dict[str, float] = {}
+        self.optimizer: torch.optim.Optimizer
+        self.needs_closure: bool
+        self.scheduler: Any
+        self.batch: tuple[torch.Tensor, torch.Tensor] | None = None
+
+    def state_dict(self) -> Tree:
+        """State between steps: optimizer, scheduler and current batch. Parameters and buffers are stored separately."""
+        return {
+            "optimizer": optimizer_tree(self.optimizer),
+            "scheduler": scheduler_tree(self.scheduler),
+            "unused": self.unused,
+            "loss": self.loss,
+            "batch": stored(self.batch),
+            **({"attributes": attributes} if (attributes := self._changed_attributes()) else {}),
+        }
+
+    def _changed_attributes(self) -> dict[str, float]:
+        current = read_attributes(self.model, of_layers=True) if self.initial_attributes else {}
+        return {name: value for name, value in current.items() if self.initial_attributes.get(name) != value}
+
+    def load_state_dict(self, state: Tree) -> None:
+        """Restores a state returned by :meth:`state_dict`, with the node's buffers."""
+        restore_optimizer(self.optimizer, [state["optimizer"]])
+        restore_scheduler(self.scheduler, state["scheduler"])
+        restore_buffers(self.model, state["buffers"])
+        restore_attributes(self.model, state.get("attributes", {}))
+        self.loss, self.batch, self.unused = state["loss"], restored(state["batch"]), state.get("unused", [])
+
+
+def read_attributes(model: nn.Module, *, of_layers: bool = False) -> dict[str, float]:
+    """The numeric attributes of the user's modules, such as a step counter or a temperature, by dotted name.
+
+    Args:
+        of_layers: Include those of built-in layers, such as dropout rates, and the modes of all modules.
+    """
+    return {
+        f"{path}.{name}".lstrip("."): float(value) if isinstance(value, float) else value
+        for path, module in model.named_modules()
+        if of_layers or type(module).__module__.partition(".")[0] not in COMPLETE
+        for name, value in vars(module).items()
+        if (isinstance(value, float) or type(value) in (bool, int)) and (of_layers or name != "training")
+    }
+
+
+def restore_attributes(model: nn.Module, attributes: Mapping[str, float]) -> None:
+    """Restores attributes returned by :func:`read_attributes`."""
+    for dotted, value in attributes.items():
+        path, _, name = dotted.rpartition(".")
+        vars(model.get_submodule(path))[name] = value
+
+
+class RowOptimizer:
+    """An additional optimizer, of a server or of a node, that steps rows with given gradients.
+
+    Args:
+        model: A model that only this optimizer uses.
+        make: Builds the optimizer of a model.
+
+    Raises:
+        ValueError: The optimizer evaluates gradients itself, or has `train()` and `eval()`.
+    """
+
+    def __init__(self, model: nn.Module, make: MakeOptimizer) -> None:
+        self._slices, self._parameters = RowLayout(model).slices, trainable(model)
+        self.optimizer = make(model)
+        for p in model.parameters():
+            if not p.requires_grad and not hasattr(self.optimizer, "constraints"):
+                p.data = p.new_zeros(()).expand_as(p)  # never read, and possibly most of the model
+        if needs_closure(self.optimizer):
+            raise ValueError(f"{type(self.optimizer).__name__} re-evaluates gradients, which is not supported here")
+        if averages(self.optimizer):
+            raise ValueError(
+                f"{type(self.optimizer).__name__} trains and evaluates at different points, which is supported only "
+                "for the nodes' own optimizers; use e.g. torch.optim.SGD here"
+            )
+
+    def step(self, row: torch.Tensor, gradient: torch.Tensor, start: int = 0) -> None:
+        """Updates `row` (d,) in place.
+
+        Args:
+            gradient: The gradient (width,) of whole parameters. The others have none.
+            start: First column of the row that the gradient refers to.
+        """
+        for p, s in zip(self._parameters, self._slices, strict=True):
+            p.data.copy_(row[s].view(p.shape))
+            inside = start <= s.start and s.stop <= start + len(gradient)
+            p.grad = gradient[s.start - start : s.stop - start].view(p.shape).clone() if inside else None
+        self.optimizer.step()
+        for p, s in zip(self._parameters, self._slices, strict=True):
+            row[s].copy_(p.detach().reshape(-1))
+            p.grad = None
+
+    def state_dict(self) -> Tree:
+        """State between steps."""
+        return optimizer_tree(self.optimizer)
+
+    def load_state_dict(self, state: Tree) -> None:
+        """Restores a state returned by :meth:`state_dict`."""
+        restore_optimizer(self.optimizer, [state])
+
+
+def needs_closure(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether `step` requires a closure (LBFGS, line search)."""
+    if getattr(optimizer, "needs_closure", False):
+        return True
+    closure = inspect.signature(optimizer.step).parameters.get("closure")
+    return closure is not None and closure.default is inspect.Parameter.empty
+
+
+def averages(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether it trains and evaluates at different points and switches with `train()` and `eval()`, like those of the
+    package schedulefree."""
+    return all(callable(getattr(optimizer, name, None)) for name in ("train", "eval"))
+
+
+MORE_SAMPLES = (
+    "give every node at least two samples (min_samples of the partition, or fewer nodes), set batch_size to 2 or more, "
+    "or use GroupNorm, which normalizes each sample by itself"
+)
+"""The remedy for BatchNorm on a single sample."""
+
+
+def needs_more_samples(error: BaseException) -> bool:
+    """Whether it is torch's error for normalizing a batch of one sample."""
+    return isinstance(error, ValueError) and "more than 1 value per channel" in str(error)
+
+
+class Blame:
+    """Adds the node's ID to an exception. A class, because a generator would cost 1 % of a small model's step."""
+
+    def __init__(self, ident: int) -> None:
+        self._id = ident
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if isinstance(error, Exception):
+            error.node = self._id  # type: ignore[attr-defined]
+            if needs_more_samples(error):
+                error.args = (f"{error}: {MORE_SAMPLES}",)
+
+
+# The state of a node's optimizer and lr_scheduler for checkpoints, in the same format for all engines.
+#
+# If one optimizer object steps many nodes, their states are the rows of its state.
+
+COMPLETE = ("torch", "gossipsim")
+"""Packages whose optimizers keep all state in `state` and `param_groups`. Others may also use attributes."""
+
+
+def optimizer_tree(optimizer: torch.optim.Optimizer, row: int | None = None) -> Tree:
+    """The state of an optimizer, or of one row if its parameters are stacked.
+
+    That is `state_dict()` if the class overrides it. Otherwise it is the state of every parameter, and the numbers and
+    strings among the settings of groups and attributes; everything else is recreated by the constructor.
+    """
+    if _has_own_state_dict(optimizer):
+        return optimizer.state_dict()
+    places = _places(optimizer)
+    state = {
+        (places[key] if isinstance(key, Tensor) else key): entries if row is None else _of_row(entries, key, row)
+        for key, entries in optimizer.state.items()
+    }
+    groups = [_plain({name: group[name] for name in group if name != "params"}) for group in optimizer.param_groups]
+    inner = {name: optimizer_tree(one) for name, one in _inner(optimizer).items()}
+    return {"state": state, "groups": groups, "attributes": _attributes(optimizer), "inner": inner}
+
+
+def restore_optimizer(optimizer: torch.optim.Optimizer, trees: Sequence[Tree], *, stacked: bool = False) -> None:
+    """Restores states returned by :func:`optimizer_tree`: a single one, or one per row if parameters are stacked."""
+    if _has_own_state_dict(optimizer):
+        optimizer.load_state_dict(trees[0])
+        return
+    keys: dict[int | str, Any] = {place: p for p, place in _places(optimizer).items()}
+    optimizer.state.clear()
+    for key, entries in trees[0]["state"].items():
+        own = _of_rows([tree["state"][key] for tree in trees], keys[key]) if stacked else entries
+        optimizer.state[keys.get(key, key)] = own
+    for group, values in zip(optimizer.param_groups, trees[0]["groups"], strict=True):
+        group.update(values)
+    for name, value in trees[0]["attributes"].items():
+        setattr(optimizer, name, value)
+    for name, one in _inner(optimizer).items():
+        restore_optimizer(one, [trees[0]["inner"][name]])
+
+
+def scheduler_tree(scheduler: Any) -> Tree:
+    """The `state_dict()` or the attributes of an lr_scheduler, without objects; None if there is no scheduler."""
+    if scheduler is None:
+        return None
+    return _plain(scheduler.state_dict() if hasattr(scheduler, "state_dict") else vars(scheduler))
+
+
+def restore_scheduler(scheduler: Any, tree: Tree) -> None:
+    """Restores a state returned by :func:`scheduler_tree`."""
+    if hasattr(scheduler, "load_state_dict"):
+        scheduler.load_state_dict(tree)
+    elif scheduler is not None:
+        vars(scheduler).update(tree)
+
+
+def _of_row(entries: dict[str, Any], p: Tensor, row: int) -> dict[str, Any]:
+    return {name: entry_of_row(name, value, p, row) for name, value in entries.items()}
+
+
+def _of_rows(entries: Sequence[dict[str, Any]], p: Tensor) -> dict[str, Any]:
+    return {name: entry_of_rows(name, [each[name] for each in entries], p) for name in entries[0]}
+
+
+def _has_own_state_dict(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether the class overrides `state_dict` and `load_state_dict`."""
+    kind, base = type(optimizer), torch.optim.Optimizer
+    return kind.state_dict is not base.state_dict and kind.load_state_dict is not base.load_state_dict
+
+
+def _places(optimizer: torch.optim.Optimizer) -> dict[Tensor, int]:
+    """The index of every parameter."""
+    parameters = [p for group in optimizer.param_groups for p in group["params"]]
+    return {p: number for number, p in enumerate(parameters)}
+
+
+def _attributes(optimizer: torch.optim.Optimizer) -> dict[str, Tree]:
+    """Attributes of third-party optimizers that not every optimizer has."""
+    if type(optimizer).__module__.split(".")[0] in COMPLETE:
+        return {}
+    return _plain({name: value for name, value in vars(optimizer).items() if name not in _usual_attributes()})
+
+
+def _inner(optimizer: torch.optim.Optimizer) -> dict[str, torch.optim.Optimizer]:
+    """Optimizers that this one wraps."""
+    return {name: one for name, one in vars(optimizer).items() if isinstance(one, torch.optim.Optimizer)}
+
+
+def _plain(values: dict[str, Any]) -> dict[str, Tree]:
+    return {name: value for name, value in values.items() if is_tree(value)}
+
+
+@cache
+def _usual_attributes() -> frozenset[str]:
+    return frozenset(vars(torch.optim.SGD([torch.zeros(1)], lr=1.0)))

@@ -1,0 +1,77 @@
+"""Settings and accountant of DP-SGD: Renyi differential privacy of the sampled Gaussian mechanism, by Opacus."""
+
+from __future__ import annotations
+
+import logging
+import warnings
+from collections.abc import Iterable, Mapping
+from functools import cache
+from typing import Annotated, Any
+
+from annotated_types import Interval
+
+from gossipsim.spec import checked
+from gossipsim.spec.ranges import Positive
+
+_ORDERS = [1.1, 1.25, 1.5, 1.75, *(k / 2 for k in range(4, 16)), *range(8, 33), 48, 64, 128, 256]
+"""Renyi orders. Each gives a valid bound, and the least one counts."""
+
+
+@checked
+class Privacy:
+    """`trainer.params.privacy`.
+
+    Args:
+        noise_multiplier: Standard deviation of the noise, divided by `max_grad_norm`.
+        max_grad_norm: Norm to which the gradient of each sample is clipped.
+        delta: The delta for which epsilon is reported.
+    """
+
+    def __init__(
+        self,
+        noise_multiplier: Positive,
+        max_grad_norm: Positive = 1.0,
+        delta: Annotated[float, Interval(gt=0, lt=1)] = 1e-5,
+    ) -> None:
+        self.noise_multiplier, self.max_grad_norm, self.delta = noise_multiplier, max_grad_norm, delta
+
+    @classmethod
+    def of(cls, settings: Mapping[str, float]) -> Privacy:
+        """The settings of a configuration. Raises ValueError for invalid ones."""
+        if not {"noise_multiplier"} <= set(settings) <= {"noise_multiplier", "max_grad_norm", "delta"}:
+            got = ", ".join(settings) or "nothing"
+            raise ValueError(f"privacy takes noise_multiplier, and optionally max_grad_norm and delta; got {got}")
+        try:
+            return cls(**settings)
+        except ValueError as error:
+            raise ValueError(f"privacy.{error}") from error
+
+    def epsilon(self, spent: Iterable[tuple[float, float]]) -> float:
+        """The largest epsilon of any node, from the (sampling rate, number of gradients) of each."""
+        worst = most = 0.0
+        for rate, count in sorted(spent, reverse=True):
+            if count > most:  # otherwise a node with a higher rate has spent more
+                most, total = count, count * _divergences(rate, self.noise_multiplier)
+                with warnings.catch_warnings():
+                    warnings.filterwarnings("ignore", "Optimal order")
+                    found, _ = accountant().get_privacy_spent(orders=_ORDERS, rdp=total, delta=self.delta)
+                worst = max(worst, float(found))
+        return worst
+
+
+@cache
+def _divergences(rate: float, noise_multiplier: float) -> Any:
+    """The Renyi divergences of one gradient."""
+    return accountant().compute_rdp(q=rate, noise_multiplier=noise_multiplier, steps=1, orders=_ORDERS)
+
+
+def accountant() -> Any:
+    """The module of Opacus. Raises ValueError if it is not installed."""
+    logging.root.addHandler(handler := logging.NullHandler())  # or the import configures the root logger
+    try:
+        from opacus.accountants.analysis import rdp
+    except ImportError as error:
+        raise ValueError("the accountant needs Opacus: pip install opacus") from error
+    finally:
+        logging.root.removeHandler(handler)
+    return rdp

@@ -1,0 +1,1 @@
+"""The engine "stacked": one forward and backward pass for many nodes."""

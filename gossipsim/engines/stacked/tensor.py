@@ -1,0 +1,645 @@
+"""One forward and backward pass for many nodes: tensors with a hidden leading dimension of nodes.
+
+The model's `forward` and the task's loss run on :class:`Stacked` tensors, which look like those of one node. Every
+operation computes for each node what it would compute for that node alone, and within :func:`stack_exactly` with
+bitwise identical results. On GPUs, `torch.vmap` computes them up to rounding. Unsupported operations raise
+:class:`Unstackable`.
+"""
+
+from __future__ import annotations
+
+import operator
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.autograd.function import once_differentiable
+from torch.nn import functional
+from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.utils._pytree import tree_flatten, tree_unflatten
+
+from gossipsim.engines.layout import aligned, padded
+
+# `Stacked`: the tensors of n nodes, which look like a tensor of one node to the code of models and losses.
+
+
+class Unstackable(Exception):
+    """An operation is not supported for many nodes at once.
+
+    Attributes:
+        done: Number of nodes for which the engine has completed the call. It has not changed the others.
+    """
+
+    def __init__(self, reason: str, done: int = 0) -> None:
+        super().__init__(reason)
+        self.done = done
+
+
+Rule = Callable[..., Any]
+
+Drawing = Callable[[int], AbstractContextManager[Any]]
+"""The position of a node -> a context in which random numbers come from its stream."""
+
+RULES: dict[str, Rule] = {}
+"""Implementations of torch functions and methods, by name. That of the operator `__add__` is "add"."""
+
+VIEWS = frozenset({"flatten", "unflatten", "reshape", "view", "squeeze", "unsqueeze", "to"})
+"""Rules whose result can share its memory with their input."""
+
+IN_PLACE = (
+    {f"i{name}": name for name in ("add", "sub", "mul", "div", "truediv")}
+    | {
+        f"{name}_": name
+        for name in ("add", "sub", "mul", "div", "neg", "abs", "square", "sqrt", "pow", "clamp", "exp", "log")
+    }
+    | {f"{name}_": name for name in ("relu", "leaky_relu", "hardtanh", "elu", "sigmoid", "tanh")}
+)
+"""In-place operations, and the rules that compute their values. See :func:`_apply_in_place`."""
+
+
+@dataclass
+class Exactness:
+    """Whether results must be bitwise identical to a single node's, and whether the values of losses were."""
+
+    demanded: bool
+    drawing: Drawing | None = None
+    losses: bool = True
+
+
+_now = Exactness(demanded=False)
+
+
+@contextmanager
+def stack_exactly(demanded: bool = True, drawing: Drawing | None = None) -> Iterator[Exactness]:
+    """A context in which rules raise :class:`Unstackable` if results are not bitwise identical to a single node's.
+
+    Only the values of losses may differ, not their gradients. The yielded object shows whether they can.
+
+    Args:
+        demanded: False only records it, and never raises.
+        drawing: If given, `torch.vmap` replaces the rules. It supports nearly all operations, up to rounding.
+    """
+    global _now  # noqa: PLW0603  torch calls the rules, so it cannot be an argument
+    before, _now = _now, Exactness(demanded, drawing)
+    try:
+        yield _now
+    finally:
+        _now = before
+
+
+def inexact(what: str) -> None:
+    """Called by rules whose results can differ from a single node's by rounding."""
+    if _now.demanded:
+        raise Unstackable(f"{what} is not bitwise reproducible when nodes are stacked")
+    _now.losses = False
+
+
+def inexact_loss() -> None:
+    """Called by rules whose value, but not its gradient, can differ from a single node's by rounding."""
+    _now.losses = False
+
+
+def rule(*names: str) -> Callable[[Rule], Rule]:
+    """Registers the implementation of the torch functions and methods with these names."""
+
+    def register(function: Rule) -> Rule:
+        RULES.update(dict.fromkeys(names, function))
+        return function
+
+    return register
+
+
+class Stacked(Tensor):
+    """n tensors of equal shape that look like one tensor of that shape.
+
+    Attributes:
+        nodes: The tensors, (n, *shape).
+        aliases: All views of the same intermediate result. None for parameters, batches and their views.
+    """
+
+    nodes: Tensor
+    aliases: list[weakref.ref[Stacked]] | None = None
+
+    @staticmethod
+    def __new__(cls, nodes: Tensor) -> Stacked:
+        seen: Stacked = Tensor._make_wrapper_subclass(cls, nodes.shape[1:], dtype=nodes.dtype, device=nodes.device)
+        seen.nodes = nodes
+        return seen
+
+    @classmethod
+    def __torch_function__(
+        cls,
+        func: Callable[..., Any],
+        types: Sequence[type],
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+    ) -> Any:
+        name = getattr(func, "__name__", "").removeprefix("__").removesuffix("__") or str(func)
+        if name in _SAME_FOR_ONE_NODE or (name == "get" and _property(func) in _SAME_FOR_ONE_NODE):
+            with torch._C.DisableTorchFunctionSubclass():
+                return func(*args, **(kwargs or {}))
+        if _now.drawing is not None and name not in _NOT_MAPPED:
+            return (_node_by_node if _draws(name, kwargs or {}) else _mapped)(func, args, kwargs or {})
+        if name == "get":
+            raise Unstackable(f"the property {_property(func)} is not supported for stacked nodes")
+        return _apply_rule(name, args, dict(kwargs or {}))
+
+    @classmethod
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+        raise Unstackable(f"{func} is not supported for stacked nodes")
+
+    def __repr__(self, *, tensor_contents: Any = None) -> str:  # type: ignore[override]
+        return f"Stacked({self.nodes.shape[0]} nodes, shape={tuple(self.shape)}, dtype={self.dtype})"
+
+
+_SAME_FOR_ONE_NODE = frozenset(
+    {"shape", "dtype", "device", "ndim", "layout", "is_cuda", "is_sparse", "is_quantized", "is_nested"}
+    | {"size", "dim", "numel", "len", "is_floating_point", "is_complex", "element_size", "nelement"}
+)
+"""Properties and methods that return the value for one node without a rule."""
+
+
+_NOT_MAPPED = frozenset({"view", "contiguous", "to"})
+"""Operations that always use their rule, because the memory of stacked nodes is not laid out like that of one."""
+
+
+def _apply_rule(name: str, args: Sequence[Any], options: dict[str, Any]) -> Any:
+    if IN_PLACE.get(name, name) not in RULES or options.get("out") is not None:
+        raise Unstackable(f"{name} is not supported for stacked nodes")
+    if options.pop("inplace", False) or name in IN_PLACE:
+        return _apply_in_place(name, args, options)
+    result = RULES[name](*args, **options)
+    if not args or result is not args[0]:
+        result.aliases = args[0].aliases if name in VIEWS else []
+        if result.aliases is not None:
+            result.aliases.append(weakref.ref(result))
+    return result
+
+
+def _apply_in_place(name: str, args: Sequence[Any], options: dict[str, Any]) -> Any:
+    """Replaces the values of an intermediate result. That equals writing to it as long as it has no other view."""
+    target, result = args[0], RULES[IN_PLACE.get(name, name)](*args, **options)
+    if result is target:
+        return target
+    if sum(alias() is not None for alias in getattr(target, "aliases", None) or ()) != 1:
+        raise Unstackable(f"in-place {name} of a parameter, batch or view is not supported for stacked nodes")
+    old, new = target.nodes, result.nodes
+    if (old.shape, old.dtype) != (new.shape, new.dtype) or (old.requires_grad and not new.requires_grad):
+        raise Unstackable(f"in-place {name} with another type or without autograd is not supported for stacked nodes")
+    target.nodes = new
+    return target
+
+
+def _mapped(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    """Calls a function once for all nodes."""
+    leaves, structure = tree_flatten((args, kwargs))
+    stacked = {id(leaf): leaf.nodes for leaf in leaves if isinstance(leaf, Stacked)}
+
+    def for_one_node(own: dict[int, Tensor]) -> Any:
+        positional, named = tree_unflatten([own.get(id(leaf), leaf) for leaf in leaves], structure)
+        results[:], shape[0] = tree_flatten(function(*positional, **named))
+        return [each for each in results if isinstance(each, Tensor)]
+
+    results: list[Any] = []
+    shape = [structure]
+    try:
+        with sdpa_kernel(SDPBackend.MATH) if "attention" in function.__name__ else nullcontext():  # has a batched form
+            tensors = iter(torch.vmap(for_one_node)(stacked))
+    except torch.OutOfMemoryError:
+        raise
+    except RuntimeError as error:
+        raise Unstackable(f"{function.__name__} is not supported for stacked nodes") from error
+    return tree_unflatten([Stacked(next(tensors)) if isinstance(each, Tensor) else each for each in results], shape[0])
+
+
+def _draws(name: str, kwargs: Mapping[str, Any]) -> bool:
+    return name.startswith("dropout") and bool(kwargs.get("p") and kwargs.get("training"))
+
+
+def _node_by_node(dropout: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Stacked:
+    """Dropout with the masks that the nodes would draw by themselves."""
+    assert _now.drawing is not None
+    X, masks = args[0].nodes, []
+    ones = X.new_ones(X.shape[1:])
+    for k in range(len(X)):
+        with _now.drawing(k):
+            masks.append(dropout(ones, **{**kwargs, "inplace": False}))
+    return Stacked(X.mul_(torch.stack(masks)) if kwargs.get("inplace") else X * torch.stack(masks))
+
+
+def _property(func: Callable[..., Any]) -> str:
+    return str(getattr(getattr(func, "__self__", None), "__name__", ""))
+
+
+def nodes_of(value: Any) -> Any:
+    """The tensor (n, *shape) of a Stacked; other values unchanged."""
+    return value.nodes if isinstance(value, Stacked) else value
+
+
+# Torch functions and methods for `Stacked` tensors: (n, *shape) for n nodes instead of (*shape).
+#
+# Three kinds of operations are bitwise identical to those for one node:
+#
+# - moving data;
+# - elementwise operations that IEEE 754 rounds in a unique way, such as sums, products and maxima;
+# - operations that follow torch's implementation for one node: matrix products (`product`), and functions such as
+#   exp. Torch evaluates the end of a tensor with different code than its bulk, so these work on a copy with gaps
+#   between the nodes (`Spaced`).
+#
+# All others call `inexact`.
+
+ROUNDED: dict[str, Callable[..., Any]] = {
+    "add": operator.add,
+    "radd": lambda a, b: b + a,
+    "sub": operator.sub,
+    "rsub": lambda a, b: b - a,
+    "mul": operator.mul,
+    "rmul": lambda a, b: b * a,
+    "div": operator.truediv,
+    "truediv": operator.truediv,
+    "rtruediv": lambda a, b: b / a,
+    **{name: getattr(torch, name) for name in ("neg", "abs", "square", "sqrt", "maximum", "minimum", "relu")},
+    **{name: getattr(functional, name) for name in ("leaky_relu", "hardtanh", "relu6")},
+    "clamp": torch.clamp,
+}
+"""Elementwise operations with a unique rounding."""
+
+BY_SERIES: dict[str, Callable[..., Any]] = {
+    **{name: getattr(torch, name) for name in ("exp", "log", "log1p", "expm1", "sigmoid", "tanh", "sin", "cos")},
+    **{name: getattr(functional, name) for name in ("softplus", "silu", "elu")},
+    "log_sigmoid": functional.logsigmoid,
+}
+"""Elementwise operations whose code differs between the bulk and the end of a tensor."""
+
+
+def _entrywise(function: Callable[..., Any], prepare: Callable[[Tensor], Tensor]) -> Callable[..., Any]:
+    def apply(*args: Any, **kwargs: Any) -> Stacked:
+        if any(isinstance(option, Stacked) for option in kwargs.values()):
+            raise Unstackable(f"{function.__name__} with a tensor as a keyword is not supported for stacked nodes")
+        return Stacked(function(*_broadcastable(args, prepare), **kwargs))
+
+    return apply
+
+
+def _with_gaps(X: Tensor) -> Tensor:
+    spaced: Tensor = Spaced.apply(X)
+    return spaced
+
+
+def _broadcastable(args: Sequence[Any], prepare: Callable[[Tensor], Tensor]) -> list[Any]:
+    """Operands that broadcast like the tensors of one node, after the dimension of the nodes."""
+    rank = max(a.dim() for a in args if isinstance(a, Tensor))
+    return [_of_rank(prepare(a.nodes), rank) if isinstance(a, Stacked) else a for a in args]
+
+
+def _of_rank(nodes: Tensor, rank: int) -> Tensor:
+    missing = rank - (nodes.dim() - 1)
+    return nodes.reshape(nodes.shape[0], *[1] * missing, *nodes.shape[1:]) if missing else nodes
+
+
+for _name, _function in ROUNDED.items():
+    rule(_name)(_entrywise(_function, lambda X: X))
+for _name, _function in BY_SERIES.items():
+    rule(_name)(_entrywise(_function, _with_gaps))
+
+
+@rule("pow")
+def _power(X: Stacked, exponent: Any) -> Stacked:
+    if exponent != 2:
+        raise Unstackable(f"the power {exponent} is not supported for stacked nodes")
+    return Stacked(X.nodes.pow(2))
+
+
+# --- products ---
+
+
+@rule("linear")
+def _linear(inputs: Any, weight: Any, bias: Any = None) -> Stacked:
+    if not (isinstance(inputs, Stacked) and isinstance(weight, Stacked)):
+        raise Unstackable("linear is supported for stacked nodes only if inputs and weight belong to the nodes")
+    X, W = inputs.nodes, weight.nodes
+    rows = Linear.apply(X.reshape(X.shape[0], -1, X.shape[-1]), W, nodes_of(bias))
+    return Stacked(rows if X.dim() == 3 else rows.reshape(*X.shape[:-1], W.shape[1]))
+
+
+@rule("matmul", "mv")
+def _matmul(A: Any, x: Any) -> Stacked:
+    if not (isinstance(A, Stacked) and isinstance(x, Stacked) and (A.dim(), x.dim()) == (2, 1)):
+        raise Unstackable("matmul is supported for stacked nodes only for a matrix of data and a vector")
+    if A.nodes.requires_grad:
+        raise Unstackable("matmul with a matrix that needs a gradient is not supported for stacked nodes")
+    return Stacked(MatrixVector.apply(A.nodes, x.nodes))
+
+
+# --- shapes ---
+
+
+def _shifted(dim: int, rank: int) -> int:
+    """The index of a dimension after that of the nodes."""
+    return dim % max(rank, 1) + 1
+
+
+@rule("flatten")
+def _flatten(X: Stacked, start_dim: int = 0, end_dim: int = -1) -> Stacked:
+    if X.dim() == 0:
+        return Stacked(X.nodes.unsqueeze(1))
+    return Stacked(X.nodes.flatten(_shifted(start_dim, X.dim()), _shifted(end_dim, X.dim())))
+
+
+@rule("reshape", "view")
+def _reshape(X: Stacked, *shape: Any) -> Stacked:
+    sizes = shape if not shape or isinstance(shape[0], int) else shape[0]
+    return Stacked(X.nodes.reshape(X.nodes.shape[0], *sizes))
+
+
+@rule("unflatten")
+def _unflatten(X: Stacked, dim: int, sizes: Sequence[int]) -> Stacked:
+    return Stacked(torch.unflatten(X.nodes, _shifted(dim, X.dim()), list(sizes)))
+
+
+@rule("squeeze")
+def _squeeze(X: Stacked, dim: int) -> Stacked:
+    return Stacked(X.nodes.squeeze(_shifted(dim, X.dim())))
+
+
+@rule("unsqueeze")
+def _unsqueeze(X: Stacked, dim: int) -> Stacked:
+    return Stacked(X.nodes.unsqueeze(_shifted(dim, X.dim() + 1)))
+
+
+@rule("stack")
+def _stack(tensors: Sequence[Stacked], dim: int = 0) -> Stacked:
+    if not all(isinstance(each, Stacked) for each in tensors):
+        raise Unstackable("stack is supported for stacked nodes only if all tensors belong to the nodes")
+    return Stacked(torch.stack([each.nodes for each in tensors], _shifted(dim, tensors[0].dim() + 1)))
+
+
+@rule("to")
+def _to(X: Stacked, *args: Any, **kwargs: Any) -> Stacked:
+    return Stacked(X.nodes.to(*map(nodes_of, args), **kwargs))
+
+
+@rule("contiguous")
+def _contiguous(X: Stacked, memory_format: torch.memory_format = torch.contiguous_format) -> Stacked:
+    return X
+
+
+@rule("dropout")
+def _dropout(X: Stacked, p: float = 0.5, training: bool = True) -> Stacked:
+    if training and p > 0:
+        raise Unstackable("dropout draws random numbers per node, which is not supported for stacked nodes")
+    return X
+
+
+# --- sums ---
+
+
+@rule("sum")
+def _sum(X: Stacked, dim: Any = None, keepdim: bool = False) -> Stacked:
+    return _reduce(torch.sum, X, dim, keepdim)
+
+
+@rule("mean")
+def _mean(X: Stacked, dim: Any = None, keepdim: bool = False) -> Stacked:
+    return _reduce(torch.mean, X, dim, keepdim)
+
+
+def _reduce(function: Callable[..., Tensor], X: Stacked, dim: Any, keepdim: bool) -> Stacked:
+    if dim is None:
+        return Stacked(function(X.nodes.flatten(1), 1) if X.dim() else X.nodes)
+    inexact(f"{function.__name__} over some dimensions")
+    dims = [dim] if isinstance(dim, int) else list(dim)
+    return Stacked(function(X.nodes, [_shifted(each, X.dim()) for each in dims], keepdim))
+
+
+# --- losses ---
+
+_IGNORED = -100
+"""The label that cross_entropy ignores."""
+
+
+@rule("cross_entropy")
+def _cross_entropy(output: Stacked, target: Stacked, *args: Any, **kwargs: Any) -> Stacked:
+    """The mean is summed in another order than for one node; its gradient is bitwise identical."""
+    _only_mean("cross_entropy", target, args, kwargs)
+    if output.dim() != 2 or target.dim() != 1:
+        raise Unstackable("cross_entropy is supported for stacked nodes only for logits (batch, classes)")
+    inexact_loss()
+    losses = functional.cross_entropy(output.nodes.flatten(0, 1), target.nodes.flatten(), reduction="none")
+    share = (
+        (target.nodes != _IGNORED).double().mean(1).to(losses.dtype)
+    )  # 1 unless labels are ignored, which changes no bit
+    return Stacked(losses.view(target.nodes.shape).mean(1) / share)
+
+
+@rule("binary_cross_entropy_with_logits")
+def _logistic_loss(output: Stacked, target: Stacked, *args: Any, **kwargs: Any) -> Stacked:
+    _only_mean("binary_cross_entropy_with_logits", target, args, kwargs)
+    return Stacked(LogisticLoss.apply(output.nodes, target.nodes))
+
+
+@rule("mse_loss")
+def _squared_error(output: Stacked, target: Stacked, *args: Any, **kwargs: Any) -> Stacked:
+    _only_mean("mse_loss", target, args, kwargs)
+    if output.shape != target.shape:
+        raise Unstackable(f"mse_loss of shapes {tuple(output.shape)} and {tuple(target.shape)} is not supported")
+    return Stacked(SquaredError.apply(output.nodes, target.nodes))
+
+
+def _only_mean(name: str, target: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
+    usual = {"reduction": "mean", "label_smoothing": 0.0, "ignore_index": -100}
+    unusual = {key: value for key, value in kwargs.items() if value is not None and usual.get(key) != value}
+    if args or unusual or not isinstance(target, Stacked):
+        raise Unstackable(f"{name} is supported for stacked nodes only as the plain mean over a batch")
+
+
+# --- layers ---
+
+
+@rule("layer_norm")
+def _layer_norm(X: Stacked, shape: Sequence[int], weight: Any = None, bias: Any = None, eps: float = 1e-5) -> Stacked:
+    normal = functional.layer_norm(X.nodes, shape, eps=eps)
+    return Stacked(_scaled("layer_norm", normal, weight, bias, X.dim() - len(shape)))
+
+
+@rule("group_norm")
+def _group_norm(X: Stacked, groups: int, weight: Any = None, bias: Any = None, eps: float = 1e-5) -> Stacked:
+    folded = functional.group_norm(X.nodes.flatten(0, 1), groups, eps=eps)
+    channels = (-1, X.shape[1], *[1] * (X.dim() - 2))
+    weight, bias = (None if each is None else Stacked(each.nodes.view(channels)) for each in (weight, bias))
+    return Stacked(_scaled("group_norm", folded.view(X.nodes.shape), weight, bias, 1))
+
+
+def _scaled(name: str, normal: Tensor, weight: Any, bias: Any, missing: int) -> Tensor:
+    """Applies the nodes' weights and biases, after `missing` dimensions of the batch."""
+    for function, each in ((torch.mul, weight), (torch.add, bias)):
+        if each is not None:
+            inexact(f"{name} with weights")
+            own = nodes_of(each)
+            normal = function(normal, own.reshape(own.shape[0], *[1] * missing, *own.shape[1:]))
+    return normal
+
+
+@rule("conv2d")
+def _conv2d(X: Stacked, weight: Stacked, bias: Any = None, *args: Any, **kwargs: Any) -> Stacked:
+    """A grouped convolution, with one group of channels per node."""
+    inexact("conv2d")
+    options = dict(zip(("stride", "padding", "dilation", "groups"), args, strict=False)) | kwargs
+    options["groups"] = X.nodes.shape[0] * options.get("groups", 1)
+    own = None if bias is None else bias.nodes.flatten()
+    return _as_channels(X, lambda images: functional.conv2d(images, weight.nodes.flatten(0, 1), own, **options))
+
+
+@rule("max_pool2d")
+def _max_pool2d(X: Stacked, *args: Any, **kwargs: Any) -> Stacked:
+    return _as_channels(X, lambda images: functional.max_pool2d(images, *args, **kwargs))
+
+
+def _as_channels(X: Stacked, function: Callable[[Tensor], Tensor]) -> Stacked:
+    """Calls a function on images with the channels of all nodes: (batch, nodes * channels, height, width)."""
+    nodes, batch = X.nodes.shape[:2]
+    images = X.nodes.transpose(0, 1).flatten(1, 2).contiguous(memory_format=torch.channels_last)
+    found = function(images)
+    return Stacked(found.view(batch, nodes, -1, *found.shape[2:]).transpose(0, 1))
+
+
+# --- functions whose forward and backward passes are bitwise identical to those for one node ---
+
+
+class Linear(torch.autograd.Function):
+    """x_i W_i^T (+ b_i): (n, r, k), (n, c, k), (n, c) or None -> (n, r, c)."""
+
+    @staticmethod
+    def forward(ctx: Any, X: Tensor, W: Tensor, bias: Tensor | None) -> Tensor:
+        X = aligned(X)
+        ctx.save_for_backward(X, W)
+        ctx.has_bias = bias is not None
+        return product(X, W.transpose(1, 2), bias)
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, Tensor | None, Tensor | None]:
+        X, W = ctx.saved_tensors
+        G = aligned(gradient)
+        return (
+            product(G, W) if ctx.needs_input_grad[0] else None,
+            product(G.transpose(1, 2), X) if ctx.needs_input_grad[1] else None,
+            G.sum(1) if ctx.has_bias else None,
+        )
+
+
+class MatrixVector(torch.autograd.Function):
+    """A_i x_i: (n, r, k), (n, k) -> (n, r); A is data."""
+
+    @staticmethod
+    def forward(ctx: Any, A: Tensor, x: Tensor) -> Tensor:
+        assert not ctx.needs_input_grad[0]
+        A = aligned(A)
+        ctx.save_for_backward(A)
+        return vector_product(A, aligned(x))
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, gradient: Tensor) -> tuple[None, Tensor]:
+        (A,) = ctx.saved_tensors
+        return None, vector_product(A.transpose(1, 2), aligned(gradient))
+
+
+class Spaced(torch.autograd.Function):
+    """A copy with gaps between the nodes, so that torch treats each node's entries as a tensor of its own."""
+
+    @staticmethod
+    def forward(ctx: Any, X: Tensor) -> Tensor:
+        out = padded(X.shape, X, gap=True)
+        out.copy_(X)
+        return out
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> Tensor:
+        return gradient
+
+
+class LogisticLoss(torch.autograd.Function):
+    """Mean over each node's entries of log(1 + exp(x)) - t x: (n, ...), (n, ...) -> (n,); t is data.
+
+    Equal to torch's function, except for the order of operations in the gradient: (sigma(x) - t) g / m.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, X: Tensor, target: Tensor) -> Tensor:
+        X = Spaced.apply(X)
+        ctx.save_for_backward(X, target)
+        losses = functional.binary_cross_entropy_with_logits(X, target, reduction="none")
+        return losses.flatten(1).mean(1)
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
+        X, target = ctx.saved_tensors
+        g = gradient.view(-1, *[1] * (X.dim() - 1))
+        return torch.sigmoid(X).sub_(target).mul_(g).div_(X[0].numel()), None
+
+
+class SquaredError(torch.autograd.Function):
+    """Mean over each node's entries of (x - t)^2: (n, ...), (n, ...) -> (n,); t is data.
+
+    Equal to torch's function, except for the order of operations in the gradient: (2/m) (x - t) g.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, X: Tensor, target: Tensor) -> Tensor:
+        ctx.save_for_backward(X, target)
+        return functional.mse_loss(X, target, reduction="none").flatten(1).mean(1)
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
+        X, target = ctx.saved_tensors
+        g = gradient.view(-1, *[1] * (X.dim() - 1))
+        return (X - target).mul_(2 / X[0].numel()).mul_(g), None
+
+
+SMALL = 400
+"""Number of multiplications below which torch.bmm uses a loop of its own.
+
+torch.bmm has three methods: this loop for small matrices, a batched product of the BLAS, and one product after the
+other. Only the last one is bitwise identical to single products. It is used if the result is not contiguous, hence the
+gaps between the results here. Small products are computed node by node.
+"""
+
+
+def product(A: Tensor, B: Tensor, bias: Tensor | None = None) -> Tensor:
+    """A_i B_i (+ bias_i): (n, r, k), (n, k, c), (n, c) -> (n, r, c), bitwise identical to torch.mm and torch.addmm.
+
+    Like torch, computes a column, c = 1, as a row.
+    """
+    n, r, c = A.shape[0], A.shape[1], B.shape[2]
+    if c == 1 and r > 1:
+        row = None if bias is None else bias.view(n, 1, 1).expand(n, 1, r)
+        return _product(B.transpose(1, 2), A.transpose(1, 2), row).transpose(1, 2)
+    return _product(A, B, None if bias is None else bias.unsqueeze(1))
+
+
+def vector_product(A: Tensor, x: Tensor) -> Tensor:
+    """A_i x_i: (n, r, k), (n, k) -> (n, r), bitwise identical to torch.mv."""
+    return _product(x.unsqueeze(1), A.transpose(1, 2), None).squeeze(1)
+
+
+def _product(A: Tensor, B: Tensor, bias: Tensor | None) -> Tensor:
+    n, r, k, c = *A.shape, B.shape[2]
+    out = padded((n, r, c), A, gap=True)
+    if r * k * c < SMALL or n == 1:
+        for i in range(n):
+            if bias is None:
+                torch.mm(A[i], B[i], out=out[i])
+            else:
+                torch.addmm(bias[i], A[i], B[i], out=out[i])
+    elif bias is None:
+        torch.bmm(A, B, out=out)
+    else:
+        torch.baddbmm(bias, A, B, out=out)
+    return out

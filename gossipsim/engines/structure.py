@@ -1,0 +1,108 @@
+"""The structure of a model: its modules, their settings and modes, and their hooks; not the values of its weights."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Hashable
+from functools import partial
+from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from gossipsim.engines.python_code import CONSTANTS, IGNORED
+from gossipsim.spec.identity import closure_of
+
+_NOT_SETTINGS = IGNORED | (vars(nn.Module()).keys() - {"training"})
+
+MAX_DEPTH = 4
+"""Levels of nested objects that the description of a setting includes."""
+
+
+def describe_structure(model: nn.Module) -> Hashable:
+    """A value that is equal for models that compute the same function of their weights, buffers and inputs."""
+    return tuple(
+        (
+            path,
+            type(module).__qualname__,  # a function may define the class again for each model
+            describe_value(type(module).forward),
+            tuple((name, describe_value(value)) for name, value in vars(module).items() if name not in _NOT_SETTINGS),
+            tuple((name, p.shape, p.requires_grad) for name, p in module._parameters.items() if p is not None),
+            len(list_forward_hooks(module)) + len(list_backward_hooks(module)),
+        )
+        for path, module in model.named_modules(remove_duplicate=False)
+    )
+
+
+def describe_value(value: Any, depth: int = MAX_DEPTH) -> Hashable:
+    """A value that is equal for equal settings. Modules and parameters count only with their type."""
+    if isinstance(value, (*CONSTANTS, type, BuiltinFunctionType, ModuleType, slice, range)):
+        return repr(value)
+    if depth == 0 or isinstance(value, nn.Module | nn.Parameter):
+        return type(value).__qualname__
+    if isinstance(value, Tensor | np.ndarray):
+        return value.shape, _compute_checksum(value)
+    label: Hashable = type(value).__qualname__
+    if isinstance(value, FunctionType):
+        label, parts = value.__code__, [*(value.__defaults__ or ()), *closure_of(value).values()]
+    elif isinstance(value, MethodType):
+        parts = [value.__func__, value.__self__]
+    elif isinstance(value, partial):
+        parts = [value.func, *value.args, *value.keywords.values()]
+    elif isinstance(value, list | tuple | set | frozenset):
+        parts = list(value)
+    else:
+        parts = list((value if isinstance(value, dict) else getattr(value, "__dict__", {})).values())
+    return label, tuple(describe_value(part, depth - 1) for part in parts)
+
+
+def _compute_checksum(values: Tensor | np.ndarray[Any, Any]) -> int | None:
+    if isinstance(values, np.ndarray):
+        return zlib.crc32(values.tobytes())
+    if type(values) is not Tensor or values.layout != torch.strided or values.is_meta or values.is_quantized:
+        return None
+    flat = values.detach().cpu().flatten().clone(memory_format=torch.contiguous_format)
+    return zlib.crc32(flat.view(torch.uint8).numpy().data)
+
+
+def list_forward_hooks(module: nn.Module) -> list[Any]:
+    """The forward hooks of a module, without those of built-in tasks, which only unpack inputs and outputs."""
+    return [
+        hook
+        for hook in (*module._forward_pre_hooks.values(), *module._forward_hooks.values())
+        if not str(getattr(getattr(hook, "func", hook), "__module__", "")).startswith("gossipsim.tasks.")
+    ]
+
+
+def list_backward_hooks(module: nn.Module) -> list[Any]:
+    """The backward hooks of a module and of its own parameters."""
+    registries: list[Any] = [module._backward_pre_hooks, module._backward_hooks]
+    for p in module._parameters.values():
+        registries += () if p is None else (p._backward_hooks, p._post_accumulate_grad_hooks)
+    return [hook for registry in registries if registry for hook in registry.values()]
+
+
+class ModelWatch:
+    """Detects changes to the structure of one model, in about a microsecond per module."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._attributes = [vars(module) for module in model.modules()]
+        self._saved = [
+            {name: dict(value) if isinstance(value, dict) else value for name, value in attributes.items()}
+            for attributes in self._attributes
+        ]
+        self._parameters = list(model.parameters())
+        self._trained = [p.requires_grad for p in self._parameters]
+
+    def has_changed(self) -> bool:
+        """Whether a module, setting, mode or module hook differs from those at the start, or a parameter was frozen."""
+        for name in IGNORED:
+            self._saved[0].pop(name, None)
+            if name in self._attributes[0]:
+                self._saved[0][name] = self._attributes[0][name]
+        try:
+            return self._attributes != self._saved or [p.requires_grad for p in self._parameters] != self._trained
+        except (RuntimeError, ValueError):  # another tensor or array, which has no truth value
+            return True

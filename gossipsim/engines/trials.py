@@ -1,0 +1,185 @@
+"""Compares the gradients and the steps of an engine with those of PyTorch, before a run relies on them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from gossipsim.data.augment import Augmentation
+from gossipsim.data.batches import Batches
+from gossipsim.engines.base import Engine, Finiteness, Hosted
+from gossipsim.engines.layout import RowLayout, trainable, zero_rows
+from gossipsim.engines.loop import Loop
+from gossipsim.engines.node import Recipe, Streams
+from gossipsim.engines.stacked.engine import StackedEngine
+from gossipsim.engines.stacked.tensor import Unstackable
+from gossipsim.engines.structure import describe_structure
+from gossipsim.utils.streams import generator, seeded
+from gossipsim.world import now
+
+SAMPLES = 6
+"""Number of training samples in the comparison."""
+
+ROUNDING = {torch.float32: 1e-4, torch.float64: 1e-10}
+"""Allowed difference relative to the norm of the gradient. Another loss or model would differ by far more."""
+
+RELU_ROUNDING = 1e-2
+"""Allowed relative difference for deep networks with other kernels, where rounding flips single ReLUs."""
+
+TRIED, TRIED_ON_GPU, COMPARED = 64, 4, 6
+"""Number of nodes in a trial of stacked nodes, and of those that are compared with the loop."""
+
+
+def trial_model(recipe: Recipe) -> nn.Module:
+    """A model that is the same for all seeds with its structure, which share the results of trials.
+
+    Models with frozen parameters are an exception: another copy of them would double the memory of the run.
+    """
+    model = recipe.initial_model(0)
+    if recipe.seed == 0 or not all(p.requires_grad for p in model.parameters()):
+        return model
+    common = Recipe(recipe.model, recipe.optimizer, seed=0).initial_model(0)
+    return common if describe_structure(common) == describe_structure(model) else model
+
+
+def trial_batch(recipe: Recipe, task: Any, train: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:
+    """A copy of the first training samples, augmented in the same way each time."""
+    index = torch.arange(min(SAMPLES, len(train[0])))
+    with seeded(0, None, "trial batch"):
+        inputs, targets = (values.index_select(0, index) for values in train)
+        return Augmentation.of(recipe.augment)(inputs, targets, task.num_classes, generator(0, None, "augment"))
+
+
+def failed_trial(error: Exception) -> str:
+    """An exception as the reason against an engine."""
+    return f"{type(error).__name__} in a trial: {' '.join(str(error).split())}"
+
+
+def agrees_with_autograd(
+    gradient: Callable[[Tensor, Tensor, Tensor], Tensor],
+    model: nn.Module,
+    task: Any,
+    train: tuple[Tensor, Tensor],
+    loss_fn: Callable[[Any, Tensor], Tensor] | None = None,
+) -> bool:
+    """Whether `gradient(row, inputs, targets)` equals PyTorch's at the parameters of the model, up to rounding."""
+    inputs, targets = (values[:SAMPLES] for values in train)
+    parameters, regularizer = trainable(model), getattr(task, "regularizer", None)
+    try:
+        loss = (loss_fn or task.loss_fn)(model(inputs), targets)
+        gradients = torch.autograd.grad(loss if regularizer is None else loss + regularizer(model), parameters)
+    except Exception:  # from custom code; if it is a bug, the run will raise it with its location
+        return False
+    row, expected = (torch.cat([each.detach().reshape(-1) for each in some]) for some in (parameters, gradients))
+    return float((gradient(row, inputs, targets) - expected).norm()) <= ROUNDING[row.dtype] * float(expected.norm())
+
+
+def try_steps(make: Callable[[Hosted], Engine], recipe: Recipe, task: Any, train: tuple[Tensor, Tensor]) -> str | None:
+    """Why an engine does not update two nodes as their own optimizers do, or None; the same on every process.
+
+    Both get the same gradients, because optimizers such as Adam amplify the rounding of small ones.
+    """
+    recipe, keys, device = replace(recipe, init="same"), range(2), train[0].device
+    layout = RowLayout(recipe.initial_model(0))
+
+    def take_steps(make_engine: Callable[[Hosted], Engine]) -> Tensor:
+        X, stream = zero_rows(2, layout.d, recipe.dtype, device), generator(0, None, "trial steps")
+        batches, streams = Batches([torch.arange(1)] * 2, 1, 0, keys), Streams(0, keys, device)
+        engine = make_engine(Hosted(keys, keys, task, recipe, layout, X, train, batches, streams, Finiteness(2)))
+        X.uniform_(-0.01, 0.01, generator=stream)  # small, so that they do not hide the steps
+        for _ in range(2):
+            engine.step(keys, torch.empty_like(X).uniform_(-1, 1, generator=stream))
+        return X
+
+    try:
+        with seeded(0, None, "trial"):
+            expected, rows = take_steps(Loop), take_steps(make)
+    except Exception as error:  # from custom code; if it is a bug, the loop will raise it with its location
+        return failed_trial(error)
+    differs = rows.sub_(expected).norm() > ROUNDING[rows.dtype] * expected.norm()
+    return "the updated parameters differ if nodes share an optimizer" if differs else None
+
+
+Trial = tuple[str | None, bool, float]
+"""An obstacle or None, whether losses are bitwise identical too, and the speedup of the stacked engine."""
+
+
+def try_stacking(hosted: Hosted, shards: list[torch.Tensor]) -> Trial:
+    """Compares gradients, steps and times of the stacked engine with those of the loop, on some of the nodes."""
+    count = min(len(hosted.ids), TRIED_ON_GPU if hosted.X.is_cuda else TRIED)
+    some = np.unique(np.linspace(0, count - 1, min(count, COMPARED)).astype(int)).tolist()
+    exactly = hosted.X.device.type == "cpu"
+    try:
+        stacked = StackedEngine(_copies(hosted, shards, list(range(count))), exactly=exactly, exact_losses=True)
+        loop = Loop(_copies(hosted, shards, some))
+        _perturb(stacked._hosted.X)
+        loop._hosted.X.copy_(stacked._hosted.X[some])
+        G, expected = torch.zeros_like(stacked._hosted.X), torch.zeros_like(loop._hosted.X)
+        stacked.gradients(range(count), None, G, True)
+        stacked.buffers()  # raises if they depend on data
+        loop.gradients(range(len(some)), None, expected, True)
+        if (obstacle := _compare_stacked(stacked, loop, some, G, expected)) is not None:
+            return obstacle, False, 0.0
+        losses = not exactly or torch.equal(stacked.losses()[some], loop.losses())
+        speedup = _seconds(loop, len(some), G.device) / _seconds(stacked, count, G.device) if exactly else math.inf
+    except Unstackable as error:
+        return str(error), False, 0.0
+    except Exception as error:  # from custom code; if it is a bug, the loop will raise it with its location
+        return failed_trial(error), False, 0.0
+    slower = f"stacking is slower here ({speedup:.2f} times as fast)"
+    return None if speedup > 1 else slower, losses, speedup
+
+
+def _compare_stacked(stacked: StackedEngine, loop: Loop, rows: list[int], G: Tensor, expected: Tensor) -> str | None:
+    """How the gradients G of some stacked nodes, or their parameters after a step, differ from the loop's; or None."""
+
+    def agree(values: Tensor, reference: Tensor) -> bool:
+        if values.is_cuda:
+            return bool((values - reference).norm() <= RELU_ROUNDING * reference.norm())
+        return torch.equal(values, reference)
+
+    differ = "differ" if G.is_cuda else "are not bitwise identical"
+    if not agree(G[rows], expected):
+        return f"stacked gradients {differ}"
+    if any(block.unused for block in stacked.blocks):
+        return "some parameters have no gradient, perhaps only on some nodes"
+    start = loop._hosted.X.clone() if G.is_cuda else 0
+    stacked.step(range(len(G)), G)
+    loop.step(range(len(rows)), G[rows])
+    return None if agree(stacked._hosted.X[rows] - start, loop._hosted.X - start) else f"stacked updates {differ}"
+
+
+def _copies(hosted: Hosted, shards: list[torch.Tensor], places: list[int]) -> Hosted:
+    """Copies of a few nodes, for trial runs without side effects."""
+    recipe, keys = hosted.recipe, [hosted.keys[k] for k in places]
+    return replace(
+        hosted,
+        ids=range(len(places)),
+        keys=keys,
+        X=zero_rows(len(places), hosted.layout.d, hosted.X.dtype, hosted.X.device),
+        batches=Batches([shards[k] for k in places], recipe.batch_size, recipe.seed, keys),
+        streams=Streams(recipe.seed, keys, hosted.X.device),
+        finiteness=Finiteness(len(places)),
+    )
+
+
+def _perturb(X: torch.Tensor) -> None:
+    """Adds noise to the rows: equal rows, or zeros, would give identical bits by any method."""
+    X.add_(torch.randn(X.shape, generator=torch.Generator().manual_seed(0), dtype=X.dtype).to(X.device), alpha=0.1)
+
+
+def _seconds(engine: Engine, count: int, device: torch.device) -> float:
+    """Seconds per node and step, the best of three."""
+    rows, times = range(count), []
+    for _ in range(3):
+        started = now(device)
+        engine.forget_batches(rows)
+        engine.descend(rows, False)
+        times.append(now(device) - started)
+    return min(times) / count

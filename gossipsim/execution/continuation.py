@@ -1,0 +1,168 @@
+"""Lets a longer run continue from the last checkpoint of a shorter one that is otherwise the same.
+
+:class:`ShorterRuns` finds the candidates among the results of an experiment. :func:`continue_from` copies a checkpoint
+and the records up to it into the directory of the longer run, which then resumes as if it had been interrupted there.
+The shorter run is not changed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from gossipsim.builder import Parts
+from gossipsim.builder.fingerprints import Fingerprint, find_mismatch
+from gossipsim.config import RunSpec
+from gossipsim.config.runs import digest
+from gossipsim.results import RESULTS, read_json, replacing
+from gossipsim.results.existing import Stored
+from gossipsim.trainers.checkpoints import Checkpoint, Damaged, Folder
+from gossipsim.trainers.record_schedule import Snapshots
+from gossipsim.trainers.supervised import SupervisedTrainer
+from gossipsim.utils.trees import Packed
+
+LENGTHS = ("steps", "epochs")
+"""Parameters of a trainer that set the length of a run. If both are given, the first one counts."""
+
+
+class ShorterRuns:
+    """The results of an experiment that longer runs can continue from.
+
+    Attributes:
+        refused: Reason -> number of runs that start from step 0 although a shorter one exists.
+    """
+
+    def __init__(self, stored: Sequence[Stored]) -> None:
+        self.refused = Counter[str]()
+        self._stored = stored
+
+    def of(self, run: RunSpec, fingerprint: Fingerprint | None = None) -> tuple[Path, ...]:
+        """Directories of shorter runs with a checkpoint, longest first. Empty if `run` itself has been started."""
+        if not self._stored or run.key in self._started:
+            return ()
+        decides = run.deciding
+        found = self._shorter(decides, schedule=True)
+        reasons = [find_mismatch(run, fingerprint, shorter.fingerprint) for shorter in found]
+        if reasons and all(reasons):
+            self.refused[str(reasons[0])] += 1
+            return ()
+        found = [shorter for shorter, reason in zip(found, reasons, strict=True) if reason is None]
+        saved = {
+            one.directory: names[0] for one in found if (names := Folder.of_result(one.directory, one.key).names())
+        }
+        if found and not saved:
+            self.refused["the shorter runs have no checkpoint"] += 1
+        elif not found and self._shorter(decides, schedule=False):
+            self.refused["the shorter runs have a different optimizer.schedule"] += 1
+        return tuple(sorted(saved, key=lambda directory: saved[directory], reverse=True))
+
+    def warnings(self) -> list[str]:
+        """One line per reason in `refused`."""
+        return [
+            f"{count} run{'s start' if count > 1 else ' starts'} from step 0 instead of continuing shorter ones: {why}"
+            for why, count in self.refused.items()
+        ]
+
+    @cached_property
+    def _started(self) -> set[str]:
+        """Keys of runs that have a result or a checkpoint."""
+        started = (one for one in self._stored if one.status in RESULTS or Folder(one.directory, one.key).names())
+        return {one.key for one in started}
+
+    @cached_property
+    def _results(self) -> dict[str, list[Stored]]:
+        """Results by :func:`trajectory`."""
+        found: dict[str, list[Stored]] = {}
+        for one in self._stored:
+            for schedule in (True, False) if one.status in RESULTS else ():
+                found.setdefault(trajectory(one.deciding, schedule=schedule), []).append(one)
+        return found
+
+    def _shorter(self, decides: Mapping[str, Any], *, schedule: bool) -> list[Stored]:
+        _, length = _length(decides)
+        found = self._results.get(trajectory(decides, schedule=schedule), [])
+        return [one for one in found if length is None or (_length(one.deciding)[1] or 0) < length]
+
+
+def trajectory(decides: Mapping[str, Any], *, schedule: bool) -> str:
+    """A digest that is equal for runs that differ in length only, and so pass through the same states.
+
+    Args:
+        decides: What decides the result of a run, see :class:`gossipsim.config.RunSpec`.
+        schedule: Whether the optimizer's schedule is included.
+    """
+    trainer = decides["trainer"]
+    params = {name: value for name, value in trainer["params"].items() if name not in LENGTHS}
+    optimizer = {name: value for name, value in decides["optimizer"].items() if schedule or name != "schedule"}
+    return digest({**decides, "optimizer": optimizer, "trainer": [trainer["class"], params, _length(decides)[0]]})
+
+
+def _length(decides: Mapping[str, Any]) -> tuple[str, int | None]:
+    """("steps" or "epochs", their number). None is the default number."""
+    params = decides["trainer"]["params"]
+    unit = next((name for name in LENGTHS if params.get(name) is not None), LENGTHS[-1])
+    return unit, params.get(unit)
+
+
+def continue_from(shorter: Sequence[Path], parts: Parts, directory: Path) -> None:
+    """Gives a run the newest usable checkpoint of shorter runs. Does nothing if there is none.
+
+    Args:
+        shorter: Directories from :meth:`ShorterRuns.of`.
+        parts: Parts of the longer run.
+        directory: Directory of the longer run, which has been marked as running.
+
+    Raises:
+        CannotWrite: naming the file.
+    """
+    trainer, nodes = parts.trainer, parts.network.nodes
+    if not isinstance(trainer, SupervisedTrainer) or parts.depends_on_length:
+        return
+    length = parts.epoch_length
+    total, snapshots = trainer.total(length), trainer.snapshots(nodes, length)
+    for source in shorter:
+        folder = Folder.of_result(source, read_json(source / "run.json")["key"])
+        for name in folder.names():
+            try:
+                checkpoint = folder.read(name)
+                (shared,) = checkpoint.shared.trees()
+                if checkpoint.step >= total or not snapshots.is_subset_of(Snapshots(*shared["frames"])):
+                    continue
+                records = _records(source, shared["recorder"], snapshots)
+            except (Damaged, OSError, ValueError, KeyError):
+                continue
+            for file, content in records.items():
+                with replacing(directory / f"{file}.jsonl") as out:
+                    out.write(content)
+            shared |= {"frames": (snapshots.every, snapshots.evaluations), "recorder": _seals(records)}
+            state = Checkpoint(checkpoint.step, checkpoint.round, Packed.of([shared]), checkpoint.nodes)
+            Folder(directory, parts.run.key).write(state)
+            return
+
+
+def _records(source: Path, seals: Mapping[str, Mapping[str, Any]], snapshots: Snapshots) -> dict[str, bytes]:
+    """The records up to the checkpoint, without the snapshots of nodes that the longer run would not have written.
+
+    Raises:
+        ValueError: if the files have been changed since.
+    """
+    found = {name: (source / f"{name}.jsonl").read_bytes()[: seal["bytes"]] for name, seal in seals.items()}
+    if any(_seals(found)[name] != dict(seal) for name, seal in seals.items()):
+        raise ValueError(f"{source}: its records have been changed")
+    if "nodes" in found:
+        lines = found["nodes"].splitlines(keepends=True)
+        found["nodes"] = b"".join(line for line in lines if snapshots.due(json.loads(line)["step"]))
+    return found
+
+
+def _seals(records: Mapping[str, bytes]) -> dict[str, dict[str, Any]]:
+    """In the format of :meth:`gossipsim.trainers.recorder.Recorder.state_dict`."""
+    return {
+        name: {"bytes": len(content), "sha256": hashlib.sha256(content).hexdigest()}
+        for name, content in records.items()
+    }

@@ -1,0 +1,87 @@
+"""Hardware and package versions of this machine, for env.json, `gossipsim doctor` and `gossipsim bench`."""
+
+from __future__ import annotations
+
+import os
+import platform
+import shlex
+import shutil
+import sys
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from functools import cache
+from importlib.metadata import PackageNotFoundError, version
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from gossipsim.execution.terminal import as_typed
+
+PACKAGES = ("gossipsim", "torch", "numpy", "networkx", "scipy")
+"""Packages that results depend on."""
+
+
+def machine() -> dict[str, Any]:
+    """Properties of the machine that affect the exact results and the speed."""
+    return {
+        "python": platform.python_version(),
+        "platform": platform.platform(),
+        "processor": _processor(),
+        "cores": os.cpu_count(),
+        "threads_per_process": torch.get_num_threads(),
+        "packages": {name: _version(name) for name in PACKAGES},
+        "cpu_capability": torch.backends.cpu.get_cpu_capability(),
+    }
+
+
+def environment(command: Sequence[str] | None = None, import_path: Sequence[Path] = ()) -> dict[str, Any]:
+    """The content of env.json: command, date, machine and versions.
+
+    Args:
+        import_path: Folders that were searched for the user's own classes.
+    """
+    return {
+        "command": shlex.join(command) if command else as_typed(sys.argv),
+        "date": f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC",
+        **machine(),
+        **({"import_path": [str(folder.resolve()) for folder in import_path]} if import_path else {}),
+    }
+
+
+def offers() -> dict[str, str]:
+    """Versions, cores, GPUs and folders of this machine, for `gossipsim doctor`."""
+    from gossipsim.files.idx import data_root
+    from gossipsim.world.processes import cores
+
+    here, root = machine(), data_root(None)
+    backends = torch.distributed.is_gloo_available(), torch.distributed.is_nccl_available()
+    return {
+        **{name: here[name] for name in ("python", "platform", "processor")},
+        **here["packages"],
+        "torchvision": _version("torchvision"),
+        "cores": f"{cores()} usable of {here['cores']}",
+        "CPU capability": here["cpu_capability"],
+        "GPUs": str(torch.cuda.device_count()),
+        "gloo, nccl": ", ".join("yes" if available else "no" for available in backends),
+        "data folder": f"{root} ({'exists' if root.exists() else 'created by the first download'})",
+        "free disk here": f"{shutil.disk_usage(Path.cwd()).free / 2**30:.1f} GiB",
+    }
+
+
+@cache
+def _version(package: str) -> str:
+    try:
+        return version(package)
+    except PackageNotFoundError:
+        return "not installed"
+
+
+def _processor() -> str:
+    """Name of the processor, or its architecture if the name is unknown."""
+    try:
+        with open("/proc/cpuinfo") as lines:
+            names = [line.partition(":")[2].strip() for line in lines if line.startswith("model name")]
+    except OSError:
+        names = []
+    return names[0] if names else platform.processor() or platform.machine()

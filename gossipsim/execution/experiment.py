@@ -1,0 +1,491 @@
+"""An experiment: the runs of one configuration and their directories.
+
+A run is a cell of the grid with a task, a model, an optimizer and a seed. Its status is in run.json of its directory. A
+run has a result if it is complete or diverged, and its files are those listed in manifest.json.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any
+
+from gossipsim.builder.fingerprints import Fingerprint, find_mismatch, take_fingerprints, warn_about_trials
+from gossipsim.config import ConfigError, Plan, RunSpec
+from gossipsim.config.runs import canonical
+from gossipsim.execution.continuation import ShorterRuns
+from gossipsim.execution.environment import environment
+from gossipsim.results import (
+    FOLLOWING,
+    LABELS,
+    MANIFEST,
+    OUTCOME,
+    RECORDS,
+    RESULTS,
+    CannotWrite,
+    Occupied,
+    Process,
+    Results,
+    Vanished,
+    doubts,
+    experiment_of,
+    find_experiments,
+    is_brief,
+    is_sealed,
+    load,
+    next_experiment,
+    occupied,
+    read_json,
+    remove_temporaries,
+    seal,
+    state_of,
+    write_json,
+    write_tables,
+    writing,
+)
+from gossipsim.results.existing import (
+    Gathered,
+    Stored,
+    as_recorded,
+    changed_inputs,
+    configurations,
+    description,
+    gather,
+    in_package,
+    keep_code,
+    keep_configuration,
+    listing,
+    origin,
+    stored_runs,
+)
+from gossipsim.results.files import ASIDE, set_aside
+from gossipsim.trainers.checkpoints import Folder
+from gossipsim.world import Failure
+
+UNFINISHED = ".unfinished"
+"""Marker file in an experiment's directory until tables and report are finished."""
+
+VERSION = version("gossipsim")
+"""Looked up once, as it takes longer than writing run.json."""
+
+MOST_LISTED = 10
+"""Maximum number of damaged results that are listed one by one."""
+
+
+MOST_READ = 5
+"""Maximum number of earlier experiments that are searched for the same runs with other input files."""
+
+
+@dataclass(frozen=True)
+class Entry:
+    """A run and its directory.
+
+    Attributes:
+        shorter: Directories of shorter runs that it can continue from, longest first.
+        fingerprint: What the user's code builds now; None if the run has no such code.
+    """
+
+    run: RunSpec
+    directory: Path
+    shorter: tuple[Path, ...] = ()
+    fingerprint: Fingerprint | None = field(default=None, compare=False)
+
+    @property
+    def title(self) -> str:
+        """E.g. `digits / CNN / SGD(lr=0.1) / topology=ring / seed 0`, without labels that are "default"."""
+        parts = [self.run.labels[name] for name in LABELS if self.run.labels[name] != "default"]
+        return " / ".join([*parts, f"seed {self.run.seed}"])
+
+    def resolved(self) -> Entry:
+        """The entry with absolute paths."""
+        return replace(self, directory=self.directory.resolve(), shorter=tuple(path.resolve() for path in self.shorter))
+
+    def status(self) -> str:
+        """The status in run.json. "missing" if there is none, or it belongs to another run."""
+        status = str(self._record().get("status"))
+        return status if status in FOLLOWING else "missing"
+
+    def state(self) -> str:
+        """The status, but "interrupted" if the process that started the run is dead."""
+        return state_of({"status": "missing"} | self._record())
+
+    def doubts(self) -> list[str] | None:
+        """How a result differs from its manifest, or from what the code builds now. None if there is no result."""
+        if (status := self.status()) not in RESULTS:
+            return None
+        return [*doubts(self.directory, self.run.key, status), *filter(None, [self.mismatch()])]
+
+    def mismatch(self) -> str | None:
+        """Why the result or the checkpoints do not belong to what the user's code builds now; None if they do."""
+        if self.fingerprint is None or not self._has_progress():
+            return None
+        return find_mismatch(self.run, self.fingerprint, self._record().get("fingerprint"))
+
+    def is_unverified(self) -> bool:
+        """Whether a result or a checkpoint of the user's code is used, although it has no fingerprint."""
+        unknown = self.fingerprint is not None and "fingerprint" not in self._record()
+        return unknown and self._has_progress() and not self.mismatch()
+
+    def _has_progress(self) -> bool:
+        status = self.status()
+        return status in RESULTS or (status != "missing" and bool(Folder(self.directory, self.run.key).names()))
+
+    def has_result(self) -> bool:
+        """Whether the run has a result with unchanged files."""
+        return self.doubts() == []
+
+    def begin(self) -> None:
+        """Marks the run as running and removes the files of earlier attempts, except those needed to resume.
+
+        A result whose files were changed is set aside first.
+
+        run.json is written before anything is removed, so nothing is lost on a full disk.
+
+        Raises:
+            CannotWrite: naming the file or directory.
+        """
+        status = self.status()
+        resumes = status not in ("missing", *RESULTS)
+        if resumes and self.mismatch():  # before run.json gets the new fingerprint
+            Folder(self.directory, self.run.key).clear()
+        changed = bool(self.doubts()) or (status == "missing" and is_sealed(self.directory))
+        with writing(self.directory):
+            if not experiment_of(self.directory).is_dir():
+                raise Vanished(experiment_of(self.directory))
+            self.directory.mkdir(parents=True, exist_ok=True)
+            if changed:
+                set_aside(self.directory)
+        self.mark("running")
+        with writing(self.directory):
+            self._clear(keep_checkpoint=resumes)
+
+    def _clear(self, *, keep_checkpoint: bool) -> None:
+        checkpoints = Folder(self.directory, self.run.key)
+        stays = keep_checkpoint and bool(checkpoints.names())
+        for name in (MANIFEST, *OUTCOME, *(() if stays else RECORDS)):
+            (self.directory / name).unlink(missing_ok=True)
+        remove_temporaries(self.directory)
+        if not stays:
+            checkpoints.clear()
+
+    def _record(self) -> dict[str, Any]:
+        """run.json, or {} if it is missing or belongs to another run."""
+        try:
+            record: dict[str, Any] = read_json(self.directory / "run.json")
+            return record if record["key"] == self.run.key else {}
+        except (OSError, ValueError, KeyError, TypeError):
+            return {}
+
+    def mark(self, status: str, failure: Failure | None = None, total_steps: int | None = None) -> None:
+        """Writes run.json and, for a result, its manifest.
+
+        Args:
+            total_steps: Length of the run, once it is known.
+
+        Raises:
+            CannotWrite: if it cannot be written, or the run was removed in the meantime.
+        """
+        if status not in FOLLOWING[self.status()] or not self.directory.is_dir():
+            raise Vanished(self.directory / "run.json")
+        durable = total_steps is None and (self.directory / "run.json").exists()  # a new run has nothing to lose
+        if status in RESULTS:
+            durable = not is_brief(self.directory)
+            seal(self.directory, self.run.key, status, durable=durable)
+        error = None
+        if failure is not None:
+            error = {name: getattr(failure, name) for name in ("message", "node", "rank", "traceback")}
+        write_json(
+            self.directory / "run.json",
+            {
+                **{name: self.run.labels[name] for name in LABELS},
+                "swept": self.run.cell,
+                "seed": self.run.seed,
+                "key": self.run.key,
+                "status": status,
+                **({} if total_steps is None else {"total_steps": total_steps}),
+                **({"launcher": Process.this().as_json()} if status == "running" else {}),
+                "error": error,
+                "spec": self.run.resolved(),
+                **({"files": self.run.files} if self.run.files else {}),
+                **({"code": self.run.code} if self.run.code else {}),
+                **({"fingerprint": self.fingerprint} if self.fingerprint else {}),
+                "version": VERSION,
+            },
+            durable=durable,
+        )
+
+
+class Experiment:
+    """An experiment directory with the runs of a plan. It can also hold runs of earlier plans."""
+
+    def __init__(self, plan: Plan, directory: Path) -> None:
+        self.plan, self.directory = as_recorded(plan, directory), directory
+
+    @cached_property
+    def entries(self) -> list[Entry]:
+        """The runs of the plan, each with its existing directory or a new one."""
+        fingerprints = take_fingerprints(self.plan)
+        return [
+            Entry(run, place, self._shorter.of(run, fingerprints.get(run.key)), fingerprints.get(run.key))
+            for run, place in zip(self._gathered.runs, self._gathered.places, strict=True)
+        ]
+
+    @cached_property
+    def _stored(self) -> list[Stored]:
+        return stored_runs(self.directory)
+
+    @cached_property
+    def _gathered(self) -> Gathered:
+        return gather(self.plan, self.directory, self._stored)
+
+    @cached_property
+    def _shorter(self) -> ShorterRuns:
+        return ShorterRuns(self._stored)
+
+    @classmethod
+    def open(cls, plan: Plan, *, exp_id: int | None = None, new: bool = False) -> Experiment:
+        """Opens the experiment chosen by :meth:`choose`, or creates a new one.
+
+        Raises:
+            ConfigError: if `exp_id` does not exist, or no directory can be created.
+        """
+        with _as_config_error(), writing(Path(plan.workflow)):
+            directory = cls.choose(plan, exp_id=exp_id, new=new)
+            if directory is not None:
+                return cls(plan, directory)
+            earlier = None if new else cls._with_other_code(plan)
+            made = cls(plan, next_experiment(Path(plan.workflow)))
+            if earlier is not None:
+                made._take_results(earlier)
+            return cls(plan, made.directory)
+
+    @classmethod
+    def _with_other_code(cls, plan: Plan) -> Path | None:
+        """The newest experiment, if it is unfinished and differs from the plan only in the user's own code."""
+        newest = next(reversed(find_experiments(Path(plan.workflow))), None)
+        own = [run for run in plan.runs if run.code]
+        if newest is None or not own:
+            return None
+        stored = stored_runs(newest)
+        unfinished = (newest / UNFINISHED).exists() or any(one.status not in RESULTS for one in stored)
+        return newest if unfinished and any(changed_inputs(run, stored) for run in own) else None
+
+    def _take_results(self, earlier: Path) -> None:
+        """Links the results of runs that do not use the edited code."""
+        there = {one.key: one for one in stored_runs(earlier) if one.status in RESULTS}
+        for entry in self.entries:
+            found = there.get(entry.run.key)
+            if found is not None and not find_mismatch(entry.run, entry.fingerprint, found.fingerprint):
+                shutil.copytree(found.directory, entry.directory, copy_function=_linked)
+
+    @classmethod
+    def choose(cls, plan: Plan, *, exp_id: int | None = None, new: bool = False) -> Path | None:
+        """The directory of the experiment to continue, or None to start a new one.
+
+        That is `exp_id`, or the newest unfinished experiment with the same configuration, or the newest finished one if
+        only names, targets, gates and the like have changed.
+
+        An experiment is finished if all runs have a result, and tables and report have been made.
+
+        Raises:
+            ConfigError: if `exp_id` does not exist.
+        """
+        workflow = Path(plan.workflow)
+        existing = find_experiments(workflow)
+        if exp_id is not None:
+            directory = workflow / f"exp_{exp_id:04d}"
+            if directory not in existing:
+                names = ", ".join(path.name for path in existing) or "none"
+                raise ConfigError([f"--exp-id {exp_id}: {directory} does not exist (there: {names})"])
+            return directory
+        usual, newest = _key(plan), True
+        for directory in reversed([] if new else existing):
+            known, there = configurations(directory), cls(plan, directory)
+            key = usual if there.plan is plan else there.key
+            if key not in known or there.mismatch():
+                continue
+            if (directory / UNFINISHED).exists() or there.pending():
+                return directory
+            if newest and known[key] != description(there.plan, key):
+                return directory
+            newest = False
+        return None
+
+    @classmethod
+    def finished(cls, plan: Plan) -> Path | None:
+        """The newest experiment that has all results of a plan, or None."""
+        key = _key(plan)
+        return next(
+            (
+                directory
+                for directory in reversed(find_experiments(Path(plan.workflow)))
+                if key in configurations(directory) and not cls(plan, directory).pending()
+            ),
+            None,
+        )
+
+    @property
+    def key(self) -> str:
+        """SHA-256 of the keys of all runs. It identifies the configuration."""
+        return _key(self.plan)
+
+    def pending(self) -> list[Entry]:
+        """The runs without a result, or with one whose files were changed."""
+        return [entry for entry in self.entries if not entry.has_result()]
+
+    def mismatch(self) -> str | None:
+        """Why a stored run does not belong to what the user's code builds now; None if all do."""
+        entries = self.entries if take_fingerprints(self.plan) else []
+        return next(filter(None, (entry.mismatch() for entry in entries)), None)
+
+    @cached_property
+    def _previous(self) -> Experiment | None:
+        """The newest earlier experiment with the same configuration, or None."""
+        earlier = [directory for directory in find_experiments(self.directory.parent) if directory < self.directory]
+        return next(
+            (Experiment(self.plan, path) for path in reversed(earlier) if self.key in configurations(path)), None
+        )
+
+    def repeats(self) -> Path | None:
+        """The newest earlier experiment with the same runs, or None."""
+        return None if self._previous is None or self._previous.mismatch() else self._previous.directory
+
+    def changes(self, pending: Sequence[Entry]) -> str | None:
+        """Names what has changed since the same runs were last executed: files, modules, or what these build."""
+        if pending and self._previous is not None and (reason := self._previous.mismatch()):
+            return f"training again instead of using {self._previous.directory}: {reason}; its results are kept"
+        runs = {canonical([entry.run.files, entry.run.code]): entry.run for entry in reversed(pending)}
+        concerned = [run for run in runs.values() if run.files or run.code]
+        earlier = [one for one in find_experiments(self.directory.parent) if one < self.directory]
+        for directory in (self.directory, *reversed(earlier[-MOST_READ:])) if concerned else ():
+            stored = self._stored if directory == self.directory else stored_runs(directory)
+            if names := {name: None for run in concerned for name in changed_inputs(run, stored)}:
+                files = {name: str(in_package(name, file)) for name, file in self.plan.own_files.items()}
+                changed = ", ".join(files.get(name, name) for name in names)
+                return f"changed since {directory}: {changed}; its results are kept"
+        return None
+
+    def warnings(self) -> list[str]:
+        """Warnings about results with changed files or without a manifest, and about runs that cannot be continued."""
+        results = {entry: found for entry in self.entries if (found := entry.doubts()) is not None}
+        changed = [f"{entry.directory}: {', '.join(found)}" for entry, found in results.items() if found]
+        lines = [f"{text}; the run will be repeated, and its files moved to {ASIDE}" for text in changed[:MOST_LISTED]]
+        if len(changed) > MOST_LISTED:
+            lines.append(f"{len(changed) - MOST_LISTED} more results have changed files")
+        if unsealed := sum(not is_sealed(entry.directory) for entry in results):
+            lines.append(f"{unsealed} of {len(results)} results have no {MANIFEST} and could not be verified")
+        return lines + self._fingerprint_warnings() + self._shorter.warnings()
+
+    def _fingerprint_warnings(self) -> list[str]:
+        entries = [entry for entry in self.entries if entry.fingerprint]
+        reasons = {entry.directory: entry.mismatch() for entry in entries if entry.status() not in RESULTS}
+        lines = [f"{path}: {reason}; it starts from step 0" for path, reason in reasons.items() if reason][:MOST_LISTED]
+        if unverified := sum(entry.is_unverified() for entry in entries):
+            lines.append(
+                f"{unverified} stored runs with your own code have no fingerprint: they are used unverified, and may "
+                "differ from runs of this version; --new trains them again"
+            )
+        return lines + warn_about_trials(self.plan.fingerprints.values())
+
+    def restart(self) -> list[Entry]:
+        """Removes all checkpoints and returns all runs, to start them from step 0."""
+        self.entries = [replace(entry, shorter=()) for entry in self.entries]
+        for entry in self.entries:
+            Folder(entry.directory, entry.run.key).clear()
+        return self.entries
+
+    def describe(self, command: Sequence[str] | None = None) -> None:
+        """Writes config.json, resolved.json and env.json, and removes temporary files of killed processes.
+
+        Raises:
+            ConfigError: if they cannot be written.
+        """
+        with _as_config_error(), writing(self.directory):
+            self._tidy()
+            self._describe(command)
+
+    def _tidy(self) -> None:
+        remove_temporaries(self.directory)
+        for entry in self.entries:
+            if entry.has_result():
+                Folder(entry.directory, entry.run.key).keep_last()
+
+    def _describe(self, command: Sequence[str] | None) -> None:
+        before = [one.directory for one in self._stored]
+        listed = listing(self.plan, self.key, self._gathered, self.directory, before)
+        adds, pending = bool(self._gathered.others), bool(self.pending())
+        about = origin(self.directory, environment(command, self.plan.search_paths), pending=pending, adds=adds)
+        if adds:
+            keep_configuration(self.directory, self.plan.document)
+        keep_code(self.directory, self.plan.own_files)
+        write_json(self.directory / "config.json", self.plan.document)
+        write_json(self.directory / "resolved.json", listed)
+        write_json(self.directory / "env.json", about)
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Locks the directory against other launchers and cluster jobs, and marks it as unfinished until the block
+        ends.
+
+        Raises:
+            ConfigError: if another process uses the directory, or it cannot be written.
+        """
+        with ExitStack() as stack:
+            with _as_config_error():
+                stack.enter_context(occupied(self.directory))
+                with writing(self.directory):
+                    (self.directory / UNFINISHED).touch()
+            yield
+            with writing(self.directory):
+                (self.directory / UNFINISHED).unlink(missing_ok=True)
+
+    def finish(self, failures: Mapping[Path, Failure]) -> Results:
+        """Reads all results and writes the tables.
+
+        Args:
+            failures: Failed runs by directory, including those whose run.json could not be written.
+
+        Raises:
+            CannotWrite: if the tables cannot be written, or the experiment has been removed.
+        """
+        try:
+            results = load(self.directory)
+        except FileNotFoundError as error:
+            raise Vanished(self.directory) from error
+        runs = [
+            replace(run, status="failed", error=vars(failures[run.directory])) if run.directory in failures else run
+            for run in results.runs
+        ]
+        results = replace(results, runs=runs)
+        write_tables(results)
+        return results
+
+
+def _linked(file: str, place: str) -> None:
+    """Hard link to a file, or a copy if the disk has no links. Files are replaced but never changed."""
+    try:
+        os.link(file, place)
+    except OSError:
+        shutil.copy2(file, place)
+
+
+@contextmanager
+def _as_config_error() -> Iterator[None]:
+    """Turns errors of locking and writing into a ConfigError: the user can choose another directory."""
+    try:
+        yield
+    except Occupied as error:
+        raise ConfigError([str(error)]) from error
+    except CannotWrite as error:
+        raise ConfigError([f"{error} (choose another directory with --workflow DIR)"]) from error
+
+
+def _key(plan: Plan) -> str:
+    return hashlib.sha256("".join(run.key for run in plan.runs).encode()).hexdigest()

@@ -1,0 +1,333 @@
+"""Fault injection: faults that happen on purpose, each at a given step of a process or node.
+
+They are requested by the key `faults` of an experiment or by GOSSIPSIM_FAULTS, and happen in every run of it. They do
+not influence results: a run that resumes after a fault ends with the same bytes as one without.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import json
+import math
+import multiprocessing
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, Protocol
+
+from gossipsim.config.faults import Fault
+
+# Fault injection: a strategy whose rounds trigger faults at given steps. Nothing else in a run knows of faults.
+#
+# Each fault is recorded in the run's faults.jsonl before it happens, so that it does not happen again when the run is
+# resumed. Faults of files use Python's audit events for opening and renaming (`sys.addaudithook`), where an
+# exception prevents the operation. Files that are already open are redirected to Linux's /dev/full, which cannot be
+# synchronized; so calls of ``os.fsync`` are reported to the hooks, too.
+
+LEDGER = "faults.jsonl"
+"""File in a run's directory with the faults that have happened, in order."""
+
+_NEWEST_CHECKPOINT = "checkpoint/step_*.pt"
+_FULL = "/dev/full"
+_MORE_THAN_ANY_MEMORY = 1 << 62
+"""Bytes."""
+
+_Action = Callable[[Fault, Any], object]
+
+
+class _World(Protocol):
+    rank: int
+    transport: Any
+
+
+class _Nodes(Protocol):
+    """The attributes of hosted nodes that faults use."""
+
+    world: _World
+    ids: range
+    step: int
+    between_steps: Callable[[], None]
+
+    @property
+    def X(self) -> Any: ...  # noqa: N802  the field's name for a matrix
+
+
+@contextmanager
+def inject(
+    faults: Sequence[Fault], strategy: Any, directory: Path, emit: Callable[[dict[str, Any]], None]
+) -> Iterator[Any]:
+    """The strategy with these faults in this process; `strategy` itself if there are none.
+
+    Args:
+        faults: Faults to inject.
+        strategy: Strategy of the run.
+        directory: Directory of the run.
+        emit: Receives a note about each fault that did not happen.
+    """
+    if not faults:
+        yield strategy
+        return
+    ledger = _Ledger(directory / LEDGER)
+    faulty = _FaultyStrategy(strategy, faults, directory, ledger)
+    with hooked(faulty.hooks):
+        yield faulty
+    if faulty.rank == 0:
+        for fault in faults:
+            if not ledger.count(fault):
+                emit({"note": f"the fault {fault} did not happen"})
+
+
+class _FaultyStrategy:
+    """Forwards to a strategy, and injects the faults that are due before each step."""
+
+    def __init__(self, strategy: Any, faults: Sequence[Fault], directory: Path, ledger: _Ledger) -> None:
+        self.rank: int | None = None
+        self.hooks: list[_Hook] = []
+        self._strategy, self._directory, self._ledger = strategy, directory, ledger
+        self._pending = [fault for fault in faults if ledger.count(fault) < fault.attempts]
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._strategy, name)
+
+    def round(self, nodes: _Nodes, mix: Any) -> None:
+        if self.rank is None:
+            self._attach(nodes)
+        self._inject_due(nodes)
+        self._strategy.round(nodes, mix)
+
+    def _attach(self, nodes: _Nodes) -> None:
+        self.rank, recorded = nodes.world.rank, nodes.between_steps
+        self._pending = [fault for fault in self._pending if _happens_here(fault, nodes)]
+
+        def between_steps() -> None:
+            recorded()
+            self._inject_due(nodes)
+
+        nodes.between_steps = between_steps
+
+    def _inject_due(self, nodes: _Nodes) -> None:
+        for fault in list(self._pending):
+            if fault.step <= nodes.step:
+                self._inject(fault, nodes)
+
+    def _inject(self, fault: Fault, nodes: _Nodes) -> None:
+        if fault.fault == "tear":
+            self._pending.remove(fault)
+            self.hooks.append(_TornCheckpoint(self._directory, lambda: self._ledger.note(fault)))
+            return
+        file = _target(self._directory, fault.file) if fault.fault == "corrupt" else None
+        if fault.fault == "corrupt" and file is None:
+            return  # no such file yet
+        self._pending.remove(fault)
+        self._ledger.note(fault)
+        if file is not None:
+            _corrupt(file)
+        elif fault.fault == "disk":
+            self.hooks.append(_FullDisk(self._directory))
+        else:
+            _ACTIONS[fault.fault](fault, nodes)
+
+
+def _happens_here(fault: Fault, nodes: _Nodes) -> bool:
+    """Whether a fault happens in this process."""
+    return fault.node in nodes.ids if fault.node is not None else nodes.world.rank == (fault.rank or 0)
+
+
+class _Ledger:
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def count(self, fault: Fault) -> int:
+        """Number of times that a fault has happened."""
+        try:
+            return self._path.read_text("utf-8").splitlines().count(_line(fault))
+        except FileNotFoundError:
+            return 0
+
+    def note(self, fault: Fault) -> None:
+        """Records that a fault happens now."""
+        descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+        try:
+            os.write(descriptor, f"{_line(fault)}\n".encode())
+        finally:
+            os.close(descriptor)
+
+
+def _line(fault: Fault) -> str:
+    return json.dumps(fault.record())
+
+
+def _send_signal(name: str) -> _Action:
+    return lambda fault, nodes: os.kill(os.getpid(), signal.Signals[name])
+
+
+def _hang(fault: Fault, nodes: Any) -> None:
+    until = time.monotonic() + (fault.seconds or math.inf)
+    while (left := until - time.monotonic()) > 0:
+        time.sleep(min(left, 60))
+
+
+def _raise(fault: Fault, nodes: Any) -> None:
+    error = RuntimeError(f"injected fault {fault}")
+    if fault.node is not None:
+        error.node = fault.node  # type: ignore[attr-defined]  # like errors of code that runs for one node
+    raise error
+
+
+def _slow(fault: Fault, nodes: Any) -> None:
+    assert fault.seconds is not None
+    nodes.world.transport = _SlowTransport(nodes.world.transport, fault.seconds)
+
+
+class _SlowTransport:
+    """A transport that delays every exchange."""
+
+    def __init__(self, transport: Any, seconds: float) -> None:
+        self._transport, self._seconds = transport, seconds
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._transport, name)
+
+    def begin(self, *messages: Any) -> Any:
+        time.sleep(self._seconds)
+        return self._transport.begin(*messages)
+
+    def lend(self, *messages: Any) -> Any:
+        time.sleep(self._seconds)
+        return self._transport.lend(*messages)
+
+
+def _nan(fault: Fault, nodes: Any) -> None:
+    assert fault.node is not None
+    nodes.X[nodes.ids.index(fault.node)] = math.nan
+
+
+def _kill_launcher(fault: Fault, nodes: Any) -> None:
+    """Kills the parent of a rank. A process that is not a rank is its own launcher: its parent is the user's shell."""
+    is_rank = multiprocessing.parent_process() is not None or "TORCHELASTIC_RUN_ID" in os.environ
+    os.kill(os.getppid() if is_rank else os.getpid(), signal.SIGKILL)
+
+
+_ACTIONS: dict[str, _Action] = {
+    "kill": _send_signal("SIGKILL"),
+    "stop": _send_signal("SIGSTOP"),
+    "segv": lambda fault, nodes: ctypes.string_at(0),
+    "hang": _hang,
+    "raise": _raise,
+    "exit": lambda fault, nodes: os._exit(0),
+    "oom": lambda fault, nodes: bytearray(_MORE_THAN_ANY_MEMORY),
+    "slow": _slow,
+    "nan": _nan,
+    "launcher": _kill_launcher,
+}
+
+
+class _Hook(Protocol):
+    def __call__(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """Called before an operation of this process; an exception prevents the operation."""
+
+
+_active_hooks: list[Sequence[_Hook]] = []
+_audit_hook_added: list[bool] = []
+
+
+@contextmanager
+def hooked(hooks: Sequence[_Hook]) -> Iterator[None]:
+    """Calls the hooks for audit events and ``os.fsync`` in this context. Hooks may be added to the list later."""
+    if not _audit_hook_added:
+        sys.addaudithook(_notify)  # cannot be removed
+        _audit_hook_added.append(True)
+    _active_hooks.append(hooks)
+    original = os.fsync
+
+    def fsync(descriptor: int) -> None:
+        _notify("os.fsync", (descriptor,))
+        original(descriptor)
+
+    os.fsync = fsync  # type: ignore[assignment]
+    try:
+        yield
+    finally:
+        os.fsync = original
+        _active_hooks.remove(hooks)
+
+
+def _notify(event: str, arguments: tuple[Any, ...]) -> None:
+    for hooks in _active_hooks:
+        for hook in hooks:
+            hook(event, arguments)
+
+
+class _FullDisk:
+    """Makes the disk of a folder appear full to this process."""
+
+    def __init__(self, folder: Path) -> None:
+        import fcntl  # does not exist on Windows, where this module is only imported
+
+        self._folder = os.path.join(os.path.realpath(folder), "")
+        full = os.open(_FULL, os.O_WRONLY)
+        for descriptor in _open_files():
+            with suppress(OSError):
+                writes = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY
+                if writes and _path_of(descriptor).startswith(self._folder):
+                    os.dup2(full, descriptor, inheritable=False)
+        os.close(full)
+
+    def __call__(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "os.fsync" and _path_of(arguments[0]) == _FULL:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        if event == "open" and not isinstance(arguments[0], int) and arguments[2] & (os.O_WRONLY | os.O_RDWR):
+            path = os.path.realpath(os.fsdecode(arguments[0]))
+            if path.startswith(self._folder):
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
+
+
+def _path_of(descriptor: int) -> str:
+    return os.readlink(f"/proc/self/fd/{descriptor}")
+
+
+def _open_files() -> list[int]:
+    try:
+        return [int(name) for name in os.listdir("/proc/self/fd")]
+    except OSError:
+        return []
+
+
+class _TornCheckpoint:
+    """Kills this process after it has written a checkpoint, but before it has renamed and sealed it.
+
+    Args:
+        run: Directory of the run.
+        before: Called right before.
+    """
+
+    def __init__(self, run: Path, before: Callable[[], None]) -> None:
+        self._folder, self._before = os.path.realpath(run / "checkpoint"), before
+
+    def __call__(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event != "os.rename":
+            return
+        path = os.path.realpath(os.fsdecode(arguments[1]))
+        if os.path.dirname(path) == self._folder and path.endswith(".pt"):
+            self._before()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+def _target(run: Path, pattern: str | None) -> Path | None:
+    """The last file of a run that matches the pattern, or None."""
+    found = [path for path in run.glob(pattern or _NEWEST_CHECKPOINT) if path.is_file() and path.stat().st_size]
+    return max(found, default=None)
+
+
+def _corrupt(path: Path) -> None:
+    """Flips all bits of the middle byte."""
+    with path.open("r+b") as file:
+        file.seek(path.stat().st_size // 2)
+        byte = file.read(1)[0]
+        file.seek(-1, os.SEEK_CUR)
+        file.write(bytes([byte ^ 0xFF]))

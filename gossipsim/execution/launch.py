@@ -1,0 +1,400 @@
+"""Runs an experiment: plans it, executes the runs that have no result yet, then writes its tables and its report.
+
+:func:`run` is the function for users, :func:`launch` the one behind every command. Heavy modules are imported inside
+functions: a misspelled file name is reported without importing torch.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import re
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal, overload
+from warnings import warn
+
+from rich.console import Console
+
+from gossipsim.caller import preserve_process, warn_caller
+from gossipsim.execution.options import Options, parse_allow
+from gossipsim.execution.terminal import as_typed, speaks, under_torchrun
+from gossipsim.given import is_instance
+from gossipsim.spec import in_one_line, in_the_way
+from gossipsim.spec.own_code import describe_edited_modules
+
+if TYPE_CHECKING:
+    from gossipsim.config import Plan, RunSpec
+    from gossipsim.execution.executor import Executor
+    from gossipsim.execution.experiment import Entry, Experiment
+    from gossipsim.results import Results
+    from gossipsim.world import Transport
+
+_FEW_RANKS = 4
+"""Up to this many ranks of a single run import sympy themselves, if their engine needs it."""
+
+Planned = tuple["Plan", list[str]]
+"""The result of :func:`make_plan`: the plan, and warnings."""
+
+
+def run(
+    config: str | Path | Mapping[str, Any],
+    *,
+    processes: int | str = 1,
+    overrides: Mapping[str, Any] | None = None,
+    workflow: str | Path | None = None,
+    report: bool = False,
+    allow: Sequence[str] = (),
+) -> Results:
+    """Runs an experiment and returns its results.
+
+    Args:
+        config: Experiment file, name of a built-in experiment, or the content of a file as a dict. A dict can hold
+            Python objects in place of class paths.
+        processes: Ranks per run: a number, "nodes" (one per node) or "auto" (min(nodes, cores)). 1 runs in this
+            process, where `breakpoint()` works.
+        overrides: {dotted path: value}, as `--set` on the command line.
+        workflow: Output directory, overriding the config's `workflow`.
+        report: Whether to make plots and report.html, too. `gossipsim report DIR` makes them later.
+        allow: Prefixes of allowed class paths such as "torch.optim"; those of gossipsim are always allowed. Empty: all
+            class paths are allowed.
+
+    Returns:
+        All runs of the experiment, including failed and diverged ones; see their status.
+
+    Raises:
+        ConfigError: listing every error of the configuration; nothing has been written.
+        CannotWrite: if the tables cannot be written, e.g. on a full disk. The files of the runs remain.
+
+    Warns:
+        ExperimentWarning: for each warning that `gossipsim run` would print.
+    """
+    share_weights(config)
+    changes = dict(overrides or {}) | ({"workflow": str(workflow)} if workflow is not None else {})
+    results = launch(Options(config, processes, changes, report=report, allow=parse_allow(allow)))
+    if report and results.report is None:
+        warn(f"the report could not be made; `gossipsim report {results.directory}` shows the reason", stacklevel=2)
+    return results
+
+
+def share_weights(given: Any) -> None:
+    """Under torchrun, gives the modules and optimizers among Python objects the weights that they have on rank 0."""
+    if not under_torchrun():
+        return
+    from gossipsim.world import from_first_rank
+
+    if isinstance(given, Mapping | list | tuple):
+        for inside in given.values() if isinstance(given, Mapping) else given:
+            share_weights(inside)
+    elif is_instance(given, "torch.nn", "Module"):
+        from_first_rank([*given.parameters(), *given.buffers()])
+    elif is_instance(given, "torch.optim", "Optimizer"):
+        from_first_rank([p for group in given.param_groups for p in group["params"]])
+
+
+@contextmanager
+def _fewer_collections() -> Iterator[None]:
+    """Makes garbage collections rare while torch or matplotlib is imported: each full one visits all their objects."""
+    before = gc.get_threshold()
+    gc.set_threshold(before[0] and max(before[0], 50_000), *before[1:])
+    try:
+        yield
+    finally:
+        gc.set_threshold(*before)
+
+
+@_fewer_collections()
+def make_plan(options: Options) -> Planned:
+    """Reads and checks the configuration without writing anything. Returns the plan and warnings.
+
+    Raises:
+        ConfigError: listing every error found.
+    """
+    from gossipsim.config import ConfigError, plan
+
+    made = plan(options.config, overrides=options.overrides, seeds=options.seeds, allow=options.allow)
+    from gossipsim.builder.preflight import preflight
+    from gossipsim.execution.compiler import defer_compiler
+
+    if options.owns_process:
+        defer_compiler()
+    problems = []
+    try:
+        warnings = preflight(made)
+    except ConfigError as error:
+        problems = error.errors
+    if problems := problems + _process_problems(made, options):  # after the user's modules, which may use CUDA
+        raise ConfigError(problems)
+    return made, warnings + describe_edited_modules()
+
+
+def _process_problems(plan: Plan, options: Options) -> list[str]:
+    """Errors about the number of ranks: more than nodes, or more than GPUs."""
+    from gossipsim.execution.local import Local
+
+    largest = max(run.network["nodes"] for run in plan.runs)
+    allowed = f"the largest cell has {largest} node(s); use 1 to {largest}"
+    if under_torchrun():
+        size = int(os.environ["WORLD_SIZE"])
+        return [f"torchrun started {size} ranks, but {allowed}"] if size > largest else []
+    if isinstance(options.processes, int) and not 1 <= options.processes <= largest:
+        return [f"--processes {options.processes}: {allowed}"]
+    return Local(options.processes, options.jobs).device_problems(plan.runs)
+
+
+class _Warnings:
+    """Reports each warning of an experiment once: on the console, and as a Python warning if `to_python`."""
+
+    def __init__(self, console: Console, reword: Callable[[str], str], *, to_python: bool) -> None:
+        self._console, self._reword, self._to_python = console, reword, to_python
+        self._seen: set[str] = set()
+        self._pending: list[str] = []
+
+    def add(self, messages: Sequence[str]) -> None:
+        """Prints new warnings."""
+        from gossipsim.execution.display import print_warnings
+
+        # Stored runs repeat the warnings of their plan, with the file and line of that time.
+        contents = {message: re.sub(r"^.+?:\d+: ", "", message) for message in messages}
+        unseen = [self._reword(message) for message, content in contents.items() if content not in self._seen]
+        self._seen.update(contents.values())
+        self._pending += unseen
+        print_warnings(self._console, unseen)
+
+    def add_from_results(self, results: Results) -> None:
+        """Prints the new warnings of runs, targets and selections."""
+        from gossipsim.execution.display import valueless
+        from gossipsim.results.selection import edge_warnings
+
+        self.add([message for run in results.runs for message in run.summary.get("warnings", ())])
+        self.add(valueless(results) + edge_warnings(results.selections))
+
+    def issue(self) -> None:
+        """Issues the Python warnings. Filters can turn them into errors, so no other rank may be waiting."""
+        messages, self._pending = self._pending, []
+        if self._to_python:
+            warn_caller(messages, show=self._console.quiet and speaks())
+
+
+@overload
+def launch(
+    options: Options,
+    console: Console | None = None,
+    planned: Planned | None = None,
+    *,
+    everywhere: Literal[True] = True,
+) -> Results: ...
+@overload
+def launch(
+    options: Options, console: Console | None = None, planned: Planned | None = None, *, everywhere: Literal[False]
+) -> Results | None: ...
+def launch(
+    options: Options, console: Console | None = None, planned: Planned | None = None, *, everywhere: bool = True
+) -> Results | None:
+    """Runs an experiment on processes of this machine or, under torchrun, on the ranks of the job.
+
+    Args:
+        console: Where progress and warnings are printed. None: nowhere.
+        planned: Return value of :func:`make_plan`, if the caller has it already. Without it, warnings are also issued
+            as Python warnings, unless the process is that of a command.
+        everywhere: Whether every rank of a torchrun job returns the results. False: only rank 0, others return None.
+
+    Raises:
+        ConfigError: listing every error of the configuration; nothing has been written.
+        CannotWrite: if the tables cannot be written.
+        KeyboardInterrupt: after Ctrl-C, once the runs in progress have been saved.
+    """
+    console = console or Console(quiet=True)
+    warnings = _Warnings(console, options.reword, to_python=planned is None and not options.owns_process)
+    with preserve_process():
+        plan, messages = planned or make_plan(options)
+        warnings.add(messages)
+        warnings.issue()
+        if under_torchrun():
+            results = _launch_with_torchrun(options, plan, warnings, console, everywhere=everywhere)
+        else:
+            results = _launch_locally(options, plan, warnings, console)
+        if results is not None:
+            warnings.add_from_results(results)
+        warnings.issue()
+        return results
+
+
+def _launch_locally(options: Options, plan: Plan, warnings: _Warnings, console: Console) -> Results:
+    """Runs an experiment in this process or its forks, unless its results can be reused."""
+    if options.reuse and (finished := _finished(plan, console)) is not None:
+        return finished
+    from gossipsim.execution.local import Local
+
+    executor = Local(options.processes, options.jobs)
+    # Imported once here, not in every forked rank: by the first optimizer unless that is deferred, and by some engines.
+    if not options.owns_process:
+        import_module("torch._dynamo")
+    elif len(plan.runs) > 1 or executor.count(plan.runs[0]) > _FEW_RANKS:
+        import_module("torch.fx.experimental.symbolic_shapes")
+    with _opened(plan, options) as (experiment, pending):
+        return _execute(experiment, pending, warnings, executor, options, console)
+
+
+def _finished(plan: Plan, console: Console) -> Results | None:
+    """Results of the newest experiment that has all runs of a plan; prints which one."""
+    from gossipsim.execution.experiment import Experiment
+    from gossipsim.results import load
+
+    directory = Experiment.finished(plan) if Experiment.choose(plan) is None else None
+    if directory is None:
+        return None
+    console.print(f"results of {directory}; new=True trains again", markup=False, highlight=False, soft_wrap=True)
+    return load(directory)
+
+
+def _launch_with_torchrun(
+    options: Options, plan: Plan, warnings: _Warnings, console: Console, *, everywhere: bool
+) -> Results | None:
+    """Joins the other ranks of a torchrun job for all runs."""
+    from gossipsim.builder.fingerprints import take_fingerprints
+    from gossipsim.config import ConfigError
+    from gossipsim.execution.torchrun import Joined
+    from gossipsim.results import load
+    from gossipsim.world import join_torchrun
+
+    take_fingerprints(plan)  # before a GPU is taken, and on all ranks, which would otherwise time out waiting for one
+
+    with ExitStack() as stack:
+        try:
+            transport, attempt = stack.enter_context(join_torchrun(plan.runs[0].trainer["params"].get("device", "cpu")))
+        except ValueError as error:
+            raise ConfigError([str(error)]) from error
+        results = None
+        if transport.rank == 0:
+            results = _launch_rank_0(options, plan, warnings, transport, console, first=attempt == 1)
+        else:
+            _follow_rank_0(plan, transport)
+        if everywhere:
+            directory = Joined(transport).agree(None if results is None else str(results.directory.resolve()))
+            results = load(directory) if results is None else results
+        return results
+
+
+def _launch_rank_0(
+    options: Options, plan: Plan, warnings: _Warnings, transport: Transport, console: Console, *, first: bool
+) -> Results:
+    """Tells the other ranks which runs to execute, executes them and writes all files of the experiment.
+
+    Args:
+        first: False if torchrun has restarted the job after the death of a rank; the experiment is then continued.
+    """
+    from gossipsim.execution.torchrun import Joined
+
+    joined = Joined(transport)
+    with ExitStack() as stack:
+        try:
+            continued = options if first else replace(options, new=False, skip_existing=True)
+            experiment, pending = stack.enter_context(_opened(plan, continued))
+        except BaseException:
+            joined.agree(None)
+            raise
+        places = {id(entry): place for place, entry in enumerate(experiment.entries)}
+        joined.agree([[places[id(entry)], entry.run.key, str(entry.directory.resolve())] for entry in pending])
+        return _execute(experiment, pending, warnings, joined, options, console)
+
+
+def _follow_rank_0(plan: Plan, transport: Transport) -> None:
+    """Executes the runs that rank 0 names."""
+    from gossipsim.config import ConfigError
+    from gossipsim.execution.display import FailuresOnly
+    from gossipsim.execution.experiment import Entry
+    from gossipsim.execution.torchrun import Joined
+
+    joined = Joined(transport)
+    answer = joined.agree(None)
+    if answer is None:
+        raise ConfigError([])
+    pending = [Entry(_with_key(plan.runs[i], key), Path(directory)) for i, key, directory in answer]
+    joined.execute(pending, FailuresOnly(Console(stderr=True)))
+
+
+def _with_key(run: RunSpec, key: str) -> RunSpec:
+    """The run with the key that rank 0 has sent.
+
+    Raises:
+        ConfigError: if this rank has read a different configuration, data or code.
+    """
+    from gossipsim.config import ConfigError
+
+    for found in (run, *run.earlier):
+        if found.key == key:
+            return found
+    raise ConfigError(["the ranks do not agree on what to run: their configurations, files, code or objects differ"])
+
+
+@contextmanager
+def _opened(plan: Plan, options: Options) -> Iterator[tuple[Experiment, list[Entry]]]:
+    """Locks the experiment that the options choose. Yields it with the runs to execute."""
+    from gossipsim.execution.experiment import Experiment
+
+    experiment = Experiment.open(plan, exp_id=options.exp_id, new=options.new)
+    with experiment.locked():
+        experiment.describe()
+        yield experiment, experiment.pending() if options.skip_existing else experiment.restart()
+
+
+def _execute(
+    experiment: Experiment,
+    pending: list[Entry],
+    warnings: _Warnings,
+    executor: Executor,
+    options: Options,
+    console: Console,
+) -> Results:
+    """Executes the pending runs, then writes tables and report; after Ctrl-C only tables."""
+    from gossipsim.execution.display import Display, announce, print_warnings
+    from gossipsim.execution.executor import Failures, Observers, TotalSteps
+    from gossipsim.execution.trackers import Tracking, open_trackers
+
+    warnings.add(experiment.warnings())
+    announce(console, experiment, pending, new=options.new)
+    trackers = open_trackers(options.track, experiment.directory, experiment.plan.name)
+    failures, finished = Failures(), False
+    try:
+        with (
+            Display(console, experiment.entries, pending) as display,
+            Tracking(trackers, lambda text: print_warnings(console, [text])) as tracking,
+        ):
+            executor.execute(pending, Observers(display, failures, TotalSteps(), tracking))
+        finished = True
+    except KeyboardInterrupt:
+        left = len(experiment.pending())
+        done = f"{len(experiment.entries) - left} of {len(experiment.entries)} runs have a result"
+        raise KeyboardInterrupt(f"{done}; to resume, run: {_resuming(sys.argv)}") from None
+    finally:
+        results = experiment.finish(failures.by_directory)
+        page = _make_report(results, console, full=options.report and finished, plots=options.plots)
+    return replace(results, report=page)
+
+
+def _resuming(command: list[str]) -> str:
+    """The command that resumes what `command` has started."""
+    return as_typed([argument for argument in command if argument not in ("--new", "--no-skip-existing")])
+
+
+@_fewer_collections()
+def _make_report(results: Results, console: Console, *, full: bool, plots: bool) -> Path | None:
+    """Writes README.md and, if `full`, report.html, whose path is returned.
+
+    An error is printed and not raised: the results are complete, and `gossipsim report` can be run again.
+    """
+    try:
+        from gossipsim.report import build, write_readme
+
+        write_readme(results)
+        return build(results, figures=plots) if full else None
+    except Exception as error:
+        reason = f"{type(error).__name__}: {in_one_line(error)}{in_the_way(error)}"
+        warning = f"warning: the report failed ({reason}); try again with `gossipsim report {results.directory}`"
+        console.print(warning, style="yellow", markup=False, soft_wrap=True)
+        return None

@@ -1,0 +1,127 @@
+"""The options of a run, and their parsers for the command line."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from gossipsim.spec import dotted
+
+
+@dataclass(frozen=True)
+class Options:
+    """Options for running a configuration; see `gossipsim run --help`.
+
+    Attributes:
+        reuse: Whether to return the results of a finished experiment instead of running it again.
+        owns_process: Whether the process runs only this command, so that it may defer the import of torch's compiler.
+        plots: Whether the report comes with PNG and PDF files.
+        reword: Puts warnings into the caller's terms.
+    """
+
+    config: str | Path | Mapping[str, Any]
+    processes: int | str = "auto"
+    overrides: Mapping[str, Any] = field(default_factory=dict)
+    seeds: Sequence[int] | None = None
+    exp_id: int | None = None
+    new: bool = False
+    reuse: bool = False
+    skip_existing: bool = True
+    jobs: int | str = 1
+    report: bool = True
+    track: Sequence[str] = ()
+    allow: Sequence[str] = ()
+    owns_process: bool = False
+    plots: bool = True
+    reword: Callable[[str], str] = str
+
+
+_DIGITS = 20
+"""Numbers with this many digits are rejected."""
+
+
+def parse_processes(value: str) -> int | str:
+    if value in ("auto", "nodes"):
+        return value
+    if value.isdecimal() and len(value) < _DIGITS and int(value) > 0:
+        return int(value)
+    raise ValueError(f"--processes {value}: expected auto, nodes or a positive number")
+
+
+def parse_jobs(value: str) -> int | str:
+    if value == "auto":
+        return value
+    if value.isdecimal() and len(value) < _DIGITS and int(value) > 0:
+        return int(value)
+    raise ValueError(f"--jobs {value}: expected auto or a positive number")
+
+
+def parse_overrides(values: list[str]) -> dict[str, Any]:
+    """Parses `a.b=v`, with v in JSON or, if it is not JSON, a string."""
+    overrides: dict[str, Any] = {}
+    for text in values:
+        path, equals, value = text.partition("=")
+        if not equals or not path:
+            raise ValueError(f"--set {text}: expected path=value, e.g. trainer.params.epochs=3")
+        overrides[path] = _value(path, value)
+    return overrides
+
+
+def _value(path: str, text: str) -> Any:
+    """Parses JSON as strictly as in a file. Text that does not start like JSON is a string."""
+    from gossipsim.config.json_source import parse
+
+    source = parse(text, "--set")
+    if not source.problems:
+        return source.value
+    if source.readable or text.lstrip()[:1] in ("{", "[", '"'):
+        _, where, message = source.problems[0]
+        raise ValueError(": ".join(filter(None, (f"--set {path}", dotted(where), message))))
+    return text
+
+
+def overrides_of(set_: list[str] | None, workflow: Path | None, device: str | None) -> dict[str, Any]:
+    """Overrides from --set, --workflow and --device."""
+    overrides = parse_overrides(set_ or [])
+    if workflow is not None:
+        overrides["workflow"] = str(workflow)
+    if device is not None:
+        overrides["trainer.params.device"] = device
+    return overrides
+
+
+def parse_seeds(text: str) -> list[int]:
+    """Parses seeds: `0:5` is [0, 1, 2, 3, 4], `1,7` is [1, 7], and `3` is [3]."""
+    from gossipsim.config.plan import MAX_RUNS
+
+    first, colon, last = text.partition(":")
+    parts = [first, last] if colon else text.split(",")
+    if not all(part.strip().isdecimal() and len(part) < _DIGITS for part in parts):
+        raise ValueError(f"--seeds {text}: expected 0:5 (0 to 4), 1,7 or 3")
+    seeds = range(int(first), int(last)) if colon else [int(part) for part in parts]
+    if len(seeds) > MAX_RUNS:
+        raise ValueError(f"--seeds {text}: more than {MAX_RUNS} runs")
+    if not seeds:
+        raise ValueError(f"--seeds {text}: contains no seed; 0:5 is 0 to 4")
+    return list(seeds)
+
+
+def parse_allow(prefixes: Sequence[str]) -> tuple[str, ...]:
+    """Checks prefixes of class paths, such as torch.optim."""
+    for prefix in prefixes:
+        if not all(part.isidentifier() for part in prefix.split(".")):
+            raise ValueError(f"--allow {prefix}: expected the beginning of a class path, e.g. torch.optim")
+    return tuple(prefixes)
+
+
+def parse_track(names: Sequence[str], *, speaks: bool) -> tuple[str, ...]:
+    """Checks that trackers are installed.
+
+    Args:
+        speaks: Whether this rank prints and tracks. Others return no trackers.
+    """
+    from gossipsim.execution.trackers import check_trackers
+
+    return check_trackers(names) if names and speaks else ()

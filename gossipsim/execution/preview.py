@@ -1,0 +1,504 @@
+"""Lists the runs of a plan, or its cells with estimated costs, without running or writing anything."""
+
+from __future__ import annotations
+
+import json
+import math
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from rich.console import Console
+from rich.filesize import decimal
+from rich.markup import escape
+from rich.table import Table
+
+from gossipsim.builder import Parts
+from gossipsim.builder.summary import bytes_sent
+from gossipsim.builder.warnings import known_eigenvalues
+from gossipsim.config import Plan, RunSpec
+from gossipsim.config.names import display, phases_text
+from gossipsim.config.runs import final_spec
+from gossipsim.execution.experiment import Entry, Experiment
+from gossipsim.execution.local import Local
+from gossipsim.execution.options import Options
+from gossipsim.network import rows_sent
+from gossipsim.nodes import Nodes
+from gossipsim.results import LABELS
+from gossipsim.strategies import rounds_within, stability_limit, steps_after_rounds
+from gossipsim.trainers import SupervisedTrainer
+from gossipsim.trainers.evaluation import Evaluator, evaluated_nodes
+from gossipsim.trainers.merging import COLLECTIVE
+from gossipsim.trainers.metrics import Tensors
+from gossipsim.trainers.supervised import connect, run_round
+from gossipsim.world import Alone, World, now, one_thread, take_gpu
+from gossipsim.world.processes import cores
+
+
+def would_run(plan: Plan, options: Options) -> tuple[Experiment, list[Entry]]:
+    """The experiment that would be continued or created, and the runs that would be executed."""
+    directory = Experiment.choose(plan, exp_id=options.exp_id, new=options.new)
+    experiment = Experiment(plan, directory or Path(plan.workflow) / "exp_new")
+    return experiment, experiment.pending() if options.skip_existing else experiment.entries
+
+
+def runs_survey(experiment: Experiment, pending: list[Entry]) -> dict[str, Any]:
+    """All runs as JSON values, with `to_do` for those that would be executed."""
+    to_do = set(pending)
+    runs = [
+        {
+            **{name: entry.run.labels[name] for name in LABELS},
+            "seed": entry.run.seed,
+            "swept": entry.run.cell,
+            "key": entry.run.key,
+            "status": entry.state(),
+            "to_do": entry in to_do,
+        }
+        for entry in experiment.entries
+    ]
+    return {"name": experiment.plan.name, "directory": str(experiment.directory), "to_do": len(pending), "runs": runs}
+
+
+def list_runs(console: Console, experiment: Experiment, pending: list[Entry]) -> None:
+    """Prints a line per run: "run", or "skip" if it has a result."""
+    to_do = set(pending)
+    lines = [f"{'run ' if entry in to_do else 'skip'}  {entry.title}" for entry in experiment.entries]
+    _plain(console, "\n".join(lines))
+    _print_todo(console, len(pending), len(experiment.entries))
+
+
+def survey(experiment: Experiment, pending: list[Entry], options: Options, *, timed: bool) -> dict[str, Any]:
+    """All cells as JSON values, with their finished runs and estimated costs."""
+    cells: dict[Path, list[Entry]] = {}
+    for entry in experiment.entries:
+        cells.setdefault(entry.directory.parent, []).append(entry)
+    kinds = {kind_of(entries[0].run) for entries in cells.values()}
+    estimator = Estimator(len(kinds), timed=timed, jobs=options.jobs)
+    local = Local(options.processes, options.jobs)
+    to_do = set(pending)
+    rows = [_cell(entries, to_do, estimator, local) for entries in cells.values()]
+    untimed = [row for row in rows if row["cost"]["seconds"] is None]
+    return {
+        "name": experiment.plan.name,
+        "directory": str(experiment.directory),
+        "runs": len(experiment.entries),
+        "to_do": len(pending),
+        "cells": rows,
+        "candidates": _candidates(experiment.plan),
+        "bytes_sent": sum((row["cost"]["bytes_sent"] or 0) * row["missing"] for row in rows),
+        "seconds": _seconds(rows, options.jobs),
+        "untimed": len(untimed),
+        "not_tried": estimator.failures,
+    }
+
+
+def _cell(entries: list[Entry], to_do: set[Entry], estimator: Estimator, local: Local) -> dict[str, Any]:
+    run = entries[0].run
+    parts = Parts(run)
+    costs, processes = parts.costs(), local.count(run)
+    missing = sum(entry in to_do for entry in entries)
+    certificate = parts.network.certificate() if parts.claims.over == "graph" else {}
+    return {
+        **{name: run.labels[name] for name in LABELS},
+        "swept": run.cell,
+        "complete": len(entries) - missing,
+        "missing": missing,
+        "nodes": parts.count,
+        "processes": processes,
+        "lambda_2": certificate.get("lambda_2"),
+        "slem": costs["slem"],
+        **({"phases": certificate["phases"]} if "phases" in certificate else {}),
+        "parameters": costs["parameters"],
+        "bytes_per_round": costs["bytes_per_round"],
+        "cost": vars(estimator.cost(run, costs, processes)),
+        "engine": estimator.describe_engine(run),
+    }
+
+
+def _seconds(rows: list[dict[str, Any]], jobs: int | str) -> float | None:
+    """Estimated seconds until all runs are finished. Cells of unknown time count with the mean of the others."""
+    known = [row["cost"]["seconds"] for row in rows if row["cost"]["seconds"] is not None]
+    if not known:
+        return None
+    mean, total, longest = sum(known) / len(known), 0.0, 0.0
+    for row in rows:
+        seconds = mean if row["cost"]["seconds"] is None else row["cost"]["seconds"]
+        total += seconds * row["missing"] / at_a_time(jobs, row["processes"])
+        longest = max(longest, seconds * (row["missing"] > 0))
+    return max(total, longest)
+
+
+def _candidates(plan: Plan) -> dict[str, int]:
+    """Number of candidates per optimizer. 1 if it is not tuned."""
+    found: dict[str, dict[str, None]] = {}
+    for run in plan.runs:
+        family = run.tuned["optimizer"] if run.tuned else run.labels["optimizer"]
+        found.setdefault(family, {})[run.labels["optimizer"]] = None
+    return {family: len(names) for family, names in found.items()}
+
+
+def list_cells(console: Console, experiment: Experiment, found: dict[str, Any]) -> None:
+    """Prints the result of :func:`survey` as a table, with the properties of the strategies."""
+    rows = found["cells"]
+    labels = [name for name in LABELS if name == "optimizer" or len({row[name] for row in rows}) > 1]
+    table = Table(*labels, "done", "nodes", "λ2", "SLEM", "parameters", "sent/round", "rounds", "sent/run")
+    table.add_column("memory/process")
+    table.add_column("time/run")
+    for row in rows:
+        cost = row["cost"]
+        numbers = [_number(row[name]) for name in ("lambda_2", "slem")]
+        sizes = [
+            _size(row["bytes_per_round"]),
+            _count(cost["rounds"]),
+            _size(cost["bytes_sent"]),
+            _size(cost["memory"]),
+        ]
+        done = f"{row['complete']}/{row['complete'] + row['missing']}"
+        shown = [done, str(row["nodes"]), *numbers, f"{row['parameters']:,}", *sizes, _duration(cost["seconds"])]
+        table.add_row(*[escape(row[name]) for name in labels], *shown)
+    console.print(table)
+    _print_claims(console, experiment)
+    _print_engines(console, rows, labels)
+    for text in dict.fromkeys(phases_text(row["phases"]) for row in rows if "phases" in row):
+        _plain(console, f"phases: {text}")
+    if any(number > 1 for number in found["candidates"].values()):
+        candidates = ", ".join(f"{name} {number}" for name, number in found["candidates"].items())
+        _plain(console, f"candidates: {candidates}")
+    for reason in found["not_tried"]:
+        _plain(console, f"could not be measured: {reason}")
+    _print_todo(console, found["to_do"], found["runs"])
+    if found["seconds"] is not None:
+        extrapolated = f" ({found['untimed']} cells extrapolated)" if found["untimed"] else ""
+        _plain(console, f"estimated time: {_duration(found['seconds'])}, plus the report{extrapolated}")
+
+
+def _print_engines(console: Console, rows: list[dict[str, Any]], labels: list[str]) -> None:
+    """Prints each engine with the reason for it, and with the labels that set its cells apart."""
+    for engine in dict.fromkeys(row["engine"] for row in rows if row["engine"] is not None):
+        names: list[str] = []
+        for label in labels:
+            values = dict.fromkeys(row[label] for row in rows if row["engine"] == engine)
+            names += values if len(values) < len({row[label] for row in rows}) else ()
+        _plain(console, f"engine {engine}" + (f" [{', '.join(names)}]" if names else ""))
+
+
+def _print_claims(console: Console, experiment: Experiment) -> None:
+    """Prints the properties of each strategy in a line."""
+    claimed: dict[str, dict[str, None]] = {}
+    for entry in {entry.directory.parent: entry for entry in experiment.entries}.values():
+        parts = Parts(entry.run)
+        claimed.setdefault(_claims(parts), {}).update(dict.fromkeys(_limits(parts)))
+    for sentence, limits in claimed.items():
+        stable = f"; stable for eta h < {', '.join(limits)}" if limits else ""
+        _plain(console, f"{sentence}{stable}")
+
+
+def _number(value: float | None) -> str:
+    return "-" if value is None else f"{round(value, 12):.4g}"
+
+
+def _count(value: int | None) -> str:
+    return "-" if value is None else f"{value:,}"
+
+
+def _size(value: int | None) -> str:
+    return "-" if value is None else decimal(value)
+
+
+def _duration(seconds: float | None) -> str:
+    if seconds is None:
+        return "-"
+    return f"{seconds:.2g} s" if seconds < 99.5 else str(timedelta(seconds=round(seconds)))
+
+
+def _claims(parts: Parts) -> str:
+    """Properties and requirements of a strategy, in one line."""
+    claims = parts.claims
+    bias = {True: "exact", False: "biased", None: "bias unknown"}
+    sgd, lmo = bias[claims.exact], bias[claims.exact_lmo]
+    words = [f"{sgd} with SGD, {lmo} with Frank-Wolfe, Muon, Scion if the nodes' data differ"]
+    if parts.count > 1 and claims.needs:
+        words.append(f"needs {', '.join(sorted(claims.needs)).replace('_', ' ')}")
+    if claims.by_samples:
+        words.append("weights nodes by their samples")
+    numbers = f" and {claims.numbers} number" if claims.numbers else ""
+    row = "row" if claims.sends == 1 else "rows"
+    way = {"graph": "over each edge", "complete": "to all others", "server": "to a server, which answers"}[claims.over]
+    if claims.over == "complete" and claims.messages is not None:
+        way = "between some nodes"
+    if claims.collective is not None:
+        way = f"through a {claims.collective}"
+    words.append(f"sends {claims.sends} {'compressed ' if claims.compressor else ''}{row}{numbers} {way} per round")
+    return f"{display(parts.run.strategy)}: {'; '.join(words)}"
+
+
+def _limits(parts: Parts) -> list[str]:
+    """The largest stable product of step size and curvature on this graph, if it is known."""
+    claims, network = parts.claims, parts.network
+    eigenvalues = known_eigenvalues(claims, network) if claims.over == "graph" else None
+    if eigenvalues is None or claims.characteristic is None:
+        return []
+    limit = stability_limit(claims.characteristic, eigenvalues)
+    return [f"{limit:.4g} on {network.certificate()['name'].rpartition('.')[2]}({parts.count})"]
+
+
+def _print_todo(console: Console, pending: int, runs: int) -> None:
+    _plain(console, f"{pending} of {runs} runs pending. Nothing was run or written.")
+
+
+def _plain(console: Console, text: str) -> None:
+    console.print(text, markup=False, highlight=False, soft_wrap=True)
+
+
+# Estimates the cost of a run (steps, rounds, bytes, memory, seconds) from a few real rounds.
+#
+# Runs that differ only in topology, partition, seed, length, or numbers of their optimizer are of the same kind and
+# share a measurement. Memory of a process that hosts n nodes of d parameters, in addition to Python and torch:
+#
+#     n * (4 rows + state of the algorithm + state of an optimizer) + one row + data
+#
+# The 4 rows are parameters, directions for the optimizers, gradients, and results of an exchange. One more row is the
+# model for evaluations. Measurements are made in one process that hosts all nodes. For more processes, the time is
+# divided accordingly; communication between processes and the report are not included. On CPUs, processor time is
+# measured, which equals the time on an otherwise idle machine.
+
+SECONDS_PER_KIND, SECONDS_IN_ALL = 2.0, 20.0
+"""Maximum time for measuring one kind of run, and all kinds. The current round is always finished."""
+
+MAX_ROUNDS = 200
+LOCAL_STEPS = 5
+"""Maximum number of local steps in a measured round. With thousands of them, the exchange would hardly matter."""
+
+MAX_ROW_BYTES = 2**30
+"""Maximum size of the rows of all nodes. Above it, fewer nodes are measured."""
+
+EVALUATED_SAMPLES = 2000
+"""Maximum number of samples for measuring an evaluation. The time for the whole set is extrapolated."""
+
+
+@dataclass(frozen=True)
+class Measured:
+    """Cost of one kind of run, in one process that hosts all nodes. Times are in seconds.
+
+    Attributes:
+        rounds_per_step: Exchanges per local step.
+        state, optimizers, data: Bytes of the strategy's state, of all optimizers' states, and of the data sets.
+        engine: The engine, and why it was selected.
+        setup: Time to build a run. None: times were not measured.
+        step, record, evaluation: Time for one step of all nodes, one record of steps.jsonl, and one evaluation.
+    """
+
+    rounds_per_step: float
+    state: int
+    optimizers: int
+    data: int
+    engine: str
+    setup: float | None = None
+    step: float = 0.0
+    record: float = 0.0
+    evaluation: float = 0.0
+
+    def of_more(self, times: float) -> Measured:
+        """The cost for `times` as many nodes."""
+        state, optimizers = round(self.state * times), round(self.optimizers * times)
+        return replace(self, state=state, optimizers=optimizers, step=self.step * times, record=self.record * times)
+
+
+def kind_of(run: RunSpec) -> str:
+    """A text that is equal for runs with the same cost per step."""
+    optimizer = run.optimizer | {"params": _without_numbers(run.optimizer["params"])}
+    params = {k: v for k, v in run.trainer["params"].items() if k not in _LENGTH}
+    subject = [run.task, run.model, optimizer, run.strategy, run.network["nodes"], run.trainer["class"], params]
+    extras = [run.network.get(name) for name in ("links", "compression", "byzantine")]
+    return json.dumps([subject, extras], sort_keys=True)
+
+
+_LENGTH = ("epochs", "steps", "log_every", "log", "eval_every")
+
+
+def _without_numbers(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _without_numbers(item) for key, item in value.items()}
+    return 0 if isinstance(value, int | float) and not isinstance(value, bool) else value
+
+
+def _path(nodes: int) -> dict[str, Any]:
+    """A network that works with most strategies."""
+    parts = {"topology": "gossipsim.network.path", "weights": "gossipsim.network.MetropolisHastings"}
+    return {"nodes": nodes, **{name: final_spec(spec) for name, spec in parts.items()}}
+
+
+def measure(run: RunSpec, seconds: float | None) -> Measured | None:
+    """Runs rounds for `seconds`, or a single one if None, which gives everything except times.
+
+    Returns None if the trainer is not a SupervisedTrainer.
+    """
+    parts = Parts(run)
+    trainer = parts.trainer
+    if not isinstance(trainer, SupervisedTrainer):
+        return None
+    few = max(2, MAX_ROW_BYTES * parts.count // parts.costs()["row_bytes"])
+    if few < parts.count:
+        found = measure(replace(run, network=_path(few)), seconds)
+        return None if found is None else found.of_more(parts.count / few)
+    import torch._dynamo  # noqa: F401  the first optimizer imports it, which is not measured
+
+    if rounds_within(parts.strategy, LOCAL_STEPS, run.seed) == 0 and hasattr(parts.strategy, "local_steps"):
+        parts.strategy.local_steps = LOCAL_STEPS
+    clock = time.process_time if trainer.device == "cpu" else partial(now, take_gpu(trainer.device))
+    with one_thread():
+        started = clock()
+        nodes, train, held_out = _nodes(parts)
+        mix = connect(nodes, parts.network, parts.links, parts.compressor, parts.byzantine)
+        parts.strategy.init(nodes, mix)
+        most = min(MAX_ROUNDS, (parts.rounds or 1) - 1) if parts.is_scheduled else MAX_ROUNDS
+        setup = clock() - started
+        run_round(parts.strategy, nodes, mix, mixes_state=trainer.mixes_state)  # the first is slower and not timed
+        sets = [tensor for pair in (train, *held_out.values()) for tensor in pair]
+        data = sum(tensor.nbytes for tensor in sets)
+        if seconds is None:
+            return Measured(mix.round / max(nodes.step, 1), *nodes.state_bytes(), data, nodes.engine_choice)
+        first, started, until = nodes.step, clock(), time.perf_counter() + seconds / 2
+        for _ in range(most):
+            run_round(parts.strategy, nodes, mix, mixes_state=trainer.mixes_state)
+            if time.perf_counter() > until:
+                break
+        step = (clock() - started) / max(nodes.step - first, 1)
+        record, evaluation = _observing(parts, nodes, train, held_out, clock)
+        rounds_per_step = mix.round / max(nodes.step, 1)
+        return Measured(
+            rounds_per_step, *nodes.state_bytes(), data, nodes.engine_choice, setup, step, record, evaluation
+        )
+
+
+def _nodes(parts: Parts) -> tuple[Nodes, Tensors, dict[str, Tensors]]:
+    world = World(parts.count, Alone(parts.trainer.device))
+    train, held_out = parts.tensors(world.device, parts.trainer.dtype)
+    shards = [shard.to(world.device) for shard in parts.shards]
+    return Nodes(world, parts.task, parts.recipe(), shards, train), train, held_out
+
+
+def _observing(
+    parts: Parts, nodes: Nodes, train: Tensors, held_out: dict[str, Tensors], clock: Callable[[], float]
+) -> tuple[float, float]:
+    """Seconds for a record of steps.jsonl and for an evaluation, extrapolated from a part of large data sets."""
+    each = math.ceil(EVALUATED_SAMPLES / parts.count)
+    shards = [shard[:each].to(nodes.world.device) for shard in parts.shards]
+    few = {name: (x[:EVALUATED_SAMPLES], y[:EVALUATED_SAMPLES]) for name, (x, y) in held_out.items()}
+    evaluator = Evaluator(nodes, shards, train, few, parts.optimum(), parts.trainer.local_eval)
+    models = 1 + len(evaluated_nodes(parts.count, parts.trainer.local_eval))
+    tried, samples = sum(map(len, shards)), sum(map(len, parts.shards))
+    theory = _measure_seconds(lambda: evaluator.optimality(nodes.world.mean(nodes.X)), clock) * samples / tried
+    record = theory + _measure_seconds(lambda: evaluator.distances(nodes.world.mean(nodes.X)), clock)
+    tried += models * sum(len(x) for x, _ in few.values())
+    samples += models * sum(len(x) for x, _ in held_out.values())
+
+    def evaluate() -> None:
+        mean = nodes.world.mean(nodes.X)
+        evaluator.all_metrics(mean, evaluator.distances(mean), evaluator.own_metrics())
+
+    return record, _measure_seconds(evaluate, clock) * samples / tried
+
+
+def _measure_seconds(observe: Callable[[], object], clock: Callable[[], float]) -> float:
+    """Seconds of the second call, as the first includes one-time work."""
+    observe()
+    started = clock()
+    observe()
+    return clock() - started
+
+
+@dataclass(frozen=True)
+class Cost:
+    """Cost of one run. Unknown values are None. Rounds include only those that end with an exchange."""
+
+    steps: int | None
+    rounds: int | None
+    bytes_sent: int | None
+    memory: int | None
+    seconds: float | None
+
+
+class Estimator:
+    """Estimates costs of runs, measuring each kind of run once.
+
+    Args:
+        kinds: Number of kinds of runs.
+        timed: Whether to measure times.
+        jobs: Concurrent runs, or "auto".
+    """
+
+    def __init__(self, kinds: int, *, timed: bool, jobs: int | str) -> None:
+        self._seconds = min(SECONDS_PER_KIND, SECONDS_IN_ALL / max(kinds, 1)) if timed else None
+        self._jobs = jobs
+        self._measured: dict[str, Measured | None] = {}
+        self._spent = 0.0
+        self.failures: list[str] = []
+
+    def cost(self, run: RunSpec, costs: dict[str, Any], processes: int) -> Cost:
+        """The cost of a run on a number of processes.
+
+        Args:
+            costs: Return value of :meth:`Parts.costs`.
+        """
+        parts, found = Parts(run), self._measure(run)
+        trainer = parts.trainer
+        if not isinstance(trainer, SupervisedTrainer):
+            return Cost(None, None, None, None, None)
+        length, steps = parts.epoch_length, parts.steps
+        assert steps is not None
+        if found is None:
+            return Cost(steps, None, None, None, None)
+        rounds = rounds_within(parts.strategy, steps, run.seed)
+        if rounds is None:
+            rounds = int(steps * found.rounds_per_step + 1e-9)  # an unfinished last round does not count
+        hosted = math.ceil(parts.count / processes)
+        row = costs["row_bytes"] // parts.count
+        own = 4 * row + (found.state + found.optimizers) / parts.count
+        memory = round(hosted * own + row + found.data)
+        seconds = None
+        if found.setup is not None:
+            work = self._work(trainer, found, steps, length) * hosted / parts.count
+            seconds = found.setup + work * self._slow(processes)
+        begun = steps_after_rounds(parts.strategy, steps) > 0
+        sent = bytes_sent(costs["messages_in_turn"], parts.claims, parts.network, rounds, begun=begun)
+        sent += rows_sent(COLLECTIVE, parts.count) * row if trainer.merge else 0
+        return Cost(steps, rounds, sent, memory, seconds)
+
+    def describe_engine(self, run: RunSpec) -> str | None:
+        """The engine of a run in a single process, and why it is selected; None if the run cannot be measured."""
+        measured = self._measure(run)
+        return None if measured is None else measured.engine
+
+    def _work(self, trainer: SupervisedTrainer, found: Measured, steps: int, length: int) -> float:
+        unit = 1 if trainer.steps is not None else length
+        evaluations = 2 if trainer.eval_every is None else 1 + math.ceil(steps / (trainer.eval_every * unit))
+        records = 1 + math.ceil(steps / min(trainer.frequencies.values()))
+        return steps * found.step + records * found.record + evaluations * found.evaluation
+
+    def _slow(self, processes: int) -> float:
+        """Slowdown if there are more processes than cores."""
+        return max(1.0, at_a_time(self._jobs, processes) * processes / cores())
+
+    def _measure(self, run: RunSpec) -> Measured | None:
+        kind = kind_of(run)
+        if kind not in self._measured:
+            seconds = self._seconds if self._spent < SECONDS_IN_ALL else None
+            started = time.perf_counter()
+            try:
+                self._measured[kind] = measure(run, seconds)
+            except Exception as error:  # user code can raise anything; the run itself will report it
+                self._measured[kind] = None
+                reason = f"{type(error).__name__}: {' '.join(str(error).split())}"
+                self.failures.append(f"{run.labels['optimizer']}: {reason}")
+            self._spent += time.perf_counter() - started
+        return self._measured[kind]
+
+
+def at_a_time(jobs: int | str, processes: int) -> int:
+    """Number of concurrent runs. "auto": as many as there are cores for their processes."""
+    return int(jobs) if jobs != "auto" else max(1, cores() // processes)

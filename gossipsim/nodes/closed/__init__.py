@@ -1,5 +1,0 @@
-"""Gradients of linear models in closed form, in one call of machine code for all nodes of a process."""
-
-from gossipsim.nodes.closed.engine import Closed, Data, Kind, Problem, linear_kind
-
-__all__ = ["Closed", "Data", "Kind", "Problem", "linear_kind"]

@@ -1,0 +1,142 @@
+"""Deprecated import paths and names, which forward to the current ones with a DeprecationWarning."""
+
+from __future__ import annotations
+
+import importlib.util
+import sys
+import warnings
+from collections.abc import Sequence
+from importlib import import_module
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec
+from pkgutil import resolve_name
+from types import ModuleType
+from typing import Any
+
+_PREFIX = "gossipsim."
+
+ALIASES = {
+    # modules, with everything in them
+    "bench": "cli.bench",
+    "checkpoints": "trainers.checkpoints",
+    "citations": "report.citations",
+    "commands": "cli.commands",
+    "config.formulas": "spec.formulas",
+    "config.topologies": "spec.topologies",
+    "continuation": "execution.continuation",
+    "environment": "execution.environment",
+    "experiment": "execution.experiment",
+    "faults": "execution.faults",
+    "gates": "verification",
+    "gates.gates": "verification.thresholds",
+    "hooks": "utils.hooks",
+    "launch": "execution.launch",
+    "nodes.accumulation": "engines.accumulation",
+    "nodes.closed": "engines.closed",
+    "nodes.engine": "engines.base",
+    "nodes.engine_selection": "engines.selection",
+    "nodes.fast": "engines.fast",
+    "nodes.layout": "engines.layout",
+    "nodes.loop_engine": "engines.loop",
+    "nodes.node": "engines.node",
+    "nodes.privacy": "engines.privacy",
+    "nodes.stacked": "engines.stacked.tensor",
+    "nodes.stacked_engine": "engines.stacked.engine",
+    "options": "execution.options",
+    "parts": "builder",
+    "planning": "builder",
+    "planning.memory": "builder.memory",
+    "planning.preflight": "builder.preflight",
+    "planning.preview": "execution.preview",
+    "progress": "execution.progress",
+    "record": "trainers.recorder",
+    "results.processes": "utils.processes",
+    "scaffold": "cli.scaffold",
+    "schema": "config.schema",
+    "scripting": "api",
+    "streams": "utils.streams",
+    "terminal": "execution.terminal",
+    "trackers": "execution.trackers",
+    # names
+    "execution:Executor": "execution.executor:Executor",
+    "execution:Joined": "execution.torchrun:Joined",
+    "execution:Local": "execution.local:Local",
+    "execution:Observer": "execution.executor:Observer",
+    "nodes:closed_problem": "engines.selection:closed_problem",
+    "nodes:compiled_engine": "engines.selection:compiled_engine",
+    "nodes:fast_network": "engines.selection:fast_network",
+    "nodes:refusal": "engines.selection:refusal",
+    "nodes:stacked_obstacle": "engines.selection:stacked_obstacle",
+}
+"""Deprecated path -> current path, both below `gossipsim`: "module" or "module:name"."""
+
+
+def find_current_module(module: str) -> str:
+    """The current path of a module.
+
+    >>> find_current_module("gossipsim.gates.papers"), find_current_module("gossipsim.network")
+    ('gossipsim.verification.papers', 'gossipsim.network')
+    """
+    return _translate_module(module, ALIASES)
+
+
+def find_stored_path(module: str, name: str = "") -> str:
+    """The dotted path under which a module, or a definition in it, enters the keys of stored runs: its first one.
+
+    >>> find_stored_path("gossipsim.utils.streams", "generator")
+    'gossipsim.streams.generator'
+    """
+    first_paths = {current: deprecated for deprecated, current in ALIASES.items()}
+    if (renamed := first_paths.get(f"{module.removeprefix(_PREFIX)}:{name}")) and module.startswith(_PREFIX):
+        name = renamed.partition(":")[2]
+    return f"{_translate_module(module, first_paths)}.{name}".rstrip(".")
+
+
+def _translate_module(module: str, table: dict[str, str]) -> str:
+    """Replaces the longest package or module in the path that the table lists."""
+    path = package = module.removeprefix(_PREFIX) if module.startswith(_PREFIX) else ""
+    while package and package not in table:
+        package = package.rpartition(".")[0]
+    return _PREFIX + table[package] + path.removeprefix(package) if package else module
+
+
+def warn_deprecated(deprecated: str, current: str, stacklevel: int = 2) -> None:
+    """Warns about a deprecated name. `stacklevel` counts from the caller, as in `warnings.warn`."""
+    warnings.warn(f"{deprecated} is deprecated; use {current}", DeprecationWarning, stacklevel=stacklevel + 1)
+
+
+def forward_names(module: str) -> None:
+    """Makes the deprecated names of a module resolve. A deprecated module also gets all names of the current one."""
+    current_module = find_current_module(module)
+
+    def get_attribute(name: str) -> Any:
+        if (current := ALIASES.get(f"{module.removeprefix(_PREFIX)}:{name}")) is not None:
+            warn_deprecated(f"{module}.{name}", _PREFIX + current.replace(":", "."))
+            return resolve_name(_PREFIX + current)
+        if current_module == module or (name.startswith("__") and name != "__all__"):
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        namespace = vars(import_module(current_module))
+        if name == "__all__" and name not in namespace:
+            return [public for public in namespace if not public.startswith("_")]
+        if name not in namespace:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        return namespace[name]
+
+    vars(sys.modules[module])["__getattr__"] = get_attribute
+
+
+class DeprecatedModules(MetaPathFinder, Loader):
+    """Imports a deprecated module as an empty package that forwards to the current module."""
+
+    def find_spec(self, fullname: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
+        if (current := find_current_module(fullname)) == fullname:
+            return None
+        try:
+            exists = importlib.util.find_spec(current) is not None
+        except ModuleNotFoundError:  # a name in a module
+            exists = False
+        return ModuleSpec(fullname, self, is_package=True) if exists else None
+
+    def exec_module(self, module: ModuleType) -> None:
+        warn_deprecated(module.__name__, find_current_module(module.__name__))
+        forward_names(module.__name__)

@@ -1,0 +1,172 @@
+"""Converts a state to text and bytes, to send and store it without pickle.
+
+    tree        nested dicts, lists and tuples of tensors, arrays, numbers, strings, booleans and None
+    skeleton    the structure, as JSON; equal for trees that differ only in their numbers
+    row         the bytes of all numbers, concatenated
+
+The trees of the nodes, padded to the longest, form rows that `gossipsim.world.World` can gather and scatter.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import math
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+
+Tree = Any
+CPU = torch.device("cpu")
+
+LARGEST_INTEGER = (1 << 63) - 1
+
+
+class Unsaveable(TypeError):
+    """A state contains an object that is neither numbers nor text."""
+
+
+def is_tree(value: Any) -> bool:
+    """Whether :func:`flatten` accepts the value.
+
+    >>> is_tree({"lr": 0.1, "betas": (0.9, 0.99)}), is_tree([print])
+    (True, False)
+    """
+    try:
+        _skeleton(value, [], ())
+    except Unsaveable:
+        return False
+    return True
+
+
+def flatten(tree: Tree) -> tuple[str, list[torch.Tensor]]:
+    """The skeleton of a tree, and its numbers in the same order.
+
+    Raises:
+        Unsaveable: naming the object that cannot be stored, and its place.
+    """
+    numbers: list[torch.Tensor] = []
+    return json.dumps(_skeleton(tree, numbers, ()), separators=(",", ":")), numbers
+
+
+def unflatten(skeleton: str, row: torch.Tensor, device: torch.device) -> Tree:
+    """Rebuilds a tree from its skeleton and bytes. The tensors are copies.
+
+    Args:
+        device: Device for tensors that were on an accelerator.
+    """
+    offset = 0
+
+    def take(dtype: torch.dtype, shape: Sequence[int]) -> torch.Tensor:
+        nonlocal offset
+        nbytes = math.prod(shape) * dtype.itemsize
+        values = row[offset : offset + nbytes].clone().view(dtype).view(tuple(shape))
+        offset += nbytes
+        return values
+
+    def grow(part: list[Any]) -> Tree:
+        kind, *rest = part
+        if kind == "tensor":
+            dtype, shape, accelerated = rest
+            values = take(getattr(torch, dtype), shape)
+            return values.to(device) if accelerated else values
+        if kind == "array":
+            return take(getattr(torch, rest[0]), rest[1]).numpy()
+        if kind in _NUMBERS:
+            return take(_NUMBERS[kind], ()).item()
+        if kind in ("dict", "counter"):
+            pairs = {key: grow(value) for key, value in rest[0]}
+            return Counter(pairs) if kind == "counter" else pairs
+        if kind in ("list", "tuple"):
+            parts = [grow(value) for value in rest[0]]
+            return tuple(parts) if kind == "tuple" else parts
+        return rest[0]
+
+    return grow(_parsed(skeleton))
+
+
+_NUMBERS = {"float": torch.float64, "int": torch.int64}
+
+
+@functools.lru_cache(maxsize=256)
+def _parsed(skeleton: str) -> list[Any]:
+    parsed: list[Any] = json.loads(skeleton)
+    return parsed
+
+
+def _skeleton(tree: Tree, numbers: list[torch.Tensor], place: tuple[int | str, ...]) -> list[Any]:  # noqa: PLR0911  one per kind
+    if isinstance(tree, np.generic):
+        tree = tree.item()
+    if tree is None or isinstance(tree, bool | str):
+        return ["value", tree]
+    if isinstance(tree, int | float):
+        if isinstance(tree, int) and abs(tree) > LARGEST_INTEGER:
+            return ["value", int(tree)]
+        kind = "int" if isinstance(tree, int) else "float"
+        numbers.append(torch.tensor(tree, dtype=_NUMBERS[kind]))
+        return [kind]
+    if type(tree) is torch.Tensor and tree.layout is torch.strided:
+        numbers.append(tree.detach())
+        return ["tensor", str(tree.dtype).removeprefix("torch."), list(tree.shape), tree.device.type != "cpu"]
+    if type(tree) is np.ndarray and tree.dtype.kind in "biufc":
+        numbers.append(torch.from_numpy(tree))
+        return ["array", str(numbers[-1].dtype).removeprefix("torch."), list(tree.shape)]
+    if type(tree) in (dict, Counter) and all(type(key) in (str, int) for key in tree):
+        pairs = [[key, _skeleton(value, numbers, (*place, key))] for key, value in tree.items()]
+        return ["dict" if type(tree) is dict else "counter", pairs]
+    if type(tree) in (list, tuple):
+        parts = [_skeleton(value, numbers, (*place, k)) for k, value in enumerate(tree)]
+        return [type(tree).__name__, parts]
+    where = "".join(f"[{key!r}]" for key in place)
+    raise Unsaveable(f"state{where} is a {type(tree).__name__}, which is neither numbers nor text")
+
+
+@dataclass(frozen=True)
+class Packed:
+    """Several trees, stored as rows.
+
+    Attributes:
+        skeletons: The distinct skeletons.
+        which: Index of the skeleton of each tree, (n, 1) int64.
+        rows: Their bytes, (n, width) uint8.
+    """
+
+    skeletons: list[str]
+    which: torch.Tensor
+    rows: torch.Tensor
+
+    @classmethod
+    def of(cls, trees: Sequence[Tree]) -> Packed:
+        """Packs trees.
+
+        Raises:
+            Unsaveable: for a tree that :func:`flatten` does not accept.
+        """
+        flat = [flatten(tree) for tree in trees]
+        places: dict[str, int] = {}
+        which = [places.setdefault(skeleton, len(places)) for skeleton, _ in flat]
+        width = max((sum(one.nbytes for one in numbers) for _, numbers in flat), default=0)
+        rows = torch.zeros(len(flat), width, dtype=torch.uint8)
+        for row, (_, numbers) in zip(rows, flat, strict=True):
+            for at, values in zip(_places(numbers), numbers, strict=True):
+                row[at].copy_(values.cpu().contiguous().reshape(-1).view(torch.uint8))
+        return cls(list(places), torch.tensor(which, dtype=torch.int64).reshape(-1, 1), rows)
+
+    def trees(self, device: torch.device = CPU) -> list[Tree]:
+        """Rebuilds the trees. Tensors that were on an accelerator are on `device`."""
+        return [
+            unflatten(self.skeletons[number], row, device)
+            for number, row in zip(self.which.flatten().tolist(), self.rows, strict=True)
+        ]
+
+
+def _places(numbers: Sequence[torch.Tensor]) -> Iterator[slice]:
+    """The slice of a row that holds each tensor."""
+    offset = 0
+    for values in numbers:
+        yield slice(offset, offset + values.nbytes)
+        offset += values.nbytes

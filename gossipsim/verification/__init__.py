@@ -1,0 +1,15 @@
+"""Checks of results: gates of an experiment, claims of papers, and theory.
+
+gates      thresholds in a configuration (`gates`, :class:`gossipsim.config.Gate`), for `gossipsim check`
+theory     compares built-in strategies and graphs with theory, for `gossipsim check` without a file
+claims     compares results with published values (`claims`, :class:`gossipsim.config.Claim`)
+papers     runs the experiments of papers, for `gossipsim reproduce`
+figures    draws their figures
+"""
+
+from __future__ import annotations
+
+from gossipsim.verification.theory import check_theory, named, shipped
+from gossipsim.verification.thresholds import Verdict, judge, markdown, plain, table
+
+__all__ = ["Verdict", "check_theory", "judge", "markdown", "named", "plain", "shipped", "table"]

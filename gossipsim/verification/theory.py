@@ -1,0 +1,404 @@
+"""Compares strategies and graphs with theory: measured rates, limits and biases with the predicted ones.
+
+The runs have four nodes with quadratics, full gradients and float64, on a ring (or a path, if the strategy needs a
+tree). Predictions come from closed forms and from the strategy's `Claims`, independently of the code that is checked.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from multiprocessing import get_context
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from rich.console import Console
+
+from gossipsim import strategies, testing
+from gossipsim.builder import Parts
+from gossipsim.config import plan
+from gossipsim.config.names import display
+from gossipsim.mixing import Mix
+from gossipsim.network import BaseGraph, Network, OnePeerExponential, Own, Weights, hypercube, path, ring, star, torus
+from gossipsim.spec import normalise
+from gossipsim.strategies import Claims, convergence_rate, stability_limit
+from gossipsim.utils.streams import generator
+from gossipsim.world import World, one_thread
+from gossipsim.world.processes import cores
+
+Spec = str | Mapping[str, Any]
+Array = np.ndarray[Any, Any]
+NODES, ROUNDS = 4, 120
+
+_FRANK_WOLFE = {
+    "class": "gossipsim.optim.FrankWolfe",
+    "params": {"constraint": {"class": "gossipsim.optim.constraints.Linf", "params": {"radius": 5.0}}},
+}
+
+_UNEQUAL = {"dim": 3, "condition": 2.0}
+"""Nodes whose functions differ in curvature and minimizer."""
+
+_MUON = {"class": "gossipsim.optim.Muon", "params": {"lr": 0.05, "momentum": 0.0, "nesterov": False}}
+
+_ONE_APART = {"centers": [0.0] * (NODES - 1) + [float(NODES)]}
+"""The minimizer is 0 for all nodes but one, and their mean is 1."""
+
+_MARKS = {True: "[green]PASS[/green]", False: "[red]FAIL[/red]", None: "    "}
+_WIDTHS = (36, 44, 20)
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """A gate with the predicted and the measured value. `passed` is None if there is no prediction."""
+
+    passed: bool | None
+    gate: str
+    wanted: str
+    found: str
+
+
+def check_theory(console: Console, strategies: Sequence[Spec], *, shared: bool, with_laws: bool) -> bool:
+    """Compares strategies with theory and prints a line per gate. Returns whether all gates passed.
+
+    Raises:
+        ConfigError: if a strategy cannot be built.
+    """
+    started, outcomes = time.perf_counter(), list[Outcome]()
+    subjects = [subject_of(spec) for spec in strategies]
+    _line(console, "    ", "strategy", "gate", "wanted", "found")
+    if shared:
+        outcomes += _print(console, "(pure gossip)", of_networks())
+    if with_laws:
+        for subject in subjects:
+            name = display(normalise(subject.spec))
+            outcomes += _print(console, name, of_strategy(subject)) + _print(console, name, laws(subject))
+    else:
+        outcomes += _print_in_parallel(console, strategies)
+    if shared:  # last, as a process should not fork after a backward pass
+        outcomes += _print(console, "(oracles)", of_oracles())
+    judged = [outcome for outcome in outcomes if outcome.passed is not None]
+    failed = sum(not outcome.passed for outcome in judged)
+    seconds = time.perf_counter() - started
+    console.print(f"{len(judged) - failed} of {len(judged)} gates passed in {seconds:.0f} s", highlight=False)
+    return not failed
+
+
+def _print_in_parallel(console: Console, strategies: Sequence[Spec]) -> list[Outcome]:
+    """Measures on all cores, in forked processes, so that torch is not imported again."""
+    printed: list[Outcome] = []
+    workers = min(cores(), len(strategies))
+    context = get_context("fork")
+    pipes = [context.Pipe(duplex=False) for _ in range(workers)]
+    processes = [
+        context.Process(target=_measure, args=(strategies[k::workers], theirs), daemon=True)
+        for k, (_, theirs) in enumerate(pipes)
+    ]
+    for process in processes:
+        process.start()
+    for _, theirs in pipes:
+        theirs.close()
+    for number, spec in enumerate(strategies):
+        outcomes = json.loads(pipes[number % workers][0].recv_bytes())
+        printed += _print(console, display(normalise(spec)), [Outcome(**each) for each in outcomes])
+    for process in processes:
+        process.join()
+    return printed
+
+
+def _measure(strategies: Sequence[Spec], pipe: Connection[Any, Any]) -> None:
+    """The outcomes of each strategy, as JSON."""
+    for spec in strategies:
+        pipe.send_bytes(json.dumps([asdict(outcome) for outcome in of_strategy(subject_of(spec))]).encode())
+
+
+def _print(console: Console, name: str, outcomes: Iterable[Outcome]) -> list[Outcome]:
+    printed = []
+    for outcome in outcomes:
+        _line(console, _MARKS[outcome.passed], name, outcome.gate, outcome.wanted, outcome.found)
+        printed.append(outcome)
+    return printed
+
+
+def _line(console: Console, mark: str, *cells: str) -> None:
+    *padded, found = cells
+    text = " ".join(f"{cell:<{width}}" for cell, width in zip(padded, _WIDTHS, strict=True))
+    console.print(mark, end=" ", highlight=False)
+    console.print(f"{text} {found}", markup=False, highlight=False, soft_wrap=True)
+
+
+def named(text: str) -> Spec:
+    """The spec of a strategy given as a class path, the name of a built-in one, or JSON.
+
+    >>> named("GradientTracking")
+    'gossipsim.strategies.GradientTracking'
+
+    Raises:
+        ValueError: for JSON that is neither a string nor an object with a class.
+    """
+    try:
+        spec = json.loads(text) if text.lstrip().startswith("{") else text
+    except json.JSONDecodeError as error:
+        raise ValueError(f"--strategy: {text}: invalid JSON: {error}") from error
+    path = spec["class"] if isinstance(spec, dict) and "class" in spec else spec
+    if not isinstance(path, str):
+        raise ValueError(f'--strategy: {text}: expected a class path, or {{"class": ..., "params": {{...}}}}')
+    full = path if "." in path else f"gossipsim.strategies.{path}"
+    return {**spec, "class": full} if isinstance(spec, dict) else full
+
+
+def shipped() -> list[Spec]:
+    """All built-in strategies, with the parameters in `strategies.json` or else their defaults."""
+    settings = json.loads((Path(__file__).parent / "strategies.json").read_text("utf-8"))
+    parts = {name: getattr(strategies, name) for name in strategies.__all__ if name != "Strategy"}
+    names = [name for name, part in parts.items() if hasattr(part, "round")]
+    specs: list[Spec] = []
+    for name in names:
+        path = f"gossipsim.strategies.{name}"
+        specs += [{"class": path, "params": params} if params else path for params in settings.get(name, [{}])]
+    return specs
+
+
+@dataclass(frozen=True)
+class Subject:
+    """A strategy, with a graph that it supports."""
+
+    spec: Spec
+    topology: str
+    claims: Claims
+
+
+def subject_of(spec: Spec) -> Subject:
+    """Builds a strategy and chooses its graph.
+
+    Raises:
+        ConfigError: if it cannot be built.
+    """
+    on_a_ring = Subject(spec, "gossipsim.network.ring", Claims())
+    claims = _parts(on_a_ring).claims
+    topology = "gossipsim.network.path" if "tree" in claims.needs else on_a_ring.topology
+    return Subject(spec, topology, claims)
+
+
+def of_networks() -> Iterator[Outcome]:
+    """Compares the contraction of pure gossip with closed forms, and checks that finite-time graphs reach consensus."""
+    n = 16
+    closed_forms: list[tuple[str, Any, float]] = [
+        ("ring", ring(n), 1 / 3 + 2 / 3 * math.cos(2 * math.pi / n)),
+        ("path", path(n), 1 / 3 + 2 / 3 * math.cos(math.pi / n)),
+        ("star", star(n), 1 - 1 / n),
+        ("torus", torus(n), (3 + 2 * math.cos(2 * math.pi / 4)) / 5),
+        ("hypercube", hypercube(n), 1 - 2 / 5),
+    ]
+    for name, graph, wanted in closed_forms:
+        found = _contraction(Network(n, graph))
+        yield Outcome(abs(found - wanted) < 1e-6, f"contraction: {name}({n})", f"{wanted:.6f}", f"{found:.6f}")
+    exact: list[tuple[str, int, Any, Weights | None, int]] = [
+        ("one-peer exponential", 16, OnePeerExponential(16), None, 4),
+        ("Base-3 graph", 25, BaseGraph(25, k=2), Own(), 6),
+    ]
+    for name, n, topology, weights, rounds in exact:
+        left = _left_after(Network(n, topology, weights), rounds)
+        wanted_text = f"0 after {rounds} rounds"
+        yield Outcome(left < 1e-14, f"exact consensus: {name}({n})", wanted_text, f"{left:.1e}")
+
+
+def of_oracles() -> Iterator[Outcome]:
+    """Muon on the complete graph, for (x - c_i)^2/2 with c = 0, 0, 0, 4: converges to the median 0, or with gradient
+    tracking to the mean 1.
+    """
+    for name, wanted in (("LocalThenGossip", 0.0), ("GradientTracking", 1.0)):
+        subject = Subject(f"gossipsim.strategies.{name}", "gossipsim.network.complete", Claims())
+        rows = testing.trajectory(_parts(subject, _ONE_APART, init=1.5, optimizer=_MUON, model="Matrix"), ROUNDS)
+        found = float(np.mean(rows[-10:]))
+        gate = f"Muon with {name}, complete graph"
+        yield Outcome(abs(found - wanted) <= 0.1, gate, f"{wanted:g} +- 0.1", f"{found:.3f}")
+
+
+def of_strategy(subject: Subject) -> Iterator[Outcome]:
+    """Checks the `Claims` of a strategy."""
+    for gate in (_one_node, _rate, _stability, _bias, _bias_with_oracles):
+        yield from gate(subject)
+
+
+def laws(subject: Subject) -> Iterator[Outcome]:
+    """Checks the laws of the simulator for a strategy."""
+    config = _config(subject, _UNEQUAL, steps=12, batch_size=2)
+    for name, law in testing.LAWS.items():
+        if name in ("mean", "contraction", "degenerate"):  # properties of the network, or covered by a gate above
+            continue
+        yield _lawful(name, lambda law=law: law(config))  # type: ignore[misc]
+
+
+def _lawful(name: str, law: Callable[[], None]) -> Outcome:
+    try:
+        law()
+    except testing.LawBroken as broken:
+        return Outcome(False, f"law: {name}", "holds", str(broken).removeprefix(f"{name}: "))
+    return Outcome(True, f"law: {name}", "holds", "holds")
+
+
+def _one_node(subject: Subject) -> Iterator[Outcome]:
+    config = _config(subject, _UNEQUAL, steps=12)
+    yield _lawful("one node is a plain PyTorch loop", lambda: testing.degenerate(config))
+
+
+def _rate(subject: Subject) -> Iterator[Outcome]:
+    """Rate of convergence if all f_i are equal: each eigenspace of W follows the characteristic polynomial."""
+    a = 0.3
+    rows = _error(subject, a)
+    found = _rate_of(rows)
+    if subject.claims.characteristic is None:
+        yield Outcome(found < 1, f"converges, eta h = {a}", "rate < 1", f"{found:.4f}")
+        return
+    eigenvalues, vectors = _eigen(subject)
+    wanted = convergence_rate(subject.claims.characteristic, eigenvalues, a)
+    yield Outcome(abs(found - wanted) < 0.03, f"rate per round, eta h = {a}", f"{wanted:.4f}", f"{found:.4f}")
+    if subject.claims.over != "graph":
+        return
+    left = 0.0
+    for w, v in zip(eigenvalues, vectors.T, strict=True):
+        signal = np.einsum("n,tnd->t", v, rows[:30])
+        left = max(left, float(np.abs(np.convolve(signal, subject.claims.characteristic(w, a), mode="valid")).max()))
+    yield Outcome(left < 1e-12, "its recursion in every eigenspace of W", "error <= 1e-12", f"{left:.1e}")
+
+
+def _stability(subject: Subject) -> Iterator[Outcome]:
+    """The largest stable step size: the error decreases just below it, and increases just above."""
+    if subject.claims.characteristic is None:
+        return
+    limit = stability_limit(subject.claims.characteristic, _eigen(subject)[0])
+    for factor, side in ((0.9, "<"), (1.1, ">")):
+        found = _rate_of(_error(subject, factor * limit))
+        passed = found < 1 if side == "<" else found > 1
+        yield Outcome(passed, f"{factor} of its limit eta h = {limit:.4f}", f"rate {side} 1", f"{found:.4f}")
+
+
+def _bias(subject: Subject) -> Iterator[Outcome]:
+    """Distance from the optimum if the nodes' functions and curvatures differ."""
+    optimum = _optimum(parts := _parts(subject, _UNEQUAL, lr=0.18))
+    found = float(np.abs(testing.trajectory(parts, 5 * ROUNDS // 2)[-1] - optimum).max())
+    yield _judged("distance from the optimum, SGD", subject.claims.exact, found, exact=1e-8, biased=1e-3)
+
+
+def _bias_with_oracles(subject: Subject) -> Iterator[Outcome]:
+    """Distance of Frank-Wolfe from the mean 1, for (x - c_i)^2/2 with c = 0, 0, 0, 4, whose median is 0."""
+    parts = _parts(subject, _ONE_APART, optimizer=_FRANK_WOLFE)
+    try:
+        rows = testing.trajectory(parts, ROUNDS)[-1]
+    except ValueError as refused:
+        yield Outcome(None, "distance from the mean, Frank-Wolfe", "-", f"not possible: {refused}"[:60])
+        return
+    found = abs(float(rows.mean()) - 1)
+    yield _judged("distance from the mean, Frank-Wolfe", subject.claims.exact_lmo, found, exact=0.1, biased=0.5)
+
+
+def _judged(gate: str, claim: bool | None, found: float, *, exact: float, biased: float) -> Outcome:
+    if claim is None:
+        return Outcome(None, gate, "no claim", f"{found:.1e}")
+    wanted = f"exact: <= {exact:g}" if claim else f"biased: >= {biased:g}"
+    return Outcome(found <= exact if claim else found >= biased, gate, wanted, f"{found:.1e}")
+
+
+def _error(subject: Subject, a: float) -> Array:
+    """The rows after each round, (rounds, N, d), if all f_i are |x|^2/2 and the nodes start at different points."""
+    parts = _parts(subject, {"centers": [[0.0, 0.0]] * NODES}, lr=a, init=1.0)
+    return np.stack(testing.trajectory(parts, ROUNDS, change=0 if parts.claims.over == "graph" else None))
+
+
+def _rate_of(rows: Array) -> float:
+    """The asymptotic factor per round by which the rows approach 0, measured above the level of rounding errors."""
+    distances = np.sqrt((rows * rows).sum(axis=(1, 2)))
+    if not np.isfinite(distances).all():
+        return math.inf
+    seen = np.flatnonzero(distances > 1e-11 * distances[0])
+    seen = seen[len(seen) // 2 :]
+    slope, _ = np.polyfit(seen, np.log(distances[seen]), 1)
+    return float(np.exp(slope))
+
+
+def _contraction(network: Network) -> float:
+    """The contraction factor of pure gossip, by power iteration with :class:`~gossipsim.mixing.Mix`."""
+    mix, ratio = Mix(World(network.nodes), network), 0.0
+    X = torch.randn(network.nodes, 1, dtype=torch.float64, generator=generator(0, None, "theory"))
+    with one_thread():
+        for _ in range(600):
+            X = X - X.mean(0)
+            X = mix(X / X.norm())
+            ratio = float((X - X.mean(0)).norm())
+    return ratio
+
+
+def _left_after(network: Network, rounds: int) -> float:
+    """The largest distance from the mean after a number of rounds of pure gossip."""
+    mix = Mix(World(network.nodes), network)
+    X = torch.randn(network.nodes, 3, dtype=torch.float64, generator=generator(0, None, "theory"))
+    for _ in range(rounds):
+        X = mix(X)
+        mix.round += 1
+    return float((X - X.mean(0)).abs().max())
+
+
+def _eigen(subject: Subject) -> tuple[list[float], Array]:
+    """Eigenvalues of W, and its eigenvectors as columns."""
+    values, vectors = np.linalg.eigh(_parts(subject).network.matrix(0).toarray())
+    return [float(value) for value in values], vectors
+
+
+def _optimum(parts: Parts) -> Array:
+    known = parts.optimum()
+    assert known is not None
+    assert known.x is not None
+    x: Array = known.x.numpy()
+    return x
+
+
+def _parts(
+    subject: Subject,
+    task: Mapping[str, Any] = _UNEQUAL,
+    *,
+    lr: float = 0.1,
+    init: float = 0.0,
+    optimizer: Mapping[str, Any] | None = None,
+    model: str = "Vector",
+) -> Parts:
+    return Parts(plan(_config(subject, task, lr=lr, init=init, optimizer=optimizer, model=model)).runs[0])
+
+
+def _config(
+    subject: Subject,
+    task: Mapping[str, Any],
+    *,
+    lr: float = 0.1,
+    init: float = 0.0,
+    optimizer: Mapping[str, Any] | None = None,
+    model: str = "Vector",
+    steps: int = 1,
+    batch_size: int | None = None,
+) -> dict[str, Any]:
+    """A small run of the strategy on quadratics."""
+    centers = task.get("centers")
+    dim = task.get("dim", 1) if centers is None else len(np.atleast_1d(centers[0]))
+    shape = {"dim": dim} if model == "Vector" else {"rows": dim, "columns": 1}
+    sgd = {"class": "torch.optim.SGD", "params": {"lr": lr}}
+    return {
+        "name": "theory",
+        "tasks": [
+            {
+                "task": {"class": "gossipsim.tasks.QuadraticTask", "params": dict(task)},
+                "models": [{"class": f"gossipsim.models.{model}", "params": {**shape, "init": init}}],
+                "optimizers": [dict(optimizer) if optimizer is not None else sgd],
+            }
+        ],
+        "trainer": {
+            "class": "gossipsim.trainers.SupervisedTrainer",
+            "params": {"steps": steps, "batch_size": batch_size, "dtype": "float64", "log_every": 5, "eval_every": 5},
+        },
+        "network": {"nodes": NODES, "topology": subject.topology},
+        "strategy": subject.spec if isinstance(subject.spec, str) else dict(subject.spec),
+    }

@@ -1,0 +1,133 @@
+"""Rounds and bytes that are planned are those of the run; nodes that never average, and evaluations that take longer
+than the training, are told beforehand."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import networkx as nx
+import numpy as np
+import pytest
+
+import gossipsim
+from gossipsim.builder import Parts
+from gossipsim.config import plan
+from gossipsim.execution.preview import Estimator
+from tests import helpers
+
+NODES, DIM = 6, 3
+GROWING = helpers.spec("gossipsim.strategies.GrowingSteps")
+
+
+class OneLink:
+    """A random link of the ring in each round, which never repeats, or says on how many links a round is."""
+
+    def graph(self, round: int) -> nx.Graph[int]:  # noqa: A002
+        drawn = int(np.random.default_rng([7, round]).integers(NODES))
+        graph = nx.empty_graph(NODES)
+        graph.add_edges_from([(drawn, (drawn + 1) % NODES)] + [(0, 3)] * (drawn % 2))
+        return graph
+
+
+class LoopsInside:
+    """Five local steps, of whose number it does not tell."""
+
+    def init(self, nodes: Any, mix: Any) -> None:
+        pass
+
+    def round(self, nodes: Any, mix: Any) -> None:
+        for _ in range(5):
+            nodes.apply(nodes.grad())
+        nodes.X[:] = mix(nodes.X)
+
+
+def _config(steps: int, strategy: str = "LocalThenGossip", topology: str = "ring", **params: Any) -> dict[str, Any]:
+    return helpers.config(
+        helpers.spec("gossipsim.tasks.QuadraticTask", dim=DIM),
+        name="rounds",
+        nodes=NODES,
+        topology=topology if "." in topology else f"gossipsim.network.{topology}",
+        trainer={"steps": steps, "eval_every": None},
+        strategy=helpers.spec(strategy if "." in strategy else f"gossipsim.strategies.{strategy}", **params),
+    )
+
+
+def _planned(config: dict[str, Any]) -> Any:
+    (run,) = plan(config).runs
+    estimator = Estimator(1, timed=False, jobs=1)
+    return estimator.cost(run, Parts(run).costs(), processes=1)
+
+
+@pytest.mark.sampled(8)
+@pytest.mark.parametrize(
+    ("config", "rounds"),
+    [
+        (_config(40, "DiLoCo"), 0),
+        (_config(40, "DiLoCo", local_steps=13), 3),
+        (_config(40, "FedAvg", local_steps=10), 4),
+        (_config(41, "FedAvg", local_steps=10, participation=0.5), 4),
+        (_config(7, "SCAFFOLD", local_steps=3), 2),
+        (_config(34, "StreamingDiLoCo", local_steps=5), 6),
+        (_config(12, "FedAvg", local_steps=GROWING), 4),
+        (_config(10, local_steps=GROWING), 4),
+        (_config(7, local_steps=4), 1),
+        (_config(7, f"{__name__}.LoopsInside"), 1),
+        (_config(4, f"{__name__}.LoopsInside"), 0),
+        (_config(60, "Scaffnew", probability=0.2), None),
+        (_config(3, "Scaffnew", probability=0.01), 0),
+        (_config(7, topology="BaseGraph"), 7),
+        (_config(8, topology=f"{__name__}.OneLink"), 8),
+    ],
+    ids=lambda value: None if isinstance(value, int) else "",
+)
+def test_rounds_and_bytes_are_those_of_the_run(config: dict[str, Any], rounds: int | None, tmp_path: Path) -> None:
+    planned = _planned(config)
+    (run,) = gossipsim.run(config, workflow=tmp_path).runs
+    assert (planned.rounds, planned.bytes_sent) == (run.last["round"], run.last["bytes_sent"])
+    assert rounds in (None, planned.rounds)
+
+
+def _warnings(config: dict[str, Any]) -> list[str]:
+    (run,) = plan(config).runs
+    return [text.partition(": ")[2] for text in Parts(run).warnings()]
+
+
+@pytest.mark.parametrize("strategy", ["DiLoCo", "FedAvg", "SCAFFOLD", "LocalThenGossip"])
+def test_a_run_without_an_exchange_is_warned_of_with_the_remedy(strategy: str) -> None:
+    (said,) = _warnings(_config(40, strategy, local_steps=50))
+    assert "exchanges after every 50 local steps, and the run has 40: nodes never average" in said
+    assert "set local_steps to 40 or less, or take 50 steps or more" in said
+    assert _warnings(_config(40, strategy, local_steps=40)) == []
+
+
+def test_last_steps_without_an_exchange_are_noted() -> None:
+    (said,) = _warnings(_config(40, "FedAvg", local_steps=13))
+    assert "the last 1 of 40 steps end in no exchange" in said
+    assert "39 or 52 steps end with one" in said
+
+
+def test_rounds_that_grow_are_counted_one_by_one() -> None:
+    (said,) = _warnings(_config(12, local_steps=GROWING))
+    assert said == "strategy: the last 2 of 12 steps end in no exchange; 10 steps end with one"
+    assert _warnings(_config(10, local_steps=GROWING)) == []
+
+
+def test_a_coin_that_never_falls_is_told_with_the_seed() -> None:
+    (said,) = _warnings(_config(3, "Scaffnew", probability=0.01))
+    assert "no exchange in the 3 steps of the run with seed 0" in said
+    assert _warnings(_config(60, "Scaffnew", probability=0.2)) == []
+
+
+def test_one_node_has_nobody_to_meet() -> None:
+    config = _config(40, "DiLoCo")
+    config["network"] = {"nodes": 1}
+    assert _warnings(config) == []
+
+
+@pytest.mark.parametrize(("steps", "every", "said"), [(20_000, 1, 1), (20_000, 1000, 0), (20, 1, 0)])
+def test_evaluations_that_take_longer_than_the_training_are_told(steps: int, every: int, said: int) -> None:
+    trainer = {"steps": steps, "batch_size": 1, "eval_every": every}
+    told = _warnings(helpers.config(helpers.DIGITS, "gossipsim.models.LogisticRegression", trainer=trainer))
+    remedy = "an eval_every of 1000 makes 20"
+    assert [remedy in text for text in told] == [True] * said

@@ -1,0 +1,270 @@
+"""Gradients in closed form: PyTorch's but for rounding, with the same bits however nodes are hosted."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from scipy.sparse import csr_array
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.utils.data import TensorDataset
+
+import gossipsim
+from gossipsim import testing
+from gossipsim.builder import Parts
+from gossipsim.config import plan
+from gossipsim.data.sparse import SparseDataset, SparseRows
+from gossipsim.engines.closed import Problem
+from gossipsim.engines.selection import closed_problem
+from gossipsim.models import Vector
+from gossipsim.nodes import Nodes
+from gossipsim.tasks import QuadraticTask
+from gossipsim.tasks.closed_form import ClosedForm
+from gossipsim.tasks.objectives import Name
+from gossipsim.world import World
+
+VECTOR = "gossipsim.models.Vector"
+LINEAR = "gossipsim.models.LogisticRegression"
+QUADRATIC = {"class": "gossipsim.tasks.QuadraticTask", "params": {"dim": 5}}
+NOISY = {"class": "gossipsim.tasks.QuadraticTask", "params": {"dim": 5, "noise": 0.1}}
+LOGISTIC = {"class": "gossipsim.tasks.LogisticTask", "params": {"samples": 190, "dim": 7}}
+DIGITS = {"class": "gossipsim.tasks.DigitsSupervisedTask", "params": {"train_size": 200}}
+SGD = {"class": "torch.optim.SGD", "params": {"lr": 0.05}}
+MOMENTUM = {"class": "torch.optim.SGD", "params": {"lr": 0.05, "momentum": 0.9, "weight_decay": 0.01}}
+PROJECTED = {
+    "class": "gossipsim.optim.ProjectedSGD",
+    "params": {"lr": 0.1, "constraint": {"class": "gossipsim.optim.constraints.L1", "params": {"radius": 1.0}}},
+}
+UNEVEN = {"class": "gossipsim.data.Dirichlet", "params": {"alpha": 0.3, "min_samples": 1}}
+
+
+class Own(Vector):
+    """Somebody's class, whose `forward` may do anything."""
+
+
+def flat_linear(input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
+    return nn.Sequential(nn.Flatten(), nn.Linear(torch.Size(input_shape).numel(), num_classes))
+
+
+class Table:
+    """Any of the losses, on random samples."""
+
+    num_classes, input_shape, val, test = 1, (6,), None, None
+
+    def __init__(self, loss: Name) -> None:
+        self.loss = loss
+        stream = torch.Generator().manual_seed(0)
+        targets = torch.randint(0, 2, (90,), generator=stream).double()
+        self.train = TensorDataset(torch.randn(90, 6, generator=stream, dtype=torch.float64), targets)
+
+    def loss_fn(self, output: Tensor, target: Tensor) -> Tensor:
+        if self.loss == "softmax":
+            return functional.cross_entropy(output, target)
+        output = output.reshape(target.shape)
+        if self.loss == "logistic":
+            return functional.binary_cross_entropy_with_logits(output, target)
+        if self.loss == "hinge":
+            return (1 - (2 * target - 1) * output).clamp(min=0).mean()
+        if self.loss == "huber":
+            return functional.huber_loss(output, target, delta=0.3)
+        return functional.mse_loss(output, target) / 2
+
+    def closed_form(self, outputs: int) -> ClosedForm:
+        return ClosedForm(self.loss, delta=0.3)
+
+    def metrics_fn(self, output: Tensor, target: Tensor) -> dict[str, float]:
+        return {}
+
+
+class SparseTable(Table):
+    """The same with a sparse table, or three classes."""
+
+    loop_only = SparseRows.loop_only
+
+    def __init__(self, loss: Name) -> None:
+        super().__init__(loss)
+        features, targets = self.train.tensors
+        if loss == "softmax":
+            self.num_classes, targets = 3, torch.arange(90) % 3
+        self.train = SparseDataset(csr_array((features * (features > 0.5)).numpy()), targets)
+
+
+class Otherwise(QuadraticTask):
+    """Has a loss of its own."""
+
+    def loss_fn(self, output: Tensor, target: Tensor) -> Tensor:
+        return super().loss_fn(output, target)
+
+
+class Mistaken(Table):
+    """Says something else than it does."""
+
+    def closed_form(self, outputs: int) -> ClosedForm:
+        return ClosedForm(self.loss, scale=1.01)
+
+
+def _config(task: Any, model: Any = VECTOR, optimizer: Any = SGD, *, nodes: int = 5, **trainer: Any) -> dict[str, Any]:
+    params = {"steps": 9, "batch_size": 8, "log_every": 2, "eval_every": 3, "dtype": "float64"} | trainer
+    return {
+        "name": "closed",
+        "tasks": [{"task": task, "models": [model], "optimizers": [optimizer]}],
+        "trainer": {"class": "gossipsim.trainers.SupervisedTrainer", "params": params},
+        "network": {"nodes": nodes, "topology": "networkx.cycle_graph"},
+        "strategy": "gossipsim.strategies.GradientTracking",
+    }
+
+
+def _nodes(config: dict[str, Any], **trainer: Any) -> Nodes:
+    parts = Parts(plan(config, overrides={f"trainer.params.{name}": value for name, value in trainer.items()}).runs[0])
+    train, _ = parts.tensors(torch.device("cpu"), parts.dtype)
+    return Nodes(World(parts.count), parts.task, parts.recipe(), parts.shards, train)
+
+
+def _table(loss: str, kind: str = "Table") -> dict[str, Any]:
+    return {"class": f"{__name__}.{kind}", "params": {"loss": loss}}
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.parametrize("batch_size", [1, 7, None])
+@pytest.mark.parametrize(
+    ("task", "model"),
+    [
+        (QUADRATIC, VECTOR),
+        (QUADRATIC, {"class": "gossipsim.models.Matrix", "params": {"rows": 1, "columns": 5}}),
+        (LOGISTIC, VECTOR),
+        (LOGISTIC, LINEAR),
+        (DIGITS, LINEAR),
+        (DIGITS, f"{__name__}.flat_linear"),
+        (_table("least_squares"), LINEAR),
+        (_table("logistic"), LINEAR),
+        (_table("huber"), VECTOR),
+        (_table("hinge"), VECTOR),
+        (_table("least_squares", "SparseTable"), VECTOR),
+        (_table("logistic", "SparseTable"), LINEAR),
+        (_table("softmax", "SparseTable"), LINEAR),
+    ],
+)
+def test_gradients_are_those_of_pytorch(task: Any, model: Any, batch_size: int | None, dtype: str) -> None:
+    config = _config(task, model, batch_size=batch_size, dtype=dtype)
+    closed, loop = _nodes(config, engine="closed"), _nodes(config, engine="loop")
+    at = torch.randn(closed.X.shape, generator=torch.Generator().manual_seed(0), dtype=closed.X.dtype) / 3
+    found, expected = closed.grad(at), loop.grad(at)
+    tolerance = {"float32": 1e-5, "float64": 1e-12}[dtype]
+    assert bool(((found - expected).norm(dim=1) <= tolerance * expected.norm(dim=1)).all())
+    torch.testing.assert_close(closed.losses(), loop.losses(), rtol=tolerance, atol=0)
+
+
+@pytest.mark.parametrize("optimizer", [SGD, MOMENTUM, PROJECTED, "torch.optim.Adam"])
+@pytest.mark.parametrize("task", [NOISY, LOGISTIC])
+def test_a_run_is_that_of_the_loop(task: Any, optimizer: Any, tmp_path: Path) -> None:
+    """Samples, their order, noise, regulariser, state of the optimizer and feasible sets are the same."""
+    config, rows = _config(task, optimizer=optimizer), {}
+    for engine in ("closed", "loop"):
+        config["trainer"]["params"]["engine"] = engine
+        (run,) = gossipsim.run(config, workflow=tmp_path / engine).runs
+        assert run.timing[0]["engine"] == f"{engine}: requested"
+        rows[engine] = torch.from_numpy(run.parameters()), run.history[-1]["train_loss"]
+    torch.testing.assert_close(rows["closed"], rows["loop"], rtol=1e-9, atol=1e-11)
+
+
+@pytest.mark.parametrize("params", [{"weight_decay": 0.5}, {"maximize": True}, {"momentum": 0.9}, {}])
+def test_every_param_of_sgd_counts_in_its_steps(params: dict[str, Any]) -> None:
+    optimizer = {"class": "torch.optim.SGD", "params": {"lr": 0.1} | params}
+    closed, loop = (_nodes(_config(LOGISTIC, optimizer=optimizer), engine=engine) for engine in ("closed", "loop"))
+    for nodes in (closed, loop):
+        nodes.X[:] = 1.0
+        nodes.descend()
+        nodes.apply(nodes.grad())
+    torch.testing.assert_close(closed.X, loop.X, rtol=1e-12, atol=1e-14)
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.parametrize(("task", "model"), [(LOGISTIC, VECTOR), (DIGITS, LINEAR)])
+def test_a_plain_step_in_one_pass_has_the_bits_of_a_gradient_and_a_step(task: Any, model: Any, dtype: str) -> None:
+    one, two = (_nodes(_config(task, model, dtype=dtype), engine="closed") for _ in range(2))
+    for _ in range(5):
+        one.descend()
+        two.apply(two.grad())
+    assert torch.equal(one.X, two.X)
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    "config",
+    [
+        _config(QUADRATIC, batch_size=None),
+        _config(NOISY, optimizer=MOMENTUM, dtype="float32"),
+        _config(LOGISTIC) | {"partition": UNEVEN},
+        _config(DIGITS, LINEAR, dtype="float32", batch_size=20) | {"partition": UNEVEN},
+        _config(_table("logistic", "SparseTable"), LINEAR, batch_size=None),
+    ],
+    ids=["full batches", "noise and momentum", "logistic", "softmax", "sparse"],
+)
+def test_the_bits_are_the_same_for_every_number_of_processes(config: dict[str, Any]) -> None:
+    config["trainer"]["params"]["engine"] = "closed"
+    testing.layout(config, processes=(1, 2, 5))
+
+
+def test_a_run_that_was_cut_off_goes_on_to_the_same_bits() -> None:
+    config = _config(LOGISTIC, optimizer=MOMENTUM)
+    assert testing.resume(config, hosted=((2, "closed"), (1, "closed"), (3, "closed"))) > 0
+    assert testing.resume(config) > 0
+
+
+def test_auto_takes_it_on_every_process_but_for_a_single_node() -> None:
+    assert _nodes(_config(LOGISTIC, nodes=2)).engine_choice == "closed: equal up to rounding"
+    assert _nodes(_config(LOGISTIC, nodes=1)).engine.name == "loop", "one node has PyTorch's bits"
+
+
+def test_strategies_of_one_experiment_get_what_they_can_use() -> None:
+    together, apart = _config(LOGISTIC), _config(LOGISTIC) | {"strategy": "gossipsim.strategies.RandomParticipation"}
+    assert [_nodes(config).engine.name for config in (together, apart, together)] == ["closed", "loop", "closed"]
+
+
+def test_labels_that_are_no_classes_are_left_to_pytorch() -> None:
+    parts = Parts(plan(_config(DIGITS, LINEAR)).runs[0])
+    inputs, targets = parts.task.train.tensors
+    inputs, targets = inputs.double(), targets.clone()
+    recipe = parts.recipe()
+    assert isinstance(closed_problem(recipe, parts.task, (inputs, targets)), Problem)
+    recipe.findings.clear()
+    targets[150] = -100
+    assert "no closed form" in str(closed_problem(recipe, parts.task, (inputs, targets)))
+
+
+@pytest.mark.parametrize(
+    ("config", "reason"),
+    [
+        (_config(DIGITS, "gossipsim.models.MLP"), "MLP is not a linear model"),
+        (_config(LOGISTIC, f"{__name__}.Own"), "Own is not a linear model"),
+        (_config({"class": f"{__name__}.Otherwise"}), "Otherwise has no closed form"),
+        (
+            _config({"class": f"{__name__}.Mistaken", "params": {"loss": "huber"}}),
+            "its gradients differ",
+        ),
+        (_config(LOGISTIC, optimizer=SGD | {"clip_grad_norm": 1.0}), "clip_grad_norm"),
+        (_config(DIGITS, LINEAR, augment={"class": "gossipsim.data.RandomShift"}), "batches are augmented"),
+        (_config(LOGISTIC) | {"strategy": "gossipsim.strategies.RandomParticipation"}, "nodes miss steps"),
+    ],
+)
+def test_what_it_cannot_do_is_refused_or_left_to_others(config: dict[str, Any], reason: str, tmp_path: Path) -> None:
+    assert _nodes(config).engine.name in ("loop", "stacked", "fast")
+    config["trainer"]["params"]["engine"] = "closed"
+    with pytest.raises(gossipsim.ConfigError, match=rf"engine: \"closed\" does not support this run: .*{reason}"):
+        gossipsim.run(config, workflow=tmp_path)
+
+
+def test_a_run_that_autograd_began_goes_on_with_it() -> None:
+    """Its last digits are then those of a run that was never cut off."""
+    config = _config(LOGISTIC)
+    before, after = _nodes(config, engine="loop"), _nodes(config)
+    before.descend()
+    shared = {name: value for name, value in before.state_dict().items() if name != "closed"}
+    after.load_state_dict(shared, before.node_states())
+    assert after.engine.name != "closed"
+    before.descend()
+    after.descend()
+    assert torch.equal(after.X, before.X)

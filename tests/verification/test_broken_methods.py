@@ -1,0 +1,57 @@
+"""The claims of papers fail if their method lacks its central idea."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+
+import gossipsim
+from gossipsim.compression import TopK
+from gossipsim.config import plan
+from gossipsim.given import spec_of
+from gossipsim.strategies import ClippedGossip, MoTEF, RobustGossip, Teleportation
+from gossipsim.verification.claims import FAIL, judge_claims
+from gossipsim.verification.papers import papers
+
+
+def broken(name: str) -> Any:
+    class WithoutTracking(MoTEF):
+        def round(self, nodes: Any, mix: Any) -> None:
+            super().round(nodes, mix)
+            nodes.rows("V")[:] = nodes.rows("M")
+            nodes.rows("V around")[:] = nodes.rows("V known")
+
+    class Farthest(RobustGossip):
+        def _krum(self, seen: Any) -> Any:
+            return seen.rows[(seen.rows - seen.own).norm(dim=1).argmax()]
+
+    class SameNodes(Teleportation):
+        def round(self, nodes: Any, mix: Any) -> None:
+            with patch.object(nodes, "uniform", lambda *_: np.arange(nodes.world.nodes)):
+                super().round(nodes, mix)
+
+    return {
+        "BEER": lambda: WithoutTracking(TopK(fraction=0.2), 0.4, 0.0),
+        "MoTEF": lambda: WithoutTracking(TopK(fraction=0.2), 0.1),
+        "ClippedGossip": lambda: ClippedGossip(radius=1e30),
+        "Krum": lambda: Farthest("krum"),
+        "Teleportation": lambda: SameNodes(8),
+    }[name]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["BEER", "MoTEF", "ClippedGossip", "Krum", "Teleportation"])
+def test_the_first_claim_fails(name: str, tmp_path: Path) -> None:
+    file = papers()[name.lower().replace("gossip", "_gossip")]
+    experiment, claim = json.loads(file.read_text()), plan(file).claims[0]
+    grid = experiment["grid"] | {path: [value] for path, value in claim.where.items()}
+    baseline = next(one for one in grid["strategy"] if claim.cells[1]["strategy"] in str(one))
+    grid["strategy"] = [spec_of(broken(name)) | {"name": name}, baseline]
+    results = gossipsim.run(experiment | {"grid": grid, "seeds": [0]}, processes=1, workflow=tmp_path, report=False)
+    (finding,) = judge_claims(results, [claim])
+    assert (finding.verdict, finding.reason) == (FAIL, "")

@@ -1,0 +1,124 @@
+"""Claims: what each kind measures, and when it passes."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import gossipsim
+from gossipsim.config import Claim, plan
+from gossipsim.results import Results, Run
+from gossipsim.verification.claims import FAIL, PASS, UNCERTAIN, judge_claims
+from tests.helpers import config
+
+SOURCE = {"title": "A paper", "year": 2020, "read_in": "section 1"}
+
+
+def run(seed: int, cell: str, last: float, status: str = "complete", **swept: Any) -> Run:
+    """A run that has halved a loss in each of three steps, down to `last`."""
+    history = [{"step": step, "loss": last * 2.0 ** (3 - step)} for step in range(4)]
+    labels = {"task": "t", "model": "m", "optimizer": "o", "cell": cell}
+    return Run(Path(), "", seed, labels, swept, status=status, history=history, modes={"loss": "min"})
+
+
+def results(*runs: Run) -> Results:
+    return Results(Path(), list(runs), targets={"loss": [2.0]})
+
+
+TWO = results(*(run(seed, cell, value) for cell, values in {"a": (1, 1.2, 1.1), "b": (2, 2.3, 2.2)}.items()
+                for seed, value in enumerate(values)))  # fmt: skip
+
+
+def verdict(of: Results, **claim: Any) -> str:
+    (found,) = judge_claims(of, [Claim(statement="s", **{"metric": "loss"} | claim)])
+    return found.verdict
+
+
+@pytest.mark.parametrize(
+    ("published", "expected"),
+    [
+        ({"published": 1.1, "tolerance": 0.3}, PASS),
+        ({"published": 1.1}, UNCERTAIN),
+        ({"published": 1.5}, FAIL),
+        ({"published": 2, "comparison": "<="}, PASS),
+        ({"published": 2, "comparison": ">="}, FAIL),
+    ],
+)
+def test_a_value_is_held_against_its_interval_over_seeds(published: dict[str, Any], expected: str) -> None:
+    assert verdict(TWO, where={"cell": "a"}, **published) == expected
+
+
+def test_an_ordering_needs_the_paired_interval() -> None:
+    a, b = {"cell": "a"}, {"cell": "b"}
+    assert verdict(TWO, kind="ordering", cells=[a, b]) == PASS
+    assert verdict(TWO, kind="ordering", cells=[b, a]) == FAIL
+    close = results(*(run(seed, "a", 1 + seed) for seed in range(3)), *(run(seed, "b", 2.0) for seed in range(3)))
+    assert verdict(close, kind="ordering", cells=[a, b]) == UNCERTAIN
+    equal = results(run(0, "a", 1.0), run(0, "b", 1.0))
+    assert verdict(equal, kind="ordering", cells=[a, b]) == FAIL
+
+
+def test_a_ratio_is_that_of_the_first_to_the_second() -> None:
+    (found,) = judge_claims(
+        TWO, [Claim(statement="s", kind="ratio", metric="loss", published=2, cells=[{"cell": "b"}, {"cell": "a"}])]
+    )
+    assert found.verdict == UNCERTAIN
+    assert found.measured[0].low < 2 < found.measured[0].high
+
+
+def test_a_slope_is_over_steps_or_over_a_swept_number() -> None:
+    assert verdict(results(run(0, "a", 1.0)), kind="slope", over="step", axes="log-linear",
+                   published=-math.log(2), tolerance=1e-12) == PASS  # fmt: skip
+    swept = results(*(run(0, f"n={n}", n**0.5, **{"network.nodes": n}) for n in (4, 9, 25)))
+    assert verdict(swept, kind="slope", over="network.nodes", published=0.5, tolerance=1e-12) == PASS
+    assert verdict(swept, kind="slope", over="network.nodes", published=1) == FAIL
+
+
+def test_the_cost_of_a_target_and_divergence_are_metrics() -> None:
+    done, lost = run(0, "a", 1.0), run(0, "b", 1.0, status="diverged")
+    assert verdict(results(done), metric="epochs_to_loss_2", published=2) == FAIL, "these runs count no epochs"
+    assert (
+        verdict(results(done, lost), metric="diverged", kind="ordering", cells=[{"cell": "a"}, {"cell": "b"}]) == PASS
+    )
+    assert verdict(results(lost), published=1) == FAIL
+
+
+def test_what_is_missing_is_told() -> None:
+    claims = [
+        Claim(statement="s", metric="loss", published=1, where={"cell": "c"}),
+        Claim(statement="s", metric="loss", published=1),
+        Claim(statement="s", metric="nothing", published=1, where={"cell": "a"}),
+    ]
+    reasons = [found.reason for found in judge_claims(TWO, claims)]
+    assert reasons[0] == "no run matches cell=c"
+    assert "matches 2 cells instead of one" in reasons[1]
+    assert reasons[2].endswith("has no nothing")
+
+
+@pytest.mark.parametrize(
+    ("claim", "message"),
+    [
+        ({"published": 1}, "claims: the first claim needs a 'source'"),
+        ({"source": SOURCE}, "claims[0]: a value needs a 'published' number"),
+        ({"source": SOURCE, "kind": "ordering"}, "claims[0]: an ordering needs two 'cells' or more"),
+        (
+            {"source": SOURCE, "kind": "slope", "published": 1},
+            "claims[0]: 'over' is needed for a slope, and only there",
+        ),
+        ({"source": SOURCE, "published": 1, "tolerance": -1}, "claims[0].tolerance: expected a number >= 0, got -1"),
+        ({"source": SOURCE | {"arxiv": "1"}, "published": 1}, "claims[0].source.arxiv: "),
+    ],
+)
+def test_bad_claims(claim: dict[str, Any], message: str) -> None:
+    with pytest.raises(gossipsim.ConfigError) as caught:
+        plan(config(claims=[{"statement": "s", "metric": "train_loss"} | claim]))
+    assert message in str(caught.value)
+
+
+def test_a_claim_without_source_has_that_of_the_one_before() -> None:
+    claims = [{"statement": "s", "metric": "train_loss", "published": 1}] * 2
+    made = plan(config(claims=[claims[0] | {"source": SOURCE}, claims[1]]))
+    assert [claim.source and claim.source.title for claim in made.claims] == ["A paper"] * 2
