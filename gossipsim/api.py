@@ -18,7 +18,7 @@ from gossipsim.config import ConfigError
 from gossipsim.config.names import display
 from gossipsim.execution.launch import launch, share_weights
 from gossipsim.execution.options import Options
-from gossipsim.execution.terminal import complain, speaks, terminal
+from gossipsim.execution.terminal import is_main_process, print_error, terminal
 from gossipsim.given import constant, is_instance, is_scheduler, spec_of
 from gossipsim.results import Results
 from gossipsim.spec import BuildError, build, is_spec
@@ -189,16 +189,20 @@ def train(
 
 
 def _warn_same_weights(models: list[Any], seeds: list[int]) -> None:
-    if speaks() and len(seeds) > 1 and any(is_instance(_unnamed(model)[0], "torch.nn", "Module") for model in models):
+    if (
+        is_main_process()
+        and len(seeds) > 1
+        and any(is_instance(_unnamed(model)[0], "torch.nn", "Module") for model in models)
+    ):
         message = "all seeds start from the weights of this model; a class or function varies them"
-        complain(f"warning: {message}", "yellow")
+        print_error(f"warning: {message}", "yellow")
         warn_caller([message], show=False)
 
 
 def _launch(options: Options) -> Results:
     """Runs the experiment. Errors name the arguments of :func:`train`."""
     try:
-        return launch(options, terminal(quiet=not speaks()))
+        return launch(options, terminal(quiet=not is_main_process()))
     except ConfigError as error:
         raise ConfigError([_by_argument(line) for line in error.errors]) from None
 

@@ -60,7 +60,7 @@ def preserve_process() -> Iterator[None]:
 
 def _release_parts() -> None:
     if (parts := sys.modules.get("gossipsim.builder")) is not None:  # importing it would load torch
-        parts.forget()
+        parts.clear_caches()
 
 
 def warn_caller(messages: Iterable[str], *, show: bool = True) -> None:

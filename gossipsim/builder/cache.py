@@ -50,7 +50,7 @@ def cache_key(spec: Any) -> str:
     return json.dumps(spec, sort_keys=True)
 
 
-def forget() -> None:
+def clear_caches() -> None:
     """Clears all caches, since files and the user's modules may have changed since the last experiment."""
     for cache in _caches:
         cache.clear()

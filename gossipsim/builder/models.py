@@ -153,7 +153,7 @@ def _cast(tensor: torch.Tensor, device: torch.device, dtype: torch.dtype) -> tor
     return placed(tensor, device, dtype if tensor.is_floating_point() else tensor.dtype)
 
 
-class Tried(NamedTuple):
+class ModelProbe(NamedTuple):
     """Results of trying a model.
 
     Attributes:
@@ -196,7 +196,7 @@ def try_model(
         used: Indices of the training samples that nodes have.
 
     Returns:
-        `outputs`, `class_dim` and `normalized` of :class:`Tried`.
+        `outputs`, `class_dim` and `normalized` of :class:`ModelProbe`.
 
     Raises:
         ValueError: if the model does not fit the task.
@@ -274,7 +274,7 @@ def _with_length(inputs: Tensor, dim: int, length: int) -> Tensor:
     return torch.cat([inputs, inputs], dim).narrow(dim, 0, length)
 
 
-def warn_model_mismatch(tried: Tried, name: str, task: Any) -> Iterator[tuple[str, str]]:
+def warn_model_mismatch(tried: ModelProbe, name: str, task: Any) -> Iterator[tuple[str, str]]:
     """Warnings about a valid model, with their places."""
     classes = task.num_classes or 0
     if tried.outputs is not None and tried.outputs > classes > 1 and _counts_classes(task, classes):

@@ -19,7 +19,7 @@ from gossipsim.utils.streams import seeded
 
 def find_optimum(parts: BuiltParts, optimum: Callable[..., Optimum | None]) -> Optimum | None:
     """Calls the task's `optimum` with the arguments that it names."""
-    with parts.blame("task"), seeded(parts.run.seed, 0, "init"):
+    with parts.config_errors_at("task"), seeded(parts.run.seed, 0, "init"):
         model = parts.model().double()
         offered = {"model": model, "shards": parts.shards, "project": _build_projection(parts, model)}
         if parts.byzantine is not None:

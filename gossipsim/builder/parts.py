@@ -26,8 +26,8 @@ from gossipsim.builder.inspection import (
     set_training_mode,
 )
 from gossipsim.builder.models import (
+    ModelProbe,
     Tensors,
-    Tried,
     cast,
     default_dtype,
     load_initial,
@@ -37,8 +37,15 @@ from gossipsim.builder.models import (
     ready,
 )
 from gossipsim.builder.optimum import find_optimum
-from gossipsim.builder.schedules import Course, rehearsed, rounds_of_run, steppable
-from gossipsim.builder.shards import check_shards, check_task, dealt, dealt_test, goes_by_groups, groups_of
+from gossipsim.builder.schedules import ScheduleTrace, rounds_of_run, simulate_schedule, steppable
+from gossipsim.builder.shards import (
+    check_shards,
+    check_task,
+    goes_by_groups,
+    groups_of,
+    partition_test_set,
+    partition_train_set,
+)
 from gossipsim.builder.summary import about_data, about_network, costs
 from gossipsim.builder.validation import validate_model
 from gossipsim.builder.warnings import collect_warnings
@@ -54,7 +61,7 @@ from gossipsim.given import is_scheduler
 from gossipsim.network import Byzantine, Links, Network, Schedule
 from gossipsim.network.network import check_growth
 from gossipsim.network.schedule import ScheduledNetwork
-from gossipsim.nodes import Recipe
+from gossipsim.nodes import NodeConfig
 from gossipsim.objects.optimizers import parameters_of
 from gossipsim.objects.replicas import replicate
 from gossipsim.spec import BuildError, build, build_callable, build_schedule, dotted, in_one_line
@@ -90,11 +97,11 @@ _shards: Cache[list[torch.Tensor]] = Cache(2, lambda shards: sum(s.nbytes for s 
 """Shards, which are the same for all models, optimizers and strategies."""
 
 _optima: Cache[Optimum | None] = Cache(64)
-_courses: Cache[Course] = Cache(64)
+_courses: Cache[ScheduleTrace] = Cache(64)
 _fitted: Cache[Task] = Cache(2, _task_bytes, budget=256 * MIB)
 _traits: Cache[ModelTraits] = Cache(64)
 _switched: Cache[dict[str, bool]] = Cache(64)
-_tried: Cache[Tried] = Cache(64)
+_tried: Cache[ModelProbe] = Cache(64)
 _findings: Cache[dict[Any, Any]] = Cache(64)
 
 
@@ -131,7 +138,7 @@ class Parts:
 
     def _with_rounds(self, path: str, spec: Spec) -> Any:
         """A spec whose formulas depend on the round only. The length of the run thus becomes part of its key."""
-        with self.blame(path):
+        with self.config_errors_at(path):
             return with_rounds(spec, self.run.cell | ({"rounds": self.rounds} if "rounds" in variables(spec) else {}))
 
     @cached_property
@@ -202,12 +209,12 @@ class Parts:
         task: Any = self.data
         with seeded(0, 0, "init"):
             if getattr(task, "entries", ()):
-                with self.blame("model"):
+                with self.config_errors_at("model"):
                     names = tuple(task.accepted(self._build_spec()))
-                with self.blame("task"):
+                with self.config_errors_at("task"):
                     task = task.with_entries(names)
             measured = any(metric["class"] for metric in self.run.metrics.values())
-            with self.blame(loss_argument(task)):
+            with self.config_errors_at(loss_argument(task)):
                 fitted: Task = fit_task(task, self._model_for, self.dtype, self._batch_size, measured=measured)
         return fitted
 
@@ -234,7 +241,7 @@ class Parts:
         network = _networks.get(self.run.network, self._build_network)
         if not isinstance(schedule := network.topology, Schedule):
             return network
-        with self.blame_network():
+        with self.network_errors():
             subject = [self.run.network, self.rounds]
             return _networks.get(subject, lambda: ScheduledNetwork(self.count, schedule, network.weights, self.rounds))
 
@@ -244,7 +251,7 @@ class Parts:
         spec = self.run.network.get("byzantine")
         if spec is None or not (ids := spec["nodes"]):
             return None
-        with self.blame("network.byzantine.nodes"):
+        with self.config_errors_at("network.byzantine.nodes"):
             if max(ids) >= self.count or len(set(ids)) < len(ids):
                 raise ValueError(f"expected distinct IDs from 0 to {self.count - 1}, got {ids}")
             if len(ids) == self.count:
@@ -258,7 +265,7 @@ class Parts:
         spec = self.run.network.get("links")
         if spec is None:
             return None
-        with self.blame("network.links"):
+        with self.config_errors_at("network.links"):
             links: Links = build(spec)
             if not hasattr(links, "deliver"):
                 raise ValueError(f"{spec['class']} gave a {type(links).__name__}; use gossipsim.network.Links")
@@ -273,7 +280,7 @@ class Parts:
         spec = self.run.network.get("compression")
         if spec is None:
             return None
-        with self.blame("network.compression"):
+        with self.config_errors_at("network.compression"):
             compressor = build(spec)
             if not isinstance(compressor, Compressor):
                 raise ValueError(
@@ -295,7 +302,7 @@ class Parts:
             topology = build(spec["topology"], seed=0, **sizes)
         with self.building("network.weights"):
             weights = build_callable(spec["weights"])
-        with self.blame_network():
+        with self.network_errors():
             if isinstance(topology, Schedule):
                 return ScheduledNetwork(self.count, topology, weights)
             return Network(self.count, topology, weights, name=spec["topology"]["class"])
@@ -307,7 +314,7 @@ class Parts:
 
     @property
     def claims(self) -> Claims:
-        with self.blame("strategy"):
+        with self.config_errors_at("strategy"):
             return claims_of(self.strategy)
 
     @cached_property
@@ -322,21 +329,25 @@ class Parts:
     def shards(self) -> list[torch.Tensor]:
         """The training samples of each node, as non-empty index tensors."""
         if self.partition is None:
-            with self.blame("task"):
+            with self.config_errors_at("task"):
                 return check_shards(getattr(self.task, "shards", []), self.count, "the task's shards")
         return _shards.get([self.run.task, self.count, self.run.partition, self.run.seed], self._deal)
 
     def _deal(self) -> list[torch.Tensor]:
         """Applies the partition to the training set."""
         with self.building("partition", self.run.seed):
-            found = dealt(self.partition, self.task, self.count, generator(self.run.seed, None, "partition"))
+            found = partition_train_set(
+                self.partition, self.task, self.count, generator(self.run.seed, None, "partition")
+            )
             return check_shards(found, self.count, self.run.partition["class"])
 
     @cached_property
     def test_shards(self) -> list[torch.Tensor] | None:
         """The test samples of each node as index tensors, split like the training set; None: no split."""
-        with self.blame("partition"):
-            return dealt_test(self.partition, self.task, self.shards, generator(self.run.seed, None, "test partition"))
+        with self.config_errors_at("partition"):
+            return partition_test_set(
+                self.partition, self.task, self.shards, generator(self.run.seed, None, "test partition")
+            )
 
     def model(self) -> nn.Module:
         """A new model in the dtype of the trainer. Uses torch's global random generator."""
@@ -353,7 +364,7 @@ class Parts:
 
     def load_initial_weights(self, model: nn.Module) -> list[str]:
         """Gives a model the initial weights, and returns the names of unused ones."""
-        with self.blame("trainer.params.initial"):
+        with self.config_errors_at("trainer.params.initial"):
             return [] if self._initial is None else load_initial(model, self._initial)
 
     @property
@@ -397,14 +408,14 @@ class Parts:
         """Properties of the model as the user's code builds it."""
         if not has_user_code(self.run.model):
             return ModelTraits()
-        with self.blame("model"), seeded(self.run.seed, 0, "init"):
+        with self.config_errors_at("model"), seeded(self.run.seed, 0, "init"):
             return _traits.get([self.task_key, self.run.model], lambda: inspect_model(self._build_spec))
 
     def _model_for(self, task: Task) -> nn.Module:
         is_shared = self.traits.is_shared
         if self._model_bytes > 32 * MIB:
             give_back_memory()  # malloc does not reuse all memory of the last model
-        with self.blame("model"), default_dtype(self.dtype):
+        with self.config_errors_at("model"), default_dtype(self.dtype):
             model = replicate(self._build_spec()) if is_shared else self._build_spec()
             if not isinstance(model, nn.Module):
                 raise ValueError(f"{self.run.model['class']} gave a {type(model).__name__}, not a torch.nn.Module")
@@ -419,7 +430,7 @@ class Parts:
         return build(self.run.model, input_shape=self.data.input_shape, num_classes=self.data.num_classes)
 
     @property
-    def tried(self) -> Tried:
+    def tried(self) -> ModelProbe:
         """The results of trying the model on a few samples."""
         run = self.run
         independent = self.count > 1 and run.trainer["params"].get("init") == "independent"
@@ -457,12 +468,12 @@ class Parts:
 
     def optimizer(self, model: nn.Module) -> tuple[torch.optim.Optimizer, Any]:
         """The optimizer of one node's model, and its learning-rate scheduler or None."""
-        with self.blame("optimizer"):
+        with self.config_errors_at("optimizer"):
             optimizer = optimizer_of(self.run.optimizer, model)
         schedule = self.run.optimizer.get("schedule")
         if schedule is None:
             return optimizer, None
-        with self.blame("optimizer.schedule"):
+        with self.config_errors_at("optimizer.schedule"):
             spec = {key: value for key, value in schedule.items() if key != "every"}
             scheduler = build_schedule(spec, optimizer, model)
             if is_scheduler(scheduler) and not {*parameters_of(scheduler.optimizer)} & {*parameters_of(optimizer)}:
@@ -486,7 +497,7 @@ class Parts:
         return trainer.epoch_length(sum(map(len, self.shards)), self.count)
 
     @property
-    def course(self) -> Course | None:
+    def course(self) -> ScheduleTrace | None:
         """Progress of the run in its schedule; None without a schedule or a `SupervisedTrainer`."""
         schedule, steps = self.run.optimizer.get("schedule"), self.steps
         if schedule is None or steps is None:
@@ -495,13 +506,13 @@ class Parts:
         subject = [self.task_key, self.run.model, self.run.optimizer, times]
         return _courses.get(subject, lambda: self._rehearse(times))
 
-    def _rehearse(self, times: int) -> Course:
+    def _rehearse(self, times: int) -> ScheduleTrace:
         with seeded(self.run.seed, 0, "init"):
             optimizer, scheduler = self.optimizer(self.model())
-        with self.blame("optimizer.schedule"):
-            return rehearsed(optimizer, scheduler, times)
+        with self.config_errors_at("optimizer.schedule"):
+            return simulate_schedule(optimizer, scheduler, times)
 
-    def recipe(self, *, tried: bool = True) -> Recipe:
+    def recipe(self, *, tried: bool = True) -> NodeConfig:
         """The recipe for building a node.
 
         Args:
@@ -509,7 +520,7 @@ class Parts:
         """
         trainer, config, run = self.trainer, self.config, self.run
         single_nodes = loop_only(run.strategy["class"], self.claims, self.links, config) if tried else None
-        return Recipe(
+        return NodeConfig(
             model=self.model,
             optimizer=self.optimizer,
             seed=run.seed,
@@ -542,7 +553,7 @@ class Parts:
             if data is not None and len(data.tensors[0])
         }
         inputs, targets = self.task.train.tensors
-        with self.blame("partition"):
+        with self.config_errors_at("partition"):
             stream = generator(self.run.seed, None, "feature shift")
             inputs = seen_inputs(self.partition, inputs, self.shards, stream)
         return cast((inputs, targets), device, dtype), held_out
@@ -580,9 +591,9 @@ class Parts:
         return costs(shapes, self.dtype.itemsize, self.claims, self.network, self.compressor)
 
     @contextmanager
-    def blame_network(self) -> Iterator[None]:
-        """Like :meth:`blame`, for errors of the network, which start with the invalid part."""
-        with self.blame("network.topology"):
+    def network_errors(self) -> Iterator[None]:
+        """Like :meth:`config_errors_at`, for errors of the network, which start with the invalid part."""
+        with self.config_errors_at("network.topology"):
             try:
                 yield
             except ValueError as error:
@@ -595,12 +606,13 @@ class Parts:
 
     @contextmanager
     def building(self, path: str, seed: int = 0) -> Iterator[None]:
-        """Like :meth:`blame`, with random numbers that only depend on `seed`; 0 for parts shared by all runs."""
-        with self.blame(path), seeded(seed, None, f"building {path}"):
+        """Like :meth:`config_errors_at`, with random numbers that only depend on `seed`; 0 for parts shared by all
+        runs."""
+        with self.config_errors_at(path), seeded(seed, None, f"building {path}"):
             yield
 
     @contextmanager
-    def blame(self, path: str) -> Iterator[None]:
+    def config_errors_at(self, path: str) -> Iterator[None]:
         """Converts exceptions from building the spec at `path` to errors with file and line."""
         try:
             yield

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from gossipsim.builder import Parts, forget
+from gossipsim.builder import Parts, clear_caches
 from gossipsim.builder.memory import within_memory
 from gossipsim.builder.models import cast
 from gossipsim.config import NETWORK, ConfigError, Figure, Plan
@@ -50,7 +50,7 @@ def preflight(plan: Plan) -> list[str]:
     Raises:
         ConfigError: listing the errors of all cells.
     """
-    forget()
+    clear_caches()
     done: set[str] = set()
     problems = figure_problems(plan)
     warnings: dict[str, None] = {}
@@ -130,15 +130,15 @@ def _shards(parts: Parts) -> object:
 
 def _network(parts: Parts) -> None:
     network, claims = parts.network, parts.claims
-    with parts.blame_network():
+    with parts.network_errors():
         network.certificate()  # reported even if the strategy does not use the network
     if parts.count > 1 and claims.over == "graph":
-        with parts.blame_network():
+        with parts.network_errors():
             errors, _ = network.problems(claims.needs - {"reliable"})
         if errors:
             raise ConfigError([parts.of_network(error) for error in errors])
     if hasattr(parts.strategy, "check_network"):
-        with parts.blame("strategy"):
+        with parts.config_errors_at("strategy"):
             parts.strategy.check_network(network)
 
 
@@ -157,7 +157,7 @@ def _links(parts: Parts) -> None:
         )
     if (clock := links.clock(parts.count, parts.run.seed)) is not None:
         everyone = np.ones(parts.count, dtype=bool)
-        with parts.blame("network.links"):
+        with parts.config_errors_at("network.links"):
             clock.work(everyone)
             if parts.claims.over == "graph":
                 clock.exchange(parts.network.matrix(0), nbytes=1)
@@ -178,11 +178,11 @@ def _rounds(parts: Parts) -> None:
     """Checks schedules in every round."""
     if not parts.is_scheduled:
         return
-    with parts.blame_network():
+    with parts.network_errors():
         parts.network.certificate()
     rounds, gamma = parts.rounds, getattr(parts.strategy, "gamma", None)
     if isinstance(parts.strategy, CHOCO | MoTEF) and gamma is not None:
-        with parts.blame("strategy.params.gamma"):
+        with parts.config_errors_at("strategy.params.gamma"):
             for t in range(rounds or 1):
                 share_in(gamma, t, "gamma")
 
@@ -191,7 +191,7 @@ def _byzantine(parts: Parts) -> None:
     """Checks that all communication is over the graph, where attacks take place."""
     if parts.byzantine is None:
         return
-    with parts.blame("network.byzantine"):
+    with parts.config_errors_at("network.byzantine"):
         if parts.claims.over != "graph":
             raise ValueError(
                 f"attacks forge messages on the graph, which {parts.run.strategy['class']} does not use; "
@@ -247,7 +247,7 @@ def _compression(parts: Parts) -> None:
                 "network's compression; remove it, or use a strategy that mixes parameters over the graph"
             ]
         )
-    with parts.blame("network.compression" if claims.compressor is None else "strategy.params.compressor"):
+    with parts.config_errors_at("network.compression" if claims.compressor is None else "strategy.params.compressor"):
         parts.costs()
 
 
@@ -256,11 +256,11 @@ def _needs_tensors(parts: Parts) -> None:
     task = parts.data
     for name in ("augment", "label_smoothing", "privacy") if loads_batches(task) else ():
         if parts.run.trainer["params"].get(name):
-            with parts.blame(f"trainer.params.{name}"):
+            with parts.config_errors_at(f"trainer.params.{name}"):
                 raise ValueError("it needs samples (input, target) of one shape, without training_step and collate")
     is_random = isinstance(task.train, Held) and task.train.samples.randomness
     if (is_random or loads_batches(task)) and hasattr(parts.partition, "transform"):
-        with parts.blame("partition"):
+        with parts.config_errors_at("partition"):
             raise ValueError("it changes fixed inputs, but batches are read from the data set; use per_node instead")
 
 
@@ -269,7 +269,7 @@ def _watch(parts: Parts) -> None:
     if (metric := parts.watched) is None:
         return
     given = [f"trainer.params.{name}" for name in ("watch", "patience", "keep_best") if getattr(parts.trainer, name)]
-    with parts.blame(given[0] if given else "optimizer.schedule"):
+    with parts.config_errors_at(given[0] if given else "optimizer.schedule"):
         split, expected = metric.partition("_")[0], parts.course and parts.course.mode
         if parts.trainer.eval_every is None:
             raise ValueError(
@@ -332,7 +332,7 @@ def _size(parts: Parts) -> None:
     """Checks the number of parameters, if the task has a fixed optimum."""
     run = parts.run
     optimum = getattr(parts.task, "optimum", None)
-    with parts.blame("task"):
+    with parts.config_errors_at("task"):
         found = optimum() if optimum is not None and "model" not in inspect.signature(optimum).parameters else None
     if found is None:
         return
@@ -376,7 +376,7 @@ def _optimizer(parts: Parts) -> None:
         optimizer, _ = parts.optimizer(parts.model())
         outer = parts.claims.outer
         if outer is not None and not callable(outer):
-            with parts.blame("strategy"):
+            with parts.config_errors_at("strategy"):
                 RowOptimizer(copy.deepcopy(parts.model()), outer.make)
     if needs_closure(optimizer) and not parts.claims.closure:
         raise ConfigError(
@@ -503,7 +503,7 @@ def judge(plan: Plan, parts: Parts, done: set[str]) -> None:
     if (key := f"metrics of {parts.task_key} with {parts.run.model}") in done:
         return
     done.add(key)
-    with parts.blame("metrics"):
+    with parts.config_errors_at("metrics"):
         objects = metric_objects(parts.task, parts.run.metrics)
         modes = metric_modes(parts.task, parts.run.metrics, objects)
     _try(parts, objects)

@@ -76,7 +76,7 @@ def steppable(name: str, scheduler: Any) -> Any:
     raise ValueError(f"{name}.step needs {', '.join(required)}; it can get either `epoch` or `metrics`")
 
 
-class Course(NamedTuple):
+class ScheduleTrace(NamedTuple):
     """The progress of a run in its schedule.
 
     Attributes:
@@ -94,14 +94,14 @@ class Course(NamedTuple):
     mode: str | None
 
 
-def rehearsed(optimizer: Any, scheduler: Any, times: int) -> Course:
+def simulate_schedule(optimizer: Any, scheduler: Any, times: int) -> ScheduleTrace:
     """Steps a scheduler as often as in the run, without steps of its optimizer.
 
     Raises:
         ValueError: if it fails before the end.
     """
     mode = getattr(scheduler.scheduler, "mode", "min") if isinstance(scheduler, OnMetric) else None
-    course = Course(times, tuple(_ahead(scheduler, times)), tuple(_rising(scheduler, times)), [], mode)
+    course = ScheduleTrace(times, tuple(_ahead(scheduler, times)), tuple(_rising(scheduler, times)), [], mode)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # torch warns of steps of the scheduler before those of the optimizer
         for done in range(min(times, MOST)):

@@ -30,7 +30,7 @@ def goes_by_groups(partition: Any) -> bool:
     return (named is not None and named.default is named.empty) or goes_by_groups(getattr(partition, "base", None))
 
 
-def dealt(partition: Any, task: Task, nodes: int, generator: torch.Generator) -> list[torch.Tensor]:
+def partition_train_set(partition: Any, task: Task, nodes: int, generator: torch.Generator) -> list[torch.Tensor]:
     """Splits the training set of a task by a partition."""
     inputs, labels = task.train.tensors
     groups = groups_of(task)
@@ -49,7 +49,7 @@ def dealt(partition: Any, task: Task, nodes: int, generator: torch.Generator) ->
     return [selected[shard] for shard in shards_of(partition, labels[selected], inputs, nodes, generator, groups)]
 
 
-def dealt_test(
+def partition_test_set(
     partition: Any, task: Task, shards: Sequence[torch.Tensor], generator: torch.Generator
 ) -> list[torch.Tensor] | None:
     """The test samples of each node, in the same proportions of groups or classes as its training samples.

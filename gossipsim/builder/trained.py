@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from gossipsim.builder import Parts, forget
+from gossipsim.builder import Parts, clear_caches
 from gossipsim.builder.fingerprints import find_model_change
 from gossipsim.caller import undo_import_effects
 from gossipsim.config import ConfigError, Origins, RunSpec
@@ -20,7 +20,7 @@ from gossipsim.config.runs import digest_of
 from gossipsim.engines.layout import restore_buffers
 from gossipsim.engines.node import restore_attributes
 from gossipsim.given import objects_in
-from gossipsim.nodes import Recipe, RowLayout
+from gossipsim.nodes import NodeConfig, RowLayout
 from gossipsim.objects.replicas import forget_original
 from gossipsim.results import Run, experiment_of, read_json
 from gossipsim.spec import importing_from
@@ -58,7 +58,7 @@ def model_of(run: Run, node: int | None, best: bool = False) -> nn.Module:
     except ConfigError as error:
         raise ValueError(f"{error}; a class of your own must be importable: put its folder on sys.path") from error
     finally:
-        forget()
+        clear_caches()
 
 
 def _load_model(run: Run, rows: torch.Tensor, arrays: Arrays, node: int | None) -> nn.Module:
@@ -80,7 +80,7 @@ def _load_model(run: Run, rows: torch.Tensor, arrays: Arrays, node: int | None) 
     return model.eval()
 
 
-def _build_verified(run: Run) -> tuple[Recipe, nn.Module]:
+def _build_verified(run: Run) -> tuple[NodeConfig, nn.Module]:
     """The recipe of a run, and the initial model of node 0. Raises ValueError if that is not the model of the run."""
     parts = _parts(run, without=("augment", "callbacks", "initial"))
     model = (recipe := parts.recipe(tried=False)).initial_model(0)

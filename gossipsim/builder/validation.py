@@ -11,8 +11,8 @@ from gossipsim.builder.inspection import (
 )
 from gossipsim.builder.interface import BuiltParts
 from gossipsim.builder.models import (
+    ModelProbe,
     Tensors,
-    Tried,
     apart,
     loss_argument,
     trial_samples,
@@ -23,7 +23,7 @@ from gossipsim.tasks.dataset import DatasetTask, bind_task, loads_batches
 from gossipsim.utils.streams import seeded, seeded_elsewhere
 
 
-def validate_model(parts: BuiltParts, independent: bool) -> Tried:
+def validate_model(parts: BuiltParts, independent: bool) -> ModelProbe:
     """Raises ConfigError unless the model fits its task. `independent`: whether nodes draw their own weights."""
     train, held_out = parts.tensors(torch.device("cpu"), parts.dtype)
     with seeded(parts.run.seed, 0, "init"):
@@ -39,7 +39,7 @@ def validate_model(parts: BuiltParts, independent: bool) -> Tried:
             raise ConfigError([f"{where}: {name} does not fit {parts.run.task['class']} {error}"]) from error
         binds_loss, loss_warnings = bind_task(parts.task, model) is not parts.task, _validate_loss(parts, held_out)
     own = apart(*map(parts.recipe(tried=False).initial_model, (0, 1))) if independent else None
-    return Tried(*outputs, own, draws_elsewhere, tuple(unused), binds_loss, tuple(loss_warnings))
+    return ModelProbe(*outputs, own, draws_elsewhere, tuple(unused), binds_loss, tuple(loss_warnings))
 
 
 def _validate_loss(parts: BuiltParts, held_out: Mapping[str, Tensors]) -> list[str]:
@@ -48,11 +48,11 @@ def _validate_loss(parts: BuiltParts, held_out: Mapping[str, Tensors]) -> list[s
     if not isinstance(task, DatasetTask) or (task.own_loss is None and task.batches is None):
         return []
     model = parts.new_model()
-    with parts.blame(loss_argument(task)):
+    with parts.config_errors_at(loss_argument(task)):
         warnings = check_loss(task, model, trial_samples(task, parts.dtype, parts.config.batch_size))
     for name, (index, _) in held_out.items():
         if task.batches is not None:
-            with parts.blame(f"task.params.{name}"), torch.set_grad_enabled(task.needs_grad):
+            with parts.config_errors_at(f"task.params.{name}"), torch.set_grad_enabled(task.needs_grad):
                 task.bound_to(model).batch_loss(
                     model.eval(), task.batches.split(index, None, parts.config.batch_size)[0], 0
                 )

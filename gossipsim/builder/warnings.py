@@ -14,7 +14,7 @@ from gossipsim.builder.cache import Cache
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.builder.interface import BuiltParts
 from gossipsim.builder.models import some, warn_model_mismatch
-from gossipsim.builder.schedules import Course
+from gossipsim.builder.schedules import ScheduleTrace
 from gossipsim.config import RunSpec
 from gossipsim.data.in_memory import Held
 from gossipsim.network import Network
@@ -46,7 +46,7 @@ _eigenvalues: WeakKeyDictionary[Network, list[float]] = WeakKeyDictionary()
 
 def collect_warnings(parts: BuiltParts) -> list[str]:
     """Warnings about settings that are unusual or have no effect."""
-    with parts.blame_network():
+    with parts.network_errors():
         warnings = list(_warn_for_seed(parts))
     return _warn_network(parts) + [f"{parts.run.origins.of(path)}: {text}" for path, text in warnings]
 
@@ -132,7 +132,7 @@ def _warn_objects(parts: BuiltParts) -> Iterator[tuple[str, str]]:
 def _warn_network(parts: BuiltParts) -> list[str]:
     if parts.count == 1 or parts.claims.over != "graph":
         return []
-    with parts.blame_network():
+    with parts.network_errors():
         return parts.network.problems(parts.claims.needs - {"reliable"})[1]
 
 
@@ -156,7 +156,7 @@ def warn_frequent_evaluations(trainer: Any, steps: int | None, samples: int, nod
         )
 
 
-def warn_schedule_length(course: Course, steps: int, *, chosen: bool) -> Iterator[str]:
+def warn_schedule_length(course: ScheduleTrace, steps: int, *, chosen: bool) -> Iterator[str]:
     """Phases of a schedule that do not fit the length of the run.
 
     Args:

@@ -107,7 +107,7 @@ class Byzantine(Strict):
     )
 
 
-class Network(Strict):
+class NetworkConfig(Strict):
     """The communication graph and the mixing weights."""
 
     nodes: int | None = Field(None, ge=1, le=MAX_NODES, description="Number of nodes.")
@@ -415,7 +415,7 @@ class Sections(Strict):
     """The sections of an experiment that a grid can sweep, besides tasks, models and optimizers."""
 
     trainer: Spec = Field(Spec.model_validate(DEFAULT_TRAINER), description="Training loop: epochs, batch size, logs.")
-    network: Network | None = Field(None, description="Default: a single node (ordinary supervised training).")
+    network: NetworkConfig | None = Field(None, description="Default: a single node (ordinary supervised training).")
     strategy: Spec = Field(Spec.model_validate(DEFAULT_STRATEGY), description="Decentralized algorithm.")
     partition: Spec = Field(
         Spec.model_validate(DEFAULT_PARTITION), description="Distribution of the training samples over the nodes."
@@ -510,7 +510,7 @@ OPTIMIZERS: TypeAdapter[Any] = TypeAdapter(Annotated[list[OptimizerSpec], Field(
 EXPERIMENT: TypeAdapter[Any] = TypeAdapter(Experiment)
 SECTIONS: dict[str, TypeAdapter[Any]] = {
     "trainer": TASK,
-    "network": TypeAdapter(Network),
+    "network": TypeAdapter(NetworkConfig),
     "strategy": TASK,
     "partition": TASK,
 }

@@ -19,7 +19,7 @@ from gossipsim.data.in_memory import Held
 from gossipsim.data.rows import Entries
 from gossipsim.engines.accumulation import is_mean_over_samples
 from gossipsim.engines.layout import RowLayout
-from gossipsim.engines.node import Node, Recipe, Streams
+from gossipsim.engines.node import Node, NodeConfig, Streams
 from gossipsim.tasks.dataset import loads_batches
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import everywhere
@@ -88,7 +88,7 @@ class Engine(Protocol):
 
 
 @dataclass(frozen=True)
-class Hosted:
+class EngineContext:
     """The nodes of this process, as engines see them.
 
     Attributes:
@@ -103,7 +103,7 @@ class Hosted:
     ids: range
     keys: Sequence[int]
     task: Task
-    recipe: Recipe
+    recipe: NodeConfig
     layout: RowLayout
     X: torch.Tensor
     train: tuple[torch.Tensor, torch.Tensor]
@@ -231,7 +231,7 @@ def made_finite(gradients: Sequence[torch.Tensor], X: torch.Tensor) -> Iterator[
     X.masked_fill_(rows.unsqueeze(1), math.nan)
 
 
-def template(recipe: Recipe) -> nn.Module:
+def template(recipe: NodeConfig) -> nn.Module:
     """A model that belongs to no node. It has a random stream of its own, so the nodes' draws do not change."""
     return recipe.initial_model(0)
 

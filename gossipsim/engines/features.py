@@ -12,7 +12,7 @@ from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimize
 
 from gossipsim.data.augment import Augmentation
 from gossipsim.engines.layout import trainable
-from gossipsim.engines.node import Recipe, averages
+from gossipsim.engines.node import NodeConfig, averages
 from gossipsim.engines.python_code import CodeReport, is_built_in
 from gossipsim.engines.structure import (
     ModelWatch,
@@ -61,7 +61,9 @@ class RunProfile:
         elementwise: Whether the optimizer updates every entry by itself.
     """
 
-    def __init__(self, recipe: Recipe, task: Any = None, keys: Sequence[int] = (0, 1), *, on_gpu: bool = False) -> None:
+    def __init__(
+        self, recipe: NodeConfig, task: Any = None, keys: Sequence[int] = (0, 1), *, on_gpu: bool = False
+    ) -> None:
         self.recipe, self.features = recipe, dict(_describe_settings(recipe))
         self.code, self.module_types, self.elementwise = CodeReport(()), set[type](), False
         self._structure: Hashable = None
@@ -115,7 +117,7 @@ class RunProfile:
             self.features[Feature.INEXACT_OPTIMIZER] = obstacle
 
 
-def _describe_settings(recipe: Recipe) -> Described:
+def _describe_settings(recipe: NodeConfig) -> Described:
     settings = {
         Feature.PRIVACY: recipe.privacy is not None and PRIVATE,
         Feature.PLAIN_LOOP: recipe.plain_loop,
@@ -132,7 +134,7 @@ def _describe_settings(recipe: Recipe) -> Described:
     return ((feature, description) for feature, description in settings.items() if isinstance(description, str))
 
 
-def _describe_buffers(recipe: Recipe, model: nn.Module, keys: Sequence[int], on_gpu: bool) -> Described:
+def _describe_buffers(recipe: NodeConfig, model: nn.Module, keys: Sequence[int], on_gpu: bool) -> Described:
     """State of a model that is not part of its row."""
     describe = f"{type(model).__name__} has {{}}, which can differ between nodes".format
     buffers = list(model.buffers())
@@ -191,7 +193,7 @@ def _describe_model_code(code: CodeReport) -> Described:
         yield Feature.UNKNOWN_MODEL_CODE, f"the model {code.unknown}"
 
 
-def _describe_shared_code(recipe: Recipe, task: Any) -> Described:
+def _describe_shared_code(recipe: NodeConfig, task: Any) -> Described:
     loss = CodeReport([recipe.loss or getattr(task, "loss_fn", None)])
     for _, description in _describe_modules(value for value in loss.objects.values() if isinstance(value, nn.Module)):
         yield Feature.LOSS_HOOKS, description
@@ -219,7 +221,7 @@ def _describe_optimizer(optimizer: torch.optim.Optimizer, model: nn.Module) -> D
         yield Feature.OPTIMIZER_PER_NODE, f"{name} has a parameter twice"
 
 
-def _find_sharing_obstacle(recipe: Recipe, optimizer: torch.optim.Optimizer, scheduler: Any) -> str | None:
+def _find_sharing_obstacle(recipe: NodeConfig, optimizer: torch.optim.Optimizer, scheduler: Any) -> str | None:
     """Why nodes cannot share an optimizer and a scheduler like these, or None."""
     name = type(optimizer).__name__
     if averages(optimizer):
@@ -234,7 +236,7 @@ def _find_sharing_obstacle(recipe: Recipe, optimizer: torch.optim.Optimizer, sch
     return stacking_obstacle(optimizer, exact=False)
 
 
-def _depends_on_node(recipe: Recipe, optimizer: torch.optim.Optimizer) -> bool:
+def _depends_on_node(recipe: NodeConfig, optimizer: torch.optim.Optimizer) -> bool:
     """Whether the optimizer of another node has other settings or state, or creating it changes the parameters."""
     model = recipe.initial_model(1)
     before = [(p, p.detach().clone()) for p in trainable(model)]

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.func import functional_call, grad_and_value, vmap
 
 from gossipsim.engines.accumulation import Term, accumulate
-from gossipsim.engines.base import Hosted, compute_loss, demands_finite, fill_rates, is_finite, made_finite
+from gossipsim.engines.base import EngineContext, compute_loss, demands_finite, fill_rates, is_finite, made_finite
 from gossipsim.engines.layout import aligned, same_values, zero_rows
 from gossipsim.engines.node import COMPLETE, Blame, Node, averages, needs_closure, read_attributes
 from gossipsim.engines.privacy import Privacy
@@ -26,13 +26,13 @@ from gossipsim.utils.streams import everywhere, global_stream
 from gossipsim.utils.trees import Tree
 
 
-class Loop:
+class LoopEngine:
     """Every node has its own optimizer, and its own model with parameters that are views into its row."""
 
     name = "loop"
     settled = False
 
-    def __init__(self, hosted: Hosted) -> None:
+    def __init__(self, hosted: EngineContext) -> None:
         self._hosted = hosted
         self.gradient_evals = 0
         self._buffered_gradients: torch.Tensor | None = None
@@ -345,7 +345,7 @@ def _keep_in_row(model: nn.Module) -> None:
             warnings.filterwarnings("ignore", "RNN module weights are not part of single contiguous chunk")
 
 
-def _stored_buffers(hosted: Hosted, buffers: Sequence[dict[str, torch.Tensor]]) -> list[dict[str, torch.Tensor]]:
+def _stored_buffers(hosted: EngineContext, buffers: Sequence[dict[str, torch.Tensor]]) -> list[dict[str, torch.Tensor]]:
     """The part of :meth:`Engine.buffers` for checkpoints: without frozen parameters that the recipe recreates."""
     frozen, recipe = hosted.layout.frozen, hosted.recipe
     if not frozen:
@@ -370,14 +370,14 @@ AT_ONCE = 1 << 22
 """Maximum number of entries of per-sample gradients that are computed at a time."""
 
 
-class PrivateLoop(Loop):
+class PrivateLoopEngine(LoopEngine):
     """Clips the gradient of each sample and adds noise to their sum.
 
     Attributes:
         spent: The sampling rate and the number of gradients so far of each hosted node, (n, 2).
     """
 
-    def __init__(self, hosted: Hosted, privacy: Privacy) -> None:
+    def __init__(self, hosted: EngineContext, privacy: Privacy) -> None:
         super().__init__(hosted)
         self._privacy, self._needs_rows = privacy, True
         self.spent = torch.zeros(len(hosted.ids), 2, dtype=torch.float64)

@@ -24,7 +24,7 @@ MakeOptimizer = Callable[[nn.Module], torch.optim.Optimizer]
 
 
 @dataclass(frozen=True)
-class Recipe:
+class NodeConfig:
     """How nodes are created and trained; identical on all processes.
 
     Attributes:

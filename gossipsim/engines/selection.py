@@ -33,21 +33,21 @@ from torch import nn
 
 from gossipsim.data.in_memory import Held
 from gossipsim.engines import support
-from gossipsim.engines.base import Engine, Hosted
-from gossipsim.engines.closed import Closed, Data, Problem, linear_kind
+from gossipsim.engines.base import Engine, EngineContext
+from gossipsim.engines.closed import ClosedFormEngine, Data, Problem, linear_kind
 from gossipsim.engines.closed.engine import LINEAR
 from gossipsim.engines.fast import (
     LARGEST_BATCH,
-    ConvolutionalLoop,
-    Fast,
-    FastLoop,
-    Network,
+    CompiledEngine,
+    CompiledLoopEngine,
+    CompiledModel,
+    ConvolutionalEngine,
+    compile_model,
     convolutional_obstacle,
-    network_of,
 )
 from gossipsim.engines.features import PRIVATE, RunProfile
-from gossipsim.engines.loop import Loop, PrivateLoop
-from gossipsim.engines.node import Recipe
+from gossipsim.engines.loop import LoopEngine, PrivateLoopEngine
+from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.python_code import CodeReport
 from gossipsim.engines.stacked.engine import BLOCK_BYTES, UNEQUAL_MODELS, StackedEngine
 from gossipsim.engines.stacked.tensor import Unstackable
@@ -81,25 +81,25 @@ class Choice(NamedTuple):
 
     engine: Engine
     reason: str
-    network: Network | None = None
+    network: CompiledModel | None = None
     code: CodeReport | None = None
 
 
-class Placeholder(Loop):
+class Placeholder(LoopEngine):
     """The engine of a process without nodes, while the nodes of the others share their models and optimizers."""
 
 
 class Compiled(NamedTuple):
     """A way to run the engine "closed" or "fast". `empty` is the engine of a process without nodes."""
 
-    make: Callable[[Hosted], Engine]
+    make: Callable[[EngineContext], Engine]
     name: str
     how: str = ""
-    network: Network | None = None
-    empty: type[Loop] = Loop
+    network: CompiledModel | None = None
+    empty: type[LoopEngine] = LoopEngine
 
 
-def select_engine(hosted: Hosted, shards: list[torch.Tensor], world: World, *, compiled: bool = True) -> Choice:
+def select_engine(hosted: EngineContext, shards: list[torch.Tensor], world: World, *, compiled: bool = True) -> Choice:
     """The engine for the nodes of this process. Collective.
 
     Args:
@@ -111,11 +111,11 @@ def select_engine(hosted: Hosted, shards: list[torch.Tensor], world: World, *, c
     recipe, on_gpu = hosted.recipe, hosted.X.is_cuda
     requested = get_requested_engine(hosted)
     if recipe.privacy is not None:
-        return Choice(PrivateLoop(hosted, recipe.privacy), f"loop: {PRIVATE}")
+        return Choice(PrivateLoopEngine(hosted, recipe.privacy), f"loop: {PRIVATE}")
     if requested == "loop":
-        return Choice(Loop(hosted), "loop: requested")
+        return Choice(LoopEngine(hosted), "loop: requested")
     if requested == "auto" and (recipe.plain_loop is not None or world.nodes == 1):
-        return Choice(Loop(hosted), f"loop: {recipe.plain_loop or TOO_FEW}")
+        return Choice(LoopEngine(hosted), f"loop: {recipe.plain_loop or TOO_FEW}")
     profile, not_compiled = RunProfile(recipe, hosted.task, hosted.keys, on_gpu=on_gpu), ""
     if requested in ("closed", "fast") or (requested == "auto" and compiled and not on_gpu):
         choice = _build_compiled(hosted, profile, world)
@@ -128,13 +128,13 @@ def select_engine(hosted: Hosted, shards: list[torch.Tensor], world: World, *, c
     if isinstance(choice, str):
         if requested == "stacked":
             raise ValueError(refusal(choice))
-        choice = Choice(Loop(hosted), f"loop: {choice}")
+        choice = Choice(LoopEngine(hosted), f"loop: {choice}")
     if not_compiled in choice.reason:
         return choice
     return choice._replace(reason=f"{choice.reason}; not compiled: {not_compiled}")
 
 
-def get_requested_engine(hosted: Hosted) -> str:
+def get_requested_engine(hosted: EngineContext) -> str:
     """The engine that the recipe asks for on this device."""
     return "auto" if hosted.recipe.engine == "fast" and hosted.X.is_cuda else hosted.recipe.engine
 
@@ -144,23 +144,23 @@ def refusal(obstacle: str, engine: str = "stacked") -> str:
     return f'"{engine}" does not support this run: {obstacle}; set it to "auto" or "loop"'
 
 
-def compiled_engine(recipe: Recipe, task: Task, train: Data) -> Compiled | str:
+def compiled_engine(recipe: NodeConfig, task: Task, train: Data) -> Compiled | str:
     """How "closed" or "fast" runs the recipe, or why neither does; the same on every process."""
     return _select_compiled(RunProfile(recipe, task), task, train)
 
 
-def closed_problem(recipe: Recipe, task: Task, train: Data) -> Problem | str:
+def closed_problem(recipe: NodeConfig, task: Task, train: Data) -> Problem | str:
     """The problem that the closed engine solves, or why it does not support the run; the same on every process."""
     return _find_problem(RunProfile(recipe, task), task, train)
 
 
-def fast_network(recipe: Recipe, task: Task, train: Data) -> Network | str:
+def fast_network(recipe: NodeConfig, task: Task, train: Data) -> CompiledModel | str:
     """The compiled network of a run, or why there is none; the same on every process."""
     return _find_network(RunProfile(recipe, task), task, train)
 
 
 def stacked_obstacle(
-    recipe: Recipe,
+    recipe: NodeConfig,
     keys: Sequence[int] = (0, 1),
     *,
     exact: bool | None = None,
@@ -179,7 +179,7 @@ def stacked_obstacle(
     return declared.find_obstacle(RunProfile(recipe, task, keys, on_gpu=on_gpu).features, requested=not exact)
 
 
-def _build_compiled(hosted: Hosted, profile: RunProfile, world: World) -> Choice | str:
+def _build_compiled(hosted: EngineContext, profile: RunProfile, world: World) -> Choice | str:
     """The engine "closed" or "fast", or why neither runs; the same on every process. Collective."""
     compiled, engine = _select_compiled(profile, hosted.task, hosted.train), None
     if isinstance(compiled, str):
@@ -197,7 +197,7 @@ def _build_compiled(hosted: Hosted, profile: RunProfile, world: World) -> Choice
 def _select_compiled(profile: RunProfile, task: Task, train: Data) -> Compiled | str:
     problem = _find_problem(profile, task, train)
     if isinstance(problem, Problem):
-        return Compiled(partial(Closed, problem=problem), "closed", empty=Placeholder)
+        return Compiled(partial(ClosedFormEngine, problem=problem), "closed", empty=Placeholder)
     if profile.recipe.engine == "closed" or profile.recipe.plain_loop is not None:
         return problem
     fast = _fast(profile, task, train)
@@ -213,16 +213,16 @@ def _find_problem(profile: RunProfile, task: Task, train: Data) -> Problem | str
     if isinstance(kind, str):
         return kind
     problem = Problem(kind, train)
-    return _try_shared_steps(profile, partial(Closed, problem=problem), task, train) or problem
+    return _try_shared_steps(profile, partial(ClosedFormEngine, problem=problem), task, train) or problem
 
 
 def _fast(profile: RunProfile, task: Task, train: Data) -> Compiled | str:
     recipe, network = profile.recipe, _find_network(profile, task, train)
-    if isinstance(network, Network):
+    if isinstance(network, CompiledModel):
         how = "compiled layers in float32 instead of bf16, " if recipe.bf16 else "compiled layers, "
-        shared = partial(Fast, network=network)
+        shared = partial(CompiledEngine, network=network)
         if profile.find_obstacle(support.COMPILED) or _try_shared_steps(profile, shared, task, train):
-            return Compiled(partial(FastLoop, network=network), "fast", how, network)
+            return Compiled(partial(CompiledLoopEngine, network=network), "fast", how, network)
         return Compiled(shared, "fast", how, network, Placeholder)
     if train[0].device.type != "cpu" or not any(issubclass(cls, nn.Conv2d) for cls in profile.module_types):
         return network
@@ -232,11 +232,11 @@ def _fast(profile: RunProfile, task: Task, train: Data) -> Compiled | str:
         "convolutional", lambda: convolutional_obstacle(recipe, task, train)
     )
     if obstacle is None:
-        return Compiled(ConvolutionalLoop, "fast", f"autograd with faster kernels ({network}), ")
+        return Compiled(ConvolutionalEngine, "fast", f"autograd with faster kernels ({network}), ")
     return network if obstacle == network else f"{network}, and {obstacle}"
 
 
-def _find_network(profile: RunProfile, task: Task, train: Data) -> Network | str:
+def _find_network(profile: RunProfile, task: Task, train: Data) -> CompiledModel | str:
     recipe = profile.recipe
     auto, batch = recipe.engine == "auto", recipe.batch_size or math.inf
     if (obstacle := profile.find_obstacle(support.COMPILED_LOOP)) is not None:
@@ -245,7 +245,7 @@ def _find_network(profile: RunProfile, task: Task, train: Data) -> Network | str
         return "it runs only on CPUs"
     if auto and batch > LARGEST_BATCH:
         return f"batch_size is not at most {LARGEST_BATCH}"
-    network = profile.compute_once("fast", lambda: network_of(recipe, task, train))
+    network = profile.compute_once("fast", lambda: compile_model(recipe, task, train))
     if isinstance(network, str) or not auto:
         return network
     if network.products * batch > MANY_PRODUCTS:
@@ -264,7 +264,9 @@ def _try_shared_steps(profile: RunProfile, make: partial[Any], task: Task, train
     return profile.compute_once(("steps", make.func), lambda: try_steps(make, profile.recipe, task, train))
 
 
-def _build_stacked(hosted: Hosted, profile: RunProfile, shards: list[torch.Tensor], *, requested: bool) -> Choice | str:
+def _build_stacked(
+    hosted: EngineContext, profile: RunProfile, shards: list[torch.Tensor], *, requested: bool
+) -> Choice | str:
     """The engine "stacked", or why this process does not use it."""
     device, exactly, exact_losses, reason = hosted.X.device.type, False, False, "requested"
     if not requested and len(hosted.ids) < FEW:

@@ -13,10 +13,10 @@ from torch import Tensor, nn
 
 from gossipsim.data.augment import Augmentation
 from gossipsim.data.batches import Batches
-from gossipsim.engines.base import Engine, Finiteness, Hosted
+from gossipsim.engines.base import Engine, EngineContext, Finiteness
 from gossipsim.engines.layout import RowLayout, trainable, zero_rows
-from gossipsim.engines.loop import Loop
-from gossipsim.engines.node import Recipe, Streams
+from gossipsim.engines.loop import LoopEngine
+from gossipsim.engines.node import NodeConfig, Streams
 from gossipsim.engines.stacked.engine import StackedEngine
 from gossipsim.engines.stacked.tensor import Unstackable
 from gossipsim.engines.structure import describe_structure
@@ -36,7 +36,7 @@ TRIED, TRIED_ON_GPU, COMPARED = 64, 4, 6
 """Number of nodes in a trial of stacked nodes, and of those that are compared with the loop."""
 
 
-def trial_model(recipe: Recipe) -> nn.Module:
+def trial_model(recipe: NodeConfig) -> nn.Module:
     """A model that is the same for all seeds with its structure, which share the results of trials.
 
     Models with frozen parameters are an exception: another copy of them would double the memory of the run.
@@ -44,11 +44,11 @@ def trial_model(recipe: Recipe) -> nn.Module:
     model = recipe.initial_model(0)
     if recipe.seed == 0 or not all(p.requires_grad for p in model.parameters()):
         return model
-    common = Recipe(recipe.model, recipe.optimizer, seed=0).initial_model(0)
+    common = NodeConfig(recipe.model, recipe.optimizer, seed=0).initial_model(0)
     return common if describe_structure(common) == describe_structure(model) else model
 
 
-def trial_batch(recipe: Recipe, task: Any, train: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:
+def trial_batch(recipe: NodeConfig, task: Any, train: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:
     """A copy of the first training samples, augmented in the same way each time."""
     index = torch.arange(min(SAMPLES, len(train[0])))
     with seeded(0, None, "trial batch"):
@@ -80,7 +80,9 @@ def agrees_with_autograd(
     return float((gradient(row, inputs, targets) - expected).norm()) <= ROUNDING[row.dtype] * float(expected.norm())
 
 
-def try_steps(make: Callable[[Hosted], Engine], recipe: Recipe, task: Any, train: tuple[Tensor, Tensor]) -> str | None:
+def try_steps(
+    make: Callable[[EngineContext], Engine], recipe: NodeConfig, task: Any, train: tuple[Tensor, Tensor]
+) -> str | None:
     """Why an engine does not update two nodes as their own optimizers do, or None; the same on every process.
 
     Both get the same gradients, because optimizers such as Adam amplify the rounding of small ones.
@@ -88,10 +90,10 @@ def try_steps(make: Callable[[Hosted], Engine], recipe: Recipe, task: Any, train
     recipe, keys, device = replace(recipe, init="same"), range(2), train[0].device
     layout = RowLayout(recipe.initial_model(0))
 
-    def take_steps(make_engine: Callable[[Hosted], Engine]) -> Tensor:
+    def take_steps(make_engine: Callable[[EngineContext], Engine]) -> Tensor:
         X, stream = zero_rows(2, layout.d, recipe.dtype, device), generator(0, None, "trial steps")
         batches, streams = Batches([torch.arange(1)] * 2, 1, 0, keys), Streams(0, keys, device)
-        engine = make_engine(Hosted(keys, keys, task, recipe, layout, X, train, batches, streams, Finiteness(2)))
+        engine = make_engine(EngineContext(keys, keys, task, recipe, layout, X, train, batches, streams, Finiteness(2)))
         X.uniform_(-0.01, 0.01, generator=stream)  # small, so that they do not hide the steps
         for _ in range(2):
             engine.step(keys, torch.empty_like(X).uniform_(-1, 1, generator=stream))
@@ -99,7 +101,7 @@ def try_steps(make: Callable[[Hosted], Engine], recipe: Recipe, task: Any, train
 
     try:
         with seeded(0, None, "trial"):
-            expected, rows = take_steps(Loop), take_steps(make)
+            expected, rows = take_steps(LoopEngine), take_steps(make)
     except Exception as error:  # from custom code; if it is a bug, the loop will raise it with its location
         return failed_trial(error)
     differs = rows.sub_(expected).norm() > ROUNDING[rows.dtype] * expected.norm()
@@ -110,14 +112,14 @@ Trial = tuple[str | None, bool, float]
 """An obstacle or None, whether losses are bitwise identical too, and the speedup of the stacked engine."""
 
 
-def try_stacking(hosted: Hosted, shards: list[torch.Tensor]) -> Trial:
+def try_stacking(hosted: EngineContext, shards: list[torch.Tensor]) -> Trial:
     """Compares gradients, steps and times of the stacked engine with those of the loop, on some of the nodes."""
     count = min(len(hosted.ids), TRIED_ON_GPU if hosted.X.is_cuda else TRIED)
     some = np.unique(np.linspace(0, count - 1, min(count, COMPARED)).astype(int)).tolist()
     exactly = hosted.X.device.type == "cpu"
     try:
         stacked = StackedEngine(_copies(hosted, shards, list(range(count))), exactly=exactly, exact_losses=True)
-        loop = Loop(_copies(hosted, shards, some))
+        loop = LoopEngine(_copies(hosted, shards, some))
         _perturb(stacked._hosted.X)
         loop._hosted.X.copy_(stacked._hosted.X[some])
         G, expected = torch.zeros_like(stacked._hosted.X), torch.zeros_like(loop._hosted.X)
@@ -136,7 +138,9 @@ def try_stacking(hosted: Hosted, shards: list[torch.Tensor]) -> Trial:
     return None if speedup > 1 else slower, losses, speedup
 
 
-def _compare_stacked(stacked: StackedEngine, loop: Loop, rows: list[int], G: Tensor, expected: Tensor) -> str | None:
+def _compare_stacked(
+    stacked: StackedEngine, loop: LoopEngine, rows: list[int], G: Tensor, expected: Tensor
+) -> str | None:
     """How the gradients G of some stacked nodes, or their parameters after a step, differ from the loop's; or None."""
 
     def agree(values: Tensor, reference: Tensor) -> bool:
@@ -155,7 +159,7 @@ def _compare_stacked(stacked: StackedEngine, loop: Loop, rows: list[int], G: Ten
     return None if agree(stacked._hosted.X[rows] - start, loop._hosted.X - start) else f"stacked updates {differ}"
 
 
-def _copies(hosted: Hosted, shards: list[torch.Tensor], places: list[int]) -> Hosted:
+def _copies(hosted: EngineContext, shards: list[torch.Tensor], places: list[int]) -> EngineContext:
     """Copies of a few nodes, for trial runs without side effects."""
     recipe, keys = hosted.recipe, [hosted.keys[k] for k in places]
     return replace(

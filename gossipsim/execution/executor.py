@@ -14,7 +14,7 @@ from gossipsim.execution.experiment import Entry
 from gossipsim.execution.faults import inject
 from gossipsim.results import RESULTS, CannotWrite
 from gossipsim.trainers.checkpoints import Folder
-from gossipsim.world import Failure, Transport, blocks, repeatable
+from gossipsim.world import Failure, Transport, blocks, deterministic_mode
 from gossipsim.world.launcher import Emit
 
 
@@ -28,7 +28,7 @@ class Observer(Protocol):
 
 
 class Executor(Protocol):
-    """:class:`gossipsim.execution.local.Local` or :class:`gossipsim.execution.torchrun.Joined`."""
+    """:class:`gossipsim.execution.local.LocalExecutor` or :class:`gossipsim.execution.torchrun.TorchrunExecutor`."""
 
     def execute(self, entries: list[Entry], observer: Observer) -> None: ...
 
@@ -36,7 +36,7 @@ class Executor(Protocol):
 def simulate(run: RunSpec, directory: Path, transport: Transport, emit: Emit) -> str:
     """Builds the parts of a run and trains. Returns "complete", "diverged" or "interrupted"."""
     parts = Parts(run)
-    with repeatable(transport.device), inject(run.faults, parts.strategy, directory, emit) as parts.strategy:
+    with deterministic_mode(transport.device), inject(run.faults, parts.strategy, directory, emit) as parts.strategy:
         status: str = parts.trainer.fit(parts, transport, directory, emit)
     return status
 

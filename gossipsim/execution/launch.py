@@ -22,7 +22,7 @@ from rich.console import Console
 
 from gossipsim.caller import preserve_process, warn_caller
 from gossipsim.execution.options import Options, parse_allow
-from gossipsim.execution.terminal import as_typed, speaks, under_torchrun
+from gossipsim.execution.terminal import as_typed, is_main_process, under_torchrun
 from gossipsim.given import is_instance
 from gossipsim.spec import in_one_line, in_the_way
 from gossipsim.spec.own_code import describe_edited_modules
@@ -134,7 +134,7 @@ def make_plan(options: Options) -> Planned:
 
 def _process_problems(plan: Plan, options: Options) -> list[str]:
     """Errors about the number of ranks: more than nodes, or more than GPUs."""
-    from gossipsim.execution.local import Local
+    from gossipsim.execution.local import LocalExecutor
 
     largest = max(run.network["nodes"] for run in plan.runs)
     allowed = f"the largest cell has {largest} node(s); use 1 to {largest}"
@@ -143,7 +143,7 @@ def _process_problems(plan: Plan, options: Options) -> list[str]:
         return [f"torchrun started {size} ranks, but {allowed}"] if size > largest else []
     if isinstance(options.processes, int) and not 1 <= options.processes <= largest:
         return [f"--processes {options.processes}: {allowed}"]
-    return Local(options.processes, options.jobs).device_problems(plan.runs)
+    return LocalExecutor(options.processes, options.jobs).device_problems(plan.runs)
 
 
 class _Warnings:
@@ -177,7 +177,7 @@ class _Warnings:
         """Issues the Python warnings. Filters can turn them into errors, so no other rank may be waiting."""
         messages, self._pending = self._pending, []
         if self._to_python:
-            warn_caller(messages, show=self._console.quiet and speaks())
+            warn_caller(messages, show=self._console.quiet and is_main_process())
 
 
 @overload
@@ -228,9 +228,9 @@ def _launch_locally(options: Options, plan: Plan, warnings: _Warnings, console: 
     """Runs an experiment in this process or its forks, unless its results can be reused."""
     if options.reuse and (finished := _finished(plan, console)) is not None:
         return finished
-    from gossipsim.execution.local import Local
+    from gossipsim.execution.local import LocalExecutor
 
-    executor = Local(options.processes, options.jobs)
+    executor = LocalExecutor(options.processes, options.jobs)
     # Imported once here, not in every forked rank: by the first optimizer unless that is deferred, and by some engines.
     if not options.owns_process:
         import_module("torch._dynamo")
@@ -258,7 +258,7 @@ def _launch_with_torchrun(
     """Joins the other ranks of a torchrun job for all runs."""
     from gossipsim.builder.fingerprints import take_fingerprints
     from gossipsim.config import ConfigError
-    from gossipsim.execution.torchrun import Joined
+    from gossipsim.execution.torchrun import TorchrunExecutor
     from gossipsim.results import load
     from gossipsim.world import join_torchrun
 
@@ -275,7 +275,7 @@ def _launch_with_torchrun(
         else:
             _follow_rank_0(plan, transport)
         if everywhere:
-            directory = Joined(transport).agree(None if results is None else str(results.directory.resolve()))
+            directory = TorchrunExecutor(transport).agree(None if results is None else str(results.directory.resolve()))
             results = load(directory) if results is None else results
         return results
 
@@ -288,9 +288,9 @@ def _launch_rank_0(
     Args:
         first: False if torchrun has restarted the job after the death of a rank; the experiment is then continued.
     """
-    from gossipsim.execution.torchrun import Joined
+    from gossipsim.execution.torchrun import TorchrunExecutor
 
-    joined = Joined(transport)
+    joined = TorchrunExecutor(transport)
     with ExitStack() as stack:
         try:
             continued = options if first else replace(options, new=False, skip_existing=True)
@@ -308,9 +308,9 @@ def _follow_rank_0(plan: Plan, transport: Transport) -> None:
     from gossipsim.config import ConfigError
     from gossipsim.execution.display import FailuresOnly
     from gossipsim.execution.experiment import Entry
-    from gossipsim.execution.torchrun import Joined
+    from gossipsim.execution.torchrun import TorchrunExecutor
 
-    joined = Joined(transport)
+    joined = TorchrunExecutor(transport)
     answer = joined.agree(None)
     if answer is None:
         raise ConfigError([])

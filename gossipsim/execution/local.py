@@ -38,7 +38,7 @@ from gossipsim.world.transport import Transport
 
 
 @dataclass(frozen=True)
-class Local:
+class LocalExecutor:
     """Executes runs on this machine.
 
     Args:
@@ -150,7 +150,7 @@ def gpus_needed(run: RunSpec, processes: int | str) -> int:
     device = str(run.trainer["params"].get("device", "cpu"))
     if device != "cuda":
         return gpus_for(device)[0] + 1 if is_gpu(device) else 0
-    return 1 if processes == "auto" else Local(processes).count(run)
+    return 1 if processes == "auto" else LocalExecutor(processes).count(run)
 
 
 def _hosts(run: RunSpec) -> int:

@@ -24,7 +24,7 @@ from gossipsim.config import Plan, RunSpec
 from gossipsim.config.names import display, phases_text
 from gossipsim.config.runs import final_spec
 from gossipsim.execution.experiment import Entry, Experiment
-from gossipsim.execution.local import Local
+from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.options import Options
 from gossipsim.network import rows_sent
 from gossipsim.nodes import Nodes
@@ -78,7 +78,7 @@ def survey(experiment: Experiment, pending: list[Entry], options: Options, *, ti
         cells.setdefault(entry.directory.parent, []).append(entry)
     kinds = {kind_of(entries[0].run) for entries in cells.values()}
     estimator = Estimator(len(kinds), timed=timed, jobs=options.jobs)
-    local = Local(options.processes, options.jobs)
+    local = LocalExecutor(options.processes, options.jobs)
     to_do = set(pending)
     rows = [_cell(entries, to_do, estimator, local) for entries in cells.values()]
     untimed = [row for row in rows if row["cost"]["seconds"] is None]
@@ -96,7 +96,7 @@ def survey(experiment: Experiment, pending: list[Entry], options: Options, *, ti
     }
 
 
-def _cell(entries: list[Entry], to_do: set[Entry], estimator: Estimator, local: Local) -> dict[str, Any]:
+def _cell(entries: list[Entry], to_do: set[Entry], estimator: Estimator, local: LocalExecutor) -> dict[str, Any]:
     run = entries[0].run
     parts = Parts(run)
     costs, processes = parts.costs(), local.count(run)

@@ -27,7 +27,7 @@ from rich.console import Console
 from gossipsim.config import ConfigError
 from gossipsim.execution.display import Display
 from gossipsim.execution.experiment import Entry, Experiment
-from gossipsim.execution.local import Local
+from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.terminal import lasting_output
 from gossipsim.results import RESULTS, occupied, read_json, write_json
 from gossipsim.spec import allow_only, use_import_path
@@ -70,7 +70,7 @@ def check_cluster(kind: str) -> None:
 
 def submit(
     experiment: Experiment,
-    executor: Local,
+    executor: LocalExecutor,
     cluster: Cluster,
     *,
     job_count: int | None = None,
@@ -112,7 +112,7 @@ class Share:
     entries: list[Entry]
     search_paths: list[Path]
     allow: tuple[str, ...]
-    executor: Local
+    executor: LocalExecutor
 
     def __call__(self) -> dict[str, int]:
         """Executes the runs that have no result yet. Returns the number of runs per status."""

@@ -73,7 +73,7 @@ def under_torchrun() -> bool:
     return "TORCHELASTIC_RUN_ID" in os.environ
 
 
-def speaks() -> bool:
+def is_main_process() -> bool:
     """Whether this process prints messages. Of the ranks of a torchrun job, only rank 0 does."""
     return not under_torchrun() or os.environ["RANK"] == "0"
 
@@ -98,7 +98,7 @@ def terminal(*, quiet: bool = False, lasting: bool = False) -> Console:
     return console
 
 
-def complain(text: str, style: str = "") -> None:
+def print_error(text: str, style: str = "") -> None:
     """Prints a line on stderr, without markup or line breaks."""
     Console(stderr=True).print(text, style=style, markup=False, highlight=False, soft_wrap=True)
 

@@ -21,8 +21,8 @@ from gossipsim.world import (
     Request,
     World,
     end_stuck,
+    handle_signals,
     has_told_torchrun,
-    hearing,
     listening,
     one_thread,
     tell_torchrun,
@@ -31,7 +31,7 @@ from gossipsim.world.launcher import Emit
 from gossipsim.world.transport import Transport
 
 
-class Joined:
+class TorchrunExecutor:
     """Executes runs as one rank of a torchrun job. All ranks execute the same runs, rank 0 writes the files."""
 
     SECONDS_FOR_FIRST_REPORT = 5.0
@@ -106,7 +106,7 @@ class Joined:
             os._exit(128 + heard[0])
 
         request = Request(give_up)
-        with hearing((signal.SIGTERM, signal.SIGINT), react), listening(lambda: request.made):
+        with handle_signals((signal.SIGTERM, signal.SIGINT), react), listening(lambda: request.made):
             try:
                 yield request
             finally:

@@ -24,7 +24,7 @@ from gossipsim.network.spectrum import Matrix, Properties, as_matrix
 from gossipsim.network.topologies import Graph
 from gossipsim.network.weights import Own, Weights
 from gossipsim.spec import build, build_callable, checked
-from gossipsim.spec.formulas import ByRound, is_formula, share_in, work_out
+from gossipsim.spec.formulas import ByRound, eval_formula, is_formula, share_in
 from gossipsim.spec.kinds import NODE_COUNTS
 from gossipsim.spec.ranges import Formula, Probability
 from gossipsim.spec.topologies import PACKAGE, path_of
@@ -227,7 +227,7 @@ def _built(topology: Any, nodes: int, seed: int) -> Any:
 
 def _starts(given: list[Any]) -> list[int]:
     """The first rounds of the phases. In a short run, formulas can give a phase no rounds."""
-    starts = [round(work_out(start, {})) if is_formula(start) else start for start in given]
+    starts = [round(eval_formula(start, {})) if is_formula(start) else start for start in given]
     whole = all(isinstance(start, Integral) and not isinstance(start, bool) for start in starts)
     if not whole or starts[0] != 0 or any(a > b for a, b in pairwise(starts)) or len(set(given)) < len(given):
         raise ValueError(f"phases: the first rounds must be increasing integers that start at 0, got {starts}")

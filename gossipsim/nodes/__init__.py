@@ -4,16 +4,16 @@ An engine of :mod:`gossipsim.engines` computes for them.
 """
 
 from gossipsim.engines.layout import RowLayout, trainable
-from gossipsim.engines.node import MakeOptimizer, Node, Recipe, RowOptimizer, needs_closure
+from gossipsim.engines.node import MakeOptimizer, Node, NodeConfig, RowOptimizer, needs_closure
 from gossipsim.nodes.nodes import Nodes, OutOfSteps
 from gossipsim.utils.aliases import forward_names
 
 __all__ = [
     "MakeOptimizer",
     "Node",
+    "NodeConfig",
     "Nodes",
     "OutOfSteps",
-    "Recipe",
     "RowLayout",
     "RowOptimizer",
     "needs_closure",

@@ -19,12 +19,12 @@ import torch
 from torch.utils._pytree import tree_map_only
 
 from gossipsim.compression import Compressor, Shapes, compress
-from gossipsim.engines.base import Finiteness, Hosted
-from gossipsim.engines.fast import Fast, FastLoop
+from gossipsim.engines.base import EngineContext, Finiteness
+from gossipsim.engines.fast import CompiledEngine, CompiledLoopEngine
 from gossipsim.engines.features import GLOBAL_HOOKS, HAS_GLOBAL_HOOKS
 from gossipsim.engines.layout import RowLayout, aligned, zero_rows
-from gossipsim.engines.loop import Loop, PrivateLoop
-from gossipsim.engines.node import COMMON, MakeOptimizer, Node, Recipe, RowOptimizer, Streams, averages
+from gossipsim.engines.loop import LoopEngine, PrivateLoopEngine
+from gossipsim.engines.node import COMMON, MakeOptimizer, Node, NodeConfig, RowOptimizer, Streams, averages
 from gossipsim.engines.selection import Choice, Placeholder, get_requested_engine, refusal, select_engine
 from gossipsim.engines.stacked.engine import UNEQUAL_BATCHES, StackedEngine
 from gossipsim.engines.stacked.tensor import Unstackable
@@ -66,7 +66,7 @@ class Nodes:
         self,
         world: World,
         task: Task,
-        recipe: Recipe,
+        recipe: NodeConfig,
         shards: list[torch.Tensor],
         train: tuple[torch.Tensor, torch.Tensor],
         streams: Sequence[int] | None = None,
@@ -91,7 +91,7 @@ class Nodes:
         self._shard_sizes = torch.tensor([len(shard) for shard in shards], dtype=torch.float64).unsqueeze(1)
         keys = list(self.ids) if self._keys is None else self._keys
         self._rows = zero_rows(len(self.ids), self.layout.d, recipe.dtype, world.device)
-        hosted = Hosted(
+        hosted = EngineContext(
             self.ids,
             keys,
             task,
@@ -112,7 +112,9 @@ class Nodes:
     @property
     def engine_choice(self) -> str:
         """The name of the current engine, and why it was selected."""
-        exception = self.engine.autograd_reason if isinstance(self.engine, FastLoop) and not self._switch else None
+        exception = (
+            self.engine.autograd_reason if isinstance(self.engine, CompiledLoopEngine) and not self._switch else None
+        )
         return self._reason if exception is None else f"{self._reason}; autograd if {exception}"
 
     @property
@@ -291,7 +293,7 @@ class Nodes:
     def grad_on_shards(self) -> torch.Tensor:
         """Like `grad()`, on all samples of each node. Only for strategies that claim `sarah`."""
         self._begin()
-        assert isinstance(self.engine, Loop), "claims.sarah selects the engine loop"
+        assert isinstance(self.engine, LoopEngine), "claims.sarah selects the engine loop"
         G = torch.zeros_like(self.X)
         self.engine.gradients_on_shards(self._acting_rows(), G)
         return G
@@ -323,7 +325,7 @@ class Nodes:
 
     def epsilon(self) -> float:
         """The largest privacy loss of any node so far. Only with `recipe.privacy`. Collective."""
-        assert isinstance(self.engine, PrivateLoop)
+        assert isinstance(self.engine, PrivateLoopEngine)
         assert self.recipe.privacy is not None
         return self.recipe.privacy.epsilon(self.world.all_gather(self.engine.spent, self.world.nodes).tolist())
 
@@ -425,9 +427,9 @@ class Nodes:
 
     def _use_loop(self, reason: str) -> None:
         """Selects the loop. Individual nodes stay, since a strategy may hold them. Others return to their start."""
-        if isinstance(self.engine, FastLoop):
+        if isinstance(self.engine, CompiledLoopEngine):
             self.engine.drop_network()
-        self._use_engine(Choice(Loop(self._hosted) if self._shares_models else self.engine, f"loop: {reason}"))
+        self._use_engine(Choice(LoopEngine(self._hosted) if self._shares_models else self.engine, f"loop: {reason}"))
         self._switch = reason
 
     def _switch_to_loop(self, reason: str) -> None:
@@ -479,7 +481,9 @@ class Nodes:
             return f"the model reads the variable {variable}, which has changed"
         if not (self._shares_models and self._hosted.augment.custom):
             return None
-        local = self.engine.describe_batches() if isinstance(self.engine, Fast) else torch.empty(0, 2).double()
+        local = (
+            self.engine.describe_batches() if isinstance(self.engine, CompiledEngine) else torch.empty(0, 2).double()
+        )
         batches = self.world.all_gather(local, self.world.nodes).tolist()
         by_size = dict(batches)
         return UNEQUAL_BATCHES if any(shapes < 0 or shapes != by_size[size] for size, shapes in batches) else None

@@ -62,13 +62,13 @@ def is_formula(value: Any) -> bool:
     return isinstance(value, str) and value.startswith("=")
 
 
-def work_out(formula: str, swept: Swept) -> float:
+def eval_formula(formula: str, swept: Swept) -> float:
     """The value of a formula.
 
     Raises:
         ValueError: saying what is wrong with it.
 
-    >>> work_out("=20*sqrt(condition)", {"task.params.condition": 100})
+    >>> eval_formula("=20*sqrt(condition)", {"task.params.condition": 100})
     200.0
     """
     if len(formula) > _LONGEST:
@@ -170,7 +170,7 @@ def share_in(value: float | str | ByRound, round_: int, name: str) -> float:
     0.25
     """
     found: Any = value(round_) if callable(value) else value
-    found = work_out(value, {"round": round_}) if isinstance(value, str) else found
+    found = eval_formula(value, {"round": round_}) if isinstance(value, str) else found
     if not isinstance(found, Real) or not 0 <= float(found) <= 1:
         raise ValueError(f"{name} must be in [0, 1], got {found!r} for round {round_}")
     return float(found)
@@ -243,7 +243,7 @@ def _in_numbers(value: Any, known: Swept, taken: Any, wrong: list[Problem], path
     """
     if is_formula(value):
         try:
-            number = work_out(value, known)
+            number = eval_formula(value, known)
         except ValueError as error:
             wrong.append((path, str(error)))
             return 1

@@ -6,7 +6,7 @@ import math
 from typing import Protocol
 
 from gossipsim.spec import checked
-from gossipsim.spec.formulas import work_out
+from gossipsim.spec.formulas import eval_formula
 from gossipsim.spec.ranges import Formula, NonNegativeInt, PositiveInt
 
 
@@ -63,7 +63,7 @@ def steps_of(local_steps: Steps, round: int) -> int:  # noqa: A002
     if isinstance(local_steps, int):
         return local_steps
     if isinstance(local_steps, str):
-        return max(1, math.floor(work_out(local_steps, {"round": round}) + 0.5))
+        return max(1, math.floor(eval_formula(local_steps, {"round": round}) + 0.5))
     found = local_steps(round)
     if not isinstance(found, int) or found < 1:
         name = type(local_steps).__name__

@@ -8,12 +8,12 @@ from typing import Any
 import numpy as np
 import torch
 
-from gossipsim.engines.loop import Loop
+from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import read_attributes
 from gossipsim.mixing.mix import mean_of
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes
-from gossipsim.trainers.checkpoints import collect
+from gossipsim.trainers.checkpoints import gather_state
 from gossipsim.world import World
 
 PREFIX = "beside."
@@ -33,7 +33,7 @@ def stored_buffers(nodes: Nodes) -> Arrays:
     """
     if not nodes.layout.buffers_of(nodes.template):
         return {}
-    packed = collect(nodes.world, [tree["buffers"] for tree in nodes.engine.node_states()])
+    packed = gather_state(nodes.world, [tree["buffers"] for tree in nodes.engine.node_states()])
     if packed is None:
         return {}
     by_node, arrays = packed.trees(), {}
@@ -48,7 +48,7 @@ def stored_buffers(nodes: Nodes) -> Arrays:
 
 def hosted_attributes(nodes: Nodes) -> list[dict[str, float]]:
     """The numeric attributes of the hosted nodes' modules. Only the loop runs models that change them."""
-    if nodes.recipe.user_code and isinstance(nodes.engine, Loop):
+    if nodes.recipe.user_code and isinstance(nodes.engine, LoopEngine):
         return [read_attributes(node.model) for node in nodes.engine]
     return [{}] * len(nodes)
 

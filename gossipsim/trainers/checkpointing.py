@@ -15,7 +15,16 @@ from typing import Any, Protocol
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.results import CannotWrite
-from gossipsim.trainers.checkpoints import PAUSE, Checkpoint, Damaged, Folder, Frequency, collect, deal, spread
+from gossipsim.trainers.checkpoints import (
+    PAUSE,
+    Checkpoint,
+    Damaged,
+    Folder,
+    Frequency,
+    broadcast_state,
+    gather_state,
+    scatter_state,
+)
 from gossipsim.trainers.recorder import Recorder
 from gossipsim.utils.trees import Packed, Tree, Unsaveable
 from gossipsim.world import PeerLost, now, stop_requested
@@ -78,8 +87,8 @@ class Checkpointing:
         found = self._newest(run.recorder) if world.rank == 0 else None
         if not world.agree(found is not None)[0]:
             return False
-        shared = spread(world, None if found is None else found.shared)
-        run.load_state_dict(shared, deal(world, None if found is None else found.nodes))
+        shared = broadcast_state(world, None if found is None else found.shared)
+        run.load_state_dict(shared, scatter_state(world, None if found is None else found.nodes))
         self._asked_round = self._ask_again_in_round = run.mix.round
         self._step = run.nodes.step
         if self._frequency is not None:
@@ -156,7 +165,7 @@ class Checkpointing:
         started, nodes = time.monotonic(), run.nodes
         try:
             shared = Packed.of([run.state_dict()])
-            rows = collect(nodes.world, nodes.node_states())
+            rows = gather_state(nodes.world, nodes.node_states())
         except Unsaveable as error:
             if due:
                 self._frequency = None

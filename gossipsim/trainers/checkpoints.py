@@ -254,7 +254,7 @@ class Frequency:
         self.saved, self._saved_at, self._took = step, time.monotonic(), seconds
 
 
-def collect(world: World, trees: Sequence[Tree]) -> Packed | None:
+def gather_state(world: World, trees: Sequence[Tree]) -> Packed | None:
     """Gathers the trees of all N nodes on rank 0, from those of the hosted nodes. Returns None on other ranks.
     Collective.
 
@@ -281,7 +281,7 @@ def collect(world: World, trees: Sequence[Tree]) -> Packed | None:
     return None if which is None or collected is None else Packed(skeletons, which, collected)
 
 
-def spread(world: World, packed: Packed | None) -> Tree:
+def broadcast_state(world: World, packed: Packed | None) -> Tree:
     """Broadcasts the single tree of rank 0. Collective."""
     told = [] if packed is None else [packed.rows.shape[1], packed.skeletons]
     width, (skeleton,) = json.loads(world.broadcast_text(json.dumps(told)))
@@ -290,7 +290,7 @@ def spread(world: World, packed: Packed | None) -> Tree:
     return unflatten(skeleton, row, world.device)
 
 
-def deal(world: World, packed: Packed | None) -> list[Tree]:
+def scatter_state(world: World, packed: Packed | None) -> list[Tree]:
     """Scatters the trees of all N nodes from rank 0. Returns those of the hosted nodes. Collective."""
     told = [] if packed is None else [packed.rows.shape[1], packed.skeletons]
     width, skeletons = json.loads(world.broadcast_text(json.dumps(told)))

@@ -1,14 +1,15 @@
 """Which rows this process hosts, and the only way to bring a row from elsewhere."""
 
+from gossipsim.utils.aliases import forward_names
 from gossipsim.utils.allocator import give_back_memory
 from gossipsim.world.gpus import (
     can_fork,
     check_device,
     chosen_device,
+    deterministic_mode,
     gpus_for,
     is_gpu,
     now,
-    repeatable,
     require_gpus,
     take_gpu,
     uses_cuda,
@@ -17,7 +18,7 @@ from gossipsim.world.launcher import Failure, Ranks, watch
 from gossipsim.world.process_group import ProcessGroup, alone, has_told_torchrun, tell_torchrun
 from gossipsim.world.processes import end_stuck, one_thread, raising_exits, reopen_files
 from gossipsim.world.rendezvous import from_first_rank, join_torchrun, joined_by_torchrun
-from gossipsim.world.stopping import PATIENCE, Request, deferred, hearing, listening, stop_requested, stoppable
+from gossipsim.world.stopping import PATIENCE, Request, deferred, handle_signals, listening, stop_requested, stoppable
 from gossipsim.world.transport import Alone, PeerLost, Transfer, Transport, environment_problems
 from gossipsim.world.world import Addresses, Arriving, Chosen, World, blocks
 
@@ -41,13 +42,14 @@ __all__ = [
     "check_device",
     "chosen_device",
     "deferred",
+    "deterministic_mode",
     "end_stuck",
     "environment_problems",
     "from_first_rank",
     "give_back_memory",
     "gpus_for",
+    "handle_signals",
     "has_told_torchrun",
-    "hearing",
     "is_gpu",
     "join_torchrun",
     "joined_by_torchrun",
@@ -56,7 +58,6 @@ __all__ = [
     "one_thread",
     "raising_exits",
     "reopen_files",
-    "repeatable",
     "require_gpus",
     "stop_requested",
     "stoppable",
@@ -65,3 +66,5 @@ __all__ = [
     "uses_cuda",
     "watch",
 ]
+
+forward_names(__name__)

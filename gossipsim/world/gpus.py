@@ -129,7 +129,7 @@ def take_gpu(device: str, rank: int = 0) -> torch.device:
 
 
 @contextmanager
-def repeatable(device: torch.device) -> Iterator[None]:
+def deterministic_mode(device: torch.device) -> Iterator[None]:
     """A context in which GPUs compute reproducibly and in full float32. CPUs always do.
 
     Torch warns about operations without a reproducible implementation.

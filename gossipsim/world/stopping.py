@@ -95,7 +95,7 @@ def stoppable() -> Iterator[Request]:
 
 
 @contextmanager
-def hearing(signals: tuple[signal.Signals, ...], react: Callable[[signal.Signals], None]) -> Iterator[None]:
+def handle_signals(signals: tuple[signal.Signals, ...], react: Callable[[signal.Signals], None]) -> Iterator[None]:
     """A context in which a thread calls `react` with each of `signals`, instead of the current handlers.
 
     It also works while the process waits inside an exchange, where Python's own handlers do not run. Use it only in the

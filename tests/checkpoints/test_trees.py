@@ -11,7 +11,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossipsim.trainers.checkpoints import collect, deal, spread
+from gossipsim.trainers.checkpoints import broadcast_state, gather_state, scatter_state
 from gossipsim.utils.trees import Packed, Tree, Unsaveable
 from gossipsim.world import World
 from gossipsim.world.transport import Transport
@@ -88,7 +88,7 @@ def _tree_of(node: int) -> Tree:
 def test_any_number_of_processes_reads_what_another_has_written(write: int, read: int, way: str) -> None:
     def writes(transport: Transport) -> Any:
         world = World(NODES, transport)
-        packed = collect(world, [_tree_of(node) for node in world.hosted])
+        packed = gather_state(world, [_tree_of(node) for node in world.hosted])
         assert (packed is None) == (world.rank > 0)
         return packed and [packed.skeletons, packed.which.tolist(), packed.rows.tolist()]
 
@@ -98,8 +98,8 @@ def test_any_number_of_processes_reads_what_another_has_written(write: int, read
 
     def reads(transport: Transport) -> Any:
         world = World(NODES, transport)
-        shared = spread(world, Packed.of([{"step": torch.ones(3)}]) if world.rank == 0 else None)
-        trees = deal(world, packed if world.rank == 0 else None)
+        shared = broadcast_state(world, Packed.of([{"step": torch.ones(3)}]) if world.rank == 0 else None)
+        trees = scatter_state(world, packed if world.rank == 0 else None)
         return same(trees, [_tree_of(node) for node in world.hosted]) and same(shared, {"step": torch.ones(3)})
 
     assert on_ranks(read, reads) == [True] * read
@@ -109,7 +109,7 @@ def test_all_processes_hear_of_a_state_that_cannot_be_stored() -> None:
     def writes(transport: Transport) -> Any:
         world = World(NODES, transport)
         try:
-            collect(world, [{"x": print if node == 4 else 1.0} for node in world.hosted])
+            gather_state(world, [{"x": print if node == 4 else 1.0} for node in world.hosted])
         except Unsaveable as error:
             return str(error)
         return None

@@ -9,7 +9,7 @@ import pytest
 from gossipsim.config import ConfigError, plan
 from gossipsim.execution.launch import make_plan
 from gossipsim.execution.options import Options
-from gossipsim.spec.formulas import work_out
+from gossipsim.spec.formulas import eval_formula
 from tests.config.conftest import errors_of
 from tests.helpers import DIGITS, SGD, config, spec, with_params
 
@@ -51,7 +51,7 @@ def test_formulas_stand_inside_specs_and_for_optimizers() -> None:
     [("=2**-1", 0.5), ("=-n // 4", -3.0), ("=max(network.nodes, 20) % 7", 6.0), ("=ceil(log2(n))", 4), ("=1e3", 1000)],
 )
 def test_arithmetic(formula: str, value: float) -> None:
-    assert work_out(formula, {"network.nodes": 10, "task.params.n": 10}) == value
+    assert eval_formula(formula, {"network.nodes": 10, "task.params.n": 10}) == value
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ def test_arithmetic(formula: str, value: float) -> None:
 )
 def test_what_a_formula_cannot_do(formula: str, message: str) -> None:
     with pytest.raises(ValueError) as caught:
-        work_out(formula, {"network.nodes": 8, "task.params.dim": 2, "model.params.dim": 2})
+        eval_formula(formula, {"network.nodes": 8, "task.params.dim": 2, "model.params.dim": 2})
     assert message in str(caught.value)
 
 

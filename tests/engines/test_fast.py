@@ -20,7 +20,7 @@ from gossipsim import testing
 from gossipsim.builder.preflight import preflight
 from gossipsim.config import ConfigError, plan
 from gossipsim.engines.fast.convolutional import FasterKernels
-from gossipsim.nodes import Nodes, Recipe
+from gossipsim.nodes import NodeConfig, Nodes
 from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.world import World
 from tests import helpers
@@ -212,7 +212,7 @@ def _nodes(model, engine, shape=(5,), dtype=torch.float32, task=Softmax, optimiz
     stream = torch.Generator().manual_seed(0)
     train = torch.randn(90, *shape, generator=stream, dtype=dtype), torch.randint(3, (90,), generator=stream)
     make = optimizer or partial(torch.optim.SGD, lr=0.1, momentum=0.9)
-    recipe = Recipe(
+    recipe = NodeConfig(
         lambda: model().to(dtype), lambda m: (make(m.parameters()), None), 0, 56, dtype, "independent", engine=engine
     )
     return Nodes(World(3), task(), recipe, list(torch.arange(90).split([1, 19, 70])), train)

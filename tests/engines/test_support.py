@@ -17,7 +17,7 @@ from torch.utils.checkpoint import checkpoint
 
 from gossipsim import testing
 from gossipsim.engines.fast.engine import CompiledStep
-from gossipsim.nodes import Nodes, Recipe
+from gossipsim.nodes import NodeConfig, Nodes
 from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.world import World
 from tests import helpers
@@ -74,7 +74,7 @@ def build_nodes(engine, model=mlp, optimizer=sgd, schedule=None, loss=None, shap
         task.loss_fn = loss()
     train = torch.randn(52, *shape, generator=stream).double(), torch.randint(3, (52,), generator=stream)
     settings = {"batch_size": 8, "dtype": torch.float64, "engine": engine} | settings
-    recipe = Recipe(lambda: model().double(), build_optimizer, **settings)
+    recipe = NodeConfig(lambda: model().double(), build_optimizer, **settings)
     return Nodes(World(4), task, recipe, list(torch.arange(52).split([6, 6, 20, 20])), train)
 
 
@@ -317,7 +317,7 @@ def test_a_loss_that_changes_temporary_tensors_is_compiled(monkeypatch):
 
 
 def test_plain_loop_is_the_reason_and_no_check_reads_the_data():
-    recipe = Recipe(mlp, lambda model: (sgd(model), None), engine="auto", plain_loop="batches are graphs")
+    recipe = NodeConfig(mlp, lambda model: (sgd(model), None), engine="auto", plain_loop="batches are graphs")
     nodes = Nodes(World(2), None, recipe, [torch.arange(3)] * 2, None)
     assert nodes.engine_choice == "loop: batches are graphs"
 

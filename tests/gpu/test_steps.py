@@ -10,7 +10,7 @@ from gossipsim.cli.bench.jobs import images, job
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.optim.orthogonalize import orthogonalize, orthogonalize_all
-from gossipsim.world import Alone, World, repeatable
+from gossipsim.world import Alone, World, deterministic_mode
 from tests.gpu import pretended
 from tests.helpers import spec
 
@@ -29,7 +29,7 @@ RECIPE = {
 
 @pytest.fixture(autouse=True)
 def driver():
-    with pretended.gpus(1) as found, repeatable(torch.device("cuda")):
+    with pretended.gpus(1) as found, deterministic_mode(torch.device("cuda")):
         yield found
 
 

@@ -14,7 +14,7 @@ import gossipsim
 from gossipsim import testing
 from gossipsim.builder.preflight import preflight
 from gossipsim.config import ConfigError, plan
-from gossipsim.engines.loop import PrivateLoop
+from gossipsim.engines.loop import PrivateLoopEngine
 from gossipsim.engines.privacy import accountant
 from gossipsim.testing.laws import parts_of
 from gossipsim.utils.streams import generator
@@ -36,7 +36,7 @@ def normalized() -> nn.Module:
 
 @pytest.mark.parametrize("disabled", ["_at_once", "_one_by_one"])
 def test_dp_sgd_against_numpy(disabled: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(PrivateLoop, disabled, lambda *_: [])
+    monkeypatch.setattr(PrivateLoopEngine, disabled, lambda *_: [])
     parts = parts_of(config(nodes=3, trainer=PRIVATE))
     A, b, x = parts.task.A.numpy(), parts.task.b.numpy(), np.zeros(5)
     streams, sizes, norms = [generator(0, i, "privacy") for i in range(3)], set(), []

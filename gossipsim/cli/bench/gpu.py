@@ -18,7 +18,7 @@ from gossipsim.cli.bench.measuring import Figure, Figures, Interleaved
 from gossipsim.cli.bench.networks import CIFAR, RESNET20, PlainLoop
 from gossipsim.cli.bench.one_node import CONTEXT, GPT, MOMENTUM
 from gossipsim.mixing import Mix
-from gossipsim.world import Transport, World, gpus_for, now, repeatable
+from gossipsim.world import Transport, World, deterministic_mode, gpus_for, now
 
 Case = tuple[str, dict[str, Any], dict[str, Any]]
 """A name, a task and a model."""
@@ -70,7 +70,7 @@ def _several_gpus(parts: Parts, name: str, repeats: int) -> Figures:
 
 
 def _step(parts: Parts, transport: Transport) -> float:
-    with repeatable(transport.device):
+    with deterministic_mode(transport.device):
         return step_cost(parts, transport).wall
 
 

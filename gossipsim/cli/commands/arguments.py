@@ -9,7 +9,7 @@ from typing import Annotated, NoReturn
 
 import typer
 
-from gossipsim.execution.terminal import BAD_CONFIGURATION, speaks
+from gossipsim.execution.terminal import BAD_CONFIGURATION, is_main_process
 from gossipsim.spec import printable
 
 EXPERIMENT = "Experiment file, or name of a built-in experiment. `gossipsim run` lists them."
@@ -67,7 +67,7 @@ def refuse(message: str) -> NoReturn:
 
 def report_errors(errors: Iterable[str]) -> int:
     """Prints one line per error, on one rank only. Returns the exit code for bad usage."""
-    if speaks():
+    if is_main_process():
         for line in errors:
             typer.echo(printable(line), err=True)
     else:

@@ -40,7 +40,7 @@ from gossipsim.execution.options import (
     parse_seeds,
     parse_track,
 )
-from gossipsim.execution.terminal import FAILED, INTERRUPTED, OK, complain, speaks, terminal, under_torchrun
+from gossipsim.execution.terminal import FAILED, INTERRUPTED, OK, is_main_process, print_error, terminal, under_torchrun
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
@@ -104,7 +104,7 @@ def run(
             new=new,
             skip_existing=not no_skip_existing,
             jobs=parse_jobs(jobs),
-            track=parse_track(track or [], speaks=speaks()),
+            track=parse_track(track or [], speaks=is_main_process()),
             allow=parse_allow(allow or []),
             owns_process=True,
             plots=not no_plots,
@@ -119,18 +119,18 @@ def run_experiment(options: Options) -> int:
     from gossipsim.config import ConfigError
     from gossipsim.results import CannotWrite
 
-    console = terminal(quiet=not speaks(), lasting=True)
+    console = terminal(quiet=not is_main_process(), lasting=True)
     try:
         with nullcontext() if under_torchrun() else _sigterm_as_ctrl_c():
             results = launch(options, console, everywhere=False)
     except ConfigError as error:
         return report_errors(error.errors)
     except CannotWrite as error:
-        complain(str(error))
+        print_error(str(error))
         return FAILED
     except KeyboardInterrupt as interrupt:
-        if speaks():
-            complain(f"interrupted; {interrupt}" if str(interrupt) else "interrupted", style="yellow")
+        if is_main_process():
+            print_error(f"interrupted; {interrupt}" if str(interrupt) else "interrupted", style="yellow")
         return INTERRUPTED
     if results is None:
         return OK
@@ -166,7 +166,7 @@ def preview(options: Options, form: Literal["text", "json"]) -> int:
         experiment, pending = would_run(plan, options)
     except ConfigError as error:
         return report_errors(error.errors)
-    console = terminal(quiet=not speaks())
+    console = terminal(quiet=not is_main_process())
     warnings += experiment.warnings()
     if form == "json":
         console.print_json(data=runs_survey(experiment, pending) | {"warnings": warnings})
@@ -361,7 +361,7 @@ def slurm(
     from gossipsim.config import ConfigError, plan
     from gossipsim.execution.display import print_warnings
     from gossipsim.execution.experiment import Experiment
-    from gossipsim.execution.local import Local, gpus_needed
+    from gossipsim.execution.local import LocalExecutor, gpus_needed
     from gossipsim.execution.slurm import Cluster, check_cluster, submit
 
     try:
@@ -375,7 +375,7 @@ def slurm(
         cluster = Cluster(experiment.directory, executor, parameters)
         submitted = submit(
             experiment,
-            Local(ranks, at_a_time, in_process=False),
+            LocalExecutor(ranks, at_a_time, in_process=False),
             cluster,
             job_count=job_count,
             runs_per_job=runs_per_job,

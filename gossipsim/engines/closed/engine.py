@@ -16,12 +16,12 @@ import torch
 from torch import nn
 
 from gossipsim.data.sparse import SparseRows
-from gossipsim.engines.base import Hosted, template
+from gossipsim.engines.base import EngineContext, template
 from gossipsim.engines.closed import dense
 from gossipsim.engines.closed.losses import LOSSES
 from gossipsim.engines.closed.sparse import ROOM, sparse
 from gossipsim.engines.layout import trainable
-from gossipsim.engines.node import Recipe
+from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.stacked.engine import BLOCK_BYTES, Block, StackedEngine, equal_blocks
 from gossipsim.engines.trials import SAMPLES, agrees_with_autograd
 from gossipsim.models import LogisticRegression, Matrix, Vector
@@ -36,13 +36,13 @@ PLAIN_OPTIONS = frozenset({"lr", "dampening"})
 """The options of SGD with which the machine code takes the step. Dampening has no effect without momentum."""
 
 
-class Closed(StackedEngine):
+class ClosedFormEngine(StackedEngine):
     """Results for a node depend only on its own row and samples."""
 
     name = "closed"
     settled = True
 
-    def __init__(self, hosted: Hosted, problem: Problem) -> None:
+    def __init__(self, hosted: EngineContext, problem: Problem) -> None:
         count, row = len(hosted.ids), hosted.X[:1].nbytes
         most = max(1, BLOCK_BYTES["cpu"] // max(row, 1))
         super().__init__(hosted, exactly=True, division=equal_blocks(np.zeros(count), most))
@@ -232,7 +232,7 @@ class Problem:
         return Problem(kind, (inputs[samples], targets[samples])), torch.arange(len(samples))
 
 
-def linear_kind(recipe: Recipe, task: Any, train: Data) -> Kind | str:
+def linear_kind(recipe: NodeConfig, task: Any, train: Data) -> Kind | str:
     """The kind of problem that a run's nodes solve, or why it is not supported. Identical on every process."""
     inputs, model = train[0], template(recipe)
     name, dtype = type(model).__name__, str(inputs.dtype).removeprefix("torch.")

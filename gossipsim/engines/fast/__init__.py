@@ -10,8 +10,16 @@ Small networks whose layers follow one another become machine code:
 Other convolutional networks keep autograd, with the faster kernels of `convolutional`, `winograd` and `group_norm`.
 """
 
-from gossipsim.engines.fast.convolutional import ConvolutionalLoop, convolutional_obstacle
-from gossipsim.engines.fast.engine import Fast, FastLoop
-from gossipsim.engines.fast.network import LARGEST_BATCH, Network, network_of
+from gossipsim.engines.fast.convolutional import ConvolutionalEngine, convolutional_obstacle
+from gossipsim.engines.fast.engine import CompiledEngine, CompiledLoopEngine
+from gossipsim.engines.fast.network import LARGEST_BATCH, CompiledModel, compile_model
 
-__all__ = ["LARGEST_BATCH", "ConvolutionalLoop", "Fast", "FastLoop", "Network", "convolutional_obstacle", "network_of"]
+__all__ = [
+    "LARGEST_BATCH",
+    "CompiledEngine",
+    "CompiledLoopEngine",
+    "CompiledModel",
+    "ConvolutionalEngine",
+    "compile_model",
+    "convolutional_obstacle",
+]

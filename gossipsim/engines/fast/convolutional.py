@@ -20,8 +20,8 @@ from torch.overrides import TorchFunctionMode
 from gossipsim.engines.fast.group_norm import group_norm
 from gossipsim.engines.fast.winograd import winograd_applies, winograd_convolution
 from gossipsim.engines.layout import trainable
-from gossipsim.engines.loop import Loop
-from gossipsim.engines.node import Recipe
+from gossipsim.engines.loop import LoopEngine
+from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.trials import RELU_ROUNDING, failed_trial, trial_batch, trial_model
 from gossipsim.utils.streams import seeded
 
@@ -32,7 +32,7 @@ ROUNDING = 1e-5
 """Allowed relative difference of the loss in a trial. Gradients differ more whenever rounding flips a ReLU."""
 
 
-class ConvolutionalLoop(Loop):
+class ConvolutionalEngine(LoopEngine):
     """One node after the other, equal to the loop up to rounding."""
 
     name = "fast"
@@ -125,7 +125,7 @@ _REPLACEMENTS: dict[Any, Callable[..., Tensor]] = {
 }
 
 
-def convolutional_obstacle(recipe: Recipe, task: Any, train: tuple[Tensor, Tensor]) -> str | None:
+def convolutional_obstacle(recipe: NodeConfig, task: Any, train: tuple[Tensor, Tensor]) -> str | None:
     """Why the faster kernels do not apply to a run, or None; the same on every process."""
 
     def differentiate(context: AbstractContextManager[Any]) -> tuple[Tensor, Tensor]:

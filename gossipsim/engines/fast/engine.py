@@ -12,11 +12,11 @@ import torch
 from torch import Tensor
 
 from gossipsim.engines.accumulation import Term
-from gossipsim.engines.base import Hosted, is_finite
-from gossipsim.engines.fast.network import LARGEST_BATCH, Network, contiguous_rows
+from gossipsim.engines.base import EngineContext, is_finite
+from gossipsim.engines.fast.network import LARGEST_BATCH, CompiledModel, contiguous_rows
 from gossipsim.engines.fast.tape import GRADIENT, ROW, Call, program_of
 from gossipsim.engines.layout import RowLayout, padded, zero_rows
-from gossipsim.engines.loop import Loop
+from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import Blame
 from gossipsim.engines.stacked.engine import (
     BLOCK_BYTES,
@@ -34,13 +34,13 @@ from gossipsim.native.intrinsics import multiply_add
 from gossipsim.optim.stacking import uses_only_options
 
 
-class Fast(StackedEngine):
+class CompiledEngine(StackedEngine):
     """One call of machine code computes the gradients of a block's nodes, and takes their steps if it can."""
 
     name = "fast"
     settled = True
 
-    def __init__(self, hosted: Hosted, network: Network) -> None:
+    def __init__(self, hosted: EngineContext, network: CompiledModel) -> None:
         node = hosted.X[:1].nbytes + int(hosted.batches.sizes.max()) * hosted.train[0][:1].nbytes
         super().__init__(hosted, exactly=True, division=equal_blocks(hosted.batches.sizes, BLOCK_BYTES["cpu"] // node))
         self._network, self._gradient = network, torch.empty_like(hosted.X[0])
@@ -109,7 +109,7 @@ class Fast(StackedEngine):
             self._losses[block.slice, 1] = 1.0
 
 
-class FastLoop(Loop):
+class CompiledLoopEngine(LoopEngine):
     """The loop with compiled gradients, for nodes that miss steps, clip gradients or cannot share an optimizer.
 
     Strategies and optimizers can change the model of a node. That node then uses autograd, as it does for a batch that
@@ -124,7 +124,7 @@ class FastLoop(Loop):
 
     name = "fast"
 
-    def __init__(self, hosted: Hosted, network: Network) -> None:
+    def __init__(self, hosted: EngineContext, network: CompiledModel) -> None:
         super().__init__(hosted)
         self._network, self._watches = network, [ModelWatch(node.model) for node in self._nodes]
         self._models = [node.model for node in self._nodes]
@@ -164,14 +164,14 @@ class FastLoop(Loop):
 
 
 def _backpropagate(
-    network: Network,
-    hosted: Hosted,
+    network: CompiledModel,
+    hosted: EngineContext,
     rows: Sequence[int],
     tensors: Mapping[str, Tensor],
     batch: tuple[Tensor, Tensor],
     then: tuple[Call, ...] = (),
 ) -> Tensor:
-    """:meth:`Network.backpropagate` with the task's loss and the random streams of some hosted nodes."""
+    """:meth:`CompiledModel.backpropagate` with the task's loss and the random streams of some hosted nodes."""
 
     def stream(k: int) -> torch.Generator:
         return hosted.streams.of("model", rows[k])

@@ -18,7 +18,7 @@ from gossipsim.engines.fast.layers import WEIGHTED, Backward, Dropout, Unsupport
 from gossipsim.engines.fast.tape import GRADIENT, ROW, Call, Mask, Tape, grid, program_of
 from gossipsim.engines.fast.tracing import Architecture, trace
 from gossipsim.engines.layout import RowLayout
-from gossipsim.engines.node import Recipe
+from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.trials import agrees_with_autograd, failed_trial, trial_batch, trial_model
 from gossipsim.native import Address, NotCompiled, Program, vector_width
 from gossipsim.tasks.closed_form import ClosedForm, closed_form
@@ -83,7 +83,7 @@ def _scratch(dtype: torch.dtype) -> Tensor:
     return torch.empty(0, dtype=dtype)
 
 
-class Network:
+class CompiledModel:
     """The compiled passes of a model with d parameters. Results for a node depend only on its row and samples.
 
     Attributes:
@@ -197,7 +197,7 @@ def _draw(mask: Mask, inputs: Tensor, stream: Callable[[int], torch.Generator]) 
     return factors.div_(kept).expand(-1, -1, *mask.shape).contiguous()
 
 
-def network_of(recipe: Recipe, task: Any, train: tuple[Tensor, Tensor]) -> Network | str:
+def compile_model(recipe: NodeConfig, task: Any, train: tuple[Tensor, Tensor]) -> CompiledModel | str:
     """The compiled network of a run, or why there is none; the same on every process."""
     model = trial_model(recipe)
     try:
@@ -211,7 +211,9 @@ def network_of(recipe: Recipe, task: Any, train: tuple[Tensor, Tensor]) -> Netwo
         return failed_trial(error)
 
 
-def _checked_network(model: torch.nn.Module, recipe: Recipe, task: Any, train: tuple[Tensor, Tensor]) -> Network:
+def _checked_network(
+    model: torch.nn.Module, recipe: NodeConfig, task: Any, train: tuple[Tensor, Tensor]
+) -> CompiledModel:
     inputs, targets = train
     if type(inputs) is not Tensor or type(targets) is not Tensor or inputs.dtype != recipe.dtype:
         raise Unsupported("the samples are not floating-point tensors in memory")
@@ -227,7 +229,7 @@ def _checked_network(model: torch.nn.Module, recipe: Recipe, task: Any, train: t
         form = None
     if form is None and getattr(task, "regularizer", None) is not None:
         raise Unsupported("the task has a regularizer")
-    network = Network(training, evaluation, RowLayout(model).d, recipe.dtype, form)
+    network = CompiledModel(training, evaluation, RowLayout(model).d, recipe.dtype, form)
     stream = generator(0, None, "dropout")
 
     def gradient(row: Tensor, x: Tensor, y: Tensor) -> Tensor:

@@ -20,7 +20,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from gossipsim.engines.base import Hosted, demands_finite, fill_rates, is_finite, made_finite, non_finite
+from gossipsim.engines.base import EngineContext, demands_finite, fill_rates, is_finite, made_finite, non_finite
 from gossipsim.engines.layout import ALIGNMENT, aligned, padded, restore_buffers, trainable
 from gossipsim.engines.node import Node, optimizer_tree, restore_optimizer, restore_scheduler, scheduler_tree
 from gossipsim.engines.stacked.tensor import Drawing, Stacked, Unstackable, nodes_of, stack_exactly
@@ -61,7 +61,12 @@ class StackedEngine:
     settled = False
 
     def __init__(
-        self, hosted: Hosted, *, exactly: bool, exact_losses: bool = False, division: Iterable[range] | None = None
+        self,
+        hosted: EngineContext,
+        *,
+        exactly: bool,
+        exact_losses: bool = False,
+        division: Iterable[range] | None = None,
     ) -> None:
         self._hosted, self._exactly, self.exact_losses = hosted, exactly, exact_losses
         self.gradient_evals = 0
@@ -404,7 +409,7 @@ class StackedEngine:
 class Block:
     """Adjacent nodes with equal batch sizes, and the model and the optimizer that they share."""
 
-    def __init__(self, hosted: Hosted, rows: range, model: nn.Module) -> None:
+    def __init__(self, hosted: EngineContext, rows: range, model: nn.Module) -> None:
         self.rows = rows
         own = trainable(model)
         self.optimizer, self.scheduler = hosted.recipe.optimizer(model)
@@ -500,7 +505,7 @@ def _clipped(gradients: Gradients, most: float) -> Gradients:
     return [None if g is None else g * factors.view(-1, *[1] * (g.dim() - 1)) for g in gradients]
 
 
-def blocks_of(hosted: Hosted, model: nn.Module) -> Iterator[range]:
+def blocks_of(hosted: EngineContext, model: nn.Module) -> Iterator[range]:
     """Divides the hosted nodes into blocks of at most BLOCK_BYTES, with equal batch sizes in each."""
     row = hosted.layout.d * hosted.X.element_size()
     node = row + ACTIVATIONS * _layer_bytes(model, hosted.train[0][: int(hosted.batches.sizes.max(initial=1))])

@@ -41,7 +41,7 @@ class Tile:
 
 
 @dataclass(frozen=True)
-class Network:
+class NetworkSection:
     """One topology with its mixing matrix, and the cells that used it.
 
     ``holds`` are yes/no properties, ``speed`` measures of mixing, ``rounds`` the SLEM of each round.
@@ -122,7 +122,7 @@ def _at(values: Any, path: str) -> Any:
     return values
 
 
-def networks(runs: Sequence[Run]) -> list[Network]:
+def networks(runs: Sequence[Run]) -> list[NetworkSection]:
     """One entry per distinct network, in the order of the runs."""
     users: dict[str, dict[str, None]] = {}
     for run in runs:
@@ -136,14 +136,14 @@ def networks(runs: Sequence[Run]) -> list[Network]:
     return found
 
 
-def _network(certificate: dict[str, Any], graph: Any, cells: list[str], *, drawn: bool) -> Network:
+def _network(certificate: dict[str, Any], graph: Any, cells: list[str], *, drawn: bool) -> NetworkSection:
     if "phases" in certificate:
         certificate = certificate | {"phases": phases_text(certificate["phases"])}
     drawing = None
     if graph and drawn:
         drawing = svg.topology(int(certificate["nodes"]), graph["edges"], directed=graph["directed"])
     shown = {*_HOLDS, *_SPEEDS, "name", "slem_rounds"}
-    return Network(
+    return NetworkSection(
         title=value_text(str(certificate["name"])),
         cells=cells,
         holds={_spaced(key): bool(certificate[key]) for key in _HOLDS if key in certificate},
