@@ -10,10 +10,11 @@ import json
 import math
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from gossipsim.config.names import short_paths
 from gossipsim.report import metrics as names
+from gossipsim.report.labels import split_shared_labels
 from gossipsim.results import COUNTERS, LABELS, Cell, Mode, Summary, compare, recorded, summarize
 from gossipsim.results.long_format import named
 
@@ -48,16 +49,33 @@ class Row:
 
 @dataclass(frozen=True)
 class Table:
-    """``heads`` are the titles of the labels, ``columns`` those of the numbers; ``metrics`` has the metric of each."""
+    """``heads`` are the titles of the labels, ``columns`` those of the numbers; ``metrics`` has the metric of each.
+
+    ``shared`` has the labels that are the same in all rows and were taken out of them.
+    """
 
     heads: list[str]
     columns: list[str]
     metrics: list[str]
     rows: list[Row]
     cells: list[Cell]
+    shared: str = ""
+
+    def drop_shared_labels(self) -> Table:
+        """The same table with what all rows share of task, model, optimizer and cell moved to ``shared``."""
+        if not self.rows:
+            return self
+        labels = [dict(zip(self.heads, row.labels, strict=True)) for row in self.rows]
+        shared, distinct = split_shared_labels([{head: row[head] for head in row if head in LABELS} for row in labels])
+        heads = [head for head in self.heads if head in distinct[0] or head not in LABELS]
+        rows = [
+            replace(row, labels=[short.get(head, full[head]) for head in heads])
+            for row, full, short in zip(self.rows, labels, distinct, strict=True)
+        ]
+        return replace(self, heads=heads, rows=rows, shared=shared)
 
     def note(self, *, best: str, tie: str, spread: str = "standard deviation") -> str:
-        """The meaning of numbers and marks, and the number of seeds.
+        """What all rows share, the meaning of numbers and marks, and the number of seeds.
 
         Args:
             best, tie: the table's marks for the best value and its ties.
@@ -69,6 +87,7 @@ class Table:
         several = marked and (len({row.block for row in self.rows}) > 1)
         within = "Best values and ties are marked per column and row group." if several else ""
         parts = (
+            f"All rows: {self.shared}." if self.shared else "",
             explain(self.cells, best=best, tie=tie, spread=spread),
             within,
             f"{seeds} seed{'s' * (counts != [1])}." if seeds else "",

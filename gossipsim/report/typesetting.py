@@ -11,7 +11,7 @@ import re
 import statistics
 import unicodedata
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
@@ -39,7 +39,7 @@ def write(results: Results) -> list[Path]:
         _, task, model, *_ = cell.runs[0].directory.relative_to(results.directory).parts
         groups.setdefault(results.directory / "tables" / task / model, []).append(number)
     for path, numbers in groups.items():
-        table = table_of_cells([results.selected_cells[number] for number in numbers])
+        table = table_of_cells([results.selected_cells[number] for number in numbers]).drop_shared_labels()
         origin = f"{results.name}, experiment key {results.key[:12]}"
         path.parent.mkdir(parents=True, exist_ok=True)
         for suffix, text in ((".tex", latex(table, origin=origin)), (".md", markdown(table))):
@@ -97,7 +97,9 @@ def markdown(table: Table, *, spread: Spread = "std") -> str:
         if _one_metric(table)
         else ""
     )
-    note = table.note(best="**bold**", tie="<u>underlined</u>", spread=SPREADS[spread])
+    note = replace(table, shared=as_markdown(table.shared)).note(
+        best="**bold**", tie="<u>underlined</u>", spread=SPREADS[spread]
+    )
     pipes = "\n".join(f"| {' | '.join(row)} |" for row in rows)
     return "\n\n".join(filter(None, (title, pipes, note))) + "\n"
 

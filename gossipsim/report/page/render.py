@@ -18,6 +18,7 @@ from markupsafe import Markup
 from gossipsim.report import metrics as names
 from gossipsim.report.figures.partition import placements
 from gossipsim.report.figures.settings import Plot
+from gossipsim.report.labels import join_labels, split_shared_labels
 from gossipsim.report.page import sections, svg
 from gossipsim.report.page.explorer import MOST_NUMBERS, Explorer, explorer
 from gossipsim.report.page.player import player
@@ -75,6 +76,14 @@ def render(results: Results, plots: Sequence[Plot], provenance: Provenance) -> s
     pictures = _pictures(results.directory, plots)
     parts = _sections(results, plots, pictures)
     film = player(results)
+    shared_by_runs, run_labels = split_shared_labels([run.labels for run in results.runs])
+    shared_by_candidates, candidate_labels = split_shared_labels(
+        [
+            {"task": selection.task, "model": selection.model, "optimizer": selection.optimizer, "cell": selection.cell}
+            for selection in results.selections
+            for _ in selection.candidates
+        ]
+    )
     return (
         _templates()
         .get_template("report.html")
@@ -87,6 +96,8 @@ def render(results: Results, plots: Sequence[Plot], provenance: Provenance) -> s
             sections=parts,
             player=film,
             selections=results.selections,
+            candidate_labels=candidate_labels,
+            shared_by_candidates=shared_by_candidates,
             budget=sections.budget(results.selections),
             edges=edge_warnings(results.selections),
             networks=sections.networks(results.runs),
@@ -98,6 +109,8 @@ def render(results: Results, plots: Sequence[Plot], provenance: Provenance) -> s
             environment=sections.flat(provenance.environment),
             config=_configuration(results.directory),
             runs=results.runs[:MOST_RUNS],
+            run_names=[join_labels(labels.values()) for labels in run_labels],
+            shared_by_runs=shared_by_runs,
             primary=names.primary(results.metrics, results.cells[0].modes if results.cells else None),
             scripts=scripts(with_plotly=film is not None or any(part.explorer for part in parts)),
         )
@@ -163,7 +176,7 @@ def _sections(results: Results, plots: Sequence[Plot], pictures: Mapping[Path, P
                 title=f"{task} · {model}",
                 headline=headline(cells, ranked),
                 explorer=explorer(cells, styles, results.swept, room=MOST_NUMBERS // len(groups)),
-                table=ranked,
+                table=ranked.drop_shared_labels(),
                 costs=sections.costs(cells, results.targets),
                 colours=[look.colour for look in looks],
                 pictures=[pictures[plot.png] for plot in plots if (plot.task, plot.model) == (task, model)],

@@ -13,6 +13,7 @@ from markupsafe import Markup
 from gossipsim.config.names import phases_text
 from gossipsim.report import metrics as names
 from gossipsim.report.figures.partition import Placement
+from gossipsim.report.labels import join_labels, split_shared_labels
 from gossipsim.report.page import svg
 from gossipsim.report.page.explorer import dimensions, value_text
 from gossipsim.report.provenance import plural
@@ -189,7 +190,9 @@ def costs(cells: Sequence[Cell], targets: Mapping[str, Sequence[float]]) -> Tabl
         for cell, runs in zip(cells, taken, strict=True)
     ]
     units = ["bytes_sent" if name.startswith("bytes_") else "" for name in columns]
-    return Table(["optimizer", "cell"], [_spaced(name) for name in columns], units, rows, list(cells))
+    return Table(
+        ["optimizer", "cell"], [_spaced(name) for name in columns], units, rows, list(cells)
+    ).drop_shared_labels()
 
 
 def _cost(runs: Sequence[Mapping[str, float]], column: str) -> Number | None:
@@ -272,7 +275,7 @@ class Headline:
 
     ``spread`` is the standard deviation over seeds, ``interval`` the 95% confidence interval of the mean; both are None
     for a single seed. ``tied`` is the number of cells that do not differ significantly from the best; ``ties`` are the
-    first of them.
+    first of them. Cells are named by what differs between them; ``shared`` is what they all have in common.
     """
 
     metric: str
@@ -286,6 +289,7 @@ class Headline:
     ties: list[str]
     tied: int
     diverged: int
+    shared: str = ""
 
 
 def headline(cells: Sequence[Cell], table: Table) -> Headline:
@@ -303,11 +307,13 @@ def headline(cells: Sequence[Cell], table: Table) -> Headline:
     half = summary.ci95
     ends = [] if half is None else [names.number(summary.mean + sign * half, metric) for sign in (-1, 1)]
     column = table.metrics.index(metric)
-    ties = [_name(*row.labels[:2]) for row in table.rows if (entry := row.numbers[column]) and entry.mark == "tie"]
+    shared, distinct = split_shared_labels([{key: cell.labels[key] for key in ("optimizer", "cell")} for cell in cells])
+    cell_names = {id(cell): join_labels(labels.values()) for cell, labels in zip(cells, distinct, strict=True)}
+    ties = [cell_names[id(row.cell)] for row in table.rows if (entry := row.numbers[column]) and entry.mark == "tie"]
     return Headline(
         metric=names.label(metric),
         extreme=extreme,
-        best=_name(best.labels["optimizer"], best.labels["cell"]),
+        best=cell_names[id(best)],
         value=value,
         spread=spread or None,
         interval=" to ".join(ends) or None,
@@ -316,8 +322,5 @@ def headline(cells: Sequence[Cell], table: Table) -> Headline:
         ties=ties[:MOST_TIES],
         tied=len(ties),
         diverged=diverged,
+        shared=shared,
     )
-
-
-def _name(optimizer: str, cell: str) -> str:
-    return " · ".join(filter(None, (optimizer, cell)))
