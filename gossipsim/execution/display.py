@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import bdb
 import builtins
+import math
 import os
 import sys
 import threading
@@ -22,6 +23,7 @@ from typing import Any, TextIO
 from rich.console import Console, RenderableType
 from rich.live import Live
 from rich.markup import escape
+from rich.measure import Measurement
 from rich.table import Table
 from rich.text import Text
 
@@ -39,22 +41,30 @@ from gossipsim.execution.progress import (
     Work,
     clock,
     draw,
+    find_varying,
+    format_shared,
     headline,
     per_second,
     short_title,
+    split_labels,
     values_of,
 )
-from gossipsim.results import LABELS, Results, mean_table, recorded
+from gossipsim.results import Results, mean_table, recorded
 from gossipsim.results.metrics import MEAN_SQUARE_DISTANCE, RELATIVE, Mode, headlines, mode_of
-from gossipsim.results.statistics import with_spread
 from gossipsim.spec import did_you_mean
 from gossipsim.world import Failure
 
 REFRESHES = 4
 """Updates per second. More would slow down a run in this process."""
 
-METRICS_BY_WIDTH = ((140, 4), (100, 2), (0, 1))
-"""(Width of the terminal, number of metrics in the final table)."""
+MAX_METRICS = 4
+"""Maximum number of metrics in the final table. Fewer are shown if the terminal is too narrow."""
+
+MAX_FIXED_RATIO = 1e3
+"""A column whose largest and smallest means differ by more than this factor uses scientific notation."""
+
+FIXED_RANGE = (1e-3, 1e6)
+"""A column with a nonzero mean outside of this range of magnitudes uses scientific notation."""
 
 HEARTBEAT = 30.0
 """Seconds between lines about the same run, if there are no bars."""
@@ -100,6 +110,8 @@ class _UnderWay:
 class Display:
     """Observer that shows progress: bars on a terminal or in a notebook, otherwise a line per finished run and, for
     long runs, a line every `HEARTBEAT` seconds.
+
+    Bars and lines name only the labels that differ between the runs; :func:`print_shared_labels` prints the others.
 
     The bars are removed before `breakpoint()` or `input()` in a run of this process uses the terminal.
 
@@ -200,9 +212,8 @@ class Display:
 
     def _title(self, entry: Entry, others: int) -> str:
         """The title of a run, shortened on a terminal to leave room for `others` characters."""
-        if not self.console.is_terminal:
-            return entry.title
-        return short_title(entry.run.labels, entry.run.seed, self._varying, max(20, self.console.width - others))
+        width = max(20, self.console.width - others) if self.console.is_terminal else sys.maxsize
+        return short_title(entry.run.labels, entry.run.seed, self._varying, width)
 
     def _heartbeat(self, entry: Entry, line: Line) -> None:
         share = f" ({line.step / line.total:.0%})" if line.total and line.step is not None else ""
@@ -258,7 +269,7 @@ def print_failure(console: Console, failure: Failure) -> None:
 
 
 def announce(console: Console, experiment: Experiment, pending: Sequence[Entry], *, new: bool = False) -> None:
-    """Prints the number of runs and the experiment directory.
+    """Prints the number of runs, the experiment directory, and the labels that all runs share.
 
     Args:
         new: Whether a new experiment was requested with --new.
@@ -267,11 +278,18 @@ def announce(console: Console, experiment: Experiment, pending: Sequence[Entry],
     note = f", {existing} already finished" if existing else ""
     runs = f"{len(experiment.entries)} run{'s' if len(experiment.entries) > 1 else ''}"
     _plain(console, f"{experiment.plan.name}: {runs}{note} -> {experiment.directory}")
+    print_shared_labels(console, experiment.entries)
     if not (existing or new) and (before := experiment.repeats()) is not None:
         number = int(before.name.rpartition("_")[2])
         _plain(console, f"{before} already has results of all these runs; to use them, add --exp-id {number}")
     if (changes := experiment.changes(pending)) is not None:
         _plain(console, changes)
+
+
+def print_shared_labels(console: Console, entries: Sequence[Entry]) -> None:
+    """Prints the labels that all runs share, which progress lines and the final table leave out."""
+    if entries and (line := format_shared(entries[0].run.labels, entries[0].run.seed, _varying(entries))):
+        _plain(console, line)
 
 
 def print_warnings(console: Console, warnings: list[str]) -> None:
@@ -282,23 +300,12 @@ def print_warnings(console: Console, warnings: list[str]) -> None:
 def close(console: Console, results: Results) -> None:
     """Prints the final table (mean and standard deviation over seeds), failures, and the path of the report."""
     rows = mean_table(results)
-    names = [n for n in LABELS if n == "optimizer" or len({row[n] for row in rows}) > 1]
-    most = next(count for width, count in METRICS_BY_WIDTH if console.width >= width)
-    metrics = headlines(recorded(results.cells), results.cells[0].modes)[:most]
-    table = Table(*[escape(", ".join(short_paths(results.swept))) if n == "cell" else n for n in names])
-    for metric in [*metrics, "n"]:
-        table.add_column(metric.replace("_", " "), justify="right", no_wrap=True)
-    best = {metric: _best(rows, f"{metric}_mean", mode_of(metric, results.cells[0].modes)) for metric in metrics}
-    for row in rows:
-        diverged = f" (+{row['diverged']} diverged)" if row["diverged"] else ""
-        table.add_row(
-            *[escape(values_of(str(row[n])) if n == "cell" else str(row[n])) for n in names],
-            *[
-                Text(with_spread(row.get(f"{m}_mean"), row.get(f"{m}_std")), "bold green" if row is best[m] else "")
-                for m in metrics
-            ],
-            f"{row['n']}{diverged}",
-        )
+    metrics = headlines(recorded(results.cells), results.cells[0].modes)[:MAX_METRICS]
+    table = _build_table(results, rows, metrics)
+    unlimited = console.options.update_width(sys.maxsize)
+    while len(metrics) > 1 and Measurement.get(console, unlimited, table).maximum > console.width:
+        metrics = metrics[:-1]
+        table = _build_table(results, rows, metrics)
     console.print(table)
     if any(row["n"] > 1 for row in rows):
         _plain(console, "mean ± standard deviation of the last value over n complete seeds")
@@ -306,6 +313,87 @@ def close(console: Console, results: Results) -> None:
         console.print(f"{len(results.failed)} run(s) failed; see the error in run.json of each", style="red")
     made = ("report", results.report) if results.report else ("results", results.directory / "results.csv")
     _plain(console, f"{made[0]}: {made[1]}")
+
+
+def _build_table(results: Results, rows: Sequence[Mapping[str, Any]], metrics: Sequence[str]) -> Table:
+    """A row per cell, with the labels that differ between cells, the metrics, and the number of seeds."""
+    table = Table(show_edge=False, pad_edge=False)
+    varying = find_varying([(row, 0) for row in rows])
+    shared, distinct = zip(*(split_labels(row, varying) for row in rows), strict=True)
+    columns: list[list[Text]] = []
+    for name in distinct[0]:
+        table.add_column(
+            Text(_format_cell_heading(results.swept, shared[0].get("cell", "")) if name == "cell" else name)
+        )
+        columns.append([Text(values_of(labels[name]) if name == "cell" else labels[name]) for labels in distinct])
+    for metric in metrics:
+        heading = metric.replace("_", " ")
+        texts = format_column([(row.get(f"{metric}_mean"), row.get(f"{metric}_std")) for row in rows])
+        width = max(len(heading), len(texts[0]))  # padded here: rich drops trailing spaces when it justifies
+        best = _best(rows, f"{metric}_mean", mode_of(metric, results.cells[0].modes))
+        styles = ["bold green" if row is best else "" for row in rows]
+        table.add_column(Text(heading.rjust(width)), no_wrap=True)
+        columns.append([Text(text.rjust(width), style) for text, style in zip(texts, styles, strict=True)])
+    table.add_column("n", no_wrap=True)
+    for row, *row_texts in zip(rows, *columns, strict=True):
+        diverged = f" (+{row['diverged']} diverged)" if row["diverged"] else ""
+        table.add_row(*row_texts, f"{row['n']}{diverged}")
+    return table
+
+
+def _format_cell_heading(swept: Sequence[str], shared_settings: str) -> str:
+    """The names of the swept parameters, without those that have the same value in all cells."""
+    names = [name for name in short_paths(swept) if f", {name}=" not in f", {shared_settings}"]
+    return ", ".join(names) or "cell"
+
+
+def format_column(statistics: Sequence[tuple[float | None, float | None]]) -> list[str]:
+    """Formats pairs of mean and standard deviation as texts of equal length, with aligned decimal points and ± signs.
+
+    >>> format_column([(0.97, 0.0033), (12.5, 0.27), (0.5, None), (None, None)])
+    [' 0.970 ± 0.003', '12.500 ± 0.270', ' 0.500        ', ' -            ']
+    >>> format_column([(0.09478, 0.021), (2.817e-13, 8e-15)])
+    ['9.478e-02 ± 2.1e-02', '2.817e-13 ± 8.0e-15']
+    """
+    means, deviations = [mean for mean, _ in statistics], [std for _, std in statistics]
+    mean_format, std_format = _choose_formats(means, deviations)
+    mean_texts = _align_points(["-" if mean is None else format(mean, mean_format) for mean in means])
+    std_texts = _align_points(["" if std is None else format(std, std_format) for std in deviations])
+    texts = [f"{mean} ± {std}" if std.strip() else mean for mean, std in zip(mean_texts, std_texts, strict=True)]
+    width = max(map(len, texts))
+    return [text.ljust(width) for text in texts]
+
+
+def _choose_formats(means: Sequence[float | None], deviations: Sequence[float | None]) -> tuple[str, str]:
+    """Format specifications for the means and for the standard deviations of a column.
+
+    The largest mean gets at least four significant digits and the smallest three. The largest deviation gets two and
+    the smallest one, but deviations have no more decimals than means.
+    """
+    sizes = [abs(mean) for mean in means if mean and math.isfinite(mean)] or [1.0]
+    smallest, largest = min(sizes), max(sizes)
+    if largest > MAX_FIXED_RATIO * smallest or smallest < FIXED_RANGE[0] or largest >= FIXED_RANGE[1]:
+        return ".3e", ".1e"
+    decimals = max(_count_decimals(largest, digits=4), _count_decimals(smallest, digits=3))
+    spreads = [std for std in deviations if std and math.isfinite(std)]
+    needed = (
+        max(_count_decimals(max(spreads), digits=2), _count_decimals(min(spreads), digits=1)) if spreads else decimals
+    )
+    return f".{decimals}f", f".{min(needed, decimals)}f"
+
+
+def _count_decimals(value: float, *, digits: int) -> int:
+    """The number of decimals that show `digits` significant digits of a positive value."""
+    return max(0, digits - 1 - math.floor(math.log10(value)))
+
+
+def _align_points(numbers: Sequence[str]) -> list[str]:
+    """Pads numbers to equal length, so that their decimal points are in the same position."""
+    parts = [number.partition(".") for number in numbers]
+    left = max(len(integer) for integer, _, _ in parts)
+    texts = [integer.rjust(left) + point + fraction for integer, point, fraction in parts]
+    width = max(map(len, texts))
+    return [text.ljust(width) for text in texts]
 
 
 def _best(rows: Sequence[Mapping[str, Any]], column: str, mode: Mode | None) -> Mapping[str, Any] | None:
@@ -341,9 +429,7 @@ def _work(entry: Entry) -> Work:
 
 
 def _varying(entries: Sequence[Entry]) -> set[str]:
-    """The labels that differ between runs, and "seed" if the seeds differ."""
-    names = {label for label in LABELS if len({entry.run.labels[label] for entry in entries}) > 1}
-    return names | ({"seed"} if len({entry.run.seed for entry in entries}) > 1 else set())
+    return find_varying([(entry.run.labels, entry.run.seed) for entry in entries])
 
 
 # Detects `breakpoint()` and `input()`, so that progress bars can be removed before they use the terminal.

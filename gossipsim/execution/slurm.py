@@ -25,7 +25,7 @@ from typing import Any
 from rich.console import Console
 
 from gossipsim.config import ConfigError
-from gossipsim.execution.display import Display
+from gossipsim.execution.display import Display, print_shared_labels
 from gossipsim.execution.experiment import Entry, Experiment
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.terminal import lasting_output
@@ -124,7 +124,9 @@ class Share:
 
         with _requeued_in_time(self._saved), occupied(self.directory, shared=True, patience=SECONDS_TO_SUBMIT):
             pending = [entry for entry in self.entries if not entry.has_result()]
-            with Display(Console(width=160, file=lasting_output()), self.entries, pending) as display:
+            console = Console(width=160, file=lasting_output())
+            print_shared_labels(console, self.entries)
+            with Display(console, self.entries, pending) as display:
                 self.executor.execute(pending, display)
         return dict(Counter(entry.status() for entry in self.entries))
 

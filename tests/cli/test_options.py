@@ -56,7 +56,7 @@ def test_exp_id_skips_what_has_a_result(place: Workplace) -> None:
     assert _titles(again.out) == []
     assert _stamps(place) == before
     more = place.run(config(seeds=[0, 1]), "--exp-id", "1", "--seeds", "0:3")
-    assert [line.split(" / ")[-1].split()[:2] for line in _titles(more.out)] == [["seed", "2"]]
+    assert [line.split()[2:4] for line in _titles(more.out)] == [["seed", "2"]]
     assert {name: _stamps(place)[name] for name in before} == before
     everything = place.run(config(seeds=[0, 1]), "--exp-id", "1", "--no-skip-existing")
     assert len(_titles(everything.out)) == 2

@@ -12,9 +12,11 @@ from typing import Any
 
 import pytest
 from rich.console import Console
+from typer.testing import CliRunner
 
+from gossipsim.cli import app
 from gossipsim.config import plan
-from gossipsim.execution.display import HEARTBEAT, Display, close
+from gossipsim.execution.display import HEARTBEAT, Display, announce, close, format_column
 from gossipsim.execution.experiment import Entry, Experiment
 from gossipsim.execution.progress import Estimate, Line, Overall, Pace, UnderWay, Work, draw
 from gossipsim.results import load, mean_table
@@ -148,5 +150,113 @@ def test_the_best_value_of_each_metric_is_bold(tmp_path: Path) -> None:
     close(Console(file=file, width=200, force_terminal=True, color_system="standard"), results)
     (accuracies,) = [[row["test_accuracy_mean"] for row in mean_table(results)]]
     marked = re.findall(r"\x1b\[1;32m *([\d.]+) ±", file.getvalue())
-    assert f"{max(accuracies):.4g}" == marked[0]
-    assert f"{min(accuracies):.4g}" not in marked
+    assert f"{max(accuracies):.4f}" == marked[0]
+    assert f"{min(accuracies):.4f}" not in marked
+
+
+SWEEP = {"network.nodes": [4], "network.topology": ["gossipsim.network.ring", "gossipsim.network.complete"]}
+
+
+def run_lines(experiment: Experiment, *, terminal: bool = False) -> list[str]:
+    """The output of an experiment up to its table."""
+    screen, file = console(200, terminal=terminal)
+    announce(screen, experiment, experiment.entries, new=True)
+    display = Display(screen, experiment.entries, experiment.entries)
+    for entry in experiment.entries:
+        display.started(entry)
+        display.ended(entry, "complete", None)
+    return file.getvalue().splitlines()
+
+
+def table_lines(directory: Path, width: int = 200, **options: Any) -> list[str]:
+    screen, file = console(width, terminal=False)
+    close(screen, load(fake_experiment.experiment(directory / "exp_0001", **options)))
+    return [line for line in file.getvalue().splitlines() if "│" in line or "┃" in line]
+
+
+@pytest.mark.usefixtures("now")
+@pytest.mark.parametrize("terminal", [False, True])
+@pytest.mark.parametrize(
+    ("seeds", "sweep", "label", "shared", "titles"),
+    [
+        ([0], {}, "run", "", ["seed 0"]),
+        ([0, 1], {}, "all runs", "", ["seed 0", "seed 1"]),
+        ([3], SWEEP, "all runs", " / nodes=4 / seed 3", ["topology=ring", "topology=complete"]),
+    ],
+)
+def test_shared_labels_are_printed_once(
+    seeds: list[int], sweep: dict[str, Any], label: str, shared: str, titles: list[str], terminal: bool
+) -> None:
+    experiment = Experiment(plan(config(seeds=seeds) | ({"grid": sweep} if sweep else {})), Path("exp_0001"))
+    labels = experiment.entries[0].run.labels
+    _, heading, *lines = run_lines(experiment, terminal=terminal)
+    assert heading == f"{label}: {labels['task']} / {labels['model']} / {labels['optimizer']}{shared}"
+    assert lines == [f"{k}/{len(titles)} complete {title} 0.0 s" for k, title in enumerate(titles, 1)]
+
+
+def test_bars_omit_shared_labels() -> None:
+    labels = {"task": "digits", "model": "MLP", "optimizer": "SGD", "cell": "nodes=4, topology=ring"}
+    screen, file = console(200, terminal=True)
+    screen.print(draw([Line(labels, 0)], Overall(4, 0), {"cell", "topology=ring", "topology=star", "seed"}))
+    assert file.getvalue().splitlines()[1].startswith("topology=ring / seed 0 ")
+
+
+def test_table_omits_shared_labels(tmp_path: Path) -> None:
+    cells = {f"nodes=4, lr={lr}": {"network.nodes": 4, "optimizer.params.lr": lr} for lr in (1, 2)}
+    lines = table_lines(tmp_path, models=("M", "N"), optimizers=("SGD",), cells=cells)
+    heading, *rows = [[text.strip() for text in re.split("[│┃]", line)[:3]] for line in lines]
+    assert heading == ["model", "lr", "test accuracy"]
+    assert sorted(row[:2] for row in rows) == [["M", "1"], ["M", "2"], ["N", "1"], ["N", "2"]]
+
+
+def test_table_of_one_cell_has_only_metrics(tmp_path: Path) -> None:
+    heading, row = table_lines(tmp_path, models=("M",), optimizers=("SGD",), cells={"default": {}})
+    assert heading.split("┃")[0].strip() == "test accuracy"
+    assert row.count("±") == 4
+
+
+@pytest.mark.parametrize("width", [60, 80, 100])
+def test_table_drops_metrics_instead_of_wrapping(width: int, tmp_path: Path) -> None:
+    heading, *rows = table_lines(tmp_path, width, models=("M",), optimizers=("SGD",))
+    assert len(rows) == len(fake_experiment.CELLS)
+    assert len(heading) <= width
+    assert "…" not in "".join(rows)
+    assert len({tuple(match.start() for match in re.finditer(r"[.±]", row)) for row in rows}) == 1
+
+
+def test_table_aligns_a_cell_with_one_seed(tmp_path: Path) -> None:
+    statuses = {("M", "SGD", "default", 1): "diverged"}
+    _, single, both = table_lines(
+        tmp_path, models=("M", "N"), optimizers=("SGD",), cells={"default": {}}, statuses=statuses
+    )
+    assert "1 (+1 diverged)" in single
+    assert "±" not in single
+    assert single.index(".") == both.index(".")
+
+
+@pytest.mark.parametrize(
+    ("statistics", "texts"),
+    [
+        ([(0.9278, 0.027), (0.97, 0.0033)], ["0.9278 ± 0.027", "0.9700 ± 0.003"]),
+        ([(-1.5, 0.25), (120.0, 11.0)], [" -1.50 ±  0.2", "120.00 ± 11.0"]),
+        ([(0.5, 1e-17), (0.0, 0.0)], ["0.5000 ± 0.0000", "0.0000 ± 0.0000"]),
+        ([(0.0, None)], ["0.000"]),
+        ([(20.0, 1.0), (0.01, 0.002)], ["2.000e+01 ± 1.0e+00", "1.000e-02 ± 2.0e-03"]),
+        ([(1e-120, 0.0), (0.0, 0.0)], ["1.000e-120 ± 0.0e+00", "0.000e+00  ± 0.0e+00"]),
+        ([(3e9, None), (None, None)], ["3.000e+09", "-        "]),
+        ([(float("inf"), float("nan")), (2.0, 0.5)], ["inf     ± nan   ", "  2.000 ±   0.50"]),
+    ],
+)
+def test_format_column_aligns_decimals(statistics: list[tuple[float | None, float | None]], texts: list[str]) -> None:
+    assert format_column(statistics) == texts
+
+
+@pytest.mark.slow
+def test_quickstart_output_fits_100_columns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    outcome = CliRunner().invoke(app, ["run", "quickstart", "--processes", "1", "--no-plots"])
+    lines = outcome.stdout.splitlines()
+    assert outcome.exit_code == 0
+    assert max(map(len, lines)) <= 100
+    assert outcome.stdout.count("CNN") == 1
+    assert [line.count("±") for line in lines if "│" in line] == [4] * 6

@@ -302,13 +302,14 @@ def _picture(snapshot: Snapshot) -> RenderableType:
     from rich.console import Group
     from rich.text import Text
 
-    from gossipsim.execution.progress import draw
+    from gossipsim.execution.progress import draw, format_shared
 
     head = Text(f"{snapshot.name}  ", style="bold").append(str(snapshot.directory), style="dim not bold")
-    parts: list[RenderableType] = [
-        head,
-        draw([run.line() for run in snapshot.under_way], snapshot.overall(), snapshot.varying),
-    ]
+    parts: list[RenderableType] = [head]
+    varying = snapshot.varying
+    if snapshot.runs and (shared := format_shared(snapshot.runs[0].labels, snapshot.runs[0].seed, varying)):
+        parts.append(Text(shared))
+    parts.append(draw([run.line() for run in snapshot.under_way], snapshot.overall(), varying))
     if snapshot.abandoned:
         parts.append(Text(ABANDONED, style="dim"))
     return Group(*parts)
@@ -405,10 +406,12 @@ def _minutes(text: str) -> int:
 
 def _finish(experiment: Experiment) -> int:
     """Makes tables and report, even if jobs have failed. Returns the exit code."""
-    from gossipsim.execution.display import close
+    from gossipsim.execution.display import close, print_shared_labels
     from gossipsim.report import build, write_readme
 
     results = experiment.finish({})
     write_readme(results)
-    close(terminal(), replace(results, report=build(results)))
+    console = terminal()
+    print_shared_labels(console, experiment.entries)
+    close(console, replace(results, report=build(results)))
     return FAILED if results.failed or experiment.pending() else OK

@@ -12,9 +12,12 @@ from gossipsim.execution.progress.table import (
     Overall,
     clock,
     draw,
+    find_varying,
+    format_shared,
     headline,
     per_second,
     short_title,
+    split_labels,
     values_of,
 )
 
@@ -31,9 +34,12 @@ __all__ = [
     "Work",
     "clock",
     "draw",
+    "find_varying",
+    "format_shared",
     "headline",
     "per_second",
     "read_snapshot",
     "short_title",
+    "split_labels",
     "values_of",
 ]

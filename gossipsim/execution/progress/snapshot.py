@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from gossipsim.execution.progress.table import Line, Overall, clock, headline
+from gossipsim.execution.progress.table import Line, Overall, clock, find_varying, headline
 from gossipsim.results import ENDED, LABELS, holders, read_json, state_of
 
 SILENCE = 300.0
@@ -113,9 +113,8 @@ class Snapshot:
 
     @property
     def varying(self) -> set[str]:
-        """The labels that differ between runs, and "seed" if the seeds differ."""
-        names = {label for label in LABELS if len({run.labels[label] for run in self.runs}) > 1}
-        return names | ({"seed"} if len({run.seed for run in self.runs}) > 1 else set())
+        """What differs between the runs; see :func:`find_varying`."""
+        return find_varying([(run.labels, run.seed) for run in self.runs])
 
     def remaining(self) -> float | None:
         """Estimated seconds until all runs have ended, with as many concurrent runs as now."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import sys
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -190,16 +191,75 @@ def per_second(speed: float | None) -> str:
     return f"{speed:.3g}"
 
 
-def short_title(labels: Mapping[str, str], seed: int, varying: Collection[str], width: int) -> str:
-    """Title of a run in at most `width` characters. Labels that are equal in all runs are dropped first.
+def find_varying(runs: Sequence[tuple[Mapping[str, str], int]]) -> set[str]:
+    """What differs between runs, given as (labels, seed): names of labels, "seed", and settings of cells.
+
+    >>> labels = {"task": "digits", "model": "MLP", "optimizer": "SGD"}
+    >>> sorted(find_varying([(labels | {"cell": f"nodes=8, lr={lr}"}, 0) for lr in (1, 2)]))
+    ['cell', 'lr=1', 'lr=2']
+    """
+    varying = {name for name in LABELS if len({labels[name] for labels, _ in runs}) > 1}
+    if "cell" in varying:
+        cells = [set(_split_settings(cell)) for cell in {labels["cell"] for labels, _ in runs}]
+        varying.update(cells[0].union(*cells) - cells[0].intersection(*cells))
+    return varying | ({"seed"} if len({seed for _, seed in runs}) > 1 else set())
+
+
+def _split_settings(cell: str) -> list[str]:
+    """Splits the label of a cell into one setting per swept parameter.
+
+    >>> _split_settings("nodes=8, strategy=Choco(step=1, compressor=TopK(k=2)), betas=[0.9, 0.99]")
+    ['nodes=8', 'strategy=Choco(step=1, compressor=TopK(k=2))', 'betas=[0.9, 0.99]']
+    """
+    settings: list[str] = []
+    depth = 0
+    for piece in cell.split(", "):
+        if settings and (depth > 0 or "=" not in piece):
+            settings[-1] += f", {piece}"
+        else:
+            settings.append(piece)
+        depth += sum(map(piece.count, "([{")) - sum(map(piece.count, ")]}"))
+    return settings
+
+
+def split_labels(labels: Mapping[str, str], varying: Collection[str]) -> tuple[dict[str, str], dict[str, str]]:
+    """The labels of a run in two parts: those that all runs share, and the others. A cell can be in both.
 
     Args:
-        varying: Those of "task", "model", "optimizer", "cell", "seed" that differ between runs.
+        varying: The result of :func:`find_varying`.
+    """
+    shared = {name: labels[name] for name in LABELS if name not in varying}
+    distinct = {name: labels[name] for name in LABELS if name in varying}
+    settings = _split_settings(labels["cell"])
+    constants = [setting for setting in settings if setting not in varying]
+    if "cell" in distinct and 0 < len(constants) < len(settings):
+        shared["cell"] = ", ".join(constants)
+        distinct["cell"] = ", ".join(setting for setting in settings if setting in varying)
+    return shared, distinct
+
+
+def format_shared(labels: Mapping[str, str], seed: int, varying: Collection[str]) -> str:
+    """A line with the labels that all runs share, given any of the runs. Empty if they share none.
+
+    >>> labels = {"task": "digits", "model": "MLP", "optimizer": "SGD", "cell": "nodes=8, lr=1"}
+    >>> format_shared(labels, 0, {"cell", "lr=1", "lr=2"})
+    'all runs: digits / MLP / SGD / nodes=8 / seed 0'
+    """
+    parts = [label for label in split_labels(labels, varying)[0].values() if label != "default"]
+    if varying and "seed" not in varying:  # the seed of a single run is its title
+        parts.append(f"seed {seed}")
+    return f"{'all runs' if varying else 'run'}: {_BETWEEN.join(parts)}" if parts else ""
+
+
+def short_title(labels: Mapping[str, str], seed: int, varying: Collection[str], width: int = sys.maxsize) -> str:
+    """Title of a run in at most `width` characters, without the labels that all runs share.
+
+    Args:
+        varying: The result of :func:`find_varying`.
 
     >>> labels = {"task": "digits", "model": "MLP", "optimizer": "SGD", "cell": "topology=ring, partition=IID"}
-    >>> for width in (60, 50, 30, 20, 16):
+    >>> for width in (60, 30, 20, 16):
     ...     print(short_title(labels, 0, {"optimizer", "cell", "seed"}, width))
-    digits / MLP / SGD / topology=ring, partition=IID / seed 0
     SGD / topology=ring, partition=IID / seed 0
     SGD / ring, IID / seed 0
     SGD / ring, IID / 0
@@ -217,9 +277,7 @@ def short_title(labels: Mapping[str, str], seed: int, varying: Collection[str], 
 
 def _titles(labels: Mapping[str, str], seed: int, varying: Collection[str]) -> Iterator[list[str]]:
     """Possible titles of a run, as lists of parts, from long to short."""
-    named = {label: labels[label] for label in LABELS if labels[label] != "default"}
-    yield [*named.values(), f"seed {seed}"]
-    own = {label: value for label, value in named.items() if label in varying}
+    own = {name: label for name, label in split_labels(labels, varying)[1].items() if label != "default"}
     seeds = [f"seed {seed}"] if "seed" in varying or not own else []
     yield [*own.values(), *seeds]
     if "cell" in own:
