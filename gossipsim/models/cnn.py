@@ -47,8 +47,8 @@ class CNN(nn.Module):
             raise ValueError(f"CNN takes images (channels, height >= 4, width >= 4), got {tuple(input_shape)}")
         if len(channels) != 2:
             raise ValueError(f"channels must be two numbers, got {list(channels)}")
-        depth, height, width = input_shape
-        self.conv1 = nn.Conv2d(depth, channels[0], 5, stride=2, padding=2)
+        in_channels, height, width = input_shape
+        self.conv1 = nn.Conv2d(in_channels, channels[0], 5, stride=2, padding=2)
         self.conv2 = nn.Conv2d(channels[0], channels[1], 3, padding=1)
         self.dropout = nn.Dropout(dropout)
         self.hidden = nn.Linear(channels[1] * ((height + 1) // 4) * ((width + 1) // 4), hidden)

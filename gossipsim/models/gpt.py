@@ -30,11 +30,11 @@ from gossipsim.spec import checked
 from gossipsim.spec.ranges import PositiveInt
 
 
-def _norm(x: Tensor) -> Tensor:
+def _rms_norm(x: Tensor) -> Tensor:
     return functional.rms_norm(x, (x.shape[-1],))
 
 
-def _linear(inputs: int, outputs: int, scale: float = 1.0) -> nn.Linear:
+def _build_linear(inputs: int, outputs: int, scale: float = 1.0) -> nn.Linear:
     """A layer whose weights have a spectral norm of about scale sqrt(outputs/inputs)."""
     layer = nn.Linear(inputs, outputs, bias=False)
     deviation = scale * math.sqrt(outputs / inputs) / (math.sqrt(inputs) + math.sqrt(outputs))
@@ -43,16 +43,16 @@ def _linear(inputs: int, outputs: int, scale: float = 1.0) -> nn.Linear:
 
 
 @lru_cache(maxsize=16)
-def _angles(length: int, size: int, dtype: torch.dtype, device: torch.device) -> tuple[Tensor, Tensor]:
+def _compute_rotary_angles(length: int, size: int, dtype: torch.dtype, device: torch.device) -> tuple[Tensor, Tensor]:
     """cos and sin of position * 10000^(-2k/size), (length, size/2)."""
     frequencies = 10_000.0 ** (-torch.arange(0, size, 2, dtype=torch.float64) / size)
     angles = torch.arange(length, dtype=torch.float64)[:, None] * frequencies
     return angles.cos().to(device, dtype), angles.sin().to(device, dtype)
 
 
-def _rotated(x: Tensor) -> Tensor:
+def _apply_rotary(x: Tensor) -> Tensor:
     """Rotates pairs of entries of (..., length, size) by an angle proportional to the position."""
-    cos, sin = _angles(x.shape[-2], x.shape[-1], x.dtype, x.device)
+    cos, sin = _compute_rotary_angles(x.shape[-2], x.shape[-1], x.dtype, x.device)
     first, second = x.chunk(2, dim=-1)
     return torch.cat([first * cos - second * sin, first * sin + second * cos], dim=-1)
 
@@ -63,28 +63,28 @@ class _Layer(nn.Module):
     def __init__(self, width: int, heads: int, layers: int, *, rotary: bool) -> None:
         super().__init__()
         self.heads, self.rotary = heads, rotary
-        self.query, self.key, self.value = (_linear(width, width) for _ in range(3))
-        self.attended = _linear(width, width, 1 / math.sqrt(2 * layers))
-        self.up = _linear(width, 4 * width)
-        self.down = _linear(4 * width, width, 1 / math.sqrt(2 * layers))
+        self.query, self.key, self.value = (_build_linear(width, width) for _ in range(3))
+        self.attended = _build_linear(width, width, 1 / math.sqrt(2 * layers))
+        self.up = _build_linear(width, 4 * width)
+        self.down = _build_linear(4 * width, width, 1 / math.sqrt(2 * layers))
 
     def forward(self, x: Tensor) -> Tensor:
         batch, length, width = x.shape
-        inputs = _norm(x)
+        inputs = _rms_norm(x)
         query, key, value = (
             layer(inputs).view(batch, length, self.heads, width // self.heads).transpose(1, 2)
             for layer in (self.query, self.key, self.value)
         )
         if self.rotary:
-            query, key = _rotated(query), _rotated(key)
-        seen = functional.scaled_dot_product_attention(query, key, value, is_causal=True)
-        x = x + self.attended(seen.transpose(1, 2).reshape(batch, length, width))
-        hidden: Tensor = self.up(_norm(x))
+            query, key = _apply_rotary(query), _apply_rotary(key)
+        attention = functional.scaled_dot_product_attention(query, key, value, is_causal=True)
+        x = x + self.attended(attention.transpose(1, 2).reshape(batch, length, width))
+        hidden: Tensor = self.up(_rms_norm(x))
         output: Tensor = x + self.down(hidden.relu().square())
         return output
 
 
-MOST_LAYERS = 1000
+MAX_LAYERS = 1000
 """More layers are rejected as a mistake, before they fill the memory."""
 
 
@@ -115,7 +115,7 @@ class GPT(nn.Module):
         input_shape: Sequence[int],
         num_classes: int,
         width: PositiveInt = 64,
-        layers: Annotated[int, Interval(ge=1, le=MOST_LAYERS)] = 2,
+        layers: Annotated[int, Interval(ge=1, le=MAX_LAYERS)] = 2,
         heads: PositiveInt = 4,
         positions: Literal["rotary", "learned"] = "rotary",
         tied: bool = False,
@@ -142,8 +142,8 @@ class GPT(nn.Module):
         x = self.tokens(inputs)
         if self.positions is not None:
             x = x + self.positions.weight[: inputs.shape[1]]
-        x = _norm(x)
+        x = _rms_norm(x)
         for layer in self.layers:
             x = layer(x)
-        output: Tensor = self.head(_norm(x))
+        output: Tensor = self.head(_rms_norm(x))
         return output

@@ -52,16 +52,16 @@ class LoRA(nn.Module):
     ) -> None:
         super().__init__()
         self.model = model.requires_grad_(False)
-        for module in _named(model, trained):
+        for module in _find_modules(model, trained):
             module.requires_grad_(True)
-        adapted = _named(model, layers) if layers else [m for m in model.modules() if _is_linear(m)]
+        adapted = _find_modules(model, layers) if layers else [m for m in model.modules() if _is_linear(m)]
         for layer in adapted:
             if getattr(getattr(layer, "weight", None), "ndim", 0) != 2:
                 raise ValueError(f"layers: a {type(layer).__name__} has no weight matrix; name linear layers")
         adapted = [layer for layer in adapted if not layer.get_parameter("weight").requires_grad]
         if not adapted:
             raise ValueError(f"LoRA: {type(model).__name__} has no linear layers to adapt")
-        self._replace({layer: _Adapted(layer, rank, alpha / rank) for layer in adapted})
+        self._replace_modules({layer: _Adapted(layer, rank, alpha / rank) for layer in adapted})
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """The output of the adapted model."""
@@ -69,12 +69,12 @@ class LoRA(nn.Module):
 
     def merged(self) -> nn.Module:
         """A copy of the original model, with the adapters added to its weights."""
-        other = copy.deepcopy(self)
-        adapted = [module for module in other.modules() if isinstance(module, _Adapted)]
+        clone = copy.deepcopy(self)
+        adapted = [module for module in clone.modules() if isinstance(module, _Adapted)]
         for layer in adapted:
             layer.base.weight = nn.Parameter(layer.weight.detach())
-        other._replace({layer: layer.base for layer in adapted})
-        return other.model.requires_grad_(True)
+        clone._replace_modules({layer: layer.base for layer in adapted})
+        return clone.model.requires_grad_(True)
 
     def base_names(self) -> dict[str, str]:
         """Maps names in `state_dict()` to those in the original model. Adapters have none."""
@@ -85,10 +85,10 @@ class LoRA(nn.Module):
                 names |= {f"{path}.base.{name}": f"{path}.{name}" for name in module.base.state_dict()}
         return {name: original.removeprefix("model.") for name, original in names.items()}
 
-    def _replace(self, new: dict[nn.Module, nn.Module]) -> None:
+    def _replace_modules(self, replacements: dict[nn.Module, nn.Module]) -> None:
         for path, module in list(self.named_modules(remove_duplicate=False)):
-            if module in new:
-                self.set_submodule(path, new[module])
+            if module in replacements:
+                self.set_submodule(path, replacements[module])
 
 
 class _Adapted(nn.Module):
@@ -128,14 +128,14 @@ def _is_linear(module: nn.Module) -> bool:
     return isinstance(module, nn.Linear) or type(module).__name__ == "Conv1D"
 
 
-def _named(model: nn.Module, names: Sequence[str]) -> list[nn.Module]:
+def _find_modules(model: nn.Module, names: Sequence[str]) -> list[nn.Module]:
     """The modules whose dotted names end with one of `names`."""
 
-    def matching(name: str) -> Iterator[nn.Module]:
+    def match_modules(name: str) -> Iterator[nn.Module]:
         return (m for path, m in model.named_modules() if f".{path}".endswith(f".{name}"))
 
-    found = [list(matching(name)) for name in names]
-    for name, modules in zip(names, found, strict=True):
+    matches = [list(match_modules(name)) for name in names]
+    for name, modules in zip(names, matches, strict=True):
         if not modules:
             raise ValueError(f"LoRA: {type(model).__name__} has no module {name!r}")
-    return [module for modules in found for module in modules]
+    return [module for modules in matches for module in modules]

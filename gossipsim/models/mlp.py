@@ -56,8 +56,8 @@ class MLP(nn.Module):
         super().__init__()
         widths = [math.prod(input_shape), *hidden]
         layers: list[nn.Module] = []
-        for before, after in itertools.pairwise(widths):
-            layers += [nn.Linear(before, after), nn.ReLU()]
+        for in_features, out_features in itertools.pairwise(widths):
+            layers += [nn.Linear(in_features, out_features), nn.ReLU()]
         self.layers = nn.Sequential(*layers, nn.Linear(widths[-1], num_classes))
 
     def forward(self, inputs: Tensor) -> Tensor:

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 
-def norm(channels: int, groups: int | None) -> nn.Module:
+def build_norm(channels: int, groups: int | None) -> nn.Module:
     """GroupNorm with gcd(groups, channels) groups, or BatchNorm if `groups` is None."""
     return nn.BatchNorm2d(channels) if groups is None else nn.GroupNorm(math.gcd(groups, channels), channels)
 
@@ -22,18 +22,20 @@ def norm(channels: int, groups: int | None) -> nn.Module:
 class _Block(nn.Module):
     """Two 3x3 convolutions with a shortcut. The first one has the stride."""
 
-    def __init__(self, before: int, after: int, stride: int, groups: int | None) -> None:
+    def __init__(self, in_channels: int, out_channels: int, stride: int, groups: int | None) -> None:
         super().__init__()
         self.residual = nn.Sequential(
-            nn.Conv2d(before, after, 3, stride=stride, padding=1, bias=False),
-            norm(after, groups),
+            nn.Conv2d(in_channels, out_channels, 3, stride=stride, padding=1, bias=False),
+            build_norm(out_channels, groups),
             nn.ReLU(),
-            nn.Conv2d(after, after, 3, padding=1, bias=False),
-            norm(after, groups),
+            nn.Conv2d(out_channels, out_channels, 3, padding=1, bias=False),
+            build_norm(out_channels, groups),
         )
         self.shortcut: nn.Module = nn.Identity()
-        if stride != 1 or before != after:
-            self.shortcut = nn.Sequential(nn.Conv2d(before, after, 1, stride=stride, bias=False), norm(after, groups))
+        if stride != 1 or in_channels != out_channels:
+            self.shortcut = nn.Sequential(
+                nn.Conv2d(in_channels, out_channels, 1, stride=stride, bias=False), build_norm(out_channels, groups)
+            )
 
     def forward(self, inputs: Tensor) -> Tensor:
         return torch.relu(self.residual(inputs) + self.shortcut(inputs))
@@ -51,7 +53,7 @@ class _ResNet(nn.Module):
                 f"{type(self).__name__} takes images (channels, height, width), the task's inputs are {input_shape}"
             )
         self.stem = nn.Sequential(
-            nn.Conv2d(input_shape[0], width, 3, padding=1, bias=False), norm(width, groups), nn.ReLU()
+            nn.Conv2d(input_shape[0], width, 3, padding=1, bias=False), build_norm(width, groups), nn.ReLU()
         )
         layers: list[nn.Module] = []
         channels = width

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 
 from torch import Tensor, nn
 
-from gossipsim.models.resnet import norm
+from gossipsim.models.resnet import build_norm
 
-STAGES = ((1,), (2,), (4, 4), (8, 8), (8, 8))
+STAGE_WIDTHS = ((1,), (2,), (4, 4), (8, 8), (8, 8))
 """Channels of the convolutions as multiples of `width`. Each stage ends with max-pooling, which halves the image."""
 
 
@@ -35,20 +35,24 @@ class VGG11(nn.Module):
 
     def __init__(self, input_shape: Sequence[int], num_classes: int, width: int = 64, groups: int | None = 32) -> None:
         super().__init__()
-        if len(input_shape) != 3 or min(input_shape[1:]) < 2 ** len(STAGES):
+        if len(input_shape) != 3 or min(input_shape[1:]) < 2 ** len(STAGE_WIDTHS):
             raise ValueError(
                 f"VGG11 takes images (channels, height >= 32, width >= 32), the task's inputs are {tuple(input_shape)}"
             )
         layers: list[nn.Module] = []
-        before = input_shape[0]
-        for stage in STAGES:
-            for widths in stage:
-                after = widths * width
-                layers += [nn.Conv2d(before, after, 3, padding=1, bias=False), norm(after, groups), nn.ReLU()]
-                before = after
+        in_channels = input_shape[0]
+        for stage in STAGE_WIDTHS:
+            for multiple in stage:
+                out_channels = multiple * width
+                layers += [
+                    nn.Conv2d(in_channels, out_channels, 3, padding=1, bias=False),
+                    build_norm(out_channels, groups),
+                    nn.ReLU(),
+                ]
+                in_channels = out_channels
             layers.append(nn.MaxPool2d(2))
         self.features = nn.Sequential(*layers)
-        self.head = nn.Linear(before, num_classes)
+        self.head = nn.Linear(in_channels, num_classes)
 
     def forward(self, inputs: Tensor) -> Tensor:
         output: Tensor = self.head(self.features(inputs).mean(dim=(2, 3)))

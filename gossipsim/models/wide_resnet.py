@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 
-from gossipsim.models.resnet import norm
+from gossipsim.models.resnet import build_norm
 
 
 class WideResNet(nn.Module):
@@ -37,8 +37,8 @@ class WideResNet(nn.Module):
         groups: int | None = 16,
     ) -> None:
         super().__init__()
-        blocks, rest = divmod(depth - 4, 6)
-        if rest or blocks < 1:
+        blocks, remainder = divmod(depth - 4, 6)
+        if remainder or blocks < 1:
             raise ValueError(f"depth must be 10, 16, 22, 28, ... (6 n + 4), got {depth}")
         if len(input_shape) != 3:
             raise ValueError(f"WideResNet takes images (channels, height, width), the task's inputs are {input_shape}")
@@ -46,10 +46,10 @@ class WideResNet(nn.Module):
         layers: list[nn.Module] = [nn.Conv2d(input_shape[0], channels, 3, padding=1, bias=False)]
         for stage in range(3):
             for block in range(blocks):
-                after = widen * (16 << stage)
-                layers.append(_Block(channels, after, 2 if stage and not block else 1, dropout, groups))
-                channels = after
-        self.features = nn.Sequential(*layers, norm(channels, groups), nn.ReLU())
+                out_channels = widen * (16 << stage)
+                layers.append(_Block(channels, out_channels, 2 if stage and not block else 1, dropout, groups))
+                channels = out_channels
+        self.features = nn.Sequential(*layers, build_norm(channels, groups), nn.ReLU())
         self.head = nn.Linear(channels, num_classes)
 
     def forward(self, inputs: Tensor) -> Tensor:
@@ -60,21 +60,21 @@ class WideResNet(nn.Module):
 class _Block(nn.Module):
     """Norm, ReLU and convolution, twice, plus a shortcut."""
 
-    def __init__(self, before: int, after: int, stride: int, dropout: float, groups: int | None) -> None:
+    def __init__(self, in_channels: int, out_channels: int, stride: int, dropout: float, groups: int | None) -> None:
         super().__init__()
-        self.norm = norm(before, groups)
+        self.norm = build_norm(in_channels, groups)
         self.residual = nn.Sequential(
-            nn.Conv2d(before, after, 3, stride=stride, padding=1, bias=False),
-            norm(after, groups),
+            nn.Conv2d(in_channels, out_channels, 3, stride=stride, padding=1, bias=False),
+            build_norm(out_channels, groups),
             nn.ReLU(),
             nn.Dropout(dropout),
-            nn.Conv2d(after, after, 3, padding=1, bias=False),
+            nn.Conv2d(out_channels, out_channels, 3, padding=1, bias=False),
         )
-        same = stride == 1 and before == after
-        self.shortcut = None if same else nn.Conv2d(before, after, 1, stride=stride, bias=False)
+        keeps_shape = stride == 1 and in_channels == out_channels
+        self.shortcut = None if keeps_shape else nn.Conv2d(in_channels, out_channels, 1, stride=stride, bias=False)
 
     def forward(self, inputs: Tensor) -> Tensor:
-        active = torch.relu(self.norm(inputs))
-        skipped = inputs if self.shortcut is None else self.shortcut(active)
-        output: Tensor = self.residual(active) + skipped
+        activations = torch.relu(self.norm(inputs))
+        shortcut = inputs if self.shortcut is None else self.shortcut(activations)
+        output: Tensor = self.residual(activations) + shortcut
         return output

@@ -70,15 +70,15 @@ class Native:
 
     def __init__(self, function: Callable[..., None], *, contracts: bool = False) -> None:
         self.function, self.contracts = function, contracts
-        self._sources = _sources(function)
-        self.of = cache(self._of)
+        self._sources = _collect_sources(function)
+        self.of = cache(self._load_code)
 
     @property
     def kinds(self) -> list[str]:
         """The annotations of its arguments."""
         return [str(parameter.annotation) for parameter in inspect.signature(self.function).parameters.values()]
 
-    def _of(self, dtype: torch.dtype | None) -> Code | None:
+    def _load_code(self, dtype: torch.dtype | None) -> Code | None:
         """The compiled function for a type; None if the type or this machine is not supported."""
         if dtype not in DTYPES:
             return None
@@ -88,7 +88,7 @@ class Native:
 
             machine = Machine.here()
             file = CodeFile(name, [*self._sources, machine.name, str(machine.vector_bytes)])
-            code = file.read() or self._compiled(dtype, name, machine, file)
+            code = file.read() or self._compile_once(dtype, name, machine, file)
         except (ImportError, OSError):
             return None
         except Exception as error:  # e.g. an incompatible version of numba
@@ -97,26 +97,26 @@ class Native:
             return None
         return Code(machine.load(code, name), self.kinds)
 
-    def _compiled(self, dtype: torch.dtype, name: str, machine: Machine, file: CodeFile) -> bytes:
+    def _compile_once(self, dtype: torch.dtype, name: str, machine: Machine, file: CodeFile) -> bytes:
         """Compiles the function, or waits for another process that is compiling it."""
-        with file.locked():
+        with file.hold_lock():
             code = file.read()
             if code is None:
-                from gossipsim.native.numba_frontend import program
+                from gossipsim.native.numba_frontend import function_to_ir
 
-                code = machine.code(program(self, dtype.itemsize, name))
+                code = machine.compile_ir(function_to_ir(self, dtype.itemsize, name))
                 file.write(code)
         return code
 
 
-def _sources(function: Any) -> list[str]:
+def _collect_sources(function: Any) -> list[str]:
     """The source of the modules of a function and of all functions that it calls."""
     called, modules = [function], {}
-    for one in called:  # grows during the loop
-        names = one.__globals__
-        modules[one.__code__.co_filename] = "".join(linecache.getlines(one.__code__.co_filename, names))
-        further = [names.get(name) for name in one.__code__.co_names]
-        called += [each for each in further if isinstance(each, FunctionType) and each not in called]
+    for caller in called:  # grows during the loop
+        namespace = caller.__globals__
+        modules[caller.__code__.co_filename] = "".join(linecache.getlines(caller.__code__.co_filename, namespace))
+        referenced = [namespace.get(name) for name in caller.__code__.co_names]
+        called += [callee for callee in referenced if isinstance(callee, FunctionType) and callee not in called]
     return list(modules.values())
 
 
@@ -135,9 +135,9 @@ def vector_width(dtype: torch.dtype) -> int:
 LOCK_SECONDS = 60
 """Seconds to wait for another process that is compiling the same function."""
 
-_DIGEST = hashlib.sha256().digest_size
+_DIGEST_BYTES = hashlib.sha256().digest_size
 
-_OWN = [path.read_text() for path in sorted(Path(__file__).parent.glob("*.py"))]
+_PACKAGE_SOURCES = [path.read_text() for path in sorted(Path(__file__).parent.glob("*.py"))]
 """The source of this package when the process started."""
 
 
@@ -150,22 +150,22 @@ class CodeFile:
     """
 
     def __init__(self, name: str, dependencies: Sequence[str]) -> None:
-        self._file = f"{name}-{hashlib.sha256(repr([_OWN, *dependencies]).encode()).hexdigest()[:16]}.o"
+        self._file = f"{name}-{hashlib.sha256(repr([_PACKAGE_SOURCES, *dependencies]).encode()).hexdigest()[:16]}.o"
 
     def read(self) -> bytes | None:
         """The code, or None."""
-        for folder in _folders():
+        for folder in _list_cache_folders():
             with suppress(OSError):
                 content = (folder / self._file).read_bytes()
-                if hashlib.sha256(content[_DIGEST:]).digest() == content[:_DIGEST]:
-                    return content[_DIGEST:]
+                if hashlib.sha256(content[_DIGEST_BYTES:]).digest() == content[:_DIGEST_BYTES]:
+                    return content[_DIGEST_BYTES:]
         return None
 
     @contextmanager
-    def locked(self) -> Iterator[None]:
+    def hold_lock(self) -> Iterator[None]:
         """A context that only one process of this machine enters at a time, if any folder is writable."""
         lock = None
-        for folder in _folders():
+        for folder in _list_cache_folders():
             with suppress(OSError, Timeout):
                 folder.mkdir(parents=True, exist_ok=True)
                 lock = FileLock(folder / f"{self._file}.lock", timeout=LOCK_SECONDS)
@@ -179,7 +179,7 @@ class CodeFile:
 
     def write(self, code: bytes) -> None:
         """Writes the code to the first writable folder."""
-        for folder in _folders():
+        for folder in _list_cache_folders():
             with suppress(OSError):
                 folder.mkdir(parents=True, exist_ok=True)
                 handle, name = tempfile.mkstemp(dir=folder)
@@ -193,6 +193,6 @@ class CodeFile:
                 return
 
 
-def _folders() -> list[Path]:
-    cache = os.environ.get("XDG_CACHE_HOME") or os.path.join(os.path.expanduser("~"), ".cache")
-    return [Path(__file__).parent / "__pycache__", Path(cache) / "gossipsim"]
+def _list_cache_folders() -> list[Path]:
+    user_cache = os.environ.get("XDG_CACHE_HOME") or os.path.join(os.path.expanduser("~"), ".cache")
+    return [Path(__file__).parent / "__pycache__", Path(user_cache) / "gossipsim"]

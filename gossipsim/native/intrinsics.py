@@ -19,78 +19,78 @@ def registers(like: Any) -> Any:
 
     It is kept in registers if it is only accessed in loops of constant length.
     """
-    raise _not_compiled()
+    raise _make_not_compiled_error()
 
 
 def vectors(like: Any) -> Any:
     """Like :func:`registers`, for 36 vectors."""
-    raise _not_compiled()
+    raise _make_not_compiled_error()
 
 
 def power_of_two(exponent: float) -> float:
     """2 to the power of an integer, if the result is a normal number."""
-    raise _not_compiled()
+    raise _make_not_compiled_error()
 
 
 def moved(address: Any, count: int) -> Any:
     """The address of `address[count]`."""
-    raise _not_compiled()
+    raise _make_not_compiled_error()
 
 
-def load(address: Any, at: int) -> Vector:
-    """`address[at : at + WIDTH]`."""
-    raise _not_compiled()
+def load(address: Any, offset: int) -> Vector:
+    """`address[offset : offset + WIDTH]`."""
+    raise _make_not_compiled_error()
 
 
-def store(address: Any, at: int, vector: Vector) -> None:
-    """`address[at : at + WIDTH] = vector`."""
-    raise _not_compiled()
+def store(address: Any, offset: int, vector: Vector) -> None:
+    """`address[offset : offset + WIDTH] = vector`."""
+    raise _make_not_compiled_error()
 
 
-def load_bf16(address: Any, at: int) -> Vector:
+def load_bf16(address: Any, offset: int) -> Vector:
     """Like :func:`load`, if the memory holds bfloat16."""
-    raise _not_compiled()
+    raise _make_not_compiled_error()
 
 
-def store_bf16(address: Any, at: int, vector: Vector) -> None:
+def store_bf16(address: Any, offset: int, vector: Vector) -> None:
     """Like :func:`store`, if the memory holds bfloat16. Rounds to the nearest even number."""
-    raise _not_compiled()
+    raise _make_not_compiled_error()
 
 
 def broadcast(like: Any, number: float) -> Vector:
     """WIDTH copies of a number, in the type that `like` points to."""
-    raise _not_compiled()
+    raise _make_not_compiled_error()
 
 
 def multiply_add(a: Any, b: Any, c: Any) -> Any:
     """a b + c for numbers or vectors, rounded once if the processor can."""
-    raise _not_compiled()
+    raise _make_not_compiled_error()
 
 
 def where_above(a: Vector, b: Vector, then: Vector, otherwise: Vector) -> Vector:
     """`then` where a > b or a is NaN, `otherwise` elsewhere."""
-    raise _not_compiled()
+    raise _make_not_compiled_error()
 
 
 def inverse_root(vector: Vector) -> Vector:
     """1 / sqrt(vector)."""
-    raise _not_compiled()
+    raise _make_not_compiled_error()
 
 
 def total(vector: Vector) -> float:
     """The sum of the numbers of a vector."""
-    raise _not_compiled()
+    raise _make_not_compiled_error()
 
 
 def transpose(square: Any) -> None:
     """Transposes the first WIDTH of some :func:`vectors` in place."""
-    raise _not_compiled()
+    raise _make_not_compiled_error()
 
 
 def call(function: int, arguments: Any) -> None:
     """Calls the compiled function at an address with its packed arguments."""
-    raise _not_compiled()
+    raise _make_not_compiled_error()
 
 
-def _not_compiled() -> TypeError:
+def _make_not_compiled_error() -> TypeError:
     return TypeError("this function is available only in machine code")

@@ -34,7 +34,7 @@ class Machine:
         """The single instance, which keeps loaded code alive."""
         return cls()
 
-    def code(self, program: str) -> bytes:
+    def compile_ir(self, program: str) -> bytes:
         """Compiles LLVM IR to an object file."""
         code: bytes = self._target.emit_object(llvm.parse_assembly(program))
         return code

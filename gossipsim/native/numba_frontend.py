@@ -21,55 +21,57 @@ if TYPE_CHECKING:
     from gossipsim.native.function import Native
 
 
-def program(native: Native, itemsize: int, name: str) -> str:
+def function_to_ir(native: Native, itemsize: int, name: str) -> str:
     """The LLVM IR of a function that takes the address of its arguments, 8 bytes each.
 
     Args:
         itemsize: Bytes per floating-point number.
         name: Name of the function in the program.
     """
-    number = {4: types.float32, 8: types.float64}[itemsize]
-    kinds = {
+    float_type = {4: types.float32, 8: types.float64}[itemsize]
+    numba_types = {
         "int": types.int64,
-        "float": number,
+        "float": float_type,
         "Integers": types.CPointer(types.int64),
         "ShortIntegers": types.CPointer(types.int32),
-        "Floats": types.CPointer(number),
+        "Floats": types.CPointer(float_type),
     }
-    found = _compilable(native.function, _Vector(number), native.contracts, inlined=False)
-    found.compile(types.void(*(kinds[kind] for kind in native.kinds)))
-    (result,) = found.overloads.values()
-    text: str = result.library.get_llvm_str()
-    return text + _entry(result.fndesc.llvm_func_name, native.kinds, {4: "float", 8: "double"}[itemsize], name)
+    dispatcher = _make_dispatcher(native.function, _Vector(float_type), native.contracts, inlined=False)
+    dispatcher.compile(types.void(*(numba_types[annotation] for annotation in native.kinds)))
+    (compiled,) = dispatcher.overloads.values()
+    text: str = compiled.library.get_llvm_str()
+    return text + _emit_entry_point(
+        compiled.fndesc.llvm_func_name, native.kinds, {4: "float", 8: "double"}[itemsize], name
+    )
 
 
-def _entry(function: str, kinds: list[str], number: str, name: str) -> str:
+def _emit_entry_point(function: str, annotations: list[str], float_type: str, name: str) -> str:
     """The entry point, which unpacks the arguments."""
-    types_, lines = {"int": "i64", "float": number}, []
-    for k, kind in enumerate(kinds):
-        found = {"int": "i64", "float": "double"}.get(kind, "ptr")
-        lines += [f"%at{k} = getelementptr i64, ptr %arguments, i64 {k}", f"%a{k} = load {found}, ptr %at{k}"]
-        if kind == "float" and number == "float":
+    ir_types, lines = {"int": "i64", "float": float_type}, []
+    for k, annotation in enumerate(annotations):
+        packed_type = {"int": "i64", "float": "double"}.get(annotation, "ptr")
+        lines += [f"%at{k} = getelementptr i64, ptr %arguments, i64 {k}", f"%a{k} = load {packed_type}, ptr %at{k}"]
+        if annotation == "float" and float_type == "float":
             lines[-1:] = [f"%d{k} = load double, ptr %at{k}", f"%a{k} = fptrunc double %d{k} to float"]
-    given = "".join(f", {types_.get(kind, 'ptr')} %a{k}" for k, kind in enumerate(kinds))
-    lines += ["%nothing = alloca ptr", f'call i32 @"{function}"(ptr %nothing, ptr null{given})', "ret void"]
+    arguments = "".join(f", {ir_types.get(annotation, 'ptr')} %a{k}" for k, annotation in enumerate(annotations))
+    lines += ["%nothing = alloca ptr", f'call i32 @"{function}"(ptr %nothing, ptr null{arguments})', "ret void"]
     return f'\ndefine void @"{name}"(ptr %arguments) {{\n' + "\n".join(lines) + "\n}\n"
 
 
 @cache  # kernels share the functions that they call
-def _compilable(function: Any, vector: _Vector, contracts: bool, *, inlined: bool = True) -> Any:
+def _make_dispatcher(function: Any, vector: _Vector, contracts: bool, *, inlined: bool = True) -> Any:
     """The function as a numba dispatcher, with the functions that it calls inlined."""
-    known = {name: function.__globals__.get(name) for name in function.__code__.co_names}
-    called = {
-        name: _INTRINSICS[one] if one in _INTRINSICS else _compilable(one, vector, contracts)
-        for name, one in known.items()
-        if isinstance(one, FunctionType)
+    referenced = {name: function.__globals__.get(name) for name in function.__code__.co_names}
+    callees = {
+        name: _INTRINSICS[callee] if callee in _INTRINSICS else _make_dispatcher(callee, vector, contracts)
+        for name, callee in referenced.items()
+        if isinstance(callee, FunctionType)
     }
-    names = function.__globals__ | called | {"LANES": 256 // vector.number.bitwidth, "WIDTH": vector.width}
+    namespace = function.__globals__ | callees | {"LANES": 256 // vector.number.bitwidth, "WIDTH": vector.width}
     options: dict[str, Any] = {"error_model": "numpy", "no_cpython_wrapper": True, "no_cfunc_wrapper": True}
     if contracts:
         options["fastmath"] = {"contract", "reassoc", "nsz"}
-    return numba.njit(forceinline=inlined, **options)(FunctionType(function.__code__, names, function.__name__))
+    return numba.njit(forceinline=inlined, **options)(FunctionType(function.__code__, namespace, function.__name__))
 
 
 class _Vector(types.Type):  # type: ignore[misc]
@@ -102,180 +104,189 @@ for _name in ("add", "sub", "mul"):
 _INTRINSICS: dict[Any, Any] = {}
 
 
-def _implementation(definition: Callable[..., Any]) -> None:
+def _register_intrinsic(definition: Callable[..., Any]) -> None:
     _INTRINSICS[getattr(intrinsics, definition.__name__.removeprefix("_"))] = intrinsic(definition)
 
 
-def _emits(signature: Any, emit: Callable[..., Any]) -> Any:
+def _define_intrinsic(signature: Any, emit: Callable[..., Any]) -> Any:
     """The definition of an intrinsic whose IR is written by `emit(builder, *arguments)`."""
 
-    def make(context: Any, builder: Any, _: Any, arguments: Any) -> Any:
+    def codegen(context: Any, builder: Any, _: Any, arguments: Any) -> Any:
         result = emit(builder, *arguments)
         return context.get_dummy_value() if signature.return_type == types.void else result
 
-    return signature, make
+    return signature, codegen
 
 
-def _llvm(builder: Any, name: str, result: Any, *arguments: Any, **options: Any) -> Any:
+def _call_llvm_builtin(builder: Any, name: str, return_type: Any, *arguments: Any, **options: Any) -> Any:
     """Calls a function that is built into LLVM."""
-    kind = ir.FunctionType(result, [argument.type for argument in arguments])
-    return builder.call(cgutils.get_or_insert_function(builder.module, kind, f"llvm.{name}"), arguments, **options)
+    function_type = ir.FunctionType(return_type, [argument.type for argument in arguments])
+    return builder.call(
+        cgutils.get_or_insert_function(builder.module, function_type, f"llvm.{name}"), arguments, **options
+    )
 
 
-def _shuffle(builder: Any, a: Any, b: Any, order: list[int]) -> Any:
+def _shuffle_vectors(builder: Any, a: Any, b: Any, order: list[int]) -> Any:
     return builder.shuffle_vector(a, b, ir.VectorType(ir.IntType(32), len(order))(order))
 
 
-@_implementation
+@_register_intrinsic
 def _registers(_: Any, like: Any) -> Any:
     """Stack memory, which LLVM replaces by registers."""
 
-    def make(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+    def codegen(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         return cgutils.alloca_once(builder, context.get_data_type(like.dtype), size=256)
 
-    return like(like), make
+    return like(like), codegen
 
 
-@_implementation
+@_register_intrinsic
 def _vectors(_: Any, like: Any) -> Any:
     vector = _Vector(like.dtype)
-    return _emits(types.CPointer(vector)(like), lambda builder, _: cgutils.alloca_once(builder, vector.llvm, size=36))
+    return _define_intrinsic(
+        types.CPointer(vector)(like), lambda builder, _: cgutils.alloca_once(builder, vector.llvm, size=36)
+    )
 
 
-@_implementation
+@_register_intrinsic
 def _power_of_two(_: Any, exponent: Any) -> Any:
     """Constructs the bits of the result."""
 
     def emit(builder: Any, value: Any) -> Any:
         size, mantissa, bias = (32, 23, 127) if exponent == types.float32 else (64, 52, 1023)
-        whole = builder.add(builder.fptosi(value, ir.IntType(32)), ir.IntType(32)(bias))
-        bits = whole if size == 32 else builder.zext(whole, ir.IntType(size))
+        biased = builder.add(builder.fptosi(value, ir.IntType(32)), ir.IntType(32)(bias))
+        bits = biased if size == 32 else builder.zext(biased, ir.IntType(size))
         return builder.bitcast(builder.shl(bits, bits.type(mantissa)), value.type)
 
-    return _emits(exponent(exponent), emit)
+    return _define_intrinsic(exponent(exponent), emit)
 
 
-@_implementation
+@_register_intrinsic
 def _moved(_: Any, address: Any, count: Any) -> Any:
-    return _emits(address(address, types.int64), lambda builder, start, by: builder.gep(start, [by]))
+    return _define_intrinsic(address(address, types.int64), lambda builder, start, offset: builder.gep(start, [offset]))
 
 
-@_implementation
-def _load(_: Any, address: Any, at: Any) -> Any:
+@_register_intrinsic
+def _load(_: Any, address: Any, index: Any) -> Any:
     vector = _Vector(address.dtype)
 
-    def emit(builder: Any, start: Any, by: Any) -> Any:
-        return builder.load(builder.bitcast(builder.gep(start, [by]), vector.llvm.as_pointer()), align=4)
+    def emit(builder: Any, start: Any, offset: Any) -> Any:
+        return builder.load(builder.bitcast(builder.gep(start, [offset]), vector.llvm.as_pointer()), align=4)
 
-    return _emits(vector(address, types.int64), emit)
-
-
-@_implementation
-def _store(_: Any, address: Any, at: Any, vector: Any) -> Any:
-    def emit(builder: Any, start: Any, by: Any, value: Any) -> None:
-        builder.store(value, builder.bitcast(builder.gep(start, [by]), vector.llvm.as_pointer()), align=4)
-
-    return _emits(types.void(address, types.int64, vector), emit)
+    return _define_intrinsic(vector(address, types.int64), emit)
 
 
-def _halves(builder: Any, start: Any, by: Any, width: int) -> Any:
+@_register_intrinsic
+def _store(_: Any, address: Any, index: Any, vector: Any) -> Any:
+    def emit(builder: Any, start: Any, offset: Any, value: Any) -> None:
+        builder.store(value, builder.bitcast(builder.gep(start, [offset]), vector.llvm.as_pointer()), align=4)
+
+    return _define_intrinsic(types.void(address, types.int64, vector), emit)
+
+
+def _get_bf16_address(builder: Any, start: Any, offset: Any, width: int) -> Any:
     """The address of a vector of bfloat16, which are the upper halves of float32."""
-    first = builder.gep(builder.bitcast(start, ir.IntType(16).as_pointer()), [by])
+    first = builder.gep(builder.bitcast(start, ir.IntType(16).as_pointer()), [offset])
     return builder.bitcast(first, ir.VectorType(ir.IntType(16), width).as_pointer())
 
 
-@_implementation
-def _load_bf16(_: Any, address: Any, at: Any) -> Any:
+@_register_intrinsic
+def _load_bf16(_: Any, address: Any, index: Any) -> Any:
     vector = _Vector(address.dtype)
-    words, singles = (ir.VectorType(kind, vector.width) for kind in (ir.IntType(32), ir.FloatType()))
+    words, singles = (ir.VectorType(element, vector.width) for element in (ir.IntType(32), ir.FloatType()))
 
-    def emit(builder: Any, start: Any, by: Any) -> Any:
-        bits = builder.zext(builder.load(_halves(builder, start, by, vector.width), align=2), words)
+    def emit(builder: Any, start: Any, offset: Any) -> Any:
+        bits = builder.zext(builder.load(_get_bf16_address(builder, start, offset, vector.width), align=2), words)
         return builder.fpext(builder.bitcast(builder.shl(bits, words(16)), singles), vector.llvm)
 
-    return _emits(vector(address, types.int64), emit)
+    return _define_intrinsic(vector(address, types.int64), emit)
 
 
-@_implementation
-def _store_bf16(_: Any, address: Any, at: Any, vector: Any) -> Any:
+@_register_intrinsic
+def _store_bf16(_: Any, address: Any, index: Any, vector: Any) -> Any:
     halves, words, singles = (
-        ir.VectorType(kind, vector.width) for kind in (ir.IntType(16), ir.IntType(32), ir.FloatType())
+        ir.VectorType(element, vector.width) for element in (ir.IntType(16), ir.IntType(32), ir.FloatType())
     )
 
-    def emit(builder: Any, start: Any, by: Any, value: Any) -> None:
+    def emit(builder: Any, start: Any, offset: Any, value: Any) -> None:
         bits = builder.bitcast(builder.fptrunc(value, singles), words)
         odd = builder.and_(builder.lshr(bits, words(16)), words(1))
         rounded = builder.lshr(builder.add(builder.add(bits, odd), words(0x7FFF)), words(16))
-        builder.store(builder.trunc(rounded, halves), _halves(builder, start, by, vector.width), align=2)
+        builder.store(builder.trunc(rounded, halves), _get_bf16_address(builder, start, offset, vector.width), align=2)
 
-    return _emits(types.void(address, types.int64, vector), emit)
+    return _define_intrinsic(types.void(address, types.int64, vector), emit)
 
 
-@_implementation
+@_register_intrinsic
 def _broadcast(_: Any, like: Any, number: Any) -> Any:
     vector = _Vector(like.dtype)
 
     def emit(builder: Any, _: Any, value: Any) -> Any:
         first = builder.insert_element(vector.llvm(ir.Undefined), value, ir.IntType(32)(0))
-        return _shuffle(builder, first, first, [0] * vector.width)
+        return _shuffle_vectors(builder, first, first, [0] * vector.width)
 
-    return _emits(vector(like, like.dtype), emit)
+    return _define_intrinsic(vector(like, like.dtype), emit)
 
 
-@_implementation
+@_register_intrinsic
 def _multiply_add(_: Any, a: Any, b: Any, c: Any) -> Any:
     name = f"fmuladd.{c.name}" if isinstance(c, _Vector) else f"fmuladd.f{c.bitwidth}"
-    return _emits(c(c, c, c), lambda builder, *values: _llvm(builder, name, values[0].type, *values))
+    return _define_intrinsic(
+        c(c, c, c), lambda builder, *values: _call_llvm_builtin(builder, name, values[0].type, *values)
+    )
 
 
-@_implementation
+@_register_intrinsic
 def _where_above(_: Any, a: Any, b: Any, then: Any, otherwise: Any) -> Any:
     def emit(builder: Any, x: Any, y: Any, *choices: Any) -> Any:
         above = builder.or_(builder.fcmp_ordered(">", x, y), builder.fcmp_unordered("uno", x, x))
         return builder.select(above, *choices)
 
-    return _emits(a(a, a, a, a), emit)
+    return _define_intrinsic(a(a, a, a, a), emit)
 
 
-@_implementation
+@_register_intrinsic
 def _inverse_root(_: Any, vector: Any) -> Any:
     def emit(builder: Any, x: Any) -> Any:
-        return builder.fdiv(x.type([1.0] * vector.width), _llvm(builder, f"sqrt.{vector.name}", x.type, x))
+        return builder.fdiv(x.type([1.0] * vector.width), _call_llvm_builtin(builder, f"sqrt.{vector.name}", x.type, x))
 
-    return _emits(vector(vector), emit)
+    return _define_intrinsic(vector(vector), emit)
 
 
-@_implementation
+@_register_intrinsic
 def _total(_: Any, vector: Any) -> Any:
     def emit(builder: Any, x: Any) -> Any:
-        number = x.type.element
-        return _llvm(builder, f"vector.reduce.fadd.{vector.name}", number, number(-0.0), x, fastmath=["reassoc"])
+        element = x.type.element
+        return _call_llvm_builtin(
+            builder, f"vector.reduce.fadd.{vector.name}", element, element(-0.0), x, fastmath=["reassoc"]
+        )
 
-    return _emits(vector.number(vector), emit)
+    return _define_intrinsic(vector.number(vector), emit)
 
 
-@_implementation
+@_register_intrinsic
 def _transpose(_: Any, square: Any) -> Any:
     """Swaps the off-diagonal blocks of size 1, 2, 4, ..."""
     n = square.dtype.width
 
     def emit(builder: Any, start: Any) -> None:
-        places = [cgutils.gep(builder, start, i) for i in range(n)]
-        rows = [builder.load(place) for place in places]
+        pointers = [cgutils.gep(builder, start, i) for i in range(n)]
+        rows = [builder.load(pointer) for pointer in pointers]
         for size in (1 << power for power in range(n.bit_length() - 1)):
             upper = [n + j - size if j & size else j for j in range(n)]
             rows = [
-                _shuffle(builder, rows[i & ~size], rows[i | size], [j + (i & size) for j in upper]) for i in range(n)
+                _shuffle_vectors(builder, rows[i & ~size], rows[i | size], [j + (i & size) for j in upper])
+                for i in range(n)
             ]
-        for row, place in zip(rows, places, strict=True):
-            builder.store(row, place)
+        for row, pointer in zip(rows, pointers, strict=True):
+            builder.store(row, pointer)
 
-    return _emits(types.void(square), emit)
+    return _define_intrinsic(types.void(square), emit)
 
 
-@_implementation
+@_register_intrinsic
 def _call(_: Any, function: Any, arguments: Any) -> Any:
     def emit(builder: Any, address: Any, packed: Any) -> None:
         builder.call(builder.inttoptr(address, ir.FunctionType(ir.VoidType(), [packed.type]).as_pointer()), [packed])
 
-    return _emits(types.void(types.int64, arguments), emit)
+    return _define_intrinsic(types.void(types.int64, arguments), emit)

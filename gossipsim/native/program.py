@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from gossipsim.native.function import Code, Integers, Native, native
 from gossipsim.native.intrinsics import call, moved
@@ -33,16 +34,16 @@ class Program:
     """Calls of compiled functions for one floating-point type. All are added before the first run."""
 
     def __init__(self, dtype: torch.dtype) -> None:
-        self._dtype, self._replay = dtype, _code(replay, torch.float32)
+        self._dtype, self._replay = dtype, _require_code(replay, torch.float32)
         self._words: list[int] = []
         self._calls: list[tuple[int, int]] = []
         self._addresses: list[tuple[int, int, int]] = []
         self._names: dict[str, int] = {}
-        self._tables: list[np.ndarray[Any, Any]] = []
+        self._tables: list[NDArray[np.int32 | np.int64]] = []
 
     def add(self, function: Native, *arguments: Any) -> None:
         """Appends a call. Its arguments are numbers, addresses, and numpy arrays for `ShortIntegers`."""
-        code, values = _code(function, self._dtype), list(arguments)
+        code, values = _require_code(function, self._dtype), list(arguments)
         for k, argument in enumerate(arguments):
             if isinstance(argument, Address):
                 tensor = self._names.setdefault(argument.name, len(self._names))
@@ -62,25 +63,25 @@ class Program:
         Args:
             tensors: By name, each (rows, ...) with contiguous rows. All rows share a tensor with one dimension.
         """
-        places, arguments = self._recorded
+        layouts, arguments = self._replay_arguments
         for name, k in self._names.items():
             tensor = tensors[name]
             if tensor.dtype != self._dtype:
                 raise ValueError(f"{name} must be of type {self._dtype}, got {tensor.dtype}")
-            places[2 * k] = tensor.data_ptr()
-            places[2 * k + 1] = tensor.stride(0) * tensor.element_size() if tensor.dim() > 1 else 0
+            layouts[2 * k] = tensor.data_ptr()
+            layouts[2 * k + 1] = tensor.stride(0) * tensor.element_size() if tensor.dim() > 1 else 0
         self._replay(first, rows, *arguments)
 
     @cached_property
-    def _recorded(self) -> tuple[np.ndarray[Any, Any], tuple[int, ...]]:
-        """The table for the places of the tensors, and the constant arguments of :func:`replay`."""
-        lists: list[Any] = [self._calls, self._addresses, self._words, [0, 0] * len(self._names)]
-        tables = [np.array(each, np.int64) for each in lists]
+    def _replay_arguments(self) -> tuple[NDArray[np.int32 | np.int64], tuple[int, ...]]:
+        """The table for the addresses and strides of the tensors, and the constant arguments of :func:`replay`."""
+        lists: list[object] = [self._calls, self._addresses, self._words, [0, 0] * len(self._names)]
+        tables = [np.array(entries, np.int64) for entries in lists]
         self._tables += tables
         return tables[-1], (len(self._calls), len(self._addresses), *(table.ctypes.data for table in tables))
 
 
-def _code(function: Native, dtype: torch.dtype) -> Code:
+def _require_code(function: Native, dtype: torch.dtype) -> Code:
     if (code := function.of(dtype)) is None:
         raise NotCompiled
     return code
@@ -95,7 +96,7 @@ def replay(
     calls: Integers,
     addresses: Integers,
     words: Integers,
-    places: Integers,
+    layouts: Integers,
 ) -> None:
     """Runs a program.
 
@@ -103,11 +104,11 @@ def replay(
         calls: (function, its first word) of each call.
         addresses: (word, tensor, offset in bytes) of each argument that depends on the row.
         words: The packed arguments of all calls.
-        places: (address, bytes between rows) of each tensor.
+        layouts: (address, bytes between rows) of each tensor.
     """
     for row in range(first, first + rows):
         for k in range(address_count):
             tensor = addresses[3 * k + 1]
-            words[addresses[3 * k]] = places[2 * tensor] + row * places[2 * tensor + 1] + addresses[3 * k + 2]
+            words[addresses[3 * k]] = layouts[2 * tensor] + row * layouts[2 * tensor + 1] + addresses[3 * k + 2]
         for k in range(call_count):
             call(calls[2 * k], moved(words, calls[2 * k + 1]))

@@ -70,22 +70,24 @@ class AdaGradSFW(LmoOptimizer):
             m = state["momentum"] if momentum else member.g
             state["sum"].addcmul_(m, m)
             for part, (total,) in member._replace(g=m).parts(state["sum"]):
-                self._solve(part, total.sqrt().add_(block.group["eps"]), block.group)
+                self._solve_subproblem(part, total.sqrt().add_(block.group["eps"]), block.group)
 
-    def _solve(self, member: Member, scale: Tensor, group: dict[str, Any]) -> None:
+    def _solve_subproblem(self, member: Member, scale: Tensor, group: dict[str, Any]) -> None:
         """Replaces x by an approximate minimizer of Q over the set."""
         x, m, lr = member.x, member.g, group["lr"]
-        v = self._vertex(member)  # the gradient of Q at x is m
+        v = self._find_vertex(member)  # the gradient of Q at x is m
         if v is None:
             x.addcdiv_(m, scale, value=-lr)
             return
-        y, slope = x.clone(), lr * m  # gradient of lr Q: a schedule may reduce lr to 0
+        y, gradient = x.clone(), lr * m  # gradient of lr Q: a schedule may reduce lr to 0
         for k in range(group["inner_steps"]):
             if k:
-                torch.sub(y, x, out=slope).mul_(scale).add_(m, alpha=lr)
-                v = self._oracle(member._replace(g=slope))
-            toward = v - y
-            bend = member.dots(scale * toward, toward)
-            gamma = torch.where(bend == 0, torch.zeros_like(bend), -member.dots(slope, toward) / bend)
+                torch.sub(y, x, out=gradient).mul_(scale).add_(m, alpha=lr)
+                v = self._call_oracle(member._replace(g=gradient))
+            direction = v - y
+            curvature = member.dots(scale * direction, direction)
+            gamma = torch.where(
+                curvature == 0, torch.zeros_like(curvature), -member.dots(gradient, direction) / curvature
+            )
             y.lerp_(v, gamma.clamp(0, 1))
         x.copy_(y)

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.optim.constraints import ConstraintSet, Place, Unconstrained
-from gossipsim.optim.constraints.base import as_vectors, per_row, with_rows
+from gossipsim.optim.constraints.base import as_vectors, broadcast_per_row, make_rows_contiguous
 from gossipsim.optim.step_sizes import Move, Objective, OpenLoop, Rule, StepSize, dot, step_size
 
 Params = Iterable[Tensor] | Iterable[dict[str, Any]] | Iterable[tuple[str, Tensor]]
@@ -64,7 +64,7 @@ class Member(NamedTuple):
         if count == 1:
             yield self, list(others)
             return
-        for tensors in zip(*[each.chunk(count) for each in (self.x, self.g, *others)], strict=True):
+        for tensors in zip(*[tensor.chunk(count) for tensor in (self.x, self.g, *others)], strict=True):
             yield self._replace(x=tensors[0], g=tensors[1]), list(tensors[2:])
 
     def lmo(self) -> Tensor:
@@ -87,7 +87,7 @@ class Member(NamedTuple):
 
     def gamma(self, numbers: list[float]) -> float | Tensor:
         """One number per row, in a shape that broadcasts to x."""
-        return per_row(numbers, self.x) if self.stacked else numbers[0]
+        return broadcast_per_row(numbers, self.x) if self.stacked else numbers[0]
 
 
 @dataclass(frozen=True)
@@ -128,8 +128,8 @@ def parts_of(members: Sequence[Member]) -> int:
     """Number of parts into which the rows of stacked parameters are split."""
     if not members[0].stacked or members[0].x.device.type != "cpu":
         return 1
-    wanted = math.ceil(sum(member.x.nbytes for member in members) / PART_BYTES)
-    return max(1, min(wanted, members[0].height))
+    num_parts = math.ceil(sum(member.x.nbytes for member in members) / PART_BYTES)
+    return max(1, min(num_parts, members[0].height))
 
 
 class ConstrainedOptimizer(torch.optim.Optimizer):
@@ -172,7 +172,7 @@ class ConstrainedOptimizer(torch.optim.Optimizer):
             ValueError: If a radius cannot be determined.
         """
         named = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
-        sets = _chosen(constraint, [Place.of(name, model) for name, _ in named])
+        sets = _choose_sets(constraint, [Place.of(name, model) for name, _ in named])
         optimizer = cls([p for _, p in named], sets, **params)
         optimizer.start_moved = optimizer.make_feasible()
         return optimizer
@@ -185,9 +185,9 @@ class ConstrainedOptimizer(torch.optim.Optimizer):
         parameters = self.param_groups[-1]["params"]
         names = self.param_groups[-1].get("param_names") or [""] * len(parameters)
         places = [Place(name, tuple(p.shape)) for name, p in zip(names, parameters, strict=True)]
-        sets = _chosen(constraint, places)
-        for one, p in zip(sets, parameters, strict=True):
-            one.diameter(p.shape)  # raises for unresolved radii and wrong shapes
+        sets = _choose_sets(constraint, places)
+        for feasible_set, p in zip(sets, parameters, strict=True):
+            feasible_set.diameter(p.shape)  # raises for unresolved radii and wrong shapes
         self._sets.append(sets)
 
     def constraints(self) -> list[tuple[Tensor, ConstraintSet]]:
@@ -202,18 +202,20 @@ class ConstrainedOptimizer(torch.optim.Optimizer):
         Returns:
             L2 distance by which all parameters moved, as one vector; 0 if they were feasible.
         """
-        moved = 0.0
-        for p, one in self.constraints():
-            nearest = Member(p, p, one, {}, self.stacked).project()
-            moved += float((nearest.double() - p.double()).square().sum())
+        squared_distance = 0.0
+        for p, feasible_set in self.constraints():
+            nearest = Member(p, p, feasible_set, {}, self.stacked).project()
+            squared_distance += float((nearest.double() - p.double()).square().sum())
             p.copy_(nearest)
-        return float(moved**0.5)
+        return float(squared_distance**0.5)
 
     @property
     def feasibility(self) -> float:
         """The largest violation of an inequality that defines a set, over all parameters; 0 if all are feasible."""
-        pairs = [(p.detach(), one) for p, one in self.constraints()]
-        return max((one.violation(x) for p, one in pairs for x in (p if self.stacked else [p])), default=0.0)
+        pairs = [(p.detach(), feasible_set) for p, feasible_set in self.constraints()]
+        return max(
+            (feasible_set.violation(x) for p, feasible_set in pairs for x in (p if self.stacked else [p])), default=0.0
+        )
 
     @property
     def needs_closure(self) -> bool:
@@ -230,7 +232,7 @@ class ConstrainedOptimizer(torch.optim.Optimizer):
         self._prepare(objective)
         for index, (group, sets) in enumerate(zip(self.param_groups, self._sets, strict=True)):
             pairs = zip(group["params"], sets, strict=True)
-            members = [self._member(p, p.grad, one) for p, one in pairs if p.grad is not None]
+            members = [self._make_member(p, p.grad, feasible_set) for p, feasible_set in pairs if p.grad is not None]
             if members:
                 memory = self.state[group["params"][0]]
                 memory.setdefault("t", 0)
@@ -238,8 +240,8 @@ class ConstrainedOptimizer(torch.optim.Optimizer):
                 memory["t"] += 1
         return loss
 
-    def _member(self, p: Tensor, g: Tensor, one: ConstraintSet) -> Member:
-        return Member(p, with_rows(g) if self.stacked else g, one, self.state[p], self.stacked)
+    def _make_member(self, p: Tensor, g: Tensor, feasible_set: ConstraintSet) -> Member:
+        return Member(p, make_rows_contiguous(g) if self.stacked else g, feasible_set, self.state[p], self.stacked)
 
     def _prepare(self, objective: Objective | None) -> None:
         """Called before the first group is updated."""
@@ -250,11 +252,11 @@ class ConstrainedOptimizer(torch.optim.Optimizer):
 
     def __getstate__(self) -> dict[str, Any]:
         names = ("_constraint", "_sets", "start_moved", "stacked")
-        own = {name: getattr(self, name) for name in names}
-        return {**super().__getstate__(), **own}
+        attributes = {name: getattr(self, name) for name in names}
+        return {**super().__getstate__(), **attributes}
 
 
-def _chosen(constraint: Sets, places: Sequence[Place]) -> list[ConstraintSet]:
+def _choose_sets(constraint: Sets, places: Sequence[Place]) -> list[ConstraintSet]:
     """The set of every parameter, with its radius resolved."""
     if isinstance(constraint, ConstraintSet):
         sets: list[ConstraintSet] = [constraint] * len(places)
@@ -266,17 +268,17 @@ def _chosen(constraint: Sets, places: Sequence[Place]) -> list[ConstraintSet]:
         raise ValueError(
             f"constraint: {len(sets)} sets for {len(places)} parameters; give one set, one per parameter, or a function"
         )
-    return [_resolved(one, place) for one, place in zip(sets, places, strict=True)]
+    return [_resolve_set(feasible_set, place) for feasible_set, place in zip(sets, places, strict=True)]
 
 
-def _resolved(one: ConstraintSet, place: Place) -> ConstraintSet:
-    if not isinstance(one, ConstraintSet):
-        raise ValueError(f"constraint of {place.name or 'a parameter'}: {one!r} is not a ConstraintSet")
+def _resolve_set(feasible_set: ConstraintSet, place: Place) -> ConstraintSet:
+    if not isinstance(feasible_set, ConstraintSet):
+        raise ValueError(f"constraint of {place.name or 'a parameter'}: {feasible_set!r} is not a ConstraintSet")
     try:
-        return one.resolve(place)
+        return feasible_set.resolve(place)
     except ValueError as error:
-        about = f"constraint of parameter {place.name}" if place.name else "constraint"
-        raise ValueError(f"{about}: {error}") from error
+        prefix = f"constraint of parameter {place.name}" if place.name else "constraint"
+        raise ValueError(f"{prefix}: {error}") from error
 
 
 # Base classes of methods with a linear minimization oracle: oracle calls, the gap, and step-size rules.
@@ -313,16 +315,16 @@ class LmoOptimizer(ConstrainedOptimizer):
     def _prepare(self, objective: Objective | None) -> None:
         self._gaps.clear()
 
-    def _vertex(self, member: Member) -> Tensor | None:
+    def _find_vertex(self, member: Member) -> Tensor | None:
         """lmo(g), with its gap recorded; None for unconstrained parameters."""
         if isinstance(member.one, Unconstrained):
             return None
-        v = self._oracle(member)
+        v = self._call_oracle(member)
         # BLAS is faster than `dot`, and its last bits may depend on the address: the gap influences nothing
         self._gaps.append(torch.dot(member.g.reshape(-1), (member.x - v).reshape(-1)))
         return v
 
-    def _oracle(self, member: Member) -> Tensor:
+    def _call_oracle(self, member: Member) -> Tensor:
         """lmo(g); counts the call."""
         member.state["lmo_calls"] = member.state.get("lmo_calls", 0) + member.height
         return member.lmo()
@@ -346,12 +348,12 @@ class RuledOptimizer(LmoOptimizer):
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Adds a group as in torch, with its own `constraint` and `step_size` if it has them."""
         group = dict(param_group)
-        given = group.pop("step_size", self._rule)
-        rule = None if given is None else step_size(given)
+        option = group.pop("step_size", self._rule)
+        rule = None if option is None else step_size(option)
         super().add_param_group(group)
         self._rules.append(rule)
 
-    def _gamma(self, block: Block, directions: Callable[[], list[Tensor]], gamma_max: float = 1.0) -> float:
+    def _choose_gamma(self, block: Block, directions: Callable[[], list[Tensor]], gamma_max: float = 1.0) -> float:
         """lr times the rule's step size along the directions, clipped to [0, gamma_max]."""
         rule = self._rules[block.index]
         assert rule is not None
@@ -359,10 +361,10 @@ class RuledOptimizer(LmoOptimizer):
         move = Move(block.memory["t"], pairs, directions, gamma_max, block.memory, block.objective)
         return move.clip(block.group["lr"] * rule.choose(move))
 
-    def _approach(self, block: Block, gammas: Callable[[Block, list[Tensor | None]], list[Gamma]]) -> None:
+    def _approach_vertices(self, block: Block, gammas: Callable[[Block, list[Tensor | None]], list[Gamma]]) -> None:
         """x <- x + gamma (lmo(g) - x), or x <- x - gamma g for unconstrained parameters."""
         for part in block.parts():
-            vertices = [self._vertex(member) for member in part.members]
+            vertices = [self._find_vertex(member) for member in part.members]
             for member, v, gamma in zip(part.members, vertices, gammas(part, vertices), strict=True):
                 if v is not None:
                     member.x.lerp_(v, gamma)
@@ -371,7 +373,7 @@ class RuledOptimizer(LmoOptimizer):
                 else:
                     member.x.add_(member.g, alpha=-gamma)
 
-    def _ruled(self, block: Block, vertices: list[Tensor | None]) -> list[Gamma]:
+    def _apply_rule(self, block: Block, vertices: list[Tensor | None]) -> list[Gamma]:
         """The rule's gamma for every parameter, one per row for closed-loop rules."""
 
         def directions() -> list[Tensor]:
@@ -379,10 +381,10 @@ class RuledOptimizer(LmoOptimizer):
             return [-member.g if v is None else v - member.x for member, v in pairs]
 
         if not self.stacked or isinstance(self._rules[block.index], OpenLoop):
-            return [self._gamma(block, directions)] * len(vertices)
+            return [self._choose_gamma(block, directions)] * len(vertices)
         by_row = zip(block.rows(), zip(*directions(), strict=True), strict=True)
-        numbers = [self._gamma(row, partial(list, d)) for row, d in by_row]
-        return [member.gamma(numbers) for member in block.members]
+        gammas = [self._choose_gamma(row, partial(list, d)) for row, d in by_row]
+        return [member.gamma(gammas) for member in block.members]
 
     def __getstate__(self) -> dict[str, Any]:
         return {**super().__getstate__(), "_rule": self._rule, "_rules": self._rules}

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Annotated, Any
+from typing import Annotated
 
 from annotated_types import Interval
+from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -57,7 +58,7 @@ class _Warmup(LRScheduler):
         self.length, self.warmup_steps = length, min(round(warmup * length), length - 1)
         super().__init__(optimizer)
 
-    def get_lr(self) -> list[Any]:
+    def get_lr(self) -> list[float | Tensor]:
         """The learning rates of the parameter groups."""
         step = self.last_epoch
         factor = (step + 1) / (self.warmup_steps + 1) if step < self.warmup_steps else self._decay(step)

@@ -97,7 +97,7 @@ class FrankWolfe(RuledOptimizer):
                 f"step_size: {', '.join(map(repr, self._rules))}: a rule that evaluates the objective supports "
                 "only one parameter group; put all parameters into one group, or use ShortStep(L)"
             )
-        if not keeps_atoms(group):
+        if not uses_active_set(group):
             return
         _check_polytopes(group, self._sets[-1])
         if group["variant"] != "vanilla" and isinstance(rule, OpenLoop):
@@ -113,67 +113,69 @@ class FrankWolfe(RuledOptimizer):
         return any(rule is not None and rule.needs_closure for rule in self._rules)
 
     def _update(self, block: Block) -> None:
-        if keeps_atoms(block.group):
-            self._shift(block)
+        if uses_active_set(block.group):
+            self._step_in_active_set(block)
         else:
-            self._approach(block, self._ruled)
+            self._approach_vertices(block, self._apply_rule)
 
-    def _shift(self, block: Block) -> None:
+    def _step_in_active_set(self, block: Block) -> None:
         """A step of a variant."""
         members = block.members
-        x, g = _flat([member.x for member in members]), _flat([member.g for member in members])
+        x, g = _flatten_tensors([member.x for member in members]), _flatten_tensors([member.g for member in members])
         active = ActiveSet.at(x, block.memory)
-        turn = self._turn(block, active, g)
-        gamma = self._gamma(block, lambda: _split(active.direction(turn, x), members), active.gamma_max(turn))
+        turn = self._find_turn(block, active, g)
+        gamma = self._choose_gamma(
+            block, lambda: _split_by_member(active.direction(turn, x), members), active.gamma_max(turn)
+        )
         active.shift(turn, gamma)
-        moved = active.point()
-        for member, part in zip(members, _split(moved, members), strict=True):
+        new_x = active.point()
+        for member, part in zip(members, _split_by_member(new_x, members), strict=True):
             member.x.copy_(part)
-        active.keep(moved, block.memory)
+        active.keep(new_x, block.memory)
 
-    def _turn(self, block: Block, active: ActiveSet, g: Tensor) -> Turn:
+    def _find_turn(self, block: Block, active: ActiveSet, g: Tensor) -> Turn:
         """The direction of the variant, without the oracle if `lazy` and an atom is good enough."""
         variant, memory = block.group["variant"], block.memory
-        at_atoms = active.atoms @ g
-        at_x = float(dot(active.weights, at_atoms))
+        atom_costs = active.atoms @ g
+        cost_x = float(dot(active.weights, atom_costs))
         if block.group["lazy"] and "last_gap" in memory:
-            turn = cached_turn(variant, at_x, at_atoms, memory["last_gap"] / 2)
+            turn = choose_cached_turn(variant, cost_x, atom_costs, memory["last_gap"] / 2)
             if turn is not None:
-                self._gaps.append(at_x - at_atoms.min())
+                self._gaps.append(cost_x - atom_costs.min())
                 return turn
-        vertex = _flat([v for v in map(self._vertex, block.members) if v is not None])
-        at_v = float(dot(g, vertex))
+        vertex = _flatten_tensors([v for v in map(self._find_vertex, block.members) if v is not None])
+        cost_v = float(dot(g, vertex))
         if block.group["lazy"]:
-            memory["last_gap"] = at_x - at_v
-        return turn_to(variant, at_x, (active.add(vertex), at_v), at_atoms)
+            memory["last_gap"] = cost_x - cost_v
+        return choose_turn(variant, cost_x, (active.add(vertex), cost_v), atom_costs)
 
 
-def keeps_atoms(group: dict[str, Any]) -> bool:
+def uses_active_set(group: dict[str, Any]) -> bool:
     """Whether the group keeps an active set."""
     return bool(group["variant"] != "vanilla" or group["lazy"])
 
 
 def _check_polytopes(group: dict[str, Any], sets: Sequence[ConstraintSet]) -> None:
-    wanted = f"variant={group['variant']!r}, lazy={group['lazy']}"
-    for one in sets:
-        if not one.polytope:
+    options = f"variant={group['variant']!r}, lazy={group['lazy']}"
+    for feasible_set in sets:
+        if not feasible_set.polytope:
             raise ValueError(
-                f"{wanted} requires polytopes such as L1, Linf or ProbabilitySimplex, not {one!r}; "
+                f"{options} requires polytopes such as L1, Linf or ProbabilitySimplex, not {feasible_set!r}; "
                 'use variant="vanilla" and lazy=False, at least for a parameter group with this set'
             )
     if len({(p.dtype, p.device) for p in group["params"]}) > 1:
         raise ValueError(
-            f"{wanted} treats the parameters of a group as one vector, which need the same dtype and device; use "
+            f"{options} treats the parameters of a group as one vector, which need the same dtype and device; use "
             "separate parameter groups"
         )
 
 
-def _flat(tensors: Sequence[Tensor]) -> Tensor:
+def _flatten_tensors(tensors: Sequence[Tensor]) -> Tensor:
     """Concatenates tensors into one vector."""
-    return torch.cat([each.reshape(-1) for each in tensors])
+    return torch.cat([tensor.reshape(-1) for tensor in tensors])
 
 
-def _split(flat: Tensor, members: list[Member]) -> list[Tensor]:
+def _split_by_member(flat: Tensor, members: list[Member]) -> list[Tensor]:
     """Splits a vector into one tensor per member."""
     parts = flat.split_with_sizes([member.x.numel() for member in members])
     return [part.view(member.x.shape) for part, member in zip(parts, members, strict=True)]
@@ -231,9 +233,9 @@ class ActiveSet:
 
     def add(self, v: Tensor) -> int:
         """The index of the atom v (d,), added with weight 0 if it is new; `shift` removes it if it stays unused."""
-        same = (self.atoms == v).all(1).nonzero()
-        if len(same):
-            return int(same[0])
+        matches = (self.atoms == v).all(1).nonzero()
+        if len(matches):
+            return int(matches[0])
         self.atoms = torch.cat([self.atoms, v[None]])
         self.weights = torch.cat([self.weights, self.weights.new_zeros(1)])
         return len(self.atoms) - 1
@@ -256,47 +258,47 @@ class ActiveSet:
 
     def shift(self, turn: Turn, gamma: float) -> None:
         """Moves weight between atoms, and removes those with weight 0."""
-        leaves = gamma >= self.gamma_max(turn)
+        drops_atom = gamma >= self.gamma_max(turn)
         weights = self.weights * (1 + gamma * ((turn.toward is None) - (turn.away is None)))
         if turn.toward != turn.away:
             if turn.toward is not None:
                 weights[turn.toward] += gamma
             if turn.away is not None:
-                weights[turn.away] = 0 if leaves else weights[turn.away] - gamma
-        stays = ~(weights <= 0)  # keeps NaN, so that divergence is visible
-        if not stays.all():
-            self.atoms, weights = self.atoms[stays], weights[stays]
+                weights[turn.away] = 0 if drops_atom else weights[turn.away] - gamma
+        remaining = ~(weights <= 0)  # keeps NaN, so that divergence is visible
+        if not remaining.all():
+            self.atoms, weights = self.atoms[remaining], weights[remaining]
         self.weights = weights / weights.sum()
 
 
-def turn_to(variant: Variant, at_x: float, v: tuple[int, float], at_atoms: Tensor) -> Turn:
+def choose_turn(variant: Variant, cost_x: float, v: tuple[int, float], atom_costs: Tensor) -> Turn:
     """The direction that a variant chooses.
 
     Args:
         variant: Name of the variant.
-        at_x: <g, x>.
+        cost_x: <g, x>.
         v: Index and <g, v> of the oracle's vertex.
-        at_atoms: <g, a> for the atoms (k,).
+        atom_costs: <g, a> for the atoms (k,).
     """
-    toward, at_v = v
-    worst, best = int(at_atoms.argmax()), int(at_atoms.argmin())
-    at_worst = float(at_atoms[worst])
-    forward, local = at_x - at_v, at_worst - float(at_atoms[best])
+    toward, cost_v = v
+    worst, best = int(atom_costs.argmax()), int(atom_costs.argmin())
+    cost_worst = float(atom_costs[worst])
+    forward, local = cost_x - cost_v, cost_worst - float(atom_costs[best])
     if variant == "pairwise":
-        return Turn(toward, worst, at_worst - at_v)
-    if variant == "away" and at_worst - at_x > max(forward, 0.0):
-        return Turn(None, worst, at_worst - at_x)
+        return Turn(toward, worst, cost_worst - cost_v)
+    if variant == "away" and cost_worst - cost_x > max(forward, 0.0):
+        return Turn(None, worst, cost_worst - cost_x)
     if variant == "blended_pairwise" and local >= forward:
         return Turn(best, worst, local)
     return Turn(toward, None, forward)
 
 
-def cached_turn(variant: Variant, at_x: float, at_atoms: Tensor, wanted: float) -> Turn | None:
-    """The direction to the best atom instead of the oracle's vertex, or None if its progress is below `wanted`.
+def choose_cached_turn(variant: Variant, cost_x: float, atom_costs: Tensor, min_progress: float) -> Turn | None:
+    """The direction to the best atom instead of the oracle's vertex, or None if its progress is below `min_progress`.
 
     The progress must also exceed rounding errors: otherwise, after a gap of zero, any direction would be accepted.
     """
-    best = int(at_atoms.argmin())
-    turn = turn_to(variant, at_x, (best, float(at_atoms[best])), at_atoms)
-    rounding = 4 * torch.finfo(at_atoms.dtype).eps * float(at_atoms.abs().max())
-    return turn if turn.progress >= wanted and rounding < turn.progress < math.inf else None
+    best = int(atom_costs.argmin())
+    turn = choose_turn(variant, cost_x, (best, float(atom_costs[best])), atom_costs)
+    rounding = 4 * torch.finfo(atom_costs.dtype).eps * float(atom_costs.abs().max())
+    return turn if turn.progress >= min_progress and rounding < turn.progress < math.inf else None

@@ -29,16 +29,16 @@ from torch import Tensor, nn
 from torch.optim.adam import adam
 
 from gossipsim.optim.constrained import Params
-from gossipsim.optim.constraints.base import as_matrix, matrix_shape, with_rows
+from gossipsim.optim.constraints.base import as_matrix, make_rows_contiguous, matrix_shape
 from gossipsim.optim.orthogonalize import Method, check_method, orthogonalize, orthogonalize_all
 from gossipsim.optim.ranges import check_ranges
 from gossipsim.spec.ranges import Momentum, NonNegative
 
 _DTYPES = {"float32": torch.float32, "float64": torch.float64, "bfloat16": torch.bfloat16}
-_NO_MATRICES = (nn.Embedding, nn.EmbeddingBag, nn.LayerNorm, nn.RMSNorm)
+_NON_MATRIX_LAYERS = (nn.Embedding, nn.EmbeddingBag, nn.LayerNorm, nn.RMSNorm)
 
 
-def weight_matrices(model: nn.Module) -> tuple[list[nn.Parameter], nn.Parameter | None]:
+def find_weight_matrices(model: nn.Module) -> tuple[list[nn.Parameter], nn.Parameter | None]:
     """The weights with two or more dimensions, in the order of ``named_parameters()``, and that of the output layer.
 
     Embeddings (nn.Embedding, nn.EmbeddingBag) and weights of normalization layers are excluded. The output layer is the
@@ -46,8 +46,8 @@ def weight_matrices(model: nn.Module) -> tuple[list[nn.Parameter], nn.Parameter 
     """
     named = model.named_parameters(remove_duplicate=False)
     owners = [(p, model.get_submodule(name.rpartition(".")[0])) for name, p in named if p.ndim >= 2]
-    tables = {p for p, owner in owners if isinstance(owner, _NO_MATRICES)}
-    weights = [p for p, owner in owners if not isinstance(owner, _NO_MATRICES)]
+    tables = {p for p, owner in owners if isinstance(owner, _NON_MATRIX_LAYERS)}
+    weights = [p for p, owner in owners if not isinstance(owner, _NON_MATRIX_LAYERS)]
     return [p for p in dict.fromkeys(weights) if p not in tables], weights[-1] if weights else None
 
 
@@ -66,14 +66,14 @@ def muon_groups(model: nn.Module, *, head: bool = False) -> list[dict[str, Any]]
     >>> [(group["use_muon"], [tuple(p.shape) for p in group["params"]]) for group in muon_groups(model)]
     [(True, [(32, 64)]), (False, [(32,), (10, 32), (10,)])]
     """
-    matrices, output = weight_matrices(model)
+    matrices, output = find_weight_matrices(model)
     if not matrices:
         warnings.warn(f"Muon: {type(model).__name__} has no weight matrices; Adam updates all parameters", stacklevel=2)
-    chosen = set(matrices if head or len(matrices) == 1 else [p for p in matrices if p is not output])
+    muon_params = set(matrices if head or len(matrices) == 1 else [p for p in matrices if p is not output])
     trainable = [p for p in model.parameters() if p.requires_grad]
     groups = [
-        {"params": [p for p in trainable if p in chosen], "use_muon": True},
-        {"params": [p for p in trainable if p not in chosen], "use_muon": False},
+        {"params": [p for p in trainable if p in muon_params], "use_muon": True},
+        {"params": [p for p in trainable if p not in muon_params], "use_muon": False},
     ]
     return [group for group in groups if group["params"]]
 
@@ -145,8 +145,8 @@ class Muon(torch.optim.Optimizer):
             "eps": adam_eps,
             "weight_decay": adam_weight_decay,
         }
-        _check_muon(self._muon_options)
-        _check_adam(self._adam_options)
+        _check_muon_group(self._muon_options)
+        _check_adam_group(self._adam_options)
         super().__init__(params, {"lr": lr})
 
     @classmethod
@@ -156,17 +156,17 @@ class Muon(torch.optim.Optimizer):
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Adds a group as in torch; one without `use_muon` is split."""
-        for group in [param_group] if "use_muon" in param_group else _split(param_group):
-            own = self._muon_options if group["use_muon"] else self._adam_options
-            anywhere = {*self._muon_options, *self._adam_options, *(f"adam_{name}" for name in self._adam_options)}
-            misplaced = ", ".join(sorted(anywhere.difference(own).intersection(group)))
+        for group in [param_group] if "use_muon" in param_group else _split_group(param_group):
+            defaults = self._muon_options if group["use_muon"] else self._adam_options
+            all_options = {*self._muon_options, *self._adam_options, *(f"adam_{name}" for name in self._adam_options)}
+            misplaced = ", ".join(sorted(all_options.difference(defaults).intersection(group)))
             if misplaced:
                 raise ValueError(
                     f"{misplaced}: not an option of a group with use_muon={group['use_muon']}; its options are "
-                    f"{', '.join(own)}"
+                    f"{', '.join(defaults)}"
                 )
-            super().add_param_group(own | group)
-            (_check_muon if group["use_muon"] else _check_adam)(self.param_groups[-1])
+            super().add_param_group(defaults | group)
+            (_check_muon_group if group["use_muon"] else _check_adam_group)(self.param_groups[-1])
 
     @torch.no_grad()
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
@@ -176,19 +176,19 @@ class Muon(torch.optim.Optimizer):
             with torch.enable_grad():
                 loss = closure()
         for group in self.param_groups:
-            members = [p for p in group["params"] if p.grad is not None]
+            params = [p for p in group["params"] if p.grad is not None]
             if not group["use_muon"]:
-                self._adam(members, group)
+                self._step_adam(params, group)
                 continue
-            for p in members:
-                self._muon(p, p.grad, group)
+            for p in params:
+                self._step_muon(p, p.grad, group)
         return loss
 
-    def _muon(self, p: Tensor, g: Tensor, group: dict[str, Any]) -> None:
+    def _step_muon(self, p: Tensor, g: Tensor, group: dict[str, Any]) -> None:
         state = self.state[p]
         if not state:
             state["momentum"] = torch.zeros_like(p)
-        g = with_rows(g) if self.stacked else g
+        g = make_rows_contiguous(g) if self.stacked else g
         m = state["momentum"].lerp_(g, 1 - group["momentum"])
         u = g.lerp(m, group["momentum"]) if group["nesterov"] else m
         dtype = None if group["ns_dtype"] is None else _DTYPES[group["ns_dtype"]]
@@ -197,28 +197,28 @@ class Muon(torch.optim.Optimizer):
             rows = p if self.stacked else p.unsqueeze(0)
             matrices = u.reshape(len(rows), *matrix_shape(rows.shape[1:]))
             D = orthogonalize_all(matrices, group["orthogonalization"], steps=group["ns_steps"], dtype=dtype)
-            p.add_(D.reshape(p.shape), alpha=-group["lr"] * _factor(group["adjust_lr"], rows[0]))
+            p.add_(D.reshape(p.shape), alpha=-group["lr"] * _compute_lr_factor(group["adjust_lr"], rows[0]))
             return
         for x, direction in zip(p, u, strict=True) if self.stacked else [(p, u)]:
             d = orthogonalize(as_matrix(direction), group["orthogonalization"], steps=group["ns_steps"], dtype=dtype)
-            x.add_(d.view(x.shape), alpha=-group["lr"] * _factor(group["adjust_lr"], x))
+            x.add_(d.view(x.shape), alpha=-group["lr"] * _compute_lr_factor(group["adjust_lr"], x))
 
-    def _adam(self, members: list[Tensor], group: dict[str, Any]) -> None:
-        for p in members:
+    def _step_adam(self, params: list[Tensor], group: dict[str, Any]) -> None:
+        for p in params:
             if not self.state[p]:
                 self.state[p] = {
                     "step": torch.tensor(0.0),
                     "exp_avg": torch.zeros_like(p),
                     "exp_avg_sq": torch.zeros_like(p),
                 }
-        kept = [self.state[p] for p in members]
+        states = [self.state[p] for p in params]
         adam(
-            members,
-            [p.grad for p in members if p.grad is not None],
-            [state["exp_avg"] for state in kept],
-            [state["exp_avg_sq"] for state in kept],
+            params,
+            [p.grad for p in params if p.grad is not None],
+            [state["exp_avg"] for state in states],
+            [state["exp_avg_sq"] for state in states],
             [],
-            [state["step"] for state in kept],
+            [state["step"] for state in states],
             decoupled_weight_decay=True,
             amsgrad=False,
             beta1=group["betas"][0],
@@ -231,11 +231,11 @@ class Muon(torch.optim.Optimizer):
 
     def __getstate__(self) -> dict[str, Any]:
         names = ("_muon_options", "_adam_options", "stacked")
-        own = {name: getattr(self, name) for name in names}
-        return {**super().__getstate__(), **own}
+        attributes = {name: getattr(self, name) for name in names}
+        return {**super().__getstate__(), **attributes}
 
 
-def _factor(rule: str, p: Tensor) -> float:
+def _compute_lr_factor(rule: str, p: Tensor) -> float:
     """The factor c, see the top of this module."""
     rows, columns = matrix_shape(p.shape)
     if rule == "original":
@@ -243,19 +243,21 @@ def _factor(rule: str, p: Tensor) -> float:
     return 0.2 * math.sqrt(max(rows, columns))
 
 
-def _split(group: dict[str, Any]) -> list[dict[str, Any]]:
+def _split_group(group: dict[str, Any]) -> list[dict[str, Any]]:
     """Splits a group into one of matrices and one of other parameters, each with its options."""
     params = group["params"]
     if isinstance(params, set):
         raise ValueError("params must have a fixed order; use a list instead of a set")
     entries = [params] if isinstance(params, Tensor) else list(params)
-    matrices = [entry for entry in entries if _tensor(entry).ndim >= 2]
-    rest = [entry for entry in entries if _tensor(entry).ndim < 2]
+    matrices = [entry for entry in entries if _get_tensor(entry).ndim >= 2]
+    rest = [entry for entry in entries if _get_tensor(entry).ndim < 2]
     adam_names = [name for name in group if name.startswith("adam_")]
     muon_names = [name for name in group if name not in ("params", *adam_names)]
-    for part, names, kind in ((matrices, muon_names, "matrix"), (rest, adam_names, "parameter for Adam")):
+    for part, names, description in ((matrices, muon_names, "matrix"), (rest, adam_names, "parameter for Adam")):
         if names and not part:
-            raise ValueError(f"{', '.join(names)}: the parameter group has no {kind}; set use_muon to true or false")
+            raise ValueError(
+                f"{', '.join(names)}: the parameter group has no {description}; set use_muon to true or false"
+            )
     groups = [
         {"params": matrices, "use_muon": True, **{name: group[name] for name in muon_names}},
         {"params": rest, "use_muon": False, **{name.removeprefix("adam_"): group[name] for name in adam_names}},
@@ -263,11 +265,11 @@ def _split(group: dict[str, Any]) -> list[dict[str, Any]]:
     return [part for part in groups if part["params"]]
 
 
-def _tensor(entry: Tensor | tuple[str, Tensor]) -> Tensor:
+def _get_tensor(entry: Tensor | tuple[str, Tensor]) -> Tensor:
     return entry if isinstance(entry, Tensor) else entry[1]
 
 
-def _check_muon(group: dict[str, Any]) -> None:
+def _check_muon_group(group: dict[str, Any]) -> None:
     check_ranges(Muon, group)
     check_method(group["orthogonalization"], group["ns_steps"])
     if group["ns_dtype"] is not None:
@@ -277,5 +279,5 @@ def _check_muon(group: dict[str, Any]) -> None:
             raise ValueError("use_muon: a scalar is not a matrix; leave scalars to Adam")
 
 
-def _check_adam(group: dict[str, Any]) -> None:
+def _check_adam_group(group: dict[str, Any]) -> None:
     check_ranges(Muon, group, "adam_")

@@ -48,11 +48,11 @@ POLAR_EXPRESS = (
 )
 """The first steps' a, b, c (Amsel, Persson, Musco, Gower, arXiv 2505.16932; the values of microsoft/dion)."""
 
-CLASSICAL = (1.875, -1.25, 0.375)
+CLASSICAL_QUINTIC = (1.875, -1.25, 0.375)
 """The limit of the optimal coefficients: the quintic Newton-Schulz step, which maps [0, 1] into itself."""
 
-_LARGEST_LOSS = 1e-3  # relative loss of the value above which "exact_fast" falls back to an SVD
-_SMALL = 64  # below this smaller side the SVD is faster (4x4 to 64x64: 0.2 to 1.0 of the time)
+_MAX_VALUE_LOSS = 1e-3  # relative loss of the value above which "exact_fast" falls back to an SVD
+_MIN_GRAM_SIDE = 64  # below this smaller side the SVD is faster (4x4 to 64x64: 0.2 to 1.0 of the time)
 
 
 def orthogonalize(
@@ -84,7 +84,7 @@ def orthogonalize(
     check_method(method, steps, dtype)
     if G.ndim != 2:
         raise ValueError(f"orthogonalize requires a matrix (m, n), got shape {tuple(G.shape)}; see as_matrix")
-    exact = method in _EXACT
+    exact = method in _EXACT_METHODS
     if dtype is None:
         dtype = torch.promote_types(G.dtype, torch.float32) if exact else G.dtype
     largest = float(G.abs().amax()) if G.numel() else 0.0
@@ -92,9 +92,9 @@ def orthogonalize(
         return torch.full_like(G, math.nan)
     if largest == 0:
         return torch.zeros_like(G)
-    X = _rescaled(G, largest).to(dtype)
+    X = _rescale_exactly(G, largest).to(dtype)
     X = X.T if len(G) > G.shape[1] else X
-    D = _EXACT[method](X) if exact else _ITERATIONS[method](X, 5 if steps is None else steps)
+    D = _EXACT_METHODS[method](X) if exact else _ITERATIVE_METHODS[method](X, 5 if steps is None else steps)
     return (D.T if len(G) > G.shape[1] else D).to(G.dtype).contiguous()
 
 
@@ -105,47 +105,47 @@ def orthogonalize_all(
 
     The iterations are batched products, and read no number on the host.
     """
-    if method in _EXACT or not G.numel():
-        return torch.stack([orthogonalize(each, method, steps=steps, dtype=dtype) for each in G])
+    if method in _EXACT_METHODS or not G.numel():
+        return torch.stack([orthogonalize(matrix, method, steps=steps, dtype=dtype) for matrix in G])
     largest, tall = G.abs().amax((1, 2), keepdim=True), G.shape[1] > G.shape[2]
     X = (G / largest).to(dtype or G.dtype)
-    D = _ITERATIONS[method](X.mT if tall else X, 5 if steps is None else steps)
+    D = _ITERATIVE_METHODS[method](X.mT if tall else X, 5 if steps is None else steps)
     return (D.mT if tall else D).to(G.dtype).masked_fill(largest == 0, 0)
 
 
 def check_method(method: str, steps: int | None = None, dtype: torch.dtype | None = None) -> None:
     """Raises ValueError unless :func:`orthogonalize` supports the method with these steps and this data type."""
-    if method not in _EXACT and method not in _ITERATIONS:
-        allowed = ", ".join(map(repr, (*_EXACT, *_ITERATIONS)))
+    if method not in _EXACT_METHODS and method not in _ITERATIVE_METHODS:
+        allowed = ", ".join(map(repr, (*_EXACT_METHODS, *_ITERATIVE_METHODS)))
         raise ValueError(f"orthogonalization must be one of {allowed}, got {method!r}")
     if steps is not None:
-        if method in _EXACT:
+        if method in _EXACT_METHODS:
             raise ValueError(f"orthogonalization by {method!r} has no steps; remove steps={steps}")
         if isinstance(steps, bool) or not isinstance(steps, int) or not 1 <= steps < 100:
             raise ValueError(f"steps of the orthogonalization must be a whole number from 1 to 99, got {steps!r}")
-    if dtype is not None and method in _EXACT and dtype not in (torch.float32, torch.float64):
+    if dtype is not None and method in _EXACT_METHODS and dtype not in (torch.float32, torch.float64):
         raise ValueError(f"orthogonalization by {method!r} supports float32 and float64, not {dtype}")
 
 
-def _rescaled(G: Tensor, largest: float) -> Tensor:
+def _rescale_exactly(G: Tensor, largest: float) -> Tensor:
     """G times the power of two that moves the largest entry into [1/2, 1), which causes no rounding."""
     exponent = math.frexp(largest)[1]
     half = -exponent // 2  # two factors, since a single one may overflow
     return G * math.ldexp(1.0, half) * math.ldexp(1.0, -exponent - half)
 
 
-def _svd(X: Tensor) -> Tensor:
+def _polar_by_svd(X: Tensor) -> Tensor:
     U, s, Vh = torch.linalg.svd(X.T, full_matrices=False)  # of the taller matrix: LAPACK takes twice as long for 1:4
-    factor: Tensor = Vh.T @ (U * _nonzero(s)).T
+    factor: Tensor = Vh.T @ (U * _mask_significant(s)).T
     return factor
 
 
-def _nonzero(values: Tensor) -> Tensor:
+def _mask_significant(values: Tensor) -> Tensor:
     """Mask of singular values above rounding errors, which were up to 5 eps of the largest for low-rank products."""
     return values > 10 * torch.finfo(values.dtype).eps * values.amax()
 
 
-def _exact_fast(X: Tensor) -> Tensor:
+def _polar_by_gram_matrix(X: Tensor) -> Tensor:
     """By X X^T = Q L Q^T: (L^-1/2 Q^T) X, then two cubic Newton-Schulz steps f(x) = 1.5 x - 0.5 x^3.
 
     The Gram matrix is inaccurate for singular values below sqrt(eps) of the largest. Clamping the eigenvalues at the
@@ -153,8 +153,8 @@ def _exact_fast(X: Tensor) -> Tensor:
     1], so the result lies in the ball, and inaccurate singular values are only too small. The loss is bounded: no D has
     a value above the sum of the row norms of Q^T X. If the result is below (1 - 1e-3) of it, the SVD is used.
     """
-    if len(X) < _SMALL:
-        return _svd(X)
+    if len(X) < _MIN_GRAM_SIDE:
+        return _polar_by_svd(X)
     X = X / torch.linalg.vector_norm(X)
     eps = torch.finfo(X.dtype).eps
     shifted = X @ X.T
@@ -162,54 +162,56 @@ def _exact_fast(X: Tensor) -> Tensor:
     try:
         L, Q = torch.linalg.eigh(shifted)
     except torch.linalg.LinAlgError:  # type: ignore[attr-defined]
-        return _svd(X)
+        return _polar_by_svd(X)
     L = L - eps
     noise = math.sqrt(len(X)) * eps * L[-1]
     Y = Q.T @ X
-    rows = torch.linalg.vector_norm(Y, dim=1)
-    Y *= (_nonzero(rows) / L.clamp(min=noise).sqrt()).unsqueeze(1)
+    row_norms = torch.linalg.vector_norm(Y, dim=1)
+    Y *= (_mask_significant(row_norms) / L.clamp(min=noise).sqrt()).unsqueeze(1)
     gram = Y @ Y.T
-    first = _cubic(gram)
-    both = _cubic(first @ gram @ first) @ first  # f(f(.)) as a left factor, on the smaller side
-    D: Tensor = (Q @ both) @ Y
+    first_step = _cubic_factor(gram)
+    two_steps = (
+        _cubic_factor(first_step @ gram @ first_step) @ first_step
+    )  # f(f(.)) as a left factor, on the smaller side
+    D: Tensor = (Q @ two_steps) @ Y
     value = torch.linalg.vecdot(X.flatten(), D.flatten())
-    return D if value >= (1 - _LARGEST_LOSS) * rows.sum() else _svd(X)
+    return D if value >= (1 - _MAX_VALUE_LOSS) * row_norms.sum() else _polar_by_svd(X)
 
 
-def _cubic(gram: Tensor) -> Tensor:
+def _cubic_factor(gram: Tensor) -> Tensor:
     """1.5 I - 0.5 X X^T."""
     factor = gram.mul(-0.5)
     factor.diagonal().add_(1.5)
     return factor
 
 
-def _quintic(X: Tensor, coefficients: tuple[float, float, float]) -> Tensor:
+def _apply_quintic(X: Tensor, coefficients: tuple[float, float, float]) -> Tensor:
     a, b, c = coefficients
     gram, add_product = X @ X.mT, torch.addmm if X.ndim == 2 else torch.baddbmm
     return add_product(X, add_product(gram, gram, gram, beta=b, alpha=c), X, beta=a)
 
 
-def _norm(X: Tensor) -> Tensor:
+def _frobenius_norm(X: Tensor) -> Tensor:
     norm: Tensor = X.norm() if X.ndim == 2 else X.norm(dim=(1, 2), keepdim=True)
     return norm
 
 
 def _newton_schulz(X: Tensor, steps: int) -> Tensor:
-    X = X / _norm(X)
+    X = X / _frobenius_norm(X)
     for _ in range(steps):
-        X = _quintic(X, KELLER_JORDAN)
+        X = _apply_quintic(X, KELLER_JORDAN)
     return X
 
 
 def _polar_express(X: Tensor, steps: int) -> Tensor:
-    X = X / (1.02 * _norm(X))
+    X = X / (1.02 * _frobenius_norm(X))
     for step in range(steps):
-        X = _quintic(X, POLAR_EXPRESS[step] if step < len(POLAR_EXPRESS) else CLASSICAL)
+        X = _apply_quintic(X, POLAR_EXPRESS[step] if step < len(POLAR_EXPRESS) else CLASSICAL_QUINTIC)
     return X
 
 
-_EXACT: dict[str, Callable[[Tensor], Tensor]] = {"svd": _svd, "exact_fast": _exact_fast}
-_ITERATIONS: dict[str, Callable[[Tensor, int], Tensor]] = {
+_EXACT_METHODS: dict[str, Callable[[Tensor], Tensor]] = {"svd": _polar_by_svd, "exact_fast": _polar_by_gram_matrix}
+_ITERATIVE_METHODS: dict[str, Callable[[Tensor, int], Tensor]] = {
     "newton_schulz": _newton_schulz,
     "polar_express": _polar_express,
 }

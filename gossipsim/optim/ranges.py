@@ -10,14 +10,14 @@ from torch import Tensor
 from gossipsim.spec.annotations import Schema, checked_argument, is_limited, schema_of
 
 
-def check_ranges(kind: type, group: dict[str, Any], prefix: str = "", **hints: str) -> None:
+def check_ranges(cls: type, group: dict[str, Any], prefix: str = "", **hints: str) -> None:
     """Raises ValueError for the first option that does not fit, and converts numbers of another type.
 
     Args:
         prefix: Start of the constructor's names for the options of this group, such as ``adam_``.
         hints: Explanations to append to the message, by option.
     """
-    ranges = _ranges(kind)
+    ranges = _read_ranges(cls)
     for name, value in group.items():
         if (schema := ranges.get(prefix + name)) is None:
             continue
@@ -32,6 +32,6 @@ def check_ranges(kind: type, group: dict[str, Any], prefix: str = "", **hints: s
 
 
 @cache
-def _ranges(kind: type) -> dict[str, Schema]:
-    hints = get_type_hints(vars(kind)["__init__"], include_extras=True)
+def _read_ranges(cls: type) -> dict[str, Schema]:
+    hints = get_type_hints(vars(cls)["__init__"], include_extras=True)
     return {name: schema for name, hint in hints.items() if is_limited(schema := schema_of(hint))}

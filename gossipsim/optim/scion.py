@@ -43,7 +43,7 @@ from torch import Tensor, nn
 from gossipsim.optim.constrained import Block, LmoOptimizer, Member, Params, Sets
 from gossipsim.optim.constraints import L2, ColumnNormBall, ConstraintSet, Linf, RowNormBall, SpectralBall
 from gossipsim.optim.constraints.base import matrix_shape
-from gossipsim.optim.muon import weight_matrices
+from gossipsim.optim.muon import find_weight_matrices
 from gossipsim.optim.orthogonalize import Method
 from gossipsim.optim.ranges import check_ranges
 from gossipsim.spec.ranges import Momentum, NonNegative
@@ -52,14 +52,14 @@ Role = Literal["input", "hidden", "output", "embedding", "vector"]
 Norm = Literal["Spectral", "SpectralMax", "Sign", "ColNorm", "RowNorm", "Embedding", "BiasRMS"]
 
 
-def _gain(shape: Sequence[int]) -> float:
+def _spectral_gain(shape: Sequence[int]) -> float:
     """sqrt(out/in), divided by the number of positions in a convolution's kernel."""
     return math.sqrt(shape[0] / shape[1]) / math.prod(shape[2:])
 
 
 _NORMS: dict[str, Callable[[Sequence[int], float, Method], ConstraintSet]] = {
-    "Spectral": lambda shape, rho, method: SpectralBall(rho * _gain(shape), method),
-    "SpectralMax": lambda shape, rho, method: SpectralBall(rho * max(1.0, _gain(shape)), method),
+    "Spectral": lambda shape, rho, method: SpectralBall(rho * _spectral_gain(shape), method),
+    "SpectralMax": lambda shape, rho, method: SpectralBall(rho * max(1.0, _spectral_gain(shape)), method),
     "Sign": lambda shape, rho, _: Linf(rho / matrix_shape(shape)[1]),
     "ColNorm": lambda shape, rho, _: ColumnNormBall(rho * math.sqrt(shape[0])),
     "RowNorm": lambda shape, rho, _: RowNormBall(rho / math.sqrt(matrix_shape(shape)[1])),
@@ -101,7 +101,7 @@ class _Recipe:
     norms: Mapping[Role, Norm]
 
 
-_COMMON: dict[Role, Norm] = {
+_DEFAULT_NORMS: dict[Role, Norm] = {
     "input": "Spectral",
     "hidden": "Spectral",
     "output": "Sign",
@@ -109,9 +109,9 @@ _COMMON: dict[Role, Norm] = {
     "vector": "BiasRMS",
 }
 RECIPES = {
-    "mlp": _Recipe(1.0, 1024.0, {**_COMMON, "input": "SpectralMax"}),
-    "cnn": _Recipe(8.0, 128.0, _COMMON),
-    "transformer": _Recipe(50.0, 3000.0, _COMMON),
+    "mlp": _Recipe(1.0, 1024.0, {**_DEFAULT_NORMS, "input": "SpectralMax"}),
+    "cnn": _Recipe(8.0, 128.0, _DEFAULT_NORMS),
+    "transformer": _Recipe(50.0, 3000.0, _DEFAULT_NORMS),
 }
 """The authors' choices, with lr = 2^-6 and momentum 0.9 for MLPs, 2^-4 and 0.5 for CNNs, 2^-12 and 0.9 for nanoGPT."""
 
@@ -148,41 +148,45 @@ def scion_sets(
     """
     if recipe not in ("auto", *RECIPES):
         raise ValueError(f"recipe must be one of 'auto', {', '.join(map(repr, RECIPES))}, got {recipe!r}")
-    chosen = RECIPES[_kind(model) if recipe == "auto" else recipe]
-    by_role = {**chosen.norms, **(norms or {})}
+    defaults = RECIPES[_detect_recipe(model) if recipe == "auto" else recipe]
+    by_role = {**defaults.norms, **(norms or {})}
     for name, norm in by_role.items():
-        if name not in chosen.norms:
-            raise ValueError(f"norms: a role is one of {', '.join(map(repr, chosen.norms))}, got {name!r}")
+        if name not in defaults.norms:
+            raise ValueError(f"norms: a role is one of {', '.join(map(repr, defaults.norms))}, got {name!r}")
         _check_norm(f"norms: the norm of {name!r}", norm)
-    sizes = dict.fromkeys(by_role, chosen.radius if radius is None else radius)
-    sizes["output"] = chosen.output_radius if output_radius is None else output_radius
-    role = _roles(model)
-    return [scion_set(by_role[role(p)], p.shape, sizes[role(p)], method) for p in model.parameters() if p.requires_grad]
+    radii = dict.fromkeys(by_role, defaults.radius if radius is None else radius)
+    radii["output"] = defaults.output_radius if output_radius is None else output_radius
+    get_role = _make_role_lookup(model)
+    return [
+        scion_set(by_role[get_role(p)], p.shape, radii[get_role(p)], method)
+        for p in model.parameters()
+        if p.requires_grad
+    ]
 
 
-def _kind(model: nn.Module) -> str:
+def _detect_recipe(model: nn.Module) -> str:
     modules = list(model.modules())
     if any(isinstance(module, nn.modules.conv._ConvNd) for module in modules):
         return "cnn"
-    tokens = (nn.Embedding, nn.MultiheadAttention)
-    return "transformer" if any(isinstance(module, tokens) for module in modules) else "mlp"
+    transformer_layers = (nn.Embedding, nn.MultiheadAttention)
+    return "transformer" if any(isinstance(module, transformer_layers) for module in modules) else "mlp"
 
 
-def _roles(model: nn.Module) -> Callable[[nn.Parameter], Role]:
-    matrices, output = weight_matrices(model)
-    inner = set(matrices)
-    tables = {module.weight for module in model.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag)}
+def _make_role_lookup(model: nn.Module) -> Callable[[nn.Parameter], Role]:
+    matrices, output = find_weight_matrices(model)
+    matrix_set = set(matrices)
+    embeddings = {module.weight for module in model.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag)}
 
-    def role(p: nn.Parameter) -> Role:
+    def get_role(p: nn.Parameter) -> Role:
         if p is output:
             return "output"
-        if p in tables:
+        if p in embeddings:
             return "embedding"
-        if p not in inner:
+        if p not in matrix_set:
             return "vector"
         return "input" if p is matrices[0] else "hidden"
 
-    return role
+    return get_role
 
 
 class _Scion(LmoOptimizer):
@@ -210,18 +214,18 @@ class _Scion(LmoOptimizer):
         Raises:
             ValueError: For an invalid recipe, and if `constraint` is combined with a recipe.
         """
-        given = (recipe, radius, output_radius, norms, method)
+        recipe_args = (recipe, radius, output_radius, norms, method)
         if constraint is None:
-            constraint = scion_sets(model, *given)
-        elif given != ("auto", None, None, None, "exact_fast"):
+            constraint = scion_sets(model, *recipe_args)
+        elif recipe_args != ("auto", None, None, None, "exact_fast"):
             raise ValueError("constraint cannot be combined with recipe, radius, output_radius, norms and method")
         return super().for_model(model, constraint, **params)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         super().add_param_group(param_group)
         group = self.param_groups[-1]
-        if not 0 <= group["lr"] <= self._largest_lr():
-            raise ValueError(f"lr must lie in [0, {self._largest_lr()}], got {group['lr']}")
+        if not 0 <= group["lr"] <= self._get_max_lr():
+            raise ValueError(f"lr must lie in [0, {self._get_max_lr()}], got {group['lr']}")
         check_ranges(_Scion, group, momentum="it is the weight of the old value, 1 - alpha")
 
     def _update(self, block: Block) -> None:
@@ -231,14 +235,14 @@ class _Scion(LmoOptimizer):
                 member.state["momentum"] = member.x.new_zeros(member.x.shape)
             member.state["momentum"].lerp_(member.g, 1 - momentum)
             for part, _ in member._replace(g=member.state["momentum"]).parts():
-                self._move(part, lr)
+                self._move_member(part, lr)
 
     @abstractmethod
-    def _largest_lr(self) -> float:
+    def _get_max_lr(self) -> float:
         """The largest valid learning rate."""
 
     @abstractmethod
-    def _move(self, member: Member, lr: float) -> None:
+    def _move_member(self, member: Member, lr: float) -> None:
         """Updates one parameter by lmo(`member.g`)."""
 
 
@@ -263,11 +267,11 @@ class Scion(_Scion):
         ValueError: For an argument out of range.
     """
 
-    def _largest_lr(self) -> float:
+    def _get_max_lr(self) -> float:
         return 1.0
 
-    def _move(self, member: Member, lr: float) -> None:
-        v = self._vertex(member)
+    def _move_member(self, member: Member, lr: float) -> None:
+        v = self._find_vertex(member)
         if v is None:
             member.x.add_(member.g, alpha=-lr)
         else:
@@ -299,8 +303,8 @@ class UnconstrainedScion(_Scion):
         """Empty, since no parameter is constrained."""
         return []
 
-    def _largest_lr(self) -> float:
+    def _get_max_lr(self) -> float:
         return math.inf
 
-    def _move(self, member: Member, lr: float) -> None:
-        member.x.add_(self._oracle(member), alpha=lr)
+    def _move_member(self, member: Member, lr: float) -> None:
+        member.x.add_(self._call_oracle(member), alpha=lr)

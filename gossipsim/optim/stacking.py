@@ -21,13 +21,13 @@ from gossipsim.optim import constraints as sets
 from gossipsim.optim.adagrad_frank_wolfe import AdaGradSFW
 from gossipsim.optim.constrained import ConstrainedOptimizer
 from gossipsim.optim.constraints import ConstraintSet
-from gossipsim.optim.frank_wolfe import FrankWolfe, keeps_atoms
+from gossipsim.optim.frank_wolfe import FrankWolfe, uses_active_set
 from gossipsim.optim.muon import Muon
 from gossipsim.optim.projected_sgd import ProjectedSGD
 from gossipsim.optim.scion import Scion, UnconstrainedScion
 from gossipsim.optim.stochastic_frank_wolfe import StochasticFrankWolfe
 
-ELEMENTWISE: tuple[type[torch.optim.Optimizer], ...] = (
+ELEMENTWISE_OPTIMIZERS: tuple[type[torch.optim.Optimizer], ...] = (
     adadelta.Adadelta,
     adagrad.Adagrad,
     adam.Adam,
@@ -42,7 +42,7 @@ ELEMENTWISE: tuple[type[torch.optim.Optimizer], ...] = (
 )
 """Elementwise optimizers of torch, without subclasses, which may behave differently."""
 
-ROW_BY_ROW: tuple[type[torch.optim.Optimizer], ...] = (
+ROW_WISE_OPTIMIZERS: tuple[type[torch.optim.Optimizer], ...] = (
     AdaGradSFW,
     FrankWolfe,
     Muon,
@@ -81,7 +81,7 @@ EXACT_SETS: tuple[type[ConstraintSet], ...] = (
 COUNTERS = ("step", "mu_product", "eta", "mu")
 """State entries of torch's optimizers that depend only on the number of steps, and are shared by all rows."""
 
-COUNT = "lmo_calls"
+SUMMED_COUNTER = "lmo_calls"
 """State entry that is a sum over all rows."""
 
 EXACT_DTYPES = (torch.float32, torch.float64)
@@ -97,8 +97,10 @@ def elementwise(optimizer: torch.optim.Optimizer) -> bool:
     """
     cls = type(optimizer)
     if not getattr(cls, "elementwise", False):
-        return cls in ELEMENTWISE
-    return inspect.unwrap(cls.step) is inspect.unwrap(getattr(_owner(cls, "elementwise"), "step", cls.step))
+        return cls in ELEMENTWISE_OPTIMIZERS
+    return inspect.unwrap(cls.step) is inspect.unwrap(
+        getattr(_find_defining_class(cls, "elementwise"), "step", cls.step)
+    )
 
 
 def uses_only_options(optimizer: torch.optim.Optimizer, options: frozenset[str]) -> bool:
@@ -123,25 +125,27 @@ def stacking_obstacle(optimizer: torch.optim.Optimizer, *, exact: bool = True) -
         optimizer: Optimizer for the model of one node.
         exact: Whether every row must get the same bits as by itself.
     """
-    kind = type(optimizer).__name__
-    known = elementwise(optimizer) or type(optimizer) in ROW_BY_ROW
+    class_name = type(optimizer).__name__
+    is_stackable = elementwise(optimizer) or type(optimizer) in ROW_WISE_OPTIMIZERS
     obstacles = {
         "evaluates the objective of a node within its step": getattr(optimizer, "needs_closure", False),
-        "may depend on a parameter as a whole": not known,
-        "has hooks, which may depend on a parameter as a whole": known
+        "may depend on a parameter as a whole": not is_stackable,
+        "has hooks, which may depend on a parameter as a whole": is_stackable
         and (optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks),
         "is fused, which does not support views of several rows": any(
             group.get("fused") for group in optimizer.param_groups
         ),
         "keeps an active set per node": isinstance(optimizer, FrankWolfe)
-        and any(map(keeps_atoms, optimizer.param_groups)),
+        and any(map(uses_active_set, optimizer.param_groups)),
     }
-    if (obstacle := next((text for text, there in obstacles.items() if there), None)) is not None:
-        return f"{kind} {obstacle}"
-    overridden = [one for one in _sets(optimizer) if not _consistent(type(one))]
+    if (obstacle := next((text for text, applies in obstacles.items() if applies), None)) is not None:
+        return f"{class_name} {obstacle}"
+    overridden = [
+        feasible_set for feasible_set in _list_sets(optimizer) if not _has_consistent_oracles(type(feasible_set))
+    ]
     if overridden:
         return f"{type(overridden[0]).__name__} overrides an oracle for one row, but not the one for many rows"
-    return _inexactness(optimizer) if exact else None
+    return _explain_inexactness(optimizer) if exact else None
 
 
 def stack_parameters(optimizer: torch.optim.Optimizer, parameters: list[nn.Parameter]) -> None:
@@ -159,67 +163,74 @@ def stack_parameters(optimizer: torch.optim.Optimizer, parameters: list[nn.Param
     Raises:
         ValueError: If the shapes do not match.
     """
-    own = [p for group in optimizer.param_groups for p in group["params"]]
-    shapes, given = [tuple(p.shape) for p in own], [tuple(p.shape[1:]) for p in parameters]
-    if shapes != given or len({len(p) for p in parameters}) > 1:
-        raise ValueError(f"stacked parameters must be (rows, *shape) with the shapes {shapes}, got {given}")
-    for old, new in zip(own, parameters, strict=True):
+    node_params = [p for group in optimizer.param_groups for p in group["params"]]
+    shapes, row_shapes = [tuple(p.shape) for p in node_params], [tuple(p.shape[1:]) for p in parameters]
+    if shapes != row_shapes or len({len(p) for p in parameters}) > 1:
+        raise ValueError(f"stacked parameters must be (rows, *shape) with the shapes {shapes}, got {row_shapes}")
+    for old, new in zip(node_params, parameters, strict=True):
         if old in optimizer.state:  # Adagrad has state before its first step
-            kept = optimizer.state.pop(old)
-            optimizer.state[new] = {name: _for_rows(name, value, old, len(new)) for name, value in kept.items()}
-    rest = iter(parameters)
+            state = optimizer.state.pop(old)
+            optimizer.state[new] = {name: _repeat_entry(name, value, old, len(new)) for name, value in state.items()}
+    remaining = iter(parameters)
     for group in optimizer.param_groups:
-        group["params"] = [next(rest) for _ in group["params"]]
+        group["params"] = [next(remaining) for _ in group["params"]]
     if isinstance(optimizer, ConstrainedOptimizer | Muon):
         optimizer.stacked = True
 
 
 def entry_of_row(name: str, value: Any, p: Tensor, row: int) -> Any:
     """The state entry of one row of a stacked parameter p (rows, *shape)."""
-    if name == COUNT:
+    if name == SUMMED_COUNTER:
         return value // len(p)
-    return value[row] if _by_entry(name, value, p.shape) else value
+    return value[row] if _has_parameter_shape(name, value, p.shape) else value
 
 
 def entry_of_rows(name: str, values: Sequence[Any], p: Tensor) -> Any:
     """The state entry of a stacked parameter p, from those of its rows."""
-    if name == COUNT:
+    if name == SUMMED_COUNTER:
         return sum(values)
-    return torch.stack(list(values)) if _by_entry(name, values[0], p.shape[1:]) else values[0]
+    return torch.stack(list(values)) if _has_parameter_shape(name, values[0], p.shape[1:]) else values[0]
 
 
-def _for_rows(name: str, value: Any, p: Tensor, rows: int) -> Any:
+def _repeat_entry(name: str, value: Any, p: Tensor, rows: int) -> Any:
     """Repeats a state entry of p for every row, except shared step counters."""
-    return value.expand(rows, *value.shape).clone() if _by_entry(name, value, p.shape) else value
+    return value.expand(rows, *value.shape).clone() if _has_parameter_shape(name, value, p.shape) else value
 
 
-def _by_entry(name: str, value: Any, shape: torch.Size) -> bool:
+def _has_parameter_shape(name: str, value: object, shape: torch.Size) -> bool:
     """Whether a state entry has the shape of its parameter."""
     return isinstance(value, Tensor) and value.shape == shape and name not in COUNTERS
 
 
-def _sets(optimizer: torch.optim.Optimizer) -> list[ConstraintSet]:
+def _list_sets(optimizer: torch.optim.Optimizer) -> list[ConstraintSet]:
     """The feasible sets of all parameters."""
-    return [one for row in optimizer._sets for one in row] if isinstance(optimizer, ConstrainedOptimizer) else []
-
-
-def _consistent(kind: type[ConstraintSet]) -> bool:
-    """Whether the oracles for one row and for many agree: no subclass overrides only the former."""
-    return all(
-        _owner(kind, many) is ConstraintSet or issubclass(_owner(kind, many), _owner(kind, one))
-        for one, many in (("lmo", "lmo_rows"), ("project", "project_rows"))
+    return (
+        [feasible_set for group_sets in optimizer._sets for feasible_set in group_sets]
+        if isinstance(optimizer, ConstrainedOptimizer)
+        else []
     )
 
 
-def _owner(kind: type, name: str) -> type:
+def _has_consistent_oracles(cls: type[ConstraintSet]) -> bool:
+    """Whether the oracles for one row and for many agree: no subclass overrides only the former."""
+    return all(
+        _find_defining_class(cls, batched) is ConstraintSet
+        or issubclass(_find_defining_class(cls, batched), _find_defining_class(cls, single))
+        for single, batched in (("lmo", "lmo_rows"), ("project", "project_rows"))
+    )
+
+
+def _find_defining_class(cls: type, name: str) -> type:
     """The class that defines a method."""
-    return next(each for each in kind.__mro__ if name in vars(each))
+    return next(base for base in cls.__mro__ if name in vars(base))
 
 
-def _inexactness(optimizer: torch.optim.Optimizer) -> str | None:
+def _explain_inexactness(optimizer: torch.optim.Optimizer) -> str | None:
     """Why rows can get other bits than by themselves, or None."""
     dtypes = {p.dtype for group in optimizer.param_groups for p in group["params"]} - set(EXACT_DTYPES)
     if dtypes:
         return f"equal bits are not known for {dtypes.pop()}"
-    unknown = [type(one).__name__ for one in _sets(optimizer) if type(one) not in EXACT_SETS]
+    unknown = [
+        type(feasible_set).__name__ for feasible_set in _list_sets(optimizer) if type(feasible_set) not in EXACT_SETS
+    ]
     return f"equal bits are not known for the set {unknown[0]}" if unknown else None

@@ -107,13 +107,13 @@ class Move:
         _ = self.gap, self.loss  # at x, before the closure overwrites them
         for (x, _), start, d in zip(self._members, self._start, self.d, strict=True):
             torch.add(start, d, alpha=gamma, out=x)
-        value = float(self.objective.evaluate())
+        loss = float(self.objective.evaluate())
         slope = sum(
             float(dot(x.grad, d)) for (x, _), d in zip(self._members, self.d, strict=True) if x.grad is not None
         )
         for (x, _), start in zip(self._members, self._start, strict=True):
             x.copy_(start)
-        return value, slope
+        return loss, slope
 
     def clip(self, gamma: float) -> float:
         """Clips gamma to [0, gamma_max]; keeps NaN, so that divergence is visible."""
@@ -121,10 +121,10 @@ class Move:
 
     def short(self, lipschitz: float) -> float:
         """The minimizer of -gamma gap + gamma^2/2 L ||d||^2 in [0, gamma_max]."""
-        bend = lipschitz * self.squared_length
-        if bend == 0:  # a linear bound, or d = 0
+        curvature = lipschitz * self.squared_length
+        if curvature == 0:  # a linear bound, or d = 0
             return self.clip(math.copysign(math.inf, self.gap) if self.gap else 0.0)
-        return self.clip(self.gap / bend)
+        return self.clip(self.gap / curvature)
 
     @property
     def eps(self) -> float:
@@ -274,7 +274,7 @@ class Backtracking(StepSize):
     def choose(self, move: Move) -> float:
         if not move.gap > 0:
             return move.clip(move.gap)  # 0, or nan
-        lipschitz = self.eta * move.memory["L"] if "L" in move.memory else _curvature(move)
+        lipschitz = self.eta * move.memory["L"] if "L" in move.memory else _estimate_curvature(move)
         rounding = 4 * move.eps * abs(move.loss)  # tolerated increase of f
         for _ in range(self._tries):
             gamma = move.short(lipschitz)
@@ -282,12 +282,14 @@ class Backtracking(StepSize):
             if move.at(gamma)[0] <= bound + rounding:
                 move.memory["L"] = lipschitz
                 return gamma
-            full = move.gap / (move.gamma_max * move.squared_length)  # any smaller L gives the same step, gamma_max
-            lipschitz = max(self.tau * lipschitz, full)
+            full_step_lipschitz = move.gap / (
+                move.gamma_max * move.squared_length
+            )  # any smaller L gives the same step, gamma_max
+            lipschitz = max(self.tau * lipschitz, full_step_lipschitz)
         return 0.0 if math.isfinite(move.loss) else math.nan
 
 
-def _curvature(move: Move, distance: float = 1e-3) -> float:
+def _estimate_curvature(move: Move, distance: float = 1e-3) -> float:
     """Estimates the Lipschitz constant from the slope at a short distance."""
     return abs(move.at(distance)[1] + move.gap) / (distance * move.squared_length)
 
@@ -307,13 +309,13 @@ class LineSearch(StepSize):
 
         if not move.gap > 0:
             return move.clip(move.gap)  # 0, or nan
-        end = move.at(move.gamma_max)[1]
-        if not end > 0:
-            return move.gamma_max if end <= 0 else math.nan
-        known = {0.0: -move.gap, move.gamma_max: end}
+        end_slope = move.at(move.gamma_max)[1]
+        if not end_slope > 0:
+            return move.gamma_max if end_slope <= 0 else math.nan
+        known_slopes = {0.0: -move.gap, move.gamma_max: end_slope}
 
         def slope(gamma: float) -> float:
-            return known[gamma] if gamma in known else move.at(gamma)[1]
+            return known_slopes[gamma] if gamma in known_slopes else move.at(gamma)[1]
 
         tolerance = move.eps**0.75  # sufficient, as f is flat at its minimum
         root = brentq(slope, 0.0, move.gamma_max, xtol=tolerance * move.gamma_max, rtol=tolerance)

@@ -29,7 +29,7 @@ from gossipsim.optim.ranges import check_ranges
 from gossipsim.optim.step_sizes import Objective, Rule
 from gossipsim.spec.ranges import Momentum, NonNegative
 
-DECREASING = "4/(t+8)^(2/3)"
+DECREASING_MOMENTUM = "4/(t+8)^(2/3)"
 
 
 class StochasticFrankWolfe(RuledOptimizer):
@@ -97,52 +97,52 @@ class StochasticFrankWolfe(RuledOptimizer):
         super()._prepare(objective)
         if self._estimator == "storm":
             assert objective is not None
-            self._storm(objective)
+            self._update_storm_momentum(objective)
 
-    def _storm(self, objective: Objective) -> None:
+    def _update_storm_momentum(self, objective: Objective) -> None:
         """m <- g(x_t) + beta (m - g(x_{t-1})) for all parameters at once; restores every x exactly."""
-        moving = [
-            (p, self.state[p], self._beta(group))
+        entries = [
+            (p, self.state[p], self._get_beta(group))
             for group in self.param_groups
             for p in group["params"]
             if p.grad is not None
         ]
-        here = [p.clone() for p, _, _ in moving]
-        for p, state, beta in moving:
+        iterates = [p.clone() for p, _, _ in entries]
+        for p, state, beta in entries:
             if "previous" in state:
                 state["momentum"].mul_(beta).add_(p.grad)
                 p.copy_(state["previous"])
             else:
                 state["momentum"] = p.grad.clone()
-        if any("previous" in state for _, state, _ in moving):
+        if any("previous" in state for _, state, _ in entries):
             objective.evaluate()
-        for (p, state, beta), x in zip(moving, here, strict=True):
+        for (p, state, beta), x in zip(entries, iterates, strict=True):
             if "previous" in state:
                 if p.grad is not None:
                     state["momentum"].sub_(p.grad, alpha=beta)
                 p.copy_(x)
             state["previous"] = x
 
-    def _beta(self, group: dict[str, Any]) -> float:
+    def _get_beta(self, group: dict[str, Any]) -> float:
         """The weight beta_t of the old value."""
-        if group["momentum"] != DECREASING:
+        if group["momentum"] != DECREASING_MOMENTUM:
             return float(group["momentum"])
         t = self.state[group["params"][0]].get("t", 0)
         return float(max(0.0, 1 - 4 / (t + 8) ** (2 / 3)))
 
     def _update(self, block: Block) -> None:
         group = block.group
-        beta = self._beta(group)
-        members = [member._replace(g=self._estimate(member, beta, group)) for member in block.members]
+        beta = self._get_beta(group)
+        members = [member._replace(g=self._estimate_gradient(member, beta, group)) for member in block.members]
 
-        def gammas(part: Block, vertices: list[Tensor | None]) -> list[Gamma]:
+        def choose_gammas(part: Block, vertices: list[Tensor | None]) -> list[Gamma]:
             if self._rules[part.index] is not None:
-                return self._ruled(part, vertices)
-            return [_rescaled(group, member, v) for member, v in zip(part.members, vertices, strict=True)]
+                return self._apply_rule(part, vertices)
+            return [_rescale_lr(group, member, v) for member, v in zip(part.members, vertices, strict=True)]
 
-        self._approach(dataclasses.replace(block, members=members), gammas)
+        self._approach_vertices(dataclasses.replace(block, members=members), choose_gammas)
 
-    def _estimate(self, member: Member, beta: float, group: dict[str, Any]) -> Tensor:
+    def _estimate_gradient(self, member: Member, beta: float, group: dict[str, Any]) -> Tensor:
         """Updates m and returns d."""
         g, state = member.g, member.state
         if self._estimator != "storm":
@@ -159,7 +159,7 @@ class StochasticFrankWolfe(RuledOptimizer):
         return {**super().__getstate__(), "_estimator": self._estimator}
 
 
-def _rescaled(group: dict[str, Any], member: Member, v: Tensor | None) -> Gamma:
+def _rescale_lr(group: dict[str, Any], member: Member, v: Tensor | None) -> Gamma:
     """lr times the factor of `rescale`, clipped to [0, 1]; `lr` for unconstrained parameters."""
     lr = float(group["lr"])
     if v is None:

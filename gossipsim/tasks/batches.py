@@ -22,7 +22,7 @@ Key = str | int | None
 _REMEDY = "pass training_step=f(model, batch), which returns the loss"
 
 
-def is_nested(sample: Any) -> bool:
+def is_nested(sample: object) -> bool:
     """Whether a sample has several inputs or targets, which a DataLoader would collate one by one."""
     if isinstance(sample, Mapping):
         return any(isinstance(sample.get(name), Mapping) for name in (*INPUTS, *TARGETS))
@@ -42,7 +42,9 @@ def read_labels(sources: Sequence[Source], key: Key) -> Tensor:
     with seeded(0, None, "data set"):
         for source in sources:
             for start in range(0, len(source), BATCH):
-                labels += [_label(sample, key) for sample in source.samples(range(len(source))[start : start + BATCH])]
+                labels += [
+                    _extract_label(sample, key) for sample in source.samples(range(len(source))[start : start + BATCH])
+                ]
                 if None in labels[-BATCH:]:
                     return torch.zeros(sum(map(len, sources)), 0)
     values = np.array(labels)
@@ -50,29 +52,29 @@ def read_labels(sources: Sequence[Source], key: Key) -> Tensor:
     return torch.from_numpy(values if values.dtype.kind == "f" else values.astype(np.int64))
 
 
-def _label(sample: Any, key: Key) -> float | str | None:
+def _extract_label(sample: object, key: Key) -> float | str | None:
     """The named part of a sample if it is one value. The default for a tuple is its last number, else its last text."""
     if isinstance(sample, tuple | list) and not isinstance(key, str):
         candidates = list(sample[::-1]) if key is None else [sample[key]]
     else:
-        candidates = [_entry(sample, name) for name in (TARGETS if key is None else [str(key)])]
+        candidates = [_get_entry(sample, name) for name in (TARGETS if key is None else [str(key)])]
         if key is not None and candidates[0] is None:
             raise ValueError(f"target={key!r}: the samples have no such entry")
-    single = [value.item() if np.prod(getattr(value, "shape", 0)) == 1 else value for value in candidates]
-    return next((value for kind in (int | float, str) for value in single if isinstance(value, kind)), None)
+    scalars = [value.item() if np.prod(getattr(value, "shape", 0)) == 1 else value for value in candidates]
+    return next((value for cls in (int | float, str) for value in scalars if isinstance(value, cls)), None)
 
 
-def _entry(batch: Any, name: str) -> Any:
+def _get_entry(batch: object, name: str) -> Any:
     return batch.get(name) if isinstance(batch, Mapping) else getattr(batch, name, None)
 
 
-def forward_parameters(model: nn.Module) -> list[str]:
+def list_forward_parameters(model: nn.Module) -> list[str]:
     """The parameters of a model's `forward` that can be passed by name."""
-    named = inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY
-    return [parameter.name for parameter in _forward_signature(model) if parameter.kind in named]
+    keyword_kinds = inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY
+    return [parameter.name for parameter in _read_forward_signature(model) if parameter.kind in keyword_kinds]
 
 
-def _forward_signature(model: nn.Module) -> list[inspect.Parameter]:
+def _read_forward_signature(model: nn.Module) -> list[inspect.Parameter]:
     model = model.get_submodule("model") if getattr(model, "wraps_model", False) else model
     try:
         return list(inspect.signature(model.forward).parameters.values())
@@ -100,8 +102,8 @@ class Unpacking:
     """
 
     def __init__(self, model: nn.Module, batch: Any, names: tuple[str | None, Key]) -> None:
-        signature = _forward_signature(model)
-        self._parameters, (self._input, target) = forward_parameters(model), names
+        signature = _read_forward_signature(model)
+        self._parameters, (self._input, target) = list_forward_parameters(model), names
         self._takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in signature)
         self._required = sum(p.default is p.empty and p.name in self._parameters for p in signature)
         self.note: str | None = None
@@ -113,34 +115,38 @@ class Unpacking:
                     f"the last of the {len(batch)} parts of a batch is taken as the target; target=-1 confirms it"
                 )
         elif target is None:
-            self._target = next((name for name in TARGETS if _entry(batch, name) is not None), None)
-        if self._target is None or (isinstance(self._target, str) and _entry(batch, self._target) is None):
-            has = f" with {', '.join(map(str, batch))}" if isinstance(batch, Mapping) else ""
-            raise ValueError(f"a batch is a {type(batch).__name__}{has} without a target; set target, or {_REMEDY}")
+            self._target = next((name for name in TARGETS if _get_entry(batch, name) is not None), None)
+        if self._target is None or (isinstance(self._target, str) and _get_entry(batch, self._target) is None):
+            keys_text = f" with {', '.join(map(str, batch))}" if isinstance(batch, Mapping) else ""
+            raise ValueError(
+                f"a batch is a {type(batch).__name__}{keys_text} without a target; set target, or {_REMEDY}"
+            )
         self.passes_labels = isinstance(batch, Mapping) and self._target in self._parameters
 
     def __call__(self, model: nn.Module, batch: Any) -> tuple[Any, Any]:
         """(output, target) for a batch."""
         if isinstance(self._target, int):
-            return self._of_parts(model, [*batch[: self._target], *batch[self._target + 1 :]]), batch[self._target]
+            return self._call_with_parts(model, [*batch[: self._target], *batch[self._target + 1 :]]), batch[
+                self._target
+            ]
         if not isinstance(batch, Mapping):
             return model(batch), getattr(batch, self._target)
         entries = {name: batch[name] for name in batch if name != self._target or self.passes_labels}
-        first = self._input or next((name for name in INPUTS if name in entries), None)
-        named = {name: value for name, value in entries.items() if self._takes_any or name in self._parameters}
-        if not self._parameters or self._parameters[0] in entries or first in self._parameters:
-            return model(**named), batch[self._target]
-        named.pop(first, None)
-        return model(batch if first is None else entries[first], **named), batch[self._target]
+        input_name = self._input or next((name for name in INPUTS if name in entries), None)
+        kwargs = {name: value for name, value in entries.items() if self._takes_any or name in self._parameters}
+        if not self._parameters or self._parameters[0] in entries or input_name in self._parameters:
+            return model(**kwargs), batch[self._target]
+        kwargs.pop(input_name, None)
+        return model(batch if input_name is None else entries[input_name], **kwargs), batch[self._target]
 
-    def _of_parts(self, model: nn.Module, parts: list[Any]) -> Any:
+    def _call_with_parts(self, model: nn.Module, parts: list[Any]) -> Any:
         if len(parts) == 1 and isinstance(parts[0], Mapping) and set(self._parameters[:1]) <= set(parts[0]):
             return model(**parts[0])
         spreads = len(parts) == 1 and type(parts[0]) in (tuple, list) and self._required > 1
         return model(*(parts[0] if spreads else parts))
 
 
-def step_results(returned: Any) -> dict[str, Any]:
+def step_results(returned: object) -> dict[str, Any]:
     """The loss and the further metrics that a `training_step` has returned. Entries of several numbers are dropped.
 
     Raises:
@@ -149,12 +155,14 @@ def step_results(returned: Any) -> dict[str, Any]:
     results = dict(returned) if isinstance(returned, Mapping) else {"loss": returned}
     loss = results.pop("loss", None)
     if not isinstance(loss, Tensor) or loss.numel() != 1:
-        kind = f"a tensor {tuple(loss.shape)}" if isinstance(loss, Tensor) else f"a {type(returned).__name__}"
-        raise ValueError(f'expected the loss as a tensor with one number, or a dict with it as "loss"; got {kind}')
-    numbers = (
+        description = f"a tensor {tuple(loss.shape)}" if isinstance(loss, Tensor) else f"a {type(returned).__name__}"
+        raise ValueError(
+            f'expected the loss as a tensor with one number, or a dict with it as "loss"; got {description}'
+        )
+    scalar_names = (
         name for name, v in results.items() if isinstance(v, int | float) or np.prod(getattr(v, "shape", 0)) == 1
     )
-    return {"loss": loss.reshape(()), **{name: results[name] for name in numbers}}
+    return {"loss": loss.reshape(()), **{name: results[name] for name in scalar_names}}
 
 
 def convert_batch(batch: Any, device: torch.device, dtype: torch.dtype | None) -> Any:

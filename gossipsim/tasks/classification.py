@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -13,7 +12,7 @@ from gossipsim.data.digits import digits
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
 from gossipsim.tasks.closed_form import ClosedForm
-from gossipsim.tasks.outputs import labeled, logits_of
+from gossipsim.tasks.outputs import logits_of, select_labeled
 from gossipsim.tasks.task import InMemory
 from gossipsim.utils.streams import generator
 
@@ -94,18 +93,18 @@ class SoftCrossEntropy:
     Targets are class indices, or probabilities (batch, classes).
 
     Attributes:
-        class_dim: See :func:`~gossipsim.tasks.outputs.classes_last`.
+        class_dim: See :func:`~gossipsim.tasks.outputs.move_classes_last`.
     """
 
     smoothing: float = 0.0
     class_dim: int | None = None
 
-    def __call__(self, output: Any, target: Tensor) -> Tensor:
+    def __call__(self, output: object, target: Tensor) -> Tensor:
         if target.is_floating_point():
             logits = logits_of(output)
             target = functional.pad(target, (0, logits.shape[1] - target.shape[1]))  # outputs that are not a class
         else:
-            logits, target = labeled(output, target, self.class_dim)
+            logits, target = select_labeled(output, target, self.class_dim)
         if not len(target):
             return logits.sum()
         return functional.cross_entropy(logits, target, label_smoothing=self.smoothing)

@@ -37,20 +37,23 @@ def closed_form(task: Any, outputs: int) -> ClosedForm | None:
     Raises:
         ValueError: The loss does not exist.
     """
-    kind = type(task)
-    provider = _owner(kind, "closed_form")
+    cls = type(task)
+    provider = _find_defining_class(cls, "closed_form")
     if provider is None or any(name in vars(task) for name in ("loss_fn", "closed_form")):
         return None
-    if any((own := _owner(kind, name)) and not issubclass(provider, own) for name in ("loss_fn", "regularizer")):
+    if any(
+        (owner := _find_defining_class(cls, name)) and not issubclass(provider, owner)
+        for name in ("loss_fn", "regularizer")
+    ):
         return None
-    found: ClosedForm | None = task.closed_form(outputs)
-    if found is not None and found.loss not in get_args(Name):
+    form: ClosedForm | None = task.closed_form(outputs)
+    if form is not None and form.loss not in get_args(Name):
         raise ValueError(
-            f"{kind.__name__}.closed_form: loss must be one of {', '.join(get_args(Name))}, got {found.loss!r}"
+            f"{cls.__name__}.closed_form: loss must be one of {', '.join(get_args(Name))}, got {form.loss!r}"
         )
-    return found
+    return form
 
 
-def _owner(kind: type, name: str) -> type | None:
+def _find_defining_class(cls: type, name: str) -> type | None:
     """The class that defines an attribute."""
-    return next((each for each in kind.__mro__ if name in vars(each)), None)
+    return next((base for base in cls.__mro__ if name in vars(base)), None)

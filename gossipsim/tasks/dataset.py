@@ -23,14 +23,14 @@ from gossipsim.data.rows import Entries, Rows
 from gossipsim.data.sources import Sources
 from gossipsim.objects.replicas import rebind
 from gossipsim.spec import keeps_arguments
-from gossipsim.tasks.batches import Unpacking, convert_batch, forward_parameters, read_labels, step_results
+from gossipsim.tasks.batches import Unpacking, convert_batch, list_forward_parameters, read_labels, step_results
 from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.tasks.conventions import Call, DefaultMetric, compute_default_metric, find_call, find_default_metric
-from gossipsim.tasks.outputs import IGNORED, classes_last, logits_of, shaped_as
+from gossipsim.tasks.outputs import IGNORED, logits_of, move_classes_last, reshape_as_target
 from gossipsim.tasks.sets import ROLES, Sets
 from gossipsim.utils.streams import seeded, seeded_elsewhere
 
-FEW = 20
+MAX_SURE_CLASSES = 20
 """Number of distinct string targets that are always accepted as classes; more must occur repeatedly."""
 
 
@@ -128,8 +128,8 @@ class DatasetTask:
             loss: Tensor = output["loss"] if self._loss is None else self._loss(output, target)
             return loss
         if not self.classifies:
-            return functional.mse_loss(shaped_as(output, target), target)
-        logits = classes_last(output, target, self.class_dim)
+            return functional.mse_loss(reshape_as_target(output, target), target)
+        logits = move_classes_last(output, target, self.class_dim)
         if self._ignores and not (target != IGNORED).any():
             return logits.sum() * 0
         return functional.cross_entropy(logits.reshape(-1, logits.shape[-1]), target.reshape(-1))
@@ -141,16 +141,16 @@ class DatasetTask:
             return None
         if not self.classifies:
             return ClosedForm("least_squares", scale=2) if loss is None and outputs == 1 else None
-        usual = loss is None or loss is functional.cross_entropy
+        is_cross_entropy = loss is None or loss is functional.cross_entropy
         if type(loss) is nn.CrossEntropyLoss and loss.weight is None and not loss._forward_hooks:
-            usual = (loss.reduction, loss.label_smoothing, loss.ignore_index) == ("mean", 0, IGNORED)
-        return ClosedForm("softmax") if usual and outputs > 1 else None
+            is_cross_entropy = (loss.reduction, loss.label_smoothing, loss.ignore_index) == ("mean", 0, IGNORED)
+        return ClosedForm("softmax") if is_cross_entropy and outputs > 1 else None
 
-    def metrics_fn(self, output: Any, target: Tensor) -> dict[str, float]:
+    def metrics_fn(self, output: object, target: Tensor) -> dict[str, float]:
         """`accuracy` over all labels or `rmse` if it fits the loss, and the metrics that are functions."""
-        own = {name: function(output, target) for name, function in self._functions.items()}
-        default = None if own and self._default_metric == "rmse" else self._default_metric
-        return compute_default_metric(default, output, target, self.class_dim) | own
+        user_metrics = {name: function(output, target) for name, function in self._functions.items()}
+        default = None if user_metrics and self._default_metric == "rmse" else self._default_metric
+        return compute_default_metric(default, output, target, self.class_dim) | user_metrics
 
     # Batches that are loaded from the data sets
 
@@ -186,8 +186,8 @@ class DatasetTask:
     @cached_property
     def randomness(self) -> Randomness | None:
         """Why the training samples that :meth:`load` reads differ between accesses; None if they do not."""
-        kinds = {find_randomness(source.samples, len(source)) for source in self._sets.sources["train"]}
-        return "own" if "own" in kinds else "global" if "global" in kinds else None
+        causes = {find_randomness(source.samples, len(source)) for source in self._sets.sources["train"]}
+        return "own" if "own" in causes else "global" if "global" in causes else None
 
     # Variants for a model
 
@@ -271,7 +271,7 @@ class DatasetTask:
 
     def accepted(self, model: nn.Module) -> tuple[str, ...]:
         """The :attr:`entries` that a model accepts by name."""
-        names = forward_parameters(model)
+        names = list_forward_parameters(model)
         if self._input_name not in names:
             names = names[1:]  # the first parameter receives the input
         return tuple(name for name in self.entries if name in names)
@@ -281,13 +281,13 @@ class DatasetTask:
         if not names:
             return self
         task = copy.copy(self)
-        task._hold(names)
+        task._load_into_memory(names)
         return task
 
     def adapt_model(self, model: nn.Module) -> None:
         """Registers the hooks that a new model needs for held tensors: entries by name, copied inputs, logits only."""
         if isinstance(self.train.tensors[0], Entries):
-            by_name = self._input_name in forward_parameters(model)
+            by_name = self._input_name in list_forward_parameters(model)
             model.register_forward_pre_hook(partial(_unpacked, by_name), with_kwargs=True)
         if self._copies_inputs:
             model.register_forward_pre_hook(_copy_inputs, prepend=True)
@@ -300,7 +300,7 @@ class DatasetTask:
         sets = self._sets
         if self.training_step is None and not isinstance(sets.target, int) and sets.can_be_stacked():
             try:
-                self._hold(())
+                self._load_into_memory(())
                 return
             except ValueError:  # samples of different shapes are valid if they never share a batch
                 if not sets.per_node and all(source.loader is None for source in sets.all):
@@ -320,14 +320,14 @@ class DatasetTask:
         self.input_shape = tuple(getattr(sample[0] if isinstance(sample, tuple | list) else sample, "shape", ()))
         self.classifies, self._ignores = not labels.is_floating_point(), True
 
-    def _read_layout(self, base: Any, has_its_test_set: bool) -> None:
+    def _read_layout(self, base: object, uses_base_test_set: bool) -> None:
         """Sets the attributes that assign samples to nodes and batches."""
         sets = self._sets
         self.shards, self.test_shards, self.order = sets.shards("train"), sets.shards("test"), sets.order()
         self.selected = None if self.order is None or self.shards else sets.all[0].selected
         sizes = [source.batch_size for role in ROLES[1:] for source in sets.sources.get(role, ())]
         self.eval_batch_size = min(filter(None, sizes), default=None)
-        for name in ("shards", "groups", *(("test_shards", "test_groups") if has_its_test_set else ())):
+        for name in ("shards", "groups", *(("test_shards", "test_groups") if uses_base_test_set else ())):
             if getattr(base, name, None) is not None:
                 setattr(self, name, getattr(base, name))
         for role, name in {"train": "groups", "test": "test_groups"}.items():
@@ -339,29 +339,29 @@ class DatasetTask:
         targets = [data.tensors[1] for data in (self.train, self.val, self.test) if data is not None]
         count = 1 + max(int(values.max()) for values in targets) if self.classifies else targets[0][0].numel()
         if self.batches is not None:  # the labels may be identifiers
-            return count if 0 < count <= max(FEW, len(self.train)) else 1
+            return count if 0 < count <= max(MAX_SURE_CLASSES, len(self.train)) else 1
         if count < 1:
             raise ValueError(f"all targets are negative; classes are numbered from 0, and {IGNORED} is ignored")
         return count
 
-    def _hold(self, entries: Sequence[str]) -> None:
+    def _load_into_memory(self, entries: Sequence[str]) -> None:
         """Reads the data sets into tensors."""
-        held: dict[str, Any] = {}
+        datasets: dict[str, Any] = {}
         for role in ROLES:
             data = self._sets.dataset(role) if role in self._sets.sources else None
             try:
-                held[role] = None if data is None else in_memory(data, self._names, entries)
+                datasets[role] = None if data is None else in_memory(data, self._names, entries)
             except ValueError as error:
                 raise ValueError(f"{role} {error}") from error
         self._input_name: str | None
-        self._input_name, *others = getattr(held["train"], "entries", ()) or (None,)
+        self._input_name, *others = getattr(datasets["train"], "entries", ()) or (None,)
         if self._input_name is None and self._names[1] is not None:
             raise ValueError(f"target={self._names[1]!r} has no effect: the samples have no named entries; remove it")
-        self._has_booleans = held["train"].tensors[1].dtype == torch.bool
+        self._has_booleans = datasets["train"].tensors[1].dtype == torch.bool
         self.entries = tuple(name for name in others if name not in (self._groups, *entries))
-        self.classes = _classes(held)
+        self.classes = _collect_classes(datasets)
         self.train, self.val, self.test = (
-            None if data is None else _numbered(data, self.classes) for data in held.values()
+            None if data is None else _index_targets(data, self.classes) for data in datasets.values()
         )
         inputs, targets = self.train.tensors
         self.input_shape, self.classifies = tuple(inputs.shape[1:]), not targets.is_floating_point()
@@ -372,7 +372,7 @@ class DatasetTask:
             self.loop_only = f"labels of {IGNORED} are ignored, and their number can differ between nodes"
 
 
-def loads_batches(task: Any) -> bool:
+def loads_batches(task: object) -> bool:
     """Whether the tensors of a task are (indices, labels), and it loads each batch from its data sets."""
     return isinstance(task, DatasetTask) and task.batches is not None
 
@@ -382,28 +382,30 @@ def bind_task(task: Any, model: nn.Module) -> Any:
     return task.bound_to(model) if isinstance(task, DatasetTask) else task
 
 
-def _classes(held: Mapping[str, Any]) -> tuple[str, ...]:
+def _collect_classes(datasets: Mapping[str, Any]) -> tuple[str, ...]:
     """The sorted labels of all sets, if they are strings."""
-    names = {role: getattr(data, "classes", ()) for role, data in held.items() if data is not None}
+    names = {role: getattr(data, "classes", ()) for role, data in datasets.items() if data is not None}
     classes = sorted(set().union(*names.values()))
     if classes and not all(names.values()):
-        texts, numbers = (next(role for role, own in names.items() if bool(own) is kind) for kind in (True, False))
-        raise ValueError(
-            f"the targets of {texts} are strings, such as {classes[0]!r}, but those of {numbers} are numbers"
+        string_role, number_role = (
+            next(role for role, labels in names.items() if bool(labels) is has_strings) for has_strings in (True, False)
         )
-    if len(classes) > max(FEW, len(held["train"]) / 2):
         raise ValueError(
-            f"train has {len(held['train'])} samples, and its targets are {len(classes)} distinct strings, such as "
+            f"the targets of {string_role} are strings, such as {classes[0]!r}, but those of {number_role} are numbers"
+        )
+    if len(classes) > max(MAX_SURE_CLASSES, len(datasets["train"]) / 2):
+        raise ValueError(
+            f"train has {len(datasets['train'])} samples, and its targets are {len(classes)} distinct strings, such as "
             f"{classes[0][:40]!r}, too many for classes; choose another entry as target"
         )
     return tuple(classes)
 
 
-def _numbered(data: Any, classes: Sequence[str]) -> Any:
+def _index_targets(data: Any, classes: Sequence[str]) -> Any:
     """The data set with class indices (int64) as targets."""
     if classes:
-        numbers = torch.tensor([classes.index(name) for name in data.classes])
-        return convert_tensors(data, lambda inputs, targets: (inputs, numbers[targets]))
+        indices = torch.tensor([classes.index(name) for name in data.classes])
+        return convert_tensors(data, lambda inputs, targets: (inputs, indices[targets]))
     if data.tensors[1].is_floating_point() or data.tensors[1].dtype == torch.int64:
         return data
     return convert_tensors(data, lambda inputs, targets: (inputs, targets.to(torch.int64)))
@@ -428,5 +430,5 @@ def _unpacked(by_name: bool, _: nn.Module, inputs: tuple[Any, ...], options: dic
     return first, options | entries
 
 
-def _logits_alone(_: nn.Module, inputs: Any, output: Any) -> Tensor:
+def _logits_alone(_: nn.Module, inputs: object, output: object) -> Tensor:
     return logits_of(output)

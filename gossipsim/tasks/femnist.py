@@ -18,7 +18,7 @@ from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
 from gossipsim.tasks.images import Arrays, ImageTask, MissingDataError
 
-SIDE = 28
+IMAGE_SIDE = 28
 
 
 @keeps_arguments
@@ -46,17 +46,17 @@ class FEMNISTSupervisedTask(ImageTask):
         val_size: NonNegativeInt = 0,
         test_size: NonNegativeInt | None = None,
     ) -> None:
-        folder = _folder(data_root(root))
-        (training, writers), (held_out, others) = (_read(folder / name) for name in ("train", "test"))
+        folder = _find_folder(data_root(root))
+        (training, writers), (held_out, test_writers) = (_read_leaf_files(folder / name) for name in ("train", "test"))
         sizes = {
             "train_size": len(writers) if train_size is None else train_size,
             "val_size": val_size,
-            "test_size": len(others) - val_size if test_size is None else test_size,
+            "test_size": len(test_writers) - val_size if test_size is None else test_size,
         }
-        super().__init__("FEMNIST", training, held_out, sizes, groups=(writers, others))
+        super().__init__("FEMNIST", training, held_out, sizes, groups=(writers, test_writers))
 
 
-def _folder(root: Path) -> Path:
+def _find_folder(root: Path) -> Path:
     for folder in (root / "FEMNIST", root / "femnist" / "data", root):
         if all(any((folder / name).glob("*.json")) for name in ("train", "test")):
             return folder
@@ -66,13 +66,13 @@ def _folder(root: Path) -> Path:
     )
 
 
-def _read(folder: Path) -> tuple[Arrays, list[str]]:
+def _read_leaf_files(folder: Path) -> tuple[Arrays, list[str]]:
     """Images and classes, and the writer of each image."""
     images, labels, writers = [], [], list[str]()
     for path in sorted(folder.glob("*.json")):
         try:
             for user, data in json.loads(path.read_bytes())["user_data"].items():
-                pixels = np.asarray(data["x"], dtype=np.float32).reshape(len(data["y"]), 1, SIDE, SIDE)
+                pixels = np.asarray(data["x"], dtype=np.float32).reshape(len(data["y"]), 1, IMAGE_SIDE, IMAGE_SIDE)
                 images.append(np.rint(pixels * 255).astype(np.uint8))
                 labels.append(np.asarray(data["y"], dtype=np.int64))
                 writers += [user] * len(data["y"])

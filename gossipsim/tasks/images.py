@@ -30,7 +30,7 @@ from gossipsim.tasks.classification import Classification
 
 Arrays = tuple[Tensor, Tensor]
 
-CLASSES = 10
+MIN_CLASSES = 10
 """Minimum number of classes, even if custom files have fewer."""
 
 
@@ -59,42 +59,44 @@ class ImageTask(Classification):
         groups: tuple[Sequence[str], Sequence[str]] | None = None,
     ) -> None:
         train_size, val_size, test_size = sizes["train_size"], sizes["val_size"], sizes["test_size"]
-        for key, size, most in (
+        for key, size, available in (
             ("train_size", train_size, len(training[1])),
             ("val_size", val_size, len(held_out[1])),
             ("test_size", test_size, len(held_out[1])),
         ):
-            if size > most:
-                raise ValueError(f"{key} is {size} but {name} has only {most} images for it")
+            if size > available:
+                raise ValueError(f"{key} is {size} but {name} has only {available} images for it")
         self.requested_split = {"train": train_size, "val": val_size, "test": test_size}
-        test = _evenly_spaced(len(held_out[1]), test_size)
-        chosen = torch.zeros(len(held_out[1]), dtype=torch.bool)
-        chosen[test] = True
-        rest = (~chosen).nonzero().flatten()
-        val = rest[_evenly_spaced(len(rest), min(val_size, len(rest)))]
+        test = _space_evenly(len(held_out[1]), test_size)
+        in_test = torch.zeros(len(held_out[1]), dtype=torch.bool)
+        in_test[test] = True
+        rest = (~in_test).nonzero().flatten()
+        val = rest[_space_evenly(len(rest), min(val_size, len(rest)))]
         if groups is not None:
-            self.groups, self.test_groups = groups[0][:train_size], [groups[1][place] for place in test.tolist()]
+            self.groups, self.test_groups = groups[0][:train_size], [groups[1][index] for index in test.tolist()]
         if mean is None or std is None:
-            mean, std = _statistics(training[0])
+            mean, std = _compute_channel_stats(training[0])
         super().__init__(
-            (_normalize(training[0][:train_size], mean, std), training[1][:train_size].long()),
-            (_normalize(held_out[0][val], mean, std), held_out[1][val].long()),
-            (_normalize(held_out[0][test], mean, std), held_out[1][test].long()),
-            num_classes=max(CLASSES, 1 + max(int(labels.max()) for _, labels in (training, held_out) if len(labels))),
+            (_normalize_images(training[0][:train_size], mean, std), training[1][:train_size].long()),
+            (_normalize_images(held_out[0][val], mean, std), held_out[1][val].long()),
+            (_normalize_images(held_out[0][test], mean, std), held_out[1][test].long()),
+            num_classes=max(
+                MIN_CLASSES, 1 + max(int(labels.max()) for _, labels in (training, held_out) if len(labels))
+            ),
         )
 
 
-def _evenly_spaced(total: int, count: int) -> Tensor:
+def _space_evenly(total: int, count: int) -> Tensor:
     """`count` ascending indices below `total`: the middle of each of `count` equal parts."""
     return (2 * torch.arange(count) + 1) * total // max(2 * count, 1)
 
 
-def _normalize(images: Tensor, mean: tuple[float, ...], std: tuple[float, ...]) -> Tensor:
+def _normalize_images(images: Tensor, mean: tuple[float, ...], std: tuple[float, ...]) -> Tensor:
     center, scale = (torch.tensor(values).view(1, -1, 1, 1) for values in (mean, std))
     return images.to(torch.float32).div_(255).sub_(center).div_(scale)
 
 
-def _statistics(images: Tensor) -> tuple[tuple[float, ...], tuple[float, ...]]:
+def _compute_channel_stats(images: Tensor) -> tuple[tuple[float, ...], tuple[float, ...]]:
     """Exact mean and standard deviation of each channel, from the counts of its 256 pixel values."""
     levels = torch.arange(256, dtype=torch.float64) / 255
     means, deviations = [], []
@@ -111,7 +113,7 @@ def _statistics(images: Tensor) -> tuple[tuple[float, ...], tuple[float, ...]]:
 # Files are read from any location, including read-only folders. A download goes to a separate folder, and its files are
 # moved to their location when it is complete, so readers never see incomplete files.
 
-_PATIENCE = 6.0
+_SERVER_TIMEOUT = 6.0
 """Seconds to wait for an answer from the server."""
 
 
@@ -119,46 +121,48 @@ class MissingDataError(RuntimeError):
     """A data set is missing and cannot be downloaded. The message includes the remedy."""
 
 
-def ensure(name: str, root: Path, present: Callable[[Path], bool], fetch: Callable[[Path], None], server: str) -> None:
+def ensure_dataset(
+    name: str, root: Path, is_present: Callable[[Path], bool], fetch: Callable[[Path], None], server: str
+) -> None:
     """Makes sure that a data set exists below `root`, and downloads it if necessary.
 
     Args:
         name: Name of the data set.
         root: Folder of the data.
-        present: Whether a folder contains the complete data set.
-        fetch: Downloads the data set into an empty folder, in the layout that `present` expects.
+        is_present: Whether a folder contains the complete data set.
+        fetch: Downloads the data set into an empty folder, in the layout that `is_present` expects.
         server: Address that is tested before the download.
 
     Raises:
         MissingDataError: The data set is missing and cannot be downloaded.
     """
-    if present(root):
+    if is_present(root):
         return
-    asked = time.time()
-    failure = root / f".{name}.failed"
+    start_time = time.time()
+    failure_file = root / f".{name}.failed"
     try:
         _check_server(server)  # before writing anything
     except ConnectionError as error:
-        raise MissingDataError(_explain(name, root, str(error))) from None
+        raise MissingDataError(_format_missing_data(name, root, str(error))) from None
     try:
         root.mkdir(parents=True, exist_ok=True)
         with FileLock(root / f".{name}.lock"):
-            if present(root):
+            if is_present(root):
                 return
-            if failure.exists() and failure.stat().st_mtime > asked:  # another process has just failed
-                raise MissingDataError(failure.read_text(encoding="utf-8"))
+            if failure_file.exists() and failure_file.stat().st_mtime > start_time:  # another process has just failed
+                raise MissingDataError(failure_file.read_text(encoding="utf-8"))
             try:
-                _download(name, root, fetch)
+                _download_dataset(name, root, fetch)
             except Exception as error:
-                message = _explain(name, root, str(error) or type(error).__name__)
-                failure.write_text(message, encoding="utf-8")
+                message = _format_missing_data(name, root, str(error) or type(error).__name__)
+                failure_file.write_text(message, encoding="utf-8")
                 raise MissingDataError(message) from None
-            failure.unlink(missing_ok=True)
+            failure_file.unlink(missing_ok=True)
     except OSError as error:
-        raise MissingDataError(_explain(name, root, f"the folder cannot be written: {error}")) from None
+        raise MissingDataError(_format_missing_data(name, root, f"the folder cannot be written: {error}")) from None
 
 
-def _explain(name: str, root: Path, reason: str) -> str:
+def _format_missing_data(name: str, root: Path, reason: str) -> str:
     line = " ".join(reason.split())
     return (
         f"root: no {name} in {root.absolute()} and it cannot be downloaded ({line}); set GOSSIPSIM_DATA or `root` "
@@ -166,16 +170,16 @@ def _explain(name: str, root: Path, reason: str) -> str:
     )
 
 
-def _download(name: str, root: Path, fetch: Callable[[Path], None]) -> None:
+def _download_dataset(name: str, root: Path, fetch: Callable[[Path], None]) -> None:
     incoming = root / f".{name}.incoming"
     incoming.mkdir(exist_ok=True)
     timeout = socket.getdefaulttimeout()
     socket.setdefaulttimeout(30)
     try:
         with (
-            open(os.devnull, "w", encoding="utf-8") as nowhere,
-            contextlib.redirect_stdout(nowhere),
-            contextlib.redirect_stderr(nowhere),
+            open(os.devnull, "w", encoding="utf-8") as devnull,
+            contextlib.redirect_stdout(devnull),
+            contextlib.redirect_stderr(devnull),
         ):
             fetch(incoming)
     finally:
@@ -191,17 +195,17 @@ def _check_server(server: str) -> None:
     """Raises ConnectionError unless `server` answers in time, even if urllib tries several addresses."""
     outcome: list[str] = []
 
-    def ask() -> None:
+    def probe_server() -> None:
         try:
-            urllib.request.urlopen(urllib.request.Request(server, method="HEAD"), timeout=_PATIENCE).close()
+            urllib.request.urlopen(urllib.request.Request(server, method="HEAD"), timeout=_SERVER_TIMEOUT).close()
             outcome.append("")
         except urllib.error.HTTPError:
             outcome.append("")  # the server answers
         except Exception as error:
             outcome.append(f"{server}: {error}")
 
-    thread = threading.Thread(target=ask, daemon=True)
+    thread = threading.Thread(target=probe_server, daemon=True)
     thread.start()
-    thread.join(_PATIENCE)
+    thread.join(_SERVER_TIMEOUT)
     if not outcome or outcome[0]:
         raise ConnectionError(outcome[0] if outcome else f"{server} does not respond")

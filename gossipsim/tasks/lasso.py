@@ -59,19 +59,21 @@ class LassoTask(LeastSquares):
     ) -> None:
         if sparsity > dim:
             raise ValueError(f"sparsity must be at most dim={dim}, got {sparsity}")
-        self.truth = _sparse_signs(dim, sparsity, seed)
-        pairs = [self._node(i, rows, measurement_noise, heterogeneity, seed) for i in range(nodes or 1)]
+        self.truth = _draw_sparse_signs(dim, sparsity, seed)
+        pairs = [self._draw_node_data(i, rows, measurement_noise, heterogeneity, seed) for i in range(nodes or 1)]
         super().__init__(torch.stack([A for A, _ in pairs]), torch.stack([b for _, b in pairs]))
 
-    def _node(self, node: int, rows: int, noise: float, heterogeneity: float, seed: int) -> tuple[Tensor, Tensor]:
+    def _draw_node_data(
+        self, node: int, rows: int, noise: float, heterogeneity: float, seed: int
+    ) -> tuple[Tensor, Tensor]:
         stream = generator(seed, node, "lasso")
         dim = len(self.truth)
         A = torch.randn(rows, dim, dtype=torch.float64, generator=stream) / math.sqrt(rows)
-        own = self.truth + heterogeneity * torch.randn(dim, dtype=torch.float64, generator=stream)
-        return A, A @ own + noise * torch.randn(rows, dtype=torch.float64, generator=stream)
+        local_truth = self.truth + heterogeneity * torch.randn(dim, dtype=torch.float64, generator=stream)
+        return A, A @ local_truth + noise * torch.randn(rows, dtype=torch.float64, generator=stream)
 
 
-def _sparse_signs(dim: int, sparsity: int, seed: int) -> Tensor:
+def _draw_sparse_signs(dim: int, sparsity: int, seed: int) -> Tensor:
     stream = generator(seed, None, "lasso")
     truth = torch.zeros(dim, dtype=torch.float64)
     support = torch.randperm(dim, generator=stream)[:sparsity]

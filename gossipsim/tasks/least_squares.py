@@ -17,7 +17,7 @@ from torch import Tensor
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import NonNegative
 from gossipsim.tasks.closed_form import ClosedForm
-from gossipsim.tasks.task import InMemory, Optimum, Project, projected_minimum
+from gossipsim.tasks.task import InMemory, Optimum, Project, minimize_projected
 
 
 @checked
@@ -38,7 +38,7 @@ class LeastSquares(InMemory):
     """
 
     def __init__(self, A: Tensor, b: Tensor, noise: NonNegative = 0.0) -> None:
-        if not all(end.isfinite() for data in (A, b) for end in data.aminmax()):
+        if not all(extreme.isfinite() for data in (A, b) for extreme in data.aminmax()):
             raise ValueError("A and b must be finite")
         self.A, self.b = A, b
         count, self.rows, columns = A.shape
@@ -75,11 +75,11 @@ class LeastSquares(InMemory):
         """
         A, b, x = self.A.reshape(-1, self.A.shape[2]), self.b.reshape(-1), self.minimizer()
         if project is not None and not project(x).equal(x):
-            gradient: Callable[[Tensor], Tensor] = lambda at: A.T @ (A @ at - b) / len(self.A)  # noqa: E731
-            found = projected_minimum(gradient, self.curvature, project, project(x))
-            if found is None:
+            gradient: Callable[[Tensor], Tensor] = lambda point: A.T @ (A @ point - b) / len(self.A)  # noqa: E731
+            constrained = minimize_projected(gradient, self.curvature, project, project(x))
+            if constrained is None:
                 return None
-            x = found
+            x = constrained
         return Optimum(x, 0.5 * float((A @ x - b).square().sum()) / len(self.A))
 
     def minimizer(self) -> Tensor:

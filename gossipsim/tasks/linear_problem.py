@@ -16,13 +16,13 @@ from torch import Tensor, nn
 
 from gossipsim.data.sparse import SparseRows
 from gossipsim.tasks.objectives import Objective
-from gossipsim.tasks.task import Optimum, Project, projected_minimum
+from gossipsim.tasks.task import Optimum, Project, minimize_projected
 from gossipsim.utils.streams import generator
 
-_FACTORED = 2e11
+_MAX_FACTOR_WORK = 2e11
 """Maximum number of multiplications to factorize the data: about a minute."""
 
-_CHUNK = 1 << 22
+_CHUNK_ENTRIES = 1 << 22
 """Number of entries of a sparse table that are made dense at a time."""
 
 
@@ -36,10 +36,10 @@ class Readout(NamedTuple):
 def readout(model: nn.Module, input_shape: tuple[int, ...]) -> Readout | None:
     """The structure of a linear model, determined with random parameters and inputs; None for other models."""
     stream = generator(0, None, "linear model")
-    named = {name: p for name, p in model.named_parameters() if p.requires_grad}
-    x = torch.randn(sum(p.numel() for p in named.values()), dtype=torch.float64, generator=stream)
-    pieces = torch.split(x, [p.numel() for p in named.values()])
-    values = {name: piece.view(p.shape) for (name, p), piece in zip(named.items(), pieces, strict=True)}
+    params = {name: p for name, p in model.named_parameters() if p.requires_grad}
+    x = torch.randn(sum(p.numel() for p in params.values()), dtype=torch.float64, generator=stream)
+    pieces = torch.split(x, [p.numel() for p in params.values()])
+    values = {name: piece.view(p.shape) for (name, p), piece in zip(params.items(), pieces, strict=True)}
     inputs = torch.randn(3, *input_shape, dtype=torch.float64, generator=stream)
     training = model.training
     try:
@@ -48,12 +48,12 @@ def readout(model: nn.Module, input_shape: tuple[int, ...]) -> Readout | None:
     finally:
         model.train(training)
     outputs, columns = 1 if output.dim() == 1 else output.shape[1], math.prod(input_shape)
-    found = Readout(outputs, len(x) == outputs * (columns + 1))
-    if len(x) != outputs * (columns + found.intercept):
+    structure = Readout(outputs, len(x) == outputs * (columns + 1))
+    if len(x) != outputs * (columns + structure.intercept):
         return None
     weights, intercept = x[: outputs * columns].view(outputs, columns), x[outputs * columns :]
-    expected = inputs.flatten(1) @ weights.T + (intercept if found.intercept else 0)
-    return found if torch.allclose(output.reshape(3, -1), expected, rtol=1e-9, atol=1e-9) else None
+    expected = inputs.flatten(1) @ weights.T + (intercept if structure.intercept else 0)
+    return structure if torch.allclose(output.reshape(3, -1), expected, rtol=1e-9, atol=1e-9) else None
 
 
 @dataclass(frozen=True, eq=False)
@@ -85,43 +85,43 @@ class Problem:
         return 2 * self.outputs * max(entries, 1)
 
     @property
-    def few_columns(self) -> bool:
+    def has_few_columns(self) -> bool:
         """Whether matrices (width, width) can be computed quickly."""
-        return len(self.weights) * (self.width + 1) ** 2 <= _FACTORED
+        return len(self.weights) * (self.width + 1) ** 2 <= _MAX_FACTOR_WORK
 
-    def blocks(self) -> Iterator[tuple[slice, Tensor]]:
+    def iter_blocks(self) -> Iterator[tuple[slice, Tensor]]:
         """The data in blocks: samples and their rows of A."""
-        samples, size = len(self.weights), max(self.width, _CHUNK // self.width)
+        samples, size = len(self.weights), max(self.width, _CHUNK_ENTRIES // self.width)
         for rows in (slice(start, min(start + size, samples)) for start in range(0, samples, size)):
-            yield rows, self.part(rows)
+            yield rows, self.get_dense_rows(rows)
 
-    def part(self, rows: slice) -> Tensor:
+    def get_dense_rows(self, rows: slice) -> Tensor:
         """Rows of A as a dense matrix, with ones for the intercept."""
-        some = self.features[rows]
-        A = torch.from_numpy(some.matrix.toarray()) if isinstance(some, SparseRows) else some
+        features = self.features[rows]
+        A = torch.from_numpy(features.matrix.toarray()) if isinstance(features, SparseRows) else features
         return torch.cat([A, torch.ones(len(A), 1, dtype=torch.float64)], 1) if self.intercept else A
 
     def apply(self, x: Tensor) -> Tensor:
         """The outputs (samples, outputs)."""
         columns = self.features.shape[1]
         weights = x[:, :columns].T
-        found = self.features @ weights
-        return found + x[:, columns] if self.intercept else found
+        outputs = self.features @ weights
+        return outputs + x[:, columns] if self.intercept else outputs
 
-    def pull(self, G: Tensor) -> Tensor:
+    def apply_transpose(self, G: Tensor) -> Tensor:
         """A^T G in the shape of x: the gradient of <G, apply(x)>."""
         if isinstance(self.features, SparseRows):
-            found = torch.from_numpy(self.features.transposed @ G.numpy()).T
+            product = torch.from_numpy(self.features.transposed @ G.numpy()).T
         else:
-            found = G.T @ self.features
-        return torch.cat([found, G.sum(0).unsqueeze(1)], 1) if self.intercept else found
+            product = G.T @ self.features
+        return torch.cat([product, G.sum(0).unsqueeze(1)], 1) if self.intercept else product
 
-    def flat(self, x: Tensor) -> Tensor:
+    def flatten_params(self, x: Tensor) -> Tensor:
         """x in the order of a model's parameters: the matrix, then the intercepts."""
         return torch.cat([x[:, :-1].reshape(-1), x[:, -1]]) if self.intercept else x.reshape(-1)
 
-    def rows(self, x: Tensor) -> Tensor:
-        """The inverse of :meth:`flat`."""
+    def unflatten_params(self, x: Tensor) -> Tensor:
+        """The inverse of :meth:`flatten_params`."""
         if not self.intercept:
             return x.view(self.outputs, -1)
         split = self.outputs * self.features.shape[1]
@@ -133,20 +133,20 @@ class Problem:
 
     def gradient(self, x: Tensor, z: Tensor | None = None) -> Tensor:
         z = self.apply(x) if z is None else z
-        return self.pull(self.weights.unsqueeze(1) * self.objective.slope(z, self.targets)) + self.l2 * x
+        return self.apply_transpose(self.weights.unsqueeze(1) * self.objective.slope(z, self.targets)) + self.l2 * x
 
     @cached_property
     def factor(self) -> Tensor | None:
         """R (width, width + 1) of the QR factorization of the weighted [A, t]; None if it would take too long."""
-        if not self.few_columns:
+        if not self.has_few_columns:
             return None
         R = torch.empty(0, self.width + 1, dtype=torch.float64)
-        for rows, A in self.blocks():
+        for rows, A in self.iter_blocks():
             block = torch.cat([A, self.targets[rows].double().unsqueeze(1)], 1)
             R = torch.linalg.qr(torch.cat([R, block * self.weights[rows].sqrt().unsqueeze(1)]), mode="r").R
         return R
 
-    def smaller(self) -> Problem:
+    def reduce_samples(self) -> Problem:
         """For least squares, the same function with only as many samples as columns."""
         if self.objective.name != "least_squares" or self.factor is None:
             return self
@@ -157,14 +157,17 @@ class Problem:
     @cached_property
     def curvature(self) -> float:
         """An upper bound on the eigenvalues of the Hessian."""
-        steepest = self.objective.steepest(self.outputs)
+        loss_curvature = self.objective.bound_curvature(self.outputs)
         if self.factor is not None:
-            return steepest * float(torch.linalg.matrix_norm(self.factor[:, :-1], 2)) ** 2 + self.l2
-        size = self.features
-        rows = SparseRows(abs(size.matrix)) if isinstance(size, SparseRows) else size.abs()
-        positive = replace(self, features=rows, outputs=1)
+            return loss_curvature * float(torch.linalg.matrix_norm(self.factor[:, :-1], 2)) ** 2 + self.l2
+        features = self.features
+        rows = SparseRows(abs(features.matrix)) if isinstance(features, SparseRows) else features.abs()
+        absolute = replace(self, features=rows, outputs=1)
         ones = torch.ones(1, self.width, dtype=torch.float64)
-        return steepest * float(positive.pull(self.weights.unsqueeze(1) * positive.apply(ones)).max()) + self.l2
+        return (
+            loss_curvature * float(absolute.apply_transpose(self.weights.unsqueeze(1) * absolute.apply(ones)).max())
+            + self.l2
+        )
 
 
 # The optimum of a linear model over all nodes, to rounding error.
@@ -184,23 +187,23 @@ class Problem:
 # An interior-point method, whose equations have the size of x (Ferris and Munson, SIAM J. Optim. 13, 2002), identifies
 # the samples on the margin, <m_i, x> = 1. x then follows from linear equations.
 
-_STEPS = 100
-_WORK = 2e11
+_MAX_NEWTON_STEPS = 100
+_MAX_WORK = 2e11
 """Maximum number of multiplications, about a minute. Larger or worse conditioned problems are not solved."""
 
-_FEWEST = 300
+_MIN_PRODUCTS = 300
 """Minimum number of products with the data. If _WORK does not allow them, the problem is not started."""
 
-_PRECISION = 0.1
+_STEP_PRECISION = 0.1
 """Relative precision of a Newton step."""
 
-_MANY = 8
+_ADAPT_AFTER_PRODUCTS = 8
 """Number of products in a step after which the preconditioner is adapted."""
 
-_ROWS = 8
+_SAMPLES_PER_COLUMN = 8
 """Number of samples per column with which the preconditioner is adapted."""
 
-_STILL = 0.1
+_MAX_FINAL_CHANGE = 0.1
 """Maximum change of an output in the last Newton step. If f has no minimizer, every step changes some by about 1."""
 
 
@@ -229,17 +232,19 @@ class _Preconditioner:
             u = u / (1 + self.penalty)
         else:
             u = torch.cholesky_solve(u.unsqueeze(2), self.factors).squeeze(2)
-        found = u @ self.T.T
-        return found - found.mean(0) if len(g) > 1 else found
+        direction = u @ self.T.T
+        return direction - direction.mean(0) if len(g) > 1 else direction
 
     def adapt(self, problem: Problem, z: Tensor) -> None:
         """Adapts to the curvature of the losses at the outputs `z`."""
         if self.T is None:
             return
-        some = slice(None, None, max(1, len(z) // (_ROWS * self.T.shape[1])))
-        A = problem.part(some) @ self.T
-        weights = problem.weights[some].unsqueeze(1) * problem.objective.curvatures(z[some], problem.targets[some])
-        weights *= problem.weights.sum() / problem.weights[some].sum().clamp(min=1e-300)
+        subset = slice(None, None, max(1, len(z) // (_SAMPLES_PER_COLUMN * self.T.shape[1])))
+        A = problem.get_dense_rows(subset) @ self.T
+        weights = problem.weights[subset].unsqueeze(1) * problem.objective.curvatures(
+            z[subset], problem.targets[subset]
+        )
+        weights *= problem.weights.sum() / problem.weights[subset].sum().clamp(min=1e-300)
         ridges = (
             weights.sum(0).clamp(min=1e-9).unsqueeze(1) / 1000 + self.penalty
         )  # for directions in which these samples are equal
@@ -247,19 +252,19 @@ class _Preconditioner:
         self.factors = torch.linalg.cholesky(torch.stack(matrices))
 
 
-def minimizer(problem: Problem) -> Tensor | None:
+def find_minimizer(problem: Problem) -> Tensor | None:
     """The minimizer x (outputs, width) with the least norm; None if f has no minimizer, or it takes too long.
 
     Without l2, f has no minimizer if some samples are linearly separable from the others.
     """
     preconditioner = _Preconditioner(problem)
     x: Tensor | None = torch.zeros(problem.outputs, problem.width, dtype=torch.float64)
-    for stage in _stages(problem):
-        x = None if x is None else _newton(stage, preconditioner, x)
+    for stage in _iter_stages(problem):
+        x = None if x is None else _run_newton(stage, preconditioner, x)
     return x
 
 
-def _stages(problem: Problem) -> Iterator[Problem]:
+def _iter_stages(problem: Problem) -> Iterator[Problem]:
     """A sequence of problems, each started at the previous solution: Newton steps for the Huber loss converge only
     locally.
 
@@ -273,149 +278,156 @@ def _stages(problem: Problem) -> Iterator[Problem]:
     yield problem
 
 
-def _newton(problem: Problem, preconditioner: _Preconditioner, x: Tensor) -> Tensor | None:
+def _run_newton(problem: Problem, preconditioner: _Preconditioner, x: Tensor) -> Tensor | None:
     """The minimizer, starting from x."""
-    left, moved, preconditioner.factors = int(_WORK / problem.size), 0.0, None
-    if left < _FEWEST:
+    budget, last_change, preconditioner.factors = int(_MAX_WORK / problem.size), 0.0, None
+    if budget < _MIN_PRODUCTS:
         return None
     attained = problem.l2 > 0 or problem.objective.name in ("least_squares", "huber")
     z = problem.apply(x)
     g, value = problem.gradient(x, z), problem.value(x, z)
-    size = _norm(g, preconditioner)
-    for _ in range(_STEPS):
-        if size == 0:
+    grad_norm = _measure_gradient(g, preconditioner)
+    for _ in range(_MAX_NEWTON_STEPS):
+        if grad_norm == 0:
             return x
-        before = left
-        direction, left = _newton_step(problem, preconditioner, z, g, left)
+        old_budget = budget
+        direction, budget = _newton_step(problem, preconditioner, z, g, budget)
         change = problem.apply(direction)
         decrease = float((g * direction).sum())
         at_rounding = decrease <= 1e-14 * abs(value)  # f cannot measure progress any more, only the gradient can
-        step, new = 1.0, problem.value(x - direction, z - change)
-        while not at_rounding and step > 1e-10 and new > value - 1e-4 * step * decrease:
+        step, new_value = 1.0, problem.value(x - direction, z - change)
+        while not at_rounding and step > 1e-10 and new_value > value - 1e-4 * step * decrease:
             step /= 2
-            new = problem.value(x - step * direction, z - step * change)
-        ahead = x - step * direction
-        z_ahead = problem.apply(ahead)
-        g_ahead = problem.gradient(ahead, z_ahead)
-        size_ahead = _norm(g_ahead, preconditioner)
-        if at_rounding and size_ahead > size / 2:
-            return x if attained or moved < _STILL else None
-        if left <= 0:
+            new_value = problem.value(x - step * direction, z - step * change)
+        x_ahead = x - step * direction
+        z_ahead = problem.apply(x_ahead)
+        g_ahead = problem.gradient(x_ahead, z_ahead)
+        grad_norm_ahead = _measure_gradient(g_ahead, preconditioner)
+        if at_rounding and grad_norm_ahead > grad_norm / 2:
+            return x if attained or last_change < _MAX_FINAL_CHANGE else None
+        if budget <= 0:
             return None
-        moved = step * float(change.abs().max())
-        x, z, g, value, size = ahead, z_ahead, g_ahead, new, size_ahead
-        if before - left > _MANY:
+        last_change = step * float(change.abs().max())
+        x, z, g, value, grad_norm = x_ahead, z_ahead, g_ahead, new_value, grad_norm_ahead
+        if old_budget - budget > _ADAPT_AFTER_PRODUCTS:
             preconditioner.adapt(problem, z)
-            size = _norm(g, preconditioner)
+            grad_norm = _measure_gradient(g, preconditioner)
     return None
 
 
-def _norm(g: Tensor, preconditioner: _Preconditioner) -> float:
+def _measure_gradient(g: Tensor, preconditioner: _Preconditioner) -> float:
     return math.sqrt(max(0.0, float((g * preconditioner(g)).sum())))
 
 
 def _newton_step(
-    problem: Problem, preconditioner: _Preconditioner, z: Tensor, g: Tensor, left: int
+    problem: Problem, preconditioner: _Preconditioner, z: Tensor, g: Tensor, budget: int
 ) -> tuple[Tensor, int]:
     """H^-1 g to a relative precision of _PRECISION, and the remaining number of products with H."""
     hessian, weights = problem.objective.hessian(z, problem.targets), problem.weights.unsqueeze(1)
     step, residual, p = torch.zeros_like(g), g.clone(), preconditioner(g)
-    size = start = float((residual * p).sum())
-    until = left - 2 * g.numel() - 100  # more are needed only if rounding dominates
-    while left > max(0, until) and size > _PRECISION**2 * start:
-        H_p = problem.pull(weights * hessian(problem.apply(p))) + problem.l2 * p
-        left -= 1
+    size = start_size = float((residual * p).sum())
+    min_budget = budget - 2 * g.numel() - 100  # more are needed only if rounding dominates
+    while budget > max(0, min_budget) and size > _STEP_PRECISION**2 * start_size:
+        H_p = problem.apply_transpose(weights * hessian(problem.apply(p))) + problem.l2 * p
+        budget -= 1
         curvature = float((p * H_p).sum())
         if curvature <= 0:
             break
         step += size / curvature * p
         residual -= size / curvature * H_p
-        nearer = preconditioner(residual)
-        before, size = size, float((residual * nearer).sum())
-        p = nearer + size / before * p
-    return (step if step.any() else p), left
+        preconditioned = preconditioner(residual)
+        old_size, size = size, float((residual * preconditioned).sum())
+        p = preconditioned + size / old_size * p
+    return (step if step.any() else p), budget
 
 
-def optimum(problem: Problem) -> Optimum | None:
+def find_optimum(problem: Problem) -> Optimum | None:
     """The minimum of f; None if there is none, or it takes too long."""
-    problem = problem.smaller()
-    x = minimizer(problem)
-    return None if x is None else Optimum(problem.flat(x), problem.value(x))
+    problem = problem.reduce_samples()
+    x = find_minimizer(problem)
+    return None if x is None else Optimum(problem.flatten_params(x), problem.value(x))
 
 
-def constrained_optimum(problem: Problem, project: Project, free: Optimum | None) -> Optimum | None:
-    """The minimum over the set that `project` projects onto. `free` is the unconstrained one."""
-    known = None if free is None else free.x
-    if known is not None and project(known).equal(known):
-        return free
+def find_constrained_optimum(problem: Problem, project: Project, unconstrained: Optimum | None) -> Optimum | None:
+    """The minimum over the set that `project` projects onto. `unconstrained` is the minimum without it."""
+    x_free = None if unconstrained is None else unconstrained.x
+    if x_free is not None and project(x_free).equal(x_free):
+        return unconstrained
     if problem.objective.name == "hinge":
         return None
-    problem = problem.smaller()
-    start = torch.zeros(problem.outputs * problem.width, dtype=torch.float64) if known is None else known
-    gradient = lambda at: problem.flat(problem.gradient(problem.rows(at)))  # noqa: E731
-    steps = min(50_000, int(_WORK / problem.size))
-    x = projected_minimum(gradient, problem.curvature, project, project(start), steps)
-    return None if x is None else Optimum(x, problem.value(problem.rows(x)))
+    problem = problem.reduce_samples()
+    start = torch.zeros(problem.outputs * problem.width, dtype=torch.float64) if x_free is None else x_free
+    gradient = lambda point: problem.flatten_params(problem.gradient(problem.unflatten_params(point)))  # noqa: E731
+    steps = min(50_000, int(_MAX_WORK / problem.size))
+    x = minimize_projected(gradient, problem.curvature, project, project(start), steps)
+    return None if x is None else Optimum(x, problem.value(problem.unflatten_params(x)))
 
 
-_INTERIOR_STEPS = 100
-_CELLS = 1 << 26
+_MAX_INTERIOR_STEPS = 100
+_MAX_DENSE_ENTRIES = 1 << 26
 """Maximum number of entries of a dense table: half a gigabyte."""
 
-_GAP = 1e-13
+_GAP_TOLERANCE = 1e-13
 """Relative duality gap at which the method ends."""
 
 
-def hinge_optimum(problem: Problem) -> Optimum | None:
+def find_hinge_optimum(problem: Problem) -> Optimum | None:
     """The minimum for the hinge loss; None without l2, if the table is too large, or after too many steps."""
-    if problem.l2 == 0 or not problem.few_columns or len(problem.weights) * problem.width > _CELLS:
+    if problem.l2 == 0 or not problem.has_few_columns or len(problem.weights) * problem.width > _MAX_DENSE_ENTRIES:
         return None
-    there = problem.weights > 0
-    y = 2 * problem.targets[there] - 1
-    M = torch.cat([A for _, A in problem.blocks()])[there] * y.unsqueeze(1)
-    found = _dual(M, problem.weights[there], problem.l2)
-    if found is None:
+    weighted = problem.weights > 0
+    y = 2 * problem.targets[weighted] - 1
+    M = torch.cat([A for _, A in problem.iter_blocks()])[weighted] * y.unsqueeze(1)
+    solution = _solve_dual(M, problem.weights[weighted], problem.l2)
+    if solution is None:
         return None
-    x = _exact(M, problem.weights[there], problem.l2, *found)
+    x = _refine_on_margin(M, problem.weights[weighted], problem.l2, *solution)
     rows = x.unsqueeze(0)
-    return Optimum(problem.flat(rows), problem.value(rows))
+    return Optimum(problem.flatten_params(rows), problem.value(rows))
 
 
-def _dual(M: Tensor, w: Tensor, l2: float) -> tuple[Tensor, Tensor] | None:
+def _solve_dual(M: Tensor, w: Tensor, l2: float) -> tuple[Tensor, Tensor] | None:
     """a (samples,) and x (columns,) to a relative gap of _GAP."""
     a, identity = w / 2, l2 * torch.eye(M.shape[1], dtype=M.dtype)
     low, high = torch.ones_like(w), torch.ones_like(w)  # multipliers of 0 <= a and a <= w
-    for _ in range(_INTERIOR_STEPS):
+    for _ in range(_MAX_INTERIOR_STEPS):
         x = M.T @ a / l2
-        short, penalty = 1 - M @ x, l2 / 2 * float(x.square().sum())
-        primal, dual = penalty + float(w @ short.clamp(min=0)), float(a.sum()) - penalty
-        if primal - dual <= _GAP * (1 + primal):
+        slack, penalty = 1 - M @ x, l2 / 2 * float(x.square().sum())
+        primal, dual = penalty + float(w @ slack.clamp(min=0)), float(a.sum()) - penalty
+        if primal - dual <= _GAP_TOLERANCE * (1 + primal):
             return a, x
         mu = 0.1 * (a @ low + (w - a) @ high) / (2 * len(w))
         D = low / a + high / (w - a)
-        r = short + mu / a - mu / (w - a)  # residual of the dual, with the multipliers eliminated
-        inner = M / D.unsqueeze(1)
-        step = (r - M @ torch.linalg.solve(identity + M.T @ inner, inner.T @ r)) / D
+        r = slack + mu / a - mu / (w - a)  # residual of the dual, with the multipliers eliminated
+        scaled = M / D.unsqueeze(1)
+        step = (r - M @ torch.linalg.solve(identity + M.T @ scaled, scaled.T @ r)) / D
         low_step, high_step = (mu - low * step) / a - low, (mu + high * step) / (w - a) - high
-        size = min(_room(a, step), _room(w - a, -step), _room(low, low_step), _room(high, high_step))
+        size = min(
+            _find_max_step(a, step),
+            _find_max_step(w - a, -step),
+            _find_max_step(low, low_step),
+            _find_max_step(high, high_step),
+        )
         a, low, high = a + size * step, low + size * low_step, high + size * high_step
     return None
 
 
-def _room(values: Tensor, step: Tensor) -> float:
+def _find_max_step(values: Tensor, step: Tensor) -> float:
     """The largest fraction of a step that keeps positive numbers positive."""
     return min(1.0, 0.995 / max(float((-step / values).max()), 1e-300))
 
 
-def _exact(M: Tensor, w: Tensor, l2: float, a: Tensor, x: Tensor) -> Tensor:
+def _refine_on_margin(M: Tensor, w: Tensor, l2: float, a: Tensor, x: Tensor) -> Tensor:
     """x computed exactly from the samples on the margin; the given `x` if these are not clear."""
-    inside = (a > 1e-6 * w) & (a < (1 - 1e-6) * w)
-    fixed = M[~inside].T @ w[~inside].where(a[~inside] > w[~inside] / 2, 0)
-    margin = M[inside]
-    own = torch.linalg.lstsq(margin @ margin.T, l2 - margin @ fixed, driver="gelsd").solution if len(margin) else a[:0]
-    better = (fixed + margin.T @ own) / l2
-    return better if _value(M, w, l2, better) <= _value(M, w, l2, x) + 1e-15 else x
+    on_margin = (a > 1e-6 * w) & (a < (1 - 1e-6) * w)
+    fixed = M[~on_margin].T @ w[~on_margin].where(a[~on_margin] > w[~on_margin] / 2, 0)
+    margin = M[on_margin]
+    multipliers = (
+        torch.linalg.lstsq(margin @ margin.T, l2 - margin @ fixed, driver="gelsd").solution if len(margin) else a[:0]
+    )
+    refined = (fixed + margin.T @ multipliers) / l2
+    return refined if _evaluate_primal(M, w, l2, refined) <= _evaluate_primal(M, w, l2, x) + 1e-15 else x
 
 
-def _value(M: Tensor, w: Tensor, l2: float, x: Tensor) -> float:
+def _evaluate_primal(M: Tensor, w: Tensor, l2: float, x: Tensor) -> float:
     return l2 / 2 * float(x.square().sum()) + float(w @ (1 - M @ x).clamp(min=0))

@@ -19,7 +19,7 @@ from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.tasks.task import InMemory, Optimum
 from gossipsim.utils.streams import generator
 
-_NEWTON_STEPS = 100
+_MAX_NEWTON_STEPS = 100
 
 
 @keeps_arguments
@@ -57,10 +57,10 @@ class LogisticTask(InMemory):
     ) -> None:
         sizes = {"samples": samples, "val_size": val_size, "test_size": test_size}
         self.l2 = l2
-        draws = {"samples": "train", "val_size": "val", "test_size": "test"}
-        direction = _normal(dim, seed, "direction")
+        roles = {"samples": "train", "val_size": "val", "test_size": "test"}
+        direction = _draw_normal(dim, seed, "direction")
         direction *= scale / direction.norm()
-        train, val, test = (_sample(size, direction, seed, draws[name]) for name, size in sizes.items())
+        train, val, test = (_draw_samples(size, direction, seed, roles[name]) for name, size in sizes.items())
         super().__init__(train, val, test, num_classes=2)
 
     def loss_fn(self, output: Tensor, target: Tensor) -> Tensor:
@@ -93,12 +93,12 @@ class LogisticTask(InMemory):
         for shard in shards:
             weights[shard] += 1 / (len(shards) * len(shard))
 
-        def outputs(x: Tensor) -> Tensor:
-            values: Tensor = torch.func.functional_call(model, _unflatten(model, x), (inputs,))
+        def compute_outputs(x: Tensor) -> Tensor:
+            values: Tensor = torch.func.functional_call(model, _unflatten_params(model, x), (inputs,))
             return values
 
         def objective(x: Tensor) -> Tensor:
-            output = outputs(x)
+            output = compute_outputs(x)
             if output.dim() == 1:
                 output = torch.stack([torch.zeros_like(output), output], dim=1)
             losses = functional.cross_entropy(output, targets, reduction="none")
@@ -108,29 +108,29 @@ class LogisticTask(InMemory):
         model.eval()
         try:
             start = torch.zeros(sum(p.numel() for p in model.parameters()), dtype=torch.float64)
-            if not _is_affine(outputs, start):
+            if not _is_affine(compute_outputs, start):
                 return None
-            x = _newton(objective, start)
+            x = _run_newton(objective, start)
             return Optimum(x, float(objective(x)))
         finally:
             model.train(training)
 
 
-def _normal(dim: int, seed: int, purpose: str) -> Tensor:
+def _draw_normal(dim: int, seed: int, purpose: str) -> Tensor:
     return torch.randn(dim, dtype=torch.float64, generator=generator(seed, None, f"logistic {purpose}"))
 
 
-def _sample(size: int, direction: Tensor, seed: int, part: str) -> tuple[Tensor, Tensor]:
+def _draw_samples(size: int, direction: Tensor, seed: int, part: str) -> tuple[Tensor, Tensor]:
     stream = generator(seed, None, f"logistic {part}")
     inputs = torch.randn(size, len(direction), dtype=torch.float64, generator=stream)
-    chance = torch.rand(size, dtype=torch.float64, generator=stream)
-    return inputs, (chance < torch.sigmoid(inputs @ direction)).long()
+    uniform = torch.rand(size, dtype=torch.float64, generator=stream)
+    return inputs, (uniform < torch.sigmoid(inputs @ direction)).long()
 
 
-def _unflatten(model: nn.Module, x: Tensor) -> dict[str, Tensor]:
-    named = dict(model.named_parameters())
-    pieces = torch.split(x, [p.numel() for p in named.values()])
-    return {name: piece.view(p.shape) for (name, p), piece in zip(named.items(), pieces, strict=True)}
+def _unflatten_params(model: nn.Module, x: Tensor) -> dict[str, Tensor]:
+    params = dict(model.named_parameters())
+    pieces = torch.split(x, [p.numel() for p in params.values()])
+    return {name: piece.view(p.shape) for (name, p), piece in zip(params.items(), pieces, strict=True)}
 
 
 def _is_affine(function: Callable[[Tensor], Tensor], like: Tensor) -> bool:
@@ -140,15 +140,15 @@ def _is_affine(function: Callable[[Tensor], Tensor], like: Tensor) -> bool:
         return torch.allclose(function((p + q) / 2), (function(p) + function(q)) / 2, rtol=0, atol=1e-9)
 
 
-def _newton(objective: Callable[[Tensor], Tensor], x: Tensor) -> Tensor:
+def _run_newton(objective: Callable[[Tensor], Tensor], x: Tensor) -> Tensor:
     """Newton's method with step halving on a strongly convex function, to rounding error."""
 
-    def gradient(at: Tensor) -> Tensor:
-        at = at.detach().requires_grad_()
-        return torch.autograd.grad(objective(at), at)[0]
+    def gradient(point: Tensor) -> Tensor:
+        point = point.detach().requires_grad_()
+        return torch.autograd.grad(objective(point), point)[0]
 
     g = gradient(x)
-    for _ in range(_NEWTON_STEPS):
+    for _ in range(_MAX_NEWTON_STEPS):
         # torch.func.hessian would first import a compiler for several seconds
         hessian = torch.autograd.functional.hessian(objective, x)  # type: ignore[no-untyped-call]
         direction = torch.linalg.solve(hessian, g)

@@ -63,17 +63,17 @@ class MarkovTextTask(LanguageModeling):
         nodes: int = 1,
     ) -> None:
         self.num_classes, self.input_shape, self.homogeneous = states, (context,), heterogeneity == 0
-        common = _chain(states, concentration, numpy_generator(generator(seed, None, "common chain")))
+        common_chain = _draw_chain(states, concentration, numpy_generator(generator(seed, None, "common chain")))
         sequences, rates = [], []
         for node in range(nodes):
             rng = numpy_generator(generator(seed, node, "chain"))
-            own = (1 - heterogeneity) * common + heterogeneity * _chain(states, concentration, rng)
-            start = _stationary(own)
-            rates.append(_entropy_rate(own, start))
-            sequences.append(_drawn(own, start, samples + test_size, context + 1, rng))
+            local_chain = (1 - heterogeneity) * common_chain + heterogeneity * _draw_chain(states, concentration, rng)
+            start = _solve_stationary(local_chain)
+            rates.append(_entropy_rate(local_chain, start))
+            sequences.append(_draw_sequences(local_chain, start, samples + test_size, context + 1, rng))
         self.entropy_rates = tuple(rates)
-        self.train = _set([each[:samples] for each in sequences])
-        self.val, self.test = None, _set([each[samples:] for each in sequences]) if test_size else None
+        self.train = _build_dataset([tokens[:samples] for tokens in sequences])
+        self.val, self.test = None, _build_dataset([tokens[samples:] for tokens in sequences]) if test_size else None
         self.shards = list(torch.arange(nodes * samples).view(nodes, samples))
         self.test_shards = list(torch.arange(nodes * test_size).view(nodes, test_size)) if test_size else None
 
@@ -82,25 +82,27 @@ class MarkovTextTask(LanguageModeling):
         return Optimum(None, float(np.mean(self.entropy_rates)))
 
 
-def _chain(states: int, concentration: float, rng: np.random.Generator) -> Matrix:
+def _draw_chain(states: int, concentration: float, rng: np.random.Generator) -> Matrix:
     """Random transition probabilities, all positive."""
     rows = rng.dirichlet(np.full(states, concentration), size=states)
     return (rows + 1e-3 / states) / (1 + 1e-3)
 
 
-def _stationary(chain: Matrix) -> Matrix:
+def _solve_stationary(chain: Matrix) -> Matrix:
     """The stationary distribution: pi with pi P = pi."""
     states = len(chain)
     equations = np.vstack([chain.T - np.eye(states), np.ones(states)])
-    found: Matrix = np.linalg.lstsq(equations, np.eye(states + 1)[-1], rcond=None)[0]
-    return found
+    pi: Matrix = np.linalg.lstsq(equations, np.eye(states + 1)[-1], rcond=None)[0]
+    return pi
 
 
 def _entropy_rate(chain: Matrix, stationary: Matrix) -> float:
     return float(-stationary @ (chain * np.log(chain)).sum(1))
 
 
-def _drawn(chain: Matrix, start: Matrix, sequences: int, length: int, rng: np.random.Generator) -> NDArray[np.int64]:
+def _draw_sequences(
+    chain: Matrix, start: Matrix, sequences: int, length: int, rng: np.random.Generator
+) -> NDArray[np.int64]:
     """Random sequences of tokens, (sequences, length)."""
     thresholds, draws = chain.cumsum(1), rng.random((length, sequences))
     tokens = np.empty((length, sequences), dtype=np.int64)
@@ -110,6 +112,6 @@ def _drawn(chain: Matrix, start: Matrix, sequences: int, length: int, rng: np.ra
     return tokens.clip(max=len(chain) - 1).T
 
 
-def _set(sequences: list[NDArray[np.int64]]) -> TensorDataset:
-    whole = torch.from_numpy(np.concatenate(sequences))
-    return TensorDataset(whole[:, :-1].contiguous(), whole[:, 1:].contiguous())
+def _build_dataset(sequences: list[NDArray[np.int64]]) -> TensorDataset:
+    tokens = torch.from_numpy(np.concatenate(sequences))
+    return TensorDataset(tokens[:, :-1].contiguous(), tokens[:, 1:].contiguous())

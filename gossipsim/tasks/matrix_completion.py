@@ -19,7 +19,7 @@ from torch import Tensor
 
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegative, PositiveInt
-from gossipsim.tasks.task import InMemory, Optimum, Project, projected_minimum
+from gossipsim.tasks.task import InMemory, Optimum, Project, minimize_projected
 from gossipsim.utils.streams import generator
 
 By = Literal["rows", "entries"]
@@ -70,19 +70,21 @@ class MatrixCompletionTask(InMemory):
     ) -> None:
         if rank > min(rows, columns):
             raise ValueError(f"rank must lie between 1 and min(rows, columns) = {min(rows, columns)}, got {rank}")
-        self.truth = _low_rank(rows, columns, rank, seed)
+        self.truth = _draw_low_rank(rows, columns, rank, seed)
         stream = generator(seed, None, "matrix completion: entries")
         order = torch.randperm(rows * columns, generator=stream)
-        seen = round(observed * len(order))
-        train = order[:seen]
+        num_observed = round(observed * len(order))
+        train = order[:num_observed]
         values = self.truth.reshape(-1)
-        noisy = values[train] + noise * torch.randn(seen, dtype=torch.float64, generator=stream)
-        test = order[seen : seen + (len(order) - seen) // 2]
-        super().__init__((_positions(train, columns), noisy), None, (_positions(test, columns), values[test]), 1)
+        noisy = values[train] + noise * torch.randn(num_observed, dtype=torch.float64, generator=stream)
+        test = order[num_observed : num_observed + (len(order) - num_observed) // 2]
+        super().__init__(
+            (_flat_to_positions(train, columns), noisy), None, (_flat_to_positions(test, columns), values[test]), 1
+        )
         self.homogeneous = by == "entries"
-        self.shards = self._share(by, nodes or 1)
+        self.shards = self._split_observations(by, nodes or 1)
 
-    def _share(self, by: By, nodes: int) -> list[Tensor]:
+    def _split_observations(self, by: By, nodes: int) -> list[Tensor]:
         count = len(self.train)
         if by == "entries":
             shards = list(torch.arange(count).tensor_split(nodes))
@@ -122,11 +124,11 @@ class MatrixCompletionTask(InMemory):
             weights[flat[shard]] = 1 / (len(self.shards) * len(shard))
         observed[flat] = values
         start = project(observed)
-        x = projected_minimum(lambda at: weights * (at - observed), float(weights.max()), project, start)
+        x = minimize_projected(lambda point: weights * (point - observed), float(weights.max()), project, start)
         return None if x is None else Optimum(x, 0.5 * float(weights @ (x - observed).square()))
 
 
-def _low_rank(rows: int, columns: int, rank: int, seed: int) -> Tensor:
+def _draw_low_rank(rows: int, columns: int, rank: int, seed: int) -> Tensor:
     stream = generator(seed, None, "matrix completion")
     left, right = (
         torch.linalg.qr(torch.randn(size, rank, dtype=torch.float64, generator=stream))[0] for size in (rows, columns)
@@ -135,5 +137,5 @@ def _low_rank(rows: int, columns: int, rank: int, seed: int) -> Tensor:
     return truth
 
 
-def _positions(flat: Tensor, columns: int) -> Tensor:
+def _flat_to_positions(flat: Tensor, columns: int) -> Tensor:
     return torch.stack([flat // columns, flat % columns], dim=1)

@@ -7,8 +7,7 @@ accumulates its state, so it is exact for a set of any size.
 
 Metrics of torchmetrics receive the format that they expect, even inside wrappers: probabilities instead of logits, one
 column for two classes, classes in the second dimension, and no ignored labels. They are NaN if the targets do not
-define
-them: AUROC needs two classes, and recall needs samples of its class.
+define them: AUROC needs two classes, and recall needs samples of its class.
 """
 
 from __future__ import annotations
@@ -27,87 +26,93 @@ from torch.utils import _pytree as pytree
 from gossipsim.results import Mode, Modes
 from gossipsim.results.metrics import merged
 from gossipsim.spec import build_with_inner, is_spec
-from gossipsim.tasks.outputs import IGNORED, classes_last, logits_of
+from gossipsim.tasks.outputs import IGNORED, logits_of, move_classes_last
 
 Specs = Mapping[str, Mapping[str, Any]]
 """Name -> "class" (or None), "params" and "mode" of a metric, from the configuration of an experiment."""
 
 
-def _words(text: str) -> frozenset[str]:
+def _split_names(text: str) -> frozenset[str]:
     return frozenset(text.split())
 
 
-_NEEDS_DIFFERENT = _words(
+_NEEDS_DIFFERENT = _split_names(
     "AUROC EER LogAUC SensitivityAtSpecificity SpecificityAtSensitivity CohenKappa MatthewsCorrCoef R2Score "
     "ExplainedVariance RelativeSquaredError PearsonCorrCoef SpearmanCorrCoef KendallRankCorrCoef ConcordanceCorrCoef"
 )
 """Metrics that are 0/0, or equal for every model, if all targets are equal."""
 
-_NEEDS_POSITIVE = _words(
+_NEEDS_POSITIVE = _split_names(
     "Recall AveragePrecision PrecisionAtFixedRecall RecallAtFixedPrecision Precision F1Score FBetaScore JaccardIndex"
 )
 """Metrics that are 0/0, or equal for every model, without samples of the class."""
 
-_NEEDS_NEGATIVE = _words("Specificity NegativePredictiveValue")
+_NEEDS_NEGATIVE = _split_names("Specificity NegativePredictiveValue")
 """Metrics that are 0/0, or equal for every model, if all samples belong to the class."""
 
-_RECALLS = _words("Accuracy HammingDistance")
+_RECALL_BASED = _split_names("Accuracy HammingDistance")
 """With several classes, the value of a class is its recall, or 1 minus its recall."""
 
-_COUNTS_PREDICTED = _words("Precision F1Score FBetaScore JaccardIndex")
+_COUNTS_PREDICTED = _split_names("Precision F1Score FBetaScore JaccardIndex")
 """Metrics whose mean over classes includes classes that are predicted but absent, as in scikit-learn."""
 
-_INSTEAD = {"ROC": "AUROC", "PrecisionRecallCurve": "AveragePrecision", "ConfusionMatrix": "Accuracy"}
+_SCALAR_SUMMARIES = {"ROC": "AUROC", "PrecisionRecallCurve": "AveragePrecision", "ConfusionMatrix": "Accuracy"}
 """Metrics that are curves or tables, and the number that summarizes each."""
 
 
-def metric_objects(task: Any, said: Specs) -> dict[str, Any]:
+def metric_objects(task: Any, specs: Specs) -> dict[str, Any]:
     """The metrics of a task and of the experiment by name. Those of the experiment take precedence.
 
     Raises:
         ValueError: An object is not a metric.
     """
-    given: Any = getattr(task, "metrics", None)
-    found = dict(given.items()) if hasattr(given, "items") else {}
-    found |= {name: {"class": one["class"], "params": one["params"]} for name, one in said.items() if one["class"]}
-    made = {
-        name: _built(one, task.num_classes) if isinstance(one, str) or is_spec(one) else one
-        for name, one in found.items()
+    task_metrics: Any = getattr(task, "metrics", None)
+    definitions = dict(task_metrics.items()) if hasattr(task_metrics, "items") else {}
+    definitions |= {
+        name: {"class": spec["class"], "params": spec["params"]} for name, spec in specs.items() if spec["class"]
     }
-    for name, metric in made.items():
+    metrics = {
+        name: _build_metric(definition, task.num_classes)
+        if isinstance(definition, str) or is_spec(definition)
+        else definition
+        for name, definition in definitions.items()
+    }
+    for name, metric in metrics.items():
         missing = [method for method in ("update", "compute", "reset") if not callable(getattr(metric, method, None))]
         if missing:
             raise ValueError(f"the metric {name} is a {type(metric).__name__}, which lacks {' and '.join(missing)}")
-    return {name: Adapted(task, one) if _is_of_torchmetrics(one) else one for name, one in made.items()}
+    return {name: Adapted(task, metric) if _is_torchmetric(metric) else metric for name, metric in metrics.items()}
 
 
-def _built(spec: str | Mapping[str, Any], outputs: int) -> Any:
+def _build_metric(spec: str | Mapping[str, Any], outputs: int) -> Any:
     """Builds a metric from its spec, passing `num_classes` to it and to metrics inside a wrapper."""
     path = spec if isinstance(spec, str) else spec["class"]
     return build_with_inner(spec, num_classes=max(outputs, 2) if path.startswith("torchmetrics.") else outputs)
 
 
-def metric_modes(task: Any, said: Specs, objects: Mapping[str, Any]) -> Modes:
+def metric_modes(task: object, specs: Specs, objects: Mapping[str, object]) -> Modes:
     """The direction of metrics, "max" or "min", from their classes, the task and the experiment, in rising precedence.
 
     Raises:
         ValueError: The direction is neither "max" nor "min".
     """
-    known = {name: getattr(one, "higher_is_better", None) for name, one in objects.items()}
-    classes: Modes = {name: "max" if high else "min" for name, high in known.items() if isinstance(high, bool)}
-    own = dict(getattr(task, "metric_modes", {}))
-    for name, mode in own.items():
+    directions = {name: getattr(metric, "higher_is_better", None) for name, metric in objects.items()}
+    class_modes: Modes = {
+        name: "max" if higher else "min" for name, higher in directions.items() if isinstance(higher, bool)
+    }
+    task_modes = dict(getattr(task, "metric_modes", {}))
+    for name, mode in task_modes.items():
         if mode not in get_args(Mode):
             raise ValueError(f'{type(task).__name__}.metric_modes: {name} must be "max" or "min", got {mode!r}')
-    return merged(classes, own, {name: one["mode"] for name, one in said.items() if one["mode"]})
+    return merged(class_modes, task_modes, {name: spec["mode"] for name, spec in specs.items() if spec["mode"]})
 
 
-def update(metric: Any, output: Any, target: Tensor) -> None:
+def update(metric: Any, output: object, target: Tensor) -> None:
     """Updates a metric with further outputs."""
-    metric.update(output if isinstance(metric, Adapted) else _squeezed(output, target), target)
+    metric.update(output if isinstance(metric, Adapted) else _squeeze_output(output, target), target)
 
 
-def _squeezed(output: Any, target: Tensor) -> Any:
+def _squeeze_output(output: object, target: Tensor) -> object:
     """The output, without a last dimension of 1 if the target has none."""
     return output[..., 0] if isinstance(output, Tensor) and output.shape == (*target.shape, 1) else output
 
@@ -119,11 +124,11 @@ class Kind(NamedTuple):
     name: str
 
     def __str__(self) -> str:
-        room = "classification" if self.targets else "regression"
-        return f"torchmetrics.{room}.{self.targets}{self.name}"
+        subpackage = "classification" if self.targets else "regression"
+        return f"torchmetrics.{subpackage}.{self.targets}{self.name}"
 
 
-def kind_of(metric: Any) -> Kind | None:
+def classify_metric(metric: object) -> Kind | None:
     """The kind of a metric for classification or regression, including subclasses; None for other metrics."""
     for base in type(metric).__mro__:
         if base.__module__.startswith("torchmetrics.regression."):
@@ -135,7 +140,7 @@ def kind_of(metric: Any) -> Kind | None:
     return None
 
 
-def _is_of_torchmetrics(metric: Any) -> bool:
+def _is_torchmetric(metric: object) -> bool:
     return any(base.__module__.startswith("torchmetrics.") for base in type(metric).__mro__)
 
 
@@ -155,69 +160,70 @@ class Adapted:
         self.higher_is_better = getattr(metric, "higher_is_better", None)
         self.is_built_in = type(metric).__module__.startswith("torchmetrics.")
         self._scores: bool | None = None
-        self._copy()
+        self._copy_metric()
 
-    def _copy(self) -> None:
+    def _copy_metric(self) -> None:
         self._current = copy.deepcopy(self._metric)
-        collects = any(base.__name__ == "MetricCollection" for base in type(self._metric).__mro__)
-        members = list(self._current.children()) if collects else [self._current]
+        is_collection = any(base.__name__ == "MetricCollection" for base in type(self._metric).__mro__)
+        members = list(self._current.children()) if is_collection else [self._current]
         self._members = [
-            (member, [Defined(one, kind) for one in member.modules() if (kind := kind_of(one))]) for member in members
+            (member, [Defined(metric, kind) for metric in member.modules() if (kind := classify_metric(metric))])
+            for member in members
         ]
 
     def reset(self) -> None:
         """Discards all outputs."""
-        if kind_of(self._metric):
+        if classify_metric(self._metric):
             self._current.reset()
             for _, parts in self._members:
                 for part in parts:
-                    part.forget()
+                    part.clear_targets()
         else:  # wrappers such as MinMaxMetric keep values after a reset
-            self._copy()
+            self._copy_metric()
 
-    def update(self, output: Any, target: Tensor) -> None:
+    def update(self, output: object, target: Tensor) -> None:
         """Adds further outputs.
 
         Raises:
             ValueError: The metric does not suit the task. The message names one that does.
         """
         for member, parts in self._members:
-            given = _squeezed(output, target), target
+            arguments = _squeeze_output(output, target), target
             if parts:
-                given = self._expected(parts[0].kind, logits_of(output), target)
-                given = given[0], _without_ignored(given[1], [part.metric for part in parts])
-            member.to(target.device).update(*given)
+                arguments = self._convert_arguments(parts[0].kind, logits_of(output), target)
+                arguments = arguments[0], _mask_ignored_labels(arguments[1], [part.metric for part in parts])
+            member.to(target.device).update(*arguments)
 
     def compute(self) -> Any:
         """The value, or several by name; NaN if the targets do not define it."""
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", UserWarning)  # torchmetrics warns about values that become NaN here
-            found = self._current.compute()
+            computed = self._current.compute()
         parts = [part for _, parts in self._members for part in parts]
         if parts and not any(
             part.is_defined().any() for part in parts
         ):  # the minimum and maximum without values are infinite
-            found = pytree.tree_map(lambda value: value * math.nan, found)
-        return found
+            computed = pytree.tree_map(lambda value: value * math.nan, computed)
+        return computed
 
-    def _expected(self, kind: Kind, output: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
+    def _convert_arguments(self, kind: Kind, output: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
         """Outputs and targets in the format that a kind of metric expects."""
         if is_one_hot(self._task, output, target):
             self._scores, target = True, target.argmax(-1)
         if self._scores is None:
-            self._scores = takes_scores(self._task, output, target)
+            self._scores = expects_scores(self._task, output, target)
         if kind.targets:
-            given = self._probabilities(kind, output, target)
-            if kind.name in _INSTEAD:
-                raise ValueError(_misfit(kind, "is a curve or a table, not a number", kind.targets))
-            return given
+            arguments = self._to_probabilities(kind, output, target)
+            if kind.name in _SCALAR_SUMMARIES:
+                raise ValueError(_format_mismatch(kind, "is a curve or a table, not a number", kind.targets))
+            return arguments
         if self._scores:
-            raise ValueError(_misfit(kind, "is for regression, but the task has classes", "Multiclass"))
+            raise ValueError(_format_mismatch(kind, "is for regression, but the task has classes", "Multiclass"))
         target = target.to(output.dtype)
         output = output.reshape(target.shape) if output.numel() == target.numel() else output
         return output.squeeze(-1) if output.dim() > 1 else output, target.squeeze(-1) if target.dim() > 1 else target
 
-    def _probabilities(self, kind: Kind, output: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
+    def _to_probabilities(self, kind: Kind, output: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
         """Probabilities and class indices.
 
         Probabilities of the second of two classes are float64, because in float32 they are 1 for all logits above 17.
@@ -225,21 +231,25 @@ class Adapted:
         labels, single = target.long(), output.numel() == target.numel()
         if (labels != target).any() or (single and (labels > 1).any()):
             raise ValueError(f"{kind} needs classes, but the targets are numbers; use torchmetrics.regression.R2Score")
-        several = (
+        is_multilabel = (
             single and target.dim() > 1 and (target.shape[-1] == self._task.num_classes or kind.targets == "Multilabel")
         )
-        if kind.targets == "Multilabel" and not several:
-            raise ValueError(_misfit(kind, "needs several labels per sample, but the task has one", "Multiclass"))
-        if kind.targets != "Multilabel" and several and target.is_floating_point():
-            raise ValueError(_misfit(kind, "needs one label per sample, but the task has several", "Multilabel"))
+        if kind.targets == "Multilabel" and not is_multilabel:
+            raise ValueError(
+                _format_mismatch(kind, "needs several labels per sample, but the task has one", "Multiclass")
+            )
+        if kind.targets != "Multilabel" and is_multilabel and target.is_floating_point():
+            raise ValueError(
+                _format_mismatch(kind, "needs one label per sample, but the task has several", "Multilabel")
+            )
         if single:  # one output for two classes
             output, labels = output.reshape(target.shape), labels.where(labels != -1, 0)  # signs become 0 and 1
             second = output.double().sigmoid() if self._scores else output.clamp(0, 1)
             return torch.stack((1 - second, second), 1) if kind.targets == "Multiclass" else second, labels
-        output = classes_last(output, target, getattr(self._task, "class_dim", None))
+        output = move_classes_last(output, target, getattr(self._task, "class_dim", None))
         classes = output.shape[-1]
         if kind.targets == "Binary" and classes > 2:
-            raise ValueError(_misfit(kind, f"is for two classes, but the task has {classes}", "Multiclass"))
+            raise ValueError(_format_mismatch(kind, f"is for two classes, but the task has {classes}", "Multiclass"))
         if kind.targets == "Binary" and self._scores:
             return (output[..., 1].double() - output[..., 0]).sigmoid(), labels
         output = output.softmax(-1) if self._scores else output.clamp(0, 1)
@@ -260,9 +270,9 @@ class Defined:
         self.metric, self.kind = metric, kind
         self._update, self._compute = metric.update, metric.compute
         metric.update, metric.compute = self.update, self.compute
-        self.forget()
+        self.clear_targets()
 
-    def forget(self) -> None:
+    def clear_targets(self) -> None:
         """Discards the targets."""
         self._samples = torch.zeros(1)  # valid labels; per label for multilabel metrics
         self._positive = torch.zeros(1)  # labels of each class, or of the second of two
@@ -276,13 +286,13 @@ class Defined:
             self._range = min(self._range[0], float(low)), max(self._range[1], float(high))
             return
         ignored = self.metric.ignore_index
-        counts = torch.ones_like(target, dtype=torch.bool) if ignored is None else target != ignored
+        valid = torch.ones_like(target, dtype=torch.bool) if ignored is None else target != ignored
         if self.kind.targets == "Multiclass":
-            positive, samples = torch.bincount(target[counts], minlength=self.metric.num_classes), counts.sum()
+            positive, samples = torch.bincount(target[valid], minlength=self.metric.num_classes), valid.sum()
         else:
             labels = target.shape[1] if self.kind.targets == "Multilabel" else 1
             positive, samples = (
-                each.reshape(len(target), labels, -1).sum((0, 2)) for each in (counts & (target == 1), counts)
+                mask.reshape(len(target), labels, -1).sum((0, 2)) for mask in (valid & (target == 1), valid)
             )
         self._positive, self._samples = self._positive + positive.cpu(), self._samples + samples.cpu()
 
@@ -305,17 +315,17 @@ class Defined:
         name = self.kind.name
         if not self.kind.targets:
             return torch.tensor([name not in _NEEDS_DIFFERENT or self._range[0] < self._range[1]])
-        some: Tensor = self._positive > 0
-        others: Tensor = self._positive < self._samples
+        has_positive: Tensor = self._positive > 0
+        has_negative: Tensor = self._positive < self._samples
         if name in _NEEDS_DIFFERENT:
-            return some & others
+            return has_positive & has_negative
         if name in _NEEDS_NEGATIVE:
-            return others
-        is_recall = self.kind.targets == "Multiclass" and name in _RECALLS
-        return some if is_recall or name in _NEEDS_POSITIVE else some | others
+            return has_negative
+        is_recall = self.kind.targets == "Multiclass" and name in _RECALL_BASED
+        return has_positive if is_recall or name in _NEEDS_POSITIVE else has_positive | has_negative
 
 
-def takes_scores(task: Any, output: Tensor, target: Tensor) -> bool:
+def expects_scores(task: Any, output: Tensor, target: Tensor) -> bool:
     """Whether the loss of a task interprets outputs as scores, such as logits, not as probabilities or numbers.
 
     It then decreases if outputs for wrong classes become more negative, or that for the second of two classes larger.
@@ -323,18 +333,18 @@ def takes_scores(task: Any, output: Tensor, target: Tensor) -> bool:
     target = target[:1].cpu()  # on a GPU, a loss that rejects an output can kill the process
     single = output[:1].numel() == target.numel()
 
-    def falls(label: int) -> bool:
+    def loss_decreases(label: int) -> bool:
         losses = []
         for certainty in (0.1, 10.0):
             scores = torch.full_like(output[:1], certainty if label > 0 else -certainty, device="cpu")
             if not single:
-                by_class = classes_last(scores, target, getattr(task, "class_dim", None))  # a view
-                right = functional.one_hot(torch.tensor(label), by_class.shape[-1])
-                by_class.copy_((certainty * right).log_softmax(0))
-            losses.append(_loss(task, scores, torch.full_like(target, label)))
+                by_class = move_classes_last(scores, target, getattr(task, "class_dim", None))  # a view
+                one_hot = functional.one_hot(torch.tensor(label), by_class.shape[-1])
+                by_class.copy_((certainty * one_hot).log_softmax(0))
+            losses.append(_try_loss(task, scores, torch.full_like(target, label)))
         return losses[1] < losses[0]
 
-    return falls(1) and (falls(0) or falls(-1)) if single else falls(0)
+    return loss_decreases(1) and (loss_decreases(0) or loss_decreases(-1)) if single else loss_decreases(0)
 
 
 def is_one_hot(task: Any, output: Tensor, target: Tensor) -> bool:
@@ -342,11 +352,11 @@ def is_one_hot(task: Any, output: Tensor, target: Tensor) -> bool:
     if not target.is_floating_point() or target.dim() < 2 or output.shape != target.shape or target.frac().any():
         return False
     target = target[:1].cpu()
-    losses = [_loss(task, output[:1].cpu() + added, target) for added in (0, 1)]
+    losses = [_try_loss(task, output[:1].cpu() + shift, target) for shift in (0, 1)]
     return math.isclose(*losses, rel_tol=1e-4)
 
 
-def _loss(task: Any, output: Tensor, target: Tensor) -> float:
+def _try_loss(task: Any, output: Tensor, target: Tensor) -> float:
     """The loss; NaN if it raises an exception, for example because an output is not a probability."""
     try:
         return float(task.loss_fn(output, target))
@@ -354,7 +364,7 @@ def _loss(task: Any, output: Tensor, target: Tensor) -> float:
         return math.nan
 
 
-def _without_ignored(labels: Tensor, metrics: Sequence[Any]) -> Tensor:
+def _mask_ignored_labels(labels: Tensor, metrics: Sequence[Any]) -> Tensor:
     """Makes metrics ignore the labels that the loss ignores."""
     ignored = labels == IGNORED
     if not ignored.any():
@@ -365,10 +375,10 @@ def _without_ignored(labels: Tensor, metrics: Sequence[Any]) -> Tensor:
     return labels.where(~ignored, metrics[0].ignore_index)
 
 
-def _misfit(kind: Kind, why: str, targets: str) -> str:
+def _format_mismatch(kind: Kind, reason: str, targets: str) -> str:
     """Error message for an unsuitable metric, with a suitable one for the targets."""
     import torchmetrics.classification
 
-    other = Kind(targets, _INSTEAD.get(kind.name, kind.name))
-    known = hasattr(torchmetrics.classification, f"{other.targets}{other.name}")
-    return f"{kind} {why}; use {other if known else Kind(targets, 'Accuracy')}"
+    suggestion = Kind(targets, _SCALAR_SUMMARIES.get(kind.name, kind.name))
+    exists = hasattr(torchmetrics.classification, f"{suggestion.targets}{suggestion.name}")
+    return f"{kind} {reason}; use {suggestion if exists else Kind(targets, 'Accuracy')}"

@@ -22,10 +22,10 @@ from torch.nn import functional
 
 Name = Literal["logistic", "softmax", "least_squares", "huber", "hinge"]
 
-_LINEAR = 1e-7
+_MIN_CURVATURE = 1e-7
 """Curvature of the linear parts of the Huber loss for solvers, whose equations would otherwise be singular."""
 
-CLASSES = ("logistic", "softmax", "hinge")
+CLASSIFICATION_LOSSES = ("logistic", "softmax", "hinge")
 """Losses whose targets are classes."""
 
 
@@ -48,18 +48,18 @@ class Objective:
         """
         if output.dim() == 2 and output.shape[1] > 1:
             if self.name not in ("logistic", "softmax"):
-                several = f"{self.name} needs one output per sample, got {output.shape[1]}"
-                raise ValueError(f"{several}: use gossipsim.models.Vector")
+                problem = f"{self.name} needs one output per sample, got {output.shape[1]}"
+                raise ValueError(f"{problem}: use gossipsim.models.Vector")
             return functional.cross_entropy(output, target)
         if self.name == "softmax":
             raise ValueError("softmax needs an output for each class: use gossipsim.models.LogisticRegression")
         output, target = output.reshape(target.shape), target.to(output.dtype)
         if self.name == "logistic":
             return functional.binary_cross_entropy_with_logits(output, target)
-        return self._of_one(output, target).mean()
+        return self._compute_scalar_losses(output, target).mean()
 
-    def _of_one(self, output: Tensor, target: Tensor) -> Tensor:
-        """The losses of single outputs (samples,), but for the logistic one."""
+    def _compute_scalar_losses(self, output: Tensor, target: Tensor) -> Tensor:
+        """The losses of single outputs (samples,), except for the logistic loss."""
         if self.name == "hinge":
             return (1 - (2 * target - 1) * output).clamp(min=0)
         error = output - target
@@ -75,7 +75,7 @@ class Objective:
         output, target = output[:, 0], target.to(output.dtype)
         if self.name == "logistic":
             return functional.binary_cross_entropy_with_logits(output, target, reduction="none")
-        return self._of_one(output, target)
+        return self._compute_scalar_losses(output, target)
 
     def slope(self, output: Tensor, target: Tensor) -> Tensor:
         """The derivatives of the losses by the outputs (samples, k), of the same shape."""
@@ -83,8 +83,8 @@ class Objective:
             return torch.softmax(output, 1).sub_(functional.one_hot(target, output.shape[1]))
         t = target.to(output.dtype).unsqueeze(1)
         if self.name == "logistic":
-            away = 1 - 2 * t  # -y avoids cancellation for well classified samples
-            return away * torch.sigmoid(away * output)
+            minus_y = 1 - 2 * t  # -y avoids cancellation for well classified samples
+            return minus_y * torch.sigmoid(minus_y * output)
         return (output - t) if self.name == "least_squares" else (output - t).clamp_(-self.delta, self.delta)
 
     def curvatures(self, output: Tensor, target: Tensor) -> Tensor:
@@ -97,7 +97,7 @@ class Objective:
         if self.name == "least_squares":
             return torch.ones_like(output)
         inside = (output - target.to(output.dtype).unsqueeze(1)).abs() <= self.delta
-        return inside.to(output.dtype).clamp(min=_LINEAR)
+        return inside.to(output.dtype).clamp(min=_MIN_CURVATURE)
 
     def hessian(self, output: Tensor, target: Tensor) -> Callable[[Tensor], Tensor]:
         """The Hessian at `output` (samples, k), as a function of directions (samples, k)."""
@@ -107,6 +107,6 @@ class Objective:
         curvatures = self.curvatures(output, target)
         return lambda v: curvatures * v
 
-    def steepest(self, outputs: int) -> float:
+    def bound_curvature(self, outputs: int) -> float:
         """An upper bound on the eigenvalues of the Hessian."""
         return 0.5 if outputs > 1 else 0.25 if self.name == "logistic" else 1.0

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 from torch import Tensor
 
@@ -11,7 +10,7 @@ IGNORED = -100
 """The label of ignored positions, as in ``torch.nn.functional.cross_entropy``."""
 
 
-def logits_of(output: Any) -> Tensor:
+def logits_of(output: object) -> Tensor:
     """The logits of a model's output: the tensor itself, or the entry `logits`, as in the models of transformers.
 
     Raises:
@@ -19,12 +18,12 @@ def logits_of(output: Any) -> Tensor:
     """
     if isinstance(output, Tensor):
         return output
-    found = output.get("logits") if isinstance(output, Mapping) else getattr(output, "logits", None)
-    if isinstance(found, Tensor):
-        return found
-    has = f" with {', '.join(map(str, output))}" if isinstance(output, Mapping) else ""
+    logits = output.get("logits") if isinstance(output, Mapping) else getattr(output, "logits", None)
+    if isinstance(logits, Tensor):
+        return logits
+    keys_text = f" with {', '.join(map(str, output))}" if isinstance(output, Mapping) else ""
     raise ValueError(
-        f"the model returns a {type(output).__name__}{has} instead of a tensor or an output with `logits`; "
+        f"the model returns a {type(output).__name__}{keys_text} instead of a tensor or an output with `logits`; "
         "wrap it in a model whose forward returns the tensor"
     )
 
@@ -44,13 +43,13 @@ def class_dims(output: Tensor, target: Tensor) -> list[int]:
         return [-1]
     if output.dim() < 2 or len(output) != len(target):
         return []
-    wanted = [size for size in target.shape[1:] if size > 1]
+    target_sizes = [size for size in target.shape[1:] if size > 1]
     positions = {-1: output.shape[1:-1], 1: output.shape[2:]}
-    fitting = [dim for dim, sizes in positions.items() if [size for size in sizes if size > 1] == wanted]
+    fitting = [dim for dim, sizes in positions.items() if [size for size in sizes if size > 1] == target_sizes]
     return fitting if output.dim() == 3 else fitting[::-1]
 
 
-def classes_last(output: Any, target: Tensor, class_dim: int | None = None) -> Tensor:
+def move_classes_last(output: object, target: Tensor, class_dim: int | None = None) -> Tensor:
     """The logits as (\\*target.shape, classes), for class indices `target` (samples, ...).
 
     Args:
@@ -63,61 +62,63 @@ def classes_last(output: Any, target: Tensor, class_dim: int | None = None) -> T
         ValueError: The output does not match the target.
 
     >>> import torch
-    >>> classes_last(torch.zeros(8, 10, 32, 32), torch.zeros(8, 32, 32)).shape
+    >>> move_classes_last(torch.zeros(8, 10, 32, 32), torch.zeros(8, 32, 32)).shape
     torch.Size([8, 32, 32, 10])
     """
     logits = logits_of(output)
-    found = class_dims(logits, target)
+    dims = class_dims(logits, target)
     if class_dim is not None:
-        found = [dim for dim in found if dim % logits.dim() == class_dim % logits.dim()]
-    if not found:
+        dims = [dim for dim in dims if dim % logits.dim() == class_dim % logits.dim()]
+    if not dims:
         classes = "last or second" if class_dim is None else f"class_dim = {class_dim}"
         raise ValueError(
             f"the model returns {tuple(logits.shape)} for targets {tuple(target.shape)}, but each target needs one "
             f"score per class, with the classes in the {classes} dimension"
         )
-    if found[0] == 1:
+    if dims[0] == 1:
         logits = logits.movedim(1, -1)
     shape = (*target.shape, logits.shape[-1])
     return logits if logits.shape == shape else logits.reshape(shape)
 
 
-def shaped_as(output: Any, target: Tensor) -> Tensor:
+def reshape_as_target(output: object, target: Tensor) -> Tensor:
     """The output in the shape of a numeric target (samples, ...). Either can be flat, or have dimensions of 1.
 
     Raises:
         ValueError: The output does not match the target.
 
     >>> import torch
-    >>> shaped_as(torch.zeros(8, 6), torch.zeros(8, 2, 3)).shape, shaped_as(torch.zeros(8, 1), torch.zeros(8)).shape
-    (torch.Size([8, 2, 3]), torch.Size([8]))
+    >>> reshape_as_target(torch.zeros(8, 6), torch.zeros(8, 2, 3)).shape
+    torch.Size([8, 2, 3])
+    >>> reshape_as_target(torch.zeros(8, 1), torch.zeros(8)).shape
+    torch.Size([8])
     """
-    found = logits_of(output)
-    if found.shape == target.shape:
-        return found
-    sizes = [[size for size in one.shape[1:] if size > 1] for one in (found, target)]
-    flat = min(found.dim(), target.dim()) <= 2 and found.numel() == target.numel()
-    if not (found.dim() and len(found) in (len(target), target.numel()) and (flat or sizes[0] == sizes[1])):
+    prediction = logits_of(output)
+    if prediction.shape == target.shape:
+        return prediction
+    sizes = [[size for size in tensor.shape[1:] if size > 1] for tensor in (prediction, target)]
+    flat = min(prediction.dim(), target.dim()) <= 2 and prediction.numel() == target.numel()
+    if not (prediction.dim() and len(prediction) in (len(target), target.numel()) and (flat or sizes[0] == sizes[1])):
         raise ValueError(
-            f"the model returns {tuple(found.shape)} for targets {tuple(target.shape)}, but needs one number for "
+            f"the model returns {tuple(prediction.shape)} for targets {tuple(target.shape)}, but needs one number for "
             "each number of the target, in the same order"
         )
-    return found.reshape(target.shape)
+    return prediction.reshape(target.shape)
 
 
-def labeled(output: Any, target: Tensor, class_dim: int | None = None) -> tuple[Tensor, Tensor]:
+def select_labeled(output: object, target: Tensor, class_dim: int | None = None) -> tuple[Tensor, Tensor]:
     """The logits (labels, classes) and class indices (labels,) of all positions whose label is not :data:`IGNORED`.
 
     Args:
-        output: See :func:`classes_last`.
+        output: See :func:`move_classes_last`.
         target: Class indices.
-        class_dim: See :func:`classes_last`.
+        class_dim: See :func:`move_classes_last`.
 
     >>> import torch
-    >>> labeled(torch.tensor([[[0.0, 1.0], [2.0, 3.0]]]), torch.tensor([[1, -100]]))
+    >>> select_labeled(torch.tensor([[[0.0, 1.0], [2.0, 3.0]]]), torch.tensor([[1, -100]]))
     (tensor([[0., 1.]]), tensor([1]))
     """
-    logits = classes_last(output, target, class_dim)
+    logits = move_classes_last(output, target, class_dim)
     logits, target = logits.reshape(-1, logits.shape[-1]), target.reshape(-1)
-    counts = target != IGNORED
-    return (logits, target) if counts.all() else (logits[counts], target[counts])
+    has_label = target != IGNORED
+    return (logits, target) if has_label.all() else (logits[has_label], target[has_label])

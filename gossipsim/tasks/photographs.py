@@ -12,11 +12,12 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import ArrayLike, NDArray
 
 from gossipsim.files.idx import data_root
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
-from gossipsim.tasks.images import Arrays, ImageTask, MissingDataError, ensure
+from gossipsim.tasks.images import Arrays, ImageTask, MissingDataError, ensure_dataset
 
 
 @keeps_arguments
@@ -45,7 +46,7 @@ class CIFAR10SupervisedTask(ImageTask):
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
         files = [*(f"data_batch_{k}" for k in range(1, 6)), "test_batch", "batches.meta"]
-        training, held_out = _cifar("CIFAR10", "cifar-10-batches-py", files, data_root(root))
+        training, held_out = _load_cifar("CIFAR10", "cifar-10-batches-py", files, data_root(root))
         super().__init__("CIFAR10", training, held_out, sizes, (0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616))
 
 
@@ -74,7 +75,7 @@ class CIFAR100SupervisedTask(ImageTask):
         test_size: NonNegativeInt = 1_000,
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
-        training, held_out = _cifar("CIFAR100", "cifar-100-python", ["train", "test", "meta"], data_root(root))
+        training, held_out = _load_cifar("CIFAR100", "cifar-100-python", ["train", "test", "meta"], data_root(root))
         super().__init__("CIFAR100", training, held_out, sizes)
 
 
@@ -103,54 +104,63 @@ class SVHNSupervisedTask(ImageTask):
         test_size: NonNegativeInt = 10_000,
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
-        super().__init__("SVHN", *_svhn(data_root(root)), sizes)
+        super().__init__("SVHN", *_load_svhn(data_root(root)), sizes)
 
 
-def _cifar(name: str, folder: str, files: list[str], root: Path) -> tuple[Arrays, Arrays]:
-    def present(where: Path) -> bool:
-        return all((where / folder / file).is_file() for file in files)
+def _load_cifar(name: str, folder: str, files: list[str], root: Path) -> tuple[Arrays, Arrays]:
+    def is_present(base: Path) -> bool:
+        return all((base / folder / file).is_file() for file in files)
 
-    def fetch(where: Path) -> None:
-        _torchvision(name)(where, download=True)
+    def fetch(base: Path) -> None:
+        _import_dataset_class(name)(base, download=True)
 
-    ensure(name, root, present, fetch, "https://www.cs.toronto.edu/")
-    training, held_out = _opened(
-        name, root / folder, lambda: [_torchvision(name)(root, train=t) for t in (True, False)]
+    ensure_dataset(name, root, is_present, fetch, "https://www.cs.toronto.edu/")
+    training, held_out = _open_datasets(
+        name, root / folder, lambda: [_import_dataset_class(name)(root, train=t) for t in (True, False)]
     )
-    return _arrays(training.data, training.targets), _arrays(held_out.data, held_out.targets)
+    return _images_to_tensors(training.data, training.targets), _images_to_tensors(held_out.data, held_out.targets)
 
 
-def _svhn(root: Path) -> tuple[Arrays, Arrays]:
-    def place(where: Path) -> Path | None:
-        wanted = ("train_32x32.mat", "test_32x32.mat")
-        return next((at for at in (where / "SVHN", where) if all((at / file).is_file() for file in wanted)), None)
+def _load_svhn(root: Path) -> tuple[Arrays, Arrays]:
+    def find_folder(base: Path) -> Path | None:
+        files = ("train_32x32.mat", "test_32x32.mat")
+        return next(
+            (candidate for candidate in (base / "SVHN", base) if all((candidate / file).is_file() for file in files)),
+            None,
+        )
 
-    def fetch(where: Path) -> None:
+    def fetch(base: Path) -> None:
         for split in ("train", "test"):
-            _torchvision("SVHN")(where / "SVHN", split=split, download=True)
+            _import_dataset_class("SVHN")(base / "SVHN", split=split, download=True)
 
-    ensure("SVHN", root, lambda where: place(where) is not None, fetch, "http://ufldl.stanford.edu/housenumbers/")
-    at = place(root)
-    assert at is not None
-    data = _torchvision("SVHN")
-    training, held_out = _opened("SVHN", at, lambda: [data(at, split=split) for split in ("train", "test")])
-    return _arrays(_last(training.data), training.labels), _arrays(_last(held_out.data), held_out.labels)
+    ensure_dataset(
+        "SVHN", root, lambda base: find_folder(base) is not None, fetch, "http://ufldl.stanford.edu/housenumbers/"
+    )
+    folder = find_folder(root)
+    assert folder is not None
+    svhn = _import_dataset_class("SVHN")
+    training, held_out = _open_datasets(
+        "SVHN", folder, lambda: [svhn(folder, split=split) for split in ("train", "test")]
+    )
+    return _images_to_tensors(_move_channels_last(training.data), training.labels), _images_to_tensors(
+        _move_channels_last(held_out.data), held_out.labels
+    )
 
 
-def _last(images: Any) -> Any:
-    """Moves the last dimension to the front, and the channels to the end."""
+def _move_channels_last(images: NDArray[np.uint8]) -> NDArray[np.uint8]:
+    """Converts (count, channels, height, width) to (count, height, width, channels)."""
     return images.transpose(0, 2, 3, 1)
 
 
-def _torchvision(name: str) -> Any:
+def _import_dataset_class(name: str) -> Any:
     from torchvision import datasets  # type: ignore[import-untyped]
 
     return getattr(datasets, name)
 
 
-def _opened(name: str, folder: Path, sets: Callable[[], list[Any]]) -> list[Any]:
+def _open_datasets(name: str, folder: Path, open_sets: Callable[[], list[Any]]) -> list[Any]:
     try:
-        return sets()
+        return open_sets()
     except RuntimeError:
         raise MissingDataError(
             f"root: files in {folder} do not match the MD5 sums of {name}, so they are not opened; "
@@ -158,7 +168,7 @@ def _opened(name: str, folder: Path, sets: Callable[[], list[Any]]) -> list[Any]
         ) from None
 
 
-def _arrays(images: Any, labels: Any) -> Arrays:
+def _images_to_tensors(images: NDArray[np.uint8], labels: ArrayLike) -> Arrays:
     """Tensors from images (count, height, width, channels)."""
     pixels = torch.from_numpy(np.ascontiguousarray(images)).permute(0, 3, 1, 2).contiguous()
     return pixels, torch.as_tensor(np.asarray(labels), dtype=torch.int64)

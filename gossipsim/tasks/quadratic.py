@@ -19,10 +19,10 @@ from gossipsim.spec.ranges import NonNegative, PositiveInt
 from gossipsim.tasks.least_squares import LeastSquares
 from gossipsim.utils.streams import generator
 
-_AT_ONCE = 1 << 20
+_CHUNK_ENTRIES = 1 << 20
 """Number of matrix entries that are generated at a time."""
 
-_DIM, _CONDITION, _HETEROGENEITY = 10, 10.0, 1.0
+_DEFAULT_DIM, _DEFAULT_CONDITION, _DEFAULT_HETEROGENEITY = 10, 10.0, 1.0
 
 
 @keeps_arguments
@@ -59,9 +59,9 @@ class QuadraticTask(LeastSquares):
 
     def __init__(
         self,
-        dim: PositiveInt = _DIM,
-        condition: Annotated[float, Ge(1)] = _CONDITION,
-        heterogeneity: NonNegative = _HETEROGENEITY,
+        dim: PositiveInt = _DEFAULT_DIM,
+        condition: Annotated[float, Ge(1)] = _DEFAULT_CONDITION,
+        heterogeneity: NonNegative = _DEFAULT_HETEROGENEITY,
         noise: NonNegative = 0.0,
         path: str | None = None,
         centers: Sequence[Any] | None = None,
@@ -71,19 +71,25 @@ class QuadraticTask(LeastSquares):
         seed: int = 0,
     ) -> None:
         if path is None and centers is None:
-            A, b = _generate(1 if nodes is None else nodes, dim, condition, heterogeneity, seed, aligned)
-        elif (dim, condition, heterogeneity, seed, aligned) != (_DIM, _CONDITION, _HETEROGENEITY, 0, False):
-            given = "path" if centers is None else "centers"
+            A, b = _generate_quadratics(1 if nodes is None else nodes, dim, condition, heterogeneity, seed, aligned)
+        elif (dim, condition, heterogeneity, seed, aligned) != (
+            _DEFAULT_DIM,
+            _DEFAULT_CONDITION,
+            _DEFAULT_HETEROGENEITY,
+            0,
+            False,
+        ):
+            option = "path" if centers is None else "centers"
             raise ValueError(
-                f"{given} replaces the generated functions; remove dim, condition, heterogeneity, aligned and seed"
+                f"{option} replaces the generated functions; remove dim, condition, heterogeneity, aligned and seed"
             )
         elif centers is None:
             assert path is not None
-            A, b = _read(path, nodes)
+            A, b = _read_quadratics(path, nodes)
         elif path is not None:
             raise ValueError("centers and path are mutually exclusive")
         else:
-            A, b = _around(centers, nodes)
+            A, b = _centers_to_quadratics(centers, nodes)
         self._has_centers = centers is not None
         super().__init__(A, b, noise)
 
@@ -97,7 +103,7 @@ class QuadraticTask(LeastSquares):
         return self.b.mean(dim=0) if self._has_centers else super().minimizer()
 
 
-def _generate(
+def _generate_quadratics(
     nodes: int, dim: int, condition: float, heterogeneity: float, seed: int, aligned: bool
 ) -> tuple[Tensor, Tensor]:
     double = torch.float64
@@ -105,30 +111,30 @@ def _generate(
     singular = torch.logspace(-0.5 * math.log10(condition), 0, dim, dtype=double)
     A = torch.empty(nodes, dim, dim, dtype=double)
     b = torch.empty(nodes, dim, dtype=double)
-    for some in torch.split(torch.arange(nodes), max(1, _AT_ONCE // (dim * dim))):
-        streams = {i: generator(seed, i, "quadratic") for i in some.tolist()}
-        drawn = _diagonal(streams.values(), singular) if aligned else _rotated(streams.values(), singular)
-        for matrix, (i, stream) in zip(drawn, streams.items(), strict=True):
+    for chunk in torch.split(torch.arange(nodes), max(1, _CHUNK_ENTRIES // (dim * dim))):
+        streams = {i: generator(seed, i, "quadratic") for i in chunk.tolist()}
+        matrices = _draw_diagonal(streams.values(), singular) if aligned else _draw_rotated(streams.values(), singular)
+        for matrix, (i, stream) in zip(matrices, streams.items(), strict=True):
             A[i] = matrix
             b[i] = A[i] @ (center + heterogeneity * torch.randn(dim, dtype=double, generator=stream))
     return A, b
 
 
-def _rotated(streams: Collection[torch.Generator], singular: Tensor) -> Iterator[Tensor]:
+def _draw_rotated(streams: Collection[torch.Generator], singular: Tensor) -> Iterator[Tensor]:
     """A random matrix (dim, dim) with these singular values from each stream."""
     shape = (len(singular), len(singular))
-    drawn = [torch.randn(shape, dtype=singular.dtype, generator=stream) for stream in streams for _ in range(2)]
-    factors = torch.linalg.qr(torch.stack(drawn))[0].unflatten(0, (-1, 2))
+    gaussians = [torch.randn(shape, dtype=singular.dtype, generator=stream) for stream in streams for _ in range(2)]
+    factors = torch.linalg.qr(torch.stack(gaussians))[0].unflatten(0, (-1, 2))
     return ((left * singular) @ right.T for left, right in factors)
 
 
-def _diagonal(streams: Collection[torch.Generator], singular: Tensor) -> Iterator[Tensor]:
+def _draw_diagonal(streams: Collection[torch.Generator], singular: Tensor) -> Iterator[Tensor]:
     """A diagonal matrix from each stream, with the squares of `singular` times random factors in [1/2, 1]."""
     draws = (torch.rand(len(singular), dtype=singular.dtype, generator=stream) for stream in streams)
     return (torch.diag(singular * ((1 + draw) / 2).sqrt()) for draw in draws)
 
 
-def _around(centers: Sequence[Any], nodes: int | None) -> tuple[Tensor, Tensor]:
+def _centers_to_quadratics(centers: Sequence[Any], nodes: int | None) -> tuple[Tensor, Tensor]:
     try:
         b = np.asarray(centers, dtype=np.float64)
     except (ValueError, TypeError) as error:
@@ -143,7 +149,7 @@ def _around(centers: Sequence[Any], nodes: int | None) -> tuple[Tensor, Tensor]:
     return torch.eye(flat.shape[1], dtype=torch.float64).expand(len(b), -1, -1).contiguous(), flat
 
 
-def _read(path: str, nodes: int | None) -> tuple[Tensor, Tensor]:
+def _read_quadratics(path: str, nodes: int | None) -> tuple[Tensor, Tensor]:
     try:
         file = existing_file(path)
         with load_numpy(file) as arrays:

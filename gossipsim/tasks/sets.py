@@ -37,7 +37,7 @@ class Sets:
     def __init__(self, data: Mapping[str, Any], target: Key, collate: Collate | None, nodes: int | None) -> None:
         shares = held_out_shares({role: data.get(role) for role in ("test", "val")})
         self.per_node = {role for role in data if isinstance(data["train" if role in shares else role], PerNode)}
-        entries = {role: _entries(role, data[role], nodes) for role in data if role not in shares}
+        entries = {role: _name_entries(role, data[role], nodes) for role in data if role not in shares}
         named = {name: entry for by_name in entries.values() for name, entry in by_name.items()}
         has_columns = any(is_frame(entry) or isinstance(entry, str | PathLike) for entry in named.values())
         self.target = None if has_columns else target
@@ -63,12 +63,14 @@ class Sets:
             return False
         readable = [s for s in self.all if hasattr(s.dataset, "__getitem__") and not isinstance(s.dataset, Mapping)]
         with seeded(0, None, "data set"):
-            return not any(len(source) and is_nested(_first_sample(source)) for source in readable)
+            return not any(len(source) and is_nested(_read_first_sample(source)) for source in readable)
 
     def dataset(self, role: str) -> Any:
         """The samples of a role as one data set. Held-out sets have those that their loaders yield."""
         datasets = [
-            source.dataset if role == "train" or source.loader is None else _subset(source.dataset, source.evaluated)
+            source.dataset
+            if role == "train" or source.loader is None
+            else _take_subset(source.dataset, source.evaluated)
             for source in self.sources[role]
         ]
         return datasets[0] if len(datasets) == 1 else ConcatDataset(datasets)
@@ -90,7 +92,7 @@ class Sets:
         return LoaderOrder(sources, shared="train" not in self.per_node) if has_loader else None
 
 
-def _entries(role: str, data: Any, nodes: int | None) -> dict[str, Any]:
+def _name_entries(role: str, data: Any, nodes: int | None) -> dict[str, Any]:
     """The data of a role by its names in messages. A task stands for its set of that role."""
     if not isinstance(data, PerNode):
         if isinstance(data, list) and len(data) == nodes != 1 and all(map(_is_pair_of_arrays, data)):
@@ -107,7 +109,7 @@ def _entries(role: str, data: Any, nodes: int | None) -> dict[str, Any]:
     return {f"{role} of node {node}": entry for node, entry in enumerate(sets)}
 
 
-def _is_pair_of_arrays(sample: Any) -> bool:
+def _is_pair_of_arrays(sample: object) -> bool:
     if not isinstance(sample, tuple | list) or len(sample) != 2:
         return False
     inputs, targets = (list(getattr(part, "shape", ())) for part in sample)
@@ -122,12 +124,12 @@ def _read_files(named: dict[str, Any], target: Key) -> dict[str, Any]:
     return read_pairs(files, target) if files else named
 
 
-def _first_sample(source: Source) -> Any:
+def _read_first_sample(source: Source) -> object:
     try:
         return source.dataset[0]
     except (NotImplementedError, TypeError):  # it is read in batches only
         return None
 
 
-def _subset(dataset: Sequence[Any], indices: Tensor) -> Any:
+def _take_subset(dataset: Sequence[Any], indices: Tensor) -> Any:
     return dataset if torch.equal(indices, torch.arange(len(dataset))) else Subset(dataset, indices.tolist())  # type: ignore[arg-type]

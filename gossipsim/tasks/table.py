@@ -2,8 +2,8 @@
 
     f = mean_i f_i,  f_i(x) = mean over node i's samples of loss(<a, x>, target) + l2/2 ||x||^2
 
-The losses are those of :mod:`gossipsim.tasks.objectives`. f weighs nodes equally, not samples: the optimum depends on
-the shards. One node: regularised logistic regression, least squares, ...
+The losses are those of :mod:`gossipsim.tasks.objectives`. f weights nodes equally, not samples: the optimum depends on
+the shards. One node: regularized logistic regression, least squares, ...
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from unicodedata import normalize
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from scipy.sparse import csr_array, diags_array
 from torch import Tensor, nn
 
@@ -32,15 +33,22 @@ from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegative, Positive
 from gossipsim.tasks.classification import accuracy
 from gossipsim.tasks.closed_form import ClosedForm
-from gossipsim.tasks.linear_problem import Problem, Readout, constrained_optimum, hinge_optimum, optimum, readout
-from gossipsim.tasks.objectives import CLASSES, Name, Objective
+from gossipsim.tasks.linear_problem import (
+    Problem,
+    Readout,
+    find_constrained_optimum,
+    find_hinge_optimum,
+    find_optimum,
+    readout,
+)
+from gossipsim.tasks.objectives import CLASSIFICATION_LOSSES, Name, Objective
 from gossipsim.tasks.task import InMemory, Optimum, Project
 
-DENSE_CELLS = 1 << 20
+MAX_DENSE_CELLS = 1 << 20
 """Cells up to which a sparse table is held as a dense one, which is then faster."""
 
-DENSE_SHARE = 0.3
-"""Share of cells that are not zero from which any table is."""
+MAX_SPARSE_DENSITY = 0.3
+"""Share of nonzero cells from which a table of any size is held as a dense one."""
 
 
 @keeps_arguments
@@ -49,7 +57,8 @@ class TableTask(InMemory):
     """Linear models on a table of your own: SVMlight/LIBSVM, CSV, TSV, Parquet or numpy, optionally compressed.
 
     Works with :class:`gossipsim.models.Vector` (no intercept, for anything but `softmax`) and with
-    :class:`gossipsim.models.LogisticRegression` (a linear layer with intercepts); :meth:`optimum` is known for both.
+    :class:`gossipsim.models.LogisticRegression` (a linear layer with intercepts); :meth:`find_optimum` is known for
+    both.
 
     Args:
         path: Training set. A relative path starts in the working directory.
@@ -111,28 +120,32 @@ class TableTask(InMemory):
         shares = held_out_shares(held_out)
         files = {"path": path} | {role: file for role, file in held_out.items() if isinstance(file, str)}
         leave_out = [leave_out] if isinstance(leave_out, str | int) else leave_out
-        columns = {"leave_out": leave_out, "missing": missing, "categories": categories}
-        read = read_tables(files, target, groups, encoding, delimiter, header=header, **columns)
-        whole = read.pop("path")
-        targets = Targets.of(whole, objective)
-        rows = split_rows(len(whole.targets), shares)
-        sets = {role: (whole.features[index], targets.tensor(whole)[index]) for role, index in rows.items()}
-        for role, samples in read.items():
-            sets[role] = samples.features, _blamed(role, targets, samples)
+        column_options = {"leave_out": leave_out, "missing": missing, "categories": categories}
+        tables = read_tables(files, target, groups, encoding, delimiter, header=header, **column_options)
+        table = tables.pop("path")
+        targets = Targets.of(table, objective)
+        rows = split_rows(len(table.targets), shares)
+        sets = {role: (table.features[index], targets.tensor(table)[index]) for role, index in rows.items()}
+        for role, samples in tables.items():
+            sets[role] = samples.features, _convert_targets(role, targets, samples)
         if missing == "mean":
-            sets = _filled(sets)
+            sets = _impute_means(sets)
         if standardize:
-            sets = _standardized(sets)
-        hold = SparseRows if isinstance(whole.features, csr_array) and _is_sparse(whole.features) else _dense
-        tensors = {role: (hold(features), labels) for role, (features, labels) in sets.items()}
+            sets = _standardize_sets(sets)
+        to_tensor = (
+            SparseRows if isinstance(table.features, csr_array) and _is_sparse(table.features) else _to_dense_tensor
+        )
+        tensors = {role: (to_tensor(features), labels) for role, (features, labels) in sets.items()}
         outputs = len(targets.classes) if targets.objective != "hinge" else 1
         super().__init__(tensors["train"], tensors.get("val"), tensors.get("test"), max(outputs, 1))
         self.objective, self.l2, self.delta = targets.objective, l2, delta
         self._losses = Objective(targets.objective, delta)
-        self.classes, self.columns = targets.classes, whole.names
-        self.choices = whole.choices
-        self.groups = _groups(whole, rows["train"])
-        self.test_groups = _groups(read["test"]) if "test" in read else _groups(whole, rows.get("test"))
+        self.classes, self.columns = targets.classes, table.names
+        self.choices = table.choices
+        self.groups = _select_groups(table, rows["train"])
+        self.test_groups = (
+            _select_groups(tables["test"]) if "test" in tables else _select_groups(table, rows.get("test"))
+        )
         self.regularizer = self._penalty if l2 else None
         self._optima: dict[tuple[str, Readout], Optimum | None] = {}
 
@@ -147,8 +160,8 @@ class TableTask(InMemory):
         return ClosedForm("softmax", l2=self.l2) if self.objective in ("logistic", "softmax") else None
 
     def metrics_fn(self, output: Tensor, target: Tensor) -> dict[str, float]:
-        """`accuracy`, or `rmse` where the targets are numbers."""
-        if self.objective not in CLASSES:
+        """`accuracy`, or `rmse` if the targets are numbers."""
+        if self.objective not in CLASSIFICATION_LOSSES:
             return {"rmse": float((output.reshape(target.shape) - target).square().mean().sqrt())}
         if output.dim() == 2 and output.shape[1] > 1:
             return {"accuracy": accuracy(output, target)}
@@ -161,26 +174,26 @@ class TableTask(InMemory):
         hinge loss has no l2, or a set that excludes its free minimum, since gradients do not lead to its corners.
         """
         inputs, targets = self.train.tensors
-        kind = readout(model, self.input_shape)
-        if kind is None:
+        structure = readout(model, self.input_shape)
+        if structure is None:
             return None
         weights = torch.zeros(len(inputs), dtype=torch.float64)
         for shard in shards:
             weights += torch.bincount(shard, minlength=len(inputs)).double() / (len(shards) * len(shard))
-        problem = Problem(self._losses, inputs, targets, weights, self.l2, *kind)
-        key = hashlib.sha256(weights.numpy().tobytes()).hexdigest(), kind
+        problem = Problem(self._losses, inputs, targets, weights, self.l2, *structure)
+        key = hashlib.sha256(weights.numpy().tobytes()).hexdigest(), structure
         if key not in self._optima:
-            self._optima[key] = hinge_optimum(problem) if self.objective == "hinge" else optimum(problem)
-        free = self._optima[key]
-        return free if project is None else constrained_optimum(problem, project, free)
+            self._optima[key] = find_hinge_optimum(problem) if self.objective == "hinge" else find_optimum(problem)
+        unconstrained = self._optima[key]
+        return unconstrained if project is None else find_constrained_optimum(problem, project, unconstrained)
 
     @cached_property
     def curvature(self) -> float:
-        """The largest eigenvalue of the Hessian of f, with samples weighed equally; only a parabola has one."""
+        """The largest eigenvalue of the Hessian of f, with samples weighted equally; only a parabola has one."""
         inputs, targets = self.train.tensors
         weights = torch.full((len(inputs),), 1 / len(inputs), dtype=torch.float64)
         problem = Problem(self._losses, inputs, targets, weights, self.l2)
-        if self.objective != "least_squares" or not problem.few_columns:
+        if self.objective != "least_squares" or not problem.has_few_columns:
             raise AttributeError("curvature")
         return problem.curvature
 
@@ -193,61 +206,66 @@ def read_pairs(files: Mapping[str, str], target: str | int | None) -> dict[str, 
     """(inputs, targets) of several tables with the same columns. Classes are numbered over all of them."""
     tables = read_tables(files, target)
 
-    def join(name: str) -> Any:
+    def join_columns(name: str) -> Any:
         return column_of(np.concatenate([np.asarray(getattr(table, name)) for table in tables.values()]))
 
-    targets = Targets.of(replace(next(iter(tables.values())), targets=join("targets"), labels=join("labels")), None)
-    return {name: (_dense(table.features), _blamed(name, targets, table)) for name, table in tables.items()}
+    targets = Targets.of(
+        replace(next(iter(tables.values())), targets=join_columns("targets"), labels=join_columns("labels")), None
+    )
+    return {
+        name: (_to_dense_tensor(table.features), _convert_targets(name, targets, table))
+        for name, table in tables.items()
+    }
 
 
-def _blamed(role: str, targets: Targets, samples: Table) -> Tensor:
+def _convert_targets(role: str, targets: Targets, samples: Table) -> Tensor:
     try:
         return targets.tensor(samples)
     except FileError as error:
         raise FileError(f"{role}: {error}") from error
 
 
-def _filled(sets: dict[str, Any]) -> dict[str, Any]:
-    """All sets with the means of the training set in the place of missing values."""
+def _impute_means(sets: dict[str, Any]) -> dict[str, Any]:
+    """All sets with the means of the training set instead of missing values."""
     features = sets["train"][0]
     if isinstance(features, csr_array):
         return sets
-    there = np.isfinite(features)
-    if not there.any(axis=0).all():
+    present = np.isfinite(features)
+    if not present.any(axis=0).all():
         raise FileError("missing: a column has no value in the training set; name it in leave_out")
-    mean = np.where(there, features, 0).sum(axis=0) / there.sum(axis=0)
-    return {role: (np.where(np.isfinite(own), own, mean), labels) for role, (own, labels) in sets.items()}
+    mean = np.where(present, features, 0).sum(axis=0) / present.sum(axis=0)
+    return {role: (np.where(np.isfinite(values), values, mean), labels) for role, (values, labels) in sets.items()}
 
 
-def _standardized(sets: dict[str, Any]) -> dict[str, Any]:
+def _standardize_sets(sets: dict[str, Any]) -> dict[str, Any]:
     """All sets with the shifts and scales of the training set; sparse ones are not shifted."""
     features = sets["train"][0]
     if isinstance(features, csr_array):
         size = np.sqrt(np.asarray(features.power(2).mean(axis=0)).ravel())
         scale = diags_array(1 / np.where(size > 0, size, 1))
-        return {role: (csr_array(own @ scale), labels) for role, (own, labels) in sets.items()}
+        return {role: (csr_array(values @ scale), labels) for role, (values, labels) in sets.items()}
     mean, deviation, first = features.mean(axis=0), features.std(axis=0), features[0]
     rounding = len(features) * np.finfo(features.dtype).eps * np.abs(mean)  # what a sum of equal numbers can be off by
     constant = deviation <= rounding
     shift, size = np.where(constant, 0, mean), np.where(constant, first, deviation)
     size = np.where(size == 0, 1, size)
     return {
-        role: ((np.where(constant & (np.abs(own - first) <= rounding), first, own) - shift) / size, labels)
-        for role, (own, labels) in sets.items()
+        role: ((np.where(constant & (np.abs(values - first) <= rounding), first, values) - shift) / size, labels)
+        for role, (values, labels) in sets.items()
     }
 
 
-def _is_sparse(features: Any) -> bool:
-    """Whether a sparse matrix stays one."""
+def _is_sparse(features: csr_array) -> bool:
+    """Whether a sparse matrix is large and sparse enough to stay sparse."""
     cells = math.prod(features.shape)
-    return bool(cells > DENSE_CELLS and features.nnz < DENSE_SHARE * cells)
+    return bool(cells > MAX_DENSE_CELLS and features.nnz < MAX_SPARSE_DENSITY * cells)
 
 
-def _dense(features: Any) -> Tensor:
+def _to_dense_tensor(features: Any) -> Tensor:
     return torch.from_numpy(np.ascontiguousarray(features.toarray() if isinstance(features, csr_array) else features))
 
 
-def _groups(samples: Table, rows: Any = ...) -> Groups | None:
+def _select_groups(samples: Table, rows: Any = ...) -> Groups | None:
     """The groups of these samples."""
     if samples.groups is None or rows is None:
         return None
@@ -257,10 +275,10 @@ def _groups(samples: Table, rows: Any = ...) -> Groups | None:
 
 # Targets as users write them (numbers, -1 and +1, 1 ... C, names), and their conversion for a loss.
 
-FEW = 20
+MAX_INTEGER_CLASSES = 20
 """Maximum number of distinct integers that are interpreted as classes."""
 
-_SHOWN = 10
+_MAX_LISTED_LABELS = 10
 
 
 @dataclass(frozen=True)
@@ -276,35 +294,36 @@ class Targets:
     classes: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, samples: Table, asked: Name | None) -> Targets:
+    def of(cls, samples: Table, requested: Name | None) -> Targets:
         """Interprets the targets of a training set.
 
         Args:
             samples: The training set.
-            asked: The requested loss. None infers it from the targets.
+            requested: The requested loss. None infers it from the targets.
 
         Raises:
             FileError: The targets do not suit the loss, or could be both classes and numbers.
         """
         values = samples.targets
         is_text = values.dtype.kind == "O"
-        objective = asked or _suggested(values)
-        if objective not in CLASSES:
+        objective = requested or _infer_objective(values)
+        if objective not in CLASSIFICATION_LOSSES:
             if is_text:
                 remedy = 'choose another target, or set objective to "softmax"'
                 raise FileError(
                     f"objective: {objective} needs numeric targets, not strings such as {min(values)!r}; {remedy}"
                 )
             return cls(objective)
-        classes, _ = _labels(samples)
-        if asked is None and len(classes) > 2:
+        classes, _ = _index_labels(samples)
+        if requested is None and len(classes) > 2:
             objective = "softmax"  # 1.1 and 1.10 are two classes, but one number
         if len(classes) < 2:
             raise FileError(
-                f"target: all {len(values)} samples have the label {_shown(classes)}; at least two labels are needed"
+                f"target: all {len(values)} samples have the label {_format_labels(classes)}; "
+                "at least two labels are needed"
             )
         if len(classes) > 2 and objective != "softmax":
-            labels = f"there are {len(classes)}: {_shown(classes)}"
+            labels = f"there are {len(classes)}: {_format_labels(classes)}"
             raise FileError(f'objective: {objective} is for two labels, but {labels}; set it to "softmax"')
         if is_text:
             _check_spelling(classes)
@@ -322,34 +341,36 @@ class Targets:
             if values.dtype.kind == "O":
                 raise FileError(f"{samples.place(0)}: the target is {values[0]!r}, not a number")
             return torch.from_numpy(values)
-        labels, index = _labels(samples)
-        places = {_folded(label): place for place, label in enumerate(self.classes)}
-        places |= {label: place for place, label in enumerate(self.classes)}
-        found = np.array([places.get(label, places.get(_folded(label), -1)) for label in labels])[index]
-        if len(unknown := np.flatnonzero(found < 0)):
+        labels, index = _index_labels(samples)
+        class_indices = {_normalize_label(label): k for k, label in enumerate(self.classes)}
+        class_indices |= {label: k for k, label in enumerate(self.classes)}
+        classes = np.array(
+            [class_indices.get(label, class_indices.get(_normalize_label(label), -1)) for label in labels]
+        )[index]
+        if len(unknown := np.flatnonzero(classes < 0)):
             row = int(unknown[0])
-            known = _shown(self.classes)
+            known = _format_labels(self.classes)
             raise FileError(
                 f"{samples.place(row)}: the label {labels[index[row]]} does not occur in the training set, which has "
                 f"{known}"
             )
-        return torch.from_numpy(found)
+        return torch.from_numpy(classes)
 
 
-def _labels(samples: Table) -> tuple[tuple[str, ...], Any]:
+def _index_labels(samples: Table) -> tuple[tuple[str, ...], Any]:
     """The distinct labels, and the index of each sample's label. Booleans are 0 and 1."""
-    found = names_in(samples.labels)
-    is_boolean = samples.targets.dtype.kind == "f" and any(number_in(label) is None for label in found[0])
-    return names_in(samples.targets) if is_boolean else found
+    indexed = names_in(samples.labels)
+    is_boolean = samples.targets.dtype.kind == "f" and any(number_in(label) is None for label in indexed[0])
+    return names_in(samples.targets) if is_boolean else indexed
 
 
-def _suggested(values: Any) -> Name:
+def _infer_objective(values: NDArray[Any]) -> Name:
     """The default loss: logistic for two labels, softmax for names or few integers, otherwise least squares."""
     count = len(set(values.tolist()))
     if count == 2:
         return "logistic"
     if values.dtype.kind == "O":
-        if count > max(FEW, len(values) / 2):
+        if count > max(MAX_INTEGER_CLASSES, len(values) / 2):
             raise FileError(
                 f"target: {count} distinct strings in {len(values)} rows are too many for classes; "
                 "choose another column"
@@ -357,33 +378,33 @@ def _suggested(values: Any) -> Name:
         return "softmax"
     if (values % 1).any() or 5 * count > len(values):
         return "least_squares"
-    if count > FEW:
-        what = f"the target has {count} distinct integers, which could be classes or quantities"
-        raise FileError(f'objective: {what}; set it to "softmax" or "least_squares"')
+    if count > MAX_INTEGER_CLASSES:
+        problem = f"the target has {count} distinct integers, which could be classes or quantities"
+        raise FileError(f'objective: {problem}; set it to "softmax" or "least_squares"')
     return "softmax"
 
 
 def _check_spelling(labels: tuple[str, ...]) -> None:
     """Raises FileError for labels that differ only in letter case, spaces, a final period or character width."""
-    alike: dict[str, str] = {}
+    spellings: dict[str, str] = {}
     for label in labels:
-        other = alike.setdefault(_folded(label), label)
+        other = spellings.setdefault(_normalize_label(label), label)
         if other != label:
             raise FileError(f"target: the labels {other!r} and {label!r} differ only in spelling; use one of them")
 
 
-def _folded(label: str) -> str:
+def _normalize_label(label: str) -> str:
     return " ".join(normalize("NFKC", label).split()).casefold().rstrip(".")
 
 
 def _check_mixture(samples: Table) -> None:
     """Raises FileError for a few strings among numbers, which may be missing values."""
-    texts = [row for row, label in enumerate(samples.targets.tolist()) if number_in(label) is None]
-    if 0 < len(texts) < len(samples.targets) / 2:
-        row = texts[0]
-        what = f"{samples.place(row)}: the label {samples.targets[row]!r} is a string among numbers"
-        raise FileError(f"target: {what}; remove such rows, or use strings for all labels")
+    text_rows = [row for row, label in enumerate(samples.targets.tolist()) if number_in(label) is None]
+    if 0 < len(text_rows) < len(samples.targets) / 2:
+        row = text_rows[0]
+        problem = f"{samples.place(row)}: the label {samples.targets[row]!r} is a string among numbers"
+        raise FileError(f"target: {problem}; remove such rows, or use strings for all labels")
 
 
-def _shown(labels: tuple[str, ...]) -> str:
-    return ", ".join(labels[:_SHOWN]) + (", ..." if len(labels) > _SHOWN else "")
+def _format_labels(labels: tuple[str, ...]) -> str:
+    return ", ".join(labels[:_MAX_LISTED_LABELS]) + (", ..." if len(labels) > _MAX_LISTED_LABELS else "")

@@ -16,14 +16,14 @@ of most tasks of this package. Optional attributes:
 - ``metrics``: {"f1": metric}, objects or class paths of metrics with update, compute and reset, like torchmetrics.
 - ``split``: actual sizes of the data sets, recorded with the results.
 - ``inputs(**params) -> dict[str, str]``, a static method: name -> SHA-256 of data that affect the task but are not
-named
-  as a file by any parameter, such as the files of a folder.
+  named as a file by any parameter, such as the files of a folder.
 - ``loop_only``: why autograd cannot compute the gradients of several nodes at once, or None.
 - ``adapt_model(model)``: called with each new model, to register hooks that change its inputs and outputs.
 - ``with_entries(names)``: the task with further entries of the samples in its inputs, chosen from ``entries``.
 - ``accepted(model)``: the names of the ``entries`` that a model accepts.
 - ``assumptions``: sentences about how the data is interpreted, which are shown as warnings.
-- ``class_dim``: dimension of the outputs that contains the classes, -1 or 1. None: see :func:`~.outputs.classes_last`.
+- ``class_dim``: dimension of the outputs that contains the classes, -1 or 1. None: see
+  :func:`~.outputs.move_classes_last`.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ Project = Callable[[Tensor], Tensor]
 """Maps x (d,) float64 to the nearest point of a closed convex set."""
 
 
-def projected_minimum(
+def minimize_projected(
     gradient: Callable[[Tensor], Tensor], lipschitz: float, project: Project, start: Tensor, steps: int = 50_000
 ) -> Tensor | None:
     """The minimizer of a convex function over a set; None if `steps` are not enough.
@@ -107,10 +107,10 @@ def projected_minimum(
     x = previous = start
     weight = 1.0
     for _ in range(steps):
-        following = (1 + (1 + 4 * weight**2) ** 0.5) / 2
-        y = x + (weight - 1) / following * (x - previous)
-        new = project(y - gradient(y) / lipschitz)
-        previous, x, weight = x, new, following
+        next_weight = (1 + (1 + 4 * weight**2) ** 0.5) / 2
+        y = x + (weight - 1) / next_weight * (x - previous)
+        x_new = project(y - gradient(y) / lipschitz)
+        previous, x, weight = x, x_new, next_weight
         if float((y - x) @ (x - previous)) > 0:
             weight = 1.0
         if float((x - y).norm()) <= 1e-13 * (1 + float(x.norm())) and float((x - previous).norm()) <= 1e-13 * (
@@ -160,7 +160,7 @@ class InMemory:
         Raises:
             ValueError: There is none.
         """
-        return _in_order(self.val, "validation", batch_size)
+        return _build_sequential_loader(self.val, "validation", batch_size)
 
     def test_loader(self, batch_size: int) -> Loader:
         """Batches of the test set, in order.
@@ -168,10 +168,10 @@ class InMemory:
         Raises:
             ValueError: There is none.
         """
-        return _in_order(self.test, "test", batch_size)
+        return _build_sequential_loader(self.test, "test", batch_size)
 
 
-def _in_order(dataset: TensorDataset | None, name: str, batch_size: int) -> Loader:
+def _build_sequential_loader(dataset: TensorDataset | None, name: str, batch_size: int) -> Loader:
     if dataset is None:
         raise ValueError(f"this task has no {name} set; set its size above 0")
     sampler = BatchSampler(SequentialSampler(dataset), batch_size, drop_last=False)

@@ -39,18 +39,18 @@ class LanguageModeling:
     num_classes: int
     bytes_per_token: float | None = None
 
-    def loss_fn(self, output: Any, target: Tensor) -> Tensor:
+    def loss_fn(self, output: object, target: Tensor) -> Tensor:
         """The mean cross-entropy, in nats per token."""
         return functional.cross_entropy(logits_of(output).flatten(0, -2), target.flatten())
 
-    def metrics_fn(self, output: Any, target: Tensor) -> dict[str, float]:
+    def metrics_fn(self, output: object, target: Tensor) -> dict[str, float]:
         """`perplexity`, and `bits_per_byte` for tokens of text."""
         loss = float(self.loss_fn(output, target))
-        found = {"perplexity": math.exp(min(loss, 700.0))}
+        metrics = {"perplexity": math.exp(min(loss, 700.0))}
         return (
-            found
+            metrics
             if self.bytes_per_token is None
-            else found | {"bits_per_byte": loss / math.log(2) / self.bytes_per_token}
+            else metrics | {"bits_per_byte": loss / math.log(2) / self.bytes_per_token}
         )
 
 
@@ -89,30 +89,30 @@ class TextTask(LanguageModeling):
     ) -> None:
         if test + val >= 1:
             raise ValueError(f"test and val must be fractions with a sum below 1, got {test} and {val}")
-        parts, self.num_classes, self.bytes_per_token = _tokenized(path, tokens, groups, num_tokens)
+        parts, self.num_classes, self.bytes_per_token = _load_tokens(path, tokens, groups, num_tokens)
         self.input_shape = (context,)
-        pieces = {name: _starts(len(part), context) for name, part in parts.items()}
-        if not any(map(len, pieces.values())):
+        starts_by_part = {name: _list_sequence_starts(len(part), context) for name, part in parts.items()}
+        if not any(map(len, starts_by_part.values())):
             raise ValueError(f"context is {context}, but no part of the text is longer; reduce it")
         roles: dict[str, list[tuple[str, Tokens]]] = {"train": [], "val": [], "test": []}
-        for name, starts in pieces.items():
+        for name, starts in starts_by_part.items():
             ends = [len(starts) - round(share * len(starts)) for share in (test + val, test)]
-            for role, some in zip(roles, np.split(starts, ends), strict=True):
-                roles[role].append((name, some))
-        self.train, self.val, self.test = (_set(parts, some, context) for some in roles.values())
+            for role, selection in zip(roles, np.split(starts, ends), strict=True):
+                roles[role].append((name, selection))
+        self.train, self.val, self.test = (_build_dataset(parts, selection, context) for selection in roles.values())
         if self.train is None:
             raise ValueError("test and val leave no text for training; reduce them")
-        self.groups, _, self.test_groups = (_members(some) for some in roles.values())
+        self.groups, _, self.test_groups = (_build_groups(selection) for selection in roles.values())
 
     @staticmethod
     def inputs(path: str | None = None, **_: object) -> dict[str, str]:
         """The SHA-256 of the texts of a folder, or of the help topics."""
         is_named = path is not None and not Path(stored_path(path)).is_dir()
-        found = None if is_named else digest_of_texts(path)
-        return {} if found is None else {path or TOPICS: found}
+        digest = None if is_named else digest_of_texts(path)
+        return {} if digest is None else {path or HELP_TOPICS: digest}
 
 
-def _starts(tokens: int, context: int) -> NDArray[np.int64]:
+def _list_sequence_starts(tokens: int, context: int) -> NDArray[np.int64]:
     """The start of each sequence, which also needs the token after it."""
     return np.arange(0, tokens - context, context, dtype=np.int64)
 
@@ -120,54 +120,56 @@ def _starts(tokens: int, context: int) -> NDArray[np.int64]:
 class _Pieces:
     """Sequences of the texts by index, as (tokens, next tokens)."""
 
-    def __init__(self, parts: dict[str, Tokens], chosen: Sequence[tuple[str, Tokens]], context: int) -> None:
-        self._places = [(parts[name], int(start)) for name, starts in chosen for start in starts]
+    def __init__(self, parts: dict[str, Tokens], selection: Sequence[tuple[str, Tokens]], context: int) -> None:
+        self._places = [(parts[name], int(start)) for name, starts in selection for start in starts]
         self._context = context
 
     def __len__(self) -> int:
         return len(self._places)
 
-    def __getitem__(self, number: int) -> tuple[Tensor, Tensor]:
-        part, start = self._places[number]
+    def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
+        part, start = self._places[index]
         piece = torch.from_numpy(part[start : start + self._context + 1].astype(np.int64))
         return piece[:-1], piece[1:]
 
 
-def _set(parts: dict[str, Tokens], chosen: Sequence[tuple[str, Tokens]], context: int) -> TensorDataset | None:
-    pieces = _Pieces(parts, chosen, context)
-    found: TensorDataset | None = in_memory(pieces) if len(pieces) else None
-    return found
+def _build_dataset(
+    parts: dict[str, Tokens], selection: Sequence[tuple[str, Tokens]], context: int
+) -> TensorDataset | None:
+    pieces = _Pieces(parts, selection, context)
+    dataset: TensorDataset | None = in_memory(pieces) if len(pieces) else None
+    return dataset
 
 
-def _members(chosen: Sequence[tuple[str, Tokens]]) -> Groups:
-    index = np.repeat(np.arange(len(chosen)), [len(starts) for _, starts in chosen])
-    return Groups(torch.from_numpy(index), tuple(name for name, _ in chosen))
+def _build_groups(selection: Sequence[tuple[str, Tokens]]) -> Groups:
+    index = np.repeat(np.arange(len(selection)), [len(starts) for _, starts in selection])
+    return Groups(torch.from_numpy(index), tuple(name for name, _ in selection))
 
 
-def _tokenized(
+def _load_tokens(
     path: str | None, tokens: str, groups: str | None, num_tokens: int | None
 ) -> tuple[dict[str, Tokens], int, float | None]:
     """The tokens of each group, the vocabulary size, and the average number of bytes per token."""
     if path is not None and Path(path).suffix.lower() in (".bin", ".npy"):
-        stored = _stored(path)
+        stored = _map_token_file(path)
         return {Path(path).name: stored}, num_tokens or 1 + int(stored.max()), None
     texts = read_texts(path)
     if groups not in (None, "file"):
         assert groups is not None
         texts = {
-            f"{name} {number}": part
+            f"{name} {index}": part
             for name, text in texts.items()
-            for number, part in enumerate(filter(None, text.split(groups.encode())))
+            for index, part in enumerate(filter(None, text.split(groups.encode())))
         }
     elif groups is None:
         texts = {"text": b"\n".join(texts.values())}
     if tokens == "bytes":
         return {name: np.frombuffer(text, dtype=np.uint8) for name, text in texts.items()}, 256, 1.0
-    found, kinds = _encoded({name: _decoded(name, text) for name, text in texts.items()}, tokens)
-    return found, kinds, sum(map(len, texts.values())) / max(sum(map(len, found.values())), 1)
+    encoded, vocab_size = _tokenize_texts({name: _decode_utf8(name, text) for name, text in texts.items()}, tokens)
+    return encoded, vocab_size, sum(map(len, texts.values())) / max(sum(map(len, encoded.values())), 1)
 
 
-def _decoded(name: str, text: bytes) -> str:
+def _decode_utf8(name: str, text: bytes) -> str:
     try:
         return text.decode("utf-8-sig")
     except UnicodeDecodeError as error:
@@ -176,12 +178,12 @@ def _decoded(name: str, text: bytes) -> str:
         ) from None
 
 
-def _encoded(texts: dict[str, str], tokens: str) -> tuple[dict[str, Tokens], int]:
+def _tokenize_texts(texts: dict[str, str], tokens: str) -> tuple[dict[str, Tokens], int]:
     if tokens == "characters":
-        kinds = sorted(set().union(*texts.values()))
-        places = np.array([ord(kind) for kind in kinds])
+        alphabet = sorted(set().union(*texts.values()))
+        code_points = np.array([ord(character) for character in alphabet])
         codes = {name: np.frombuffer(text.encode("utf-32-le"), dtype=np.uint32) for name, text in texts.items()}
-        return {name: np.searchsorted(places, code) for name, code in codes.items()}, len(kinds)
+        return {name: np.searchsorted(code_points, code) for name, code in codes.items()}, len(alphabet)
     if not Path(stored_path(tokens)).is_file():
         raise ValueError(f'tokens must be "bytes", "characters" or the JSON file of a tokenizer, got {tokens!r}')
     try:
@@ -196,63 +198,63 @@ def _encoded(texts: dict[str, str], tokens: str) -> tuple[dict[str, Tokens], int
     return {name: np.array(tokenizer.encode(text).ids) for name, text in texts.items()}, tokenizer.get_vocab_size()
 
 
-def _stored(path: str) -> Tokens:
+def _map_token_file(path: str) -> Tokens:
     """Tokens from a file, memory-mapped."""
-    place = Path(stored_path(path))
-    if not place.is_file():
-        raise FileError(f"{place.absolute()} does not exist")
-    if place.suffix.lower() == ".npy":
-        found = np.load(place, mmap_mode="r", allow_pickle=False)
-        if found.ndim != 1 or found.dtype.kind not in "iu":
+    file = Path(stored_path(path))
+    if not file.is_file():
+        raise FileError(f"{file.absolute()} does not exist")
+    if file.suffix.lower() == ".npy":
+        tokens = np.load(file, mmap_mode="r", allow_pickle=False)
+        if tokens.ndim != 1 or tokens.dtype.kind not in "iu":
             raise FileError(
-                f"{place} has {found.dtype} of shape {found.shape}; tokens must be integers in one dimension"
+                f"{file} has {tokens.dtype} of shape {tokens.shape}; tokens must be integers in one dimension"
             )
-        return found  # type: ignore[no-any-return]
-    return _binary(place)
+        return tokens  # type: ignore[no-any-return]
+    return _map_binary_tokens(file)
 
 
-_LLM_C = {20240520: "<u2", 20240801: "<u4"}
+_LLM_C_DTYPES = {20240520: "<u2", 20240801: "<u4"}
 """Type of the tokens by the magic number of a file of llm.c: for GPT-2 and for Llama 3."""
 
-_HIGH = 16
+_MAX_HIGH_HALF = 16
 """Upper bound of the high half of a 32-bit token, for a vocabulary of up to a million."""
 
-_HEADER = 256
+_HEADER_WORDS = 256
 """Length of such a file's header in 32-bit integers. The third one is the number of tokens."""
 
 
-def _binary(place: Path) -> Tokens:
+def _map_binary_tokens(file: Path) -> Tokens:
     """The tokens in a binary file, with or without the header of llm.c.
 
     Raises:
         FileError: The file is truncated, or contains other numbers.
     """
-    size = place.stat().st_size
-    header = np.fromfile(place, dtype="<i4", count=_HEADER)
-    kind = _LLM_C.get(int(header[0])) if len(header) == _HEADER else None
-    if kind is not None:
-        count, there = int(header[2]), (size - 4 * _HEADER) // np.dtype(kind).itemsize
-        if count > there:
-            raise FileError(f"{place} is truncated: its header declares {count} tokens, but {there} follow")
-        return np.memmap(place, dtype=kind, mode="r", offset=4 * _HEADER, shape=(count,))
+    size = file.stat().st_size
+    header = np.fromfile(file, dtype="<i4", count=_HEADER_WORDS)
+    dtype = _LLM_C_DTYPES.get(int(header[0])) if len(header) == _HEADER_WORDS else None
+    if dtype is not None:
+        count, available = int(header[2]), (size - 4 * _HEADER_WORDS) // np.dtype(dtype).itemsize
+        if count > available:
+            raise FileError(f"{file} is truncated: its header declares {count} tokens, but {available} follow")
+        return np.memmap(file, dtype=dtype, mode="r", offset=4 * _HEADER_WORDS, shape=(count,))
     if size % 2:
-        raise FileError(f"{place} has {size} bytes, which is not a multiple of the 2 bytes per token")
-    found = np.memmap(place, dtype="<u2", mode="r")
-    low, high = found[: 1 << 20 : 2], found[1 : 1 << 20 : 2]
-    if len(found) % 2 == 0 and size and high.max() < _HIGH <= low.max() >> 4:
-        raise FileError(f"{place} seems to contain 32-bit tokens, but .bin files have 16-bit tokens; save them as .npy")
-    return found
+        raise FileError(f"{file} has {size} bytes, which is not a multiple of the 2 bytes per token")
+    tokens = np.memmap(file, dtype="<u2", mode="r")
+    low, high = tokens[: 1 << 20 : 2], tokens[1 : 1 << 20 : 2]
+    if len(tokens) % 2 == 0 and size and high.max() < _MAX_HIGH_HALF <= low.max() >> 4:
+        raise FileError(f"{file} seems to contain 32-bit tokens, but .bin files have 16-bit tokens; save them as .npy")
+    return tokens
 
 
 # Text corpora: a file, the files of a folder, or the help topics that are part of Python.
 
-_HEAD = 1 << 16
+_PROBE_BYTES = 1 << 16
 """Number of bytes searched for a zero, which no text contains."""
 
-_PACKED = (b"PK\x03\x04", b"%PDF", b"\xff\xd8\xff", b"{\\rtf")
+_BINARY_SIGNATURES = (b"PK\x03\x04", b"%PDF", b"\xff\xd8\xff", b"{\\rtf")
 """First bytes of archives and Word files, PDF, JPEG and RTF."""
 
-TOPICS = "pydoc_data.topics"
+HELP_TOPICS = "pydoc_data.topics"
 """The default corpus: 79 help topics with 465,000 characters in Python 3.11."""
 
 
@@ -266,19 +268,17 @@ def read_texts(path: str | None) -> dict[str, bytes]:
         from pydoc_data import topics
 
         return {name: text.encode() for name, text in sorted(topics.topics.items())}
-    place = Path(stored_path(path))
-    if not place.exists():
-        raise FileError(f"there is no file or folder {place.absolute()}")
-    files = [place] if place.is_file() else sorted(each for each in place.rglob("*") if _is_text(each, place))
-    found = {
-        file.relative_to(place).as_posix() if file != place else file.name: _text_in(file, place) for file in files
-    }
-    if not any(found.values()):
-        raise FileError(f"{place} has no text in it")
-    return {name: text for name, text in found.items() if text}
+    root = Path(stored_path(path))
+    if not root.exists():
+        raise FileError(f"there is no file or folder {root.absolute()}")
+    files = [root] if root.is_file() else sorted(file for file in root.rglob("*") if _is_visible_file(file, root))
+    texts = {file.relative_to(root).as_posix() if file != root else file.name: _read_text(file, root) for file in files}
+    if not any(texts.values()):
+        raise FileError(f"{root} has no text in it")
+    return {name: text for name, text in texts.items() if text}
 
 
-def _text_in(file: Path, place: Path) -> bytes:
+def _read_text(file: Path, root: Path) -> bytes:
     """The text of a file, decompressed, and in UTF-8 if it is marked as another Unicode encoding.
 
     Binary files in a folder, such as images, count as empty.
@@ -291,32 +291,32 @@ def _text_in(file: Path, place: Path) -> bytes:
     if encoding and encoding != "utf-8":
         with suppress(UnicodeDecodeError):
             content = content.decode(encoding).removeprefix("\ufeff").encode()
-    if b"\0" not in content[:_HEAD] and not content.startswith(_PACKED):
+    if b"\0" not in content[:_PROBE_BYTES] and not content.startswith(_BINARY_SIGNATURES):
         return content
-    if file != place:
+    if file != root:
         return b""
     raise FileError(f"{file} is not text: save it as .txt")
 
 
-def _is_text(file: Path, folder: Path) -> bool:
+def _is_visible_file(file: Path, folder: Path) -> bool:
     """Whether this is a file that is not hidden."""
     return file.is_file() and not any(part.startswith(".") for part in file.relative_to(folder).parts)
 
 
 def digest_of_texts(path: str | None) -> str | None:
     """The SHA-256 of names and contents; None if they cannot be read, which :func:`read_texts` reports."""
-    places = [] if path is None else [place := Path(stored_path(path)), *sorted(place.rglob("*"))]
-    stamp = tuple((str(file), file.stat().st_size, file.stat().st_mtime_ns) for file in places if file.is_file())
-    return _digest(path, stamp)
+    files = [] if path is None else [root := Path(stored_path(path)), *sorted(root.rglob("*"))]
+    stamp = tuple((str(file), file.stat().st_size, file.stat().st_mtime_ns) for file in files if file.is_file())
+    return _hash_texts_cached(path, stamp)
 
 
 @lru_cache(maxsize=64)
-def _digest(path: str | None, _: tuple[tuple[str, int, int], ...]) -> str | None:
+def _hash_texts_cached(path: str | None, _: tuple[tuple[str, int, int], ...]) -> str | None:
     try:
         texts = read_texts(path)
     except FileError:
         return None
-    found = hashlib.sha256()
+    digest = hashlib.sha256()
     for name, text in texts.items():
-        found.update(f"{name}\0{len(text)}\0".encode() + text)
-    return found.hexdigest()
+        digest.update(f"{name}\0{len(text)}\0".encode() + text)
+    return digest.hexdigest()

@@ -14,7 +14,7 @@ from gossipsim.files.idx import content_of, data_root, idx_files, is_published, 
 from gossipsim.files.paths import FileError, unpacked
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
-from gossipsim.tasks.images import CLASSES, Arrays, ImageTask, MissingDataError, ensure
+from gossipsim.tasks.images import MIN_CLASSES, Arrays, ImageTask, MissingDataError, ensure_dataset
 
 
 @keeps_arguments
@@ -119,9 +119,9 @@ class EMNISTSupervisedTask(ImageTask):
         val_size: NonNegativeInt = 10_000,
         test_size: NonNegativeInt = 1_000,
     ) -> None:
-        found = _idx_arrays("EMNIST", data_root(root), verify=False, split=split)
+        arrays = _idx_arrays("EMNIST", data_root(root), verify=False, split=split)
         training, held_out = (
-            (images.transpose(2, 3), labels) for images, labels in found
+            (images.transpose(2, 3), labels) for images, labels in arrays
         )  # they are stored transposed
         sizes = {"val_size": val_size, "test_size": test_size}
         sizes["train_size"] = len(training[1]) if train_size is None else train_size
@@ -136,7 +136,7 @@ def _idx_arrays(name: str, root: Path, *, verify: bool, split: str | None = None
     Args:
         split: Split of EMNIST.
     """
-    only = None if split is None else f"emnist-{split}"
+    prefix = None if split is None else f"emnist-{split}"
 
     def fetch(folder: Path) -> None:
         from torchvision import datasets  # type: ignore[import-untyped]
@@ -149,15 +149,15 @@ def _idx_arrays(name: str, root: Path, *, verify: bool, split: str | None = None
         "FashionMNIST": "http://fashion-mnist.s3-website.eu-central-1.amazonaws.com/",
     }
     try:
-        ensure(name, root, lambda folder: idx_files(name, folder, only) is not None, fetch, servers[name])
-        files = idx_files(name, root, only)
+        ensure_dataset(name, root, lambda folder: idx_files(name, folder, prefix) is not None, fetch, servers[name])
+        files = idx_files(name, root, prefix)
         assert files is not None
         contents = {part: unpacked(path) for part, path in files.items()}
         if verify:
-            _refuse_damaged(name, files, contents)
+            _check_integrity(name, files, contents)
         arrays = {part: read_idx(path, contents[part]) for part, path in files.items()}
-        images = [_images(files[part], arrays[part]) for part in ("train-images", "t10k-images")]
-        labels = _labels([files[part] for part in ("train-labels", "t10k-labels")], arrays)
+        images = [_convert_images(files[part], arrays[part]) for part in ("train-images", "t10k-images")]
+        labels = _convert_labels([files[part] for part in ("train-labels", "t10k-labels")], arrays)
     except FileError as error:
         raise MissingDataError(f"root: {error}") from None
     training, held_out = zip(images, labels, strict=True)
@@ -166,17 +166,19 @@ def _idx_arrays(name: str, root: Path, *, verify: bool, split: str | None = None
     return training, held_out
 
 
-def _refuse_damaged(name: str, files: dict[str, Path], contents: dict[str, bytes]) -> None:
+def _check_integrity(name: str, files: dict[str, Path], contents: dict[str, bytes]) -> None:
     """Raises FileError for a file that differs from the published one while other files match."""
     published = {part: is_published(name, part, content) for part, content in contents.items()}
-    if any(published.values()) and (others := [files[part] for part, known in published.items() if known is False]):
+    if any(published.values()) and (
+        damaged := [files[part] for part, matches in published.items() if matches is False]
+    ):
         raise FileError(
-            f"{others[0]} is damaged: its MD5 sum does not match {name}; restore it, or set verify to false for "
+            f"{damaged[0]} is damaged: its MD5 sum does not match {name}; restore it, or set verify to false for "
             "custom data"
         )
 
 
-def _images(path: Path, array: NDArray[np.generic]) -> Tensor:
+def _convert_images(path: Path, array: NDArray[np.generic]) -> Tensor:
     """Images (count, 1, height, width) from integers of any type between 0 and 255."""
     if array.ndim != 3:
         raise FileError(f"{path}: images must have 3 dimensions (count, height, width), these have {array.ndim}")
@@ -189,13 +191,13 @@ def _images(path: Path, array: NDArray[np.generic]) -> Tensor:
     return torch.from_numpy(pixels).unsqueeze(1)
 
 
-def _labels(paths: list[Path], arrays: dict[str, NDArray[np.generic]]) -> list[Tensor]:
+def _convert_labels(paths: list[Path], arrays: dict[str, NDArray[np.generic]]) -> list[Tensor]:
     """Labels of both sets, numbered from 0. Files with ten or more classes but no 0 are numbered from 1."""
-    found = [arrays["train-labels"].reshape(-1), arrays["t10k-labels"].reshape(-1)]
-    for path, labels in zip(paths, found, strict=True):
+    label_arrays = [arrays["train-labels"].reshape(-1), arrays["t10k-labels"].reshape(-1)]
+    for path, labels in zip(paths, label_arrays, strict=True):
         if not np.array_equal(labels, labels.astype(np.uint16)):
             raise FileError(f"{path}: labels must be integers from 0, these are from {labels.min()} to {labels.max()}")
-    whole = [torch.from_numpy(labels.astype(np.int64)) for labels in found]
-    together = torch.cat(whole)
-    from_one = len(together) > 0 and int(together.min()) == 1 and int(together.max()) >= CLASSES
-    return [labels - 1 for labels in whole] if from_one else whole
+    tensors = [torch.from_numpy(labels.astype(np.int64)) for labels in label_arrays]
+    all_labels = torch.cat(tensors)
+    from_one = len(all_labels) > 0 and int(all_labels.min()) == 1 and int(all_labels.max()) >= MIN_CLASSES
+    return [labels - 1 for labels in tensors] if from_one else tensors

@@ -25,7 +25,7 @@ def config(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-def test_it_runs_on_one_process_and_on_two_with_the_same_bytes(tmp_path: Path) -> None:
+def test_example_gives_the_same_bytes_on_one_and_two_processes(tmp_path: Path) -> None:
     alone, packed = (
         gossipsim.run(FOLDER / "experiment.json", processes=p, overrides=SHORT, workflow=tmp_path / str(p))
         for p in (1, 2)
@@ -36,7 +36,7 @@ def test_it_runs_on_one_process_and_on_two_with_the_same_bytes(tmp_path: Path) -
 
 
 @pytest.mark.slow
-def test_it_learns(tmp_path: Path) -> None:
+def test_example_reduces_the_training_loss(tmp_path: Path) -> None:
     results = gossipsim.run(FOLDER / "experiment.json", workflow=tmp_path)
     for run in results.runs:
         assert run.history[-1]["train_loss"] < 0.6 * run.history[0]["train_loss"]
@@ -55,7 +55,7 @@ def test_one_node_without_momentum_is_a_plain_loop(config: dict[str, Any]) -> No
     testing.degenerate(config)
 
 
-def test_a_typo_is_explained(config: dict[str, Any]) -> None:
+def test_typo_in_a_custom_part_gets_a_suggestion(config: dict[str, Any]) -> None:
     config["strategy"] = {"class": "my_parts.RelaxedGosip", "params": {}}
     config["partition"] = {"class": "my_parts.ByTarget", "params": {"alpha": 0.1}}
     with pytest.raises(gossipsim.ConfigError) as error:

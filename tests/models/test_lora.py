@@ -7,7 +7,7 @@ from torch import nn
 from gossipsim.models import MLP, LoRA
 
 
-def test_it_starts_with_the_outputs_of_the_model_and_trains_adapters_only():
+def test_lora_keeps_initial_outputs_and_trains_only_adapters():
     inputs = torch.randn(5, 1, 8, 8)
     model = MLP((1, 8, 8), 10, hidden=[32])
     expected = model(inputs)
@@ -26,7 +26,7 @@ def test_it_starts_with_the_outputs_of_the_model_and_trains_adapters_only():
     assert all(p.equal(frozen[name]) for name, p in adapted.named_parameters() if name in frozen)
 
 
-def test_the_weights_are_those_of_the_formula():
+def test_lora_weights_follow_the_formula():
     layer = nn.Linear(6, 3)
     weight = layer.weight.detach().clone()
     model = LoRA(layer, rank=2, alpha=6)
@@ -44,7 +44,7 @@ def test_layers_and_trained_modules_are_chosen_by_name():
     assert trained == {f"{adapter}.A", f"{adapter}.B", "model.norm2.weight", "model.norm2.bias"}
 
 
-def test_names_that_no_layer_has():
+def test_lora_rejects_unknown_layer_names():
     with pytest.raises(ValueError, match="MLP has no module 'q_proj'"):
         LoRA(MLP((4,), 2), layers=["q_proj"])
     with pytest.raises(ValueError, match="Identity has no linear layers"):

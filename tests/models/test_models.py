@@ -21,7 +21,7 @@ SHAPES = [(1, 8, 8), (1, 28, 28), (3, 32, 32)]
         WideResNet,
     ],
 )
-def test_logits_and_gradients(build, shape):
+def test_models_return_logits_and_all_parameters_get_gradients(build, shape):
     model = build(shape, 10)
     output = model(torch.randn(3, *shape))
     assert output.shape == (3, 10)
@@ -29,7 +29,7 @@ def test_logits_and_gradients(build, shape):
     assert all(p.grad is not None for p in model.parameters())
 
 
-def test_parameter_counts():
+def test_models_have_the_expected_parameter_counts():
     def count(model):
         return sum(p.numel() for p in model.parameters())
 
@@ -69,12 +69,12 @@ def test_resnet_has_no_running_statistics():
     assert list(ResNet18((3, 32, 32), 10, width=8, groups=None).buffers())
 
 
-def test_depths_of_wide_resnets():
+def test_wide_resnet_validates_its_depth():
     with pytest.raises(ValueError, match="depth must be 10, 16"):
         WideResNet((3, 32, 32), 10, depth=18)
 
 
-def test_vector():
+def test_vector_initialization_and_output_shape():
     model = Vector(input_shape=(3,))
     assert model.x.tolist() == [0.0, 0.0, 0.0]
     assert model(torch.ones(5, 3)).shape == (5,)
@@ -97,6 +97,6 @@ def test_vector():
         (lambda: MLP((5,), 2, hidden=[0]), "hidden: expected a list, each an integer >= 1"),
     ],
 )
-def test_parameters_out_of_range(build, message):
+def test_models_reject_out_of_range_parameters(build, message):
     with pytest.raises(ValueError, match=message):
         build()

@@ -30,7 +30,9 @@ AWKWARD = [1 + 2**-23, -1.0, 1e-45, 3e38, -0.0, 0.0, np.inf, np.nan, 1 / 3, 1e-3
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(function, "_folders", lambda: [tmp_path / "none.txt" / "below a file", tmp_path / "cache"])
+    monkeypatch.setattr(
+        function, "_list_cache_folders", lambda: [tmp_path / "none.txt" / "below a file", tmp_path / "cache"]
+    )
     (tmp_path / "none.txt").touch()
     return tmp_path / "cache"
 
@@ -45,7 +47,7 @@ def added(dtype: torch.dtype, made: Native) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_operations_are_rounded_one_by_one(dtype: torch.dtype, folder: Path) -> None:
+def test_native_code_rounds_every_operation(dtype: torch.dtype, folder: Path) -> None:
     x, y = (torch.tensor(AWKWARD, dtype=dtype)[k].flatten() for k in np.indices((10, 10)))
     expected = y + x * (1 + torch.finfo(dtype).eps)
     assert torch.equal(added(dtype, Native(_add)).nan_to_num(7.0), expected.nan_to_num(7.0))
@@ -61,27 +63,27 @@ def test_code_is_compiled_once(folder: Path, monkeypatch: pytest.MonkeyPatch) ->
     assert Native(_add).of(torch.float64) is None, "a damaged file was loaded"
 
 
-def test_nothing_is_kept_where_nothing_can_be_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_native_code_runs_without_a_writable_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "file").touch(stat.S_IRUSR)
-    monkeypatch.setattr(function, "_folders", lambda: [tmp_path / "file"])
+    monkeypatch.setattr(function, "_list_cache_folders", lambda: [tmp_path / "file"])
     assert added(torch.float64, Native(_add)).shape == (100,)
 
 
-def test_a_compiler_that_fails_is_told_of(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compile_failure_warns(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def program(*_: object) -> str:
         raise AttributeError("no such attribute")
 
-    monkeypatch.setattr("gossipsim.native.numba_frontend.program", program)
+    monkeypatch.setattr("gossipsim.native.numba_frontend.function_to_ir", program)
     with pytest.warns(UserWarning, match="without machine code, which is slower: AttributeError: no such attribute"):
         assert Native(_add).of(torch.float64) is None
 
 
-def test_other_numbers_have_no_code() -> None:
+def test_unsupported_dtypes_have_no_code() -> None:
     assert Native(_add).of(torch.bfloat16) is None
 
 
 @pytest.mark.slow
-def test_numba_is_not_imported_where_code_is_there() -> None:
+def test_cached_code_loads_without_importing_numba() -> None:
     """It would cost every start half a second."""
     program = (
         "from gossipsim.mixing import compile_kernels; compile_kernels(); import sys; print('numba' in sys.modules)"
@@ -91,6 +93,6 @@ def test_numba_is_not_imported_where_code_is_there() -> None:
     assert said == "False\n"
 
 
-def test_registers_are_for_machine_code() -> None:
+def test_registers_raises_outside_machine_code() -> None:
     with pytest.raises(TypeError, match="machine code"):
         intrinsics.registers(0)

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from gossipsim.optim.frank_wolfe import ActiveSet, Turn, turn_to
+from gossipsim.optim.frank_wolfe import ActiveSet, Turn, choose_turn
 
 ATOMS = torch.tensor([[1.0, 0.0], [0.0, 1.0], [-1.0, 0.0]], dtype=torch.float64)
 WEIGHTS = torch.tensor([0.5, 0.3, 0.2], dtype=torch.float64)
@@ -24,7 +24,7 @@ def test_a_shift_moves_x_along_the_direction(turn):
     assert active.weights.sum().item() == pytest.approx(1, abs=1e-15)
 
 
-def test_the_largest_steps():
+def test_gamma_max_matches_the_formulas():
     active = fresh()
     assert active.gamma_max(Turn(1, None, 0.0)) == 1
     assert active.gamma_max(Turn(None, 0, 0.0)) == pytest.approx(0.5 / 0.5)
@@ -45,7 +45,7 @@ def test_atoms_leave_at_the_largest_step(turn, left):
     assert (active.point() - expected).abs().max() < 1e-15
 
 
-def test_they_leave_whatever_the_rounding():
+def test_atoms_leave_at_the_largest_step_despite_rounding():
     stream = torch.Generator().manual_seed(0)
     for _ in range(50):
         weights = torch.rand(3, dtype=torch.float64, generator=stream)
@@ -54,7 +54,7 @@ def test_they_leave_whatever_the_rounding():
         assert active.atoms.equal(ATOMS[[0, 2]])
 
 
-def test_a_full_step_is_the_vertex_to_the_bit():
+def test_full_step_reaches_the_vertex_bitwise():
     active = fresh()
     v = torch.tensor([0.1, -0.7], dtype=torch.float64)
     active.shift(Turn(active.add(v), None, 0.0), 1.0)
@@ -67,7 +67,7 @@ def test_no_weight_moves_from_an_atom_to_itself():
     assert (active.weights - WEIGHTS).abs().max() < 1e-16
 
 
-def test_adding():
+def test_add_reuses_known_atoms_and_appends_new_ones():
     active = fresh()
     assert active.add(ATOMS[1] + 0.0) == 1
     assert active.add(torch.tensor([0.0, -1.0], dtype=torch.float64)) == 3
@@ -76,7 +76,7 @@ def test_adding():
     assert len(active.atoms) == 3
 
 
-def test_it_is_found_again_only_where_x_did_not_move():
+def test_active_set_is_restored_only_if_x_is_unchanged():
     active, memory = fresh(), {}
     x = active.point()
     active.keep(x, memory)
@@ -101,12 +101,12 @@ def test_it_is_found_again_only_where_x_did_not_move():
         ("blended_pairwise", -3.6, Turn(7, None, 4.1)),
     ],
 )
-def test_directions_of_the_variants(variant, at_v, turn):
+def test_choose_turn_picks_the_direction_of_each_variant(variant, at_v, turn):
     at_atoms = torch.tensor([-1.0, 3.0, 0.0], dtype=torch.float64)
-    assert turn_to(variant, 0.5, (7, at_v), at_atoms) == turn
+    assert choose_turn(variant, 0.5, (7, at_v), at_atoms) == turn
 
 
-def test_nan_is_not_dropped():
+def test_active_set_propagates_nan():
     active = fresh()
     active.shift(Turn(1, None, 0.0), float("nan"))
     assert active.point().isnan().all()

@@ -24,7 +24,7 @@ def _optimizer(name: str) -> dict[str, Any]:
 
 
 @pytest.mark.usefixtures("blank_plots")
-def test_names_from_config_to_report(tmp_path: Path) -> None:
+def test_display_names_pass_from_config_to_report(tmp_path: Path) -> None:
     config = {
         "name": "names",
         "tasks": [

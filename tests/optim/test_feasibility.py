@@ -71,7 +71,7 @@ def _cnn() -> CNN:
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", BALLS)
-def test_stochastic_frank_wolfe_stays_inside(name: str) -> None:
+def test_stochastic_frank_wolfe_stays_feasible(name: str) -> None:
     model = _cnn()
     worst = _train(StochasticFrankWolfe.for_model(model, BALLS[name], lr=0.2, rescale="gradient"), model)
     print(f"{name}: largest relative violation {worst:.1e}")
@@ -88,13 +88,13 @@ def test_stochastic_frank_wolfe_stays_inside(name: str) -> None:
     ],
     ids=["Frank-Wolfe", "AdaGradSFW", "projected SGD"],
 )
-def test_other_methods_stay_inside(make: Any) -> None:
+def test_other_constrained_optimizers_stay_feasible(make: Any) -> None:
     model = _cnn()
     worst = _train(make(model), model)
     assert worst <= 2e-6
 
 
-def test_the_sets_are_felt() -> None:
+def test_plain_sgd_leaves_the_sets() -> None:
     """Without sets the same training leaves them, so the tests above are meaningful."""
     model = _cnn()
     inside = ProjectedSGD.for_model(model, ByShape(SpectralBall(1.0), L2(1.0)), lr=0.2, momentum=0.9)
@@ -115,7 +115,7 @@ def _config(radius: float, **trainer: Any) -> dict[str, Any]:
     )
 
 
-def test_a_start_outside_is_projected_and_said_so(tmp_path: Path) -> None:
+def test_infeasible_start_is_projected_and_reported(tmp_path: Path) -> None:
     (run,) = gossipsim.run(_config(0.5, log={"feasibility": 1, "fw_gap": 5}), workflow=tmp_path / "small").runs
     assert run.history[0]["feasibility"] <= 1e-6
     assert any("initial model was infeasible and was projected" in text for text in run.summary["warnings"])

@@ -24,7 +24,7 @@ def vector(*start):
     return nn.Parameter(torch.tensor(start, dtype=torch.float64))
 
 
-def test_l2_ball_known_answer():
+def test_frank_wolfe_reaches_the_known_optimum_on_the_l2_ball():
     x, b = vector(0.3, 0.0, 0.0), torch.tensor([2.0, -3.0, 6.0], dtype=torch.float64)
     minimise(FrankWolfe([x], L2(2.0)), x, b, 2000)
     assert (x - 2 * b / b.norm()).norm() < 1e-5
@@ -33,7 +33,7 @@ def test_l2_ball_known_answer():
 
 @pytest.mark.parametrize("ball", [L1(2.0), L2(2.0), Linf(2.0)], ids=repr)
 @pytest.mark.parametrize("rule", ["2/(t+2)", "1/(t+1)", "1/sqrt(t+1)"])
-def test_first_step_reaches_a_vertex_and_feasibility_stays(ball, rule):
+def test_first_step_reaches_a_vertex_and_iterates_stay_feasible(ball, rule):
     torch.manual_seed(0)
     x, b = vector(9.0, -9.0, 9.0, 0.0), torch.randn(4, dtype=torch.float64) * 5
     optimizer = FrankWolfe([x], ball, step_size=rule)
@@ -207,7 +207,7 @@ def test_long_runs_stay_feasible(ball, dtype, tol):
         lambda x: StochasticFrankWolfe([x], L2(1.0), lr=0.5, momentum=0, rescale=None),
     ],
 )
-def test_schedulers_act(make):
+def test_schedulers_scale_the_step_size(make):
     x = vector(0.0)
     optimizer = make(x)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=1, gamma=0.5)
@@ -234,7 +234,7 @@ def test_schedulers_start_from_the_groups_lr():
 
 
 @pytest.mark.parametrize(("gamma", "reached"), [(3.0, -1.0), (-2.0, 0.5), (0.0, 0.5)])
-def test_functions_are_clipped(gamma, reached):
+def test_step_size_functions_are_clipped(gamma, reached):
     x = vector(0.5)
     x.grad = torch.ones_like(x)
     FrankWolfe([x], L2(1.0), lambda t: gamma).step()
@@ -295,7 +295,7 @@ def test_frozen_parameters_do_not_shift_the_sets():
     assert pairs[1][1].radius == pytest.approx(1.0)
 
 
-def test_what_cannot_be_resolved_names_the_parameter():
+def test_unresolved_radius_error_names_the_parameter():
     with pytest.raises(ValueError, match=r"constraint of parameter x: radius 'auto\*2': Vector.x starts at zero"):
         FrankWolfe.for_model(Vector(3), L2("auto*2"))
     with pytest.raises(ValueError, match="for_model"):

@@ -61,7 +61,7 @@ def test_stochastic_frank_wolfe_with_a_rule():
 
 
 @pytest.mark.parametrize("rescale", ["diameter", "gradient", None])
-def test_a_set_of_one_point_is_left_at_it(rescale):
+def test_single_point_set_keeps_the_parameter_fixed(rescale):
     x = vector(1.0)
     optimizer = StochasticFrankWolfe([x], ProbabilitySimplex(), lr=0.5, rescale=rescale)
     for _ in range(3):
@@ -73,7 +73,7 @@ def test_a_set_of_one_point_is_left_at_it(rescale):
 @pytest.mark.parametrize(
     "params", [{"lr": -1}, {"lr": float("nan")}, {"momentum": 1.0}, {"momentum": -0.1}, {"rescale": "norm"}]
 )
-def test_parameters_out_of_range(params):
+def test_stochastic_frank_wolfe_rejects_out_of_range_parameters(params):
     with pytest.raises(ValueError, match=next(iter(params))):
         StochasticFrankWolfe([vector(0.0)], L2(1.0), **params)
 
@@ -134,7 +134,7 @@ def test_estimators_against_references(estimator, momentum, in_place):
         assert ball.violation(x) < 1e-15
 
 
-def test_storm_evaluates_two_points_on_one_batch_and_puts_x_back():
+def test_storm_evaluates_two_points_on_one_batch_and_restores_x():
     x, y = vector(0.2, -0.1), nn.Parameter(torch.full((2, 2), 0.1, dtype=torch.float64))
     optimizer = StochasticFrankWolfe(
         [{"params": [x]}, {"params": [y], "momentum": 0.5}], L2(0.7), lr=0.0, estimator="storm"
@@ -157,7 +157,7 @@ def test_storm_evaluates_two_points_on_one_batch_and_puts_x_back():
     assert len(noisy.points) == 2
 
 
-def test_storm_has_no_noise_where_x_stands_still():
+def test_storm_has_no_noise_if_x_is_constant():
     """With beta = 1 - 1/t, m is the mean gradient for a fixed x, and the exact gradient without noise."""
     x = vector(0.2, -0.1, 0.3)
     optimizer = StochasticFrankWolfe([x], Linf(0.5), lr=0.1, momentum=0.9, rescale=None, estimator="storm")
@@ -170,7 +170,7 @@ def test_storm_has_no_noise_where_x_stands_still():
 
 
 @pytest.mark.parametrize(("estimator", "needed"), [("momentum", False), ("nesterov", False), ("storm", True)])
-def test_who_needs_a_closure(estimator, needed):
+def test_only_storm_needs_a_closure(estimator, needed):
     x = vector(0.1, 0.2)
     x.grad = torch.ones_like(x)
     optimizer = StochasticFrankWolfe([x], L2(1.0), estimator=estimator)
@@ -183,7 +183,7 @@ def test_who_needs_a_closure(estimator, needed):
     assert not AdaGradSFW([x], L2(1.0)).needs_closure
 
 
-def test_the_short_step_goes_by_the_estimate():
+def test_short_step_uses_the_gradient_estimate():
     x, ball = vector(0.1, -0.2, 0.0), L2(1.0)
     optimizer = StochasticFrankWolfe([x], ball, momentum=0.5, step_size=ShortStep(L=30.0))
     gs = [torch.tensor(g, dtype=torch.float64) for g in ([1.0, 0.0, 0.5], [-3.0, 1.0, 0.0])]
@@ -211,7 +211,7 @@ def test_unconstrained_parameters_take_plain_steps(rescale):
     assert L1(1.0).contains(y, tol=1e-15)
 
 
-def test_options_of_groups():
+def test_parameter_groups_override_options():
     x, y = vector(0.0), vector(0.0)
     groups = [{"params": [x]}, {"params": [y], "step_size": 0.5}]
     optimizer = StochasticFrankWolfe(groups, L2(1.0), lr=0.2, momentum=0.0, rescale=None)
@@ -308,7 +308,7 @@ def test_adagrad_stands_still_without_a_gradient_or_a_learning_rate():
 @pytest.mark.parametrize(
     "params", [{"lr": -1}, {"eps": 0}, {"momentum": 1.0}, {"inner_steps": 0}, {"inner_steps": 1.5}], ids=repr
 )
-def test_adagrad_parameters_out_of_range(params):
+def test_adagrad_rejects_out_of_range_parameters(params):
     with pytest.raises(ValueError, match=rf"^{next(iter(params))} must"):
         AdaGradSFW([vector(0.0)], L2(1.0), **params)
 

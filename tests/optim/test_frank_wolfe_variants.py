@@ -68,7 +68,7 @@ def line(xs, ys):
 @pytest.mark.sampled(5)
 @pytest.mark.parametrize("variant", ACTIVE)
 @pytest.mark.parametrize(("kind", "where"), CASES)
-def test_linear_convergence(variant, kind, where):
+def test_variants_converge_linearly(variant, kind, where):
     errors = Quadratic(kind, where, CAUTIOUS, variant=variant).run(500)
     seen = [(t, math.log(error)) for t, error in enumerate(errors) if error > 1e-13]
     slope, fit = line(*zip(*seen, strict=True))
@@ -92,7 +92,7 @@ def test_plain_steps_zigzag_towards_a_face(kind):
 @pytest.mark.parametrize("variant", ACTIVE)
 @pytest.mark.parametrize("rule", [Backtracking(), LineSearch()], ids=repr)
 @pytest.mark.parametrize(("kind", "where"), [("simplex", "face"), ("l1", "face"), ("box", "inside")])
-def test_other_closed_loop_rules(variant, rule, kind, where):
+def test_variants_converge_with_other_closed_loop_rules(variant, rule, kind, where):
     problem = Quadratic(kind, where, rule, variant=variant)
     assert abs(problem.run(200)[-1]) < 1e-12
     assert problem.ball.contains(problem.x.detach(), tol=1e-14)
@@ -101,7 +101,7 @@ def test_other_closed_loop_rules(variant, rule, kind, where):
 @pytest.mark.sampled(8)
 @pytest.mark.parametrize("variant", ["vanilla", *ACTIVE])
 @pytest.mark.parametrize(("kind", "where"), CASES)
-def test_lazy_oracles(variant, kind, where):
+def test_lazy_variants_need_fewer_oracle_calls(variant, kind, where):
     """The same accuracy with fewer calls."""
     calls = []
     for lazy in (False, True):
@@ -115,7 +115,7 @@ def test_lazy_oracles(variant, kind, where):
     assert calls[1] <= 0.6 * calls[0]
 
 
-def test_lazy_oracles_once_more_after_the_gradient_has_changed():
+def test_lazy_variants_call_the_oracle_after_the_gradient_changes():
     problem = Quadratic("box", "face", variant="blended_pairwise", lazy=True)
     problem.run(300)
     problem.b = -problem.b
@@ -183,7 +183,7 @@ def test_long_runs_stay_feasible(variant, kind, dtype, steps):
 
 
 @pytest.mark.parametrize("variant", ACTIVE)
-def test_a_start_that_is_no_vertex(variant):
+def test_variants_accept_a_start_that_is_not_a_vertex(variant):
     start = torch.tensor(INSIDE["simplex"], dtype=torch.float64).flip(0)
     problem = Quadratic("simplex", "face", start=start, variant=variant)
     problem.run(1)
@@ -194,7 +194,7 @@ def test_a_start_that_is_no_vertex(variant):
 
 
 @pytest.mark.parametrize("variant", ACTIVE)
-def test_x_moved_from_outside(variant):
+def test_external_change_of_x_resets_the_active_set(variant):
     """If x is changed, as by gossip, the active set is reset, x stays feasible, and the method converges."""
     problem = Quadratic("simplex", "face", variant=variant)
     stream = torch.Generator().manual_seed(0)
@@ -284,7 +284,7 @@ def test_resuming_gives_the_same_bits(variant, lazy, rule, dtype):
 
 @pytest.mark.parametrize("one", [L2(1.0), Unconstrained()], ids=repr)
 @pytest.mark.parametrize("options", [{"variant": "away"}, {"lazy": True}], ids=repr)
-def test_sets_without_vertices(one, options):
+def test_variants_require_polytopes(one, options):
     x = nn.Parameter(torch.zeros(2))
     with pytest.raises(ValueError, match=r"requires polytopes such as L1, .*, not " + type(one).__name__):
         FrankWolfe([x], one, ShortStep(1.0), **options)
@@ -296,7 +296,7 @@ def test_sets_without_vertices(one, options):
     assert x.tolist() != [0, 0]
 
 
-def test_what_cannot_be():
+def test_variants_reject_invalid_options():
     x, y = nn.Parameter(torch.zeros(2)), nn.Parameter(torch.zeros(2, dtype=torch.float64))
     with pytest.raises(ValueError, match='variant must be one of "vanilla", "away"'):
         FrankWolfe([x], L1(1.0), variant="fast")

@@ -40,7 +40,7 @@ def take_steps(optimizer, params, gradients):
 @pytest.mark.parametrize("nesterov", [True, False])
 @pytest.mark.parametrize("adjust_lr", ["original", "match_rms_adamw"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
-def test_equals_torch(nesterov, adjust_lr, dtype):
+def test_muon_matches_torch_muon(nesterov, adjust_lr, dtype):
     """Bitwise in float32 and float64. In bfloat16 within one unit in the last place of the largest entry per step,
     since torch rounds transposed updates twice."""
     ours, theirs = parameters(SHAPES, dtype), parameters(SHAPES, dtype)
@@ -68,7 +68,7 @@ def reference(start, gradients, lr, momentum, nesterov, weight_decay, factor):
 @pytest.mark.parametrize("nesterov", [True, False])
 @pytest.mark.parametrize("shape", [(12, 5), (5, 12), (6, 3, 2, 2), (4, 2, 3)], ids=str)
 @pytest.mark.parametrize("method", ["svd", "exact_fast"])
-def test_against_a_reference_by_svd(nesterov, shape, method):
+def test_muon_matches_an_svd_reference(nesterov, shape, method):
     """Convolutions are the matrices (out, in * kernel)."""
     rows, columns = shape[0], math.prod(shape[1:])
     for adjust_lr, factor in (
@@ -125,7 +125,7 @@ def to_muon(model, **options):
     return [names[p] for group in groups if group["use_muon"] for p in group["params"]]
 
 
-def test_which_parameters_go_to_muon():
+def test_muon_groups_select_the_hidden_matrices():
     mlp, cnn = MLP((8,), 3, hidden=[5, 4]), CNN((1, 8, 8), 10)
     assert to_muon(mlp) == ["layers.0.weight", "layers.2.weight"]
     assert to_muon(mlp, head=True) == ["layers.0.weight", "layers.2.weight", "layers.4.weight"]
@@ -136,7 +136,7 @@ def test_which_parameters_go_to_muon():
     assert to_muon(Language(tied=True)) == to_muon(Language(tied=True), head=True) == ["positions", "inner.weight"]
 
 
-def test_frozen_parameters_stay_out():
+def test_muon_groups_exclude_frozen_parameters():
     model = MLP((8,), 3, hidden=[5, 4])
     model.layers[0].requires_grad_(False)
     model.layers[4].requires_grad_(False)
@@ -162,7 +162,7 @@ def test_for_model_and_the_plain_constructor():
     assert built.param_groups[0]["momentum"] == 0.9
 
 
-def test_groups_bring_their_own_options():
+def test_parameter_groups_override_options():
     a, b, c, d = parameters([(2, 3), (4,), (5, 6), (7, 8)])
     optimizer = Muon(
         [
@@ -222,7 +222,7 @@ def test_state_survives_saving_and_copying():
     assert both[1].param_groups[-1]["betas"] == (0.9, 0.999)
 
 
-def test_updates_in_place_and_draws_no_random_numbers():
+def test_muon_updates_in_place_and_draws_no_random_numbers():
     row = torch.randn(30, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
     params = [nn.Parameter(torch.empty(0)) for _ in range(3)]
     for p, view in zip(params, (row[:12].view(3, 4), row[12:24].view(2, 3, 2), row[24:]), strict=True):
@@ -234,7 +234,7 @@ def test_updates_in_place_and_draws_no_random_numbers():
     assert [p.data_ptr() - row.data_ptr() for p in params] == [0, 96, 192]
 
 
-def test_a_closure_and_parameters_without_a_gradient():
+def test_step_runs_the_closure_and_skips_missing_gradients():
     weight, bias, unused = parameters([(2, 2), (2,), (3, 3)])
     optimizer = Muon([weight, bias, unused])
     before = unused.detach().clone()
@@ -291,13 +291,13 @@ def test_local_steps_then_averages_end_at_the_median_and_tracked_ones_at_the_mea
     ],
     ids=str,
 )
-def test_wrong_options_are_named(options, message):
+def test_muon_rejects_invalid_options(options, message):
     for params in (parameters([(2, 2)]), parameters([(2,)])):
         with pytest.raises(ValueError, match=message):
             Muon(params, **options)
 
 
-def test_wrong_groups_are_named():
+def test_muon_rejects_invalid_groups():
     with pytest.raises(ValueError, match="a scalar is not a matrix"):
         Muon([{"params": parameters([()]), "use_muon": True}])
     with pytest.raises(ValueError, match=r"^momentum must"):

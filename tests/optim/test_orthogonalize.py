@@ -44,7 +44,7 @@ def value(G, D):
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
 @pytest.mark.parametrize("spectrum", ["Gaussian", *SPECTRA])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_exact_methods_answer_with_the_best_point_of_the_ball(shape, spectrum, dtype):
+def test_exact_methods_return_the_best_point_of_the_ball(shape, spectrum, dtype):
     G = matrix(shape, spectrum, dtype)
     kept = G.clone()
     for method, least in (("svd", 1 - 3e-5), ("exact_fast", 1 - 1e-3)):
@@ -66,7 +66,7 @@ def test_exact_methods_on_well_conditioned_matrices(shape):
         assert (orthogonalize(G.float(), method) - U @ Vh).abs().max() < 2e-6
 
 
-def test_exact_fast_does_without_an_svd_where_that_is_good_enough(monkeypatch):
+def test_exact_fast_skips_the_svd_if_accurate_enough(monkeypatch):
     calls = []
     svd = module._svd
     monkeypatch.setattr(module, "_svd", lambda X: calls.append(X) or svd(X))
@@ -96,7 +96,7 @@ def test_exact_methods_on_graded_low_rank_matrices():
 
 @pytest.mark.parametrize("shape", [(16, 40), (40, 16), (24, 24)], ids=str)
 @pytest.mark.parametrize("size", [1e-4, 1.0, 1e4])
-def test_newton_schulz_is_that_of_torch_to_the_bit(shape, size):
+def test_newton_schulz_matches_torch_bitwise(shape, size):
     G = matrix(shape, dtype=torch.float32) * size
     theirs = _zeropower_via_newtonschulz(G, KELLER_JORDAN, DEFAULT_NS_STEPS, EPS)
     assert orthogonalize(G, "newton_schulz", dtype=torch.bfloat16).equal(theirs.float())
@@ -120,7 +120,7 @@ def test_more_polar_express_steps_come_back_to_the_ball(dtype):
 
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("shape", [(30, 20), (70, 90)], ids=str)
-def test_scale_does_not_matter(method, shape):
+def test_orthogonalize_is_scale_invariant(method, shape):
     G = matrix(shape, dtype=torch.float32)
     D = orthogonalize(G, method)
     for exponent in (-100, -20, 1, 100):
@@ -134,7 +134,7 @@ def test_scale_does_not_matter(method, shape):
 
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("shape", [(3, 5), (70, 64), (0, 4)], ids=str)
-def test_zero_and_what_is_no_number(method, shape):
+def test_orthogonalize_handles_zero_and_non_finite_input(method, shape):
     zero = torch.zeros(shape)
     assert orthogonalize(zero, method).equal(zero)
     for bad in (math.nan, math.inf, -math.inf):
@@ -164,7 +164,7 @@ def test_low_rank_gives_the_partial_isometry(method):
     assert values[8:].max() < 1e-6
 
 
-def test_low_precision_and_strides():
+def test_orthogonalize_accepts_low_precision_and_strided_input():
     G = matrix((40, 70), dtype=torch.bfloat16)
     for method in EXACT:
         D = orthogonalize(G, method)
@@ -188,11 +188,11 @@ def test_low_precision_and_strides():
         ({"method": "exact_fast", "dtype": torch.bfloat16}, "supports float32 and float64"),
     ],
 )
-def test_wrong_arguments(arguments, message):
+def test_orthogonalize_rejects_invalid_arguments(arguments, message):
     with pytest.raises(ValueError, match=message):
         orthogonalize(torch.eye(2), **arguments)
 
 
-def test_only_matrices():
+def test_orthogonalize_requires_a_matrix():
     with pytest.raises(ValueError, match=r"requires a matrix .* shape \(4, 2, 3, 3\)"):
         orthogonalize(torch.zeros(4, 2, 3, 3))

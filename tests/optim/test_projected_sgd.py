@@ -34,7 +34,7 @@ def mlp():
 
 
 @pytest.mark.parametrize("options", OPTIONS, ids=repr)
-def test_without_sets_it_is_sgd_to_the_bit(options):
+def test_unconstrained_projected_sgd_matches_sgd_bitwise(options):
     one, two = mlp(), mlp()
     train(one, ProjectedSGD(one.parameters(), Unconstrained(), lr=0.1, **options), 20)
     train(two, torch.optim.SGD(two.parameters(), lr=0.1, **options), 20)
@@ -43,7 +43,7 @@ def test_without_sets_it_is_sgd_to_the_bit(options):
 
 @pytest.mark.parametrize("ball", [L1(0.8), L2(0.5), Linf(0.2)], ids=repr)
 @pytest.mark.parametrize("options", OPTIONS, ids=repr)
-def test_against_a_loop(ball, options):
+def test_projected_sgd_matches_a_reference_loop(ball, options):
     momentum, decay = options.get("momentum", 0.0), options.get("weight_decay", 0.0)
     stream = torch.Generator().manual_seed(0)
     gs = torch.randn(30, 6, dtype=torch.float64, generator=stream)
@@ -62,7 +62,7 @@ def test_against_a_loop(ball, options):
     assert ball.violation(x - 0.1 * gs[-1]) > 0.01  # the projection acts
 
 
-def test_it_converges_to_the_projection():
+def test_projected_sgd_converges_to_the_projection():
     b, x = torch.tensor([2.0, -3.0, 6.0], dtype=torch.float64), nn.Parameter(torch.zeros(3, dtype=torch.float64))
     optimizer = ProjectedSGD([x], L1(1.5), lr=0.5)
     for _ in range(100):
@@ -71,7 +71,7 @@ def test_it_converges_to_the_projection():
     assert (x - L1(1.5).project(b)).norm() < 1e-14
 
 
-def test_it_knows_no_oracle():
+def test_projected_sgd_has_no_oracle_attributes():
     """Recorders check these attributes."""
     optimizer = ProjectedSGD([nn.Parameter(torch.zeros(2))], L2(1.0), lr=0.1)
     assert not optimizer.lmo_based
@@ -82,7 +82,7 @@ def test_it_knows_no_oracle():
     assert optimizer.feasibility == 0
 
 
-def test_start_schedule_groups_and_places():
+def test_projected_sgd_start_schedule_groups_and_in_place_updates():
     model = mlp()
     optimizer = ProjectedSGD.for_model(model, L2("auto*0.1"), lr=1.0)
     assert optimizer.feasibility < 1e-6
@@ -119,7 +119,7 @@ def test_resuming_gives_the_same_bits(options):
 
 
 @pytest.mark.parametrize("params", [{"lr": -1}, {"momentum": -0.1}, {"weight_decay": float("nan")}], ids=repr)
-def test_parameters_out_of_range(params):
+def test_projected_sgd_rejects_out_of_range_parameters(params):
     with pytest.raises(ValueError, match=rf"^{next(iter(params))} must"):
         ProjectedSGD([nn.Parameter(torch.zeros(1))], L2(1.0), **{"lr": 0.1, **params})
     with pytest.raises(ValueError, match="nesterov needs a momentum"):

@@ -59,7 +59,7 @@ def reference_run(model, start, steps, gamma, alpha, constrained, **radii):
 @pytest.mark.parametrize("kind", [Scion, UnconstrainedScion])
 @pytest.mark.parametrize("method", ["svd", "exact_fast"])
 @pytest.mark.parametrize("architecture", ["mlp", "cnn"])
-def test_against_the_published_rule(kind, method, architecture):
+def test_scion_matches_the_published_rule(kind, method, architecture):
     torch.manual_seed(0)
     if architecture == "mlp":
         model = MLP((1, 8, 8), 4, hidden=[96, 12]).double()
@@ -103,7 +103,7 @@ def train_on_digits(make, epochs=5):
 
 
 @pytest.mark.slow
-def test_exact_orthogonalisation_stays_feasible_in_training_and_newton_schulz_does_not():
+def test_exact_orthogonalization_stays_feasible_and_newton_schulz_does_not():
     def small_balls(method):
         sets = ByShape(SpectralBall(1.0, method), L2(1.0))
         return lambda model: Scion.for_model(model, sets, lr=2**-3, momentum=0.9)
@@ -127,7 +127,7 @@ def test_the_recipe_learns_the_digits():
 
 @pytest.mark.parametrize("shape", [(9, 5), (5, 9), (6, 3, 3, 3)], ids=str)
 @pytest.mark.parametrize("method", ["svd", "exact_fast"])
-def test_is_muon_with_weight_decay(shape, method):
+def test_scion_equals_muon_with_weight_decay(shape, method):
     """gamma = lr wd and rho = c/wd, with exact orthogonalization and without Nesterov momentum."""
     lr, decay = 0.02, 0.5
     draw = torch.Generator().manual_seed(0)
@@ -145,7 +145,7 @@ def test_is_muon_with_weight_decay(shape, method):
     assert ours.norm() > 1
 
 
-def test_sets_by_role_and_recipe():
+def test_scion_sets_follow_role_and_recipe():
     mlp = MLP((1, 4, 4), 10, hidden=[64, 8])
     assert scion_sets(mlp) == [
         SpectralBall(2.0, "exact_fast"),  # max(1, sqrt(64/16))
@@ -176,7 +176,7 @@ class Language(nn.Module):
             self.head.weight = self.tokens.weight
 
 
-def test_transformers_and_tied_weights():
+def test_scion_sets_handle_transformers_and_tied_weights():
     inner, gains = SpectralBall(100.0, "exact_fast"), L2(200.0)
     assert scion_sets(Language(tied=False)) == [RowNormBall(100.0), inner, gains, gains, Linf(750.0)]
     assert scion_sets(Language(tied=True)) == [Linf(750.0), inner, gains, gains]
@@ -213,7 +213,7 @@ def test_radii_are_the_published_scales(norm, shape):
     assert (scion_set(norm, shape, 7.0).lmo(g).reshape(rows, columns) + 7 * expected).abs().max() < 1e-11
 
 
-def test_gap_start_and_constraints():
+def test_only_constrained_scion_has_a_gap_and_a_feasible_start():
     torch.manual_seed(0)
     model = MLP((1, 8, 8), 4, hidden=[5])
     with torch.no_grad():
@@ -247,7 +247,7 @@ def test_unconstrained_parameters_take_gradient_steps():
     assert optimizer.lmo_calls == 1
 
 
-def test_schedules_and_saved_state():
+def test_scion_resumes_with_its_scheduled_lr():
     torch.manual_seed(0)
     model = CNN((1, 8, 8), 4, channels=[2, 3], hidden=8).double()
     optimizer = Scion.for_model(model, lr=0.1)
@@ -275,7 +275,7 @@ def test_schedules_and_saved_state():
     assert loaded.lmo_calls == optimizer.lmo_calls == 32
 
 
-def test_from_a_configuration():
+def test_scion_is_built_from_a_configuration():
     model = CNN((1, 8, 8), 10)
     spec = {"class": "gossipsim.optim.scion.Scion", "params": {"recipe": "cnn", "radius": 4.0, "momentum": 0.5}}
     optimizer = build_optimizer(spec, model)
@@ -301,6 +301,6 @@ def test_from_a_configuration():
     ],
     ids=str,
 )
-def test_wrong_options_are_named(options, message):
+def test_scion_rejects_invalid_options(options, message):
     with pytest.raises(ValueError, match=message):
         Scion.for_model(MLP((4,), 2, hidden=[3]), **options)

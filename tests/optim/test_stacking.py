@@ -47,9 +47,9 @@ from gossipsim.optim.constraints import (
     UnitSimplex,
 )
 from gossipsim.optim.stacking import (
-    ELEMENTWISE,
+    ELEMENTWISE_OPTIMIZERS,
     EXACT_SETS,
-    ROW_BY_ROW,
+    ROW_WISE_OPTIMIZERS,
     elementwise,
 )
 from gossipsim.optim.step_sizes import ShortStep
@@ -57,7 +57,7 @@ from tests.optim.rows import Layout, Make, Shapes, check, columns_first, gradien
 
 optim = torch.optim
 TORCHS: dict[str, Make] = {
-    **{kind.__name__: lambda params, kind=kind: kind(params, lr=0.05) for kind in ELEMENTWISE},
+    **{kind.__name__: lambda params, kind=kind: kind(params, lr=0.05) for kind in ELEMENTWISE_OPTIMIZERS},
     "momentum": lambda params: optim.SGD(params, lr=0.05, momentum=0.9, weight_decay=0.01, dampening=0.1),
     "Nesterov": lambda params: optim.SGD(params, lr=0.05, momentum=0.9, nesterov=True, maximize=True),
     "AMSGrad": lambda params: optim.Adam(params, lr=0.05, amsgrad=True, weight_decay=0.1),
@@ -116,7 +116,7 @@ CASES = list(zip(LAYOUTS, (torch.float32, torch.float64, torch.float32), strict=
 @pytest.mark.sampled(25)
 @pytest.mark.parametrize("shapes", SHAPES, ids=str)
 @pytest.mark.parametrize("make", TORCHS.values(), ids=TORCHS)
-def test_optimizers(make, shapes):
+def test_stacked_optimizers_match_separate_ones(make, shapes):
     for (rows, layout), dtype in CASES:
         check(make, shapes, rows, dtype, layout)
 
@@ -129,7 +129,7 @@ PAIRS = [(_NAMES[(k + more) % len(_NAMES)], one) for k, one in enumerate(SETS) f
 @pytest.mark.sampled(20)
 @pytest.mark.filterwarnings("ignore:lr=")
 @pytest.mark.parametrize(("method", "one"), PAIRS)
-def test_methods_over_sets(method, one):
+def test_stacked_constrained_optimizers_match_separate_ones(method, one):
     if (method, one) == ("unconstrained Scion", "unconstrained"):
         return
     make, shapes = METHODS[method], ((3, 4), (3,), (4, 3, 3, 3))
@@ -138,7 +138,7 @@ def test_methods_over_sets(method, one):
 
 @pytest.mark.sampled(5)
 @pytest.mark.parametrize("one", SETS.values(), ids=SETS)
-def test_sets_of_other_shapes(one):
+def test_stacking_matches_for_other_parameter_shapes(one):
     for shapes in (((5,),), ((3, 259),)):
         check(lambda params: StochasticFrankWolfe(params, one), shapes, 3, torch.float32)
         check(lambda params: ProjectedSGD(params, one, lr=0.3), shapes, 3, torch.float32)
@@ -147,27 +147,27 @@ def test_sets_of_other_shapes(one):
 @pytest.mark.sampled(8)
 @pytest.mark.parametrize("one", SQUARES.values(), ids=SQUARES)
 @pytest.mark.parametrize("method", METHODS.values(), ids=METHODS)
-def test_methods_over_sets_of_one_shape(method, one):
+def test_stacking_matches_for_sets_with_a_fixed_shape(method, one):
     for dtype in (torch.float32, torch.float64):
         check(lambda params: method(params, one), ((6, 6),), 3, dtype)
 
 
 @pytest.mark.slow
-def test_64_rows():
+def test_stacking_matches_for_64_rows():
     for make in (TORCHS["Adam"], lambda params: StochasticFrankWolfe(params, L1(3.0))):
         check(make, ((10, 784), (10,)), 64, torch.float32)
 
 
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("method", METHODS.values(), ids=METHODS)
-def test_rows_may_be_worked_on_in_parts(method, monkeypatch):
+def test_stacking_matches_if_rows_are_split_into_parts(method, monkeypatch):
     for part in (1, 100, 300):
         monkeypatch.setattr(constrained, "PART_BYTES", part)
         check(lambda params: method(params, L2(1.0)), ((3, 4), (3,)), 7, torch.float32)
 
 
 @pytest.mark.parametrize("one", {**SETS, **SQUARES}.values(), ids={**SETS, **SQUARES})
-def test_oracles_of_rows_are_those_of_one_row(one):
+def test_row_oracles_match_single_oracles(one):
     """Even if some rows are zero, tiny, huge, feasible or not finite."""
     rows = torch.randn(10, 6, 6, generator=torch.Generator().manual_seed(0))
     rows[1:6] *= torch.tensor([0.0, 1e-36, 1e36, math.nan, 1e-3]).view(-1, 1, 1)
@@ -196,14 +196,14 @@ def test_a_whole_matrix_may_be_one_parameter_of_an_elementwise_optimizer(make):
     assert torch.equal(X, torch.cat([p.detach().reshape(7, -1) for p in parameters], 1))
 
 
-def test_all_of_torch_and_of_the_package_are_known():
+def test_stacking_covers_all_torch_and_built_in_optimizers():
     refused = {"LBFGS", "Adafactor", "SparseAdam", "Muon", "Optimizer"}
     names = {name for name in dir(optim) if isinstance(getattr(optim, name), type)}
-    assert {kind.__name__ for kind in ELEMENTWISE} == names - refused
+    assert {kind.__name__ for kind in ELEMENTWISE_OPTIMIZERS} == names - refused
     ours = [getattr(gossipsim.optim, name) for name in gossipsim.optim.__all__ if name not in ("Adam", "constraints")]
     kinds = {kind for kind in ours if isinstance(kind, type) and issubclass(kind, optim.Optimizer)}
     kinds -= {gossipsim.optim.ConstrainedOptimizer}
-    assert kinds == set(ROW_BY_ROW)
+    assert kinds == set(ROW_WISE_OPTIMIZERS)
     sets = [getattr(constraints, name) for name in constraints.__all__]
     kinds = {one for one in sets if isinstance(one, type) and issubclass(one, ConstraintSet)}
     concrete = {kind for kind in kinds if not kind.__abstractmethods__}

@@ -91,24 +91,24 @@ INEXACT = {
 
 
 @pytest.mark.parametrize(("why", "make"), [(why, make) for why, makes in REFUSED.items() for make in makes])
-def test_what_cannot_be_stacked_says_why(why, make):
+def test_stacking_obstacle_gives_the_reason(why, make):
     for exact in (True, False):
         assert why in stacking_obstacle(make(), exact=exact)
 
 
 @pytest.mark.parametrize(("why", "make"), INEXACT.items(), ids=INEXACT)
-def test_equal_bits_are_not_promised_where_they_are_not_known(why, make):
+def test_exact_stacking_rejects_unverified_dtypes_and_sets(why, make):
     assert why in stacking_obstacle(make())
     assert stacking_obstacle(make(), exact=False) is None
 
 
-def test_hooks_are_refused():
+def test_optimizer_hooks_prevent_stacking():
     optimizer = bound(optim.SGD)
     optimizer.register_step_pre_hook(lambda *_: None)
     assert "hooks" in stacking_obstacle(optimizer)
 
 
-def test_a_users_optimizer_and_set():
+def test_stacking_of_custom_optimizers_and_sets():
     assert elementwise(bound(Descent))
     check(Descent, ((3, 4), (3,)), 3, torch.float32)
     own = [nn.Parameter(torch.ones(3))]
@@ -120,13 +120,13 @@ def test_a_users_optimizer_and_set():
     assert torch.equal(rows.detach(), torch.full((2, 3), 0.5))
 
 
-def test_parameters_that_do_not_fit():
+def test_stack_parameters_rejects_mismatched_shapes():
     for shapes in (((2, 3, 4),), ((2, 3, 4), (2, 4)), ((2, 3, 4), (5, 3))):
         with pytest.raises(ValueError, match="stacked parameters must be"):
             stack_parameters(bound(optim.SGD), [nn.Parameter(torch.ones(shape)) for shape in shapes])
 
 
-def test_state_has_rows_and_survives():
+def test_stacked_state_has_rows_and_can_be_restored():
     X = torch.ones(4, 15)
     optimizer, parameters = stacked(lambda params: StochasticFrankWolfe(params, L1(1.0)), X, ((3, 4), (3,)))
     for p in parameters:
@@ -145,7 +145,7 @@ def test_state_has_rows_and_survives():
     assert copy.deepcopy(optimizer).stacked
 
 
-def test_figures_of_stacked_parameters_are_those_of_all_rows():
+def test_stacked_statistics_cover_all_rows():
     X = torch.tensor([[3.0, 0.0], [0.0, 0.5]])
     optimizer, (p,) = stacked(lambda params: FrankWolfe(params, L2(1.0)), X, ((2,),))
     assert optimizer.feasibility == 2.0

@@ -44,12 +44,12 @@ from gossipsim.spec import build_optimizer
         (lambda t: 1 / (t + 3), [1 / 3, 1 / 4, 1 / 5]),
     ],
 )
-def test_open_loop(rule, values):
+def test_open_loop_rules_return_known_values(rule, values):
     assert [step_size(rule)(t) for t in range(3)] == pytest.approx(values)
 
 
 @pytest.mark.parametrize("rule", ["2/t", 0, 1.5, True, float("nan"), [1], Agnostic])
-def test_rules_that_are_none(rule):
+def test_step_size_rejects_invalid_rules(rule):
     with pytest.raises(ValueError, match=r"^step_size must"):
         FrankWolfe([vector(0.0)], L2(1.0), step_size=rule)
 
@@ -65,7 +65,7 @@ def test_rules_that_are_none(rule):
         (Backtracking, {"tau": 1}, "tau"),
     ],
 )
-def test_parameters_out_of_range(kind, params, field):
+def test_rules_reject_out_of_range_parameters(kind, params, field):
     with pytest.raises(ValueError, match=rf"^{field}(:| must)"):
         kind(**params)
 
@@ -128,7 +128,7 @@ def test_short_step_against_its_formula():
 
 @pytest.mark.parametrize("f", [quadratic()[0], logistic()], ids=["quadratic", "logistic"])
 @pytest.mark.parametrize("ball", [L1(2.0), L2(2.0), Linf(0.5)], ids=repr)
-def test_line_search_against_a_minimiser_on_the_segment(f, ball):
+def test_line_search_finds_the_minimizer_on_the_segment(f, ball):
     problem = Problem(f, torch.full((6,), 0.1, dtype=torch.float64))
     optimizer = FrankWolfe([problem.x], ball, step_size=LineSearch())
     for _ in range(8):
@@ -183,7 +183,7 @@ def test_backtracking_against_a_reference(ball):
 
 @pytest.mark.parametrize("f", [quadratic()[0], logistic()], ids=["quadratic", "logistic"])
 @pytest.mark.parametrize("rule", [Backtracking(), LineSearch()], ids=repr)
-def test_rules_with_the_objective_never_raise_it(f, rule):
+def test_closure_rules_never_increase_the_objective(f, rule):
     problem = Problem(f, torch.full((6,), 0.3, dtype=torch.float64))
     optimizer = FrankWolfe([problem.x], Linf(0.7), step_size=rule)
     values = problem.run(optimizer, 100)
@@ -211,7 +211,7 @@ def test_backtracking_recovers_at_once_from_a_constant_that_has_fallen():
     assert len(problem.evaluated) < 12
 
 
-def test_straight_lines():
+def test_rules_take_a_full_step_on_linear_objectives():
     problem = Problem(lambda x: x.sum(), torch.zeros(4, dtype=torch.float64))
     for rule in (Backtracking(), LineSearch()):
         optimizer = FrankWolfe([problem.x], Linf(2.0), step_size=rule)
@@ -230,7 +230,7 @@ class Looks(StepSize):
         return 0.0
 
 
-def test_what_a_rule_sees_and_that_looking_moves_nothing():
+def test_move_evaluates_the_objective_without_changing_x():
     f, h, b = quadratic()
     start = torch.rand(6, dtype=torch.float64, generator=torch.Generator().manual_seed(5)) / 3
     problem, rule = Problem(f, start), Looks()
@@ -245,7 +245,7 @@ def test_what_a_rule_sees_and_that_looking_moves_nothing():
     assert rule.loss == pytest.approx(f(start).item(), rel=1e-14)
 
 
-def test_a_closure_that_writes_into_the_same_gradient():
+def test_closure_may_overwrite_the_gradient_in_place():
     """Like the simulator's closure, which keeps the tensor `p.grad`."""
     f, h, b = quadratic()
     one, two = Problem(f, torch.zeros(6, dtype=torch.float64)), vector(*[0.0] * 6)
@@ -274,7 +274,7 @@ def test_a_closure_that_writes_into_the_same_gradient():
         (LineSearch(), True),
     ],
 )
-def test_who_needs_a_closure(rule, needed):
+def test_needs_closure_depends_on_the_rule(rule, needed):
     x = vector(0.1, 0.2)
     x.grad = torch.ones_like(x)
     optimizer = FrankWolfe([x], L2(1.0), step_size=rule)
@@ -286,7 +286,7 @@ def test_who_needs_a_closure(rule, needed):
         optimizer.step()
 
 
-def test_rules_that_evaluate_the_objective_are_for_one_block():
+def test_closure_rules_require_a_single_group():
     groups = [{"params": [vector(0.0)]}, {"params": [vector(0.0)]}]
     with pytest.raises(ValueError, match="one parameter group"):
         FrankWolfe(groups, L2(1.0), step_size=Backtracking())
@@ -340,7 +340,7 @@ def test_resuming_gives_the_same_bits(rule):
 
 
 @pytest.mark.parametrize("rule", ["harmonic", 0.5, ShortStep(1.0), Backtracking(), LineSearch()], ids=repr)
-def test_nothing_hides_a_divergence(rule):
+def test_rules_propagate_nan(rule):
     x = vector(0.5, 0.1)
 
     def closure():
@@ -357,7 +357,7 @@ def test_a_loss_that_is_nan_shows_in_x():
     assert problem.x.isnan().all()
 
 
-def test_rules_from_json():
+def test_rules_are_built_from_json():
     spec = {
         "class": "gossipsim.optim.FrankWolfe",
         "params": {

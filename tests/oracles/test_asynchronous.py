@@ -114,7 +114,7 @@ def test_delays_are_uniform_and_any_two_independent() -> None:
 
 
 @on_every_graph
-def test_without_delay_it_is_local_then_gossip_to_the_bit(parts: Parts) -> None:
+def test_stale_gossip_without_delay_is_local_then_gossip_bitwise(parts: Parts) -> None:
     links = Links(compute=1.0, latency=0.5, bandwidth=48.0)
     found, stale = _rounds(parts, StaleGossip(0), 7, links=links)
     expected, mix = _rounds(parts, LocalThenGossip(), 7, links=links)
@@ -253,7 +253,7 @@ def test_averaging_in_pairs_keeps_the_mean(parts: Parts) -> None:
     assert np.abs(X - X[0]).max() <= 1e-4
 
 
-def test_who_is_away_or_cut_off_meets_nobody(parts: Parts) -> None:
+def test_absent_or_disconnected_nodes_exchange_nothing(parts: Parts) -> None:
     """Node 2 is away for six rounds: five events per round, one step; its row waits. Without messages all are alone."""
     away = Links(absences=[{"nodes": [2], "leave": 3, "back": 9}])
     states = [(nodes.X.numpy().copy(), nodes.step) for nodes, _ in _states(parts, ADPSGD(), 12, links=away)]
@@ -271,7 +271,7 @@ def test_who_is_away_or_cut_off_meets_nobody(parts: Parts) -> None:
         assert np.abs(nodes.X.numpy()[i] - x).max() <= 1e-13
 
 
-def test_who_comes_back_does_not_catch_up(parts: Parts) -> None:
+def test_returning_node_does_not_catch_up_on_steps(parts: Parts) -> None:
     """Away from second 3 to 9, steps of one second: it ends the one that was under way, not one for each second."""
     links = Links(compute=1.0, absences=[{"nodes": [2], "leave": 3, "back": 9}])
     steps = [mix.clock._steps.copy() for _, mix in _states(parts, ADPSGD(), 12, links=links)]
@@ -289,7 +289,7 @@ def test_a_straggler_delays_nobody_else(parts: Parts) -> None:
 
 
 @pytest.mark.slow
-def test_unequal_speeds_weigh_the_functions(parts: Parts) -> None:
+def test_unequal_speeds_weight_the_local_functions(parts: Parts) -> None:
     """With node 3 ten times as slow the rows stay closer to the optimum of sum_i p_i f_i than to that of the mean."""
     A, b = problem(N)
     speed = np.array([1.0, 1.0, 1.0, 0.1, 1.0, 1.0])

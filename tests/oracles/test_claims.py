@@ -69,7 +69,7 @@ def test_many_local_steps_have_a_limit() -> None:
 @pytest.mark.sampled(12)
 @pytest.mark.parametrize("graph", ["ring", "star"])
 @pytest.mark.parametrize("method", MEASURED)
-def test_just_below_the_limit_it_converges_and_just_above_it_diverges(method: str, graph: str) -> None:
+def test_strategies_converge_below_the_step_limit_and_diverge_above(method: str, graph: str) -> None:
     W = metropolis_hastings(GRAPHS[graph])
     eigenvalues = np.linalg.eigvalsh(W).tolist()
     limit = _limit(method, graph)
@@ -84,7 +84,7 @@ def test_just_below_the_limit_it_converges_and_just_above_it_diverges(method: st
 
 @pytest.mark.parametrize("graph", ["ring"])
 @pytest.mark.parametrize("method", MEASURED)
-def test_the_rate(method: str, graph: str) -> None:
+def test_measured_rate_matches_the_claimed_rate(method: str, graph: str) -> None:
     """The second eigenvalue at work: once the fast parts have died out, how much some rounds leave of the error."""
     W = metropolis_hastings(GRAPHS[graph])
     eigenvalues = np.linalg.eigvalsh(W).tolist()

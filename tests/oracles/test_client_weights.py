@@ -72,7 +72,7 @@ def _run(config: dict[str, Any], folder: Path) -> Any:
         ("AllReduce", {}),
     ],
 )
-def test_they_end_at_the_mean_of_all_samples(name: str, params: dict[str, Any], tmp_path: Path) -> None:
+def test_sample_weights_converge_to_the_pooled_mean(name: str, params: dict[str, Any], tmp_path: Path) -> None:
     steps = 400 if "participation" in params else 200
     run = _run(_config(name, steps, **params), tmp_path / "samples")
     assert np.abs(run.parameters() - POOLED).max() <= 1e-8
@@ -83,7 +83,7 @@ def test_they_end_at_the_mean_of_all_samples(name: str, params: dict[str, Any], 
     assert np.abs(equal.parameters() - VALUES.mean()).max() <= 1e-8
 
 
-def test_only_those_who_take_part_are_weighed(tmp_path: Path) -> None:
+def test_only_participating_clients_are_weighted(tmp_path: Path) -> None:
     x = 0.0
     for t in range(7):
         S = drawn(t, 0.5, np.ones(N, dtype=bool))
@@ -94,7 +94,7 @@ def test_only_those_who_take_part_are_weighed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["FedAvg", "SCAFFOLD", "DiLoCo", "AllReduce"])
-def test_nodes_with_as_many_samples_count_the_same_to_the_bit(name: str, tmp_path: Path) -> None:
+def test_equal_shards_give_equal_weights_bitwise(name: str, tmp_path: Path) -> None:
     steps = {} if name == "AllReduce" else {"local_steps": 4}
     one, other = (
         _run(_config(name, 20, equal=True, client_weights=weights, **steps), tmp_path / weights)
@@ -106,11 +106,11 @@ def test_nodes_with_as_many_samples_count_the_same_to_the_bit(name: str, tmp_pat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["SCAFFOLD", "AllReduce"])
-def test_every_process_knows_them(name: str) -> None:
+def test_client_weights_do_not_depend_on_the_process_layout(name: str) -> None:
     testing.layout(_config(name, 20), processes=(1, 3))
 
 
-def test_other_weights_are_refused() -> None:
+def test_unknown_client_weights_are_rejected() -> None:
     for name in ("FedAvg", "SCAFFOLD", "DiLoCo", "AllReduce"):
         with pytest.raises(ValueError, match='client_weights: expected one of "equal", "samples", got "size"'):
             getattr(gossipsim.strategies, name)(client_weights="size")

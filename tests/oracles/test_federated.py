@@ -40,7 +40,7 @@ from tests.oracles.quadratics import D, metropolis_hastings, optimum, problem
     ("method", "graph"),
     [(method, "ring") for method in METHODS] + [("Scaffnew", "star"), ("random participation", "star")],
 )
-def test_trajectory(method: str, graph: str, tmp_path: Path) -> None:
+def test_federated_trajectories_match_their_recursions(method: str, graph: str, tmp_path: Path) -> None:
     strategy, recursion = METHODS[method]
     X = play(tmp_path, strategy, graph=graph).parameters()
     assert np.abs(X - recursion(STEPS, everyone, graph)).max() <= 1e-10
@@ -48,7 +48,7 @@ def test_trajectory(method: str, graph: str, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("steps", [7, 22, 62])
 @pytest.mark.parametrize("method", METHODS)
-def test_trajectory_with_nodes_that_are_away(method: str, steps: int, tmp_path: Path) -> None:
+def test_trajectories_with_absent_nodes_match_their_recursions(method: str, steps: int, tmp_path: Path) -> None:
     """While they are, and long after they are back; a round is one step or several."""
     strategy, recursion = METHODS[method]
     X = play(tmp_path, strategy, steps, **with_absences()).parameters()
@@ -112,7 +112,7 @@ def test_fixed_point_of_local_steps(strategy: dict[str, Any], tmp_path: Path) ->
     ],
     ids=brief,
 )
-def test_two_names_for_one_method(
+def test_equivalent_methods_agree(
     strategy: dict[str, Any], other: dict[str, Any], graph: str, tolerance: float, tmp_path: Path
 ) -> None:
     X, Y = (play(tmp_path, one, 60, graph).parameters() for one in (strategy, other))
@@ -152,7 +152,9 @@ COINS = sum(coin(step, 0.3) for step in range(1, STEPS + 1))
     ],
     ids=brief,
 )
-def test_traffic(strategy: dict[str, Any], messages: int, rows: int, tmp_path: Path) -> None:
+def test_federated_traffic_matches_the_expected_counts(
+    strategy: dict[str, Any], messages: int, rows: int, tmp_path: Path
+) -> None:
     last = play(tmp_path, strategy, graph="star").history[-1]
     assert last["messages"] == messages
     assert last["bytes_sent"] == messages * rows * D * 8
@@ -167,7 +169,7 @@ def test_expected_traffic_of_random_participation(probability: float) -> None:
     assert abs(np.mean(found) - expected) <= 4 * np.std(found) / np.sqrt(len(found))
 
 
-def test_lost_messages_of_random_participation_are_sent(tmp_path: Path) -> None:
+def test_dropped_messages_of_random_participation_count_as_sent(tmp_path: Path) -> None:
     """What is dropped on the way is counted, and its weight stays with the receiver: the mean is that of the steps."""
     links = {"class": "gossipsim.network.Links", "params": {"drop": 0.4}}
     strategy = spec("RandomParticipation", probability=0.6)
@@ -175,7 +177,7 @@ def test_lost_messages_of_random_participation_are_sent(tmp_path: Path) -> None:
     assert last["messages"] == sum(_edges("ring", awake_in(t, 0.6, everyone(t))) for t in range(50))
 
 
-def test_weights_among_those_who_are_awake() -> None:
+def test_weights_are_restricted_to_awake_nodes() -> None:
     W, awake = metropolis_hastings(GRAPHS["star"]), np.array([True, False, True, True, False])
     found = among(as_matrix(W), awake).toarray()
     assert np.abs(found - restricted(W, awake)).max() <= 1e-15
@@ -183,7 +185,7 @@ def test_weights_among_those_who_are_awake() -> None:
     assert np.array_equal(found[~awake], np.eye(N)[~awake])
 
 
-def test_time_of_a_server_with_a_part_of_the_nodes(tmp_path: Path) -> None:
+def test_simulated_time_of_a_server_with_partial_participation(tmp_path: Path) -> None:
     """Those who are drawn begin when the server is done with the last round, and it waits for the slowest of them."""
     seconds, latency, size = np.array([1.0, 2.0, 1.0, 5.0, 3.0]), 0.25, D * 8 / 96.0
     links = {"class": "gossipsim.network.Links", "params": {"latency": latency, "bandwidth": 96.0}}
@@ -198,7 +200,7 @@ def test_time_of_a_server_with_a_part_of_the_nodes(tmp_path: Path) -> None:
     assert last["sim_time"] == pytest.approx(now, abs=1e-12)
 
 
-def test_time_of_random_participation(tmp_path: Path) -> None:
+def test_random_participation_waits_only_for_awake_neighbors(tmp_path: Path) -> None:
     """A node waits for those of its neighbours that are awake, and only where it is."""
     links = {"class": "gossipsim.network.Links", "params": {"compute": 1.0, "latency": 0.5}}
     time = np.zeros(N)
@@ -284,6 +286,6 @@ def test_scaffnew_is_as_fast_as_its_theory(tmp_path: Path) -> None:
         ("RandomParticipation", {"probability": 1.1}, "probability: expected a number in"),
     ],
 )
-def test_parameters_are_checked(name: str, params: dict[str, Any], message: str) -> None:
+def test_federated_strategies_reject_invalid_parameters(name: str, params: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         getattr(gossipsim.strategies, name)(**params)

@@ -104,7 +104,7 @@ def _play(behaviour: Any, learners: list[Learner], W: np.ndarray[Any, Any]) -> N
         ("gossipsim.strategies.GradientTracking", _gradient_tracking_atc),
     ],
 )
-def test_bit_for_bit(strategy: str, behaviour: Any) -> None:
+def test_strategies_match_per_node_generators_bitwise(strategy: str, behaviour: Any) -> None:
     graph = nx.random_labeled_tree(NODES, seed=4)
     graph.add_edge(0, 5)
     config = helpers.config(

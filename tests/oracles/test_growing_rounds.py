@@ -54,7 +54,7 @@ def _to_the_mean(steps: list[int], correct: bool = False) -> Array:
     ],
     ids=lambda value: value["class"].rpartition(".")[2] if isinstance(value, dict) else "",
 )
-def test_trajectory(strategy: dict[str, Any], correct: bool, tmp_path: Path) -> None:
+def test_growing_rounds_match_their_recursion(strategy: dict[str, Any], correct: bool, tmp_path: Path) -> None:
     found = play(tmp_path, strategy, STEPS, "complete").parameters()
     assert np.abs(found - _to_the_mean([1, 3, 5, 7, 4], correct)).max() <= 1e-12
 
@@ -69,7 +69,7 @@ def test_trajectory(strategy: dict[str, Any], correct: bool, tmp_path: Path) -> 
     ],
 )
 @pytest.mark.parametrize("name", ["FedAvg", "LocalThenGossip", "DiLoCo", "StreamingDiLoCo", "SCAFFOLD"])
-def test_other_numbers_are_refused(name: str, local_steps: Any, message: str) -> None:
+def test_invalid_local_steps_are_rejected(name: str, local_steps: Any, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         getattr(gossipsim.strategies, name)(local_steps=local_steps)
 
@@ -83,12 +83,12 @@ def test_other_numbers_are_refused(name: str, local_steps: Any, message: str) ->
         ({"first": 5, "most": 4}, "most must be at least first, here 5, got 4"),
     ],
 )
-def test_a_rule_checks_its_numbers(params: dict[str, int], message: str) -> None:
+def test_local_step_rule_validates_its_parameters(params: dict[str, int], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         gossipsim.strategies.GrowingSteps(**params)
 
 
-def test_a_rule_that_gives_no_step_is_named() -> None:
+def test_local_step_rule_that_returns_no_step_is_reported() -> None:
     strategy = gossipsim.strategies.LocalThenGossip(local_steps=lambda round_: 0)
     with pytest.raises(ValueError, match="function must return an integer >= 1, got 0 for round 0"):
         gossipsim.strategies.rounds_within(strategy, 10, seed=0)

@@ -19,7 +19,7 @@ from tests.oracles.quadratics import D, M, gradient, metropolis_hastings, optimu
 ETA, Q = 0.02, 4
 
 
-def test_with_whole_shards_it_is_gradient_tracking(tmp_path: Path) -> None:
+def test_gt_sarah_with_full_batches_is_gradient_tracking(tmp_path: Path) -> None:
     plain, recursive = (
         play(tmp_path, spec("GradientTracking", variant="diging", **params), 80).parameters()
         for params in ({}, {"sarah": 7})
@@ -43,7 +43,7 @@ def _on_single_rows(folder: Path, steps: int, lr: float = ETA, **params: Any) ->
     return run
 
 
-def test_trajectory(tmp_path: Path) -> None:
+def test_gt_sarah_matches_the_published_algorithm(tmp_path: Path) -> None:
     """Algorithm 2.1, with the batches that the nodes have drawn."""
     A, b = problem(N)
     batches = Batches([torch.arange(i * M, (i + 1) * M) for i in range(N)], 1, seed=0, keys=range(N))
@@ -81,6 +81,6 @@ def test_single_samples_lead_to_the_optimum(tmp_path: Path) -> None:
         ({"sarah": 3, "momentum": 0.9}, "momentum must be 0 with sarah, got 0.9"),
     ],
 )
-def test_parameters_are_checked(params: dict[str, Any], message: str) -> None:
+def test_gt_sarah_rejects_invalid_parameters(params: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         gossipsim.strategies.GradientTracking(**params)

@@ -110,7 +110,7 @@ def test_tracking_with_absences_is_its_recursion(problem: str) -> None:
         np.testing.assert_allclose(nodes.X.numpy(), X, rtol=0, atol=1e-12)
 
 
-def test_all_reduce_averages_those_who_are_there(problem: str) -> None:
+def test_all_reduce_averages_only_present_nodes(problem: str) -> None:
     experiment = config(problem, "AllReduce", {"absences": AWAY})
     X = np.zeros((N, D))
     for (nodes, _), (_, there) in zip(states(experiment, 40), arriving(experiment, 40), strict=True):
@@ -118,7 +118,7 @@ def test_all_reduce_averages_those_who_are_there(problem: str) -> None:
         np.testing.assert_allclose(nodes.X.numpy(), X, rtol=0, atol=1e-12)
 
 
-def test_who_is_away_keeps_everything(problem: str) -> None:
+def test_absent_node_keeps_its_state_bitwise(problem: str) -> None:
     """Rows, state of the algorithm and of the optimizer, order of the data and random numbers, to the bit."""
     links = {"drop": 0.3, "absences": AWAY}
     experiment = config(problem, {"class": "GradientTracking", "params": {"momentum": 0.5}}, links, momentum=0.9)
@@ -165,7 +165,7 @@ def test_the_mean_of_y_is_that_of_the_gradients(problem: str, strategy: dict[str
         assert drift < 1e-12
 
 
-def test_one_sided_losses_break_it_and_push_diging_keeps_the_sum(problem: str) -> None:
+def test_one_sided_drops_break_tracking_but_not_push_diging(problem: str) -> None:
     links = {"drop": 0.3, "symmetric": False, "absences": AWAY}
     drifts = {}
     for name, experiment in {
@@ -211,7 +211,7 @@ def test_exact_methods_find_the_optimum_once_all_are_back(
     "strategy",
     ["LocalAndGossip", "GossipThenLocal", "DmSGD", "DecentLaM", "QGDSGDm", "PushSum", "MultiGossip", "Chebyshev"],
 )
-def test_the_others_survive(problem: str, strategy: str) -> None:
+def test_other_strategies_keep_their_fixed_point_after_absences(problem: str, strategy: str) -> None:
     """They settle where they do without absences."""
     kind: dict[str, Any] = {"class": strategy}
     if strategy == "Chebyshev":
@@ -225,7 +225,7 @@ def test_the_others_survive(problem: str, strategy: str) -> None:
     np.testing.assert_allclose(ends[0], ends[1], rtol=0, atol=1e-6)
 
 
-def test_links_that_lose_nothing_change_nothing(problem: str, tmp_path: Path) -> None:
+def test_reliable_links_do_not_change_the_result(problem: str, tmp_path: Path) -> None:
     """To the bit; a clock adds a field."""
     plain = testing.fingerprint(run(config(problem, "GradientTracking"), tmp_path / "plain"))
     still = testing.fingerprint(run(config(problem, "GradientTracking", {"drop": 0.0}), tmp_path / "still"))
@@ -303,7 +303,7 @@ def test_a_round_without_anyone_passes(problem: str, tmp_path: Path) -> None:
         ({"absences": AWAY}, {}, "AllReduce", "keeps its old parameters"),
     ],
 )
-def test_warnings(
+def test_link_settings_warn_only_when_expected(
     problem: str, links: dict[str, Any], network: dict[str, str], strategy: str, text: str | None, tmp_path: Path
 ) -> None:
     warnings = run(config(problem, strategy, links, steps=2, **network), tmp_path).summary["warnings"]

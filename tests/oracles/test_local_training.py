@@ -52,18 +52,20 @@ def lt_admm(T: int, W: Array, tau: int, penalty: float) -> Array:
     ],
     ids=brief,
 )
-def test_trajectory(strategy: dict[str, Any], recursion: Any, graph: str, tmp_path: Path) -> None:
+def test_local_training_trajectories_match_their_recursions(
+    strategy: dict[str, Any], recursion: Any, graph: str, tmp_path: Path
+) -> None:
     found = play(tmp_path, strategy, graph=graph).parameters()
     assert np.abs(found - recursion(metropolis_hastings(GRAPHS[graph]))).max() <= 1e-11
 
 
 @pytest.mark.parametrize("strategy", [spec("KGT", local_steps=4), spec("LTADMM", local_steps=4)], ids=brief)
-def test_they_reach_the_optimum(strategy: dict[str, Any], tmp_path: Path) -> None:
+def test_local_training_methods_reach_the_optimum(strategy: dict[str, Any], tmp_path: Path) -> None:
     X = play(tmp_path, strategy, 2000).parameters()
     assert np.abs(X - optimum(N)).max() <= 1e-10
 
 
-def test_k_gt_is_scaffold_where_everyone_is_a_neighbour(tmp_path: Path) -> None:
+def test_k_gt_is_scaffold_on_the_complete_graph(tmp_path: Path) -> None:
     found = [
         play(tmp_path, strategy, 60, "complete").parameters()
         for strategy in (spec("KGT", local_steps=4, outer_lr=0.8), spec("SCAFFOLD", local_steps=4, server_lr=0.8))
@@ -80,6 +82,6 @@ def test_k_gt_is_scaffold_where_everyone_is_a_neighbour(tmp_path: Path) -> None:
         ("LTADMM", {"penalty": 0.0}, "penalty: expected a number > 0, got 0.0"),
     ],
 )
-def test_parameters_are_checked(name: str, params: dict[str, Any], message: str) -> None:
+def test_local_training_methods_reject_invalid_parameters(name: str, params: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         getattr(gossipsim.strategies, name)(**params)

@@ -210,7 +210,7 @@ def _run(folder: Path, strategy: dict[str, Any], graph: str, steps: int, init: f
 
 @pytest.mark.parametrize("graph", ["ring", "star", pytest.param("path", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("method", METHODS)
-def test_trajectory(method: str, graph: str, tmp_path: Path) -> None:
+def test_trajectories_match_the_matrix_recursions(method: str, graph: str, tmp_path: Path) -> None:
     strategy, recursion = METHODS[method]
     steps = 121  # not a multiple of the four local steps: the last round is not mixed
     X = _run(tmp_path, strategy, graph, steps, init=0.7).runs[0].parameters()
@@ -229,7 +229,7 @@ def _hessian_and_target() -> tuple[Array, Array]:
 
 @pytest.mark.parametrize("graph", ["ring", pytest.param("star", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("method", ["ATC", "DGD", "CTA", "DmSGD", "DecentLaM", "QG-DSGDm"])
-def test_biased_fixed_points(method: str, graph: str, tmp_path: Path) -> None:
+def test_d_sgd_stops_at_its_biased_fixed_point(method: str, graph: str, tmp_path: Path) -> None:
     """D-SGD in its three orders stops where ALGORITHMS says, away from the optimum."""
     H, Hb = _hessian_and_target()
     W = np.kron(metropolis_hastings(GRAPHS[graph]), np.eye(D))

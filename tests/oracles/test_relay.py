@@ -74,7 +74,7 @@ def _run(config: dict[str, Any]) -> Any:
 
 @pytest.mark.parametrize("divide_by", ["nodes", "received"])
 @pytest.mark.parametrize("tree", TREES)
-def test_trajectory(tree: str, divide_by: str, tmp_path: Path) -> None:
+def test_relay_sgd_matches_its_recursion(tree: str, divide_by: str, tmp_path: Path) -> None:
     """In the first rounds too, where not all has arrived."""
     config = _config(tmp_path, tree)
     config["strategy"] = {"class": config["strategy"], "params": {"divide_by": divide_by}}
@@ -84,13 +84,13 @@ def test_trajectory(tree: str, divide_by: str, tmp_path: Path) -> None:
         assert np.abs(run.parameters() - expected).max() <= 1e-12
 
 
-def test_another_division_is_refused() -> None:
+def test_unknown_divide_by_is_rejected() -> None:
     with pytest.raises(ValueError, match='divide_by: expected one of "nodes", "received", got "count"'):
         gossipsim.strategies.RelaySGD(divide_by="count")
 
 
 @pytest.mark.parametrize(("nodes", "lr", "published"), [(6, 1.5625, 23), (24, 1.796875, 69), (48, 1.6796875, 127)])
-def test_the_authors_rounds_on_chains(nodes: int, lr: float, published: int, tmp_path: Path) -> None:
+def test_relay_matches_the_authors_rounds_on_chains(nodes: int, lr: float, published: int, tmp_path: Path) -> None:
     """Figure 2 of the paper: rounds until mean_i ||A_i x - b_i||^2 is within 1e-6 of its least value."""
     A, b = _random_quadratics(nodes)
     np.savez(tmp_path / "chain.npz", A=A, b=b)
@@ -120,7 +120,7 @@ def _random_quadratics(nodes: int, d: int = 10) -> tuple[Array, Array]:
 
 
 @pytest.mark.parametrize("tree", TREES)
-def test_it_is_the_mean_of_half_steps_late_by_the_distance(tree: str) -> None:
+def test_relay_averages_half_steps_delayed_by_distance(tree: str) -> None:
     """X_i = 1/N sum_j psi_j(t - max(dist(i, j) - 1, 0)); as long as not all has arrived, the mean of what has."""
     halves = list(np.random.default_rng(0).normal(size=(N, N, D)))
     distances = dict(nx.all_pairs_shortest_path_length(TREES[tree]))
@@ -131,13 +131,13 @@ def test_it_is_the_mean_of_half_steps_late_by_the_distance(tree: str) -> None:
 
 
 @pytest.mark.parametrize("tree", TREES)
-def test_it_reaches_the_optimum_of_unequal_functions(tree: str, tmp_path: Path) -> None:
+def test_relay_reaches_the_optimum_of_heterogeneous_functions(tree: str, tmp_path: Path) -> None:
     run = _run(_config(tmp_path, tree, lr=0.3, steps=180))
     assert np.abs(run.parameters() - optimum(N)).max() <= 1e-12
     assert abs(run.history[-1]["suboptimality"]) <= 1e-12
 
 
-def test_it_is_biased_for_steps_that_do_not_follow_the_length_of_the_gradient(tmp_path: Path) -> None:
+def test_relay_is_biased_for_sign_steps(tmp_path: Path) -> None:
     """Scalar (x - b_i)^2/2 with b = (0, 0, 3): steps by the sign meet at the median 0, not at the mean 1."""
     config = _config(tmp_path, "path", steps=150)
     centers = {"class": "gossipsim.tasks.QuadraticTask", "params": {"centers": [[0.0], [0.0], [3.0]]}}
@@ -163,7 +163,7 @@ def test_traffic_is_a_row_and_a_count_per_directed_edge_and_round(tmp_path: Path
     assert last["bytes_sent"] == last["messages"] * (D + 1) * 8
 
 
-def test_time_is_that_of_an_exchange_with_the_neighbours(tmp_path: Path) -> None:
+def test_relay_takes_the_time_of_a_neighbor_exchange(tmp_path: Path) -> None:
     """Step 1 s, message 0.25 s: 1.25 s per round."""
     config = _config(tmp_path, "binary_tree", steps=8)
     links = {"class": "gossipsim.network.Links", "params": {"compute": 1.0, "latency": 0.25}}
@@ -185,7 +185,7 @@ def test_time_is_that_of_an_exchange_with_the_neighbours(tmp_path: Path) -> None
         ),
     ],
 )
-def test_other_networks_are_refused(network: dict[str, Any], complaint: str, tmp_path: Path) -> None:
+def test_relay_rejects_unsuitable_networks(network: dict[str, Any], complaint: str, tmp_path: Path) -> None:
     config = _config(tmp_path, "path", steps=2)
     config["network"] = {"nodes": N} | network
     with pytest.raises(gossipsim.ConfigError) as refused:

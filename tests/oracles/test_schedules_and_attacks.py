@@ -90,7 +90,7 @@ def test_phases_gamma_and_merge_with_their_planned_traffic() -> None:
         Schedule(lambda t: "ring" if t >= 3 else None),
     ],
 )
-def test_schedules_from_python(topology: Schedule) -> None:
+def test_python_schedules_match_configured_ones(topology: Schedule) -> None:
     assert np.array_equal(final(small(topology=topology)), final(small(topology=schedule([0, None], [3, "ring"]))))
     assert parts_of(small(topology=topology)).network.messages_within(STEPS) == 3 * 14
 
@@ -106,7 +106,7 @@ def top_2(X: np.ndarray) -> np.ndarray:
 
 
 @pytest.mark.parametrize(("name", "weight"), [("MoTEF", 0.1), ("BEER", 1.0)])
-def test_motef_and_beer(name: str, weight: float) -> None:
+def test_motef_and_beer_match_their_recursions(name: str, weight: float) -> None:
     X = H = G = 0 * C
     V = M = -weight * C
     for t in range(STEPS):
@@ -118,7 +118,7 @@ def test_motef_and_beer(name: str, weight: float) -> None:
     np.testing.assert_allclose(final(small(method(name, compressor=TOP_2, gamma="=1/(2+round)"))), X, atol=1e-14)
 
 
-def test_teleportation() -> None:
+def test_teleportation_matches_its_recursion() -> None:
     Z, sent, before = np.zeros((4, 4)), 0, None
     for t, (nodes, mix) in enumerate(states(parts_of(small(method("Teleportation"))), STEPS)):
         active = np.argsort(draws(0, "participation", t).random(N))[:4]
@@ -146,7 +146,7 @@ RULES = {
 
 @pytest.mark.parametrize("attack", FORGED)
 @pytest.mark.parametrize("name", RULES)
-def test_rules_under_attacks(name: str, attack: str) -> None:
+def test_robust_rules_match_numpy_under_attacks(name: str, attack: str) -> None:
     (params, rule), X = RULES[name], 0 * C
     for t in range(STEPS):
         half = X - LR * (X - C)
@@ -159,7 +159,7 @@ def test_rules_under_attacks(name: str, attack: str) -> None:
 
 
 @pytest.mark.parametrize("name", list(RULES)[1:])
-def test_robust_rules_survive_an_attack_of_ones_own_with_nan(name: str) -> None:
+def test_robust_rules_survive_a_custom_nan_attack(name: str) -> None:
     experiment = attacked(method(name, **RULES[name][0]), lambda seen: seen.own * torch.nan)
     assert abs(final(experiment)).max() < abs(C).max()
 
@@ -191,7 +191,7 @@ def test_metrics_and_the_mean_model_cover_honest_nodes() -> None:
         attacked(method("Krum", local_steps="=1+round"), "dissensus"),
     ],
 )
-def test_layout_and_resume(experiment: dict[str, Any]) -> None:
+def test_schedules_and_attacks_obey_the_layout_and_resume_laws(experiment: dict[str, Any]) -> None:
     testing.layout(experiment, (1, 3))
     assert testing.resume(experiment) > 0
 
@@ -214,7 +214,7 @@ def test_layout_and_resume(experiment: dict[str, Any]) -> None:
         (attacked(method("FedAvg"), "noise"), "does not use"),
     ],
 )
-def test_refusals(experiment: dict[str, Any], message: str) -> None:
+def test_invalid_schedules_and_attacks_are_rejected(experiment: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         preflight(plan(experiment))
 
@@ -232,7 +232,7 @@ def test_refusals(experiment: dict[str, Any], message: str) -> None:
         ),
     ],
 )
-def test_published_names(named: Any, written_out: Any) -> None:
+def test_published_names_match_their_explicit_configurations(named: Any, written_out: Any) -> None:
     assert np.array_equal(*(final(small(one, {"batch_size": 2})) for one in (named, written_out)))
 
 

@@ -76,7 +76,7 @@ def test_on_fast_links_all_reduce_is_ahead_and_on_slow_ones_gossip_is() -> None:
     assert until_there(all_reduce("server"), NARROW) > 3 * until_there(D_PSGD, NARROW)
 
 
-def test_matcha_saves_the_time_that_its_budget_says() -> None:
+def test_matcha_saves_time_according_to_its_budget() -> None:
     """Wang et al., 2019: time goes by the matchings in use, here those of a torus, each node of which has four."""
     times = {}
     for budget in (1.0, 0.5):
@@ -112,7 +112,7 @@ def test_gradients_and_messages_overlap() -> None:
 @pytest.mark.parametrize(
     ("collective", "rows"), [(None, N * (N - 1)), ("ring", 2 * (N - 1)), ("tree", 2 * (N - 1)), ("server", 2 * N)]
 )
-def test_bytes_of_a_collective(collective: str | None, rows: int) -> None:
+def test_collective_traffic_matches_its_claim(collective: str | None, rows: int) -> None:
     made = parts(all_reduce(collective), NARROW)
     *_, (_, mix) = testing.states(made, 3)
     assert mix.traffic.bytes_sent == 3 * rows * ROW

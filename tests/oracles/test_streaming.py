@@ -93,7 +93,9 @@ def play(folder: Path, steps: int, links: dict[str, Any] | None = None, **params
     ],
     ids=["in turn", "delayed", "graph", "compressed", "common entries"],
 )
-def test_trajectory(params: dict[str, Any], expected: dict[str, Any], steps: int, tmp_path: Path) -> None:
+def test_streaming_diloco_matches_its_recursion(
+    params: dict[str, Any], expected: dict[str, Any], steps: int, tmp_path: Path
+) -> None:
     found = play(tmp_path, steps, **params).parameters()
     wanted = recursion(steps, params["local_steps"], params["delay"], params["alpha"], **expected)
     assert np.abs(found - wanted).max() <= 1e-11
@@ -165,6 +167,6 @@ def test_a_run_that_is_cut_off_within_a_delay_resumes_to_the_same_bytes(after: i
         ({"compressor": gossipsim.compression.Sign(), "over": "graph"}, "compressor must be null over a graph"),
     ],
 )
-def test_parameters_are_checked(params: dict[str, Any], message: str) -> None:
+def test_streaming_diloco_rejects_invalid_parameters(params: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         StreamingDiLoCo(**params)

@@ -44,6 +44,6 @@ def test_the_mean_of_the_vectors_is_kept(tmp_path: Path) -> None:
     assert np.ptp(first, axis=0).min() > 0.01
 
 
-def test_a_word_that_is_no_start_is_refused() -> None:
+def test_unknown_init_string_is_rejected() -> None:
     with pytest.raises(ValueError, match=r'init: expected a number or a list.*"normal"'):
         gossipsim.models.Vector(3, init="uniform")

@@ -10,7 +10,7 @@ from gossipsim.optim.constraints import L1, L2, NuclearBall
 from gossipsim.tasks import LassoTask, MatrixCompletionTask, QuadraticTask
 
 
-def test_centers_are_the_local_minimisers():
+def test_centers_are_the_local_minimizers():
     task = QuadraticTask(centers=[0, 0, 3], nodes=3)
     optimum = task.optimum()
     assert (float(optimum.x), optimum.value) == pytest.approx((1.0, 1.0))
@@ -32,7 +32,7 @@ def test_centers_are_the_local_minimisers():
         ({"centers": [1], "dim": 3}, "centers replaces the generated functions"),
     ],
 )
-def test_centers_that_are_none(params, message):
+def test_invalid_centers_are_rejected(params, message):
     with pytest.raises(ValueError, match=message):
         QuadraticTask(**params)
 
@@ -62,7 +62,7 @@ def test_optimum_over_a_ball_against_scipy(ball):
     assert float(gradient @ found.x + ball.support(-gradient)) < 1e-11
 
 
-def test_a_set_that_holds_the_optimum_changes_nothing():
+def test_inactive_constraint_keeps_the_optimum():
     task = QuadraticTask(dim=4, nodes=3)
     assert task.optimum(L2(1e3).project).x.equal(task.optimum().x)
 
@@ -80,13 +80,13 @@ def test_lasso_recovers_the_support():
 @pytest.mark.parametrize(
     "params", [{"dim": 0}, {"rows": 0}, {"sparsity": 101}, {"heterogeneity": -1.0}, {"measurement_noise": float("nan")}]
 )
-def test_lasso_parameters_out_of_range(params):
+def test_lasso_rejects_out_of_range_parameters(params):
     with pytest.raises(ValueError, match=next(iter(params))):
         LassoTask(**params)
 
 
 class TestMatrixCompletion:
-    def test_problem(self):
+    def test_generated_problem_matches_its_parameters(self):
         task = MatrixCompletionTask(rows=30, columns=20, rank=2, observed=0.5, noise=0.0, nodes=4)
         assert torch.linalg.matrix_rank(task.truth) == 2
         assert float(task.truth.square().mean()) == pytest.approx(1.0)
@@ -142,12 +142,12 @@ class TestMatrixCompletion:
             ({"nodes": 61}, "leave node"),
         ],
     )
-    def test_parameters_out_of_range(self, params, message):
+    def test_completion_rejects_out_of_range_parameters(self, params, message):
         with pytest.raises(ValueError, match=message):
             MatrixCompletionTask(**params)
 
 
-def test_matrix_model():
+def test_matrix_model_outputs_and_initial_norm():
     model = Matrix(2, 3, init=2.0)
     assert model.initial_norm("X") == pytest.approx(2 * 6**0.5)
     assert model(torch.ones(5, 2, 3)).tolist() == [12.0] * 5

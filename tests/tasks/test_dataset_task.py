@@ -22,7 +22,7 @@ from gossipsim.builder import Parts
 from gossipsim.config import ConfigError, plan
 from gossipsim.data import in_memory
 from gossipsim.tasks import DatasetTask
-from gossipsim.tasks.outputs import classes_last
+from gossipsim.tasks.outputs import move_classes_last
 from tests import helpers
 
 WEIGHTS = torch.randn(6, 3, generator=torch.Generator().manual_seed(0))
@@ -109,7 +109,7 @@ def _on_disk(folder: Path) -> dict[str, Any]:
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["own", "batches of dicts", "Hugging Face", "torchvision", "masked"])
-def test_the_same_bytes_on_one_and_more_processes_in_memory_or_not(
+def test_results_do_not_depend_on_processes_or_lazy_loading(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fake = {"size": 100, "image_size": [3, 4, 4], "num_classes": 3}
@@ -131,7 +131,7 @@ def test_the_same_bytes_on_one_and_more_processes_in_memory_or_not(
     assert run.history[0]["train_loss"] > run.last["train_loss"]
 
 
-def test_samples_that_are_dicts() -> None:
+def test_dataset_task_reads_dict_samples() -> None:
     Signed.asked.clear()
     task = DatasetTask(Signed(), test=Signed(50, seed=1), groups="writer")
     assert (task.num_classes, task.input_shape) == (3, (6,))
@@ -142,7 +142,7 @@ def test_samples_that_are_dicts() -> None:
         DatasetTask(Signed(), target="who")
 
 
-def test_entries_that_a_model_takes_by_name(tmp_path: Path) -> None:
+def test_extra_entries_are_passed_to_the_model_by_name(tmp_path: Path) -> None:
     """A token among masked ones is as good as the token alone."""
     found = []
     for kind in ("Padded", "Alone"):
@@ -154,7 +154,7 @@ def test_entries_that_a_model_takes_by_name(tmp_path: Path) -> None:
     assert found[0] == pytest.approx(found[1])
 
 
-def test_entries_under_the_laws() -> None:
+def test_extra_entries_obey_the_laws() -> None:
     config = _config({"class": f"{__name__}.Padded", "params": {"samples": 40}}, f"{__name__}.Masked")
     testing.degenerate(config, steps=3)
     config |= {"network": {"nodes": 3}, "strategy": "gossipsim.strategies.GradientTracking"}
@@ -202,7 +202,7 @@ def test_pictures_become_numbers_from_0_to_1(mode: str) -> None:
         (["RGB"] * 300 + ["L"], "are RGB and others L"),
     ],
 )
-def test_pictures_whose_numbers_could_mean_different_things_are_refused(modes: list[str], message: str) -> None:
+def test_pictures_with_ambiguous_pixel_values_are_rejected(modes: list[str], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         DatasetTask([(_picture(mode), 0) for mode in modes])
 
@@ -214,7 +214,7 @@ def test_a_picture_of_one_channel_as_target_is_a_mask() -> None:
     assert (task.num_classes, task.train.tensors[1].tolist()) == (3, [[[0, 2], [1, 0]]])
 
 
-def test_texts_are_classes_in_their_order_over_all_sets() -> None:
+def test_string_labels_are_sorted_into_classes_over_all_sets() -> None:
     """Also those that only the test set has."""
     sets = {"train": ["dog", "cat", "dog"], "test": ["eel", "cat"], "val": ["ant"]}
     held = {role: [(torch.zeros(1), label) for label in labels] for role, labels in sets.items()}
@@ -226,7 +226,7 @@ def test_texts_are_classes_in_their_order_over_all_sets() -> None:
 
 
 @pytest.mark.parametrize("kind", [bool, np.uint16, np.int32, torch.tensor])
-def test_booleans_and_all_whole_numbers_are_classes(kind: Any) -> None:
+def test_boolean_and_integer_targets_are_classes(kind: Any) -> None:
     task = DatasetTask([(torch.zeros(1), kind(k % 2)) for k in range(4)])
     targets = task.train.tensors[1]
     assert (task.num_classes, targets.dtype, targets.tolist()) == (2, torch.int64, [0, 1, 0, 1])
@@ -234,7 +234,7 @@ def test_booleans_and_all_whole_numbers_are_classes(kind: Any) -> None:
 
 
 @pytest.mark.parametrize("kind", [np.uint16, np.uint32])
-def test_unsigned_tokens_are_whole_numbers(kind: Any) -> None:
+def test_unsigned_tokens_are_read_as_integers(kind: Any) -> None:
     tokens = np.array([[1, 50256], [3, 4]], dtype=kind)
     for data in (list(zip(tokens, [0, 1], strict=True)), TensorDataset(torch.from_numpy(tokens), torch.arange(2))):
         inputs, _ = DatasetTask(data).train.tensors
@@ -298,7 +298,9 @@ class Positions(nn.Module):
         ({"fixed": True}, -1, None),
     ],
 )
-def test_as_many_positions_as_classes(params: dict[str, bool], class_dim: int | None, message: str | None) -> None:
+def test_class_dim_with_as_many_positions_as_classes(
+    params: dict[str, bool], class_dim: int | None, message: str | None
+) -> None:
     """Where the classes are is tried out with other lengths, or told by a parameter."""
     train, model = {"class": f"{__name__}.triples"}, helpers.spec(f"{__name__}.Positions", **params)
     parts = Parts(plan(_config(train, model, **({} if class_dim is None else {"class_dim": class_dim}))).runs[0])
@@ -329,7 +331,7 @@ def test_real_targets_are_a_regression() -> None:
     assert task.metrics_fn(torch.tensor([[1.5], [0.5]]), torch.tensor([1.5, 2.5])) == {"rmse": pytest.approx(2**0.5)}
 
 
-def test_numbers_of_several_dimensions_keep_their_order() -> None:
+def test_multidimensional_targets_keep_their_order() -> None:
     target = torch.rand(5, 2, 3)
     task = DatasetTask(TensorDataset(torch.zeros(5, 1), target))
     assert task.num_classes == 6
@@ -338,7 +340,7 @@ def test_numbers_of_several_dimensions_keep_their_order() -> None:
         task.loss_fn(target.transpose(1, 2), target)
 
 
-def test_a_class_for_each_position() -> None:
+def test_targets_can_have_a_class_per_position() -> None:
     logits, target = torch.zeros(2, 3, 5), torch.tensor([[0, 0, 1], [0, 2, 0]])
     task = DatasetTask([(torch.zeros(3), torch.tensor([0, 4, 1]))])
     assert float(task.loss_fn(logits, target)) == pytest.approx(np.log(5))
@@ -358,12 +360,12 @@ def test_classes_in_the_last_or_the_second_dimension(positions: tuple[int, ...],
     assert float(task.loss_fn(given, labels)) == pytest.approx(20 / count, rel=1e-6)
 
 
-def test_where_both_dimensions_fit_sequences_have_classes_last_and_images_second() -> None:
+def test_ambiguous_class_dim_is_last_for_sequences_and_second_for_images() -> None:
     words, pixels = torch.rand(8, 4, 4), torch.rand(8, 2, 2, 2)
-    assert torch.equal(classes_last(words, torch.zeros(8, 4)), words)
-    assert torch.equal(classes_last(pixels, torch.zeros(8, 2, 2)), pixels.movedim(1, -1))
-    assert torch.equal(classes_last(words, torch.zeros(8, 4), class_dim=1), words.movedim(1, -1))
-    assert torch.equal(classes_last(pixels, torch.zeros(8, 2, 2), class_dim=-1), pixels)
+    assert torch.equal(move_classes_last(words, torch.zeros(8, 4)), words)
+    assert torch.equal(move_classes_last(pixels, torch.zeros(8, 2, 2)), pixels.movedim(1, -1))
+    assert torch.equal(move_classes_last(words, torch.zeros(8, 4), class_dim=1), words.movedim(1, -1))
+    assert torch.equal(move_classes_last(pixels, torch.zeros(8, 2, 2), class_dim=-1), pixels)
 
 
 def test_a_set_without_labels_has_no_accuracy() -> None:
@@ -376,4 +378,4 @@ def test_outputs_that_do_not_fit_the_targets_are_refused(shape: tuple[int, ...])
     with pytest.raises(
         ValueError, match=r"the model returns .* for targets \(2, 3\), but each target needs one score per class"
     ):
-        classes_last(torch.zeros(shape), torch.zeros(2, 3, dtype=torch.int64))
+        move_classes_last(torch.zeros(shape), torch.zeros(2, 3, dtype=torch.int64))

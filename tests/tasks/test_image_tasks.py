@@ -41,7 +41,7 @@ def fake_mnist(root, name="MNIST", train=60, held_out=40, compress=False):
         write_idx(folder / f"{prefix}-labels-idx1-ubyte", rng.integers(0, 10, count, dtype=np.uint8), compress)
 
 
-def test_digits():
+def test_digits_task_has_the_default_split_and_shape():
     task = DigitsSupervisedTask()
     assert task.split == {"train": 1297, "val": 200, "test": 300}
     assert task.input_shape == (1, 8, 8)
@@ -72,7 +72,7 @@ def test_splits_are_disjoint():
     assert len(images.flatten(1).unique(dim=0)) == len(images)
 
 
-def test_loss_metrics_and_loaders():
+def test_classification_loss_metrics_and_loaders():
     task = DigitsSupervisedTask()
     output = torch.eye(10)[torch.tensor([1, 2, 3, 4])]
     assert task.metrics_fn(output, torch.tensor([1, 2, 3, 9])) == {"accuracy": 0.75}
@@ -105,7 +105,7 @@ def test_mnist_split_rule_on_the_real_files():
 
 
 @pytest.mark.parametrize("compress", [False, True])
-def test_files_in_the_layout_of_torchvision(tmp_path, compress):
+def test_files_are_read_in_torchvision_layout(tmp_path, compress):
     fake_mnist(tmp_path, "FashionMNIST", compress=compress)
     tmp_path.chmod(0o555)
     before = sorted(path.name for path in tmp_path.iterdir())
@@ -123,7 +123,7 @@ def test_the_environment_names_the_root(tmp_path, monkeypatch):
     assert MNISTSupervisedTask(train_size=60, val_size=30, test_size=10).split["val"] == 30
 
 
-def test_damaged_files(tmp_path):
+def test_damaged_files_are_rejected(tmp_path):
     fake_mnist(tmp_path)
     file = tmp_path / "MNIST" / "raw" / "train-images-idx3-ubyte"
     file.write_bytes(file.read_bytes()[:1000])
@@ -141,8 +141,8 @@ def test_missing_data_is_one_line_that_names_the_folder_and_the_alternative(tmp_
     assert "DigitsSupervisedTask" in message
 
 
-def test_a_server_that_does_not_answer_costs_seconds(tmp_path, monkeypatch):
-    monkeypatch.setattr(images, "_PATIENCE", 0.2)
+def test_unresponsive_server_times_out_within_seconds(tmp_path, monkeypatch):
+    monkeypatch.setattr(images, "_SERVER_TIMEOUT", 0.2)
     monkeypatch.setattr(images.urllib.request, "urlopen", lambda *args, **kwargs: time.sleep(30))
     start = time.monotonic()
     with pytest.raises(MissingDataError, match="does not respond"):
@@ -150,7 +150,7 @@ def test_a_server_that_does_not_answer_costs_seconds(tmp_path, monkeypatch):
     assert time.monotonic() - start < 5
 
 
-def test_a_download_appears_as_a_whole_and_only_once(tmp_path, monkeypatch):
+def test_download_is_atomic_and_runs_once(tmp_path, monkeypatch):
     monkeypatch.setattr(images, "_check_server", lambda server: None)
     calls = []
 
@@ -160,13 +160,13 @@ def test_a_download_appears_as_a_whole_and_only_once(tmp_path, monkeypatch):
         (folder / "set" / "data").write_text("x")
 
     for _ in range(2):
-        images.ensure("Set", tmp_path, lambda f: (f / "set" / "data").is_file(), fetch, "https://localhost")
+        images.ensure_dataset("Set", tmp_path, lambda f: (f / "set" / "data").is_file(), fetch, "https://localhost")
     assert len(calls) == 1
     assert not calls[0].exists()
 
 
 @pytest.mark.slow
-def test_who_waited_for_a_failed_download_does_not_try_again(tmp_path):
+def test_waiting_processes_do_not_retry_a_failed_download(tmp_path):
     script = (
         "import sys, time\n"
         "from pathlib import Path\n"
@@ -198,7 +198,7 @@ def test_who_waited_for_a_failed_download_does_not_try_again(tmp_path):
     assert (tmp_path / "tries").read_text() == "x"
 
 
-def test_a_flipped_bit_in_the_published_files(tmp_path, data_root):
+def test_flipped_bit_in_published_files_is_detected(tmp_path, data_root):
     folder = tmp_path / "MNIST" / "raw"
     folder.mkdir(parents=True)
     for file in (data_root / "MNIST" / "raw").glob("*ubyte"):
@@ -217,7 +217,7 @@ class _Payload:
         return (Path.touch, (Path("ran"),))
 
 
-def test_pickles_with_other_sums_are_not_opened(tmp_path, monkeypatch):
+def test_pickles_with_wrong_checksums_are_not_opened(tmp_path, monkeypatch):
     """CIFAR-10 is published as pickles."""
     monkeypatch.chdir(tmp_path)
     folder = tmp_path / "cifar-10-batches-py"

@@ -56,7 +56,7 @@ def mean_loss(task, model, shards):
 @pytest.mark.parametrize("l2", [0.0, 1e-3])
 @pytest.mark.parametrize("objective", ["logistic", "softmax", "least_squares", "huber"])
 @pytest.mark.parametrize("sparse", [False, True], ids=["dense", "sparse"])
-def test_no_gradient_is_left(sparse, objective, l2, intercept, paths, monkeypatch):
+def test_gradient_vanishes_at_the_optimum(sparse, objective, l2, intercept, paths, monkeypatch):
     if sparse:
         monkeypatch.setattr(table_module, "_is_sparse", lambda features: True)
     task = TableTask(paths[objective, "svm" if sparse else "csv"], objective=objective, l2=l2)
@@ -74,7 +74,7 @@ def test_no_gradient_is_left(sparse, objective, l2, intercept, paths, monkeypatc
 
 
 @pytest.mark.parametrize("l2", [1e-3, 1.0])
-def test_support_vector_machines(l2, paths):
+def test_hinge_optimum_matches_a_reference_solver(l2, paths):
     task = TableTask(paths["hinge"], objective="hinge", l2=l2)
     shards = shards_of(task)
     optimum = task.optimum(linear(task, intercept=False), shards)
@@ -97,7 +97,7 @@ def test_least_squares_gives_the_solution_of_least_norm(paths):
     assert not hasattr(TableTask(paths["logistic"]), "curvature")
 
 
-def test_it_agrees_with_the_logistic_task(tmp_path):
+def test_table_optimum_agrees_with_the_logistic_task(tmp_path):
     known = LogisticTask(samples=100, dim=4, l2=0.1)
     inputs, targets = known.train.tensors
     np.savez(tmp_path / "same.npz", X=inputs.numpy(), y=targets.numpy())
@@ -111,7 +111,7 @@ def test_it_agrees_with_the_logistic_task(tmp_path):
 
 @pytest.mark.parametrize("objective", ["logistic", "least_squares", "huber"])
 @pytest.mark.parametrize("ball", [L1(0.1), L2(0.1), L2(1e6)], ids=str)
-def test_over_a_feasible_set(ball, objective, paths):
+def test_constrained_optimum_is_a_projected_gradient_fixed_point(ball, objective, paths):
     """x is the projection of x - g for the gradient g there."""
     task = TableTask(paths[objective], objective=objective, l2=1e-3)
     model, shards = linear(task, intercept=False), shards_of(task)
@@ -121,7 +121,7 @@ def test_over_a_feasible_set(ball, objective, paths):
     assert (ball.project(x - gradient / 100) - x).norm() <= 1e-12
 
 
-def test_none_where_there_is_no_optimum(paths, tmp_path):
+def test_optimum_is_none_for_nonlinear_models_and_separable_data(paths, tmp_path):
     """Classes that one line separates, and some samples that another one does; with l2 there is one again."""
     np.savez(tmp_path / "apart.npz", X=np.array([[-2.0], [-1.0], [1.0], [3.0]]), y=np.array([0, 0, 1, 1]))
     rare = np.column_stack([np.tile([1.0, 2.0, 3.0], 4), np.eye(12)[0]])

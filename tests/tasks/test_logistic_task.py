@@ -11,7 +11,7 @@ from gossipsim.utils.streams import generator
 
 @pytest.mark.parametrize("l2", [1e-4, 1e-2, 1.0])
 @pytest.mark.parametrize("model", [Vector(8), LogisticRegression((8,), 2)], ids=["Vector", "LogisticRegression"])
-def test_the_optimum_has_no_gradient_left(model, l2):
+def test_gradient_vanishes_at_the_optimum(model, l2):
     task = LogisticTask(samples=200, dim=8, l2=l2)
     inputs, targets = task.train.tensors
     shards = Dirichlet(0.3, min_samples=1)(targets, 5, generator(0, None, "partition"))
@@ -30,7 +30,7 @@ def test_the_optimum_has_no_gradient_left(model, l2):
     assert mean.item() == pytest.approx(optimum.value, abs=1e-14)
 
 
-def test_nodes_are_weighed_equally():
+def test_optimum_weights_nodes_equally():
     task = LogisticTask(samples=100)
     few = [torch.arange(10), torch.arange(10, 100)]
     equal = [torch.arange(50), torch.arange(50, 100)]
@@ -40,12 +40,12 @@ def test_nodes_are_weighed_equally():
     assert (first.x - second.x).norm() > 1e-3
 
 
-def test_no_optimum_where_the_problem_is_not_convex():
+def test_optimum_is_none_for_nonconvex_models():
     task = LogisticTask(samples=50)
     assert task.optimum(MLP((10,), 2, hidden=[4]), [torch.arange(50)]) is None
 
 
-def test_both_losses_agree_and_metrics():
+def test_one_and_two_logits_give_the_same_loss_and_accuracy():
     task = LogisticTask(samples=50, dim=3)
     inputs, targets = task.train.tensors
     logit = inputs @ torch.ones(3, dtype=torch.float64)
@@ -63,6 +63,6 @@ def test_data_are_seeded():
 
 
 @pytest.mark.parametrize("params", [{"l2": 0}, {"samples": 0}, {"dim": 0}, {"scale": -1}, {"val_size": -1}])
-def test_parameters_out_of_range(params):
+def test_logistic_task_rejects_out_of_range_parameters(params):
     with pytest.raises(ValueError, match=f"^{next(iter(params))}[: ]"):
         LogisticTask(**params)

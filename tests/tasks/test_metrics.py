@@ -203,9 +203,7 @@ def test_absent_classes_are_left_out_of_means(name: str, expected: Callable[[Ten
 )
 @pytest.mark.parametrize("samples", [1, 9])
 @pytest.mark.filterwarnings("error", "ignore:.* will save all targets")
-def test_a_metric_is_nan_where_equal_targets_do_not_define_it(
-    name: str, target: float, defined: bool, samples: int
-) -> None:
+def test_metric_is_nan_if_undefined_for_equal_targets(name: str, target: float, defined: bool, samples: int) -> None:
     task = Some(squares, 1) if isinstance(target, float) else Some(logistic, 2)
     room = "regression" if isinstance(target, float) else "classification"
     output = torch.linspace(-1, 2, samples)
@@ -214,7 +212,7 @@ def test_a_metric_is_nan_where_equal_targets_do_not_define_it(
     assert math.isnan(found) != defined
 
 
-def test_wrappers_and_collections() -> None:
+def test_metrics_inside_wrappers_and_collections_are_adapted() -> None:
     task, output, target = data("two outputs")
     second = output.softmax(1)[:, 1]
     f1, recall = (getattr(classification, f"Binary{name}")()(second, target) for name in ("F1Score", "Recall"))
@@ -243,7 +241,7 @@ def test_wrappers_and_collections() -> None:
 
 
 @pytest.mark.parametrize("name", ["F1Score", "AUROC", "AveragePrecision"])
-def test_several_labels_per_sample(name: str) -> None:
+def test_multilabel_metrics_match_scikit_learn(name: str) -> None:
     """One of them has no samples, which F1 counts as 0 and the others leave out, as in scikit-learn."""
     stream = torch.Generator().manual_seed(0)
     target = torch.randint(2, (50, 3), generator=stream) * torch.tensor([1, 0, 1])
@@ -259,7 +257,7 @@ def test_several_labels_per_sample(name: str) -> None:
     assert float(found) == pytest.approx(sum(each) / (3 if name == "F1Score" else 2), rel=1e-5)
 
 
-def test_a_metric_of_ones_own_gets_the_outputs_as_they_are() -> None:
+def test_custom_metric_receives_unconverted_outputs() -> None:
     class Own:
         def reset(self) -> None:
             self.seen: list[Tensor] = []

@@ -37,7 +37,7 @@ def _normalised(images: np.ndarray[Any, Any], training: np.ndarray[Any, Any]) ->
     return torch.from_numpy((images / 255 - mean) / std).float()
 
 
-def test_cifar_100(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cifar_100_loads_only_verified_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = tmp_path / "cifar-100-python"
     folder.mkdir()
     pixels = {name: RNG.integers(0, 256, (200, 3072), dtype=np.uint8) for name in ("train", "test")}
@@ -55,7 +55,7 @@ def test_cifar_100(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     torch.testing.assert_close(task.train.tensors[0], _normalised(images[:150], images))
 
 
-def test_svhn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_svhn_loads_labels_and_normalized_images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = tmp_path / "SVHN"
     folder.mkdir()
     images = RNG.integers(0, 256, (32, 32, 3, 40), dtype=np.uint8)
@@ -87,7 +87,7 @@ def test_emnist_has_several_sets_in_one_folder(tmp_path: Path) -> None:
         EMNISTSupervisedTask(str(tmp_path), "letter")  # type: ignore[arg-type]
 
 
-def test_femnist_knows_its_writers(tmp_path: Path) -> None:
+def test_femnist_groups_samples_by_writer(tmp_path: Path) -> None:
     images = RNG.integers(0, 256, (6, 784)) / 255
     written = {"f01": {"x": images[:4].tolist(), "y": [0, 61, 10, 3]}, "f02": {"x": images[4:].tolist(), "y": [5, 6]}}
     for name in ("train", "test"):

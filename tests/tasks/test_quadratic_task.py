@@ -37,7 +37,7 @@ def test_loss_on_a_shard_is_half_the_squared_residual():
     assert float(task.loss_fn(inputs @ x, targets)) == pytest.approx(float(expected))
 
 
-def test_optimum_is_the_minimiser_of_the_mean():
+def test_optimum_is_the_minimizer_of_the_mean():
     task = QuadraticTask(dim=5, nodes=4, heterogeneity=3.0)
     optimum = task.optimum()
     residual = torch.einsum("nmd,d->nm", task.A, optimum.x) - task.b
@@ -46,7 +46,7 @@ def test_optimum_is_the_minimiser_of_the_mean():
     assert optimum.x.dtype == torch.float64
 
 
-def test_aligned_functions_have_a_mean_as_badly_conditioned_as_they_are():
+def test_mean_of_aligned_functions_stays_ill_conditioned():
     for condition in (10.0, 1000.0):
         task = QuadraticTask(dim=20, nodes=8, condition=condition, aligned=True)
         eigenvalues = torch.linalg.eigvalsh(torch.einsum("nij,nik->jk", task.A, task.A) / 8)
@@ -58,7 +58,7 @@ def test_aligned_functions_have_a_mean_as_badly_conditioned_as_they_are():
     assert more.b[:8].equal(task.b)
 
 
-def test_generated_problems():
+def test_generated_problems_are_seeded_and_independent_of_node_count():
     task = QuadraticTask(dim=6, nodes=3, condition=50.0, heterogeneity=2.0)
     for A in task.A:
         eigenvalues = torch.linalg.eigvalsh(A.T @ A)
@@ -78,7 +78,7 @@ def test_generated_problems():
     assert spread(4.0) == pytest.approx(2 * spread(2.0))
 
 
-def test_noise():
+def test_gradient_noise_follows_the_noise_parameter():
     assert QuadraticTask(nodes=2).gradient_noise is None
     noise = QuadraticTask(nodes=2, noise=0.5).gradient_noise
     assert noise is not None
@@ -89,7 +89,7 @@ def test_noise():
     assert abs(float(draw.mean())) < 0.02
 
 
-def test_from_a_file(tmp_path):
+def test_quadratics_are_read_from_a_file(tmp_path):
     rng = np.random.default_rng(0)
     A, b = rng.normal(size=(3, 5, 2)), rng.normal(size=(3, 5))
     file = tmp_path / "problem.npz"
@@ -113,14 +113,14 @@ def test_from_a_file(tmp_path):
         {"A": np.full((1, 1, 1), np.nan), "b": np.ones((1, 1))},
     ],
 )
-def test_files_with_other_contents(tmp_path, arrays):
+def test_files_with_invalid_arrays_are_rejected(tmp_path, arrays):
     file = tmp_path / "bad.npz"
     np.savez(file, **arrays)
     with pytest.raises(ValueError, match=r"^path: "):
         QuadraticTask(path=str(file))
 
 
-def test_files_that_are_none(tmp_path):
+def test_missing_and_non_npz_files_are_rejected(tmp_path):
     with pytest.raises(ValueError, match="there is no file"):
         QuadraticTask(path=str(tmp_path / "absent.npz"))
     (tmp_path / "text.npz").write_text("no arrays")
@@ -129,7 +129,7 @@ def test_files_that_are_none(tmp_path):
 
 
 @pytest.mark.parametrize("params", [{"noise": -1}, {"condition": 0.5}, {"heterogeneity": -1}, {"dim": 0}, {"nodes": 0}])
-def test_parameters_out_of_range(params):
+def test_quadratic_task_rejects_out_of_range_parameters(params):
     with pytest.raises(ValueError, match=next(iter(params))):
         QuadraticTask(**params)
 
@@ -143,7 +143,7 @@ def test_other_models_do_not_broadcast_silently():
     assert task.loss_fn(output, targets).item() == pytest.approx(expected.item())
 
 
-def test_protocol():
+def test_quadratic_task_follows_the_task_protocol():
     task = QuadraticTask()
     assert isinstance(task, Task)
     assert isinstance(task, InMemory)

@@ -21,7 +21,7 @@ class Claims(DigitsSupervisedTask):
 
 
 @pytest.mark.parametrize("claim", [{"train": 5000, "val": 0, "test": 1}, {"train": 100}, "80/20", None])
-def test_sizes_are_those_of_the_data(claim: Any, tmp_path: Path) -> None:
+def test_summary_records_the_actual_data_sizes(claim: Any, tmp_path: Path) -> None:
     task = spec(f"{__name__}.Claims", claim=claim)
     (run,) = gossipsim.run(
         config(task, "gossipsim.models.LogisticRegression", trainer={"steps": 1}), workflow=tmp_path

@@ -51,7 +51,7 @@ def table(tmp_path):
         (list(range(30)), "least_squares", (), list(range(30))),
     ],
 )
-def test_targets_suggest_the_loss(labels, objective, classes, targets, table):
+def test_loss_is_inferred_from_the_targets(labels, objective, classes, targets, table):
     task = TableTask(table(labels))
     assert (task.objective, task.classes) == (objective, classes)
     assert task.train.tensors[1].tolist() == targets
@@ -76,12 +76,12 @@ def test_targets_suggest_the_loss(labels, objective, classes, targets, table):
         ([0, 1], {"target": "z"}, "^target: 'z' is not a column"),
     ],
 )
-def test_what_does_not_fit_is_told(labels, params, message, table):
+def test_table_task_rejects_unsuitable_input(labels, params, message, table):
     with pytest.raises(ValueError, match=message):
         TableTask(table(labels), **params)
 
 
-def test_held_out_shares_and_files(table):
+def test_held_out_sets_come_from_shares_or_files(table):
     path = table([0, 1] * 10)
     task, again = (TableTask(path, test=0.2, val=0.1) for _ in range(2))
     assert task.split == {"train": 14, "val": 2, "test": 4}
@@ -108,7 +108,7 @@ def test_a_column_that_is_constant_up_to_rounding_becomes_ones(table):
     assert task.test.tensors[0][0, 1].item() == pytest.approx(2)
 
 
-def test_standardized_by_the_training_set(table):
+def test_standardize_uses_training_set_statistics(table):
     path = table([0, 1, 1, 0], features=[[1, 7], [3, 7], [5, 7], [7, 7]])
     task = TableTask(path, standardize=True, test=table([1], "other.csv", [[9, 7]]))
     assert task.train.tensors[0][:, 0].tolist() == pytest.approx([(x - 4) / 5**0.5 for x in (1, 3, 5, 7)])
@@ -116,7 +116,7 @@ def test_standardized_by_the_training_set(table):
     assert task.test.tensors[0][0].tolist() == pytest.approx([5**0.5, 1])
 
 
-def test_groups_are_no_feature(tmp_path):
+def test_group_column_is_not_a_feature(tmp_path):
     path, held_out, queries = (tmp_path / name for name in ("table.csv", "test.csv", "queries"))
     path.write_text("site,x,y\nb,1,0\na,2,1\nb,3,1\nc,4,0\n")
     held_out.write_text("y,x,site\n0,5,c\n")
@@ -132,7 +132,7 @@ def test_groups_are_no_feature(tmp_path):
     assert sorted([*task.groups.index.tolist(), *task.test_groups.index.tolist()]) == [0, 1, 1]
 
 
-def test_losses_and_metrics(table):
+def test_losses_and_metrics_match_their_formulas(table):
     z, t = torch.tensor([0.5, -3.0, 2.0]), torch.tensor([1.0, 0.0, 0.0])
     expected = {
         "logistic": torch.log1p(torch.exp(-(2 * t - 1) * z)).mean(),
@@ -191,7 +191,7 @@ def test_sparse_tables_obey_the_laws(sparse):
 
 
 @pytest.mark.slow
-def test_the_example_of_the_documentation(tmp_path, monkeypatch):
+def test_documented_table_example_runs(tmp_path, monkeypatch):
     """Twelve lines at most, from an empty folder: EXTRA reaches the optimum, DGD does not."""
     monkeypatch.chdir(tmp_path)
     (example,) = [block for block in blocks(DOCS / "data.md") if block.title == "extra_dgd.json"]

@@ -22,7 +22,7 @@ from gossipsim.tasks import MarkovTextTask, TextTask
 BERRIES = "blue berries are blue. " * 20
 
 
-def test_the_text_that_every_python_has() -> None:
+def test_default_corpus_is_the_python_help_topics() -> None:
     task = TextTask(context=50)
     assert (task.num_classes, task.input_shape, len(task.groups.names)) == (256, (50,), len(task.test_groups.names))
     inputs, targets = task.train.tensors
@@ -56,7 +56,7 @@ def test_characters_are_numbered_in_their_order(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["tokens.npy", "tokens.bin"])
-def test_tokens_stay_in_their_file(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_token_files_are_memory_mapped(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     stored = np.arange(1000, dtype=np.uint16) % 300
     np.save(tmp_path / name, stored) if name.endswith("npy") else stored.tofile(tmp_path / name)
     held = TextTask(str(tmp_path / name), context=10)
@@ -68,7 +68,7 @@ def test_tokens_stay_in_their_file(name: str, tmp_path: Path, monkeypatch: pytes
         assert torch.equal(there[torch.tensor([3, 80])], read[torch.tensor([3, 80])])
 
 
-def test_another_text_is_another_run(tmp_path: Path) -> None:
+def test_changed_text_changes_the_run_key(tmp_path: Path) -> None:
     def key(**params: Any) -> str:
         return plan(_config({"class": "gossipsim.tasks.TextTask", "params": params})).runs[0].key
 
@@ -78,7 +78,7 @@ def test_another_text_is_another_run(tmp_path: Path) -> None:
     assert len({before, key(path=str(tmp_path)), key()}) == 3
 
 
-def test_the_entropy_rate_is_that_of_the_text() -> None:
+def test_entropy_rate_matches_the_generated_text() -> None:
     """A model that counts pairs of tokens comes near it, and none that sees one token goes below."""
     task = MarkovTextTask(states=5, context=20, samples=4000, heterogeneity=0.7, nodes=2)
     inputs, targets = task.train.tensors
@@ -134,12 +134,12 @@ def test_gpt_sees_the_past_only(options: dict[str, Any]) -> None:
     ("sizes", "message"),
     [({"width": 12}, "width must be a multiple"), ({"layers": 10**9}, "layers: expected an integer in .1, 1,000")],
 )
-def test_sizes_of_gpt_that_cannot_be_are_refused(sizes: dict[str, int], message: str) -> None:
+def test_gpt_rejects_invalid_sizes(sizes: dict[str, int], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         GPT((12,), 50, **sizes)
 
 
-def test_muon_and_scion_know_its_layers() -> None:
+def test_muon_and_scion_recognize_gpt_layers() -> None:
     model = GPT((12,), 50, width=16, layers=1, heads=2)
     matrices, others = (group["params"] for group in muon_groups(model))
     assert [tuple(p.shape) for p in matrices] == [(16, 16)] * 4 + [(64, 16), (16, 64)]
@@ -174,7 +174,7 @@ def test_files_of_llm_c_begin_with_a_header(magic: int, kind: str, tmp_path: Pat
         TextTask(str(path), context=10)
 
 
-def test_other_numbers_than_tokens_of_16_bits_are_refused(tmp_path: Path) -> None:
+def test_bin_files_without_16_bit_tokens_are_rejected(tmp_path: Path) -> None:
     path = tmp_path / "tokens.bin"
     (np.arange(2000, dtype="<u4") * 50).tofile(path)
     with pytest.raises(ValueError, match="seems to contain 32-bit tokens"):
@@ -184,7 +184,7 @@ def test_other_numbers_than_tokens_of_16_bits_are_refused(tmp_path: Path) -> Non
         TextTask(str(path), context=10)
 
 
-def test_a_tokenizer_neither_cuts_nor_pads(tmp_path: Path) -> None:
+def test_tokenizer_neither_truncates_nor_pads(tmp_path: Path) -> None:
     pytest.importorskip("tokenizers")
     padding = {"strategy": {"Fixed": 500}, "direction": "Right", "pad_id": 2, "pad_type_id": 0, "pad_token": "[UNK]"}
     stored = {

@@ -25,7 +25,7 @@ from typing import Any, ClassVar, Self
 import torch
 from torch import Tensor, nn
 
-_AUTO = re.compile(r"auto\*(\d+\.?\d*(?:[eE][+-]?\d+)?|\.\d+(?:[eE][+-]?\d+)?)")
+_AUTO_RADIUS = re.compile(r"auto\*(\d+\.?\d*(?:[eE][+-]?\d+)?|\.\d+(?:[eE][+-]?\d+)?)")
 
 
 @dataclass(frozen=True)
@@ -125,27 +125,27 @@ class VectorSet(ConstraintSet):
     """
 
     @abstractmethod
-    def _vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
+    def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
         """`lmo` for vectors (..., numel) along the last dimension, for parameters of this shape."""
 
     def lmo(self, g: Tensor) -> Tensor:
-        return self._vertex(g.reshape(-1), g.shape).view_as(g)
+        return self._find_vertex(g.reshape(-1), g.shape).view_as(g)
 
     def lmo_rows(self, G: Tensor) -> Tensor:
-        return self._vertex(as_vectors(G), G.shape[1:]).view_as(G)
+        return self._find_vertex(as_vectors(G), G.shape[1:]).view_as(G)
 
 
-def per_row(numbers: Sequence[float], X: Tensor) -> Tensor:
+def broadcast_per_row(scalars: Sequence[float], X: Tensor) -> Tensor:
     """One number per row, in the shape (rows, 1, ...) that broadcasts to X (rows, *shape)."""
-    return X.new_tensor(numbers).view(-1, *[1] * (X.ndim - 1))
+    return X.new_tensor(scalars).view(-1, *[1] * (X.ndim - 1))
 
 
 def as_vectors(X: Tensor) -> Tensor:
     """X (rows, *shape) as (rows, numel), with contiguous rows."""
-    return with_rows(X.reshape(len(X), -1))
+    return make_rows_contiguous(X.reshape(len(X), -1))
 
 
-def with_rows(X: Tensor) -> Tensor:
+def make_rows_contiguous(X: Tensor) -> Tensor:
     """X (rows, *shape) with contiguous rows, copied if necessary: bits of sums depend on the order in memory."""
     return X if X[0].is_contiguous() else X.contiguous()
 
@@ -155,18 +155,18 @@ Radius = float | str | Callable[[str, tuple[int, ...]], float]
 
 def check_radius(radius: Radius) -> None:
     """Raises ValueError unless `radius` is a number > 0, "auto*V" with V > 0, or a function."""
-    number = auto_multiple(radius) if isinstance(radius, str) else radius
-    if callable(number):
+    size = parse_auto_multiple(radius) if isinstance(radius, str) else radius
+    if callable(size):
         return
-    if isinstance(number, bool) or not isinstance(number, (int, float)) or not 0 < number < math.inf:
+    if isinstance(size, bool) or not isinstance(size, (int, float)) or not 0 < size < math.inf:
         raise ValueError(
             f'radius must be a number > 0, "auto*V" with V > 0, or a function of (name, shape), got {radius!r}'
         )
 
 
-def auto_multiple(radius: str) -> float | None:
+def parse_auto_multiple(radius: str) -> float | None:
     """V in "auto*V"; None for any other string."""
-    match = _AUTO.fullmatch(radius.replace(" ", ""))
+    match = _AUTO_RADIUS.fullmatch(radius.replace(" ", ""))
     return None if match is None else float(match[1])
 
 
@@ -202,13 +202,13 @@ class Scaled(ConstraintSet):
             return dataclasses.replace(self, radius=self.radius(place.name, place.shape))
         if not isinstance(self.radius, str):
             return self
-        multiple = auto_multiple(self.radius)
+        multiple = parse_auto_multiple(self.radius)
         assert multiple is not None
-        wanted = 2 * multiple * initial_norm(place, self.radius)
-        unit = dataclasses.replace(self, radius=1.0).diameter(place.shape)
-        if unit <= 0:
+        diameter = 2 * multiple * initial_norm(place, self.radius)
+        unit_diameter = dataclasses.replace(self, radius=1.0).diameter(place.shape)
+        if unit_diameter <= 0:
             raise ValueError(f"radius {self.radius!r}: the set is a single point for the shape {place.shape}")
-        return dataclasses.replace(self, radius=wanted / unit)
+        return dataclasses.replace(self, radius=diameter / unit_diameter)
 
 
 @dataclass(frozen=True)
@@ -220,7 +220,7 @@ class NormBall(Scaled):
         """The norm that defines the ball, as a scalar tensor."""
 
     def violation(self, x: Tensor) -> float:
-        return excess(self.norm(x.detach().double()) - self.r)
+        return max_excess(self.norm(x.detach().double()) - self.r)
 
 
 def as_matrix(x: Tensor) -> Tensor:
@@ -248,23 +248,23 @@ def stable_norm(x: Tensor, dim: int | None = None) -> Tensor:
         precise: Tensor = torch.linalg.vector_norm(x, dim=dim, dtype=torch.float64)
         return precise.to(x.dtype)
     largest = x.abs().amax() if dim is None else x.abs().amax(dim, keepdim=True)
-    scale = nonzero(largest)
+    scale = replace_zeros(largest)
     norm: Tensor = torch.linalg.vector_norm(x / scale, dim=dim) * (scale if dim is None else scale.squeeze(dim))
     return norm
 
 
-def nonzero(norm: Tensor) -> Tensor:
+def replace_zeros(norm: Tensor) -> Tensor:
     """`norm` with zeros replaced by 1, for dividing zero vectors."""
     return torch.where(norm == 0, torch.ones_like(norm), norm)
 
 
-def excess(*amounts: Tensor) -> float:
+def max_excess(*amounts: Tensor) -> float:
     """The largest entry of all tensors, but at least 0; NaN if there is one."""
     worst = float(torch.stack([amount.amax() for amount in amounts]).amax())
     return worst if not worst <= 0 else 0.0
 
 
-_LINEAR = (
+_LINEAR_LAYERS = (
     nn.Linear,
     nn.Conv1d,
     nn.Conv2d,
@@ -273,7 +273,7 @@ _LINEAR = (
     nn.ConvTranspose2d,
     nn.ConvTranspose3d,
 )
-_NORMALIZATION = (nn.GroupNorm, nn.LayerNorm, nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d)
+_NORMALIZATION_LAYERS = (nn.GroupNorm, nn.LayerNorm, nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d)
 
 
 def initial_norm(place: Place, radius: str = "auto") -> float:
@@ -292,13 +292,13 @@ def initial_norm(place: Place, radius: str = "auto") -> float:
             f"radius {radius!r} depends on the parameter's module; create the optimizer with for_model(model, ...), or "
             "use a number"
         )
-    own = getattr(module, "initial_norm", None)
-    if callable(own):
-        norm = float(own(place.attribute))
-    elif isinstance(module, _LINEAR):
+    custom_norm = getattr(module, "initial_norm", None)
+    if callable(custom_norm):
+        norm = float(custom_norm(place.attribute))
+    elif isinstance(module, _LINEAR_LAYERS):
         fan_in = module.weight[0].numel()  # like torch, also for transposed convolutions
         norm = math.sqrt(place.numel / (3 * fan_in))
-    elif isinstance(module, _NORMALIZATION):
+    elif isinstance(module, _NORMALIZATION_LAYERS):
         norm = math.sqrt(place.numel) if place.attribute == "weight" else 0.0
     else:
         raise ValueError(
@@ -319,39 +319,39 @@ Entries = float | Sequence[Any]
 """One number for all entries, or nested lists in the shape of the parameter."""
 
 
-def freeze_entries(one: ConstraintSet, field: str) -> Tensor:
+def freeze_entries(constraint: ConstraintSet, field: str) -> Tensor:
     """Converts a field of a new set to nested tuples; returns it as a float64 tensor.
 
     Raises:
         ValueError: If the field is neither a finite number nor nested lists of finite numbers.
     """
-    given = getattr(one, field)
+    argument = getattr(constraint, field)
     try:
-        if isinstance(given, str):
+        if isinstance(argument, str):
             raise TypeError
-        numbers = torch.as_tensor(given, dtype=torch.float64)
+        entries = torch.as_tensor(argument, dtype=torch.float64)
     except (TypeError, ValueError, RuntimeError):
-        numbers = torch.tensor(math.nan)
-    if not numbers.isfinite().all() or not numbers.numel():
-        raise ValueError(f"{field} must be a finite number or nested lists of finite numbers, got {given!r}")
-    object.__setattr__(one, field, _nested(numbers.tolist()))
-    return numbers
+        entries = torch.tensor(math.nan)
+    if not entries.isfinite().all() or not entries.numel():
+        raise ValueError(f"{field} must be a finite number or nested lists of finite numbers, got {argument!r}")
+    object.__setattr__(constraint, field, _lists_to_tuples(entries.tolist()))
+    return entries
 
 
-def _nested(values: Any) -> Any:
-    return tuple(_nested(each) for each in values) if isinstance(values, list) else values
+def _lists_to_tuples(entries: object) -> object:
+    return tuple(_lists_to_tuples(entry) for entry in entries) if isinstance(entries, list) else entries
 
 
-def entries_like(one: ConstraintSet, field: str, x: Tensor) -> Tensor:
+def entries_like(constraint: ConstraintSet, field: str, x: Tensor) -> Tensor:
     """The field as a tensor with the dtype and device of `x`, a scalar or in the shape of `x`.
 
     Raises:
         ValueError: If the field has another shape.
     """
-    tensors: dict[tuple[str, torch.dtype, torch.device], Tensor] = vars(one).setdefault("_tensors", {})
+    tensors: dict[tuple[str, torch.dtype, torch.device], Tensor] = vars(constraint).setdefault("_tensors", {})
     key = field, x.dtype, x.device
     if key not in tensors:
-        tensors[key] = torch.tensor(getattr(one, field), dtype=x.dtype, device=x.device)
+        tensors[key] = torch.tensor(getattr(constraint, field), dtype=x.dtype, device=x.device)
     check_entries(field, tensors[key], x.shape)
     return tensors[key]
 

@@ -15,12 +15,12 @@ from gossipsim.optim.constraints.base import (
     Entries,
     as_vectors,
     entries_like,
-    excess,
     freeze_entries,
-    nonzero,
+    max_excess,
+    replace_zeros,
     stable_norm,
 )
-from gossipsim.optim.constraints.projection import multiplier, project_with
+from gossipsim.optim.constraints.projection import find_root, project_with
 
 
 @dataclass(frozen=True)
@@ -50,36 +50,36 @@ class Box(ConstraintSet):
         if (lower > upper).any():
             raise ValueError(f"lower must be <= upper everywhere, got lower={self.lower!r}, upper={self.upper!r}")
 
-    def _bounds(self, x: Tensor) -> tuple[Tensor, Tensor]:
+    def _get_bounds(self, x: Tensor) -> tuple[Tensor, Tensor]:
         return entries_like(self, "lower", x), entries_like(self, "upper", x)
 
     def lmo(self, g: Tensor) -> Tensor:
-        return self._vertex(g, *self._bounds(g))
+        return self._find_vertex(g, *self._get_bounds(g))
 
     def lmo_rows(self, G: Tensor) -> Tensor:
-        return self._vertex(G, *self._bounds(G[0]))
+        return self._find_vertex(G, *self._get_bounds(G[0]))
 
-    def _vertex(self, g: Tensor, lower: Tensor, upper: Tensor) -> Tensor:
+    def _find_vertex(self, g: Tensor, lower: Tensor, upper: Tensor) -> Tensor:
         vertex = torch.where(g > 0, lower, torch.where(g < 0, upper, lower / 2 + upper / 2))
         return vertex.add_(g, alpha=0)  # adding 0 g restores NaN
 
     def support(self, g: Tensor) -> Tensor:
-        lower, upper = self._bounds(g)
+        lower, upper = self._get_bounds(g)
         return torch.maximum(lower * g, upper * g).sum()
 
     def project(self, x: Tensor) -> Tensor:
-        return x.detach().clamp(*self._bounds(x))
+        return x.detach().clamp(*self._get_bounds(x))
 
     def project_rows(self, X: Tensor) -> Tensor:
-        return X.detach().clamp(*self._bounds(X[0]))
+        return X.detach().clamp(*self._get_bounds(X[0]))
 
     def violation(self, x: Tensor) -> float:
         precise = x.detach().double()
-        lower, upper = self._bounds(precise)
-        return excess(lower - precise, precise - upper)
+        lower, upper = self._get_bounds(precise)
+        return max_excess(lower - precise, precise - upper)
 
     def diameter(self, shape: Sequence[int]) -> float:
-        lower, upper = self._bounds(torch.empty(shape, dtype=torch.float64))
+        lower, upper = self._get_bounds(torch.empty(shape, dtype=torch.float64))
         return float(stable_norm((upper - lower).expand(shape)))
 
 
@@ -112,46 +112,48 @@ class Ellipsoid(ConstraintSet):
         if axes.ndim and center.ndim and axes.shape != center.shape:
             raise ValueError(f"axes have the shape {tuple(axes.shape)}, center {tuple(center.shape)}: they must agree")
 
-    def _fields(self, x: Tensor) -> tuple[Tensor, Tensor]:
+    def _get_axes_and_center(self, x: Tensor) -> tuple[Tensor, Tensor]:
         return entries_like(self, "axes", x), entries_like(self, "center", x)
 
     def lmo(self, g: Tensor) -> Tensor:
         return self.lmo_rows(g[None])[0]
 
     def lmo_rows(self, G: Tensor) -> Tensor:
-        axes, center = self._fields(G[0])
-        ball = axes * G
-        norms = nonzero(stable_norm(as_vectors(ball), -1)).view(-1, *[1] * (G.ndim - 1))
-        return center - axes * (ball / norms)
+        axes, center = self._get_axes_and_center(G[0])
+        scaled = axes * G
+        norms = replace_zeros(stable_norm(as_vectors(scaled), -1)).view(-1, *[1] * (G.ndim - 1))
+        return center - axes * (scaled / norms)
 
     def support(self, g: Tensor) -> Tensor:
-        axes, center = self._fields(g)
+        axes, center = self._get_axes_and_center(g)
         return (center * g).sum() + stable_norm(axes * g)
 
     def project(self, x: Tensor) -> Tensor:
-        axes, center = self._fields(x.double())
-        size = 2 * (1 + float((center / axes).abs().amax()))  # rounding x changes the sum by this factor of eps
-        return project_with(self._nearest, x, self.violation(x) / size)
+        axes, center = self._get_axes_and_center(x.double())
+        sensitivity = 2 * (1 + float((center / axes).abs().amax()))  # rounding x changes the sum by this factor of eps
+        return project_with(self._find_nearest, x, self.violation(x) / sensitivity)
 
-    def _nearest(self, x: Tensor) -> Tensor:
-        axes, center = self._fields(x)
+    def _find_nearest(self, x: Tensor) -> Tensor:
+        axes, center = self._get_axes_and_center(x)
         z, squares = x - center, axes.square()
 
-        def ball(strength: float) -> Tensor:
-            return axes * z / (squares + strength)
+        def to_unit_ball(multiplier: float) -> Tensor:
+            return axes * z / (squares + multiplier)
 
         norm = float(stable_norm(axes * z))
         low, high = max(0.0, norm - float(squares.amax())), max(0.0, norm - float(squares.amin()))
-        point = ball(multiplier(lambda strength: 1 / float(stable_norm(ball(strength))) - 1, low, high))
+        point = to_unit_ball(
+            find_root(lambda multiplier: 1 / float(stable_norm(to_unit_ball(multiplier))) - 1, low, high)
+        )
         return center + axes * (point / stable_norm(point))
 
     def violation(self, x: Tensor) -> float:
         precise = x.detach().double()
-        axes, center = self._fields(precise)
-        return excess(((precise - center) / axes).square().sum() - 1)
+        axes, center = self._get_axes_and_center(precise)
+        return max_excess(((precise - center) / axes).square().sum() - 1)
 
     def diameter(self, shape: Sequence[int]) -> float:
-        axes, _ = self._fields(torch.empty(shape, dtype=torch.float64))
+        axes, _ = self._get_axes_and_center(torch.empty(shape, dtype=torch.float64))
         return 2 * float(axes.amax())
 
 
@@ -168,8 +170,8 @@ class Unconstrained(ConstraintSet):
 
     def support(self, g: Tensor) -> Tensor:
         """0 for g = 0, otherwise infinity."""
-        size = g.abs().amax()
-        return torch.where(size > 0, torch.full_like(size, math.inf), size)
+        magnitude = g.abs().amax()
+        return torch.where(magnitude > 0, torch.full_like(magnitude, math.inf), magnitude)
 
     def project(self, x: Tensor) -> Tensor:
         return x.detach().clone()
@@ -179,7 +181,7 @@ class Unconstrained(ConstraintSet):
 
     def violation(self, x: Tensor) -> float:
         """0, or NaN if `x` has one."""
-        return excess(0 * x.detach().double())
+        return max_excess(0 * x.detach().double())
 
     def diameter(self, shape: Sequence[int]) -> float:
         return math.inf

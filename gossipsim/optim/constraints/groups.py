@@ -10,7 +10,7 @@ from typing import ClassVar, Literal
 import torch
 from torch import Tensor
 
-from gossipsim.optim.constraints.base import NormBall, VectorSet, as_matrix, matrix_shape, nonzero, stable_norm
+from gossipsim.optim.constraints.base import NormBall, VectorSet, as_matrix, matrix_shape, replace_zeros, stable_norm
 from gossipsim.optim.constraints.projection import clip_to_sum, project_rows_with, project_with
 
 Groups = Literal["rows", "columns"] | int | Sequence[Sequence[int]]
@@ -39,21 +39,21 @@ class GroupL1(VectorSet, NormBall):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        given = self.groups
-        if given in ("rows", "columns") or (isinstance(given, int) and not isinstance(given, bool) and given >= 1):
+        groups = self.groups
+        if groups in ("rows", "columns") or (isinstance(groups, int) and not isinstance(groups, bool) and groups >= 1):
             return
-        if isinstance(given, list | tuple) and given and all(isinstance(each, list | tuple) for each in given):
-            indices = [k for each in given for k in each]
-            whole = all(isinstance(k, int) and not isinstance(k, bool) for k in indices)
-            if whole and all(given) and sorted(indices) == list(range(len(indices))):
-                object.__setattr__(self, "groups", tuple(map(tuple, given)))
+        if isinstance(groups, list | tuple) and groups and all(isinstance(group, list | tuple) for group in groups):
+            indices = [k for group in groups for k in group]
+            all_integers = all(isinstance(k, int) and not isinstance(k, bool) for k in indices)
+            if all_integers and all(groups) and sorted(indices) == list(range(len(indices))):
+                object.__setattr__(self, "groups", tuple(map(tuple, groups)))
                 return
         raise ValueError(
             'groups must be "rows", "columns", an integer >= 1, or lists with each of the indices 0, 1, ... once, '
-            f"got {given!r}"
+            f"got {groups!r}"
         )
 
-    def _indices(self, shape: Sequence[int], device: torch.device | None = None) -> Tensor:
+    def _index_groups(self, shape: Sequence[int], device: torch.device | None = None) -> Tensor:
         """Flat indices (groups, largest size), padded with the first index after the parameter."""
         numel = math.prod(shape)
         if isinstance(self.groups, int):
@@ -68,42 +68,42 @@ class GroupL1(VectorSet, NormBall):
                 f"groups have {sum(map(len, self.groups))} indices, but a parameter of shape {tuple(shape)} has {numel}"
             )
         longest = max(map(len, self.groups))
-        return torch.tensor([[*each, *[numel] * (longest - len(each))] for each in self.groups], device=device)
+        return torch.tensor([[*group, *[numel] * (longest - len(group))] for group in self.groups], device=device)
 
-    def _split(self, x: Tensor, shape: Sequence[int]) -> tuple[Tensor, Tensor]:
+    def _split_groups(self, x: Tensor, shape: Sequence[int]) -> tuple[Tensor, Tensor]:
         """The entries of vectors (..., numel) by group, (..., groups, largest size), zero-padded, and their indices."""
-        indices = self._indices(shape, x.device)
+        indices = self._index_groups(shape, x.device)
         return torch.nn.functional.pad(x, (0, 1))[..., indices], indices
 
     def norm(self, x: Tensor) -> Tensor:
-        return stable_norm(self._split(x.reshape(-1), x.shape)[0], -1).sum()
+        return stable_norm(self._split_groups(x.reshape(-1), x.shape)[0], -1).sum()
 
-    def _vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
-        entries, indices = self._split(g, shape)
+    def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
+        entries, indices = self._split_groups(g, shape)
         norms = stable_norm(entries, -1)
         best = norms.argmax(-1, keepdim=True)
-        chosen = entries.take_along_dim(best.unsqueeze(-1), -2).squeeze(-2)
-        values = chosen / nonzero(norms.gather(-1, best)) * -self.r
+        best_group = entries.take_along_dim(best.unsqueeze(-1), -2).squeeze(-2)
+        values = best_group / replace_zeros(norms.gather(-1, best)) * -self.r
         padded = g.new_zeros(*g.shape[:-1], g.shape[-1] + 1).scatter_(-1, indices[best.squeeze(-1)], values)
         return padded[..., :-1].contiguous()
 
     def support(self, g: Tensor) -> Tensor:
-        return self.r * stable_norm(self._split(g.reshape(-1), g.shape)[0], -1).amax()
+        return self.r * stable_norm(self._split_groups(g.reshape(-1), g.shape)[0], -1).amax()
 
     def project(self, x: Tensor) -> Tensor:
         """Projects the group norms onto the L1 ball and rescales the groups."""
-        return project_with(self._nearest, x, self.violation(x) / self.r)
+        return project_with(self._find_nearest, x, self.violation(x) / self.r)
 
-    def _nearest(self, x: Tensor) -> Tensor:
-        entries, indices = self._split(x.reshape(-1), x.shape)
+    def _find_nearest(self, x: Tensor) -> Tensor:
+        entries, indices = self._split_groups(x.reshape(-1), x.shape)
         norms = stable_norm(entries, -1)
         factors = clip_to_sum(norms, self.r, self.r)
         flat = x.new_zeros(x.numel() + 1)
-        flat[indices] = entries / nonzero(norms).unsqueeze(1) * factors.unsqueeze(1)
+        flat[indices] = entries / replace_zeros(norms).unsqueeze(1) * factors.unsqueeze(1)
         return flat[:-1].view(x.shape)
 
     def diameter(self, shape: Sequence[int]) -> float:
-        self._indices(shape)
+        self._index_groups(shape)
         return 2 * self.r
 
 
@@ -113,38 +113,38 @@ class _LineNormBall(VectorSet, NormBall):
 
     along: ClassVar[int]
 
-    def _norms(self, matrix: Tensor) -> Tensor:
+    def _compute_norms(self, matrix: Tensor) -> Tensor:
         """L2 norms of rows or columns of matrices (..., rows, columns), with a dimension of size 1 along them."""
         return stable_norm(matrix, self.along - 2).unsqueeze(self.along - 2)
 
     def norm(self, x: Tensor) -> Tensor:
-        return self._norms(as_matrix(x)).amax()
+        return self._compute_norms(as_matrix(x)).amax()
 
-    def _vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
+    def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
         matrix = g.view(*g.shape[:-1], *matrix_shape(shape))
-        return (matrix / nonzero(self._norms(matrix))).mul_(-self.r).flatten(-2)
+        return (matrix / replace_zeros(self._compute_norms(matrix))).mul_(-self.r).flatten(-2)
 
     def support(self, g: Tensor) -> Tensor:
-        return self.r * self._norms(as_matrix(g)).sum()
+        return self.r * self._compute_norms(as_matrix(g)).sum()
 
     def project(self, x: Tensor) -> Tensor:
-        return project_with(self._nearest, x, self.violation(x) / self.r)
+        return project_with(self._find_nearest, x, self.violation(x) / self.r)
 
-    def _nearest(self, x: Tensor) -> Tensor:
-        return self._shortened(as_matrix(x)).view(x.shape)
+    def _find_nearest(self, x: Tensor) -> Tensor:
+        return self._clip_norms(as_matrix(x)).view(x.shape)
 
     def project_rows(self, X: Tensor) -> Tensor:
-        def matrices(points: Tensor) -> Tensor:
+        def to_matrices(points: Tensor) -> Tensor:
             return points.reshape(len(points), *matrix_shape(X.shape[1:]))
 
-        norms = self._norms(matrices(X.detach().double())).flatten(1).amax(1)
+        norms = self._compute_norms(to_matrices(X.detach().double())).flatten(1).amax(1)
         return project_rows_with(
-            lambda points: self._shortened(matrices(points)).view_as(points), X, (norms - self.r) / self.r
+            lambda points: self._clip_norms(to_matrices(points)).view_as(points), X, (norms - self.r) / self.r
         )
 
-    def _shortened(self, matrix: Tensor) -> Tensor:
-        norms = self._norms(matrix)
-        return torch.where(norms > self.r, matrix / nonzero(norms) * self.r, matrix)
+    def _clip_norms(self, matrix: Tensor) -> Tensor:
+        norms = self._compute_norms(matrix)
+        return torch.where(norms > self.r, matrix / replace_zeros(norms) * self.r, matrix)
 
     def diameter(self, shape: Sequence[int]) -> float:
         return 2 * self.r * math.sqrt(matrix_shape(shape)[1 - self.along])

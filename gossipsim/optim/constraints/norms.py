@@ -10,46 +10,46 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from gossipsim.optim.constraints.base import NormBall, as_vectors, nonzero, per_row, stable_norm
+from gossipsim.optim.constraints.base import NormBall, as_vectors, broadcast_per_row, replace_zeros, stable_norm
 from gossipsim.optim.constraints.projection import (
     clip_to_sum,
-    multiplier,
-    one_by_one,
+    find_root,
+    map_over_rows,
     project_rows_with,
     project_with,
 )
 
-_BLOCK = 256
+_ARGMAX_BLOCK = 256
 
 
-def first_largest(magnitude: Tensor) -> int:
+def blocked_argmax(magnitude: Tensor) -> int:
     """The index of the first largest entry of a vector, or of a NaN.
 
     Works in blocks: on a CPU, torch's argmax takes 290 us for 200,000 entries, 4 times as long as the rest of an
     oracle, and 53 us in blocks.
     """
-    whole = len(magnitude) // _BLOCK * _BLOCK
-    if whole <= _BLOCK:
+    tail_start = len(magnitude) // _ARGMAX_BLOCK * _ARGMAX_BLOCK
+    if tail_start <= _ARGMAX_BLOCK:
         return int(magnitude.argmax())
-    blocks = magnitude[:whole].view(-1, _BLOCK)
+    blocks = magnitude[:tail_start].view(-1, _ARGMAX_BLOCK)
     block = int(blocks.amax(1).argmax())
-    k = block * _BLOCK + int(blocks[block].argmax())
-    if whole < len(magnitude):
-        last = whole + int(magnitude[whole:].argmax())
-        candidates = magnitude[[k, last]]
-        k = (k, last)[int(candidates.argmax())]
+    k = block * _ARGMAX_BLOCK + int(blocks[block].argmax())
+    if tail_start < len(magnitude):
+        tail_index = tail_start + int(magnitude[tail_start:].argmax())
+        candidates = magnitude[[k, tail_index]]
+        k = (k, tail_index)[int(candidates.argmax())]
     return k
 
 
-def first_largest_of_each(magnitude: Tensor) -> Tensor:
-    """:func:`first_largest` of vectors (..., n): (..., 1)."""
+def blocked_argmax_rows(magnitude: Tensor) -> Tensor:
+    """:func:`blocked_argmax` of vectors (..., n): (..., 1)."""
     n = magnitude.shape[-1]
-    if n < 2 * _BLOCK or not magnitude.is_cpu:
+    if n < 2 * _ARGMAX_BLOCK or not magnitude.is_cpu:
         return magnitude.argmax(-1, keepdim=True)
-    return torch.tensor([first_largest(each) for each in magnitude.view(-1, n)]).view(*magnitude.shape[:-1], 1)
+    return torch.tensor([blocked_argmax(row) for row in magnitude.view(-1, n)]).view(*magnitude.shape[:-1], 1)
 
 
-def _ordinary(norm: float) -> bool:
+def _is_safe_divisor(norm: float) -> bool:
     """Whether dividing by the norm is far from overflow."""
     return 1e-30 < norm < 1e30
 
@@ -65,18 +65,18 @@ class L1(NormBall):
 
     def lmo(self, g: Tensor) -> Tensor:
         flat = g.reshape(-1)
-        k = first_largest(flat.abs())
+        k = blocked_argmax(flat.abs())
         vertex = torch.zeros_like(flat)
-        vertex[k] = self._entry(float(flat[k]))
+        vertex[k] = self._get_vertex_entry(float(flat[k]))
         return vertex.view(g.shape)
 
     def lmo_rows(self, G: Tensor) -> Tensor:
         flat = as_vectors(G)
-        k = first_largest_of_each(flat.abs())
-        entries = [self._entry(largest) for largest in flat.gather(1, k).squeeze(1).tolist()]
-        return torch.zeros_like(flat).scatter_(1, k, per_row(entries, flat)).view_as(G)
+        k = blocked_argmax_rows(flat.abs())
+        entries = [self._get_vertex_entry(largest) for largest in flat.gather(1, k).squeeze(1).tolist()]
+        return torch.zeros_like(flat).scatter_(1, k, broadcast_per_row(entries, flat)).view_as(G)
 
-    def _entry(self, largest: float) -> float:
+    def _get_vertex_entry(self, largest: float) -> float:
         return 0 * largest - math.copysign(self.r, largest)  # NaN for a NaN
 
     def support(self, g: Tensor) -> Tensor:
@@ -84,13 +84,13 @@ class L1(NormBall):
 
     def project(self, x: Tensor) -> Tensor:
         """By sorting (Duchi et al., ICML 2008, figure 1), in float64."""
-        return project_with(self._nearest, x, self.violation(x) / self.r)
+        return project_with(self._find_nearest, x, self.violation(x) / self.r)
 
     def project_rows(self, X: Tensor) -> Tensor:
         norms = as_vectors(X.detach().double()).abs().sum(1)
-        return project_rows_with(one_by_one(self._nearest), X, (norms - self.r) / self.r)
+        return project_rows_with(map_over_rows(self._find_nearest), X, (norms - self.r) / self.r)
 
-    def _nearest(self, x: Tensor) -> Tensor:
+    def _find_nearest(self, x: Tensor) -> Tensor:
         return torch.copysign(clip_to_sum(x.abs().reshape(-1), self.r, self.r).view(x.shape), x)
 
     def diameter(self, shape: Sequence[int]) -> float:
@@ -106,14 +106,14 @@ class L2(NormBall):
 
     def lmo(self, g: Tensor) -> Tensor:
         norm = float(stable_norm(g))
-        if _ordinary(norm):
+        if _is_safe_divisor(norm):
             return g * (-self.r / norm)
         return (g / (norm or 1.0)).mul_(-self.r)  # -radius/norm could overflow or underflow
 
     def lmo_rows(self, G: Tensor) -> Tensor:
         norms = stable_norm(as_vectors(G), -1).tolist()
-        if all(map(_ordinary, norms)):
-            return G * per_row([-self.r / norm for norm in norms], G)
+        if all(map(_is_safe_divisor, norms)):
+            return G * broadcast_per_row([-self.r / norm for norm in norms], G)
         return super().lmo_rows(G)
 
     def support(self, g: Tensor) -> Tensor:
@@ -123,12 +123,12 @@ class L2(NormBall):
         return project_with(lambda y: (y / stable_norm(y)).mul_(self.r), x, self.violation(x) / self.r)
 
     def project_rows(self, X: Tensor) -> Tensor:
-        def nearest(points: Tensor) -> Tensor:
+        def find_nearest(points: Tensor) -> Tensor:
             norms = stable_norm(as_vectors(points), -1)
             return (points / norms.view(-1, *[1] * (X.ndim - 1))).mul_(self.r)
 
         norms = stable_norm(as_vectors(X.detach().double()), -1)
-        return project_rows_with(nearest, X, (norms - self.r) / self.r)
+        return project_rows_with(find_nearest, X, (norms - self.r) / self.r)
 
     def diameter(self, shape: Sequence[int]) -> float:
         return 2 * self.r
@@ -192,19 +192,19 @@ class Lp(NormBall):
         object.__setattr__(self, "p", float(p))
 
     @property
-    def _special(self) -> NormBall | None:
-        kinds: dict[float | str, type[NormBall]] = {1.0: L1, 2.0: L2, math.inf: Linf}
-        return kinds[self.p](self.radius) if self.p in kinds else None
+    def _special_case(self) -> NormBall | None:
+        balls: dict[float | str, type[NormBall]] = {1.0: L1, 2.0: L2, math.inf: Linf}
+        return balls[self.p](self.radius) if self.p in balls else None
 
     def norm(self, x: Tensor) -> Tensor:
         return _power_norm(x, float(self.p))
 
     def lmo(self, g: Tensor) -> Tensor:
-        if self._special is not None:
-            return self._special.lmo(g)
+        if self._special_case is not None:
+            return self._special_case.lmo(g)
         magnitude = g.double().abs()
-        power = (magnitude / nonzero(magnitude.amax())) ** (1 / (float(self.p) - 1))  # the exponent is q - 1
-        direction = power / nonzero(_power_norm(power, float(self.p)))
+        power = (magnitude / replace_zeros(magnitude.amax())) ** (1 / (float(self.p) - 1))  # the exponent is q - 1
+        direction = power / replace_zeros(_power_norm(power, float(self.p)))
         return (torch.copysign(direction, g) * -self.r).to(g.dtype)
 
     def support(self, g: Tensor) -> Tensor:
@@ -212,20 +212,20 @@ class Lp(NormBall):
         return self.r * _power_norm(g, math.inf if p == 1 else 1.0 if p == math.inf else p / (p - 1))
 
     def project(self, x: Tensor) -> Tensor:
-        if self._special is not None:
-            return self._special.project(x)
-        return project_with(self._nearest, x, self.violation(x) / self.r)
+        if self._special_case is not None:
+            return self._special_case.project(x)
+        return project_with(self._find_nearest, x, self.violation(x) / self.r)
 
-    def _nearest(self, x: Tensor) -> Tensor:
+    def _find_nearest(self, x: Tensor) -> Tensor:
         p = float(self.p)
         a = x.abs() / self.r
         norm, dual = float(_power_norm(a, p)), float(_power_norm(a, p / (p - 1)))
         low = (norm - 1) / max(1.0, x.numel() ** (2 / p - 1))  # lambda = ||a - y||_q >= ||a - y||_p / that
 
         def residual(log_multiplier: float) -> float:
-            return math.log(float(_power_norm(_shrunk(a, math.exp(log_multiplier), p), p)))
+            return math.log(float(_power_norm(_solve_shrinkage(a, math.exp(log_multiplier), p), p)))
 
-        y = _shrunk(a, math.exp(multiplier(residual, math.log(low) - 1e-3, math.log(dual) + 1e-3)), p)
+        y = _solve_shrinkage(a, math.exp(find_root(residual, math.log(low) - 1e-3, math.log(dual) + 1e-3)), p)
         return torch.copysign(y * (self.r / _power_norm(y, p)), x)
 
     def diameter(self, shape: Sequence[int]) -> float:
@@ -241,11 +241,11 @@ def _power_norm(x: Tensor, p: float) -> Tensor:
         return magnitude.amax()
     if p == 1:
         return magnitude.sum()
-    scale = nonzero(magnitude.amax())
+    scale = replace_zeros(magnitude.amax())
     return (magnitude / scale).double().pow(p).sum().pow(1 / p).to(x.dtype) * scale
 
 
-def _shrunk(a: Tensor, strength: float, p: float) -> Tensor:
+def _solve_shrinkage(a: Tensor, strength: float, p: float) -> Tensor:
     """y >= 0 with y + strength y^(p-1) = a, elementwise.
 
     Solved as b u^e + c u = a with e >= 1, which is convex in u: u is y, or y^(p-1) if p < 2. Newton's method decreases

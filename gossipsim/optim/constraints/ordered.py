@@ -21,14 +21,14 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from gossipsim.optim.constraints.base import NormBall, VectorSet, entries_like, excess, freeze_entries
-from gossipsim.optim.constraints.norms import first_largest_of_each
+from gossipsim.optim.constraints.base import NormBall, VectorSet, entries_like, freeze_entries, max_excess
+from gossipsim.optim.constraints.norms import blocked_argmax_rows
 from gossipsim.optim.constraints.projection import project_with
-from gossipsim.optim.constraints.simplices import check_count, count_of
+from gossipsim.optim.constraints.simplices import check_count, resolve_count
 
-Array = NDArray[Any]
+Array = NDArray[np.float64]
 
-_FAR = 1e8
+_MAX_DISTANCE = 1e8
 """Points farther away, in radii, are projected from this distance: the projection no longer changes, except between
 entries that differ by less than 1e-8 of the largest."""
 
@@ -40,7 +40,7 @@ class _OrderedBall(NormBall):
     polytope: ClassVar[bool] = True
 
     @abstractmethod
-    def _weights(self, x: Tensor) -> Tensor:
+    def _get_weights(self, x: Tensor) -> Tensor:
         """Non-increasing weights (numel,), with the dtype and device of `x`."""
 
     def project(self, x: Tensor) -> Tensor:
@@ -49,12 +49,12 @@ class _OrderedBall(NormBall):
         The result is feasible up to rounding. Its distance to the exact projection is about 1e-16 times the largest
         |x_i|, and at most 1e-8 radii.
         """
-        return project_with(self._nearest, x, self.violation(x) / self.r)
+        return project_with(self._find_nearest, x, self.violation(x) / self.r)
 
-    def _nearest(self, x: Tensor) -> Tensor:
+    def _find_nearest(self, x: Tensor) -> Tensor:
         largest, order = x.abs().reshape(-1).sort(descending=True, stable=True)
-        weights = self._weights(x).cpu().numpy()
-        shrunk = _ordered_ball(largest.cpu().numpy() / self.r, weights) * self.r
+        weights = self._get_weights(x).cpu().numpy()
+        shrunk = _project_ordered_ball(largest.cpu().numpy() / self.r, weights) * self.r
         flat = torch.empty_like(largest).scatter_(0, order, torch.from_numpy(shrunk).to(x.device))
         return torch.copysign(flat.view(x.shape), x)
 
@@ -79,32 +79,32 @@ class KNormBall(VectorSet, _OrderedBall):
         super().__post_init__()
         check_count(self.k)
 
-    def _count(self, shape: Sequence[int]) -> int:
-        return min(count_of(self.k, math.prod(shape)), math.prod(shape))
+    def _resolve_k(self, shape: Sequence[int]) -> int:
+        return min(resolve_count(self.k, math.prod(shape)), math.prod(shape))
 
-    def _weights(self, x: Tensor) -> Tensor:
+    def _get_weights(self, x: Tensor) -> Tensor:
         weights = torch.zeros_like(x).reshape(-1)
-        weights[: self._count(x.shape)] = 1
+        weights[: self._resolve_k(x.shape)] = 1
         return weights
 
     def norm(self, x: Tensor) -> Tensor:
-        return x.abs().reshape(-1).topk(self._count(x.shape)).values.sum()
+        return x.abs().reshape(-1).topk(self._resolve_k(x.shape)).values.sum()
 
-    def _vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
-        k, magnitude = self._count(shape), g.abs()
-        where = first_largest_of_each(magnitude)
-        value = torch.copysign(entries_like(self, "radius", g), g.gather(-1, where))
-        single = torch.zeros_like(g).scatter_(-1, where, value)
-        spread = g.sign() * (self.r / k)
-        better = k * magnitude.gather(-1, where) >= magnitude.sum(-1, keepdim=True)
-        return -torch.where(better, single, spread).add_(g, alpha=0)
+    def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
+        k, magnitude = self._resolve_k(shape), g.abs()
+        index = blocked_argmax_rows(magnitude)
+        entry = torch.copysign(entries_like(self, "radius", g), g.gather(-1, index))
+        l1_vertex = torch.zeros_like(g).scatter_(-1, index, entry)
+        linf_vertex = g.sign() * (self.r / k)
+        l1_is_better = k * magnitude.gather(-1, index) >= magnitude.sum(-1, keepdim=True)
+        return -torch.where(l1_is_better, l1_vertex, linf_vertex).add_(g, alpha=0)
 
     def support(self, g: Tensor) -> Tensor:
         magnitude = g.abs()
-        return self.r * torch.maximum(magnitude.amax(), magnitude.sum() / self._count(g.shape))
+        return self.r * torch.maximum(magnitude.amax(), magnitude.sum() / self._resolve_k(g.shape))
 
     def diameter(self, shape: Sequence[int]) -> float:
-        return 2 * self.r * max(1.0, math.sqrt(math.prod(shape)) / self._count(shape))
+        return 2 * self.r * max(1.0, math.sqrt(math.prod(shape)) / self._resolve_k(shape))
 
 
 @dataclass(frozen=True)
@@ -135,33 +135,33 @@ class OrderedWeightedL1(VectorSet, _OrderedBall):
                 f"weights must be a list of non-increasing numbers >= 0, the first above 0, got {self.weights!r}"
             )
 
-    def _weights(self, x: Tensor) -> Tensor:
+    def _get_weights(self, x: Tensor) -> Tensor:
         return entries_like(self, "weights", x.reshape(-1))
 
     def norm(self, x: Tensor) -> Tensor:
-        return self._weights(x) @ x.abs().reshape(-1).sort(descending=True).values
+        return self._get_weights(x) @ x.abs().reshape(-1).sort(descending=True).values
 
-    def _averages(self, g: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    def _average_prefixes(self, g: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """For the k largest |g|, for every k: sum / sum of weights; 1 / sum of weights; and their indices.
 
         For vectors (..., numel), the first and the last have this shape, the second is (numel,).
         """
         largest, order = g.abs().sort(dim=-1, descending=True, stable=True)
-        scales = 1 / self._weights(_first(g)).cumsum(0)
+        scales = 1 / self._get_weights(_get_first_vector(g)).cumsum(0)
         return largest.cumsum(-1) * scales, scales, order
 
-    def _vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
-        averages, scales, order = self._averages(g)
+    def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
+        averages, scales, order = self._average_prefixes(g)
         best = averages.argmax(-1, keepdim=True)
-        size = self.r * scales[best] * (torch.arange(g.shape[-1], device=g.device) <= best).to(g.dtype)
-        chosen = g.gather(-1, order)
-        return torch.empty_like(g).scatter_(-1, order, -size * chosen.sign() + 0 * chosen)
+        magnitudes = self.r * scales[best] * (torch.arange(g.shape[-1], device=g.device) <= best).to(g.dtype)
+        sorted_g = g.gather(-1, order)
+        return torch.empty_like(g).scatter_(-1, order, -magnitudes * sorted_g.sign() + 0 * sorted_g)
 
     def support(self, g: Tensor) -> Tensor:
-        return self.r * self._averages(g.reshape(-1))[0].amax()
+        return self.r * self._average_prefixes(g.reshape(-1))[0].amax()
 
     def diameter(self, shape: Sequence[int]) -> float:
-        sums = self._weights(torch.empty(shape, dtype=torch.float64)).cumsum(0)
+        sums = self._get_weights(torch.empty(shape, dtype=torch.float64)).cumsum(0)
         return 2 * self.r * float((torch.arange(1, len(sums) + 1).double().sqrt() / sums).amax())
 
 
@@ -190,68 +190,68 @@ class Permutahedron(VectorSet):
         if weights.ndim != 1:
             raise ValueError(f"weights must be a list of numbers, got {self.weights!r}")
 
-    def _descending(self, x: Tensor) -> Tensor:
+    def _sort_weights(self, x: Tensor) -> Tensor:
         return entries_like(self, "weights", x.reshape(-1)).sort(descending=True).values
 
-    def _vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
+    def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
         order = g.sort(dim=-1, stable=True).indices
-        weights = self._descending(_first(g)).expand_as(g)
+        weights = self._sort_weights(_get_first_vector(g)).expand_as(g)
         return torch.empty_like(g).scatter_(-1, order, weights).add_(g, alpha=0)
 
     def support(self, g: Tensor) -> Tensor:
-        return self._descending(g) @ g.reshape(-1).sort(descending=True).values
+        return self._sort_weights(g) @ g.reshape(-1).sort(descending=True).values
 
     def project(self, x: Tensor) -> Tensor:
         """By pooling adjacent violators."""
-        size = float(self._descending(x.double()).abs().sum())
-        return project_with(self._nearest, x, self.violation(x) / size if size > 0 else self.violation(x))
+        scale = float(self._sort_weights(x.double()).abs().sum())
+        return project_with(self._find_nearest, x, self.violation(x) / scale if scale > 0 else self.violation(x))
 
-    def _nearest(self, x: Tensor) -> Tensor:
+    def _find_nearest(self, x: Tensor) -> Tensor:
         largest, order = x.reshape(-1).sort(descending=True, stable=True)
-        weights = self._descending(x).cpu().numpy()
+        weights = self._sort_weights(x).cpu().numpy()
         # gaps above the range of the weights decouple both sides, so larger ones can be clipped
         gaps = np.minimum(-np.diff(largest.cpu().numpy()), weights[0] - weights[-1])
         ordered = np.append(np.cumsum(gaps[::-1])[::-1], 0.0)
-        nearest = ordered - _pooled(ordered - weights).x
+        nearest = ordered - _pool_adjacent_violators(ordered - weights).x
         return torch.empty_like(largest).scatter_(0, order, torch.from_numpy(nearest).to(x.device)).view(x.shape)
 
     def violation(self, x: Tensor) -> float:
         """Violation of the inequalities: sums of the k largest entries <= those of weights, with equality for all."""
         precise = x.detach().double()
-        sums = (precise.reshape(-1).sort(descending=True).values - self._descending(precise)).cumsum(0)
-        return excess(sums, sums[-1].abs())
+        sums = (precise.reshape(-1).sort(descending=True).values - self._sort_weights(precise)).cumsum(0)
+        return max_excess(sums, sums[-1].abs())
 
     def diameter(self, shape: Sequence[int]) -> float:
-        weights = self._descending(torch.empty(shape, dtype=torch.float64))
+        weights = self._sort_weights(torch.empty(shape, dtype=torch.float64))
         return float((weights - weights.flip(0)).norm())
 
 
-def _first(vectors: Tensor) -> Tensor:
+def _get_first_vector(vectors: Tensor) -> Tensor:
     """The first of vectors (..., numel)."""
     return vectors[(0,) * (vectors.ndim - 1)]
 
 
-def _pooled(values: Array) -> Any:
+def _pool_adjacent_violators(values: Array) -> Any:
     """The closest non-increasing vector `x`, and its `blocks` of equal entries."""
     return scipy.optimize.isotonic_regression(values, increasing=False)
 
 
-def _ordered_ball(largest: Array, weights: Array) -> Array:
+def _project_ordered_ball(largest: Array, weights: Array) -> Array:
     """Projects non-increasing entries >= 0 onto {y : w y <= 1}, for y non-increasing and >= 0."""
-    largest = largest * min(1.0, _FAR / largest[0])
+    largest = largest * min(1.0, _MAX_DISTANCE / largest[0])
     low, high = 0.0, float((np.cumsum(largest) / np.cumsum(weights)).max())
     strength = 0.0
     for _ in range(200):
-        pooled = _pooled(largest - strength * weights)
+        pooled = _pool_adjacent_violators(largest - strength * weights)
         nearest = np.maximum(pooled.x, 0.0)
-        value = float(weights @ nearest)
-        low, high = (strength, high) if value > 1 else (low, strength)
+        norm = float(weights @ nearest)
+        low, high = (strength, high) if norm > 1 else (low, strength)
         starts = pooled.blocks[:-1]
         means = np.add.reduceat(weights, starts) / np.diff(pooled.blocks)
         slope = float((np.diff(pooled.blocks) * means**2)[pooled.x[starts] > 0].sum())
-        step = (value - 1) / slope if slope > 0 else math.inf
-        if abs(value - 1) <= 1e-14 or abs(step) <= 1e-15 * strength or high - low <= 1e-15 * high:
+        step = (norm - 1) / slope if slope > 0 else math.inf
+        if abs(norm - 1) <= 1e-14 or abs(step) <= 1e-15 * strength or high - low <= 1e-15 * high:
             break
-        following = strength + step
-        strength = following if low < following < high else (low + high) / 2
-    return np.asarray(nearest / max(value, 1.0) if value > 0 else nearest)
+        candidate = strength + step
+        strength = candidate if low < candidate < high else (low + high) / 2
+    return np.asarray(nearest / max(norm, 1.0) if norm > 0 else nearest)

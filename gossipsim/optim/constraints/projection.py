@@ -17,7 +17,7 @@ import scipy  # loads subpackages on first use
 import torch
 from torch import Tensor
 
-ROUNDINGS = 4
+FEASIBLE_ULPS = 4
 """Relative violation, in units of rounding, up to which a point counts as feasible."""
 
 
@@ -32,7 +32,7 @@ def project_with(nearest: Callable[[Tensor], Tensor], x: Tensor, violation: floa
     Returns:
         A new tensor like `x`, without gradient; all NaN if `x` has a non-finite entry.
     """
-    if violation <= ROUNDINGS * torch.finfo(x.dtype).eps:
+    if violation <= FEASIBLE_ULPS * torch.finfo(x.dtype).eps:
         return x.detach().clone()
     if not x.isfinite().all():
         return torch.full_like(x, math.nan)
@@ -48,7 +48,7 @@ def project_rows_with(nearest: Callable[[Tensor], Tensor], X: Tensor, violations
         violations: Relative violations (rows,) in float64; may be negative for feasible rows.
     """
     projected = X.detach().clone()
-    outside = (~(violations <= ROUNDINGS * torch.finfo(X.dtype).eps)).nonzero().squeeze(1)
+    outside = (~(violations <= FEASIBLE_ULPS * torch.finfo(X.dtype).eps)).nonzero().squeeze(1)
     if len(outside):
         points = projected[outside].double()
         finite = points.reshape(len(points), -1).isfinite().all(1)
@@ -58,7 +58,7 @@ def project_rows_with(nearest: Callable[[Tensor], Tensor], X: Tensor, violations
     return projected
 
 
-def one_by_one(nearest: Callable[[Tensor], Tensor]) -> Callable[[Tensor], Tensor]:
+def map_over_rows(nearest: Callable[[Tensor], Tensor]) -> Callable[[Tensor], Tensor]:
     """Applies a function to each row of (some, *shape)."""
     return lambda points: torch.stack([nearest(point) for point in points])
 
@@ -72,24 +72,24 @@ def clip_to_sum(x: Tensor, high: float, total: float) -> Tensor:
         total: Sum, in (0, n high].
     """
     n, high = len(x), min(high, total)
-    full = min(max(math.ceil(total / high), 1), n)  # number of entries at `high` that reach the total
+    num_saturated = min(max(math.ceil(total / high), 1), n)  # number of entries at `high` that reach the total
     # theta is at most `high` below the full-th largest entry; offsets from there stay accurate for huge entries
-    offset = (x - x.topk(full).values[-1]).clamp(-high, high)
+    offset = (x - x.topk(num_saturated).values[-1]).clamp(-high, high)
     undecided = offset[(offset > -high) & (offset < high)]
-    at_top = int((offset == high).sum())
-    theta = _threshold(undecided, high, total - high * at_top)
+    num_at_top = int((offset == high).sum())
+    theta = _find_threshold(undecided, high, total - high * num_at_top)
     return (offset - theta).clamp(0, high)
 
 
-def _threshold(z: Tensor, high: float, total: float) -> Tensor:
+def _find_threshold(z: Tensor, high: float, total: float) -> Tensor:
     """theta in [-high, 0] with sum clip(z - theta, 0, high) = total, for -high < z < high."""
     ends = torch.tensor([-high, 0.0], dtype=z.dtype, device=z.device)
     points = torch.cat([z, z - high, ends]).clamp(-high, 0).sort().values
     ordered = z.sort().values
     sums = torch.cat([ordered.new_zeros(1), ordered.cumsum(0)])
     below, at_top = torch.searchsorted(ordered, points), torch.searchsorted(ordered, points + high)
-    reached = sums[at_top] - sums[below] - points * (at_top - below) + high * (len(z) - at_top)
-    right = (reached > total).sum().clamp(1, len(points) - 1)  # the sum decreases from left to right
+    totals = sums[at_top] - sums[below] - points * (at_top - below) + high * (len(z) - at_top)
+    right = (totals > total).sum().clamp(1, len(points) - 1)  # the sum decreases from left to right
     middle = (points[right - 1] + points[right]) / 2
     free = z[(z > middle) & (z < middle + high)]
     if not len(free):
@@ -99,12 +99,12 @@ def _threshold(z: Tensor, high: float, total: float) -> Tensor:
     return theta.clamp(points[right - 1], points[right])
 
 
-def multiplier(residual: Callable[[float], float], low: float, high: float) -> float:
+def find_root(residual: Callable[[float], float], low: float, high: float) -> float:
     """The root of a function with different signs at `low` and `high`, up to rounding, by Brent's method.
 
     If rounding makes both signs equal, returns the end with the smaller residual.
     """
-    at_low, at_high = residual(low), residual(high)
-    if at_low * at_high >= 0:
-        return low if abs(at_low) <= abs(at_high) else high
+    low_residual, high_residual = residual(low), residual(high)
+    if low_residual * high_residual >= 0:
+        return low if abs(low_residual) <= abs(high_residual) else high
     return float(scipy.optimize.brentq(residual, low, high, xtol=1e-300, rtol=1e-15, maxiter=500))

@@ -59,15 +59,15 @@ class ByName:
     def __post_init__(self) -> None:
         if not isinstance(self.sets, Mapping):
             raise ValueError(f"sets must map patterns of names to feasible sets, got {self.sets!r}")
-        for pattern, one in self.sets.items():
-            _check_set(f"sets[{pattern!r}]", one)
+        for pattern, constraint in self.sets.items():
+            _check_set(f"sets[{pattern!r}]", constraint)
         if self.default is not None:
             _check_set("default", self.default)
 
     def __call__(self, name: str, shape: tuple[int, ...]) -> ConstraintSet:
-        for pattern, one in self.sets.items():
+        for pattern, constraint in self.sets.items():
             if fnmatchcase(name, pattern):
-                return one
+                return constraint
         if self.default is None:
             raise ValueError(
                 f"no pattern of {', '.join(map(repr, self.sets)) or 'none'} matches the parameter {name!r}; add one, "

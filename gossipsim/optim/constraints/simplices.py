@@ -10,18 +10,18 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from gossipsim.optim.constraints.base import Radius, Scaled, VectorSet, as_vectors, excess
-from gossipsim.optim.constraints.projection import clip_to_sum, one_by_one, project_rows_with, project_with
+from gossipsim.optim.constraints.base import Radius, Scaled, VectorSet, as_vectors, max_excess
+from gossipsim.optim.constraints.projection import clip_to_sum, map_over_rows, project_rows_with, project_with
 
 
 def check_count(k: float) -> None:
     """Raises ValueError unless `k` is an integer >= 1 or a fraction in (0, 1)."""
-    whole = isinstance(k, int) and not isinstance(k, bool) and k >= 1
-    if not whole and not (isinstance(k, float) and 0 < k < 1):
+    is_count = isinstance(k, int) and not isinstance(k, bool) and k >= 1
+    if not is_count and not (isinstance(k, float) and 0 < k < 1):
         raise ValueError(f"k must be an integer >= 1, or a fraction of the entries in (0, 1), got {k!r}")
 
 
-def count_of(k: float, numel: int) -> int:
+def resolve_count(k: float, numel: int) -> int:
     """`k` as a number of entries; fractions refer to `numel` and are rounded to at least 1."""
     return k if isinstance(k, int) else max(1, round(k * numel))
 
@@ -38,7 +38,7 @@ class ProbabilitySimplex(VectorSet, Scaled):
 
     polytope: ClassVar[bool] = True
 
-    def _vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
+    def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
         k = g.argmin(-1, keepdim=True)
         return torch.zeros_like(g).scatter_(-1, k, self.r + 0 * g.gather(-1, k))
 
@@ -46,19 +46,19 @@ class ProbabilitySimplex(VectorSet, Scaled):
         return self.r * g.amax()
 
     def project(self, x: Tensor) -> Tensor:
-        return project_with(self._nearest, x, self.violation(x) / self.r)
+        return project_with(self._find_nearest, x, self.violation(x) / self.r)
 
     def project_rows(self, X: Tensor) -> Tensor:
         vectors = as_vectors(X.detach().double())
         violations = torch.maximum((-vectors).amax(1), (vectors.sum(1) - self.r).abs())
-        return project_rows_with(one_by_one(self._nearest), X, violations / self.r)
+        return project_rows_with(map_over_rows(self._find_nearest), X, violations / self.r)
 
-    def _nearest(self, x: Tensor) -> Tensor:
+    def _find_nearest(self, x: Tensor) -> Tensor:
         return clip_to_sum(x.reshape(-1), self.r, self.r).view(x.shape)
 
     def violation(self, x: Tensor) -> float:
         precise = x.detach().double()
-        return excess(-precise, (precise.sum() - self.r).abs())
+        return max_excess(-precise, (precise.sum() - self.r).abs())
 
     def diameter(self, shape: Sequence[int]) -> float:
         return math.sqrt(2) * self.r if math.prod(shape) > 1 else 0.0
@@ -72,7 +72,7 @@ class UnitSimplex(VectorSet, Scaled):
 
     polytope: ClassVar[bool] = True
 
-    def _vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
+    def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
         k = g.argmin(-1, keepdim=True)
         smallest = g.gather(-1, k)
         return torch.zeros_like(g).scatter_(-1, k, self.r * (smallest < 0).to(g.dtype) + 0 * smallest)
@@ -81,14 +81,14 @@ class UnitSimplex(VectorSet, Scaled):
         return self.r * g.amax().clamp(min=0)
 
     def project(self, x: Tensor) -> Tensor:
-        return project_with(self._nearest, x, self.violation(x) / self.r)
+        return project_with(self._find_nearest, x, self.violation(x) / self.r)
 
     def project_rows(self, X: Tensor) -> Tensor:
         vectors = as_vectors(X.detach().double())
         violations = torch.maximum((-vectors).amax(1), vectors.sum(1) - self.r)
-        return project_rows_with(one_by_one(self._nearest), X, violations / self.r)
+        return project_rows_with(map_over_rows(self._find_nearest), X, violations / self.r)
 
-    def _nearest(self, x: Tensor) -> Tensor:
+    def _find_nearest(self, x: Tensor) -> Tensor:
         positive = x.clamp(min=0)
         if float(positive.sum()) <= self.r:
             return positive
@@ -96,7 +96,7 @@ class UnitSimplex(VectorSet, Scaled):
 
     def violation(self, x: Tensor) -> float:
         precise = x.detach().double()
-        return excess(-precise, precise.sum() - self.r)
+        return max_excess(-precise, precise.sum() - self.r)
 
     def diameter(self, shape: Sequence[int]) -> float:
         return math.sqrt(2) * self.r if math.prod(shape) > 1 else self.r
@@ -124,35 +124,37 @@ class Hypersimplex(VectorSet, Scaled):
         object.__setattr__(self, "radius", radius)
         self.__post_init__()
 
-    def _count(self, shape: Sequence[int]) -> int:
-        k = count_of(self.k, math.prod(shape))
+    def _resolve_k(self, shape: Sequence[int]) -> int:
+        k = resolve_count(self.k, math.prod(shape))
         if k > math.prod(shape):
             raise ValueError(f"k = {k} exceeds the number of entries of a parameter with shape {tuple(shape)}")
         return k
 
-    def _vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
-        smallest = g.topk(self._count(shape), largest=False).indices
+    def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
+        smallest = g.topk(self._resolve_k(shape), largest=False).indices
         return torch.zeros_like(g).scatter_(-1, smallest, self.r).add_(g, alpha=0)
 
     def support(self, g: Tensor) -> Tensor:
-        return self.r * g.reshape(-1).topk(self._count(g.shape)).values.sum()
+        return self.r * g.reshape(-1).topk(self._resolve_k(g.shape)).values.sum()
 
     def project(self, x: Tensor) -> Tensor:
-        entries, total = self._excesses(x)
-        return project_with(self._nearest, x, excess(entries / self.r, total / (self.r * self._count(x.shape))))
+        entries, total = self._measure_excesses(x)
+        return project_with(
+            self._find_nearest, x, max_excess(entries / self.r, total / (self.r * self._resolve_k(x.shape)))
+        )
 
-    def _nearest(self, x: Tensor) -> Tensor:
-        return clip_to_sum(x.reshape(-1), self.r, self.r * self._count(x.shape)).view(x.shape)
+    def _find_nearest(self, x: Tensor) -> Tensor:
+        return clip_to_sum(x.reshape(-1), self.r, self.r * self._resolve_k(x.shape)).view(x.shape)
 
-    def _excesses(self, x: Tensor) -> tuple[Tensor, Tensor]:
+    def _measure_excesses(self, x: Tensor) -> tuple[Tensor, Tensor]:
         precise = x.detach().double()
-        return torch.maximum(-precise, precise - self.r), (precise.sum() - self.r * self._count(x.shape)).abs()
+        return torch.maximum(-precise, precise - self.r), (precise.sum() - self.r * self._resolve_k(x.shape)).abs()
 
     def violation(self, x: Tensor) -> float:
-        return excess(*self._excesses(x))
+        return max_excess(*self._measure_excesses(x))
 
     def diameter(self, shape: Sequence[int]) -> float:
-        k = self._count(shape)
+        k = self._resolve_k(shape)
         return self.r * math.sqrt(2 * min(k, math.prod(shape) - k))
 
 
@@ -182,34 +184,36 @@ class KSparsePolytope(VectorSet, Scaled):
         super().__post_init__()
         check_count(self.k)
 
-    def _count(self, shape: Sequence[int]) -> int:
-        return min(count_of(self.k, math.prod(shape)), math.prod(shape))
+    def _resolve_k(self, shape: Sequence[int]) -> int:
+        return min(resolve_count(self.k, math.prod(shape)), math.prod(shape))
 
-    def _vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
-        largest = g.abs().topk(self._count(shape)).indices
-        chosen = g.gather(-1, largest)
-        return torch.zeros_like(g).scatter_(-1, largest, -self.r * chosen.sign() + 0 * chosen)
+    def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
+        largest = g.abs().topk(self._resolve_k(shape)).indices
+        entries = g.gather(-1, largest)
+        return torch.zeros_like(g).scatter_(-1, largest, -self.r * entries.sign() + 0 * entries)
 
     def support(self, g: Tensor) -> Tensor:
-        return self.r * g.abs().reshape(-1).topk(self._count(g.shape)).values.sum()
+        return self.r * g.abs().reshape(-1).topk(self._resolve_k(g.shape)).values.sum()
 
     def project(self, x: Tensor) -> Tensor:
-        total, entries = self._excesses(x)
-        return project_with(self._nearest, x, excess(total / (self.r * self._count(x.shape)), entries / self.r))
+        total, entries = self._measure_excesses(x)
+        return project_with(
+            self._find_nearest, x, max_excess(total / (self.r * self._resolve_k(x.shape)), entries / self.r)
+        )
 
-    def _nearest(self, x: Tensor) -> Tensor:
-        total = self.r * self._count(x.shape)
+    def _find_nearest(self, x: Tensor) -> Tensor:
+        total = self.r * self._resolve_k(x.shape)
         clipped = x.clamp(-self.r, self.r)
         if float(clipped.abs().sum()) <= total:
             return clipped
         return torch.copysign(clip_to_sum(x.abs().reshape(-1), self.r, total).view(x.shape), x)
 
-    def _excesses(self, x: Tensor) -> tuple[Tensor, Tensor]:
+    def _measure_excesses(self, x: Tensor) -> tuple[Tensor, Tensor]:
         magnitude = x.detach().double().abs()
-        return magnitude.sum() - self.r * self._count(x.shape), magnitude - self.r
+        return magnitude.sum() - self.r * self._resolve_k(x.shape), magnitude - self.r
 
     def violation(self, x: Tensor) -> float:
-        return excess(*self._excesses(x))
+        return max_excess(*self._measure_excesses(x))
 
     def diameter(self, shape: Sequence[int]) -> float:
-        return 2 * self.r * math.sqrt(self._count(shape))
+        return 2 * self.r * math.sqrt(self._resolve_k(shape))

@@ -20,12 +20,12 @@ from gossipsim.optim.constraints.base import (
     Radius,
     Scaled,
     as_matrix,
-    excess,
     matrix_shape,
-    nonzero,
+    max_excess,
+    replace_zeros,
     stable_norm,
 )
-from gossipsim.optim.constraints.projection import ROUNDINGS, clip_to_sum, project_with
+from gossipsim.optim.constraints.projection import FEASIBLE_ULPS, clip_to_sum, project_with
 from gossipsim.optim.orthogonalize import Method, orthogonalize
 from gossipsim.spec import checked
 
@@ -40,20 +40,20 @@ def _singular_values(x: Tensor) -> Tensor:
     return values
 
 
-def _project_values(
+def _project_singular_values(
     ball: NormBall, x: Tensor, measure: Callable[[Tensor], Tensor], nearest: Callable[[Tensor], Tensor]
 ) -> Tensor:
     """Replaces the singular values of `x` by the `nearest` ones, unless their `measure` is within the radius."""
     if not x.isfinite().all():
         return torch.full_like(x, math.nan)
     left, values, right = torch.linalg.svd(as_matrix(x.detach().double()), full_matrices=False)
-    decomposition = 4 * len(values) * _EPS * ball.r  # rounding error of the decomposition
-    rounding = ball.r * math.sqrt(len(values))  # rounding error of the entries
-    violation = excess(measure(values) - ball.r - decomposition) / rounding
+    decomposition_error = 4 * len(values) * _EPS * ball.r  # rounding error of the decomposition
+    rounding_scale = ball.r * math.sqrt(len(values))  # rounding error of the entries
+    violation = max_excess(measure(values) - ball.r - decomposition_error) / rounding_scale
     return project_with(lambda _: ((left * nearest(values)) @ right).view(x.shape), x, violation)
 
 
-def _clipped_by_squares(x: Tensor, r: float) -> Tensor | None:
+def _clip_by_gram_matrix(x: Tensor, r: float) -> Tensor | None:
     """Clips the singular values of `x` to r by the eigenvectors of X X^T, in a tenth of the time of an SVD.
 
     Returns None if float64 is not precise enough for the squares of the singular values: if `x` itself has float64, or
@@ -67,7 +67,7 @@ def _clipped_by_squares(x: Tensor, r: float) -> Tensor | None:
     eps, largest = torch.finfo(x.dtype).eps, math.sqrt(squares[-1].clamp(min=0))
     if largest**2 * _EPS > r**2 * eps / 8:
         return None
-    if largest <= r * (1 + ROUNDINGS * eps * math.sqrt(len(wide))):  # rounding error of the entries
+    if largest <= r * (1 + FEASIBLE_ULPS * eps * math.sqrt(len(wide))):  # rounding error of the entries
         return x.detach().clone()
     outside = squares > r**2
     vectors = vectors[:, outside]
@@ -96,7 +96,7 @@ class NuclearBall(NormBall):
 
     def project(self, x: Tensor) -> Tensor:
         """Projects the singular values onto the L1 ball."""
-        return _project_values(self, x, torch.sum, lambda values: clip_to_sum(values, self.r, self.r))
+        return _project_singular_values(self, x, torch.sum, lambda values: clip_to_sum(values, self.r, self.r))
 
     def diameter(self, shape: Sequence[int]) -> float:
         return 2 * self.r
@@ -130,16 +130,16 @@ class SpectralBall(NormBall):
 
     def project(self, x: Tensor) -> Tensor:
         """Clips the singular values."""
-        clipped = _clipped_by_squares(x, self.r)
+        clipped = _clip_by_gram_matrix(x, self.r)
         if clipped is not None:
             return clipped
-        return _project_values(self, x, torch.amax, lambda values: values.clamp(max=self.r))
+        return _project_singular_values(self, x, torch.amax, lambda values: values.clamp(max=self.r))
 
     def diameter(self, shape: Sequence[int]) -> float:
         return 2 * self.r * math.sqrt(min(matrix_shape(shape)))
 
 
-def square_side(kind: str, shape: Sequence[int]) -> int:
+def check_square(set_name: str, shape: Sequence[int]) -> int:
     """The size n of a parameter that is an (n, n) matrix.
 
     Raises:
@@ -148,7 +148,7 @@ def square_side(kind: str, shape: Sequence[int]) -> int:
     rows, columns = matrix_shape(shape)
     if rows != columns:
         raise ValueError(
-            f"{kind} requires a square matrix, but a parameter with shape {tuple(shape)} is {rows} x {columns}"
+            f"{set_name} requires a square matrix, but a parameter with shape {tuple(shape)} is {rows} x {columns}"
         )
     return rows
 
@@ -167,43 +167,43 @@ class Spectraplex(Scaled):
     radius: Radius = 1.0
 
     def lmo(self, g: Tensor) -> Tensor:
-        symmetric = self._symmetric(g)
+        symmetric = self._symmetrize(g)
         if not g.isfinite().all():
             return torch.full_like(g, math.nan)
         vector = torch.linalg.eigh(symmetric).eigenvectors[:, 0]
         return (torch.outer(vector, vector) * self.r).view(g.shape)
 
     def support(self, g: Tensor) -> Tensor:
-        return self.r * self._eigenvalues(g).amax()
+        return self.r * self._compute_eigenvalues(g).amax()
 
     def project(self, x: Tensor) -> Tensor:
         """Projects the eigenvalues of the symmetric part onto the simplex."""
-        decomposition = 4 * len(as_matrix(x)) * _EPS  # rounding error of the decomposition
-        return project_with(self._nearest, x, self.violation(x) / self.r - decomposition)
+        decomposition_error = 4 * len(as_matrix(x)) * _EPS  # rounding error of the decomposition
+        return project_with(self._find_nearest, x, self.violation(x) / self.r - decomposition_error)
 
-    def _nearest(self, x: Tensor) -> Tensor:
-        values, vectors = torch.linalg.eigh(self._symmetric(x))
-        return self._symmetric((vectors * clip_to_sum(values, self.r, self.r)) @ vectors.T).view(x.shape)
+    def _find_nearest(self, x: Tensor) -> Tensor:
+        values, vectors = torch.linalg.eigh(self._symmetrize(x))
+        return self._symmetrize((vectors * clip_to_sum(values, self.r, self.r)) @ vectors.T).view(x.shape)
 
     def violation(self, x: Tensor) -> float:
         precise = x.detach().double()
-        matrix, eigenvalues = as_matrix(precise), self._eigenvalues(precise)
-        return excess((matrix - matrix.T).abs(), -eigenvalues, (matrix.trace() - self.r).abs())
+        matrix, eigenvalues = as_matrix(precise), self._compute_eigenvalues(precise)
+        return max_excess((matrix - matrix.T).abs(), -eigenvalues, (matrix.trace() - self.r).abs())
 
-    def _symmetric(self, x: Tensor) -> Tensor:
-        square_side("Spectraplex", x.shape)
+    def _symmetrize(self, x: Tensor) -> Tensor:
+        check_square("Spectraplex", x.shape)
         matrix = as_matrix(x)
         return matrix / 2 + matrix.T / 2
 
-    def _eigenvalues(self, x: Tensor) -> Tensor:
-        symmetric = self._symmetric(x)
+    def _compute_eigenvalues(self, x: Tensor) -> Tensor:
+        symmetric = self._symmetrize(x)
         if not x.isfinite().all():
             return symmetric.new_full((len(symmetric),), math.nan)
         values: Tensor = torch.linalg.eigvalsh(symmetric)
         return values
 
     def diameter(self, shape: Sequence[int]) -> float:
-        return math.sqrt(2) * self.r if square_side("Spectraplex", shape) > 1 else 0.0
+        return math.sqrt(2) * self.r if check_square("Spectraplex", shape) > 1 else 0.0
 
 
 # The top singular pair of a matrix, by Golub-Kahan-Lanczos bidiagonalization with full reorthogonalization.
@@ -215,18 +215,18 @@ class Spectraplex(Scaled):
 # random state is not used. Golub and Kahan, Calculating the Singular Values and Pseudo-Inverse of a Matrix, SIAM J.
 # Numerical Analysis 2, 1965.
 
-EXACT = 64
+MAX_EXACT_SIDE = 64
 """Up to this smaller side, an exact decomposition is as fast."""
 
-_CHECK = 4
+_CHECK_INTERVAL = 4
 _MAX_STEPS = 100
-_GAIN = 1e-6
+_MIN_GAIN = 1e-6
 """Relative increase over the last two checks at which the iteration stops. Near ties at the top look like convergence
 for some steps: of 300 random matrices, a third of them with near ties, 3 ended up to 4e-4 too low with 1e-5, and none
 more than 3e-6 too low with this value, for 10 % more steps."""
 _ALIGNMENT = 64
 """Bytes; alignment of torch's allocator."""
-_SAFE = 1e-10, 1e10
+_SAFE_RANGE = 1e-10, 1e10
 """Range of largest entries whose squares can be summed in float32."""
 
 
@@ -243,10 +243,10 @@ def top_singular(matrix: Tensor) -> tuple[Tensor, Tensor, Tensor]:
     if not math.isfinite(largest):
         u, v = torch.full_like(matrix[:, 0], math.nan), torch.full_like(matrix[0], math.nan)
         return u, u[0].clone(), v
-    scale = largest if largest > 0 and not _SAFE[0] < largest < _SAFE[1] else 1.0
-    a = _aligned(matrix) if scale == 1.0 else matrix / scale
-    if min(a.shape) > EXACT:
-        v = _right_vector(a)
+    scale = largest if largest > 0 and not _SAFE_RANGE[0] < largest < _SAFE_RANGE[1] else 1.0
+    a = _align_matrix(matrix) if scale == 1.0 else matrix / scale
+    if min(a.shape) > MAX_EXACT_SIDE:
+        v = _find_right_vector(a)
         u = a @ v
         sigma = stable_norm(u)
         if float(sigma) > 0:
@@ -255,20 +255,20 @@ def top_singular(matrix: Tensor) -> tuple[Tensor, Tensor, Tensor]:
     return left[:, 0].clone(), values[0] * scale, right[0].clone()
 
 
-def _aligned(matrix: Tensor) -> Tensor:
+def _align_matrix(matrix: Tensor) -> Tensor:
     """The matrix, copied unless it is aligned and contiguous: the bits of BLAS depend on the address."""
-    fresh = matrix.is_contiguous() and matrix.data_ptr() % _ALIGNMENT == 0
-    return matrix if fresh else matrix.clone(memory_format=torch.contiguous_format)
+    is_aligned = matrix.is_contiguous() and matrix.data_ptr() % _ALIGNMENT == 0
+    return matrix if is_aligned else matrix.clone(memory_format=torch.contiguous_format)
 
 
 @functools.lru_cache(maxsize=32)
-def _start(n: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+def _make_start_vector(n: int, dtype: torch.dtype, device: torch.device) -> Tensor:
     vector = torch.randn(n, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     unit: Tensor = vector / vector.norm()
     return unit.to(device=device, dtype=dtype)
 
 
-def _orthogonal(vector: Tensor, basis: Tensor, size: float) -> tuple[Tensor, float]:
+def _reorthogonalize(vector: Tensor, basis: Tensor, scale: float) -> tuple[Tensor, float]:
     """Orthogonalizes `vector` to the rows of `basis`; returns the unit vector and its length, or zeros if none is left.
 
     In two passes: with one, rounding errors grow from step to step, and after 100 steps in float32 nothing is
@@ -277,27 +277,27 @@ def _orthogonal(vector: Tensor, basis: Tensor, size: float) -> tuple[Tensor, flo
     for _ in range(2):
         vector = torch.addmv(vector, basis.T, basis @ vector, alpha=-1)
     length = float(torch.linalg.vector_norm(vector))
-    nothing = length <= torch.finfo(vector.dtype).eps * size
-    return (torch.zeros_like(vector), 0.0) if nothing else (vector / length, length)
+    is_negligible = length <= torch.finfo(vector.dtype).eps * scale
+    return (torch.zeros_like(vector), 0.0) if is_negligible else (vector / length, length)
 
 
-def _right_vector(a: Tensor) -> Tensor:
+def _find_right_vector(a: Tensor) -> Tensor:
     """The best right singular vector in the Krylov space."""
     steps = min(*a.shape, _MAX_STEPS)
     left, right = a.new_zeros(steps, a.shape[0]), a.new_zeros(steps + 1, a.shape[1])
-    right[0] = _start(a.shape[1], a.dtype, a.device)
+    right[0] = _make_start_vector(a.shape[1], a.dtype, a.device)
     bidiagonal = torch.zeros(steps, steps + 1, dtype=torch.float64)
-    seen, size = [0.0, 0.0], 0.0
+    estimates, scale = [0.0, 0.0], 0.0
     for k in range(steps):
-        left[k], alpha = _orthogonal(a @ right[k], left[:k], size)
-        right[k + 1], beta = _orthogonal(a.T @ left[k], right[: k + 1], size)
-        bidiagonal[k, k], bidiagonal[k, k + 1], size = alpha, beta, max(size, alpha, beta)
+        left[k], alpha = _reorthogonalize(a @ right[k], left[:k], scale)
+        right[k + 1], beta = _reorthogonalize(a.T @ left[k], right[: k + 1], scale)
+        bidiagonal[k, k], bidiagonal[k, k + 1], scale = alpha, beta, max(scale, alpha, beta)
         if alpha == 0 or beta == 0:
             break
-        if k % _CHECK == _CHECK - 1:
-            seen.append(float(torch.linalg.svdvals(bidiagonal[: k + 1, : k + 1])[0]))
-            if seen[-1] - seen[-3] <= _GAIN * seen[-1]:
+        if k % _CHECK_INTERVAL == _CHECK_INTERVAL - 1:
+            estimates.append(float(torch.linalg.svdvals(bidiagonal[: k + 1, : k + 1])[0]))
+            if estimates[-1] - estimates[-3] <= _MIN_GAIN * estimates[-1]:
                 break
     rows = torch.linalg.svd(bidiagonal[: k + 1, : k + 1]).Vh
     v: Tensor = right[: k + 1].T @ rows[0].to(dtype=a.dtype, device=a.device)
-    return v.div_(nonzero(stable_norm(v)))
+    return v.div_(replace_zeros(stable_norm(v)))

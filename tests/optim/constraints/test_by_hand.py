@@ -31,7 +31,7 @@ from gossipsim.optim.constraints import (
 from gossipsim.optim.constraints.projection import clip_to_sum
 
 
-def test_projections():
+def test_projections_match_known_values():
     x = torch.tensor([3.0, -1.0, 0.5])
     assert L1(2.0).project(x).tolist() == [2.0, 0.0, 0.0]
     assert L1(3.0).project(x).tolist() == [2.5, -0.5, 0.0]
@@ -49,7 +49,7 @@ def test_projections():
     assert Birkhoff().project(torch.eye(2) / 4).tolist() == [[0.625, 0.375], [0.375, 0.625]]
 
 
-def test_vertices():
+def test_oracles_return_known_vertices():
     g = torch.tensor([[1.0, -4.0], [0.0, 4.0]])
     assert L1(2.0).lmo(g).tolist() == [[0.0, 2.0], [0.0, 0.0]]
     assert Linf(2.0).lmo(g).tolist() == [[-2.0, 2.0], [0.0, -2.0]]
@@ -82,7 +82,7 @@ def test_the_first_largest_entry_wins_in_long_vectors():
         assert L1(1.0).lmo(g)[k].isnan()
 
 
-def test_membership():
+def test_contains_accepts_only_feasible_points():
     assert L2(1.0).contains(torch.tensor([0.6, 0.8 + 1e-7]))
     assert not L2(1.0).contains(torch.tensor([0.6, 0.81]))
     assert not L1(1.0).contains(torch.tensor([float("nan")]))
@@ -121,7 +121,7 @@ def test_membership():
     ],
     ids=repr,
 )
-def test_special_cases(general, special):
+def test_general_sets_match_their_special_cases(general, special):
     for seed in range(10):
         x = 2 * torch.randn(2, 3, generator=torch.Generator().manual_seed(seed), dtype=torch.float64)
         assert torch.allclose(general.lmo(x), special.lmo(x), rtol=0, atol=1e-14)
@@ -132,7 +132,7 @@ def test_special_cases(general, special):
         assert general.contains(inside, tol=1e-12)
 
 
-def test_vectors_as_matrices():
+def test_matrix_sets_treat_a_vector_as_one_column():
     x = torch.randn(7, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     for one in (NuclearBall(1.5), SpectralBall(1.5), ColumnNormBall(1.5)):
         assert torch.allclose(one.lmo(x), L2(1.5).lmo(x), atol=1e-14)
@@ -141,7 +141,7 @@ def test_vectors_as_matrices():
 
 
 @pytest.mark.parametrize("shape", [(4, 6), (6, 4), (5, 2, 2, 1)])
-def test_singular_values(shape):
+def test_spectral_and_nuclear_balls_act_on_singular_values(shape):
     """Spectral: clipped. Nuclear: projected onto the L1 ball. The oracles: U V^T and u v^T."""
     x = torch.randn(shape, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     left, values, right = torch.linalg.svd(x.reshape(shape[0], -1), full_matrices=False)
@@ -175,7 +175,7 @@ def test_iterations_leave_the_spectral_ball_as_documented():
 
 
 @pytest.mark.parametrize("spread", [1e-3, 1.0, 1e3, 1e12])
-def test_clipped_sums(spread):
+def test_clip_to_sum_satisfies_the_optimality_conditions(spread):
     """The projection is feasible, and x - y is constant except where y is at a bound."""
     for seed in range(60):
         generator = torch.Generator().manual_seed(seed)
@@ -193,7 +193,7 @@ def test_clipped_sums(spread):
             assert float(theta[y > 0].min()) >= float(theta[y < high].max()) - rounding
 
 
-def test_huge_points_do_not_swallow_the_radius():
+def test_projection_of_huge_points_keeps_the_radius():
     x = torch.tensor([1e30, 5.0, 4.5, 0.0], dtype=torch.float64)
     assert Hypersimplex(2).project(x).tolist() == [1.0, 0.75, 0.25, 0.0]
     assert ProbabilitySimplex().project(x).tolist() == [1, 0, 0, 0]

@@ -48,7 +48,7 @@ SCALED = {
 
 @pytest.mark.parametrize("make", SCALED.values(), ids=SCALED)
 @pytest.mark.parametrize("radius", [0, -1, float("nan"), float("inf"), True, None, "5", "auto", "auto*0", "auto*x"])
-def test_radii_that_are_none(make, radius):
+def test_invalid_radii_are_rejected(make, radius):
     with pytest.raises(ValueError, match=r"^radius must be a number > 0"):
         make(radius)
 
@@ -83,7 +83,7 @@ WRONG = {
 
 
 @pytest.mark.parametrize(("make", "message"), WRONG.values(), ids=WRONG)
-def test_parameters_that_are_none(make, message):
+def test_invalid_set_parameters_are_rejected(make, message):
     with pytest.raises(ValueError, match=message):
         make()
 
@@ -102,14 +102,14 @@ SHAPES = {
 
 
 @pytest.mark.parametrize(("one", "shape", "message"), SHAPES.values(), ids=SHAPES)
-def test_shapes_that_have_no_such_set(one, shape, message):
+def test_sets_reject_unsupported_shapes(one, shape, message):
     x = torch.ones(shape)
     for use in (one.lmo, one.support, one.project, one.violation, lambda x: one.diameter(x.shape)):
         with pytest.raises(ValueError, match=message):
             use(x)
 
 
-def test_the_whole_space():
+def test_unconstrained_set_contains_every_point():
     everything, x = Unconstrained(), torch.tensor([1e30, -2.0])
     assert everything.project(x).equal(x)
     assert everything.violation(x) == 0
@@ -131,6 +131,6 @@ def test_a_single_point_has_no_automatic_radius():
         ProbabilitySimplex("auto*2").resolve(Place.of("bias", nn.Linear(4, 1)))
 
 
-def test_l2_of_a_bad_radius_at_use():
+def test_unresolved_radius_raises_when_used():
     with pytest.raises(ValueError, match=r"radius 'auto\*2' depends on the parameter"):
         L2("auto*2").project(torch.ones(2))

@@ -140,7 +140,7 @@ def tensor(values: np.ndarray, shape: tuple[int, ...]) -> torch.Tensor:
 
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize("case", POLYTOPES.values(), ids=POLYTOPES)
-def test_polytope(case):
+def test_polytopes_match_independent_solvers(case):
     assert case.constraint.polytope
     for values in GRADIENTS:
         g = tensor(values, case.shape)
@@ -172,7 +172,7 @@ def hull_point(vertices: np.ndarray, x: np.ndarray) -> np.ndarray:
 
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize("case", POLYTOPES.values(), ids=POLYTOPES)
-def test_polytope_membership(case):
+def test_polytope_violation_matches_the_inequalities(case):
     rng = np.random.default_rng(0)
     for _ in range(200):
         x = 2 * case.vertices[rng.integers(len(case.vertices))] * rng.standard_normal(case.vertices.shape[1])
@@ -301,7 +301,7 @@ CURVED = {
 
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize("case", CURVED.values(), ids=CURVED)
-def test_curved_set(case):
+def test_curved_sets_match_independent_solvers(case):
     assert not case.constraint.polytope
     for values in GRADIENTS[:6]:
         g = tensor(values, case.shape)

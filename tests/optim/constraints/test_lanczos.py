@@ -55,7 +55,7 @@ MATRICES = {
 @pytest.mark.parametrize("name", MATRICES)
 @pytest.mark.parametrize("scale", [1.0, 1e30, 1e-30])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_top_pair(name, scale, dtype):
+def test_top_singular_finds_the_largest_pair(name, scale, dtype):
     a = (MATRICES[name] * scale).to(dtype)
     left, sigma, right = top_singular(a)
     assert (left.shape, right.shape, sigma.shape) == (a.shape[:1], a.shape[1:], ())
@@ -69,20 +69,20 @@ def test_top_pair(name, scale, dtype):
     assert value == pytest.approx(float(sigma), rel=16 * eps)
 
 
-def test_large_gaussian_matrix():
+def test_top_singular_is_accurate_on_a_large_gaussian_matrix():
     a = torch.randn(1024, 1024, generator=torch.Generator().manual_seed(0))
     left, _, right = top_singular(a)
     assert float(left @ a @ right) >= 0.9999 * float(torch.linalg.svdvals(a)[0])
 
 
-def test_deterministic_without_global_random_numbers():
+def test_top_singular_is_deterministic_without_the_global_rng():
     stream, a = torch.get_rng_state(), MATRICES["Gaussian"]
     first, again = top_singular(a), top_singular(a.clone())
     assert all(x.equal(y) for x, y in zip(first, again, strict=True))
     assert torch.get_rng_state().equal(stream)
 
 
-def test_zero_and_not_a_number():
+def test_top_singular_handles_zero_and_nan():
     left, sigma, right = top_singular(torch.zeros(100, 80))
     assert float(sigma) == 0
     assert float(left.norm()) == float(right.norm()) == 1

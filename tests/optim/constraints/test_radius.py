@@ -51,7 +51,7 @@ def test_automatic_radii_have_one_diameter(subjects):
     assert Linf("auto*5").resolve(place).r == pytest.approx(wanted / 2 / math.sqrt(30 * 40))
 
 
-def test_radius_from_a_function():
+def test_radius_function_is_resolved_per_parameter():
     module = nn.Sequential(nn.Linear(4, 3))
     ball = Linf(lambda name, shape: 10.0 if name == "0.bias" else 1 / shape[-1])
     assert ball.resolve(Place.of("0.bias", module)) == Linf(10.0)
@@ -92,13 +92,13 @@ def test_models_resolve_every_parameter():
         assert Linf("auto*3").resolve(place).r > 0
 
 
-def test_sets_by_shape():
+def test_by_shape_separates_matrices_from_vectors():
     rule = ByShape(matrices=SpectralBall(2.0), others=Linf(1.0))
     assert rule("conv", (8, 4, 3, 3)) == rule("weight", (5, 4)) == SpectralBall(2.0)
     assert rule("bias", (5,)) == rule("scale", ()) == Linf(1.0)
 
 
-def test_sets_by_name():
+def test_by_name_uses_the_first_matching_pattern():
     rule = ByName({"*.bias": Linf(1.0), "layers.0.*": L1(2.0), "*": L2(3.0)})
     assert rule("layers.0.bias", (5,)) == Linf(1.0)
     assert rule("layers.0.weight", (5, 4)) == L1(2.0)
@@ -118,12 +118,12 @@ def test_sets_by_name():
         (lambda: ByName({}, default=1.0), "default must be a feasible set"),
     ],
 )
-def test_rules_of_something_else(make, message):
+def test_set_rules_reject_invalid_arguments(make, message):
     with pytest.raises(ValueError, match=message):
         make()
 
 
-def test_rules_and_lists_from_json():
+def test_set_rules_and_lists_are_built_from_json():
     room = "gossipsim.optim.constraints"
     spectral = {"class": f"{room}.SpectralBall", "params": {"radius": "auto*3", "method": "exact_fast"}}
     box = {"class": f"{room}.Box", "params": {"lower": [0, -1], "upper": 2}}

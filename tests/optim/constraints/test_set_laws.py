@@ -58,7 +58,7 @@ def test_oracle_beats_other_points(subject, draw, kind, where, dtype, radius, se
 
 @settings(max_examples=20, deadline=None)
 @given(**CASES)
-def test_projection(subject, draw, kind, where, dtype, radius, seed):
+def test_projection_returns_the_nearest_feasible_point(subject, draw, kind, where, dtype, radius, seed):
     one, shape = subject.scaled(radius), chosen(subject, where)
     x = 2 * radius * draw(kind, shape, dtype, seed)
     before = x.clone()
@@ -79,7 +79,7 @@ def test_projection(subject, draw, kind, where, dtype, radius, seed):
 
 @settings(max_examples=10, deadline=None)
 @given(**CASES)
-def test_feasible_points_stay_to_the_bit(subject, draw, kind, where, dtype, radius, seed):
+def test_projection_keeps_feasible_points_bitwise(subject, draw, kind, where, dtype, radius, seed):
     one, shape = subject.scaled(radius), chosen(subject, where)
     vertices = [one.lmo(draw("normal", shape, dtype, seed + k)) for k in range(4)]
     inside = torch.stack(vertices).mean(0)  # up to rounding
@@ -88,7 +88,7 @@ def test_feasible_points_stay_to_the_bit(subject, draw, kind, where, dtype, radi
     assert one.project(inside).equal(inside)
 
 
-def test_not_a_number_is_not_hidden(subject, draw):
+def test_sets_propagate_nan(subject, draw):
     for shape in subject.shapes:
         for dtype in (torch.float32, torch.float64):
             g = draw("normal", shape, dtype, 0)
@@ -118,7 +118,7 @@ def test_diameter_is_attained_and_not_exceeded(subject, draw):
         assert largest == pytest.approx(one.diameter(shape), rel=1e-9, abs=1e-15)
 
 
-def test_any_strides(subject, draw):
+def test_sets_accept_non_contiguous_tensors(subject, draw):
     """Transposed and expanded gradients have no single stride."""
     for shape in subject.shapes:
         g = draw("normal", shape, torch.float64, 3)
@@ -127,7 +127,7 @@ def test_any_strides(subject, draw):
         assert torch.allclose(subject.constraint.project(3 * apart), subject.constraint.project(3 * g), atol=1e-13)
 
 
-def test_deterministic_and_without_random_numbers(subject, draw):
+def test_sets_are_deterministic_and_draw_no_random_numbers(subject, draw):
     g = draw("normal", subject.shapes[-1], torch.float32, 5)
     stream = torch.get_rng_state()
     first, again = subject.constraint.lmo(g), copy.deepcopy(subject.constraint).lmo(g)
@@ -135,7 +135,7 @@ def test_deterministic_and_without_random_numbers(subject, draw):
     assert torch.get_rng_state().equal(stream)
 
 
-def test_copies_are_equal(subject):
+def test_copied_and_pickled_sets_are_equal(subject):
     one = subject.constraint
     one.lmo(torch.ones(subject.shapes[-1]))  # what it keeps for later does not count
     assert pickle.loads(pickle.dumps(one)) == one
@@ -144,7 +144,7 @@ def test_copies_are_equal(subject):
     assert subject.scaled(7.0) == subject.scaled(7.0)
 
 
-def test_parameters_can_be_projected_as_they_are(subject, draw):
+def test_projection_accepts_tensors_that_require_grad(subject, draw):
     x = draw("normal", subject.shapes[-1], torch.float64, 0).requires_grad_()
     assert math.isfinite(subject.constraint.violation(x))
     nearest = subject.constraint.project(10 * x)
