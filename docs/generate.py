@@ -62,6 +62,7 @@ def pages() -> dict[str, str]:
         "reference/configuration.md": configuration(),
         "reference/commands.md": commands(),
         "reference/parts.md": parts(),
+        "reference/compatibility.md": compatibility(),
         "security.md": (ROOT / "SECURITY.md").read_text(),
     }
 
@@ -363,6 +364,88 @@ def _plural(text: str) -> str:
     ('specs', 'numbers or lists of numbers', '[Gate](#gate)')
     """
     return re.sub(r"\b(?:an? )?(string|integer|number|list|spec|feasible set)\b", r"\1s", text)
+
+
+# Compatibility
+
+
+def compatibility() -> str:
+    """The tables of what strategies and engines support, and of the settings that exclude each other."""
+    sections = [
+        "# Compatibility",
+        "A combination that these tables exclude is refused before training, with its place in the configuration. "
+        "The checks read the same declarations as this page.",
+        "## Strategies",
+        "A strategy supports a setting if its [claims](../extend.md#a-strategy) meet these conditions:",
+        _requirements(),
+        "The built-in strategies, with their default params:",
+        _strategy_support(),
+        "[Algorithms](../algorithms.md) lists what each one needs from the graph.",
+        "## Conflicting settings",
+        _conflicts(),
+        "## Engines",
+        "The [engine](../speed.md) `loop` supports everything. `auto` selects another one only if it supports all "
+        "features of the run, implements all operations of the model, and agrees with PyTorch in a trial. "
+        "*On request* means that the engine must be set by name.",
+        _engine_support(),
+    ]
+    return "\n\n".join(sections) + "\n"
+
+
+def _table(header: list[str], rows: list[list[str]]) -> str:
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in (header, ["---"] * len(header), *rows))
+
+
+def _requirements() -> str:
+    from gossipsim.builder.compatibility import REQUIREMENTS
+
+    rows = [
+        [row.setting.name, row.claim, "refused" if row.is_fatal else "ignored, with a warning"] for row in REQUIREMENTS
+    ]
+    return _table(["setting", "claims", "otherwise"], rows)
+
+
+def _strategy_support() -> str:
+    from gossipsim.builder.compatibility import REQUIREMENTS
+    from gossipsim.config.schema import shipped
+
+    settings, rows = list(dict.fromkeys(row.setting for row in REQUIREMENTS)), []
+    for part in (part for part in shipped("strategy") if part.ours):
+        claims = _default_claims(part)
+        unmet = {
+            row.setting: "no" if row.is_fatal else "ignored" for row in REQUIREMENTS[::-1] if not row.is_met(claims)
+        }
+        rows.append([f"`{part.name}`", *(unmet.get(setting, "yes") for setting in settings)])
+    return _table(["strategy", *(setting.name for setting in settings)], rows)
+
+
+def _conflicts() -> str:
+    from gossipsim.builder.compatibility import CONFLICTS
+
+    return _table(
+        ["setting", "with", "error"], [[row.setting.name, row.other.name, _cell(row.message)] for row in CONFLICTS]
+    )
+
+
+def _engine_support() -> str:
+    from gossipsim.engines import support
+
+    engines = {
+        "`closed`": support.CLOSED,
+        "`fast`, compiled layers": support.COMPILED_LOOP,
+        "`fast`, faster kernels": support.CONVOLUTIONAL,
+        "`stacked`": support.STACKED,
+        "`stacked` on a GPU": support.STACKED_ON_GPU,
+    }
+    rows = [
+        [feature.value]
+        + [
+            "yes" if feature in engine.always else "on request" if feature in engine.on_request else "no"
+            for engine in engines.values()
+        ]
+        for feature in support.Feature
+    ]
+    return _table(["feature", *engines], rows)
 
 
 # Configuration

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
 import torch
 from torch import nn
 
+from gossipsim.builder.cache import BuildCache
 from gossipsim.builder.inspection import ModelTraits
 from gossipsim.builder.models import ModelProbe, Tensors
 from gossipsim.builder.schedules import ScheduleTrace
+from gossipsim.compression import Compressor
 from gossipsim.config import RunSpec
+from gossipsim.data.sources import LoaderOrder
 from gossipsim.network import Byzantine, Links, Network
 from gossipsim.nodes import NodeConfig
 from gossipsim.strategies import Claims
@@ -24,7 +26,16 @@ class BuiltParts(Protocol):
 
     run: RunSpec
     count: int
+    cache: BuildCache
 
+    @property
+    def task_key(self) -> str: ...
+    @property
+    def data(self) -> Task: ...
+    @property
+    def loader_order(self) -> LoaderOrder | None: ...
+    @property
+    def compressor(self) -> Compressor | None: ...
     @property
     def task(self) -> Task: ...
     @property
@@ -64,5 +75,3 @@ class BuiltParts(Protocol):
     def optimizer(self, model: nn.Module) -> tuple[torch.optim.Optimizer, Any]: ...
     def recipe(self, *, tried: bool = True) -> NodeConfig: ...
     def tensors(self, device: torch.device, dtype: torch.dtype) -> tuple[Tensors, dict[str, Tensors]]: ...
-    def config_errors_at(self, path: str) -> AbstractContextManager[None]: ...
-    def network_errors(self) -> AbstractContextManager[None]: ...

@@ -18,15 +18,13 @@ from gossipsim.data.partition import classes_among
 from gossipsim.data.rows import Entries, Rows
 from gossipsim.files.paths import existing_file
 from gossipsim.models.lora import LoRA
-from gossipsim.network import Links
 from gossipsim.nodes import RowLayout
 from gossipsim.objects.optimizers import parameters_of
 from gossipsim.spec import BuildError, build_optimizer, in_one_line, locate
 from gossipsim.spec.build import Spec
-from gossipsim.strategies import Claims
 from gossipsim.tasks.dataset import loads_batches
 from gossipsim.tasks.outputs import IGNORED, class_dims
-from gossipsim.trainers.interface import TrainerConfig
+from gossipsim.utils.torch_private import convert_tensors
 
 Tensors = tuple[torch.Tensor, torch.Tensor]
 
@@ -103,8 +101,8 @@ def ready(model: nn.Module, dtype: torch.dtype, task: Any) -> nn.Module:
     if (adapt := getattr(task, "adapt_model", None)) is not None:
         adapt(model)
     kinds = {True: dtype.to_complex(), False: dtype}
-    model._apply(  # type: ignore[no-untyped-call]  # `to` makes complex numbers real
-        lambda t: t.to(kinds[t.is_complex()]) if t.is_complex() or t.is_floating_point() else t
+    convert_tensors(  # `to` makes complex numbers real
+        model, lambda t: t.to(kinds[t.is_complex()]) if t.is_complex() or t.is_floating_point() else t
     )
     if any(map(is_lazy, (*model.parameters(), *model.buffers()))):
         data, modes = getattr(task, "train", None), [module.training for module in model.modules()]
@@ -130,17 +128,6 @@ def trial_samples(task: Any, dtype: torch.dtype, batch_size: int | None) -> Tens
     return cast((inputs[index], targets[index]), torch.device("cpu"), dtype)
 
 
-def loop_only(name: str, claims: Claims, links: Links | None, config: TrainerConfig) -> str | None:
-    """Reason why nodes cannot be stacked with the strategy `name`, apart from model and optimizer; None if they can."""
-    if not claims.everyone:
-        return f"with {name} nodes miss steps"
-    if claims.sarah is not None:
-        return f"{name} asks for gradients on whole shards"
-    if links is not None and links.loses:
-        return "network.links lose messages or nodes, which then miss steps"
-    return 'optimizer_state is "mixed"' if config.mixes_state else None
-
-
 def cast(tensors: tuple[torch.Tensor, ...], device: torch.device, dtype: torch.dtype) -> Tensors:
     inputs, targets = (_cast(t, device, dtype) for t in tensors)
     return inputs, targets
@@ -161,7 +148,7 @@ class ModelProbe(NamedTuple):
         class_dim: The assumed class dimension of the outputs, if another one is equally likely.
         normalized: Whether the outputs are probabilities, although the loss expects logits.
         apart: Name of a randomly initialized buffer or frozen parameter that differs between nodes, if any.
-        draws_elsewhere: Whether the model or its loss uses numpy.random or random.
+        uses_non_torch_rng: Whether the model or its loss uses numpy.random or random.
         unused: Names of the `initial` weights that do not fit the model.
         binds_loss: Whether the loss refers to the model itself, as a penalty does.
         loss_warnings: Warnings about the user's loss.
@@ -171,7 +158,7 @@ class ModelProbe(NamedTuple):
     class_dim: int | None
     normalized: bool
     apart: str | None
-    draws_elsewhere: bool
+    uses_non_torch_rng: bool
     unused: tuple[str, ...] = ()
     binds_loss: bool = False
     loss_warnings: tuple[str, ...] = ()

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from gossipsim.builder.errors import config_errors_at
 from gossipsim.builder.interface import BuiltParts
 from gossipsim.nodes import RowLayout, trainable
 from gossipsim.tasks.least_squares import LeastSquares
@@ -19,7 +20,7 @@ from gossipsim.utils.streams import seeded
 
 def find_optimum(parts: BuiltParts, optimum: Callable[..., Optimum | None]) -> Optimum | None:
     """Calls the task's `optimum` with the arguments that it names."""
-    with parts.config_errors_at("task"), seeded(parts.run.seed, 0, "init"):
+    with config_errors_at(parts, "task"), seeded(parts.run.seed, 0, "init"):
         model = parts.model().double()
         offered = {"model": model, "shards": parts.shards, "project": _build_projection(parts, model)}
         if parts.byzantine is not None:

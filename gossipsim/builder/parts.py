@@ -6,17 +6,17 @@ anything is written.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
-import numpy as np
 import torch
 from torch import nn
 
-from gossipsim.builder.cache import Cache, cache_key
+from gossipsim.builder.cache import MIB, SHARED_CACHE, BuildCache, cache_key
+from gossipsim.builder.compatibility import find_plain_loop_reason, find_single_node_reason
+from gossipsim.builder.errors import config_errors_at, network_errors, seeded_build
 from gossipsim.builder.inspection import (
     ModelTraits,
     fit_task,
@@ -31,11 +31,11 @@ from gossipsim.builder.models import (
     cast,
     default_dtype,
     load_initial,
-    loop_only,
     loss_argument,
     optimizer_of,
     ready,
 )
+from gossipsim.builder.networks import build_byzantine, build_compressor, build_links, build_network
 from gossipsim.builder.optimum import find_optimum
 from gossipsim.builder.schedules import ScheduleTrace, rounds_of_run, simulate_schedule, steppable
 from gossipsim.builder.shards import (
@@ -51,77 +51,49 @@ from gossipsim.builder.validation import validate_model
 from gossipsim.builder.warnings import collect_warnings
 from gossipsim.compression import Compressor
 from gossipsim.config import ConfigError, RunSpec
-from gossipsim.config.runs import class_attribute
 from gossipsim.data.augment import Augmentation
 from gossipsim.data.batches import Batches
-from gossipsim.data.in_memory import Held
 from gossipsim.data.partition import seen_inputs
 from gossipsim.data.sources import LoaderOrder
 from gossipsim.given import is_scheduler
 from gossipsim.network import Byzantine, Links, Network, Schedule
-from gossipsim.network.network import check_growth
 from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.nodes import NodeConfig
 from gossipsim.objects.optimizers import parameters_of
 from gossipsim.objects.replicas import replicate
-from gossipsim.spec import BuildError, build, build_callable, build_schedule, dotted, in_one_line
+from gossipsim.spec import build, build_callable, build_schedule, dotted
 from gossipsim.spec.build import Spec
 from gossipsim.spec.formulas import has_formulas, is_about_rounds, variables, with_length, with_rounds
-from gossipsim.spec.kinds import NODE_COUNTS
 from gossipsim.strategies import Claims, claims_of
 from gossipsim.tasks.classification import SoftCrossEntropy
-from gossipsim.tasks.dataset import DatasetTask, loads_batches
+from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.task import Optimum, Task
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.interface import TrainerConfig
+from gossipsim.utils.aliases import forward_members
 from gossipsim.utils.streams import generator, seeded
 from gossipsim.world import give_back_memory
-
-MIB = 1 << 20
-
-
-def _task_bytes(task: Task) -> int:
-    """Approximate memory of a task, mainly its tensors."""
-    sets = [data for name in ("train", "val", "test") if (data := getattr(task, name, None)) is not None]
-    tensors: list[torch.Tensor] = [tensor for data in sets for tensor in data.tensors]
-    return MIB // 16 + sum(tensor.nbytes for tensor in tensors)
-
-
-_tasks: Cache[Task] = Cache(2, _task_bytes, budget=256 * MIB)
-"""Tasks in use. The parent of the ranks builds them, so forked ranks share the data."""
-
-_networks: Cache[Network] = Cache(16)
-"""Networks in use, with their computed spectra."""
-
-_shards: Cache[list[torch.Tensor]] = Cache(2, lambda shards: sum(s.nbytes for s in shards), budget=64 * MIB)
-"""Shards, which are the same for all models, optimizers and strategies."""
-
-_optima: Cache[Optimum | None] = Cache(64)
-_courses: Cache[ScheduleTrace] = Cache(64)
-_fitted: Cache[Task] = Cache(2, _task_bytes, budget=256 * MIB)
-_traits: Cache[ModelTraits] = Cache(64)
-_switched: Cache[dict[str, bool]] = Cache(64)
-_tried: Cache[ModelProbe] = Cache(64)
-_findings: Cache[dict[Any, Any]] = Cache(64)
 
 
 def tasks_in_memory() -> frozenset[str]:
     """The :attr:`Parts.task_key` of all loaded tasks, which newly forked ranks inherit."""
-    return _tasks.keys()
+    return SHARED_CACHE.tasks.keys()
 
 
+@forward_members
 class Parts:
     """The parts of one run, built on demand. Errors name the file, line and path of the invalid spec.
 
     Attributes:
         run: The specs. Formulas of the length of the run, such as "=steps", are evaluated.
+        cache: The objects that it shares with other runs.
 
     Raises:
         ConfigError: from every member, if its spec cannot be built or does not fit the others.
     """
 
-    def __init__(self, run: RunSpec) -> None:
-        self._model_bytes = 0
+    def __init__(self, run: RunSpec, cache: BuildCache = SHARED_CACHE) -> None:
+        self.cache, self._model_bytes = cache, 0
         self.run = self._as_written = run
         self.count: int = run.network["nodes"]
         self.schedule_every: str = (run.optimizer.get("schedule") or {}).get("every", "epoch")
@@ -138,13 +110,13 @@ class Parts:
 
     def _with_rounds(self, path: str, spec: Spec) -> Any:
         """A spec whose formulas depend on the round only. The length of the run thus becomes part of its key."""
-        with self.config_errors_at(path):
+        with config_errors_at(self, path):
             return with_rounds(spec, self.run.cell | ({"rounds": self.rounds} if "rounds" in variables(spec) else {}))
 
     @cached_property
     def rounds(self) -> int | None:
         """Complete rounds of the run; None if the trainer is not a `SupervisedTrainer`."""
-        with self.building("strategy", self.run.seed):
+        with seeded_build(self, "strategy", self.run.seed):
             return None if self.steps is None else rounds_of_run(self.run, self.steps)
 
     @property
@@ -165,7 +137,7 @@ class Parts:
 
     @cached_property
     def trainer(self) -> Any:
-        with self.building("trainer", self.run.seed):
+        with seeded_build(self, "trainer", self.run.seed):
             return build(self.run.trainer)
 
     @property
@@ -190,7 +162,7 @@ class Parts:
     @cached_property
     def data(self) -> Task:
         """The task as its spec builds it, which is the same for all models."""
-        return _tasks.get([self.run.task, self.count], self._build_task)
+        return self.cache.tasks.get([self.run.task, self.count], self._build_task)
 
     @cached_property
     def task(self) -> Task:
@@ -198,7 +170,7 @@ class Parts:
         if not (hasattr(self.data, "with_entries") or has_bytes(self.data)):
             return self.data
         subject = [self.task_key, self.run.model, str(self.dtype), self._batch_size, self.run.metrics]
-        return _fitted.get(subject, self._fit_task)
+        return self.cache.fitted_tasks.get(subject, self._fit_task)
 
     @property
     def _batch_size(self) -> Any:
@@ -209,12 +181,12 @@ class Parts:
         task: Any = self.data
         with seeded(0, 0, "init"):
             if getattr(task, "entries", ()):
-                with self.config_errors_at("model"):
+                with config_errors_at(self, "model"):
                     names = tuple(task.accepted(self._build_spec()))
-                with self.config_errors_at("task"):
+                with config_errors_at(self, "task"):
                     task = task.with_entries(names)
             measured = any(metric["class"] for metric in self.run.metrics.values())
-            with self.config_errors_at(loss_argument(task)):
+            with config_errors_at(self, loss_argument(task)):
                 fitted: Task = fit_task(task, self._model_for, self.dtype, self._batch_size, measured=measured)
         return fitted
 
@@ -226,95 +198,59 @@ class Parts:
         with suppress(ConfigError):  # the checks report it
             if isinstance(self.trainer, SupervisedTrainer) and self.traits.dtypes == {torch.float64}:
                 implied["dtype"] = "float64"
-            if self._order is not None and all(source.loader is not None for source in self._order.sources.sources):
-                implied["batch_size"] = self._order.sources.sources[0].batch_size
+            if self.loader_order is not None and all(
+                source.loader is not None for source in self.loader_order.sources.sources
+            ):
+                implied["batch_size"] = self.loader_order.sources.sources[0].batch_size
         if implied.keys() <= trainer["params"].keys():
             return self
-        return Parts(replace(self._as_written, trainer=trainer | {"params": implied | trainer["params"]}))
+        return Parts(replace(self._as_written, trainer=trainer | {"params": implied | trainer["params"]}), self.cache)
 
     @property
-    def _order(self) -> LoaderOrder | None:
+    def loader_order(self) -> LoaderOrder | None:
+        """The data order if DataLoaders define it."""
         return self.data.order if isinstance(self.data, DatasetTask) else None
 
     @cached_property
     def network(self) -> Network:
-        network = _networks.get(self.run.network, self._build_network)
+        network = self.cache.networks.get(self.run.network, lambda: build_network(self))
         if not isinstance(schedule := network.topology, Schedule):
             return network
-        with self.network_errors():
+        with network_errors(self):
             subject = [self.run.network, self.rounds]
-            return _networks.get(subject, lambda: ScheduledNetwork(self.count, schedule, network.weights, self.rounds))
+            return self.cache.networks.get(
+                subject, lambda: ScheduledNetwork(self.count, schedule, network.weights, self.rounds)
+            )
 
     @cached_property
     def byzantine(self) -> Byzantine | None:
         """The Byzantine nodes and their attack; None if all nodes are honest."""
-        spec = self.run.network.get("byzantine")
-        if spec is None or not (ids := spec["nodes"]):
-            return None
-        with self.config_errors_at("network.byzantine.nodes"):
-            if max(ids) >= self.count or len(set(ids)) < len(ids):
-                raise ValueError(f"expected distinct IDs from 0 to {self.count - 1}, got {ids}")
-            if len(ids) == self.count:
-                raise ValueError("at least one node must be honest")
-        with self.building("network.byzantine.attack", self.run.seed):
-            return Byzantine(~np.isin(np.arange(self.count), ids), build_callable(spec["attack"]))
+        return build_byzantine(self)
 
     @cached_property
     def links(self) -> Links | None:
         """Model of message loss, churn and timing; None: a perfect network."""
-        spec = self.run.network.get("links")
-        if spec is None:
-            return None
-        with self.config_errors_at("network.links"):
-            links: Links = build(spec)
-            if not hasattr(links, "deliver"):
-                raise ValueError(f"{spec['class']} gave a {type(links).__name__}; use gossipsim.network.Links")
-        where = self.run.origins.of
-        if wrong := [f"{where(f'network.links.params.{at}')}: {text}" for at, text in links.problems(self.count)]:
-            raise ConfigError(wrong)
-        return links
+        return build_links(self)
 
     @cached_property
     def compressor(self) -> Compressor | None:
         """Compressor for all exchanged parameters; None: uncompressed."""
-        spec = self.run.network.get("compression")
-        if spec is None:
-            return None
-        with self.config_errors_at("network.compression"):
-            compressor = build(spec)
-            if not isinstance(compressor, Compressor):
-                raise ValueError(
-                    f"{spec['class']} gave a {type(compressor).__name__}; use gossipsim.compression.TopK, ..."
-                )
-            return compressor
+        return build_compressor(self)
 
     def _build_task(self) -> Task:
-        with self.building("task"):
+        with seeded_build(self, "task"):
             task: Task = build(self.run.task, nodes=self.count)
             check_task(task)
             return task
 
-    def _build_network(self) -> Network:
-        spec = self.run.network
-        sizes = dict.fromkeys(NODE_COUNTS, self.count)
-        with self.building("network.topology"):
-            check_growth(spec["topology"]["class"], spec["topology"]["params"], self.count)
-            topology = build(spec["topology"], seed=0, **sizes)
-        with self.building("network.weights"):
-            weights = build_callable(spec["weights"])
-        with self.network_errors():
-            if isinstance(topology, Schedule):
-                return ScheduledNetwork(self.count, topology, weights)
-            return Network(self.count, topology, weights, name=spec["topology"]["class"])
-
     @cached_property
     def strategy(self) -> Any:
-        with self.building("strategy", self.run.seed):
+        with seeded_build(self, "strategy", self.run.seed):
             return build(self.run.strategy)
 
     @property
     def claims(self) -> Claims:
-        with self.config_errors_at("strategy"):
+        with config_errors_at(self, "strategy"):
             return claims_of(self.strategy)
 
     @cached_property
@@ -322,20 +258,20 @@ class Parts:
         """The partition of the training samples; None if the task defines its own shards."""
         if getattr(self.task, "shards", None) is not None:
             return None
-        with self.building("partition", self.run.seed):
+        with seeded_build(self, "partition", self.run.seed):
             return build_callable(self.run.partition)
 
     @cached_property
     def shards(self) -> list[torch.Tensor]:
         """The training samples of each node, as non-empty index tensors."""
         if self.partition is None:
-            with self.config_errors_at("task"):
+            with config_errors_at(self, "task"):
                 return check_shards(getattr(self.task, "shards", []), self.count, "the task's shards")
-        return _shards.get([self.run.task, self.count, self.run.partition, self.run.seed], self._deal)
+        return self.cache.shards.get([self.run.task, self.count, self.run.partition, self.run.seed], self._deal)
 
     def _deal(self) -> list[torch.Tensor]:
         """Applies the partition to the training set."""
-        with self.building("partition", self.run.seed):
+        with seeded_build(self, "partition", self.run.seed):
             found = partition_train_set(
                 self.partition, self.task, self.count, generator(self.run.seed, None, "partition")
             )
@@ -344,7 +280,7 @@ class Parts:
     @cached_property
     def test_shards(self) -> list[torch.Tensor] | None:
         """The test samples of each node as index tensors, split like the training set; None: no split."""
-        with self.config_errors_at("partition"):
+        with config_errors_at(self, "partition"):
             return partition_test_set(
                 self.partition, self.task, self.shards, generator(self.run.seed, None, "test partition")
             )
@@ -364,7 +300,7 @@ class Parts:
 
     def load_initial_weights(self, model: nn.Module) -> list[str]:
         """Gives a model the initial weights, and returns the names of unused ones."""
-        with self.config_errors_at("trainer.params.initial"):
+        with config_errors_at(self, "trainer.params.initial"):
             return [] if self._initial is None else load_initial(model, self._initial)
 
     @property
@@ -401,21 +337,25 @@ class Parts:
             return {name: trains for name, trains in after.items() if trains != before[name]}
 
         subject = [self.task_key, self.run.model, self.run.optimizer]
-        return _switched.get(subject, compare) if has_user_code({"class": self.run.optimizer["class"]}) else {}
+        return (
+            self.cache.requires_grad.get(subject, compare)
+            if has_user_code({"class": self.run.optimizer["class"]})
+            else {}
+        )
 
     @cached_property
     def traits(self) -> ModelTraits:
         """Properties of the model as the user's code builds it."""
         if not has_user_code(self.run.model):
             return ModelTraits()
-        with self.config_errors_at("model"), seeded(self.run.seed, 0, "init"):
-            return _traits.get([self.task_key, self.run.model], lambda: inspect_model(self._build_spec))
+        with config_errors_at(self, "model"), seeded(self.run.seed, 0, "init"):
+            return self.cache.traits.get([self.task_key, self.run.model], lambda: inspect_model(self._build_spec))
 
     def _model_for(self, task: Task) -> nn.Module:
         is_shared = self.traits.is_shared
         if self._model_bytes > 32 * MIB:
             give_back_memory()  # malloc does not reuse all memory of the last model
-        with self.config_errors_at("model"), default_dtype(self.dtype):
+        with config_errors_at(self, "model"), default_dtype(self.dtype):
             model = replicate(self._build_spec()) if is_shared else self._build_spec()
             if not isinstance(model, nn.Module):
                 raise ValueError(f"{self.run.model['class']} gave a {type(model).__name__}, not a torch.nn.Module")
@@ -435,27 +375,7 @@ class Parts:
         run = self.run
         independent = self.count > 1 and run.trainer["params"].get("init") == "independent"
         subject = [run.task, self.count, run.model, str(self.dtype), independent, run.trainer["params"].get("initial")]
-        return _tried.get(subject, lambda: validate_model(self, independent))
-
-    @property
-    def _plain_loop(self) -> str | None:
-        """Why the user's data or loss needs the plain loop, or None."""
-        train = self.task.train
-        reasons = {
-            "training_step is Python code": getattr(self.task, "training_step", None) is not None,
-            "batches are collated from the data set": loads_batches(self.task),
-            "a DataLoader defines the batches": self._order is not None,
-            "the data set has random transforms": isinstance(train, Held) and train.samples.randomness is not None,
-            "the loss refers to the model": self.tried.binds_loss,
-        }
-        return next((reason for reason, applies in reasons.items() if applies), None)
-
-    @property
-    def _copied_optimizer(self) -> str | None:
-        """The reason against one optimizer for several nodes, if it is a copy of the user's."""
-        specs = filter(None, (self.run.optimizer, self.run.optimizer.get("schedule")))
-        is_copied = any(class_attribute(spec, "is_copied") for spec in specs)
-        return "each node has a copy of the optimizer" if is_copied else None
+        return self.cache.probes.get(subject, lambda: validate_model(self, independent))
 
     @property
     def watched(self) -> str | None:
@@ -468,12 +388,12 @@ class Parts:
 
     def optimizer(self, model: nn.Module) -> tuple[torch.optim.Optimizer, Any]:
         """The optimizer of one node's model, and its learning-rate scheduler or None."""
-        with self.config_errors_at("optimizer"):
+        with config_errors_at(self, "optimizer"):
             optimizer = optimizer_of(self.run.optimizer, model)
         schedule = self.run.optimizer.get("schedule")
         if schedule is None:
             return optimizer, None
-        with self.config_errors_at("optimizer.schedule"):
+        with config_errors_at(self, "optimizer.schedule"):
             spec = {key: value for key, value in schedule.items() if key != "every"}
             scheduler = build_schedule(spec, optimizer, model)
             if is_scheduler(scheduler) and not {*parameters_of(scheduler.optimizer)} & {*parameters_of(optimizer)}:
@@ -492,8 +412,8 @@ class Parts:
 
     def count_epoch_steps(self, trainer: SupervisedTrainer) -> int:
         """Local steps per epoch with the batch size of a trainer, or with the DataLoaders of the task."""
-        if self._order is not None:
-            return self._order.epoch_length(trainer.batch_size, self.count)
+        if self.loader_order is not None:
+            return self.loader_order.epoch_length(trainer.batch_size, self.count)
         return trainer.epoch_length(sum(map(len, self.shards)), self.count)
 
     @property
@@ -504,12 +424,12 @@ class Parts:
             return None
         times = steps if self.schedule_every == "step" else steps // self.epoch_length
         subject = [self.task_key, self.run.model, self.run.optimizer, times]
-        return _courses.get(subject, lambda: self._rehearse(times))
+        return self.cache.schedules.get(subject, lambda: self._rehearse(times))
 
     def _rehearse(self, times: int) -> ScheduleTrace:
         with seeded(self.run.seed, 0, "init"):
             optimizer, scheduler = self.optimizer(self.model())
-        with self.config_errors_at("optimizer.schedule"):
+        with config_errors_at(self, "optimizer.schedule"):
             return simulate_schedule(optimizer, scheduler, times)
 
     def recipe(self, *, tried: bool = True) -> NodeConfig:
@@ -519,7 +439,6 @@ class Parts:
             tried: Whether to use the results of trying the model, which training requires.
         """
         trainer, config, run = self.trainer, self.config, self.run
-        single_nodes = loop_only(run.strategy["class"], self.claims, self.links, config) if tried else None
         return NodeConfig(
             model=self.model,
             optimizer=self.optimizer,
@@ -531,15 +450,17 @@ class Parts:
             accumulate=config.accumulate,
             augment=config.augment,
             clip_grad_norm=run.optimizer.get("clip_grad_norm"),
-            draws_elsewhere=tried and self.tried.draws_elsewhere,
+            uses_non_torch_rng=tried and self.tried.uses_non_torch_rng,
             engine=config.engine,
-            loop_only=single_nodes or self._copied_optimizer,
-            plain_loop=self._plain_loop if tried else None,
+            loop_only=find_single_node_reason(self) if tried else None,
+            plain_loop=find_plain_loop_reason(self) if tried else None,
             user_code=has_user_code([run.task, run.model, run.optimizer]),
-            order=self._order or Batches,
+            order=self.loader_order or Batches,
             unstacked=getattr(self.task, "loop_only", None),
             every_state=self.count > 1 and config.mixes_state,
-            findings=_findings.get([self.task_key, run.model, run.optimizer, run.trainer, run.partition], dict),
+            findings=self.cache.findings.get(
+                [self.task_key, run.model, run.optimizer, run.trainer, run.partition], dict
+            ),
             loss=self.training_loss if tried else None,
             privacy=trainer.privacy if isinstance(trainer, SupervisedTrainer) else None,
         )
@@ -553,7 +474,7 @@ class Parts:
             if data is not None and len(data.tensors[0])
         }
         inputs, targets = self.task.train.tensors
-        with self.config_errors_at("partition"):
+        with config_errors_at(self, "partition"):
             stream = generator(self.run.seed, None, "feature shift")
             inputs = seen_inputs(self.partition, inputs, self.shards, stream)
         return cast((inputs, targets), device, dtype), held_out
@@ -568,7 +489,7 @@ class Parts:
             return None
         run, dealt_by = self.run, None if self.partition is None else [self.run.partition, self.run.seed]
         subject = [run.task, self.count, run.model, run.optimizer, dealt_by, run.network.get("byzantine")]
-        return _optima.get(subject, lambda: find_optimum(self, optimum))
+        return self.cache.optima.get(subject, lambda: find_optimum(self, optimum))
 
     def warnings(self) -> list[str]:
         """Warnings about settings that are unusual or have no effect."""
@@ -589,38 +510,3 @@ class Parts:
         with seeded(self.run.seed, 0, "init"):
             shapes = [p.shape for p in self.new_model().parameters() if p.requires_grad]
         return costs(shapes, self.dtype.itemsize, self.claims, self.network, self.compressor)
-
-    @contextmanager
-    def network_errors(self) -> Iterator[None]:
-        """Like :meth:`config_errors_at`, for errors of the network, which start with the invalid part."""
-        with self.config_errors_at("network.topology"):
-            try:
-                yield
-            except ValueError as error:
-                raise ConfigError([self.of_network(in_one_line(error))]) from error
-
-    def of_network(self, message: str) -> str:
-        """An error of the network with the file and line of the invalid part."""
-        part = next((p for p in ("network.weights", "network.nodes") if message.startswith(p)), "network.topology")
-        return f"{self.run.origins.of(part)}: {message.removeprefix(f'{part}: ')}"
-
-    @contextmanager
-    def building(self, path: str, seed: int = 0) -> Iterator[None]:
-        """Like :meth:`config_errors_at`, with random numbers that only depend on `seed`; 0 for parts shared by all
-        runs."""
-        with self.config_errors_at(path), seeded(seed, None, f"building {path}"):
-            yield
-
-    @contextmanager
-    def config_errors_at(self, path: str) -> Iterator[None]:
-        """Converts exceptions from building the spec at `path` to errors with file and line."""
-        try:
-            yield
-        except ConfigError:
-            raise
-        except BuildError as error:
-            where = self.run.origins.of(f"{path}.{error.path}" if error.path else path)
-            raise ConfigError([f"{where}: {error.message}"]) from error
-        except (Exception, SystemExit) as error:
-            kind = "" if isinstance(error, ValueError) else f"{type(error).__name__}: "
-            raise ConfigError([f"{self.run.origins.of(path)}: {kind}{in_one_line(error)}"]) from error

@@ -6,37 +6,34 @@ import copy
 import inspect
 import json
 import re
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 import torch
-from torch.nn.modules.batchnorm import _BatchNorm
 
 from gossipsim.builder import Parts, clear_caches
+from gossipsim.builder.compatibility import PRIVACY, check_compatibility
+from gossipsim.builder.errors import config_errors_at, locate_network_error, network_errors, seeded_build
+from gossipsim.builder.figure_checks import figure_problems
 from gossipsim.builder.memory import within_memory
-from gossipsim.builder.models import cast
-from gossipsim.config import NETWORK, ConfigError, Figure, Plan
+from gossipsim.builder.metric_checks import judge
+from gossipsim.config import ConfigError, Plan
 from gossipsim.data.augment import Augmentation
-from gossipsim.data.in_memory import Held
 from gossipsim.engines.base import compute_loss, read_batch
 from gossipsim.engines.node import MORE_SAMPLES, needs_more_samples
 from gossipsim.engines.privacy import accountant
 from gossipsim.engines.selection import compiled_engine, refusal, stacked_obstacle
-from gossipsim.nodes import RowOptimizer, needs_closure, trainable
-from gossipsim.results import COUNTERS, LABELS, Run, is_number, matches, mode_of, target_columns
-from gossipsim.results.metrics import RELATIVE, TABLE, is_cost, metric_of, unknown_mode
-from gossipsim.spec import did_you_mean, in_one_line
+from gossipsim.nodes import RowOptimizer, trainable
+from gossipsim.results import mode_of
+from gossipsim.results.metrics import unknown_mode
 from gossipsim.spec.formulas import share_in
 from gossipsim.strategies import CHOCO, MoTEF
 from gossipsim.tasks.classification import SoftCrossEntropy
 from gossipsim.tasks.dataset import loads_batches
-from gossipsim.tasks.metrics import Adapted, metric_modes, metric_objects
-from gossipsim.trainers.metrics import named_numbers
+from gossipsim.tasks.metrics import metric_modes, metric_objects
 from gossipsim.utils.streams import seeded
-from gossipsim.world import alone, gpus_for, is_gpu, one_thread
+from gossipsim.world import gpus_for, is_gpu, one_thread
 
 Check = Callable[[Parts], object]
 
@@ -93,11 +90,12 @@ def check(parts: Parts, done: set[str]) -> None:
         (_network, (run.network, run.strategy)),
         (_links, (run.network, run.strategy, run.trainer)),
         (_rounds, (run.task, run.network, run.strategy, run.trainer)),
-        (_byzantine, (run.network, run.strategy, run.trainer)),
-        (_privacy, (run.task, run.model, run.optimizer, run.partition, run.strategy, run.trainer, parts.count)),
-        (_state, (run.strategy, run.trainer)),
+        (
+            check_compatibility,
+            (run.task, run.model, run.optimizer, run.partition, run.network, run.strategy, run.trainer),
+        ),
+        (_accountant, (run.trainer,)),
         (_shards, (run.task, run.partition, parts.count, run.seed)),
-        (_needs_tensors, (run.task, run.trainer, run.partition)),
         (_watch, (run.task, run.trainer, run.optimizer)),
         (_model, (run.task, run.model, run.trainer, parts.count)),
         (_training_batch, (run.task, run.model, run.trainer, parts.count)),
@@ -130,34 +128,26 @@ def _shards(parts: Parts) -> object:
 
 def _network(parts: Parts) -> None:
     network, claims = parts.network, parts.claims
-    with parts.network_errors():
+    with network_errors(parts):
         network.certificate()  # reported even if the strategy does not use the network
     if parts.count > 1 and claims.over == "graph":
-        with parts.network_errors():
+        with network_errors(parts):
             errors, _ = network.problems(claims.needs - {"reliable"})
         if errors:
-            raise ConfigError([parts.of_network(error) for error in errors])
+            raise ConfigError([locate_network_error(parts, error) for error in errors])
     if hasattr(parts.strategy, "check_network"):
-        with parts.config_errors_at("strategy"):
+        with config_errors_at(parts, "strategy"):
             parts.strategy.check_network(network)
 
 
 def _links(parts: Parts) -> None:
-    """Checks that the strategy tolerates lost messages, and that the clock can time a step and an exchange."""
+    """Checks that the clock can time a step and an exchange."""
     links = parts.links
     if links is None:
         return
-    there = links.present(0, parts.count, parts.run.seed)
-    if there is not None and not there.all() and parts.config.mixes_state:
-        raise ConfigError(
-            [
-                f"{parts.run.origins.of('network.links.params.absences')}: nodes that are absent in round 0 have no "
-                'optimizer state to mix; let them leave later, or set trainer.params.optimizer_state to "local"'
-            ]
-        )
     if (clock := links.clock(parts.count, parts.run.seed)) is not None:
         everyone = np.ones(parts.count, dtype=bool)
-        with parts.config_errors_at("network.links"):
+        with config_errors_at(parts, "network.links"):
             clock.work(everyone)
             if parts.claims.over == "graph":
                 clock.exchange(parts.network.matrix(0), nbytes=1)
@@ -165,103 +155,34 @@ def _links(parts: Parts) -> None:
                 clock.to_server(everyone, nbytes=1)
             else:
                 clock.meet(everyone, 1, parts.claims.collective)
-    if links.loses and "reliable" in parts.claims.needs:
-        raise ConfigError(
-            [
-                f"{parts.run.origins.of('network.links')}: {parts.run.strategy['class']} requires reliable "
-                "links; remove drop, absences and churn, or use a strategy that tolerates them, such as LocalThenGossip"
-            ]
-        )
 
 
 def _rounds(parts: Parts) -> None:
     """Checks schedules in every round."""
     if not parts.is_scheduled:
         return
-    with parts.network_errors():
+    with network_errors(parts):
         parts.network.certificate()
     rounds, gamma = parts.rounds, getattr(parts.strategy, "gamma", None)
     if isinstance(parts.strategy, CHOCO | MoTEF) and gamma is not None:
-        with parts.config_errors_at("strategy.params.gamma"):
+        with config_errors_at(parts, "strategy.params.gamma"):
             for t in range(rounds or 1):
                 share_in(gamma, t, "gamma")
 
 
-def _byzantine(parts: Parts) -> None:
-    """Checks that all communication is over the graph, where attacks take place."""
-    if parts.byzantine is None:
-        return
-    with parts.config_errors_at("network.byzantine"):
-        if parts.claims.over != "graph":
-            raise ValueError(
-                f"attacks forge messages on the graph, which {parts.run.strategy['class']} does not use; "
-                "use LocalThenGossip, ClippedGossip or RobustGossip on gossipsim.network.complete"
-            )
-        if parts.config.merge:
-            raise ValueError("the final merge would trust the Byzantine nodes; remove trainer.params.merge")
-        if "drift" in parts.config.requested:
-            raise ValueError("drift would include the Byzantine nodes; remove it from trainer.params.log")
-
-
-def _privacy(parts: Parts) -> None:
-    """Rejects runs in which a sample has another effect than its clipped gradient on one node."""
-    if parts.run.trainer["params"].get("privacy") is None or parts.recipe().privacy is None:
-        return
-    with parts.building("trainer.params.privacy"):
-        accountant()
-        model, samples = parts.model(), torch.cat(parts.shards)
-        obstacles = {
-            "the model computes statistics across samples; use GroupNorm or LayerNorm": any(
-                isinstance(one, _BatchNorm) or getattr(one, "track_running_stats", False) for one in model.modules()
-            ),
-            "augment mixes samples; remove Mixup": Augmentation.of(parts.config.augment).mixes_targets,
-            "the optimizer reads the loss; use one without a closure": needs_closure(parts.optimizer(model)[0]),
-            "the strategy needs gradients on whole shards; remove sarah": parts.claims.sarah is not None,
-            "the shards have a sample twice; use a disjoint partition": len(torch.unique(samples)) < len(samples),
-        }
-        if found := next((text for text, applies in obstacles.items() if applies), None):
-            raise ValueError(f"epsilon would be invalid, because {found}")
-
-
-def _state(parts: Parts) -> None:
-    """Optimizer states can be mixed only if all nodes take part in every step."""
-    if parts.config.mixes_state and not parts.claims.everyone:
-        raise ConfigError(
-            [
-                f'{parts.run.origins.of("trainer.params.optimizer_state")}: "mixed" is not supported with '
-                f'{parts.run.strategy["class"]}, whose nodes can skip steps; use "local"'
-            ]
-        )
+def _accountant(parts: Parts) -> None:
+    """Checks that the accountant of a private run is installed."""
+    if PRIVACY.is_used(parts):
+        with seeded_build(parts, "trainer.params.privacy"):
+            accountant()
 
 
 def _compression(parts: Parts) -> None:
-    """Checks that the compressor fits the model, and that the strategy uses it."""
-    run, claims = parts.run, parts.claims
-    if parts.compressor is None and claims.compressor is None:
-        return
-    own = claims.whole or claims.compressor is not None or claims.over != "graph"
-    if parts.compressor is not None and own:
-        raise ConfigError(
-            [
-                f"{run.origins.of('network.compression')}: {run.strategy['class']} does not use the "
-                "network's compression; remove it, or use a strategy that mixes parameters over the graph"
-            ]
-        )
-    with parts.config_errors_at("network.compression" if claims.compressor is None else "strategy.params.compressor"):
-        parts.costs()
-
-
-def _needs_tensors(parts: Parts) -> None:
-    """Rejects settings that change or separate held samples, if batches are read from the data set."""
-    task = parts.data
-    for name in ("augment", "label_smoothing", "privacy") if loads_batches(task) else ():
-        if parts.run.trainer["params"].get(name):
-            with parts.config_errors_at(f"trainer.params.{name}"):
-                raise ValueError("it needs samples (input, target) of one shape, without training_step and collate")
-    is_random = isinstance(task.train, Held) and task.train.samples.randomness
-    if (is_random or loads_batches(task)) and hasattr(parts.partition, "transform"):
-        with parts.config_errors_at("partition"):
-            raise ValueError("it changes fixed inputs, but batches are read from the data set; use per_node instead")
+    """Checks that the compressor fits the model."""
+    has_own = parts.claims.compressor is not None
+    if has_own or parts.compressor is not None:
+        with config_errors_at(parts, "strategy.params.compressor" if has_own else "network.compression"):
+            parts.costs()
 
 
 def _watch(parts: Parts) -> None:
@@ -269,7 +190,7 @@ def _watch(parts: Parts) -> None:
     if (metric := parts.watched) is None:
         return
     given = [f"trainer.params.{name}" for name in ("watch", "patience", "keep_best") if getattr(parts.trainer, name)]
-    with parts.config_errors_at(given[0] if given else "optimizer.schedule"):
+    with config_errors_at(parts, given[0] if given else "optimizer.schedule"):
         split, expected = metric.partition("_")[0], parts.course and parts.course.mode
         if parts.trainer.eval_every is None:
             raise ValueError(
@@ -299,14 +220,14 @@ def _training_batch(parts: Parts) -> None:
     _ = parts.tried  # reports a model that does not fit
     train, _held_out = parts.tensors(torch.device("cpu"), parts.dtype)
     inputs, targets = (values.index_select(0, parts.shards[0][: parts.config.batch_size]) for values in train)
-    with parts.building("trainer.params.augment"):
+    with seeded_build(parts, "trainer.params.augment"):
         one_class = targets.dim() == 1 and not (targets < 0).any()
         if augment.mixes_targets and not (inputs.is_floating_point() and (targets.is_floating_point() or one_class)):
             raise ValueError("mixup needs floating-point inputs, and numbers or one class per sample as targets")
         if not augment.custom:  # the user's own may have a state, or need a GPU
             augment(inputs, targets, task.num_classes, torch.Generator())
     if parts.training_loss is not None:
-        with parts.building(f"trainer.params.{'label_smoothing' if smooths else 'augment'}"), torch.no_grad():
+        with seeded_build(parts, f"trainer.params.{'label_smoothing' if smooths else 'augment'}"), torch.no_grad():
             if not _is_cross_entropy(task, parts.model().eval()(inputs), targets):
                 raise ValueError(
                     f"{'label smoothing' if smooths else 'mixup of classes'} needs plain cross-entropy with one output "
@@ -332,7 +253,7 @@ def _size(parts: Parts) -> None:
     """Checks the number of parameters, if the task has a fixed optimum."""
     run = parts.run
     optimum = getattr(parts.task, "optimum", None)
-    with parts.config_errors_at("task"):
+    with config_errors_at(parts, "task"):
         found = optimum() if optimum is not None and "model" not in inspect.signature(optimum).parameters else None
     if found is None:
         return
@@ -352,7 +273,7 @@ def _single_samples(parts: Parts) -> None:
     batch_size, name = parts.config.batch_size, parts.run.model["class"]
     order = parts.recipe(tried=False).order(parts.shards, batch_size, parts.run.seed, range(parts.count))
     alone = next((k for k in range(parts.count) if order.smallest(k) == 1), None)
-    if alone is None or not parts.claims.everyone:
+    if alone is None or not parts.claims.full_participation:
         return
     train, _ = parts.tensors(torch.device("cpu"), parts.dtype)
     try:
@@ -373,19 +294,11 @@ def _single_samples(parts: Parts) -> None:
 def _optimizer(parts: Parts) -> None:
     run = parts.run
     with seeded(run.seed, 0, "init"):
-        optimizer, _ = parts.optimizer(parts.model())
+        parts.optimizer(parts.model())
         outer = parts.claims.outer
         if outer is not None and not callable(outer):
-            with parts.config_errors_at("strategy"):
+            with config_errors_at(parts, "strategy"):
                 RowOptimizer(copy.deepcopy(parts.model()), outer.make)
-    if needs_closure(optimizer) and not parts.claims.closure:
-        raise ConfigError(
-            [
-                f"{run.origins.of('optimizer')}: {run.optimizer['class']} re-evaluates the gradient, "
-                f"which {run.strategy['class']} does not support; "
-                "use LocalThenGossip or GossipThenLocal, or an optimizer without a closure"
-            ]
-        )
 
 
 def _schedule(parts: Parts) -> object:
@@ -406,161 +319,3 @@ def _engine(parts: Parts) -> None:
         obstacle = found if isinstance(found, str) else None
     if obstacle is not None:
         raise ConfigError([f"{parts.run.origins.of('trainer.params.engine')}: {refusal(obstacle, requested)}"])
-
-
-def figure_problems(plan: Plan) -> list[str]:
-    """Errors in `figures`, one line each."""
-    if not plan.figures:
-        return []
-    of = plan.runs[0].origins.of
-    runs = [Run(Path(), "", run.seed, run.labels, run.cell, spec=run.resolved(), tuned=run.tuned) for run in plan.runs]
-    found = []
-    for number, figure in enumerate(plan.figures):
-        for at, message in _problems(plan, runs, figure):
-            found.append(f"{of(f'figures[{number}].{at}')}: {message}")
-    return found
-
-
-def _problems(plan: Plan, runs: Sequence[Run], figure: Figure) -> Iterator[tuple[str, str]]:
-    counted = figure.over in COUNTERS
-    if not counted and not all(is_number(run.swept.get(figure.over)) for run in runs):
-        near = did_you_mean(figure.over, [*COUNTERS, *plan.swept])
-        yield "over", f"{figure.over!r} is neither a counter ({', '.join(COUNTERS)}) nor a swept number{near}"
-        return
-    if wrong := _metric_problem(plan, figure, counted):
-        yield "metric", wrong
-    if figure.panels is not None and figure.panels not in (*LABELS[:3], *plan.swept):
-        near = did_you_mean(figure.panels, [*LABELS[:3], *plan.swept])
-        yield "panels", f"{figure.panels!r} is neither swept nor task, model or optimizer{near}"
-    chosen = _selected(runs, figure.where)
-    if not chosen:
-        yield "where", f"no run matches {_shown(figure.where)}"
-        return
-    for number, line in enumerate(figure.lines):
-        found = _selected(chosen, line.where)
-        if not found:
-            yield f"lines[{number}].where", f"no run matches {_shown(figure.where | line.where)}"
-        elif several := _cells_at_one_place(found, figure):
-            message = f"{_shown(line.where)} matches {several} cells at the same place of the axis, instead of one"
-            yield f"lines[{number}].where", f"{message}; add a condition in which they differ"
-
-
-def _metric_problem(plan: Plan, figure: Figure, counted: bool) -> str | None:
-    """An error if the metric cannot exist. Tasks can define metrics of their own."""
-    metric, columns = figure.metric, target_columns(plan.targets)
-    if is_cost(metric):
-        return f"{metric!r} has one value per run; set 'over' to a swept number" if counted else no_target(metric, plan)
-    if metric.startswith(NETWORK):
-        known = [f"{NETWORK}{name}" for name, value in Parts(plan.runs[0]).network.certificate().items() if value]
-        known += [f"{NETWORK}exact_after"]
-        return None if metric in known else f"networks have no {metric!r}{did_you_mean(metric, known)}"
-    name = metric.removeprefix(RELATIVE)
-    if name in TABLE or name in plan.metrics or metric_of(name) != name:
-        return None
-    names = [
-        *TABLE,
-        *columns,
-        *(f"{split}_{one}" for split in ("train", "val", "test") for one in ("loss", "accuracy")),
-    ]
-    return f"no run records {metric!r}{did_you_mean(metric, names)}"
-
-
-def _selected(runs: Sequence[Run], where: Mapping[str, Any]) -> list[Run]:
-    return [run for run in runs if all(matches(run, key, value) for key, value in where.items())]
-
-
-def _cells_at_one_place(runs: Sequence[Run], figure: Figure) -> int:
-    """The maximum number of cells of a line at one place of its panel, or 0 if it is 1."""
-    cells = {
-        (
-            run.tuned["optimizer"] if run.tuned else run.labels["optimizer"],
-            run.labels["task"],
-            run.labels["model"],
-            run.labels["cell"],
-        ): (run.swept.get(figure.over), str(run.swept.get(str(figure.panels), run.labels.get(str(figure.panels)))))
-        for run in runs
-    }
-    most = max(Counter(cells.values()).values())
-    return most if most > 1 else 0
-
-
-def _shown(where: Mapping[str, Any]) -> str:
-    return ", ".join(f"{key}={value}" for key, value in where.items()) or "the selection"
-
-
-# Checks that metrics fit the task, and that those for selection and targets have a known direction (max or min).
-
-
-def judge(plan: Plan, parts: Parts, done: set[str]) -> None:
-    """Builds and tries the metrics, and checks the directions of those in `selection` and `targets`.
-
-    Args:
-        done: Checks already done for earlier runs of the plan. Extended in place.
-
-    Raises:
-        ConfigError: with a line for each metric that fails, or has an unknown direction.
-    """
-    if (key := f"metrics of {parts.task_key} with {parts.run.model}") in done:
-        return
-    done.add(key)
-    with parts.config_errors_at("metrics"):
-        objects = metric_objects(parts.task, parts.run.metrics)
-        modes = metric_modes(parts.task, parts.run.metrics, objects)
-    _try(parts, objects)
-    judged = {f'targets["{metric}"]': metric.removeprefix(RELATIVE) for metric in plan.targets}
-    if metric := plan.selection.get("metric"):
-        judged["selection.metric"] = metric
-    of = parts.run.origins.of
-    if metric and is_cost(metric) and (wrong := no_target(metric, plan)):
-        raise ConfigError([f"{of('selection.metric')}: {wrong}"])
-    unknown = {at: name for at, name in judged.items() if mode_of(name, modes) is None}
-    if unknown:
-        names = [*TABLE, *(f"{split}_{name}" for split in ("val", "test") for name in ("accuracy", "loss"))]
-        raise ConfigError(
-            [f"{of(at)}: {unknown_mode(name, did_you_mean(name, names))}" for at, name in unknown.items()]
-        )
-
-
-def _try(parts: Parts, objects: Mapping[str, Any]) -> None:
-    """Computes the metrics of torchmetrics for a few held-out samples. Your own metrics may need more samples.
-
-    Raises:
-        ConfigError: with a line for each metric that fails.
-    """
-    objects = {name: metric for name, metric in objects.items() if isinstance(metric, Adapted) and metric.is_built_in}
-    sets = [getattr(parts.task, split, None) for split in ("test", "val")]
-    held_out = next((data for data in sets if data is not None and len(data.tensors[0])), None)
-    if not objects or held_out is None or loads_batches(parts.task):
-        return
-    samples = _telling(held_out.tensors[1])
-    inputs, targets = cast(tuple(each[samples] for each in held_out.tensors), torch.device("cpu"), parts.dtype)
-    wrong = []
-    with alone(), seeded(parts.run.seed, 0, "init"), torch.no_grad():
-        output = parts.model().eval()(inputs)
-        for name, metric in objects.items():
-            try:
-                metric.reset()
-                metric.update(output, targets)
-                dict(named_numbers({name: metric.compute()}))
-            except Exception as error:
-                place = parts.run.origins.of(f'metrics["{name}"]' if name in parts.run.metrics else "task")
-                own = "" if name in parts.run.metrics else f"the metric {name}: "
-                wrong.append(f"{place}: {own}{in_one_line(error)}")
-    if wrong:
-        raise ConfigError(wrong)
-
-
-def _telling(targets: torch.Tensor) -> torch.Tensor:
-    """The first two samples, and those with the smallest target, the largest target and the largest fractional part."""
-    rows = targets.reshape(len(targets), -1).double()
-    found = [rows.amin(1).argmin(), rows.amax(1).argmax(), rows.frac().abs().amax(1).argmax()]
-    return torch.tensor(sorted({*range(min(2, len(rows))), *map(int, found)}))
-
-
-def no_target(cost: str, plan: Plan) -> str | None:
-    """Error message for the cost of a target that is not in `targets`; None if it is."""
-    columns = target_columns(plan.targets)
-    if cost in columns:
-        return None
-    has = f"it gives {', '.join(columns)}" if columns else "it is empty"
-    return f"'targets' has no {cost!r}{did_you_mean(cost, columns)}; {has}"

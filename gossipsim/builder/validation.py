@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 import torch
 
+from gossipsim.builder.errors import config_errors_at
 from gossipsim.builder.inspection import (
     check_loss,
 )
@@ -33,13 +34,13 @@ def validate_model(parts: BuiltParts, independent: bool) -> ModelProbe:
             with seeded_elsewhere(0) as others:
                 sets = {} if loads_batches(parts.task) else {"train": train} | held_out
                 outputs = try_model(model, bind_task(parts.task, model), sets, torch.cat(parts.shards))
-                draws_elsewhere = others.drawn()
+                uses_non_torch_rng = others.drawn()
         except ValueError as error:
             where, name = parts.run.origins.of("model"), parts.run.model["class"]
             raise ConfigError([f"{where}: {name} does not fit {parts.run.task['class']} {error}"]) from error
         binds_loss, loss_warnings = bind_task(parts.task, model) is not parts.task, _validate_loss(parts, held_out)
     own = apart(*map(parts.recipe(tried=False).initial_model, (0, 1))) if independent else None
-    return ModelProbe(*outputs, own, draws_elsewhere, tuple(unused), binds_loss, tuple(loss_warnings))
+    return ModelProbe(*outputs, own, uses_non_torch_rng, tuple(unused), binds_loss, tuple(loss_warnings))
 
 
 def _validate_loss(parts: BuiltParts, held_out: Mapping[str, Tensors]) -> list[str]:
@@ -48,11 +49,11 @@ def _validate_loss(parts: BuiltParts, held_out: Mapping[str, Tensors]) -> list[s
     if not isinstance(task, DatasetTask) or (task.own_loss is None and task.batches is None):
         return []
     model = parts.new_model()
-    with parts.config_errors_at(loss_argument(task)):
+    with config_errors_at(parts, loss_argument(task)):
         warnings = check_loss(task, model, trial_samples(task, parts.dtype, parts.config.batch_size))
     for name, (index, _) in held_out.items():
         if task.batches is not None:
-            with parts.config_errors_at(f"task.params.{name}"), torch.set_grad_enabled(task.needs_grad):
+            with config_errors_at(parts, f"task.params.{name}"), torch.set_grad_enabled(task.needs_grad):
                 task.bound_to(model).batch_loss(
                     model.eval(), task.batches.split(index, None, parts.config.batch_size)[0], 0
                 )

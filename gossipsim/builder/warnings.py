@@ -10,7 +10,8 @@ from weakref import WeakKeyDictionary
 import numpy as np
 import torch
 
-from gossipsim.builder.cache import Cache
+from gossipsim.builder.compatibility import warn_ignored_settings
+from gossipsim.builder.errors import network_errors
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.builder.interface import BuiltParts
 from gossipsim.builder.models import some, warn_model_mismatch
@@ -40,13 +41,12 @@ MANY_SAMPLES = 10_000_000
 """Samples evaluated in a run, above which slow evaluations get a warning."""
 
 
-_cautions: Cache[list[tuple[str, str]]] = Cache(64)
 _eigenvalues: WeakKeyDictionary[Network, list[float]] = WeakKeyDictionary()
 
 
 def collect_warnings(parts: BuiltParts) -> list[str]:
     """Warnings about settings that are unusual or have no effect."""
-    with parts.network_errors():
+    with network_errors(parts):
         warnings = list(_warn_for_seed(parts))
     return _warn_network(parts) + [f"{parts.run.origins.of(path)}: {text}" for path, text in warnings]
 
@@ -55,14 +55,14 @@ def _warn_for_seed(parts: BuiltParts) -> Iterator[tuple[str, str]]:
     """Warnings with their places."""
     run, sizes = parts.run, [len(shard) for shard in parts.shards]
     specs = [run.task, run.model, run.optimizer, run.trainer, run.network, run.strategy, run.partition]
-    yield from _cautions.get(specs, lambda: list(_warn_for_all_seeds(parts)))
+    yield from parts.cache.warnings.get(specs, lambda: list(_warn_for_all_seeds(parts)))
     steps = parts.steps
     yield from (
         ("trainer.params", text) for text in warn_frequent_evaluations(parts.trainer, steps, sum(sizes), parts.count)
     )
     if steps is not None and (course := parts.course) is not None:
         every = run.origins.anchor(("optimizer", "schedule", "every"))
-        chosen = parts.trainer.steps is None or every.known() == every.path
+        chosen = parts.trainer.steps is None or every.find_existing_path() == every.path
         yield from (("optimizer.schedule", text) for text in warn_schedule_length(course, steps, chosen=chosen))
     if parts.count > 1:
         name = run.strategy["class"]
@@ -81,8 +81,7 @@ def _warn_for_all_seeds(parts: BuiltParts) -> Iterator[tuple[str, str]]:
     if parts.links is not None:
         for text in parts.links.cautions(parts.network.certificate(), claims.needs, claims.over):
             yield "network.links", text
-    if parts.config.mixes_state and claims.over != "graph":
-        yield "trainer.params.optimizer_state", f'"mixed" has no effect: {name} does not exchange over the graph'
+    yield from warn_ignored_settings(parts)
     yield from _warn_optimizer(parts)
     yield from _warn_objects(parts)
     if choices := getattr(parts.task, "choices", ""):
@@ -132,7 +131,7 @@ def _warn_objects(parts: BuiltParts) -> Iterator[tuple[str, str]]:
 def _warn_network(parts: BuiltParts) -> list[str]:
     if parts.count == 1 or parts.claims.over != "graph":
         return []
-    with parts.network_errors():
+    with network_errors(parts):
         return parts.network.problems(parts.claims.needs - {"reliable"})[1]
 
 

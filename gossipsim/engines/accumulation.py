@@ -15,10 +15,10 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.utils import _pytree
 
 from gossipsim.engines.layout import restore_buffers
 from gossipsim.tasks.dataset import loads_batches
+from gossipsim.utils.torch_private import pytree
 
 
 class Term(NamedTuple):
@@ -88,7 +88,7 @@ def _join(outputs: Sequence[Any], sizes: Sequence[int]) -> tuple[Any, list[Tenso
     Raises:
         ValueError: A tensor does not have one entry per sample.
     """
-    flat = [_pytree.tree_leaves(output) for output in outputs]
+    flat = [pytree.tree_leaves(output) for output in outputs]
     joined = []
     for values in zip(*flat, strict=True):
         whole = values[0]
@@ -101,9 +101,9 @@ def _join(outputs: Sequence[Any], sizes: Sequence[int]) -> tuple[Any, list[Tenso
             whole = torch.cat(values)
             whole.requires_grad_(whole.is_floating_point())
         joined.append(whole)
-    output = _pytree.tree_unflatten(joined, _pytree.tree_structure(outputs[0]))
+    output = pytree.tree_unflatten(joined, pytree.tree_structure(outputs[0]))
     return output, _floating(output)
 
 
 def _floating(output: Any) -> list[Tensor]:
-    return [leaf for leaf in _pytree.tree_leaves(output) if isinstance(leaf, Tensor) and leaf.is_floating_point()]
+    return [leaf for leaf in pytree.tree_leaves(output) if isinstance(leaf, Tensor) and leaf.is_floating_point()]

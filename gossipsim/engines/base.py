@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 import torch
@@ -26,7 +27,7 @@ from gossipsim.utils.streams import everywhere
 from gossipsim.utils.trees import Tree
 
 
-class Engine(Protocol):
+class Engine(ABC):
     """Evaluates gradients and takes optimizer steps.
 
     Nodes are addressed by their position in the process (`rows`).
@@ -35,39 +36,51 @@ class Engine(Protocol):
         name: "loop", "stacked", "closed" or "fast".
         settled: Whether every process uses this engine and results for a node depend on that node alone. Then
             :meth:`objectives` need not be compared with those of one node after the other.
+        shares_models: Whether several nodes share a model and an optimizer, so there are no individual nodes.
+        autograd_reason: Why a compiled engine has used autograd for a hosted node, or None.
         gradient_evals: Gradients evaluated so far, over the hosted nodes.
         optimizers: Optimizers of one or more nodes each.
         schedulers: Their lr_schedulers, without None.
     """
 
     name: str
-    settled: bool
+    settled: bool = False
+    shares_models: bool = False
+    autograd_reason: str | None = None
     gradient_evals: int
     optimizers: list[torch.optim.Optimizer]
     schedulers: list[Any]
 
+    @abstractmethod
     def __iter__(self) -> Iterator[Node]:
         """The individual nodes."""
 
+    @abstractmethod
     def forget_batches(self, rows: Sequence[int]) -> None:
         """Makes these nodes draw a new batch for their next gradient."""
 
+    @abstractmethod
     def gradients(self, rows: Sequence[int], at: torch.Tensor | None, G: torch.Tensor, keep_losses: bool) -> None:
         """Writes these nodes' gradients on their batches, at X or at the rows `at`, into their rows of G (n, d)."""
 
+    @abstractmethod
     def step(self, rows: Sequence[int], G: torch.Tensor) -> None:
         """Steps the optimizers of these nodes with their rows of G (n, d) as gradients."""
 
+    @abstractmethod
     def descend(self, rows: Sequence[int], keep_losses: bool) -> None:
         """:meth:`gradients` followed by :meth:`step`, with bitwise identical results."""
 
+    @abstractmethod
     def losses(self) -> torch.Tensor:
         """For each node, (n, 3) float64: the loss of its last batch for which losses were kept, whether there is one,
         and the first step at which the node was non-finite, or 0."""
 
+    @abstractmethod
     def learning_rates(self, out: torch.Tensor) -> None:
         """Writes the current learning rate of every entry of the rows into `out`; 0 if there is none."""
 
+    @abstractmethod
     def objectives(self, row: torch.Tensor, shards: Sequence[torch.Tensor], most: int) -> torch.Tensor | None:
         """The nodes' objectives on their shards, all at one row (d,): (n,).
 
@@ -77,14 +90,39 @@ class Engine(Protocol):
             most: Maximum number of samples per node and forward pass.
         """
 
+    @abstractmethod
     def buffers(self) -> list[dict[str, torch.Tensor]]:
         """All buffers and frozen parameters of each hosted node, by name. Read-only."""
 
+    @abstractmethod
     def node_states(self) -> list[Tree]:
         """The state of each node between steps, without its row. The format is the same for all engines."""
 
+    @abstractmethod
     def load_state_dict(self, trees: Sequence[Tree]) -> None:
         """Restores states returned by :meth:`node_states`."""
+
+    # Only engines that declare the corresponding features in `support` need to override these.
+
+    def gradients_on_shards(self, rows: Sequence[int], G: torch.Tensor) -> None:
+        """Like :meth:`gradients` at X, on all samples of each node. Counts one gradient per batch of its shard."""
+        raise ValueError(f'the engine "{self.name}" has no gradients on whole shards; set "sarah" in the claims')
+
+    def privacy_spent(self) -> torch.Tensor:
+        """The sampling rate and the number of private gradients so far of each hosted node, (n, 2)."""
+        raise ValueError("the run is not private; set trainer.params.privacy")
+
+    def describe_batches(self) -> torch.Tensor:
+        """Draws the current batches of shared, compiled models. For each such node, (n, 2) float64: its batch size
+        before the augmentation, and a checksum of the shapes and types after it, or -1 if it cannot be computed."""
+        return torch.empty(0, 2, dtype=torch.float64)
+
+    def can_load(self, trees: Sequence[Tree]) -> bool:
+        """Whether the states of the nodes are equal in all that the engine stores only once."""
+        return True
+
+    def stop_compiling(self) -> None:  # noqa: B027  most engines have nothing to do
+        """Makes individual nodes continue as in the plain loop, with the same models and optimizers."""
 
 
 @dataclass(frozen=True)

@@ -7,8 +7,6 @@ from typing import Any, TypeVar
 
 import torch
 from torch import nn
-from torch.nn.modules import module as torch_module
-from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
 from gossipsim.data.augment import Augmentation
 from gossipsim.engines.layout import trainable
@@ -24,23 +22,22 @@ from gossipsim.engines.structure import (
 from gossipsim.engines.support import Feature, Support
 from gossipsim.optim.stacking import elementwise, stacking_obstacle
 from gossipsim.utils.streams import generator, global_stream
+from gossipsim.utils.torch_private import (
+    CAN_INSPECT,
+    get_buffer_slots,
+    get_parameter_slots,
+    get_step_hooks,
+    may_have_global_hooks,
+)
 
 Result = TypeVar("Result")
 
 Described = Iterator[tuple[Feature, str]]
 """Features, each with a description for the user."""
 
-GLOBAL_HOOKS = (
-    torch_module._global_forward_pre_hooks,
-    torch_module._global_forward_hooks,
-    torch_module._global_backward_pre_hooks,
-    torch_module._global_backward_hooks,
-    _global_optimizer_pre_hooks,
-    _global_optimizer_post_hooks,
+HAS_GLOBAL_HOOKS = (
+    "there are global hooks for modules or optimizers" if CAN_INSPECT else "this version of PyTorch hides its hooks"
 )
-"""PyTorch's registries of hooks for all modules and optimizers."""
-
-HAS_GLOBAL_HOOKS = "there are global hooks for modules or optimizers"
 PRIVATE = "privacy needs the gradient of each sample"
 
 MAX_STRUCTURES = 8
@@ -70,7 +67,7 @@ class RunProfile:
         if recipe.privacy is not None or recipe.plain_loop is not None:
             return
         model = recipe.initial_model(0)
-        buffers = (name for module in model.modules() for name in module._buffers)
+        buffers = (name for module in model.modules() for name in get_buffer_slots(module))
         self.code = CodeReport([model, getattr(task, "regularizer", None)], buffers)
         self.module_types = set(map(type, model.modules()))
         self._structure = describe_structure(model), self.code.describe_variables()
@@ -126,10 +123,10 @@ def _describe_settings(recipe: NodeConfig) -> Described:
         Feature.SINGLE_NODES: recipe.loop_only,
         Feature.UNSTACKED_TASK: recipe.unstacked,
         Feature.ACCUMULATION: recipe.accumulate > 1 and "accumulate is above 1",
-        Feature.OTHER_GENERATORS: recipe.draws_elsewhere and "the model draws from numpy.random or random",
+        Feature.OTHER_GENERATORS: recipe.uses_non_torch_rng and "the model draws from numpy.random or random",
         Feature.CLIPPING: recipe.clip_grad_norm is not None and "clip_grad_norm is applied per node",
         Feature.AUGMENTATION: recipe.augment is not None and "batches are augmented",
-        Feature.GLOBAL_HOOKS: any(GLOBAL_HOOKS) and HAS_GLOBAL_HOOKS,
+        Feature.GLOBAL_HOOKS: may_have_global_hooks() and HAS_GLOBAL_HOOKS,
     }
     return ((feature, description) for feature, description in settings.items() if isinstance(description, str))
 
@@ -162,7 +159,7 @@ def _describe_modules(modules: Iterable[nn.Module]) -> Described:
             yield Feature.BACKWARD_HOOKS, f"{name} has hooks on its gradients"
         if (method := _find_replaced_method(module, "forward")) is not None:
             yield Feature.WRAPPED_FORWARD, f"{name}.{method} is wrapped or replaced"
-        for p in module._parameters.values():
+        for p in get_parameter_slots(module).values():
             if p is not None and p.requires_grad and type(p) is not nn.Parameter:
                 yield Feature.PARAMETER_SUBCLASSES, f"{name} has a parameter of the type {type(p).__name__}"
 
@@ -210,7 +207,7 @@ def _describe_shared_code(recipe: NodeConfig, task: Any) -> Described:
 
 def _describe_optimizer(optimizer: torch.optim.Optimizer, model: nn.Module) -> Described:
     name, known = type(optimizer).__name__, set(map(id, model.parameters()))
-    if any(getattr(optimizer, f"_optimizer_step_{when}_hooks", None) for when in ("pre", "post")):
+    if get_step_hooks(optimizer):
         yield Feature.WRAPPED_STEP, f"{name} has hooks"
     if (method := _find_replaced_method(optimizer, "step")) is not None:
         yield Feature.WRAPPED_STEP, f"{name}.{method} is wrapped or replaced"

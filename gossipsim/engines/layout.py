@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.models import LoRA
+from gossipsim.utils.torch_private import clone_lazily, get_gradient_hooks, get_storage_address
 
 ALIGNMENT = 64
 """Alignment in bytes, the same as that of torch's allocator."""
@@ -166,7 +167,7 @@ _PLAIN = (Tensor, nn.Parameter)
 
 def _place(values: Tensor) -> tuple[object, ...]:
     """The location of a tensor in memory. `data_ptr()` would count as a write."""
-    address = torch._C._data_address(values)  # type: ignore[attr-defined]
+    address = get_storage_address(values)
     return values.device, address, values.storage_offset(), values.dtype, values.shape, values.stride()
 
 
@@ -179,16 +180,16 @@ def _frozen(model: nn.Module) -> dict[str, nn.Parameter]:
 def _shared(p: nn.Parameter) -> Tensor:
     """A copy-on-write clone."""
     try:
-        return torch._lazy_clone(p.data)
+        return clone_lazily(p.data)
     except RuntimeError:  # the memory belongs to numpy or to a mapped file
         p.data = p.data.clone()
-        return torch._lazy_clone(p.data)
+        return clone_lazily(p.data)
 
 
 def _can_be_copied(model: nn.Module) -> bool:
     """Whether it is a LoRA model without closures, whose copies would still refer to the original."""
     attributes = (value for module in model.modules() for value in vars(module).values())
     values = (one for value in attributes for one in (value.values() if isinstance(value, dict) else [value]))
-    if not isinstance(model, LoRA) or any(p._backward_hooks for p in model.parameters()):
+    if not isinstance(model, LoRA) or any(get_gradient_hooks(p) for p in model.parameters()):
         return False
     return not any(getattr(value, "__closure__", None) for value in values)

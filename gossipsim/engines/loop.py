@@ -12,13 +12,19 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.func import functional_call, grad_and_value, vmap
 
 from gossipsim.engines.accumulation import Term, accumulate
-from gossipsim.engines.base import EngineContext, compute_loss, demands_finite, fill_rates, is_finite, made_finite
+from gossipsim.engines.base import (
+    Engine,
+    EngineContext,
+    compute_loss,
+    demands_finite,
+    fill_rates,
+    is_finite,
+    made_finite,
+)
 from gossipsim.engines.layout import aligned, same_values, zero_rows
 from gossipsim.engines.node import COMPLETE, Blame, Node, averages, needs_closure, read_attributes
-from gossipsim.engines.privacy import Privacy
 from gossipsim.engines.python_code import CodeReport
 from gossipsim.objects.optimizers import parameters_of
 from gossipsim.tasks.dataset import bind_task
@@ -26,11 +32,10 @@ from gossipsim.utils.streams import everywhere, global_stream
 from gossipsim.utils.trees import Tree
 
 
-class LoopEngine:
+class LoopEngine(Engine):
     """Every node has its own optimizer, and its own model with parameters that are views into its row."""
 
     name = "loop"
-    settled = False
 
     def __init__(self, hosted: EngineContext) -> None:
         self._hosted = hosted
@@ -55,7 +60,7 @@ class LoopEngine:
                     node.initial_attributes = read_attributes(node.model, of_layers=True)
                 self._nodes.append(node)
         code = [self._nodes[0].model, hosted.loss_fn] if self._nodes and hosted.recipe.user_code else []
-        self._may_draw_later = not hosted.recipe.draws_elsewhere and "random" in CodeReport(code).custom_names
+        self._may_draw_later = not hosted.recipe.uses_non_torch_rng and "random" in CodeReport(code).custom_names
         binds = hosted.recipe.plain_loop is not None
         self._tasks = {id(node.model): bind_task(hosted.task, node.model) for node in self._nodes if binds}
         self._needs_rows = hosted.noise is not None or any(node.needs_closure for node in self._nodes)
@@ -86,7 +91,6 @@ class LoopEngine:
             self._read_losses()
 
     def gradients_on_shards(self, rows: Sequence[int], G: torch.Tensor) -> None:
-        """Like :meth:`gradients` at X, on all samples of each node. Counts one gradient per batch of its shard."""
         batches = self._hosted.batches
         for k in rows:
             node, shard = self._nodes[k], batches.shard(k)
@@ -357,80 +361,3 @@ def _stored_buffers(hosted: EngineContext, buffers: Sequence[dict[str, torch.Ten
         changed = {name for name in frozen if not same_values(own[name], made[name])}
         kept.append({name: value for name, value in own.items() if name not in frozen or name in changed})
     return kept
-
-
-# The engine "loop" with the gradients of DP-SGD.
-#
-#     g = (sum_{s in S} min(1, C/||g_s||) g_s + N(0, sigma^2 C^2 I)) / B
-#
-# S has each of the node's n samples independently with probability B/n (Poisson sampling), as the accountant assumes.
-# It can be empty. Every gradient draws a new S and is counted, even if a strategy asks for two in one step.
-
-AT_ONCE = 1 << 22
-"""Maximum number of entries of per-sample gradients that are computed at a time."""
-
-
-class PrivateLoopEngine(LoopEngine):
-    """Clips the gradient of each sample and adds noise to their sum.
-
-    Attributes:
-        spent: The sampling rate and the number of gradients so far of each hosted node, (n, 2).
-    """
-
-    def __init__(self, hosted: EngineContext, privacy: Privacy) -> None:
-        super().__init__(hosted)
-        self._privacy, self._needs_rows = privacy, True
-        self.spent = torch.zeros(len(hosted.ids), 2, dtype=torch.float64)
-        for k, size in enumerate(hosted.batches.sizes.tolist()):
-            self.spent[k, 0] = size / len(hosted.batches.shard(k))
-
-    def node_states(self) -> list[Tree]:
-        counts = self.spent[:, 1].tolist()
-        return [tree | {"private": count} for tree, count in zip(super().node_states(), counts, strict=True)]
-
-    def load_state_dict(self, trees: Sequence[Tree]) -> None:
-        super().load_state_dict(trees)
-        self.spent[:, 1] = self.spent.new_tensor([tree["private"] for tree in trees])
-
-    def _gradient(self, k: int, out: Tensor) -> None:
-        hosted, node, bound = self._hosted, self._nodes[k], self._privacy.max_grad_norm
-        shard, stream = hosted.batches.shard(k), hosted.streams.of("privacy", k)
-        chosen = shard[torch.rand(len(shard), generator=stream, dtype=torch.float64) < self.spent[k, 0]]
-        noise = torch.randn(len(out), generator=stream, dtype=out.dtype).to(out.device)
-        total, loss = noise * (self._privacy.noise_multiplier * bound), 0.0
-        for some in torch.split(chosen, max(1, AT_ONCE // len(out))) if len(chosen) else ():
-            for G, losses in self._at_once(k, some) or self._one_by_one(k, some):
-                total += (G * (bound / torch.linalg.vector_norm(G, dim=1, keepdim=True)).clamp(max=1)).sum(0)
-                loss += losses
-        out.copy_(total / int(hosted.batches.sizes[k]))
-        self.spent[k, 1] += 1
-        node.batch, node.unused = None, []  # which parameters step must not depend on the samples
-        if len(chosen):
-            self._note_loss(k, loss / len(chosen))
-
-    def _at_once(self, k: int, index: Tensor) -> list[tuple[Tensor, float]]:
-        """The gradients (samples, d) with the sum of their losses; empty if they cannot be vectorized."""
-        hosted, model = self._hosted, self._nodes[k].model
-        if hosted.regularizer is not None or hosted.noise is not None or hosted.augment.custom or self._tasks:
-            return []
-
-        def loss(parameters: dict[str, Tensor], x: Tensor, y: Tensor) -> Tensor:
-            found: Tensor = hosted.loss_fn(functional_call(model, parameters, (x[None],)), y[None])
-            return found
-
-        trained = {name: p.detach() for name, p in model.named_parameters() if p.requires_grad}
-        each = vmap(grad_and_value(loss), (None, 0, 0), randomness="different")
-        try:
-            gradients, losses = self._compute(k, each, trained, *hosted.samples(index, k))
-        except (RuntimeError, ValueError, TypeError):  # other errors are raised again one by one
-            return []
-        return [(torch.cat([g.reshape(len(index), -1) for g in gradients.values()], dim=1), float(losses.sum()))]
-
-    def _one_by_one(self, k: int, index: Tensor) -> Iterator[tuple[Tensor, float]]:
-        node = self._nodes[k]
-        for sample in torch.split(index, 1):
-            node.batch, gradient = self._hosted.samples(sample, k), torch.empty_like(self._hosted.X[k])
-            super()._gradient(k, gradient)
-            self._read_losses()
-            assert node.loss is not None
-            yield gradient[None], node.loss

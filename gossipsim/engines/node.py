@@ -17,12 +17,14 @@ from gossipsim.data.sparse import restored, stored
 from gossipsim.engines.layout import FrozenBase, RowLayout, restore_buffers, trainable
 from gossipsim.engines.privacy import Privacy
 from gossipsim.optim.stacking import entry_of_row, entry_of_rows
+from gossipsim.utils.aliases import forward_members
 from gossipsim.utils.streams import everywhere, generator, global_stream, seeded
 from gossipsim.utils.trees import Tree, is_tree
 
 MakeOptimizer = Callable[[nn.Module], torch.optim.Optimizer]
 
 
+@forward_members
 @dataclass(frozen=True)
 class NodeConfig:
     """How nodes are created and trained; identical on all processes.
@@ -38,7 +40,7 @@ class NodeConfig:
         accumulate: Number of micro-batches per batch.
         augment: One augmentation or a list, applied with the node's random stream; or None.
         clip_grad_norm: Maximum norm of the gradient passed to a node's optimizer, or None.
-        draws_elsewhere: Whether the model or its loss also draws from numpy.random or random, not only from torch.
+        uses_non_torch_rng: Whether the model or its loss also draws from numpy.random or random, not only from torch.
         engine: "loop", "stacked", "closed", "fast" or "auto"; see :mod:`~gossipsim.engines.selection`.
         loop_only: Why every node needs a model and an optimizer of its own, or None.
         unstacked: Why the task does not support the engine "stacked", or None.
@@ -63,7 +65,7 @@ class NodeConfig:
     accumulate: int = 1
     augment: Any = None
     clip_grad_norm: float | None = None
-    draws_elsewhere: bool = False
+    uses_non_torch_rng: bool = False
     engine: str = "loop"
     loop_only: str | None = None
     unstacked: str | None = None
@@ -82,7 +84,7 @@ class NodeConfig:
 
     def drawing(self, stream: torch.Generator) -> AbstractContextManager[Any]:
         """A context in which the model and its loss draw random numbers from `stream`."""
-        return everywhere(stream) if self.draws_elsewhere else global_stream(stream)
+        return everywhere(stream) if self.uses_non_torch_rng else global_stream(stream)
 
     def initial_model(self, key: int, device: torch.device | None = None) -> nn.Module:
         """The initial model of the node with this key."""

@@ -46,8 +46,9 @@ from gossipsim.engines.fast import (
     convolutional_obstacle,
 )
 from gossipsim.engines.features import PRIVATE, RunProfile
-from gossipsim.engines.loop import LoopEngine, PrivateLoopEngine
+from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig
+from gossipsim.engines.private_loop import PrivateLoopEngine
 from gossipsim.engines.python_code import CodeReport
 from gossipsim.engines.stacked.engine import BLOCK_BYTES, UNEQUAL_MODELS, StackedEngine
 from gossipsim.engines.stacked.tensor import Unstackable
@@ -87,6 +88,8 @@ class Choice(NamedTuple):
 
 class Placeholder(LoopEngine):
     """The engine of a process without nodes, while the nodes of the others share their models and optimizers."""
+
+    shares_models = True
 
 
 class Compiled(NamedTuple):

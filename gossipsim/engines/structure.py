@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from gossipsim.engines.python_code import CONSTANTS, IGNORED
 from gossipsim.spec.identity import closure_of
+from gossipsim.utils.torch_private import get_backward_hooks, get_forward_hooks, get_gradient_hooks, get_parameter_slots
 
 _NOT_SETTINGS = IGNORED | (vars(nn.Module()).keys() - {"training"})
 
@@ -29,7 +30,7 @@ def describe_structure(model: nn.Module) -> Hashable:
             type(module).__qualname__,  # a function may define the class again for each model
             describe_value(type(module).forward),
             tuple((name, describe_value(value)) for name, value in vars(module).items() if name not in _NOT_SETTINGS),
-            tuple((name, p.shape, p.requires_grad) for name, p in module._parameters.items() if p is not None),
+            tuple((name, p.shape, p.requires_grad) for name, p in get_parameter_slots(module).items() if p is not None),
             len(list_forward_hooks(module)) + len(list_backward_hooks(module)),
         )
         for path, module in model.named_modules(remove_duplicate=False)
@@ -71,17 +72,15 @@ def list_forward_hooks(module: nn.Module) -> list[Any]:
     """The forward hooks of a module, without those of built-in tasks, which only unpack inputs and outputs."""
     return [
         hook
-        for hook in (*module._forward_pre_hooks.values(), *module._forward_hooks.values())
+        for hook in get_forward_hooks(module)
         if not str(getattr(getattr(hook, "func", hook), "__module__", "")).startswith("gossipsim.tasks.")
     ]
 
 
 def list_backward_hooks(module: nn.Module) -> list[Any]:
     """The backward hooks of a module and of its own parameters."""
-    registries: list[Any] = [module._backward_pre_hooks, module._backward_hooks]
-    for p in module._parameters.values():
-        registries += () if p is None else (p._backward_hooks, p._post_accumulate_grad_hooks)
-    return [hook for registry in registries if registry for hook in registry.values()]
+    parameters = (p for p in get_parameter_slots(module).values() if p is not None)
+    return get_backward_hooks(module) + [hook for p in parameters for hook in get_gradient_hooks(p)]
 
 
 class ModelWatch:

@@ -4,57 +4,58 @@ An engine takes a run only if it lists all of the run's features. The loop suppo
 there until an engine declares it. The operations of engines are listed in the same way: `RULES` of
 :mod:`~gossipsim.engines.stacked.tensor`, the handlers of :mod:`~gossipsim.engines.fast.tracing`, and `LINEAR` of
 "closed".
+The tables in docs/reference/compatibility.md are generated from this module.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from enum import Flag, auto
+from collections.abc import Mapping, Set
+from enum import Enum
 from typing import NamedTuple
 
 
-class Feature(Flag):
+class Feature(Enum):
     """A way in which a run differs from a pure model, with an elementwise optimizer, on fixed tensors."""
 
     # settings
-    PRIVACY = auto()
-    PLAIN_LOOP = auto()
-    SINGLE_NODES = auto()
-    UNSTACKED_TASK = auto()
-    BF16 = auto()
-    SOFT_TARGETS = auto()
-    ACCUMULATION = auto()
-    OTHER_GENERATORS = auto()
-    CLIPPING = auto()
-    AUGMENTATION = auto()
-    GLOBAL_HOOKS = auto()
+    PRIVACY = "differential privacy"
+    PLAIN_LOOP = "DataLoaders, random transforms, `collate`, `training_step`, or a loss that refers to the model"
+    SINGLE_NODES = "nodes that miss steps, mixed optimizer state, `sarah`, or an optimizer that is copied for each node"
+    UNSTACKED_TASK = "a task that cannot be stacked, such as a sparse table"
+    BF16 = '`precision: "bf16"`'
+    SOFT_TARGETS = "label smoothing or mixup"
+    ACCUMULATION = "gradient accumulation"
+    OTHER_GENERATORS = "a model that draws from `numpy.random` or `random`"
+    CLIPPING = "`clip_grad_norm`"
+    AUGMENTATION = "`augment`"
+    GLOBAL_HOOKS = "global hooks for modules or optimizers"
 
     # the model
-    FLOAT_BUFFERS = auto()
-    INTEGER_BUFFERS = auto()
-    UNEQUAL_BUFFERS = auto()
-    FROZEN_PARAMETERS = auto()
-    PARAMETER_SUBCLASSES = auto()
-    FORWARD_HOOKS = auto()
-    BACKWARD_HOOKS = auto()
-    WRAPPED_FORWARD = auto()
-    MODEL_STATE = auto()
-    UNKNOWN_MODEL_CODE = auto()
-    MODEL_AUTOGRAD = auto()
-    CHECKPOINTING = auto()
+    FLOAT_BUFFERS = "floating-point buffers, as in BatchNorm"
+    INTEGER_BUFFERS = "integer buffers"
+    UNEQUAL_BUFFERS = "buffers that differ between the nodes at the start"
+    FROZEN_PARAMETERS = "frozen parameters"
+    PARAMETER_SUBCLASSES = "subclasses of `nn.Parameter`"
+    FORWARD_HOOKS = "forward hooks"
+    BACKWARD_HOOKS = "hooks on gradients"
+    WRAPPED_FORWARD = "a replaced `forward`"
+    MODEL_STATE = "a model that changes its attributes or global variables"
+    UNKNOWN_MODEL_CODE = "a model that calls code that cannot be analyzed"
+    MODEL_AUTOGRAD = "a model with its own autograd function"
+    CHECKPOINTING = "activation checkpointing"
 
     # the loss and the augmentation, which all nodes share
-    SHARED_STATE = auto()
-    UNKNOWN_LOSS_CODE = auto()
-    LOSS_AUTOGRAD = auto()
-    LOSS_HOOKS = auto()
+    SHARED_STATE = "a loss or an augmentation with state"
+    UNKNOWN_LOSS_CODE = "a loss that calls code that cannot be analyzed"
+    LOSS_AUTOGRAD = "a loss with its own autograd function"
+    LOSS_HOOKS = "a loss module with hooks"
 
     # the optimizer and its scheduler
-    OPTIMIZER_PER_NODE = auto()
-    INEXACT_OPTIMIZER = auto()
-    WRAPPED_STEP = auto()
-    OPTIMIZER_CHANGES_MODEL = auto()
-    EXTERNAL_PARAMETERS = auto()
+    OPTIMIZER_PER_NODE = "an optimizer or scheduler that nodes cannot share"
+    INEXACT_OPTIMIZER = "an optimizer whose last bits change if nodes share it"
+    WRAPPED_STEP = "step hooks or a replaced `step`"
+    OPTIMIZER_CHANGES_MODEL = "an optimizer whose creation changes the model"
+    EXTERNAL_PARAMETERS = "an optimizer with parameters outside of the model"
 
 
 class Support(NamedTuple):
@@ -65,8 +66,8 @@ class Support(NamedTuple):
         on_request: Further ones if the user selects it. Its results may then differ more from those of the loop.
     """
 
-    always: Feature
-    on_request: Feature = Feature(0)
+    always: Set[Feature]
+    on_request: Set[Feature] = frozenset()
 
     def find_obstacle(self, features: Mapping[Feature, str], *, requested: bool) -> str | None:
         """The description of the first feature that is not supported, or None."""
@@ -75,60 +76,68 @@ class Support(NamedTuple):
 
 
 CLOSED = Support(
-    Feature.UNSTACKED_TASK | Feature.INTEGER_BUFFERS | Feature.UNKNOWN_MODEL_CODE | Feature.UNKNOWN_LOSS_CODE
+    {Feature.UNSTACKED_TASK, Feature.INTEGER_BUFFERS, Feature.UNKNOWN_MODEL_CODE, Feature.UNKNOWN_LOSS_CODE}
 )
 
 COMPILED = Support(
-    Feature.UNSTACKED_TASK
-    | Feature.SOFT_TARGETS
-    | Feature.AUGMENTATION
-    | Feature.UNKNOWN_LOSS_CODE
-    | Feature.LOSS_AUTOGRAD,
-    on_request=Feature.BF16 | Feature.SHARED_STATE,
+    {
+        Feature.UNSTACKED_TASK,
+        Feature.SOFT_TARGETS,
+        Feature.AUGMENTATION,
+        Feature.UNKNOWN_LOSS_CODE,
+        Feature.LOSS_AUTOGRAD,
+    },
+    on_request={Feature.BF16, Feature.SHARED_STATE},
 )
 """The engine "fast" with compiled layers and shared optimizers."""
 
 COMPILED_LOOP = Support(
-    COMPILED.always | Feature.SINGLE_NODES | Feature.CLIPPING | Feature.OPTIMIZER_PER_NODE | Feature.INEXACT_OPTIMIZER,
-    on_request=COMPILED.on_request | Feature.WRAPPED_STEP,
+    COMPILED.always | {Feature.SINGLE_NODES, Feature.CLIPPING, Feature.OPTIMIZER_PER_NODE, Feature.INEXACT_OPTIMIZER},
+    on_request=COMPILED.on_request | {Feature.WRAPPED_STEP},
 )
 """The engine "fast" with compiled layers, where every node runs its own optimizer."""
 
 CONVOLUTIONAL = Support(
     COMPILED_LOOP.always
-    | Feature.BF16
-    | Feature.ACCUMULATION
-    | Feature.OTHER_GENERATORS
-    | Feature.FLOAT_BUFFERS
-    | Feature.INTEGER_BUFFERS
-    | Feature.UNEQUAL_BUFFERS
-    | Feature.FROZEN_PARAMETERS
-    | Feature.UNKNOWN_MODEL_CODE
-    | Feature.MODEL_AUTOGRAD,
+    | {
+        Feature.BF16,
+        Feature.ACCUMULATION,
+        Feature.OTHER_GENERATORS,
+        Feature.FLOAT_BUFFERS,
+        Feature.INTEGER_BUFFERS,
+        Feature.UNEQUAL_BUFFERS,
+        Feature.FROZEN_PARAMETERS,
+        Feature.UNKNOWN_MODEL_CODE,
+        Feature.MODEL_AUTOGRAD,
+    },
     on_request=COMPILED_LOOP.on_request
-    | Feature.GLOBAL_HOOKS
-    | Feature.FORWARD_HOOKS
-    | Feature.BACKWARD_HOOKS
-    | Feature.LOSS_HOOKS
-    | Feature.WRAPPED_FORWARD
-    | Feature.MODEL_STATE
-    | Feature.CHECKPOINTING
-    | Feature.OPTIMIZER_CHANGES_MODEL
-    | Feature.EXTERNAL_PARAMETERS,
+    | {
+        Feature.GLOBAL_HOOKS,
+        Feature.FORWARD_HOOKS,
+        Feature.BACKWARD_HOOKS,
+        Feature.LOSS_HOOKS,
+        Feature.WRAPPED_FORWARD,
+        Feature.MODEL_STATE,
+        Feature.CHECKPOINTING,
+        Feature.OPTIMIZER_CHANGES_MODEL,
+        Feature.EXTERNAL_PARAMETERS,
+    },
 )
 """The engine "fast" with faster kernels, where every node runs its own model and optimizer."""
 
 STACKED = Support(
-    Feature.AUGMENTATION | Feature.INTEGER_BUFFERS,
-    on_request=Feature.INEXACT_OPTIMIZER
-    | Feature.FORWARD_HOOKS
-    | Feature.WRAPPED_FORWARD
-    | Feature.MODEL_STATE
-    | Feature.UNKNOWN_MODEL_CODE
-    | Feature.UNKNOWN_LOSS_CODE,
+    {Feature.AUGMENTATION, Feature.INTEGER_BUFFERS},
+    on_request={
+        Feature.INEXACT_OPTIMIZER,
+        Feature.FORWARD_HOOKS,
+        Feature.WRAPPED_FORWARD,
+        Feature.MODEL_STATE,
+        Feature.UNKNOWN_MODEL_CODE,
+        Feature.UNKNOWN_LOSS_CODE,
+    },
 )
 
 STACKED_ON_GPU = Support(
-    STACKED.always | Feature.SOFT_TARGETS | Feature.CLIPPING | Feature.FLOAT_BUFFERS | Feature.INEXACT_OPTIMIZER,
+    STACKED.always | {Feature.SOFT_TARGETS, Feature.CLIPPING, Feature.FLOAT_BUFFERS, Feature.INEXACT_OPTIMIZER},
     on_request=STACKED.on_request,
 )

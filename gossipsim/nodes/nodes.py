@@ -16,18 +16,14 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils._pytree import tree_map_only
 
 from gossipsim.compression import Compressor, Shapes, compress
-from gossipsim.engines.base import EngineContext, Finiteness
-from gossipsim.engines.fast import CompiledEngine, CompiledLoopEngine
-from gossipsim.engines.features import GLOBAL_HOOKS, HAS_GLOBAL_HOOKS
+from gossipsim.engines.base import Engine, EngineContext, Finiteness
+from gossipsim.engines.fast import CompiledModel
 from gossipsim.engines.layout import RowLayout, aligned, zero_rows
-from gossipsim.engines.loop import LoopEngine, PrivateLoopEngine
 from gossipsim.engines.node import COMMON, MakeOptimizer, Node, NodeConfig, RowOptimizer, Streams, averages
-from gossipsim.engines.selection import Choice, Placeholder, get_requested_engine, refusal, select_engine
-from gossipsim.engines.stacked.engine import UNEQUAL_BATCHES, StackedEngine
-from gossipsim.engines.stacked.tensor import Unstackable
+from gossipsim.engines.selection import Choice, get_requested_engine, select_engine
+from gossipsim.engines.supervisor import EngineSupervisor
 from gossipsim.mixing import Compressed, row_bytes
 from gossipsim.network import Mask
 from gossipsim.tasks.task import Task
@@ -43,6 +39,7 @@ class Nodes:
         shards: Index tensors into the training set, for the hosted nodes in order.
         train: (inputs, targets) of the whole training set, on the world's device.
         streams: IDs of the nodes whose random streams the hosted nodes use. Default: their own.
+        engine: Builds the engine. Default: the one that :mod:`gossipsim.engines.selection` selects for the recipe.
 
     Attributes:
         X: Rows (n, d).
@@ -51,8 +48,6 @@ class Nodes:
         batches: The nodes' data order.
         streams: The nodes' random streams.
         finiteness: The first non-finite step of each node.
-        engine: Computes gradients and steps.
-        compiled: The model as machine code if the engine uses that, otherwise None.
         acting: Mask (N,) of the nodes that take part at present, on all processes; see :meth:`only`.
         keeps_loss: Hook: whether the loss of the given step will be read.
         between_steps: Hook that runs before the first gradient after a step. The trainer records there, and raises
@@ -70,6 +65,7 @@ class Nodes:
         shards: list[torch.Tensor],
         train: tuple[torch.Tensor, torch.Tensor],
         streams: Sequence[int] | None = None,
+        engine: Callable[[EngineContext], Engine] | None = None,
     ) -> None:
         self.world, self.task, self.recipe, self.ids = world, task, recipe, world.hosted
         self.template = recipe.initial_model(0, world.device)
@@ -104,18 +100,29 @@ class Nodes:
             Finiteness(len(self.ids)),
         )
         self.batches, self.streams, self.finiteness = hosted.batches, hosted.streams, hosted.finiteness
-        self._select_engine = partial(select_engine, hosted, shards, world)
-        self._hosted = hosted
-        self._switch: str | None = None  # why and when the run has switched to the loop
-        self._use_engine(self._select_engine())
+        if engine is None:
+            select, requested = partial(select_engine, hosted, shards, world), get_requested_engine(hosted)
+            self._supervisor = EngineSupervisor(hosted, world, select, requested)
+        else:
+            built = engine(hosted)
+            self._supervisor = EngineSupervisor(
+                hosted, world, partial(Choice, built, f"{built.name}: given"), built.name
+            )
+
+    @property
+    def engine(self) -> Engine:
+        """Computes gradients and steps. With "auto", the loop can replace it during the run."""
+        return self._supervisor.engine
 
     @property
     def engine_choice(self) -> str:
         """The name of the current engine, and why it was selected."""
-        exception = (
-            self.engine.autograd_reason if isinstance(self.engine, CompiledLoopEngine) and not self._switch else None
-        )
-        return self._reason if exception is None else f"{self._reason}; autograd if {exception}"
+        return self._supervisor.description
+
+    @property
+    def compiled(self) -> CompiledModel | None:
+        """The model as machine code if the engine uses that, otherwise None."""
+        return self._supervisor.compiled
 
     @property
     def X(self) -> torch.Tensor:  # noqa: N802  the field's name for a matrix
@@ -129,7 +136,7 @@ class Nodes:
 
     def __iter__(self) -> Iterator[Node]:
         """The individual nodes; with the engine "auto", this switches to the loop if necessary."""
-        self._need_individual_nodes()
+        self._supervisor.require_individual_nodes()
         return iter(self.engine)
 
     def __len__(self) -> int:
@@ -220,7 +227,7 @@ class Nodes:
                 is a whole step, which the others miss.
         """
         if not chosen.all():
-            self._need_individual_nodes()
+            self._supervisor.require_individual_nodes()
         before, self.acting = self.acting, self.acting & chosen
         self._events_per_step, counted = int(before.sum()) if events else 0, self._events_per_step
         try:
@@ -287,13 +294,12 @@ class Nodes:
         rows = self._acting_rows()
         G = torch.empty_like(self.X) if len(rows) == len(self) else torch.zeros_like(self.X)
         keep_losses = self.keeps_loss(self.step + 1)
-        self._call_engine(lambda pending: self.engine.gradients(pending, at, G, keep_losses))
+        self._supervisor.call_engine(lambda engine, pending: engine.gradients(pending, at, G, keep_losses), rows)
         return G
 
     def grad_on_shards(self) -> torch.Tensor:
         """Like `grad()`, on all samples of each node. Only for strategies that claim `sarah`."""
         self._begin()
-        assert isinstance(self.engine, LoopEngine), "claims.sarah selects the engine loop"
         G = torch.zeros_like(self.X)
         self.engine.gradients_on_shards(self._acting_rows(), G)
         return G
@@ -309,14 +315,14 @@ class Nodes:
         """
         if G.shape != self.X.shape:
             raise ValueError(f"apply: G must be {tuple(self.X.shape)}, a row per hosted node, not {tuple(G.shape)}")
-        self._call_engine(lambda pending: self.engine.step(pending, G))
+        self._supervisor.call_engine(lambda engine, pending: engine.step(pending, G), self._acting_rows())
         self._step_taken()
 
     def descend(self) -> None:
         """`apply(grad())`, a plain local step of every node, with bitwise identical results but faster."""
         self._begin()
         keep_losses = self.keeps_loss(self.step + 1)
-        self._call_engine(lambda pending: self.engine.descend(pending, keep_losses))
+        self._supervisor.call_engine(lambda engine, pending: engine.descend(pending, keep_losses), self._acting_rows())
         self._step_taken()
 
     def losses(self) -> torch.Tensor:
@@ -325,9 +331,9 @@ class Nodes:
 
     def epsilon(self) -> float:
         """The largest privacy loss of any node so far. Only with `recipe.privacy`. Collective."""
-        assert isinstance(self.engine, PrivateLoopEngine)
+        spent = self.world.all_gather(self.engine.privacy_spent(), self.world.nodes)
         assert self.recipe.privacy is not None
-        return self.recipe.privacy.epsilon(self.world.all_gather(self.engine.spent, self.world.nodes).tolist())
+        return self.recipe.privacy.epsilon(spent.tolist())
 
     def step_schedulers(self) -> None:
         """Steps every node's lr_scheduler. Ignores torch's warning for nodes that have not taken part yet."""
@@ -340,18 +346,13 @@ class Nodes:
 
     def state_dict(self) -> Tree:
         """The state between two rounds that is identical on every process. Collective."""
-        counts = torch.tensor([[self.engine.gradient_evals, self._switch is not None]], dtype=torch.float64)
-        gradient_evals, switched = self.world.all_gather(counts, self.world.size).sum(0).tolist()
         return {
             "step": self.step,
             "events": self._events,
             "unseen_step": self._unseen_step,
-            "gradient_evals": int(gradient_evals),
             "server": self._server,
             "server_outer": [one.state_dict() for one in self._server_outer],
-            "closed": self._engine_name == "closed",
-            "fast": self._engine_name == "fast",
-            "switch": next(filter(None, self.world.all_gather_text(self._switch or "")), None) if switched else None,
+            **self._supervisor.state_dict(),
         }
 
     def node_states(self) -> list[Tree]:
@@ -376,9 +377,8 @@ class Nodes:
 
     def load_state_dict(self, shared: Tree, trees: Sequence[Tree]) -> None:
         """Restores states returned by :meth:`state_dict` and :meth:`node_states`."""
-        self._restore_engine(shared, trees)
+        self._supervisor.restore_engine(shared, trees)
         self.step, self._events, self._unseen_step = shared["step"], shared["events"], shared["unseen_step"]
-        self.engine.gradient_evals = shared["gradient_evals"] if self.world.rank == 0 else 0
         for name, vector in shared["server"].items():
             self.server(name).copy_(vector)
         for one, tree in zip(self._server_outer, shared.get("server_outer", []), strict=True):
@@ -394,99 +394,8 @@ class Nodes:
                 self.rows(name, len(row))[k] = row
             for purpose, state in tree["streams"].items():
                 self.streams.of(purpose, k).set_state(state)
-        self._load_engine_state(trees)
+        self._supervisor.load_node_states(trees)
         self.batches.go_to([tree["pass"] for tree in trees], [tree["position"] for tree in trees])
-
-    @property
-    def _engine_name(self) -> str:
-        """The selected engine. A process without nodes runs an empty loop in its place."""
-        return self._reason.partition(":")[0]
-
-    def _use_engine(self, choice: Choice) -> None:
-        self.engine, self._reason, self.compiled, self._compiled_code = choice
-        self._shares_models = isinstance(self.engine, StackedEngine | Placeholder)
-
-    def _restore_engine(self, shared: Tree, trees: Sequence[Tree]) -> None:
-        """Selects an engine that continues a checkpoint with the bits of an uninterrupted run."""
-        if get_requested_engine(self._hosted) != "auto":
-            return
-        if switch := shared.get("switch"):
-            self._use_loop(switch)
-        elif self._engine_name in ("closed", "fast") and not shared.get(self._engine_name, False):
-            self._use_engine(self._select_engine(compiled=False))
-        if type(self.engine) is StackedEngine and not self.engine.can_load(trees):
-            self._use_loop("the nodes differ in their buffers or step counts")
-
-    def _load_engine_state(self, trees: Sequence[Tree]) -> None:
-        if self._engine_name != "closed":  # which keeps only the indices of a batch
-            trees = [
-                tree | {"batch": self._hosted.samples(tree["samples"], k)} if "samples" in tree else tree
-                for k, tree in enumerate(trees)
-            ]
-        self.engine.load_state_dict(trees)
-
-    def _use_loop(self, reason: str) -> None:
-        """Selects the loop. Individual nodes stay, since a strategy may hold them. Others return to their start."""
-        if isinstance(self.engine, CompiledLoopEngine):
-            self.engine.drop_network()
-        self._use_engine(Choice(LoopEngine(self._hosted) if self._shares_models else self.engine, f"loop: {reason}"))
-        self._switch = reason
-
-    def _switch_to_loop(self, reason: str) -> None:
-        """Continues in the loop, with the present state of all nodes.
-
-        Raises:
-            ValueError: Another engine was requested.
-        """
-        if (requested := get_requested_engine(self._hosted)) != "auto":
-            raise ValueError(f"trainer.params.engine: {refusal(reason, requested)}")
-        previous, rows = self.engine, self.X.clone()
-        self._use_loop(f"{reason} (from step {self.step + 1})")
-        if self.engine is not previous:
-            self.X[:], self.engine.gradient_evals = rows, previous.gradient_evals
-            states = previous.node_states()  # batches stay where they are, since bits depend on their alignment
-            self._load_engine_state(
-                [tree_map_only(torch.Tensor, torch.clone, state) | {"batch": state["batch"]} for state in states]
-            )
-
-    def _need_individual_nodes(self) -> None:
-        """Continues with the loop if "auto" has selected an engine whose nodes share models and optimizers."""
-        if self._shares_models and get_requested_engine(self._hosted) == "auto":
-            self._switch_to_loop("the strategy uses single nodes")
-
-    def _call_engine(self, call: Callable[[Sequence[int]], None]) -> None:
-        """Calls the engine for the acting nodes. The loop takes over those that can no longer be stacked.
-
-        Both give the same results, so the processes need not agree on it.
-        """
-        rows = self._acting_rows()
-        try:
-            call(rows)
-            return
-        except Unstackable as error:
-            if (requested := get_requested_engine(self._hosted)) != "auto":
-                error.args = (f"trainer.params.engine: {refusal(str(error), requested)}",)
-                raise
-            reason, pending = str(error), rows[error.done :]
-        self._switch_to_loop(reason)
-        call(pending)
-
-    def _find_new_obstacle(self) -> str | None:
-        """Why an engine that does not call each node's model cannot compute the next gradient, or None. Collective."""
-        if any(GLOBAL_HOOKS):
-            return HAS_GLOBAL_HOOKS
-        if self._compiled_code is None:
-            return None
-        if (variable := self._compiled_code.find_changed_variable()) is not None:
-            return f"the model reads the variable {variable}, which has changed"
-        if not (self._shares_models and self._hosted.augment.custom):
-            return None
-        local = (
-            self.engine.describe_batches() if isinstance(self.engine, CompiledEngine) else torch.empty(0, 2).double()
-        )
-        batches = self.world.all_gather(local, self.world.nodes).tolist()
-        by_size = dict(batches)
-        return UNEQUAL_BATCHES if any(shapes < 0 or shapes != by_size[size] for size, shapes in batches) else None
 
     def _begin(self) -> None:
         """Runs before each gradient."""
@@ -496,8 +405,7 @@ class Nodes:
         if not (self._begun or self._events_per_step):
             self._begun = True
             self.computing(self.acting)
-        if (self._shares_models or self.compiled is not None) and (obstacle := self._find_new_obstacle()):
-            self._switch_to_loop(obstacle)
+        self._supervisor.check_next_gradient()
 
     def _acting_rows(self) -> Sequence[int]:
         """The positions of the hosted nodes that take part."""

@@ -49,9 +49,9 @@ class ADPSGD:
         exact_lmo=False,
         needs=frozenset({"connected", "symmetric"}),
         messages=lambda nodes, edges: 2 * nodes if edges else 0,
-        chance=True,
-        whole=True,
-        everyone=False,
+        random_traffic=True,
+        incompressible=True,
+        full_participation=False,
     )
 
     def init(self, nodes: Nodes, mix: Mix) -> None:

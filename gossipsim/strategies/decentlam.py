@@ -38,7 +38,7 @@ class DecentLaM:
             exact=False,
             exact_lmo=None,
             needs=frozenset({"connected", "doubly_stochastic", "symmetric"}),
-            alone=self._average,
+            single_node_update=self._average,
             characteristic=lambda w, a: (1, -(w * (1 - a) + momentum), momentum),
         )
 

@@ -47,7 +47,7 @@ class DmSGD:
         self.claims = Claims(
             exact=False,
             exact_lmo=False,
-            alone=self._average,
+            single_node_update=self._average,
             characteristic=lambda w, a: (1, -(w * (1 - a) + momentum), w * momentum),
         )
 

@@ -96,7 +96,7 @@ class FedAvg:
             characteristic=(lambda w, a: (1, -((1 - a) ** local_steps)))
             if participation == 1 and isinstance(local_steps, int)
             else None,
-            everyone=participation == 1,
+            full_participation=participation == 1,
             closure=True,
         )
 

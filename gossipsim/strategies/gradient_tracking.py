@@ -63,7 +63,7 @@ class GradientTracking:
             exact=True,
             exact_lmo=True,
             sends=2,
-            alone=alone,
+            single_node_update=alone,
             sarah=sarah,
             characteristic=self._characteristic,
         )

@@ -40,7 +40,9 @@ class MoTEF:
     def __init__(self, compressor: Compressor | None = None, gamma: Gamma = None, momentum: Momentum = 0.9) -> None:
         self.gamma, self.momentum = gamma, momentum
         self._gossip = ErrorFeedback(Identity() if compressor is None else compressor, gamma)
-        self.claims = Claims(exact=True, needs=NEEDS, sends=2, compressor=self._gossip.compressor, alone=self._average)
+        self.claims = Claims(
+            exact=True, needs=NEEDS, sends=2, compressor=self._gossip.compressor, single_node_update=self._average
+        )
 
     def _average(self, M: torch.Tensor, G: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         M = self.momentum * M + (1 - self.momentum) * G

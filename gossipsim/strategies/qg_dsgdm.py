@@ -37,7 +37,7 @@ class QGDSGDm:
         self.claims = Claims(
             exact=False,
             exact_lmo=False,
-            alone=self._alone,
+            single_node_update=self._alone,
             characteristic=self._characteristic,
         )
 

@@ -39,9 +39,9 @@ class RandomParticipation:
             exact_lmo=False,
             needs=frozenset({"connected", "doubly_stochastic", "symmetric"}),
             messages=lambda nodes, edges: probability**2 * edges,
-            chance=probability < 1,
-            whole=True,
-            everyone=probability == 1,
+            random_traffic=probability < 1,
+            incompressible=True,
+            full_participation=probability == 1,
             characteristic=(lambda w, a: (1, -w * (1 - a))) if probability == 1 else None,
             closure=True,
         )

@@ -71,7 +71,7 @@ class RelaySGD:
         exact_lmo=False,
         needs=frozenset({"connected", "static", "tree", "reliable"}),
         numbers=1,
-        whole=True,
+        incompressible=True,
         closure=True,
     )
 

@@ -38,7 +38,7 @@ class RobustGossip:
         local_steps: Optimizer steps between two exchanges, or a rule such as `GrowingSteps`.
     """
 
-    claims = Claims(exact=False, exact_lmo=False, needs=frozenset({"connected"}), whole=True, closure=True)
+    claims = Claims(exact=False, exact_lmo=False, needs=frozenset({"connected"}), incompressible=True, closure=True)
 
     def __init__(
         self,

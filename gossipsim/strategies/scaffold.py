@@ -82,7 +82,7 @@ class SCAFFOLD:
             over="server",
             messages=lambda nodes, edges: 2 * clients(nodes, participation),
             outer=self._outer,
-            everyone=participation == 1,
+            full_participation=participation == 1,
             characteristic=(lambda w, a: self._outer.characteristic(a)) if known else None,
         )
 

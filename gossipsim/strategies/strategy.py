@@ -22,6 +22,7 @@ from gossipsim.network import Collective, rows_sent
 from gossipsim.nodes import MakeOptimizer, Nodes
 from gossipsim.spec.formulas import is_formula
 from gossipsim.strategies.local_steps import Steps, rounds_of
+from gossipsim.utils.aliases import find_stored_fields, forward_members, translate_keywords
 
 Alone = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]
 Characteristic = Callable[[float, float], Sequence[float]]
@@ -51,6 +52,7 @@ class OuterOfTorch(Protocol):
     def make(self) -> MakeOptimizer: ...
 
 
+@forward_members
 @dataclass(frozen=True)
 class Claims:
     """The properties and requirements of a strategy. Runs are checked against them, and tests measure them.
@@ -68,17 +70,17 @@ class Claims:
         compressor: Compressor that the strategy itself applies to its messages. None: uncompressed.
         by_samples: Whether nodes are weighted by their number of samples. `exact` refers to the mean over the nodes, so
             it is None if the method is exact for the mean over all samples.
-        whole: Whether messages cannot be compressed, so `network.compression` is rejected. Implied if `over` is not the
-            graph, and if the strategy has a compressor.
-        everyone: Whether all nodes take every step. Mixing the states of their optimizers requires that.
+        incompressible: Whether messages cannot be compressed, so `network.compression` is rejected. Implied if `over`
+            is not the graph, and if the strategy has a compressor.
+        full_participation: Whether all nodes take every step. Mixing the states of their optimizers requires that.
         over: "graph"; "complete" for methods that ignore the topology and reach all nodes; "server" for methods in
             which nodes exchange rows with a server.
         collective: All-reduce algorithm if `over` is "complete". None: every node sends its row to all others.
         messages: Number of messages per exchange, (nodes, directed edges) -> number. None: follows from `over`. If
             rounds differ, the edges are their mean.
-        chance: Whether the number of messages is random; `messages` is then its expectation.
-        alone: The direction passed to the optimizer when N = 1: (state, gradient) -> (direction, new state), with a
-            state that starts at zero. None: the gradient, as in plain training.
+        random_traffic: Whether the number of messages is random; `messages` is then its expectation.
+        single_node_update: The direction passed to the optimizer when N = 1: (state, gradient) -> (direction, new
+            state), with a state that starts at zero. None: the gradient, as in plain training.
         outer: The outer optimizer when N = 1, applied after every `outer.every` steps. None: there is none.
         characteristic: (lambda, a) -> coefficients, highest power first, of the polynomial whose roots multiply the
             error in the eigenspace of W's eigenvalue lambda once per round, for a = eta h with equal curvature h, a
@@ -99,19 +101,28 @@ class Claims:
     numbers: int = 0
     compressor: Compressor | None = None
     by_samples: bool = False
-    whole: bool = False
-    everyone: bool = True
+    incompressible: bool = False
+    full_participation: bool = True
     over: str = "graph"
     collective: Collective | None = None
     messages: Callable[[int, float], float] | None = None
-    chance: bool = False
-    alone: Alone | None = None
+    random_traffic: bool = False
+    single_node_update: Alone | None = None
     outer: Outer | OuterOfTorch | None = None
     characteristic: Characteristic | None = None
     closure: bool = False
     citation: str = ""
     fragments: Fragments | None = None
     sarah: int | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        """The fields by their first names, since this state is part of the keys of runs with a user's strategy."""
+        stored_names = find_stored_fields(self)
+        return {stored_names.get(name, name): value for name, value in vars(self).items()}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        current_names = {stored: current for current, stored in find_stored_fields(self).items()}
+        vars(self).update({current_names.get(name, name): value for name, value in state.items()})
 
     def messages_per_exchange(self, nodes: int, edges: float) -> float:
         """Number of messages per exchange on a graph with `edges` directed edges."""
@@ -159,6 +170,7 @@ def claims_of(strategy: Any) -> Claims:
         return Claims()
     if not isinstance(claims, Mapping):
         raise ValueError(f"claims of {type(strategy).__name__} must be a Claims or a dict, not {claims!r}")
+    claims = translate_keywords(Claims, claims)
     known = {name: value for name, value in claims.items() if name in Claims.__dataclass_fields__}
     if unknown := sorted(set(claims) - set(known)):
         raise ValueError(

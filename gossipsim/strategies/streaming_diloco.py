@@ -96,7 +96,7 @@ class StreamingDiLoCo:
             needs=frozenset({"connected", "doubly_stochastic"} if over == "graph" else {"reliable"}),
             by_samples=client_weights == "samples",
             over=over,
-            whole=True,
+            incompressible=True,
             compressor=compressor,
             fragments=self.fragments,
             outer=self._outer,

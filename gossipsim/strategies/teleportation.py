@@ -45,8 +45,8 @@ class Teleportation:
             needs=frozenset({"reliable"}),
             over="complete",
             messages=self._messages,
-            chance=True,
-            everyone=False,
+            random_traffic=True,
+            full_participation=False,
             closure=True,
         )
 

@@ -8,7 +8,6 @@ from typing import Any
 import numpy as np
 import torch
 
-from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import read_attributes
 from gossipsim.mixing.mix import mean_of
 from gossipsim.network import Mask
@@ -48,7 +47,7 @@ def stored_buffers(nodes: Nodes) -> Arrays:
 
 def hosted_attributes(nodes: Nodes) -> list[dict[str, float]]:
     """The numeric attributes of the hosted nodes' modules. Only the loop runs models that change them."""
-    if nodes.recipe.user_code and isinstance(nodes.engine, LoopEngine):
+    if nodes.recipe.user_code and not nodes.engine.shares_models:
         return [read_attributes(node.model) for node in nodes.engine]
     return [{}] * len(nodes)
 

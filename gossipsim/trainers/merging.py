@@ -10,7 +10,6 @@ import math
 from collections.abc import Sequence
 
 import torch
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim.swa_utils import update_bn
 
 from gossipsim.mixing import Mix
@@ -20,6 +19,7 @@ from gossipsim.tasks.dataset import DatasetTask, bind_task, loads_batches
 from gossipsim.trainers.callbacks import Callback, Training
 from gossipsim.trainers.metrics import EvaluationModel
 from gossipsim.utils.streams import generator
+from gossipsim.utils.torch_private import is_batch_norm
 
 COLLECTIVE: Collective = "ring"
 
@@ -47,7 +47,7 @@ def merge(nodes: Nodes, mix: Mix, inputs: torch.Tensor, shards: Sequence[torch.T
     """
     mean = mix.merge(nodes.X, COLLECTIVE)
     nodes.X[:] = mean
-    norms = {name: one for name, one in nodes.template.named_modules() if isinstance(one, _BatchNorm)}
+    norms = {name: one for name, one in nodes.template.named_modules() if is_batch_norm(one)}
     if not norms:
         return
     samples, model = torch.cat(list(shards)), EvaluationModel(nodes)

@@ -19,7 +19,6 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import torch
-from torch.utils import _pytree as pytree
 
 from gossipsim.engines.layout import restore_buffers, same_values
 from gossipsim.engines.node import read_attributes, restore_attributes
@@ -29,6 +28,7 @@ from gossipsim.tasks.metrics import update
 from gossipsim.tasks.task import Task
 from gossipsim.trainers.buffers import first_and_mean, flatten, hosted_attributes, restore_mean
 from gossipsim.utils.streams import generator
+from gossipsim.utils.torch_private import get_buffer_slots, pytree
 from gossipsim.world import World, alone
 
 CHUNK = 1000
@@ -233,7 +233,7 @@ class EvaluationModel:
         self._of_a_node: set[str] = set()  # buffers that may differ from those on other ranks
         self._streams: dict[int, tuple[torch.Generator, torch.Tensor]] = {}
         self._initial_buffers = frozenset(nodes.layout.buffers_of(self.module))
-        self.bare = not self._initial_buffers and not any(module._buffers for module in self.module.modules())
+        self.bare = not self._initial_buffers and not any(get_buffer_slots(module) for module in self.module.modules())
 
     def __call__(self, inputs: torch.Tensor, batch: int) -> Any:
         """The output for the inputs, with the random stream of a batch."""

@@ -155,12 +155,6 @@ class SupervisedTrainer:
             raise ValueError(f'precision must be "full" with dtype "{dtype}", got {precision!r}')
         if not isinstance(initial, str | torch.nn.Module | None):
             raise ValueError(f"initial must be the path of a file or a torch.nn.Module, got a {type(initial).__name__}")
-        if merge and (until or patience):
-            raise ValueError(f"merge needs a run of fixed length; remove {'until' if until else 'patience'}")
-        if eval_samples is not None and (patience or keep_best):
-            raise ValueError(
-                "eval_samples makes the last evaluation incomparable for patience and keep_best; remove it"
-            )
         self.eval_batch_size, self.patience, self.watch = eval_batch_size, patience, watch
         self.callbacks = [UserCallback(callback) for callback in callbacks or ()]
         self.keep_best = patience is not None if keep_best is None else keep_best

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import importlib.util
+import inspect
 import sys
 import warnings
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from functools import cache
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from pkgutil import resolve_name
-from types import ModuleType
-from typing import Any
+from types import MethodType, ModuleType
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 _PREFIX = "gossipsim."
 
@@ -71,8 +75,18 @@ ALIASES = {
     "nodes:fast_network": "engines.selection:fast_network",
     "nodes:refusal": "engines.selection:refusal",
     "nodes:stacked_obstacle": "engines.selection:stacked_obstacle",
+    # members, of the classes where they are now
+    "builder.parts:Parts.blame": "builder.errors:config_errors_at",
+    "builder.parts:Parts.blame_network": "builder.errors:network_errors",
+    "builder.parts:Parts.building": "builder.errors:seeded_build",
+    "builder.parts:Parts.of_network": "builder.errors:locate_network_error",
+    "engines.node:NodeConfig.draws_elsewhere": "engines.node:NodeConfig.uses_non_torch_rng",
+    "strategies.strategy:Claims.alone": "strategies.strategy:Claims.single_node_update",
+    "strategies.strategy:Claims.chance": "strategies.strategy:Claims.random_traffic",
+    "strategies.strategy:Claims.everyone": "strategies.strategy:Claims.full_participation",
+    "strategies.strategy:Claims.whole": "strategies.strategy:Claims.incompressible",
 }
-"""Deprecated path -> current path, both below `gossipsim`: "module" or "module:name"."""
+"""Deprecated path -> current path, both below `gossipsim`: "module", "module:name" or "module:Class.member"."""
 
 
 def find_current_module(module: str) -> str:
@@ -127,6 +141,67 @@ def forward_names(module: str) -> None:
         return namespace[name]
 
     vars(sys.modules[module])["__getattr__"] = get_attribute
+
+
+def forward_members(cls: type[T]) -> type[T]:
+    """Decorates a class, so its deprecated members resolve. The constructor also accepts those that are fields."""
+    members: dict[str, Any] = {name: _forward_member(cls, name, path) for name, path in _list_members(cls).items()}
+    if hasattr(cls, "__dataclass_fields__"):
+        initialize = cls.__init__
+
+        def initialize_with_aliases(self: T, *args: Any, **keywords: Any) -> None:
+            initialize(self, *args, **translate_keywords(cls, keywords, stacklevel=3))
+
+        signature = inspect.signature(initialize)
+        parameters = [*signature.parameters.values(), inspect.Parameter("deprecated", inspect.Parameter.VAR_KEYWORD)]
+        vars(initialize_with_aliases)["__signature__"] = signature.replace(parameters=parameters)
+        members["__init__"] = initialize_with_aliases
+    for name, member in members.items():
+        setattr(cls, name, member)
+    return cls
+
+
+def translate_keywords(cls: type, keywords: Mapping[str, T], stacklevel: int = 2) -> dict[str, T]:
+    """Keyword arguments of a class, with the current names. A deprecated one wins, as `dataclasses.replace` needs."""
+    translated = dict(keywords)
+    for name, path in _list_members(cls).items():
+        if name in translated:
+            current = path.rpartition(".")[2]
+            warn_deprecated(f"{cls.__module__}.{cls.__name__}.{name}", current, stacklevel)
+            translated[current] = translated.pop(name)
+    return translated
+
+
+def find_stored_fields(instance: object) -> dict[str, str]:
+    """Current name -> name in the keys of stored runs, for the renamed fields of an object."""
+    members = (_list_members(cls).items() for cls in type(instance).__mro__)
+    return {path.rpartition(".")[2]: name for items in members for name, path in items}
+
+
+def _list_members(cls: type) -> dict[str, str]:
+    """The deprecated members of a class, with their current paths."""
+    return _index_members().get(f"{cls.__module__}:{cls.__name__}", {})
+
+
+@cache
+def _index_members() -> dict[str, dict[str, str]]:
+    by_class: dict[str, dict[str, str]] = {}
+    for deprecated, current in ALIASES.items():
+        if "." in deprecated.partition(":")[2]:
+            owner, _, member = deprecated.rpartition(".")
+            by_class.setdefault(_PREFIX + owner, {})[member] = current
+    return by_class
+
+
+def _forward_member(cls: type, name: str, path: str) -> property:
+    """A property for a member that was renamed, or that became a function of the instance."""
+    owner, _, member = path.partition(":")[2].rpartition(".")
+
+    def get_member(instance: object) -> Any:
+        warn_deprecated(f"{cls.__module__}.{cls.__name__}.{name}", _PREFIX + path.replace(":", "."))
+        return getattr(instance, member) if owner else MethodType(resolve_name(_PREFIX + path), instance)
+
+    return property(get_member)
 
 
 class DeprecatedModules(MetaPathFinder, Loader):

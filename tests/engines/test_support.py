@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import itertools
 import math
+from dataclasses import replace
 from functools import partial, wraps
 
 import numpy as np
@@ -17,6 +18,7 @@ from torch.utils.checkpoint import checkpoint
 
 from gossipsim import testing
 from gossipsim.engines.fast.engine import CompiledStep
+from gossipsim.engines.loop import LoopEngine
 from gossipsim.nodes import NodeConfig, Nodes
 from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.world import World
@@ -480,3 +482,17 @@ def test_layout_and_resume_hold_across_a_switch(model, augment, after):
     config = helpers.config(helpers.DIGITS, f"{__name__}.{model}", optimizer, nodes=4, trainer=trainer)
     testing.layout(config, (1, 3))
     assert testing.resume(config, after, hosted=((1, "auto"), (5, "auto"), (1, "auto"))) == after
+
+
+def test_nodes_use_the_engine_that_they_are_given():
+    class Ascending(LoopEngine):
+        def gradients(self, rows, at, G, keep_losses):
+            super().gradients(rows, at, G, keep_losses)
+            G.neg_()
+
+    selected = build_nodes("loop")
+    shards = [selected.batches.shard(k) for k in range(4)]
+    train = selected.engine._hosted.train
+    given = Nodes(World(4), selected.task, replace(selected.recipe, engine="auto"), shards, train, engine=Ascending)
+    assert torch.equal(given.grad(), -selected.grad())
+    assert given.engine_choice == "loop: given"

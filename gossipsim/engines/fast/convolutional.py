@@ -14,10 +14,10 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.nn import functional
-from torch.nn.modules.utils import _pair as pair
 from torch.overrides import TorchFunctionMode
 
 from gossipsim.engines.fast.group_norm import group_norm
+from gossipsim.engines.fast.layers import to_pair
 from gossipsim.engines.fast.winograd import winograd_applies, winograd_convolution
 from gossipsim.engines.layout import trainable
 from gossipsim.engines.loop import LoopEngine
@@ -67,7 +67,7 @@ class FasterKernels(TorchFunctionMode):
 def _is_random(name: str) -> bool:
     """Whether an operation assigns random numbers to the entries of its input, which it does in the order of memory."""
     operation = getattr(torch.ops.aten, name, None)
-    if not isinstance(operation, torch._ops.OpOverloadPacket) or "attention" in name:
+    if not isinstance(operation, type(torch.ops.aten.add)) or "attention" in name:
         return False
     return any(torch.Tag.nondeterministic_seeded in getattr(operation, overload).tags for overload in operation)
 
@@ -79,14 +79,14 @@ def _is_channels_last(x: Any) -> bool:
 def _convolution(
     x: Tensor, weight: Tensor, bias: Any = None, stride: Any = 1, padding: Any = 0, dilation: Any = 1, groups: int = 1
 ) -> Tensor:
-    if weight.shape[2:] == (1, 1) and pair(stride) != (1, 1) and weight.shape[1] % 16:
+    if weight.shape[2:] == (1, 1) and to_pair(stride) != (1, 1) and weight.shape[1] % 16:
         x = x.contiguous()  # in channels_last, torch 2.15 corrupts memory if such channels do not fill a register
     elif x.dim() == 4:
-        x, steps = x.contiguous(memory_format=torch.channels_last), pair(stride)
-        plain = groups == 1 and pair(dilation) == (1, 1) and not isinstance(padding, str)
+        x, steps = x.contiguous(memory_format=torch.channels_last), to_pair(stride)
+        plain = groups == 1 and to_pair(dilation) == (1, 1) and not isinstance(padding, str)
         if plain and x.shape[1] >= WIDE and x.shape[2:].numel() <= TINY * steps[0] * steps[1]:
-            return _as_product(x, weight, bias, steps, pair(padding))
-        if plain and steps == pair(padding) == (1, 1) and winograd_applies(x, weight):
+            return _as_product(x, weight, bias, steps, to_pair(padding))
+        if plain and steps == to_pair(padding) == (1, 1) and winograd_applies(x, weight):
             return winograd_convolution(x, weight, bias)
     return functional.conv2d(x, weight, bias, stride, padding, dilation, groups)
 

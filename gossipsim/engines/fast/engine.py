@@ -50,8 +50,6 @@ class CompiledEngine(StackedEngine):
             self._step_alone = program_of(self._steps[0].calls, hosted.X.dtype)
 
     def describe_batches(self) -> Tensor:
-        """Draws the current batches. For each node, (n, 2) float64: its batch size before the augmentation, and a
-        checksum of the shapes and types after it, or -1 if the network does not accept the batch."""
         checksums = [
             zlib.crc32(describe_batch(batch).encode()) if self._network.accepts_batch(*batch) else -1
             for block in self.blocks
@@ -115,9 +113,6 @@ class CompiledLoopEngine(LoopEngine):
     Strategies and optimizers can change the model of a node. That node then uses autograd, as it does for a batch that
     the network does not accept. Both depend on the node alone, so the processes need not agree on it.
 
-    Attributes:
-        autograd_reason: Why a hosted node has used autograd, or None.
-
     Raises:
         Unstackable: The initial models of the nodes differ in their structure.
     """
@@ -128,15 +123,13 @@ class CompiledLoopEngine(LoopEngine):
         super().__init__(hosted)
         self._network, self._watches = network, [ModelWatch(node.model) for node in self._nodes]
         self._models = [node.model for node in self._nodes]
-        self.autograd_reason: str | None = None
         if hosted.recipe.init == "independent":
             structure = describe_structure(hosted.recipe.initial_model(0))
             if any(describe_structure(model) != structure for model in self._models):
                 raise Unstackable(UNEQUAL_MODELS)
 
-    def drop_network(self) -> None:
-        """Continues as the plain loop, with the same models and optimizers."""
-        self.name = "loop"
+    def stop_compiling(self) -> None:
+        self.name, self.autograd_reason = "loop", None
 
     def _can_use_network(self, k: int, inputs: Tensor, targets: Tensor) -> bool:
         if self.name == "loop":

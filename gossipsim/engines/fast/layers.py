@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import itertools
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -24,6 +24,12 @@ Backward = Callable[[Address, bool], Address]
 
 It may overwrite the gradient of the output.
 """
+
+
+def to_pair(size: int | Iterable[int]) -> Pair:
+    """(height, width) for an argument of a layer that may be one number for both."""
+    height, width = (size, size) if not isinstance(size, Iterable) else (*size, *size)[:2]
+    return height, width
 
 
 class Unsupported(Exception):

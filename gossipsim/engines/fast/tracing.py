@@ -8,11 +8,10 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.utils import _pair as pair
 from torch.overrides import TorchFunctionMode
 
 from gossipsim.engines.fast import kernels, layers
-from gossipsim.engines.fast.layers import Layer, Unsupported
+from gossipsim.engines.fast.layers import Layer, Unsupported, to_pair
 from gossipsim.engines.layout import RowLayout, trainable
 from gossipsim.engines.python_code import list_instructions
 from gossipsim.spec.identity import closure_of
@@ -125,12 +124,16 @@ class _Tracer(TorchFunctionMode):
     def on_conv2d(
         self, weight: Tensor, bias: Any = None, stride: Any = 1, padding: Any = 0, dilation: Any = 1, groups: int = 1
     ) -> list[Layer] | None:
-        size, dilation = pair(weight.shape[2:]), pair(dilation)
+        size, dilation = to_pair(weight.shape[2:]), to_pair(dilation)
         if groups > 1 or (padding == "same" and not size[0] % 2 == size[1] % 2 == 1):
             return None
         if isinstance(padding, str):
             padding = [n // 2 * step if padding == "same" else 0 for n, step in zip(size, dilation, strict=True)]
-        return [layers.Convolution(*self._take(weight, bias), len(weight), size, pair(stride), pair(padding), dilation)]
+        return [
+            layers.Convolution(
+                *self._take(weight, bias), len(weight), size, to_pair(stride), to_pair(padding), dilation
+            )
+        ]
 
     def on_max_pool2d(
         self,
@@ -141,9 +144,9 @@ class _Tracer(TorchFunctionMode):
         ceil_mode: bool = False,
         return_indices: bool = False,
     ) -> list[Layer] | None:
-        if ceil_mode or return_indices or pair(dilation) != (1, 1):
+        if ceil_mode or return_indices or to_pair(dilation) != (1, 1):
             return None
-        return [layers.Pooling(pair(kernel_size), pair(stride or kernel_size), pair(padding))]
+        return [layers.Pooling(to_pair(kernel_size), to_pair(stride or kernel_size), to_pair(padding))]
 
     def on_avg_pool2d(
         self,
@@ -154,12 +157,12 @@ class _Tracer(TorchFunctionMode):
         count_include_pad: bool = True,
         divisor_override: Any = None,
     ) -> list[Layer] | None:
-        if ceil_mode or divisor_override or any(pair(padding)):
+        if ceil_mode or divisor_override or any(to_pair(padding)):
             return None
-        return [layers.Pooling(pair(kernel_size), pair(stride or kernel_size), mean=True)]
+        return [layers.Pooling(to_pair(kernel_size), to_pair(stride or kernel_size), mean=True)]
 
     def on_adaptive_avg_pool2d(self, output_size: Any) -> list[Layer] | None:
-        return self.on_avg_pool2d(self.last.shape[2:]) if pair(output_size) == (1, 1) else None
+        return self.on_avg_pool2d(self.last.shape[2:]) if to_pair(output_size) == (1, 1) else None
 
     def on_relu(self) -> list[Layer]:
         return [layers.Rectifier()]

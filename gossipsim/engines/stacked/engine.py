@@ -20,13 +20,14 @@ import numpy as np
 import torch
 from torch import nn
 
-from gossipsim.engines.base import EngineContext, demands_finite, fill_rates, is_finite, made_finite, non_finite
+from gossipsim.engines.base import Engine, EngineContext, demands_finite, fill_rates, is_finite, made_finite, non_finite
 from gossipsim.engines.layout import ALIGNMENT, aligned, padded, restore_buffers, trainable
 from gossipsim.engines.node import Node, optimizer_tree, restore_optimizer, restore_scheduler, scheduler_tree
 from gossipsim.engines.stacked.tensor import Drawing, Stacked, Unstackable, nodes_of, stack_exactly
 from gossipsim.engines.structure import describe_structure, describe_value
 from gossipsim.optim.stacking import COUNTERS, stack_parameters
 from gossipsim.utils.streams import generator, global_stream
+from gossipsim.utils.torch_private import get_buffer_slots, get_parameter_slots
 from gossipsim.utils.trees import Tree
 
 BLOCK_BYTES = {"cpu": 16 << 20, "cuda": 2 << 30}
@@ -44,7 +45,7 @@ UNEQUAL_MODELS = "the models of the nodes differ in more than their parameters"
 UNEQUAL_BATCHES = "the augmentation changes the shape or type of batches"
 
 
-class StackedEngine:
+class StackedEngine(Engine):
     """Computes the gradients block by block.
 
     Args:
@@ -57,8 +58,7 @@ class StackedEngine:
     """
 
     name = "stacked"
-
-    settled = False
+    shares_models = True
 
     def __init__(
         self,
@@ -75,7 +75,7 @@ class StackedEngine:
             model = hosted.recipe.initial_model(hosted.keys[0]).to(hosted.X.device)
             self.blocks.append(Block(hosted, rows, model))
         self._has_no_buffers = not any(
-            module._buffers for block in self.blocks[:1] for module in block.shell.model.modules()
+            get_buffer_slots(module) for block in self.blocks[:1] for module in block.shell.model.modules()
         )
         self._initialize()
         self.optimizers = [block.optimizer for block in self.blocks]
@@ -177,7 +177,6 @@ class StackedEngine:
             self._losses[k, :2] = torch.tensor([tree["loss"] or 0.0, tree["loss"] is not None])
 
     def can_load(self, trees: Sequence[Tree]) -> bool:
-        """Whether the states of the nodes are equal in all that a block stores only once."""
         on_gpu = self._hosted.X.is_cuda
         return all(
             len({_describe_shared_state(tree, on_gpu) for tree in trees[block.slice]}) == 1 for block in self.blocks
@@ -221,7 +220,11 @@ class StackedEngine:
             return global_stream(stream)
 
         modules = () if self._has_no_buffers else block.shell.model.modules()
-        buffers = [(module, name, _copy_buffer(value)) for module in modules for name, value in module._buffers.items()]
+        buffers = [
+            (module, name, _copy_buffer(value))
+            for module in modules
+            for name, value in get_buffer_slots(module).items()
+        ]
         try:
             yield drawing if self._hosted.X.is_cuda else None
         except Exception as error:
@@ -230,7 +233,7 @@ class StackedEngine:
             for stream, state in streams.items():
                 stream.set_state(state)
             for module, name, value in buffers:
-                module._buffers[name] = value
+                get_buffer_slots(module)[name] = value
             reason = str(error) if isinstance(error, Unstackable) else f"{type(error).__name__} when stacked: {error}"
             raise Unstackable(" ".join(reason.split()), block.rows.start) from error
 
@@ -251,7 +254,7 @@ class StackedEngine:
         if len(rows) != len(self._hosted.ids):
             raise ValueError(
                 "this strategy excludes nodes from a step, which stacked nodes do not support; set "
-                'trainer.params.engine to "loop", or "everyone": false in the claims of the strategy'
+                'trainer.params.engine to "loop", or "full_participation": false in the claims of the strategy'
             )
 
     def _forget_batch(self, block: Block) -> None:
@@ -436,7 +439,9 @@ class Block:
             owner, _, last = name.rpartition(".")
             module = self.shell.model.get_submodule(owner)
             if self.start.is_cuda and value.is_floating_point():
-                module._buffers[last] = Stacked(torch.stack([own[name] for own in by_node]).to(self.start.device))
+                get_buffer_slots(module)[last] = Stacked(
+                    torch.stack([own[name] for own in by_node]).to(self.start.device)
+                )
             else:
                 restore_buffers(self.shell.model, {name: value})
 
@@ -469,13 +474,13 @@ class _ModelWithParameters:
         self._places = [  # tied parameters occur more than once
             (module, name, numbers[id(p)])
             for module in model.modules()
-            for name, p in module._parameters.items()
+            for name, p in get_parameter_slots(module).items()
             if p is not None and id(p) in numbers
         ]
 
     def set_parameters(self, values: Sequence[torch.Tensor]) -> None:
         for module, name, index in self._places:
-            module._parameters[name] = values[index]  # type: ignore[assignment]
+            get_parameter_slots(module)[name] = values[index]
 
 
 def describe_batch(batch: Batch) -> str:

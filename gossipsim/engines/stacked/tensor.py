@@ -20,9 +20,9 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
-from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from gossipsim.engines.layout import aligned, padded
+from gossipsim.utils.torch_private import disable_subclass_dispatch, pytree
 
 # `Stacked`: the tensors of n nodes, which look like a tensor of one node to the code of models and losses.
 
@@ -140,7 +140,7 @@ class Stacked(Tensor):
     ) -> Any:
         name = getattr(func, "__name__", "").removeprefix("__").removesuffix("__") or str(func)
         if name in _SAME_FOR_ONE_NODE or (name == "get" and _property(func) in _SAME_FOR_ONE_NODE):
-            with torch._C.DisableTorchFunctionSubclass():
+            with disable_subclass_dispatch():
                 return func(*args, **(kwargs or {}))
         if _now.drawing is not None and name not in _NOT_MAPPED:
             return (_node_by_node if _draws(name, kwargs or {}) else _mapped)(func, args, kwargs or {})
@@ -196,12 +196,12 @@ def _apply_in_place(name: str, args: Sequence[Any], options: dict[str, Any]) -> 
 
 def _mapped(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Calls a function once for all nodes."""
-    leaves, structure = tree_flatten((args, kwargs))
+    leaves, structure = pytree.tree_flatten((args, kwargs))
     stacked = {id(leaf): leaf.nodes for leaf in leaves if isinstance(leaf, Stacked)}
 
     def for_one_node(own: dict[int, Tensor]) -> Any:
-        positional, named = tree_unflatten([own.get(id(leaf), leaf) for leaf in leaves], structure)
-        results[:], shape[0] = tree_flatten(function(*positional, **named))
+        positional, named = pytree.tree_unflatten([own.get(id(leaf), leaf) for leaf in leaves], structure)
+        results[:], shape[0] = pytree.tree_flatten(function(*positional, **named))
         return [each for each in results if isinstance(each, Tensor)]
 
     results: list[Any] = []
@@ -213,7 +213,9 @@ def _mapped(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[s
         raise
     except RuntimeError as error:
         raise Unstackable(f"{function.__name__} is not supported for stacked nodes") from error
-    return tree_unflatten([Stacked(next(tensors)) if isinstance(each, Tensor) else each for each in results], shape[0])
+    return pytree.tree_unflatten(
+        [Stacked(next(tensors)) if isinstance(each, Tensor) else each for each in results], shape[0]
+    )
 
 
 def _draws(name: str, kwargs: Mapping[str, Any]) -> bool:

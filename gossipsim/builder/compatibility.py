@@ -1,0 +1,286 @@
+"""The compatibility table: the settings that a run can use, the strategies that support them, and their conflicts.
+
+    Setting        how a setting is recognized, and its place in the configuration
+    REQUIREMENTS   what a strategy must claim to support a setting
+    CONFLICTS      pairs of settings that exclude each other
+
+The checks before a run, their messages and docs/reference/compatibility.md follow from these tables. Engines declare
+what they support in :mod:`gossipsim.engines.support`, and :meth:`~gossipsim.network.Network.problems` checks the graph
+against a strategy's `needs`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import cache
+from typing import NamedTuple
+
+import torch
+
+from gossipsim.builder.errors import seeded_build
+from gossipsim.builder.interface import BuiltParts
+from gossipsim.config import ConfigError
+from gossipsim.config.runs import class_attribute
+from gossipsim.data.augment import Augmentation
+from gossipsim.data.in_memory import Held
+from gossipsim.nodes import needs_closure
+from gossipsim.strategies import Claims
+from gossipsim.tasks.dataset import loads_batches
+from gossipsim.trainers import SupervisedTrainer
+from gossipsim.utils.streams import seeded
+from gossipsim.utils.torch_private import is_batch_norm
+
+
+class Setting(NamedTuple):
+    """A setting that not every run can have.
+
+    Attributes:
+        name: Its name in the manual.
+        path: The place in the configuration at which errors are reported.
+    """
+
+    name: str
+    path: str
+    is_used: Callable[[BuiltParts], object]
+
+
+class Requirement(NamedTuple):
+    """The strategies that support a setting.
+
+    Attributes:
+        claim: The condition in the manual's words.
+        message: The error for other strategies, with the fields {strategy} and {optimizer}.
+        is_fatal: False if other strategies ignore the setting. The message is then a warning.
+    """
+
+    setting: Setting
+    claim: str
+    is_met: Callable[[Claims], bool]
+    message: str
+    is_fatal: bool = True
+
+
+class Conflict(NamedTuple):
+    """Two settings that exclude each other. The error is reported at the first one."""
+
+    setting: Setting
+    other: Setting
+    message: str
+
+
+# Settings
+
+
+def _trainer_param(name: str) -> Setting:
+    """A param of the SupervisedTrainer that is off by default."""
+
+    def is_used(parts: BuiltParts) -> bool:
+        return isinstance(parts.trainer, SupervisedTrainer) and bool(getattr(parts.trainer, name))
+
+    return Setting(f"`{name}`", f"trainer.params.{name}", is_used)
+
+
+def _has_late_nodes(parts: BuiltParts) -> bool:
+    present = None if parts.links is None else parts.links.present(0, parts.count, parts.run.seed)
+    return present is not None and not present.all()
+
+
+def _needs_closure(parts: BuiltParts) -> bool:
+    def inspect_optimizer() -> bool:
+        with seeded(parts.run.seed, 0, "init"):
+            return needs_closure(parts.optimizer(parts.model())[0])
+
+    return parts.cache.needs_closure.get([parts.task_key, parts.run.model, parts.run.optimizer], inspect_optimizer)
+
+
+def _has_batch_statistics(parts: BuiltParts) -> bool:
+    with seeded_build(parts, "model"):
+        modules = parts.model().modules()
+    return any(is_batch_norm(module) or getattr(module, "track_running_stats", False) for module in modules)
+
+
+def _has_overlapping_shards(parts: BuiltParts) -> bool:
+    samples = torch.cat(parts.shards)
+    return len(torch.unique(samples)) < len(samples)
+
+
+def _has_random_transforms(parts: BuiltParts) -> bool:
+    return isinstance(train := parts.data.train, Held) and train.samples.randomness is not None
+
+
+COMPRESSION = Setting("`compression`", "network.compression", lambda parts: parts.compressor is not None)
+LOSSY_LINKS = Setting("drops, absences or churn", "network.links", lambda parts: parts.links and parts.links.loses)
+LATE_NODES = Setting("absences in round 0", "network.links.params.absences", _has_late_nodes)
+ATTACKS = Setting("`byzantine`", "network.byzantine", lambda parts: parts.byzantine is not None)
+MIXED_STATE = Setting("mixed optimizer state", "trainer.params.optimizer_state", lambda parts: parts.config.mixes_state)
+CLOSURE = Setting("optimizer with a closure", "optimizer", _needs_closure)
+MERGE = Setting("`merge`", "trainer.params.merge", lambda parts: parts.config.merge)
+DRIFT = Setting("`drift` in `log`", "trainer.params.log", lambda parts: "drift" in parts.config.requested)
+AUGMENT = Setting("`augment`", "trainer.params.augment", lambda parts: parts.config.augment is not None)
+MIXUP = Setting("`Mixup`", "trainer.params.augment", lambda parts: Augmentation.of(parts.config.augment).mixes_targets)
+SMOOTHING = Setting("`label_smoothing`", "trainer.params.label_smoothing", lambda parts: parts.config.label_smoothing)
+PRIVACY = _trainer_param("privacy")
+UNTIL = _trainer_param("until")
+PATIENCE = _trainer_param("patience")
+KEEP_BEST = _trainer_param("keep_best")
+EVAL_SAMPLES = _trainer_param("eval_samples")
+BATCH_STATISTICS = Setting("BatchNorm", "model", _has_batch_statistics)
+OVERLAPPING_SHARDS = Setting("overlapping shards", "partition", _has_overlapping_shards)
+FEATURE_SHIFT = Setting("`FeatureShift`", "partition", lambda parts: hasattr(parts.partition, "transform"))
+LOADED_BATCHES = Setting("`training_step` or `collate`", "task", lambda parts: loads_batches(parts.data))
+RANDOM_TRANSFORMS = Setting("random transforms of a data set", "task", _has_random_transforms)
+
+# The tables
+
+_INVALID_EPSILON = "epsilon would be invalid, because "
+_NEEDS_SAMPLES = "it needs samples (input, target) of one shape, without training_step and collate"
+_NEEDS_FIXED_INPUTS = "it changes fixed inputs, but batches are read from the data set; use per_node instead"
+_INCOMPARABLE = "eval_samples makes the last evaluation incomparable for patience and keep_best; remove it"
+
+REQUIREMENTS = (
+    Requirement(
+        COMPRESSION,
+        '`over` is "graph", without `incompressible` or a `compressor` of its own',
+        lambda claims: claims.over == "graph" and not claims.incompressible and claims.compressor is None,
+        "{strategy} does not use the network's compression; remove it, or use a strategy that mixes parameters over "
+        "the graph",
+    ),
+    Requirement(
+        LOSSY_LINKS,
+        '`needs` does not include "reliable"',
+        lambda claims: "reliable" not in claims.needs,
+        "{strategy} requires reliable links; remove drop, absences and churn, or use a strategy that tolerates them, "
+        "such as LocalThenGossip",
+    ),
+    Requirement(
+        ATTACKS,
+        '`over` is "graph"',
+        lambda claims: claims.over == "graph",
+        "attacks forge messages on the graph, which {strategy} does not use; use LocalThenGossip, ClippedGossip or "
+        "RobustGossip on gossipsim.network.complete",
+    ),
+    Requirement(
+        MIXED_STATE,
+        "`full_participation`",
+        lambda claims: claims.full_participation,
+        '"mixed" is not supported with {strategy}, whose nodes can skip steps; use "local"',
+    ),
+    Requirement(
+        MIXED_STATE,
+        '`over` is "graph"',
+        lambda claims: claims.over == "graph",
+        '"mixed" has no effect: {strategy} does not exchange over the graph',
+        is_fatal=False,
+    ),
+    Requirement(
+        CLOSURE,
+        "`closure`",
+        lambda claims: claims.closure,
+        "{optimizer} re-evaluates the gradient, which {strategy} does not support; use LocalThenGossip or "
+        "GossipThenLocal, or an optimizer without a closure",
+    ),
+    Requirement(
+        PRIVACY,
+        "no `sarah`",
+        lambda claims: claims.sarah is None,
+        _INVALID_EPSILON + "the strategy needs gradients on whole shards; remove sarah",
+    ),
+)
+
+CONFLICTS = (
+    Conflict(ATTACKS, MERGE, "the final merge would trust the Byzantine nodes; remove trainer.params.merge"),
+    Conflict(ATTACKS, DRIFT, "drift would include the Byzantine nodes; remove it from trainer.params.log"),
+    Conflict(
+        LATE_NODES,
+        MIXED_STATE,
+        "nodes that are absent in round 0 have no optimizer state to mix; let them leave later, or set "
+        'trainer.params.optimizer_state to "local"',
+    ),
+    Conflict(MERGE, UNTIL, "merge needs a run of fixed length; remove until"),
+    Conflict(MERGE, PATIENCE, "merge needs a run of fixed length; remove patience"),
+    Conflict(EVAL_SAMPLES, PATIENCE, _INCOMPARABLE),
+    Conflict(EVAL_SAMPLES, KEEP_BEST, _INCOMPARABLE),
+    Conflict(
+        PRIVACY,
+        BATCH_STATISTICS,
+        _INVALID_EPSILON + "the model computes statistics across samples; use GroupNorm or LayerNorm",
+    ),
+    Conflict(PRIVACY, MIXUP, _INVALID_EPSILON + "augment mixes samples; remove Mixup"),
+    Conflict(PRIVACY, CLOSURE, _INVALID_EPSILON + "the optimizer reads the loss; use one without a closure"),
+    Conflict(
+        PRIVACY, OVERLAPPING_SHARDS, _INVALID_EPSILON + "the shards have a sample twice; use a disjoint partition"
+    ),
+    Conflict(PRIVACY, LOADED_BATCHES, _NEEDS_SAMPLES),
+    Conflict(AUGMENT, LOADED_BATCHES, _NEEDS_SAMPLES),
+    Conflict(SMOOTHING, LOADED_BATCHES, _NEEDS_SAMPLES),
+    Conflict(FEATURE_SHIFT, LOADED_BATCHES, _NEEDS_FIXED_INPUTS),
+    Conflict(FEATURE_SHIFT, RANDOM_TRANSFORMS, _NEEDS_FIXED_INPUTS),
+)
+
+
+def check_compatibility(parts: BuiltParts) -> None:
+    """Checks a run against the tables. Each setting is derived at most once, and only if a row depends on it.
+
+    Raises:
+        ConfigError: listing every setting that the strategy does not support, and every conflict.
+    """
+    errors: dict[str, None] = {}
+
+    @cache
+    def is_used(setting: Setting) -> bool:
+        try:
+            return bool(setting.is_used(parts))
+        except ConfigError as error:  # an invalid part must not hide the conflicts among the others
+            errors.update(dict.fromkeys(error.errors))
+            return False
+
+    violations = [(row.setting, row.message) for row in CONFLICTS if is_used(row.setting) and is_used(row.other)]
+    try:
+        unmet = [row for row in REQUIREMENTS if row.is_fatal and not row.is_met(parts.claims)]
+    except ConfigError as error:
+        errors.update(dict.fromkeys(error.errors))
+    else:
+        violations += [(row.setting, _format_message(parts, row)) for row in unmet if is_used(row.setting)]
+    errors.update(dict.fromkeys(f"{parts.run.origins.of(setting.path)}: {message}" for setting, message in violations))
+    if errors:
+        raise ConfigError(list(errors))
+
+
+def warn_ignored_settings(parts: BuiltParts) -> Iterator[tuple[str, str]]:
+    """Settings that have no effect with the strategy, as (path, warning)."""
+    for row in REQUIREMENTS:
+        if not row.is_fatal and not row.is_met(parts.claims) and row.setting.is_used(parts):
+            yield row.setting.path, _format_message(parts, row)
+
+
+def _format_message(parts: BuiltParts, requirement: Requirement) -> str:
+    return requirement.message.format(strategy=parts.run.strategy["class"], optimizer=parts.run.optimizer["class"])
+
+
+# The features of engines that follow from settings
+
+
+def find_single_node_reason(parts: BuiltParts) -> str | None:
+    """Why every node needs a model and an optimizer of its own, or None: `Feature.SINGLE_NODES`."""
+    run, strategy = parts.run, parts.run.strategy["class"]
+    optimizer_specs = filter(None, (run.optimizer, run.optimizer.get("schedule")))
+    reasons = {
+        f"with {strategy} nodes miss steps": not parts.claims.full_participation,
+        f"{strategy} asks for gradients on whole shards": parts.claims.sarah is not None,
+        "network.links lose messages or nodes, which then miss steps": LOSSY_LINKS.is_used(parts),
+        'optimizer_state is "mixed"': MIXED_STATE.is_used(parts),
+        "each node has a copy of the optimizer": any(class_attribute(spec, "is_copied") for spec in optimizer_specs),
+    }
+    return next((reason for reason, applies in reasons.items() if applies), None)
+
+
+def find_plain_loop_reason(parts: BuiltParts) -> str | None:
+    """Why the user's data or loss needs the plain loop, or None: `Feature.PLAIN_LOOP`."""
+    reasons = {
+        "training_step is Python code": getattr(parts.task, "training_step", None) is not None,
+        "batches are collated from the data set": loads_batches(parts.task),
+        "a DataLoader defines the batches": parts.loader_order is not None,
+        "the data set has random transforms": RANDOM_TRANSFORMS.is_used(parts),
+        "the loss refers to the model": parts.tried.binds_loss,
+    }
+    return next((reason for reason, applies in reasons.items() if applies), None)

@@ -1,0 +1,149 @@
+"""Keeps a run on an engine that supports it.
+
+Selection only sees the start of a run. If a hook, a changed variable or a batch of another shape appears later, "auto"
+continues in the loop with the state of all nodes. An engine that was requested by name raises an error instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import torch
+
+from gossipsim.engines.base import Engine, EngineContext
+from gossipsim.engines.features import HAS_GLOBAL_HOOKS
+from gossipsim.engines.loop import LoopEngine
+from gossipsim.engines.selection import Choice, refusal
+from gossipsim.engines.stacked.engine import UNEQUAL_BATCHES
+from gossipsim.engines.stacked.tensor import Unstackable
+from gossipsim.utils.torch_private import may_have_global_hooks, pytree
+from gossipsim.utils.trees import Tree
+from gossipsim.world import World
+
+
+class EngineSupervisor:
+    """The current engine of a process's nodes.
+
+    Args:
+        select: Selects the engine. With `compiled=False` it excludes "closed" and "fast". Collective.
+        requested: "auto", or the name of an engine that must not be replaced.
+
+    Attributes:
+        engine: Computes gradients and steps.
+        compiled: The model as machine code if the engine uses that, otherwise None.
+    """
+
+    def __init__(self, context: EngineContext, world: World, select: Callable[..., Choice], requested: str) -> None:
+        self._context, self._world, self._select, self._requested = context, world, select, requested
+        self._switch: str | None = None  # why and when the run has switched to the loop
+        self._use_choice(select())
+
+    @property
+    def description(self) -> str:
+        """The name of the current engine, and why it was selected."""
+        exception = self.engine.autograd_reason
+        return self._reason if exception is None else f"{self._reason}; autograd if {exception}"
+
+    def call_engine(self, call: Callable[[Engine, Sequence[int]], None], rows: Sequence[int]) -> None:
+        """Calls the engine for some nodes. The loop takes over those that can no longer be stacked.
+
+        Both give the same results, so the processes need not agree on it.
+        """
+        try:
+            call(self.engine, rows)
+            return
+        except Unstackable as error:
+            if self._requested != "auto":
+                error.args = (f"trainer.params.engine: {refusal(str(error), self._requested)}",)
+                raise
+            reason, pending = str(error), rows[error.done :]
+        self._switch_to_loop(reason)
+        call(self.engine, pending)
+
+    def check_next_gradient(self) -> None:
+        """Switches to the loop if an engine that does not call each node's model cannot continue. Collective."""
+        if (self.engine.shares_models or self.compiled is not None) and (reason := self._find_unsupported_change()):
+            self._switch_to_loop(reason)
+
+    def require_individual_nodes(self) -> None:
+        """Switches to the loop if "auto" has selected an engine whose nodes share models and optimizers."""
+        if self.engine.shares_models and self._requested == "auto":
+            self._switch_to_loop("the strategy uses single nodes")
+
+    def state_dict(self) -> Tree:
+        """The state between two rounds that is identical on every process. Collective."""
+        world = self._world
+        counts = torch.tensor([[self.engine.gradient_evals, self._switch is not None]], dtype=torch.float64)
+        gradient_evals, switched = world.all_gather(counts, world.size).sum(0).tolist()
+        return {
+            "gradient_evals": int(gradient_evals),
+            "closed": self._selected_name == "closed",
+            "fast": self._selected_name == "fast",
+            "switch": next(filter(None, world.all_gather_text(self._switch or "")), None) if switched else None,
+        }
+
+    def restore_engine(self, shared: Tree, trees: Sequence[Tree]) -> None:
+        """Selects an engine that continues a checkpoint with the bits of an uninterrupted run."""
+        if self._requested == "auto":
+            if switch := shared.get("switch"):
+                self._use_loop(switch)
+            elif self._selected_name in ("closed", "fast") and not shared.get(self._selected_name, False):
+                self._use_choice(self._select(compiled=False))
+            if not self.engine.settled and not self.engine.can_load(trees):
+                self._use_loop("the nodes differ in their buffers or step counts")
+        self.engine.gradient_evals = shared["gradient_evals"] if self._world.rank == 0 else 0
+
+    def load_node_states(self, trees: Sequence[Tree]) -> None:
+        """Restores the states that any engine has stored for the hosted nodes."""
+        if self._selected_name != "closed":  # which keeps only the indices of a batch
+            trees = [
+                tree | {"batch": self._context.samples(tree["samples"], k)} if "samples" in tree else tree
+                for k, tree in enumerate(trees)
+            ]
+        self.engine.load_state_dict(trees)
+
+    @property
+    def _selected_name(self) -> str:
+        """The selected engine. A process without nodes runs an empty loop in its place."""
+        return self._reason.partition(":")[0]
+
+    def _use_choice(self, choice: Choice) -> None:
+        self.engine, self._reason, self.compiled, self._compiled_code = choice
+
+    def _use_loop(self, reason: str) -> None:
+        """Selects the loop. Individual nodes stay, since a strategy may hold them. Others return to their start."""
+        self.engine.stop_compiling()
+        loop = LoopEngine(self._context) if self.engine.shares_models else self.engine
+        self._use_choice(Choice(loop, f"loop: {reason}"))
+        self._switch = reason
+
+    def _switch_to_loop(self, reason: str) -> None:
+        """Continues in the loop, with the present state of all nodes.
+
+        Raises:
+            ValueError: Another engine was requested.
+        """
+        if self._requested != "auto":
+            raise ValueError(f"trainer.params.engine: {refusal(reason, self._requested)}")
+        X, previous = self._context.X, self.engine
+        rows = X.clone()
+        self._use_loop(f"{reason} (from step {self._context.finiteness.step})")
+        if self.engine is not previous:
+            X[:], self.engine.gradient_evals = rows, previous.gradient_evals
+            states = previous.node_states()  # batches stay where they are, since bits depend on their alignment
+            self.load_node_states(
+                [pytree.tree_map_only(torch.Tensor, torch.clone, state) | {"batch": state["batch"]} for state in states]
+            )
+
+    def _find_unsupported_change(self) -> str | None:
+        if may_have_global_hooks():
+            return HAS_GLOBAL_HOOKS
+        if self._compiled_code is None:
+            return None
+        if (variable := self._compiled_code.find_changed_variable()) is not None:
+            return f"the model reads the variable {variable}, which has changed"
+        if not (self.engine.shares_models and self._context.augment.custom):
+            return None
+        batches = self._world.all_gather(self.engine.describe_batches(), self._world.nodes).tolist()
+        by_size = dict(batches)
+        return UNEQUAL_BATCHES if any(shapes < 0 or shapes != by_size[size] for size, shapes in batches) else None

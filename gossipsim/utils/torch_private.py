@@ -1,0 +1,183 @@
+"""The private APIs of PyTorch that gossipsim uses, each with a fallback for a version that no longer has it.
+
+Fallbacks cost time or memory, never correctness. If hooks or the tensors of modules cannot be inspected,
+:func:`may_have_global_hooks` is always true, so every run uses the engine "loop".
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
+from functools import wraps
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+if TYPE_CHECKING:
+    import torch.utils._pytree
+
+    pytree = torch.utils._pytree
+else:
+    pytree = sys.modules.get("torch.utils._pytree") or import_module("torch.utils.pytree")
+"""Flattens nested containers of tensors, including the classes that other packages register."""
+
+# Hooks, and the tensors of a module
+
+_FORWARD_HOOKS = ("_forward_pre_hooks", "_forward_hooks")
+_BACKWARD_HOOKS = ("_backward_pre_hooks", "_backward_hooks")
+_TENSOR_HOOKS = ("_backward_hooks", "_post_accumulate_grad_hooks")
+_STEP_HOOKS = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
+
+_GLOBAL_REGISTRIES = [
+    *(getattr(nn.modules.module, f"_global{name}", None) for name in (*_FORWARD_HOOKS, *_BACKWARD_HOOKS)),
+    *(vars(sys.modules[Optimizer.__module__]).get(f"_global_optimizer_{when}_hooks") for when in ("pre", "post")),
+]
+
+CAN_INSPECT = (
+    None not in _GLOBAL_REGISTRIES
+    and all(hasattr(nn.Identity(), name) for name in (*_FORWARD_HOOKS, *_BACKWARD_HOOKS, "_parameters", "_buffers"))
+    and all(hasattr(Tensor, name) for name in _TENSOR_HOOKS)
+    and all(name in Optimizer.__annotations__ for name in _STEP_HOOKS)
+)
+"""Whether this version of PyTorch keeps hooks and tensors where the functions below read them."""
+
+
+def may_have_global_hooks() -> bool:
+    """Whether there are hooks for all modules or all optimizers, or hooks cannot be inspected."""
+    return not CAN_INSPECT or any(_GLOBAL_REGISTRIES)
+
+
+def get_forward_hooks(module: nn.Module) -> list[Callable[..., Any]]:
+    """The hooks that run before and after the module's own forward pass."""
+    return _read_hooks(module, _FORWARD_HOOKS)
+
+
+def get_backward_hooks(module: nn.Module) -> list[Callable[..., Any]]:
+    """The hooks that run before and after the module's own backward pass."""
+    return _read_hooks(module, _BACKWARD_HOOKS)
+
+
+def get_gradient_hooks(tensor: Tensor) -> list[Callable[..., Any]]:
+    """The hooks on the gradient of a tensor."""
+    return _read_hooks(tensor, _TENSOR_HOOKS)
+
+
+def get_step_hooks(optimizer: Optimizer) -> list[Callable[..., Any]]:
+    """The hooks that run before and after an optimizer's step."""
+    return _read_hooks(optimizer, _STEP_HOOKS)
+
+
+def _read_hooks(owner: object, registries: tuple[str, ...]) -> list[Callable[..., Any]]:
+    return [hook for name in registries for hook in (getattr(owner, name, None) or {}).values()]
+
+
+def get_parameter_slots(module: nn.Module) -> dict[str, Any]:
+    """The module's own parameters, including None. If :data:`CAN_INSPECT`, any tensor can be assigned to an entry."""
+    return module._parameters if CAN_INSPECT else dict(module.named_parameters(recurse=False))
+
+
+def get_buffer_slots(module: nn.Module) -> dict[str, Any]:
+    """Like :func:`get_parameter_slots`, for buffers."""
+    return module._buffers if CAN_INSPECT else dict(module.named_buffers(recurse=False))
+
+
+def convert_tensors(model: nn.Module, convert: Callable[[Tensor], Tensor]) -> None:
+    """Converts all parameters and buffers in place, as `model.to` does."""
+    if (apply := getattr(model, "_apply", None)) is not None:
+        apply(convert)
+        return
+    for tensor in (*model.parameters(), *model.buffers()):
+        tensor.data = convert(tensor.data)
+
+
+def is_batch_norm(module: nn.Module) -> bool:
+    """Whether a module derives from the private base class of all BatchNorm layers."""
+    return isinstance(module, getattr(nn.modules.batchnorm, "_BatchNorm", _PUBLIC_BATCH_NORMS))
+
+
+_PUBLIC_BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
+
+# Tensors
+
+disable_subclass_dispatch: Callable[[], AbstractContextManager[None]] = (
+    vars(torch._C).get("DisableTorchFunctionSubclass") or vars(torch._C)["DisableTorchFunction"]
+)
+"""A context in which subclasses of Tensor behave like plain tensors."""
+
+
+def clone_lazily(tensor: Tensor) -> Tensor:
+    """A copy that shares the memory until one of the two is written; an ordinary copy as the fallback."""
+    clone: Tensor = getattr(torch, "_lazy_clone", torch.clone)(tensor)
+    return clone
+
+
+def get_storage_address(tensor: Tensor) -> int:
+    """The address of a tensor's memory. Unlike the fallback `data_ptr()`, it does not count as a write."""
+    return int(getattr(torch._C, "_data_address", Tensor.data_ptr)(tensor))
+
+
+def may_be_modified(tensor: Tensor) -> bool:
+    """Whether an in-place operation has changed a tensor since its creation, or that is unknown."""
+    return bool(getattr(tensor, "_version", 1))
+
+
+# Devices
+
+
+def is_bad_cuda_fork() -> bool:
+    """Whether this process was forked after CUDA had been initialized. If that is unknown, CUDA reports it later."""
+    return bool(getattr(torch.cuda, "_is_in_bad_fork", bool)())
+
+
+def has_native_bf16() -> bool:
+    """Whether the CPU is known to compute in bf16 without emulation."""
+    return bool(getattr(torch.cpu, "_is_avx512_bf16_supported", bool)())
+
+
+# PyTorch's compiler, whose import takes as long as that of torch itself
+
+_COMPILER = "torch._dynamo"
+
+
+def import_compiler() -> None:
+    """Imports the compiler ahead of the first optimizer: before ranks are forked, or before a measurement."""
+    with suppress(ImportError):
+        import_module(_COMPILER)
+
+
+def defer_compiler() -> None:
+    """Lets torch's optimizers work without the compiler until other code imports it.
+
+    Their methods import it only to keep it from tracing them. Nothing is traced before that import, so the undecorated
+    methods give the same results. This changes torch's classes, so it is for the process of a command, not for a user's
+    program. Methods with unknown decorators stay as they are.
+    """
+    if _COMPILER in sys.modules:
+        return
+    for cls in (Optimizer, *Optimizer.__subclasses__()):
+        for name, method in list(vars(cls).items()):
+            match getattr(getattr(method, "__code__", None), "co_qualname", "").partition(".")[0]:
+                case "_disable_dynamo":
+                    setattr(cls, name, _replace_until_imported(method, method.__wrapped__))
+                case "_use_grad_for_differentiable":
+                    setattr(cls, name, _replace_until_imported(method, _set_grad_mode(method.__wrapped__)))
+
+
+def _replace_until_imported(original: Callable[..., Any], replacement: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(original)
+    def method(*args: Any, **kwargs: Any) -> Any:
+        return (original if _COMPILER in sys.modules else replacement)(*args, **kwargs)
+
+    return method
+
+
+def _set_grad_mode(step: Callable[..., Any]) -> Callable[..., Any]:
+    def method(self: Optimizer, *args: Any, **kwargs: Any) -> Any:
+        with torch.set_grad_enabled(self.defaults["differentiable"]):
+            return step(self, *args, **kwargs)
+
+    return method

@@ -1,0 +1,114 @@
+"""Every row of the compatibility table refuses its combination, and each setting alone is accepted."""
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import Dataset, TensorDataset
+
+import gossipsim as gs
+from gossipsim.builder import Parts, compatibility
+from gossipsim.builder.compatibility import CONFLICTS, REQUIREMENTS, check_compatibility
+from gossipsim.config import plan
+from tests.helpers import config, spec
+
+
+def images():
+    return TensorDataset(torch.arange(24 * 16.0).view(24, 1, 4, 4) / 400, torch.arange(24) % 2)
+
+
+class NoisyImages(Dataset):
+    def __len__(self):
+        return 24
+
+    def __getitem__(self, index):
+        return torch.randn(1, 4, 4), index % 2
+
+
+def linear():
+    return nn.Sequential(nn.Flatten(), nn.Linear(16, 2))
+
+
+def normalized():
+    return linear().append(nn.BatchNorm1d(2))
+
+
+def step(model, batch):
+    return nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+
+def same_samples(labels, nodes, generator):
+    return [torch.arange(8)] * nodes
+
+
+OVERRIDES = {
+    "COMPRESSION": {"network.compression": spec("gossipsim.compression.TopK", fraction=0.5)},
+    "LOSSY_LINKS": {"network.links": spec("gossipsim.network.Links", drop=0.1)},
+    "LATE_NODES": {"network.links": spec("gossipsim.network.Links", absences=[{"nodes": [1], "leave": 0}])},
+    "ATTACKS": {"network.byzantine": {"nodes": [1], "attack": "sign_flip"}},
+    "MIXED_STATE": {"trainer.params.optimizer_state": "mixed"},
+    "CLOSURE": {"optimizer": spec("torch.optim.LBFGS")},
+    "MERGE": {"trainer.params.merge": True},
+    "DRIFT": {"trainer.params.log": {"drift": 1}},
+    "AUGMENT": {"trainer.params.augment": spec("gossipsim.data.RandomFlip")},
+    "MIXUP": {"trainer.params.augment": spec("gossipsim.data.Mixup")},
+    "SMOOTHING": {"trainer.params.label_smoothing": 0.1},
+    "PRIVACY": {"trainer.params.privacy": {"noise_multiplier": 1.0}},
+    "UNTIL": {"trainer.params.until": {"train_loss": 0.1}},
+    "PATIENCE": {"trainer.params.patience": 2},
+    "KEEP_BEST": {"trainer.params.keep_best": True},
+    "EVAL_SAMPLES": {"trainer.params.eval_samples": 4},
+    "BATCH_STATISTICS": {"model": normalized},
+    "OVERLAPPING_SHARDS": {"partition": same_samples},
+    "FEATURE_SHIFT": {"partition": spec("gossipsim.data.FeatureShift", kind="noise", strength=0.1)},
+    "LOADED_BATCHES": {"task": spec("gossipsim.tasks.DatasetTask", train=images(), training_step=step)},
+    "RANDOM_TRANSFORMS": {"task": spec("gossipsim.tasks.DatasetTask", train=NoisyImages())},
+}
+NAMES = {getattr(compatibility, name): name for name in OVERRIDES}
+
+UNSUPPORTING = {
+    "COMPRESSION": spec("gossipsim.strategies.StaleGossip"),
+    "LOSSY_LINKS": spec("gossipsim.strategies.RelaySGD"),
+    "ATTACKS": spec("gossipsim.strategies.AllReduce"),
+    "MIXED_STATE": spec("gossipsim.strategies.ADPSGD"),
+    "CLOSURE": spec("gossipsim.strategies.GradientTracking"),
+    "PRIVACY": spec("gossipsim.strategies.GradientTracking", sarah=3),
+}
+
+
+def list_errors(*settings, strategy="gossipsim.strategies.LocalThenGossip"):
+    overrides = {path: value for setting in settings for path, value in OVERRIDES[NAMES[setting]].items()}
+    task = overrides.pop("task", spec("gossipsim.tasks.DatasetTask", train=images()))
+    model, optimizer = overrides.pop("model", linear), overrides.pop("optimizer", spec("torch.optim.SGD", lr=0.1))
+    document = config(task, model, optimizer, trainer={"steps": 2}, nodes=3) | {"strategy": strategy}
+    document["partition"] = overrides.pop("partition", "gossipsim.data.IID")
+    try:
+        check_compatibility(Parts(plan(document, overrides=overrides).runs[0]))
+    except gs.ConfigError as error:
+        return error.errors
+    return []
+
+
+@pytest.mark.parametrize("setting", NAMES, ids=NAMES.get)
+def test_setting_alone_is_accepted(setting):
+    assert list_errors(setting) == []
+
+
+@pytest.mark.parametrize("row", CONFLICTS, ids=lambda row: f"{NAMES[row.setting]}, {NAMES[row.other]}")
+def test_conflict_is_refused_at_its_setting(row):
+    (error,) = list_errors(row.setting, row.other)
+    origin, _, message = error.removeprefix("--set ").removeprefix("<config>: ").partition(": ")
+    assert row.setting.path.startswith(origin)
+    assert message == row.message
+
+
+@pytest.mark.parametrize("row", [row for row in REQUIREMENTS if row.is_fatal], ids=lambda row: NAMES[row.setting])
+def test_unsupported_setting_is_refused(row):
+    strategy = UNSUPPORTING[NAMES[row.setting]]
+    (error,) = list_errors(row.setting, strategy=strategy)
+    assert error.endswith(row.message.format(strategy=strategy["class"], optimizer="torch.optim.LBFGS"))
+    assert list_errors(strategy=strategy) == []
+
+
+def test_all_violations_are_reported_at_once():
+    settings = compatibility.ATTACKS, compatibility.MERGE, compatibility.UNTIL, compatibility.COMPRESSION
+    assert len(list_errors(*settings, strategy="gossipsim.strategies.AllReduce")) == 4

@@ -1,0 +1,82 @@
+"""Deprecated paths resolve to the current objects, with a warning, and do not change the keys of stored runs."""
+
+import copy
+import dataclasses
+import importlib
+import pkgutil
+import sys
+
+import pytest
+
+from gossipsim.builder import Parts
+from gossipsim.config import ConfigError, plan
+from gossipsim.spec.identity import identify
+from gossipsim.strategies import Claims, claims_of
+from gossipsim.utils import streams
+from gossipsim.utils.aliases import ALIASES
+from tests.helpers import config
+
+MODULES = [path for path in ALIASES if ":" not in path]
+NAMES = [path for path in ALIASES if ":" in path and "." not in path.partition(":")[2]]
+
+
+@pytest.mark.parametrize("path", MODULES)
+def test_deprecated_module_forwards_its_names(path):
+    sys.modules.pop(f"gossipsim.{path}", None)
+    with pytest.deprecated_call(match=f"use gossipsim.{ALIASES[path]}$") as caught:
+        deprecated = importlib.import_module(f"gossipsim.{path}")
+    assert any(f"gossipsim.{path} is deprecated" in str(warning.message) for warning in caught)
+    current = importlib.import_module(f"gossipsim.{ALIASES[path]}")
+    for name in deprecated.__all__:
+        assert f"{path}:{name}" in ALIASES or getattr(deprecated, name) is getattr(current, name)
+
+
+@pytest.mark.parametrize("path", NAMES)
+def test_deprecated_name_is_the_current_object(path):
+    with pytest.deprecated_call(match=f"use gossipsim.{ALIASES[path].replace(':', '.')}$"):
+        assert pkgutil.resolve_name(f"gossipsim.{path}") is pkgutil.resolve_name(f"gossipsim.{ALIASES[path]}")
+
+
+def test_warning_points_at_the_import():
+    sys.modules.pop("gossipsim.options", None)
+    with pytest.deprecated_call() as caught:
+        from gossipsim.options import Options  # noqa: F401
+    assert caught[0].filename == __file__
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize("path", ["gossipsim.missing", "gossipsim.gates.missing", "gossipsim.launch.run"])
+def test_unknown_module_is_not_found(path):
+    with pytest.raises(ModuleNotFoundError):
+        importlib.import_module(path)
+
+
+def test_claims_accept_deprecated_fields():
+    class Strategy:
+        claims = {"everyone": False}  # noqa: RUF012
+
+    with pytest.deprecated_call(match="use (.*\\.)?(incompressible|full_participation)"):
+        claims, of_dict = Claims(whole=True), claims_of(Strategy())
+        assert (claims.whole, dataclasses.replace(claims, whole=False)) == (True, Claims())
+    assert (claims, of_dict) == (Claims(incompressible=True), Claims(full_participation=False))
+    assert copy.deepcopy(claims) == claims
+
+
+def test_method_that_became_a_function_forwards():
+    parts = Parts(plan(config()).runs[0])
+    with pytest.deprecated_call(), pytest.raises(ConfigError, match=r"model.*: wrong"), parts.blame("model"):
+        raise ValueError("wrong")
+
+
+@pytest.mark.parametrize(
+    ("value", "digest"),
+    [
+        (Claims(sends=2, incompressible=True), "d35361454b15"),
+        (streams.generator, "6b7bdd590181"),
+        (streams, "db575a9516e8"),
+    ],
+    ids=["renamed field", "moved function", "moved module"],
+)
+def test_digest_is_that_of_the_release(value, digest):
+    """The digests are those that commit 212389e computes."""
+    assert identify(value).digest[:12] == digest
