@@ -11,12 +11,12 @@ from typing import Any
 import numpy as np
 from pydantic import TypeAdapter
 
-from gossipsim.config.faults import VARIABLE, Fault, from_text
-from gossipsim.config.json_source import Source, parse, plain, read
-from gossipsim.config.models import MODELS, OPTIMIZERS, TASK, Figure, shape_errors
-from gossipsim.config.origins import Anchor, ConfigError, Errors, Origins
-from gossipsim.config.shipped import experiment_file, is_name, nearest_names, shipped
-from gossipsim.files.paths import FileError, existing_file, near_name, stored_path
+from gossipsim.config.faults import FAULTS_VARIABLE, Fault, parse_faults
+from gossipsim.config.json_source import Source, parse, plain, read_json
+from gossipsim.config.models import MODELS_ADAPTER, OPTIMIZERS_ADAPTER, SPEC_ADAPTER, Figure, find_shape_errors
+from gossipsim.config.origins import Anchor, ConfigError, ErrorCollector, Origins
+from gossipsim.config.shipped import experiment_file, is_name, shipped, suggest_experiments
+from gossipsim.files.paths import FileError, existing_file, stored_path, suggest_path
 from gossipsim.files.text_table import read_text_table
 from gossipsim.spec import Path, did_you_mean, show
 
@@ -25,42 +25,42 @@ from gossipsim.spec import Path, did_you_mean, show
 class Document:
     """An experiment before and after overrides, with the origin of each part."""
 
-    given: dict[str, Any]
+    original: dict[str, Any]
     value: dict[str, Any]
     origins: Origins
     folder: str  # base of relative task_dirs
     file: FilePath | None
 
 
-Placed = tuple[Any, Anchor]
+AnchoredSpec = tuple[Any, Anchor]
 
 
 @dataclass
-class Crossed:
+class TaskEntry:
     """A task with its models and optimizers and their places; `tasks` is empty if the task is missing."""
 
-    tasks: list[Placed]
-    models: list[Placed]
-    optimizers: list[Placed]
+    tasks: list[AnchoredSpec]
+    models: list[AnchoredSpec]
+    optimizers: list[AnchoredSpec]
 
 
-def label_of(path: str) -> str:
+def format_path(path: str) -> str:
     """A path for error messages, relative if it is below the working directory."""
-    absolute, here = os.path.abspath(path), os.getcwd()
-    return os.path.relpath(absolute, here) if absolute.startswith(here.rstrip(os.sep) + os.sep) else absolute
+    absolute, cwd = os.path.abspath(path), os.getcwd()
+    return os.path.relpath(absolute, cwd) if absolute.startswith(cwd.rstrip(os.sep) + os.sep) else absolute
 
 
-def load(config: str | os.PathLike[str] | Mapping[str, Any], errors: Errors) -> Document:
+def load_document(config: str | os.PathLike[str] | Mapping[str, Any], errors: ErrorCollector) -> Document:
     """The experiment document of a path, a name or a dict.
 
     Raises:
         ConfigError: if there is no readable JSON object.
     """
     if isinstance(config, Mapping):
-        source, file, folder = _from_dict(config), None, os.getcwd()
+        source, file, folder = _dict_to_source(config), None, os.getcwd()
     elif isinstance(config, str | os.PathLike):
         path = experiment_file(os.fspath(config))
-        source = _from_file(path)
+        source = _read_experiment_file(path)
         file = FilePath(os.path.abspath(path))
         folder = str(file.parent)
     else:
@@ -74,7 +74,7 @@ def load(config: str | os.PathLike[str] | Mapping[str, Any], errors: Errors) -> 
     return Document(source.value, source.value, Origins({(): Anchor(source)}), folder, file)
 
 
-def _from_dict(config: Mapping[str, Any]) -> Source:
+def _dict_to_source(config: Mapping[str, Any]) -> Source:
     problems: list[tuple[Path, str]] = []
     source = Source("<config>", plain(config, (), problems))
     source.problems = [(None, path, message) for path, message in problems]
@@ -82,24 +82,24 @@ def _from_dict(config: Mapping[str, Any]) -> Source:
     return source
 
 
-def _from_file(path: str) -> Source:
+def _read_experiment_file(path: str) -> Source:
     if "\0" in path:
         raise ConfigError([f"{show(path)}: no such file"])
     if os.path.isdir(path):
-        raise ConfigError([f"{label_of(path)}: is a directory; give the experiment's JSON file"])
+        raise ConfigError([f"{format_path(path)}: is a directory; give the experiment's JSON file"])
     if not os.path.exists(path):
         if is_name(path):
             raise ConfigError(
-                [f"{path}: neither a file nor a built-in experiment; closest names: {nearest_names(path)}"]
+                [f"{path}: neither a file nor a built-in experiment; closest names: {suggest_experiments(path)}"]
             )
-        near = near_name(path) or did_you_mean(FilePath(path).stem, shipped())
-        raise ConfigError([f"{label_of(path)}: no such file: looked for {os.path.abspath(path)}{near}"])
-    return read(path, label_of(path))
+        hint = suggest_path(path) or did_you_mean(FilePath(path).stem, shipped())
+        raise ConfigError([f"{format_path(path)}: no such file: looked for {os.path.abspath(path)}{hint}"])
+    return read_json(path, format_path(path))
 
 
-def task_directories(document: Document, errors: Errors) -> list[Crossed]:
+def read_task_entries(document: Document, errors: ErrorCollector) -> list[TaskEntry]:
     """The tasks of `task_dirs`, then those of `tasks`."""
-    found: list[Crossed] = []
+    entries: list[TaskEntry] = []
     folders: dict[str, int] = {}
     task_dirs = document.value.get("task_dirs")
     for i, folder in enumerate(task_dirs if isinstance(task_dirs, list) else []):
@@ -108,125 +108,131 @@ def task_directories(document: Document, errors: Errors) -> list[Crossed]:
             continue
         path = stored_path(os.path.join(document.folder, os.path.expanduser(folder)))
         if not folder or "\0" in folder or not os.path.isdir(path):
-            looked = "" if "\0" in folder else f": looked for {os.path.abspath(path)}{near_name(path)}"
-            errors.add(anchor, f"no such directory{looked}")
+            hint = "" if "\0" in folder else f": looked for {os.path.abspath(path)}{suggest_path(path)}"
+            errors.add(anchor, f"no such directory{hint}")
         elif (real := os.path.realpath(path)) in folders:
             errors.add(anchor, f"the same directory as task_dirs[{folders[real]}]")
         else:
             folders[real] = i
-            found.append(_task_directory(path, anchor, errors))
-    return found + _tasks_in_place(document)
+            entries.append(_read_task_directory(path, anchor, errors))
+    return entries + _list_inline_tasks(document)
 
 
-def _task_directory(path: str, anchor: Anchor, errors: Errors) -> Crossed:
+def _read_task_directory(path: str, anchor: Anchor, errors: ErrorCollector) -> TaskEntry:
     """Everything readable in a task directory."""
     task, models, optimizers = (
-        _task_file(os.path.join(path, name), adapter, anchor, errors)
-        for name, adapter in (("task.json", TASK), ("models.json", MODELS), ("optimizers.json", OPTIMIZERS))
+        _read_task_file(os.path.join(path, name), adapter, anchor, errors)
+        for name, adapter in (
+            ("task.json", SPEC_ADAPTER),
+            ("models.json", MODELS_ADAPTER),
+            ("optimizers.json", OPTIMIZERS_ADAPTER),
+        )
     )
-    return Crossed([(task.value, Anchor(task))] if task else [], _items(models), _items(optimizers))
+    return TaskEntry([(task.value, Anchor(task))] if task else [], _list_specs(models), _list_specs(optimizers))
 
 
-def _items(source: Source | None) -> list[Placed]:
+def _list_specs(source: Source | None) -> list[AnchoredSpec]:
     if source is None or not isinstance(source.value, list):
         return []
     return [(spec, Anchor(source, (i,))) for i, spec in enumerate(source.value)]
 
 
-def _task_file(path: str, adapter: TypeAdapter[Any], anchor: Anchor, errors: Errors) -> Source | None:
+def _read_task_file(path: str, adapter: TypeAdapter[Any], anchor: Anchor, errors: ErrorCollector) -> Source | None:
     if not os.path.isfile(path):
         folder, name = os.path.split(path)
-        errors.add(anchor, f"no {name} in {label_of(folder)}{near_name(path)}")
+        errors.add(anchor, f"no {name} in {format_path(folder)}{suggest_path(path)}")
         return None
-    source = read(path, label_of(path))
+    source = read_json(path, format_path(path))
     errors.add_source(source)
     if not source.readable:
         return None
-    for inner, message in shape_errors(adapter, source.value):
+    for inner, message in find_shape_errors(adapter, source.value):
         errors.add(Anchor(source, inner), message)
     return source
 
 
-def _tasks_in_place(document: Document) -> list[Crossed]:
+def _list_inline_tasks(document: Document) -> list[TaskEntry]:
     """The entries of `tasks`, whose shape is checked with the experiment."""
     tasks = document.value.get("tasks")
-    found = []
+    entries = []
     for i, entry in enumerate(tasks if isinstance(tasks, list) else []):
         if not isinstance(entry, dict):
             continue
-        at, anchor = ("tasks", i), document.origins.anchor
+        entry_path, anchor = ("tasks", i), document.origins.anchor
         lists = {key: entry.get(key) for key in ("models", "optimizers")}
         models, optimizers = (
-            [(spec, anchor((*at, key, j))) for j, spec in enumerate(specs if isinstance(specs, list) else [])]
+            [(spec, anchor((*entry_path, key, j))) for j, spec in enumerate(specs if isinstance(specs, list) else [])]
             for key, specs in lists.items()
         )
-        task = [(entry["task"], anchor((*at, "task")))] if "task" in entry else []
-        found.append(Crossed(task, models, optimizers))
-    return found
+        task = [(entry["task"], anchor((*entry_path, "task")))] if "task" in entry else []
+        entries.append(TaskEntry(task, models, optimizers))
+    return entries
 
 
-FAULTS: TypeAdapter[Any] = TypeAdapter(list[Fault])
+FAULTS_ADAPTER: TypeAdapter[Any] = TypeAdapter(list[Fault])
 
 
-def of_environment(errors: Errors) -> Source:
+def read_environment_faults(errors: ErrorCollector) -> Source:
     """The faults in GOSSIPSIM_FAULTS, as JSON or in the short form."""
-    text = os.environ.get(VARIABLE, "").strip()
-    source = Source(f"environment variable {VARIABLE}", [])
+    text = os.environ.get(FAULTS_VARIABLE, "").strip()
+    source = Source(f"environment variable {FAULTS_VARIABLE}", [])
     if text.startswith(("[", "{")):
-        written = parse(text, source.label)
-        source.value = written.value if isinstance(written.value, list) else [written.value]
-        source.problems = [(None, path, message) for _, path, message in written.problems]  # it has one line
+        parsed = parse(text, source.label)
+        source.value = parsed.value if isinstance(parsed.value, list) else [parsed.value]
+        source.problems = [(None, path, message) for _, path, message in parsed.problems]  # it has one line
     else:
         try:
-            source.value = from_text(text)
+            source.value = parse_faults(text)
         except ValueError as error:
             source.problems = [(None, (), str(error))]
     errors.add_source(source)
-    for path, message in [] if source.problems else shape_errors(FAULTS, source.value):
+    for path, message in [] if source.problems else find_shape_errors(FAULTS_ADAPTER, source.value):
         errors.add(Anchor(source, path), message)
     return source
 
 
-def all_faults(document: Document, asked: Source, nodes: int, errors: Errors) -> tuple[Fault, ...]:
+def collect_faults(document: Document, environment: Source, nodes: int, errors: ErrorCollector) -> tuple[Fault, ...]:
     """The faults of the document and of the environment, whose shapes have been checked.
 
     Args:
         nodes: Number of nodes in the largest cell.
     """
-    places = [document.origins.anchor(("faults", i)) for i in range(len(document.value.get("faults", [])))]
-    places += [Anchor(asked, (i,)) for i in range(len(asked.value))]
-    faults = tuple(Fault.model_validate(each) for each in [*document.value.get("faults", []), *asked.value])
-    for fault, anchor in zip(faults, places, strict=True):
+    anchors = [document.origins.anchor(("faults", i)) for i in range(len(document.value.get("faults", [])))]
+    anchors += [Anchor(environment, (i,)) for i in range(len(environment.value))]
+    faults = tuple(Fault.model_validate(fields) for fields in [*document.value.get("faults", []), *environment.value])
+    for fault, anchor in zip(faults, anchors, strict=True):
         if fault.node is not None and fault.node >= nodes:
             errors.add(anchor, f"there is no node {fault.node}; expected 0 to {nodes - 1}")
     return faults
 
 
-def with_points(document: Document, figures: list[Figure], errors: Errors) -> list[Figure]:
+def load_published_points(document: Document, figures: list[Figure], errors: ErrorCollector) -> list[Figure]:
     """The figures of a document, with published points read from their CSV files."""
-    found = list(figures)
-    for number, figure in enumerate(figures):
+    loaded = list(figures)
+    for index, figure in enumerate(figures):
         if isinstance(figure.published, str):
             try:
-                found[number] = figure.model_copy(update={"published": _points(figure.published)})
+                loaded[index] = figure.model_copy(update={"published": _read_points(figure.published)})
             except FileError as error:
-                errors.add(document.origins.anchor(("figures", number, "published")), str(error))
-    return found
+                errors.add(document.origins.anchor(("figures", index, "published")), str(error))
+    return loaded
 
 
-def _points(path: str) -> dict[str, list[list[float]]]:
+def _read_points(path: str) -> dict[str, list[list[float]]]:
     """Name -> points for each column except the first, which is the horizontal axis. Skips blank cells."""
     table = read_text_table(path, existing_file(path).read_bytes())
     if len(table.values) < 2 or not all(table.names[1:]):
-        raise FileError(f"{path}: expected a column with a heading for each line; {table.listed()}")
-    texts = [table.title(place) for place, values in enumerate(table.values) if values.dtype.kind != "f"]
-    if texts:
-        raise FileError(f"{path}: expected numbers in {texts[0]}, got text")
-    across, *lines = table.values
-    found = {
-        name: [[float(x), float(y)] for x, y in zip(across, line, strict=True) if np.isfinite([x, y]).all()]
+        raise FileError(f"{path}: expected a column with a heading for each line; {table.describe_columns()}")
+    text_columns = [
+        table.describe_column(index) for index, values in enumerate(table.values) if values.dtype.kind != "f"
+    ]
+    if text_columns:
+        raise FileError(f"{path}: expected numbers in {text_columns[0]}, got text")
+    x_values, *lines = table.values
+    points_by_name = {
+        name: [[float(x), float(y)] for x, y in zip(x_values, line, strict=True) if np.isfinite([x, y]).all()]
         for name, line in zip(table.names[1:], lines, strict=True)
     }
-    if empty := [name for name, points in found.items() if not points]:
+    if empty := [name for name, points in points_by_name.items() if not points]:
         raise FileError(f"{path}: column {empty[0]} is empty")
-    return found
+    return points_by_name

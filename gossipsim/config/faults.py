@@ -9,20 +9,20 @@ from typing import Any, Literal
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 from pydantic_core import PydanticCustomError
 
-VARIABLE = "GOSSIPSIM_FAULTS"
+FAULTS_VARIABLE = "GOSSIPSIM_FAULTS"
 """Environment variable with faults in addition to those of the configuration."""
 
-Kind = Literal[
+FaultKind = Literal[
     "kill", "segv", "stop", "hang", "raise", "exit", "oom", "slow", "nan", "launcher", "tear", "corrupt", "disk"
 ]
 
-PLACES: dict[str, tuple[str, ...]] = dict.fromkeys(
+TARGET_FIELDS: dict[str, tuple[str, ...]] = dict.fromkeys(
     ("kill", "segv", "stop", "hang", "raise", "exit", "oom", "slow"), ("rank", "node")
 ) | {"nan": ("node",)}
 """Fields that select where a kind happens: the process with a rank or the one that hosts a node, or a node. Other kinds
 affect files, which rank 0 writes."""
 
-OPTIONS: dict[str, tuple[str, ...]] = {"slow": ("seconds",), "hang": ("seconds",), "corrupt": ("file",)}
+OPTION_FIELDS: dict[str, tuple[str, ...]] = {"slow": ("seconds",), "hang": ("seconds",), "corrupt": ("file",)}
 """Further fields of some kinds."""
 
 
@@ -31,7 +31,7 @@ class Fault(BaseModel):
 
     model_config = ConfigDict(strict=True, extra="forbid", frozen=True)
 
-    fault: Kind = Field(
+    fault: FaultKind = Field(
         description="kill: SIGKILL. segv: segmentation fault. stop: SIGSTOP. hang: sleeps. raise: RuntimeError. "
         "exit: exits with code 0. oom: MemoryError. slow: every exchange takes `seconds` longer. nan: the parameters "
         "of a node become NaN. launcher: SIGKILL to the process that started the ranks. tear: SIGKILL while a "
@@ -52,23 +52,23 @@ class Fault(BaseModel):
 
     @field_validator("file")
     @classmethod
-    def _stays_in_the_run(cls, file: str | None) -> str | None:
+    def _check_file(cls, file: str | None) -> str | None:
         if file is not None and (PurePath(file).is_absolute() or ".." in PurePath(file).parts):
             raise PydanticCustomError("fault", "expected a path below the directory of the run")
         return file
 
     @model_validator(mode="after")
-    def _fields_fit(self) -> Fault:
-        places, options = PLACES.get(self.fault, ()), OPTIONS.get(self.fault, ())
-        given = [name for name in ("rank", "node", "seconds", "file") if getattr(self, name) is not None]
-        about = {"fault": self.fault, "places": " or ".join(f"'{place}'" for place in places)}
-        for name in given:
-            if name not in (*places, *options):
-                allowed = ", ".join([*places, "step", *options, "attempts"])
-                context = about | {"name": name, "allowed": allowed}
+    def _check_fields(self) -> Fault:
+        targets, options = TARGET_FIELDS.get(self.fault, ()), OPTION_FIELDS.get(self.fault, ())
+        set_fields = [name for name in ("rank", "node", "seconds", "file") if getattr(self, name) is not None]
+        base_context = {"fault": self.fault, "places": " or ".join(f"'{target}'" for target in targets)}
+        for name in set_fields:
+            if name not in (*targets, *options):
+                allowed = ", ".join([*targets, "step", *options, "attempts"])
+                context = base_context | {"name": name, "allowed": allowed}
                 raise PydanticCustomError("fault", "'{fault}' has no '{name}'; allowed: {allowed}", context)
-        if places and len({*given} & {*places}) != 1:
-            raise PydanticCustomError("fault", "'{fault}' takes {places}: give one", about)
+        if targets and len({*set_fields} & {*targets}) != 1:
+            raise PydanticCustomError("fault", "'{fault}' takes {places}: give one", base_context)
         if self.fault == "slow" and self.seconds is None:
             raise PydanticCustomError("fault", "'slow' needs 'seconds', the delay per exchange")
         return self
@@ -78,18 +78,18 @@ class Fault(BaseModel):
         return self.model_dump(exclude_defaults=True)
 
     def __str__(self) -> str:
-        """The short notation that :func:`from_text` reads."""
-        kind, *fields = self.record().items()
-        return f"{kind[1]}{':' if fields else ''}{','.join(f'{name}={value}' for name, value in fields)}"
+        """The short notation that :func:`parse_faults` reads."""
+        head, *fields = self.record().items()
+        return f"{head[1]}{':' if fields else ''}{','.join(f'{name}={value}' for name, value in fields)}"
 
 
-def from_text(text: str) -> list[dict[str, Any]]:
+def parse_faults(text: str) -> list[dict[str, Any]]:
     """Reads faults in the short notation; returns them as in JSON, not yet validated.
 
     Raises:
         ValueError: If `text` cannot be parsed.
 
-    >>> from_text("kill:rank=1,step=30;slow:rank=0,seconds=0.05")
+    >>> parse_faults("kill:rank=1,step=30;slow:rank=0,seconds=0.05")
     [{'fault': 'kill', 'rank': 1, 'step': 30}, {'fault': 'slow', 'rank': 0, 'seconds': 0.05}]
     """
     faults = []
@@ -100,12 +100,12 @@ def from_text(text: str) -> list[dict[str, Any]]:
             name, equals, value = field.partition("=")
             if not equals:
                 raise ValueError(f"{field!r} is not of the form name=value; example: kill:rank=1,step=30")
-            fault[name.strip()] = _value(value.strip())
+            fault[name.strip()] = _parse_value(value.strip())
         faults.append(fault)
     return faults
 
 
-def _value(text: str) -> int | float | str:
+def _parse_value(text: str) -> int | float | str:
     if re.fullmatch(r"-?\d+", text):
         return int(text)
     try:

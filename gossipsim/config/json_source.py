@@ -26,15 +26,15 @@ MAX_BYTES = 4 * 2**20
 MAX_DEPTH = 64
 _MAX_INTEGER = 2**63
 
-_OBJECT_PARAMS = ("train", "val", "test", "loss", "training_step", "collate")
+_PYTHON_OBJECT_PARAMS = ("train", "val", "test", "loss", "training_step", "collate")
 """Params of tasks whose Python objects are neither copied nor converted to JSON."""
 
 _BLANK = re.compile(r"[ \t\r\n]*")
 _COMMENT = re.compile(r"//[^\n]*|#[^\n]*|/\*.*?\*/", re.DOTALL)
 _NUMBER = re.compile(r"-?(?:0|[1-9]\d*)(\.\d+)?([eE][-+]?\d+)?", re.ASCII)
 _WORD = re.compile(r"[^\s,:\[\]{}\"]+")
-_WORDS = {"true": True, "false": False, "null": None}
-_NEARLY = {"True": True, "False": False, "None": None} | dict.fromkeys(
+_LITERALS = {"true": True, "false": False, "null": None}
+_NON_JSON_LITERALS = {"True": True, "False": False, "None": None} | dict.fromkeys(
     ["NaN", "nan", "Infinity", "-Infinity", "inf", "-inf"], ""
 )
 
@@ -62,36 +62,36 @@ def parse(text: str, label: str) -> Source:
     >>> source.value, source.problems
     ({'lr': 1}, [(2, ('lr',), 'duplicate key; the first is on line 1')])
     """
-    reader = _Reader(text, Source(label))
+    parser = _JsonParser(text, Source(label))
     try:
-        reader.document()
+        parser.read_document()
     except _UnreadableError:
-        reader.source.readable = False
-    return reader.source
+        parser.source.readable = False
+    return parser.source
 
 
-class _Reader:
+class _JsonParser:
     def __init__(self, text: str, source: Source) -> None:
         self.text = text
         self.source = source
         self.newlines = [match.start() for match in re.finditer("\n", text)]
 
-    def line(self, position: int) -> int:
+    def find_line(self, position: int) -> int:
         return bisect.bisect_left(self.newlines, position) + 1
 
-    def note(self, position: int, path: Path, message: str) -> None:
-        self.source.problems.append((self.line(position), path, message))
+    def record_problem(self, position: int, path: Path, message: str) -> None:
+        self.source.problems.append((self.find_line(position), path, message))
 
-    def fail(self, position: int, path: Path, message: str) -> _UnreadableError:
-        self.note(position, path, message)
+    def record_fatal(self, position: int, path: Path, message: str) -> _UnreadableError:
+        self.record_problem(position, path, message)
         return _UnreadableError()
 
-    def refuse(self, position: int, path: Path, message: str) -> None:
+    def reject_value(self, position: int, path: Path, message: str) -> None:
         """Records an invalid value, which is replaced by null."""
-        self.note(position, path, message)
+        self.record_problem(position, path, message)
         self.source.broken.add(path)
 
-    def skip(self, position: int, path: Path) -> int:
+    def skip_blanks(self, position: int, path: Path) -> int:
         """Skips whitespace. Records and skips comments."""
         while True:
             blank = _BLANK.match(self.text, position)
@@ -100,53 +100,53 @@ class _Reader:
             comment = _COMMENT.match(self.text, position)
             if comment is None:
                 return position
-            self.note(position, path, 'JSON has no comments; remove it, or use the "description" key')
+            self.record_problem(position, path, 'JSON has no comments; remove it, or use the "description" key')
             position = comment.end()
 
-    def document(self) -> None:
-        start = self.skip(0, ())
+    def read_document(self) -> None:
+        start = self.skip_blanks(0, ())
         if start == len(self.text):
-            raise self.fail(start, (), "the file is empty; expected JSON")
-        self.source.lines[()] = self.line(start)
-        self.source.value, end = self.value(start, ())
-        end = self.skip(end, ())
+            raise self.record_fatal(start, (), "the file is empty; expected JSON")
+        self.source.lines[()] = self.find_line(start)
+        self.source.value, end = self.read_value(start, ())
+        end = self.skip_blanks(end, ())
         if end < len(self.text):
-            raise self.fail(end, (), f"expected the end of the file, got {self.text[end : end + 20]!r}")
+            raise self.record_fatal(end, (), f"expected the end of the file, got {self.text[end : end + 20]!r}")
 
-    def value(self, position: int, path: Path) -> tuple[Any, int]:
+    def read_value(self, position: int, path: Path) -> tuple[object, int]:
         character = self.text[position : position + 1]
         if len(path) > MAX_DEPTH:
-            raise self.fail(position, path[:3], f"nested more than {MAX_DEPTH} levels deep")
+            raise self.record_fatal(position, path[:3], f"nested more than {MAX_DEPTH} levels deep")
         if character == "{":
-            return self.object(position, path)
+            return self.read_object(position, path)
         if character == "[":
-            return self.array(position, path)
+            return self.read_array(position, path)
         if character == '"':
-            return self.string(position, path)
+            return self.read_string(position, path)
         number = _NUMBER.match(self.text, position)
         word = _WORD.match(self.text, position)
         if number and word and number.end() == word.end():
-            return self.number(number, path), number.end()
-        return self.word(word.group() if word else "", position, path)
+            return self.read_number(number, path), number.end()
+        return self.read_word(word.group() if word else "", position, path)
 
-    def word(self, word: str, position: int, path: Path) -> tuple[Any, int]:
+    def read_word(self, word: str, position: int, path: Path) -> tuple[object, int]:
         end = position + len(word)
-        if word in _WORDS:
-            return _WORDS[word], end
-        if word in _NEARLY:
-            value = _NEARLY[word]
+        if word in _LITERALS:
+            return _LITERALS[word], end
+        if word in _NON_JSON_LITERALS:
+            value = _NON_JSON_LITERALS[word]
             if value == "":
-                self.refuse(position, path, f"{word} is not JSON; give a finite number")
+                self.reject_value(position, path, f"{word} is not JSON; give a finite number")
                 return None, end
-            self.note(position, path, f"{word} is not JSON; write {json.dumps(value)}")
+            self.record_problem(position, path, f"{word} is not JSON; write {json.dumps(value)}")
             return value, end
         if position >= len(self.text):
-            raise self.fail(position, path, "the file ends too early: a value, a bracket or a brace is missing")
-        found = word or self.text[position]
-        quotes = "; strings stand in double quotes" if found[0] == "'" or found[0].isalpha() else ""
-        raise self.fail(position, path, f"not valid JSON: expected a value, got {found[:40]!r}{quotes}")
+            raise self.record_fatal(position, path, "the file ends too early: a value, a bracket or a brace is missing")
+        token = word or self.text[position]
+        hint = "; strings stand in double quotes" if token[0] == "'" or token[0].isalpha() else ""
+        raise self.record_fatal(position, path, f"not valid JSON: expected a value, got {token[:40]!r}{hint}")
 
-    def number(self, match: re.Match[str], path: Path) -> int | float | None:
+    def read_number(self, match: re.Match[str], path: Path) -> int | float | None:
         text = match.group()
         if match.group(1) is None and match.group(2) is None:
             if len(text) <= 20 and abs(int(text)) < _MAX_INTEGER:
@@ -156,89 +156,93 @@ class _Reader:
             return float(text)
         else:
             limit = "give a finite number"
-        self.refuse(match.start(), path, f"{_short(text)} is too large; {limit}")
+        self.reject_value(match.start(), path, f"{_shorten_text(text)} is too large; {limit}")
         return None
 
-    def string(self, position: int, path: Path) -> tuple[str, int]:
+    def read_string(self, position: int, path: Path) -> tuple[str, int]:
         try:
             text, end = scanstring(self.text, position + 1, True)
         except json.JSONDecodeError as error:
             reason = f"{error.msg[0].lower()}{error.msg[1:]}".removesuffix(" at")
-            raise self.fail(error.pos, path, f"not valid JSON: {reason}{_remedy(reason)}") from None
+            raise self.record_fatal(error.pos, path, f"not valid JSON: {reason}{_suggest_escape(reason)}") from None
         if _has_surrogate(text):
-            self.note(position, path, "the string holds half of a surrogate pair, which is no character")
+            self.record_problem(position, path, "the string holds half of a surrogate pair, which is no character")
             text = text.encode("utf-8", "replace").decode()
         return text, end
 
-    def array(self, opened: int, path: Path) -> tuple[list[Any], int]:
+    def read_array(self, opened_at: int, path: Path) -> tuple[list[Any], int]:
         items: list[Any] = []
-        position = self.skip(opened + 1, path)
+        position = self.skip_blanks(opened_at + 1, path)
         if self.text[position : position + 1] == "]":
             return items, position + 1
         while True:
-            here = (*path, len(items))
-            self.source.lines[here] = self.line(position)
-            item, position = self.value(position, here)
+            item_path = (*path, len(items))
+            self.source.lines[item_path] = self.find_line(position)
+            item, position = self.read_value(position, item_path)
             items.append(item)
-            position, closed = self.separator(position, path, "]", opened)
+            position, closed = self.read_separator(position, path, "]", opened_at)
             if closed:
                 return items, position
 
-    def object(self, opened: int, path: Path) -> tuple[dict[str, Any], int]:
-        result: dict[str, Any] = {}
-        position = self.skip(opened + 1, path)
+    def read_object(self, opened_at: int, path: Path) -> tuple[dict[str, Any], int]:
+        members: dict[str, Any] = {}
+        position = self.skip_blanks(opened_at + 1, path)
         if self.text[position : position + 1] == "}":
-            return result, position + 1
+            return members, position + 1
         while True:
             if self.text[position : position + 1] != '"':
-                raise self.unexpected(position, path, "a key in double quotes", opened)
+                raise self.record_unexpected(position, path, "a key in double quotes", opened_at)
             start = position
-            key, position = self.string(position, path)
-            here = (*path, key)
-            position = self.skip(position, here)
+            key, position = self.read_string(position, path)
+            item_path = (*path, key)
+            position = self.skip_blanks(position, item_path)
             if self.text[position : position + 1] != ":":
-                raise self.unexpected(position, here, "a ':' after the key", opened)
-            known = key in result
-            if known:
-                self.note(start, here, f"duplicate key; the first is on line {self.source.lines[here]}")
+                raise self.record_unexpected(position, item_path, "a ':' after the key", opened_at)
+            is_duplicate = key in members
+            if is_duplicate:
+                self.record_problem(
+                    start, item_path, f"duplicate key; the first is on line {self.source.lines[item_path]}"
+                )
             else:
-                self.source.lines[here] = self.line(start)
-            value, position = self.value(self.skip(position + 1, here), here)
-            if not known:
-                result[key] = value
-            position, closed = self.separator(position, path, "}", opened)
+                self.source.lines[item_path] = self.find_line(start)
+            value, position = self.read_value(self.skip_blanks(position + 1, item_path), item_path)
+            if not is_duplicate:
+                members[key] = value
+            position, closed = self.read_separator(position, path, "}", opened_at)
             if closed:
-                return result, position
+                return members, position
 
-    def separator(self, position: int, path: Path, close: str, opened: int) -> tuple[int, bool]:
+    def read_separator(self, position: int, path: Path, close: str, opened_at: int) -> tuple[int, bool]:
         """Skips a comma; returns True after the closing bracket. Records missing and trailing commas."""
         end = position
-        position = self.skip(position, path)
+        position = self.skip_blanks(position, path)
         character = self.text[position : position + 1]
         if character == close:
             return position + 1, True
         if character == ",":
-            after = self.skip(position + 1, path)
+            after = self.skip_blanks(position + 1, path)
             if self.text[after : after + 1] == close:
-                self.note(position, path, f"not valid JSON: a comma before the closing '{close}'; remove it")
+                self.record_problem(position, path, f"not valid JSON: a comma before the closing '{close}'; remove it")
                 return after + 1, True
             return after, False
         if character and character in '"{[' and (close == "]" or character == '"'):
-            self.note(max(end - 1, 0), path, "not valid JSON: a comma is missing after this value")
+            self.record_problem(max(end - 1, 0), path, "not valid JSON: a comma is missing after this value")
             return position, False
-        raise self.unexpected(position, path, f"',' or '{close}'", opened)
+        raise self.record_unexpected(position, path, f"',' or '{close}'", opened_at)
 
-    def unexpected(self, position: int, path: Path, wanted: str, opened: int) -> _UnreadableError:
+    def record_unexpected(self, position: int, path: Path, expected: str, opened_at: int) -> _UnreadableError:
         if position >= len(self.text):
-            bracket, line = self.text[opened], self.line(opened)
-            return self.fail(position, path, f"the file ends too early: '{bracket}' of line {line} is not closed")
-        found = self.text[position : position + 20].split("\n")[0]
-        comma = re.search(r"\d,$", self.text[:position]) and re.match(r"\d+", found)
-        remedy = "; decimals follow a point, not a comma" if comma else ""
-        return self.fail(position, path, f"not valid JSON: expected {wanted}, got {found!r}{remedy}")
+            bracket, line = self.text[opened_at], self.find_line(opened_at)
+            return self.record_fatal(
+                position, path, f"the file ends too early: '{bracket}' of line {line} is not closed"
+            )
+        excerpt = self.text[position : position + 20].split("\n")[0]
+        comma = re.search(r"\d,$", self.text[:position]) and re.match(r"\d+", excerpt)
+        hint = "; decimals follow a point, not a comma" if comma else ""
+        return self.record_fatal(position, path, f"not valid JSON: expected {expected}, got {excerpt!r}{hint}")
 
 
-def read(path: str | PathLike[str], label: str) -> Source:
+def read_json(path: str | PathLike[str], label: str) -> Source:
     """Reads a JSON file. Errors are recorded in the source, not raised."""
     source = Source(label, readable=False)
     try:
@@ -271,11 +275,11 @@ def plain(value: Any, path: Path, problems: list[tuple[Path, str]]) -> Any:  # n
         return None
     if isinstance(value, ObjectPath):
         return value
-    if path[-2:-1] == ("params",) and path[-1] in _OBJECT_PARAMS and _has_objects(value):
+    if path[-2:-1] == ("params",) and path[-1] in _PYTHON_OBJECT_PARAMS and _has_objects(value):
         return constant(value)
     if isinstance(value, Mapping):
         if callable(value.get("class")):
-            value = _with_class_path(value)
+            value = _replace_class_by_path(value)
         for key in value:
             if not isinstance(key, str) or _has_surrogate(key):
                 problems.append((path, f"keys are strings, got {show(key)}"))
@@ -288,14 +292,14 @@ def plain(value: Any, path: Path, problems: list[tuple[Path, str]]) -> Any:  # n
         value = fspath(value)
     if (getattr(value, "__module__", None) or type(value).__module__) != "builtins":
         return plain(spec_of(value, inside=any("params" in str(part) for part in path)), path, problems)
-    wrong = _not_json(value)
-    if wrong:
-        problems.append((path, wrong))
+    problem = _find_json_problem(value)
+    if problem:
+        problems.append((path, problem))
         return None
     return value
 
 
-def _has_objects(value: Any) -> bool:
+def _has_objects(value: object) -> bool:
     """Whether a value is a Python object, or a container that starts with one, as opposed to JSON or a spec."""
     if isinstance(value, list | tuple | dict):
         is_spec = isinstance(value, dict) and "class" in value
@@ -304,7 +308,7 @@ def _has_objects(value: Any) -> bool:
     return not isinstance(value, str | Real | PathLike | None)
 
 
-def _with_class_path(spec: Mapping[str, Any]) -> dict[str, Any]:
+def _replace_class_by_path(spec: Mapping[str, Any]) -> dict[str, Any]:
     """A spec whose "class" is a Python object, with the class path of that."""
     inner = spec_of(spec["class"])
     if isinstance(inner, str):
@@ -313,21 +317,21 @@ def _with_class_path(spec: Mapping[str, Any]) -> dict[str, Any]:
     return {**spec, "class": inner["class"], "params": params}
 
 
-def _not_json(value: Any) -> str | None:
-    kind = type(value)
-    if value is None or kind is bool:
+def _find_json_problem(value: Any) -> str | None:
+    cls = type(value)
+    if value is None or cls is bool:
         return None
-    if kind is str:
+    if cls is str:
         return "the string holds half of a surrogate pair" if _has_surrogate(value) else None
-    if kind is int:
+    if cls is int:
         return None if abs(value) < _MAX_INTEGER else "too large; integers are below 2^63"
-    if kind is float:
+    if cls is float:
         return None if math.isfinite(value) else f"expected a finite number, got {value}"
-    return f"a {kind.__name__} is not JSON: use numbers, strings, true, false, null, lists and objects"
+    return f"a {cls.__name__} is not JSON: use numbers, strings, true, false, null, lists and objects"
 
 
-def _remedy(reason: str) -> str:
-    """Position of the error in a string."""
+def _suggest_escape(reason: str) -> str:
+    """A hint for an invalid escape or control character in a string."""
     if "escape" in reason:
         return "; write / between folders, and \\\\ for a backslash"
     return "; write \\n for a line break and \\t for a tab" if "control character" in reason else ""
@@ -337,5 +341,5 @@ def _has_surrogate(text: str) -> bool:
     return any("\ud800" <= character <= "\udfff" for character in text)
 
 
-def _short(text: str) -> str:
+def _shorten_text(text: str) -> str:
     return text if len(text) <= 24 else f"{text[:20]}..."

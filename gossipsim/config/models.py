@@ -27,7 +27,7 @@ from pydantic_core import CoreSchema, PydanticCustomError
 
 from gossipsim.config.faults import Fault
 from gossipsim.spec import Path, did_you_mean, is_text, show
-from gossipsim.spec.formulas import as_listed, is_for_all
+from gossipsim.spec.formulas import is_single_formula, wrap_formula
 
 DEFAULT_TRAINER = "gossipsim.trainers.SupervisedTrainer"
 DEFAULT_STRATEGY = "gossipsim.strategies.LocalThenGossip"
@@ -39,7 +39,7 @@ ONE_NODE_TOPOLOGY = "gossipsim.network.complete"
 MAX_NODES = 1_000_000
 """The graph of more nodes would not fit in memory."""
 
-_NAME = re.compile(r"[^\s/\\\x00-\x1f\x7f.][^/\\\x00-\x1f\x7f]{0,99}")
+_FOLDER_NAME = re.compile(r"[^\s/\\\x00-\x1f\x7f.][^/\\\x00-\x1f\x7f]{0,99}")
 
 
 class Strict(BaseModel):
@@ -79,7 +79,7 @@ class ScheduleSpec(Spec):
 Values = Annotated[list[Any], Field(min_length=1)]
 Sweep = Annotated[
     list[Any],
-    BeforeValidator(as_listed),
+    BeforeValidator(wrap_formula),
     Field(min_length=1),
     WithJsonSchema({"anyOf": [{"type": "array", "minItems": 1, "items": {}}, {"type": "string", "pattern": "^="}]}),
 ]
@@ -157,11 +157,11 @@ class Gate(Strict):
     )
 
     @model_validator(mode="after")
-    def _threshold_fits(self) -> Gate:
-        numbers = len(self.threshold) if isinstance(self.threshold, list) else 1
-        wanted = 2 if self.comparison == "between" else 1
-        if numbers != wanted or isinstance(self.threshold, list) != (wanted == 2):
-            context = {"op": self.comparison, "wanted": "two numbers" if wanted == 2 else "one number"}
+    def _check_threshold(self) -> Gate:
+        count = len(self.threshold) if isinstance(self.threshold, list) else 1
+        expected = 2 if self.comparison == "between" else 1
+        if count != expected or isinstance(self.threshold, list) != (expected == 2):
+            context = {"op": self.comparison, "wanted": "two numbers" if expected == 2 else "one number"}
             raise PydanticCustomError("gate", "'{op}' takes {wanted} as threshold", context)
         return self
 
@@ -220,8 +220,8 @@ class Claim(Strict):
     note: str | None = Field(None, description="Reason for the tolerance, or explanation of a difference.")
 
     @model_validator(mode="after")
-    def _kind_has_what_it_needs(self) -> Claim:
-        for wrong, text in (
+    def _check_fields_of_kind(self) -> Claim:
+        for is_violated, text in (
             (self.kind == "ordering" and len(self.cells) < 2, "an ordering needs two 'cells' or more"),
             (self.kind == "ratio" and len(self.cells) != 2, "a ratio needs two 'cells'"),
             (self.kind in ("value", "slope") and bool(self.cells), f"'cells' is not for a {self.kind}; use 'where'"),
@@ -229,12 +229,12 @@ class Claim(Strict):
             (self.kind != "ordering" and self.published is None, f"a {self.kind} needs a 'published' number"),
             (self.kind == "ordering" and self.published is not None, "an ordering has no 'published' number"),
         ):
-            if wrong:
+            if is_violated:
                 raise PydanticCustomError("claim", "{text}", {"text": text})
         return self
 
 
-def with_sources(claims: list[Claim]) -> list[Claim]:
+def fill_claim_sources(claims: list[Claim]) -> list[Claim]:
     """Fills in missing sources from the previous claim.
 
     Raises:
@@ -242,11 +242,11 @@ def with_sources(claims: list[Claim]) -> list[Claim]:
     """
     if claims and claims[0].source is None:
         raise PydanticCustomError("claim", "the first claim needs a 'source': title, year, arxiv, read_in")
-    found: list[Claim] = []
+    completed: list[Claim] = []
     for claim in claims:
-        source = claim.source or found[-1].source
-        found.append(claim.model_copy(update={"source": source}))
-    return found
+        source = claim.source or completed[-1].source
+        completed.append(claim.model_copy(update={"source": source}))
+    return completed
 
 
 Pair = Annotated[list[float], Field(min_length=2, max_length=2)]
@@ -263,7 +263,7 @@ class Axis(Strict):
     label: str | None = Field(default=None, min_length=1, max_length=40, description="Text beside the axis.")
 
     @model_validator(mode="after")
-    def _limits_fit(self) -> Axis:
+    def _check_limits(self) -> Axis:
         low, high = self.limits or (1.0, 2.0)
         if not low < high:
             raise PydanticCustomError("figure", "'limits' are two numbers, the smaller one first")
@@ -284,12 +284,12 @@ class Line(Strict):
 
     @model_validator(mode="before")
     @classmethod
-    def _one_spelling(cls, given: Any) -> Any:
-        if not isinstance(given, Mapping) or "color" not in given:
-            return given
-        if "colour" in given:
+    def _merge_color_spellings(cls, fields: Any) -> Any:
+        if not isinstance(fields, Mapping) or "color" not in fields:
+            return fields
+        if "colour" in fields:
             raise PydanticCustomError("figure", "'color' and 'colour' are the same key; give one of them")
-        return {"colour" if key == "color" else key: value for key, value in given.items()}
+        return {"colour" if key == "color" else key: value for key, value in fields.items()}
 
 
 class Reference(Strict):
@@ -345,22 +345,22 @@ class Figure(Strict):
     )
 
 
-def _numbers(value: Any) -> Any:
+def _parse_target_values(value: Any) -> Any:
     """Turns a single number into a list."""
     numbers = value if isinstance(value, list) else [value]
-    if not numbers or any(isinstance(each, bool) or not isinstance(each, int | float) for each in numbers):
+    if not numbers or any(isinstance(number, bool) or not isinstance(number, int | float) for number in numbers):
         raise PydanticCustomError("target", "expected a number or a list of numbers")
-    twice = next((each for i, each in enumerate(numbers) if each in numbers[:i]), None)
-    if twice is not None:
-        raise PydanticCustomError("target", "duplicate value {twice}", {"twice": twice})
-    return [float(each) for each in numbers]
+    duplicate = next((number for i, number in enumerate(numbers) if number in numbers[:i]), None)
+    if duplicate is not None:
+        raise PydanticCustomError("target", "duplicate value {twice}", {"twice": duplicate})
+    return [float(number) for number in numbers]
 
 
-_NUMBER = {"type": "number"}
+_NUMBER_SCHEMA = {"type": "number"}
 Target = Annotated[
     list[float],
-    BeforeValidator(_numbers),
-    WithJsonSchema({"anyOf": [_NUMBER, {"type": "array", "items": _NUMBER, "minItems": 1}]}),
+    BeforeValidator(_parse_target_values),
+    WithJsonSchema({"anyOf": [_NUMBER_SCHEMA, {"type": "array", "items": _NUMBER_SCHEMA, "minItems": 1}]}),
 ]
 
 
@@ -400,7 +400,7 @@ class Selection(Strict):
 
     @field_validator("metric")
     @classmethod
-    def _not_the_test_set(cls, metric: str | None) -> str | None:
+    def _reject_test_metric(cls, metric: str | None) -> str | None:
         if metric is not None and re.match(r"(\w+_to_)?(local_)?test_", metric):
             raise PydanticCustomError(
                 "selection", "cannot select on a test metric; use a validation metric such as val_accuracy"
@@ -467,8 +467,8 @@ class Experiment(Sections):
 
     @field_validator("name")
     @classmethod
-    def _name_is_a_folder(cls, name: str) -> str:
-        if not _NAME.fullmatch(name) or not is_text(name):
+    def _check_name(cls, name: str) -> str:
+        if not _FOLDER_NAME.fullmatch(name) or not is_text(name):
             raise PydanticCustomError(
                 "name", "expected a valid folder name of up to 100 characters (no '/', no leading dot)"
             )
@@ -476,58 +476,62 @@ class Experiment(Sections):
 
     @field_validator("workflow")
     @classmethod
-    def _workflow_has_slashes(cls, workflow: str | None) -> str | None:
+    def _reject_backslashes(cls, workflow: str | None) -> str | None:
         if os.sep == "/" and "\\" in (workflow or ""):
             raise PydanticCustomError("workflow", "use / as separator, which also works on Windows")
         return workflow
 
     @field_validator("seeds")
     @classmethod
-    def _seeds_differ(cls, seeds: list[int]) -> list[int]:
-        twice = sorted(seed for seed, times in Counter(seeds).items() if times > 1)
-        if twice:
-            raise PydanticCustomError("seeds", "duplicate value {twice}", {"twice": str(twice)[1:-1]})
+    def _reject_duplicate_seeds(cls, seeds: list[int]) -> list[int]:
+        duplicates = sorted(seed for seed, times in Counter(seeds).items() if times > 1)
+        if duplicates:
+            raise PydanticCustomError("seeds", "duplicate value {twice}", {"twice": str(duplicates)[1:-1]})
         return seeds
 
     @field_validator("claims")
     @classmethod
-    def _claims_have_sources(cls, claims: list[Claim]) -> list[Claim]:
-        return with_sources(claims)
+    def _fill_sources(cls, claims: list[Claim]) -> list[Claim]:
+        return fill_claim_sources(claims)
 
     @field_validator("zip")
     @classmethod
-    def _zip_is_paired(cls, lists: dict[str, list[Any]]) -> dict[str, list[Any]]:
-        listed = {key: values for key, values in lists.items() if not is_for_all(values)}
+    def _check_zip_lengths(cls, lists: dict[str, list[Any]]) -> dict[str, list[Any]]:
+        listed = {key: values for key, values in lists.items() if not is_single_formula(values)}
         if len({len(values) for values in listed.values()}) > 1:
             lengths = ", ".join(f"{key}: {len(values)}" for key, values in listed.items())
             raise PydanticCustomError("zip", "lists differ in length ({lengths})", {"lengths": lengths})
         return lists
 
 
-TASK: TypeAdapter[Any] = TypeAdapter(Spec)
-MODELS: TypeAdapter[Any] = TypeAdapter(Annotated[list[Spec], Field(min_length=1)])
-OPTIMIZERS: TypeAdapter[Any] = TypeAdapter(Annotated[list[OptimizerSpec], Field(min_length=1)])
-EXPERIMENT: TypeAdapter[Any] = TypeAdapter(Experiment)
+SPEC_ADAPTER: TypeAdapter[Any] = TypeAdapter(Spec)
+MODELS_ADAPTER: TypeAdapter[Any] = TypeAdapter(Annotated[list[Spec], Field(min_length=1)])
+OPTIMIZERS_ADAPTER: TypeAdapter[Any] = TypeAdapter(Annotated[list[OptimizerSpec], Field(min_length=1)])
+EXPERIMENT_ADAPTER: TypeAdapter[Any] = TypeAdapter(Experiment)
 SECTIONS: dict[str, TypeAdapter[Any]] = {
-    "trainer": TASK,
+    "trainer": SPEC_ADAPTER,
     "network": TypeAdapter(NetworkConfig),
-    "strategy": TASK,
-    "partition": TASK,
+    "strategy": SPEC_ADAPTER,
+    "partition": SPEC_ADAPTER,
 }
-CROSSED: dict[str, TypeAdapter[Any]] = {"task": TASK, "model": TASK, "optimizer": TypeAdapter(OptimizerSpec)}
+CROSSED: dict[str, TypeAdapter[Any]] = {
+    "task": SPEC_ADAPTER,
+    "model": SPEC_ADAPTER,
+    "optimizer": TypeAdapter(OptimizerSpec),
+}
 """The lists of an experiment that are combined. A path such as `optimizer.params.lr` applies to all entries."""
 
 
-def shape_errors(adapter: TypeAdapter[Any], value: Any) -> list[tuple[Path, str]]:
+def find_shape_errors(adapter: TypeAdapter[Any], value: object) -> list[tuple[Path, str]]:
     """The errors of pydantic as (path, message), reworded."""
     try:
         adapter.validate_python(value)
     except ValidationError as error:
-        return [_in_our_words(adapter, details["loc"], details) for details in error.errors(include_url=False)]
+        return [_reword_error(adapter, details["loc"], details) for details in error.errors(include_url=False)]
     return []
 
 
-_EXPECTED = {
+_EXPECTED_TYPES = {
     "string_type": "a string",
     "int_type": "an integer",
     "float_type": "a number",
@@ -539,48 +543,52 @@ _EXPECTED = {
 }
 
 
-def _in_our_words(adapter: TypeAdapter[Any], path: Path, details: Any) -> tuple[Path, str]:  # noqa: PLR0911
-    kind, value, context = details["type"], details["input"], details.get("ctx", {})
-    if kind == "missing":
+def _reword_error(adapter: TypeAdapter[Any], path: Path, details: Any) -> tuple[Path, str]:  # noqa: PLR0911
+    error_type, value, context = details["type"], details["input"], details.get("ctx", {})
+    if error_type == "missing":
         return path, "missing"
-    if kind == "extra_forbidden":
-        keys = _keys_at(adapter, path[:-1])
+    if error_type == "extra_forbidden":
+        keys = _list_allowed_keys(adapter, path[:-1])
         return path, f"unknown key{did_you_mean(str(path[-1]), keys)}; allowed: {', '.join(keys)}"
-    if kind in _EXPECTED:
-        return path, f"expected {_EXPECTED[kind]}, got {show(value)}"
+    if error_type in _EXPECTED_TYPES:
+        return path, f"expected {_EXPECTED_TYPES[error_type]}, got {show(value)}"
     bounds = {"greater_than_equal": ("ge", ">="), "greater_than": ("gt", ">"), "less_than_equal": ("le", "<=")}
-    if kind in bounds:
-        name, sign = bounds[kind]
+    if error_type in bounds:
+        name, sign = bounds[error_type]
         noun = "a number" if sign == ">" or isinstance(context[name], float) else "an integer"
         return path, f"expected {noun} {sign} {context[name]:,.15g}, got {show(value)}"
-    if kind == "too_short":
+    if error_type == "too_short":
         return path, f"expected at least one entry, got an empty {'list' if isinstance(value, list) else 'object'}"
-    if kind in ("string_too_short", "string_too_long"):
+    if error_type in ("string_too_short", "string_too_long"):
         return path, f"expected 1 to {context.get('max_length', 100)} characters, got {show(value)}"
-    if kind == "literal_error":
+    if error_type == "literal_error":
         return path, f"expected {context['expected']}, got {show(value)}"
-    shown = "" if kind in ("zip", "seeds", "gate", "claim", "figure", "selection", "fault") else f", got {show(value)}"
-    return path, f"{details['msg']}{shown}"
+    suffix = (
+        ""
+        if error_type in ("zip", "seeds", "gate", "claim", "figure", "selection", "fault")
+        else f", got {show(value)}"
+    )
+    return path, f"{details['msg']}{suffix}"
 
 
-def _keys_at(adapter: TypeAdapter[Any], path: Path) -> list[str]:
+def _list_allowed_keys(adapter: TypeAdapter[Any], path: Path) -> list[str]:
     """The allowed keys of the object at a path."""
     annotation: Any = adapter._type
     for part in path:
         if get_origin(annotation) is dict:
             annotation = get_args(annotation)[1]
             continue
-        model = _model_in(annotation)
+        model = _find_model_class(annotation)
         if isinstance(part, int) or model is None:
             continue
         fields = {field.alias or name: field.annotation for name, field in model.model_fields.items()}
         annotation = fields.get(part)
-    found = _model_in(annotation)
-    return [field.alias or name for name, field in found.model_fields.items()] if found else []
+    innermost = _find_model_class(annotation)
+    return [field.alias or name for name, field in innermost.model_fields.items()] if innermost else []
 
 
-def _model_in(annotation: Any) -> type[BaseModel] | None:
+def _find_model_class(annotation: object) -> type[BaseModel] | None:
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return annotation
-    found: Sequence[type[BaseModel] | None] = [_model_in(argument) for argument in get_args(annotation)]
-    return next((model for model in found if model), None)
+    candidates: Sequence[type[BaseModel] | None] = [_find_model_class(argument) for argument in get_args(annotation)]
+    return next((model for model in candidates if model), None)

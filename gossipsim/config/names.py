@@ -6,11 +6,11 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from gossipsim.config.runs import canonical, without_names
+from gossipsim.config.runs import canonical, strip_names
 from gossipsim.spec import is_spec, printable
 
-_LONGEST = 60
-_LONGEST_VALUE = 24
+_MAX_NAME_LENGTH = 60
+_MAX_VALUE_LENGTH = 24
 
 
 def display(spec: str | Mapping[str, Any]) -> str:
@@ -24,27 +24,27 @@ def display(spec: str | Mapping[str, Any]) -> str:
     if spec.get("name"):
         return printable(str(spec["name"]))
     params = spec.get("params")
-    given = dict(params) if isinstance(params, Mapping) else {}
-    given |= {key: value for key, value in spec.items() if key not in ("class", "params", "name")}
-    module, _, last = str(spec["class"]).rpartition(".")
-    last = last.rpartition("_")[0] if module == "gossipsim.given" else last  # without the digest
-    shown: list[str] = []
-    for key, value in given.items():
+    arguments = dict(params) if isinstance(params, Mapping) else {}
+    arguments |= {key: value for key, value in spec.items() if key not in ("class", "params", "name")}
+    module, _, class_name = str(spec["class"]).rpartition(".")
+    class_name = class_name.rpartition("_")[0] if module == "gossipsim.given" else class_name  # without the digest
+    pieces: list[str] = []
+    for key, value in arguments.items():
         if value is None and key in spec:
             continue
-        text = f"{key}={_short(value)}"
-        if len(", ".join([*shown, text])) + len(last) > _LONGEST:
-            shown.append("...")
+        text = f"{key}={_format_value(value)}"
+        if len(", ".join([*pieces, text])) + len(class_name) > _MAX_NAME_LENGTH:
+            pieces.append("...")
             break
-        shown.append(text)
-    return f"{last}({', '.join(shown)})" if shown else last
+        pieces.append(text)
+    return f"{class_name}({', '.join(pieces)})" if pieces else class_name
 
 
-def _short(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if is_spec(value):
         return display(value)
     text = printable(value) if isinstance(value, str) else json.dumps(value, separators=(",", ":"))
-    return text if len(text) <= _LONGEST_VALUE else f"{text[:_LONGEST_VALUE]}..."
+    return text if len(text) <= _MAX_VALUE_LENGTH else f"{text[:_MAX_VALUE_LENGTH]}..."
 
 
 def distinct(names: Sequence[str]) -> list[str]:
@@ -53,17 +53,17 @@ def distinct(names: Sequence[str]) -> list[str]:
     >>> distinct(["SGD", "Adam", "SGD"])
     ['SGD', 'Adam', 'SGD #2']
     """
-    written, used = set(names), set[str]()
-    numbers: dict[str, int] = {}
-    result = []
+    originals, used = set(names), set[str]()
+    counters: dict[str, int] = {}
+    unique_names = []
     for name in names:
         candidate = name
-        while candidate in used or (candidate != name and candidate in written):
-            numbers[name] = numbers.get(name, 1) + 1
-            candidate = f"{name} #{numbers[name]}"
+        while candidate in used or (candidate != name and candidate in originals):
+            counters[name] = counters.get(name, 1) + 1
+            candidate = f"{name} #{counters[name]}"
         used.add(candidate)
-        result.append(candidate)
-    return result
+        unique_names.append(candidate)
+    return unique_names
 
 
 def named_apart(values: Sequence[Any]) -> list[Any]:
@@ -72,23 +72,21 @@ def named_apart(values: Sequence[Any]) -> list[Any]:
     >>> named_apart(["mine.SGD", "torch.optim.SGD", "mine.SGD"])
     ['mine.SGD', {'class': 'torch.optim.SGD', 'name': 'SGD #2'}, 'mine.SGD']
     """
-    shown = [
-        (display(value), identity(value)) if is_spec(value) or isinstance(value, str) else None for value in values
-    ]
-    different = [each for each in dict.fromkeys(shown) if each is not None]
-    names = dict(zip(different, distinct([name for name, _ in different]), strict=True))
+    keys = [(display(value), identity(value)) if is_spec(value) or isinstance(value, str) else None for value in values]
+    unique_keys = [key for key in dict.fromkeys(keys) if key is not None]
+    names = dict(zip(unique_keys, distinct([name for name, _ in unique_keys]), strict=True))
     return [
-        value if each is None or names[each] == each[0] else {**_as_object(value), "name": names[each]}
-        for value, each in zip(values, shown, strict=True)
+        value if key is None or names[key] == key[0] else {**_spec_to_dict(value), "name": names[key]}
+        for value, key in zip(values, keys, strict=True)
     ]
 
 
 def identity(spec: str | Mapping[str, Any]) -> str:
     """A canonical text for a spec, without its display name."""
-    return canonical(without_names({"params": {}, **_as_object(spec)}))
+    return canonical(strip_names({"params": {}, **_spec_to_dict(spec)}))
 
 
-def _as_object(spec: str | Mapping[str, Any]) -> dict[str, Any]:
+def _spec_to_dict(spec: str | Mapping[str, Any]) -> dict[str, Any]:
     return {"class": spec} if isinstance(spec, str) else dict(spec)
 
 
@@ -111,22 +109,22 @@ def short_paths(paths: Sequence[str]) -> list[str]:
     ['nodes', 'strategy.steps', 'trainer.steps']
     """
     parts = [[part for part in path.split(".") if part != "params"] or [path] for path in paths]
-    result = []
-    for own in parts:
+    endings = []
+    for segments in parts:
         length = 1
-        while length < len(own) and sum(other[-length:] == own[-length:] for other in parts) > 1:
+        while length < len(segments) and sum(other[-length:] == segments[-length:] for other in parts) > 1:
             length += 1
-        result.append(".".join(own[-length:]))
-    return result
+        endings.append(".".join(segments[-length:]))
+    return endings
 
 
 def cell_label(paths: Sequence[str], values: Sequence[Any], spec_valued: Sequence[bool]) -> str:
     """``nodes=8, topology=ring``; "default" if nothing is swept."""
-    shown = [
-        display(value) if spec_at and isinstance(value, str) else _short(value)
-        for value, spec_at in zip(values, spec_valued, strict=True)
+    texts = [
+        display(value) if is_class_path and isinstance(value, str) else _format_value(value)
+        for value, is_class_path in zip(values, spec_valued, strict=True)
     ]
-    return ", ".join(f"{path}={value}" for path, value in zip(paths, shown, strict=True)) or "default"
+    return ", ".join(f"{path}={value}" for path, value in zip(paths, texts, strict=True)) or "default"
 
 
 def phases_text(phases: Sequence[Mapping[str, Any]]) -> str:

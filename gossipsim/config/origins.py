@@ -25,20 +25,20 @@ class ConfigError(Exception):
 
 @dataclass(frozen=True)
 class Anchor:
-    """A place in a source. Messages omit paths inside a `whole` one, such as a value from the command line."""
+    """A place in a source. Messages omit paths inside a `is_atomic` one, such as a value from the command line."""
 
     source: Source
     path: Path = ()
-    whole: bool = False
+    is_atomic: bool = False
 
-    def known(self) -> Path:
+    def find_existing_path(self) -> Path:
         """The longest part of the path that the source has."""
         return self._walk()[0]
 
     def is_bare_spec(self) -> bool:
         """Whether this is the class of a spec given as a string."""
-        known, value = self._walk()
-        return self.path[-1:] == ("class",) and known == self.path[:-1] and isinstance(value, str)
+        existing, value = self._walk()
+        return self.path[-1:] == ("class",) and existing == self.path[:-1] and isinstance(value, str)
 
     def _walk(self) -> tuple[Path, object]:
         value: object = self.source.value
@@ -51,15 +51,15 @@ class Anchor:
                 return self.path[:depth], value
         return self.path, value
 
-    def line(self) -> int | None:
+    def find_line(self) -> int | None:
         """The line of the nearest enclosing path that has one."""
         lines = self.source.lines
         return next((lines[self.path[:n]] for n in range(len(self.path), -1, -1) if self.path[:n] in lines), None)
 
-    def text(self, path: Path) -> str:
-        line = self.line()
-        place = self.source.label if line is None else f"{self.source.label}:{line}"
-        return place if self.whole or not path else f"{place}: {dotted(path)}"
+    def format_location(self, path: Path) -> str:
+        line = self.find_line()
+        location = self.source.label if line is None else f"{self.source.label}:{line}"
+        return location if self.is_atomic or not path else f"{location}: {dotted(path)}"
 
 
 class Origins:
@@ -70,16 +70,20 @@ class Origins:
 
     def replaced(self, path: Path, anchor: Anchor) -> Origins:
         """A copy with another origin for a path and everything below it."""
-        path = _key(path)
-        kept = {known: each for known, each in self._anchors.items() if known[: len(path)] != path}
-        return Origins(kept | {path: anchor})
+        path = _path_to_key(path)
+        remaining = {
+            other_path: other_anchor
+            for other_path, other_anchor in self._anchors.items()
+            if other_path[: len(path)] != path
+        }
+        return Origins(remaining | {path: anchor})
 
     def anchor(self, path: Path) -> Anchor:
-        key = _key(path)
+        key = _path_to_key(path)
         for depth in range(len(path), -1, -1):
-            found = self._anchors.get(key[:depth])
-            if found is not None:
-                return Anchor(found.source, (*found.path, *path[depth:]), found.whole)
+            enclosing = self._anchors.get(key[:depth])
+            if enclosing is not None:
+                return Anchor(enclosing.source, (*enclosing.path, *path[depth:]), enclosing.is_atomic)
         raise KeyError(path)
 
     def of(self, path: str) -> str:
@@ -87,47 +91,47 @@ class Origins:
 
         For a dict ``<config>: path``, for an override ``--set path``.
         """
-        parts = _parse(path)
+        parts = _parse_path(path)
         anchor = self.anchor(parts)
         unwritten = anchor.path[:1] if anchor.source is self.anchor(()).source else ()
-        return anchor.text(anchor.known() or unwritten)
+        return anchor.format_location(anchor.find_existing_path() or unwritten)
 
 
-def _key(path: Path) -> Path:
+def _path_to_key(path: Path) -> Path:
     return tuple(str(part) for part in path)
 
 
-def _parse(path: str) -> Path:
+def _parse_path(path: str) -> Path:
     return tuple(int(index) if index else quoted or word for index, quoted, word in _TOKEN.findall(path))
 
 
-class Errors:
+class ErrorCollector:
     """Collects errors without duplicates."""
 
     def __init__(self) -> None:
-        self._found: dict[str, tuple[bool, str, int, int]] = {}
+        self._sort_keys: dict[str, tuple[bool, str, int, int]] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._found)
+        return bool(self._sort_keys)
 
     def add(self, anchor: Anchor, message: str) -> None:
         """A message about a path of a source; the path is shown in full even if the source lacks it."""
         if anchor.path in anchor.source.broken:
             return
         path = anchor.path[:-1] if anchor.is_bare_spec() else anchor.path
-        place = f"{anchor.text(())}: {dotted(path)}" if path else anchor.text(())
-        self.add_line(anchor.source.label, anchor.line() or 0, f"{place}: {message}", anchor.whole)
+        location = f"{anchor.format_location(())}: {dotted(path)}" if path else anchor.format_location(())
+        self.add_line(anchor.source.label, anchor.find_line() or 0, f"{location}: {message}", anchor.is_atomic)
 
     def add_line(self, label: str, line: int, text: str, last: bool = False) -> None:
-        self._found.setdefault(text, (last, label, line, len(self._found)))
+        self._sort_keys.setdefault(text, (last, label, line, len(self._sort_keys)))
 
     def add_source(self, source: Source) -> None:
         """Adds the syntax errors of a source."""
         for line, path, message in source.problems:
-            place = source.label if line is None else f"{source.label}:{line}"
-            text = f"{place}: {dotted(path)}: {message}" if path else f"{place}: {message}"
+            location = source.label if line is None else f"{source.label}:{line}"
+            text = f"{location}: {dotted(path)}: {message}" if path else f"{location}: {message}"
             self.add_line(source.label, line or 0, text)
 
     def raise_if_any(self) -> None:
-        if self._found:
-            raise ConfigError(sorted(self._found, key=self._found.__getitem__))
+        if self._sort_keys:
+            raise ConfigError(sorted(self._sort_keys, key=self._sort_keys.__getitem__))

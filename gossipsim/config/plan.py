@@ -13,32 +13,40 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from gossipsim.config.documents import (
-    Crossed,
     Document,
-    all_faults,
-    load,
-    of_environment,
-    task_directories,
-    with_points,
+    TaskEntry,
+    collect_faults,
+    load_document,
+    load_published_points,
+    read_environment_faults,
+    read_task_entries,
 )
-from gossipsim.config.expansion import Component, Group, Row, Step, rows, with_candidates, with_steps
+from gossipsim.config.expansion import (
+    Assignment,
+    Combination,
+    Component,
+    TaskGroup,
+    apply_assignments,
+    expand_tuning,
+    list_combinations,
+)
 from gossipsim.config.faults import Fault
 from gossipsim.config.json_source import Source, plain
-from gossipsim.config.models import CROSSED, EXPERIMENT, SECTIONS, Experiment, shape_errors
+from gossipsim.config.models import CROSSED, EXPERIMENT_ADAPTER, SECTIONS, Experiment, find_shape_errors
 from gossipsim.config.names import cell_label, display, distinct, named_apart, short_paths
-from gossipsim.config.origins import Anchor, Errors, Origins
-from gossipsim.config.runs import Plan, RunSpec, canonical, final_sections, input_files, without_names
+from gossipsim.config.origins import Anchor, ErrorCollector, Origins
+from gossipsim.config.runs import Plan, RunSpec, canonical, finalize_sections, input_files, strip_names
 from gossipsim.config.sweep import (
     ATTACKS,
     NETWORK_SPECS,
-    cells,
-    count,
-    document_path,
+    count_cells,
     fill_defaults,
+    find_path_problem,
     is_spec_path,
-    path_problem,
+    iter_cells,
     set_at,
-    take_own_weights,
+    split_document_path,
+    use_topology_weights,
 )
 from gossipsim.files.paths import stored_path
 from gossipsim.spec import (
@@ -52,8 +60,8 @@ from gossipsim.spec import (
     use_import_path,
     with_objects,
 )
-from gossipsim.spec.build import passes_on
-from gossipsim.spec.formulas import as_listed, derived, paired_with_formulas, without_formulas
+from gossipsim.spec.build import forwards_arguments
+from gossipsim.spec.formulas import broadcast_formulas, eval_cell_formulas, stub_formulas, wrap_formula
 from gossipsim.spec.kinds import KINDS, Kind
 from gossipsim.spec.own_code import OwnCode, class_paths, own_folders
 
@@ -97,19 +105,25 @@ class _Cell:
     swept: dict[str, Any]
     sections: dict[str, Any]
     origins: Origins
-    entries: list[Group]
+    groups: list[TaskGroup]
 
 
 class _Planner:
-    def __init__(self, config: Any, overrides: dict[str, Any], seeds: list[int] | None, allow: tuple[str, ...]) -> None:
-        self.errors = Errors()
+    def __init__(
+        self,
+        config: str | os.PathLike[str] | Mapping[str, Any],
+        overrides: dict[str, Any],
+        seeds: list[int] | None,
+        allow: tuple[str, ...],
+    ) -> None:
+        self.errors = ErrorCollector()
         self.overrides = overrides
         self.seeds = seeds
         self.allow = allow
-        self.document: Document = load(config, self.errors)
-        self.inner_overrides: list[Step] = []
-        self.crossed: dict[tuple[Path, ...], list[Group]] = {}
-        self.checked: dict[tuple[str, str], list[tuple[Path, str]]] = {}
+        self.document: Document = load_document(config, self.errors)
+        self.inner_overrides: list[Assignment] = []
+        self.group_cache: dict[tuple[Path, ...], list[TaskGroup]] = {}
+        self.problem_cache: dict[tuple[str, str], list[tuple[Path, str]]] = {}
         self.own_code: dict[frozenset[str], OwnCode] = {}
 
     def plan(self) -> Plan:
@@ -119,29 +133,29 @@ class _Planner:
         folders = [document.folder, os.getcwd()] if document.file else [os.getcwd()]
         use_import_path(folders)
         self.check_metrics()
-        self.listed = task_directories(document, self.errors)
-        grid, paired = self.sweeps()
+        self.task_entries = read_task_entries(document, self.errors)
+        grid, paired = self.read_sweeps()
         swept = [*grid, *paired]
-        found = self.cells(grid, paired)
-        asked = of_environment(self.errors)
+        all_cells = self.build_cells(grid, paired)
+        environment_faults = read_environment_faults(self.errors)
         self.errors.raise_if_any()
-        largest = max(cell.sections["network"]["nodes"] for cell in found)
-        faults = all_faults(document, asked, largest, self.errors)
+        max_nodes = max(cell.sections["network"]["nodes"] for cell in all_cells)
+        faults = collect_faults(document, environment_faults, max_nodes, self.errors)
         self.errors.raise_if_any()
         experiment = Experiment.model_validate(document.value)
-        figures = with_points(document, experiment.figures, self.errors)
+        figures = load_published_points(document, experiment.figures, self.errors)
         self.errors.raise_if_any()
         metrics = {name: metric.model_dump(by_alias=True) for name, metric in experiment.metrics.items()}
-        runs = self.runs(found, swept, faults, metrics)
-        own_files = {name: file for own in self.own_code.values() for name, file in own.files.items()}
+        runs = self.build_runs(all_cells, swept, faults, metrics)
+        own_files = {name: file for code in self.own_code.values() for name, file in code.files.items()}
         name = document.value["name"]
-        given = dict(self.overrides) | ({} if self.seeds is None else {"seeds": self.seeds})
+        overrides = dict(self.overrides) | ({} if self.seeds is None else {"seeds": self.seeds})
         return Plan(
             name=name,
             workflow=stored_path(document.value.get("workflow") or f"workflow/{name}"),
             source=document.file,
-            document=copy.deepcopy(document.given),
-            overrides=given,
+            document=copy.deepcopy(document.original),
+            overrides=overrides,
             swept=swept,
             runs=runs,
             gates=experiment.gates,
@@ -158,53 +172,53 @@ class _Planner:
     def apply_overrides(self) -> None:
         """Applies the overrides to the document. Those below a swept path are applied to the cells."""
         document = self.document
-        document.value = copy.deepcopy(document.given)
-        given = {**self.overrides}
-        named = {path: f"--set {path}" for path in given}
+        document.value = copy.deepcopy(document.original)
+        overrides = {**self.overrides}
+        labels = {path: f"--set {path}" for path in overrides}
         if self.seeds is not None:
-            given["seeds"], named["seeds"] = self.seeds, "--seeds"
-        touched = [*given, *self.swept_keys()]
+            overrides["seeds"], labels["seeds"] = self.seeds, "--seeds"
+        touched = [*overrides, *self.list_swept_paths()]
         if any(str(path).partition(".")[0] == "network" for path in touched):
             document.value["network"] = document.value.get("network") or {}
         fill_defaults(document.value, network_is_used=document.value.get("network") is not None)
-        for path, raw in sorted(given.items(), key=lambda item: str(item[0]).count(".")):
+        for path, raw in sorted(overrides.items(), key=lambda item: str(item[0]).count(".")):
             problems: list[tuple[Path, str]] = []
             value = plain(raw, (), problems)
-            anchor = Anchor(Source(named[path], value), whole=True)
-            wrong = path_problem(str(path), _OTHER_KEYS)
+            anchor = Anchor(Source(labels[path], value), is_atomic=True)
+            error = find_path_problem(str(path), _OTHER_KEYS)
             for _, message in problems:
                 self.errors.add(anchor, message)
-            if wrong:
-                self.errors.add(anchor, wrong)
+            if error:
+                self.errors.add(anchor, error)
             elif not problems:
-                self.override(str(path), value, anchor)
-        sweeps_network = any(key.startswith("network.") for key in self.swept_keys())
+                self.apply_override(str(path), value, anchor)
+        sweeps_network = any(key.startswith("network.") for key in self.list_swept_paths())
         fill_defaults(document.value, network_is_used=sweeps_network)
 
-    def override(self, path: str, value: Any, anchor: Anchor) -> None:
+    def apply_override(self, path: str, value: object, anchor: Anchor) -> None:
         document = self.document
         for kind in ("grid", "zip"):
             if isinstance(document.value.get(kind), dict):
-                document.value[kind] = {key: each for key, each in document.value[kind].items() if key != path}
-        below_a_sweep = any(path.startswith(f"{swept}.") for swept in self.swept_keys())
-        if below_a_sweep or document_path(path)[0] in CROSSED:
-            self.inner_overrides.append(Step(path, value, anchor, swept=False))
+                document.value[kind] = {key: values for key, values in document.value[kind].items() if key != path}
+        below_a_sweep = any(path.startswith(f"{swept}.") for swept in self.list_swept_paths())
+        if below_a_sweep or split_document_path(path)[0] in CROSSED:
+            self.inner_overrides.append(Assignment(path, value, anchor, swept=False))
             return
-        parts = document_path(path)
-        wrong = set_at(document.value, parts, value)
-        if wrong:
-            self.errors.add(anchor, wrong)
+        parts = split_document_path(path)
+        error = set_at(document.value, parts, value)
+        if error:
+            self.errors.add(anchor, error)
             return
         document.origins = document.origins.replaced(parts, anchor)
 
-    def swept_keys(self) -> list[str]:
+    def list_swept_paths(self) -> list[str]:
         lists = [self.document.value.get(kind) for kind in ("grid", "zip")]
-        return [key for each in lists if isinstance(each, dict) for key in each]
+        return [key for sweep in lists if isinstance(sweep, dict) for key in sweep]
 
     def check_shape(self) -> None:
         """Checks the experiment file. Its sections are checked in each cell, with the swept values."""
         document = self.document
-        for path, message in shape_errors(EXPERIMENT, document.value):
+        for path, message in find_shape_errors(EXPERIMENT_ADAPTER, document.value):
             self.errors.add(document.origins.anchor(path), message)
         if not document.value.get("task_dirs") and not document.value.get("tasks"):
             message = "missing: give at least one directory with task.json, models.json and optimizers.json"
@@ -219,65 +233,69 @@ class _Planner:
                 self.errors.add(document.origins.anchor(("metrics", name)), message)
             elif metric not in ("max", "min"):
                 spec = {k: v for k, v in metric.items() if k != "mode"} if isinstance(metric, dict) else metric
-                self.check_at("metric", spec, document.origins, ("metrics", name))
+                self.check_spec("metric", spec, document.origins, ("metrics", name))
 
-    def entries(self, steps: list[Step], places: tuple[Path, ...]) -> list[Group]:
+    def build_groups(self, assignments: list[Assignment], cache_key: tuple[Path, ...]) -> list[TaskGroup]:
         """The tasks, models and optimizers of a cell. Cells that do not sweep them share one list."""
-        if places not in self.crossed:
-            whole = with_steps(self.listed, steps, self.errors)
-            for part in (part for entry in whole for part in entry.parts if len(part.written) > 1):
-                self.note(part.origins, (part.kind,), self.shape(part.kind, CROSSED[part.kind], part.spec))
-            entries = with_candidates(whole, self.errors)
-            self.check_repeats([task for entry in entries for task in entry.tasks])
-            for entry in entries:
-                for part in entry.parts:
-                    spec = without_formulas(part.spec) if part.kind == "optimizer" else part.spec
-                    self.check_at(part.kind, spec, part.origins, (part.kind,))
-                self.check_repeats(entry.models)
-                self.check_repeats(entry.optimizers)
-            self.crossed[places] = entries
-        return self.crossed[places]
+        if cache_key not in self.group_cache:
+            untuned = apply_assignments(self.task_entries, assignments, self.errors)
+            for part in (part for group in untuned for part in group.parts if len(part.written) > 1):
+                self.record_problems(
+                    part.origins, (part.kind,), self.find_shape_problems(part.kind, CROSSED[part.kind], part.spec)
+                )
+            groups = expand_tuning(untuned, self.errors)
+            self.reject_duplicates([task for group in groups for task in group.tasks])
+            for group in groups:
+                for part in group.parts:
+                    spec = stub_formulas(part.spec) if part.kind == "optimizer" else part.spec
+                    self.check_spec(part.kind, spec, part.origins, (part.kind,))
+                self.reject_duplicates(group.models)
+                self.reject_duplicates(group.optimizers)
+            self.group_cache[cache_key] = groups
+        return self.group_cache[cache_key]
 
-    def check_repeats(self, parts: list[Component]) -> None:
+    def reject_duplicates(self, parts: list[Component]) -> None:
         """Rejects equal entries with the same name, whose result would be counted twice."""
         seen: dict[str, Anchor] = {}
         for part in parts:
             if not is_checkable(part.spec):
                 continue
             full = {"params": {}, **({"class": part.spec} if isinstance(part.spec, str) else part.spec)}
-            key = canonical([display(part.spec), without_names(full)])
+            key = canonical([display(part.spec), strip_names(full)])
             anchor = part.written[0][1]
             if key in seen:
                 first = seen[key]
-                set_here = [dotted(path) for path, _ in part.written[1:]]
-                why = f" but for {', '.join(set_here)}, which is set for both" if set_here else ""
-                self.errors.add(anchor, f"the same as {first.text(first.path)}{why}; remove one or change it")
+                overridden = [dotted(path) for path, _ in part.written[1:]]
+                reason = f" but for {', '.join(overridden)}, which is set for both" if overridden else ""
+                self.errors.add(
+                    anchor, f"the same as {first.format_location(first.path)}{reason}; remove one or change it"
+                )
             seen.setdefault(key, anchor)
 
-    def sweeps(self) -> tuple[dict[str, list[Any]], dict[str, list[Any]]]:
+    def read_sweeps(self) -> tuple[dict[str, list[Any]], dict[str, list[Any]]]:
         """The grid and the zip, without invalid keys."""
         value, origins = self.document.value, self.document.origins
-        kinds: dict[str, dict[str, list[Any]]] = {"grid": {}, "zip": {}}
-        for kind, good in kinds.items():
+        sweeps: dict[str, dict[str, list[Any]]] = {"grid": {}, "zip": {}}
+        for kind, valid_sweep in sweeps.items():
             lists = value.get(kind)
             for path, written in lists.items() if isinstance(lists, dict) else ():
-                values = as_listed(written)
+                values = wrap_formula(written)
                 anchor = origins.anchor((kind, path))
-                wrong = path_problem(path)
-                if not wrong and path in kinds["grid"] and kind == "zip":
-                    wrong = "is swept by 'grid' already"
-                if wrong:
-                    self.errors.add(anchor, wrong)
+                error = find_path_problem(path)
+                if not error and path in sweeps["grid"] and kind == "zip":
+                    error = "is swept by 'grid' already"
+                if error:
+                    self.errors.add(anchor, error)
                 elif isinstance(values, list) and values:
-                    good[path] = named_apart(values) if is_spec_path(path) else values
+                    valid_sweep[path] = named_apart(values) if is_spec_path(path) else values
                     if kind == "grid":
-                        self.check_values(path, values)
-        paired = paired_with_formulas(kinds["zip"])
+                        self.check_grid_values(path, values)
+        paired = broadcast_formulas(sweeps["zip"])
         if len({len(values) for values in paired.values()}) > 1:
             paired = {}  # reported with the shape
-        return kinds["grid"], paired
+        return sweeps["grid"], paired
 
-    def check_values(self, path: str, values: list[Any]) -> None:
+    def check_grid_values(self, path: str, values: list[Any]) -> None:
         seen: dict[str, int] = {}
         for i, value in enumerate(values):
             key = canonical({"class": value} if is_spec_path(path) and isinstance(value, str) else value)
@@ -286,132 +304,146 @@ class _Planner:
                 self.errors.add(anchor, f"the same value as entry {seen[key]}; remove one")
             seen.setdefault(key, i)
 
-    def cells(self, grid: dict[str, list[Any]], paired: dict[str, list[Any]]) -> list[_Cell]:
+    def build_cells(self, grid: dict[str, list[Any]], paired: dict[str, list[Any]]) -> list[_Cell]:
         """All cells. Invalid ones are only used for their errors."""
-        combinations = count(grid, paired)
-        number = combinations * self.runs_per_cell(self.listed)
-        found = []
-        for written in cells(grid, paired) if number <= MAX_RUNS else ():
+        cell_count = count_cells(grid, paired)
+        run_count = cell_count * self.count_runs_per_cell(self.task_entries)
+        built_cells = []
+        for written in iter_cells(grid, paired) if run_count <= MAX_RUNS else ():
             origins = self.document.origins
-            choice, problems = derived(written, self.document.value)
-            for place, message in problems:
-                self.errors.add(origins.anchor(place), message)
-            steps = [Step(str(place[1]), value, origins.anchor(place), swept=True) for place, value in choice.items()]
-            steps = sorted([*steps, *self.inner_overrides], key=lambda step: step.path.count("."))
-            sections, origins = self.sections([step for step in steps if step.parts[0] in SECTIONS])
-            self.check_sections(sections, origins)
-            places = tuple(
-                (*place, canonical(value))
-                for place, value in choice.items()
-                if document_path(str(place[1]))[0] in CROSSED
+            choice, problems = eval_cell_formulas(written, self.document.value)
+            for location, message in problems:
+                self.errors.add(origins.anchor(location), message)
+            assignments = [
+                Assignment(str(location[1]), value, origins.anchor(location), swept=True)
+                for location, value in choice.items()
+            ]
+            assignments = sorted(
+                [*assignments, *self.inner_overrides], key=lambda assignment: assignment.path.count(".")
             )
-            entries = self.entries([step for step in steps if step.parts[0] in CROSSED], places)
-            found.append(_Cell({str(place[1]): value for place, value in choice.items()}, sections, origins, entries))
-            number = combinations * self.runs_per_cell(entries)
-            if number > MAX_RUNS:
+            sections, origins = self.build_sections(
+                [assignment for assignment in assignments if assignment.parts[0] in SECTIONS]
+            )
+            self.check_sections(sections, origins)
+            cache_key = tuple(
+                (*location, canonical(value))
+                for location, value in choice.items()
+                if split_document_path(str(location[1]))[0] in CROSSED
+            )
+            groups = self.build_groups(
+                [assignment for assignment in assignments if assignment.parts[0] in CROSSED], cache_key
+            )
+            built_cells.append(
+                _Cell({str(location[1]): value for location, value in choice.items()}, sections, origins, groups)
+            )
+            run_count = cell_count * self.count_runs_per_cell(groups)
+            if run_count > MAX_RUNS:
                 break
-        if number > MAX_RUNS:
-            message = f"{number} runs are more than {MAX_RUNS}; split the experiment"
+        if run_count > MAX_RUNS:
+            message = f"{run_count} runs are more than {MAX_RUNS}; split the experiment"
             self.errors.add(self.document.origins.anchor(("grid",)), message)
-        return found
+        return built_cells
 
-    def runs_per_cell(self, entries: Sequence[Crossed | Group]) -> int:
+    def count_runs_per_cell(self, entries: Sequence[TaskEntry | TaskGroup]) -> int:
         seeds = self.document.value.get("seeds", [0])
-        crossed = sum(len(entry.models) * len(entry.optimizers) for entry in entries)
-        return max(crossed, 1) * max(len(seeds) if isinstance(seeds, list) else 1, 1)
+        combinations = sum(len(entry.models) * len(entry.optimizers) for entry in entries)
+        return max(combinations, 1) * max(len(seeds) if isinstance(seeds, list) else 1, 1)
 
-    def sections(self, steps: list[Step]) -> tuple[dict[str, Any], Origins]:
+    def build_sections(self, assignments: list[Assignment]) -> tuple[dict[str, Any], Origins]:
         """The sections of the document with the values of a cell, outer paths first."""
         origins = self.document.origins
         sections = copy.deepcopy({key: self.document.value[key] for key in SECTIONS})
-        for step in steps:
-            wrong = set_at(sections, step.parts, step.value)
-            if wrong:
-                self.errors.add(step.anchor, wrong)
+        for assignment in assignments:
+            error = set_at(sections, assignment.parts, assignment.value)
+            if error:
+                self.errors.add(assignment.anchor, error)
             else:
-                origins = origins.replaced(step.parts, step.anchor)
+                origins = origins.replaced(assignment.parts, assignment.anchor)
         fill_defaults(sections, network_is_used=True)
         if not any(_is_written(origins, ("network", "weights", *key)) for key in ((), ("class",))):
-            take_own_weights(sections["network"])
+            use_topology_weights(sections["network"])
         return sections, origins
 
     def check_sections(self, sections: dict[str, Any], origins: Origins) -> None:
         for section, adapter in SECTIONS.items():
             value = sections[section]
-            wrong = self.shape(section, adapter, value)
-            self.note(origins, (section,), wrong)
+            problems = self.find_shape_problems(section, adapter, value)
+            self.record_problems(origins, (section,), problems)
             if section != "network":
-                self.check_at(section, value, origins, (section,))
+                self.check_spec(section, value, origins, (section,))
             elif isinstance(value, dict):
-                if value.get("nodes") is None and not wrong:
+                if value.get("nodes") is None and not problems:
                     message = "missing: the number of nodes, an integer >= 1"
                     self.errors.add(origins.anchor(("network", "nodes")), message)
                 for part in NETWORK_SPECS:
                     if value.get(part) is not None:
-                        self.check_at(part, value[part], origins, ("network", part))
-                if value.get("byzantine") is not None and not wrong:
+                        self.check_spec(part, value[part], origins, ("network", part))
+                if value.get("byzantine") is not None and not problems:
                     self.check_attack(value["byzantine"], origins)
 
     def check_attack(self, byzantine: dict[str, Any], origins: Origins) -> None:
         """Checks the attack, and replaces its short name by the class path."""
-        attack, at = byzantine["attack"], ("network", "byzantine", "attack")
+        attack, path = byzantine["attack"], ("network", "byzantine", "attack")
         attack = {"class": attack} if isinstance(attack, str) else attack
         if (name := attack["class"]) in ATTACKS:
             byzantine["attack"] = attack | {"class": f"gossipsim.network.{ATTACKS[name]}"}
         elif "." not in name:
             allowed = f"allowed: {', '.join(ATTACKS)}, or a class path"
-            self.errors.add(origins.anchor(at), f"unknown attack '{name}'{did_you_mean(name, ATTACKS)}; {allowed}")
+            self.errors.add(origins.anchor(path), f"unknown attack '{name}'{did_you_mean(name, ATTACKS)}; {allowed}")
             return
-        self.check_at("attack", byzantine["attack"], origins, at)
+        self.check_spec("attack", byzantine["attack"], origins, path)
 
-    def check_at(self, kind: str, spec: Any, origins: Origins, at: Path) -> None:
+    def check_spec(self, kind: str, spec: object, origins: Origins, path: Path) -> None:
         key = (kind, canonical(spec))
-        if key not in self.checked:
-            self.checked[key] = spec_problems(kind, spec)
-        self.note(origins, at, self.checked[key])
+        if key not in self.problem_cache:
+            self.problem_cache[key] = find_spec_problems(kind, spec)
+        self.record_problems(origins, path, self.problem_cache[key])
 
-    def shape(self, kind: str, adapter: TypeAdapter[Any], value: Any) -> list[tuple[Path, str]]:
+    def find_shape_problems(self, kind: str, adapter: TypeAdapter[Any], value: object) -> list[tuple[Path, str]]:
         key = (f"shape of {kind}", canonical(value))
-        if key not in self.checked:
-            self.checked[key] = shape_errors(adapter, value)
-        return self.checked[key]
+        if key not in self.problem_cache:
+            self.problem_cache[key] = find_shape_errors(adapter, value)
+        return self.problem_cache[key]
 
-    def note(self, origins: Origins, at: Path, problems: list[tuple[Path, str]]) -> None:
+    def record_problems(self, origins: Origins, prefix: Path, problems: list[tuple[Path, str]]) -> None:
         for path, message in problems:
-            self.errors.add(origins.anchor((*at, *path)), message)
+            self.errors.add(origins.anchor((*prefix, *path)), message)
 
-    def runs(
-        self, found: list[_Cell], swept: list[str], faults: tuple[Fault, ...], metrics: dict[str, Any]
+    def build_runs(
+        self, all_cells: list[_Cell], swept: list[str], faults: tuple[Fault, ...], metrics: dict[str, Any]
     ) -> list[RunSpec]:
         seeds = self.document.value.get("seeds", [0])
-        made = {id(cell.entries): rows(cell.entries) for cell in found}
-        labels = _cell_labels(found, [made[id(cell.entries)] for cell in found], swept)
+        combinations = {id(cell.groups): list_combinations(cell.groups) for cell in all_cells}
+        labels = _label_cells(all_cells, [combinations[id(cell.groups)] for cell in all_cells], swept)
         runs: list[RunSpec] = []
-        for cell, label in zip(found, labels, strict=True):
-            shared = final_sections(cell.sections)
-            for row in made[id(cell.entries)]:
-                files, code = input_files([row.specs, shared]), self.code([row.specs, shared, metrics])
-                here = cell.origins
-                for path, anchor in row.written:
-                    here = here.replaced(path, anchor)
+        for cell, label in zip(all_cells, labels, strict=True):
+            shared = finalize_sections(cell.sections)
+            for combination in combinations[id(cell.groups)]:
+                files, code = (
+                    input_files([combination.specs, shared]),
+                    self.hash_own_code([combination.specs, shared, metrics]),
+                )
+                origins = cell.origins
+                for path, anchor in combination.written:
+                    origins = origins.replaced(path, anchor)
                 for i, seed in enumerate(seeds):
                     run = RunSpec(
-                        **row.specs,
+                        **combination.specs,
                         **shared,
                         seed=seed,
                         cell=cell.swept,
-                        labels={**row.names, "cell": label},
-                        origins=here.replaced(("seed",), cell.origins.anchor(("seeds", i))),
+                        labels={**combination.names, "cell": label},
+                        origins=origins.replaced(("seed",), cell.origins.anchor(("seeds", i))),
                         faults=faults,
                         metrics=metrics,
-                        tuned=row.tuned,
+                        tuned=combination.tuned,
                         files=files,
                         code=code,
                     )
                     runs.append(run)
         return runs
 
-    def code(self, specs: Any) -> dict[str, str]:
+    def hash_own_code(self, specs: object) -> dict[str, str]:
         """The parts of the user's own modules that some specs need."""
         paths = frozenset(class_paths(specs))
         if paths not in self.own_code:
@@ -419,18 +451,20 @@ class _Planner:
         return self.own_code[paths].digests
 
 
-def _cell_labels(found: list[_Cell], rows_of: list[list[Row]], swept: list[str]) -> list[str]:
+def _label_cells(all_cells: list[_Cell], combinations: list[list[Combination]], swept: list[str]) -> list[str]:
     """``lr=0.1, topology=ring``. A whole task, model or optimizer has a label of its own and appears here only if
     that is not enough to tell all runs apart.
     """
     for paths in ([path for path in swept if path not in CROSSED], swept):
         spec_valued = [is_spec_path(path) for path in paths]
         short = short_paths(paths)
-        labels = [cell_label(short, [cell.swept[path] for path in paths], spec_valued) for cell in found]
-        each = [
-            (label, *row.names.values()) for label, cell_rows in zip(labels, rows_of, strict=True) for row in cell_rows
+        labels = [cell_label(short, [cell.swept[path] for path in paths], spec_valued) for cell in all_cells]
+        run_labels = [
+            (label, *combination.names.values())
+            for label, cell_combinations in zip(labels, combinations, strict=True)
+            for combination in cell_combinations
         ]
-        if len(set(each)) == len(each):
+        if len(set(run_labels)) == len(run_labels):
             return labels
     return distinct(labels)
 
@@ -438,13 +472,13 @@ def _cell_labels(found: list[_Cell], rows_of: list[list[Row]], swept: list[str])
 def _is_written(origins: Origins, path: Path) -> bool:
     """Whether the value at a path was given, and is not a default."""
     anchor = origins.anchor(path)
-    return anchor.known() == anchor.path
+    return anchor.find_existing_path() == anchor.path
 
 
 # Checks a spec against the kind of part that it stands for, before anything is built.
 
 
-def _gives_a_value(target: Any, kind: Kind) -> str | None:
+def _describe_plain_return(target: object, kind: Kind) -> str | None:
     """Error message for a function whose return annotation is a plain value, not a part."""
     if kind.called_with or not inspect.isfunction(target):
         return None
@@ -453,7 +487,7 @@ def _gives_a_value(target: Any, kind: Kind) -> str | None:
     return f"returns {name}" if name in ("None", "bool", "bytes", "complex", "float", "int", "str") else None
 
 
-def is_checkable(spec: Any) -> bool:
+def is_checkable(spec: object) -> bool:
     """Whether a spec has a class path, and an object as params. Other checks report its other mistakes."""
     if isinstance(spec, str):
         return True
@@ -462,7 +496,7 @@ def is_checkable(spec: Any) -> bool:
     )
 
 
-def spec_problems(kind_name: str, spec: Any) -> list[tuple[Path, str]]:
+def find_spec_problems(kind_name: str, spec: Any) -> list[tuple[Path, str]]:
     """Everything wrong with a spec that shows without building it; nothing if its shape is wrong already."""
     kind = KINDS[kind_name]
     if isinstance(spec, str):
@@ -474,13 +508,13 @@ def spec_problems(kind_name: str, spec: Any) -> list[tuple[Path, str]]:
         target = locate(spec["class"])
     except LocateError:
         target = None
-    wrong = kind.problem(target) if inspect.isclass(target) else _gives_a_value(target, kind)
-    if wrong:
-        return [(("class",), f"'{spec['class']}' cannot be {kind.noun}: it {wrong}")]
-    leading = kind.filled_in(target)
-    inside = kind.offered if passes_on(target) else kind.inside
+    problem = kind.problem(target) if inspect.isclass(target) else _describe_plain_return(target, kind)
+    if problem:
+        return [(("class",), f"'{spec['class']}' cannot be {kind.noun}: it {problem}")]
+    leading = kind.count_leading_args(target)
+    inside = kind.offered if forwards_arguments(target) else kind.inside
     problems = signature_problems(spec, offered=kind.offered, leading=leading, inside=inside)
     if spec.get("schedule") is not None:
-        inner = spec_problems("schedule", spec["schedule"])
+        inner = find_spec_problems("schedule", spec["schedule"])
         problems += [(("schedule", *path), message) for path, message in inner]
     return problems

@@ -17,7 +17,7 @@ from gossipsim.config.models import Claim, Figure, Gate
 from gossipsim.config.origins import Origins
 from gossipsim.config.sweep import NETWORK_SPECS
 from gossipsim.files.idx import AS_PUBLISHED
-from gossipsim.files.paths import beside_the_experiment
+from gossipsim.files.paths import resolve_input_path
 from gossipsim.spec import LocateError, is_spec, locate, normalise, with_objects
 
 Spec = dict[str, Any]
@@ -38,9 +38,9 @@ class RunSpec:
     cell: dict[str, Any]  # swept path -> value as written
     labels: dict[str, str]  # display names: task, model, optimizer, cell
     origins: Origins
-    faults: tuple[Fault, ...] = ()  # what goes wrong on purpose; decides nothing
-    metrics: dict[str, dict[str, Any]] = field(default_factory=dict)  # as the plan's; decide nothing
-    tuned: dict[str, Any] | None = None  # of a candidate: "optimizer", what it is called untuned, and its "params"
+    faults: tuple[Fault, ...] = ()  # faults to inject; not part of the key
+    metrics: dict[str, dict[str, Any]] = field(default_factory=dict)  # as in the plan; not part of the key
+    tuned: dict[str, Any] | None = None  # for a candidate: the untuned name ("optimizer") and its "params"
     files: dict[str, str] = field(default_factory=dict)  # input files and data sets -> their SHA-256
     code: dict[str, str] = field(default_factory=dict)  # own modules -> SHA-256 of what the run needs of them
 
@@ -56,7 +56,7 @@ class RunSpec:
             "network": self.network,
             "seed": self.seed,
         }
-        return {key: without_names(part) for key, part in parts.items()}
+        return {key: strip_names(part) for key, part in parts.items()}
 
     @cached_property
     def earlier(self) -> tuple[RunSpec, ...]:
@@ -65,7 +65,9 @@ class RunSpec:
         if not self.code and all(sha256 == AS_PUBLISHED for sha256 in self.files.values()):
             return ()
         named = named_files(self.resolved())
-        forms = tuple(replace(self, code={}, files=files) for files in (named | declared_files(self.task), named))
+        forms = tuple(
+            replace(self, code={}, files=files) for files in (named | collect_declared_files(self.task), named)
+        )
         return forms if any(form.key != self.key for form in forms) else ()
 
     @cached_property
@@ -92,7 +94,7 @@ class Plan:
     swept: list[str]
     runs: list[RunSpec]
     gates: list[Gate]
-    targets: dict[str, list[float]]  # metric -> values of which results say when they were reached first
+    targets: dict[str, list[float]]  # metric -> values for which results record the first time they are reached
     selection: dict[str, Any]  # "metric" for choosing tuned optimizers, if given
     metrics: dict[str, dict[str, Any]]  # name -> "class", "params", "mode" of a metric
     search_paths: list[FilePath]  # for gossipsim.spec.use_import_path
@@ -108,28 +110,28 @@ def deciding(resolved: Mapping[str, Any], files: Mapping[str, str], code: Mappin
     their objects."""
     trainer = resolved["trainer"]
     params = {name: value for name, value in trainer["params"].items() if name != "checkpoint_every"}
-    own = {name: sha256 for name, sha256 in files.items() if sha256 != AS_PUBLISHED}
-    inputs = {name: found for name, found in (("files", own), ("code", dict(code))) if found}
+    user_files = {name: sha256 for name, sha256 in files.items() if sha256 != AS_PUBLISHED}
+    inputs = {name: digests for name, digests in (("files", user_files), ("code", dict(code))) if digests}
     return {**resolved, "trainer": {**trainer, "params": params}, **inputs}
 
 
-def digest(value: Any) -> str:
+def digest(value: object) -> str:
     """SHA-256 of the canonical JSON."""
     return hashlib.sha256(canonical(value).encode()).hexdigest()
 
 
-def canonical(value: Any) -> str:
+def canonical(value: object) -> str:
     """A text that is equal for equal JSON values, regardless of the order of keys."""
     return json.dumps(value, sort_keys=True, separators=(",", ":"), allow_nan=False)
 
 
-def without_names(value: Any) -> Any:
+def strip_names(value: Any) -> Any:
     """A copy in which no spec has a display name."""
     if isinstance(value, Mapping):
         drop = "name" if is_spec(value) else None
-        return {key: without_names(item) for key, item in value.items() if key != drop}
+        return {key: strip_names(item) for key, item in value.items() if key != drop}
     if isinstance(value, list):
-        return [without_names(item) for item in value]
+        return [strip_names(item) for item in value]
     return value if isinstance(value, str | int | float | None) else copy.deepcopy(value)
 
 
@@ -143,7 +145,7 @@ def final_spec(spec: str | Mapping[str, Any]) -> Spec:
     return {key: value for key, value in final.items() if value is not None}
 
 
-def final_sections(sections: dict[str, Any]) -> dict[str, Any]:
+def finalize_sections(sections: dict[str, Any]) -> dict[str, Any]:
     """The sections of a cell in the form used by its runs."""
     network = sections["network"]
     byzantine = network.get("byzantine")
@@ -166,23 +168,25 @@ def final_sections(sections: dict[str, Any]) -> dict[str, Any]:
 # class.
 
 
-def input_files(value: Any) -> dict[str, str]:
+def input_files(value: object) -> dict[str, str]:
     """The files that decide the parts built from specs: every param that is an existing file, and declared data."""
-    return _digests(text for spec in _specs(value) for text in _texts(spec.get("params", {}))) | declared_files(value)
+    return _hash_files(
+        text for spec in _iter_specs(value) for text in _iter_strings(spec.get("params", {}))
+    ) | collect_declared_files(value)
 
 
-def named_files(value: Any) -> dict[str, str]:
+def named_files(value: object) -> dict[str, str]:
     """The files in keys of format 1."""
-    return _digests(_named(value))
+    return _hash_files(_iter_file_params(value))
 
 
-def declared_files(value: Any) -> dict[str, str]:
+def collect_declared_files(value: object) -> dict[str, str]:
     """The data that classes declare by ``inputs(**params)``."""
-    found: dict[str, str] = {}
-    for spec in _specs(value):
+    digests: dict[str, str] = {}
+    for spec in _iter_specs(value):
         if callable(inputs := class_attribute(spec, "inputs")):
-            found |= inputs(**spec.get("params", {}))
-    return found
+            digests |= inputs(**spec.get("params", {}))
+    return digests
 
 
 def class_attribute(spec: Mapping[str, Any], name: str) -> Any:
@@ -193,46 +197,48 @@ def class_attribute(spec: Mapping[str, Any], name: str) -> Any:
         return None
 
 
-def _digests(paths: Iterator[str]) -> dict[str, str]:
+def _hash_files(paths: Iterator[str]) -> dict[str, str]:
     return {path: sha256 for path in sorted(set(paths)) if (sha256 := digest_of(path)) is not None}
 
 
-def _texts(value: Any) -> Iterator[str]:
+def _iter_strings(value: object) -> Iterator[str]:
     """All strings in a value, except those inside its specs."""
     if isinstance(value, str):
         yield value
     elif not is_spec(value):
         for item in value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ():
-            yield from _texts(item)
+            yield from _iter_strings(item)
 
 
-def _named(value: Any) -> Iterator[str]:
-    for spec in _specs(value):
-        further = class_attribute(spec, "file_params") or ()
+def _iter_file_params(value: object) -> Iterator[str]:
+    for spec in _iter_specs(value):
+        file_params = class_attribute(spec, "file_params") or ()
         for name, param in spec.get("params", {}).items():
-            if isinstance(param, str) and (name.rpartition("_")[2] in ("path", "file") or name in further):
+            if isinstance(param, str) and (name.rpartition("_")[2] in ("path", "file") or name in file_params):
                 yield param
 
 
-def _specs(value: Any) -> Iterator[Mapping[str, Any]]:
+def _iter_specs(value: Any) -> Iterator[Mapping[str, Any]]:
     """All specs in a value, however deep."""
     if is_spec(value):
         yield value
     for item in value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ():
-        yield from _specs(item)
+        yield from _iter_specs(item)
 
 
 def digest_of(path: str) -> str | None:
     """The SHA-256 of a file; None if it cannot be read, which its reader will report."""
-    file = beside_the_experiment(path)
+    file = resolve_input_path(path)
     try:
-        found = os.stat(file)
-        return _digest(file, found.st_ino, found.st_size, found.st_mtime_ns) if os.path.isfile(file) else None
+        status = os.stat(file)
+        return (
+            _hash_file_cached(file, status.st_ino, status.st_size, status.st_mtime_ns) if os.path.isfile(file) else None
+        )
     except (OSError, ValueError):
         return None
 
 
 @lru_cache(maxsize=1024)
-def _digest(file: str, *_: int) -> str:
+def _hash_file_cached(file: str, *_: int) -> str:
     with open(file, "rb") as stream:
         return hashlib.file_digest(stream, "sha256").hexdigest()

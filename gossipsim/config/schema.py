@@ -33,7 +33,7 @@ KIND_NAMES = tuple(kind for kind in KINDS if kind != "metric")
 
 _KIND_OF_KEY = {"models": "model", "optimizers": "optimizer"} | {kind: kind for kind in KIND_NAMES}
 _BASE_OF_KIND = {"optimizer": "OptimizerSpec", "schedule": "ScheduleSpec"}
-_SWEPT = ("strategy", "partition", "trainer", "network.topology", "network.weights", "network.compression")
+_SWEPT_SPEC_PATHS = ("strategy", "partition", "trainer", "network.topology", "network.weights", "network.compression")
 
 
 def document_schema(document: str) -> Schema:
@@ -47,167 +47,170 @@ def document_schema(document: str) -> Schema:
     bases = experiment.pop("$defs")
     definitions = copy.deepcopy(bases)
     for kind in KIND_NAMES:
-        definitions |= _kind_schemas(kind, bases[_BASE_OF_KIND.get(kind, "Spec")], parts[kind])
-    definitions |= _all_params(parts)
-    root = experiment if document == "experiment" else _root(document)
-    whole: Schema = {"$schema": experiment["$schema"], **root, "title": f"gossipsim: {document}", "$defs": definitions}
-    _point_to_kinds(whole)
+        definitions |= _build_kind_schemas(kind, bases[_BASE_OF_KIND.get(kind, "Spec")], parts[kind])
+    definitions |= _build_params_definitions(parts)
+    root = experiment if document == "experiment" else _build_root_schema(document)
+    schema: Schema = {"$schema": experiment["$schema"], **root, "title": f"gossipsim: {document}", "$defs": definitions}
+    _link_specs_to_kinds(schema)
     if document == "experiment":
-        _suggest_sweeps(whole)
-    return _used(_tidy(whole))
+        _suggest_sweeps(schema)
+    return _drop_unused_definitions(_tidy_schema(schema))
 
 
-def _root(document: str) -> Schema:
+def _build_root_schema(document: str) -> Schema:
     if document == "task":
         return {"$ref": "#/$defs/task"}
     kind = _KIND_OF_KEY[document]
     return {"type": "array", "minItems": 1, "items": {"$ref": f"#/$defs/{kind}"}}
 
 
-def _kind_schemas(kind: str, base: Schema, parts: list[Shipped]) -> dict[str, Schema]:
+def _build_kind_schemas(kind: str, base: Schema, parts: list[Shipped]) -> dict[str, Schema]:
     """Schemas for specs of one kind: a class path or an object, and the object alone for nested specs."""
     text, fields = copy.deepcopy(base["anyOf"])
-    bare = [part for part in parts if not required_params(part)]
-    text["anyOf"] = [*_suggestions(bare), {"type": "string"}]
-    fields["properties"]["class"]["anyOf"] = [*_suggestions(parts), {"type": "string"}]
-    inside = f"{kind}_object"
-    return {kind: {"anyOf": [text, {"$ref": f"#/$defs/{inside}"}]}, inside: fields | _conditions(parts)}
+    bare = [part for part in parts if not has_required_params(part)]
+    text["anyOf"] = [*_suggest_class_paths(bare), {"type": "string"}]
+    fields["properties"]["class"]["anyOf"] = [*_suggest_class_paths(parts), {"type": "string"}]
+    object_name = f"{kind}_object"
+    return {
+        kind: {"anyOf": [text, {"$ref": f"#/$defs/{object_name}"}]},
+        object_name: fields | _build_param_conditions(parts),
+    }
 
 
-def _suggestions(parts: list[Shipped]) -> list[Schema]:
-    return [{"const": part.path, "description": first_sentence(part)} for part in parts]
+def _suggest_class_paths(parts: list[Shipped]) -> list[Schema]:
+    return [{"const": part.path, "description": summarize_part(part)} for part in parts]
 
 
-def _conditions(parts: list[Shipped]) -> Schema:
+def _build_param_conditions(parts: list[Shipped]) -> Schema:
     """Conditions for the params of each class."""
     rules: list[Schema] = []
     for part in parts:
         params = params_schema(part)
         if params is None:
             continue
-        then: Schema = {"properties": {"params": {"$ref": f"#/$defs/{_params_name(part)}"}}}
+        then: Schema = {"properties": {"params": {"$ref": f"#/$defs/{_name_params_definition(part)}"}}}
         if params.get("required"):
             then["required"] = ["params"]
         rules.append({"if": {"properties": {"class": {"const": part.path}}, "required": ["class"]}, "then": then})
     return {"allOf": rules} if rules else {}
 
 
-def _all_params(parts: Mapping[str, list[Shipped]]) -> dict[str, Schema]:
-    schemas = {_params_name(part): params_schema(part) for kind in parts.values() for part in kind}
+def _build_params_definitions(parts: Mapping[str, list[Shipped]]) -> dict[str, Schema]:
+    schemas = {_name_params_definition(part): params_schema(part) for group in parts.values() for part in group}
     for part in (*parts["optimizer"], *parts["schedule"]):
-        if (schema := schemas[_params_name(part)]) is not None:
-            schema["properties"] = {name: _or_formula(each) for name, each in schema["properties"].items()}
+        if (schema := schemas[_name_params_definition(part)]) is not None:
+            schema["properties"] = {name: _allow_formulas(param) for name, param in schema["properties"].items()}
     return {name: schema for name, schema in schemas.items() if schema is not None}
 
 
-def _or_formula(schema: Schema) -> Schema:
+def _allow_formulas(schema: Schema) -> Schema:
     """Allows formulas such as "=steps" in place of numbers."""
     if schema.get("type") in ("integer", "number"):
         return schema | {"type": [schema["type"], "string"], "pattern": "^="}
     if "anyOf" in schema:
-        return schema | {"anyOf": [_or_formula(each) for each in schema["anyOf"]]}
+        return schema | {"anyOf": [_allow_formulas(member) for member in schema["anyOf"]]}
     if "prefixItems" in schema:
-        return schema | {"prefixItems": [_or_formula(each) for each in schema["prefixItems"]]}
-    return schema | {"items": _or_formula(schema["items"])} if "items" in schema else schema
+        return schema | {"prefixItems": [_allow_formulas(member) for member in schema["prefixItems"]]}
+    return schema | {"items": _allow_formulas(schema["items"])} if "items" in schema else schema
 
 
-def _params_name(part: Shipped) -> str:
+def _name_params_definition(part: Shipped) -> str:
     return f"params-{part.path}"
 
 
-def _point_to_kinds(whole: Schema) -> None:
+def _link_specs_to_kinds(schema: Schema) -> None:
     """Replaces the schema of every spec by that of its kind."""
-    for holder in [whole, *whole["$defs"].values()]:
+    for holder in [schema, *schema["$defs"].values()]:
         for key, value in holder.get("properties", {}).items():
             if key in _KIND_OF_KEY:
                 _replace_reference(value, f"#/$defs/{_KIND_OF_KEY[key]}")
 
 
-def _replace_reference(value: Any, reference: str) -> None:
+def _replace_reference(value: object, reference: str) -> None:
     if isinstance(value, list):
-        for each in value:
-            _replace_reference(each, reference)
+        for child in value:
+            _replace_reference(child, reference)
     if isinstance(value, dict):
         if value.get("$ref") in ("#/$defs/Spec", "#/$defs/OptimizerSpec", "#/$defs/ScheduleSpec"):
             value["$ref"] = reference
-        for each in value.values():
-            _replace_reference(each, reference)
+        for child in value.values():
+            _replace_reference(child, reference)
 
 
-def _suggest_sweeps(whole: Schema) -> None:
+def _suggest_sweeps(schema: Schema) -> None:
     """Suggests common paths for grid and zip, which accept any dotted path."""
     lists: dict[str, Schema] = {
         path: {"items": {"$ref": f"#/$defs/{path.rpartition('.')[2]}"}, "description": f"Values of {path}."}
-        for path in _SWEPT
+        for path in _SWEPT_SPEC_PATHS
     }
     compression = lists["network.compression"]
     compression["items"] = {"anyOf": [compression["items"], {"type": "null"}]}  # it is optional
     lists["network.nodes"] = {"items": {"type": "integer", "minimum": 1}, "description": "Numbers of nodes."}
-    trainer = whole["$defs"]["params-gossipsim.trainers.SupervisedTrainer"]["properties"]
+    trainer = schema["$defs"]["params-gossipsim.trainers.SupervisedTrainer"]["properties"]
     for name, param in trainer.items():
         lists[f"trainer.params.{name}"] = {"items": {}, "description": param.get("description", "")}
     for key in ("grid", "zip"):
-        whole["properties"][key]["properties"] = {
-            path: {"type": "array", "minItems": 1} | (_OR_FORMULA if _is_number(path) else {}) | each
-            for path, each in lists.items()
+        schema["properties"][key]["properties"] = {
+            path: {"type": "array", "minItems": 1} | (_OR_FORMULA if _accepts_formulas(path) else {}) | sweep_schema
+            for path, sweep_schema in lists.items()
         }
 
 
 _OR_FORMULA: Schema = {"type": ["array", "string"], "pattern": "^="}
 
 
-def _is_number(path: str) -> bool:
+def _accepts_formulas(path: str) -> bool:
     """Whether a swept path accepts formulas."""
     return path == "network.nodes" or ".params." in path
 
 
-def _tidy(value: Any) -> Any:
+def _tidy_schema(value: Any) -> Any:
     """Removes pydantic's titles and defaults of null, and shortens default specs to class paths."""
     if isinstance(value, list):
-        return [_tidy(each) for each in value]
+        return [_tidy_schema(child) for child in value]
     if not isinstance(value, dict):
         return value
-    found = {}
-    for key, each in value.items():
-        if key == "title" and isinstance(each, str) and not each.startswith("gossipsim"):
+    tidied = {}
+    for key, child in value.items():
+        if key == "title" and isinstance(child, str) and not child.startswith("gossipsim"):
             continue
-        if key == "default" and (each is None or (each in ([], {}) and isinstance(each, list | dict))):
+        if key == "default" and (child is None or (child in ([], {}) and isinstance(child, list | dict))):
             continue
-        found[key] = each["class"] if key == "default" and _is_spec(each) else _tidy(each)
-    return found
+        tidied[key] = child["class"] if key == "default" and _is_spec(child) else _tidy_schema(child)
+    return tidied
 
 
-def _is_spec(value: Any) -> bool:
+def _is_spec(value: object) -> bool:
     return isinstance(value, dict) and "class" in value
 
 
-def _used(whole: Schema) -> Schema:
+def _drop_unused_definitions(schema: Schema) -> Schema:
     """Removes unused definitions."""
-    kept: dict[str, Any] = {}
-    queue = [{key: value for key, value in whole.items() if key != "$defs"}]
+    used: dict[str, Any] = {}
+    queue = [{key: value for key, value in schema.items() if key != "$defs"}]
     while queue:
-        for name in _references(queue.pop()):
-            if name not in kept:
-                kept[name] = whole["$defs"][name]
-                queue.append(kept[name])
-    return {**{key: value for key, value in whole.items() if key != "$defs"}, "$defs": dict(sorted(kept.items()))}
+        for name in _collect_references(queue.pop()):
+            if name not in used:
+                used[name] = schema["$defs"][name]
+                queue.append(used[name])
+    return {**{key: value for key, value in schema.items() if key != "$defs"}, "$defs": dict(sorted(used.items()))}
 
 
-def _references(value: Any) -> set[str]:
+def _collect_references(value: object) -> set[str]:
     if isinstance(value, list):
-        return {name for each in value for name in _references(each)}
+        return {name for child in value for name in _collect_references(child)}
     if not isinstance(value, dict):
         return set()
-    own = {value["$ref"].removeprefix("#/$defs/")} if isinstance(value.get("$ref"), str) else set()
-    return own | {name for each in value.values() for name in _references(each)}
+    direct = {value["$ref"].removeprefix("#/$defs/")} if isinstance(value.get("$ref"), str) else set()
+    return direct | {name for child in value.values() for name in _collect_references(child)}
 
 
 # The JSON Schema for the params of a class: names, types, defaults and descriptions from its docstring.
 
-_OBJECTS = (dict, collections.abc.Mapping)
-_KIND_OF_CLASS = {name: kind for kind, each in KINDS.items() for name in each.annotations}
+_MAPPING_TYPES = (dict, collections.abc.Mapping)
+_KIND_OF_CLASS = {name: kind for kind, definition in KINDS.items() for name in definition.annotations}
 
-_ARGUMENT = re.compile(r"^(?: {4})?(\w+(?:, \w+)*): (.*)$")
+_ARGUMENT_LINE = re.compile(r"^(?: {4})?(\w+(?:, \w+)*): (.*)$")
 
 
 def params_schema(part: Shipped) -> Schema | None:
@@ -218,13 +221,13 @@ def params_schema(part: Shipped) -> Schema | None:
     accepted = accepted_by(part.target, part.leading)
     if accepted is None:
         return None
-    told = _arguments(part.text, accepted.hints)
+    descriptions = _parse_args_section(part.text, accepted.hints)
     properties: dict[str, Schema] = {}
     for name, hint in accepted.hints.items():
         default = accepted.defaults.get(name, ...)
-        properties[name] = _with_default(_typed(hint, default), default)
-        if name in told:
-            properties[name]["description"] = told[name]
+        properties[name] = _add_default(_build_param_schema(hint, default), default)
+        if name in descriptions:
+            properties[name]["description"] = descriptions[name]
     closed = part.ours and not accepted.anything
     required = [name for name in accepted.required if name not in part.offered] if part.ours else []
     schema: Schema = {"type": "object", "properties": properties}
@@ -233,57 +236,57 @@ def params_schema(part: Shipped) -> Schema | None:
     return schema | ({"required": required} if required else {})
 
 
-def required_params(part: Shipped) -> bool:
+def has_required_params(part: Shipped) -> bool:
     """Whether the part has required params, so a bare class path is not enough."""
     return bool((params_schema(part) or {}).get("required"))
 
 
-def _typed(hint: Any, default: Any) -> Schema:
+def _build_param_schema(hint: Any, default: Any) -> Schema:
     """The schema of a parameter; empty if its type is unknown."""
-    kinds = sorted(_kinds(hint) | _kind_of_default(default))
-    fitting = _json(schema_of(hint))
+    kinds = sorted(_find_part_kinds(hint) | _find_default_kinds(default))
+    json_schema = _to_json_schema(schema_of(hint))
     if not kinds:
-        if default is None and fitting and "null" not in json.dumps(fitting):
-            return {"anyOf": [fitting, {"type": "null"}]}
-        return dict(fitting)
+        if default is None and json_schema and "null" not in json.dumps(json_schema):
+            return {"anyOf": [json_schema, {"type": "null"}]}
+        return dict(json_schema)
     specs: list[Schema] = [{"$ref": f"#/$defs/{kind}_object"} for kind in kinds]
     spec = specs[0] if len(specs) == 1 else {"anyOf": specs}
-    if (get_origin(hint) or hint) in _OBJECTS:
+    if (get_origin(hint) or hint) in _MAPPING_TYPES:
         return {"type": "object", "additionalProperties": spec}
     # Numbers, lists and strings are allowed; an object is a spec. Editors complete the schema under "then".
-    others = [_json(schema_of(member)) for member in get_args(hint) if not _kinds(member)]
-    only = {"else": {"anyOf": others}} if others and all("type" in other for other in others) else {}
-    return {"if": {"type": "object"}, "then": spec} | only
+    others = [_to_json_schema(schema_of(member)) for member in get_args(hint) if not _find_part_kinds(member)]
+    otherwise = {"else": {"anyOf": others}} if others and all("type" in other for other in others) else {}
+    return {"if": {"type": "object"}, "then": spec} | otherwise
 
 
-def _kinds(hint: Any) -> set[str]:
+def _find_part_kinds(hint: Any) -> set[str]:
     """The kinds of parts that an annotation names, at any depth."""
-    found = {_KIND_OF_CLASS[hint.__name__]} if getattr(hint, "__name__", "") in _KIND_OF_CLASS else set()
+    kinds = {_KIND_OF_CLASS[hint.__name__]} if getattr(hint, "__name__", "") in _KIND_OF_CLASS else set()
     for argument in get_args(hint):
-        found |= _kinds(argument)
-    return found
+        kinds |= _find_part_kinds(argument)
+    return kinds
 
 
-def _kind_of_default(default: Any) -> set[str]:
+def _find_default_kinds(default: object) -> set[str]:
     """The kind "partition" if the default is one."""
     return {"partition"} if type(default).__module__ == "gossipsim.data.partition" else set()
 
 
-def _json(schema: Schema) -> Schema:
+def _to_json_schema(schema: Schema) -> Schema:
     """Reduces the schema of an annotation to JSON Schema; empty for Python objects."""
     if "instance" in schema:
         return {}
-    found = {key: value for key, value in schema.items() if key != "text"}
+    reduced = {key: value for key, value in schema.items() if key != "text"}
     for key in ("anyOf", "prefixItems"):
         if key in schema:
-            found[key] = [_json(each) for each in schema[key]]
+            reduced[key] = [_to_json_schema(member) for member in schema[key]]
     for key in ("items", "additionalProperties"):
         if key in schema:
-            found[key] = _json(schema[key])
-    return {key: value for key, value in found.items() if value != {} and (key != "anyOf" or any(value))}
+            reduced[key] = _to_json_schema(schema[key])
+    return {key: value for key, value in reduced.items() if value != {} and (key != "anyOf" or any(value))}
 
 
-def _with_default(schema: Schema, default: Any) -> Schema:
+def _add_default(schema: Schema, default: object) -> Schema:
     if isinstance(default, tuple):
         default = list(default)
     if default is ... or default is None or not isinstance(default, bool | int | float | str | list):
@@ -291,26 +294,27 @@ def _with_default(schema: Schema, default: Any) -> Schema:
     return schema | {"default": default}
 
 
-def _arguments(text: str, names: Collection[str]) -> dict[str, str]:
+def _parse_args_section(text: str, names: Collection[str]) -> dict[str, str]:
     """The descriptions in the Args section of a docstring, by parameter.
 
-    >>> _arguments("A ball.\\n\\nArgs:\\n    low, high: its\\n        bounds. p: its norm.", ["low", "high", "p"])
+    >>> docstring = "A ball.\\n\\nArgs:\\n    low, high: its\\n        bounds. p: its norm."
+    >>> _parse_args_section(docstring, ["low", "high", "p"])
     {'low': 'its bounds.', 'high': 'its bounds.', 'p': 'its norm.'}
     """
     section = re.search(r"^Args:\n((?:(?: {4}.*)?\n?)+)", text, re.MULTILINE)
     entries: list[tuple[str, str]] = []
     for line in section.group(1).splitlines() if section else []:
-        start = _ARGUMENT.match(line)
+        start = _ARGUMENT_LINE.match(line)
         if start and not line.startswith("     "):
             entries.append((start.group(1), start.group(2)))
         elif entries and line.strip():
             entries[-1] = entries[-1][0], f"{entries[-1][1]} {line.strip()}"
-    found: dict[str, str] = {}
+    descriptions: dict[str, str] = {}
     for described, value in entries:
-        own, *others = re.split(rf"(?<=[.;]) ({'|'.join(names)}): ", value)
-        found |= dict.fromkeys(described.split(", "), plain(own))
-        found |= {name: plain(each) for name, each in zip(others[::2], others[1::2], strict=True)}
-    return found
+        first, *others = re.split(rf"(?<=[.;]) ({'|'.join(names)}): ", value)
+        descriptions |= dict.fromkeys(described.split(", "), plain(first))
+        descriptions |= {name: plain(description) for name, description in zip(others[::2], others[1::2], strict=True)}
+    return descriptions
 
 
 def plain(text: str) -> str:
@@ -319,7 +323,7 @@ def plain(text: str) -> str:
     return re.sub(r"``([^`]*)``", r"`\1`", text)
 
 
-def first_sentence(part: Shipped) -> str:
+def summarize_part(part: Shipped) -> str:
     """The first sentence of the docstring of a part, or of its module."""
     text = part.text or part.module_text
     return plain(" ".join(text.partition("\n\n")[0].split()))
@@ -357,8 +361,8 @@ class Shipped:
     @property
     def text(self) -> str:
         """Its docstring. Classes do not inherit one."""
-        own = self.target.__dict__.get("__doc__") if inspect.isclass(self.target) else self.target.__doc__
-        return inspect.cleandoc(own) if own else ""
+        docstring = self.target.__dict__.get("__doc__") if inspect.isclass(self.target) else self.target.__doc__
+        return inspect.cleandoc(docstring) if docstring else ""
 
     @property
     def module_text(self) -> str:
@@ -368,7 +372,7 @@ class Shipped:
     @property
     def leading(self) -> int:
         """Number of positional parameters that are filled in, such as an optimizer's model parameters."""
-        return KINDS[self.kind].filled_in(self.target)
+        return KINDS[self.kind].count_leading_args(self.target)
 
     @property
     def offered(self) -> tuple[str, ...]:
@@ -376,7 +380,7 @@ class Shipped:
         return KINDS[self.kind].offered
 
 
-_FOREIGN: Mapping[str, list[str]] = {
+_THIRD_PARTY_PARTS: Mapping[str, list[str]] = {
     "topology": [
         *(f"networkx.{topology.networkx}" for topology in TOPOLOGIES if topology.networkx),
         "networkx.circulant_graph",
@@ -400,13 +404,13 @@ _FOREIGN: Mapping[str, list[str]] = {
 """Common parts of other packages."""
 
 
-def _public(package: str) -> Iterator[tuple[str, Any]]:
+def _iter_public_members(package: str) -> Iterator[tuple[str, Any]]:
     module = import_module(package)
     for name in getattr(module, "__all__", None) or [name for name in vars(module) if not name.startswith("_")]:
         yield name, getattr(module, name)
 
 
-def _topologies() -> list[tuple[str, Any]]:
+def _list_topologies() -> list[tuple[str, Any]]:
     network = import_module("gossipsim.network")
     listed = [*network.NAMES.values(), network.edge_list, network.Schedule]
     return [(f"gossipsim.network.{target.__name__}", target) for target in listed]
@@ -418,20 +422,20 @@ def shipped(kind: str) -> list[Shipped]:
     >>> [part.name for part in shipped("trainer")]
     ['SupervisedTrainer']
     """
-    package, wanted = f"gossipsim.{KINDS[kind].package}", KINDS[kind]
-    found = _topologies() if kind == "topology" else []
-    if wanted.package and kind != "topology":
-        found = [
+    package, definition = f"gossipsim.{KINDS[kind].package}", KINDS[kind]
+    members = _list_topologies() if kind == "topology" else []
+    if definition.package and kind != "topology":
+        members = [
             (f"{package}.{name}", target)
-            for name, target in _public(package)
-            if inspect.isclass(target) and not _unfinished(target)
-            if wanted.problem(target) is None and wanted.belongs(target)
+            for name, target in _iter_public_members(package)
+            if inspect.isclass(target) and not _is_base_class(target)
+            if definition.problem(target) is None and definition.belongs(target)
         ]
-    parts = [Shipped(path, target, kind) for path, target in sorted(found, key=lambda each: each[0].lower())]
-    return parts + [Shipped(path, locate(path), kind) for path in _FOREIGN.get(kind, ())]
+    parts = [Shipped(path, target, kind) for path, target in sorted(members, key=lambda member: member[0].lower())]
+    return parts + [Shipped(path, locate(path), kind) for path in _THIRD_PARTY_PARTS.get(kind, ())]
 
 
-def _unfinished(target: type) -> bool:
+def _is_base_class(target: type) -> bool:
     """Whether a class is a protocol or a base class."""
     name = f"{target.__module__}.{target.__name__}"
     bases = {"gossipsim.optim.constrained.ConstrainedOptimizer", "gossipsim.optim.constraints.base.ConstraintSet"}

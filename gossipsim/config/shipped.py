@@ -8,7 +8,7 @@ from pathlib import Path
 
 from gossipsim.files.paths import stored_path
 
-SHOWN = 3
+MAX_SUGGESTIONS = 3
 """Number of names suggested in an error."""
 
 
@@ -16,8 +16,8 @@ def shipped() -> dict[str, Path]:
     """Name -> file of all built-in experiments, sorted by name. In a checkout, `configs` is next to the package."""
     package = Path(__file__).parents[1]
     folder = package / "configs"
-    found = (folder if folder.is_dir() else package.parent / "configs").glob("*/*.json")
-    return {file.stem: file for file in sorted(found, key=lambda file: file.stem)}
+    files = (folder if folder.is_dir() else package.parent / "configs").glob("*/*.json")
+    return {file.stem: file for file in sorted(files, key=lambda file: file.stem)}
 
 
 def is_name(text: str) -> bool:
@@ -34,11 +34,11 @@ def experiment_file(text: str) -> str:
     path = stored_path(text)
     if not is_name(text) or (not os.path.isdir(path) and os.path.exists(path)):
         return path
-    here = stored_path(f"{text}.json")
-    return here if os.path.isfile(here) else str(shipped().get(text, path))
+    local_file = stored_path(f"{text}.json")
+    return local_file if os.path.isfile(local_file) else str(shipped().get(text, path))
 
 
-def nearest_names(name: str) -> str:
+def suggest_experiments(name: str) -> str:
     """The closest names of experiments in the working directory and in the package."""
     known = {*shipped(), *(file.stem for file in Path().glob("*.json"))}
-    return ", ".join(difflib.get_close_matches(name, sorted(known), n=SHOWN, cutoff=0.0))
+    return ", ".join(difflib.get_close_matches(name, sorted(known), n=MAX_SUGGESTIONS, cutoff=0.0))

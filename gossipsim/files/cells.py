@@ -7,14 +7,14 @@ import re
 import unicodedata
 from functools import lru_cache
 
-_MARKS = (
+_BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF32_LE, "utf-32"),  # begins with UTF-16's
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
     (codecs.BOM_UTF8, "utf-8"),
 )
-_NOT_TEXT = {
+_NON_TEXT_SIGNATURES = {
     b"PK": "a spreadsheet or an archive: save the sheet as CSV",
     b"\xd0\xcf\x11\xe0": "an Excel workbook: save the sheet as CSV",
     b"\x1f\x8b": "compressed: unpack it",
@@ -31,7 +31,7 @@ _MISSING = re.compile(
 )
 
 _INVISIBLE = "\ufeff\u200b\x1a"  # byte-order marks of joined files, and the end of DOS files
-_MAY_CHANGE = (0x1A, 0xCC, 0xCD, 0xE1, 0xE2, 0xE3, 0xEF)
+_REPLACED_LEAD_BYTES = (0x1A, 0xCC, 0xCD, 0xE1, 0xE2, 0xE3, 0xEF)
 """First bytes, in UTF-8, of the characters that :func:`text_of` replaces. Long files without them are decoded only."""
 
 
@@ -39,7 +39,7 @@ def marked_encoding(data: bytes) -> str | None:
     """The Unicode encoding shown by a byte-order mark, or by a zero byte next to the first letter."""
     if b"\0" in data[:2] and not data.startswith(codecs.BOM_UTF32_BE):
         return "utf-16-be" if data[:1] == b"\0" else "utf-16-le"
-    return next((name for mark, name in _MARKS if data.startswith(mark)), None)
+    return next((name for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), None)
 
 
 def text_of(data: bytes, encoding: str | None = None) -> str:
@@ -51,9 +51,9 @@ def text_of(data: bytes, encoding: str | None = None) -> str:
     Raises:
         ValueError: if the file is not text.
     """
-    for start, what in _NOT_TEXT.items():
+    for start, description in _NON_TEXT_SIGNATURES.items():
         if data.startswith(start):
-            raise ValueError(f"is {what}")
+            raise ValueError(f"is {description}")
     encoding = encoding or marked_encoding(data)
     try:
         text, is_utf8 = data.decode(encoding or "utf-8"), encoding in (None, "utf-8")
@@ -65,15 +65,15 @@ def text_of(data: bytes, encoding: str | None = None) -> str:
         raise ValueError("is not text: save it as CSV")
     if "\r" in text:
         text = text.replace("\r\n", "\n").replace("\r", "\n")
-    if is_utf8 and not any(byte in data for byte in _MAY_CHANGE):
+    if is_utf8 and not any(byte in data for byte in _REPLACED_LEAD_BYTES):
         return text
-    for sign in _INVISIBLE:
-        text = text.replace(sign, "")
+    for character in _INVISIBLE:
+        text = text.replace(character, "")
     text = unicodedata.normalize("NFC", text)
     return text.replace("−", "-").replace("．", ".")  # typographic minus, full-width point
 
 
-def utf8_of(data: bytes, encoding: str | None = None) -> bytes:
+def to_utf8(data: bytes, encoding: str | None = None) -> bytes:
     """The text of a file in UTF-8, which long files mostly are already; ``\\r\\n`` may stay.
 
     Args:
@@ -82,8 +82,8 @@ def utf8_of(data: bytes, encoding: str | None = None) -> bytes:
     Raises:
         ValueError: if the file is not text. UnicodeDecodeError: if it is found to have another encoding.
     """
-    is_plain = encoding is None and not data.startswith(tuple(_NOT_TEXT))
-    is_plain = is_plain and not any(byte in data for byte in (0, *_MAY_CHANGE))
+    is_plain = encoding is None and not data.startswith(tuple(_NON_TEXT_SIGNATURES))
+    is_plain = is_plain and not any(byte in data for byte in (0, *_REPLACED_LEAD_BYTES))
     if is_plain and (b"\r" not in data or data.count(b"\r") == data.count(b"\r\n")):
         return data
     return text_of(data, encoding or marked_encoding(data) or "utf-8").encode()

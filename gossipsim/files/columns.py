@@ -18,15 +18,15 @@ from gossipsim.spec import did_you_mean
 Column = Any
 """Numbers, as an array of float64 with NaN for missing ones; or texts, as a pandas Categorical with "" for those."""
 
-TARGETS = ("target", "targets", "label", "labels", "y", "class", "classes")
+TARGET_NAMES = ("target", "targets", "label", "labels", "y", "class", "classes")
 """Names of the target column, in any letter case."""
 
-_COUNTING = ("", "index", "unnamed0", "no", "nr", "row", "rownumber")
+_ROW_NUMBER_NAMES = ("", "index", "unnamed0", "no", "nr", "row", "rownumber")
 """Names of columns that number the rows, without punctuation."""
 
 _ID = re.compile(r"(?:.*[\W_])?(?i:id)|.*[a-z]I[dD]")  # id, customer_id, PassengerId
-_SHOWN = 12
-_LONG = 12
+_MAX_LISTED_COLUMNS = 12
+_MIN_PLAIN_TEXT_LENGTH = 12
 """Minimum length of a text that cannot mark a missing value."""
 
 
@@ -38,9 +38,9 @@ class Columns:
         path: path of the file. names: names of the columns, "" for those without one.
         values: the columns.
         place: returns the position of a row in the file, for messages: ``data.csv:7``.
-        named: whether the file has names of columns.
+        has_header: whether the file has names of columns.
         choice: the reader's guess, as text.
-        plain: converts a cell to Python's notation of numbers.
+        normalize_cell: converts a cell to Python's notation of numbers.
         indexed: whether the first column is known to be an index.
         cells: returns the cells of a row as written.
     """
@@ -49,9 +49,9 @@ class Columns:
     names: list[str]
     values: list[Column]
     place: Callable[[int], str]
-    named: bool = True
+    has_header: bool = True
     choice: str = ""
-    plain: Callable[[str], str] = str
+    normalize_cell: Callable[[str], str] = str
     indexed: bool = False
     cells: Callable[[int], list[str]] = lambda row: []
 
@@ -60,34 +60,34 @@ class Columns:
         """0 if the first column only numbers or names the rows, else None."""
         if self.indexed:
             return 0
-        if len(self.values) < 2 or len(self.values[0]) < 2 or not self.named:
+        if len(self.values) < 2 or len(self.values[0]) < 2 or not self.has_header:
             return None
-        name, first = _folded(self.names[0]), numbers_or_texts(self.values[0], self.plain)
+        name, first = _fold_name(self.names[0]), infer_column_type(self.values[0], self.normalize_cell)
         if name in ("", "index", "unnamed0") or _ID.fullmatch(self.names[0]):
-            different = len(set(first.tolist())) == len(first)
-            whole = not is_text(first) and not (first % 1).any()
-            return 0 if different and (whole or not _ID.fullmatch(self.names[0])) else None
-        counts = not is_text(first) and first[0] in (0, 1) and bool((np.diff(first) == 1).all())
-        return 0 if counts and name in _COUNTING and len(first) > 2 else None
+            is_unique = len(set(first.tolist())) == len(first)
+            is_integral = not is_text(first) and not (first % 1).any()
+            return 0 if is_unique and (is_integral or not _ID.fullmatch(self.names[0])) else None
+        counts_up = not is_text(first) and first[0] in (0, 1) and bool((np.diff(first) == 1).all())
+        return 0 if counts_up and name in _ROW_NUMBER_NAMES and len(first) > 2 else None
 
-    def find(self, wanted: str | int, what: str) -> int:
+    def find(self, column: str | int, param: str) -> int:
         """The index of the column with this name or number; negative numbers count from the last.
 
         Raises:
-            FileError: if it does not exist; the message begins with `what`, the name of the parameter.
+            FileError: if it does not exist; the message begins with `param`, the name of the parameter.
         """
         count = len(self.names)
-        if isinstance(wanted, int):
-            if -count <= wanted < count:
-                return wanted % count
-            raise FileError(f"{what}: {self.path} has {count} columns, from 0 to {count - 1}, got {wanted}")
-        for alike in (str, _folded):
-            found = [place for place, name in enumerate(self.names) if name and alike(name) == alike(wanted)]
-            if len(found) == 1:
-                return found[0]
-        twice = "is the name of several columns of" if found else "is not a column of"
-        near = "" if found else did_you_mean(wanted, self.names)
-        raise FileError(f"{what}: {wanted!r} {twice} {self.path}{near}; {self.listed()}")
+        if isinstance(column, int):
+            if -count <= column < count:
+                return column % count
+            raise FileError(f"{param}: {self.path} has {count} columns, from 0 to {count - 1}, got {column}")
+        for normalize in (str, _fold_name):
+            matches = [index for index, name in enumerate(self.names) if name and normalize(name) == normalize(column)]
+            if len(matches) == 1:
+                return matches[0]
+        problem = "is the name of several columns of" if matches else "is not a column of"
+        hint = "" if matches else did_you_mean(column, self.names)
+        raise FileError(f"{param}: {column!r} {problem} {self.path}{hint}; {self.describe_columns()}")
 
     def target(self) -> int:
         """The index of the column called target, label, y or class.
@@ -95,34 +95,36 @@ class Columns:
         Raises:
             FileError: if there is none, or several.
         """
-        found = [place for place, name in enumerate(self.names) if _folded(name) in TARGETS]
-        if len(found) == 1:
-            return found[0]
-        several = ", ".join(self.names[place] for place in found)
-        which = f"{several} may all be the target" if found else "no column is called target, label, y or class"
-        raise FileError(f"target: {which} in {self.path}; give the name or the number of one; {self.listed()}")
+        matches = [index for index, name in enumerate(self.names) if _fold_name(name) in TARGET_NAMES]
+        if len(matches) == 1:
+            return matches[0]
+        candidates = ", ".join(self.names[index] for index in matches)
+        problem = f"{candidates} may all be the target" if matches else "no column is called target, label, y or class"
+        raise FileError(
+            f"target: {problem} in {self.path}; give the name or the number of one; {self.describe_columns()}"
+        )
 
-    def listed(self) -> str:
+    def describe_columns(self) -> str:
         """The columns, for a message."""
         if not any(self.names):
             return f"its {len(self.names)} columns have no names: they count from 0, and -1 is the last"
-        shown = [name or str(place) for place, name in enumerate(self.names)]
-        more = f" and {len(shown) - _SHOWN} more" if len(shown) > _SHOWN else ""
-        return f"its columns are {', '.join(shown[:_SHOWN])}{more}"
+        labels = [name or str(index) for index, name in enumerate(self.names)]
+        suffix = f" and {len(labels) - _MAX_LISTED_COLUMNS} more" if len(labels) > _MAX_LISTED_COLUMNS else ""
+        return f"its columns are {', '.join(labels[:_MAX_LISTED_COLUMNS])}{suffix}"
 
-    def title(self, place: int) -> str:
+    def describe_column(self, index: int) -> str:
         """A column for a message."""
-        return f"column {self.names[place] or place}"
+        return f"column {self.names[index] or index}"
 
 
-def text_column(codes: Any, texts: Iterable[Any]) -> Column:
-    """A column of texts, from the distinct ones and, for each row, the place of its own among them; -1: missing."""
+def build_text_column(codes: Any, texts: Iterable[Any]) -> Column:
+    """A column of texts, from the distinct ones and, for each row, its index among them; -1: missing."""
     import pandas as pd
 
     names = [*(str(text).strip() for text in texts), ""]
-    places = {name: place for place, name in enumerate(dict.fromkeys(names))}
-    found = np.array([places[name] for name in names])[np.asarray(codes)]
-    return pd.Categorical.from_codes(found, pd.Index(list(places), dtype=object))
+    code_by_name = {name: code for code, name in enumerate(dict.fromkeys(names))}
+    new_codes = np.array([code_by_name[name] for name in names])[np.asarray(codes)]
+    return pd.Categorical.from_codes(new_codes, pd.Index(list(code_by_name), dtype=object))
 
 
 def column_of(values: Any) -> Column:
@@ -131,7 +133,7 @@ def column_of(values: Any) -> Column:
 
     if values.dtype.kind in "biuf":
         return pd.Series(values, copy=False).to_numpy(dtype=np.float64, na_value=np.nan)
-    return text_column(*pd.factorize(values))
+    return build_text_column(*pd.factorize(values))
 
 
 def is_text(values: Column) -> bool:
@@ -139,13 +141,13 @@ def is_text(values: Column) -> bool:
     return bool(values.dtype.kind == "O")
 
 
-def there_in(values: Column) -> NDArray[np.bool_]:
+def mask_present(values: Column) -> NDArray[np.bool_]:
     """Which rows of a column have a value."""
-    found: NDArray[np.bool_] = values != "" if is_text(values) else np.isfinite(values)
-    return found
+    present: NDArray[np.bool_] = values != "" if is_text(values) else np.isfinite(values)
+    return present
 
 
-def numbers_or_texts(values: Column, as_python: Callable[[str], str] = str) -> Column:
+def infer_column_type(values: Column, as_python: Callable[[str], str] = str) -> Column:
     """A column of texts as numbers if all that are not missing are, with NaN for the others; else as texts.
 
     Args:
@@ -153,24 +155,24 @@ def numbers_or_texts(values: Column, as_python: Callable[[str], str] = str) -> C
     """
     if not is_text(values):
         return values
-    found = _numbers([as_python(text) for text in values.categories])
-    if found is not None:
-        return found[values.codes]
-    texts = ["" if len(text) < _LONG and is_missing(text) else text for text in values.categories]
-    return values if texts == values.categories.tolist() else text_column(values.codes, texts)
+    numbers = _parse_numbers([as_python(text) for text in values.categories])
+    if numbers is not None:
+        return numbers[values.codes]
+    texts = ["" if len(text) < _MIN_PLAIN_TEXT_LENGTH and is_missing(text) else text for text in values.categories]
+    return values if texts == values.categories.tolist() else build_text_column(values.codes, texts)
 
 
-def _numbers(cells: list[str]) -> NDArray[np.float64] | None:
+def _parse_numbers(cells: list[str]) -> NDArray[np.float64] | None:
     """Numbers, or booleans as 0 and 1, with NaN for missing ones; None if there is anything else."""
     import pandas as pd
 
     try:
-        found = pd.to_numeric(pd.Series(cells, dtype=object)).to_numpy(np.float64)
-        return np.where(np.isfinite(found), found, np.nan)
+        numbers = pd.to_numeric(pd.Series(cells, dtype=object)).to_numpy(np.float64)
+        return np.where(np.isfinite(numbers), numbers, np.nan)
     except (ValueError, TypeError):
-        there = {cell for cell in cells if not is_missing(cell)}
-    is_boolean = bool(there) and {cell.lower() for cell in there} <= {"true", "false"}
-    values = {cell: float(cell.lower() == "true") if is_boolean else number_in(cell) for cell in there}
+        present = {cell for cell in cells if not is_missing(cell)}
+    is_boolean = bool(present) and {cell.lower() for cell in present} <= {"true", "false"}
+    values = {cell: float(cell.lower() == "true") if is_boolean else number_in(cell) for cell in present}
     if None in values.values():
         return None
     return np.array([values.get(cell, np.nan) for cell in cells], dtype=np.float64)
@@ -185,41 +187,41 @@ def counts_from(labels: Sequence[str]) -> int | None:
     return next((first for first in (0, 1) if all(label == str(i) for i, label in enumerate(labels, first))), None)
 
 
-def texts_of(values: Column) -> Column:
+def to_text_column(values: Column) -> Column:
     """A column as texts; numbers without needless decimals.
 
-    >>> texts_of(np.array([1.0, 0.5, 1000001.0])).tolist()
+    >>> to_text_column(np.array([1.0, 0.5, 1000001.0])).tolist()
     ['1', '0.5', '1000001']
     """
     if is_text(values):
         return values
-    different, codes = np.unique(values, return_inverse=True)
-    return text_column(
-        codes, ("" if np.isnan(value) else repr(value).removesuffix(".0") for value in different.tolist())
+    unique, codes = np.unique(values, return_inverse=True)
+    return build_text_column(
+        codes, ("" if np.isnan(value) else repr(value).removesuffix(".0") for value in unique.tolist())
     )
 
 
 def names_in(values: Column) -> tuple[tuple[str, ...], NDArray[np.int64]]:
-    """The different texts of a column, and for each row the place of its own among them.
+    """The different texts of a column, and for each row its index among them.
 
     They stay as they are written: ``1.10`` is not ``1.1``. Only if all are whole numbers, a `3.0` is a 3, as pandas and
     numpy write it beside missing values. Numbers are in ascending order, other texts in alphabetical order.
 
-    >>> names_in(text_column([0, 1, 0], ["10", "9.0"]))
+    >>> names_in(build_text_column([0, 1, 0], ["10", "9.0"]))
     (('9', '10'), array([1, 0, 1]))
     """
-    values = texts_of(values).remove_unused_categories()
+    values = to_text_column(values).remove_unused_categories()
     texts = values.categories.tolist()
-    whole = [whole_number(text) for text in texts]
-    if None not in whole:
-        texts = [str(text) for text in whole]
+    integers = [whole_number(text) for text in texts]
+    if None not in integers:
+        texts = [str(text) for text in integers]
     numbers = {text: number_in(text) for text in texts}
     if None in numbers.values():
         names = sorted(numbers)
     else:
         names = sorted(numbers, key=lambda text: (numbers[text], len(text), text))
-    places = {name: place for place, name in enumerate(names)}
-    return tuple(names), np.array([places[text] for text in texts], dtype=np.int64)[values.codes]
+    code_by_name = {name: code for code, name in enumerate(names)}
+    return tuple(names), np.array([code_by_name[text] for text in texts], dtype=np.int64)[values.codes]
 
 
 def whole_number(text: str) -> str | None:
@@ -239,5 +241,5 @@ def whole_number(text: str) -> str | None:
     return str(int(value)) if value == value.to_integral_value() and int(exponent) <= 0 else None
 
 
-def _folded(name: str) -> str:
+def _fold_name(name: str) -> str:
     return re.sub(r"[\W_]+", "", name).casefold()

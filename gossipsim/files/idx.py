@@ -16,14 +16,14 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from gossipsim.files.paths import FileError, entries, stored_path, unpacked
+from gossipsim.files.paths import FileError, list_folder, stored_path, unpacked
 
 AS_PUBLISHED = "as published"
 """Used instead of the SHA-256 of a published data set."""
 
-PARTS = ("train-images", "train-labels", "t10k-images", "t10k-labels")
+IDX_PARTS = ("train-images", "train-labels", "t10k-images", "t10k-labels")
 
-PUBLISHED = {
+PUBLISHED_MD5 = {
     "MNIST": (
         "6bbc9ace898e44ae57da46a324031adb",
         "a25bea736e30d166cdddb491f175f624",
@@ -37,26 +37,26 @@ PUBLISHED = {
         "15d484375f8d13e6eb1aabb0c3f46965",
     ),
 }
-"""MD5 sums of the published files, decompressed, in the order of :data:`PARTS`."""
+"""MD5 sums of the published files, decompressed, in the order of :data:`IDX_PARTS`."""
 
-_SIZES = (47_040_016, 60_008, 7_840_016, 10_008)
+_PUBLISHED_SIZES = (47_040_016, 60_008, 7_840_016, 10_008)
 
-_FILE = re.compile(r"(.*?)-?(train|t10k|test)-(images|labels)(?:-idx\d)?(?:-u?byte)?(?:-\d+)?(?:-gz)?")
+_FILE_NAME = re.compile(r"(.*?)-?(train|t10k|test)-(images|labels)(?:-idx\d)?(?:-u?byte)?(?:-\d+)?(?:-gz)?")
 
-_TYPES = {8: ">u1", 9: ">i1", 11: ">i2", 12: ">i4", 13: ">f4", 14: ">f8"}
+_DTYPES = {8: ">u1", 9: ">i1", 11: ">i2", 12: ">i4", 13: ">f4", 14: ">f8"}
 """By the third byte of a file."""
 
 
 def data_root(root: str | Path | None) -> Path:
     """`root`, else the environment's GOSSIPSIM_DATA, else a cache folder; not created here."""
-    chosen = root or os.environ.get("GOSSIPSIM_DATA")
-    if chosen:
-        return Path(stored_path(str(chosen)))
+    folder = root or os.environ.get("GOSSIPSIM_DATA")
+    if folder:
+        return Path(stored_path(str(folder)))
     return Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "gossipsim"
 
 
 def idx_files(name: str, root: Path, only: str | None = None) -> dict[str, Path] | None:
-    """The files of a data set by :data:`PARTS`; None if some are missing.
+    """The files of a data set by :data:`IDX_PARTS`; None if some are missing.
 
     Args:
         only: prefix of the file names, for folders with several data sets.
@@ -64,15 +64,15 @@ def idx_files(name: str, root: Path, only: str | None = None) -> dict[str, Path]
     Raises:
         FileError: if a folder has several data sets and `only` is None.
     """
-    for folder in _folders(name, root):
+    for folder in _list_candidate_folders(name, root):
         sets: dict[str, dict[str, Path]] = {}
-        for entry in sorted(_entries(folder), key=lambda entry: (len(entry.name), entry.name)):
-            known = _known_as(entry.name)
-            within = _entries(entry) if known and entry.is_dir() else [entry]  # archives may make one for each
-            files = [path for path in within if _known_as(path.name) == known and path.is_file()]
-            if known and files:
-                sets.setdefault(known[0], {}).setdefault(known[1], files[0])
-        complete = {prefix: files for prefix, files in sets.items() if len(files) == len(PARTS)}
+        for entry in sorted(_list_paths(folder), key=lambda entry: (len(entry.name), entry.name)):
+            parsed = _parse_file_name(entry.name)
+            candidates = _list_paths(entry) if parsed and entry.is_dir() else [entry]  # archives may make one for each
+            files = [path for path in candidates if _parse_file_name(path.name) == parsed and path.is_file()]
+            if parsed and files:
+                sets.setdefault(parsed[0], {}).setdefault(parsed[1], files[0])
+        complete = {prefix: files for prefix, files in sets.items() if len(files) == len(IDX_PARTS)}
         if only is not None:
             if only in complete:
                 return complete[only]
@@ -86,34 +86,36 @@ def idx_files(name: str, root: Path, only: str | None = None) -> dict[str, Path]
     return None
 
 
-def _folders(name: str, root: Path) -> list[Path]:
+def _list_candidate_folders(name: str, root: Path) -> list[Path]:
     """Folders below `root` that may contain a data set, the most likely first."""
-    own = [path for path in _entries(root) if path.is_dir() and _letters(path.name) == _letters(name)]
-    return [folder for base in (root / name, *own, root) for folder in (base / "raw", base) if folder.is_dir()]
+    namesakes = [
+        path for path in _list_paths(root) if path.is_dir() and _keep_letters(path.name) == _keep_letters(name)
+    ]
+    return [folder for base in (root / name, *namesakes, root) for folder in (base / "raw", base) if folder.is_dir()]
 
 
-def _letters(name: str) -> str:
+def _keep_letters(name: str) -> str:
     return re.sub("[^a-z]", "", name.lower())
 
 
-def _entries(folder: Path) -> list[Path]:
-    return [folder / name for name in entries(folder)]
+def _list_paths(folder: Path) -> list[Path]:
+    return [folder / name for name in list_folder(folder)]
 
 
-def _known_as(name: str) -> tuple[str, str] | None:
-    """The prefix of a file's name ("" for most data sets), and which of :data:`PARTS` it is."""
-    found = _FILE.fullmatch(re.sub("[^a-z0-9]+", "-", name.lower()).strip("-"))
-    if found is None:
+def _parse_file_name(name: str) -> tuple[str, str] | None:
+    """The prefix of a file's name ("" for most data sets), and which of :data:`IDX_PARTS` it is."""
+    match = _FILE_NAME.fullmatch(re.sub("[^a-z0-9]+", "-", name.lower()).strip("-"))
+    if match is None:
         return None
-    return found[1], f"{'train' if found[2] == 'train' else 't10k'}-{found[3]}"
+    return match[1], f"{'train' if match[2] == 'train' else 't10k'}-{match[3]}"
 
 
 def is_published(name: str, part: str, content: bytes) -> bool | None:
     """Whether a file equals the published one of the data set `name`; None if its size differs."""
-    place = PARTS.index(part)
-    if len(content) != _SIZES[place]:
+    index = IDX_PARTS.index(part)
+    if len(content) != _PUBLISHED_SIZES[index]:
         return None
-    return hashlib.md5(content, usedforsecurity=False).hexdigest() == PUBLISHED[name][place]
+    return hashlib.md5(content, usedforsecurity=False).hexdigest() == PUBLISHED_MD5[name][index]
 
 
 def read_idx(path: Path, content: bytes) -> NDArray[np.generic]:
@@ -122,15 +124,17 @@ def read_idx(path: Path, content: bytes) -> NDArray[np.generic]:
     Raises:
         FileError: if it is not one.
     """
-    if len(content) < 4 or content[:2] != b"\0\0" or content[2] not in _TYPES or not content[3]:
+    if len(content) < 4 or content[:2] != b"\0\0" or content[2] not in _DTYPES or not content[3]:
         raise FileError(f"{path} is not an IDX file (the MNIST format); it starts with {content[:8]!r}")
-    data_type, dimensions = np.dtype(_TYPES[content[2]]), content[3]
+    data_type, dimensions = np.dtype(_DTYPES[content[2]]), content[3]
     begin = 4 + 4 * dimensions
     shape = tuple(np.frombuffer(content[4:begin].ljust(4 * dimensions, b"\0"), dtype=">u4").astype(int).tolist())
-    expected, there = math.prod(shape) * data_type.itemsize, max(len(content) - begin, 0)
-    if expected != there:
+    expected, actual = math.prod(shape) * data_type.itemsize, max(len(content) - begin, 0)
+    if expected != actual:
         sizes = " x ".join(map(str, shape))
-        raise FileError(f"{path} is damaged: its header announces {sizes} values, {expected} bytes, but {there} follow")
+        raise FileError(
+            f"{path} is damaged: its header announces {sizes} values, {expected} bytes, but {actual} follow"
+        )
     return np.frombuffer(content, dtype=data_type, offset=begin).reshape(shape)
 
 
@@ -140,15 +144,17 @@ def content_of(name: str, root: str | Path | None) -> str:
         files = idx_files(name, data_root(root))
         if files is None:
             return AS_PUBLISHED
-        about = [(path, path.stat()) for path in (files[part] for part in PARTS)]
-        return _content_of(name, *((str(path), found.st_size, found.st_mtime_ns) for path, found in about))
+        statuses = [(path, path.stat()) for path in (files[part] for part in IDX_PARTS)]
+        return _hash_dataset_cached(
+            name, *((str(path), status.st_size, status.st_mtime_ns) for path, status in statuses)
+        )
     except (OSError, FileError):  # reported when the data are read
         return AS_PUBLISHED
 
 
 @lru_cache(maxsize=64)
-def _content_of(name: str, *files: tuple[str, int, int]) -> str:
+def _hash_dataset_cached(name: str, *files: tuple[str, int, int]) -> str:
     contents = [unpacked(Path(path)) for path, _, _ in files]
-    if all(is_published(name, part, content) for part, content in zip(PARTS, contents, strict=True)):
+    if all(is_published(name, part, content) for part, content in zip(IDX_PARTS, contents, strict=True)):
         return AS_PUBLISHED
     return hashlib.sha256(b"".join(hashlib.sha256(content).digest() for content in contents)).hexdigest()

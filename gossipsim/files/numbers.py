@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossipsim.files.cells import is_missing, number_in
-from gossipsim.files.columns import Column, Columns, counts_from, is_text, texts_of
+from gossipsim.files.columns import Column, Columns, counts_from, is_text, to_text_column
 from gossipsim.files.paths import FileError, content_of, existing_file
 from gossipsim.files.text_table import read_text_table
 
@@ -21,7 +21,7 @@ Numbers = NDArray[np.float64]
 TEXTS = (".csv", ".txt", ".tsv", ".tab", ".dat")
 """Suffixes of text tables, in any letter case."""
 
-_LABEL = re.compile(r"(\D*)(\d+)")
+_NUMBERED_LABEL = re.compile(r"(\D*)(\d+)")
 
 
 def read_numbers(path: str, *, square: bool = False) -> Numbers:
@@ -39,7 +39,7 @@ def read_numbers(path: str, *, square: bool = False) -> Numbers:
     if suffix == ".npy":
         return read_array(path)
     table = read_text_table(path, content_of(path), matrix=True, square=square)
-    return _matrix(table, square)
+    return _table_to_matrix(table, square)
 
 
 def read_array(path: str) -> Numbers:
@@ -52,13 +52,13 @@ def read_array(path: str) -> Numbers:
     if not isinstance(values, np.ndarray) or values.dtype.kind not in "biufmSU":
         raise FileError(f"{path}: an array of numbers is needed, got {getattr(values, 'dtype', 'several arrays')}")
     try:
-        found: Numbers = (values / np.timedelta64(1, "s") if values.dtype.kind == "m" else values).astype(np.float64)
+        numbers: Numbers = (values / np.timedelta64(1, "s") if values.dtype.kind == "m" else values).astype(np.float64)
     except (TypeError, ValueError) as error:
         raise FileError(f"{path}: {error}") from error
-    if not np.isfinite(found).all():
-        place = ", ".join(map(str, np.argwhere(~np.isfinite(found))[0]))
-        raise FileError(f"{path}: entry [{place}] is missing or infinite; finite numbers are needed")
-    return found
+    if not np.isfinite(numbers).all():
+        position = ", ".join(map(str, np.argwhere(~np.isfinite(numbers))[0]))
+        raise FileError(f"{path}: entry [{position}] is missing or infinite; finite numbers are needed")
+    return numbers
 
 
 def load_numpy(path: str | Path) -> Any:
@@ -75,61 +75,64 @@ def load_numpy(path: str | Path) -> Any:
     try:
         return np.load(file, allow_pickle=False)
     except (OSError, ValueError, EOFError, zipfile.BadZipFile) as error:
-        objects = "it holds Python objects; save numbers" if "pickle" in str(error) else str(error)
-        raise FileError(f"{path}: {objects}") from error
+        reason = "it holds Python objects; save numbers" if "pickle" in str(error) else str(error)
+        raise FileError(f"{path}: {reason}") from error
 
 
-def _matrix(table: Columns, square: bool) -> Numbers:
+def _table_to_matrix(table: Columns, square: bool) -> Numbers:
     """The numbers of a table, without a column that names the rows."""
     index = int(_has_index(table, square))
     values = table.values[index:]
-    wrong = [(_first_wrong(column, table.plain), place) for place, column in enumerate(values, index)]
-    if found := [(row, place) for row, place in wrong if row is not None]:
-        row, place = min(found)
-        cell = table.cells(row)[place]
-        shown = f"{table.plain(cell)!r}" if cell else "missing"
-        raise FileError(f"{table.place(row)}: cell {place + 1} is {shown}; a finite number is needed in each")
+    first_invalid = [
+        (_find_invalid_row(column, table.normalize_cell), column_index)
+        for column_index, column in enumerate(values, index)
+    ]
+    if invalid_cells := [(row, column_index) for row, column_index in first_invalid if row is not None]:
+        row, column_index = min(invalid_cells)
+        cell = table.cells(row)[column_index]
+        content = f"{table.normalize_cell(cell)!r}" if cell else "missing"
+        raise FileError(f"{table.place(row)}: cell {column_index + 1} is {content}; a finite number is needed in each")
     if square and len(values) != len(values[0]):
         shape = f"{len(values[0])} rows of {len(values)}"
         raise FileError(f"{table.path}: a square table is needed, a row and a column for each node, got {shape}")
     _check_order(table.names[index:], "columns", lambda _: table.place(-1))
     if index:
-        _check_order(texts_of(table.values[0]).tolist(), "rows", table.place)
+        _check_order(to_text_column(table.values[0]).tolist(), "rows", table.place)
     return np.stack(values, axis=1)
 
 
-def _first_wrong(column: Column, plain: Callable[[str], str]) -> int | None:
+def _find_invalid_row(column: Column, normalize_cell: Callable[[str], str]) -> int | None:
     """The first row without a finite number."""
     if not is_text(column):
-        wrong = np.flatnonzero(~np.isfinite(column))
-        return int(wrong[0]) if len(wrong) else None
-    return next(row for row, cell in enumerate(column) if number_in(plain(cell)) is None)
+        invalid_rows = np.flatnonzero(~np.isfinite(column))
+        return int(invalid_rows[0]) if len(invalid_rows) else None
+    return next(row for row, cell in enumerate(column) if number_in(normalize_cell(cell)) is None)
 
 
 def _has_index(table: Columns, square: bool) -> bool:
     first, rows = table.values[0], len(table.values[0])
     if len(table.values) < 2 or rows < 2:
         return False
-    if table.named and table.names[0].lower() in ("", "index", "unnamed: 0"):
+    if table.has_header and table.names[0].lower() in ("", "index", "unnamed: 0"):
         return True
-    labels = texts_of(first).tolist()
+    labels = to_text_column(first).tolist()
     if all(number_in(label) is None and not is_missing(label) for label in labels):
         return True
     counted = (square and len(table.values) == rows + 1) or counts_from(table.names[1:]) is not None
     return counted and counts_from(labels) is not None
 
 
-def _check_order(labels: Sequence[str], what: str, place: Callable[[int], str]) -> None:
+def _check_order(labels: Sequence[str], axis: str, locate: Callable[[int], str]) -> None:
     """Checks that numbered labels are ascending: column n10 before n2 would belong to another node.
 
     Raises:
         FileError: if they are not.
     """
-    found = [_LABEL.fullmatch(label) for label in labels]
-    named = [(each[1], int(each[2])) for each in found if each]
-    if len(named) < len(labels) or len({name for name, _ in named}) != 1:
+    matches = [_NUMBERED_LABEL.fullmatch(label) for label in labels]
+    numbered = [(match[1], int(match[2])) for match in matches if match]
+    if len(numbered) < len(labels) or len({name for name, _ in numbered}) != 1:
         return
-    for i in range(1, len(named)):
-        if named[i][1] <= named[i - 1][1]:
+    for i in range(1, len(numbered)):
+        if numbered[i][1] <= numbered[i - 1][1]:
             follows = f"{labels[i]} follows {labels[i - 1]}"
-            raise FileError(f"{place(i)}: the {what} are not in the order of their numbers: {follows}; sort them")
+            raise FileError(f"{locate(i)}: the {axis} are not in the order of their numbers: {follows}; sort them")

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from gossipsim.spec import did_you_mean, import_path
 
-_UNPACK = {b"\x1f\x8b": gzip.decompress, b"BZh": bz2.decompress, b"\xfd7zXZ\0": lzma.decompress}
+_DECOMPRESSORS = {b"\x1f\x8b": gzip.decompress, b"BZh": bz2.decompress, b"\xfd7zXZ\0": lzma.decompress}
 """Functions that decompress a file, by its first bytes."""
 
 
@@ -29,23 +29,23 @@ def stored_path(path: str) -> str:
     expanded = os.path.expanduser(path)
     if expanded.isascii() or "\0" in expanded or os.path.lexists(expanded):
         return expanded
-    found = Path(expanded).anchor
-    for name in Path(expanded).parts[1 if found else 0 :]:
-        step = os.path.join(found, name)
-        if not os.path.lexists(step):
-            alike = [entry for entry in entries(found) if _composed(entry) == _composed(name)]
-            step = os.path.join(found, alike[0]) if alike else step
-        found = step
-    return found
+    resolved = Path(expanded).anchor
+    for name in Path(expanded).parts[1 if resolved else 0 :]:
+        child = os.path.join(resolved, name)
+        if not os.path.lexists(child):
+            matches = [entry for entry in list_folder(resolved) if _to_nfc(entry) == _to_nfc(name)]
+            child = os.path.join(resolved, matches[0]) if matches else child
+        resolved = child
+    return resolved
 
 
-def beside_the_experiment(path: str) -> str:
+def resolve_input_path(path: str) -> str:
     """`path` as spelled on disk, in the working directory or else next to the experiment file."""
-    found = stored_path(path)
-    if "\0" in path or os.path.isabs(found) or os.path.exists(found):
-        return found
-    places = [stored_path(os.path.join(folder, path)) for folder in import_path()]
-    return next((place for place in places if os.path.isfile(place)), found)
+    resolved = stored_path(path)
+    if "\0" in path or os.path.isabs(resolved) or os.path.exists(resolved):
+        return resolved
+    candidates = [stored_path(os.path.join(folder, path)) for folder in import_path()]
+    return next((candidate for candidate in candidates if os.path.isfile(candidate)), resolved)
 
 
 def existing_file(path: str) -> Path:
@@ -54,25 +54,25 @@ def existing_file(path: str) -> Path:
     Raises:
         FileError: if it does not exist, with the full path and the most similar name there.
     """
-    found = beside_the_experiment(path)
-    if "\0" in path or not os.path.exists(found):
-        raise FileError(f"there is no file {os.path.abspath(found)!r}{near_name(found)}")
-    if os.path.isdir(found):
-        raise FileError(f"{os.path.abspath(found)!r} is a folder, a file is needed")
-    return Path(found)
+    resolved = resolve_input_path(path)
+    if "\0" in path or not os.path.exists(resolved):
+        raise FileError(f"there is no file {os.path.abspath(resolved)!r}{suggest_path(resolved)}")
+    if os.path.isdir(resolved):
+        raise FileError(f"{os.path.abspath(resolved)!r} is a folder, a file is needed")
+    return Path(resolved)
 
 
-def near_name(path: str) -> str:
+def suggest_path(path: str) -> str:
     """A suggestion for a path that does not exist: the most similar name in the first missing part, or a slash."""
     if os.sep == "/" and any(character == "\\" or not character.isprintable() for character in path):
         return "; write / between folders, as Windows takes it too"
     parent, name = os.path.split(os.path.abspath(path))
     while not os.path.isdir(parent) and parent != os.path.dirname(parent):
         parent, name = os.path.split(parent)
-    return did_you_mean(name, entries(parent))
+    return did_you_mean(name, list_folder(parent))
 
 
-def entries(folder: str | Path) -> list[str]:
+def list_folder(folder: str | Path) -> list[str]:
     """The sorted names in a folder; none if it cannot be read."""
     try:
         return sorted(os.listdir(folder or "."))
@@ -80,7 +80,7 @@ def entries(folder: str | Path) -> list[str]:
         return []
 
 
-def _composed(name: str) -> str:
+def _to_nfc(name: str) -> str:
     return unicodedata.normalize("NFC", name)
 
 
@@ -92,7 +92,7 @@ def unpacked(path: Path) -> bytes:
     """
     try:
         content = path.read_bytes()
-        unpack = next((found for start, found in _UNPACK.items() if content.startswith(start)), None)
+        unpack = next((decompress for start, decompress in _DECOMPRESSORS.items() if content.startswith(start)), None)
         return content if unpack is None else unpack(content)
     except (OSError, EOFError, ValueError, zlib.error, lzma.LZMAError) as error:
         raise FileError(f"{path} cannot be read ({error})") from None

@@ -15,23 +15,25 @@ from numpy.typing import NDArray
 from scipy.sparse import csr_array
 
 from gossipsim.files.cells import marked_encoding, number_in, text_of
-from gossipsim.files.columns import Column, Columns, column_of, is_text, numbers_or_texts, texts_of, there_in
+from gossipsim.files.columns import Column, Columns, column_of, infer_column_type, is_text, mask_present, to_text_column
 from gossipsim.files.numbers import load_numpy
 from gossipsim.files.paths import FileError, existing_file, unpacked
 from gossipsim.files.text_table import read_text_table
 
-QUERIES = "qid"
+QUERY_ID = "qid"
 """Name of the groups in an SVMlight file."""
 
 _PARAMETERS = ("target", "groups", "encoding", "delimiter", "leave_out", "missing")
 
-_HEAD = 1 << 16
+_HEAD_BYTES = 1 << 16
 """Number of bytes used to detect the format."""
 
 _NUMBER = r"[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?"
-_LINE = re.compile(rf"\s*{_NUMBER}(?:\s+qid:\d+)?(?:\s+\d+:{_NUMBER})*\s*(?:#.*)?")
-_LIKE = re.compile(r"\s*(?:[^\s:#]+)?(?:\s+(?:qid|\d+):[^\s:]+)*\s*(?:#.*)?")  # a label may be missing, or several
-_PAIR = re.compile(rf"\s\d+:{_NUMBER}(?=\s|$)")
+_SVMLIGHT_LINE = re.compile(rf"\s*{_NUMBER}(?:\s+qid:\d+)?(?:\s+\d+:{_NUMBER})*\s*(?:#.*)?")
+_LOOSE_SVMLIGHT_LINE = re.compile(
+    r"\s*(?:[^\s:#]+)?(?:\s+(?:qid|\d+):[^\s:]+)*\s*(?:#.*)?"
+)  # a label may be missing, or several
+_SVMLIGHT_PAIR = re.compile(rf"\s\d+:{_NUMBER}(?=\s|$)")
 
 
 def read_tables(
@@ -48,7 +50,7 @@ def read_tables(
 
     Args:
         files: path of each file, by the parameter that names it.
-        target, groups, columns: see :class:`gossipsim.files.tables.Roles`.
+        target, groups, columns: see :class:`gossipsim.files.tables.ColumnRoles`.
         encoding, delimiter, header: for text tables; see :func:`gossipsim.files.text_table.read_text_table`.
 
     Raises:
@@ -56,7 +58,7 @@ def read_tables(
     """
     contents: dict[str, bytes] = {}
     for role, path in files.items():
-        with _about(role):
+        with _prefix_errors(role):
             contents[role] = unpacked(existing_file(path))
     sparse = [is_svmlight(content) for content in contents.values()]
     if any(sparse):
@@ -67,24 +69,28 @@ def read_tables(
             raise FileError(
                 f"leave_out: {next(iter(files.values()))} is in SVMlight's format, without names of columns"
             )
-        return _of_svmlight(files, contents, target, groups)
-    found, roles = {}, Roles(target, groups, **columns)
+        return _read_svmlight_tables(files, contents, target, groups)
+    tables, roles = {}, ColumnRoles(target, groups, **columns)
     for role, path in files.items():
-        with _about(role):
+        with _prefix_errors(role):
             content = contents[role]
             if content.startswith((b"PAR1", b"\x93NUMPY", b"PK")):
-                table = _parquet(path, content) if content.startswith(b"PAR1") else _arrays(path)
-                names = roles.texts(table)
-                typed = [each if i in names else numbers_or_texts(each) for i, each in enumerate(table.values)]
+                table = _read_parquet(path, content) if content.startswith(b"PAR1") else _read_numpy_columns(path)
+                text_columns = roles.find_text_columns(table)
+                typed = [
+                    column if i in text_columns else infer_column_type(column) for i, column in enumerate(table.values)
+                ]
                 table = replace(table, values=typed)
             else:
-                table = read_text_table(path, content, encoding, delimiter, header=header, kinds=roles.kinds)
-            found[role] = roles.samples(table)
-    return found
+                table = read_text_table(
+                    path, content, encoding, delimiter, header=header, classify=roles.classify_columns
+                )
+            tables[role] = roles.extract_samples(table)
+    return tables
 
 
 @contextmanager
-def _about(role: str) -> Iterator[None]:
+def _prefix_errors(role: str) -> Iterator[None]:
     """Prefixes errors with the parameter that names the file, unless they are about another one."""
     try:
         yield
@@ -94,7 +100,7 @@ def _about(role: str) -> Iterator[None]:
         raise FileError(f"{role}: {error}") from error
 
 
-def _parquet(path: str, content: bytes) -> Columns:
+def _read_parquet(path: str, content: bytes) -> Columns:
     try:
         import pandas as pd
 
@@ -105,17 +111,17 @@ def _parquet(path: str, content: bytes) -> Columns:
         raise FileError(f"{path}: {error}") from error
     indexed = bool(table.index.name)  # set_index was called: still a column that may be asked for
     table = table.reset_index() if indexed else table
-    values = [_of_series(table.iloc[:, place]) for place in range(table.shape[1])]
-    return Columns(path, list(map(str, table.columns)), values, _counted(path), indexed=indexed)
+    values = [_series_to_column(table.iloc[:, index]) for index in range(table.shape[1])]
+    return Columns(path, list(map(str, table.columns)), values, _build_row_locator(path), indexed=indexed)
 
 
-def _of_series(series: Any) -> Column:
+def _series_to_column(series: Any) -> Column:
     """Numbers or texts; integers that float64 cannot represent are texts."""
     is_long = series.dtype.kind in "iu" and (series.abs() > 1 << 53).any()
     return column_of(series.astype(object) if is_long else series)
 
 
-def _arrays(path: str) -> Columns:
+def _read_numpy_columns(path: str) -> Columns:
     """The columns of an .npy or .npz file: X0, X1, ... for a matrix X, and y for a vector y."""
     stored = load_numpy(path)
     try:
@@ -138,30 +144,32 @@ def _arrays(path: str) -> Columns:
         if array.dtype.kind not in "biufSU":
             raise FileError(f"{path}: {name or 'it'} is an array of {array.dtype}, numbers or texts are needed")
         flat = array.astype(str if array.dtype.kind in "SU" else np.float64).reshape(len(array), -1)
-        names += [name] if flat.shape[1] == 1 else [f"{name}{place}" if name else "" for place in range(flat.shape[1])]
+        names += [name] if flat.shape[1] == 1 else [f"{name}{index}" if name else "" for index in range(flat.shape[1])]
         values += map(column_of, flat.T)
-    return Columns(path, names, values, _counted(path))
+    return Columns(path, names, values, _build_row_locator(path))
 
 
-def _counted(path: str) -> Callable[[int], str]:
+def _build_row_locator(path: str) -> Callable[[int], str]:
     return lambda row: f"{path}, row {row}"
 
 
-def _of_svmlight(
+def _read_svmlight_tables(
     files: Mapping[str, str], contents: Mapping[str, bytes], target: str | int | None, groups: str | int | None
 ) -> dict[str, Table]:
     path = next(iter(files.values()))
     if target is not None:
         raise FileError(f"target: each line of {path} begins with its label; leave target out")
-    if groups not in (None, QUERIES):
-        raise FileError(f'groups must be "{QUERIES}" for {path}, which is in SVMlight\'s format, got {groups!r}')
+    if groups not in (None, QUERY_ID):
+        raise FileError(f'groups must be "{QUERY_ID}" for {path}, which is in SVMlight\'s format, got {groups!r}')
     tables: dict[str, Table] = {}
-    found = read_svmlight([(files[role], contents[role]) for role in files])
-    for role, (features, targets, queries) in zip(files, found, strict=True):
+    datasets = read_svmlight([(files[role], contents[role]) for role in files])
+    for role, (features, targets, queries) in zip(files, datasets, strict=True):
         if groups and not tables and not len(queries):
-            raise FileError(f"groups: {path} has no {QUERIES}: in its lines; leave groups out")
-        members = texts_of(queries.astype(np.float64)) if groups and len(queries) else None
-        tables[role] = Table(features, targets, targets, members, [""] * features.shape[1], _counted(files[role]))
+            raise FileError(f"groups: {path} has no {QUERY_ID}: in its lines; leave groups out")
+        members = to_text_column(queries.astype(np.float64)) if groups and len(queries) else None
+        tables[role] = Table(
+            features, targets, targets, members, [""] * features.shape[1], _build_row_locator(files[role])
+        )
     return tables
 
 
@@ -171,15 +179,15 @@ def is_svmlight(content: bytes) -> bool:
     >>> is_svmlight(b"+1 1:0.5 3:1\\n-1\\n"), is_svmlight(b"1 2 3\\n")
     (True, False)
     """
-    if b":" not in content[:_HEAD]:
+    if b":" not in content[:_HEAD_BYTES]:
         return False
     try:
-        lines = text_of(content[:_HEAD]).split("\n")
+        lines = text_of(content[:_HEAD_BYTES]).split("\n")
     except ValueError:
         return False
-    whole = lines if len(content) <= _HEAD else lines[:-1]
-    lines = [line for line in whole if line.strip() and not line.lstrip().startswith("#")]
-    return any(map(_PAIR.search, lines)) and all(map(_LIKE.fullmatch, lines))
+    complete_lines = lines if len(content) <= _HEAD_BYTES else lines[:-1]
+    lines = [line for line in complete_lines if line.strip() and not line.lstrip().startswith("#")]
+    return any(map(_SVMLIGHT_PAIR.search, lines)) and all(map(_LOOSE_SVMLIGHT_LINE.fullmatch, lines))
 
 
 def read_svmlight(files: Sequence[tuple[str, bytes]]) -> list[tuple[Any, Any, Any]]:
@@ -193,44 +201,48 @@ def read_svmlight(files: Sequence[tuple[str, bytes]]) -> list[tuple[Any, Any, An
     """
     from sklearn.datasets import load_svmlight_files
 
-    contents = [_as_utf8(content) for _, content in files]
+    contents = [_svmlight_to_utf8(content) for _, content in files]
     try:
-        found = load_svmlight_files([io.BytesIO(content) for content in contents], query_id=True)
-        if not all(np.isfinite(values).all() for values in [*(X.data for X in found[::3]), *found[1::3]]):
+        arrays = load_svmlight_files([io.BytesIO(content) for content in contents], query_id=True)
+        if not all(np.isfinite(values).all() for values in [*(X.data for X in arrays[::3]), *arrays[1::3]]):
             raise ValueError("a number is not finite")
     except (ValueError, OverflowError) as error:
         for (path, _), content in zip(files, contents, strict=True):
-            _check(path, content)
+            _check_svmlight_lines(path, content)
         raise FileError(f"{files[0][0]}: {error}") from error
-    parts = [found[i : i + 3] for i in range(0, len(found), 3)]
+    parts = [arrays[i : i + 3] for i in range(0, len(arrays), 3)]
     if not parts[0][0].shape[0]:
         raise FileError(f"{files[0][0]}: there are no samples in it")
     columns = int(parts[0][0].indices.max(initial=0)) + 1
     return [(csr_array(X[:, :columns]), y, queries) for X, y, queries in parts]
 
 
-def _as_utf8(content: bytes) -> bytes:
-    return text_of(content).encode() if marked_encoding(content) or b"\r" in content[:_HEAD] else content
+def _svmlight_to_utf8(content: bytes) -> bytes:
+    return text_of(content).encode() if marked_encoding(content) or b"\r" in content[:_HEAD_BYTES] else content
 
 
-def _check(path: str, content: bytes) -> None:
+def _check_svmlight_lines(path: str, content: bytes) -> None:
     """Raises FileError for the first invalid line."""
-    for number, line in enumerate(text_of(content).split("\n"), 1):
+    for line_number, line in enumerate(text_of(content).split("\n"), 1):
         if not line.strip() or line.lstrip().startswith("#"):
             continue
-        where = f"{path}:{number}"
-        if not _LINE.fullmatch(line):
+        location = f"{path}:{line_number}"
+        if not _SVMLIGHT_LINE.fullmatch(line):
             label, *cells = line.split("#")[0].split()
             if not re.fullmatch(_NUMBER, label):
-                one = "," in label or ":" in label
-                several = "one label for each sample is needed" if one else "labels must be numbers in this format"
-                raise FileError(f"{where}: the label is {label!r}; {several}")
-            wrong = next((cell for cell in cells if not re.fullmatch(rf"(qid:\d+|\d+:{_NUMBER})", cell)), line.strip())
-            raise FileError(f"{where}: {wrong[:40]!r} is not COLUMN:NUMBER; correct it, or remove the line")
+                is_multilabel = "," in label or ":" in label
+                problem = (
+                    "one label for each sample is needed" if is_multilabel else "labels must be numbers in this format"
+                )
+                raise FileError(f"{location}: the label is {label!r}; {problem}")
+            invalid = next(
+                (cell for cell in cells if not re.fullmatch(rf"(qid:\d+|\d+:{_NUMBER})", cell)), line.strip()
+            )
+            raise FileError(f"{location}: {invalid[:40]!r} is not COLUMN:NUMBER; correct it, or remove the line")
         columns = np.array([int(cell) for cell in re.findall(r"\s(\d+):", line)])
         if (np.diff(columns) <= 0).any():
-            at = int(np.flatnonzero(np.diff(columns) <= 0)[0])
-            raise FileError(f"{where}: column {columns[at + 1]} follows {columns[at]}; sort them, each once")
+            index = int(np.flatnonzero(np.diff(columns) <= 0)[0])
+            raise FileError(f"{location}: column {columns[index + 1]} follows {columns[index]}; sort them, each once")
 
 
 # Selects target, groups and features of tables, and handles categories and missing cells.
@@ -240,16 +252,28 @@ def _check(path: str, content: bytes) -> None:
 Missing = Literal["error", "drop", "mean"]
 Categories = Literal["one-hot", "error"]
 
-MOST_CATEGORIES = 200
+MAX_CATEGORIES = 200
 """Maximum number of categories in a column."""
 
-_FEW = 10
+_MAX_MIXED_CATEGORIES = 10
 """Maximum number of categories if some are numbers, as in 2, 3, 4, 5more."""
 
-_BLOCK = 4096
+_BLOCK_ROWS = 4096
 """Rows of the feature matrix that are filled at once, so that they stay in the cache."""
 
-_TOTALS = ("total", "totals", "grand total", "sum", "average", "mean", "summe", "gesamt", "mittelwert", "somme", "suma")
+_TOTAL_ROW_LABELS = (
+    "total",
+    "totals",
+    "grand total",
+    "sum",
+    "average",
+    "mean",
+    "summe",
+    "gesamt",
+    "mittelwert",
+    "somme",
+    "suma",
+)
 
 
 @dataclass(frozen=True)
@@ -275,7 +299,7 @@ class Table:
 
 
 @dataclass
-class Roles:
+class ColumnRoles:
     """The roles of the columns in a training set and the tables that belong to it.
 
     Attributes:
@@ -290,169 +314,186 @@ class Roles:
     leave_out: Sequence[str | int] | None = None
     missing: Missing = "error"
     categories: Categories = "one-hot"
-    _first: Columns | None = None
-    _features: dict[int, list[str] | None] = field(default_factory=dict)  # place: its categories, None for numbers
+    _train_table: Columns | None = None
+    _features: dict[int, list[str] | None] = field(default_factory=dict)  # index: its categories, None for numbers
 
-    def texts(self, table: Columns) -> list[int]:
+    def find_text_columns(self, table: Columns) -> list[int]:
         """The columns of target and groups, which are read as text; a later table may lack the groups."""
-        first = self._first or table
-        own = first.target() if self.target is None else first.find(self.target, "target")
-        grouped = None if self.groups is None else first.find(self.groups, "groups")
-        if own == grouped:
-            raise FileError(f"groups: {first.title(own)} is the target already; name another column")
-        if table is not first:
-            _check_places(table, first)
-        if grouped is None or not (table.names == first.names or first.names[grouped] in table.names):
-            return [_same(table, first, own)]
-        return [_same(table, first, own), _same(table, first, grouped)]
+        train = self._train_table or table
+        target_column = train.target() if self.target is None else train.find(self.target, "target")
+        group_column = None if self.groups is None else train.find(self.groups, "groups")
+        if target_column == group_column:
+            raise FileError(
+                f"groups: {train.describe_column(target_column)} is the target already; name another column"
+            )
+        if table is not train:
+            _check_column_count(table, train)
+        if group_column is None or not (table.names == train.names or train.names[group_column] in table.names):
+            return [_find_matching_column(table, train, target_column)]
+        return [_find_matching_column(table, train, target_column), _find_matching_column(table, train, group_column)]
 
-    def kinds(self, table: Columns) -> tuple[list[int], list[int]]:
-        """The columns to be read as text (see :meth:`texts`), and the unused ones."""
-        if self._first is None:
-            return self.texts(table), [table.find(each, "leave_out") for each in self.leave_out or ()]
-        used = [*self.texts(table), *(_same(table, self._first, place) for place in self._features)]
-        return self.texts(table), [place for place in range(len(table.names)) if place not in used]
+    def classify_columns(self, table: Columns) -> tuple[list[int], list[int]]:
+        """The columns to be read as text (see :meth:`find_text_columns`), and the unused ones."""
+        if self._train_table is None:
+            return self.find_text_columns(table), [table.find(name, "leave_out") for name in self.leave_out or ()]
+        used = [
+            *self.find_text_columns(table),
+            *(_find_matching_column(table, self._train_table, column) for column in self._features),
+        ]
+        return self.find_text_columns(table), [column for column in range(len(table.names)) if column not in used]
 
-    def samples(self, table: Columns) -> Table:
+    def extract_samples(self, table: Columns) -> Table:
         """The samples of a table. The first call gets the training set."""
-        if self._first is None:
+        if self._train_table is None:
             _check_last_row(table)
-            self._features = self._chosen(table)
-            self._first = table
-        target, *members = self.texts(table)
+            self._features = self._select_features(table)
+            self._train_table = table
+        target, *group_columns = self.find_text_columns(table)
         labels = table.values[target]
-        targets = numbers_or_texts(labels, table.plain)
-        places = [_same(table, self._first, place) for place in self._features]
-        for place, texts in zip(places, self._features.values(), strict=True):
-            if texts is None and is_text(table.values[place]):
-                raise _text_among_numbers(table, place)
-        columns = {target: targets} | {place: table.values[place] for place in (*members, *places)}
-        rows: Any = self._complete(table, columns, {target, *members})
-        found = np.flatnonzero(rows)
-        rows = slice(None) if len(found) == len(labels) else rows
-        names, features = self._matrix(columns, places, rows)
-        groups = texts_of(table.values[members[0]])[rows] if members else None
-        where = table.place if len(found) == len(labels) else lambda row: table.place(int(found[row]))
-        return Table(features, targets[rows], labels[rows], groups, names, where, self._choices(table))
+        targets = infer_column_type(labels, table.normalize_cell)
+        feature_columns = [_find_matching_column(table, self._train_table, column) for column in self._features]
+        for column, texts in zip(feature_columns, self._features.values(), strict=True):
+            if texts is None and is_text(table.values[column]):
+                raise _build_stray_text_error(table, column)
+        columns = {target: targets} | {column: table.values[column] for column in (*group_columns, *feature_columns)}
+        rows: Any = self._mask_complete_rows(table, columns, {target, *group_columns})
+        used_rows = np.flatnonzero(rows)
+        rows = slice(None) if len(used_rows) == len(labels) else rows
+        names, features = self._build_features(columns, feature_columns, rows)
+        groups = to_text_column(table.values[group_columns[0]])[rows] if group_columns else None
+        locate_row = table.place if len(used_rows) == len(labels) else lambda row: table.place(int(used_rows[row]))
+        return Table(features, targets[rows], labels[rows], groups, names, locate_row, self._describe_guesses(table))
 
-    def _chosen(self, table: Columns) -> dict[int, list[str] | None]:
+    def _select_features(self, table: Columns) -> dict[int, list[str] | None]:
         """The features of a training set."""
-        own, *grouped = self.texts(table)
+        target_column, *group_columns = self.find_text_columns(table)
         index = None if self.leave_out is not None and not len(self.leave_out) else table.index
-        if index == own:
-            raise FileError(f"target: {table.title(own)} of {table.path} only numbers the rows; {table.listed()}")
-        out = {own, index, *grouped, *(table.find(each, "leave_out") for each in self.leave_out or ())}
-        places = [place for place in range(len(table.values)) if place not in out]
-        if not places:
-            raise FileError(f"{table.path}: no column is left for the features; {table.listed()}")
-        return {place: self._categories(table, place) for place in places}
+        if index == target_column:
+            raise FileError(
+                f"target: {table.describe_column(target_column)} of {table.path} only numbers the rows; "
+                f"{table.describe_columns()}"
+            )
+        excluded = {
+            target_column,
+            index,
+            *group_columns,
+            *(table.find(name, "leave_out") for name in self.leave_out or ()),
+        }
+        feature_columns = [column for column in range(len(table.values)) if column not in excluded]
+        if not feature_columns:
+            raise FileError(f"{table.path}: no column is left for the features; {table.describe_columns()}")
+        return {column: self._find_categories(table, column) for column in feature_columns}
 
-    def _categories(self, table: Columns, place: int) -> list[str] | None:
+    def _find_categories(self, table: Columns, column: int) -> list[str] | None:
         """The categories of a column; None for a column of numbers.
 
         Raises:
             FileError: for texts that hardly recur.
         """
-        values = table.values[place]
+        values = table.values[column]
         if not is_text(values):
             return None
         counts = Counter({text: count for text, count in values.value_counts().items() if text and count})
         numbers = [text for text in counts if number_in(text) is not None]
-        stray = numbers and (len(counts) > _FEW or 1 in counts.values())
+        stray = numbers and (len(counts) > _MAX_MIXED_CATEGORIES or 1 in counts.values())
         if stray and 2 * sum(counts[text] for text in numbers) > counts.total():
-            raise _text_among_numbers(table, place)
-        if self.categories == "error" or len(counts) > min(MOST_CATEGORIES, counts.total() / 2):
+            raise _build_stray_text_error(table, column)
+        if self.categories == "error" or len(counts) > min(MAX_CATEGORIES, counts.total() / 2):
             row = next(row for row, text in enumerate(values) if text)
-            what = f"{table.title(place)} has texts, such as {values[row]!r}, and numbers are needed"
+            problem = f"{table.describe_column(column)} has texts, such as {values[row]!r}, and numbers are needed"
             remedy = "name it in leave_out, or write a column of 0 and 1 for each text, as pandas.get_dummies does"
-            raise FileError(f"{table.place(row)}: {what}; {remedy}")
+            raise FileError(f"{table.place(row)}: {problem}; {remedy}")
         return sorted(counts)
 
-    def _complete(self, table: Columns, columns: dict[int, Column], demanded: set[int]) -> NDArray[np.bool_]:
+    def _mask_complete_rows(self, table: Columns, columns: dict[int, Column], required: set[int]) -> NDArray[np.bool_]:
         """A mask of the rows that are used.
 
         Raises:
             FileError: for a missing value, unless `missing` covers it.
         """
         rows = np.ones(len(next(iter(columns.values()))), dtype=bool)
-        for place, values in columns.items():
-            there = there_in(values)
-            if there.all() or (self.missing == "mean" and place not in demanded):
+        for column, values in columns.items():
+            present = mask_present(values)
+            if present.all() or (self.missing == "mean" and column not in required):
                 continue
             if self.missing != "drop":
-                lost = np.flatnonzero(~there)
-                more = f", nor in {len(lost) - 1} more rows" if len(lost) > 1 else ""
-                kind = "value" if place in demanded or is_text(values) else "finite number"
-                remedy = "" if place in demanded else ' or "mean"'
-                what = f"{table.place(int(lost[0]))}: {table.title(place)} has no {kind} here{more}"
-                raise FileError(f'{what}; fill it in, or set missing to "drop"{remedy}')
-            rows &= there
+                missing_rows = np.flatnonzero(~present)
+                suffix = f", nor in {len(missing_rows) - 1} more rows" if len(missing_rows) > 1 else ""
+                noun = "value" if column in required or is_text(values) else "finite number"
+                remedy = "" if column in required else ' or "mean"'
+                problem = (
+                    f"{table.place(int(missing_rows[0]))}: {table.describe_column(column)} has no {noun} here{suffix}"
+                )
+                raise FileError(f'{problem}; fill it in, or set missing to "drop"{remedy}')
+            rows &= present
         if not rows.any():
             raise FileError(
                 f"missing: each row of {table.path} lacks a value; name columns that are mostly empty in leave_out"
             )
         return rows
 
-    def _matrix(
-        self, columns: dict[int, Column], places: Sequence[int], rows: NDArray[np.bool_] | slice
+    def _build_features(
+        self, columns: dict[int, Column], feature_columns: Sequence[int], rows: NDArray[np.bool_] | slice
     ) -> tuple[list[str], NDArray[np.float64]]:
         """The features and their names, with one-hot categories."""
-        assert self._first is not None
+        assert self._train_table is not None
         names: list[str] = []
-        parts = []
-        for place, (own, texts) in zip(places, self._features.items(), strict=True):
-            values, name = columns[place][rows], self._first.names[own]
-            names += [name] if texts is None else [f"{name or own}={text}" for text in texts]
-            parts.append(_encoder(values, texts))
-        found = np.empty((len(values), len(names)))
-        for start in range(0, len(found), _BLOCK):
-            block = slice(start, start + _BLOCK)
-            np.concatenate([part(block) for part in parts], axis=1, out=found[block])
-        return names, found
+        encoders = []
+        for column, (train_column, texts) in zip(feature_columns, self._features.items(), strict=True):
+            values, name = columns[column][rows], self._train_table.names[train_column]
+            names += [name] if texts is None else [f"{name or train_column}={text}" for text in texts]
+            encoders.append(_build_encoder(values, texts))
+        features = np.empty((len(values), len(names)))
+        for start in range(0, len(features), _BLOCK_ROWS):
+            block = slice(start, start + _BLOCK_ROWS)
+            np.concatenate([encode(block) for encode in encoders], axis=1, out=features[block])
+        return names, features
 
-    def _choices(self, table: Columns) -> str:
+    def _describe_guesses(self, table: Columns) -> str:
         """The reader's guesses, in one line."""
-        assert self._first is not None
-        index = self._first.index if self.leave_out is None or len(self.leave_out) else None
-        texts = [self._first.title(place) for place, texts in self._features.items() if texts]
-        found = [self._first.choice] if self._first.choice else []
-        found += [f"index: {self._first.title(index)}"] if index is not None else []
-        found += [f"categories: {', '.join(texts)}"] if texts else []
-        return f"{table.path}: {'; '.join(found)}" if found else ""
+        assert self._train_table is not None
+        index = self._train_table.index if self.leave_out is None or len(self.leave_out) else None
+        texts = [self._train_table.describe_column(column) for column, texts in self._features.items() if texts]
+        guesses = [self._train_table.choice] if self._train_table.choice else []
+        guesses += [f"index: {self._train_table.describe_column(index)}"] if index is not None else []
+        guesses += [f"categories: {', '.join(texts)}"] if texts else []
+        return f"{table.path}: {'; '.join(guesses)}" if guesses else ""
 
 
-def _encoder(values: Column, categories: list[str] | None) -> Callable[[slice], NDArray[np.float64]]:
+def _build_encoder(values: Column, categories: list[str] | None) -> Callable[[slice], NDArray[np.float64]]:
     """Returns a function from rows of a column to their features, (rows, 1) or one-hot (rows, categories)."""
     if categories is None:
         return lambda rows: values[rows, None]
-    cells = texts_of(values)
+    cells = to_text_column(values)
     one_hot = np.array([[cell == text if cell else np.nan for text in categories] for cell in cells.categories])
     return lambda rows: one_hot.take(cells.codes[rows], axis=0)
 
 
-def _check_places(table: Columns, first: Columns) -> None:
-    if not (any(table.names) and any(first.names)) and len(table.names) != len(first.names):
-        counts = f"has {len(table.names)} columns, {first.path} has {len(first.names)}"
+def _check_column_count(table: Columns, train: Columns) -> None:
+    if not (any(table.names) and any(train.names)) and len(table.names) != len(train.names):
+        counts = f"has {len(table.names)} columns, {train.path} has {len(train.names)}"
         raise FileError(f"{table.path}: {counts}; give both the same names of columns in their first line")
 
 
-def _same(table: Columns, first: Columns, place: int) -> int:
+def _find_matching_column(table: Columns, train: Columns, column: int) -> int:
     """The index in another table of a column of the first."""
-    name = first.names[place]
-    return table.find(name, "columns") if table.names != first.names and name and any(table.names) else place
+    name = train.names[column]
+    return table.find(name, "columns") if table.names != train.names and name and any(table.names) else column
 
 
-def _text_among_numbers(table: Columns, place: int) -> FileError:
+def _build_stray_text_error(table: Columns, column: int) -> FileError:
     """The error about the first text in a column of numbers."""
-    values = table.values[place]
-    plain = [table.plain(text) for text in values]
-    row = next(row for row, text in enumerate(plain) if text and number_in(text) is None)
-    return FileError(f"{table.place(row)}: {table.title(place)} has {plain[row]!r} among its numbers; correct it")
+    values = table.values[column]
+    cells = [table.normalize_cell(text) for text in values]
+    row = next(row for row, text in enumerate(cells) if text and number_in(text) is None)
+    return FileError(
+        f"{table.place(row)}: {table.describe_column(column)} has {cells[row]!r} among its numbers; correct it"
+    )
 
 
 def _check_last_row(table: Columns) -> None:
     """Raises FileError if the last row has the sums or means of the others."""
     for values in table.values:
         last = values[len(values) - 1] if is_text(values) and len(values) > 2 else ""
-        if last.lower().rstrip(":") in _TOTALS and (values == last).sum() == 1:
+        if last.lower().rstrip(":") in _TOTAL_ROW_LABELS and (values == last).sum() == 1:
             raise FileError(f"{table.place(len(values) - 1)}: the row {last!r} is not a sample; remove it")

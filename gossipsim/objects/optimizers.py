@@ -17,13 +17,13 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
-from gossipsim.objects.replicas import copy_for, counterparts
+from gossipsim.objects.replicas import copy_for_model, counterparts
 from gossipsim.spec.identity import identify
 
 _REMEDY = "pass the module that it was created for, or a function: optimizer=lambda model: ..."
 
-_NOT_SETTINGS = {"state", "defaults", "param_groups", "_opt_called", "_warned_capturable_if_run_uncaptured"}
-_OF_SCHEDULERS = {"initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum"}
+_NON_SETTING_ATTRIBUTES = {"state", "defaults", "param_groups", "_opt_called", "_warned_capturable_if_run_uncaptured"}
+_SCHEDULER_KEYS = {"initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum"}
 
 
 def optimizer_factory(original: Optimizer) -> Callable[..., Any]:
@@ -32,11 +32,11 @@ def optimizer_factory(original: Optimizer) -> Callable[..., Any]:
     def for_model(model: nn.Module, **settings: Any) -> Optimizer:
         copies = counterparts(model)
         if any(id(p) in copies for p in parameters_of(original)):
-            optimizer = copy_for(original, model)
+            optimizer = copy_for_model(original, model)
             _move_state(optimizer)
         else:
-            optimizer = _recreate(original, model)
-        _override(optimizer, settings)
+            optimizer = _recreate_optimizer(original, model)
+        _override_settings(optimizer, settings)
         return optimizer
 
     def factory(params: Any, **settings: Any) -> Optimizer:
@@ -53,8 +53,10 @@ def scheduler_factory(original: Any) -> Callable[..., Any]:
         for group, old in zip(optimizer.param_groups, original.optimizer.param_groups, strict=True):
             group.update(tree_map_only(Tensor, torch.clone, {key: old[key] for key in old if key != "params"}))
         if "step" not in vars(optimizer) and "step" in vars(original.optimizer):  # torch's scheduler has wrapped it
-            vars(optimizer)["step"] = copy_for(original.optimizer.step, model, {id(original.optimizer): optimizer})
-        return copy_for(original, model, {id(original.optimizer): optimizer})
+            vars(optimizer)["step"] = copy_for_model(
+                original.optimizer.step, model, {id(original.optimizer): optimizer}
+            )
+        return copy_for_model(original, model, {id(original.optimizer): optimizer})
 
     def factory(optimizer: Optimizer) -> Any:
         raise TypeError("this scheduler is copied with its model")
@@ -79,7 +81,7 @@ def constructor_arguments(optimizer: Optimizer) -> dict[str, Any]:
         values |= optimizer.param_groups[0]
     values |= {name.lstrip("_"): value for name, value in vars(optimizer).items() if name.lstrip("_") not in values}
     named = dict(list(inspect.signature(type(optimizer)).parameters.items())[1:])
-    differing = (name for name in values if name in named and not _equal(values[name], named[name].default))
+    differing = (name for name in values if name in named and not _equals_default(values[name], named[name].default))
     forwards = any(parameter.kind is parameter.VAR_KEYWORD for parameter in named.values())
     return (dict(optimizer.defaults) if forwards else {}) | {name: values[name] for name in differing}
 
@@ -89,8 +91,8 @@ def describe_optimizer(optimizer: Optimizer) -> str:
     settings = constructor_arguments(optimizer)
     rates = dict.fromkeys(str(group.get("initial_lr", group.get("lr"))) for group in optimizer.param_groups)
     settings |= {"lr": "/".join(rates)} if len(rates) > 1 else {}
-    shown = [f"{name}={value}" for name, value in settings.items() if isinstance(value, int | float | str | tuple)]
-    return f"{type(optimizer).__name__}({', '.join(shown)})" if shown else type(optimizer).__name__
+    arguments = [f"{name}={value}" for name, value in settings.items() if isinstance(value, int | float | str | tuple)]
+    return f"{type(optimizer).__name__}({', '.join(arguments)})" if arguments else type(optimizer).__name__
 
 
 def equals_its_settings(optimizer: Optimizer, model: nn.Module | None) -> bool:
@@ -100,36 +102,36 @@ def equals_its_settings(optimizer: Optimizer, model: nn.Module | None) -> bool:
     """
     if model is None:
         return not any(p.requires_grad for p in parameters_of(optimizer)) and _has_only_settings(optimizer)
-    own, trained = parameters_of(optimizer), [id(p) for p in model.parameters() if p.requires_grad]
-    if not set(trained) & set(map(id, own)):
-        return _has_only_settings(optimizer) and not _is_for_a_part(optimizer, model)
+    params, trained = parameters_of(optimizer), [id(p) for p in model.parameters() if p.requires_grad]
+    if not set(trained) & set(map(id, params)):
+        return _has_only_settings(optimizer) and not _is_for_submodule(optimizer, model)
     unused = not optimizer.state and "initial_lr" not in optimizer.param_groups[0]
-    return unused and [id(p) for p in own if p.requires_grad] == trained and _has_only_settings(optimizer)
+    return unused and [id(p) for p in params if p.requires_grad] == trained and _has_only_settings(optimizer)
 
 
-def _recreate(original: Optimizer, model: nn.Module) -> Optimizer:
+def _recreate_optimizer(original: Optimizer, model: nn.Module) -> Optimizer:
     """An optimizer with the same settings for another model."""
-    kind: Any = type(original)
+    cls: Any = type(original)
     if not _has_only_settings(original):
         raise ValueError(
-            f"{kind.__name__} has the parameters of another model, and parameter groups, hooks or attributes that "
+            f"{cls.__name__} has the parameters of another model, and parameter groups, hooks or attributes that "
             f"cannot be transferred; {_REMEDY}"
         )
-    if _is_for_a_part(original, model):
-        raise ValueError(f"{kind.__name__} has only some parameters of another model; {_REMEDY}")
+    if _is_for_submodule(original, model):
+        raise ValueError(f"{cls.__name__} has only some parameters of another model; {_REMEDY}")
     settings = constructor_arguments(original)
     optimizer: Optimizer = (
-        kind.for_model(model, **settings) if hasattr(kind, "for_model") else kind(model.parameters(), **settings)
+        cls.for_model(model, **settings) if hasattr(cls, "for_model") else cls(model.parameters(), **settings)
     )
     return optimizer
 
 
-def _is_for_a_part(optimizer: Optimizer, model: nn.Module) -> bool:
+def _is_for_submodule(optimizer: Optimizer, model: nn.Module) -> bool:
     """Whether the shapes of its parameters are those of some layers of a model. A lone zero is a placeholder."""
-    own = [p for p in parameters_of(optimizer) if p.requires_grad]
-    if any(map(nn.parameter.is_lazy, (*own, *model.parameters()))) or all(p.numel() == 1 and not p for p in own):
+    params = [p for p in parameters_of(optimizer) if p.requires_grad]
+    if any(map(nn.parameter.is_lazy, (*params, *model.parameters()))) or all(p.numel() == 1 and not p for p in params):
         return False
-    return Counter(p.shape for p in own) < Counter(p.shape for p in model.parameters() if p.requires_grad)
+    return Counter(p.shape for p in params) < Counter(p.shape for p in model.parameters() if p.requires_grad)
 
 
 def _has_only_settings(optimizer: Optimizer) -> bool:
@@ -139,19 +141,22 @@ def _has_only_settings(optimizer: Optimizer) -> bool:
     except Exception:  # the constructor needs more than the optimizer keeps
         return False
     scheduled = "initial_lr" in optimizer.param_groups[0]
-    ignored = {"params", "param_names", *(_OF_SCHEDULERS | {"lr", "momentum", "betas"} if scheduled else ())}
+    ignored = {"params", "param_names", *(_SCHEDULER_KEYS | {"lr", "momentum", "betas"} if scheduled else ())}
 
-    def settings(of: Optimizer) -> list[Any]:
-        attributes = {name: value for name, value in vars(of).items() if name not in _NOT_SETTINGS}
-        if hasattr(of.step, "_wrapped_by_lr_sched") and getattr(of.step, "__wrapped__", None) is type(of).step:
+    def list_settings(instance: Optimizer) -> list[Any]:
+        attributes = {name: value for name, value in vars(instance).items() if name not in _NON_SETTING_ATTRIBUTES}
+        if (
+            hasattr(instance.step, "_wrapped_by_lr_sched")
+            and getattr(instance.step, "__wrapped__", None) is type(instance).step
+        ):
             del attributes["step"]
-        groups = [{name: group[name] for name in group if name not in ignored} for group in of.param_groups]
+        groups = [{name: group[name] for name in group if name not in ignored} for group in instance.param_groups]
         return [sorted(attributes.items()), groups]
 
-    return identify(settings(rebuilt)) == identify(settings(optimizer))
+    return identify(list_settings(rebuilt)) == identify(list_settings(optimizer))
 
 
-def _equal(value: Any, default: Any) -> bool:
+def _equals_default(value: object, default: object) -> bool:
     return not isinstance(value, Tensor) and (value == default) is True
 
 
@@ -163,7 +168,7 @@ def _move_state(optimizer: Optimizer) -> None:
                 optimizer.state[p][name] = value.to(p.device, p.dtype if value.is_floating_point() else value.dtype)
 
 
-def _override(optimizer: Optimizer, settings: dict[str, Any]) -> None:
+def _override_settings(optimizer: Optimizer, settings: dict[str, Any]) -> None:
     """Changes settings such as `lr` in all groups."""
     for name, value in settings.items():
         values = {str(group[name]) for group in optimizer.param_groups if name in group}

@@ -27,13 +27,13 @@ T = TypeVar("T")
 Memo = dict[int, Any]
 """Address of an object -> its copy, as for `copy.deepcopy`."""
 
-ATTRIBUTE = "_replica"
+REPLICA_ATTRIBUTE = "_replica"
 """The attribute of a copied model that holds its :class:`Replica`."""
 
 MAX_ENTRIES = 10_000
 """Larger lists and dicts are data, and are not searched for references to the model."""
 
-_ATOMS = (str, bytes, int, float, complex, type, types.NoneType, types.ModuleType, types.BuiltinFunctionType)
+_ATOMIC_TYPES = (str, bytes, int, float, complex, type, types.NoneType, types.ModuleType, types.BuiltinFunctionType)
 _TENSOR_HOOKS = {
     "_backward_hooks": "register_hook",
     "_post_accumulate_grad_hooks": "register_post_accumulate_grad_hook",
@@ -64,22 +64,22 @@ def replicate(model: nn.Module) -> nn.Module:
     True
     """
     with torch.no_grad():
-        replica, pairs = _copy(model, {}, owned=True)
+        replica, pairs = _copy_referrers(model, {}, owned=True)
     for old, new in zip(model.parameters(), replica.parameters(), strict=True):  # TorchScript hides and clones them
         new.requires_grad = old.requires_grad
         pairs.append((old, new))
-    vars(replica)[ATTRIBUTE] = Replica(model, pairs)
+    vars(replica)[REPLICA_ATTRIBUTE] = Replica(model, pairs)
     return replica
 
 
-def copy_for(value: T, model: nn.Module, known: Mapping[int, Any] | None = None) -> T:
+def copy_for_model(value: T, model: nn.Module, known: Mapping[int, Any] | None = None) -> T:
     """A copy of an optimizer or a scheduler, with its state, that refers to `model` instead of its original.
 
     Args:
         known: Further copies by the address of their originals.
     """
-    result, pairs = _copy(value, counterparts(model) | dict(known or {}), owned=True)
-    if (replica := vars(model).get(ATTRIBUTE)) is not None:
+    result, pairs = _copy_referrers(value, counterparts(model) | dict(known or {}), owned=True)
+    if (replica := vars(model).get(REPLICA_ATTRIBUTE)) is not None:
         replica.pairs += pairs
     return result
 
@@ -87,14 +87,14 @@ def copy_for(value: T, model: nn.Module, known: Mapping[int, Any] | None = None)
 def rebind(function: T, model: nn.Module) -> T:
     """A function or callable that refers to `model` instead of its original; itself if it does not refer to that."""
     memo = counterparts(model)
-    return _copy(function, memo, owned=False)[0] if memo else function
+    return _copy_referrers(function, memo, owned=False)[0] if memo else function
 
 
 def counterparts(model: nn.Module) -> Memo:
     """The parts of a model by the address of their originals; empty if it is not a copy."""
     memo: Memo = {}
     for module in model.modules():  # wrappers such as LoRA contain a copy
-        if (replica := vars(module).get(ATTRIBUTE)) is not None:
+        if (replica := vars(module).get(REPLICA_ATTRIBUTE)) is not None:
             memo |= {id(old): new for old, new in replica.pairs} | {id(replica.original): module}
             buffers = dict(module.named_buffers())  # a change of dtype or device replaces them
             memo |= {id(old): buffers[name] for name, old in replica.original.named_buffers() if name in buffers}
@@ -104,26 +104,26 @@ def counterparts(model: nn.Module) -> Memo:
 def forget_original(model: nn.Module) -> None:
     """Removes the references of a copy to its original."""
     for module in model.modules():
-        vars(module).pop(ATTRIBUTE, None)
+        vars(module).pop(REPLICA_ATTRIBUTE, None)
 
 
-def reachable(value: Any) -> Mapping[int, Any]:
+def reachable(value: object) -> Mapping[int, Any]:
     """The objects that a value refers to, at any depth, by address."""
-    return _References(value, ()).objects
+    return _ReferenceGraph(value, ()).objects
 
 
-class _References:
+class _ReferenceGraph:
     """The graph of the objects that a value refers to, up to those at the addresses `ends`."""
 
-    def __init__(self, root: Any, ends: Container[int]) -> None:
+    def __init__(self, root: object, ends: Container[int]) -> None:
         self.objects: Memo = {id(root): root}
         self._children: dict[int, list[int]] = defaultdict(list)
         self._parents: dict[int, list[int]] = defaultdict(list)
         waiting = [root]
         while waiting:
             parent = waiting.pop()
-            for child in () if id(parent) in ends else _referents(parent):
-                if isinstance(child, _ATOMS):
+            for child in () if id(parent) in ends else _list_referents(parent):
+                if isinstance(child, _ATOMIC_TYPES):
                     continue
                 self._parents[id(child)].append(id(parent))
                 if not isinstance(parent, types.FunctionType | weakref.ref):
@@ -132,17 +132,19 @@ class _References:
                     self.objects[id(child)] = child
                     waiting.append(child)
 
-    def state_of(self, root: Any) -> set[int]:
+    def find_state(self, root: object) -> set[int]:
         """The mutable objects that a deep copy of `root` contains."""
         immutable = types.FunctionType, weakref.ref, tuple
-        return {key for key in _closure([id(root)], self._children) if not isinstance(self.objects[key], immutable)}
+        return {
+            key for key in _traverse_graph([id(root)], self._children) if not isinstance(self.objects[key], immutable)
+        }
 
-    def leading_to(self, addresses: Iterable[int]) -> set[int]:
+    def find_referrers(self, addresses: Iterable[int]) -> set[int]:
         """These objects, and all that refer to one of them."""
-        return _closure(addresses, self._parents)
+        return _traverse_graph(addresses, self._parents)
 
 
-def _closure(start: Iterable[int], edges: Mapping[int, list[int]]) -> set[int]:
+def _traverse_graph(start: Iterable[int], edges: Mapping[int, list[int]]) -> set[int]:
     reached = set(start)
     waiting = list(reached)
     while waiting:
@@ -152,14 +154,19 @@ def _closure(start: Iterable[int], edges: Mapping[int, list[int]]) -> set[int]:
     return reached
 
 
-def _referents(value: Any) -> list[Any]:
+def _list_referents(value: Any) -> list[Any]:
     """The objects that a value refers to directly."""
-    attributes = None if isinstance(value, (Replica, *_ATOMS)) else getattr(value, "__dict__", None)
+    attributes = None if isinstance(value, (Replica, *_ATOMIC_TYPES)) else getattr(value, "__dict__", None)
     direct = list(attributes.values()) if isinstance(attributes, dict) else []
     if isinstance(value, dict | list | tuple | set | frozenset) and len(value) <= MAX_ENTRIES:
         direct += [*value, *value.values()] if isinstance(value, dict) else value
     elif isinstance(value, types.FunctionType):
-        direct += [*closure_of(value).values(), *_own_globals(value).values(), value.__defaults__, value.__kwdefaults__]
+        direct += [
+            *closure_of(value).values(),
+            *_read_user_globals(value).values(),
+            value.__defaults__,
+            value.__kwdefaults__,
+        ]
     elif isinstance(value, types.MethodType):
         direct = [value.__func__, value.__self__]
     elif isinstance(value, functools.partial):
@@ -171,19 +178,19 @@ def _referents(value: Any) -> list[Any]:
     return direct
 
 
-def _own_globals(function: types.FunctionType) -> dict[str, Any]:
+def _read_user_globals(function: types.FunctionType) -> dict[str, Any]:
     return {} if is_library_code(function.__code__.co_filename) else loaded_globals(function)
 
 
-def _copy(root: T, known: Memo, *, owned: bool) -> tuple[T, list[tuple[Any, Any]]]:
+def _copy_referrers(root: T, known: Memo, *, owned: bool) -> tuple[T, list[tuple[Any, Any]]]:
     """Copies the objects below `root` that refer to `known` ones. Returns the result, and the new pairs.
 
     Args:
         owned: Whether to copy the whole state of `root`, too.
     """
-    graph = _References(root, known)
-    anchors = (graph.objects.keys() & known.keys()) | (graph.state_of(root) if owned else set())
-    affected = graph.leading_to(anchors) - known.keys()
+    graph = _ReferenceGraph(root, known)
+    anchors = (graph.objects.keys() & known.keys()) | (graph.find_state(root) if owned else set())
+    affected = graph.find_referrers(anchors) - known.keys()
     originals = [value for key, value in graph.objects.items() if key in affected]
     memo = {key: value for key, value in graph.objects.items() if key not in affected} | known
     shells = _create_shells(originals, memo)
@@ -203,7 +210,7 @@ def _create_shells(originals: list[Any], memo: Memo) -> list[Any]:
     """Enters the objects that `copy.deepcopy` would not copy correctly. Returns those whose copies are still empty."""
     functions = [value for value in originals if isinstance(value, types.FunctionType)]
     for function in functions:
-        memo[id(function)] = _empty_function(function, memo)
+        memo[id(function)] = _create_function_shell(function, memo)
     methods = [value for value in originals if isinstance(value, types.MethodType) and value.__func__ in functions]
     references = [value for value in originals if isinstance(value, weakref.ref)]
     owners = [*(method.__self__ for method in methods), *(reference() for reference in references)]
@@ -223,7 +230,7 @@ def _create_shells(originals: list[Any], memo: Memo) -> list[Any]:
     return shells
 
 
-class _Scope(dict[str, Any]):
+class _CopiedGlobals(dict[str, Any]):
     """The global variables of a copied function: its own ones, and the current values of all others."""
 
     def __init__(self, original: dict[str, Any]) -> None:
@@ -234,17 +241,17 @@ class _Scope(dict[str, Any]):
         return self._original[name]
 
 
-def _is_copied(value: Any, memo: Memo) -> bool:
-    return not isinstance(value, _ATOMS) and memo.get(id(value)) is not value
+def _is_copied(value: object, memo: Memo) -> bool:
+    return not isinstance(value, _ATOMIC_TYPES) and memo.get(id(value)) is not value
 
 
-def _empty_function(function: types.FunctionType, memo: Memo) -> types.FunctionType:
+def _create_function_shell(function: types.FunctionType, memo: Memo) -> types.FunctionType:
     """A function with the same code. It has its own variables for copied objects, and shares the others."""
     variables = zip(function.__closure__ or (), closure_of(function).values(), strict=True)
     cells = tuple(types.CellType() if _is_copied(value, memo) else cell for cell, value in variables)
     scope = function.__globals__
-    if any(_is_copied(value, memo) for value in _own_globals(function).values()):
-        scope = _Scope(scope)
+    if any(_is_copied(value, memo) for value in _read_user_globals(function).values()):
+        scope = _CopiedGlobals(scope)
     return types.FunctionType(function.__code__, scope, function.__name__, None, cells or None)
 
 
@@ -254,7 +261,7 @@ def _fill_function(function: types.FunctionType, memo: Memo) -> None:
     for cell, value in zip(new.__closure__ or (), closure_of(function).values(), strict=True):
         if _is_copied(value, memo):
             cell.cell_contents = copy.deepcopy(value, memo)
-    for name, value in _own_globals(function).items():
+    for name, value in _read_user_globals(function).items():
         if _is_copied(value, memo):
             new.__globals__[name] = copy.deepcopy(value, memo)
 

@@ -27,7 +27,7 @@ from gossipsim.spec.text import did_you_mean, show
 
 Schema = dict[str, Any]
 
-_SCALARS: Mapping[Any, str] = {
+_SCALAR_TYPES: Mapping[Any, str] = {
     bool: "boolean",
     int: "integer",
     float: "number",
@@ -35,7 +35,7 @@ _SCALARS: Mapping[Any, str] = {
     str: "string",
     types.NoneType: "null",
 }
-_TYPES: Mapping[str, tuple[str, Callable[[Any], bool]]] = {
+_JSON_TYPES: Mapping[str, tuple[str, Callable[[Any], bool]]] = {
     "boolean": ("true or false", lambda value: isinstance(value, bool)),
     "integer": ("an integer", lambda value: isinstance(value, int) and not isinstance(value, bool)),
     "number": ("a number", lambda value: isinstance(value, int | float) and not isinstance(value, bool)),
@@ -44,15 +44,15 @@ _TYPES: Mapping[str, tuple[str, Callable[[Any], bool]]] = {
     "array": ("a list", lambda value: isinstance(value, list | tuple)),
     "object": ("an object", lambda value: isinstance(value, Mapping)),
 }
-_LISTS = (list, tuple, set, frozenset)
-_ABSTRACT_LISTS = (
+_LIST_TYPES = (list, tuple, set, frozenset)
+_ABSTRACT_LIST_TYPES = (
     collections.abc.Sequence,
     collections.abc.Iterable,
     collections.abc.Collection,
     collections.abc.MutableSequence,
 )
-_OBJECTS = (dict, collections.abc.Mapping, collections.abc.MutableMapping)
-_BOUNDS = {"ge": "minimum", "gt": "exclusiveMinimum", "le": "maximum", "lt": "exclusiveMaximum"}
+_MAPPING_TYPES = (dict, collections.abc.Mapping, collections.abc.MutableMapping)
+_BOUND_KEYWORDS = {"ge": "minimum", "gt": "exclusiveMinimum", "le": "maximum", "lt": "exclusiveMaximum"}
 
 
 def schema_of(annotation: Any) -> Schema:  # noqa: PLR0911  one case after the other
@@ -65,7 +65,7 @@ def schema_of(annotation: Any) -> Schema:  # noqa: PLR0911  one case after the o
         return {"type": "string", "pattern": "^="}
     if get_origin(annotation) is Annotated:
         inner, *metadata = get_args(annotation)
-        return _limited(schema_of(inner), _bounds(metadata))
+        return _add_bounds(schema_of(inner), _read_bounds(metadata))
     if hasattr(annotation, "__supertype__"):
         return schema_of(annotation.__supertype__)
     if type(annotation).__name__ == "TypeAliasType":
@@ -77,43 +77,46 @@ def schema_of(annotation: Any) -> Schema:  # noqa: PLR0911  one case after the o
         return {"enum": list(arguments)}
     if origin in (Union, types.UnionType):
         return {"anyOf": [schema_of(member) for member in arguments]}
-    if origin in _LISTS or origin in _ABSTRACT_LISTS:
-        return _schema_of_list(origin, arguments)
-    if origin in _OBJECTS:
+    if origin in _LIST_TYPES or origin in _ABSTRACT_LIST_TYPES:
+        return _build_list_schema(origin, arguments)
+    if origin in _MAPPING_TYPES:
         values = schema_of(arguments[1]) if len(arguments) == 2 else {}
         return {"type": "object", "additionalProperties": values} if values else {"type": "object"}
-    if isinstance(origin, type) and origin in _SCALARS:
-        return {"type": _SCALARS[origin]}
+    if isinstance(origin, type) and origin in _SCALAR_TYPES:
+        return {"type": _SCALAR_TYPES[origin]}
     if isinstance(origin, type) and issubclass(origin, os.PathLike):
         return {"type": "string", "format": "path"}
     return {} if annotation is Any or get_origin(annotation) is type else {"instance": annotation}
 
 
-def _schema_of_list(origin: Any, arguments: tuple[Any, ...]) -> Schema:
+def _build_list_schema(origin: Any, arguments: tuple[Any, ...]) -> Schema:
     if origin is tuple and arguments and arguments[-1] is not Ellipsis:
-        return {"type": "array", "prefixItems": [schema_of(each) for each in arguments]}
+        return {"type": "array", "prefixItems": [schema_of(argument) for argument in arguments]}
     items = schema_of(arguments[0]) if arguments else {}
-    found: Schema = {"type": "array", "items": items} if items else {"type": "array"}
-    return found | ({"text": True} if origin in _ABSTRACT_LISTS and _fits("", items) is not False else {})
+    schema: Schema = {"type": "array", "items": items} if items else {"type": "array"}
+    return schema | ({"text": True} if origin in _ABSTRACT_LIST_TYPES and _match_schema("", items) is not False else {})
 
 
-def _bounds(metadata: Iterable[Any]) -> Schema:
+def _read_bounds(metadata: Iterable[Any]) -> Schema:
     """Keywords such as "minimum" for the bounds in the metadata of an annotation."""
-    each = [inner for outer in metadata for inner in (outer, *getattr(outer, "metadata", ()))]
-    found = {
-        keyword: getattr(one, name, None) for one in each for name, keyword in _BOUNDS.items() if hasattr(one, name)
+    constraints = [inner for outer in metadata for inner in (outer, *getattr(outer, "metadata", ()))]
+    bounds = {
+        keyword: getattr(constraint, name, None)
+        for constraint in constraints
+        for name, keyword in _BOUND_KEYWORDS.items()
+        if hasattr(constraint, name)
     }
-    return {keyword: bound for keyword, bound in found.items() if isinstance(bound, int | float)}
+    return {keyword: bound for keyword, bound in bounds.items() if isinstance(bound, int | float)}
 
 
-def _limited(schema: Schema, bounds: Schema) -> Schema:
+def _add_bounds(schema: Schema, bounds: Schema) -> Schema:
     """The schema with bounds for its numbers."""
     if "anyOf" in schema:
-        return {"anyOf": [_limited(member, bounds) for member in schema["anyOf"]]}
+        return {"anyOf": [_add_bounds(member, bounds) for member in schema["anyOf"]]}
     return schema | bounds if schema.get("type") in ("integer", "number") else schema
 
 
-def mismatch(value: Any, annotation: Any) -> str | None:
+def mismatch(value: object, annotation: object) -> str | None:
     """An error message for a JSON value; None if it fits, or if only building the object can show that.
 
     >>> mismatch("8", int)
@@ -125,7 +128,7 @@ def mismatch(value: Any, annotation: Any) -> str | None:
     'expected a number in [0, 1), got 1.5'
     """
     schema = schema_of(annotation)
-    return _message(value, schema) if _fits(value, schema) is False else None
+    return _format_mismatch(value, schema) if _match_schema(value, schema) is False else None
 
 
 def checked_argument(value: Any, schema: Schema) -> Any:
@@ -139,51 +142,53 @@ def checked_argument(value: Any, schema: Schema) -> Any:
     >>> [checked_argument(value, {"type": "integer", "minimum": 0}) for value in (1e3, False, math.inf)]
     [1000, 0, inf]
     """
-    given = _as_json(value)
-    unlimited = isinstance(given, float) and given == math.inf and _is_count(schema)
-    if _argument_fits(sys.maxsize if unlimited else given, schema):
-        return given if isinstance(given, int) else value  # numpy's integers overflow, and lack methods of int
-    if _argument_fits(converted := _by_value(given), schema):
+    json_value = _to_json(value)
+    unlimited = isinstance(json_value, float) and json_value == math.inf and _is_count(schema)
+    if _is_valid_argument(sys.maxsize if unlimited else json_value, schema):
+        return (
+            json_value if isinstance(json_value, int) else value
+        )  # numpy's integers overflow, and lack methods of int
+    if _is_valid_argument(converted := _coerce_numbers(json_value), schema):
         return converted
-    raise ValueError(_message(given, schema))
+    raise ValueError(_format_mismatch(json_value, schema))
 
 
-def _argument_fits(value: Any, schema: Schema) -> bool:
+def _is_valid_argument(value: object, schema: Schema) -> bool:
     members = schema.get("anyOf", [schema])
     objects = [member for member in members if not member or "instance" in member]
     if isinstance(value, Real | str):
         others = [member for member in members if member not in objects]
-        return not others or _fits(value, {"anyOf": others}) is not False
+        return not others or _match_schema(value, {"anyOf": others}) is not False
     if isinstance(value, list | Mapping) or value is None:
-        return _fits(value, schema) is not False
+        return _match_schema(value, schema) is not False
     return bool(objects)
 
 
-def _by_value(value: Any) -> Any:
+def _coerce_numbers(value: Any) -> Any:
     """Converts whole numbers to int, and other real numbers to float. True becomes 1.0: as a count it is a mistake."""
     if isinstance(value, list):
-        return [_by_value(item) for item in value]
+        return [_coerce_numbers(item) for item in value]
     if isinstance(value, Real):
         return math.trunc(value) if value % 1 == 0 and value is not True else float(value)
     return value
 
 
-def _as_json(value: Any) -> Any:
+def _to_json(value: Any) -> Any:
     """Converts arrays, tensors and other sequences to lists, and their numbers to Python's."""
     if isinstance(getattr(value, "ndim", None), int) and hasattr(value, "tolist"):
         return value.tolist()
-    return [_as_json(item) for item in value] if isinstance(value, list | tuple | range) else value
+    return [_to_json(item) for item in value] if isinstance(value, list | tuple | range) else value
 
 
 def is_limited(schema: Schema) -> bool:
     """Whether a schema has a range or a list of choices."""
     inner = [*schema.get("anyOf", ()), *schema.get("prefixItems", ()), schema.get("items", {})]
-    return any(keyword in schema for keyword in ("enum", *_BOUNDS.values())) or any(
+    return any(keyword in schema for keyword in ("enum", *_BOUND_KEYWORDS.values())) or any(
         map(is_limited, filter(None, inner))
     )
 
 
-def is_count(annotation: Any) -> bool:
+def is_count(annotation: object) -> bool:
     """Whether the only numbers that fit are integers.
 
     >>> is_count(int | None), is_count(float)
@@ -193,8 +198,8 @@ def is_count(annotation: Any) -> bool:
 
 
 def _is_count(schema: Schema) -> bool:
-    kinds = {member.get("type") for member in schema.get("anyOf", [schema])}
-    return "integer" in kinds and "number" not in kinds
+    json_types = {member.get("type") for member in schema.get("anyOf", [schema])}
+    return "integer" in json_types and "number" not in json_types
 
 
 def expects_object(schema: Schema) -> bool:
@@ -204,55 +209,57 @@ def expects_object(schema: Schema) -> bool:
     [True, False, False, False]
     """
     members = schema.get("anyOf", [schema])
-    return any("instance" in member for member in members) and not any(_fits("", each) is True for each in members)
+    return any("instance" in member for member in members) and not any(
+        _match_schema("", option) is True for option in members
+    )
 
 
-def items_of(schema: Schema) -> Schema:
+def get_item_schema(schema: Schema) -> Schema:
     """The schema of the items of a list; empty if anything fits.
 
-    >>> items_of(schema_of(list[int] | None))
+    >>> get_item_schema(schema_of(list[int] | None))
     {'type': 'integer'}
     """
-    found: Iterable[Schema] = (member["items"] for member in schema.get("anyOf", [schema]) if "items" in member)
-    return next(iter(found), {})
+    item_schemas: Iterable[Schema] = (member["items"] for member in schema.get("anyOf", [schema]) if "items" in member)
+    return next(iter(item_schemas), {})
 
 
-def _fits(value: Any, schema: Schema) -> bool | None:  # noqa: PLR0911
+def _match_schema(value: Any, schema: Schema) -> bool | None:  # noqa: PLR0911
     """True, False, or None if only building the object can show it."""
     if not schema or (isinstance(value, Mapping) and "class" in value):
         return None
     if "anyOf" in schema:
-        answers = [_fits(value, member) for member in schema["anyOf"]]
+        answers = [_match_schema(value, member) for member in schema["anyOf"]]
         if True in answers:
             return True
-        beyond = any(_is_beyond(value, member) for member in schema["anyOf"])
-        return None if None in answers and not beyond else False
+        out_of_range = any(_is_out_of_range(value, member) for member in schema["anyOf"])
+        return None if None in answers and not out_of_range else False
     if "instance" in schema:
         return False if _is_tensor(schema["instance"]) else None
     if "enum" in schema:
         return any(value == choice and type(value) is type(choice) for choice in schema["enum"])
-    if not _TYPES[schema["type"]][1](value) or _is_beyond(value, schema):
+    if not _JSON_TYPES[schema["type"]][1](value) or _is_out_of_range(value, schema):
         return None if "text" in schema and isinstance(value, str) else False
     if "prefixItems" in schema:
         pairs = list(zip(value, schema["prefixItems"], strict=False))
-        return _all([len(value) == len(schema["prefixItems"]), *(_fits(*pair) for pair in pairs)])
+        return _combine_answers([len(value) == len(schema["prefixItems"]), *(_match_schema(*pair) for pair in pairs)])
     if "items" in schema:
-        return _all([_fits(item, schema["items"]) for item in value])
+        return _combine_answers([_match_schema(item, schema["items"]) for item in value])
     if "additionalProperties" in schema:
-        return _all([_fits(item, schema["additionalProperties"]) for item in value.values()])
+        return _combine_answers([_match_schema(item, schema["additionalProperties"]) for item in value.values()])
     return "pattern" not in schema or value.startswith("=")
 
 
-def _all(answers: list[bool | None]) -> bool | None:
+def _combine_answers(answers: list[bool | None]) -> bool | None:
     if False in answers:
         return False
     return None if None in answers else True
 
 
-def _is_beyond(value: Any, schema: Schema) -> bool:
+def _is_out_of_range(value: Any, schema: Schema) -> bool:
     """Whether a value is a number of the right type outside of the range. No range holds infinity or NaN."""
-    bounds = {keyword: schema[keyword] for keyword in _BOUNDS.values() if keyword in schema}
-    if not bounds or not _TYPES[schema["type"]][1](value):
+    bounds = {keyword: schema[keyword] for keyword in _BOUND_KEYWORDS.values() if keyword in schema}
+    if not bounds or not _JSON_TYPES[schema["type"]][1](value):
         return False
     return not (
         abs(value) < math.inf
@@ -261,22 +268,22 @@ def _is_beyond(value: Any, schema: Schema) -> bool:
     )
 
 
-def _is_tensor(annotation: Any) -> bool:
+def _is_tensor(annotation: object) -> bool:
     """``lr: float | Tensor`` of torch's optimizers: JSON has no tensors, so a string there is wrong."""
     return (getattr(annotation, "__module__", ""), getattr(annotation, "__name__", "")) == ("torch", "Tensor")
 
 
-def _message(value: Any, schema: Schema) -> str:
+def _format_mismatch(value: object, schema: Schema) -> str:
     members = schema.get("anyOf", [schema])
     choices = [choice for member in members for choice in member.get("enum", []) if isinstance(choice, str)]
-    near = did_you_mean(value, choices) if isinstance(value, str) and choices else ""
-    return f"expected {_described(schema)}, got {show(value)}{near}"
+    hint = did_you_mean(value, choices) if isinstance(value, str) and choices else ""
+    return f"expected {_describe_schema(schema)}, got {show(value)}{hint}"
 
 
-def _described(schema: Schema) -> str:  # noqa: PLR0911
+def _describe_schema(schema: Schema) -> str:  # noqa: PLR0911
     if "anyOf" in schema:
         members = [member for member in schema["anyOf"] if not _is_tensor(member.get("instance"))]
-        return " or ".join(dict.fromkeys(map(_described, members)))
+        return " or ".join(dict.fromkeys(map(_describe_schema, members)))
     if "enum" in schema:
         return f"one of {', '.join(show(choice).removesuffix(' (a string)') for choice in schema['enum'])}"
     if "instance" in schema:
@@ -285,13 +292,13 @@ def _described(schema: Schema) -> str:  # noqa: PLR0911
         return "a formula"
     if schema.get("format") == "path":
         return "a path (a string)"
-    noun = _TYPES[schema["type"]][0] if schema else "anything"
+    noun = _JSON_TYPES[schema["type"]][0] if schema else "anything"
     if "prefixItems" in schema:
-        return f"{noun} of {len(schema['prefixItems'])}: {', '.join(map(_described, schema['prefixItems']))}"
+        return f"{noun} of {len(schema['prefixItems'])}: {', '.join(map(_describe_schema, schema['prefixItems']))}"
     if "items" in schema:
-        return f"{noun}, each {_described(schema['items'])}"
+        return f"{noun}, each {_describe_schema(schema['items'])}"
     if "additionalProperties" in schema:
-        return f"{noun}, each value {_described(schema['additionalProperties'])}"
+        return f"{noun}, each value {_describe_schema(schema['additionalProperties'])}"
     return f"{noun}{range_of(schema)}"
 
 
@@ -303,9 +310,12 @@ def range_of(schema: Schema) -> str:
     """
     low, high = schema.get("minimum"), schema.get("maximum")
     above, below = schema.get("exclusiveMinimum"), schema.get("exclusiveMaximum")
-    least, most = (f">= {low:,}" if low is not None else ""), (f"<= {high:,}" if high is not None else "")
-    least, most = (f"> {above:,}" if above is not None else least), (f"< {below:,}" if below is not None else most)
-    if least and most:
-        ends = f"{'(' if above is not None else '['}{least.split()[1]}, {most.split()[1]}"
+    lower_text, upper_text = (f">= {low:,}" if low is not None else ""), (f"<= {high:,}" if high is not None else "")
+    lower_text, upper_text = (
+        (f"> {above:,}" if above is not None else lower_text),
+        (f"< {below:,}" if below is not None else upper_text),
+    )
+    if lower_text and upper_text:
+        ends = f"{'(' if above is not None else '['}{lower_text.split()[1]}, {upper_text.split()[1]}"
         return f" in {ends}{')' if below is not None else ']'}"
-    return f" {least or most}" if least or most else ""
+    return f" {lower_text or upper_text}" if lower_text or upper_text else ""

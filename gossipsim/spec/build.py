@@ -9,12 +9,12 @@ from collections.abc import Mapping
 from typing import Any
 
 from gossipsim.spec.locate import LocateError, locate
-from gossipsim.spec.signature import is_batch_function, names_optimizer, parameters_of, shape_problems
+from gossipsim.spec.signature import find_shape_problems, get_parameters, is_batch_function, is_optimizer_path
 from gossipsim.spec.text import Path, dotted, in_one_line, show
 
 Spec = dict[str, Any]
 
-_NOTHING: Mapping[str, Any] = {}
+_NO_ARGUMENTS: Mapping[str, Any] = {}
 
 
 class BuildError(Exception):
@@ -29,7 +29,7 @@ class BuildError(Exception):
         return f"{self.path}: {self.message}" if self.path else self.message
 
 
-def is_spec(value: Any) -> bool:
+def is_spec(value: object) -> bool:
     """Whether a value is an object with a "class". Strings inside params stay strings."""
     return isinstance(value, Mapping) and "class" in value
 
@@ -47,32 +47,32 @@ def normalise(value: str | Mapping[str, Any]) -> Spec:
         value = {"class": value}
     if not is_spec(value):
         raise ValueError(f"a spec is a class path or an object with a 'class', got {show(value)}")
-    problems = shape_problems(value, tuple(map(str, {**value, "params": 0, "name": 0})))
+    problems = find_shape_problems(value, tuple(map(str, {**value, "params": 0, "name": 0})))
     if problems:
         path, message = problems[0]
         raise ValueError(f"{dotted(path)}: {message}")
     spec: Spec = {
         "class": value["class"],
-        "params": {key: _normalise_inside(item) for key, item in value.get("params", {}).items()},
+        "params": {key: _normalize_nested(item) for key, item in value.get("params", {}).items()},
         "name": value.get("name") or value["class"].rpartition(".")[2],
     }
-    extras = {key: _normalise_inside(item) for key, item in value.items() if key not in spec}
+    extras = {key: _normalize_nested(item) for key, item in value.items() if key not in spec}
     return spec | extras
 
 
-def _normalise_inside(value: Any) -> Any:
+def _normalize_nested(value: Any) -> Any:
     if is_spec(value):
         return normalise(value)
     if isinstance(value, Mapping):
-        return {key: _normalise_inside(item) for key, item in value.items()}
-    return [_normalise_inside(item) for item in value] if isinstance(value, list | tuple) else value
+        return {key: _normalize_nested(item) for key, item in value.items()}
+    return [_normalize_nested(item) for item in value] if isinstance(value, list | tuple) else value
 
 
 def build(spec: str | Mapping[str, Any], **offered: Any) -> Any:
     """Calls the class or function with its params, and with the `offered` arguments that its signature names.
 
     Params take precedence over offered arguments. Nested specs are built first; a nested optimizer becomes a function,
-    model -> optimizer. See :func:`passes_on` for the arguments of nested specs.
+    model -> optimizer. See :func:`forwards_arguments` for the arguments of nested specs.
 
     Raises:
         BuildError: if the call raises any exception, with the path inside the spec.
@@ -80,10 +80,10 @@ def build(spec: str | Mapping[str, Any], **offered: Any) -> Any:
     >>> build({"class": "fractions.Fraction", "params": {"numerator": 1}}, denominator=3, colour="red")
     Fraction(1, 3)
     """
-    return _build(normalise(spec), (), offered)
+    return _build_spec(normalise(spec), (), offered)
 
 
-def passes_on(target: Any) -> bool:
+def forwards_arguments(target: object) -> bool:
     """Whether the arguments that are offered to a class are also offered to its nested specs."""
     return any(getattr(target, name, False) for name in ("wraps_model", "wraps_topologies"))
 
@@ -94,7 +94,7 @@ def build_with_inner(spec: str | Mapping[str, Any], **offered: Any) -> Any:
     Raises:
         BuildError: as :func:`build`.
     """
-    return _build(normalise(spec), (), offered, offered)
+    return _build_spec(normalise(spec), (), offered, offered)
 
 
 def build_callable(spec: str | Mapping[str, Any]) -> Any:
@@ -107,9 +107,9 @@ def build_callable(spec: str | Mapping[str, Any]) -> Any:
     24
     """
     spec = normalise(spec)
-    target = _target(spec, ())
+    target = _locate_target(spec, ())
     if inspect.isclass(target):
-        return _build(spec, (), {})
+        return _build_spec(spec, (), {})
     return functools.update_wrapper(functools.partial(target, **_build_params(spec, ())), target)
 
 
@@ -122,14 +122,14 @@ def build_optimizer(spec: str | Mapping[str, Any], model: Any, groups: Any = Non
         BuildError: as :func:`build`.
     """
     spec = normalise(spec)
-    target = _target(spec, path)
+    target = _locate_target(spec, path)
     hook = getattr(target, "for_model", None)
     params = _build_params(spec, path)
     if hook is None:
-        return _call(spec, path, target, (model.parameters() if groups is None else groups,), params)
+        return _call_target(spec, path, target, (model.parameters() if groups is None else groups,), params)
     if groups is not None:
         raise BuildError(dotted((*path, "decay_only")), f"{spec['class']} groups the parameters itself; leave this out")
-    return _call(spec, path, hook, (model,), params)
+    return _call_target(spec, path, hook, (model,), params)
 
 
 def build_schedule(spec: str | Mapping[str, Any], optimizer: Any, model: Any = None) -> Any:
@@ -141,67 +141,67 @@ def build_schedule(spec: str | Mapping[str, Any], optimizer: Any, model: Any = N
         BuildError: as :func:`build`.
     """
     spec = normalise(spec)
-    if getattr(target := _target(spec, ()), "is_copied", False):
-        return _call(spec, (), target.for_model, (model, optimizer), {})
+    if getattr(target := _locate_target(spec, ()), "is_copied", False):
+        return _call_target(spec, (), target.for_model, (model, optimizer), {})
     return build_with_inner(spec, optimizer=optimizer)
 
 
-def _build(spec: Spec, path: Path, offered: Mapping[str, Any], inside: Mapping[str, Any] = _NOTHING) -> Any:
+def _build_spec(spec: Spec, path: Path, offered: Mapping[str, Any], inside: Mapping[str, Any] = _NO_ARGUMENTS) -> Any:
     """Builds a spec; `inside` has the arguments offered to nested specs, at any depth."""
-    target = _target(spec, path)
-    params = _build_params(spec, path, offered if passes_on(target) else inside)
+    target = _locate_target(spec, path)
+    params = _build_params(spec, path, offered if forwards_arguments(target) else inside)
     try:
-        parameters = parameters_of(target)
+        parameters = get_parameters(target)
     except (TypeError, ValueError):
-        return _call(spec, path, target, (), params)
-    taken = {*params, *(target.keywords if isinstance(target, functools.partial) else ())}
-    params |= {name: value for name, value in offered.items() if name in parameters and name not in taken}
+        return _call_target(spec, path, target, (), params)
+    bound_names = {*params, *(target.keywords if isinstance(target, functools.partial) else ())}
+    params |= {name: value for name, value in offered.items() if name in parameters and name not in bound_names}
     positional = [
         params.pop(name)
         for name, parameter in parameters.items()
         if parameter.kind is inspect.Parameter.POSITIONAL_ONLY and name in params
     ]
-    return _call(spec, path, target, tuple(positional), params)
+    return _call_target(spec, path, target, tuple(positional), params)
 
 
-def _build_params(spec: Spec, path: Path, inside: Mapping[str, Any] = _NOTHING) -> dict[str, Any]:
-    return {name: _build_inside(value, (*path, "params", name), inside) for name, value in spec["params"].items()}
+def _build_params(spec: Spec, path: Path, inside: Mapping[str, Any] = _NO_ARGUMENTS) -> dict[str, Any]:
+    return {name: _build_nested(value, (*path, "params", name), inside) for name, value in spec["params"].items()}
 
 
-def _build_inside(value: Any, path: Path, inside: Mapping[str, Any]) -> Any:
+def _build_nested(value: Any, path: Path, inside: Mapping[str, Any]) -> Any:
     if isinstance(value, list):
-        return [_build_inside(item, (*path, i), inside) for i, item in enumerate(value)]
+        return [_build_nested(item, (*path, i), inside) for i, item in enumerate(value)]
     if not isinstance(value, dict):
         return value
     if is_spec(value):
-        if names_optimizer(value["class"]):
+        if is_optimizer_path(value["class"]):
             return functools.partial(build_optimizer, value, path=path)
         if is_batch_function(value, path):
             return build_callable(value)
-        return _build(value, path, inside, inside)
-    return {key: _build_inside(item, (*path, key), inside) for key, item in value.items()}
+        return _build_spec(value, path, inside, inside)
+    return {key: _build_nested(item, (*path, key), inside) for key, item in value.items()}
 
 
-def _target(spec: Spec, path: Path) -> Any:
+def _locate_target(spec: Spec, path: Path) -> Any:
     try:
         return locate(spec["class"])
     except LocateError as error:
         raise BuildError(dotted((*path, "class")), str(error)) from error
 
 
-def _call(spec: Spec, path: Path, target: Any, positional: tuple[Any, ...], params: Mapping[str, Any]) -> Any:
+def _call_target(spec: Spec, path: Path, target: Any, positional: tuple[Any, ...], params: Mapping[str, Any]) -> Any:
     try:
         return target(*positional, **params)
-    except BuildError:  # of a spec inside, which knows its place
+    except BuildError:  # from a nested spec, already with its path
         raise
-    except (Exception, SystemExit) as error:  # the target is anybody's code
+    except (Exception, SystemExit) as error:  # the target may be the user's code
         reason = in_one_line(error)
-        kind = "" if isinstance(error, ValueError) and reason else f"{type(error).__name__}: "
-        about = _param_named(reason, spec) if not kind else ()
-        raise BuildError(dotted((*path, *about)), f"{spec['class']}: {kind}{reason}") from error
+        type_prefix = "" if isinstance(error, ValueError) and reason else f"{type(error).__name__}: "
+        param_path = _find_blamed_param(reason, spec) if not type_prefix else ()
+        raise BuildError(dotted((*path, *param_path)), f"{spec['class']}: {type_prefix}{reason}") from error
 
 
-def _param_named(reason: str, spec: Spec) -> Path:
+def _find_blamed_param(reason: str, spec: Spec) -> Path:
     """The path of the param at the start of a message, as in "epochs must be at least 1"."""
     word = re.match(r"\w*", reason)
     return ("params", word[0]) if word and word[0] in spec["params"] else ()

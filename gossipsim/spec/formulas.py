@@ -1,6 +1,6 @@
 """Formulas for numbers that depend on swept ones: ``"=20*sqrt(condition)"``.
 
-Arithmetic and a few functions, worked out from the syntax tree: nothing is run as Python. A name is the last part of a
+Arithmetic and a few functions, evaluated from the syntax tree: nothing is run as Python. A name is the last part of a
 swept path, or as much of the path as makes it unique. In an optimizer and its schedule, `steps` and `epochs` are the
 length of the run, swept or not: ``"T_max": "=steps"``. In a strategy or a topology, `round` is the current round and
 `rounds` their number: ``"gamma": "=1-round/rounds"``.
@@ -44,12 +44,12 @@ _OPERATORS: dict[type[ast.AST], Callable[..., Any]] = {
     ast.UAdd: operator.pos,
 }
 
-_LONGEST = 200
+_MAX_FORMULA_LENGTH = 200
 """Characters of a formula."""
 
 _VARIABLE = re.compile(r"(?<![\w.])[A-Za-z_][\w.]*+(?!\s*\()")
 
-LENGTHS = ("steps", "epochs")
+LENGTH_VARIABLES = ("steps", "epochs")
 """Names of the length of a run."""
 
 Swept = Mapping[str, Any]
@@ -58,7 +58,7 @@ Swept = Mapping[str, Any]
 Problem = tuple[Path, str]
 
 
-def is_formula(value: Any) -> bool:
+def is_formula(value: object) -> bool:
     return isinstance(value, str) and value.startswith("=")
 
 
@@ -66,19 +66,19 @@ def eval_formula(formula: str, swept: Swept) -> float:
     """The value of a formula.
 
     Raises:
-        ValueError: saying what is wrong with it.
+        ValueError: if the formula is invalid.
 
     >>> eval_formula("=20*sqrt(condition)", {"task.params.condition": 100})
     200.0
     """
-    if len(formula) > _LONGEST:
-        raise ValueError(f"a formula has at most {_LONGEST} characters, this one {len(formula)}")
+    if len(formula) > _MAX_FORMULA_LENGTH:
+        raise ValueError(f"a formula has at most {_MAX_FORMULA_LENGTH} characters, this one {len(formula)}")
     try:
-        tree = _parsed(formula)
+        tree = _parse_formula(formula)
     except (SyntaxError, ValueError) as error:
         raise ValueError(f"'{formula}' is no formula; write e.g. =20*sqrt(condition)") from error
     try:
-        value = _value(tree, swept)
+        value = _eval_node(tree, swept)
     except (ArithmeticError, TypeError) as error:
         raise ValueError(f"'{formula}' cannot be worked out here: {error}") from error
     if not isinstance(value, int | float) or not math.isfinite(value):
@@ -87,39 +87,41 @@ def eval_formula(formula: str, swept: Swept) -> float:
 
 
 @lru_cache(maxsize=256)
-def _parsed(formula: str) -> ast.expr:
+def _parse_formula(formula: str) -> ast.expr:
     return ast.parse(formula[1:].strip(), mode="eval").body
 
 
-def _value(node: ast.AST, swept: Swept) -> Any:
+def _eval_node(node: ast.AST, swept: Swept) -> Any:
     match node:
         case ast.Constant(value=int() | float() as number) if not isinstance(number, bool):
-            return float(number)  # whose powers end
+            return float(number)  # powers of integers could take forever
         case ast.BinOp(left=left, op=sign, right=right) if type(sign) in _OPERATORS:
-            return _OPERATORS[type(sign)](_value(left, swept), _value(right, swept))
+            return _OPERATORS[type(sign)](_eval_node(left, swept), _eval_node(right, swept))
         case ast.UnaryOp(op=sign, operand=operand) if type(sign) in _OPERATORS:
-            return _OPERATORS[type(sign)](_value(operand, swept))
+            return _OPERATORS[type(sign)](_eval_node(operand, swept))
         case ast.Call(func=ast.Name(id=name), args=arguments, keywords=[]) if name in FUNCTIONS:
-            return FUNCTIONS[name](*(_value(argument, swept) for argument in arguments))
+            return FUNCTIONS[name](*(_eval_node(argument, swept) for argument in arguments))
         case ast.Name() | ast.Attribute():
-            return _named(ast.unparse(node), swept)
+            return _look_up_variable(ast.unparse(node), swept)
     known = f"+ - * / // % **, {', '.join(FUNCTIONS)}"
     raise ValueError(
         f"'{ast.unparse(node)}' cannot stand in a formula; it has numbers, names of what is swept, {known}"
     )
 
 
-def _named(name: str, swept: Swept) -> float:
+def _look_up_variable(name: str, swept: Swept) -> float:
     numbers = {path: value for path, value in swept.items() if type(value) in (int, float)}
-    found = [path for path in numbers if f".{path}".endswith(f".{name}")]
-    if len(found) == 1:
-        return float(numbers[found[0]])
-    if found:
-        raise ValueError(f"'{name}' can be {' or '.join(found)}: write more of the path")
+    matches = [path for path in numbers if f".{path}".endswith(f".{name}")]
+    if len(matches) == 1:
+        return float(numbers[matches[0]])
+    if matches:
+        raise ValueError(f"'{name}' can be {' or '.join(matches)}: write more of the path")
     raise ValueError(f"'{name}' is not known here; available: {', '.join(numbers) or 'none'}")
 
 
-def derived(choice: Mapping[Path, Any], sections: Mapping[str, Any]) -> tuple[dict[Path, Any], list[tuple[Path, str]]]:
+def eval_cell_formulas(
+    choice: Mapping[Path, Any], sections: Mapping[str, Any]
+) -> tuple[dict[Path, Any], list[tuple[Path, str]]]:
     """The values of a cell with its formulas evaluated, and their errors by place.
 
     Args:
@@ -127,19 +129,19 @@ def derived(choice: Mapping[Path, Any], sections: Mapping[str, Any]) -> tuple[di
         sections: Sections of the experiment, which determine the types of the params.
     """
     swept = {str(path): value for (_, path, *_), value in choice.items()}
-    found, problems = dict[Path, Any](), list[Problem]()
-    for place, value in choice.items():
-        path = str(place[1])
-        if path.partition(".")[0] == "optimizer" and _is_about_length(value, swept):
-            found[place] = value  # with_length follows
+    evaluated, problems = dict[Path, Any](), list[Problem]()
+    for location, value in choice.items():
+        path = str(location[1])
+        if path.partition(".")[0] == "optimizer" and _uses_length(value, swept):
+            evaluated[location] = value  # evaluated when the length of the run is known
             continue
         if path.partition(".")[0] in ("strategy", "network") and is_about_rounds(value, swept):
-            found[place] = value  # with_rounds follows
+            evaluated[location] = value  # evaluated when the number of rounds is known
             continue
-        wrong: list[Problem] = []
-        found[place] = _in_numbers(value, swept, _taken(path, swept, sections), wrong)
-        problems += [((*place, *inner), message) for inner, message in wrong]
-    return found, problems
+        value_problems: list[Problem] = []
+        evaluated[location] = _eval_nested(value, swept, _find_annotation(path, swept, sections), value_problems)
+        problems += [((*location, *inner), message) for inner, message in value_problems]
+    return evaluated, problems
 
 
 def with_length(optimizer: Any, cell: Swept, length: Mapping[str, int]) -> tuple[Any, list[Problem]]:
@@ -147,11 +149,11 @@ def with_length(optimizer: Any, cell: Swept, length: Mapping[str, int]) -> tuple
 
     Args:
         cell: swept values of the run.
-        length: Length of the run, by the names in :data:`LENGTHS`.
+        length: Length of the run, by the names in :data:`LENGTH_VARIABLES`.
     """
-    wrong: list[Problem] = []
-    own = {name: number for name, number in length.items() if not _is_swept(name, cell)}
-    return _in_numbers(optimizer, {**cell, **own}, Any, wrong), wrong
+    problems: list[Problem] = []
+    unswept = {name: count for name, count in length.items() if not _is_swept(name, cell)}
+    return _eval_nested(optimizer, {**cell, **unswept}, Any, problems), problems
 
 
 class ByRound(Protocol):
@@ -169,11 +171,11 @@ def share_in(value: float | str | ByRound, round_: int, name: str) -> float:
     >>> share_in("=1/(1+round)", 3, "gamma")
     0.25
     """
-    found: Any = value(round_) if callable(value) else value
-    found = eval_formula(value, {"round": round_}) if isinstance(value, str) else found
-    if not isinstance(found, Real) or not 0 <= float(found) <= 1:
-        raise ValueError(f"{name} must be in [0, 1], got {found!r} for round {round_}")
-    return float(found)
+    fraction: Any = value(round_) if callable(value) else value
+    fraction = eval_formula(value, {"round": round_}) if isinstance(value, str) else fraction
+    if not isinstance(fraction, Real) or not 0 <= float(fraction) <= 1:
+        raise ValueError(f"{name} must be in [0, 1], got {fraction!r} for round {round_}")
+    return float(fraction)
 
 
 def variables(value: Any) -> set[str]:
@@ -183,7 +185,7 @@ def variables(value: Any) -> set[str]:
     return set(_VARIABLE.findall(value)) if is_formula(value) else set()
 
 
-def is_about_rounds(value: Any, swept: Swept) -> bool:
+def is_about_rounds(value: object, swept: Swept) -> bool:
     """Whether a value has a formula that uses the round or the number of rounds."""
     return any(not _is_swept(name, swept) for name in variables(value) & {"round", "rounds"})
 
@@ -198,73 +200,75 @@ def with_rounds(value: Any, known: Swept) -> Any:
     {'gamma': '=1-round/(50.0)'}
     """
     if isinstance(value, Mapping):
-        return {name: with_rounds(each, known) for name, each in value.items()}
+        return {name: with_rounds(child, known) for name, child in value.items()}
     if isinstance(value, list):
-        return [with_rounds(each, known) for each in value]
+        return [with_rounds(child, known) for child in value]
     if not is_formula(value):
         return value
-    return _VARIABLE.sub(lambda name: "round" if name[0] == "round" else f"({_named(name[0], known)})", value)
+    return _VARIABLE.sub(
+        lambda name: "round" if name[0] == "round" else f"({_look_up_variable(name[0], known)})", value
+    )
 
 
-def has_formulas(value: Any) -> bool:
+def has_formulas(value: object) -> bool:
     """Whether a value contains a formula, at any depth."""
     if isinstance(value, Mapping):
         return any(map(has_formulas, value.values()))
     return any(map(has_formulas, value)) if isinstance(value, list) else is_formula(value)
 
 
-def without_formulas(value: Any) -> Any:
+def stub_formulas(value: Any) -> Any:
     """A copy with 1 for each formula, to check the rest."""
     if isinstance(value, Mapping):
-        return {name: without_formulas(each) for name, each in value.items()}
+        return {name: stub_formulas(child) for name, child in value.items()}
     if isinstance(value, list):
-        return [without_formulas(each) for each in value]
+        return [stub_formulas(child) for child in value]
     return 1 if is_formula(value) else value
 
 
-def _is_about_length(value: Any, swept: Swept) -> bool:
+def _uses_length(value: Any, swept: Swept) -> bool:
     """Whether a value has a formula that uses the length of the run."""
     if isinstance(value, Mapping | list):
-        return any(_is_about_length(each, swept) for each in (value.values() if isinstance(value, Mapping) else value))
+        return any(_uses_length(child, swept) for child in (value.values() if isinstance(value, Mapping) else value))
     words = re.findall(r"[\w.]+", value) if is_formula(value) else []
-    return any(name in words and not _is_swept(name, swept) for name in LENGTHS)
+    return any(name in words and not _is_swept(name, swept) for name in LENGTH_VARIABLES)
 
 
 def _is_swept(name: str, swept: Swept) -> bool:
     return any(f".{path}".endswith(f".{name}") for path in swept)
 
 
-def _in_numbers(value: Any, known: Swept, taken: Any, wrong: list[Problem], path: Path = ()) -> Any:
+def _eval_nested(value: Any, known: Swept, annotation: Any, problems: list[Problem], path: Path = ()) -> Any:
     """A copy with formulas evaluated at any depth; 1 for an invalid formula.
 
     Args:
-        taken: Annotation of the parameter that gets the value.
+        annotation: Annotation of the parameter that gets the value.
         path: Path of the value, for errors.
     """
     if is_formula(value):
         try:
             number = eval_formula(value, known)
         except ValueError as error:
-            wrong.append((path, str(error)))
+            problems.append((path, str(error)))
             return 1
-        return round(number) if is_count(taken) or float(number).is_integer() else number
+        return round(number) if is_count(annotation) or float(number).is_integer() else number
     if isinstance(value, list):
-        each = (*get_args(taken), Any)[0]
-        return [_in_numbers(item, known, each, wrong, (*path, i)) for i, item in enumerate(value)]
+        item_annotation = (*get_args(annotation), Any)[0]
+        return [_eval_nested(item, known, item_annotation, problems, (*path, i)) for i, item in enumerate(value)]
     if not isinstance(value, Mapping) or not isinstance(value.get("params", {}), Mapping):
         return value
-    hints = _hints(value.get("class"))
-    changed = {
-        name: _in_numbers(item, known, hints.get(name, Any), wrong, (*path, "params", name))
+    hints = _read_hints(value.get("class"))
+    params = {
+        name: _eval_nested(item, known, hints.get(name, Any), problems, (*path, "params", name))
         for name, item in value.get("params", {}).items()
     }
-    found = {**value, "params": changed} if "params" in value else dict(value)
+    evaluated = {**value, "params": params} if "params" in value else dict(value)
     if "schedule" in value:
-        found["schedule"] = _in_numbers(value["schedule"], known, Any, wrong, (*path, "schedule"))
-    return found
+        evaluated["schedule"] = _eval_nested(value["schedule"], known, Any, problems, (*path, "schedule"))
+    return evaluated
 
 
-def _taken(path: str, swept: Swept, sections: Mapping[str, Any]) -> Any:
+def _find_annotation(path: str, swept: Swept, sections: Mapping[str, Any]) -> Any:
     """The annotation of the parameter at a path; Any if unknown."""
     if path == "network.nodes":
         return int
@@ -272,10 +276,10 @@ def _taken(path: str, swept: Swept, sections: Mapping[str, Any]) -> Any:
     spec: Any = swept.get(owner, sections)
     for part in owner.split(".") if spec is sections else ():
         spec = spec.get(part) if isinstance(spec, Mapping) else None
-    return _hints(spec.get("class") if isinstance(spec, Mapping) else spec).get(name, Any)
+    return _read_hints(spec.get("class") if isinstance(spec, Mapping) else spec).get(name, Any)
 
 
-def _hints(path: Any) -> Mapping[str, Any]:
+def _read_hints(path: Any) -> Mapping[str, Any]:
     try:
         accepted = accepted_by(locate(path)) if isinstance(path, str) else None
     except LocateError:
@@ -283,17 +287,17 @@ def _hints(path: Any) -> Mapping[str, Any]:
     return accepted.hints if accepted else {}
 
 
-def as_listed(values: Any) -> Any:
+def wrap_formula(values: Any) -> Any:
     """The values of a swept path; a formula stands for a list of one."""
     return [values] if is_formula(values) else values
 
 
-def is_for_all(values: Any) -> bool:
+def is_single_formula(values: object) -> bool:
     """Whether a list is a single formula, which applies to all cells of a zip."""
     return isinstance(values, list) and len(values) == 1 and is_formula(values[0])
 
 
-def paired_with_formulas(lists: Mapping[str, list[Any]]) -> dict[str, list[Any]]:
+def broadcast_formulas(lists: Mapping[str, list[Any]]) -> dict[str, list[Any]]:
     """The lists of a zip, with a single formula repeated to the length of the others."""
     length = max((len(values) for values in lists.values()), default=0)
-    return {path: values * length if is_for_all(values) else values for path, values in lists.items()}
+    return {path: values * length if is_single_formula(values) else values for path, values in lists.items()}

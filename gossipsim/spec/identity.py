@@ -25,20 +25,20 @@ from gossipsim.spec.imports import is_library
 from gossipsim.spec.own_code import OwnCode, own_folders
 from gossipsim.utils.aliases import find_stored_path
 
-_NOT_OF_A_CLASS = {
+_IGNORED_CLASS_ATTRIBUTES = {
     *("__module__", "__dict__", "__weakref__", "__doc__", "__firstlineno__", "__static_attributes__", "__slotnames__"),
     *("_abc_impl", "__abstractmethods__", "__annotate_func__", "__annotations_cache__"),
 }
 """Attributes of a class that depend on its place in a file, or follow from the others."""
 
-_BY_ATTRIBUTES = {
+_HASHED_BY_ATTRIBUTES = {
     ("optim", "Optimizer"): (),  # its pickled state has no hooks and no further attributes
     ("utils.data", "DataLoader"): ("_iterator",),  # left by persistent workers
     ("utils.data", "DistributedSampler"): ("rank",),  # all ranks need the same key
 }
 """Classes of torch that are identified by their attributes, except these."""
 
-_OF_A_RANK = ("RANK", "LOCAL_RANK", "GROUP_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_PORT")
+_RANK_VARIABLES = ("RANK", "LOCAL_RANK", "GROUP_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_PORT")
 """Environment variables that depend on the layout of a job."""
 
 
@@ -49,18 +49,18 @@ class Identity(NamedTuple):
     unknown: tuple[str, ...]
 
 
-def identify(value: Any) -> Identity:
+def identify(value: object) -> Identity:
     """The identity of any object.
 
     >>> identify(lambda x: x + 1) == identify(lambda x: (x + 1)), identify(lambda x: x + 1) == identify(lambda x: x + 2)
     (True, False)
     """
-    reader = _Reader()
-    digest = reader.digest(value, "")
-    return Identity(digest.hex(), tuple(reader.unknown))
+    hasher = _ObjectHasher()
+    digest = hasher.digest(value, "")
+    return Identity(digest.hex(), tuple(hasher.unknown))
 
 
-class _Reader:
+class _ObjectHasher:
     """Digests of one object and everything that it refers to.
 
     Attributes:
@@ -69,106 +69,111 @@ class _Reader:
 
     def __init__(self) -> None:
         self.unknown: list[str] = []
-        self._open: dict[int, int] = {}  # address -> depth of what is being read, for cycles
-        self._read: dict[int, tuple[Any, bytes]] = {}  # kept alive, so that no other object gets their address
+        self._in_progress: dict[int, int] = {}  # address -> depth of what is being read, for cycles
+        self._finished: dict[int, tuple[Any, bytes]] = {}  # kept alive, so that no other object gets their address
 
-    def digest(self, value: Any, path: str) -> bytes:
+    def digest(self, value: object, path: str) -> bytes:
         if value is None or isinstance(value, bool | int | float | complex | str | bytes):
-            return _joined([type(value).__name__.encode(), repr(value).encode()])
-        if id(value) in self._open:
-            return f"itself, {len(self._open) - self._open[id(value)]} levels up".encode()
-        if id(value) not in self._read:
-            self._open[id(value)] = len(self._open)
+            return _hash_parts([type(value).__name__.encode(), repr(value).encode()])
+        if id(value) in self._in_progress:
+            return f"itself, {len(self._in_progress) - self._in_progress[id(value)]} levels up".encode()
+        if id(value) not in self._finished:
+            self._in_progress[id(value)] = len(self._in_progress)
             try:
-                self._read[id(value)] = value, _joined([type(value).__qualname__.encode(), *self._parts(value, path)])
+                self._finished[id(value)] = (
+                    value,
+                    _hash_parts([type(value).__qualname__.encode(), *self._split_value(value, path)]),
+                )
             finally:
-                del self._open[id(value)]
-        return self._read[id(value)][1]
+                del self._in_progress[id(value)]
+        return self._finished[id(value)][1]
 
-    def _parts(self, value: Any, path: str) -> Iterable[bytes]:  # noqa: PLR0911  one case after the other
+    def _split_value(self, value: object, path: str) -> Iterable[bytes]:  # noqa: PLR0911  one case after the other
         if isinstance(value, list | tuple):
-            return [self.digest(item, f"{path}[{place}]") for place, item in enumerate(value)]
+            return [self.digest(item, f"{path}[{index}]") for index, item in enumerate(value)]
         if isinstance(value, set | frozenset):
             return sorted(self.digest(item, path) for item in value)
         if isinstance(value, dict | types.MappingProxyType):
-            return self._entries(value, path)
-        if (content := _content(value)) is not None:
-            return [*content, *(self.digest(hook, path) for hook in _tensor_hooks(value))]
+            return self._hash_entries(value, path)
+        if (content := _hash_content(value)) is not None:
+            return [*content, *(self.digest(hook, path) for hook in _list_tensor_hooks(value))]
         if isinstance(value, weakref.ref):
             return [self.digest(value(), path)]
         if isinstance(value, types.ModuleType):
-            return self._module(value)
+            return self._hash_module(value)
         if isinstance(value, types.CodeType):
-            return self._code(value, path)
+            return self._hash_code(value, path)
         if isinstance(value, functools.partial):
-            return [self.digest(each, path) for each in (value.func, value.args, value.keywords)]
+            return [self.digest(part, path) for part in (value.func, value.args, value.keywords)]
         if isinstance(value, types.MethodType):
             return [self.digest(value.__func__, path), self.digest(value.__self__, path)]
         if isinstance(value, staticmethod | classmethod):
             return [self.digest(value.__func__, path)]
         if isinstance(value, property):
-            return [self.digest(each, path) for each in (value.fget, value.fset, value.fdel)]
+            return [self.digest(part, path) for part in (value.fget, value.fset, value.fdel)]
         if isinstance(value, type | types.FunctionType | types.BuiltinFunctionType):
-            return self._definition(value, path)
-        return self._state(value, path)
+            return self._hash_definition(value, path)
+        return self._hash_state(value, path)
 
-    def _entries(self, entries: Mapping[Any, Any], path: str) -> Iterable[bytes]:
+    def _hash_entries(self, entries: Mapping[Any, Any], path: str) -> Iterable[bytes]:
         """The order of a dict counts if it holds layers or functions. Elsewhere it may come from that of a set."""
         if isinstance(entries, OrderedDict) and all(isinstance(key, int) for key in entries) and "hooks" in path[-40:]:
             return [self.digest(hook, path) for hook in entries.values()]  # torch numbers them across all models
-        places = {id(key): repr(key) if isinstance(key, str | int) else "..." for key in entries}
+        labels = {id(key): repr(key) if isinstance(key, str | int) else "..." for key in entries}
         items = [
-            _joined([self.digest(k, path), self.digest(v, f"{path}[{places[id(k)]}]")]) for k, v in entries.items()
+            _hash_parts([self.digest(k, path), self.digest(v, f"{path}[{labels[id(k)]}]")]) for k, v in entries.items()
         ]
         return items if isinstance(entries, OrderedDict) or all(map(callable, entries.values())) else sorted(items)
 
-    def _variables(self, variables: Mapping[str, Any], path: str) -> bytes:
+    def _hash_variables(self, variables: Mapping[str, Any], path: str) -> bytes:
         """The digest of names with their values, in any order."""
-        items = (_joined([self.digest(k, path), self.digest(v, f"{path}[{k!r}]")]) for k, v in variables.items())
-        return _joined([b"dict", *sorted(items)])
+        items = (_hash_parts([self.digest(k, path), self.digest(v, f"{path}[{k!r}]")]) for k, v in variables.items())
+        return _hash_parts([b"dict", *sorted(items)])
 
-    def _definition(self, value: Any, path: str) -> Iterable[bytes]:
+    def _hash_definition(self, value: Any, path: str) -> Iterable[bytes]:
         """A function or class: by name if it can be imported, else by its contents."""
         module, name = getattr(value, "__module__", None) or "builtins", value.__qualname__
         function = value if isinstance(value, types.FunctionType) else None
         if module != "__main__" and "<" not in name and module in sys.modules and not _is_misnamed(value):
-            return [find_stored_path(module, name).encode(), *self._own([f"{module}.{name}"])]
+            return [find_stored_path(module, name).encode(), *self._hash_own_code([f"{module}.{name}"])]
         if isinstance(value, type):
-            inside = {key: each for key, each in vars(value).items() if key not in _NOT_OF_A_CLASS}
-            inside = {key: each for key, each in inside.items() if not isinstance(each, types.GetSetDescriptorType)}
-            if _is_torch(value, "optim", "Optimizer"):  # torch wraps `step` when the first instance is created
-                inside["step"] = inspect.unwrap(value.step, stop=lambda step: not hasattr(step, "hooked"))  # type: ignore[attr-defined]
-            return [self.digest(value.__bases__, path), self._variables(inside, path)]
+            members = {key: member for key, member in vars(value).items() if key not in _IGNORED_CLASS_ATTRIBUTES}
+            members = {
+                key: member for key, member in members.items() if not isinstance(member, types.GetSetDescriptorType)
+            }
+            if _is_torch_subclass(value, "optim", "Optimizer"):  # torch wraps `step` when the first instance is created
+                members["step"] = inspect.unwrap(value.step, stop=lambda step: not hasattr(step, "hooked"))  # type: ignore[attr-defined]
+            return [self.digest(value.__bases__, path), self._hash_variables(members, path)]
         if function is None:
             return [name.encode()]
         parts = [self.digest(part, path) for part in (value.__code__, value.__defaults__, value.__kwdefaults__)]
         closure, used = closure_of(function), loaded_globals(function)
-        used |= _settings_read(function, [*closure.values(), *used.values()])
-        return [*parts, *(self._variables(variables, path) for variables in (closure, used, vars(value)))]
+        used |= _read_settings(function, [*closure.values(), *used.values()])
+        return [*parts, *(self._hash_variables(variables, path) for variables in (closure, used, vars(value)))]
 
-    def _code(self, code: types.CodeType, path: str) -> Iterable[bytes]:
+    def _hash_code(self, code: types.CodeType, path: str) -> Iterable[bytes]:
         """Compiled code, without file names, line numbers and docstring."""
-        constants = code.co_consts[1:] if _is_documented(code) else code.co_consts
+        constants = code.co_consts[1:] if _has_docstring(code) else code.co_consts
         names = [code.co_names, code.co_varnames, code.co_freevars, code.co_cellvars]
         shape = [code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount, code.co_flags]
         return [code.co_code, *(self.digest(part, path) for part in (constants, *names, shape))]
 
-    def _module(self, module: types.ModuleType) -> Iterable[bytes]:
-        return [find_stored_path(module.__name__).encode(), *self._own([module.__name__])]
+    def _hash_module(self, module: types.ModuleType) -> Iterable[bytes]:
+        return [find_stored_path(module.__name__).encode(), *self._hash_own_code([module.__name__])]
 
-    def _own(self, paths: Iterable[str]) -> list[bytes]:
+    def _hash_own_code(self, paths: Iterable[str]) -> list[bytes]:
         """The parts of the user's own modules that definitions need; empty for installed packages."""
-        own = OwnCode(paths, own_folders())
-        return [f"{name} {sha256}".encode() for name, sha256 in own.digests.items()]
+        code = OwnCode(paths, own_folders())
+        return [f"{name} {sha256}".encode() for name, sha256 in code.digests.items()]
 
-    def _state(self, value: Any, path: str) -> Iterable[bytes]:
+    def _hash_state(self, value: object, path: str) -> Iterable[bytes]:
         """An instance: its class and pickled state."""
-        kind = type(value)
+        cls = type(value)
         try:
-            return [self.digest(part, f"{path}.{kind.__name__}") for part in _reduced(value)]
+            return [self.digest(part, f"{path}.{cls.__name__}") for part in _reduce_object(value)]
         except Exception:  # a lock, a generator, an open file: anything may be raised
-            self.unknown.append(f"{path}.{kind.__name__}".lstrip("."))
-            return [f"{kind.__module__}.{kind.__qualname__}".encode()]
+            self.unknown.append(f"{path}.{cls.__name__}".lstrip("."))
+            return [f"{cls.__module__}.{cls.__qualname__}".encode()]
 
 
 def _is_misnamed(definition: Any) -> bool:
@@ -183,33 +188,33 @@ def _is_misnamed(definition: Any) -> bool:
     return getattr(named, "__func__", named) is not definition
 
 
-def _reduced(value: Any) -> tuple[Any, ...]:
-    for (module, name), ignored in _BY_ATTRIBUTES.items():
-        if _is_torch(type(value), module, name):
+def _reduce_object(value: Any) -> tuple[Any, ...]:
+    for (module, name), ignored in _HASHED_BY_ATTRIBUTES.items():
+        if _is_torch_subclass(type(value), module, name):
             return type(value), vars(value) | dict.fromkeys(ignored)
-    if _is_torch(type(value), "nn", "Module") and hasattr(value, "parametrizations"):  # cannot be pickled
+    if _is_torch_subclass(type(value), "nn", "Module") and hasattr(value, "parametrizations"):  # cannot be pickled
         return type(value).__bases__, vars(value)
     if value is os.environ:  # the variables that a function reads are among its settings
         return ()
-    found = value.__reduce_ex__(4)
-    if isinstance(found, str):
-        return (found,)
-    function, arguments, *more = found
-    state, items, pairs = (*more, None, None, None)[:3]
+    reduced = value.__reduce_ex__(4)
+    if isinstance(reduced, str):
+        return (reduced,)
+    function, arguments, *rest = reduced
+    state, items, pairs = (*rest, None, None, None)[:3]
     return function, arguments, state, None if items is None else list(items), None if pairs is None else list(pairs)
 
 
-def _is_torch(kind: type, module: str, name: str) -> bool:
+def _is_torch_subclass(cls: type, module: str, name: str) -> bool:
     """issubclass() for a class of torch, which may not have been imported."""
-    return issubclass(kind, getattr(sys.modules.get(f"torch.{module}"), name, ()))
+    return issubclass(cls, getattr(sys.modules.get(f"torch.{module}"), name, ()))
 
 
-def _tensor_hooks(value: Any) -> list[Any]:
+def _list_tensor_hooks(value: object) -> list[Any]:
     registered = (getattr(value, name, None) or {} for name in ("_backward_hooks", "_post_accumulate_grad_hooks"))
     return [hook for hooks in registered for hook in hooks.values()]
 
 
-def _content(value: Any) -> Iterable[bytes] | None:
+def _hash_content(value: Any) -> Iterable[bytes] | None:
     """Type, shape and numbers of arrays and tensors, or the fingerprint of a Hugging Face data set; else None."""
     torch, numpy = sys.modules.get("torch"), sys.modules.get("numpy")
     if torch is not None and isinstance(value, torch.Tensor) and type(value) in (torch.Tensor, torch.nn.Parameter):
@@ -219,19 +224,19 @@ def _content(value: Any) -> Iterable[bytes] | None:
         flat = value.detach().cpu().contiguous().reshape(-1)
         return [
             str((value.dtype, tuple(value.shape))).encode(),
-            _bytes(flat.view(torch.uint8).numpy()) if len(flat) else b"",
+            _hash_array(flat.view(torch.uint8).numpy()) if len(flat) else b"",
             *([b"frozen"] if type(value) is torch.nn.Parameter and not value.requires_grad else []),
         ]
     if torch is not None and isinstance(value, torch.dtype | torch.device | torch.layout):
         return [str(value).encode()]
     if numpy is not None and isinstance(value, numpy.ndarray | numpy.generic) and value.dtype != object:
-        return [str((value.dtype, value.shape)).encode(), _bytes(numpy.ascontiguousarray(value))]
+        return [str((value.dtype, value.shape)).encode(), _hash_array(numpy.ascontiguousarray(value))]
     if isinstance(fingerprint := getattr(value, "_fingerprint", None), str) and hasattr(value, "column_names"):
         return [fingerprint.encode(), repr(getattr(value, "_format_columns", None)).encode()]
     return None
 
 
-def _bytes(array: Any) -> bytes:
+def _hash_array(array: Any) -> bytes:
     return hashlib.sha256(array.reshape(-1).view("u1")).digest()
 
 
@@ -243,14 +248,18 @@ def _is_filled(cell: types.CellType) -> bool:
     return True
 
 
-def _is_documented(code: types.CodeType) -> bool:
+def _has_docstring(code: types.CodeType) -> bool:
     """Whether the first constant is a docstring, which Python keeps there."""
     first = code.co_consts[0] if code.co_consts else None
-    return isinstance(first, str) and 0 not in _constants_used(code)
+    return isinstance(first, str) and 0 not in _find_used_constants(code)
 
 
-def _constants_used(code: types.CodeType) -> set[int]:
-    return {one.arg for one in dis.get_instructions(code) if one.opcode in dis.hasconst and one.arg is not None}
+def _find_used_constants(code: types.CodeType) -> set[int]:
+    return {
+        instruction.arg
+        for instruction in dis.get_instructions(code)
+        if instruction.opcode in dis.hasconst and instruction.arg is not None
+    }
 
 
 def closure_of(function: types.FunctionType) -> dict[str, Any]:
@@ -262,7 +271,7 @@ def closure_of(function: types.FunctionType) -> dict[str, Any]:
 def loaded_globals(function: types.FunctionType) -> dict[str, Any]:
     """The global variables that a function and its inner functions read."""
     scope = function.__globals__
-    return {name: scope[name] for name in _global_names(function.__code__) if name in scope}
+    return {name: scope[name] for name in _list_global_names(function.__code__) if name in scope}
 
 
 @functools.lru_cache(maxsize=1024)
@@ -272,34 +281,34 @@ def is_library_code(file: str | None) -> bool:
 
 
 @functools.lru_cache(maxsize=1024)
-def _global_names(code: types.CodeType) -> list[str]:
-    instructions = (instruction for block in _blocks(code) for instruction in dis.get_instructions(block))
+def _list_global_names(code: types.CodeType) -> list[str]:
+    instructions = (instruction for block in _walk_code(code) for instruction in dis.get_instructions(block))
     return sorted({step.argval for step in instructions if step.opname in ("LOAD_GLOBAL", "LOAD_NAME")})
 
 
-def _blocks(code: types.CodeType) -> Iterator[types.CodeType]:
+def _walk_code(code: types.CodeType) -> Iterator[types.CodeType]:
     """The code of a function and of its inner functions."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, types.CodeType):
-            yield from _blocks(constant)
+            yield from _walk_code(constant)
 
 
-def _settings_read(function: types.FunctionType, variables: Iterable[Any]) -> dict[str, Any]:
+def _read_settings(function: types.FunctionType, variables: Iterable[Any]) -> dict[str, Any]:
     """The current values of the environment variables, and attributes of the user's modules, that a function names."""
-    names = {name for block in _blocks(function.__code__) for name in block.co_names}
+    names = {name for block in _walk_code(function.__code__) for name in block.co_names}
     settings: dict[str, Any] = {}
     for module in variables:
         if isinstance(module, types.ModuleType) and not is_library_code(vars(module).get("__file__")):
             settings |= {f"{module.__name__}.{name}": vars(module)[name] for name in names & vars(module).keys()}
     if names & {"environ", "getenv"}:
-        texts = {text for block in _blocks(function.__code__) for text in block.co_consts if isinstance(text, str)}
-        settings |= {f"${name}": value for name, value in os.environ.items() if name in texts - set(_OF_A_RANK)}
+        texts = {text for block in _walk_code(function.__code__) for text in block.co_consts if isinstance(text, str)}
+        settings |= {f"${name}": value for name, value in os.environ.items() if name in texts - set(_RANK_VARIABLES)}
     return settings
 
 
-def _joined(parts: Iterable[bytes]) -> bytes:
-    found = hashlib.sha256()
+def _hash_parts(parts: Iterable[bytes]) -> bytes:
+    hasher = hashlib.sha256()
     for part in parts:
-        found.update(len(part).to_bytes(8, "little") + part)
-    return found.digest()
+        hasher.update(len(part).to_bytes(8, "little") + part)
+    return hasher.digest()

@@ -22,8 +22,8 @@ from types import ModuleType
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-_INSTALLED = {"site-packages", "dist-packages"}
-_LIBRARIES = Path(__file__).parents[1], Path(sysconfig.get_path("stdlib"))
+_INSTALL_FOLDERS = {"site-packages", "dist-packages"}
+_LIBRARY_FOLDERS = Path(__file__).parents[1], Path(sysconfig.get_path("stdlib"))
 
 
 class _Origin(NamedTuple):
@@ -54,8 +54,8 @@ class _ImportPath:
         self._callers_names = set(sys.modules)
         self._hidden = _remove_packages(self._find_conflicts())
         earlier = _modules_by_path.pop(self.folders, {})
-        fits = all(sys.modules.get(name, module) is module for name, module in earlier.items())
-        if not _detect_edits(earlier.values()) and fits:
+        is_compatible = all(sys.modules.get(name, module) is module for name, module in earlier.items())
+        if not _detect_edits(earlier.values()) and is_compatible:
             sys.modules.update(earlier)
         self._known_names = set(sys.modules)
         sys.path[:0] = self.folders
@@ -67,8 +67,8 @@ class _ImportPath:
         reachable = self._callers_folders | set(map(Path, self.folders))
         edited = _detect_edits(managed.values())
         conflicts = {name for name, module in managed.items() if edited or _managed[module].folder not in reachable}
-        homes = {name: folder for folder in reversed(self.folders) for name in _list_loaded_names(folder)}
-        for name, folder in homes.items():
+        folder_by_name = {name: folder for folder in reversed(self.folders) for name in _list_loaded_names(folder)}
+        for name, folder in folder_by_name.items():
             location = _find_location(sys.modules[name])
             if location is None or is_library(location) or location.parent.resolve() == Path(folder).resolve():
                 continue
@@ -84,7 +84,7 @@ class _ImportPath:
         packages = {name: _managed[module].folder for name, module in _list_managed().items()}
         for name in names:
             location = None if "." in name else _find_location(sys.modules[name])
-            if location is not None and is_own(location, map(Path, _add_script_folder(self.folders))):
+            if location is not None and is_user_file(location, map(Path, _add_script_folder(self.folders))):
                 packages[name] = location.parent
         for name in names:
             module, folder = sys.modules[name], packages.get(name.partition(".")[0])
@@ -163,10 +163,10 @@ def _detect_edits(modules: Iterable[ModuleType]) -> bool:
 
 def is_library(file: Path) -> bool:
     """Whether a file belongs to an installed package, the standard library or gossipsim."""
-    return bool(_INSTALLED & set(file.parts)) or any(map(file.is_relative_to, _LIBRARIES))
+    return bool(_INSTALL_FOLDERS & set(file.parts)) or any(map(file.is_relative_to, _LIBRARY_FOLDERS))
 
 
-def is_own(file: Path, folders: Iterable[Path]) -> bool:
+def is_user_file(file: Path, folders: Iterable[Path]) -> bool:
     """Whether a file is the user's own source code."""
     return not is_library(file) and any(map(file.is_relative_to, folders))
 

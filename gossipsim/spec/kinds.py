@@ -6,7 +6,6 @@ import inspect
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
 
 NODE_COUNTS = ("n", "nodes", "num_nodes", "n_nodes")
 """Names under which a topology takes the number of nodes."""
@@ -18,7 +17,7 @@ Check = Callable[[type], str | None]
 """Returns why a class is not of a kind, such as "has no method fit"; None if it is."""
 
 
-def _subclass_of(module: str, *names: str) -> Check:
+def _require_subclass(module: str, *names: str) -> Check:
     """Does not import the module: without it, nothing can be a subclass."""
 
     def problem(target: type) -> str | None:
@@ -28,37 +27,41 @@ def _subclass_of(module: str, *names: str) -> Check:
     return problem
 
 
-def _with_methods(*names: str) -> Check:
+def _require_methods(*names: str) -> Check:
     def problem(target: type) -> str | None:
-        missing = [name for name in names if not defines(target, name)]
+        missing = [name for name in names if not has_method(target, name)]
         return f"has no method {' and no '.join(missing)}" if missing else None
 
     return problem
 
 
-def defines(target: type, name: str) -> bool:
+def has_method(target: type, name: str) -> bool:
     """Whether instances have a method. Every class has a ``__call__`` itself, that of its metaclass."""
     return any(name in base.__dict__ for base in target.__mro__)
 
 
-def _task(target: type) -> str | None:
+def _check_task(target: type) -> str | None:
     """A class is a task if it has, or its methods mention, any of the parts of a task."""
-    methods = [inspect.unwrap(each) for base in target.__mro__ for each in vars(base).values() if callable(each)]
-    named = {name for each in methods for name in getattr(getattr(each, "__code__", None), "co_names", ())}
-    if hasattr(target, "__getattr__") or any(hasattr(target, part) or part in named for part in TASK_PARTS):
+    methods = [inspect.unwrap(method) for base in target.__mro__ for method in vars(base).values() if callable(method)]
+    mentioned = {name for method in methods for name in getattr(getattr(method, "__code__", None), "co_names", ())}
+    if hasattr(target, "__getattr__") or any(hasattr(target, part) or part in mentioned for part in TASK_PARTS):
         return None
     return f"has no {', '.join(TASK_PARTS[:-1])} and {TASK_PARTS[-1]}"
 
 
-def _topology(target: type) -> str | None:
+def _check_topology(target: type) -> str | None:
     graph = getattr(sys.modules.get("networkx"), "Graph", None)
-    if defines(target, "graph") or (graph is not None and issubclass(target, graph)):
+    if has_method(target, "graph") or (graph is not None and issubclass(target, graph)):
         return None
     return "is neither a networkx graph nor has it a method graph(round)"
 
 
-def _duration(target: type) -> str | None:
-    return None if defines(target, "of_edges") or defines(target, "of_nodes") else "has no method of_edges or of_nodes"
+def _check_duration(target: type) -> str | None:
+    return (
+        None
+        if has_method(target, "of_edges") or has_method(target, "of_nodes")
+        else "has no method of_edges or of_nodes"
+    )
 
 
 def _has_labels(target: type) -> bool:
@@ -91,64 +94,66 @@ class Kind:
     leading: int = 0
     called_with: int = 0
 
-    def filled_in(self, target: Any) -> int:
+    def count_leading_args(self, target: object) -> int:
         """Number of positional parameters of a class or function that are not the user's."""
         return self.leading if inspect.isclass(target) else max(self.leading, self.called_with)
 
 
 KINDS = {
-    "trainer": Kind("a trainer", "trainers", _with_methods("fit")),
-    "strategy": Kind("a strategy", "strategies", _with_methods("init", "round")),
+    "trainer": Kind("a trainer", "trainers", _require_methods("fit")),
+    "strategy": Kind("a strategy", "strategies", _require_methods("init", "round")),
     "local_steps": Kind(
-        "a rule of local steps", "strategies", _with_methods("__call__"), annotations=("LocalSteps",), called_with=1
+        "a rule of local steps", "strategies", _require_methods("__call__"), annotations=("LocalSteps",), called_with=1
     ),
-    "partition": Kind("a partition", "data", _with_methods("__call__"), _has_labels, called_with=3),
-    "topology": Kind("a topology", "network", _topology, offered=(*NODE_COUNTS, "seed")),
+    "partition": Kind("a partition", "data", _require_methods("__call__"), _has_labels, called_with=3),
+    "topology": Kind("a topology", "network", _check_topology, offered=(*NODE_COUNTS, "seed")),
     "weights": Kind(
         "mixing weights",
         "network",
-        _with_methods("__call__"),
+        _require_methods("__call__"),
         lambda target: hasattr(target, "claims"),
         annotations=("Weights",),
         called_with=1,
     ),
     "links": Kind(
-        "a model of links", "network", _with_methods("deliver", "present", "clock", "loses", "problems", "cautions")
+        "a model of links", "network", _require_methods("deliver", "present", "clock", "loses", "problems", "cautions")
     ),
     "attack": Kind(
         "an attack",
         "network",
-        _with_methods("__call__"),
+        _require_methods("__call__"),
         lambda target: target.__module__.endswith(".attacks"),
         called_with=1,
     ),
-    "duration": Kind("a duration", "network.durations", _duration, annotations=("NodeModel", "EdgeModel", "PerEdge")),
-    "compression": Kind(
-        "a compressor", "compression", _with_methods("encode", "decode", "nbytes"), annotations=("Compressor",)
+    "duration": Kind(
+        "a duration", "network.durations", _check_duration, annotations=("NodeModel", "EdgeModel", "PerEdge")
     ),
-    "task": Kind("a task", "tasks", _task, lambda target: target.__name__.endswith("Task"), offered=("nodes",)),
-    "model": Kind("a model", "models", _subclass_of("torch.nn", "Module"), offered=("input_shape", "num_classes")),
+    "compression": Kind(
+        "a compressor", "compression", _require_methods("encode", "decode", "nbytes"), annotations=("Compressor",)
+    ),
+    "task": Kind("a task", "tasks", _check_task, lambda target: target.__name__.endswith("Task"), offered=("nodes",)),
+    "model": Kind("a model", "models", _require_subclass("torch.nn", "Module"), offered=("input_shape", "num_classes")),
     "optimizer": Kind(
-        "an optimizer", "optim", _subclass_of("torch.optim", "Optimizer"), annotations=("Optimizer",), leading=1
+        "an optimizer", "optim", _require_subclass("torch.optim", "Optimizer"), annotations=("Optimizer",), leading=1
     ),
     "constraint": Kind(
         "a feasible set",
         "optim.constraints",
-        _subclass_of("gossipsim.optim.constraints", "ConstraintSet", "ByShape", "ByName"),
+        _require_subclass("gossipsim.optim.constraints", "ConstraintSet", "ByShape", "ByName"),
         annotations=("ConstraintSet",),
     ),
     "step_size": Kind(
         "a step size",
         "optim.step_sizes",
-        _subclass_of("gossipsim.optim.step_sizes", "StepSize"),
+        _require_subclass("gossipsim.optim.step_sizes", "StepSize"),
         annotations=("StepSize",),
     ),
     "schedule": Kind(
-        "a learning-rate schedule", problem=_with_methods("step"), offered=("optimizer",), inside=("optimizer",)
+        "a learning-rate schedule", problem=_require_methods("step"), offered=("optimizer",), inside=("optimizer",)
     ),
     "metric": Kind(
         "a metric",
-        problem=_with_methods("update", "compute", "reset"),
+        problem=_require_methods("update", "compute", "reset"),
         offered=("num_classes",),
         inside=("num_classes",),
     ),

@@ -81,7 +81,7 @@ class _Comparison:
         if (description := _describe_code(function.__code__)) not in self._compiled:
             yield description
 
-    def _unwrap_function(self, value: Any) -> FunctionType | None:
+    def _unwrap_function(self, value: object) -> FunctionType | None:
         """The function inside decorators, if it was defined in this file."""
         value = value.fget if isinstance(value, property) else value
         if isinstance(value, FunctionType | staticmethod | classmethod):
@@ -89,7 +89,7 @@ class _Comparison:
         return value if isinstance(value, FunctionType) and value.__code__.co_filename == self._filename else None
 
 
-def _compare_literal(expression: ast.expr, loaded: Any) -> Iterator[str]:
+def _compare_literal(expression: ast.expr, loaded: object) -> Iterator[str]:
     try:
         written = ast.literal_eval(expression)
     except (ValueError, TypeError):
@@ -127,7 +127,7 @@ def _walk_code(code: CodeType) -> Iterator[CodeType]:
             yield from _walk_code(constant)
 
 
-def _describe_code(code: Any) -> str:
+def _describe_code(code: object) -> str:
     """Bytecode or one of its constants as text, without line numbers."""
     if not isinstance(code, CodeType):
         return repr(sorted(map(repr, code)) if isinstance(code, frozenset) else code)

@@ -14,12 +14,12 @@ from typing import Any
 from gossipsim.spec.imports import get_locate_cache, import_path
 from gossipsim.spec.kinds import PACKAGES
 from gossipsim.spec.text import did_you_mean
-from gossipsim.spec.trust import allowed, refusal_of_object, refusal_of_text
+from gossipsim.spec.trust import allowed, find_object_refusal, find_path_refusal
 
 UNIX = ("fcntl", "resource")
 """Modules of the standard library that gossipsim needs, and that Windows does not have."""
 
-_FEW = 12
+_MAX_LISTED_NAMES = 12
 
 
 class LocateError(LookupError):
@@ -50,44 +50,44 @@ def locate(path: str) -> Any:
 def _resolve_path(path: str) -> Any:
     parts = path.split(".")
     if len(parts) < 2 or not all(part.isidentifier() for part in parts):
-        near = next(_homes(path), None) if path.isidentifier() else None
-        hint = f": write '{near}'" if near else " such as 'torch.optim.SGD'"
+        suggestion = next(_find_builtin_paths(path), None) if path.isidentifier() else None
+        hint = f": write '{suggestion}'" if suggestion else " such as 'torch.optim.SGD'"
         raise LocateError(f"'{path}' is not a dotted path{hint}")
-    if wrong := refusal_of_text(path):
-        raise LocateError(wrong)
-    found: Any = _import(parts[0])
-    if found is None:
-        raise LocateError(f"no module '{parts[0]}'{did_you_mean(parts[0], _top_level_names())}")
+    if refusal := find_path_refusal(path):
+        raise LocateError(refusal)
+    target: Any = _import_module(parts[0])
+    if target is None:
+        raise LocateError(f"no module '{parts[0]}'{did_you_mean(parts[0], _list_top_level_names())}")
     for position, part in enumerate(parts[1:], start=1):
-        parent, owner = found, ".".join(parts[:position])
-        found = _member(parent, owner, part)
-        if found is None:
-            raise LocateError(f"'{owner}' has no '{part}'{_names_near(parent, part)}")
-    if wrong := refusal_of_object(path, found):
-        raise LocateError(wrong)
-    return found
+        parent, owner = target, ".".join(parts[:position])
+        target = _get_member(parent, owner, part)
+        if target is None:
+            raise LocateError(f"'{owner}' has no '{part}'{_suggest_members(parent, part)}")
+    if refusal := find_object_refusal(path, target):
+        raise LocateError(refusal)
+    return target
 
 
-def _homes(name: str) -> Iterator[str]:
+def _find_builtin_paths(name: str) -> Iterator[str]:
     """Class paths of the built-in parts with a name."""
     for module in (*(f"gossipsim.{package}" for package in PACKAGES if "." not in package), "torch.optim"):
-        if getattr(_import(module), name, None) is not None:
+        if getattr(_import_module(module), name, None) is not None:
             yield f"{module}.{name}"
 
 
-def _member(parent: Any, owner: str, name: str) -> Any:
+def _get_member(parent: object, owner: str, name: str) -> Any:
     try:
-        found = getattr(parent, name, None)
+        member = getattr(parent, name, None)
     except Exception as error:  # a lazy module or a descriptor may raise anything
         if isinstance(error, ModuleNotFoundError) and error.name in UNIX:
             raise
-        raise LocateError(f"reading '{owner}.{name}' failed: {_one_line(error)}") from error
-    if found is None and isinstance(parent, ModuleType) and hasattr(parent, "__path__"):
-        return _import(f"{owner}.{name}")
-    return found
+        raise LocateError(f"reading '{owner}.{name}' failed: {_describe_error(error)}") from error
+    if member is None and isinstance(parent, ModuleType) and hasattr(parent, "__path__"):
+        return _import_module(f"{owner}.{name}")
+    return member
 
 
-def _import(module: str) -> ModuleType | None:
+def _import_module(module: str) -> ModuleType | None:
     """The module; None if it does not exist."""
     try:
         return importlib.import_module(module)
@@ -96,12 +96,12 @@ def _import(module: str) -> ModuleType | None:
             return None
         if error.name in UNIX:
             raise
-        raise LocateError(f"importing '{module}' failed: {_one_line(error)}") from error
+        raise LocateError(f"importing '{module}' failed: {_describe_error(error)}") from error
     except (Exception, SystemExit) as error:  # the user's module may raise anything
-        raise LocateError(f"importing '{module}' failed: {_one_line(error)}") from error
+        raise LocateError(f"importing '{module}' failed: {_describe_error(error)}") from error
 
 
-def _one_line(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     return " ".join(f"{type(error).__name__}: {error}".split()) + in_the_way(error)
 
 
@@ -119,16 +119,16 @@ def in_the_way(error: BaseException) -> str:
     return "".join(f"; {file} hides another module of that name: rename it" for file in files)
 
 
-def _top_level_names() -> set[str]:
+def _list_top_level_names() -> set[str]:
     return {module.name for module in pkgutil.iter_modules()} | set(sys.stdlib_module_names)
 
 
-def _names_near(parent: Any, name: str) -> str:
+def _suggest_members(parent: object, name: str) -> str:
     names = {*dir(parent), *getattr(parent, "__all__", ())}
     if isinstance(parent, ModuleType):
         names |= {module.name for module in pkgutil.iter_modules(getattr(parent, "__path__", []))}
-    public = sorted(each for each in names if not each.startswith("_"))
-    near = did_you_mean(name, public)
-    if near or not 0 < len(public) <= _FEW:
-        return near
+    public = sorted(member for member in names if not member.startswith("_"))
+    hint = did_you_mean(name, public)
+    if hint or not 0 < len(public) <= _MAX_LISTED_NAMES:
+        return hint
     return f"; it has {', '.join(public)}"

@@ -16,14 +16,14 @@ from gossipsim.spec.annotations import (
     Schema,
     checked_argument,
     expects_object,
+    get_item_schema,
     is_limited,
-    items_of,
     mismatch,
     schema_of,
 )
 from gossipsim.spec.locate import LocateError, locate
 from gossipsim.spec.text import Path, did_you_mean, show
-from gossipsim.spec.trust import homes, within
+from gossipsim.spec.trust import has_prefix, iter_defining_paths
 
 Problem = tuple[Path, str]
 
@@ -34,11 +34,11 @@ SPEC_KEYS = ("class", "params", "name")
 
 _CLASS_PATH = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)+")
 
-_NAMED = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
+_KEYWORD_KINDS = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 
 
 @dataclass
-class Accepted:
+class AcceptedParams:
     """The parameters of a class or function."""
 
     hints: dict[str, Any] = field(default_factory=dict)
@@ -63,23 +63,23 @@ def signature_problems(
     try:
         target = locate(path)
     except LocateError as error:
-        return [(("class",), str(error)), *_params_problems(params, inside)]
+        return [(("class",), str(error)), *_find_params_problems(params, inside)]
     if not callable(target):
         problem = f"'{path}' is a {type(target).__name__}; a class or a function is needed"
-        return [(("class",), problem), *_params_problems(params, inside)]
+        return [(("class",), problem), *_find_params_problems(params, inside)]
     problems: list[Problem] = []
     if inspect.isclass(target) and inspect.isabstract(target):
         missing = ", ".join(sorted(getattr(target, "__abstractmethods__", ())))
         problems.append((("class",), f"'{path}' is abstract (it lacks {missing}); name one that is complete"))
     accepted = accepted_by(target, leading)
     if accepted is not None:
-        problems += _call_problems(path, params, accepted, offered)
-    if params.get("allow_pickle") and any(within(home, ["numpy"]) for home in homes(target)):
+        problems += _find_call_problems(path, params, accepted, offered)
+    if params.get("allow_pickle") and any(has_prefix(home, ["numpy"]) for home in iter_defining_paths(target)):
         problems.append((("params", "allow_pickle"), "a pickle can run anything; save the array without objects"))
-    return problems + _params_problems(params, inside)
+    return problems + _find_params_problems(params, inside)
 
 
-def names_optimizer(path: str) -> bool:
+def is_optimizer_path(path: str) -> bool:
     """Whether a class path names an optimizer. As a nested spec it is built later, for a model."""
     try:
         target = locate(path)
@@ -104,24 +104,24 @@ def is_batch_function(spec: Mapping[str, Any], path: Path) -> bool:
     return accepted is not None and any(name not in spec.get("params", {}) for name in accepted.required[:1])
 
 
-def accepted_by(target: Any, leading: int = 0) -> Accepted | None:
+def accepted_by(target: Any, leading: int = 0) -> AcceptedParams | None:
     """The parameters of a class or function; for an optimizer with a method ``for_model``, those of the method.
 
     None if the signature cannot be read.
     """
     hook = getattr(target, "for_model", None) if leading and inspect.isclass(target) else None
     if hook is None:
-        return _read(target, leading)
-    own, inner = _read(hook, 1), _read(target, 1)
-    if own is None or not own.anything:
-        return own
-    if inner is None:
-        return own
-    return Accepted(
-        hints=inner.hints | own.hints,
-        defaults=inner.defaults | own.defaults,
-        required=own.required if own.hints else inner.required,
-        anything=inner.anything,
+        return _read_signature(target, leading)
+    from_hook, from_class = _read_signature(hook, 1), _read_signature(target, 1)
+    if from_hook is None or not from_hook.anything:
+        return from_hook
+    if from_class is None:
+        return from_hook
+    return AcceptedParams(
+        hints=from_class.hints | from_hook.hints,
+        defaults=from_class.defaults | from_hook.defaults,
+        required=from_hook.required if from_hook.hints else from_class.required,
+        anything=from_class.anything,
     )
 
 
@@ -137,26 +137,26 @@ def with_objects(value: Any, expected: Schema | None = None) -> Any:
     """
     expected = expected or {}
     if isinstance(value, str):
-        is_path = _CLASS_PATH.fullmatch(value) and expects_object(expected) and _makes_object(value)
+        is_path = _CLASS_PATH.fullmatch(value) and expects_object(expected) and _is_factory_path(value)
         return {"class": value} if is_path else value
     if isinstance(value, list | tuple):
-        return [with_objects(item, items_of(expected)) for item in value]
+        return [with_objects(item, get_item_schema(expected)) for item in value]
     if not isinstance(value, Mapping):
         return value
     if isinstance(value.get("class"), str) and isinstance(value.get("params"), Mapping):
-        hints = _hints_of(value["class"]) if any(map(_has_class_path, value["params"].values())) else {}
+        hints = _read_hints(value["class"]) if any(map(_has_class_path, value["params"].values())) else {}
         params = {name: with_objects(item, schema_of(hints.get(name, Any))) for name, item in value["params"].items()}
         return {key: with_objects(item) for key, item in value.items()} | {"params": params}
     return {key: with_objects(item) for key, item in value.items()}
 
 
-def _has_class_path(value: Any) -> bool:
+def _has_class_path(value: object) -> bool:
     if isinstance(value, str):
         return _CLASS_PATH.fullmatch(value) is not None
     return isinstance(value, list | tuple) and any(map(_has_class_path, value))
 
 
-def _makes_object(path: str) -> bool:
+def _is_factory_path(path: str) -> bool:
     """Whether a class path names a class or a function. True for an invalid path, which building it reports."""
     try:
         target = locate(path)
@@ -165,54 +165,54 @@ def _makes_object(path: str) -> bool:
     return inspect.isclass(target) or inspect.isfunction(target)
 
 
-def _hints_of(path: str) -> Mapping[str, Any]:
+def _read_hints(path: str) -> Mapping[str, Any]:
     try:
         target = locate(path)
     except LocateError:
         return {}
-    accepted = accepted_by(target, int(names_optimizer(path))) if callable(target) else None
+    accepted = accepted_by(target, int(is_optimizer_path(path))) if callable(target) else None
     return {} if accepted is None else accepted.hints
 
 
-def parameters_of(target: Any) -> Mapping[str, inspect.Parameter]:
+def get_parameters(target: Any) -> Mapping[str, inspect.Parameter]:
     """The parameters of a callable by name; cached for built-in parts.
 
     Raises:
         TypeError, ValueError: if it has no signature.
     """
-    return _parameters(target) if _is_built_in(target) else inspect.signature(target).parameters
+    return _get_parameters_cached(target) if _is_built_in(target) else inspect.signature(target).parameters
 
 
-def _is_built_in(target: Any) -> bool:
+def _is_built_in(target: object) -> bool:
     """Whether it is a class of gossipsim or torch. Those with a `__signature__` can stand for an object of the user."""
     in_library = inspect.isclass(target) and str(target.__module__).startswith(("gossipsim.", "torch."))
     return in_library and "__signature__" not in vars(target)
 
 
 @functools.lru_cache(maxsize=256)
-def _parameters(target: Any) -> Mapping[str, inspect.Parameter]:
+def _get_parameters_cached(target: Any) -> Mapping[str, inspect.Parameter]:
     return inspect.signature(target).parameters
 
 
-def _read(target: Any, leading: int) -> Accepted | None:
+def _read_signature(target: Any, leading: int) -> AcceptedParams | None:
     """Signatures of built-in parts are read once; those of users can change in a notebook."""
-    return (_signature if _is_built_in(target) else _signature.__wrapped__)(target, leading)
+    return (_read_signature_cached if _is_built_in(target) else _read_signature_cached.__wrapped__)(target, leading)
 
 
 @functools.lru_cache(maxsize=256)
-def _signature(target: Any, leading: int) -> Accepted | None:
+def _read_signature_cached(target: Any, leading: int) -> AcceptedParams | None:
     try:
-        parameters = list(parameters_of(target).values())
+        parameters = list(get_parameters(target).values())
     except (TypeError, ValueError):
         return None
-    accepted = Accepted()
-    scope = _scope(target)
+    accepted = AcceptedParams()
+    scope = _get_globals(target)
     for parameter in parameters[leading:]:
         if parameter.kind is inspect.Parameter.VAR_KEYWORD:
             # networkx's dispatcher adds **backend_kwargs to every function; they reach backends only.
             accepted.anything |= parameter.name != "backend_kwargs"
-        elif parameter.kind in _NAMED or parameter.kind is inspect.Parameter.POSITIONAL_ONLY:
-            accepted.hints[parameter.name] = _hint(parameter.annotation, scope)
+        elif parameter.kind in _KEYWORD_KINDS or parameter.kind is inspect.Parameter.POSITIONAL_ONLY:
+            accepted.hints[parameter.name] = _resolve_annotation(parameter.annotation, scope)
             if parameter.default is inspect.Parameter.empty:
                 accepted.required.append(parameter.name)
             else:
@@ -220,12 +220,12 @@ def _signature(target: Any, leading: int) -> Accepted | None:
     return accepted
 
 
-def _scope(target: Any) -> dict[str, Any]:
+def _get_globals(target: Any) -> dict[str, Any]:
     function = target.__init__ if inspect.isclass(target) else target
     return getattr(inspect.unwrap(function), "__globals__", {})
 
 
-def _hint(annotation: Any, scope: dict[str, Any]) -> Any:
+def _resolve_annotation(annotation: Any, scope: dict[str, Any]) -> Any:
     if annotation is inspect.Parameter.empty:
         return Any
     if not isinstance(annotation, str):
@@ -236,61 +236,65 @@ def _hint(annotation: Any, scope: dict[str, Any]) -> Any:
         return Any
 
 
-def _call_problems(path: str, params: Mapping[str, Any], accepted: Accepted, offered: Collection[str]) -> list[Problem]:
+def _find_call_problems(
+    path: str, params: Mapping[str, Any], accepted: AcceptedParams, offered: Collection[str]
+) -> list[Problem]:
     problems: list[Problem] = []
     for name, value in params.items():
-        where: Path = ("params", name)
+        param_path: Path = ("params", name)
         if name in accepted.hints:
             if value is None and accepted.defaults.get(name, ...) is None:
                 continue
-            wrong = mismatch(value, accepted.hints[name])
-            if wrong:
-                problems.append((where, wrong))
+            problem = mismatch(value, accepted.hints[name])
+            if problem:
+                problems.append((param_path, problem))
         elif not accepted.anything:
-            names = [each for each in accepted.hints if not each.startswith("_")]
-            near = did_you_mean(name, names)
+            names = [param for param in accepted.hints if not param.startswith("_")]
+            hint = did_you_mean(name, names)
             allowed = f"; it takes {', '.join(names)}" if names else "; it takes no params"
-            problems.append((where, f"{path} takes no '{name}'{near or allowed}"))
+            problems.append((param_path, f"{path} takes no '{name}'{hint or allowed}"))
     for name in accepted.required:
         if name not in params and name not in offered:
-            needs = _expected(accepted.hints[name])
+            needs = _describe_expected(accepted.hints[name])
             problems.append((("params", name), f"missing: {path} requires '{name}'{needs}"))
     return problems
 
 
-def _expected(hint: Any) -> str:
-    wrong = mismatch({}, hint) or mismatch("", hint)
-    return f" ({wrong.removeprefix('expected ').rpartition(', got ')[0]})" if wrong else ""
+def _describe_expected(hint: object) -> str:
+    message = mismatch({}, hint) or mismatch("", hint)
+    return f" ({message.removeprefix('expected ').rpartition(', got ')[0]})" if message else ""
 
 
-def _params_problems(params: Mapping[str, Any], inside: Collection[str]) -> list[Problem]:
-    return [each for name, value in params.items() for each in _nested_problems(value, ("params", name), inside)]
+def _find_params_problems(params: Mapping[str, Any], inside: Collection[str]) -> list[Problem]:
+    return [
+        problem for name, value in params.items() for problem in _find_nested_problems(value, ("params", name), inside)
+    ]
 
 
-def _nested_problems(value: Any, path: Path, inside: Collection[str]) -> list[Problem]:
+def _find_nested_problems(value: object, path: Path, inside: Collection[str]) -> list[Problem]:
     """The errors in nested specs at any depth, and numbers that JSON does not support."""
     if isinstance(value, float) and not math.isfinite(value):
         return [(path, f"expected a finite number, got {value}")]
     if isinstance(value, list | tuple):
-        return [each for i, item in enumerate(value) for each in _nested_problems(item, (*path, i), inside)]
+        return [problem for i, item in enumerate(value) for problem in _find_nested_problems(item, (*path, i), inside)]
     if not isinstance(value, Mapping):
         return []
     if "class" in value:
-        shape = shape_problems(value)
-        leading = 0 if shape else _leading_arguments(value, path)
-        found = shape or signature_problems(value, offered=inside, leading=leading, inside=inside)
-        return [((*path, *inner), message) for inner, message in found]
-    return [each for key, item in value.items() for each in _nested_problems(item, (*path, key), inside)]
+        shape_errors = find_shape_problems(value)
+        leading = 0 if shape_errors else _count_leading_args(value, path)
+        problems = shape_errors or signature_problems(value, offered=inside, leading=leading, inside=inside)
+        return [((*path, *inner), message) for inner, message in problems]
+    return [problem for key, item in value.items() for problem in _find_nested_problems(item, (*path, key), inside)]
 
 
-def _leading_arguments(spec: Mapping[str, Any], path: Path) -> int:
+def _count_leading_args(spec: Mapping[str, Any], path: Path) -> int:
     """Number of positional arguments that a nested spec gets later."""
     if is_batch_function(spec, path):
         return 1 if {"collate", "callbacks"} & set(path[-2:]) else 2
-    return int(names_optimizer(spec["class"]))
+    return int(is_optimizer_path(spec["class"]))
 
 
-def shape_problems(value: Mapping[str, Any], keys: Collection[str] = SPEC_KEYS) -> list[Problem]:
+def find_shape_problems(value: Mapping[str, Any], keys: Collection[str] = SPEC_KEYS) -> list[Problem]:
     """The errors in the keys of an object with a "class", as (path, message)."""
     problems: list[Problem] = [
         ((key,), f"unknown key in a spec{did_you_mean(str(key), keys)}; allowed: {', '.join(keys)}")
@@ -327,9 +331,13 @@ def checked(target: F) -> F:
     @functools.cache  # not before the first call: annotations may name what the module defines further down
     def limits() -> tuple[list[str], dict[str, Schema]]:
         """The names of the positional parameters, and the schemas of all parameters to check."""
-        found = {name: schema_of(hint) for name, hint in (_read(target, 0) or Accepted()).hints.items()}
-        names = [name for name, one in inspect.signature(target).parameters.items() if one.kind < one.VAR_POSITIONAL]
-        return names, {name: schema for name, schema in found.items() if is_limited(schema)}
+        all_schemas = {
+            name: schema_of(hint) for name, hint in (_read_signature(target, 0) or AcceptedParams()).hints.items()
+        }
+        names = [
+            name for name, param in inspect.signature(target).parameters.items() if param.kind < param.VAR_POSITIONAL
+        ]
+        return names, {name: schema for name, schema in all_schemas.items() if is_limited(schema)}
 
     def check(name: str, value: Any) -> Any:
         _, schemas = limits()

@@ -7,14 +7,13 @@ import json
 import re
 import unicodedata
 from collections.abc import Iterable
-from typing import Any
 
 Path = tuple[str | int, ...]
 
-_SHOWN = 60
-_LONGEST_LINE = 1500
+_MAX_VALUE_LENGTH = 60
+_MAX_LINE_LENGTH = 1500
 _JOINERS = "\u200c\u200d"
-_KINDS: dict[type, str] = {str: "a string", list: "a list", dict: "an object"}
+_TYPE_NOUNS: dict[type, str] = {str: "a string", list: "a list", dict: "an object"}
 
 
 def dotted(path: Path) -> str:
@@ -48,8 +47,14 @@ def printable(text: str) -> str:
     >>> printable("two\nlines and \x1b[31m colours")
     'two lines and \\x1b[31m colours'
     """
-    line = "".join(each if is_text(each) else ascii(each)[1:-1] for each in " ".join(text.splitlines()))
-    return line if len(line) <= _LONGEST_LINE else f"{line[: _LONGEST_LINE // 2]} ... {line[-_LONGEST_LINE // 2 :]}"
+    line = "".join(
+        character if is_text(character) else ascii(character)[1:-1] for character in " ".join(text.splitlines())
+    )
+    return (
+        line
+        if len(line) <= _MAX_LINE_LENGTH
+        else f"{line[: _MAX_LINE_LENGTH // 2]} ... {line[-_MAX_LINE_LENGTH // 2 :]}"
+    )
 
 
 def is_text(line: str) -> bool:
@@ -59,7 +64,10 @@ def is_text(line: str) -> bool:
     >>> is_text("می\u200cخواهم"), is_text("Adam\u00a0W"), is_text("\u202e")
     (True, True, False)
     """
-    return all(each.isprintable() or each in _JOINERS or unicodedata.category(each) == "Zs" for each in line)
+    return all(
+        character.isprintable() or character in _JOINERS or unicodedata.category(character) == "Zs"
+        for character in line
+    )
 
 
 def as_markdown(text: str) -> str:
@@ -72,7 +80,7 @@ def as_markdown(text: str) -> str:
     return escaped.replace("<", "&lt;").replace(">", "&gt;")  # not every reader of Markdown knows \<
 
 
-def show(value: Any) -> str:
+def show(value: object) -> str:
     """A value as shortened JSON, with its type.
 
     >>> show("8")
@@ -84,10 +92,10 @@ def show(value: Any) -> str:
         text = json.dumps(value)
     except (TypeError, ValueError):
         return f"a Python {type(value).__name__}"
-    if len(text) > _SHOWN:
-        text = f"{text[:_SHOWN]}..."
-    kind = next((noun for each, noun in _KINDS.items() if isinstance(value, each)), None)
-    return f"{text} ({kind})" if kind else text
+    if len(text) > _MAX_VALUE_LENGTH:
+        text = f"{text[:_MAX_VALUE_LENGTH]}..."
+    type_noun = next((noun for cls, noun in _TYPE_NOUNS.items() if isinstance(value, cls)), None)
+    return f"{text} ({type_noun})" if type_noun else text
 
 
 def did_you_mean(word: str, candidates: Iterable[str]) -> str:
@@ -101,5 +109,5 @@ def did_you_mean(word: str, candidates: Iterable[str]) -> str:
     by_lower_case: dict[str, str] = {}
     for candidate in candidates:
         by_lower_case.setdefault(candidate.lower(), candidate)
-    near = difflib.get_close_matches(word.lower(), by_lower_case, n=1)
-    return f" (did you mean '{by_lower_case[near[0]]}'?)" if near else ""
+    matches = difflib.get_close_matches(word.lower(), by_lower_case, n=1)
+    return f" (did you mean '{by_lower_case[matches[0]]}'?)" if matches else ""

@@ -104,8 +104,8 @@ def path_of(name: str) -> str:
     """
     if name in _BY_NAME:
         return f"{PACKAGE}{_BY_NAME[name].in_package}"
-    close = difflib.get_close_matches(name.lower().replace("-", "_"), _BY_NAME, n=1)
-    hint = f" (did you mean {close[0]!r}?)" if close else ""
+    matches = difflib.get_close_matches(name.lower().replace("-", "_"), _BY_NAME, n=1)
+    hint = f" (did you mean {matches[0]!r}?)" if matches else ""
     raise ValueError(f"unknown topology {name!r}{hint}; known: {', '.join(_BY_NAME)}; or give a class path")
 
 
@@ -118,5 +118,5 @@ def resolve(name: str) -> Callable[..., Any]:
     Raises:
         ValueError: as :func:`path_of`.
     """
-    found: Callable[..., Any] = locate(path_of(name))
-    return found
+    factory: Callable[..., Any] = locate(path_of(name))
+    return factory

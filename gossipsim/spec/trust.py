@@ -17,18 +17,40 @@ import sysconfig
 from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
 from types import ModuleType
-from typing import Any
 
 from gossipsim.spec.kinds import PACKAGES
 
-_VALUES = ("bool", "int", "float", "complex", "str", "bytes", "list", "tuple", "dict", "set", "frozenset", "range")
+_ALLOWED_BUILTINS = (
+    "bool",
+    "int",
+    "float",
+    "complex",
+    "str",
+    "bytes",
+    "list",
+    "tuple",
+    "dict",
+    "set",
+    "frozenset",
+    "range",
+)
 
-COMPUTING = ("builtins", "cmath", "collections", "datetime", "decimal", "fractions", "math", "random", "statistics")
+ALLOWED_STDLIB_MODULES = (
+    "builtins",
+    "cmath",
+    "collections",
+    "datetime",
+    "decimal",
+    "fractions",
+    "math",
+    "random",
+    "statistics",
+)
 """Modules of the standard library that only compute."""
 
-_STANDARD_EXCEPTIONS = ("collections.namedtuple", "random._os", "random._urandom")
+_DENIED_STDLIB_NAMES = ("collections.namedtuple", "random._os", "random._urandom")
 
-_DENIED = re.compile(
+_DENIED_PATHS = re.compile(
     r"""(
     torch\.(_classes|_dynamo|_inductor|_ops|classes|distributed|export|fx|hub|jit\.(_serialization|load)|library|load
         |multiprocessing|onnx|ops|package|profiler|save|serialization|testing)
@@ -48,7 +70,7 @@ _DENIED = re.compile(
 """Parts of other libraries that run, load, download or write arbitrary things."""
 
 
-_LIBRARY = pathlib.Path(sysconfig.get_path("stdlib"))
+_STDLIB_FOLDER = pathlib.Path(sysconfig.get_path("stdlib"))
 
 
 _prefixes: ContextVar[tuple[str, ...]] = ContextVar("allowed_prefixes", default=())
@@ -65,30 +87,41 @@ def allowed() -> tuple[str, ...]:
     return _prefixes.get()
 
 
-def refusal_of_text(path: str) -> str | None:
+def find_path_refusal(path: str) -> str | None:
     """Reason for rejecting a class path before importing it; None if there is none."""
     first, *others = path.split(".")
     private = [part for part in others if part.startswith("__")]
     if private or (first.startswith("__") and first != "__main__"):
         return f"'{path}': names that begin with two underscores are Python's own"
-    return None if first == "gossipsim" else _refused(path, path)  # no module of ours does anything when imported
+    return (
+        None if first == "gossipsim" else _explain_refusal(path, path)
+    )  # no module of ours does anything when imported
 
 
-def refusal_of_object(path: str, found: Any) -> str | None:
+def find_object_refusal(path: str, target: object) -> str | None:
     """Reason for rejecting an object, by the modules that define it and everything that it wraps."""
-    if isinstance(found, ModuleType) or within(path, ["gossipsim.given"]):  # an object that this process was handed
+    if isinstance(target, ModuleType) or has_prefix(
+        path, ["gossipsim.given"]
+    ):  # an object that this process was handed
         return None
-    return next((wrong for home in homes(found) if (wrong := _refused(path, home))), None)
+    return next(
+        (
+            refusal
+            for defining_path in iter_defining_paths(target)
+            if (refusal := _explain_refusal(path, defining_path))
+        ),
+        None,
+    )
 
 
-def homes(found: Any) -> Iterator[str]:
+def iter_defining_paths(target: object) -> Iterator[str]:
     """``module.name`` of an object and of everything that it wraps, as far as known.
 
     >>> import subprocess
-    >>> list(homes(functools.partial(subprocess.run, "ls")))
+    >>> list(iter_defining_paths(functools.partial(subprocess.run, "ls")))
     ['subprocess.run']
     """
-    layers, seen = [found], set[int]()
+    layers, seen = [target], set[int]()
     while layers:
         layer = layers.pop()
         if id(layer) in seen:
@@ -97,56 +130,64 @@ def homes(found: Any) -> Iterator[str]:
         if isinstance(layer, functools.partial):
             layers.append(layer.func)
             continue
-        yield _home(layer)
+        yield _get_defining_path(layer)
         wrapped = inspect.getattr_static(layer, "__wrapped__", None)
         if callable(wrapped):
             layers.append(wrapped)
 
 
-def _home(found: Any) -> str:
-    module = getattr(found, "__module__", None)
-    name = getattr(found, "__qualname__", None) or getattr(found, "__name__", None)
+def _get_defining_path(target: object) -> str:
+    module = getattr(target, "__module__", None)
+    name = getattr(target, "__qualname__", None) or getattr(target, "__name__", None)
     if not isinstance(name, str):
-        name = type(found).__qualname__
+        name = type(target).__qualname__
     if not isinstance(module, str):  # a method in C: of a class, an object or a module
-        owner = getattr(found, "__objclass__", None) or getattr(found, "__self__", None) or found
+        owner = getattr(target, "__objclass__", None) or getattr(target, "__self__", None) or target
         module = owner.__name__ if isinstance(owner, ModuleType) else getattr(owner, "__module__", None)
         module = module if isinstance(module, str) else type(owner).__module__
     return f"{module}.{name}"
 
 
-def _refused(path: str, home: str) -> str | None:
-    """Reason for rejecting a path; `home` is the path itself, or the place where its object is defined."""
-    what = f"'{path}'" if path == home else f"'{path}' ({home})"
-    top, _, inside = home.partition(".")
+def _explain_refusal(path: str, defining_path: str) -> str | None:
+    """Reason for rejecting a path; `defining_path` is the path itself, or the place where its object is defined."""
+    subject = f"'{path}'" if path == defining_path else f"'{path}' ({defining_path})"
+    top, _, subpath = defining_path.partition(".")
     if top == "gossipsim":
         packages = ", ".join(PACKAGES)
-        return None if within(inside, PACKAGES) else f"{what} is not a part of an experiment; those are in {packages}"
-    wrong = None
-    if _is_standard(top):
+        return (
+            None
+            if has_prefix(subpath, PACKAGES)
+            else f"{subject} is not a part of an experiment; those are in {packages}"
+        )
+    reason = None
+    if _is_stdlib_module(top):
         if top == "builtins":
-            wrong = None if inside in _VALUES else f"of Python's builtins only {', '.join(_VALUES)} can be named"
-        elif top not in COMPUTING or within(home, _STANDARD_EXCEPTIONS):
-            wrong = f"of the standard library only {', '.join(COMPUTING)} can be named"
-    elif _DENIED.fullmatch(home):
-        wrong = "it can run, load, fetch or write anything"
-    if wrong:
-        return f"{what} is refused: {wrong}; if you need it, call it in a function of your own"
-    if not allowed() or within(home, allowed()):
+            reason = (
+                None
+                if subpath in _ALLOWED_BUILTINS
+                else f"of Python's builtins only {', '.join(_ALLOWED_BUILTINS)} can be named"
+            )
+        elif top not in ALLOWED_STDLIB_MODULES or has_prefix(defining_path, _DENIED_STDLIB_NAMES):
+            reason = f"of the standard library only {', '.join(ALLOWED_STDLIB_MODULES)} can be named"
+    elif _DENIED_PATHS.fullmatch(defining_path):
+        reason = "it can run, load, fetch or write anything"
+    if reason:
+        return f"{subject} is refused: {reason}; if you need it, call it in a function of your own"
+    if not allowed() or has_prefix(defining_path, allowed()):
         return None
-    return f"{what} is outside of what --allow names: {', '.join(allowed())}"
+    return f"{subject} is outside of what --allow names: {', '.join(allowed())}"
 
 
-def within(path: str, prefixes: Sequence[str]) -> bool:
+def has_prefix(path: str, prefixes: Sequence[str]) -> bool:
     """Whether a dotted path is one of the prefixes, or inside one.
 
-    >>> within("torch.optim.SGD", ["torch.optim"]), within("torch.optimal.SGD", ["torch.optim"])
+    >>> has_prefix("torch.optim.SGD", ["torch.optim"]), has_prefix("torch.optimal.SGD", ["torch.optim"])
     (True, False)
     """
     return any(path == prefix or path.startswith(f"{prefix}.") for prefix in prefixes)
 
 
-def _is_standard(name: str) -> bool:
+def _is_stdlib_module(name: str) -> bool:
     """Whether a top-level module is in the standard library, and not the user's file with the same name."""
     listed = name in sys.stdlib_module_names
     try:
@@ -155,4 +196,4 @@ def _is_standard(name: str) -> bool:
         return listed
     if spec is None or spec.origin is None or not pathlib.Path(spec.origin).is_absolute():
         return listed
-    return _LIBRARY in pathlib.Path(spec.origin).parents and "-packages" not in spec.origin
+    return _STDLIB_FOLDER in pathlib.Path(spec.origin).parents and "-packages" not in spec.origin

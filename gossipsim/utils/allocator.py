@@ -23,13 +23,13 @@ def keep_freed_memory() -> None:
     an MLP with 100,000 parameters, and beyond 32 MiB five times as much as copying a tensor. Does nothing for other C
     libraries.
     """
-    m_trim_threshold, m_mmap_threshold, kept = -1, -3, (1 << 31) - 1
+    m_trim_threshold, m_mmap_threshold, max_kept_bytes = -1, -3, (1 << 31) - 1
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None) if sys.platform == "linux" else None
     if mallopt is not None:
         any(
-            mallopt(m_mmap_threshold, largest) for largest in (1 << 30, 32 << 20)
+            mallopt(m_mmap_threshold, threshold) for threshold in (1 << 30, 32 << 20)
         )  # old versions accept only the second
-        mallopt(m_trim_threshold, kept)
+        mallopt(m_trim_threshold, max_kept_bytes)
 
 
 def give_back_memory() -> None:

@@ -20,5 +20,5 @@ def register(name: str, path: str) -> None:
 def hook(name: str) -> Callable[..., Any]:
     """The function registered under a name."""
     module, _, function = _PATHS[name].rpartition(".")
-    found: Callable[..., Any] = getattr(import_module(module), function)
-    return found
+    target: Callable[..., Any] = getattr(import_module(module), function)
+    return target

@@ -12,7 +12,7 @@ from typing import Any
 
 _PROC = Path("/proc")
 
-BOOT = _PROC / "sys/kernel/random/boot_id"
+BOOT_ID_FILE = _PROC / "sys/kernel/random/boot_id"
 """Identifies one start of this machine; the same in all containers on it."""
 
 
@@ -35,7 +35,7 @@ class Process:
     @classmethod
     def this(cls) -> Process:
         """The calling process."""
-        return _this(os.getpid())
+        return _describe_current_process(os.getpid())
 
     @classmethod
     def of(cls, record: object) -> Process | None:
@@ -52,49 +52,49 @@ class Process:
 
     def lives(self) -> bool | None:
         """Whether the process is alive; None if unknown, for example on another machine."""
-        here = Process.this()
-        if self.host != here.host or not self.boot:
+        current = Process.this()
+        if self.host != current.host or not self.boot:
             return None
-        if self.boot != here.boot:
+        if self.boot != current.boot:
             return False
-        if self.namespace != here.namespace:
+        if self.namespace != current.namespace:
             return None
-        return _start_time(self.pid) == self.began
+        return _read_start_time(self.pid) == self.began
 
     def __str__(self) -> str:
         return f"pid {self.pid} on {self.host}"
 
 
-def state_of_process(pid: int) -> str:
+def read_process_state(pid: int) -> str:
     """One letter, as in ``ps``: "R" running, "S" sleeping, "T" stopped, "Z" zombie, ...; "" if unknown or gone."""
-    return (_stat(pid) or [""])[0]
+    return (_read_stat_fields(pid) or [""])[0]
 
 
 @lru_cache(maxsize=1)
-def _this(pid: int) -> Process:
+def _describe_current_process(pid: int) -> Process:
     """Cached by PID, which changes after a fork."""
-    return Process(platform.node(), pid, _text(BOOT), _namespace(), _start_time(pid) or 0)
+    return Process(platform.node(), pid, _read_text(BOOT_ID_FILE), _read_pid_namespace(), _read_start_time(pid) or 0)
 
 
-def _start_time(pid: int) -> int | None:
+def _read_start_time(pid: int) -> int | None:
     """None for a process that does not exist, or has ended and waits for its parent."""
-    fields = _stat(pid)
+    fields = _read_stat_fields(pid)
     return int(fields[19]) if fields and fields[0] not in "ZX" else None
 
 
-def _stat(pid: int) -> list[str]:
+def _read_stat_fields(pid: int) -> list[str]:
     """The fields of /proc/<pid>/stat after the command, which may contain spaces; state first."""
-    return _text(_PROC / str(pid) / "stat").rpartition(")")[2].split()
+    return _read_text(_PROC / str(pid) / "stat").rpartition(")")[2].split()
 
 
-def _text(path: Path) -> str:
+def _read_text(path: Path) -> str:
     try:
         return path.read_text(errors="replace").strip()
     except OSError:
         return ""
 
 
-def _namespace() -> str:
+def _read_pid_namespace() -> str:
     try:
         return os.readlink(_PROC / "self/ns/pid")
     except OSError:

@@ -20,8 +20,9 @@ from typing import Any
 import numpy as np
 import torch
 from numpy.random.mtrand import get_bit_generator, set_bit_generator
+from numpy.typing import NDArray
 
-_WORDS = 624
+_MT_WORDS = 624
 _STATE_OFFSET = 24  # bytes before the words in torch's CPU generator state: seed, left, seeded, next
 
 
@@ -49,15 +50,15 @@ def generator(seed: int, node: int | None, purpose: str, device: torch.device | 
     """
     if torch.device(device).type != "cpu":
         return torch.Generator(device).manual_seed(stream_key(seed, node, purpose)[0])
-    return torch.Generator().set_state(_initial_state(seed, node, purpose))
+    return torch.Generator().set_state(_build_initial_state(seed, node, purpose))
 
 
 @lru_cache(maxsize=256, typed=True)  # every node builds its model from the same stream
-def _initial_state(seed: int, node: int | None, purpose: str) -> torch.Tensor:
-    words = seed_sequence(seed, node, purpose).generate_state(_WORDS, np.uint32)
+def _build_initial_state(seed: int, node: int | None, purpose: str) -> torch.Tensor:
+    words = seed_sequence(seed, node, purpose).generate_state(_MT_WORDS, np.uint32)
     words[0] = 1 << 31  # as numpy's MT19937 does: not all bits are zero
     state = torch.Generator().manual_seed(0).get_state()
-    state[_STATE_OFFSET : _STATE_OFFSET + 8 * _WORDS].view(torch.int64)[:] = torch.from_numpy(words.astype(np.int64))
+    state[_STATE_OFFSET : _STATE_OFFSET + 8 * _MT_WORDS].view(torch.int64)[:] = torch.from_numpy(words.astype(np.int64))
     return state
 
 
@@ -72,7 +73,7 @@ def draws(seed: int, purpose: str, index: int) -> np.random.Generator:
     return np.random.Generator(np.random.Philox(key=stream_key(seed, None, purpose), counter=[0, 0, index, 0]))
 
 
-Integers = np.ndarray[Any, np.dtype[np.uint64]]
+Integers = NDArray[np.uint64]
 
 
 @lru_cache(maxsize=256, typed=True)
@@ -82,7 +83,7 @@ def stream_key(seed: int, node: int | None, purpose: str) -> tuple[int, int]:
     return int(first), int(second)
 
 
-def orders(keys: Integers, passes: np.ndarray[Any, Any], m: int) -> np.ndarray[Any, np.dtype[np.int64]]:
+def orders(keys: Integers, passes: NDArray[np.integer[Any]], m: int) -> NDArray[np.int64]:
     """A random order of m things for each of n streams, (n, m): a function of the stream's key, the pass and m.
 
     Sorts m numbers of the stream's own SplitMix64 generator, of which the pass sets the start.
@@ -92,15 +93,15 @@ def orders(keys: Integers, passes: np.ndarray[Any, Any], m: int) -> np.ndarray[A
 
     Source: Steele, Lea and Flood, "Fast Splittable Pseudorandom Number Generators", OOPSLA 2014.
     """
-    start = _mixed(keys[:, 0] + passes.astype(np.uint64) * _GOLDEN)
-    place = np.arange(1, m + 1, dtype=np.uint64)
-    return np.argsort(_mixed(start[:, None] + place * (keys[:, 1:] | np.uint64(1))), axis=1)
+    start = _splitmix64(keys[:, 0] + passes.astype(np.uint64) * _GOLDEN_GAMMA)
+    positions = np.arange(1, m + 1, dtype=np.uint64)
+    return np.argsort(_splitmix64(start[:, None] + positions * (keys[:, 1:] | np.uint64(1))), axis=1)
 
 
-_GOLDEN = np.uint64(0x9E3779B97F4A7C15)
+_GOLDEN_GAMMA = np.uint64(0x9E3779B97F4A7C15)
 
 
-def _mixed(z: Integers) -> Integers:
+def _splitmix64(z: Integers) -> Integers:
     """The output function of SplitMix64."""
     z = (z ^ (z >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     z = (z ^ (z >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
@@ -148,8 +149,10 @@ class seeded_elsewhere:  # noqa: N801  as global_stream
 
     def drawn(self) -> bool:
         """Within the block: whether anything has been drawn from them."""
-        now, fresh = (one.state["state"] for one in (get_bit_generator(), np.random.MT19937(self._seed)))
-        moved = now["pos"] != fresh["pos"] or not np.array_equal(now["key"], fresh["key"])
+        current, fresh = (
+            bit_generator.state["state"] for bit_generator in (get_bit_generator(), np.random.MT19937(self._seed))
+        )
+        moved = current["pos"] != fresh["pos"] or not np.array_equal(current["key"], fresh["key"])
         return moved or random.getstate() != random.Random(self._seed).getstate()
 
 
@@ -178,5 +181,5 @@ def seeded(seed: int, node: int | None, purpose: str) -> Iterator[None]:
 
 def has_drawn(seed: int, node: int | None, purpose: str) -> bool:
     """Within :func:`seeded` with the same arguments: whether anything has been drawn."""
-    elsewhere = seeded_elsewhere(stream_key(seed, node, f"{purpose}, elsewhere")[0])
-    return elsewhere.drawn() or not torch.equal(torch.get_rng_state(), generator(seed, node, purpose).get_state())
+    non_torch_rngs = seeded_elsewhere(stream_key(seed, node, f"{purpose}, elsewhere")[0])
+    return non_torch_rngs.drawn() or not torch.equal(torch.get_rng_state(), generator(seed, node, purpose).get_state())

@@ -23,34 +23,34 @@ import torch
 Tree = Any
 CPU = torch.device("cpu")
 
-LARGEST_INTEGER = (1 << 63) - 1
+MAX_INT64 = (1 << 63) - 1
 
 
 class Unsaveable(TypeError):
     """A state contains an object that is neither numbers nor text."""
 
 
-def is_tree(value: Any) -> bool:
-    """Whether :func:`flatten` accepts the value.
+def is_tree(value: object) -> bool:
+    """Whether :func:`flatten_tree` accepts the value.
 
     >>> is_tree({"lr": 0.1, "betas": (0.9, 0.99)}), is_tree([print])
     (True, False)
     """
     try:
-        _skeleton(value, [], ())
+        _build_skeleton(value, [], ())
     except Unsaveable:
         return False
     return True
 
 
-def flatten(tree: Tree) -> tuple[str, list[torch.Tensor]]:
+def flatten_tree(tree: Tree) -> tuple[str, list[torch.Tensor]]:
     """The skeleton of a tree, and its numbers in the same order.
 
     Raises:
         Unsaveable: naming the object that cannot be stored, and its place.
     """
     numbers: list[torch.Tensor] = []
-    return json.dumps(_skeleton(tree, numbers, ()), separators=(",", ":")), numbers
+    return json.dumps(_build_skeleton(tree, numbers, ()), separators=(",", ":")), numbers
 
 
 def unflatten(skeleton: str, row: torch.Tensor, device: torch.device) -> Tree:
@@ -61,54 +61,54 @@ def unflatten(skeleton: str, row: torch.Tensor, device: torch.device) -> Tree:
     """
     offset = 0
 
-    def take(dtype: torch.dtype, shape: Sequence[int]) -> torch.Tensor:
+    def read_tensor(dtype: torch.dtype, shape: Sequence[int]) -> torch.Tensor:
         nonlocal offset
         nbytes = math.prod(shape) * dtype.itemsize
         values = row[offset : offset + nbytes].clone().view(dtype).view(tuple(shape))
         offset += nbytes
         return values
 
-    def grow(part: list[Any]) -> Tree:
-        kind, *rest = part
-        if kind == "tensor":
+    def build_subtree(part: list[Any]) -> Tree:
+        tag, *rest = part
+        if tag == "tensor":
             dtype, shape, accelerated = rest
-            values = take(getattr(torch, dtype), shape)
+            values = read_tensor(getattr(torch, dtype), shape)
             return values.to(device) if accelerated else values
-        if kind == "array":
-            return take(getattr(torch, rest[0]), rest[1]).numpy()
-        if kind in _NUMBERS:
-            return take(_NUMBERS[kind], ()).item()
-        if kind in ("dict", "counter"):
-            pairs = {key: grow(value) for key, value in rest[0]}
-            return Counter(pairs) if kind == "counter" else pairs
-        if kind in ("list", "tuple"):
-            parts = [grow(value) for value in rest[0]]
-            return tuple(parts) if kind == "tuple" else parts
+        if tag == "array":
+            return read_tensor(getattr(torch, rest[0]), rest[1]).numpy()
+        if tag in _SCALAR_DTYPES:
+            return read_tensor(_SCALAR_DTYPES[tag], ()).item()
+        if tag in ("dict", "counter"):
+            pairs = {key: build_subtree(value) for key, value in rest[0]}
+            return Counter(pairs) if tag == "counter" else pairs
+        if tag in ("list", "tuple"):
+            parts = [build_subtree(value) for value in rest[0]]
+            return tuple(parts) if tag == "tuple" else parts
         return rest[0]
 
-    return grow(_parsed(skeleton))
+    return build_subtree(_parse_skeleton(skeleton))
 
 
-_NUMBERS = {"float": torch.float64, "int": torch.int64}
+_SCALAR_DTYPES = {"float": torch.float64, "int": torch.int64}
 
 
 @functools.lru_cache(maxsize=256)
-def _parsed(skeleton: str) -> list[Any]:
+def _parse_skeleton(skeleton: str) -> list[Any]:
     parsed: list[Any] = json.loads(skeleton)
     return parsed
 
 
-def _skeleton(tree: Tree, numbers: list[torch.Tensor], place: tuple[int | str, ...]) -> list[Any]:  # noqa: PLR0911  one per kind
+def _build_skeleton(tree: Tree, numbers: list[torch.Tensor], path: tuple[int | str, ...]) -> list[Any]:  # noqa: PLR0911  one per kind
     if isinstance(tree, np.generic):
         tree = tree.item()
     if tree is None or isinstance(tree, bool | str):
         return ["value", tree]
     if isinstance(tree, int | float):
-        if isinstance(tree, int) and abs(tree) > LARGEST_INTEGER:
+        if isinstance(tree, int) and abs(tree) > MAX_INT64:
             return ["value", int(tree)]
-        kind = "int" if isinstance(tree, int) else "float"
-        numbers.append(torch.tensor(tree, dtype=_NUMBERS[kind]))
-        return [kind]
+        tag = "int" if isinstance(tree, int) else "float"
+        numbers.append(torch.tensor(tree, dtype=_SCALAR_DTYPES[tag]))
+        return [tag]
     if type(tree) is torch.Tensor and tree.layout is torch.strided:
         numbers.append(tree.detach())
         return ["tensor", str(tree.dtype).removeprefix("torch."), list(tree.shape), tree.device.type != "cpu"]
@@ -116,13 +116,13 @@ def _skeleton(tree: Tree, numbers: list[torch.Tensor], place: tuple[int | str, .
         numbers.append(torch.from_numpy(tree))
         return ["array", str(numbers[-1].dtype).removeprefix("torch."), list(tree.shape)]
     if type(tree) in (dict, Counter) and all(type(key) in (str, int) for key in tree):
-        pairs = [[key, _skeleton(value, numbers, (*place, key))] for key, value in tree.items()]
+        pairs = [[key, _build_skeleton(value, numbers, (*path, key))] for key, value in tree.items()]
         return ["dict" if type(tree) is dict else "counter", pairs]
     if type(tree) in (list, tuple):
-        parts = [_skeleton(value, numbers, (*place, k)) for k, value in enumerate(tree)]
+        parts = [_build_skeleton(value, numbers, (*path, k)) for k, value in enumerate(tree)]
         return [type(tree).__name__, parts]
-    where = "".join(f"[{key!r}]" for key in place)
-    raise Unsaveable(f"state{where} is a {type(tree).__name__}, which is neither numbers nor text")
+    subscripts = "".join(f"[{key!r}]" for key in path)
+    raise Unsaveable(f"state{subscripts} is a {type(tree).__name__}, which is neither numbers nor text")
 
 
 @dataclass(frozen=True)
@@ -144,27 +144,27 @@ class Packed:
         """Packs trees.
 
         Raises:
-            Unsaveable: for a tree that :func:`flatten` does not accept.
+            Unsaveable: for a tree that :func:`flatten_tree` does not accept.
         """
-        flat = [flatten(tree) for tree in trees]
-        places: dict[str, int] = {}
-        which = [places.setdefault(skeleton, len(places)) for skeleton, _ in flat]
-        width = max((sum(one.nbytes for one in numbers) for _, numbers in flat), default=0)
+        flat = [flatten_tree(tree) for tree in trees]
+        index_by_skeleton: dict[str, int] = {}
+        indices = [index_by_skeleton.setdefault(skeleton, len(index_by_skeleton)) for skeleton, _ in flat]
+        width = max((sum(tensor.nbytes for tensor in numbers) for _, numbers in flat), default=0)
         rows = torch.zeros(len(flat), width, dtype=torch.uint8)
         for row, (_, numbers) in zip(rows, flat, strict=True):
-            for at, values in zip(_places(numbers), numbers, strict=True):
-                row[at].copy_(values.cpu().contiguous().reshape(-1).view(torch.uint8))
-        return cls(list(places), torch.tensor(which, dtype=torch.int64).reshape(-1, 1), rows)
+            for span, values in zip(_iter_slices(numbers), numbers, strict=True):
+                row[span].copy_(values.cpu().contiguous().reshape(-1).view(torch.uint8))
+        return cls(list(index_by_skeleton), torch.tensor(indices, dtype=torch.int64).reshape(-1, 1), rows)
 
     def trees(self, device: torch.device = CPU) -> list[Tree]:
         """Rebuilds the trees. Tensors that were on an accelerator are on `device`."""
         return [
-            unflatten(self.skeletons[number], row, device)
-            for number, row in zip(self.which.flatten().tolist(), self.rows, strict=True)
+            unflatten(self.skeletons[index], row, device)
+            for index, row in zip(self.which.flatten().tolist(), self.rows, strict=True)
         ]
 
 
-def _places(numbers: Sequence[torch.Tensor]) -> Iterator[slice]:
+def _iter_slices(numbers: Sequence[torch.Tensor]) -> Iterator[slice]:
     """The slice of a row that holds each tensor."""
     offset = 0
     for values in numbers:

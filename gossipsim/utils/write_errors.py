@@ -7,20 +7,20 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-_MAKE_ROOM = "free some space, then run the same command to resume"
-_ALLOW = "make it writable, or write elsewhere"
-_CLEAR_THE_WAY = "move the existing file or folder"
+_FREE_SPACE = "free some space, then run the same command to resume"
+_MAKE_WRITABLE = "make it writable, or write elsewhere"
+_MOVE_EXISTING = "move the existing file or folder"
 
-_WAYS_OUT = {
-    errno.ENOSPC: _MAKE_ROOM,
-    errno.EDQUOT: _MAKE_ROOM,
+_REMEDIES = {
+    errno.ENOSPC: _FREE_SPACE,
+    errno.EDQUOT: _FREE_SPACE,
     errno.EFBIG: "raise the file size limit (ulimit -f), then run the same command to resume",
-    errno.EROFS: _ALLOW,
-    errno.EACCES: _ALLOW,
-    errno.EPERM: _ALLOW,
-    errno.EEXIST: _CLEAR_THE_WAY,
-    errno.ENOTDIR: _CLEAR_THE_WAY,
-    errno.EISDIR: _CLEAR_THE_WAY,
+    errno.EROFS: _MAKE_WRITABLE,
+    errno.EACCES: _MAKE_WRITABLE,
+    errno.EPERM: _MAKE_WRITABLE,
+    errno.EEXIST: _MOVE_EXISTING,
+    errno.ENOTDIR: _MOVE_EXISTING,
+    errno.EISDIR: _MOVE_EXISTING,
     errno.ENOENT: "its directory was removed; run the same command to create it again",
     errno.ENAMETOOLONG: "write to a shorter path",
 }
@@ -35,8 +35,8 @@ class CannotWrite(OSError):
 
     def __init__(self, path: Path, cause: OSError) -> None:
         reason = cause.strerror or " ".join(str(cause).split())
-        way_out = _WAYS_OUT.get(cause.errno or 0)
-        super().__init__(f"{path}: cannot be written ({reason})" + (f": {way_out}" if way_out else ""))
+        remedy = _REMEDIES.get(cause.errno or 0)
+        super().__init__(f"{path}: cannot be written ({reason})" + (f": {remedy}" if remedy else ""))
 
 
 class Vanished(CannotWrite):

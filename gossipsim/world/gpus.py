@@ -19,7 +19,7 @@ import torch
 NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 """The environment variable that `import gossipsim` sets, so that scripts can ask for CUDA before ranks are forked."""
 
-WORKSPACE = "CUBLAS_WORKSPACE_CONFIG"
+CUBLAS_WORKSPACE = "CUBLAS_WORKSPACE_CONFIG"
 """The environment variable that makes the order of sums in cuBLAS reproducible."""
 
 
@@ -33,29 +33,29 @@ def can_fork(device: str) -> bool:
     if is_gpu(device) and uses_cuda():
         return False
 
-    def works() -> int:
+    def try_backward() -> int:
         if is_gpu(device) and torch.cuda._is_in_bad_fork():
             return False
         torch.autograd.backward(torch.ones((), requires_grad=True))
         return True
 
-    return count_gpus() == 0 or bool(_in_a_fork(works))
+    return count_gpus() == 0 or bool(_call_in_fork(try_backward))
 
 
 def count_gpus() -> int:
     """The number of GPUs that this process can use. Does not initialize CUDA unless something else has begun to."""
-    found = None if uses_cuda() else _counted_elsewhere(os.environ.get("CUDA_VISIBLE_DEVICES"))
-    return torch.cuda.device_count() if found is None else found
+    count = None if uses_cuda() else _counted_elsewhere(os.environ.get("CUDA_VISIBLE_DEVICES"))
+    return torch.cuda.device_count() if count is None else count
 
 
 @lru_cache(maxsize=8)
 def _counted_elsewhere(visible: str | None) -> int | None:
     if torch.version.cuda is None and torch.version.hip is None:
         return 0
-    return _in_a_fork(lambda: None if torch.cuda._is_in_bad_fork() else torch.cuda.device_count())
+    return _call_in_fork(lambda: None if torch.cuda._is_in_bad_fork() else torch.cuda.device_count())
 
 
-def _in_a_fork(function: Callable[[], int | None]) -> int | None:
+def _call_in_fork(function: Callable[[], int | None]) -> int | None:
     """The result of a function in a forked process; None if it fails."""
     read, write = os.pipe()
     child = os.fork()
@@ -94,8 +94,8 @@ def gpus_for(device: str) -> list[int]:
     """The indices of the GPUs that a device such as "cuda" or "cuda:1" refers to."""
     if not is_gpu(device):
         return []
-    number = torch.device(device).index
-    return list(range(count_gpus())) if number is None else [number]
+    index = torch.device(device).index
+    return list(range(count_gpus())) if index is None else [index]
 
 
 def require_gpus(device: str, processes: int) -> None:
@@ -106,26 +106,26 @@ def require_gpus(device: str, processes: int) -> None:
     """
     if not is_gpu(device):
         return
-    there, wanted = count_gpus(), gpus_for(device)
-    if there == 0:
+    available, requested = count_gpus(), gpus_for(device)
+    if available == 0:
         raise ValueError("device: no GPU found on this machine; use --device cpu")
-    if max(wanted) >= there:
-        raise ValueError(f"device: there is no {device} on this machine; the last GPU is cuda:{there - 1}")
-    if len(wanted) < processes:
-        has = f"this machine has {there}" if device == "cuda" else f"{device} is one"
+    if max(requested) >= available:
+        raise ValueError(f"device: there is no {device} on this machine; the last GPU is cuda:{available - 1}")
+    if len(requested) < processes:
+        supply = f"this machine has {available}" if device == "cuda" else f"{device} is one"
         raise ValueError(
-            f"device: cuda with {processes} processes needs {processes} GPUs, {has}; "
+            f"device: cuda with {processes} processes needs {processes} GPUs, {supply}; "
             "use --processes 1 to host all nodes on one GPU, or --device cpu"
         )
 
 
 def take_gpu(device: str, rank: int = 0) -> torch.device:
     """The GPU of a rank, which torch's own calls take from here on as well."""
-    found = torch.device(device)
-    if found.type == "cuda":
-        found = torch.device("cuda", rank if found.index is None else found.index)
-        torch.cuda.set_device(found)
-    return found
+    selected = torch.device(device)
+    if selected.type == "cuda":
+        selected = torch.device("cuda", rank if selected.index is None else selected.index)
+        torch.cuda.set_device(selected)
+    return selected
 
 
 @contextmanager
@@ -135,39 +135,40 @@ def deterministic_mode(device: torch.device) -> Iterator[None]:
     Torch warns about operations without a reproducible implementation.
     """
     with ExitStack() as restore:
-        if (asked := os.environ.pop(NVML_CHECK, None)) is not None:  # Adam would query NVML at every step
-            restore.callback(os.environ.__setitem__, NVML_CHECK, asked)
+        if (nvml_check := os.environ.pop(NVML_CHECK, None)) is not None:  # Adam would query NVML at every step
+            restore.callback(os.environ.__setitem__, NVML_CHECK, nvml_check)
         if device.type == "cuda":
             _make_deterministic(restore)
         yield
 
 
 def _make_deterministic(restore: ExitStack) -> None:
-    os.environ.setdefault(WORKSPACE, ":4096:8")
+    os.environ.setdefault(CUBLAS_WORKSPACE, ":4096:8")
     strict, warns = torch.are_deterministic_algorithms_enabled(), torch.is_deterministic_algorithms_warn_only_enabled()
     restore.callback(torch.use_deterministic_algorithms, strict, warn_only=warns)
     torch.use_deterministic_algorithms(True, warn_only=True)
-    settings: list[tuple[Any, str, Any]] = [
+    settings: list[tuple[object, str, object]] = [
         (torch.utils.deterministic, "fill_uninitialized_memory", False),
         (torch.backends.cudnn, "benchmark", False),
         (torch.backends.cudnn, "deterministic", True),
-        *_full_precision(),
+        *_list_fp32_settings(),
     ]
     for owner, name, value in settings:
         restore.callback(setattr, owner, name, getattr(owner, name))
         setattr(owner, name, value)
 
 
-def _full_precision() -> list[tuple[Any, str, Any]]:
+def _list_fp32_settings() -> list[tuple[object, str, object]]:
     """The settings that disable TF32. torch rejects its older switches once a script has used `fp32_precision`."""
     backends: Any = torch.backends
-    settings: list[tuple[Any, str, Any]] = []
+    settings: list[tuple[object, str, object]] = []
     for owner, operations in ((backends.cuda.matmul, ()), (backends.cudnn, ("conv", "rnn"))):
         with suppress(RuntimeError):
             settings += [(owner, "allow_tf32", False)] if owner.allow_tf32 else []
         if hasattr(backends, "fp32_precision"):
             settings += [
-                (each, "fp32_precision", "ieee") for each in [getattr(owner, name) for name in operations] or [owner]
+                (backend, "fp32_precision", "ieee")
+                for backend in [getattr(owner, name) for name in operations] or [owner]
             ]
     return settings
 

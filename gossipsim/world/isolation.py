@@ -42,7 +42,7 @@ def _call_until_failure(functions: Sequence[Callable[[], T]]) -> list[T | None]:
         child = os.fork()
     if child == 0:
         receiver.close()
-        _serve(functions, sender)
+        _run_child(functions, sender)
     sender.close()
     results: list[T | None] = []
     try:
@@ -55,12 +55,12 @@ def _call_until_failure(functions: Sequence[Callable[[], T]]) -> list[T | None]:
     return results if len(results) == len(functions) else [*results, None]
 
 
-def _serve(functions: Sequence[Callable[[], T]], sender: Connection) -> NoReturn:
+def _run_child(functions: Sequence[Callable[[], T]], sender: Connection) -> NoReturn:
     try:
-        with open(os.devnull, "r+") as nowhere:
+        with open(os.devnull, "r+") as devnull:
             for descriptor in (0, 1, 2):
-                os.dup2(nowhere.fileno(), descriptor)
-            sys.stdout = sys.stderr = nowhere
+                os.dup2(devnull.fileno(), descriptor)
+            sys.stdout = sys.stderr = devnull
             sys.breakpointhook = lambda *args, **kwargs: None
             reopen_files()
             faulthandler.disable()

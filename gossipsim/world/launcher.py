@@ -32,7 +32,7 @@ from gossipsim.world.gpus import require_gpus
 from gossipsim.world.processes import CrashTraces, request_trace
 from gossipsim.world.rendezvous import Rendezvous
 from gossipsim.world.stopping import listening
-from gossipsim.world.transport import STOPPED, PeerLost, Transport
+from gossipsim.world.transport import STOPPED_MESSAGE, PeerLost, Transport
 
 REPORT_SECONDS = 0.5
 """Seconds from the first sign of a failure to the end of the job, in which the rank that caused it can report."""
@@ -43,7 +43,7 @@ IDLE_CHECK_SECONDS = 1.0
 FILES_PER_RANK = 8
 """Open files of the launcher per rank, and of a rank per gloo peer, with a margin."""
 
-STOP = {"stop": True}
+STOP_MESSAGE = {"stop": True}
 """The launcher's message to rank 0 that requests a stop."""
 
 Emit = Callable[[dict[str, Any]], None]
@@ -79,7 +79,7 @@ class Failure:
         """
         is_disk_error = isinstance(error, CannotWrite)
         return cls(
-            message=str(error) if is_disk_error else f"{type(error).__name__}: {_first_line(error)}".rstrip(": "),
+            message=str(error) if is_disk_error else f"{type(error).__name__}: {_get_first_line(error)}".rstrip(": "),
             rank=rank,
             node=getattr(error, "node", None),
             traceback=None if is_disk_error else "".join(traceback.format_exception(error)),
@@ -89,11 +89,11 @@ class Failure:
 
     def where(self) -> str:
         """The location, such as `node 3, rank 1`."""
-        places = [f"{kind} {at}" for kind, at in (("node", self.node), ("rank", self.rank)) if at is not None]
-        return ", ".join(places)
+        parts = [f"{noun} {index}" for noun, index in (("node", self.node), ("rank", self.rank)) if index is not None]
+        return ", ".join(parts)
 
 
-def _first_line(error: BaseException) -> str:
+def _get_first_line(error: BaseException) -> str:
     try:
         text = str(error)
     except Exception as problem:  # from a custom exception class
@@ -119,42 +119,42 @@ class Ranks:
         self._dead: set[int] = set()
         self._deadline: float | None = None
         self._stopped = processes.StoppedProcesses()
-        self._killed_for_memory = processes.killed_for_memory()
+        self._killed_for_memory = processes.count_oom_kills()
         self._traces = CrashTraces()
         self._rendezvous = Rendezvous(size, device, gpus)
         _allow_open_files(FILES_PER_RANK * size)
         context = multiprocessing.get_context("fork")
         pipes = [context.Pipe() for _ in range(size)]
-        self._pipes = [ours for ours, _ in pipes]
-        self._rank_pipes = [theirs for _, theirs in pipes]
+        self._pipes = [launcher_end for launcher_end, _ in pipes]
+        self._rank_pipes = [rank_end for _, rank_end in pipes]
         self._processes = [
             context.Process(
-                target=_rank_main,
-                args=(rank, target, theirs, self._rendezvous, self._traces, os.getpid()),
+                target=_run_rank,
+                args=(rank, target, rank_end, self._rendezvous, self._traces, os.getpid()),
                 name=f"gossipsim-rank-{rank}",
                 daemon=True,
             )
-            for rank, (_, theirs) in enumerate(pipes)
+            for rank, (_, rank_end) in enumerate(pipes)
         ]
 
     def alive(self) -> bool:
         """Whether all ranks are running."""
         return not self._dead and all(process.is_alive() for process in self._processes)
 
-    def _fork(self) -> None:
+    def _fork_ranks(self) -> None:
         """Starts the ranks."""
         sys.stdout.flush()
         try:
-            for process, theirs in zip(self._processes, self._rank_pipes, strict=True):
+            for process, rank_end in zip(self._processes, self._rank_pipes, strict=True):
                 process.start()
-                theirs.close()
+                rank_end.close()
         except BaseException:  # e.g. too many processes
             self.stop()
             raise
         finally:
             self._rank_pipes.clear()
 
-    def begin(self, job: Any) -> None:
+    def begin(self, job: object) -> None:
         """Gives every rank the same job. Forks the ranks for the first one.
 
         Raises:
@@ -166,12 +166,12 @@ class Ranks:
             with suppress(OSError):  # a rank has just died, which poll() detects
                 pipe.send_bytes(json.dumps(job).encode())
         if self._rank_pipes:
-            self._fork()
+            self._fork_ranks()
 
     def ask_to_stop(self) -> None:
         """Requests rank 0 to stop the job, which all ranks do after the same round."""
         with suppress(OSError):
-            self._pipes[0].send_bytes(json.dumps(STOP).encode())
+            self._pipes[0].send_bytes(json.dumps(STOP_MESSAGE).encode())
 
     def handles(self) -> list[Any]:
         """The handles for `multiprocessing.connection.wait`: messages and exits of ranks."""
@@ -185,7 +185,7 @@ class Ranks:
             if rank in self._dead:
                 continue
             ended = not process.is_alive()  # check before reading the pipe: a dead rank writes no more
-            messages += self._read(rank)
+            messages += self._read_messages(rank)
             if ended:
                 self._report_death(rank)
         self._find_stopped()
@@ -199,7 +199,7 @@ class Ranks:
 
     def stop(self) -> None:
         """Kills all ranks, even during a job, and sets :attr:`failure`."""
-        self.failure = self._culprit()
+        self.failure = self._find_root_cause()
         started = [process for process in self._processes if process.pid is not None]
         for process in started:
             if process.is_alive():
@@ -214,7 +214,7 @@ class Ranks:
         self._traces.close()
         self.busy = False
 
-    def _culprit(self) -> Failure | None:
+    def _find_root_cause(self) -> Failure | None:
         """The first failure that is not the consequence of another one, or else the loss of a silent rank."""
         primary = [failure for failure in self._failures if not failure.secondary]
         if primary or not self._failures:
@@ -236,11 +236,11 @@ class Ranks:
         """Reports stopped ranks, which neither fail nor end."""
         for rank, process in enumerate([] if self._failures else self._processes):
             if process.pid is not None and self._stopped.includes(process.pid):
-                self._failures.append(Failure(f"rank {rank} hangs: {STOPPED}", rank=rank))
+                self._failures.append(Failure(f"rank {rank} hangs: {STOPPED_MESSAGE}", rank=rank))
 
-    def _read(self, rank: int) -> list[dict[str, Any]]:
+    def _read_messages(self, rank: int) -> list[dict[str, Any]]:
         messages = []
-        pipe: Connection[Any, Any] = self._pipes[rank]
+        pipe: Connection = self._pipes[rank]
         while pipe.poll():
             try:
                 message = json.loads(pipe.recv_bytes())
@@ -260,7 +260,7 @@ class Ranks:
         assert code is not None
         if any(failure.rank == rank for failure in self._failures):
             return
-        cause = processes.death(code, self._killed_for_memory)
+        cause = processes.describe_exit(code, self._killed_for_memory)
         trace = self._traces.read() if code < 0 else None
         self._failures.append(Failure(f"rank {rank} {cause} before the run had finished", rank=rank, traceback=trace))
 
@@ -274,18 +274,18 @@ def _allow_open_files(count: int) -> None:
     """Raises this process's limit of open files, as far as the system allows."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != resource.RLIM_INFINITY and soft < count:
-        most = count if hard == resource.RLIM_INFINITY else min(count, hard)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, most), hard))
+        limit = count if hard == resource.RLIM_INFINITY else min(count, hard)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, limit), hard))
 
 
-def _rank_main(
-    rank: int, target: Target, pipe: Connection[Any, Any], rendezvous: Rendezvous, traces: CrashTraces, parent: int
+def _run_rank(
+    rank: int, target: Target, pipe: Connection, rendezvous: Rendezvous, traces: CrashTraces, parent: int
 ) -> None:
     """The main function of a rank. Calls `os._exit` after a failure, as a broken process group cannot be closed."""
     gc.freeze()  # a collection would copy every page that it touches
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher handles Ctrl-C
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    processes.die_with(parent)
+    processes.die_with_parent(parent)
     processes.reopen_files()
     keep_freed_memory()
     traces.enable()
@@ -296,7 +296,7 @@ def _rank_main(
     try:
         transport = rendezvous.transport(rank)
         while True:
-            job = _next_job(pipe, parent)
+            job = _wait_for_job(pipe, parent)
             with listening(_StopRequested(pipe)):
                 target(transport, emit, job)
             sys.stdout.flush()
@@ -312,20 +312,20 @@ def _rank_main(
 class _StopRequested:
     """Whether the launcher has requested a stop."""
 
-    def __init__(self, pipe: Connection[Any, Any]) -> None:
+    def __init__(self, pipe: Connection) -> None:
         self._pipe, self._requested = pipe, False
 
     def __call__(self) -> bool:
-        self._requested = self._requested or (self._pipe.poll() and json.loads(self._pipe.recv_bytes()) == STOP)
+        self._requested = self._requested or (self._pipe.poll() and json.loads(self._pipe.recv_bytes()) == STOP_MESSAGE)
         return self._requested
 
 
-def _next_job(pipe: Connection[Any, Any], parent: int) -> Any:
+def _wait_for_job(pipe: Connection, parent: int) -> Any:
     """Waits for the next job. Exits if the launcher has died."""
     while True:
         while not pipe.poll(IDLE_CHECK_SECONDS):
             if os.getppid() != parent:
                 os._exit(1)
         job = json.loads(pipe.recv_bytes())
-        if job != STOP:  # arrived too late for the previous job
+        if job != STOP_MESSAGE:  # arrived too late for the previous job
             return job

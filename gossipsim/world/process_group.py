@@ -23,7 +23,7 @@ from torch.distributed.distributed_c10d import Store
 from torch.distributed.rendezvous import rendezvous
 
 from gossipsim.world.gpus import take_gpu
-from gossipsim.world.transport import Messages, PeerLost, Transfer, Transport, patience_with_machines
+from gossipsim.world.transport import Messages, PeerLost, Transfer, Transport, read_remote_timeout
 
 T = TypeVar("T")
 
@@ -37,16 +37,16 @@ _groups_joined = itertools.count()
 @contextmanager
 def alone() -> Iterator[None]:
     """A context that hides the process group from other libraries: torchmetrics would wait for all ranks."""
-    before = dist.is_initialized
+    original = dist.is_initialized
     dist.is_initialized = lambda: False
     try:
         yield
     finally:
-        dist.is_initialized = before
+        dist.is_initialized = original
 
 
 @dataclass
-class _Posted:
+class _PendingTransfer:
     """Pending operations of a process group, each with its peer.
 
     With NCCL, only the GPU's stream waits, and the process runs ahead. torch's watchdog ends it after a timeout.
@@ -59,7 +59,7 @@ class _Posted:
             try:
                 work.wait()
             except RuntimeError as error:
-                raise _lost(error, peer) from error
+                raise _to_peer_lost(error, peer) from error
 
 
 class ProcessGroup:
@@ -83,7 +83,7 @@ class ProcessGroup:
         self.rank, self.size = rank, size
         self.device = take_gpu(device, local_rank)
         backend, gpu = ("cpu:gloo,cuda:nccl", self.device) if self.device.type == "cuda" else ("gloo", None)
-        patience = timedelta(seconds=patience_with_machines())
+        patience = timedelta(seconds=read_remote_timeout())
         startup = max(patience, timedelta(seconds=STARTUP_SECONDS))
         store, _, _ = next(rendezvous(init_method, rank, size, timeout=startup))
         self.attempt = 1
@@ -101,7 +101,7 @@ class ProcessGroup:
         assert isinstance(group, TorchGroup)
         self._group = group
         if self.device.type == "cuda":  # NCCL needs a collective call first
-            _as_peer_lost(lambda: dist.all_reduce(torch.zeros(1, device=self.device), group=self._group))
+            _run_collective(lambda: dist.all_reduce(torch.zeros(1, device=self.device), group=self._group))
 
     def begin(self, sends: Messages, receives: Messages) -> Transfer:
         """Starts all operations, receives first, because sending is faster if the receiver is ready.
@@ -112,44 +112,46 @@ class ProcessGroup:
         if any(tensor.is_cuda for _, tensor in (*sends, *receives)):
             operations = [dist.P2POp(dist.irecv, tensor, peer, self._group) for peer, tensor in receives]
             operations += [dist.P2POp(dist.isend, tensor, peer, self._group) for peer, tensor in sends]
-            return _Posted([(work, None) for work in _as_peer_lost(lambda: dist.batch_isend_irecv(operations))])
+            return _PendingTransfer(
+                [(work, None) for work in _run_collective(lambda: dist.batch_isend_irecv(operations))]
+            )
         works: list[tuple[dist.Work, int | None]] = []
         for post, messages in ((self._group.recv, receives), (self._group.send, sends)):
             for peer, tensor in messages:
                 try:
                     works.append((post([tensor], peer, 0), peer))
                 except RuntimeError as error:
-                    raise _lost(error, peer) from error
-        return _Posted(works)
+                    raise _to_peer_lost(error, peer) from error
+        return _PendingTransfer(works)
 
     def lend(self, sends: Messages, announced: Sequence[tuple[int, int]]) -> None:
         return None
 
     def broadcast(self, tensor: torch.Tensor, source: int) -> None:
         if tensor.is_cuda:
-            _as_peer_lost(lambda: dist.broadcast(tensor, source, group=self._group))
+            _run_collective(lambda: dist.broadcast(tensor, source, group=self._group))
             return
         # a tree like in gloo, but with single messages, so that errors can name the lost rank
-        place = (self.rank - source) % self.size
-        reached = 1 << place.bit_length()
-        if place:
-            self.begin([], [((place - reached // 2 + source) % self.size, tensor)]).wait()
-        further = [place + (reached << k) for k in range(self.size.bit_length())]
-        self.begin([((each + source) % self.size, tensor) for each in further if each < self.size], []).wait()
+        position = (self.rank - source) % self.size
+        reached = 1 << position.bit_length()
+        if position:
+            self.begin([], [((position - reached // 2 + source) % self.size, tensor)]).wait()
+        children = [position + (reached << k) for k in range(self.size.bit_length())]
+        self.begin([((child + source) % self.size, tensor) for child in children if child < self.size], []).wait()
 
     def gather(self, tensor: torch.Tensor) -> torch.Tensor:
-        everyone, own = tensor.new_empty(self.size, *tensor.shape), tensor.contiguous()
+        gathered, local = tensor.new_empty(self.size, *tensor.shape), tensor.contiguous()
         if tensor.is_cuda:
-            _as_peer_lost(lambda: dist.all_gather(list(everyone), own, group=self._group))
-            return everyone
-        everyone[self.rank] = own
+            _run_collective(lambda: dist.all_gather(list(gathered), local, group=self._group))
+            return gathered
+        gathered[self.rank] = local
         others = [rank for rank in range(self.size) if rank != self.rank]
         # single messages, so that errors can name the lost rank, which gloo's all_gather cannot
-        self.begin([(rank, own) for rank in others], [(rank, everyone[rank]) for rank in others]).wait()
-        return everyone
+        self.begin([(rank, local) for rank in others], [(rank, gathered[rank]) for rank in others]).wait()
+        return gathered
 
     def close(self) -> None:
-        _as_peer_lost(lambda: dist.barrier(self._group))  # without it, 1 in 8 runs aborted at exit
+        _run_collective(lambda: dist.barrier(self._group))  # without it, 1 in 8 runs aborted at exit
         self.leave()
 
     def leave(self) -> None:
@@ -157,15 +159,15 @@ class ProcessGroup:
         dist.destroy_process_group(self._group)
 
 
-def _as_peer_lost(communicate: Callable[[], T]) -> T:
+def _run_collective(communicate: Callable[[], T]) -> T:
     """Runs a collective operation, and converts its errors to PeerLost."""
     try:
         return communicate()
     except RuntimeError as error:
-        raise _lost(error) from error
+        raise _to_peer_lost(error) from error
 
 
-def _lost(error: RuntimeError, peer: int | None = None) -> PeerLost:
+def _to_peer_lost(error: RuntimeError, peer: int | None = None) -> PeerLost:
     """Converts torch's RuntimeError, which means that a peer is gone or unreachable."""
     reason = re.sub(r"^\[\S+\] ", "", str(error).splitlines()[0])  # gloo prepends its source line
     return PeerLost(reason.partition(". ")[0], peer, hopeless=bool(re.search("im(ed|ing) out", reason)))
@@ -180,10 +182,12 @@ def tell_torchrun(error: BaseException) -> None:
 
 def has_told_torchrun(rank: int) -> bool:
     """Whether another rank of this machine has reported an exception other than the loss of a peer."""
-    own = Path(os.environ.get("TORCHELASTIC_ERROR_FILE", "missing/0/error.json"))  # .../<local rank>/error.json
+    error_file = Path(os.environ.get("TORCHELASTIC_ERROR_FILE", "missing/0/error.json"))  # .../<local rank>/error.json
     local_rank = rank - int(os.environ["RANK"]) + int(os.environ["LOCAL_RANK"])
     try:
-        message = json.loads((own.parents[1] / str(local_rank) / own.name).read_text())["message"]["message"]
+        message = json.loads((error_file.parents[1] / str(local_rank) / error_file.name).read_text())["message"][
+            "message"
+        ]
     except (OSError, ValueError, LookupError, TypeError):
         return False
     return not str(message).startswith(PeerLost.__name__)
@@ -198,7 +202,7 @@ def join_attempt(store: Store, rank: int, size: int, patience: timedelta) -> tup
 
     torchrun keeps its store when it restarts ranks, with the addresses of dead ones. The variable
     TORCHELASTIC_RESTART_COUNT does not identify an attempt: it stays unchanged on a machine that restarts because of
-    another one. Therefore each rank announces itself with a random word, and rank 0 answers to that word. Answers to
+    another one. Therefore each rank announces itself with a random token, and rank 0 answers to that token. Answers to
     dead ranks are never read.
 
     Raises:
@@ -206,16 +210,16 @@ def join_attempt(store: Store, rank: int, size: int, patience: timedelta) -> tup
     """
     if rank == 0:
         attempt = store.add("gossipsim/attempts", 1)
-        _admit(store, attempt, set(range(1, size)), patience)
+        _admit_ranks(store, attempt, set(range(1, size)), patience)
     else:
-        word = secrets.token_hex(16)
-        store.set(f"gossipsim/hello/{rank}", word)
-        attempt = int(store.get(f"gossipsim/welcome/{word}"))
+        token = secrets.token_hex(16)
+        store.set(f"gossipsim/hello/{rank}", token)
+        attempt = int(store.get(f"gossipsim/welcome/{token}"))
         store.set(f"gossipsim/{attempt}/there/{rank}", "")
     return dist.PrefixStore(f"gossipsim/{attempt}", store), attempt  # type: ignore[attr-defined]
 
 
-def _admit(store: Store, attempt: int, missing: set[int], patience: timedelta) -> None:
+def _admit_ranks(store: Store, attempt: int, missing: set[int], patience: timedelta) -> None:
     """Sends the number of the attempt to all other ranks, until each has confirmed it."""
     deadline = time.monotonic() + patience.total_seconds()
     while missing:
@@ -236,17 +240,17 @@ def _admit(store: Store, attempt: int, missing: set[int], patience: timedelta) -
 
 def parameter_exchange(shapes: list[torch.Size], transport: Transport) -> Callable[[], None]:
     """A round on a ring: every parameter is sent to both neighbors, and replaced by the mean of three."""
-    mine = [torch.ones(shape) for shape in shapes]
+    params = [torch.ones(shape) for shape in shapes]
     peers = [(transport.rank - 1) % transport.size, (transport.rank + 1) % transport.size]
-    theirs = [[torch.empty(shape) for shape in shapes] for _ in peers]
+    peer_params = [[torch.empty(shape) for shape in shapes] for _ in peers]
 
     def exchange() -> None:
-        requests = [dist.isend(p, peer) for peer in peers for p in mine]
-        requests += [dist.irecv(p, peer) for peer, received in zip(peers, theirs, strict=True) for p in received]
+        requests = [dist.isend(p, peer) for peer in peers for p in params]
+        requests += [dist.irecv(p, peer) for peer, received in zip(peers, peer_params, strict=True) for p in received]
         for request in requests:
             assert request is not None
             request.wait()
-        for p, a, b in zip(mine, *theirs, strict=True):
+        for p, a, b in zip(params, *peer_params, strict=True):
             p.add_(a).add_(b).mul_(1 / 3)
 
     return exchange

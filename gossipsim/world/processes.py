@@ -21,7 +21,7 @@ import torch
 from threadpoolctl import ThreadpoolController
 
 from gossipsim.utils.allocator import give_back_memory, warm_up_allocator
-from gossipsim.utils.processes import state_of_process
+from gossipsim.utils.processes import read_process_state
 
 CHECK_SECONDS = 0.5
 """Seconds between checks of a process."""
@@ -67,10 +67,10 @@ def has_ended(process: int) -> bool:
 
 def is_stopped(process: int) -> bool:
     """Whether a signal such as SIGSTOP has stopped a process. False if the system does not report it."""
-    return state_of_process(process) == "T"
+    return read_process_state(process) == "T"
 
 
-def has_handled(process: int, number: signal.Signals) -> bool:
+def has_handled(process: int, signum: signal.Signals) -> bool:
     """Whether a process has finished handling a signal: it is neither pending nor blocked by its handler.
 
     True if the system does not report it.
@@ -80,7 +80,7 @@ def has_handled(process: int, number: signal.Signals) -> bool:
     except OSError:
         return True
     masks = [int(line.split()[1], 16) for line in lines if line.startswith(("SigPnd:", "ShdPnd:", "SigBlk:"))]
-    return not any(mask >> (number - 1) & 1 for mask in masks)
+    return not any(mask >> (signum - 1) & 1 for mask in masks)
 
 
 class StoppedProcesses:
@@ -101,7 +101,7 @@ class StoppedProcesses:
 _PR_SET_PDEATHSIG, _PR_GET_PDEATHSIG = 1, 2
 
 
-def die_with(parent: int) -> None:
+def die_with_parent(parent: int) -> None:
     """Makes Linux kill this process when its parent dies for any reason."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
@@ -117,7 +117,7 @@ def supervised_by_parent() -> Iterator[None]:
             prctl, death_signal = ctypes.CDLL(None).prctl, ctypes.c_int()
             prctl(_PR_GET_PDEATHSIG, ctypes.byref(death_signal))
             restore.callback(prctl, _PR_SET_PDEATHSIG, death_signal.value)
-        die_with(os.getppid())
+        die_with_parent(os.getppid())
         stderr = 2  # a script may have replaced sys.stderr by an object without a file
         if not faulthandler.is_enabled():
             faulthandler.enable(stderr)
@@ -155,21 +155,21 @@ def raising_exits() -> Iterator[None]:
 
     Otherwise an exit in the middle of a run would go unnoticed, and code 0 would even signal success.
     """
-    leave, here = os._exit, os.getpid()
+    real_exit, pid = os._exit, os.getpid()
 
     def raise_exit(status: int) -> NoReturn:
-        if os.getpid() == here:
+        if os.getpid() == pid:
             raise SystemExit(status)
-        leave(status)
+        real_exit(status)
 
     os._exit = raise_exit
     try:
         yield
     finally:
-        os._exit = leave
+        os._exit = real_exit
 
 
-def killed_for_memory() -> int | None:
+def count_oom_kills() -> int | None:
     """The number of processes that the system has killed for lack of memory; None if it does not report it."""
     with suppress(OSError):
         for line in VMSTAT.read_text().splitlines():
@@ -178,10 +178,10 @@ def killed_for_memory() -> int | None:
     return None
 
 
-def death(code: int, killed_for_memory_before: int | None) -> str:
+def describe_exit(code: int, oom_kills_before: int | None) -> str:
     """How a process ended, from its exit code as `multiprocessing` gives it.
 
-    >>> death(3, 0)
+    >>> describe_exit(3, 0)
     'exited with code 3'
     """
     if code >= 0:
@@ -189,10 +189,10 @@ def death(code: int, killed_for_memory_before: int | None) -> str:
     name = signal.Signals(-code).name
     if -code != signal.SIGKILL:
         return f"was killed by {name}"
-    now = killed_for_memory()
-    if now is None or killed_for_memory_before is None:
+    oom_kills = count_oom_kills()
+    if oom_kills is None or oom_kills_before is None:
         return f"was killed by {name}, as the system does when memory runs out,"
-    return f"was killed by {name}" + " as the system ran out of memory" * (now > killed_for_memory_before)
+    return f"was killed by {name}" + " as the system ran out of memory" * (oom_kills > oom_kills_before)
 
 
 @contextmanager
@@ -213,13 +213,13 @@ def one_thread() -> Iterator[None]:
 @contextmanager
 def limit_threads(pools: ThreadpoolController) -> Iterator[None]:
     """The thread limit of :func:`one_thread` for frequent use. Finding the `pools` takes milliseconds."""
-    before = torch.get_num_threads()
+    threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
         with pools.limit(limits=1, user_api="blas"):
             yield
     finally:
-        torch.set_num_threads(before)
+        torch.set_num_threads(threads)
 
 
 TRACE_SIGNAL = signal.SIGUSR1

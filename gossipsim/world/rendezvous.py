@@ -18,12 +18,12 @@ from pathlib import Path
 import torch
 from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
 
-from gossipsim.utils.processes import BOOT
+from gossipsim.utils.processes import BOOT_ID_FILE
 from gossipsim.world.gpus import chosen_device, require_gpus, take_gpu, uses_cuda
 from gossipsim.world.process_group import ProcessGroup
 from gossipsim.world.processes import supervised_by_parent
-from gossipsim.world.shared_memory import Shared, SharedMemory
-from gossipsim.world.transport import Alone, Loan, Messages, Transfer, Transport, demanded
+from gossipsim.world.shared_memory import SharedMemory, SharedMemoryTransport
+from gossipsim.world.transport import Alone, Loan, Messages, Transfer, Transport, read_requested_transport
 
 _open = os.open
 
@@ -38,7 +38,7 @@ def joined_by_torchrun(device: str = "cpu") -> tuple[Transport, int] | None:
     if "TORCHELASTIC_RUN_ID" not in os.environ:
         return None
     group = _join_group(device)
-    return within_machines(group), group.attempt
+    return select_transport(group), group.attempt
 
 
 @contextmanager
@@ -49,7 +49,7 @@ def join_torchrun(device: str = "cpu") -> Iterator[tuple[Transport, int]]:
             restore.callback(torch.cuda.set_device, torch.cuda.current_device())
         group = _join_group(device)
         try:
-            transport = within_machines(group)
+            transport = select_transport(group)
             if isinstance(transport, HybridTransport):
                 restore.callback(transport.memory.close)
             yield transport, group.attempt
@@ -84,7 +84,7 @@ def from_first_rank(tensors: Iterable[torch.Tensor]) -> None:
                 tensor.detach().copy_(values)
 
 
-def within_machines(group: ProcessGroup) -> Transport:
+def select_transport(group: ProcessGroup) -> Transport:
     """The transport for a process group, with shared memory between ranks of the same machine if possible.
 
     It is possible if all of them can open the memory created by the first one, so not between containers.
@@ -92,15 +92,15 @@ def within_machines(group: ProcessGroup) -> Transport:
     Raises:
         ValueError: GOSSIPSIM_TRANSPORT is invalid or not available.
     """
-    wanted = demanded()
+    requested = read_requested_transport()
     if group.size == 1 or group.device.type != "cpu":
         return group
-    if any(_ask_all(group, wanted == "gloo")):
+    if any(_gather_flags(group, requested == "gloo")):
         return group
-    local = _ranks_here(group)
-    memory = _opened(group, local)
-    usable = _ask_all(group, memory is not None)
-    if wanted == "shared" and not all(usable):
+    local = _find_local_ranks(group)
+    memory = _open_local_memory(group, local)
+    usable = _gather_flags(group, memory is not None)
+    if requested == "shared" and not all(usable):
         raise ValueError("environment variable GOSSIPSIM_TRANSPORT is 'shared', but not all ranks can share memory")
     if memory is None:
         return group
@@ -110,31 +110,31 @@ def within_machines(group: ProcessGroup) -> Transport:
     return HybridTransport(group, memory, local, alone=len(local) == group.size)
 
 
-def _ask_all(group: ProcessGroup, yes: bool) -> list[bool]:
+def _gather_flags(group: ProcessGroup, flag: bool) -> list[bool]:
     """Gathers a boolean from every rank."""
-    return [bool(answer) for answer in group.gather(torch.tensor(yes))]
+    return [bool(answer) for answer in group.gather(torch.tensor(flag))]
 
 
-def _ranks_here(group: ProcessGroup) -> list[int]:
+def _find_local_ranks(group: ProcessGroup) -> list[int]:
     """The ranks on this machine, including this one."""
-    name = BOOT.read_bytes().strip()[:36] if BOOT.exists() else secrets.token_bytes(36)
+    name = BOOT_ID_FILE.read_bytes().strip()[:36] if BOOT_ID_FILE.exists() else secrets.token_bytes(36)
     names = group.gather(torch.tensor(list(name.ljust(36)), dtype=torch.uint8))
     return [rank for rank, other in enumerate(names) if torch.equal(other, names[group.rank])]
 
 
-def _opened(group: ProcessGroup, local: Sequence[int]) -> SharedMemory | None:
+def _open_local_memory(group: ProcessGroup, local: Sequence[int]) -> SharedMemory | None:
     """Opens the shared memory of this machine's ranks, which the first one creates; None if that fails.
 
     A random number in it identifies the file.
     """
-    memory, found = None, torch.zeros(4, dtype=torch.int64)
+    memory, announcement = None, torch.zeros(4, dtype=torch.int64)
     if group.rank == local[0]:
         with suppress(OSError):
             memory = SharedMemory(len(local))
             memory.mark = secrets.randbits(62)
-            found = torch.tensor([1, os.getpid(), memory.file, memory.mark])
-    there, process, file, mark = group.gather(found)[local[0]].tolist()
-    if memory is None and there:
+            announcement = torch.tensor([1, os.getpid(), memory.file, memory.mark])
+    is_created, process, file, mark = group.gather(announcement)[local[0]].tolist()
+    if memory is None and is_created:
         with suppress(OSError):
             opened = _open(f"/proc/{process}/fd/{file}", os.O_RDWR)
             memory = SharedMemory(len(local), opened)
@@ -142,15 +142,15 @@ def _opened(group: ProcessGroup, local: Sequence[int]) -> SharedMemory | None:
 
 
 @dataclass
-class _BothTransfers:
+class _HybridTransfer:
     """A transfer on two transports."""
 
-    near: Transfer
-    far: Transfer
+    local: Transfer
+    remote: Transfer
 
     def wait(self) -> None:
-        self.near.wait()
-        self.far.wait()
+        self.local.wait()
+        self.remote.wait()
 
 
 class HybridTransport:
@@ -164,32 +164,35 @@ class HybridTransport:
     def __init__(self, group: ProcessGroup, memory: SharedMemory, local: Sequence[int], *, alone: bool) -> None:
         self.rank, self.size, self.device = group.rank, group.size, group.device
         self.memory = memory
-        self._group, self._shared = group, Shared(memory, local.index(group.rank), local)
-        self._places = {rank: place for place, rank in enumerate(local)}
-        self._everyone: Transport = self._shared if alone else group
+        self._group, self._shared = group, SharedMemoryTransport(memory, local.index(group.rank), local)
+        self._local_indices = {rank: index for index, rank in enumerate(local)}
+        self._collective: Transport = self._shared if alone else group
 
     def begin(self, sends: Messages, receives: Messages) -> Transfer:
-        far = [[(rank, tensor) for rank, tensor in them if rank not in self._places] for them in (sends, receives)]
-        near = [
-            [(self._places[rank], tensor) for rank, tensor in them if rank in self._places]
-            for them in (sends, receives)
+        remote = [
+            [(rank, tensor) for rank, tensor in messages if rank not in self._local_indices]
+            for messages in (sends, receives)
         ]
-        begun = self._group.begin(*far) if any(far) else None
-        if begun is None:
-            return self._shared.begin(*near)
-        return _BothTransfers(self._shared.begin(*near), begun)
+        local = [
+            [(self._local_indices[rank], tensor) for rank, tensor in messages if rank in self._local_indices]
+            for messages in (sends, receives)
+        ]
+        remote_transfer = self._group.begin(*remote) if any(remote) else None
+        if remote_transfer is None:
+            return self._shared.begin(*local)
+        return _HybridTransfer(self._shared.begin(*local), remote_transfer)
 
     def lend(self, sends: Messages, announced: Sequence[tuple[int, int]]) -> Loan | None:
-        if any(rank not in self._places for rank, _ in (*sends, *announced)):
+        if any(rank not in self._local_indices for rank, _ in (*sends, *announced)):
             return None
-        near = [(self._places[rank], tensor) for rank, tensor in sends]
-        return self._shared.lend(near, [(self._places[rank], nbytes) for rank, nbytes in announced])
+        local_sends = [(self._local_indices[rank], tensor) for rank, tensor in sends]
+        return self._shared.lend(local_sends, [(self._local_indices[rank], nbytes) for rank, nbytes in announced])
 
     def broadcast(self, tensor: torch.Tensor, source: int) -> None:
-        self._everyone.broadcast(tensor, source)
+        self._collective.broadcast(tensor, source)
 
     def gather(self, tensor: torch.Tensor) -> torch.Tensor:
-        return self._everyone.gather(tensor)
+        return self._collective.gather(tensor)
 
     def close(self) -> None:
         self._group.close()
@@ -212,13 +215,13 @@ class Rendezvous:
     def __init__(self, size: int, device: str, gpus: Sequence[int] | None = None) -> None:
         self._size, self._device = size, device
         self._gpus = gpus or range(size)
-        self._memory = None if size == 1 or device != "cpu" else shared_memory(size)
-        self._store = _Store() if size > 1 and self._memory is None else None
+        self._memory = None if size == 1 or device != "cpu" else create_shared_memory(size)
+        self._store = _FileStore() if size > 1 and self._memory is None else None
 
     def transport(self, rank: int) -> Transport:
         """Connects a rank to the others."""
         if self._memory is not None:
-            return Shared(self._memory, rank)
+            return SharedMemoryTransport(self._memory, rank)
         if self._store is None:
             return Alone(take_gpu(self._device, self._gpus[rank]))
         if Path("/sys/class/net/lo").exists():
@@ -234,24 +237,24 @@ class Rendezvous:
         self._memory = self._store = None
 
 
-def shared_memory(size: int) -> SharedMemory | None:
+def create_shared_memory(size: int) -> SharedMemory | None:
     """Shared memory for `size` processes; None if it is disabled or not supported.
 
     Raises:
         ValueError: GOSSIPSIM_TRANSPORT requires shared memory, which is not supported here.
     """
-    wanted = demanded()
-    if wanted == "gloo":
+    requested = read_requested_transport()
+    if requested == "gloo":
         return None
     try:
         return SharedMemory(size)
     except OSError as error:
-        if wanted == "shared":
+        if requested == "shared":
             raise ValueError(f"environment variable GOSSIPSIM_TRANSPORT is 'shared', but {error}") from error
         return None
 
 
-class _Store:
+class _FileStore:
     """The file in which ranks exchange their gloo addresses, which needs no port and is fast even for 64 ranks.
 
     On Linux it is anonymous, so it disappears with its last process.

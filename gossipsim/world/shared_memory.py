@@ -22,18 +22,18 @@ from dataclasses import dataclass, field
 import torch
 
 from gossipsim.world.processes import StoppedProcesses, has_ended
-from gossipsim.world.transport import STOPPED, Loan, Messages, PeerLost, Transfer, timeout
+from gossipsim.world.transport import STOPPED_MESSAGE, Loan, Messages, PeerLost, Transfer, read_timeout
 
-PAGE = 1 << 16
+PAGE_BYTES = 1 << 16
 """Alignment of mapped memory: a multiple of every page size in use."""
 
-LINE = 64
+CACHE_LINE_BYTES = 64
 """Alignment of messages: the size of a cache line."""
 
-OUTBOX = 1 << 36
+OUTBOX_BYTES = 1 << 36
 """Address space of one outbox in the file. Only written parts take up memory."""
 
-UNDER_WAY = 8
+MAX_IN_FLIGHT = 8
 """Maximum number of uncopied messages from one process to another."""
 
 SEMAPHORE_BYTES = 32
@@ -42,7 +42,7 @@ SEMAPHORE_BYTES = 32
 SENT, COPIED = 0, SEMAPHORE_BYTES
 """Offsets of the two semaphores of a directed pair."""
 
-WAIT_SLICE = 0.2
+WAIT_SLICE_SECONDS = 0.2
 """Maximum seconds per system call in a wait: its deadline uses the wall clock, which can change, and peers can die."""
 
 
@@ -64,35 +64,35 @@ class SharedMemory:
         self.size = size
         self.semaphores = Semaphores()
         pairs = size * size
-        self._letters = LINE + 2 * SEMAPHORE_BYTES * pairs
-        self._processes = 2 * UNDER_WAY * pairs
-        self._waits = self._processes + size
-        words = self._waits + size
-        self._length = self._letters + 8 * words
-        self._outboxes = -(-self._length // PAGE) * PAGE
-        self.file = self._create() if file is None else self._checked(file)
-        self._address = mapped(self.file, 0, self._length)
-        self._windows: list[Window] = []
-        self._words = memoryview((ctypes.c_uint64 * words).from_address(self._address + self._letters))
+        self._words_start = CACHE_LINE_BYTES + 2 * SEMAPHORE_BYTES * pairs
+        self._pids_start = 2 * MAX_IN_FLIGHT * pairs
+        self._waits_start = self._pids_start + size
+        words = self._waits_start + size
+        self._length = self._words_start + 8 * words
+        self._outboxes = -(-self._length // PAGE_BYTES) * PAGE_BYTES
+        self.file = self._create_file() if file is None else self._check_size(file)
+        self._address = map_file(self.file, 0, self._length)
+        self._windows: list[OutboxWindow] = []
+        self._words = memoryview((ctypes.c_uint64 * words).from_address(self._address + self._words_start))
         self._words = self._words.cast("B").cast("Q")
         if file is None:
             fresh = self.semaphores.fresh * (2 * pairs)
-            ctypes.memmove(self._address + LINE, fresh, len(fresh))
+            ctypes.memmove(self._address + CACHE_LINE_BYTES, fresh, len(fresh))
 
-    def _create(self) -> int:
+    def _create_file(self) -> int:
         if not hasattr(os, "memfd_create"):
             raise OSError("this system does not support anonymous files in memory")
         file = os.memfd_create("gossipsim")
         try:
-            os.truncate(file, self._outboxes + self.size * OUTBOX)
+            os.truncate(file, self._outboxes + self.size * OUTBOX_BYTES)
         except OSError:
             os.close(file)
             raise
         return file
 
-    def _checked(self, file: int) -> int:
+    def _check_size(self, file: int) -> int:
         """Checks the size of the file, since accessing memory beyond its end would crash."""
-        if os.fstat(file).st_size != self._outboxes + self.size * OUTBOX:
+        if os.fstat(file).st_size != self._outboxes + self.size * OUTBOX_BYTES:
             os.close(file)
             raise OSError("the file has a different size")
         return file
@@ -103,51 +103,51 @@ class SharedMemory:
         return ctypes.c_uint64.from_address(self._address).value
 
     @mark.setter
-    def mark(self, number: int) -> None:
-        ctypes.c_uint64.from_address(self._address).value = number
+    def mark(self, value: int) -> None:
+        ctypes.c_uint64.from_address(self._address).value = value
 
-    def semaphore(self, source: int, target: int, which: int) -> int:
+    def locate_semaphore(self, source: int, target: int, offset: int) -> int:
         """The address of the semaphore SENT or COPIED of messages from `source` to `target`."""
-        return self._address + LINE + 2 * SEMAPHORE_BYTES * (target * self.size + source) + which
+        return self._address + CACHE_LINE_BYTES + 2 * SEMAPHORE_BYTES * (target * self.size + source) + offset
 
-    def write_place(self, source: int, target: int, count: int, start: int, nbytes: int) -> None:
+    def write_position(self, source: int, target: int, count: int, start: int, nbytes: int) -> None:
         """Stores the position in the outbox of `source` of its message number `count` to `target`."""
-        at = 2 * ((target * self.size + source) * UNDER_WAY + count % UNDER_WAY)
-        self._words[at], self._words[at + 1] = start, nbytes
+        index = 2 * ((target * self.size + source) * MAX_IN_FLIGHT + count % MAX_IN_FLIGHT)
+        self._words[index], self._words[index + 1] = start, nbytes
 
-    def place(self, source: int, target: int, count: int) -> tuple[int, int]:
-        """The position stored by :meth:`write_place`: (start, bytes)."""
-        at = 2 * ((target * self.size + source) * UNDER_WAY + count % UNDER_WAY)
-        return self._words[at], self._words[at + 1]
+    def read_position(self, source: int, target: int, count: int) -> tuple[int, int]:
+        """The position stored by :meth:`write_position`: (start, bytes)."""
+        index = 2 * ((target * self.size + source) * MAX_IN_FLIGHT + count % MAX_IN_FLIGHT)
+        return self._words[index], self._words[index + 1]
 
     def join(self, rank: int) -> None:
         """Registers this process."""
-        self._words[self._processes + rank] = os.getpid()
+        self._words[self._pids_start + rank] = os.getpid()
 
-    def process(self, rank: int) -> int:
+    def get_pid(self, rank: int) -> int:
         """The ID of a registered process, or 0."""
-        return self._words[self._processes + rank]
+        return self._words[self._pids_start + rank]
 
     def has_ended(self, rank: int) -> bool:
         """Whether a registered process has ended."""
-        process = self.process(rank)
+        process = self.get_pid(rank)
         return process != 0 and has_ended(process)
 
-    def waits(self, rank: int, peer: int | None) -> None:
+    def set_awaited_peer(self, rank: int, peer: int | None) -> None:
         """Stores whom a process is waiting for."""
-        self._words[self._waits + rank] = 0 if peer is None else peer + 1
+        self._words[self._waits_start + rank] = 0 if peer is None else peer + 1
 
-    def culprit(self, rank: int) -> int:
+    def find_culprit(self, rank: int) -> int:
         """The last process in the chain of those that wait for each other, starting with the given one."""
         seen: set[int] = set()
-        while rank not in seen and (waits := self._words[self._waits + rank]) and not self.has_ended(rank):
+        while rank not in seen and (awaited := self._words[self._waits_start + rank]) and not self.has_ended(rank):
             seen.add(rank)
-            rank = waits - 1
+            rank = awaited - 1
         return rank
 
-    def outbox(self, rank: int) -> Window:
+    def open_outbox(self, rank: int) -> OutboxWindow:
         """A view of the outbox of a process."""
-        self._windows.append(Window(self.file, self._outboxes + rank * OUTBOX))
+        self._windows.append(OutboxWindow(self.file, self._outboxes + rank * OUTBOX_BYTES))
         return self._windows[-1]
 
     def close(self) -> None:
@@ -155,11 +155,11 @@ class SharedMemory:
         for window in self._windows:
             window.close()
         self._words.release()
-        unmap(self._address, self._length)
+        unmap_memory(self._address, self._length)
         os.close(self.file)
 
 
-class Window:
+class OutboxWindow:
     """The part of an outbox that this process has mapped so far."""
 
     def __init__(self, file: int, start: int) -> None:
@@ -169,32 +169,32 @@ class Window:
         """The address of byte `start`, with all bytes up to `stop` mapped. Valid until the next call."""
         if stop > self._length:
             self.close()
-            self._length = max(PAGE, 1 << (stop - 1).bit_length())
-            self._address = mapped(self._file, self._start, self._length)
+            self._length = max(PAGE_BYTES, 1 << (stop - 1).bit_length())
+            self._address = map_file(self._file, self._start, self._length)
         return self._address + start
 
     def close(self) -> None:
         """Unmaps the outbox."""
         if self._length:
-            unmap(self._address, self._length)
+            unmap_memory(self._address, self._length)
         self._length = 0
 
 
 @dataclass
-class _Letter:
+class _OutboxMessage:
     """A message in the outbox, and the receivers that are not known to have copied it."""
 
-    number: int
+    serial: int
     start: int
     stop: int
     receivers: list[int] = field(default_factory=list)
 
 
 @dataclass(eq=False)
-class _Copying:
+class _CopyTransfer:
     """A transfer whose messages are copied to the receiver's tensors."""
 
-    transport: Shared
+    transport: SharedMemoryTransport
     receives: Messages
     last: int
 
@@ -205,63 +205,63 @@ class _Copying:
         """Waits for the messages and copies them."""
         for peer, tensor in self.receives:
             assert tensor.is_contiguous(), "messages are contiguous"
-            address = self.transport.arrived(peer, tensor.nbytes)
+            address = self.transport.await_message(peer, tensor.nbytes)
             ctypes.memmove(tensor.data_ptr(), address, tensor.nbytes)
-            self.transport.has_read(peer)
+            self.transport.release_message(peer)
 
 
 @dataclass(eq=False)
 class _Loan:
     """A transfer whose messages are read in place, or copied if a later transfer finishes first."""
 
-    transport: Shared
+    transport: SharedMemoryTransport
     announced: Sequence[tuple[int, int]]
     last: int
     copies: list[torch.Tensor] | None = None
 
     def open(self) -> list[int]:
         if self.copies is None and self.transport.is_next(self):
-            return [self.transport.arrived(peer, nbytes) for peer, nbytes in self.announced]
+            return [self.transport.await_message(peer, nbytes) for peer, nbytes in self.announced]
         assert self.copies is not None
         return [copy.data_ptr() for copy in self.copies]
 
     def close(self) -> None:
         if self.copies is None:
             for peer, _ in self.announced:
-                self.transport.has_read(peer)
-            self.transport.ended(self)
+                self.transport.release_message(peer)
+            self.transport.end_transfer(self)
 
     def take(self) -> None:
         self.copies = [torch.empty(nbytes, dtype=torch.uint8) for _, nbytes in self.announced]
-        _Copying(
+        _CopyTransfer(
             self.transport, [(peer, copy) for (peer, _), copy in zip(self.announced, self.copies, strict=True)], 0
         ).take()
 
 
-class Shared:
+class SharedMemoryTransport:
     """The transport of one of the processes that share a :class:`SharedMemory`.
 
     Args:
-        place: Index of this process.
+        index: Index of this process.
         names: Ranks of the processes in error messages. Default: their indices.
     """
 
-    def __init__(self, memory: SharedMemory, place: int, names: Sequence[int] | None = None) -> None:
-        self.rank, self.size = place, memory.size
+    def __init__(self, memory: SharedMemory, index: int, names: Sequence[int] | None = None) -> None:
+        self.rank, self.size = index, memory.size
         self.device = torch.device("cpu")
         self._memory, self._semaphores = memory, memory.semaphores
         self._names = range(memory.size) if names is None else names
-        self._patience, self._stopped = timeout(), StoppedProcesses()
-        self._outboxes = [memory.outbox(rank) for rank in range(memory.size)]
+        self._patience, self._stopped = read_timeout(), StoppedProcesses()
+        self._outboxes = [memory.open_outbox(rank) for rank in range(memory.size)]
         self._sent, self._copied, self._waiting = ([0] * memory.size for _ in range(3))
-        self._letters: deque[_Letter] = deque()
-        self._transfers: deque[_Copying | _Loan] = deque()
+        self._messages: deque[_OutboxMessage] = deque()
+        self._transfers: deque[_CopyTransfer | _Loan] = deque()
         self._written = self._bound = 0
-        memory.join(place)
+        memory.join(index)
 
     def begin(self, sends: Messages, receives: Messages) -> Transfer:
         self._send_all(sends)
-        transfer = _Copying(self, receives, self._written)
+        transfer = _CopyTransfer(self, receives, self._written)
         self._transfers.append(transfer)
         return transfer
 
@@ -272,35 +272,35 @@ class Shared:
         return loan
 
     def _send_all(self, sends: Messages) -> None:
-        while self._letters and self._is_copied(self._letters[0]):
-            self._letters.popleft()
-        written: dict[tuple[int, int], _Letter] = {}
+        while self._messages and self._is_copied(self._messages[0]):
+            self._messages.popleft()
+        written: dict[tuple[int, int], _OutboxMessage] = {}
         for peer, tensor in sends:
             key = (tensor.data_ptr(), tensor.nbytes)
             if key not in written:
-                written[key] = self._write(tensor)
-            self._send(written[key], tensor.nbytes, peer)
+                written[key] = self._write_message(tensor)
+            self._post_message(written[key], tensor.nbytes, peer)
 
-    def finish(self, transfer: _Copying) -> None:
+    def finish(self, transfer: _CopyTransfer) -> None:
         """Finishes a transfer, after all earlier ones."""
         while transfer in self._transfers:
             earliest = self._transfers[0]
             earliest.take()
-            self.ended(earliest)
+            self.end_transfer(earliest)
 
     def is_next(self, loan: _Loan) -> bool:
         """Finishes earlier transfers. Returns whether the loan is still open."""
         while loan in self._transfers and (earliest := self._transfers[0]) is not loan:
             earliest.take()
-            self.ended(earliest)
+            self.end_transfer(earliest)
         return loan in self._transfers
 
-    def ended(self, earliest: _Copying | _Loan) -> None:
+    def end_transfer(self, earliest: _CopyTransfer | _Loan) -> None:
         """Waits until all receivers have read the messages of the previous transfer."""
         assert self._transfers.popleft() is earliest
-        while self._letters and self._letters[0].number <= self._bound:
-            for peer in self._letters.popleft().receivers:
-                self._await(self._memory.semaphore(self.rank, peer, COPIED), peer)
+        while self._messages and self._messages[0].serial <= self._bound:
+            for peer in self._messages.popleft().receivers:
+                self._await(self._memory.locate_semaphore(self.rank, peer, COPIED), peer)
                 self._waiting[peer] -= 1
         self._bound = earliest.last
 
@@ -312,78 +312,82 @@ class Shared:
 
     def gather(self, tensor: torch.Tensor) -> torch.Tensor:
         """Gathers through rank 0, which takes 2 (P - 1) messages instead of P (P - 1)."""
-        everyone = tensor.new_empty(self.size, *tensor.shape)
+        gathered = tensor.new_empty(self.size, *tensor.shape)
         if self.rank == 0:
-            everyone[0] = tensor
-            self.begin([], list(enumerate(everyone))[1:]).wait()
+            gathered[0] = tensor
+            self.begin([], list(enumerate(gathered))[1:]).wait()
         else:
             self.begin([(0, tensor)], []).wait()
-        self.broadcast(everyone, 0)
-        return everyone
+        self.broadcast(gathered, 0)
+        return gathered
 
     def close(self) -> None:
         self.gather(torch.zeros(1))
 
-    def _is_copied(self, letter: _Letter) -> bool:
-        while letter.receivers:
-            if not self._semaphores.take(self._memory.semaphore(self.rank, letter.receivers[-1], COPIED)):
+    def _is_copied(self, message: _OutboxMessage) -> bool:
+        while message.receivers:
+            if not self._semaphores.take(self._memory.locate_semaphore(self.rank, message.receivers[-1], COPIED)):
                 return False
-            self._waiting[letter.receivers.pop()] -= 1
+            self._waiting[message.receivers.pop()] -= 1
         return True
 
-    def _write(self, tensor: torch.Tensor) -> _Letter:
+    def _write_message(self, tensor: torch.Tensor) -> _OutboxMessage:
         """Writes a message to the first gap in the outbox that is large enough."""
         assert tensor.is_contiguous(), "messages are contiguous"
-        start, room = 0, -(-tensor.nbytes // LINE) * LINE
-        for letter in sorted(self._letters, key=lambda letter: letter.start):
-            if start + room <= letter.start:
+        start, padded_bytes = 0, -(-tensor.nbytes // CACHE_LINE_BYTES) * CACHE_LINE_BYTES
+        for message in sorted(self._messages, key=lambda message: message.start):
+            if start + padded_bytes <= message.start:
                 break
-            start = max(start, letter.stop)
-        if start + room > OUTBOX:
-            raise MemoryError(f"a message of {tensor.nbytes} bytes does not fit in {OUTBOX} bytes of shared memory")
-        if room:
-            address = self._outboxes[self.rank].address(start, start + room)
+            start = max(start, message.stop)
+        if start + padded_bytes > OUTBOX_BYTES:
+            raise MemoryError(
+                f"a message of {tensor.nbytes} bytes does not fit in {OUTBOX_BYTES} bytes of shared memory"
+            )
+        if padded_bytes:
+            address = self._outboxes[self.rank].address(start, start + padded_bytes)
             ctypes.memmove(address, tensor.data_ptr(), tensor.nbytes)
         self._written += 1
-        self._letters.append(_Letter(self._written, start, start + room))
-        return self._letters[-1]
+        self._messages.append(_OutboxMessage(self._written, start, start + padded_bytes))
+        return self._messages[-1]
 
-    def _send(self, letter: _Letter, nbytes: int, peer: int) -> None:
-        assert self._waiting[peer] < UNDER_WAY, f"more than {UNDER_WAY} unread messages to rank {self._names[peer]}"
-        self._memory.write_place(self.rank, peer, self._sent[peer], letter.start, nbytes)
+    def _post_message(self, message: _OutboxMessage, nbytes: int, peer: int) -> None:
+        assert self._waiting[peer] < MAX_IN_FLIGHT, (
+            f"more than {MAX_IN_FLIGHT} unread messages to rank {self._names[peer]}"
+        )
+        self._memory.write_position(self.rank, peer, self._sent[peer], message.start, nbytes)
         self._sent[peer] += 1
         self._waiting[peer] += 1
-        letter.receivers.append(peer)
-        self._semaphores.post(self._memory.semaphore(self.rank, peer, SENT))
+        message.receivers.append(peer)
+        self._semaphores.post(self._memory.locate_semaphore(self.rank, peer, SENT))
 
-    def arrived(self, peer: int, nbytes: int) -> int:
+    def await_message(self, peer: int, nbytes: int) -> int:
         """Waits for the next message of `peer`, and returns its address."""
-        self._await(self._memory.semaphore(peer, self.rank, SENT), peer)
-        start, sent = self._memory.place(peer, self.rank, self._copied[peer])
+        self._await(self._memory.locate_semaphore(peer, self.rank, SENT), peer)
+        start, sent = self._memory.read_position(peer, self.rank, self._copied[peer])
         self._copied[peer] += 1
         assert nbytes == sent, f"rank {self._names[peer]} sent {sent} bytes, {nbytes} were expected"
         return self._outboxes[peer].address(start, start + nbytes) if nbytes else 0
 
-    def has_read(self, peer: int) -> None:
+    def release_message(self, peer: int) -> None:
         """Allows `peer` to overwrite the message."""
-        self._semaphores.post(self._memory.semaphore(peer, self.rank, COPIED))
+        self._semaphores.post(self._memory.locate_semaphore(peer, self.rank, COPIED))
 
     def _await(self, semaphore: int, peer: int) -> None:
         if self._semaphores.take(semaphore):
             return
-        self._memory.waits(self.rank, peer)
-        if not self._semaphores.wait(semaphore, self._patience, lambda: self._loss(peer) is not None):
-            reason = self._loss(peer) or f"no answer for {self._patience:g} s"
-            culprit = self._memory.culprit(peer)
-            raise PeerLost(reason, self._names[culprit], self._memory.process(culprit))
-        self._memory.waits(self.rank, None)
+        self._memory.set_awaited_peer(self.rank, peer)
+        if not self._semaphores.wait(semaphore, self._patience, lambda: self._explain_loss(peer) is not None):
+            reason = self._explain_loss(peer) or f"no answer for {self._patience:g} s"
+            culprit = self._memory.find_culprit(peer)
+            raise PeerLost(reason, self._names[culprit], self._memory.get_pid(culprit))
+        self._memory.set_awaited_peer(self.rank, None)
 
-    def _loss(self, peer: int) -> str | None:
+    def _explain_loss(self, peer: int) -> str | None:
         """Why a process will not answer, or None."""
-        culprit = self._memory.culprit(peer)
+        culprit = self._memory.find_culprit(peer)
         if self._memory.has_ended(culprit):
             return "its process has ended"
-        return STOPPED if self._stopped.includes(self._memory.process(culprit)) else None
+        return STOPPED_MESSAGE if self._stopped.includes(self._memory.get_pid(culprit)) else None
 
 
 class _Timespec(ctypes.Structure):
@@ -425,27 +429,27 @@ class Semaphores:
         """Decrements a semaphore if it is positive. Returns whether it was."""
         return bool(self._try(address) == 0)
 
-    def wait(self, address: int, seconds: float, hopeless: Callable[[], bool]) -> bool:
+    def wait(self, address: int, seconds: float, should_give_up: Callable[[], bool]) -> bool:
         """Waits to decrement a semaphore. Returns False after a timeout. Python's signal handlers run meanwhile.
 
         Args:
             seconds: Timeout.
-            hopeless: Called from time to time. True ends the wait early.
+            should_give_up: Called from time to time. True ends the wait early.
         """
         if self._try(address) == 0:
             return True
         deadline = time.monotonic() + seconds
-        while (left := deadline - time.monotonic()) > 0:
-            nanoseconds = time.time_ns() + int(min(left, WAIT_SLICE) * 1e9)
+        while (remaining := deadline - time.monotonic()) > 0:
+            nanoseconds = time.time_ns() + int(min(remaining, WAIT_SLICE_SECONDS) * 1e9)
             until = _Timespec(*divmod(nanoseconds, 10**9))
             if self._wait(address, ctypes.byref(until)) == 0:
                 return True
-            if ctypes.get_errno() == errno.ETIMEDOUT and hopeless():
+            if ctypes.get_errno() == errno.ETIMEDOUT and should_give_up():
                 break
         return self.take(address)
 
 
-def mapped(file: int, start: int, length: int) -> int:
+def map_file(file: int, start: int, length: int) -> int:
     """Maps `length` bytes of an open file from `start` on, a multiple of the page size. Returns their address.
 
     Raises:
@@ -461,7 +465,7 @@ def mapped(file: int, start: int, length: int) -> int:
     return int(address)
 
 
-def unmap(address: int, length: int) -> None:
+def unmap_memory(address: int, length: int) -> None:
     """Unmaps an address range."""
     libc = ctypes.CDLL(None)
     libc.munmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t)

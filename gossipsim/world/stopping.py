@@ -36,7 +36,7 @@ class Request:
     """A request to stop, with a timeout.
 
     Args:
-        give_up: Called from a thread PATIENCE seconds after the request, unless it is granted.
+        give_up: Called from a thread :data:`PATIENCE` seconds after the request, unless it is granted.
     """
 
     def __init__(self, give_up: Callable[[], None]) -> None:
@@ -71,27 +71,27 @@ def stoppable() -> Iterator[Request]:
     SIGTERM counts like Ctrl-C if the program handles it. KeyboardInterrupt is also raised if the run does not stop in
     time. Outside the main thread, which alone receives signals, the context does nothing.
     """
-    main, heard = threading.main_thread(), [signal.SIGINT]
-    request = Request(lambda: signal.pthread_kill(main.ident or 0, heard[-1]))
+    main, received = threading.main_thread(), [signal.SIGINT]
+    request = Request(lambda: signal.pthread_kill(main.ident or 0, received[-1]))
     if threading.current_thread() is not main:
         yield request
         return
 
-    def react(number: int, _: object) -> None:
+    def react(signum: int, _: object) -> None:
         if request.made:
             raise KeyboardInterrupt
-        heard.append(signal.Signals(number))
+        received.append(signal.Signals(signum))
         request.make()
 
-    numbers = [number for number in (signal.SIGINT, signal.SIGTERM) if callable(signal.getsignal(number))]
-    handlers = {number: signal.signal(number, react) for number in numbers}
+    signums = [signum for signum in (signal.SIGINT, signal.SIGTERM) if callable(signal.getsignal(signum))]
+    handlers = {signum: signal.signal(signum, react) for signum in signums}
     try:
         with listening(lambda: request.made):
             yield request
     finally:
         request.grant()
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
+        for signum, handler in handlers.items():
+            signal.signal(signum, handler)
 
 
 @contextmanager
@@ -105,20 +105,20 @@ def handle_signals(signals: tuple[signal.Signals, ...], react: Callable[[signal.
     writer.setblocking(False)
 
     def listen() -> None:
-        while heard := reader.recv(1):
-            if heard[0] in signals:
-                react(signal.Signals(heard[0]))
+        while received := reader.recv(1):
+            if received[0] in signals:
+                react(signal.Signals(received[0]))
 
     thread = threading.Thread(target=listen, daemon=True)
-    handlers = {number: signal.signal(number, lambda *_: None) for number in signals}
+    handlers = {signum: signal.signal(signum, lambda *_: None) for signum in signals}
     descriptor = signal.set_wakeup_fd(writer.fileno())
     thread.start()
     try:
         yield
     finally:
         signal.set_wakeup_fd(descriptor)
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
+        for signum, handler in handlers.items():
+            signal.signal(signum, handler)
         writer.close()
         thread.join()
         reader.close()
@@ -133,13 +133,13 @@ def deferred() -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    heard: list[int] = []
-    numbers = (signal.SIGINT, signal.SIGTERM)
-    handlers = {number: signal.signal(number, lambda number, _: heard.append(number)) for number in numbers}
+    received: list[int] = []
+    signums = (signal.SIGINT, signal.SIGTERM)
+    handlers = {signum: signal.signal(signum, lambda signum, _: received.append(signum)) for signum in signums}
     try:
         yield
     finally:
-        for deferring, handler in handlers.items():
-            signal.signal(deferring, handler)
-        for number in dict.fromkeys(heard):
-            signal.raise_signal(number)
+        for restored, handler in handlers.items():
+            signal.signal(restored, handler)
+        for signum in dict.fromkeys(received):
+            signal.raise_signal(signum)

@@ -17,60 +17,63 @@ from gossipsim.world.gpus import take_gpu
 DEFAULT_TIMEOUT = 120.0
 """Timeout of an exchange in seconds (torch's default: 30 minutes). GOSSIPSIM_TIMEOUT overrides it."""
 
-ENDING = 10.0
+SHUTDOWN_SECONDS = 10.0
 """Seconds that a job on several machines may need to end after a peer has become unreachable."""
 
 Messages = Sequence[tuple[int, torch.Tensor]]
 """(peer, contiguous tensor) pairs."""
 
 
-KINDS = ("shared", "gloo")
+TRANSPORT_NAMES = ("shared", "gloo")
 """Values of GOSSIPSIM_TRANSPORT. "shared" requires shared memory; "gloo" does not use it."""
 
 
-def timeout() -> float:
+def read_timeout() -> float:
     """The timeout of an exchange in seconds.
 
     Raises:
         ValueError: GOSSIPSIM_TIMEOUT is not a positive number.
     """
-    said = os.environ.get("GOSSIPSIM_TIMEOUT", str(DEFAULT_TIMEOUT))
+    setting = os.environ.get("GOSSIPSIM_TIMEOUT", str(DEFAULT_TIMEOUT))
     try:
-        seconds = float(said)
+        seconds = float(setting)
     except ValueError:
         seconds = math.nan
     if not 0 < seconds < math.inf:
-        raise ValueError(f"environment variable GOSSIPSIM_TIMEOUT is {said!r}; it must be a number of seconds above 0")
+        raise ValueError(
+            f"environment variable GOSSIPSIM_TIMEOUT is {setting!r}; it must be a number of seconds above 0"
+        )
     return seconds
 
 
-def patience_with_machines() -> float:
-    """The timeout of an exchange with another machine, shorter so that the whole job ends within :func:`timeout`.
+def read_remote_timeout() -> float:
+    """The timeout of an exchange with another machine, shorter so that the whole job ends within :func:`read_timeout`.
 
     Raises:
         ValueError: GOSSIPSIM_TIMEOUT is not a positive number.
     """
-    return timeout() - min(ENDING, timeout() / 2)
+    return read_timeout() - min(SHUTDOWN_SECONDS, read_timeout() / 2)
 
 
-def demanded() -> str | None:
-    """The value of GOSSIPSIM_TRANSPORT, one of KINDS, or None.
+def read_requested_transport() -> str | None:
+    """The value of GOSSIPSIM_TRANSPORT, one of TRANSPORT_NAMES, or None.
 
     Raises:
         ValueError: It has another value.
     """
-    said = os.environ.get("GOSSIPSIM_TRANSPORT") or None
-    if said is not None and said not in KINDS:
+    setting = os.environ.get("GOSSIPSIM_TRANSPORT") or None
+    if setting is not None and setting not in TRANSPORT_NAMES:
         raise ValueError(
-            f"environment variable GOSSIPSIM_TRANSPORT is {said!r}; it must be {' or '.join(KINDS)}, or unset"
+            f"environment variable GOSSIPSIM_TRANSPORT is {setting!r}; "
+            f"it must be {' or '.join(TRANSPORT_NAMES)}, or unset"
         )
-    return said
+    return setting
 
 
 def environment_problems() -> list[str]:
     """Error messages for the environment variables of transports."""
     problems = []
-    for read in (timeout, demanded):
+    for read in (read_timeout, read_requested_transport):
         try:
             read()
         except ValueError as error:
@@ -78,7 +81,7 @@ def environment_problems() -> list[str]:
     return problems
 
 
-STOPPED = "its process is stopped (SIGSTOP)"
+STOPPED_MESSAGE = "its process is stopped (SIGSTOP)"
 """The error message for a stopped peer, which would otherwise neither answer nor end."""
 
 
@@ -155,7 +158,7 @@ class Transport(Protocol):
         """Waits for all ranks, then disconnects."""
 
 
-class Done:
+class FinishedTransfer:
     """A finished transfer."""
 
     def wait(self) -> None:
@@ -174,7 +177,7 @@ class Alone:
     def begin(self, sends: Messages, receives: Messages) -> Transfer:
         assert not sends, "one process has no peers"
         assert not receives, "one process has no peers"
-        return Done()
+        return FinishedTransfer()
 
     def lend(self, sends: Messages, announced: Sequence[tuple[int, int]]) -> None:
         return None

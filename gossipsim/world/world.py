@@ -9,20 +9,20 @@ from __future__ import annotations
 import ctypes
 import itertools
 from collections.abc import Iterator, Sequence
-from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from gossipsim.native import Floats, native
 from gossipsim.world.transport import Alone, Loan, Messages, Transfer, Transport
 
-Addresses = np.ndarray[Any, np.dtype[np.int64]]
+Addresses = NDArray[np.int64]
 
 Chosen = torch.Tensor | slice
 """A selection of hosted rows: their indices, or a slice of one row."""
 
-PIECE = 1 << 24
+MAX_MESSAGE_BYTES = 1 << 24
 """Maximum bytes per message when a process sends all its rows, since the transport keeps a copy."""
 
 
@@ -42,12 +42,12 @@ class Arriving:
 
     def __init__(self, transport: Transport, X: torch.Tensor, sends: Messages, receives: Sequence[tuple[int, int]]):
         self._like, self._receives = X, receives
-        self._row = X.shape[1] * X.element_size()
+        self._row_bytes = X.shape[1] * X.element_size()
         self._loan: Loan | None = None
         self._transfer: Transfer | None = None
         self._halo: torch.Tensor | None = None
         if (sends or receives) and X.device.type == "cpu":
-            self._loan = transport.lend(sends, [(peer, count * self._row) for peer, count in receives])
+            self._loan = transport.lend(sends, [(peer, count * self._row_bytes) for peer, count in receives])
         if self._loan is None:
             counts = [count for _, count in receives]
             self._halo = halo = X.new_empty(sum(counts), X.shape[1])
@@ -68,11 +68,15 @@ class Arriving:
         if self._loan is None:
             halo = self.wait()
             first, rows = halo.data_ptr(), halo.shape[0]
-            return np.arange(first, first + rows * self._row, self._row) if self._row else np.full(rows, first)
+            return (
+                np.arange(first, first + rows * self._row_bytes, self._row_bytes)
+                if self._row_bytes
+                else np.full(rows, first)
+            )
         counts = [count for _, count in self._receives]
         starts: Addresses = np.repeat(np.array(self._loan.open(), dtype=np.int64), counts)
-        places: Addresses = np.concatenate([np.arange(count, dtype=np.int64) for count in counts or [0]])
-        return starts + places * self._row
+        offsets: Addresses = np.concatenate([np.arange(count, dtype=np.int64) for count in counts or [0]])
+        return starts + offsets * self._row_bytes
 
     def release(self) -> None:
         """Releases the memory returned by :meth:`addresses`."""
@@ -84,7 +88,7 @@ class Arriving:
         if self._halo is None:
             self._halo = self._like.new_empty(sum(count for _, count in self._receives), self._like.shape[1])
             for k, address in enumerate(self.addresses().tolist()):
-                ctypes.memmove(self._halo.data_ptr() + k * self._row, address, self._row)
+                ctypes.memmove(self._halo.data_ptr() + k * self._row_bytes, address, self._row_bytes)
             self.release()
         elif self._transfer is not None:
             self._transfer.wait()
@@ -108,7 +112,7 @@ class World:
         self.hosted = self.blocks[self.rank]
         self.exchanged_bytes = 0
 
-    def hosting(self, chosen: np.ndarray[Any, np.dtype[np.bool_]]) -> torch.Tensor:
+    def hosting(self, chosen: NDArray[np.bool_]) -> torch.Tensor:
         """The part of a mask (N,) for the hosted nodes, as (n, 1) to broadcast over rows."""
         return (
             torch.from_numpy(chosen[self.hosted.start : self.hosted.stop])
@@ -126,9 +130,9 @@ class World:
             sends: (peer, hosted rows) pairs, each sent as one message.
             receives: (peer, number of rows) pairs.
         """
-        leaving = [(peer, X[rows]) for peer, rows in sends]
-        self.exchanged_bytes += sum([part.nbytes for _, part in leaving])
-        return Arriving(self.transport, X, leaving, receives)
+        outgoing = [(peer, X[rows]) for peer, rows in sends]
+        self.exchanged_bytes += sum([part.nbytes for _, part in outgoing])
+        return Arriving(self.transport, X, outgoing, receives)
 
     def exchange(
         self, X: torch.Tensor, sends: Sequence[tuple[int, Chosen]], receives: Sequence[tuple[int, int]]
@@ -174,8 +178,8 @@ class World:
         share, extra = divmod(items, self.size)
         padded = torch.zeros(share + (extra > 0), values.shape[1], dtype=torch.float64)
         padded[: len(values)] = values
-        everyone = self.transport.gather(padded)
-        return torch.cat([everyone[:extra].flatten(0, 1), everyone[extra:, :share].flatten(0, 1)])
+        gathered = self.transport.gather(padded)
+        return torch.cat([gathered[:extra].flatten(0, 1), gathered[extra:, :share].flatten(0, 1)])
 
     def gather(self, X: torch.Tensor) -> torch.Tensor | None:
         """All rows (N, d) on rank 0, None elsewhere."""
@@ -184,11 +188,11 @@ class World:
         rows = X.new_empty(self.nodes, X.shape[1]) if self.rank == 0 else None
         if rows is not None:
             rows[: len(X)] = X
-        for mine, elsewhere in self._pieces(X):
+        for local_rows, remote_rows in self._split_transfer(X):
             if rows is not None:
-                self.transport.begin([], [(rank, rows[at.start : at.stop]) for rank, at in elsewhere]).wait()
-            elif mine:
-                self.transport.begin([(0, X[mine.start : mine.stop].contiguous())], []).wait()
+                self.transport.begin([], [(rank, rows[ids.start : ids.stop]) for rank, ids in remote_rows]).wait()
+            elif local_rows:
+                self.transport.begin([(0, X[local_rows.start : local_rows.stop].contiguous())], []).wait()
         return rows
 
     def scatter(self, rows: torch.Tensor | None, like: torch.Tensor) -> torch.Tensor:
@@ -203,20 +207,20 @@ class World:
         X = like.new_empty(len(self.hosted), like.shape[-1])
         if rows is not None:
             X.copy_(rows[: len(X)])
-        for mine, elsewhere in self._pieces(X):
+        for local_rows, remote_rows in self._split_transfer(X):
             if rows is not None:
-                self.transport.begin([(rank, rows[at.start : at.stop]) for rank, at in elsewhere], []).wait()
-            elif mine:
-                self.transport.begin([], [(0, X[mine.start : mine.stop])]).wait()
+                self.transport.begin([(rank, rows[ids.start : ids.stop]) for rank, ids in remote_rows], []).wait()
+            elif local_rows:
+                self.transport.begin([], [(0, X[local_rows.start : local_rows.stop])]).wait()
         return X
 
-    def _pieces(self, X: torch.Tensor) -> Iterator[tuple[range, list[tuple[int, range]]]]:
+    def _split_transfer(self, X: torch.Tensor) -> Iterator[tuple[range, list[tuple[int, range]]]]:
         """Divides transfers to or from rank 0 into pieces: positions in X, and (rank, node IDs) of all other ranks."""
-        step = max(1, PIECE // max(1, X.shape[1] * X.element_size()))
+        step = max(1, MAX_MESSAGE_BYTES // max(1, X.shape[1] * X.element_size()))
         for start in range(0, len(self.blocks[0]), step):
             pieces = [(rank, block[start : start + step]) for rank, block in enumerate(self.blocks)]
-            elsewhere = [(rank, piece) for rank, piece in pieces[1:] if piece]
-            yield range(len(self.hosted))[start : start + step], elsewhere
+            remote_rows = [(rank, piece) for rank, piece in pieces[1:] if piece]
+            yield range(len(self.hosted))[start : start + step], remote_rows
 
     def agree(self, *numbers: int) -> list[int]:
         """Rank 0's integers, on every process."""
@@ -232,8 +236,8 @@ class World:
         lengths = self.transport.gather(torch.tensor([len(data)])).flatten().tolist()
         padded = torch.zeros(max(1, *lengths), dtype=torch.uint8)
         padded[: len(data)] = data
-        everyone = self.transport.gather(padded)
-        return [bytes(each[:length].numpy()).decode() for each, length in zip(everyone, lengths, strict=True)]
+        gathered = self.transport.gather(padded)
+        return [bytes(encoded[:length].numpy()).decode() for encoded, length in zip(gathered, lengths, strict=True)]
 
     def broadcast_text(self, text: str) -> str:
         """Rank 0's text, on every process (without pickle)."""

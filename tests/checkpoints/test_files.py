@@ -30,7 +30,7 @@ def folder(tmp_path: Path) -> Folder:
     return folder
 
 
-def test_the_two_newest_are_there(folder: Folder) -> None:
+def test_folder_keeps_the_two_newest_checkpoints(folder: Folder) -> None:
     assert folder.names() == ["step_000001000", "step_000000100"]
     assert len(list(folder.path.iterdir())) == 4
     found = folder.read("step_000001000")
@@ -39,13 +39,13 @@ def test_the_two_newest_are_there(folder: Folder) -> None:
     assert (found.nodes.trees()[0]["x"] == 1000.0).all()
 
 
-def test_a_step_that_is_written_again_replaces_what_was_there(folder: Folder) -> None:
+def test_rewriting_a_step_replaces_its_checkpoint(folder: Folder) -> None:
     folder.write(checkpoint(1000))
     assert folder.names() == ["step_000001000", "step_000000100"]
     folder.read("step_000001000")
 
 
-def test_a_byte_that_has_changed_is_noticed_wherever_it_is(folder: Folder) -> None:
+def test_any_changed_byte_is_detected(folder: Folder) -> None:
     path = folder.path / "step_000001000.pt"
     content = path.read_bytes()
     for place in range(0, len(content), 97):
@@ -69,7 +69,7 @@ def test_a_byte_that_has_changed_is_noticed_wherever_it_is(folder: Folder) -> No
         ({"more": 1}, "TypeError"),
     ],
 )
-def test_a_seal_that_does_not_fit(change: dict[str, object], message: str, folder: Folder) -> None:
+def test_invalid_seal_marks_checkpoint_damaged(change: dict[str, object], message: str, folder: Folder) -> None:
     path = folder.path / "step_000001000.json"
     path.write_text(json.dumps(json.loads(path.read_text()) | change))
     with pytest.raises(Damaged, match=message):
@@ -79,7 +79,7 @@ def test_a_seal_that_does_not_fit(change: dict[str, object], message: str, folde
         folder.read("step_000001000")
 
 
-def test_nothing_that_is_pickled_is_executed(folder: Folder) -> None:
+def test_reading_never_executes_pickles(folder: Folder) -> None:
     path = folder.path / "step_000001000.pt"
     torch.save({"shared": threading.Thread}, path)
     seal = folder.path / "step_000001000.json"
@@ -89,7 +89,7 @@ def test_nothing_that_is_pickled_is_executed(folder: Folder) -> None:
         folder.read("step_000001000")
 
 
-def test_what_a_killed_process_has_left_is_cleared_away(folder: Folder) -> None:
+def test_leftovers_of_a_killed_process_are_removed(folder: Folder) -> None:
     (folder.path / ".step_000001100.pt.x.tmp").write_bytes(b"half")
     (folder.path / "step_000001100.pt").write_bytes(b"no seal")
     assert folder.names()[0] == "step_000001000"
@@ -101,13 +101,13 @@ def test_what_a_killed_process_has_left_is_cleared_away(folder: Folder) -> None:
     assert not folder.path.exists()
 
 
-def test_a_run_that_was_removed_does_not_come_back(tmp_path: Path) -> None:
+def test_checkpoint_does_not_recreate_a_removed_run(tmp_path: Path) -> None:
     with pytest.raises(CannotWrite, match="its directory was removed"):
         Folder(tmp_path / "removed", KEY).write(checkpoint(1))
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_full_disk_leaves_what_is_there(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_keeps_existing_checkpoints(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(descriptor: int) -> None:
         raise OSError(28, "No space left on device")
 

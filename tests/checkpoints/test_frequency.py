@@ -10,12 +10,12 @@ from gossipsim.trainers.checkpoints import Frequency
 
 
 @pytest.mark.parametrize("every", [0, -1, True, 1.5, "60", "s", "0s", "-1s", "1d", "", "10 steps", None, [1]])
-def test_what_is_neither_steps_nor_a_time(every: object) -> None:
+def test_frequency_rejects_invalid_values(every: object) -> None:
     with pytest.raises(ValueError, match='checkpoint_every must be a number of steps >= 1, a time such as "60s"'):
         Frequency.of(every)  # type: ignore[arg-type]
 
 
-def test_steps_are_due_at_the_first_round_behind_each_multiple() -> None:
+def test_step_checkpoints_are_due_at_first_round_after_each_multiple() -> None:
     frequency, saved = Frequency.of(10), []
     for step in range(3, 60, 4):  # rounds of 4 local steps
         if frequency.due_by_step(step):
@@ -25,7 +25,7 @@ def test_steps_are_due_at_the_first_round_behind_each_multiple() -> None:
     assert not frequency.due_by_clock()
 
 
-def test_time_is_due_after_it_has_passed_and_not_before_the_last_one_has_been_earned(
+def test_timed_checkpoints_wait_for_the_interval_and_amortize_their_cost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     now = 1000.0

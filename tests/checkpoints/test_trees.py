@@ -44,11 +44,11 @@ def same(a: Tree, b: Tree) -> bool:
 
 
 @given(st.lists(TREES, max_size=4))
-def test_trees_come_back(trees: list[Tree]) -> None:
+def test_trees_round_trip(trees: list[Tree]) -> None:
     assert same(Packed.of(trees).trees(), trees)
 
 
-def test_tensors_come_back_in_memory_of_their_own() -> None:
+def test_unpacked_tensors_are_copies() -> None:
     dtypes = (torch.float32, torch.float64, torch.bfloat16, torch.int64, torch.uint8, torch.bool, torch.complex64)
     tensors = [torch.ones(3, 2, dtype=dtype).t() for dtype in dtypes]
     tree = {"x": [*tensors, torch.tensor(3.0), torch.empty(0, 4)], "n": np.arange(4.0), "c": Counter({3: 1, 7: 2})}
@@ -72,7 +72,7 @@ def test_equal_structures_share_a_skeleton() -> None:
         ({(1, 2): 0.0}, "state is a dict"),
     ],
 )
-def test_what_cannot_be_stored_is_named(tree: Tree, message: str) -> None:
+def test_unsaveable_error_names_the_object(tree: Tree, message: str) -> None:
     with pytest.raises(Unsaveable, match=message):
         Packed.of([tree])
 
@@ -85,7 +85,7 @@ def _tree_of(node: int) -> Tree:
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(("write", "read"), [(1, 7), (2, 3), (7, 1)])
-def test_any_number_of_processes_reads_what_another_has_written(write: int, read: int, way: str) -> None:
+def test_trees_are_readable_by_any_number_of_processes(write: int, read: int, way: str) -> None:
     def writes(transport: Transport) -> Any:
         world = World(NODES, transport)
         packed = gather_state(world, [_tree_of(node) for node in world.hosted])
@@ -105,7 +105,7 @@ def test_any_number_of_processes_reads_what_another_has_written(write: int, read
     assert on_ranks(read, reads) == [True] * read
 
 
-def test_all_processes_hear_of_a_state_that_cannot_be_stored() -> None:
+def test_unsaveable_state_is_reported_on_all_processes() -> None:
     def writes(transport: Transport) -> Any:
         world = World(NODES, transport)
         try:

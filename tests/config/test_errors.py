@@ -110,7 +110,7 @@ Write = Callable[[str, Any], Path]
         ({"workflow": 3}, "<config>: workflow: expected a string, got 3"),
     ],
 )
-def test_a_mistake_in_a_dict(changes: dict[str, Any], expected: str) -> None:
+def test_error_in_a_dict_is_reported(changes: dict[str, Any], expected: str) -> None:
     errors = errors_of(experiment(**changes))
     assert any(expected in line for line in errors), errors
     assert len(errors) == 1, errors
@@ -167,13 +167,13 @@ def _optimizers(*specs: Any, model: Any = "parts.model") -> dict[str, Any]:
         ),
     ],
 )
-def test_a_mistake_in_an_optimizer_or_model(config: dict[str, Any], expected: str) -> None:
+def test_error_in_an_optimizer_or_model_is_reported(config: dict[str, Any], expected: str) -> None:
     errors = errors_of(config)
     assert len(errors) == 1
     assert expected in errors[0]
 
 
-def test_all_mistakes_of_all_files_at_once_sorted(write: Write) -> None:
+def test_errors_of_all_files_are_reported_together_in_order(write: Write) -> None:
     write("tasks/digits/task.json", '{"class": "parts.Task",\n "params": {"sise": 3}}')
     write("tasks/digits/models.json", '[\n"parts.modle",\n"parts.model"]')
     write(
@@ -203,7 +203,7 @@ def test_all_mistakes_of_all_files_at_once_sorted(write: Write) -> None:
     assert "(did you mean 'digits'?)" in errors[2]
 
 
-def test_missing_files(write: Write, workplace: Path) -> None:
+def test_missing_files_are_reported(write: Write, workplace: Path) -> None:
     path = write("exps/a.json", experiment(task_dirs=["../tasks/digits"]))
     assert errors_of("exps/b.json") == [
         f"exps/b.json: no such file: looked for {workplace}/exps/b.json (did you mean 'a.json'?)"
@@ -219,16 +219,16 @@ def test_missing_files(write: Write, workplace: Path) -> None:
 
 
 @pytest.mark.parametrize("value", [[], 3, None, "x"])
-def test_an_experiment_is_an_object(value: Any, write: Write) -> None:
+def test_experiment_must_be_a_json_object(value: Any, write: Write) -> None:
     path = write("a.json", json.dumps(value))
     assert errors_of(path)[0].startswith("a.json:1: an experiment is a JSON object")
 
 
-def test_not_even_a_config() -> None:
+def test_config_must_be_a_path_or_a_dict() -> None:
     assert errors_of(3) == ["<config>: expected a path or a dict, got 3"]
 
 
-def test_overrides_have_errors_of_their_own() -> None:
+def test_errors_in_overrides_name_the_override() -> None:
     errors = errors_of(
         experiment(),
         overrides={

@@ -21,7 +21,7 @@ def steps(**sweeps: Any) -> list[Any]:
     return [run.trainer["params"]["steps"] for run in plan(config(**sweeps)).runs]
 
 
-def test_a_formula_holds_in_every_cell() -> None:
+def test_formula_is_evaluated_in_every_cell() -> None:
     formula = {"trainer.params.steps": "=20*sqrt(condition)"}
     assert steps(grid={"task.params.condition": CONDITIONS} | formula) == [63, 200], "steps are counted"
     assert steps(zip={"task.params.condition": CONDITIONS} | formula) == [63, 200]
@@ -31,7 +31,7 @@ def test_a_formula_holds_in_every_cell() -> None:
     ]
 
 
-def test_formulas_stand_inside_specs_and_for_optimizers() -> None:
+def test_formulas_work_in_nested_specs_and_optimizers() -> None:
     scaffnew = {"class": "gossipsim.strategies.Scaffnew", "params": {"probability": "=1/sqrt(condition)"}}
     runs = plan(
         config(
@@ -50,7 +50,7 @@ def test_formulas_stand_inside_specs_and_for_optimizers() -> None:
     ("formula", "value"),
     [("=2**-1", 0.5), ("=-n // 4", -3.0), ("=max(network.nodes, 20) % 7", 6.0), ("=ceil(log2(n))", 4), ("=1e3", 1000)],
 )
-def test_arithmetic(formula: str, value: float) -> None:
+def test_eval_formula_computes_arithmetic(formula: str, value: float) -> None:
     assert eval_formula(formula, {"network.nodes": 10, "task.params.n": 10}) == value
 
 
@@ -70,13 +70,13 @@ def test_arithmetic(formula: str, value: float) -> None:
         ("=" + "(" * 300, "a formula has at most 200 characters"),
     ],
 )
-def test_what_a_formula_cannot_do(formula: str, message: str) -> None:
+def test_eval_formula_rejects_invalid_formulas(formula: str, message: str) -> None:
     with pytest.raises(ValueError) as caught:
         eval_formula(formula, {"network.nodes": 8, "task.params.dim": 2, "model.params.dim": 2})
     assert message in str(caught.value)
 
 
-def test_an_error_names_the_place() -> None:
+def test_formula_error_names_its_location() -> None:
     (line,) = errors_of(config(grid={"trainer.params.steps": "=20*kappa"}))
     assert line.startswith("<config>: grid[\"trainer.params.steps\"][0]: 'kappa' is not known here"), line
 
@@ -102,7 +102,7 @@ def runs_of(schedule: Any, trainer: dict[str, Any], **changes: Any) -> list[Any]
         ({"epochs": 6, "batch_size": None}, "=steps - 1", "epoch", 5),
     ],
 )
-def test_schedules_know_the_length_of_the_run(trainer: Any, formula: str, every: str, number: int) -> None:
+def test_schedule_formulas_use_the_run_length(trainer: Any, formula: str, every: str, number: int) -> None:
     """And the run is the one in which the number is written."""
     (found,), (written,) = (
         runs_of(with_params(COSINE, T_max=each) | {"every": every}, trainer) for each in (formula, number)
@@ -111,7 +111,7 @@ def test_schedules_know_the_length_of_the_run(trainer: Any, formula: str, every:
     assert found.key == written.key
 
 
-def test_the_length_stands_at_any_depth_of_a_schedule() -> None:
+def test_run_length_works_in_nested_schedules() -> None:
     parts = {"schedulers": [WARMUP, with_params(COSINE, T_max="=0.9*steps")], "milestones": ["=steps/10"]}
     (run,) = runs_of(spec("torch.optim.lr_scheduler.SequentialLR", **parts) | {"every": "step"}, {"steps": 42})
     params = run.optimizer["schedule"]["params"]
@@ -121,12 +121,12 @@ def test_the_length_stands_at_any_depth_of_a_schedule() -> None:
     assert run.optimizer["schedule"]["params"]["milestones"] == [13, 20]
 
 
-def test_the_length_may_be_swept_with_what_follows_from_it() -> None:
+def test_formulas_follow_a_swept_run_length() -> None:
     sweep = {"trainer.params.steps": [20, 30], "optimizer.schedule.params.T_max": ["=steps", 15]}
     runs = runs_of(COSINE | {"every": "step"}, {}, grid=sweep)
     assert [run.optimizer["schedule"]["params"]["T_max"] for run in runs] == [20, 15, 30, 15]
 
 
-def test_an_unknown_name_in_a_schedule_is_refused_with_its_place() -> None:
+def test_unknown_name_in_a_schedule_is_reported_with_its_location() -> None:
     with pytest.raises(ConfigError, match=r"schedule\.params\.T_max: 'kappa' is not known here; .* steps, epochs"):
         runs_of(with_params(COSINE, T_max="=kappa"), {"steps": 40})

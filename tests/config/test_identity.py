@@ -52,7 +52,7 @@ it = Net
         ("class Net:", "class Net(dict):", False),
     ],
 )
-def test_code_counts_by_what_it_does(old: str, new: str, same: bool) -> None:
+def test_code_is_identified_by_its_behavior(old: str, new: str, same: bool) -> None:
     assert old in ORIGINAL
     assert (identify(_made(ORIGINAL)) == identify(_made(ORIGINAL.replace(old, new)))) is same
 
@@ -72,11 +72,11 @@ def test_code_counts_by_what_it_does(old: str, new: str, same: bool) -> None:
         (1, True, False),
     ],
 )
-def test_values_count_by_content(one: Any, other: Any, same: bool) -> None:
+def test_values_are_identified_by_content(one: Any, other: Any, same: bool) -> None:
     assert (identify(one) == identify(other)) is same
 
 
-def test_a_model_counts_by_its_weights() -> None:
+def test_model_is_identified_by_its_weights() -> None:
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.ReLU())
     before = identify(model)
@@ -87,18 +87,18 @@ def test_a_model_counts_by_its_weights() -> None:
     assert identify(model) != before
 
 
-def test_what_cannot_be_identified_is_named() -> None:
+def test_identity_lists_unidentifiable_parts() -> None:
     found = identify({"model": [threading.Lock()]})
     assert found.unknown == ("['model'][0].lock",)
 
 
-def test_objects_that_refer_to_themselves_end() -> None:
+def test_identity_handles_reference_cycles() -> None:
     ring: list[Any] = [1]
     ring.append(ring)
     assert identify(ring) == identify(ring)
 
 
-def test_another_process_finds_the_same(tmp_path: Path) -> None:
+def test_identity_is_equal_across_processes(tmp_path: Path) -> None:
     """Whatever its hash seed is."""
     script = tmp_path / "script.py"
     shown = "print(identify((it, {'a', 'b', 'c'})).digest)"

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossipsim.config.json_source import MAX_BYTES, parse, plain, read
+from gossipsim.config.json_source import MAX_BYTES, parse, plain, read_json
 
 values = st.recursive(
     st.none()
@@ -24,7 +24,7 @@ values = st.recursive(
 
 
 @given(values, st.sampled_from([None, 0, 3]))
-def test_reads_what_json_writes(value: object, indent: int | None) -> None:
+def test_parser_reads_json_dumps_output(value: object, indent: int | None) -> None:
     source = parse(json.dumps(value, indent=indent), "x.json")
     assert source.problems == []
     assert source.value == value
@@ -32,7 +32,7 @@ def test_reads_what_json_writes(value: object, indent: int | None) -> None:
 
 
 @given(st.text(alphabet='{}[]",:0123456789.eE+-truefalsn \n\\/#', max_size=40))
-def test_never_raises_and_never_accepts_what_json_refuses(text: str) -> None:
+def test_parser_never_raises_or_accepts_invalid_json(text: str) -> None:
     source = parse(text, "x.json")
     try:
         expected = json.loads(text)
@@ -70,42 +70,42 @@ def test_never_raises_and_never_accepts_what_json_refuses(text: str) -> None:
         ('{"a": "two\nlines"}', 1, "write \\n for a line break"),
     ],
 )
-def test_what_is_wrong_has_its_line(text: str, line: int, message: str) -> None:
+def test_syntax_errors_have_line_numbers(text: str, line: int, message: str) -> None:
     problems = parse(text, "x.json").problems
     assert any(at == line and message in said for at, _, said in problems), problems
 
 
-def test_goes_on_after_a_mistake() -> None:
+def test_parser_continues_after_an_error() -> None:
     source = parse('{"a": [1, 2,],\n "a": NaN,\n "b": 1e999 "c": True}', "x.json")
     assert [line for line, _, _ in source.problems] == [1, 2, 2, 3, 3, 3]
     assert source.readable
 
 
-def test_lines_of_keys_and_items() -> None:
+def test_parser_records_lines_of_keys_and_items() -> None:
     source = parse('{\n "a": [\n  1,\n  {"b":\n 2}]}', "x.json")
     assert source.lines == {(): 1, ("a",): 2, ("a", 0): 3, ("a", 1): 4, ("a", 1, "b"): 4}
 
 
-def test_files(tmp_path: Path) -> None:
+def test_read_json_checks_encoding_and_size(tmp_path: Path) -> None:
     path = tmp_path / "x.json"
     path.write_bytes(b"\xef\xbb\xbf{}")
-    assert read(path, "x").problems == []
+    assert read_json(path, "x").problems == []
     path.write_bytes(b'{"a":\n"\xff"}')
-    assert read(path, "x").problems[0][0] == 2
+    assert read_json(path, "x").problems[0][0] == 2
     path.write_bytes(b" " * (MAX_BYTES + 1))
-    assert "larger than" in read(path, "x").problems[0][2]
-    assert "cannot read" in read(tmp_path, "x").problems[0][2]
+    assert "larger than" in read_json(path, "x").problems[0][2]
+    assert "cannot read" in read_json(tmp_path, "x").problems[0][2]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
 def test_every_unicode_encoding_is_read(encoding: str, tmp_path: Path) -> None:
     """PowerShell and Notepad write some of them."""
     (tmp_path / "c.json").write_bytes('{"name": "Zürich"}'.encode(encoding))
-    source = read(tmp_path / "c.json", "c.json")
+    source = read_json(tmp_path / "c.json", "c.json")
     assert (source.value, source.problems) == ({"name": "Zürich"}, [])
 
 
-def test_python_values() -> None:
+def test_to_json_converts_or_reports_python_values() -> None:
     problems: list[object] = []
     value = plain({"a": (1, Path("b")), 3: 1, "c": float("nan"), "d": int, "e": 2**70}, (), problems)  # type: ignore[arg-type]
     assert value["a"] == [1, "b"]

@@ -100,7 +100,9 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("kit/registry.py", "def listed():\n    return 1", "def listed():\n    return 2", True),
     ],
 )
-def test_an_edit_counts_if_it_can_change_the_result(folder: Path, file: str, old: str, new: str, changes: bool) -> None:
+def test_digest_changes_if_an_edit_can_affect_the_result(
+    folder: Path, file: str, old: str, new: str, changes: bool
+) -> None:
     before = OwnCode(["parts.Mine"], [str(folder)]).digests
     text = (folder / file).read_text()
     assert old in text
@@ -108,7 +110,7 @@ def test_an_edit_counts_if_it_can_change_the_result(folder: Path, file: str, old
     assert (OwnCode(["parts.Mine"], [str(folder)]).digests != before) is changes
 
 
-def test_whatever_can_be_reached_by_name_counts(folder: Path) -> None:
+def test_digest_covers_dynamically_reachable_definitions(folder: Path) -> None:
     (folder / "parts.py").write_text(
         "class A:\n    def f(self):\n        return globals()['B']\n\n\nclass B:\n    x = 1\n"
     )
@@ -117,7 +119,7 @@ def test_whatever_can_be_reached_by_name_counts(folder: Path) -> None:
     assert OwnCode(["parts.A"], [str(folder)]).digests != before
 
 
-def test_installed_packages_and_gossipsim_do_not_count(folder: Path) -> None:
+def test_digest_ignores_installed_packages_and_gossipsim(folder: Path) -> None:
     installed = folder / "lib" / "site-packages"
     (installed / "theirs").mkdir(parents=True)
     (installed / "theirs" / "__init__.py").write_text("class A: ...\n")

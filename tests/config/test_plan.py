@@ -76,7 +76,7 @@ def test_order_is_cells_then_task_model_optimizer_seed() -> None:
     assert planned.runs[16].cell == dict(zip(planned.swept, [4, "parts.Strategy", 2, 10], strict=True))
 
 
-def test_an_inner_sweep_goes_into_an_outer_one_whatever_stands_first() -> None:
+def test_inner_sweep_applies_within_outer_sweep_in_either_order() -> None:
     planned = plan(
         experiment(grid={"strategy.params.local_steps": [1, 2], "strategy": ["parts.Strategy", "parts.Other"]})
     )
@@ -92,7 +92,7 @@ def test_a_swept_network_needs_no_network_section(write: Write) -> None:
     assert plan(config).runs[0].network["nodes"] == 2
 
 
-def test_overrides() -> None:
+def test_plan_applies_overrides() -> None:
     config = experiment(grid={"network.nodes": [4, 8], "strategy": ["parts.Strategy", "parts.Other"]})
     given = copy.deepcopy(config)
     planned = plan(
@@ -126,7 +126,7 @@ def test_overrides() -> None:
     assert plan(config, overrides={"workflow": "w", "grid": {}}).workflow == "w"
 
 
-def test_keys_do_not_know_names_and_do_know_everything_else() -> None:
+def test_keys_depend_on_everything_except_display_names() -> None:
     base = plan(experiment()).runs[0]
     renamed = experiment(
         name="renamed",
@@ -188,7 +188,7 @@ def test_resolved_is_plain_json_and_a_copy() -> None:
     ]
 
 
-def test_files_origins_and_import_path(write: Write, workplace: Path) -> None:
+def test_plan_from_files_records_origins_and_import_path(write: Write, workplace: Path) -> None:
     write("exps/own.py", "class Task:\n    num_classes = 2\n    def __init__(self, size: int): ...\n")
     write("tasks/t/task.json", '{"class": "own.Task",\n "params": {\n"size": 3}}')
     write("tasks/t/models.json", '["parts.model",\n {"class": "parts.model", "params": {"hidden": [1]}}]')
@@ -238,7 +238,7 @@ def test_home_folders_and_accents_are_found(write: Write, workplace: Path, monke
         assert planned.document["workflow"] == "~/results"
 
 
-def test_same_name_gets_a_number() -> None:
+def test_duplicate_names_are_numbered() -> None:
     optimizers = [spec("parts.optimizer", name="O", lr=lr) for lr in (1, 2, 3)]
     planned = plan(experiment(tasks=[{"task": "parts.Task", "models": ["parts.model"], "optimizers": optimizers}]))
     assert [run.labels["optimizer"] for run in planned.runs] == ["O", "O #2", "O #3"]
@@ -246,7 +246,7 @@ def test_same_name_gets_a_number() -> None:
     assert [run.labels["cell"] for run in cells.runs] == ["strategy=S", "strategy=S #2"]
 
 
-def test_functions_that_are_parts_themselves() -> None:
+def test_partition_and_weights_can_be_functions() -> None:
     """A partition or weights may be a function that is called later, with the params of its spec bound."""
     network = {"nodes": 2, "topology": "parts.ring", "weights": spec("parts.uniform", lazy=True)}
     planned = plan(experiment(partition=spec("parts.split", alpha=2), network=network))
@@ -270,7 +270,7 @@ def test_file_and_dict_agree(kind: str, write: Write) -> None:
     ]
 
 
-def test_numbers_of_numpy_and_ranges_are_plain_ones() -> None:
+def test_numpy_numbers_and_ranges_become_plain_json() -> None:
     written = plan(experiment(seeds=[0, 1], grid={"optimizer.params.lr": [0.5, 0.25], "network.nodes": [2, 3]}))
     lr, nodes = np.array([0.5, 0.25]), [np.int32(2), np.int64(3)]
     config = experiment(seeds=range(2), grid={"optimizer.params.lr": lr, "network.nodes": nodes})

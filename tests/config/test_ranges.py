@@ -34,7 +34,7 @@ RANGES: dict[str, tuple[Any, list[Any], list[Any], str]] = {
 
 
 @pytest.mark.parametrize(("annotation", "inside", "outside", "text"), RANGES.values(), ids=RANGES)
-def test_ranges(annotation: Any, inside: list[Any], outside: list[Any], text: str) -> None:
+def test_ranges_accept_only_values_inside(annotation: Any, inside: list[Any], outside: list[Any], text: str) -> None:
     assert [value for value in inside if mismatch(value, annotation)] == []
     assert [value for value in outside if not mismatch(value, annotation)] == []
     assert range_of(schema_of(annotation)) == text
@@ -60,7 +60,7 @@ class Child(Part):
         super().__init__(2)
 
 
-def test_arguments_in_python() -> None:
+def test_python_arguments_are_checked() -> None:
     with pytest.raises(ValueError, match=r"^weight: expected a number in \(0, 1\], got 1.5$"):
         Part(1.5)
     with pytest.raises(ValueError, match=r'^over: expected one of "graph", "server", got "grap"'):
@@ -77,7 +77,7 @@ def test_arguments_in_python() -> None:
     assert list(inspect.signature(Part).parameters) == ["weight", "over", "inner"]
 
 
-def test_numbers_in_python_count_by_their_value() -> None:
+def test_python_numbers_are_checked_by_value_not_type() -> None:
     trainer = SupervisedTrainer(2.0, steps=1e3, batch_size=np.float64(8), eval_every=math.inf)
     assert repr((trainer.epochs, trainer.steps, trainer.batch_size, trainer.eval_every)) == "(2, 1000, 8, inf)"
     assert repr(Part(fractions.Fraction(1, 4)).weight) == "0.25"
@@ -93,7 +93,7 @@ def test_a_count_is_never_rounded(steps: Any) -> None:
         SupervisedTrainer(steps=steps)
 
 
-def test_steps_need_no_epochs() -> None:
+def test_trainer_accepts_steps_without_epochs() -> None:
     assert SupervisedTrainer(epochs=None, steps=7).total(100) == 7
     with pytest.raises(ValueError, match="epochs or steps must be given"):
         SupervisedTrainer(epochs=None)
@@ -127,7 +127,7 @@ def test_topologies_take_sizes_from_numpy_and_reject_zero() -> None:
             make(0)
 
 
-def test_a_configuration_says_the_same_before_anything_is_built() -> None:
+def test_config_reports_the_same_range_errors_before_building() -> None:
     path = f"{__name__}.Part"
     problems = signature_problems({"class": path, "params": {"weight": 1.5}})
     assert problems == [(("params", "weight"), "expected a number in (0, 1], got 1.5")]

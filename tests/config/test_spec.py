@@ -27,7 +27,7 @@ def _parts(workplace: Path) -> None:
     use_import_path([workplace])
 
 
-def test_normalise_copies_and_fills_in() -> None:
+def test_normalize_spec_copies_and_fills_defaults() -> None:
     given = {"class": "a.B", "params": {"x": {"class": "c.D"}, "y": [1]}, "clip": 1}
     assert normalise(given) == {
         "class": "a.B",
@@ -58,7 +58,7 @@ def test_normalise_copies_and_fills_in() -> None:
         ("needs.Thing", "importing 'needs' failed: ModuleNotFoundError: No module named 'not_there_at_all'"),
     ],
 )
-def test_what_cannot_be_located(path: str, message: str, workplace: Path) -> None:
+def test_locate_explains_invalid_paths(path: str, message: str, workplace: Path) -> None:
     (workplace / "broken.py").write_text("def (:\n")
     (workplace / "quits.py").write_text("raise SystemExit(3)\n")
     (workplace / "needs.py").write_text("import not_there_at_all\n")
@@ -105,13 +105,15 @@ def test_what_cannot_be_located(path: str, message: str, workplace: Path) -> Non
         (spec("torch.optim.Adam", params=[], betas=[0.9]), ("params", "betas"), "a list of 2"),
     ],
 )
-def test_signature_problems(given: dict[str, Any], path: tuple[str | int, ...], message: str) -> None:
+def test_signature_check_reports_invalid_params(
+    given: dict[str, Any], path: tuple[str | int, ...], message: str
+) -> None:
     problems = signature_problems(given)
     assert [at for at, _ in problems] == [path]
     assert message in problems[0][1]
 
 
-def test_what_is_offered_or_leading_is_not_missing() -> None:
+def test_offered_and_leading_arguments_are_not_reported_missing() -> None:
     assert signature_problems(spec("parts.model"), offered=("input_shape", "num_classes")) == []
     assert signature_problems(spec("parts.optimizer", lr=1), leading=1) == []
     problems = signature_problems(spec("parts.optimizer", lr=1, params=[], mode="exat"), leading=1)
@@ -119,7 +121,7 @@ def test_what_is_offered_or_leading_is_not_missing() -> None:
     assert """one of "exact", "linear", got "exat" (a string) (did you mean 'exact'?)""" in problems[1][1]
 
 
-def test_the_hook_of_an_optimizer_is_what_is_checked() -> None:
+def test_optimizer_is_checked_against_its_for_model_hook() -> None:
     assert signature_problems(spec("parts.HookedOptimizer", radius="auto*2", step=1), leading=1) == []
     problems = signature_problems(spec("parts.HookedOptimizer", stpe=1), leading=1)
     assert [path for path, _ in problems] == [("params", "stpe"), ("params", "radius")]
@@ -136,7 +138,7 @@ class _Module:
         return [1, 2]
 
 
-def test_build() -> None:
+def test_build_creates_objects_from_specs() -> None:
     graph = build({"class": "networkx.random_regular_graph", "params": {"d": 3}}, n=8, seed=0, colour="red")
     assert networkx.is_regular(graph)
     assert build(spec("parts.ring", n=3), n=8) == 3
@@ -148,7 +150,7 @@ def test_build() -> None:
     assert (hooked.params, hooked.constraint, hooked.step) == ([1, 2], ("ball", 3), 0.5)
 
 
-def test_build_errors_say_where() -> None:
+def test_build_errors_have_the_path_in_the_spec() -> None:
     with pytest.raises(BuildError) as caught:
         build(spec("parts.optimizer", params=0, lr=1, constraint=[0, spec("parts.Stubborn", value=2)]))
     assert caught.value.path == "params.constraint[1].params.value"  # the message begins with a param
@@ -167,7 +169,7 @@ def test_a_module_that_hides_another_one_is_named(workplace: Path) -> None:
         locate("reads_sound.Task")
 
 
-def test_two_folders_with_a_module_of_the_same_name(workplace: Path) -> None:
+def test_equally_named_modules_in_two_folders_stay_separate(workplace: Path) -> None:
     for name in ("one", "two", "none"):
         (workplace / name).mkdir()
         if name != "none":
@@ -184,7 +186,7 @@ def test_two_folders_with_a_module_of_the_same_name(workplace: Path) -> None:
     assert sys.modules["gossipsim"] is package
 
 
-def test_a_class_path_by_itself_is_an_object_where_one_is_expected() -> None:
+def test_bare_class_path_becomes_a_spec_if_an_object_is_expected() -> None:
     sign = "gossipsim.compression.Sign"
     full = {"class": "gossipsim.strategies.CHOCO", "params": {"compressor": {"class": sign, "params": {}}}}
     bare = {"class": "gossipsim.strategies.CHOCO", "params": {"compressor": sign}}
@@ -198,12 +200,12 @@ def test_a_class_path_by_itself_is_an_object_where_one_is_expected() -> None:
 
 
 @pytest.mark.parametrize("value", ["harmonic", "a.b c", "1.5"])
-def test_other_texts_stay_texts(value: str) -> None:
+def test_other_strings_do_not_become_specs(value: str) -> None:
     given = {"class": "gossipsim.optim.FrankWolfe", "params": {"constraint": value, "step_size": "a.b"}}
     assert with_objects(given) == given
 
 
-def test_mistakes_in_a_class_path_by_itself_are_found() -> None:
+def test_invalid_bare_class_path_is_reported() -> None:
     strategy = {"class": "gossipsim.strategies.CHOCO", "params": {"compressor": "gossipsim.compression.Sing"}}
     (error,) = errors_of(experiment(strategy=strategy))
     assert "strategy.params.compressor: 'gossipsim.compression' has no 'Sing' (did you mean 'Sign'?)" in error

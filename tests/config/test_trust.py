@@ -101,7 +101,7 @@ GOOD = """
 
 
 @pytest.mark.parametrize("path", REFUSED.split())
-def test_what_is_refused(path: str) -> None:
+def test_locate_refuses_dangerous_paths(path: str) -> None:
     with pytest.raises(LocateError, match=r"refused|not a part of an experiment|two underscores"):
         locate(path)
 
@@ -118,7 +118,7 @@ def test_a_refused_module_is_not_imported() -> None:
     "path",
     GOOD.split(),
 )
-def test_what_is_not(path: str) -> None:
+def test_locate_accepts_harmless_paths(path: str) -> None:
     assert callable(locate(path))
 
 
@@ -138,7 +138,7 @@ def test_what_is_not(path: str) -> None:
         ({"grid": {"trainer": ["parts.Trainer", "os.abort"]}}, "grid.trainer[1]", "is refused"),
     ],
 )
-def test_it_is_an_error_of_the_configuration(changes: dict[str, Any], place: str, why: str, workplace: Path) -> None:
+def test_refused_path_is_a_config_error(changes: dict[str, Any], place: str, why: str, workplace: Path) -> None:
     (line,) = errors_of(experiment(**changes))
     assert line.startswith(f"<config>: {place}: ")
     assert why in line
@@ -146,14 +146,14 @@ def test_it_is_an_error_of_the_configuration(changes: dict[str, Any], place: str
 
 
 @pytest.mark.parametrize("path", ["parts.Ball", "networkx.Graph", "fractions.Fraction", "hostile.Path"])
-def test_a_class_that_is_no_task_is_not_made(path: str) -> None:
+def test_class_that_is_not_a_task_is_not_instantiated(path: str) -> None:
     config = experiment(
         tasks=[{"task": path, "models": ["parts.model"], "optimizers": [spec("parts.optimizer", lr=1)]}]
     )
     assert "cannot be a task: it has no input_shape, num_classes, train" in errors_of(config)[0]
 
 
-def test_arrays_without_objects() -> None:
+def test_allow_pickle_is_rejected() -> None:
     assert signature_problems(spec("numpy.load", file="w.npy")) == []
     ((at, why),) = signature_problems(spec("numpy.load", file="w.npy", allow_pickle=True))
     assert at == ("params", "allow_pickle")
@@ -172,40 +172,40 @@ class TestAllow:
         yield
         allow_only(())
 
-    def test_what_is_named(self) -> None:
+    def test_listed_prefixes_are_accepted(self) -> None:
         made = plan(self.CONFIG, allow=["parts", "torch.optim", "networkx"])
         assert made.allow == ("parts", "torch.optim", "networkx")
         assert locate("gossipsim.network.ring")
 
-    def test_what_is_not_named(self) -> None:
+    def test_unlisted_prefixes_are_rejected(self) -> None:
         lines = errors_of(self.CONFIG, allow=["parts", "torch.opt"])
         assert [line.split(": ")[1] for line in lines] == ["network.topology", "tasks[0].optimizers[0].class"]
         assert lines[1].endswith("'torch.optim.SGD' is outside of what --allow names: parts, torch.opt")
 
-    def test_it_is_not_imported(self, workplace: Path) -> None:
+    def test_unlisted_module_is_not_imported(self, workplace: Path) -> None:
         (workplace / "canary.py").write_text("open('ran', 'w')\nclass Strategy: ...\n")
         assert len(errors_of(experiment(strategy="canary.Strategy"), allow=["parts", "networkx"])) == 1
         assert not (workplace / "ran").exists()
 
-    def test_an_object_from_elsewhere(self, workplace: Path) -> None:
+    def test_object_reexported_from_unlisted_module_is_rejected(self, workplace: Path) -> None:
         (workplace / "again.py").write_text("from parts import Strategy\n")
         lines = errors_of(experiment(strategy="again.Strategy"), allow=["again"])
         assert "<config>: strategy: 'again.Strategy' (parts.Strategy) is outside of what --allow names: again" in lines
 
-    def test_it_does_not_lift_what_is_refused(self) -> None:
+    def test_allow_does_not_lift_refusals(self) -> None:
         allow_only(["subprocess", "torch"])
         for path in ("subprocess.run", "torch.hub.load"):
             with pytest.raises(LocateError, match="is refused"):
                 locate(path)
 
-    def test_it_holds_when_parts_are_built_and_until_the_next_plan(self) -> None:
+    def test_allow_applies_to_builds_until_the_next_plan(self) -> None:
         plan(self.CONFIG, allow=["parts", "torch.optim", "networkx"])
         with pytest.raises(Exception, match="outside"):
             build("fractions.Fraction")
         plan(self.CONFIG)
         assert build("fractions.Fraction") == 0
 
-    def test_a_bad_plan_ends_nothing_else(self) -> None:
+    def test_failed_plan_does_not_restrict_the_next_one(self) -> None:
         with pytest.raises(ConfigError):
             plan(self.CONFIG, allow=["nowhere"])
         assert plan(self.CONFIG).allow == ()

@@ -10,7 +10,7 @@ import pytest
 
 import gossipsim
 from gossipsim.config import ConfigError, plan
-from gossipsim.config.faults import VARIABLE, Fault, from_text
+from gossipsim.config.faults import FAULTS_VARIABLE, Fault, parse_faults
 from gossipsim.config.schema import document_schema
 from gossipsim.execution.faults import LEDGER
 from tests.cli.conftest import Workplace
@@ -37,7 +37,7 @@ RAISE = {"fault": "raise", "rank": 0, "step": 30}
         ({"fault": "kill", "rank": 1, "attempts": 0}, ".attempts", "expected an integer >= 1, got 0"),
     ],
 )
-def test_mistakes(fault: dict[str, Any], where: str, expected: str, place: Workplace) -> None:
+def test_invalid_faults_are_reported(fault: dict[str, Any], where: str, expected: str, place: Workplace) -> None:
     (error,) = place.refused(experiment(RAISE, fault))
     path, message = error.split(": ", 2)[1:]
     assert path == f"faults[1]{where}"
@@ -55,10 +55,10 @@ def test_mistakes(fault: dict[str, Any], where: str, expected: str, place: Workp
         ('{"fault": "raise", "node": 7}', "environment variable GOSSIPSIM_FAULTS: [0]: there is no node 7; expected 0"),
     ],
 )
-def test_mistakes_of_the_environment(
+def test_invalid_faults_in_the_environment_are_reported(
     text: str, expected: str, place: Workplace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv(VARIABLE, text)
+    monkeypatch.setenv(FAULTS_VARIABLE, text)
     (error,) = place.refused(experiment())
     assert error.startswith(expected)
 
@@ -73,13 +73,13 @@ def test_mistakes_of_the_environment(
         "nan:node=2,attempts=3",
     ],
 )
-def test_in_short_and_back(text: str) -> None:
-    (fault,) = from_text(f" {text} ; ")
+def test_short_notation_round_trips(text: str) -> None:
+    (fault,) = parse_faults(f" {text} ; ")
     assert str(Fault.model_validate(fault)) == text
     assert Fault.model_validate(fault).record() == fault
 
 
-def test_the_schema_has_them() -> None:
+def test_schema_validates_faults() -> None:
     import jsonschema
 
     validator = jsonschema.Draft202012Validator(document_schema("experiment"))
@@ -88,8 +88,8 @@ def test_the_schema_has_them() -> None:
     assert not validator.is_valid(experiment({"fault": "kill", "rnk": 0}))
 
 
-def test_faults_do_not_decide_a_result(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(VARIABLE, "disk:step=3")
+def test_faults_are_not_part_of_the_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(FAULTS_VARIABLE, "disk:step=3")
     (hurt,), (whole,) = plan(experiment(RAISE)).runs, plan(experiment()).runs
     assert [fault.fault for fault in hurt.faults] == ["raise", "disk"]
     assert hurt.key == whole.key
@@ -113,8 +113,8 @@ def test_a_fault_happens_once_in_each_of_its_attempts(tmp_path: Path, untouched:
     assert ledger == [RAISE | {"attempts": 2}] * 2 + [RAISE | {"step": 50}]
 
 
-def test_what_did_not_happen_is_told(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(VARIABLE, "kill:rank=5,step=2; raise:rank=0,step=999")
+def test_untriggered_faults_are_reported(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(FAULTS_VARIABLE, "kill:rank=5,step=2; raise:rank=0,step=999")
     outcome = place.run(experiment())
     assert outcome.code == 0
     assert "the fault kill:rank=5,step=2 did not happen" in outcome.out
@@ -122,7 +122,7 @@ def test_what_did_not_happen_is_told(place: Workplace, monkeypatch: pytest.Monke
     assert not list(place.folder.rglob(LEDGER))
 
 
-def test_a_file_of_ones_choice_is_corrupted(tmp_path: Path, untouched: dict[str, bytes]) -> None:
+def test_corrupt_fault_damages_the_named_file(tmp_path: Path, untouched: dict[str, bytes]) -> None:
     corrupt = {"fault": "corrupt", "step": 30, "file": "checkpoint/*.json"}
     content = experiment(corrupt, RAISE | {"step": 31})
     (run,) = gossipsim.run(content, workflow=tmp_path).runs
@@ -137,7 +137,7 @@ def test_a_file_of_ones_choice_is_corrupted(tmp_path: Path, untouched: dict[str,
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize("name", ["history", "steps", "nodes", "timing"])
-def test_records_that_somebody_changes_are_no_result(
+def test_externally_changed_records_are_not_a_result(
     name: str, processes: int, tmp_path: Path, untouched: dict[str, bytes]
 ) -> None:
     content = experiment({"fault": "corrupt", "step": 1, "file": f"{name}.jsonl"})
@@ -150,7 +150,7 @@ def test_records_that_somebody_changes_are_no_result(
     assert files(run) == untouched
 
 
-def test_nothing_is_done_where_there_are_no_faults() -> None:
+def test_nothing_is_injected_without_faults() -> None:
     from gossipsim.execution.faults import inject
 
     strategy = object()
@@ -158,7 +158,7 @@ def test_nothing_is_done_where_there_are_no_faults() -> None:
         assert same is strategy
 
 
-def test_a_config_error_for_programs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(VARIABLE, "kill")
+def test_run_raises_config_error_for_invalid_faults(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(FAULTS_VARIABLE, "kill")
     with pytest.raises(ConfigError, match=r"GOSSIPSIM_FAULTS: \[0\]: 'kill' takes 'rank' or 'node': give one"):
         gossipsim.run(experiment())

@@ -103,7 +103,7 @@ MATRIX = [
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(("name", "mode"), MATRIX)
-def test_the_matrix(
+def test_each_fault_has_the_expected_outcome_in_each_mode(
     name: str, mode: str, scene: Scene, untouched: dict[str, bytes], record_property: pytest.RecordProperty
 ) -> None:
     case = CASES[name]
@@ -156,7 +156,7 @@ def _tells_where_it_hangs(scene: Scene, outcome: Outcome, mode: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_crash_tells_where(scene: Scene) -> None:
+def test_crash_reports_its_location(scene: Scene) -> None:
     scene.start("forked", experiment({"fault": "segv", **AT}))
     scene.wait()
     traceback = scene.record()["error"]["traceback"]
@@ -165,7 +165,7 @@ def test_a_crash_tells_where(scene: Scene) -> None:
 
 
 @pytest.mark.slow
-def test_a_pause_is_no_loss(scene: Scene, untouched: dict[str, bytes]) -> None:
+def test_pause_is_not_a_failure(scene: Scene, untouched: dict[str, bytes]) -> None:
     """Ctrl-Z and fg: the launcher and its ranks can pause for longer than the timeout of a rank."""
     scene.start("forked", experiment({"fault": "hang", "node": 1, "step": 30, "seconds": 1}))
     scene.wait_for_fault()
@@ -177,7 +177,7 @@ def test_a_pause_is_no_loss(scene: Scene, untouched: dict[str, bytes]) -> None:
 
 
 @pytest.mark.slow
-def test_one_process_that_was_stopped_goes_on(scene: Scene, untouched: dict[str, bytes]) -> None:
+def test_single_process_continues_after_being_stopped(scene: Scene, untouched: dict[str, bytes]) -> None:
     scene.start("one process", experiment({"fault": "stop", **AT}))
     scene.wait_for_fault()
     time.sleep(1)
@@ -189,7 +189,7 @@ def test_one_process_that_was_stopped_goes_on(scene: Scene, untouched: dict[str,
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["one process", "forked"])
 @pytest.mark.parametrize("times", [1, 2])
-def test_ctrl_c(times: int, mode: str, scene: Scene, untouched: dict[str, bytes]) -> None:
+def test_ctrl_c_stops_the_run(times: int, mode: str, scene: Scene, untouched: dict[str, bytes]) -> None:
     """Once: the run saves a checkpoint and stops after a round. Twice: it stops immediately."""
     hang = {"fault": "hang", **AT} | ({"seconds": 1} if times == 1 else {})
     scene.start(mode, experiment(hang))
@@ -206,7 +206,7 @@ def test_ctrl_c(times: int, mode: str, scene: Scene, untouched: dict[str, bytes]
 
 @pytest.mark.parametrize("mode", ["one process", "forked"])
 @pytest.mark.slow
-def test_a_node_of_nan_diverges(mode: str, scene: Scene) -> None:
+def test_nan_node_makes_the_run_diverge(mode: str, scene: Scene) -> None:
     """Divergence is a result, not a failure."""
     scene.start(mode, experiment({"fault": "nan", **AT}))
     assert scene.wait().code == 0

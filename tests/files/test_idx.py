@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from gossipsim.files.idx import PARTS
+from gossipsim.files.idx import IDX_PARTS
 from gossipsim.tasks import FashionMNISTSupervisedTask, MissingDataError, MNISTSupervisedTask
 
 SIZES = {"train_size": 30, "val_size": 10, "test_size": 10}
@@ -30,7 +30,7 @@ TYPES = {"u1": 8, ">i2": 11, ">i4": 12, ">f4": 13, ">f8": 14}
 
 def arrays(classes=10):
     rng = np.random.default_rng(0)
-    for part in PARTS:
+    for part in IDX_PARTS:
         count = 30 if part.startswith("train") else 20
         labels = np.arange(count) % classes
         yield part, rng.integers(0, 256, (count, 28, 28)) if part.endswith("images") else labels
@@ -60,18 +60,18 @@ def clean(tmp_path_factory):
     return tensors(MNISTSupervisedTask(save(tmp_path_factory.mktemp("clean")), **SIZES))
 
 
-def test_every_layout_holds_the_same(tmp_path, clean):
+def test_all_folder_layouts_give_the_same_data(tmp_path, clean):
     for number, ways in enumerate(itertools.product(FOLDERS, NAMES, PACKED)):
         task = MNISTSupervisedTask(save(tmp_path / str(number), *ways), **SIZES)
         assert tensors(task) == clean, ways
 
 
 @pytest.mark.parametrize("kind", TYPES)
-def test_every_type_of_number_holds_the_same(kind, tmp_path, clean):
+def test_all_dtypes_give_the_same_data(kind, tmp_path, clean):
     assert tensors(MNISTSupervisedTask(save(tmp_path, kind=kind), **SIZES)) == clean
 
 
-def test_labels_that_are_counted_from_one(tmp_path, clean):
+def test_one_based_labels_are_shifted_to_zero(tmp_path, clean):
     save(tmp_path, change=lambda part, array: array + part.endswith("labels"))
     task = MNISTSupervisedTask(str(tmp_path), **SIZES)
     assert tensors(task) == clean
@@ -85,7 +85,7 @@ def test_letters_have_26_classes(tmp_path):
     assert task.train.tensors[1][:3].tolist() == [0, 1, 2]
 
 
-def test_a_folder_for_two_data_sets(tmp_path):
+def test_two_data_sets_can_share_a_folder(tmp_path):
     save(tmp_path, "fashion-mnist", change=lambda part, array: array[::-1])
     save(tmp_path, "mnist")
     one, other = MNISTSupervisedTask(str(tmp_path), **SIZES), FashionMNISTSupervisedTask(str(tmp_path), **SIZES)
@@ -109,7 +109,7 @@ def test_a_folder_for_two_data_sets(tmp_path):
         ),
     ],
 )
-def test_what_cannot_be_read_is_named(change, said, tmp_path):
+def test_unreadable_idx_files_are_reported(change, said, tmp_path):
     save(tmp_path)
     file = tmp_path / "MNIST/raw/train-images-idx3-ubyte"
     change(file)

@@ -55,12 +55,12 @@ def test_nodes_are_compared_as_they_are_written(kind, tmp_path):
 @pytest.mark.parametrize(
     "heading", ["origin,destination", "from_node,to_node", "node1,node2", "person 1,person 2", "u,v"]
 )
-def test_headings_of_edges_are_no_nodes(heading, tmp_path):
+def test_edge_list_header_is_not_read_as_nodes(heading, tmp_path):
     (tmp_path / "edges.csv").write_text(f"{heading}\nZRH,LHR\nLHR,JFK\n")
     assert len(network.edge_list(str(tmp_path / "edges.csv"))) == 3
 
 
-def test_ids_of_rows_are_no_features_and_cannot_be_the_target(tmp_path):
+def test_row_ids_are_neither_features_nor_target(tmp_path):
     path = tmp_path / "table.csv"
     for heading in ("id", "customer_id", "PassengerId"):
         task = TableTask(table(path, ["71", "5", "33"], heading), target="y", leave_out=[])
@@ -72,7 +72,7 @@ def test_ids_of_rows_are_no_features_and_cannot_be_the_target(tmp_path):
             TableTask(str(path), target=0)
 
 
-def test_what_becomes_of_texts_and_missing_cells(tmp_path):
+def test_table_task_handles_categories_and_missing_cells(tmp_path):
     path = tmp_path / "table.csv"
     path.write_text("color,size,y\n" + "red,1,0\nblue,,1\n,4,0\nred,4,1\nblue,3,0\n")
     with pytest.raises(ValueError, match=r"^path: .*csv:4: column color has no value here.* set missing to"):
@@ -109,7 +109,7 @@ WRITERS = {
 
 
 @pytest.mark.parametrize("suffix", WRITERS)
-def test_graphs_in_the_formats_of_other_programs(suffix, tmp_path):
+def test_edge_list_handles_formats_of_other_programs(suffix, tmp_path):
     graph = nx.convert_node_labels_to_integers(nx.random_regular_graph(3, 12, seed=1), ordering="sorted")
     path = tmp_path / f"graph.{suffix}"
     WRITERS[suffix](graph, path)
@@ -117,7 +117,7 @@ def test_graphs_in_the_formats_of_other_programs(suffix, tmp_path):
     assert {frozenset(edge) for edge in found.edges} == {frozenset(edge) for edge in graph.edges}
 
 
-def test_texts_are_unpacked_and_decoded(tmp_path):
+def test_text_files_are_decompressed_and_decoded(tmp_path):
     text = "Zoë wohnt in Zürich.\n" * 40
     (tmp_path / "plain.txt").write_text(text, encoding="utf-8")
     (tmp_path / "utf16.txt").write_text(text, encoding="utf-16")

@@ -14,7 +14,7 @@ from gossipsim.spec import use_import_path
 from tests.helpers import config
 
 
-def test_a_file_may_lie_beside_the_experiment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_input_file_is_found_next_to_the_experiment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """So that both can be shipped together; one in the working directory comes first."""
     here, there = tmp_path / "here", tmp_path / "there"
     for folder in (here, there):
@@ -32,7 +32,7 @@ def test_a_file_may_lie_beside_the_experiment(tmp_path: Path, monkeypatch: pytes
         use_import_path([])
 
 
-def test_what_it_holds_decides_the_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_content_is_part_of_the_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mine").mkdir()
     file = tmp_path / "mine" / "experiment.json"

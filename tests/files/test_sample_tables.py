@@ -99,13 +99,13 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_what_cannot_be_read_is_refused_with_its_place(case, tmp_path):
+def test_unreadable_tables_are_rejected_with_the_location(case, tmp_path):
     rows, message = REFUSED[case]
     with pytest.raises(FileError, match=f"^path: .*{message}"):
         read(tmp_path / "table.csv", f"length,width,kind\n{rows}\n")
 
 
-def test_first_lines_that_may_be_names_or_values(tmp_path):
+def test_header_detection_handles_ambiguous_first_lines(tmp_path):
     file = tmp_path / "table.csv"
     values = read(file, "5.5,3,a\n4.25,0.5,b\n", target=-1)
     assert (values.features.tolist(), values.names) == ([[5.5, 3], [4.25, 0.5]], ["", ""])
@@ -139,7 +139,7 @@ def test_texts_in_an_unknown_code_page_are_not_guessed(tmp_path):
     assert read(tmp_path / "table.csv", content, target="y", encoding="cp1252").targets[0] == "größer"
 
 
-def test_parquet_and_arrays_hold_the_same(tmp_path):
+def test_parquet_and_arrays_give_the_same_samples(tmp_path):
     frame = pd.DataFrame({"x": [1.5, 2.0, 4.0], "y": [1, 0, 1], "site": ["b", "a", "b"]})
     frame.to_parquet(tmp_path / "plain.parquet")
     frame.set_index("site").to_parquet(tmp_path / "indexed.parquet")
@@ -155,7 +155,7 @@ def test_parquet_and_arrays_hold_the_same(tmp_path):
         read_tables({"path": str(tmp_path / "split.npz")})
 
 
-def test_other_formats_are_told_by_name(tmp_path):
+def test_unsupported_formats_are_named_in_the_error(tmp_path):
     file, sparse = tmp_path / "other", tmp_path / "sparse.npz"
     with zipfile.ZipFile(file, "w") as archive:
         archive.writestr("xl/workbook.xml", "<a/>")
@@ -184,7 +184,7 @@ SVMLIGHT = "+1 1:0.5 3:2\n-1 2:1 # a comment\n\n+1\n"
 
 @pytest.mark.parametrize("encoding", ["ascii", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
-def test_svmlight(encoding, end, tmp_path):
+def test_svmlight_files_are_read(encoding, end, tmp_path):
     found = read(tmp_path / "mushrooms", SVMLIGHT.replace("\n", end).encode(encoding), target=None)
     assert found.features.toarray().tolist() == [[0.5, 0, 2], [0, 1, 0], [0, 0, 0]]
     assert found.targets.tolist() == [1, -1, 1]
@@ -211,7 +211,7 @@ def test_other_svmlight_files_get_the_columns_of_the_training_set(tmp_path):
         ("yes 1:3", ":3: the label is 'yes'; labels must be numbers"),
     ],
 )
-def test_broken_svmlight_lines(line, message, tmp_path):
+def test_broken_svmlight_lines_are_reported(line, message, tmp_path):
     with pytest.raises(FileError, match=message):
         read(tmp_path / "broken", f"1 1:2\n\n{line}\n-1 3:1\n", target=None)
 

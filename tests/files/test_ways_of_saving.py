@@ -112,7 +112,7 @@ def test_a_table_is_the_same_however_it_is_saved(way, clean, tmp_path):
         assert read(str(path)) == clean[kind], kind
 
 
-def test_the_clean_files_hold_what_they_say(clean):
+def test_clean_files_give_the_expected_values(clean):
     assert clean["edges"] == {(3, 1), (1, 0), (0, 2)}
     assert clean["weights"][0] == [0.5, 0.25, 0, 0.25]
     assert clean["latencies"] == [[0, 1, 2], [1, 0, 1.5], [2, 1.5, 0]]
@@ -162,7 +162,7 @@ def test_the_clean_files_hold_what_they_say(clean):
         ("partition", "0\n3\n2\n1\n1.5\n0\n", ":5: expected the number of a node, got 1.5"),
     ],
 )
-def test_what_is_broken_or_ambiguous_is_named(kind, text, says, tmp_path):
+def test_broken_or_ambiguous_tables_are_reported(kind, text, says, tmp_path):
     (tmp_path / "table.csv").write_text(text)
     with pytest.raises(ValueError) as error:
         KINDS[kind][0](str(tmp_path / "table.csv"))
@@ -170,7 +170,7 @@ def test_what_is_broken_or_ambiguous_is_named(kind, text, says, tmp_path):
     assert "\n" not in str(error.value)
 
 
-def test_words_among_numbers_are_names_and_said_to_be(tmp_path):
+def test_words_among_numbers_are_read_and_reported_as_names(tmp_path):
     (tmp_path / "star.txt").write_text("server 1\nserver 0\n")
     graph = network.edge_list(str(tmp_path / "star.txt"))
     assert set(graph.edges) == {(0, 1), (0, 2)}
@@ -178,7 +178,7 @@ def test_words_among_numbers_are_names_and_said_to_be(tmp_path):
     assert "nodes are numbered in order of appearance, since 'server' is not a number" in warnings[0]
 
 
-def test_numpys_own_files(tmp_path):
+def test_numpy_files_are_read(tmp_path):
     path = tmp_path / "trace.npy"
     np.save(path, np.array([[1_500_000_000, 250_000_000]], dtype="timedelta64[ns]"))
     assert network.Trace(str(path)).matrix.tolist() == [[1.5, 0.25]]
@@ -194,7 +194,7 @@ def test_numpys_own_files(tmp_path):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_places_are_found_as_people_name_them(kind, clean, tmp_path, monkeypatch):
+def test_paths_with_tilde_and_accents_are_resolved(kind, clean, tmp_path, monkeypatch):
     read, lines = KINDS[kind]
     stored = tmp_path / unicodedata.normalize("NFD", "données") / "é.csv"
     stored.parent.mkdir()

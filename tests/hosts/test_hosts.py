@@ -80,7 +80,7 @@ def test_two_hosts_give_the_bytes_of_one_process(hosts: Hosts, alone: Run, tmp_p
     same(result(tmp_path), alone)
 
 
-def test_a_cable_that_is_out_for_three_seconds_is_survived(hosts: Hosts, alone: Run, tmp_path: Path) -> None:
+def test_run_survives_a_three_second_outage(hosts: Hosts, alone: Run, tmp_path: Path) -> None:
     (tmp_path / "c.json").write_text(json.dumps(PACED))
     with hosts.running(tmp_path, timeout=30) as jobs:
         wait_for_lines(tmp_path, "wf/exp_0001/runs/**/steps.jsonl", 5, START)
@@ -107,7 +107,7 @@ def test_lost_packets_and_a_slow_line_only_take_longer(hosts: Hosts, tmp_path: P
     same(result(tmp_path), in_this_process(config, tmp_path / "alone"))
 
 
-def test_a_cut_ends_both_sides_in_time_and_names_who_is_gone(hosts: Hosts, alone: Run, tmp_path: Path) -> None:
+def test_cut_link_ends_both_sides_in_time_and_names_the_lost_rank(hosts: Hosts, alone: Run, tmp_path: Path) -> None:
     timeout = 20.0  # of which 10 s are for the way down, as of the 120 s that are usual
     (tmp_path / "c.json").write_text(json.dumps(PACED))
     with hosts.running(tmp_path, timeout=timeout) as jobs:

@@ -71,23 +71,23 @@ WRONG: dict[str, tuple[str, Any]] = {
 
 
 @pytest.mark.parametrize(("document", "value"), WRONG.values(), ids=WRONG)
-def test_mistakes_are_not_valid(document: str, value: Any) -> None:
+def test_schema_rejects_invalid_configs(document: str, value: Any) -> None:
     assert not validator(document).is_valid(value)
 
 
-def test_classes_of_ones_own_and_of_other_packages_take_what_they_like() -> None:
+def test_user_and_third_party_classes_accept_any_params() -> None:
     own = {"class": "my_parts.MyStrategy", "params": {"anything": [1, {"class": "my_parts.Other"}]}}
     experiment = {"name": "x", "strategy": own, "network": {"topology": "my_parts.ring"}, "grid": {"my.own.path": [1]}}
     validator("experiment").validate(experiment)
     validator("optimizers").validate([{"class": "torch.optim.SGD", "params": {"lr": 0.1, "of_a_later_torch": 1}}])
 
 
-def test_null_stands_where_it_is_the_default() -> None:
+def test_null_is_valid_if_it_is_the_default() -> None:
     trainer = {"class": "gossipsim.trainers.SupervisedTrainer", "params": {"steps": None, "batch_size": None}}
     validator("experiment").validate({"name": "x", "network": {"nodes": None}, "trainer": trainer})
 
 
-def test_numbers_of_a_schedule_may_follow_from_the_length_of_the_run() -> None:
+def test_schedule_params_accept_formulas() -> None:
     params = {"start_factor": 0.1, "total_iters": "=steps/10"}
     optimizer = {"class": "torch.optim.SGD", "params": {"lr": "=1/steps"}}
     schedule = {"class": "torch.optim.lr_scheduler.LinearLR", "params": params}
@@ -116,7 +116,7 @@ def test_every_key_is_described(document: str) -> None:
     assert [path for path, key in keys if not key.get("description")] == []
 
 
-def test_class_paths_are_suggested_with_what_they_are() -> None:
+def test_class_paths_are_suggested_with_descriptions() -> None:
     definitions = validator("experiment").schema["$defs"]
     for kind in ("strategy", "topology", "weights", "partition", "task", "model", "optimizer", "compression"):
         offered = {
@@ -152,7 +152,7 @@ def test_the_args_of_a_docstring_describe_its_params() -> None:
     assert all(each.get("description") for each in schema["properties"].values())
 
 
-def test_the_command_prints_each() -> None:
+def test_schema_command_prints_each_document() -> None:
     for document in DOCUMENTS:
         done = CliRunner().invoke(app, ["schema", "--of", document])
         assert done.exit_code == 0

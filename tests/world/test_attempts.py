@@ -33,7 +33,7 @@ def test_each_attempt_has_a_store_of_its_own() -> None:
     assert [ours.get("address").decode() for ours in stores] == ["1", "2", "3"]
 
 
-def test_who_died_before_it_was_answered_is_not_waited_for() -> None:
+def test_rank_that_died_before_admission_is_not_awaited() -> None:
     store = dist.HashStore()
     for rank in (1, 3):
         store.set(f"gossipsim/hello/{rank}", "the word of a rank that has died")
@@ -48,7 +48,7 @@ def test_an_attempt_without_all_ranks_is_not_mistaken_for_the_next() -> None:
 
 
 @pytest.mark.parametrize(("error", "expected"), [(OSError("no room"), True), (PeerLost("silent", 0), False)])
-def test_a_culprit_has_told_torchrun_and_a_victim_has_not(
+def test_only_the_culprit_counts_as_reported_to_torchrun(
     error: Exception, expected: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Rank 5, the second of its machine, tells; rank 4, the first, looks."""

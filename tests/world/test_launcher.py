@@ -120,7 +120,7 @@ def test_a_rank_that_leaves_early_is_the_culprit(then: str, code: int) -> None:
     assert failure.message == f"rank 0 exited with code {code} before the run had finished"
 
 
-def test_the_loss_of_a_peer_is_a_consequence() -> None:
+def test_peer_loss_is_a_secondary_failure() -> None:
     assert Failure.of(PeerLost("connection closed"), rank=0).secondary
     assert not Failure.of(RuntimeError("boom"), rank=0).secondary
 
@@ -186,7 +186,7 @@ def test_the_death_of_an_idle_rank_is_noticed(fork: Callable[..., Ranks]) -> Non
 
 
 @pytest.mark.slow
-def test_sixteen_ranks_meet_soon(fork: Callable[..., Ranks]) -> None:
+def test_sixteen_ranks_connect_quickly(fork: Callable[..., Ranks]) -> None:
     started = time.monotonic()
 
     def target(transport: Transport, emit: Emit, job: Any) -> None:
@@ -199,7 +199,7 @@ def test_sixteen_ranks_meet_soon(fork: Callable[..., Ranks]) -> None:
 
 
 @pytest.mark.slow
-def test_256_ranks_meet_and_sum(fork: Callable[..., Ranks]) -> None:
+def test_256_ranks_connect_and_sum(fork: Callable[..., Ranks]) -> None:
     """More ranks than gloo's mesh of sockets serves well; more open files than many shells allow."""
 
     def target(transport: Transport, emit: Emit, job: Any) -> None:
@@ -259,7 +259,7 @@ def _lives(pid: int) -> bool:
 
 
 @pytest.mark.slow
-def test_who_is_silent_is_the_culprit_where_nobody_knows_whom_he_has_lost() -> None:
+def test_silent_rank_is_the_culprit_if_the_lost_peer_is_unknown() -> None:
     """As by nccl."""
 
     def lose(transport: Transport) -> None:

@@ -25,7 +25,7 @@ def fingerprints(config: dict[str, Any], processes: int, workflow: Path) -> list
 
 @pytest.mark.slow
 @pytest.mark.parametrize("learner", [FRANK_WOLFE, CNN])
-def test_every_strategy(learner: str, tmp_path: Path) -> None:
+def test_surplus_ranks_do_not_change_results_of_any_strategy(learner: str, tmp_path: Path) -> None:
     """One node on three ranks, which the last cell has use for: the bytes of one process."""
     config = experiment(learner, topology="star", steps=4)
     strategies = list(STRATEGIES.values())
@@ -38,7 +38,7 @@ def test_every_strategy(learner: str, tmp_path: Path) -> None:
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("nodes", [1, 2])
-def test_a_run_that_is_resumed(nodes: int) -> None:
+def test_run_resumes_with_surplus_ranks(nodes: int) -> None:
     """Cut off on three ranks, and gone on with by two or four."""
     config = experiment(CNN, "GT-atc", nodes=nodes, steps=6)
     hosted = ((3, "auto"), (6 - 2 * nodes, "auto"), (1, "auto"))

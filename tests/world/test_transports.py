@@ -16,8 +16,8 @@ import torch
 from gossipsim.world import Addresses, Arriving, Ranks, World, environment_problems, rendezvous, watch
 from gossipsim.world.launcher import Emit
 from gossipsim.world.process_group import ProcessGroup
-from gossipsim.world.shared_memory import UNDER_WAY, Shared, SharedMemory
-from gossipsim.world.transport import Transport, demanded, timeout
+from gossipsim.world.shared_memory import MAX_IN_FLIGHT, SharedMemory, SharedMemoryTransport
+from gossipsim.world.transport import Transport, read_requested_transport, read_timeout
 from tests.world.test_world import on_ranks, results_of
 
 DTYPES = [torch.float32, torch.float64, torch.int64, torch.uint8, torch.bool]
@@ -111,7 +111,7 @@ def test_a_message_that_goes_to_many_is_written_once() -> None:
     """Shared memory holds the rows of two exchanges, not more, however long the run and however slow a receiver."""
 
     def work(transport: Transport) -> int:
-        assert isinstance(transport, Shared)
+        assert isinstance(transport, SharedMemoryTransport)
         row, size = torch.ones(100_000), transport.size
         for turn in range(20):
             if transport.rank == 0:
@@ -127,7 +127,7 @@ def test_a_message_that_goes_to_many_is_written_once() -> None:
 def test_waiting_is_bounded_and_names_the_silent_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GOSSIPSIM_TIMEOUT", "0.2")
     memory = SharedMemory(2)
-    lonely = Shared(memory, 0, names=[4, 7])
+    lonely = SharedMemoryTransport(memory, 0, names=[4, 7])
     started = time.monotonic()
     with pytest.raises(RuntimeError, match=r"rank 7 is gone or stuck \(no answer for 0.2 s\)"):
         lonely.begin([], [(1, torch.empty(3))]).wait()
@@ -140,9 +140,9 @@ def test_a_peer_that_has_ended_is_not_waited_for() -> None:
     memory = SharedMemory(2)
     process = os.fork()
     if process == 0:
-        Shared(memory, 1).begin([(0, torch.arange(3))], [])
+        SharedMemoryTransport(memory, 1).begin([(0, torch.arange(3))], [])
         os._exit(0)
-    left, got = Shared(memory, 0), torch.zeros(3, dtype=torch.int64)
+    left, got = SharedMemoryTransport(memory, 0), torch.zeros(3, dtype=torch.int64)
     left.begin([], [(1, got)]).wait()
     assert got.tolist() == [0, 1, 2]
     started = time.monotonic()
@@ -153,13 +153,13 @@ def test_a_peer_that_has_ended_is_not_waited_for() -> None:
     memory.close()
 
 
-def test_messages_that_do_not_fit_are_noticed() -> None:
+def test_wrong_size_and_too_many_messages_are_detected() -> None:
     memory = SharedMemory(2)
-    one, other = Shared(memory, 0), Shared(memory, 1)
+    one, other = SharedMemoryTransport(memory, 0), SharedMemoryTransport(memory, 1)
     one.begin([(1, torch.ones(3))], [])
     with pytest.raises(AssertionError, match="rank 0 sent 12 bytes, 8 were expected"):
         other.begin([], [(0, torch.ones(2))]).wait()
-    for _ in range(UNDER_WAY - 1):
+    for _ in range(MAX_IN_FLIGHT - 1):
         one.begin([(1, torch.ones(3))], [])
     with pytest.raises(AssertionError, match="more than 8 unread messages to rank 1"):
         one.begin([(1, torch.ones(3))], [])
@@ -200,8 +200,8 @@ def _job(
         group = ProcessGroup(transport.rank, size, f"file://{folder / 'store'}")
         boot = folder / name(group.rank)
         boot.write_text(boot.name)
-        rendezvous.BOOT = boot
-        emit({"rank": group.rank, "result": work(rendezvous.within_machines(group))})
+        rendezvous.BOOT_ID_FILE = boot
+        emit({"rank": group.rank, "result": work(rendezvous.select_transport(group))})
 
     return results_of(Ranks(size, target))
 
@@ -222,13 +222,13 @@ def test_ranks_of_a_machine_share_memory_and_machines_use_gloo(where: str, tmp_p
     assert _job(4, work, NAMES[where], tmp_path) == [["HybridTransport", True]] * 4
 
 
-def test_gloo_alone_where_it_is_asked_for(tmp_path: Path) -> None:
+def test_only_gloo_is_used_if_requested(tmp_path: Path) -> None:
     work, one = lambda transport: [type(transport).__name__], NAMES["one machine"]
     found = _job(2, work, one, tmp_path, GOSSIPSIM_TRANSPORT="gloo")
     assert found == [["ProcessGroup"]] * 2
 
 
-def test_gloo_where_a_rank_cannot_open_the_memory_of_another(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gloo_is_used_if_shared_memory_cannot_be_opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def cannot(path: str, flags: int) -> int:
         raise PermissionError(path)
 
@@ -240,9 +240,10 @@ def test_gloo_where_a_rank_cannot_open_the_memory_of_another(tmp_path: Path, mon
 
 
 @pytest.mark.parametrize(
-    ("name", "value", "read"), [("GOSSIPSIM_TRANSPORT", "tcp", demanded), ("GOSSIPSIM_TIMEOUT", "soon", timeout)]
+    ("name", "value", "read"),
+    [("GOSSIPSIM_TRANSPORT", "tcp", read_requested_transport), ("GOSSIPSIM_TIMEOUT", "soon", read_timeout)],
 )
-def test_environment_variables_say_what_they_allow(
+def test_invalid_environment_variables_are_reported(
     name: str, value: str, read: Callable[[], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(name, value)
@@ -251,7 +252,7 @@ def test_environment_variables_say_what_they_allow(
     assert environment_problems()[0].startswith(f"environment variable {name} is ")
 
 
-def test_nothing_is_left_of_shared_memory() -> None:
+def test_shared_memory_leaves_no_files() -> None:
     before = set(os.listdir("/proc/self/fd"))
     for _ in range(3):
         assert on_ranks(3, lambda transport: None) == [None] * 3

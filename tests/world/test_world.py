@@ -83,7 +83,7 @@ def test_a_sum_runs_in_node_order_wherever_the_nodes_live(processes: int) -> Non
 @pytest.mark.sampled(3)
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("processes", PROCESSES)
-def test_tables_collections_and_words(processes: int) -> None:
+def test_collectives_move_records_rows_and_text(processes: int) -> None:
     X, values = _rows(), torch.arange(22, dtype=torch.float64).view(11, 2)
 
     def work(transport: Transport) -> Any:
@@ -102,8 +102,8 @@ def test_tables_collections_and_words(processes: int) -> None:
     assert on_ranks(processes, work) == [[_digest(values), _digest(X), said], *elsewhere]
 
 
-def test_rows_are_collected_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rows_of_world, "PIECE", 2 * D * 4)
+def test_rows_are_gathered_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rows_of_world, "MAX_MESSAGE_BYTES", 2 * D * 4)
     X = _rows()
     wholes = on_ranks(2, lambda transport: _collected(World(NODES, transport), X))
     assert wholes == [_digest(X), None]
@@ -117,7 +117,7 @@ def _collected(world: World, X: torch.Tensor) -> str | None:
 @pytest.mark.sampled(2)
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("processes", [2, 3, 8])
-def test_an_exchange_brings_the_rows_that_were_asked_for(processes: int) -> None:
+def test_exchange_returns_the_requested_rows(processes: int) -> None:
     """Everyone sends its first row to everyone else that hosts something, and the last one too where it has two."""
     X = _rows(torch.float64)
 

@@ -29,7 +29,7 @@ class Counting(QuadraticTask):
         Counting.seen = threads()
 
 
-def test_parts_are_built_by_one_thread_and_others_then_have_theirs() -> None:
+def test_parts_are_built_with_one_thread_and_limits_are_restored() -> None:
     with threadpool_limits(2, user_api="blas"):
         torch.set_num_threads(2)
         try:

@@ -44,7 +44,7 @@ def test_a_param_is_swept_for_every_optimizer() -> None:
     assert plan(config).runs[2].cell == {"optimizer.params.lr": 2}
 
 
-def test_a_written_name_that_tells_the_swept_value_is_not_used() -> None:
+def test_name_containing_a_swept_value_is_dropped() -> None:
     optimizers = [spec("parts.optimizer", name=name, lr=0.1) for name in ("O(lr=0.1)", "mine")]
     grid = {"optimizer.params.lr": [1], "optimizer.clip_grad_norm": [None, 2]}
     assert [row[:2] for row in named(crossing(*optimizers, grid=grid))] == [
@@ -84,7 +84,7 @@ def test_tasks_models_and_nested_params_are_swept_too() -> None:
     )
 
 
-def test_a_whole_spec_takes_the_place_of_the_only_one() -> None:
+def test_swept_spec_replaces_the_only_listed_one() -> None:
     values = ["torch.optim.SGD", "torch.optim.Adam"]
     config = crossing(PLAIN, grid={"optimizer": values, "network.nodes": [2, 4]})
     assert [row[:2] for row in named(config)] == [
@@ -97,7 +97,7 @@ def test_a_whole_spec_takes_the_place_of_the_only_one() -> None:
     assert "grid.optimizer[0]: a whole optimizer replaces the only one, but 2 are listed" in several[0]
 
 
-def test_whole_specs_of_one_name_have_labels_of_their_own() -> None:
+def test_swept_specs_with_equal_names_get_distinct_labels() -> None:
     values = [spec("torch.optim.SGD", "SGD", lr=lr) for lr in (1, 2)]
     labels = [row[:2] for row in named(crossing(PLAIN, grid={"optimizer": values}))]
     assert labels == [("SGD", "default"), ("SGD #2", "default")]
@@ -138,7 +138,7 @@ def test_overrides_reach_every_optimizer_end_a_sweep_and_go_below_one() -> None:
         ({"task.name.x": [1]}, "task.name is a string and has no 'x'"),
     ],
 )
-def test_mistakes_in_a_sweep_are_told_where_it_stands(grid: Config, expected: str, write: Write) -> None:
+def test_sweep_errors_point_to_the_line_of_the_sweep(grid: Config, expected: str, write: Write) -> None:
     path = write("a.json", crossing(PLAIN, grid=grid))
     lines = errors_of(path)
     (key,) = grid
@@ -204,17 +204,17 @@ def test_an_override_ends_tuning_or_changes_the_candidates() -> None:
         ([tuned({"lr": 3})], "optimizers[0].tune.lr: expected a list, got 3"),
     ],
 )
-def test_mistakes_in_tuning(optimizers: list[Any], expected: str) -> None:
+def test_invalid_tuning_is_reported(optimizers: list[Any], expected: str) -> None:
     (line,) = errors_of(crossing(*optimizers))
     assert expected in line
 
 
-def test_a_param_is_swept_or_tuned() -> None:
+def test_param_cannot_be_both_swept_and_tuned() -> None:
     (line,) = errors_of(crossing(tuned({"lr": [1, 2]}), grid={"optimizer.params.lr": [7]}))
     assert line.startswith("<config>: grid[\"optimizer.params.lr\"][0]: 'lr' is tuned as well")
 
 
-def test_targets_and_selection() -> None:
+def test_plan_reads_targets_and_selection() -> None:
     made = plan(experiment(targets={"test_accuracy": 1, "suboptimality": [0.01, 1e-4]}, selection={}))
     assert made.targets == {"test_accuracy": [1.0], "suboptimality": [0.01, 1e-4]}
     assert made.selection == {}
@@ -232,6 +232,6 @@ def test_targets_and_selection() -> None:
         ({"selection": {"metric": "rounds_to_test_loss_1"}}, "selection.metric: cannot select on a test metric"),
     ],
 )
-def test_mistakes_in_targets_and_selection(changes: Config, expected: str) -> None:
+def test_invalid_targets_and_selection_are_reported(changes: Config, expected: str) -> None:
     (line,) = errors_of(experiment(**changes))
     assert expected in line
