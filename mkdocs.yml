@@ -55,3 +55,4 @@ nav:
       - Configuration: reference/configuration.md
       - Commands: reference/commands.md
       - Parts: reference/parts.md
+      - Compatibility: reference/compatibility.md
