@@ -43,19 +43,19 @@ class Import:
         return f"{self.importer}:{self.line} imports {self.name}"
 
 
-def _module(file: Path) -> str:
+def _name_module(file: Path) -> str:
     parts = file.relative_to(ROOT).with_suffix("").parts
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
 
 
-MODULES = {_module(file): file for file in PACKAGE.rglob("*.py")}
+MODULES = {_name_module(file): file for file in PACKAGE.rglob("*.py")}
 
 
-def _package(module: str) -> str:
+def _find_package(module: str) -> str:
     return module.split(".")[1]
 
 
-def _imports(module: str) -> Iterator[Import]:
+def _read_imports(module: str) -> Iterator[Import]:
     for name in re.findall(r'import_module\("(gossipsim\.[\w.]+)"\)', MODULES[module].read_text()):
         yield Import(module, name, line=0, top=False)
     queue: list[tuple[ast.AST, bool]] = [(parsed(MODULES[module]), True)]
@@ -72,38 +72,44 @@ def _imports(module: str) -> Iterator[Import]:
 
 
 @cache
-def _all() -> list[Import]:
-    return [found for module in sorted(MODULES) for found in _imports(module)]
+def _list_imports() -> list[Import]:
+    return [statement for module in sorted(MODULES) for statement in _read_imports(module)]
 
 
 @cache
-def _own() -> list[Import]:
+def _list_internal_imports() -> list[Import]:
     """Imports between modules of the package."""
-    return [found for found in _all() if found.name.split(".")[0] == "gossipsim" and found.importer != "gossipsim"]
+    return [
+        statement
+        for statement in _list_imports()
+        if statement.name.split(".")[0] == "gossipsim" and statement.importer != "gossipsim"
+    ]
 
 
-def _target(name: str) -> str:
+def _find_module(name: str) -> str:
     """The module of the package that an imported dotted name lives in."""
     while name not in MODULES:
         name = name.rpartition(".")[0]
     return name
 
 
-def test_layers_of_pyproject_hold() -> None:
+def test_imports_keep_the_layer_contracts() -> None:
     assert lint_imports(config_filename=str(ROOT / "pyproject.toml"), no_cache=True) == 0
 
 
-def test_nothing_imports_the_lazy_front_door() -> None:
+def test_modules_do_not_import_from_the_top_level_find_package() -> None:
     """Names of `gossipsim` itself are for users; inside, an import says which package it means."""
-    assert [str(found) for found in _own() if _target(found.name) == "gossipsim"] == []
+    assert [
+        str(statement) for statement in _list_internal_imports() if _find_module(statement.name) == "gossipsim"
+    ] == []
 
 
-def test_no_cycles() -> None:
+def test_imports_form_no_cycle() -> None:
     """Among all modules, by their imports at the top level, those for type checkers included."""
     graph: dict[str, set[str]] = {module: set() for module in MODULES}
-    for found in _own():
-        if found.top:
-            graph[found.importer].add(_target(found.name))
+    for statement in _list_internal_imports():
+        if statement.top:
+            graph[statement.importer].add(_find_module(statement.name))
     try:
         graphlib.TopologicalSorter(graph).prepare()
     except graphlib.CycleError as error:
@@ -111,16 +117,18 @@ def test_no_cycles() -> None:
 
 
 @pytest.mark.parametrize("library", OWNERS)
-def test_a_library_stays_with_its_owner(library: str) -> None:
+def test_library_is_imported_only_by_its_owner(library: str) -> None:
     elsewhere = [
-        str(found)
-        for found in _all()
-        if f"{found.name}.".startswith(f"{library}.")
-        and (found.importer == "gossipsim" or _package(found.importer) not in OWNERS[library])
+        str(statement)
+        for statement in _list_imports()
+        if f"{statement.name}.".startswith(f"{library}.")
+        and (statement.importer == "gossipsim" or _find_package(statement.importer) not in OWNERS[library])
     ]
     assert elsewhere == []
 
 
 @pytest.mark.parametrize("library", ["torchvision", "pandas", "sklearn"])
-def test_a_library_for_data_is_imported_only_when_a_task_needs_it(library: str) -> None:
-    assert [str(found) for found in _all() if found.top and found.name.split(".")[0] == library] == []
+def test_data_library_is_imported_lazily(library: str) -> None:
+    assert [
+        str(statement) for statement in _list_imports() if statement.top and statement.name.split(".")[0] == library
+    ] == []

@@ -1,4 +1,4 @@
-"""What is shipped beside the package: configurations, launch scripts, the README and the lock file."""
+"""The files next to the package: configurations, launch scripts, the README, metadata and the lock file."""
 
 from __future__ import annotations
 
@@ -20,27 +20,29 @@ CONFIGS = sorted(
     for file in ROOT.glob(pattern)
 )
 SCRIPTS = sorted(file for file in (ROOT / "launch").iterdir() if file.suffix in (".sh", ".sbatch"))
+LOCK = ROOT / "requirements" / "lock.txt"
+PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 REGISTRY = re.compile(r"https?://|index-url|\[\[tool\.uv\.index\]\]")
 
 
 @pytest.mark.parametrize("file", CONFIGS, ids=lambda file: str(file.relative_to(ROOT)))
-def test_shipped_experiments_are_valid(file: Path) -> None:
+def test_builtin_experiment_can_be_planned(file: Path) -> None:
     """Read and checked without building anything, so that the data need not be there."""
     assert plan(file).runs
 
 
-def test_the_schema_knows_the_keys_of_every_shipped_experiment() -> None:
+def test_schema_has_the_keys_of_all_builtin_experiments() -> None:
     known = set(experiment_schema()["properties"])
     for file in CONFIGS:
         assert set(plan(file).document) <= known, file
 
 
-def test_the_launch_scripts_of_the_design_are_there() -> None:
+def test_launch_folder_has_scripts_for_torchrun_hosts_slurm_and_debugging() -> None:
     assert {"torchrun.sh", "multihost.sh", "slurm.sbatch", "debug.sh"} <= {file.name for file in SCRIPTS}
 
 
 @pytest.mark.parametrize("file", SCRIPTS, ids=lambda file: file.name)
-def test_launch_scripts(file: Path) -> None:
+def test_launch_script_is_valid_and_names_existing_files(file: Path) -> None:
     text = file.read_text()
     assert len(text.splitlines()) <= 20
     assert text.splitlines()[1].startswith("# "), "the second line says what it is for"
@@ -52,33 +54,43 @@ def test_launch_scripts(file: Path) -> None:
         assert importlib.util.find_spec(module), module
 
 
-def test_no_registry_is_named() -> None:
+def test_project_files_name_no_registry_host() -> None:
     """Hosts of package registries belong to a machine; the lock file carries hashes."""
     ignored = (ROOT / ".gitignore").read_text().splitlines()
     assert "uv.lock" in ignored
     assert not REGISTRY.search((ROOT / "pyproject.toml").read_text())
-    lock = ROOT / "requirements" / "lock.txt"
-    if lock.exists():
-        assert "://" not in lock.read_text()
+    assert "://" not in LOCK.read_text()
 
 
-def test_the_lock_file_has_every_dependency() -> None:
-    lock = ROOT / "requirements" / "lock.txt"
-    if not lock.exists():
-        pytest.skip("no requirements/lock.txt")
-    locked = {re.split(r"[=\[ ]", line)[0].lower() for line in lock.read_text().splitlines() if "==" in line}
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    assert {re.split(r"[><=\[ ]", name)[0] for name in project["dependencies"]} <= locked
+def test_lock_file_has_every_dependency() -> None:
+    locked = {re.split(r"[=\[ ]", line)[0].lower() for line in LOCK.read_text().splitlines() if "==" in line}
+    required = PYPROJECT["project"]["dependencies"] + PYPROJECT["dependency-groups"]["dev"]
+    assert {re.split(r"[><=\[ ]", name)[0] for name in required} <= locked
 
 
-def test_files_that_the_readme_names_exist() -> None:
+def test_citation_has_the_version_of_the_project() -> None:
+    assert f"version: {PYPROJECT['project']['version']}" in (ROOT / "CITATION.cff").read_text().splitlines()
+
+
+def test_development_page_lists_the_enforced_layers() -> None:
+    table = (ROOT / "docs/development.md").read_text().partition("| layer in `gossipsim/`")[2].partition("\n\n")[0]
+    documented = [re.findall(r"`(\w+)", row.split("|")[1]) for row in table.splitlines()[2:]]
+    assert documented == [layer.split(" | ") for layer in PYPROJECT["tool"]["importlinter"]["contracts"][0]["layers"]]
+
+
+def test_development_page_names_only_existing_source_files() -> None:
+    named = re.findall(r"`(\w+/[\w/]+\.(?:py|json))`", (ROOT / "docs/development.md").read_text())
+    assert [name for name in named if not (ROOT / name).exists() and not (ROOT / "gossipsim" / name).exists()] == []
+
+
+def test_readme_names_only_existing_files() -> None:
     named = re.findall(
         r"\b(?:configs|launch|examples|tests|docs|requirements)/[\w./-]*\w", (ROOT / "README.md").read_text()
     )
     assert [name for name in dict.fromkeys(named) if not (ROOT / name).exists()] == []
 
 
-def test_the_readme_shows_the_experiment_that_it_runs() -> None:
+def test_readme_shows_the_quickstart_configuration() -> None:
     shown = re.search(r"```json\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
     assert shown is not None
     assert shown[1] == (ROOT / "configs/experiments/quickstart.json").read_text()

@@ -1,4 +1,4 @@
-"""Nothing is unpickled, and nothing that the package reads or is told is run: what SECURITY.md promises of the code."""
+"""The guarantees of SECURITY.md in the source: nothing is unpickled, and no input is run as code."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FILES = sorted((ROOT / "gossipsim").rglob("*.py"))
 PICKLERS = ("cloudpickle", "concurrent.futures", "copyreg", "dill", "joblib", "marshal", "pickle", "shelve", "xmlrpc")
 
 FORK_ONLY = {"get_context", "connection", "parent_process"}
-"""What of multiprocessing may be used: processes that are forked, who has forked them, and pipes, which carry bytes."""
+"""Allowed names of multiprocessing: forked processes, their parent, and pipes."""
 
 EVALUATES = {"gossipsim/spec/signature.py": {"eval"}, "gossipsim/spec/loaded_code.py": {"loader.source_to_code"}}
 """Both concern modules that are imported already: postponed annotations, and bytecode that is compared but not run."""
@@ -56,29 +56,29 @@ def _imported() -> list[tuple[Path, ast.AST, str]]:
 
 
 def _constant(call: ast.Call, keyword: str) -> object:
-    found = [each.value for each in call.keywords if each.arg == keyword]
-    return found[0].value if found and isinstance(found[0], ast.Constant) else None
+    values = [argument.value for argument in call.keywords if argument.arg == keyword]
+    return values[0].value if values and isinstance(values[0], ast.Constant) else None
 
 
 @pytest.mark.parametrize("library", PICKLERS)
-def test_no_library_that_pickles_is_imported(library: str) -> None:
+def test_package_imports_no_pickling_library(library: str) -> None:
     assert [_where(file, node) for file, node, name in _imported() if f"{name}.".startswith(f"{library}.")] == []
 
 
-def test_of_multiprocessing_only_forks_and_pipes() -> None:
+def test_multiprocessing_is_used_only_for_forks_and_pipes() -> None:
     used = {name.split(".")[1] for _, _, name in _imported() if name.startswith("multiprocessing.")}
     used |= {text.split(".")[1] for _, _, text in _calls() if text.startswith("multiprocessing.")}
     assert used <= FORK_ONLY
 
 
-def test_pipes_carry_bytes() -> None:
+def test_pipes_carry_only_bytes() -> None:
     users = {file for file, _, name in _imported() if name.split(".")[0] == "multiprocessing"}
     assert users
     objects = [_where(f, n) for f, n, text in _calls() if f in users and text.rpartition(".")[2] in ("send", "recv")]
     assert objects == []
 
 
-def test_no_object_goes_through_torch_distributed() -> None:
+def test_torch_distributed_sends_no_objects() -> None:
     ends = ("_object", "_object_list", "rpc_sync", "rpc_async")
     assert [_where(f, n) for f, n, text in _calls() if text.startswith("dist.") and text.endswith(ends)] == []
     assert [_where(f, n) for f, n, name in _imported() if name.startswith("torch.distributed.rpc")] == []
@@ -87,21 +87,21 @@ def test_no_object_goes_through_torch_distributed() -> None:
 @pytest.mark.parametrize(
     ("call", "keyword", "safe"), [("np.load", "allow_pickle", False), ("torch.load", "weights_only", True)]
 )
-def test_files_are_read_without_objects(call: str, keyword: str, safe: bool) -> None:
+def test_file_loaders_disable_pickle(call: str, keyword: str, safe: bool) -> None:
     calls = [(file, node) for file, node, text in _calls() if text == call]
     assert calls
     assert [_where(file, node) for file, node in calls if _constant(node, keyword) is not safe] == []
 
 
-def test_nothing_is_evaluated() -> None:
-    found = [
+def test_package_evaluates_no_code() -> None:
+    evaluations = [
         f"{_where(file, node)} {text}"
         for file, node, text in _calls()
         if (text in ("eval", "exec", "compile", "os.system", "os.popen", "__import__") or "source_to_code" in text)
         and text not in EVALUATES.get(str(file.relative_to(ROOT)), ())
     ]
-    assert found == []
+    assert evaluations == []
 
 
-def test_no_command_goes_through_a_shell() -> None:
+def test_subprocesses_use_no_shell() -> None:
     assert [_where(file, node) for file, node, _ in _calls() if _constant(node, "shell") is True] == []

@@ -30,7 +30,7 @@ def _long_functions(file: Path) -> Iterator[str]:
             yield f"{file.relative_to(ROOT)}:{node.lineno}: {node.name} has {lines} lines"
 
 
-def test_functions_are_short() -> None:
+def test_functions_have_fewer_than_50_lines() -> None:
     assert [
         line
         for folder in ("gossipsim", "examples")

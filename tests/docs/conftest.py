@@ -20,13 +20,14 @@ def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     (tmp_path / "tasks").symlink_to(ROOT / "configs" / "tasks")
     (tmp_path / "mine").mkdir()
     monkeypatch.chdir(tmp_path)
-    use_import_path([])  # what an earlier test has left is not to come back below
+    use_import_path([])  # so that the path saved below has no folders of earlier tests
     before, path = set(sys.modules), list(sys.path)
     yield tmp_path
     use_import_path([])
     sys.path[:] = path
     for module in set(sys.modules) - before:
-        found = sys.modules[module]
-        places = [getattr(found, "__file__", None), *getattr(found, "__path__", ())]  # a folder may be a package too
-        if any(str(place).startswith(str(tmp_path)) for place in places):
+        imported = sys.modules[module]
+        # a folder may be a package too
+        locations = [getattr(imported, "__file__", None), *getattr(imported, "__path__", ())]
+        if any(str(location).startswith(str(tmp_path)) for location in locations):
             del sys.modules[module]

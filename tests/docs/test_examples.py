@@ -30,9 +30,9 @@ QUICK = ("topology", "schema", "new", "cite")
 """Commands that are run; of the others the arguments are read."""
 
 
-def of(language: str) -> list[Any]:
-    found = [block for page in PAGES for block in blocks(page) if block.language == language]
-    return [pytest.param(block, id=str(block)) for block in found]
+def list_blocks(language: str) -> list[Any]:
+    matching = [block for page in PAGES for block in blocks(page) if block.language == language]
+    return [pytest.param(block, id=str(block)) for block in matching]
 
 
 def write_titled(page: Path) -> None:
@@ -47,7 +47,7 @@ WITH_PYTHON = [page for page in PAGES if "```python" in page.read_text()]
 @pytest.mark.slow
 @pytest.mark.parametrize("page", WITH_PYTHON, ids=lambda page: page.name)
 @pytest.mark.usefixtures("clone")
-def test_python_runs(page: Path) -> None:
+def test_python_blocks_run(page: Path) -> None:
     """In order, after what `gossipsim new` has written before."""
     write_titled(page)
     names: dict[str, Any] = {"__name__": page.stem}
@@ -82,8 +82,8 @@ def validator() -> Any:
     return jsonschema.Draft202012Validator(document_schema("experiment"))
 
 
-@pytest.mark.parametrize("block", of("json"))
-def test_experiments_can_be_planned(block: Block, clone: Path) -> None:
+@pytest.mark.parametrize("block", list_blocks("json"))
+def test_json_block_can_be_planned(block: Block, clone: Path) -> None:
     write_titled(next(page for page in PAGES if page.name == block.page))
     experiment = as_experiment(block.text)
     file = clone / "mine" / "experiment.json"
@@ -94,19 +94,19 @@ def test_experiments_can_be_planned(block: Block, clone: Path) -> None:
 
 def command_lines(text: str) -> list[list[str]]:
     """The gossipsim commands of a block, without what the shell does with their output."""
-    found = []
+    commands = []
     for line in text.splitlines():
         words = shlex.split(line.split(" && ")[-1].split(" > ")[0], comments=True)
         words = words[words.index("run") + 1 :] if words[:1] == ["uv"] and "run" in words else words
         if words[:1] == ["gossipsim"]:
-            found.append(words[1:])
+            commands.append(words[1:])
         elif "gossipsim.runner" in words:
-            found.append(["run", *words[words.index("gossipsim.runner") + 1 :]])
-    return found
+            commands.append(["run", *words[words.index("gossipsim.runner") + 1 :]])
+    return commands
 
 
-@pytest.mark.parametrize("block", of("bash"))
-def test_command_lines_are_understood(block: Block, clone: Path) -> None:
+@pytest.mark.parametrize("block", list_blocks("bash"))
+def test_bash_block_has_valid_commands(block: Block, clone: Path) -> None:
     write_titled(next(page for page in PAGES if page.name == block.page))
     group = typer.main.get_command(app)
     for name, *arguments in command_lines(block.text):
@@ -120,8 +120,8 @@ def test_command_lines_are_understood(block: Block, clone: Path) -> None:
             assert done.exit_code == 0, done.output
 
 
-@pytest.mark.parametrize("block", of("console"))
-def test_sample_outputs(block: Block, clone: Path) -> None:
+@pytest.mark.parametrize("block", list_blocks("console"))
+def test_console_block_matches_the_output(block: Block, clone: Path) -> None:
     """`$ gossipsim ...` and what it prints; `...` stands for any text."""
     write_titled(next(page for page in PAGES if page.name == block.page))
     for sample in block.text.removeprefix("$ ").split("\n$ "):
@@ -131,6 +131,6 @@ def test_sample_outputs(block: Block, clone: Path) -> None:
         assert doctest.OutputChecker().check_output(shown, printed, flags), printed
 
 
-def test_there_are_examples_of_each_kind() -> None:
-    counts = {language: len(of(language)) for language in ("python", "json", "bash")}
+def test_pages_have_blocks_of_each_language() -> None:
+    counts = {language: len(list_blocks(language)) for language in ("python", "json", "bash")}
     assert min(counts.values()) >= 8, counts

@@ -48,7 +48,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def test_it_builds_and_fetches_nothing(site: Path) -> None:
+def test_site_builds_and_fetches_nothing(site: Path) -> None:
     pages = list(site.rglob("*.html"))
     assert len(pages) >= 13
     for page in pages:
@@ -63,46 +63,46 @@ def test_it_builds_and_fetches_nothing(site: Path) -> None:
         )
 
 
-def test_the_references_are_up_to_date(generate: ModuleType) -> None:
+def test_generated_pages_are_up_to_date(generate: ModuleType) -> None:
     for name, text in generate.pages().items():
         assert (ROOT / "docs" / name).read_text() == text, f"docs/{name}: run `python docs/generate.py`"
 
 
-def test_every_part_has_its_place_in_the_reference(site: Path) -> None:
+def test_parts_reference_lists_every_part(site: Path) -> None:
     text = (site / "reference" / "parts" / "index.html").read_text()
     for kind in ("strategy", "optimizer", "topology", "weights", "partition", "task", "compression", "constraint"):
         for part in shipped(kind):
             assert not part.path.startswith("gossipsim.") or part.path in text, part.path
 
 
-def test_every_strategy_has_a_section_with_its_source(site: Path) -> None:
+def test_algorithms_page_has_every_strategy_and_its_source(site: Path) -> None:
     text = (site / "algorithms" / "index.html").read_text()
     for part in shipped("strategy"):
         assert f'id="{part.name.lower()}"' in text, part.path
     assert text.count("<strong>Source") >= 20
 
 
-def test_the_overview_of_methods_names_all_that_ship() -> None:
+def test_methods_page_names_every_builtin_part() -> None:
     text = (ROOT / "docs" / "methods.md").read_text()
     for kind in ("strategy", "optimizer", "constraint", "topology", "weights", "partition", "task", "model"):
         missing = [part.name for part in shipped(kind) if part.ours and f"`{part.name}" not in text]
         assert missing == [], kind
 
 
-def test_the_faq_quotes_messages_as_they_are() -> None:
+def test_faq_quotes_existing_messages() -> None:
     quoted = re.findall(r'^## .*"(.+)"', (ROOT / "docs" / "faq.md").read_text(), re.MULTILINE)
     source = "".join(path.read_text() for path in (ROOT / "gossipsim").rglob("*.py"))
     assert len(quoted) >= 2
     assert [message for message in quoted if message not in source] == []
 
 
-def test_every_key_is_in_the_reference(generate: ModuleType) -> None:
+def test_configuration_reference_lists_every_key(generate: ModuleType) -> None:
     text = generate.configuration()
     for key in experiment_schema()["properties"]:
         assert f"| `{key}` |" in text
 
 
-def test_every_command_is_in_the_reference(generate: ModuleType) -> None:
+def test_commands_reference_lists_every_option(generate: ModuleType) -> None:
     import typer
 
     from gossipsim.cli import app
@@ -115,7 +115,7 @@ def test_every_command_is_in_the_reference(generate: ModuleType) -> None:
             assert param.name == "help" or f"`{param.opts[-1]}`" in section or f"`{param.name.upper()}`" in section
 
 
-def test_docstrings_become_markdown(generate: ModuleType) -> None:
+def test_markdown_converts_docstrings(generate: ModuleType) -> None:
     text = (
         "A :class:`~gossipsim.data.IID` of x_i < 1, `a_b <`.\n\n    x_i <- W x\n\nSource: one.\n\nArgs:\n    x: hidden"
     )
