@@ -15,10 +15,10 @@ __all__ = ["Provenance", "build", "plots", "write_readme"]
 
 def plots(source: Path | str | Results) -> list[Path]:
     """Draws ``plots/`` of an experiment and returns the PNG files; each has a PDF of the same name."""
-    from gossipsim.report.figures.draw import draw
+    from gossipsim.report.figures.draw import draw_plots
 
     results = source if isinstance(source, Results) else load(source)
-    return [plot.png for plot in draw(results, Provenance.of(results))]
+    return [plot.png for plot in draw_plots(results, Provenance.of(results))]
 
 
 def build(source: Path | str | Results, *, figures: bool = True) -> Path:
@@ -33,13 +33,13 @@ def build(source: Path | str | Results, *, figures: bool = True) -> Path:
     Raises:
         FileNotFoundError: when there is no experiment.
     """
-    from gossipsim.report.figures.draw import draw
-    from gossipsim.report.page.render import render
-    from gossipsim.report.typesetting import write
+    from gossipsim.report.figures.draw import draw_plots
+    from gossipsim.report.page.render import render_page
+    from gossipsim.report.typesetting import write_paper_tables
 
     results = source if isinstance(source, Results) else load(source)
     provenance = Provenance.of(results)
-    write(results)
+    write_paper_tables(results)
     page = results.directory / "report.html"
-    write_text(page, render(results, draw(results, provenance) if figures else [], provenance))
+    write_text(page, render_page(results, draw_plots(results, provenance) if figures else [], provenance))
     return page

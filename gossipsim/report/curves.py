@@ -18,7 +18,7 @@ from gossipsim.results import Cell, Run, is_finite
 from gossipsim.results.metrics import COST_AXES
 from gossipsim.results.selection import measured
 
-MOST_POINTS = 1000  # more than a column-width figure can show
+MAX_POINTS = 1000  # more than a column-width figure can show
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,7 @@ class Curve:
         return bool(self.x[-1] > self.x[0])
 
 
-def horizontal(runs: Iterable[Run]) -> str:
+def choose_x_axis(runs: Iterable[Run]) -> str:
     """``epoch`` if epochs differ between records, else ``step``."""
     for run in runs:
         epochs = [record.get("epoch") for record in run.history]
@@ -46,73 +46,73 @@ def horizontal(runs: Iterable[Run]) -> str:
     return "epoch"
 
 
-def further_axes(runs: Sequence[Run], across: str) -> list[str]:
-    """The recorded axes other than `across`: bytes, time, and those along which curves look different.
+def list_extra_axes(runs: Sequence[Run], main_axis: str) -> list[str]:
+    """The recorded axes other than `main_axis`: bytes, time, and those along which curves look different.
 
     Curves look the same if one axis is a multiple of the other, with the same factor for all runs.
     """
-    found, distinct = [], [across]
+    extra_axes, distinct = [], [main_axis]
     for axis in ("step", *COST_AXES):
-        if axis == across or not any(axis in run.last for run in runs):
+        if axis == main_axis or not any(axis in run.last for run in runs):
             continue
-        new = not any(_proportional(runs, axis, other) for other in distinct)
-        if new:
+        is_distinct = not any(_are_proportional(runs, axis, other) for other in distinct)
+        if is_distinct:
             distinct.append(axis)
-        if new or axis in {"bytes_sent", "sim_time"}:
-            found.append(axis)
-    return found
+        if is_distinct or axis in {"bytes_sent", "sim_time"}:
+            extra_axes.append(axis)
+    return extra_axes
 
 
-def _proportional(runs: Iterable[Run], one: str, other: str) -> bool:
+def _are_proportional(runs: Iterable[Run], axis: str, other: str) -> bool:
     ratios = [
-        record[one] / record[other] for run in runs for record in run.history if record.get(other) and one in record
+        record[axis] / record[other] for run in runs for record in run.history if record.get(other) and axis in record
     ]
     return not ratios or max(ratios) - min(ratios) <= 0.02 * max(ratios)
 
 
-def curve(cell: Cell, x: str, y: str, *, records: str = "history") -> Curve | None:
+def build_curve(cell: Cell, x: str, y: str, *, records: str = "history") -> Curve | None:
     """The curve of `y` against `x` over the complete seeds of a cell; None if there is nothing to draw.
 
     Only records with finite values count; if seeds are matched by step, all of them need the record.
     """
-    seeds = [_by_step(getattr(run, records), x, y) for run in cell.complete]
+    seeds = [_index_by_step(getattr(run, records), x, y) for run in cell.complete]
     steps = sorted(set.intersection(*map(set, seeds))) if seeds else []
     if len(steps) < 2:
         return None
     points = np.array([[seed[step] for step in steps] for seed in seeds])  # (seeds, records, 2)
-    places, values = points[0, :, 0], points[:, :, 1]
-    if (points[:, :, 0] != places).any():
-        places, values = _interpolated([np.array([seed[step] for step in sorted(seed)]) for seed in seeds])
-    if len(places) < 2:
+    positions, values = points[0, :, 0], points[:, :, 1]
+    if (points[:, :, 0] != positions).any():
+        positions, values = _interpolate_seeds([np.array([seed[step] for step in sorted(seed)]) for seed in seeds])
+    if len(positions) < 2:
         return None
-    stride = -(-len(places) // MOST_POINTS)
-    shown = sorted({*range(0, len(places), stride), len(places) - 1})
-    places, values = places[shown], values[:, shown]
+    stride = -(-len(positions) // MAX_POINTS)
+    indices = sorted({*range(0, len(positions), stride), len(positions) - 1})
+    positions, values = positions[indices], values[:, indices]
     return Curve(
         optimizer=cell.labels["optimizer"],
         cell=cell.labels["cell"],
-        x=places,
+        x=positions,
         mean=values.mean(axis=0),
         std=values.std(axis=0, ddof=1) if len(seeds) > 1 else None,
     )
 
 
-def _interpolated(seeds: Sequence[NDArray[np.float64]]) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+def _interpolate_seeds(seeds: Sequence[NDArray[np.float64]]) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
     """Positions within the range covered by all seeds, (positions,), and the values there, (seeds, positions).
 
     If a seed has several records at one position, the last one counts.
     """
     low, high = max(seed[0, 0] for seed in seeds), min(seed[-1, 0] for seed in seeds)
-    places = np.unique(np.concatenate([[low, high], *(seed[:, 0] for seed in seeds)]))
-    places = places[(places >= low) & (places <= high)]
+    positions = np.unique(np.concatenate([[low, high], *(seed[:, 0] for seed in seeds)]))
+    positions = positions[(positions >= low) & (positions <= high)]
     values = []
     for seed in seeds:
-        reached, last = np.unique(seed[::-1, 0], return_index=True)
-        values.append(np.interp(places, reached, seed[::-1, 1][last]))
-    return places, np.array(values)
+        seed_positions, last = np.unique(seed[::-1, 0], return_index=True)
+        values.append(np.interp(positions, seed_positions, seed[::-1, 1][last]))
+    return positions, np.array(values)
 
 
-def _by_step(records: Sequence[dict[str, Any]], x: str, y: str) -> dict[int, tuple[float, float]]:
+def _index_by_step(records: Sequence[dict[str, Any]], x: str, y: str) -> dict[int, tuple[float, float]]:
     return {
         record["step"]: (float(record[x]), float(value))
         for record in records

@@ -7,65 +7,82 @@ import re
 from collections.abc import Collection, Iterable, Sequence
 
 from gossipsim.results import Cell, recorded
-from gossipsim.results.metrics import COLUMNS, CURVES, MAIN, PRIMARY, Modes, label, never_negative, primary
+from gossipsim.results.metrics import (
+    COLUMN_METRICS,
+    CURVE_METRICS,
+    MAIN_METRICS,
+    PRIMARY_METRICS,
+    Modes,
+    format_label,
+    is_never_negative,
+    primary,
+)
 
 __all__ = [
-    "MOST_MAIN",
-    "columns",
-    "curve_metrics",
-    "judged",
-    "label",
-    "main_metrics",
-    "never_negative",
+    "MAX_MAIN_METRICS",
+    "clamp_rounding_error",
+    "format_label",
+    "format_power_of_ten",
+    "is_never_negative",
     "number",
-    "power_of_ten",
     "primary",
-    "ranked",
-    "ranking_metric",
+    "rank_cells",
+    "select_column_metrics",
+    "select_curve_metrics",
+    "select_main_metrics",
+    "select_ranking_metric",
     "with_spread",
 ]
 
-MOST_MAIN = 4
+MAX_MAIN_METRICS = 4
 
-_OF_NODES = re.compile(r"(?:local|own)_(.+)_(mean|worst)$")
+_NODE_STATISTIC = re.compile(r"(?:local|own)_(.+)_(mean|worst)$")
 _SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 
 
-def ranking_metric(cells: Sequence[Cell]) -> str | None:
+def select_ranking_metric(cells: Sequence[Cell]) -> str | None:
     """The metric that ranks the cells of one task, of those recorded."""
     return primary(recorded(cells), cells[0].modes) if cells else None
 
 
-def columns(cells: Sequence[Cell]) -> list[str]:
+def select_column_metrics(cells: Sequence[Cell]) -> list[str]:
     """The metrics in the report's table: the known ones, and a task's own held-out metrics."""
-    found = recorded(cells)
-    own = [name for name in found if name.startswith(("test_", "val_")) and name not in PRIMARY]
-    return [*(name for name in PRIMARY if name in found), *own, *(name for name in COLUMNS if name in found)]
+    metrics = recorded(cells)
+    task_metrics = [name for name in metrics if name.startswith(("test_", "val_")) and name not in PRIMARY_METRICS]
+    return [
+        *(name for name in PRIMARY_METRICS if name in metrics),
+        *task_metrics,
+        *(name for name in COLUMN_METRICS if name in metrics),
+    ]
 
 
-def curve_metrics(metrics: Iterable[str], counters: Collection[str], most: int, said: Modes | None = None) -> list[str]:
+def select_curve_metrics(
+    metrics: Iterable[str], counters: Collection[str], max_count: int, modes: Modes | None = None
+) -> list[str]:
     """The metrics with a plot: the one that ranks, the known ones, its statistics over nodes, then the user's own."""
     names = list(metrics)
-    first = primary(names, said)
-    known = [name for name in dict.fromkeys((first, *CURVES)) if name in names and name is not None]
-    local = [name for name in names if (found := _OF_NODES.match(name)) and found[1] == first]
-    other = [name for name in names if name not in {*known, *counters} and not _OF_NODES.match(name)]
-    return (known + local + other)[:most]
+    ranking = primary(names, modes)
+    known = [name for name in dict.fromkeys((ranking, *CURVE_METRICS)) if name in names and name is not None]
+    local = [name for name in names if (match := _NODE_STATISTIC.match(name)) and match[1] == ranking]
+    other = [name for name in names if name not in {*known, *counters} and not _NODE_STATISTIC.match(name)]
+    return (known + local + other)[:max_count]
 
 
-def main_metrics(metrics: Sequence[str], said: Modes | None = None) -> list[str]:
+def select_main_metrics(metrics: Sequence[str], modes: Modes | None = None) -> list[str]:
     """The metrics in tables for papers and in plots against cost, the one that ranks first.
 
-    >>> main_metrics(["consensus", "test_accuracy", "test_loss", "train_loss"])
+    >>> select_main_metrics(["consensus", "test_accuracy", "test_loss", "train_loss"])
     ['test_accuracy', 'train_loss', 'consensus']
     """
-    first = primary(metrics, said)
-    return list(dict.fromkeys(name for name in (first, *MAIN) if name in metrics and name is not None))[:MOST_MAIN]
+    ranking = primary(metrics, modes)
+    return list(dict.fromkeys(name for name in (ranking, *MAIN_METRICS) if name in metrics and name is not None))[
+        :MAX_MAIN_METRICS
+    ]
 
 
-def power_of_ten(exponent: int) -> str:
+def format_power_of_ten(exponent: int) -> str:
     """
-    >>> power_of_ten(-12)
+    >>> format_power_of_ten(-12)
     '10⁻¹²'
     """
     return "10" + str(exponent).translate(_SUPERSCRIPTS)
@@ -82,7 +99,7 @@ def number(value: float | None, metric: str = "") -> str:
     if not math.isfinite(value):
         return str(value)
     if metric == "bytes_sent":
-        return _bytes(value)
+        return _format_bytes(value)
     if value == int(value) and abs(value) < 1e7:
         return f"{int(value)}"
     return f"{value:.4f}" if 1e-2 <= abs(value) < 10 else f"{value:#.4g}"
@@ -96,11 +113,11 @@ def with_spread(mean: float | None, std: float | None, metric: str = "") -> str:
     """
     if std is None or mean is None or metric == "bytes_sent":
         return number(mean, metric)
-    small = f"{std:.4f}" if 1e-3 <= std < 10 else f"{std:.2g}"
-    return f"{number(mean, metric)} ± {small}"
+    std_text = f"{std:.4f}" if 1e-3 <= std < 10 else f"{std:.2g}"
+    return f"{number(mean, metric)} ± {std_text}"
 
 
-def _bytes(value: float) -> str:
+def _format_bytes(value: float) -> str:
     for unit in ("B", "kB", "MB", "GB"):
         if abs(value) < 1000:
             return f"{value:.4g} {unit}"
@@ -108,26 +125,26 @@ def _bytes(value: float) -> str:
     return f"{value:.4g} TB"
 
 
-def judged(value: float, metric: str) -> float:
+def clamp_rounding_error(value: float, metric: str) -> float:
     """The value used for ranking: errors below zero are rounding errors and count as zero.
 
-    >>> judged(-2e-16, "suboptimality"), judged(-3.0, "test_loss")
+    >>> clamp_rounding_error(-2e-16, "suboptimality"), clamp_rounding_error(-3.0, "test_loss")
     (0.0, -3.0)
     """
-    return max(value, 0.0) if never_negative(metric) else value
+    return max(value, 0.0) if is_never_negative(metric) else value
 
 
-def ranked(cells: Sequence[Cell], metric: str) -> list[Cell]:
+def rank_cells(cells: Sequence[Cell], metric: str) -> list[Cell]:
     """Best mean first, then cells with diverged seeds, whose means would be biased, then those without a value.
 
     Keeps the order if the direction of the metric is unknown.
     """
     mode = cells[0].mode(metric) if cells else None
 
-    def order(cell: Cell) -> tuple[bool, bool, float]:
+    def sort_key(cell: Cell) -> tuple[bool, bool, float]:
         mean, _ = cell.statistics(metric)
         if mean is None or math.isnan(mean):
             return True, cell.diverged > 0, 0.0
-        return False, cell.diverged > 0, {"max": -mean, "min": judged(mean, metric), None: 0.0}[mode]
+        return False, cell.diverged > 0, {"max": -mean, "min": clamp_rounding_error(mean, metric), None: 0.0}[mode]
 
-    return sorted(cells, key=order)
+    return sorted(cells, key=sort_key)

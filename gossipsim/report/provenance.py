@@ -81,7 +81,7 @@ class Provenance:
         )
 
 
-def states(results: Results) -> dict[str, int]:
+def count_states(results: Results) -> dict[str, int]:
     """How many runs are in each state, most frequent first."""
     return dict(Counter(run.status for run in results.runs).most_common())
 
@@ -101,7 +101,7 @@ def write_readme(source: Path | str | Results) -> Path:
     text = _README.format(
         title=as_markdown(results.name) or results.directory.name,
         count=plural(len(results.runs), "run"),
-        states=", ".join(f"{count} {status}" for status, count in states(results).items()) or "none planned",
+        states=", ".join(f"{count} {status}" for status, count in count_states(results).items()) or "none planned",
         command=" ".join(provenance.command.splitlines()),
         version=provenance.version,
         key=results.key,

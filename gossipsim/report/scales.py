@@ -3,25 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from gossipsim.report.curves import Curve
-from gossipsim.results.metrics import COST_AXES, never_negative, wants_log
+from gossipsim.results.metrics import COST_AXES, is_never_negative, prefers_log_scale
 
-_LOG_FROM = 5.0  # ratio of the largest to the smallest value from which a log axis is clearer
-_LOG_COST_FROM = 20.0  # the same for the lengths of curves along a cost axis
-_ROOM = 1.3  # factor beyond the values on a log axis
-_DECADES = 16  # smaller fractions of the largest value are rounding errors
-_SHADED_DECADES = 12  # the same for the colors of nodes
-_TINY, _GAP = 1e-8, 1e3  # rounding errors: below this fraction of the largest value, and this far below the next
-_SQUEEZED = 0.5  # a linear axis leaves out the untrained model if all others fill less than this part of it
-_LEAST = 0.1  # but it shows at least this part of the whole range
+_MIN_LOG_RATIO = 5.0  # ratio of the largest to the smallest value from which a log axis is clearer
+_MIN_LOG_COST_RATIO = 20.0  # the same for the lengths of curves along a cost axis
+_LOG_MARGIN = 1.3  # factor beyond the values on a log axis
+_MAX_DECADES = 16  # smaller fractions of the largest value are rounding errors
+_MAX_COLOR_DECADES = 12  # the same for the colors of nodes
+# rounding errors: below this fraction of the largest value, and this far below the next
+_NOISE_FRACTION, _NOISE_GAP = 1e-8, 1e3
+_MIN_TRAINED_FRACTION = 0.5  # a linear axis leaves out the untrained model if all others fill less than this part of it
+_MIN_RANGE_FRACTION = 0.1  # but it shows at least this part of the whole range
 
 
-def limits(line: Curve, *, start: bool) -> list[float | None]:
+def compute_limits(line: Curve, *, start: bool) -> list[float | None]:
     """Limits of the vertical axis for one curve; a chart of several takes the lowest and the highest.
 
     Args:
@@ -32,36 +32,38 @@ def limits(line: Curve, *, start: bool) -> list[float | None]:
         no value is positive.
     """
     std = 0.0 if line.std is None else line.std
-    found: list[float | None] = []
+    bounds: list[float | None] = []
     for spread in (0.0 * line.mean, 0.0 * line.mean + std):
-        shown = (line.x > 0) | start if (line.x > 0).any() else line.x >= line.x[0]
-        found += with_margin(float((line.mean - spread)[shown].min()), float((line.mean + spread)[shown].max()))
+        visible = (line.x > 0) | start if (line.x > 0).any() else line.x >= line.x[0]
+        bounds += add_margin(float((line.mean - spread)[visible].min()), float((line.mean + spread)[visible].max()))
     for spread in (0.0 * line.mean, 0.0 * line.mean + std):
         values = np.concatenate([line.mean, line.mean - spread, line.mean + spread])
-        span = _positive_span(line.mean, values, [line])
-        found += [None, None] if span is None else [span[1] / _ROOM, float(values.max()) * _ROOM]
-    return found
+        span = _find_positive_span(line.mean, values, [line])
+        bounds += [None, None] if span is None else [span[1] / _LOG_MARGIN, float(values.max()) * _LOG_MARGIN]
+    return bounds
 
 
 def shows_start(curves: Sequence[Curve]) -> bool:
     """Whether a linear axis has room for the untrained model."""
     means = np.concatenate([line.mean for line in curves])
-    whole = float(means.min()), float(means.max())
-    return after_start(curves, *whole, bands=False, hidden=False) == whole
+    full_range = float(means.min()), float(means.max())
+    return trim_untrained_range(curves, *full_range, bands=False, hidden=False) == full_range
 
 
-def with_margin(low: float, high: float) -> tuple[float, float]:
+def add_margin(low: float, high: float) -> tuple[float, float]:
     """Limits of a linear axis around these values."""
     margin = 0.05 * (high - low) or 0.05 * abs(high) or 1.0
     return low - margin, high + margin
 
 
-def wants_log_cost(x: str, ends: Sequence[float]) -> bool:
+def prefers_log_cost(x: str, ends: Sequence[float]) -> bool:
     """Whether a horizontal axis is logarithmic, given the ends of the curves: some cost far less than others."""
-    return x in COST_AXES and max(ends) > _LOG_COST_FROM * min(ends)
+    return x in COST_AXES and max(ends) > _MIN_LOG_COST_RATIO * min(ends)
 
 
-def after_start(curves: Sequence[Curve], low: float, high: float, *, bands: bool, hidden: bool) -> tuple[float, float]:
+def trim_untrained_range(
+    curves: Sequence[Curve], low: float, high: float, *, bands: bool, hidden: bool
+) -> tuple[float, float]:
     """The range without the untrained model, if that takes most of it or is `hidden` (a log axis has no zero)."""
     later = []
     for line in curves:
@@ -69,13 +71,13 @@ def after_start(curves: Sequence[Curve], low: float, high: float, *, bands: bool
         spread = line.std[trained] if bands and line.std is not None else 0.0
         later += [line.mean[trained] - spread, line.mean[trained] + spread]
     values = np.concatenate(later)
-    if not values.size or (np.ptp(values) >= _SQUEEZED * (high - low) and not hidden):
+    if not values.size or (np.ptp(values) >= _MIN_TRAINED_FRACTION * (high - low) and not hidden):
         return low, high
-    more = max(0.0, _LEAST * (high - low) - float(np.ptp(values))) / 2
-    return max(low, float(values.min()) - more), min(high, float(values.max()) + more)
+    padding = max(0.0, _MIN_RANGE_FRACTION * (high - low) - float(np.ptp(values))) / 2
+    return max(low, float(values.min()) - padding), min(high, float(values.max()) + padding)
 
 
-def _noise(line: Curve) -> float:
+def _estimate_noise(line: Curve) -> float:
     """The largest value of a curve after it has first returned to zero or below: rounding errors."""
     below = np.flatnonzero(np.maximum.accumulate(line.mean > 0) & (line.mean <= 0))
     return max(0.0, float(line.mean[below[0] :].max())) if len(below) else 0.0
@@ -84,54 +86,56 @@ def _noise(line: Curve) -> float:
 def spans_decades(curves: Sequence[Curve], metric: str) -> bool:
     """Whether these curves get a log axis by default."""
     means = np.concatenate([line.mean for line in curves])
-    return log_limits(means, means, metric, curves) is not None
+    return compute_log_limits(means, means, metric, curves) is not None
 
 
-def log_limits(
-    means: NDArray[Any], values: NDArray[Any], metric: str, curves: Sequence[Curve]
+def compute_log_limits(
+    means: NDArray[np.float64], values: NDArray[np.float64], metric: str, curves: Sequence[Curve]
 ) -> tuple[float, float] | None:
     """Limits of a log axis, above rounding errors; None if the axis should be linear.
 
     Bands that reach below zero are cut at the bottom, which the means determine.
     """
-    if not wants_log(metric) or (not never_negative(metric) and means.min() <= 0):
+    if not prefers_log_scale(metric) or (not is_never_negative(metric) and means.min() <= 0):
         return None
-    found = _positive_span(means, values, curves)
-    if found is None or values.max() / found[0] < _LOG_FROM:
+    span = _find_positive_span(means, values, curves)
+    if span is None or values.max() / span[0] < _MIN_LOG_RATIO:
         return None
-    return found[1] / _ROOM, float(values.max()) * _ROOM
+    return span[1] / _LOG_MARGIN, float(values.max()) * _LOG_MARGIN
 
 
-def _positive_span(means: NDArray[Any], values: NDArray[Any], curves: Sequence[Curve]) -> tuple[float, float] | None:
+def _find_positive_span(
+    means: NDArray[np.float64], values: NDArray[np.float64], curves: Sequence[Curve]
+) -> tuple[float, float] | None:
     """The lowest mean above rounding errors, and the lowest value of the bands near it."""
     top = float(values.max())
-    noise = max(map(_noise, curves))
-    noise = noise if noise < _TINY * top else 0.0
+    noise = max(map(_estimate_noise, curves))
+    noise = noise if noise < _NOISE_FRACTION * top else 0.0
     positive = means[means > noise]
     if not positive.size:
         return None
-    bottom = max(float(positive.min()), top * 10.0**-_DECADES)
-    bottom = max(bottom, _above_rounding(positive))
-    within = values[(values > noise) & (values >= bottom / 3)]
-    return bottom, float(within.min())
+    bottom = max(float(positive.min()), top * 10.0**-_MAX_DECADES)
+    bottom = max(bottom, _find_min_above_noise(positive))
+    in_range = values[(values > noise) & (values >= bottom / 3)]
+    return bottom, float(in_range.min())
 
 
-def _above_rounding(values: NDArray[Any]) -> float:
+def _find_min_above_noise(values: NDArray[np.float64]) -> float:
     """The smallest value, ignoring a group far below all others: nodes that agree up to rounding errors."""
     ordered = np.sort(values)
-    wide = np.flatnonzero((ordered[1:] > _GAP * ordered[:-1]) & (ordered[:-1] < _TINY * ordered[-1]))
-    return float(ordered[wide[-1] + 1] if len(wide) else ordered[0])
+    gaps = np.flatnonzero((ordered[1:] > _NOISE_GAP * ordered[:-1]) & (ordered[:-1] < _NOISE_FRACTION * ordered[-1]))
+    return float(ordered[gaps[-1] + 1] if len(gaps) else ordered[0])
 
 
-def distance_limits(distances: NDArray[Any]) -> tuple[float, float]:
+def compute_distance_limits(distances: NDArray[np.float64]) -> tuple[float, float]:
     """Limits of the log scale for the distances of nodes to their mean, (frames, nodes).
 
     The first frame is ignored: nodes that start together differ only by rounding errors.
     """
     later = distances[1:]
-    known = later[np.isfinite(later) & (later > 0)]
-    if not known.size:
+    positive = later[np.isfinite(later) & (later > 0)]
+    if not positive.size:
         return 0.1, 1.0
-    high = float(known.max())
-    low = max(float(known.min()), high * 10.0**-_SHADED_DECADES)
+    high = float(positive.max())
+    low = max(float(positive.min()), high * 10.0**-_MAX_COLOR_DECADES)
     return (low, high) if high > 1.01 * low else (low / 3, high * 3)

@@ -38,7 +38,7 @@ DASHES: tuple[Any, ...] = (
 MARKERS = ("o", "s", "^", "D", "v", "P", "X", "*", "<", ">", "p", "h")
 
 # The places of well-known optimizers in PALETTE and topologies in DASHES.
-OPTIMIZERS = {
+OPTIMIZER_SLOTS = {
     "SGD": 0,
     "Adam": 1,
     "AdamW": 1,
@@ -48,9 +48,9 @@ OPTIMIZERS = {
     "Scion": 4,
     "ProjectedSGD": 5,
 }
-_DASHES_OF_TOPOLOGIES = {topology.name: topology.dash for topology in TOPOLOGIES if topology.dash is not None}
+_TOPOLOGY_SLOTS = {topology.name: topology.dash for topology in TOPOLOGIES if topology.dash is not None}
 
-_SYMBOLS = {
+_PLOTLY_SYMBOLS = {
     "o": "circle",
     "s": "square",
     "^": "triangle-up",
@@ -70,7 +70,7 @@ _SYMBOLS = {
 class Style:
     """The look of one curve, for matplotlib and for plotly."""
 
-    colour: str
+    color: str
     dash: Any
     marker: str
 
@@ -80,7 +80,7 @@ class Style:
 
     @property
     def plotly_symbol(self) -> str:
-        return _SYMBOLS[self.marker]
+        return _PLOTLY_SYMBOLS[self.marker]
 
 
 @dataclass(frozen=True)
@@ -100,8 +100,8 @@ class Styles:
     groups: Mapping[str, str] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, results: Results) -> Styles:
-        parts = Composition.of(results)
+    def from_results(cls, results: Results) -> Styles:
+        parts = Composition.from_results(results)
         return cls(
             optimizers=list(dict.fromkeys(run.labels["optimizer"] for run in results.runs)),
             cells=list(dict.fromkeys(run.labels["cell"] for run in results.runs)),
@@ -113,18 +113,22 @@ class Styles:
 
     def __call__(self, optimizer: str, cell: str) -> Style:
         slots = self._slots
-        at = {"optimizer": self.group(optimizer), "topology": self.topology(cell), "rest": self.rest(cell)}
-        coloured, marked = (slots[kind][at[kind]] for kind in (self.coloured, self.marked))
-        dashed = slots["topology"][at["topology"]] if len(slots["topology"]) > 1 else 0
-        return Style(PALETTE[coloured % len(PALETTE)], DASHES[dashed % len(DASHES)], MARKERS[marked % len(MARKERS)])
+        keys = {"optimizer": self.group(optimizer), "topology": self.topology(cell), "rest": self.rest(cell)}
+        color_slot, marker_slot = (
+            slots[dimension][keys[dimension]] for dimension in (self.color_dimension, self.marker_dimension)
+        )
+        dash_slot = slots["topology"][keys["topology"]] if len(slots["topology"]) > 1 else 0
+        return Style(
+            PALETTE[color_slot % len(PALETTE)], DASHES[dash_slot % len(DASHES)], MARKERS[marker_slot % len(MARKERS)]
+        )
 
-    def within(self, rests: Mapping[str, str]) -> Styles:
+    def with_rests(self, rests: Mapping[str, str]) -> Styles:
         """The same styles for a panel, whose title already states some of the swept values; `rests` are the others."""
         return replace(self, rests=rests)
 
-    def names(self, kind: str) -> list[str]:
+    def names(self, dimension: str) -> list[str]:
         """All names of a kind (optimizer, topology or rest) in the experiment."""
-        return list(self._slots[kind])
+        return list(self._slots[dimension])
 
     def group(self, optimizer: str) -> str:
         """The name an optimizer has in a legend."""
@@ -137,32 +141,35 @@ class Styles:
         """The swept values of a cell other than its topology."""
         return self.rests.get(cell, cell)
 
-    def place(self, optimizer: str, cell: str) -> tuple[int, int]:
+    def sort_key(self, optimizer: str, cell: str) -> tuple[int, int]:
         """The position of a line in the order of the configuration, whether or not its runs have results."""
         return self._order[self.topology(cell), self.rest(cell)], self.names("optimizer").index(self.group(optimizer))
 
     @property
-    def coloured(self) -> str:
+    def color_dimension(self) -> str:
         """The meaning of colors: optimizers if there are several, else the rest, else topologies."""
-        return next((kind for kind in ("optimizer", "rest", "topology") if len(self._slots[kind]) > 1), "optimizer")
+        return next(
+            (dimension for dimension in ("optimizer", "rest", "topology") if len(self._slots[dimension]) > 1),
+            "optimizer",
+        )
 
     @property
-    def marked(self) -> str:
+    def marker_dimension(self) -> str:
         """The meaning of markers: the rest if it varies, else the same as colors, for grayscale."""
-        return "rest" if len(self._slots["rest"]) > 1 else self.coloured
+        return "rest" if len(self._slots["rest"]) > 1 else self.color_dimension
 
     @cached_property
     def _order(self) -> dict[tuple[str, str], int]:
         """The first cell with each topology and rest."""
-        places = [(self.topology(cell), self.rest(cell)) for cell in self.cells]
-        return {place: number for number, place in reversed(list(enumerate(places)))}
+        keys = [(self.topology(cell), self.rest(cell)) for cell in self.cells]
+        return {key: index for index, key in reversed(list(enumerate(keys)))}
 
     @cached_property
     def _slots(self) -> dict[str, dict[str, int]]:
         return {
-            "optimizer": _places(map(self.group, self.optimizers), OPTIMIZERS, self.families),
-            "topology": _places(map(self.topology, self.cells), _DASHES_OF_TOPOLOGIES, self.families),
-            "rest": _places(map(self.rest, self.cells), {}, {}),
+            "optimizer": _assign_slots(map(self.group, self.optimizers), OPTIMIZER_SLOTS, self.families),
+            "topology": _assign_slots(map(self.topology, self.cells), _TOPOLOGY_SLOTS, self.families),
+            "rest": _assign_slots(map(self.rest, self.cells), {}, {}),
         }
 
 
@@ -171,31 +178,31 @@ def make_distinct(styles: Sequence[Style]) -> list[Style]:
 
     Styles that all differ in color or marker are kept. Otherwise, each line gets its own color and marker.
 
-    >>> [style.colour for style in make_distinct([Style("red", "-", "o")] * 2)]
+    >>> [style.color for style in make_distinct([Style("red", "-", "o")] * 2)]
     ['#0072B2', '#D55E00']
     """
-    if len({(style.colour, style.marker) for style in styles}) == len(styles):
+    if len({(style.color, style.marker) for style in styles}) == len(styles):
         return list(styles)
     looks = zip(styles, itertools.cycle(PALETTE), itertools.cycle(MARKERS))
-    return [Style(colour, style.dash, marker) for style, colour, marker in looks]
+    return [Style(color, style.dash, marker) for style, color, marker in looks]
 
 
-def _places(names: Iterable[str], known: Mapping[str, int], families: Mapping[str, str]) -> dict[str, int]:
+def _assign_slots(names: Iterable[str], preferred: Mapping[str, int], families: Mapping[str, str]) -> dict[str, int]:
     """A number for each name: that of its family if free, else the lowest free one."""
     distinct = list(dict.fromkeys(names))
-    found: dict[str, int] = {}
+    slots: dict[str, int] = {}
     for name in distinct:
-        number = known.get(families.get(name, name))
-        if number is not None and number not in found.values():
-            found[name] = number
-    free = (number for number in itertools.count() if number not in set(found.values()))
-    return {name: found[name] if name in found else next(free) for name in distinct}
+        slot = preferred.get(families.get(name, name))
+        if slot is not None and slot not in slots.values():
+            slots[name] = slot
+    free = (slot for slot in itertools.count() if slot not in set(slots.values()))
+    return {name: slots[name] if name in slots else next(free) for name in distinct}
 
 
 # The topology and the other swept values of each cell, as text.
 
 TOPOLOGY = "network.topology"
-_LABELLED = ("task", "model", "optimizer")  # have labels of their own
+_LABELED_PARTS = ("task", "model", "optimizer")  # have labels of their own
 
 
 @dataclass(frozen=True)
@@ -212,7 +219,7 @@ class Composition:
     groups: dict[str, str]
 
     @classmethod
-    def of(cls, results: Results) -> Composition:
+    def from_results(cls, results: Results) -> Composition:
         topologies: dict[str, str] = {}
         swept: dict[str, dict[str, Any]] = {}
         families: dict[str, str] = {}
@@ -220,15 +227,15 @@ class Composition:
         for run in results.runs:
             cell = run.labels["cell"]
             swept.setdefault(cell, {path: value for path, value in run.swept.items() if _is_rest(path)})
-            topology, spec = _topology(run), run.spec.get("optimizer")
+            topology, spec = _get_topology_spec(run), run.spec.get("optimizer")
             if topology and not topologies.get(cell):
                 topologies[cell] = display(topology)
-                families.setdefault(display(topology), _family(topology))
+                families.setdefault(display(topology), _get_family(topology))
             optimizer = run.labels["optimizer"]
             if run.tuned:
                 groups[optimizer] = run.tuned["optimizer"]
             if spec:
-                families.setdefault(groups.get(optimizer, optimizer), _family(spec))
+                families.setdefault(groups.get(optimizer, optimizer), _get_family(spec))
         return cls(topologies, swept, families, groups)
 
     def paths(self) -> list[str]:
@@ -236,60 +243,65 @@ class Composition:
         values: dict[str, dict[str, None]] = {}
         for cell in self.swept.values():
             for path, value in cell.items():
-                values.setdefault(path, {})[_words(path, value)] = None
+                values.setdefault(path, {})[_format_value(path, value)] = None
         return [path for path, different in values.items() if len(different) > 1]
 
-    def following(self, path: str) -> list[str]:
+    def find_dependent_paths(self, path: str) -> list[str]:
         """The other swept paths whose value is determined by that at `path`, for example by a formula."""
-        found = []
+        dependent = []
         for other in self.paths():
-            pairs = {(_words(path, cell.get(path)), _words(other, cell.get(other))) for cell in self.swept.values()}
+            pairs = {
+                (_format_value(path, cell.get(path)), _format_value(other, cell.get(other)))
+                for cell in self.swept.values()
+            }
             if other != path and len(pairs) == len({value for value, _ in pairs}):
-                found.append(other)
-        return found
+                dependent.append(other)
+        return dependent
 
     def rest(self, without: Collection[str]) -> dict[str, str]:
         """The values of each cell at all other paths, as text; numbered if they do not identify the cell."""
-        every = self.paths()
-        paths = [path for path in every if path not in without]
-        found, known = {}, Counter[tuple[str | None, str]]()
+        all_paths = self.paths()
+        paths = [path for path in all_paths if path not in without]
+        labels, counts = {}, Counter[tuple[str | None, str]]()
         for cell, values in self.swept.items():
-            alike = self.topologies.get(cell), _label(every, values)
-            known[alike] += 1
-            number = f"#{known[alike]}" if known[alike] > 1 else ""
-            found[cell] = " ".join(filter(None, (_label(paths, values), number)))
-        return found
+            identity = self.topologies.get(cell), _format_values(all_paths, values)
+            counts[identity] += 1
+            suffix = f"#{counts[identity]}" if counts[identity] > 1 else ""
+            labels[cell] = " ".join(filter(None, (_format_values(paths, values), suffix)))
+        return labels
 
     def value(self, cell: str, path: str) -> str:
         """``alpha=0.1``: the value of a cell at one path, as text."""
-        return _label([path], self.swept[cell])
+        return _format_values([path], self.swept[cell])
 
 
 def _is_rest(path: str) -> bool:
-    return path not in (TOPOLOGY, *_LABELLED) and not path.startswith(f"{TOPOLOGY}.")
+    return path not in (TOPOLOGY, *_LABELED_PARTS) and not path.startswith(f"{TOPOLOGY}.")
 
 
-def _topology(run: Run) -> Any:
+def _get_topology_spec(run: Run) -> Any:
     """The swept spec, which has the name given by the user, else that of the run."""
     network = run.swept.get("network")
-    for found in (run.swept.get(TOPOLOGY), network.get("topology") if isinstance(network, Mapping) else None):
-        if found:
-            return found
+    for spec in (run.swept.get(TOPOLOGY), network.get("topology") if isinstance(network, Mapping) else None):
+        if spec:
+            return spec
     return run.spec.get("network", {}).get("topology")
 
 
-def _family(spec: Any) -> str:
+def _get_family(spec: Any) -> str:
     path = str(spec if isinstance(spec, str) else spec.get("class", ""))
     topology = family_of(path)
     return path.rpartition(".")[2] if topology is None else topology.name
 
 
-def _words(path: str, value: Any) -> str:
+def _format_value(path: str, value: object) -> str:
     return cell_label([path], [value], [is_spec_path(path)])
 
 
-def _label(paths: list[str], values: Mapping[str, Any]) -> str:
-    held = [path for path in paths if path in values]
-    if not held:
+def _format_values(paths: list[str], values: Mapping[str, Any]) -> str:
+    present = [path for path in paths if path in values]
+    if not present:
         return ""
-    return cell_label(short_paths(held), [values[path] for path in held], [is_spec_path(path) for path in held])
+    return cell_label(
+        short_paths(present), [values[path] for path in present], [is_spec_path(path) for path in present]
+    )

@@ -13,10 +13,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from gossipsim.config.names import short_paths
-from gossipsim.report import metrics as names
+from gossipsim.report import metrics as report_metrics
 from gossipsim.report.labels import split_shared_labels
 from gossipsim.results import COUNTERS, LABELS, Cell, Mode, Summary, compare, recorded, summarize
-from gossipsim.results.long_format import named
+from gossipsim.results.long_format import display_swept_value
 
 TRAIN_SECONDS = "train_seconds"
 """A column that is read from timing.jsonl, not from the history."""
@@ -26,7 +26,7 @@ _NOT_RANKED = (*COUNTERS, "consensus", "feasibility", TRAIN_SECONDS)
 
 
 @dataclass(frozen=True)
-class Number:
+class Entry:
     """One entry; ``mark`` is "best", "tie" or "", ``seeds`` is "2 of 3" if one of them has no value."""
 
     summary: Summary
@@ -42,7 +42,7 @@ class Row:
     """
 
     labels: list[str]
-    numbers: list[Number | None]
+    numbers: list[Entry | None]
     block: tuple[str, ...] = ()
     cell: Cell | None = None
 
@@ -83,13 +83,13 @@ class Table:
         """
         counts = sorted({len(cell.complete) for cell in self.cells if cell.complete})
         seeds = f"n = {counts[0]}" if len(counts) == 1 else f"n = {counts[0]} to {counts[-1]}" if counts else ""
-        marked = any(number and number.mark for row in self.rows for number in row.numbers)
-        several = marked and (len({row.block for row in self.rows}) > 1)
-        within = "Best values and ties are marked per column and row group." if several else ""
+        marked = any(entry and entry.mark for row in self.rows for entry in row.numbers)
+        has_groups = marked and (len({row.block for row in self.rows}) > 1)
+        groups_note = "Best values and ties are marked per column and row group." if has_groups else ""
         parts = (
             f"All rows: {self.shared}." if self.shared else "",
-            explain(self.cells, best=best, tie=tie, spread=spread),
-            within,
+            explain_marks(self.cells, best=best, tie=tie, spread=spread),
+            groups_note,
             f"{seeds} seed{'s' * (counts != [1])}." if seeds else "",
         )
         return " ".join(filter(None, parts))
@@ -112,26 +112,38 @@ def table_of_cells(
     Raises:
         ValueError: for a metric that no complete run has recorded.
     """
-    known = recorded(cells)
-    chosen = list(metrics) if metrics is not None else names.main_metrics(known, cells[0].modes if cells else None)
-    _check_metrics(chosen, [*known, TRAIN_SECONDS])
+    recorded_metrics = recorded(cells)
+    column_metrics = (
+        list(metrics)
+        if metrics is not None
+        else report_metrics.select_main_metrics(recorded_metrics, cells[0].modes if cells else None)
+    )
+    _check_metrics(column_metrics, [*recorded_metrics, TRAIN_SECONDS])
     if heads is None:
         heads = [label for label in LABELS if label == "optimizer" or len({cell.labels[label] for cell in cells}) > 1]
-    rank_by = next(iter(chosen), "") if rank_by is None else rank_by
+    rank_by = next(iter(column_metrics), "") if rank_by is None else rank_by
     rows = []
-    for block, members in _blocks(cells).items():
-        ordered = names.ranked(members, rank_by) if rank_by else members
-        marked = {metric: marks(ordered, metric) for metric in chosen}
+    for block, members in _group_blocks(cells).items():
+        ordered = report_metrics.rank_cells(members, rank_by) if rank_by else members
+        marked = {metric: mark_cells(ordered, metric) for metric in column_metrics}
         for position, cell in enumerate(ordered):
-            numbers = [_number(cell, metric, marked[metric][position]) for metric in chosen]
-            rows.append(Row([*(cell.labels[head] for head in heads), seeds(cell)], numbers, block, cell))
-    return Table([*heads, "n"], [names.label(metric) for metric in chosen], chosen, rows, list(cells))
+            numbers = [_build_entry(cell, metric, marked[metric][position]) for metric in column_metrics]
+            rows.append(Row([*(cell.labels[head] for head in heads), format_seeds(cell)], numbers, block, cell))
+    return Table(
+        [*heads, "n"],
+        [report_metrics.format_label(metric) for metric in column_metrics],
+        column_metrics,
+        rows,
+        list(cells),
+    )
 
 
-def report_table(cells: Sequence[Cell]) -> Table:
+def build_report_table(cells: Sequence[Cell]) -> Table:
     """The cells of one task and model with all their metrics, ranked by the main one."""
-    metrics = [*names.columns(cells), TRAIN_SECONDS]
-    return table_of_cells(cells, metrics, heads=("optimizer", "cell"), rank_by=names.ranking_metric(cells) or "")
+    metrics = [*report_metrics.select_column_metrics(cells), TRAIN_SECONDS]
+    return table_of_cells(
+        cells, metrics, heads=("optimizer", "cell"), rank_by=report_metrics.select_ranking_metric(cells) or ""
+    )
 
 
 def pivot(cells: Sequence[Cell], swept: Sequence[str], rows: Sequence[str], columns: str, metric: str | None) -> Table:
@@ -144,50 +156,50 @@ def pivot(cells: Sequence[Cell], swept: Sequence[str], rows: Sequence[str], colu
     Raises:
         ValueError: for an axis or a metric that does not exist, or if several cells share one entry.
     """
-    known = recorded(cells)
-    metric = metric or names.ranking_metric(cells)
+    recorded_metrics = recorded(cells)
+    metric = metric or report_metrics.select_ranking_metric(cells)
     if metric is None:
         raise ValueError("no complete run has recorded a metric to rank by; give --metrics")
-    _check_metrics([metric], known)
+    _check_metrics([metric], recorded_metrics)
     axes = Axes(swept)
-    lines_by = [label for label in ("task", "model") if len({cell.labels[label] for cell in cells}) > 1]
-    asked = list(map(axes.named, rows))
-    lines_by = [label for label in lines_by if label not in {*asked, axes.named(columns)}] + asked
-    across = axes.named(columns)
-    places: dict[tuple[str, ...], dict[str, Cell]] = {}
+    row_axes = [label for label in ("task", "model") if len({cell.labels[label] for cell in cells}) > 1]
+    requested = list(map(axes.resolve, rows))
+    row_axes = [label for label in row_axes if label not in {*requested, axes.resolve(columns)}] + requested
+    column_axis = axes.resolve(columns)
+    grid: dict[tuple[str, ...], dict[str, Cell]] = {}
     for cell in cells:
-        line = places.setdefault(tuple(axes.value(cell, axis) for axis in lines_by), {})
-        if other := line.get(axes.value(cell, across)):
-            differ = [axis for axis in (*LABELS[:3], *swept) if axes.value(cell, axis) != axes.value(other, axis)]
-            known = [axis for axis in differ if axis not in {*lines_by, across}] or ["cell"]
+        line = grid.setdefault(tuple(axes.value(cell, axis) for axis in row_axes), {})
+        if other := line.get(axes.value(cell, column_axis)):
+            differing = [axis for axis in (*LABELS[:3], *swept) if axes.value(cell, axis) != axes.value(other, axis)]
+            missing = [axis for axis in differing if axis not in {*row_axes, column_axis}] or ["cell"]
             raise ValueError(
-                f"several cells in one place of the table: they differ in {', '.join(known)}; add it to --rows, or "
-                f"take one value: --where '{axes.short(known[0])}={axes.value(other, known[0])}'"
+                f"several cells in one place of the table: they differ in {', '.join(missing)}; add it to --rows, or "
+                f"take one value: --where '{axes.short(missing[0])}={axes.value(other, missing[0])}'"
             )
-        line[axes.value(cell, across)] = cell
-    titles = list(dict.fromkeys(axes.value(cell, across) for cell in cells))
-    ordered = {k: places[k] for block in dict.fromkeys(k[:-1] for k in places) for k in places if k[:-1] == block}
-    marked = _pivot_marks(ordered, titles, metric)
+        line[axes.value(cell, column_axis)] = cell
+    titles = list(dict.fromkeys(axes.value(cell, column_axis) for cell in cells))
+    ordered = {k: grid[k] for block in dict.fromkeys(k[:-1] for k in grid) for k in grid if k[:-1] == block}
+    marked = _mark_pivot_cells(ordered, titles, metric)
     lines = [
         Row(
             list(labels),
-            [_number(line.get(title), metric, marked.get((labels, title), ""), count=True) for title in titles],
+            [_build_entry(line.get(title), metric, marked.get((labels, title), ""), count=True) for title in titles],
             labels[:-1],
         )
         for labels, line in ordered.items()
     ]
-    return Table([axes.short(axis) for axis in lines_by], titles, [metric] * len(titles), lines, list(cells))
+    return Table([axes.short(axis) for axis in row_axes], titles, [metric] * len(titles), lines, list(cells))
 
 
-def _pivot_marks(
-    places: dict[tuple[str, ...], dict[str, Cell]], titles: Sequence[str], metric: str
+def _mark_pivot_cells(
+    grid: dict[tuple[str, ...], dict[str, Cell]], titles: Sequence[str], metric: str
 ) -> dict[tuple[tuple[str, ...], str], str]:
     """Best and ties of each column, among the lines of each block."""
     marked = {}
     for title in titles:
-        for block in dict.fromkeys(labels[:-1] for labels in places):
-            found = {k: line[title] for k, line in places.items() if k[:-1] == block and title in line}
-            for labels, mark in zip(found, marks(list(found.values()), metric), strict=True):
+        for block in dict.fromkeys(labels[:-1] for labels in grid):
+            block_cells = {k: line[title] for k, line in grid.items() if k[:-1] == block and title in line}
+            for labels, mark in zip(block_cells, mark_cells(list(block_cells.values()), metric), strict=True):
                 marked[labels, title] = mark
     return marked
 
@@ -198,16 +210,16 @@ class Axes:
 
     swept: Sequence[str]
 
-    def named(self, given: str) -> str:
+    def resolve(self, name: str) -> str:
         """The axis that was meant.
 
         Raises:
             ValueError: naming those there are.
         """
         full = {self.short(axis): axis for axis in (*LABELS, *self.swept)} | {axis: axis for axis in self.swept}
-        if given not in full:
-            raise ValueError(f"{given!r} is not an axis of this experiment; there are {', '.join(full)}")
-        return full[given]
+        if name not in full:
+            raise ValueError(f"{name!r} is not an axis of this experiment; there are {', '.join(full)}")
+        return full[name]
 
     def short(self, axis: str) -> str:
         if axis not in self.swept:
@@ -221,7 +233,7 @@ class Axes:
             return str(cell.tuned["optimizer"])
         if axis in LABELS and axis not in self.swept:
             return cell.labels[axis]
-        value = named(axis, cell.swept.get(axis, ""))
+        value = display_swept_value(axis, cell.swept.get(axis, ""))
         return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
     def where(self, cells: Sequence[Cell], conditions: Sequence[str]) -> list[Cell]:
@@ -230,20 +242,20 @@ class Axes:
         Raises:
             ValueError: for a value that no cell has, naming those there are, and where no cell is left.
         """
-        kept = list(cells)
+        selected = list(cells)
         for condition in conditions:
-            given, equals, wanted = condition.partition("=")
+            name, equals, expected = condition.partition("=")
             if not equals:
                 raise ValueError(f"--where {condition}: write axis=value or axis!=value")
-            excluded, given = given.endswith("!"), given.removesuffix("!").strip()
-            axis = self.named(given)
-            values = dict.fromkeys(self.value(cell, axis) for cell in kept)
-            if wanted not in values:
-                raise ValueError(f"--where {condition}: no cell; {given} is one of {', '.join(values)}")
-            kept = [cell for cell in kept if (self.value(cell, axis) == wanted) != excluded]
-            if not kept:
-                raise ValueError(f"--where {condition}: no cell is left; all have {given}={wanted}")
-        return kept
+            excluded, name = name.endswith("!"), name.removesuffix("!").strip()
+            axis = self.resolve(name)
+            values = dict.fromkeys(self.value(cell, axis) for cell in selected)
+            if expected not in values:
+                raise ValueError(f"--where {condition}: no cell; {name} is one of {', '.join(values)}")
+            selected = [cell for cell in selected if (self.value(cell, axis) == expected) != excluded]
+            if not selected:
+                raise ValueError(f"--where {condition}: no cell is left; all have {name}={expected}")
+        return selected
 
 
 def _check_metrics(metrics: Sequence[str], known: Sequence[str]) -> None:
@@ -252,28 +264,28 @@ def _check_metrics(metrics: Sequence[str], known: Sequence[str]) -> None:
             raise ValueError(f"no complete run has recorded {metric!r}; there are {', '.join(known) or 'none'}")
 
 
-def _block(cell: Cell) -> tuple[str, ...]:
+def _get_block(cell: Cell) -> tuple[str, ...]:
     return cell.labels["task"], cell.labels["model"]
 
 
-def _blocks(cells: Sequence[Cell]) -> dict[tuple[str, ...], list[Cell]]:
-    found: dict[tuple[str, ...], list[Cell]] = {}
+def _group_blocks(cells: Sequence[Cell]) -> dict[tuple[str, ...], list[Cell]]:
+    blocks: dict[tuple[str, ...], list[Cell]] = {}
     for cell in cells:
-        found.setdefault(_block(cell), []).append(cell)
-    return found
+        blocks.setdefault(_get_block(cell), []).append(cell)
+    return blocks
 
 
-def seeds(cell: Cell, *, reasons: bool = False) -> str:
+def format_seeds(cell: Cell, *, reasons: bool = False) -> str:
     """Number of complete seeds: ``3``, ``1 of 3``, or with reasons ``1 of 3 (1 diverged, 1 failed)``."""
     complete, planned = len(cell.complete), len(cell.runs)
     if complete == planned:
         return str(complete)
-    others = Counter(run.status for run in cell.runs if run.status != "complete")
-    told = f" ({', '.join(f'{count} {status}' for status, count in others.items())})" if reasons else ""
-    return f"{complete} of {planned}{told}"
+    statuses = Counter(run.status for run in cell.runs if run.status != "complete")
+    detail = f" ({', '.join(f'{count} {status}' for status, count in statuses.items())})" if reasons else ""
+    return f"{complete} of {planned}{detail}"
 
 
-def _number(cell: Cell | None, metric: str, mark: str, *, count: bool = False) -> Number | None:
+def _build_entry(cell: Cell | None, metric: str, mark: str, *, count: bool = False) -> Entry | None:
     if cell is None:
         return None
     if metric == TRAIN_SECONDS:
@@ -282,59 +294,63 @@ def _number(cell: Cell | None, metric: str, mark: str, *, count: bool = False) -
         summary = cell.summary(metric)
     if summary is None:
         return None
-    return Number(summary, mark, seeds(cell) if count and len(cell.complete) < len(cell.runs) else "")
+    return Entry(summary, mark, format_seeds(cell) if count and len(cell.complete) < len(cell.runs) else "")
 
 
-def judged(cells: Sequence[Cell], metric: str) -> Mode | None:
+def get_ranking_mode(cells: Sequence[Cell], metric: str) -> Mode | None:
     """Direction of a metric that measures success; None for others."""
     return None if metric in _NOT_RANKED or not cells else cells[0].mode(metric)
 
 
-def marks(cells: Sequence[Cell], metric: str) -> list[str]:
+def mark_cells(cells: Sequence[Cell], metric: str) -> list[str]:
     """ "best", "tie" or "" for each cell; no marks if there is nothing to compare.
 
     A cell ties if the 95% confidence interval of its difference from the best contains 0. A cell with one seed has no
     interval: it can be the best, but never ties.
     """
-    if (mode := judged(cells, metric)) is None:
+    if (mode := get_ranking_mode(cells, metric)) is None:
         return [""] * len(cells)
-    means = {number: mean for number, cell in enumerate(cells) if (mean := _mean(cell, metric)) is not None}
+    means = {index: mean for index, cell in enumerate(cells) if (mean := _get_ranking_mean(cell, metric)) is not None}
     if len(means) < 2:
         return [""] * len(cells)
-    first = (max if mode == "max" else min)(means, key=lambda number: means[number])
-    return [_mark(cell, cells[first], metric, means.get(n), means[first]) for n, cell in enumerate(cells)]
+    best = (max if mode == "max" else min)(means, key=lambda index: means[index])
+    return [_mark_cell(cell, cells[best], metric, means.get(n), means[best]) for n, cell in enumerate(cells)]
 
 
-def _mean(cell: Cell, metric: str) -> float | None:
+def _get_ranking_mean(cell: Cell, metric: str) -> float | None:
     """The mean that a cell is ranked by; None with diverged seeds, since the mean of the others would be biased."""
     mean, _ = cell.statistics(metric)
-    return None if mean is None or cell.diverged or not math.isfinite(mean) else names.judged(mean, metric)
+    return (
+        None
+        if mean is None or cell.diverged or not math.isfinite(mean)
+        else report_metrics.clamp_rounding_error(mean, metric)
+    )
 
 
-def _mark(cell: Cell, best: Cell, metric: str, mean: float | None, best_mean: float) -> str:
+def _mark_cell(cell: Cell, best: Cell, metric: str, mean: float | None, best_mean: float) -> str:
     if mean is None:
         return ""
     if mean == best_mean:
         return "best"
-    apart = compare(cell, best, metric)
-    return "tie" if apart is not None and apart.undecided else ""
+    comparison = compare(cell, best, metric)
+    return "tie" if comparison is not None and comparison.undecided else ""
 
 
-def explain(cells: Sequence[Cell], *, best: str, tie: str, spread: str) -> str:
+def explain_marks(cells: Sequence[Cell], *, best: str, tie: str, spread: str) -> str:
     """The meaning of the numbers and marks of a table; see :meth:`Table.note`."""
-    numbers = [len(cell.complete) for cell in cells if cell.complete]
-    several, alone = max(numbers, default=0) > 1, 1 in numbers
+    seed_counts = [len(cell.complete) for cell in cells if cell.complete]
+    several, has_single_seed = max(seed_counts, default=0) > 1, 1 in seed_counts
     sentences = {
         f"Mean ± {spread} over complete seeds, at the last evaluation.": several,
         "Tuned optimizers: the candidate selected by validation.": any(cell.tuned for cell in cells),
     }
-    if len(numbers) > 1:
+    if len(seed_counts) > 1:
         sentences |= {
             f"{best}: best value. One seed per cell does not show that others are worse.": not several,
             f"{best}: best mean. {tie}: not significantly different from the best (the 95% confidence interval of the "
             "difference contains 0; paired by seed, or Welch's t-test if seeds are not shared; no correction for "
             "multiple comparisons).": several,
-            "Cells with one seed have no interval and are never marked as tied.": several and alone,
+            "Cells with one seed have no interval and are never marked as tied.": several and has_single_seed,
             "Cells with diverged seeds are ranked last and not marked.": any(cell.diverged for cell in cells),
         }
     return " ".join(sentence for sentence, applies in sentences.items() if applies)

@@ -15,31 +15,31 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
-from gossipsim.report.tables import Number, Row, Table, judged, table_of_cells
+from gossipsim.report.tables import Entry, Row, Table, get_ranking_mode, table_of_cells
 from gossipsim.results import Mode, Results, Summary, write_text
-from gossipsim.results.tables import as_csv
+from gossipsim.results.tables import format_csv
 from gossipsim.spec import as_markdown
 
 Spread = Literal["std", "ci95"]
 
 SPREADS = {"std": "standard deviation", "ci95": "half the 95% confidence interval (Student's t)"}
-_LATEX = {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}", "|": r"\textbar{}"}
-_LATEX |= {character: f"\\{character}" for character in "&%$#_{}"} | {"<": "$<$", ">": "$>$", '"': "''"}
-_LATEX |= {"–": "--", "—": "---", "‘": "`", "’": "'", "“": "``", "”": "''", "…": r"\ldots{}"}
-_SYMBOLS = {"±": r"\pm", "×": r"\times", "≤": r"\leq", "≥": r"\geq", "∞": r"\infty", "→": r"\to", "·": r"\cdot"}
-_LATIN_ENDS = "\u017f"
-_MOST_DECIMALS = 6
+_LATEX_ESCAPES = {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}", "|": r"\textbar{}"}
+_LATEX_ESCAPES |= {character: f"\\{character}" for character in "&%$#_{}"} | {"<": "$<$", ">": "$>$", '"': "''"}
+_LATEX_ESCAPES |= {"–": "--", "—": "---", "‘": "`", "’": "'", "“": "``", "”": "''", "…": r"\ldots{}"}
+_MATH_SYMBOLS = {"±": r"\pm", "×": r"\times", "≤": r"\leq", "≥": r"\geq", "∞": r"\infty", "→": r"\to", "·": r"\cdot"}
+_LATIN_END = "\u017f"
+_MAX_DECIMALS = 6
 
 
-def write(results: Results) -> list[Path]:
+def write_paper_tables(results: Results) -> list[Path]:
     """Writes ``tables/<task>/<model>.tex`` and ``.md``: the main metrics of the selected cells."""
     written = []
     groups: dict[Path, list[int]] = {}
-    for number, cell in enumerate(results.selected_cells):
+    for index, cell in enumerate(results.selected_cells):
         _, task, model, *_ = cell.runs[0].directory.relative_to(results.directory).parts
-        groups.setdefault(results.directory / "tables" / task / model, []).append(number)
-    for path, numbers in groups.items():
-        table = table_of_cells([results.selected_cells[number] for number in numbers]).drop_shared_labels()
+        groups.setdefault(results.directory / "tables" / task / model, []).append(index)
+    for path, indices in groups.items():
+        table = table_of_cells([results.selected_cells[index] for index in indices]).drop_shared_labels()
         origin = f"{results.name}, experiment key {results.key[:12]}"
         path.parent.mkdir(parents=True, exist_ok=True)
         for suffix, text in ((".tex", latex(table, origin=origin)), (".md", markdown(table))):
@@ -52,29 +52,33 @@ def latex(table: Table, *, spread: Spread = "std", origin: str = "") -> str:
     """A booktabs ``tabular``; best in bold, ties underlined."""
     note = table.note(best="bold", tie="underlined", spread=SPREADS[spread])
     heads = [
-        *map(escape, table.heads),
-        *(f"{escape(title)}{_arrow(judged(table.cells, m), latex=True)}" for title, m in _titles(table)),
+        *map(escape_latex, table.heads),
+        *(
+            f"{escape_latex(title)}{_format_arrow(get_ranking_mode(table.cells, m), latex=True)}"
+            for title, m in _list_titles(table)
+        ),
     ]
-    names = "".join(map(escape, [*table.heads, *(label for line in table.rows for label in line.labels)]))
+    names = "".join(map(escape_latex, [*table.heads, *(label for line in table.rows for label in line.labels)]))
     engine = (
-        "" if names.isascii() or max(names) < _LATIN_ENDS else "Needs XeLaTeX or LuaLaTeX, and a font for all names."
+        "" if names.isascii() or max(names) < _LATIN_END else "Needs XeLaTeX or LuaLaTeX, and a font for all names."
     )
     needs = r"Needs \usepackage{booktabs}."
     lines = [f"% {' '.join(text.split())}" for text in (origin, note, needs, engine) if text]
     lines += [rf"\begin{{tabular}}{{{'l' * len(table.heads)}{'r' * len(table.columns)}}}", r"\toprule"]
-    if _one_metric(table):
-        title = (
-            f"{escape(table.metrics[0].replace('_', ' '))}{_arrow(judged(table.cells, table.metrics[0]), latex=True)}"
+    if _has_one_metric(table):
+        metric = table.metrics[0]
+        title = escape_latex(metric.replace("_", " ")) + _format_arrow(
+            get_ranking_mode(table.cells, metric), latex=True
         )
         lines.append(f"{'& ' * len(table.heads)}\\multicolumn{{{len(table.columns)}}}{{c}}{{{title}}} \\\\")
         lines.append(rf"\cmidrule(l){{{len(table.heads) + 1}-{len(table.heads) + len(table.columns)}}}")
     lines += [" & ".join(heads) + r" \\", r"\midrule"]
     previous: Row | None = None
-    for line, texts in zip(table.rows, _texts(table, spread), strict=True):
+    for line, texts in zip(table.rows, _format_entries(table, spread), strict=True):
         if previous is not None and line.block != previous.block:
             lines.append(r"\midrule")
-        entries = [_latex_entry(text, number) for text, number in zip(texts, line.numbers, strict=True)]
-        first, *others = map(escape, line.labels)
+        entries = [_format_latex_entry(text, entry) for text, entry in zip(texts, line.numbers, strict=True)]
+        first, *others = map(escape_latex, line.labels)
         first = f"{{{first}}}" if first[:1] in ("[", "*") else first  # else an argument of the line break before it
         lines.append(" & ".join([first, *others, *entries]) + r" \\")
         previous = line
@@ -85,16 +89,16 @@ def markdown(table: Table, *, spread: Spread = "std") -> str:
     """A pipe table with a note; best values in bold, ties underlined."""
     heads = [
         *table.heads,
-        *(f"{title}{_arrow(judged(table.cells, metric))}" for title, metric in _titles(table)),
+        *(f"{title}{_format_arrow(get_ranking_mode(table.cells, metric))}" for title, metric in _list_titles(table)),
     ]
     rows = [heads, ["---"] * len(table.heads) + ["--:"] * len(table.columns)]
     rows[0] = [as_markdown(head) for head in heads]
-    for line, texts in zip(table.rows, _texts(table, spread), strict=True):
-        entries = [_markdown_entry(text, number) for text, number in zip(texts, line.numbers, strict=True)]
+    for line, texts in zip(table.rows, _format_entries(table, spread), strict=True):
+        entries = [_format_markdown_entry(text, entry) for text, entry in zip(texts, line.numbers, strict=True)]
         rows.append([*map(as_markdown, line.labels), *entries])
     title = (
-        f"{table.metrics[0].replace('_', ' ')}{_arrow(judged(table.cells, table.metrics[0]))}"
-        if _one_metric(table)
+        f"{table.metrics[0].replace('_', ' ')}{_format_arrow(get_ranking_mode(table.cells, table.metrics[0]))}"
+        if _has_one_metric(table)
         else ""
     )
     note = replace(table, shared=as_markdown(table.shared)).note(
@@ -106,57 +110,59 @@ def markdown(table: Table, *, spread: Spread = "std") -> str:
 
 def comma_separated(table: Table) -> str:
     """One line per row: labels, then mean, std, ci95, n and mark of each column, unrounded."""
-    found = []
+    rows = []
     for line in table.rows:
         row: dict[str, float | str] = dict(zip(table.heads, line.labels, strict=True))
-        for title, number in zip(_csv_titles(table), line.numbers, strict=True):
-            if number is None:
+        for title, entry in zip(_list_csv_titles(table), line.numbers, strict=True):
+            if entry is None:
                 continue
-            summary = number.summary
+            summary = entry.summary
             values = {"mean": summary.mean, "std": summary.std, "ci95": summary.ci95, "n": summary.n}
             row |= {f"{title}_{name}": value for name, value in values.items() if value is not None}
-            row[f"{title}_mark"] = number.mark
-        found.append(row)
+            row[f"{title}_mark"] = entry.mark
+        rows.append(row)
     statistic = ("mean", "std", "ci95", "n", "mark")
-    return as_csv([*table.heads, *(f"{title}_{name}" for title in _csv_titles(table) for name in statistic)], found)
+    return format_csv(
+        [*table.heads, *(f"{title}_{name}" for title in _list_csv_titles(table) for name in statistic)], rows
+    )
 
 
-def escape(text: str) -> str:
+def escape_latex(text: str) -> str:
     r"""Escapes text for LaTeX.
 
-    >>> escape("Dirichlet(α=0.1), 50% of x_1"), escape("Frank–Wolfe")
+    >>> escape_latex("Dirichlet(α=0.1), 50% of x_1"), escape_latex("Frank–Wolfe")
     ('Dirichlet($\\alpha$=0.1), 50\\% of x\\_1', 'Frank--Wolfe')
     """
-    return "".join(map(_escaped, unicodedata.normalize("NFC", " ".join(text.split()))))
+    return "".join(map(_escape_character, unicodedata.normalize("NFC", " ".join(text.split()))))
 
 
-def _escaped(character: str) -> str:
-    if character in _LATEX:
-        return _LATEX[character]
-    if character in _SYMBOLS:
-        return f"${_SYMBOLS[character]}$"
-    if " " <= character < _LATIN_ENDS and character.isprintable():
+def _escape_character(character: str) -> str:
+    if character in _LATEX_ESCAPES:
+        return _LATEX_ESCAPES[character]
+    if character in _MATH_SYMBOLS:
+        return f"${_MATH_SYMBOLS[character]}$"
+    if " " <= character < _LATIN_END and character.isprintable():
         return character
     if greek := re.fullmatch(r"GREEK (SMALL|CAPITAL) LETTER (\w+)", unicodedata.name(character, "")):
         name = {"LAMDA": "lambda", "OMICRON": "o"}.get(greek[2], greek[2].lower())
-        return f"${_greek(name, capital=greek[1] == 'CAPITAL')}$"
-    plain = unicodedata.normalize("NFKD", character).encode("ascii", "ignore").decode()
-    letter = unicodedata.category(character)[0] in "LM"
-    return "".join(_LATEX.get(part, part) for part in plain) or (character if letter else "?")
+        return f"${_format_greek(name, capital=greek[1] == 'CAPITAL')}$"
+    ascii_text = unicodedata.normalize("NFKD", character).encode("ascii", "ignore").decode()
+    is_letter = unicodedata.category(character)[0] in "LM"
+    return "".join(_LATEX_ESCAPES.get(part, part) for part in ascii_text) or (character if is_letter else "?")
 
 
-def _greek(name: str, *, capital: bool) -> str:
+def _format_greek(name: str, *, capital: bool) -> str:
     r"""A Greek letter as math; capitals that look like Latin letters have no command.
 
-    >>> _greek("gamma", capital=True), _greek("beta", capital=True), _greek("final", capital=False)
+    >>> _format_greek("gamma", capital=True), _format_greek("beta", capital=True), _format_greek("final", capital=False)
     ('\\Gamma', '\\mathrm{B}', '?')
     """
     latin = {"alpha": "A", "beta": "B", "epsilon": "E", "zeta": "Z", "eta": "H", "iota": "I", "kappa": "K", "mu": "M"}
     latin |= {"nu": "N", "o": "O", "rho": "P", "tau": "T", "chi": "X"}
-    own = {"gamma", "delta", "theta", "lambda", "xi", "pi", "sigma", "upsilon", "phi", "psi", "omega"}
+    distinct_capitals = {"gamma", "delta", "theta", "lambda", "xi", "pi", "sigma", "upsilon", "phi", "psi", "omega"}
     if name == "o" and not capital:
         return "o"
-    if name not in latin and name not in own:
+    if name not in latin and name not in distinct_capitals:
         return "?"
     if capital:
         return f"\\mathrm{{{latin[name]}}}" if name in latin else f"\\{name.capitalize()}"
@@ -164,110 +170,112 @@ def _greek(name: str, *, capital: bool) -> str:
 
 
 @dataclass(frozen=True)
-class _Text:
+class _NumberText:
     """A number in parts: ``(mean ± spread) x 10^exponent``."""
 
     mean: str
     spread: str = ""
     exponent: int | None = None
 
-    def plain(self) -> str:
+    def to_text(self) -> str:
         inner = f"{self.mean} ± {self.spread}" if self.spread else self.mean
         if self.exponent is None:
             return inner
         return f"({inner})e{self.exponent:+03d}" if self.spread else f"{inner}e{self.exponent:+03d}"
 
-    def mathematics(self) -> str:
+    def to_latex(self) -> str:
         inner = rf"{self.mean} \pm {self.spread}" if self.spread else self.mean
         if self.exponent is None:
             return inner
         return rf"{f'({inner})' if self.spread else inner} \times 10^{{{self.exponent}}}"
 
 
-def _texts(table: Table, spread: Spread) -> list[list[_Text | None]]:
+def _format_entries(table: Table, spread: Spread) -> list[list[_NumberText | None]]:
     """The entries of each row; a metric has the same number of decimals in all its columns."""
-    forms = {}
+    formatters = {}
     for metric in table.metrics:
         numbers = [n for line in table.rows for n, m in zip(line.numbers, table.metrics, strict=True) if m == metric]
-        forms[metric] = _form([number.summary for number in numbers if number is not None], spread)
+        formatters[metric] = _choose_formatter([entry.summary for entry in numbers if entry is not None], spread)
     return [
         [
-            None if number is None else forms[metric](number.summary)
-            for number, metric in zip(line.numbers, table.metrics, strict=True)
+            None if entry is None else formatters[metric](entry.summary)
+            for entry, metric in zip(line.numbers, table.metrics, strict=True)
         ]
         for line in table.rows
     ]
 
 
-def _form(summaries: Sequence[Summary], spread: Spread) -> Callable[[Summary], _Text]:
+def _choose_formatter(summaries: Sequence[Summary], spread: Spread) -> Callable[[Summary], _NumberText]:
     """The number format of a column: two digits of the typical spread, or powers of ten if values span decades.
 
     Four digits without a spread.
     """
-    finite = [abs(each.mean) for each in summaries if math.isfinite(each.mean) and each.mean != 0]
-    spreads = [value for each in summaries if (value := _spread_of(each, spread)) and math.isfinite(value)]
+    finite = [abs(summary.mean) for summary in summaries if math.isfinite(summary.mean) and summary.mean != 0]
+    spreads = [value for summary in summaries if (value := _get_spread(summary, spread)) and math.isfinite(value)]
     if finite and (not 1e-2 <= statistics.median(finite) < 1e5 or max(finite) > 1e4 * min(finite)):
-        return lambda summary: _scientific(summary, spread)
+        return lambda summary: _format_scientific(summary, spread)
     scale = statistics.median(spreads) if spreads else (statistics.median(finite) if finite else 1.0) / 100
-    decimals = min(max(1 - math.floor(math.log10(scale)), 0), _MOST_DECIMALS)
+    decimals = min(max(1 - math.floor(math.log10(scale)), 0), _MAX_DECIMALS)
 
-    def fixed(summary: Summary) -> _Text:
-        width = _spread_of(summary, spread)
-        return _Text(_decimals(summary.mean, decimals), "" if width is None else _decimals(width, decimals))
+    def format_summary(summary: Summary) -> _NumberText:
+        width = _get_spread(summary, spread)
+        return _NumberText(
+            _format_fixed(summary.mean, decimals), "" if width is None else _format_fixed(width, decimals)
+        )
 
-    return fixed
+    return format_summary
 
 
-def _decimals(value: float, decimals: int) -> str:
+def _format_fixed(value: float, decimals: int) -> str:
     if math.isfinite(value):
         return f"{value:.{decimals}f}"
     return "nan" if math.isnan(value) else "inf" if value > 0 else "-inf"
 
 
-def _scientific(summary: Summary, spread: Spread) -> _Text:
-    width = _spread_of(summary, spread)
+def _format_scientific(summary: Summary, spread: Spread) -> _NumberText:
+    width = _get_spread(summary, spread)
     if not math.isfinite(summary.mean) or summary.mean == 0:
-        return _Text(_decimals(summary.mean, 0), "" if not width else f"{width:.1e}")
+        return _NumberText(_format_fixed(summary.mean, 0), "" if not width else f"{width:.1e}")
     exponent = int(f"{summary.mean:.3e}".partition("e")[2])
-    digits = 10.0**exponent
-    return _Text(f"{summary.mean / digits:.2f}", "" if width is None else f"{width / digits:.2f}", exponent)
+    magnitude = 10.0**exponent
+    return _NumberText(f"{summary.mean / magnitude:.2f}", "" if width is None else f"{width / magnitude:.2f}", exponent)
 
 
-def _spread_of(summary: Summary, spread: Spread) -> float | None:
+def _get_spread(summary: Summary, spread: Spread) -> float | None:
     return summary.std if spread == "std" else summary.ci95
 
 
-def _latex_entry(text: _Text | None, number: Number | None) -> str:
-    if text is None or number is None:
+def _format_latex_entry(text: _NumberText | None, entry: Entry | None) -> str:
+    if text is None or entry is None:
         return "--"
-    inner = text.mathematics().replace("nan", r"\mathrm{nan}").replace("inf", r"\infty")
-    inner = {"best": rf"\mathbf{{{inner}}}", "tie": rf"\underline{{{inner}}}"}.get(number.mark, inner)
-    return f"${inner}$" + (f" ({number.seeds})" if number.seeds else "")
+    inner = text.to_latex().replace("nan", r"\mathrm{nan}").replace("inf", r"\infty")
+    inner = {"best": rf"\mathbf{{{inner}}}", "tie": rf"\underline{{{inner}}}"}.get(entry.mark, inner)
+    return f"${inner}$" + (f" ({entry.seeds})" if entry.seeds else "")
 
 
-def _markdown_entry(text: _Text | None, number: Number | None) -> str:
-    if text is None or number is None:
+def _format_markdown_entry(text: _NumberText | None, entry: Entry | None) -> str:
+    if text is None or entry is None:
         return "–"
-    inner = {"best": f"**{text.plain()}**", "tie": f"<u>{text.plain()}</u>"}.get(number.mark, text.plain())
-    return inner + (f" ({number.seeds})" if number.seeds else "")
+    inner = {"best": f"**{text.to_text()}**", "tie": f"<u>{text.to_text()}</u>"}.get(entry.mark, text.to_text())
+    return inner + (f" ({entry.seeds})" if entry.seeds else "")
 
 
-def _one_metric(table: Table) -> bool:
+def _has_one_metric(table: Table) -> bool:
     """Whether all columns show the same metric, for different values of an axis."""
     return len(set(table.metrics)) == 1 and "n" not in table.heads
 
 
-def _titles(table: Table) -> list[tuple[str, str]]:
+def _list_titles(table: Table) -> list[tuple[str, str]]:
     """Column titles with the metric whose arrow they need."""
-    metrics = [""] * len(table.columns) if _one_metric(table) else table.metrics
+    metrics = [""] * len(table.columns) if _has_one_metric(table) else table.metrics
     return list(zip(table.columns, metrics, strict=True))
 
 
-def _csv_titles(table: Table) -> list[str]:
-    return [f"{table.metrics[0]}[{title}]" for title in table.columns] if _one_metric(table) else table.metrics
+def _list_csv_titles(table: Table) -> list[str]:
+    return [f"{table.metrics[0]}[{title}]" for title in table.columns] if _has_one_metric(table) else table.metrics
 
 
-def _arrow(mode: Mode | None, *, latex: bool = False) -> str:
+def _format_arrow(mode: Mode | None, *, latex: bool = False) -> str:
     """Direction of a ranked metric, as an arrow."""
     if mode is None:
         return ""

@@ -23,12 +23,12 @@ from gossipsim.utils.hooks import hook
 from gossipsim.utils.processes import Process
 
 
-def is_number(value: Any) -> TypeGuard[int | float]:
+def is_number(value: object) -> TypeGuard[int | float]:
     """True for int and float, including NaN; False for bool."""
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
-def is_finite(value: Any) -> TypeGuard[int | float]:
+def is_finite(value: object) -> TypeGuard[int | float]:
     return is_number(value) and math.isfinite(value)
 
 
@@ -75,8 +75,8 @@ class Run:
         path = self.directory / "parameters.npz"
         if not path.exists():
             raise FileNotFoundError(f"{path}: no final parameters; the status of this run is {self.status!r}")
-        with np.load(path, allow_pickle=False) as stored:
-            rows: NDArray[Any] = stored["params"]
+        with np.load(path, allow_pickle=False) as archive:
+            rows: NDArray[Any] = archive["params"]
         return rows
 
     def model(self, node: int | None = None, *, best: bool = False) -> Any:
@@ -100,18 +100,18 @@ class Run:
     @cached_property
     def last(self) -> dict[str, float]:
         """The last value of each metric in the history, without metrics that are undefined (null) at the end."""
-        found = {name: value for record in self.history for name, value in record.items()}
-        return {name: value for name, value in found.items() if is_number(value)}
+        last_values = {name: value for record in self.history for name, value in record.items()}
+        return {name: value for name, value in last_values.items() if is_number(value)}
 
     @cached_property
     def best(self) -> dict[str, float]:
         """The best finite value of each metric, without counters and metrics of unknown direction."""
-        found: dict[str, float] = {}
+        best_values: dict[str, float] = {}
         for name in dict.fromkeys(name for record in self.history for name in record):
             values = [record[name] for record in self.history if is_finite(record.get(name))]
             if values and name not in COUNTERS and (mode := self.mode(name)) is not None:
-                found[name] = max(values) if mode == "max" else min(values)
-        return found
+                best_values[name] = max(values) if mode == "max" else min(values)
+        return best_values
 
 
 @dataclass(frozen=True)
@@ -154,8 +154,8 @@ class Cell:
 
     def statistics(self, metric: str) -> tuple[float | None, float | None]:
         """Mean and standard deviation of the last values over complete seeds; None if undefined."""
-        found = self.summary(metric)
-        return (None, None) if found is None else (found.mean, found.std)
+        summary = self.summary(metric)
+        return (None, None) if summary is None else (summary.mean, summary.std)
 
 
 def recorded(cells: Iterable[Cell]) -> list[str]:
@@ -168,19 +168,19 @@ def matches(run: Run, key: str, wanted: str | float) -> bool:
 
     A spec is named by its display name, its class path, or the last part of that.
     """
-    found: list[Any] = [run.labels[key]] if key in LABELS else []
+    candidates: list[Any] = [run.labels[key]] if key in LABELS else []
     if key == "seed":
-        found.append(run.seed)
+        candidates.append(run.seed)
     if key in run.swept:
-        found.append(run.swept[key])
+        candidates.append(run.swept[key])
     value: Any = run.spec
     for part in key.split("."):
         value = value.get(part) if isinstance(value, Mapping) else None
-    found.append(value)
-    return wanted in {name for item in found for name in _names(item)}
+    candidates.append(value)
+    return wanted in {name for candidate in candidates for name in _list_aliases(candidate)}
 
 
-def _names(value: Any) -> list[Any]:
+def _list_aliases(value: object) -> list[Any]:
     if isinstance(value, Mapping):
         path = str(value.get("class", ""))
         return [value.get("name"), path, path.rpartition(".")[2]]

@@ -21,7 +21,7 @@ from gossipsim.spec import is_spec
 Labels = tuple[str, ...]
 
 _ABSENT = "(absent)"
-_NOT_COMPARED = ("command", "import_path")  # keys of env.json that depend on where an experiment was run
+_IGNORED_ENV_KEYS = ("command", "import_path")  # keys of env.json that depend on where an experiment was run
 
 
 @dataclass(frozen=True)
@@ -70,61 +70,63 @@ class Compared:
         """Plain JSON values; NaN becomes null."""
         pairs = []
         for pair in self.pairs:
-            found = asdict(pair) | {"labels": dict(zip(LABELS, pair.labels, strict=True))}
-            pairs.append(found | {"worse": pair.worse(self.metric, tolerance)})
-        whole = asdict(self) | {
+            entry = asdict(pair) | {"labels": dict(zip(LABELS, pair.labels, strict=True))}
+            pairs.append(entry | {"worse": pair.worse(self.metric, tolerance)})
+        document = asdict(self) | {
             "pairs": pairs,
             "only_a": [dict(zip(LABELS, labels, strict=True)) for labels in self.only_a],
             "only_b": [dict(zip(LABELS, labels, strict=True)) for labels in self.only_b],
         }
-        plain: dict[str, Any] = json.loads(json.dumps(whole), parse_constant=lambda _: None)
-        return plain
+        sanitized: dict[str, Any] = json.loads(json.dumps(document), parse_constant=lambda _: None)
+        return sanitized
 
 
 def compare_experiments(a: Results, b: Results, metric: str) -> Compared:
     """Matches all cells of both."""
-    of_a, of_b = _by_labels(a), _by_labels(b)
+    cells_a, cells_b = _index_cells(a), _index_cells(b)
     return Compared(
         metric,
-        pairs=[_pair(labels, of_a[labels], of_b[labels], metric) for labels in of_a if labels in of_b],
-        only_a=[labels for labels in of_a if labels not in of_b],
-        only_b=[labels for labels in of_b if labels not in of_a],
-        configuration=_differences(a.directory / "config.json", b.directory / "config.json"),
-        environment=_differences(a.directory / "env.json", b.directory / "env.json"),
+        pairs=[
+            _compare_cells(labels, cells_a[labels], cells_b[labels], metric) for labels in cells_a if labels in cells_b
+        ],
+        only_a=[labels for labels in cells_a if labels not in cells_b],
+        only_b=[labels for labels in cells_b if labels not in cells_a],
+        configuration=_diff_json_files(a.directory / "config.json", b.directory / "config.json"),
+        environment=_diff_json_files(a.directory / "env.json", b.directory / "env.json"),
     )
 
 
-def _by_labels(results: Results) -> dict[Labels, Cell]:
+def _index_cells(results: Results) -> dict[Labels, Cell]:
     return {tuple(cell.labels[label] for label in LABELS): cell for cell in results.cells}
 
 
-def _pair(labels: Labels, a: Cell, b: Cell, metric: str) -> Pair:
+def _compare_cells(labels: Labels, a: Cell, b: Cell, metric: str) -> Pair:
     hashes = [{run.seed: run.summary.get("params_sha256") for run in cell.runs} for cell in (a, b)]
-    shared = [seed for seed, found in hashes[0].items() if found and hashes[1].get(seed)]
-    same = sum(hashes[0][seed] == hashes[1][seed] for seed in shared)
-    in_b = {run.seed: run.status for run in b.runs}
-    incomplete = [run.seed for run in a.complete if in_b.get(run.seed, "complete") != "complete"]
+    shared = [seed for seed, sha256 in hashes[0].items() if sha256 and hashes[1].get(seed)]
+    identical = sum(hashes[0][seed] == hashes[1][seed] for seed in shared)
+    statuses_b = {run.seed: run.status for run in b.runs}
+    incomplete = [run.seed for run in a.complete if statuses_b.get(run.seed, "complete") != "complete"]
     change, mode = compare(b, a, metric), b.mode(metric) or a.mode(metric)
     summaries = a.summary(metric), b.summary(metric)
-    return Pair(labels, *summaries, change, same, len(shared), incomplete, mode, _other_classes(a, b))
+    return Pair(labels, *summaries, change, identical, len(shared), incomplete, mode, _diff_classes(a, b))
 
 
-def _other_classes(a: Cell, b: Cell) -> dict[str, tuple[str, str]]:
-    specs = [{part: spec["class"] for part, spec in c.runs[0].spec.items() if is_spec(spec)} for c in (a, b)]
+def _diff_classes(a: Cell, b: Cell) -> dict[str, tuple[str, str]]:
+    specs = [{part: spec["class"] for part, spec in cell.runs[0].spec.items() if is_spec(spec)} for cell in (a, b)]
     return {part: (name, specs[1][part]) for part, name in specs[0].items() if specs[1].get(part, name) != name}
 
 
-def _differences(a: Path, b: Path) -> dict[str, tuple[Any, Any]]:
+def _diff_json_files(a: Path, b: Path) -> dict[str, tuple[Any, Any]]:
     """The dotted paths at which two JSON files differ."""
-    of_a, of_b = (dict(_flat(read_json(path) if path.is_file() else {}, "")) for path in (a, b))
-    paths = [path for path in dict.fromkeys([*of_a, *of_b]) if path.partition(".")[0] not in _NOT_COMPARED]
-    both = {path: (of_a.get(path, _ABSENT), of_b.get(path, _ABSENT)) for path in paths}
-    return {path: values for path, values in both.items() if values[0] != values[1]}
+    values_a, values_b = (dict(_flatten_json(read_json(path) if path.is_file() else {}, "")) for path in (a, b))
+    paths = [path for path in dict.fromkeys([*values_a, *values_b]) if path.partition(".")[0] not in _IGNORED_ENV_KEYS]
+    value_pairs = {path: (values_a.get(path, _ABSENT), values_b.get(path, _ABSENT)) for path in paths}
+    return {path: values for path, values in value_pairs.items() if values[0] != values[1]}
 
 
-def _flat(value: Any, path: str) -> Iterator[tuple[str, Any]]:
+def _flatten_json(value: Any, path: str) -> Iterator[tuple[str, Any]]:
     if isinstance(value, Mapping):
         for key, inner in value.items():
-            yield from _flat(inner, f"{path}.{key}" if path else str(key))
+            yield from _flatten_json(inner, f"{path}.{key}" if path else str(key))
     else:
         yield path, value

@@ -55,20 +55,20 @@ class Stored:
     @cached_property
     def cell(self) -> str:
         """Equal for runs that differ only in their seed, as far as that is known."""
-        return cell_of(self.deciding) if self.deciding else f"of {self.key}"
+        return digest_cell(self.deciding) if self.deciding else f"of {self.key}"
 
-    def named(self) -> NamedCell:
+    def to_named_cell(self) -> NamedCell:
         """Its cell."""
         return NamedCell(self.labels, self.swept, self.deciding, self.tuned)
 
-    def renamed(self, cell: NamedCell) -> Stored:
+    def with_cell_labels(self, cell: NamedCell) -> Stored:
         """The same run with the labels and swept values of this cell."""
         return replace(self, labels=dict(cell.labels), swept=dict(cell.swept), tuned=cell.tuned)
 
 
-def cell_of(decides: Mapping[str, Any]) -> str:
+def digest_cell(key_fields: Mapping[str, Any]) -> str:
     """Digest of what determines runs that differ only in their seed."""
-    return digest({name: value for name, value in decides.items() if name != "seed"})
+    return digest({name: value for name, value in key_fields.items() if name != "seed"})
 
 
 def stored_runs(experiment: Path) -> list[Stored]:
@@ -77,32 +77,34 @@ def stored_runs(experiment: Path) -> list[Stored]:
         listed = {experiment / entry["directory"]: entry for entry in read_json(experiment / "resolved.json")["runs"]}
     except (OSError, ValueError, KeyError, TypeError):
         listed = {}
-    there = sorted(path.parent for path in experiment.glob("runs/*/*/*/*/seed_*/run.json"))
-    read = [_read(directory, listed.get(directory)) for directory in dict.fromkeys([*listed, *there])]
-    found = [one for one in read if one is not None]
-    beside = {one.directory.parent: one.deciding for one in found if one.deciding}
-    return [one if one.deciding else replace(one, deciding=beside.get(one.directory.parent, {})) for one in found]
+    on_disk = sorted(path.parent for path in experiment.glob("runs/*/*/*/*/seed_*/run.json"))
+    parsed = [_read_stored_run(directory, listed.get(directory)) for directory in dict.fromkeys([*listed, *on_disk])]
+    runs = [run for run in parsed if run is not None]
+    fields_by_folder = {run.directory.parent: run.deciding for run in runs if run.deciding}
+    return [
+        run if run.deciding else replace(run, deciding=fields_by_folder.get(run.directory.parent, {})) for run in runs
+    ]
 
 
-def _read(directory: Path, listed: Mapping[str, Any] | None) -> Stored | None:
+def _read_stored_run(directory: Path, listed: Mapping[str, Any] | None) -> Stored | None:
     """None if neither file identifies the run."""
     try:
         record = read_json(directory / "run.json")
-        about = listed if listed is not None and listed["key"] == record["key"] else record
-        state, decides = state_of(record), deciding(record["spec"], record.get("files", {}), record.get("code", {}))
+        entry = listed if listed is not None and listed["key"] == record["key"] else record
+        state, key_fields = state_of(record), deciding(record["spec"], record.get("files", {}), record.get("code", {}))
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
-        about, state, decides, record = listed or {}, "missing", {}, {}
+        entry, state, key_fields, record = listed or {}, "missing", {}, {}
     try:
-        labels = {label: about[label] for label in LABELS}
+        labels = {label: entry[label] for label in LABELS}
         return Stored(
             directory,
-            about["key"],
-            about["seed"],
+            entry["key"],
+            entry["seed"],
             labels,
-            dict(about.get("swept", {})),
+            dict(entry.get("swept", {})),
             state,
-            decides,
-            about.get("tuned"),
+            key_fields,
+            entry.get("tuned"),
             listed is not None,
             record.get("fingerprint"),
         )
@@ -115,22 +117,22 @@ def as_recorded(plan: Plan, experiment: Path) -> Plan:
 
     Earlier versions left the user's own code out of the key, and the earliest also the data sets.
     """
-    concerned = [run for run in plan.runs if run.earlier]
-    known = _keys(experiment) if concerned else set()
-    if not known or any(run.key in known for run in concerned):
+    affected = [run for run in plan.runs if run.earlier]
+    stored_keys = _read_run_keys(experiment) if affected else set()
+    if not stored_keys or any(run.key in stored_keys for run in affected):
         return plan
     for version in (0, 1):
-        if any(run.earlier[version].key in known for run in concerned):
+        if any(run.earlier[version].key in stored_keys for run in affected):
             return replace(plan, runs=[run.earlier[version] if run.earlier else run for run in plan.runs])
     return plan
 
 
-def _keys(experiment: Path) -> set[str]:
+def _read_run_keys(experiment: Path) -> set[str]:
     """Keys of the runs of an experiment."""
     try:
         return {row["key"] for row in read_json(experiment / "resolved.json")["runs"]}
     except (OSError, ValueError, KeyError, TypeError):
-        return {one.key for one in stored_runs(experiment)}
+        return {run.key for run in stored_runs(experiment)}
 
 
 @dataclass(frozen=True)
@@ -140,7 +142,7 @@ class Gathered:
     Attributes:
         runs: the plan's runs, with labels that no other cell has.
         places: the directory of each of them.
-        others: runs of other configurations, labelled likewise.
+        others: runs of other configurations, labeled likewise.
         swept: paths in which cells differ.
     """
 
@@ -153,51 +155,60 @@ class Gathered:
 def gather(plan: Plan, experiment: Path, stored: Sequence[Stored]) -> Gathered:
     """Finds or assigns a directory for each run of a plan."""
     keys = {run.key for run in plan.runs} if stored else set()
-    others = [one for one in stored if one.key not in keys and (one.listed or one.status in RESULTS)]
+    others = [
+        stored_run
+        for stored_run in stored
+        if stored_run.key not in keys and (stored_run.listed or stored_run.status in RESULTS)
+    ]
     runs, swept = plan.runs, plan.swept
     if others:
-        runs, others, swept = _with_distinct_labels(plan, others, stored)
-    places = _places(runs, _homes(runs, experiment), stored)
-    taken = set(places)
-    return Gathered(runs, places, [one for one in others if one.directory not in taken], swept)
+        runs, others, swept = _relabel_runs(plan, others, stored)
+    directories = _assign_directories(runs, _build_default_directories(runs, experiment), stored)
+    taken = set(directories)
+    return Gathered(
+        runs, directories, [stored_run for stored_run in others if stored_run.directory not in taken], swept
+    )
 
 
-def _with_distinct_labels(
+def _relabel_runs(
     plan: Plan, others: Sequence[Stored], stored: Sequence[Stored]
 ) -> tuple[list[RunSpec], list[Stored], list[str]]:
     """The runs of a plan and the others, with labels that differ if their cells do. Stored cells come first."""
     cells: dict[str, NamedCell] = {}  # by the labels of the plan, or by what decides them
     names: dict[str, str] = {}
     for run in plan.runs:
-        if (name := _name(run.labels)) not in cells:
+        if (name := _serialize_labels(run.labels)) not in cells:
             cells[name] = NamedCell(run.labels, run.cell, run.deciding, run.tuned, planned=True)
-            names.setdefault(cell_of(cells[name].specs), name)
+            names.setdefault(digest_cell(cells[name].specs), name)
     planned = len(cells)
-    for one in others:
-        cells.setdefault(names.setdefault(one.cell, f"{one.cell} {_name(one.labels)}"), one.named())
+    for stored_run in others:
+        cells.setdefault(
+            names.setdefault(stored_run.cell, f"{stored_run.cell} {_serialize_labels(stored_run.labels)}"),
+            stored_run.to_named_cell(),
+        )
     if len(cells) == planned:
         named, swept = cells, plan.swept
     else:
-        ranks = {names.get(one.cell, ""): k for k, one in reversed(list(enumerate(stored)))}
+        ranks = {names.get(stored_run.cell, ""): k for k, stored_run in reversed(list(enumerate(stored)))}
         order = sorted(cells, key=lambda name: ranks.get(name, len(stored)))
-        known = dict.fromkeys([*plan.swept, *(path for one in others for path in one.swept)])
-        found, swept = name_cells([cells[name] for name in order], list(known))
-        named = dict(zip(order, found, strict=True))
-    runs = [_renamed(run, named[_name(run.labels)]) for run in plan.runs]
-    return runs, [one.renamed(named[names[one.cell]]) for one in others], swept
+        paths = dict.fromkeys([*plan.swept, *(path for stored_run in others for path in stored_run.swept)])
+        named_cells, swept = name_cells([cells[name] for name in order], list(paths))
+        named = dict(zip(order, named_cells, strict=True))
+    runs = [_relabel_run(run, named[_serialize_labels(run.labels)]) for run in plan.runs]
+    return runs, [stored_run.with_cell_labels(named[names[stored_run.cell]]) for stored_run in others], swept
 
 
-def _name(labels: Mapping[str, str]) -> str:
+def _serialize_labels(labels: Mapping[str, str]) -> str:
     return canonical([labels[label] for label in LABELS])
 
 
-def _renamed(run: RunSpec, cell: NamedCell) -> RunSpec:
+def _relabel_run(run: RunSpec, cell: NamedCell) -> RunSpec:
     if (cell.labels, cell.swept) == (run.labels, run.cell):
         return run
     return replace(run, labels=dict(cell.labels), cell=dict(cell.swept), tuned=cell.tuned)
 
 
-def _homes(runs: Sequence[RunSpec], experiment: Path) -> list[Path]:
+def _build_default_directories(runs: Sequence[RunSpec], experiment: Path) -> list[Path]:
     """A readable directory for each run, all different, as if the experiment had no other runs."""
     names = {}
     for label in LABELS:
@@ -209,22 +220,26 @@ def _homes(runs: Sequence[RunSpec], experiment: Path) -> list[Path]:
     ]
 
 
-def _places(runs: Sequence[RunSpec], homes: Sequence[Path], stored: Sequence[Stored]) -> list[Path]:
+def _assign_directories(runs: Sequence[RunSpec], defaults: Sequence[Path], stored: Sequence[Stored]) -> list[Path]:
     """The directory of each run: where its key is stored, else next to the other seeds of its cell, else at home."""
     if not stored:
-        return list(homes)
-    keys = {one.directory: one.key for one in stored}
-    places = {k: home for k, (run, home) in enumerate(zip(runs, homes, strict=True)) if keys.get(home) == run.key}
-    room = _Room(stored, places.values())
-    left = [k for k in range(len(runs)) if k not in places]
-    places |= {k: place for k in left if (place := room.held(runs[k].key)) is not None}
-    for k in left:
-        if k not in places:
-            places[k] = room.vacant(homes[k], cell_of(runs[k].deciding))
-    return [places[k] for k in range(len(runs))]
+        return list(defaults)
+    keys = {stored_run.directory: stored_run.key for stored_run in stored}
+    directories = {
+        k: default for k, (run, default) in enumerate(zip(runs, defaults, strict=True)) if keys.get(default) == run.key
+    }
+    allocator = _DirectoryAllocator(stored, directories.values())
+    unassigned = [k for k in range(len(runs)) if k not in directories]
+    directories |= {
+        k: directory for k in unassigned if (directory := allocator.claim_existing(runs[k].key)) is not None
+    }
+    for k in unassigned:
+        if k not in directories:
+            directories[k] = allocator.claim_free(defaults[k], digest_cell(runs[k].deciding))
+    return [directories[k] for k in range(len(runs))]
 
 
-class _Room:
+class _DirectoryAllocator:
     """The directories of an experiment: which are taken, by which cells, and which are free.
 
     Args:
@@ -233,34 +248,34 @@ class _Room:
 
     def __init__(self, stored: Sequence[Stored], taken: Iterable[Path]) -> None:
         self._taken = set(taken)
-        self._same: dict[str, list[Path]] = {}
-        self._cells: dict[Path, set[str]] = {}  # by folder
-        for one in stored:
-            if one.directory not in self._taken:
-                self._same.setdefault(one.key, []).append(one.directory)
-            if one.deciding:
-                self._taken.add(one.directory)
-                self._cells.setdefault(one.directory.parent, set()).add(one.cell)
+        self._directories_by_key: dict[str, list[Path]] = {}
+        self._cells_by_folder: dict[Path, set[str]] = {}  # by folder
+        for run in stored:
+            if run.directory not in self._taken:
+                self._directories_by_key.setdefault(run.key, []).append(run.directory)
+            if run.deciding:
+                self._taken.add(run.directory)
+                self._cells_by_folder.setdefault(run.directory.parent, set()).add(run.cell)
 
-    def held(self, key: str) -> Path | None:
+    def claim_existing(self, key: str) -> Path | None:
         """A directory that holds a run with this key."""
-        found = self._same.get(key)
-        if not found:
+        directories = self._directories_by_key.get(key)
+        if not directories:
             return None
-        self._taken.add(found[0])
-        return found.pop(0)
+        self._taken.add(directories[0])
+        return directories.pop(0)
 
-    def vacant(self, home: Path, cell: str) -> Path:
+    def claim_free(self, default: Path, cell: str) -> Path:
         """A free directory in a folder that no other cell uses: where its cell is already, else at home."""
-        folders = [folder for folder, cells in self._cells.items() if cells == {cell}]
-        folder = home.parent if home.parent in folders or not folders else folders[0]
-        name, number = folder.name, 1
-        while folder / home.name in self._taken or not self._cells.get(folder, {cell}) <= {cell}:
-            number += 1
-            folder = folder.with_name(f"{name}_{number}")
-        self._taken.add(folder / home.name)
-        self._cells.setdefault(folder, set()).add(cell)
-        return folder / home.name
+        folders = [folder for folder, cells in self._cells_by_folder.items() if cells == {cell}]
+        folder = default.parent if default.parent in folders or not folders else folders[0]
+        name, suffix = folder.name, 1
+        while folder / default.name in self._taken or not self._cells_by_folder.get(folder, {cell}) <= {cell}:
+            suffix += 1
+            folder = folder.with_name(f"{name}_{suffix}")
+        self._taken.add(folder / default.name)
+        self._cells_by_folder.setdefault(folder, set()).add(cell)
+        return folder / default.name
 
 
 def changed_inputs(run: RunSpec, stored: Iterable[Stored]) -> list[str]:
@@ -268,17 +283,22 @@ def changed_inputs(run: RunSpec, stored: Iterable[Stored]) -> list[str]:
 
     Inputs that the stored run did not record are left out.
     """
-    decides = run.deciding
-    same = _without_inputs(decides)
-    for one in stored:
-        if one.deciding and one.key != run.key and _without_inputs(one.deciding) == same:
-            pairs = [(decides.get(kind, {}), one.deciding.get(kind, {})) for kind in _INPUTS]
-            return [name for now, then in pairs for name in sorted(now.keys() & then) if now[name] != then[name]]
+    key_fields = run.deciding
+    spec_fields = _drop_inputs(key_fields)
+    for stored_run in stored:
+        if stored_run.deciding and stored_run.key != run.key and _drop_inputs(stored_run.deciding) == spec_fields:
+            pairs = [(key_fields.get(section, {}), stored_run.deciding.get(section, {})) for section in _INPUTS]
+            return [
+                name
+                for current, previous in pairs
+                for name in sorted(current.keys() & previous)
+                if current[name] != previous[name]
+            ]
     return []
 
 
-def _without_inputs(decides: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in decides.items() if name not in (*_INPUTS, "seed")}
+def _drop_inputs(key_fields: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in key_fields.items() if name not in (*_INPUTS, "seed")}
 
 
 _ABSENT = "\0absent"
@@ -322,44 +342,48 @@ def name_cells(cells: Sequence[NamedCell], swept: Sequence[str]) -> tuple[list[N
     Args:
         swept: the paths that the configurations sweep.
     """
-    methods = _methods(cells)
+    methods = _extract_methods(cells)
     for part in CROSSED:
-        cells = _with_own_names(cells, methods, part)
+        cells = _disambiguate_part_names(cells, methods, part)
     paths = [*swept]
-    for path in _differences(cells, methods):
-        if not any(f"{path}.".startswith(f"{known}.") for known in paths):
+    for path in _find_spec_differences(cells, methods):
+        if not any(f"{path}.".startswith(f"{parent}.") for parent in paths):
             paths.append(path)
     short = dict(zip(paths, short_paths(paths), strict=True))
-    columns = {path: _column(path, cells) for path in paths}
+    columns = {path: _collect_swept_values(path, cells) for path in paths}
     named, taken, numbers = [], set[tuple[str, ...]](), dict[tuple[str, ...], dict[str, int]]()
-    for place, (cell, method) in enumerate(zip(cells, methods, strict=True)):
-        values = {path: column[place] for path, column in columns.items() if column[place] != _ABSENT}
-        shown = [path for path in values if path not in CROSSED]
-        label = cell_label([short[p] for p in shown], [values[p] for p in shown], [is_spec_path(p) for p in shown])
-        alike = numbers.setdefault((*(cell.name(part) for part in CROSSED), label), {})
-        number = alike.setdefault(canonical(method), len(alike) + 1) if method else 1
-        labels = _distinct({**cell.labels, "cell": label}, number, taken)
+    for index, (cell, method) in enumerate(zip(cells, methods, strict=True)):
+        values = {path: column[index] for path, column in columns.items() if column[index] != _ABSENT}
+        label_paths = [path for path in values if path not in CROSSED]
+        label = cell_label(
+            [short[p] for p in label_paths], [values[p] for p in label_paths], [is_spec_path(p) for p in label_paths]
+        )
+        method_numbers = numbers.setdefault((*(cell.name(part) for part in CROSSED), label), {})
+        number = method_numbers.setdefault(canonical(method), len(method_numbers) + 1) if method else 1
+        labels = _number_duplicate_label({**cell.labels, "cell": label}, number, taken)
         taken.add(tuple(labels.values()))
         named.append(replace(cell, labels=labels, swept=values))
     return named, paths
 
 
-def _methods(cells: Sequence[NamedCell]) -> list[dict[str, Any]]:
+def _extract_methods(cells: Sequence[NamedCell]) -> list[dict[str, Any]]:
     """The inputs of each cell's key, without its seed and its tuned values; {} if unknown."""
     tuned: dict[str, dict[str, None]] = {}
     for cell in cells:
         if cell.tuned:
             tuned.setdefault(cell.name("optimizer"), {}).update(dict.fromkeys(cell.tuned["params"]))
-    found = []
+    methods = []
     for cell in cells:
         method = copy.deepcopy({name: value for name, value in cell.specs.items() if name != "seed"})
         for key in tuned[cell.name("optimizer")] if cell.tuned and method else ():
             set_at(method, ("optimizer", "params", *key.split(".")), None)
-        found.append(method)
-    return found
+        methods.append(method)
+    return methods
 
 
-def _with_own_names(cells: Sequence[NamedCell], methods: Sequence[Mapping[str, Any]], part: str) -> list[NamedCell]:
+def _disambiguate_part_names(
+    cells: Sequence[NamedCell], methods: Sequence[Mapping[str, Any]], part: str
+) -> list[NamedCell]:
     """Names of tasks, models or optimizers that differ if their classes do, and are equal for equal specs."""
     specs = [canonical(method[part]) if method else "" for method in methods]
     planned = {spec: cell.name(part) for cell, spec in zip(cells, specs, strict=True) if cell.planned}
@@ -368,122 +392,129 @@ def _with_own_names(cells: Sequence[NamedCell], methods: Sequence[Mapping[str, A
         for cell, spec in zip(cells, specs, strict=True)
     ]
     classes = [str(method[part]["class"]) if method else "" for method in methods]
-    different = [each for each in dict.fromkeys(zip(names, classes, strict=True)) if each[1]]
-    apart = dict(zip(different, distinct([name for name, _ in different]), strict=True))
+    named_classes = [pair for pair in dict.fromkeys(zip(names, classes, strict=True)) if pair[1]]
+    unique = dict(zip(named_classes, distinct([name for name, _ in named_classes]), strict=True))
     return [
-        cell.with_name(part, apart.get((name, found), name))
-        for cell, name, found in zip(cells, names, classes, strict=True)
+        cell.with_name(part, unique.get((name, class_path), name))
+        for cell, name, class_path in zip(cells, names, classes, strict=True)
     ]
 
 
-def _column(path: str, cells: Sequence[NamedCell]) -> list[Any]:
+def _collect_swept_values(path: str, cells: Sequence[NamedCell]) -> list[Any]:
     """The value of each cell at a swept path; different specs get different names."""
-    values = [cell.swept.get(path, _value_at(cell.specs, path)) for cell in cells]
+    values = [cell.swept.get(path, _get_spec_value(cell.specs, path)) for cell in cells]
     if not is_spec_path(path):
         return values
-    known = ["" if value in (None, _ABSENT) else identity(value) for value in values]
-    planned = {spec: value for cell, spec, value in zip(cells, known, values, strict=True) if cell.planned and spec}
+    identities = ["" if value in (None, _ABSENT) else identity(value) for value in values]
+    planned = {
+        spec: value for cell, spec, value in zip(cells, identities, values, strict=True) if cell.planned and spec
+    }
     return named_apart(
         [
             value if cell.planned else planned.get(spec, value)
-            for cell, spec, value in zip(cells, known, values, strict=True)
+            for cell, spec, value in zip(cells, identities, values, strict=True)
         ]
     )
 
 
-def _distinct(labels: dict[str, str], number: int, taken: set[tuple[str, ...]]) -> dict[str, str]:
+def _number_duplicate_label(labels: dict[str, str], number: int, taken: set[tuple[str, ...]]) -> dict[str, str]:
     """Numbers cells that share their labels, for example when only the contents of an input file differ."""
-    found = labels if number == 1 else labels | {"cell": f"{labels['cell']} #{number}"}
-    while tuple(found.values()) in taken:
+    numbered = labels if number == 1 else labels | {"cell": f"{labels['cell']} #{number}"}
+    while tuple(numbered.values()) in taken:
         number += 1
-        found = labels | {"cell": f"{labels['cell']} #{number}"}
-    return found
+        numbered = labels | {"cell": f"{labels['cell']} #{number}"}
+    return numbered
 
 
-def _differences(cells: Sequence[NamedCell], methods: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+def _find_spec_differences(cells: Sequence[NamedCell], methods: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     """Dotted paths at which specs differ; for tasks, models and optimizers, among cells of the same name."""
-    known = [(cell, method) for cell, method in zip(cells, methods, strict=True) if method]
+    specified = [(cell, method) for cell, method in zip(cells, methods, strict=True) if method]
     for section in SECTIONS:
-        yield from _differing(section, [method[section] for _, method in known])
+        yield from _find_differing_paths(section, [method[section] for _, method in specified])
     for part in CROSSED:
         groups: dict[str, list[Any]] = {}
-        for cell, method in known:
+        for cell, method in specified:
             groups.setdefault(cell.name(part), []).append(method[part])
-        found = (path for group in groups.values() for path in _differing(part, group))
-        yield from dict.fromkeys(found)
+        paths = (path for group in groups.values() for path in _find_differing_paths(part, group))
+        yield from dict.fromkeys(paths)
 
 
-def _differing(path: str, values: Sequence[Any]) -> Iterator[str]:
+def _find_differing_paths(path: str, values: Sequence[Any]) -> Iterator[str]:
     if len({canonical(value) for value in values}) < 2:
         return
     if all(isinstance(value, dict) for value in values) and len({value.get("class") for value in values}) == 1:
         for key in dict.fromkeys(key for value in values for key in value):
-            yield from _differing(f"{path}.{key}", [value.get(key, _ABSENT) for value in values])
+            yield from _find_differing_paths(f"{path}.{key}", [value.get(key, _ABSENT) for value in values])
     else:
         yield path
 
 
-def _value_at(specs: Mapping[str, Any], path: str) -> Any:
+def _get_spec_value(specs: Mapping[str, Any], path: str) -> Any:
     """The value at a dotted path, as a user would write it; `_ABSENT` if there is none."""
-    here: Any = specs
+    value: Any = specs
     for key in path.split("."):
-        if not isinstance(here, Mapping) or key not in here:
+        if not isinstance(value, Mapping) or key not in value:
             return _ABSENT
-        here = here[key]
-    bare = isinstance(here, Mapping) and here.keys() == {"class", "params"} and not here["params"]
-    return here["class"] if bare else here
+        value = value[key]
+    bare = isinstance(value, Mapping) and value.keys() == {"class", "params"} and not value["params"]
+    return value["class"] if bare else value
 
 
 Row = dict[str, Any]
 
-_THEN = " && "
+_COMMAND_SEPARATOR = " && "
 """Separates the commands that produced an experiment."""
 
 
-def listing(plan: Plan, key: str, gathered: Gathered, experiment: Path, before: Sequence[Path]) -> dict[str, Any]:
+def listing(plan: Plan, key: str, assignment: Gathered, experiment: Path, before: Sequence[Path]) -> dict[str, Any]:
     """The contents of resolved.json.
 
     Args:
         key: the key of the plan.
         before: directories of the runs that it listed before, in order.
     """
-    rows = [_row(run, place, experiment) for run, place in zip(gathered.runs, gathered.places, strict=True)]
-    if not gathered.others:
-        return _about(plan, key, plan.swept, rows)
-    rows = _in_order([*rows, *(_stored_row(one, experiment) for one in gathered.others)], experiment, before)
+    rows = [
+        _run_to_row(run, directory, experiment)
+        for run, directory in zip(assignment.runs, assignment.places, strict=True)
+    ]
+    if not assignment.others:
+        return _build_resolved_json(plan, key, plan.swept, rows)
+    rows = _sort_rows(
+        [*rows, *(_stored_run_to_row(stored_run, experiment) for stored_run in assignment.others)], experiment, before
+    )
     keys = digest([row["key"] for row in rows])
-    known = configurations(experiment) | {key: description(plan, key)}
-    return _about(plan, keys, gathered.swept, rows) | {"configurations": known}
+    digests = configurations(experiment) | {key: description(plan, key)}
+    return _build_resolved_json(plan, keys, assignment.swept, rows) | {"configurations": digests}
 
 
 def configurations(experiment: Path) -> dict[str, str]:
     """The keys of the configurations that have run in an experiment, with their :func:`description`."""
     try:
         listed = read_json(experiment / "resolved.json")
-        found: dict[str, str] | None = listed.get("configurations")
-        return found or {listed["key"]: _described(listed, read_json(experiment / "config.json"))}
+        digests: dict[str, str] | None = listed.get("configurations")
+        return digests or {listed["key"]: _digest_metadata(listed, read_json(experiment / "config.json"))}
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return {}
 
 
 def description(plan: Plan, key: str) -> str:
     """Digest of what a configuration says about its results without determining them: names, targets, gates, ..."""
-    rows = [_row(run, Path(), Path()) for run in plan.runs]
-    return _described(_about(plan, key, plan.swept, rows), plan.document)
+    rows = [_run_to_row(run, Path(), Path()) for run in plan.runs]
+    return _digest_metadata(_build_resolved_json(plan, key, plan.swept, rows), plan.document)
 
 
-def _described(listed: Mapping[str, Any], document: Mapping[str, Any]) -> str:
+def _digest_metadata(listed: Mapping[str, Any], document: Mapping[str, Any]) -> str:
     runs = [{name: value for name, value in row.items() if name != "directory"} for row in listed["runs"]]
-    about = {name: value for name, value in listed.items() if name != "runs"}
-    return digest([about, runs, document.get("gates"), document.get("metrics")])
+    metadata = {name: value for name, value in listed.items() if name != "runs"}
+    return digest([metadata, runs, document.get("gates"), document.get("metrics")])
 
 
 def keep_configuration(experiment: Path, document: Mapping[str, Any]) -> None:
     """Copies the config.json of an earlier configuration to config_1.json, config_2.json, ... before it is replaced."""
-    kept = [read_json(path) for path in sorted(experiment.glob("config_*.json"))]
-    before = read_json(experiment / "config.json") if (experiment / "config.json").is_file() else document
-    if before != document and before not in kept:
-        write_json(experiment / f"config_{len(kept) + 1}.json", before)
+    archived = [read_json(path) for path in sorted(experiment.glob("config_*.json"))]
+    previous = read_json(experiment / "config.json") if (experiment / "config.json").is_file() else document
+    if previous != document and previous not in archived:
+        write_json(experiment / f"config_{len(archived) + 1}.json", previous)
 
 
 def keep_code(experiment: Path, modules: Mapping[str, Path]) -> None:
@@ -494,12 +525,12 @@ def keep_code(experiment: Path, modules: Mapping[str, Path]) -> None:
     """
     folder = experiment / "code"
     texts = {folder / in_package(name, file): file.read_bytes() for name, file in modules.items()}
-    if any(place.is_file() and place.read_bytes() != text for place, text in texts.items()):
+    if any(target.is_file() and target.read_bytes() != text for target, text in texts.items()):
         folder.rename(experiment / f"code_{1 + len(list(experiment.glob('code_*')))}")
-    for place, text in texts.items():
-        if not place.is_file():
-            place.parent.mkdir(parents=True, exist_ok=True)
-            write_bytes(place, text)
+    for target, text in texts.items():
+        if not target.is_file():
+            target.parent.mkdir(parents=True, exist_ok=True)
+            write_bytes(target, text)
 
 
 def in_package(module: str, file: Path) -> Path:
@@ -517,27 +548,27 @@ def origin(experiment: Path, now: Mapping[str, Any], *, pending: bool, adds: boo
         adds: whether the experiment has runs of earlier commands that this one does not produce.
     """
     try:
-        before = read_json(experiment / "env.json")
-        commands = str(before["command"]).split(_THEN) if adds else []
+        previous = read_json(experiment / "env.json")
+        commands = str(previous["command"]).split(_COMMAND_SEPARATOR) if adds else []
     except (OSError, ValueError, KeyError, TypeError):
         return dict(now)
     commands += [] if now["command"] in commands else [now["command"]]
-    return {**(now if pending else before), "command": _THEN.join(commands)}
+    return {**(now if pending else previous), "command": _COMMAND_SEPARATOR.join(commands)}
 
 
-def _about(plan: Plan, key: str, swept: Sequence[str], rows: list[Row]) -> dict[str, Any]:
-    about: dict[str, Any] = {"name": plan.name, "key": key, "swept": list(swept)}
-    about |= {"targets": plan.targets, "selection": plan.selection}
+def _build_resolved_json(plan: Plan, key: str, swept: Sequence[str], rows: list[Row]) -> dict[str, Any]:
+    document: dict[str, Any] = {"name": plan.name, "key": key, "swept": list(swept)}
+    document |= {"targets": plan.targets, "selection": plan.selection}
     if modes := {name: metric["mode"] for name, metric in plan.metrics.items() if metric["mode"]}:
-        about["metrics"] = modes
+        document["metrics"] = modes
     if plan.figures:
-        about["figures"] = [figure.model_dump(exclude_defaults=True) for figure in plan.figures]
-    return about | {"runs": rows}
+        document["figures"] = [figure.model_dump(exclude_defaults=True) for figure in plan.figures]
+    return document | {"runs": rows}
 
 
-def _row(run: RunSpec, place: Path, experiment: Path) -> Row:
+def _run_to_row(run: RunSpec, directory: Path, experiment: Path) -> Row:
     row = {
-        "directory": place.relative_to(experiment).as_posix(),
+        "directory": directory.relative_to(experiment).as_posix(),
         "key": run.key,
         **{name: run.labels[name] for name in LABELS},
         "swept": run.cell,
@@ -546,20 +577,20 @@ def _row(run: RunSpec, place: Path, experiment: Path) -> Row:
     return row | ({"tuned": run.tuned} if run.tuned else {})
 
 
-def _stored_row(one: Stored, experiment: Path) -> Row:
-    place = one.directory.relative_to(experiment).as_posix()
-    row = {"directory": place, "key": one.key, **one.labels, "swept": one.swept, "seed": one.seed}
-    return row | ({"tuned": one.tuned} if one.tuned else {})
+def _stored_run_to_row(run: Stored, experiment: Path) -> Row:
+    directory = run.directory.relative_to(experiment).as_posix()
+    row = {"directory": directory, "key": run.key, **run.labels, "swept": run.swept, "seed": run.seed}
+    return row | ({"tuned": run.tuned} if run.tuned else {})
 
 
-def _in_order(rows: list[Row], experiment: Path, before: Sequence[Path]) -> list[Row]:
+def _sort_rows(rows: list[Row], experiment: Path, before: Sequence[Path]) -> list[Row]:
     """Groups the seeds of each cell; runs that were listed before come first."""
-    places = {directory.relative_to(experiment).as_posix(): k for k, directory in enumerate(before)}
+    positions = {directory.relative_to(experiment).as_posix(): k for k, directory in enumerate(before)}
     cells: dict[tuple[str, ...], list[Row]] = {}
     for row in rows:
         cells.setdefault(tuple(row[name] for name in LABELS), []).append(row)
     return [
         row
         for cell in cells.values()
-        for row in sorted(cell, key=lambda row: places.get(row["directory"], len(places)))
+        for row in sorted(cell, key=lambda row: positions.get(row["directory"], len(positions)))
     ]

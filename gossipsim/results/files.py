@@ -21,10 +21,10 @@ LABELS = ("task", "model", "optimizer", "cell")
 TEMPORARY = ".tmp"
 """Suffix of files that are being written."""
 
-_LONGEST_RECORD = 1 << 24  # bytes; no record is longer
-_LONGEST_NAME = 100  # bytes; file systems allow 255, but a path has six of these parts
-_DEVICES = re.compile(r"(con|prn|aux|nul|com\d|lpt\d)(\..*)?$", re.IGNORECASE)  # reserved by Windows
-_EXPERIMENT = re.compile(r"exp_(\d{4,})$")
+_MAX_RECORD_BYTES = 1 << 24  # bytes; no record is longer
+_MAX_NAME_BYTES = 100  # bytes; file systems allow 255, but a path has six of these parts
+_DEVICE_NAME = re.compile(r"(con|prn|aux|nul|com\d|lpt\d)(\..*)?$", re.IGNORECASE)  # reserved by Windows
+_EXPERIMENT_NAME = re.compile(r"exp_(\d{4,})$")
 
 
 @lru_cache(maxsize=1 << 16)
@@ -36,22 +36,22 @@ def safe_name(display: str) -> str:
     >>> safe_name("Dirichlet(α=0.1)"), safe_name("한글"), safe_name("中文"), safe_name("../etc"), safe_name("")
     ('Dirichlet-alpha=0.1', 'hangeul', '4e2d6587', 'etc', 'unnamed')
     """
-    spelled = "".join(map(_spell, unicodedata.normalize("NFC", display)))
+    spelled = "".join(map(_transliterate_character, unicodedata.normalize("NFC", display)))
     name = re.sub(r"[^A-Za-z0-9._+=,@-]+", "-", re.sub(r"\s+", "_", spelled))
     name = re.sub(r"-{2,}", "-", re.sub(r"\.{2,}", ".", name))
-    if _DEVICES.match(name.strip("-._,")):
+    if _DEVICE_NAME.match(name.strip("-._,")):
         name = f"x-{name.strip('-._,')}"
-    return name.strip("-._,")[:_LONGEST_NAME].rstrip("-._,") or "unnamed"
+    return name.strip("-._,")[:_MAX_NAME_BYTES].rstrip("-._,") or "unnamed"
 
 
-def _spell(character: str) -> str:
+def _transliterate_character(character: str) -> str:
     """Transliterates: Latin letters without accents, syllables by sound, others by name or code."""
     script, *words = unicodedata.name(character, "").split() or [""]
     if script in ("CJK", "HANGUL", "HIRAGANA", "KATAKANA") and words:
         return words[-1].rpartition("-")[2].lower()
     parts = [part for part in unicodedata.normalize("NFKD", character) if not unicodedata.combining(part)]
     if parts != [character]:
-        return "".join(map(_spell, parts))
+        return "".join(map(_transliterate_character, parts))
     return words[-1].lower() if script != "LATIN" and "LETTER" in words else character
 
 
@@ -69,7 +69,7 @@ def unique_names(displays: Sequence[str]) -> list[str]:
         while name.casefold() in taken:
             number += 1
             suffix = f"_{number}"
-            name = stem[: _LONGEST_NAME - len(suffix)].rstrip("-._,") + suffix
+            name = stem[: _MAX_NAME_BYTES - len(suffix)].rstrip("-._,") + suffix
         taken.add(name.casefold())
         names.append(name)
     return names
@@ -137,7 +137,7 @@ def write_text(path: Path, text: str, *, durable: bool = True) -> None:
         file.write(text.encode(errors="backslashreplace"))
 
 
-def write_json(path: Path, value: Any, *, durable: bool = True) -> None:
+def write_json(path: Path, value: object, *, durable: bool = True) -> None:
     """Writes JSON atomically.
 
     Raises:
@@ -154,8 +154,8 @@ def read_json(path: Path) -> Any:
     """
     try:
         return json.loads(path.read_bytes())
-    except ValueError as problem:
-        raise ValueError(f"{path}: not valid JSON ({problem})") from None
+    except ValueError as error:
+        raise ValueError(f"{path}: not valid JSON ({error})") from None
 
 
 def read_jsonl(path: Path) -> list[dict[str, Any]]:
@@ -170,17 +170,17 @@ def read_jsonl(path: Path) -> list[dict[str, Any]]:
         return []
     records: list[dict[str, Any]] = []
     with path.open("rb") as file:
-        while line := file.readline(_LONGEST_RECORD + 1):
+        while line := file.readline(_MAX_RECORD_BYTES + 1):
             try:
-                if len(line) > _LONGEST_RECORD:
-                    raise ValueError(f"longer than {_LONGEST_RECORD >> 20} MiB")
+                if len(line) > _MAX_RECORD_BYTES:
+                    raise ValueError(f"longer than {_MAX_RECORD_BYTES >> 20} MiB")
                 record = json.loads(line)
                 if not isinstance(record, dict):
                     raise ValueError("not an object")
-            except ValueError as problem:
-                if len(line) <= _LONGEST_RECORD and not file.read(_LONGEST_RECORD).strip(b"\n"):
+            except ValueError as error:
+                if len(line) <= _MAX_RECORD_BYTES and not file.read(_MAX_RECORD_BYTES).strip(b"\n"):
                     break
-                raise ValueError(f"{path}:{len(records) + 1}: damaged record ({problem})") from None
+                raise ValueError(f"{path}:{len(records) + 1}: damaged record ({error})") from None
             records.append(record)
     return records
 
@@ -202,8 +202,8 @@ def find_experiments(workflow: Path) -> list[Path]:
     """The ``exp_XXXX`` directories of a workflow, lowest number first."""
     if not workflow.is_dir():
         return []
-    numbers = {path: match for path in workflow.iterdir() if (match := _EXPERIMENT.match(path.name))}
-    return [path for path in sorted(numbers, key=lambda path: int(numbers[path][1])) if path.is_dir()]
+    matches = {path: match for path in workflow.iterdir() if (match := _EXPERIMENT_NAME.match(path.name))}
+    return [path for path in sorted(matches, key=lambda path: int(matches[path][1])) if path.is_dir()]
 
 
 def next_experiment(workflow: Path) -> Path:
@@ -237,9 +237,9 @@ OUTCOME = ("parameters.npz", "summary.json")
 SEALED = (*RECORDS, *OUTCOME)
 """The files of a result. Some are optional."""
 
-TEXT = (".json", ".jsonl")
+TEXT_SUFFIXES = (".json", ".jsonl")
 
-BRIEF = 1.0
+BRIEF_SECONDS = 1.0
 """Seconds of training and evaluation. Files of shorter runs are not synced to disk: after a power failure the manifest
 shows which are damaged, and the run is repeated.
 """
@@ -249,10 +249,10 @@ ASIDE = "set_aside"
 
 
 def is_brief(directory: Path) -> bool:
-    """Whether a run took less than `BRIEF` in total."""
+    """Whether a run took less than `BRIEF_SECONDS` in total."""
     try:
         last = json.loads((directory / "timing.jsonl").read_bytes().splitlines()[-1])
-        return bool(last["train_seconds"] + last["eval_seconds"] < BRIEF)
+        return bool(last["train_seconds"] + last["eval_seconds"] < BRIEF_SECONDS)
     except (OSError, ValueError, LookupError, TypeError):
         return False
 
@@ -271,9 +271,9 @@ def seal(directory: Path, key: str, status: str, *, durable: bool = True) -> Non
         with writing(path):
             if path.exists():
                 if durable:
-                    _sync(path)
-                found = path.stat()
-                files[path.name] = {"bytes": found.st_size, "sha256": _sha256(str(path), found)}
+                    _sync_file(path)
+                stat = path.stat()
+                files[path.name] = {"bytes": stat.st_size, "sha256": _hash_file(str(path), stat)}
     write_json(directory / MANIFEST, {"key": key, "status": status, "files": files})
 
 
@@ -287,50 +287,54 @@ def doubts(directory: Path, key: str, status: str) -> list[str]:
         manifest = read_json(directory / MANIFEST)
         if (manifest["key"], manifest["status"]) != (key, status):
             return [f"{MANIFEST} belongs to another run"]
-        found = [_difference(f"{directory}/{name}", name, sealed) for name, sealed in manifest["files"].items()]
+        differences = [
+            _describe_change(f"{directory}/{name}", name, entry) for name, entry in manifest["files"].items()
+        ]
     except FileNotFoundError:
         return []
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         return [f"{MANIFEST} is damaged ({type(error).__name__})"]
-    return [difference for difference in found if difference]
+    return [difference for difference in differences if difference]
 
 
-def _difference(path: str, name: str, sealed: dict[str, Any]) -> str:
+def _describe_change(path: str, name: str, entry: dict[str, Any]) -> str:
     """A description; "" if there is none."""
     try:
-        found, written = os.stat(path), (sealed["bytes"], sealed["sha256"])
-        if (found.st_size, _sha256(path, found)) == written or (name.endswith(TEXT) and _plain(path, found) == written):
+        stat, written = os.stat(path), (entry["bytes"], entry["sha256"])
+        if (stat.st_size, _hash_file(path, stat)) == written or (
+            name.endswith(TEXT_SUFFIXES) and _hash_lf_text(path, stat) == written
+        ):
             return ""
-        if found.st_size != sealed["bytes"]:
-            return f"{name} has {found.st_size:,} bytes, {sealed['bytes']:,} were written"
+        if stat.st_size != entry["bytes"]:
+            return f"{name} has {stat.st_size:,} bytes, {entry['bytes']:,} were written"
         return f"{name} has a different SHA-256 than when it was written"
     except FileNotFoundError:
         return f"{name} is missing"
 
 
-def _plain(path: str, found: os.stat_result) -> tuple[int, str]:
+def _hash_lf_text(path: str, stat: os.stat_result) -> tuple[int, str]:
     """Size and SHA-256 of a text with its original line endings (LF)."""
-    return _plain_of(path, found.st_ino, found.st_size, found.st_mtime_ns)
+    return _hash_lf_text_cached(path, stat.st_ino, stat.st_size, stat.st_mtime_ns)
 
 
 @lru_cache(maxsize=1 << 20)
-def _plain_of(path: str, *_: int) -> tuple[int, str]:
+def _hash_lf_text_cached(path: str, *_: int) -> tuple[int, str]:
     text = Path(path).read_bytes().replace(b"\r\n", b"\n")
     return len(text), hashlib.sha256(text).hexdigest()
 
 
-def _sha256(path: str, found: os.stat_result) -> str:
+def _hash_file(path: str, stat: os.stat_result) -> str:
     """Cached, since a process checks the files of an experiment more than once."""
-    return _sha256_of(path, found.st_ino, found.st_size, found.st_mtime_ns)
+    return _hash_file_cached(path, stat.st_ino, stat.st_size, stat.st_mtime_ns)
 
 
 @lru_cache(maxsize=1 << 20)
-def _sha256_of(path: str, *_: int) -> str:
+def _hash_file_cached(path: str, *_: int) -> str:
     with open(path, "rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def _sync(path: Path) -> None:
+def _sync_file(path: Path) -> None:
     with path.open("rb") as file:
         os.fsync(file.fileno())
 
@@ -338,10 +342,10 @@ def _sync(path: Path) -> None:
 def set_aside(directory: Path) -> Path:
     """Moves a result whose files have changed to `ASIDE`. It is kept, as it may be the only copy."""
     experiment = experiment_of(directory)
-    place = experiment / ASIDE / directory.relative_to(experiment / "runs")
-    number = 1
-    while (folder := place.with_name(f"{place.name}_{number}")).exists():
-        number += 1
+    target = experiment / ASIDE / directory.relative_to(experiment / "runs")
+    suffix = 1
+    while (folder := target.with_name(f"{target.name}_{suffix}")).exists():
+        suffix += 1
     folder.mkdir(parents=True)
     for name in (*SEALED, MANIFEST, "run.json"):
         if (directory / name).exists():

@@ -19,13 +19,13 @@ from typing import IO
 from gossipsim.utils.processes import Process
 from gossipsim.utils.write_errors import writing
 
-LOCK = ".lock"
+LOCK_FILE = ".lock"
 
-AFTERMATH = 5.0
+DEAD_HOLDER_SECONDS = 5.0
 """Seconds to wait for the ranks of a dead holder, which hold the lock too and are about to exit."""
 
-_MOST_NAMED = 3
-_NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
+_MAX_NAMED_HOLDERS = 3
+_NO_LOCK_ERRNOS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
 
 
 class Occupied(Exception):
@@ -45,15 +45,15 @@ class Holder:
 
 def holders(directory: Path) -> list[Holder]:
     """The holders of an experiment's lock, without processes known to be dead."""
-    found = []
+    alive = []
     with suppress(OSError):
-        for line in (directory / LOCK).read_bytes().splitlines():
+        for line in (directory / LOCK_FILE).read_bytes().splitlines():
             with suppress(ValueError):  # being written
                 record = json.loads(line)
                 process = Process.of(record)
                 if process is not None and process.lives() is not False:
-                    found.append(Holder(process, str(record.get("since"))))
-    return found
+                    alive.append(Holder(process, str(record.get("since"))))
+    return alive
 
 
 @contextmanager
@@ -64,11 +64,11 @@ def occupied(directory: Path, *, shared: bool = False, patience: float = 0.0) ->
         Occupied: if another process holds it for longer than `patience` seconds.
         CannotWrite: if the directory is not writable.
     """
-    path = directory / LOCK
+    path = directory / LOCK_FILE
     with writing(path):
         file = path.open("a+b", buffering=0)  # NFSv4 shares a lock only of a file that is open for reading
     with file:
-        _take(file, directory, shared=shared, patience=patience)
+        _acquire_lock(file, directory, shared=shared, patience=patience)
         try:
             with writing(path):
                 if not shared:
@@ -77,38 +77,42 @@ def occupied(directory: Path, *, shared: bool = False, patience: float = 0.0) ->
                 file.write(json.dumps(Process.this().as_json() | {"since": since}).encode() + b"\n")
             yield
         finally:
-            _leave(file)
+            _release_lock(file)
 
 
-def _take(file: IO[bytes], directory: Path, *, shared: bool, patience: float) -> None:
+def _acquire_lock(file: IO[bytes], directory: Path, *, shared: bool, patience: float) -> None:
     import fcntl  # not on Windows, where experiments are only read
 
-    began = time.monotonic()
+    start = time.monotonic()
     while True:
         try:
             fcntl.flock(file, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
         except BlockingIOError:
-            found = holders(directory)
-            if time.monotonic() - began > (patience if found else max(patience, AFTERMATH)):
-                raise Occupied(_refusal(directory, found)) from None
+            lock_holders = holders(directory)
+            if time.monotonic() - start > (patience if lock_holders else max(patience, DEAD_HOLDER_SECONDS)):
+                raise Occupied(_format_lock_error(directory, lock_holders)) from None
             time.sleep(0.1)
         except OSError as error:
-            if error.errno not in _NO_LOCKS:
+            if error.errno not in _NO_LOCK_ERRNOS:
                 raise
             reason = f"its file system cannot lock files ({os.strerror(error.errno)})"
-            way_out = "so two launchers could write to it at the same time; write elsewhere"
-            raise Occupied(f"{directory}: {reason}, {way_out}") from error
+            advice = "so two launchers could write to it at the same time; write elsewhere"
+            raise Occupied(f"{directory}: {reason}, {advice}") from error
         else:
             return
 
 
-def _refusal(directory: Path, found: list[Holder]) -> str:
-    names = "; ".join(map(str, found[:_MOST_NAMED])) + ("; ..." if len(found) > _MOST_NAMED else "")
-    who = f"another launcher is using this experiment ({names})" if found else "an unknown process holds its lock"
-    return f"{directory}: {who}; wait for it, or start a new experiment with --new"
+def _format_lock_error(directory: Path, lock_holders: list[Holder]) -> str:
+    names = "; ".join(map(str, lock_holders[:_MAX_NAMED_HOLDERS])) + (
+        "; ..." if len(lock_holders) > _MAX_NAMED_HOLDERS else ""
+    )
+    reason = (
+        f"another launcher is using this experiment ({names})" if lock_holders else "an unknown process holds its lock"
+    )
+    return f"{directory}: {reason}; wait for it, or start a new experiment with --new"
 
 
-def _leave(file: IO[bytes]) -> None:
+def _release_lock(file: IO[bytes]) -> None:
     """The last holder clears the record."""
     import fcntl
 

@@ -19,24 +19,24 @@ from gossipsim.spec import is_spec
 Records = Literal["history", "steps", "runs"]
 Row = dict[str, Any]
 
-_PLACES = ("step", "epoch", "round")
-_ENDS = ("seed", "status", *_PLACES, "metric", "value")
+_POSITION_COLUMNS = ("step", "epoch", "round")
+_TRAILING_COLUMNS = ("seed", "status", *_POSITION_COLUMNS, "metric", "value")
 
 
-def long_columns(swept: Iterable[str]) -> list[str]:
-    return [*LABELS, *swept, *_ENDS]
+def list_long_columns(swept: Iterable[str]) -> list[str]:
+    return [*LABELS, *swept, *_TRAILING_COLUMNS]
 
 
-def named(path: str, value: Any) -> Any:
+def display_swept_value(path: str, value: Any) -> Any:
     """A swept value; specs by display name.
 
-    >>> named("network.topology", "networkx.cycle_graph"), named("network.nodes", 8)
+    >>> display_swept_value("network.topology", "networkx.cycle_graph"), display_swept_value("network.nodes", 8)
     ('cycle_graph', 8)
     """
     return display(value) if is_spec(value) or (isinstance(value, str) and is_spec_path(path)) else value
 
 
-def long_rows(runs: Iterable[Run], table: Iterable[Row], swept: list[str], records: Records) -> Iterator[Row]:
+def iter_long_rows(runs: Iterable[Run], table: Iterable[Row], swept: list[str], records: Records) -> Iterator[Row]:
     """The rows of all runs in order; `table` has the row of results.csv for each run.
 
     Raises:
@@ -45,18 +45,18 @@ def long_rows(runs: Iterable[Run], table: Iterable[Row], swept: list[str], recor
     if records not in get_args(Records):
         raise ValueError(f"records: {records!r} is not one of {', '.join(get_args(Records))}")
     for run, wide in zip(runs, table, strict=True):
-        start: Row = {**run.labels, **{path: named(path, run.swept.get(path)) for path in swept}}
-        start |= {"seed": run.seed, "status": run.status}
+        run_columns: Row = {**run.labels, **{path: display_swept_value(path, run.swept.get(path)) for path in swept}}
+        run_columns |= {"seed": run.seed, "status": run.status}
         if records == "runs":
-            numbers = {name: value for name, value in wide.items() if name not in start and is_number(value)}
-            yield from _melted(start, {}, numbers)
+            numbers = {name: value for name, value in wide.items() if name not in run_columns and is_number(value)}
+            yield from _melt_record(run_columns, {}, numbers)
         else:
             for record in getattr(run, records):
-                yield from _melted(start, record, record)
+                yield from _melt_record(run_columns, record, record)
 
 
-def _melted(start: Row, record: Row, numbers: Row) -> Iterator[Row]:
-    placed = start | {place: record.get(place) for place in _PLACES}
+def _melt_record(run_columns: Row, record: Row, numbers: Row) -> Iterator[Row]:
+    id_columns = run_columns | {column: record.get(column) for column in _POSITION_COLUMNS}
     for name, value in numbers.items():
-        if name not in _PLACES and is_number(value):
-            yield {**placed, "metric": name, "value": value}
+        if name not in _POSITION_COLUMNS and is_number(value):
+            yield {**id_columns, "metric": name, "value": value}

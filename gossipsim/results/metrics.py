@@ -23,7 +23,7 @@ Kind = Literal["score", "loss", "error", "counter", "setting"]
 """A loss spans decades; so does an error, which is negative only by rounding; a counter measures cost."""
 
 
-class Known(NamedTuple):
+class MetricInfo(NamedTuple):
     """Label, direction and kind of a metric."""
 
     label: str
@@ -31,53 +31,62 @@ class Known(NamedTuple):
     kind: Kind
 
 
-TABLE: dict[str, Known] = {
-    "accuracy": Known("accuracy", "max", "score"),
-    "suboptimality": Known("suboptimality", "min", "error"),
-    "distance": Known("distance", "min", "error"),
-    "mean_square_distance": Known("mean square distance of the nodes", "min", "error"),
-    "loss": Known("loss", "min", "loss"),
-    "batch_loss": Known("batch loss", "min", "loss"),
-    "grad_norm": Known("gradient norm", "min", "error"),
-    "fw_gap": Known("Frank-Wolfe gap", "min", "error"),
-    "feasibility": Known("infeasibility", "min", "error"),
-    "consensus": Known("consensus error", "min", "error"),
-    "drift_cosine": Known("cosine of local steps with their mean", None, "score"),
-    "drift_norm": Known("length of the mean local step, relative", None, "score"),
-    "epsilon": Known("privacy loss ε", None, "setting"),
-    "learning_rate": Known("learning rate", None, "setting"),
-    "epoch": Known("epoch", None, "counter"),
-    "step": Known("step", None, "counter"),
-    "round": Known("round", None, "counter"),
-    "bytes_sent": Known("bytes sent", None, "counter"),
-    "messages": Known("messages", None, "counter"),
-    "gradient_evals": Known("gradient evaluations", None, "counter"),
-    "lmo_calls": Known("LMO calls", None, "counter"),
-    "sim_time": Known("simulated time (s)", None, "counter"),
-    "train_seconds": Known("train time (s)", "min", "setting"),
+TABLE: dict[str, MetricInfo] = {
+    "accuracy": MetricInfo("accuracy", "max", "score"),
+    "suboptimality": MetricInfo("suboptimality", "min", "error"),
+    "distance": MetricInfo("distance", "min", "error"),
+    "mean_square_distance": MetricInfo("mean square distance of the nodes", "min", "error"),
+    "loss": MetricInfo("loss", "min", "loss"),
+    "batch_loss": MetricInfo("batch loss", "min", "loss"),
+    "grad_norm": MetricInfo("gradient norm", "min", "error"),
+    "fw_gap": MetricInfo("Frank-Wolfe gap", "min", "error"),
+    "feasibility": MetricInfo("infeasibility", "min", "error"),
+    "consensus": MetricInfo("consensus error", "min", "error"),
+    "drift_cosine": MetricInfo("cosine of local steps with their mean", None, "score"),
+    "drift_norm": MetricInfo("length of the mean local step, relative", None, "score"),
+    "epsilon": MetricInfo("privacy loss ε", None, "setting"),
+    "learning_rate": MetricInfo("learning rate", None, "setting"),
+    "epoch": MetricInfo("epoch", None, "counter"),
+    "step": MetricInfo("step", None, "counter"),
+    "round": MetricInfo("round", None, "counter"),
+    "bytes_sent": MetricInfo("bytes sent", None, "counter"),
+    "messages": MetricInfo("messages", None, "counter"),
+    "gradient_evals": MetricInfo("gradient evaluations", None, "counter"),
+    "lmo_calls": MetricInfo("LMO calls", None, "counter"),
+    "sim_time": MetricInfo("simulated time (s)", None, "counter"),
+    "train_seconds": MetricInfo("train time (s)", "min", "setting"),
 }
 
 COUNTERS = tuple(name for name, known in TABLE.items() if known.kind == "counter")
 
-PRIMARY = ("test_accuracy", "val_accuracy", "suboptimality", "distance", "test_loss", "val_loss", "train_loss")
+PRIMARY_METRICS = ("test_accuracy", "val_accuracy", "suboptimality", "distance", "test_loss", "val_loss", "train_loss")
 """The first of these that was recorded ranks a table; other scores of the held-out sets come before the errors."""
 
-SELECTION = ("val_accuracy", "val_loss", "suboptimality", "train_loss")
+SELECTION_METRICS = ("val_accuracy", "val_loss", "suboptimality", "train_loss")
 """The first of these that was recorded selects candidates of tuned optimizers, unless the configuration names one."""
 
-HEADLINES = ("suboptimality", "distance", "train_loss", "epsilon", "consensus", "bytes_sent")
+HEADLINE_METRICS = ("suboptimality", "distance", "train_loss", "epsilon", "consensus", "bytes_sent")
 """Follow the scores in the table that ends a run."""
 
-MAIN = ("train_loss", "suboptimality", "distance", "consensus", "fw_gap")
+MAIN_METRICS = ("train_loss", "suboptimality", "distance", "consensus", "fw_gap")
 """Follow the ranking metric in tables for papers and in plots against cost."""
 
-CURVES = (*PRIMARY, "consensus", "grad_norm", "fw_gap", "feasibility", "epsilon")
+CURVE_METRICS = (*PRIMARY_METRICS, "consensus", "grad_norm", "fw_gap", "feasibility", "epsilon")
 """Have a plot of their own, before metrics of the user."""
 
-COLUMNS = ("epsilon", "fw_gap", "feasibility", "consensus", "bytes_sent", "gradient_evals", "lmo_calls", "sim_time")
+COLUMN_METRICS = (
+    "epsilon",
+    "fw_gap",
+    "feasibility",
+    "consensus",
+    "bytes_sent",
+    "gradient_evals",
+    "lmo_calls",
+    "sim_time",
+)
 """Follow the held-out metrics in the table of the report."""
 
-AXES = ("epoch", "step", "round", "bytes_sent", "sim_time", "gradient_evals", "lmo_calls")
+CURVE_AXES = ("epoch", "step", "round", "bytes_sent", "sim_time", "gradient_evals", "lmo_calls")
 """Horizontal axes of the interactive curves."""
 
 COST_AXES = ("round", "bytes_sent", "sim_time", "gradient_evals")
@@ -89,31 +98,37 @@ MEAN_SQUARE_DISTANCE = "mean_square_distance"
 RELATIVE = "relative_"
 """Prefix of a metric divided by its initial value."""
 
-COSTS = {"epochs": "epoch", "rounds": "round", "bytes": "bytes_sent", "sim_seconds": "sim_time", "steps": "step"}
+COST_COUNTERS = {
+    "epochs": "epoch",
+    "rounds": "round",
+    "bytes": "bytes_sent",
+    "sim_seconds": "sim_time",
+    "steps": "step",
+}
 """First part of a target column's name -> the counter in it."""
 
-_COST = re.compile(rf"(?:{'|'.join(COSTS)})_to_.+")
+_COST_NAME = re.compile(rf"(?:{'|'.join(COST_COUNTERS)})_to_.+")
 
 
-def _words(text: str) -> frozenset[str]:
+def _split_words(text: str) -> frozenset[str]:
     return frozenset(text.split())
 
 
-_SET = re.compile(r"(?P<nodes>(?:local|own)_)?(?:ema_)?(?:train|val|test)_(?P<metric>.+)")
+_DATASET_METRIC = re.compile(r"(?P<nodes>(?:local|own)_)?(?:ema_)?(?:train|val|test)_(?P<metric>.+)")
 _STATISTIC = re.compile(r"_(mean|worst)$")
 
-_BETTER_HIGH = _words(
+_MAX_WORDS = _split_words(
     "accuracy acc accuracies f f1 f2 fbeta auc auroc rocauc auprc aupr prauc roc ap map precision recall sensitivity "
     "specificity r2 iou miou jaccard dice kappa mcc matthews bleu rouge meteor cider psnr ssim ndcg mrr hit hits top "
     "similarity correlation pearson spearman kendall match em reward return likelihood purity nmi ari tpr tnr ppv npv "
     "explained correct"
 )
-_BETTER_LOW = _words(
+_MIN_WORDS = _split_words(
     "loss losses error errors err errs mse rmse mae mape smape nll bce perplexity ppl bpc bpb bpd bits brier ece kl "
     "divergence distance gap regret cost wer cer fid fpr fnr eer deviance risk hinge residual violation infeasibility "
     "suboptimality discrepancy mistakes misclassified"
 )
-_PHRASES: dict[str, Mode] = {
+_PHRASE_MODES: dict[str, Mode] = {
     "false positive": "min",
     "false negative": "min",
     "false discovery": "min",
@@ -124,7 +139,7 @@ _PHRASES: dict[str, Mode] = {
     "true negative": "max",
     "average precision": "max",
 }
-_SAYS_NOTHING = _words("std var variance difference diff delta change drop")
+_NEUTRAL_WORDS = _split_words("std var variance difference diff delta change drop")
 _CHUNKS = re.compile(r"[^\W_]+")
 _WORDS = re.compile(r"[A-Z]+(?![a-z])\d*|[A-Z]?[a-z]+\d*|\d+")  # of RocAuc
 
@@ -137,10 +152,10 @@ def metric_of(recorded: str) -> str:
     >>> metric_of("ema_test_f1")
     'f1'
     """
-    found = _SET.fullmatch(recorded)
-    if found is None:
+    match = _DATASET_METRIC.fullmatch(recorded)
+    if match is None:
         return recorded
-    return _STATISTIC.sub("", found["metric"]) if found["nodes"] else found["metric"]
+    return _STATISTIC.sub("", match["metric"]) if match["nodes"] else match["metric"]
 
 
 def mode_of(recorded: str, said: Modes | None = None) -> Mode | None:
@@ -158,7 +173,7 @@ def mode_of(recorded: str, said: Modes | None = None) -> Mode | None:
     for name in (recorded, metric):
         if said and name in said:
             return said[name]
-    return TABLE[metric].mode if metric in TABLE else _spoken(metric)
+    return TABLE[metric].mode if metric in TABLE else _infer_mode(metric)
 
 
 def is_cost(recorded: str) -> bool:
@@ -167,16 +182,16 @@ def is_cost(recorded: str) -> bool:
     >>> is_cost("rounds_to_val_accuracy_0.9"), is_cost("val_accuracy")
     (True, False)
     """
-    return _COST.fullmatch(recorded) is not None
+    return _COST_NAME.fullmatch(recorded) is not None
 
 
-def merged(*said: Modes) -> dict[str, Mode]:
+def merged(*declared: Modes) -> dict[str, Mode]:
     """Merges directions by metric; later ones take precedence.
 
     >>> merged({"acc": "max"}, {"test_acc": "min"})
     {'acc': 'min'}
     """
-    return {metric_of(name): mode for modes in said for name, mode in modes.items()}
+    return {metric_of(name): mode for modes in declared for name, mode in modes.items()}
 
 
 def higher_is_better(metric: str, said: Modes | None = None) -> bool:
@@ -191,45 +206,48 @@ def higher_is_better(metric: str, said: Modes | None = None) -> bool:
 def unknown_mode(recorded: str, hint: str = "") -> str:
     """Error message for a metric of unknown direction that is used for ranking, selection or a target."""
     name = metric_of(recorded)
-    said = f'{{"{name}": "max"}}'
+    example = f'{{"{name}": "max"}}'
     return (
         f"it is unknown whether higher or lower {recorded}{hint} is better; write "
-        f'"metrics": {said} (or "min") in the experiment, or metric_modes = {said} in the task'
+        f'"metrics": {example} (or "min") in the experiment, or metric_modes = {example} in the task'
     )
 
 
-def label(recorded: str) -> str:
+def format_label(recorded: str) -> str:
     """
-    >>> label("test_accuracy"), label("local_val_loss_worst"), label("fw_gap")
+    >>> format_label("test_accuracy"), format_label("local_val_loss_worst"), format_label("fw_gap")
     ('test accuracy', 'val loss, worst node', 'Frank-Wolfe gap')
     """
-    for of_nodes in ("local", "own"):
-        inner = recorded.removeprefix(f"{of_nodes}_")
-        if inner != recorded and _SET.fullmatch(inner) and (found := _STATISTIC.search(inner)):
-            who = "worst node" if found[1] == "worst" else "mean of nodes"
-            own = ", own data" if of_nodes == "own" else ""
-            return f"{label(inner[: found.start()])}{own}, {who}"
+    for prefix in ("local", "own"):
+        inner = recorded.removeprefix(f"{prefix}_")
+        if inner != recorded and _DATASET_METRIC.fullmatch(inner) and (match := _STATISTIC.search(inner)):
+            statistic = "worst node" if match[1] == "worst" else "mean of nodes"
+            data_note = ", own data" if prefix == "own" else ""
+            return f"{format_label(inner[: match.start()])}{data_note}, {statistic}"
     return TABLE[recorded].label if recorded in TABLE else recorded.removeprefix("network.").replace("_", " ")
 
 
-def wants_log(recorded: str) -> bool:
+def prefers_log_scale(recorded: str) -> bool:
     """Whether the metric spans decades: losses, errors, gaps, and costs of targets."""
-    return never_negative(recorded) or "loss" in recorded or is_cost(recorded)
+    return is_never_negative(recorded) or "loss" in recorded or is_cost(recorded)
 
 
-def never_negative(recorded: str) -> bool:
+def is_never_negative(recorded: str) -> bool:
     """Whether values below zero are rounding errors, which a log axis may leave out."""
     metric = recorded.removeprefix(RELATIVE)
     return metric in TABLE and TABLE[metric].kind == "error"
 
 
-def primary(recorded: Iterable[str], said: Modes | None = None) -> str | None:
+def primary(recorded: Iterable[str], modes: Modes | None = None) -> str | None:
     """The metric that ranks a table: accuracy first, then a task's other scores, then errors."""
     names = list(recorded)
-    return next(iter([*_scores(names, said), *(name for name in (*PRIMARY, "consensus") if name in names)]), None)
+    return next(
+        iter([*_select_scores(names, modes), *(name for name in (*PRIMARY_METRICS, "consensus") if name in names)]),
+        None,
+    )
 
 
-def headlines(recorded: Iterable[str], said: Modes | None = None) -> list[str]:
+def headlines(recorded: Iterable[str], modes: Modes | None = None) -> list[str]:
     """The metrics that summarize a run in one line, most important first.
 
     >>> headlines(["train_loss", "test_loss", "test_top1", "consensus"])
@@ -239,41 +257,41 @@ def headlines(recorded: Iterable[str], said: Modes | None = None) -> list[str]:
     """
     names = list(recorded)
     held_out = [name for name in ("test_loss", "val_loss") if name in names]
-    return [*(_scores(names, said) or held_out[:1]), *(name for name in HEADLINES if name in names)]
+    return [*(_select_scores(names, modes) or held_out[:1]), *(name for name in HEADLINE_METRICS if name in names)]
 
 
-def _scores(names: Sequence[str], said: Modes | None) -> list[str]:
+def _select_scores(names: Sequence[str], modes: Modes | None) -> list[str]:
     """Accuracies, then other held-out metrics that are better when higher."""
-    accuracies = [name for name in PRIMARY if name in names and metric_of(name) == "accuracy"]
+    accuracies = [name for name in PRIMARY_METRICS if name in names and metric_of(name) == "accuracy"]
     others = [
         name for split in ("test_", "val_") for name in names if name.startswith(split) and name not in accuracies
     ]
-    return [*accuracies, *(name for name in others if mode_of(name, said) == "max")]
+    return [*accuracies, *(name for name in others if mode_of(name, modes) == "max")]
 
 
 @lru_cache(maxsize=4096)
-def _spoken(metric: str) -> Mode | None:
+def _infer_mode(metric: str) -> Mode | None:
     """Direction inferred from the words of a name.
 
     The last word with a direction counts: a loss of accuracy is a loss.
     """
     words: list[str] = []
     for chunk in _CHUNKS.findall(unicodedata.normalize("NFKC", metric)):
-        whole = _word(chunk)
-        words += [whole] if whole in _BETTER_HIGH | _BETTER_LOW else map(_word, _WORDS.findall(chunk))
+        normalized = _normalize_word(chunk)
+        words += [normalized] if normalized in _MAX_WORDS | _MIN_WORDS else map(_normalize_word, _WORDS.findall(chunk))
     spaced = f" {' '.join(filter(None, words))} "
-    for phrase, mode in _PHRASES.items():
+    for phrase, mode in _PHRASE_MODES.items():
         if f" {phrase} " in spaced:
             return mode
-    if _SAYS_NOTHING.intersection(words):
+    if _NEUTRAL_WORDS.intersection(words):
         return None
     for word in reversed(words):
-        if word in _BETTER_HIGH or word in _BETTER_LOW:
-            return "max" if word in _BETTER_HIGH else "min"
+        if word in _MAX_WORDS or word in _MIN_WORDS:
+            return "max" if word in _MAX_WORDS else "min"
     return "max" if "score" in words else None
 
 
-def _word(text: str) -> str:
+def _normalize_word(text: str) -> str:
     """Lower case, without a trailing number unless it is part of the word: top5 is top, f1 is f1."""
     word = text.lower()
-    return word if word in _BETTER_HIGH else word.rstrip("0123456789")
+    return word if word in _MAX_WORDS else word.rstrip("0123456789")

@@ -15,10 +15,10 @@ from typing import Any
 from gossipsim.config import Figure
 from gossipsim.results.cells import RESULTS, Cell, Run, is_number, recorded, state_of
 from gossipsim.results.files import LABELS, doubts, find_experiments, read_json, read_jsonl
-from gossipsim.results.long_format import Records, long_rows
+from gossipsim.results.long_format import Records, iter_long_rows
 from gossipsim.results.metrics import COUNTERS, Modes, headlines, merged, mode_of
-from gossipsim.results.selection import Selection, reached, select, target_columns
-from gossipsim.results.statistics import with_spread
+from gossipsim.results.selection import Selection, reached, select_candidates, target_columns
+from gossipsim.results.statistics import format_mean_std
 from gossipsim.spec.own_code import class_paths
 from gossipsim.utils.hooks import hook
 
@@ -67,7 +67,7 @@ class Results:
     @cached_property
     def selections(self) -> list[Selection]:
         """The candidate selected for each tuned optimizer, by validation; [] if nothing is tuned."""
-        return select(self.cells, self.selection.get("metric"), self.targets)
+        return select_candidates(self.cells, self.selection.get("metric"), self.targets)
 
     @cached_property
     def selected_cells(self) -> list[Cell]:
@@ -99,11 +99,13 @@ class Results:
         Values that do not apply to a run are absent; the cost of a target that it has not reached is None.
         """
         rows = []
-        chosen = {run.directory for each in self.selections if each.chosen for run in each.chosen.cell.runs}
+        selected = {
+            run.directory for selection in self.selections if selection.chosen for run in selection.chosen.cell.runs
+        }
         for run in self.runs:
             row: dict[str, Any] = {**run.labels, "seed": run.seed, "status": run.status, "key": run.key}
             row |= {path: run.swept[path] for path in self.paths if path in run.swept}
-            row |= {} if run.tuned is None else {"selected": int(run.directory in chosen)}
+            row |= {} if run.tuned is None else {"selected": int(run.directory in selected)}
             row |= dict.fromkeys(target_columns(self.targets)) | reached(run, self.targets)
             row |= {f"last_{name}": value for name, value in run.last.items()}
             row |= {f"best_{name}": value for name, value in run.best.items()}
@@ -147,15 +149,15 @@ class Results:
                 (name for name in ("val_accuracy", "test_accuracy", "val_loss", "test_loss") if name in names),
                 "train_loss",
             )
-        found = [run for run in self.runs if run.status == "complete" and metric in run.last]
-        if not found:
+        runs = [run for run in self.runs if run.status == "complete" and metric in run.last]
+        if not runs:
             raise ValueError(f"no complete run has {metric!r}; there are {', '.join(names)}")
-        mode = found[0].mode(metric)
+        mode = runs[0].mode(metric)
         if mode is None:
             raise ValueError(
                 f"it is unknown whether higher or lower {metric} is better; set `metrics` in the configuration"
             )
-        return (max if mode == "max" else min)(found, key=lambda run: run.last[metric])
+        return (max if mode == "max" else min)(runs, key=lambda run: run.last[metric])
 
     def model(self, metric: str | None = None, *, best: bool = False) -> Any:
         """The trained model of the :meth:`best` run, the mean over its nodes; see :meth:`Run.model`."""
@@ -163,22 +165,22 @@ class Results:
 
     def config(self) -> dict[str, Any]:
         """The configuration. A warning lists Python objects that have no class path."""
-        found: dict[str, Any] = read_json(self.directory / "config.json")
-        objects = sorted({path for path in class_paths(found) if path.startswith("gossipsim.given.")})
+        document: dict[str, Any] = read_json(self.directory / "config.json")
+        objects = sorted({path for path in class_paths(document) if path.startswith("gossipsim.given.")})
         if objects:
             text = f"Python objects without a class path: {', '.join(objects)}; define them in a module"
             warnings.warn(text, stacklevel=2)
-        return found
+        return document
 
     def __repr__(self) -> str:
         states = Counter(run.status for run in self.runs)
         counts = ", ".join(f"{count} {status}" for status, count in states.items())
-        return "\n".join([f"{self.directory}: {counts}", *("  ".join(row) for row in _aligned(self.overview()))])
+        return "\n".join([f"{self.directory}: {counts}", *("  ".join(row) for row in _pad_columns(self.overview()))])
 
     def _repr_html_(self) -> str:
         head, *rows = self.overview()
-        cells = "".join(f"<th>{escape(each)}</th>" for each in head)
-        body = "".join(f"<tr>{''.join(f'<td>{escape(each)}</td>' for each in row)}</tr>" for row in rows)
+        cells = "".join(f"<th>{escape(text)}</th>" for text in head)
+        body = "".join(f"<tr>{''.join(f'<td>{escape(text)}</td>' for text in row)}</tr>" for row in rows)
         return f"<table><thead><tr>{cells}</tr></thead><tbody>{body}</tbody></table>"
 
     def overview(self) -> list[list[str]]:
@@ -188,7 +190,7 @@ class Results:
         rows = [[*labels, *metrics, "seeds"]]
         for cell in self.cells:
             failed = [run.error["message"] for run in cell.runs if run.error]
-            values = [with_spread(*cell.statistics(metric)) for metric in metrics]
+            values = [format_mean_std(*cell.statistics(metric)) for metric in metrics]
             rows.append([*(cell.labels[name] for name in labels), *values, f"{len(cell.complete)}", *failed[:1]])
         return rows
 
@@ -201,13 +203,13 @@ class Results:
         Raises:
             ValueError: for an unknown kind of records.
         """
-        return long_rows(self.runs, self.table(), self.paths, records)
+        return iter_long_rows(self.runs, self.table(), self.paths, records)
 
 
-def _aligned(rows: Sequence[Sequence[str]]) -> list[list[str]]:
+def _pad_columns(rows: Sequence[Sequence[str]]) -> list[list[str]]:
     """Pads each cell of a table to the width of its column."""
     widths = [max(len(row[k]) for row in rows if k < len(row)) for k in range(max(map(len, rows)))]
-    return [[each.ljust(width) for each, width in zip(row, widths, strict=False)] for row in rows]
+    return [[text.ljust(width) for text, width in zip(row, widths, strict=False)] for row in rows]
 
 
 def load(directory: Path | str) -> Results:
@@ -222,8 +224,8 @@ def load(directory: Path | str) -> Results:
     """
     path = experiment_in(directory)
     plan = read_json(path / "resolved.json")
-    said: Modes = plan.get("metrics", {})
-    runs = [_read_run(path, entry, said) for entry in plan["runs"]]
+    declared_modes: Modes = plan.get("metrics", {})
+    runs = [_read_run(path, entry, declared_modes) for entry in plan["runs"]]
     for run in runs:
         if run.doubts:
             warnings.warn(ChangedResult(f"{run.directory}: {', '.join(run.doubts)}"), stacklevel=2)
@@ -253,27 +255,27 @@ def experiment_in(directory: Path | str) -> Path:
             return candidate
     if not path.is_dir():
         raise FileNotFoundError(f"{path}: no such directory; give an experiment (exp_0001) or its workflow")
-    above = next((parent for parent in path.resolve().parents if (parent / "resolved.json").is_file()), None)
+    enclosing = next((parent for parent in path.resolve().parents if (parent / "resolved.json").is_file()), None)
     raise FileNotFoundError(
         f"{path}: neither an experiment (it has no resolved.json) nor a workflow (no exp_0001, exp_0002, ..."
-        f" with one)" + (f"; it belongs to the experiment {above}, give that" if above else "")
+        f" with one)" + (f"; it belongs to the experiment {enclosing}, give that" if enclosing else "")
     )
 
 
-def _read_run(experiment: Path, entry: Mapping[str, Any], said: Modes) -> Run:
-    place = Path(entry["directory"])
-    if place.is_absolute() or ".." in place.parts:
+def _read_run(experiment: Path, entry: Mapping[str, Any], declared_modes: Modes) -> Run:
+    relative_path = Path(entry["directory"])
+    if relative_path.is_absolute() or ".." in relative_path.parts:
         raise ValueError(f"{experiment / 'resolved.json'}: {entry['directory']!r} is not a folder of this experiment")
-    directory = experiment / place
-    files = _Files(directory)
+    directory = experiment / relative_path
+    files = _RunFileReader(directory)
     record: dict[str, Any] = files.json("run.json")
     started = "status" in record
     status = state_of(record) if started else "missing"
     key = record.get("key", entry["key"])
     changed = doubts(directory, key, status) if status in RESULTS else []
     summary: dict[str, Any] = files.json("summary.json") if started else {}
-    then = summary.get("metric_modes", {})
-    modes = merged(then, said)
+    recorded_modes = summary.get("metric_modes", {})
+    modes = merged(recorded_modes, declared_modes)
     return Run(
         directory=directory,
         key=key,
@@ -285,23 +287,25 @@ def _read_run(experiment: Path, entry: Mapping[str, Any], said: Modes) -> Run:
         version=record.get("version", ""),
         tuned=entry.get("tuned"),
         spec=record.get("spec", {}),
-        history=_judged(files.lines("history.jsonl"), then, modes) if started else [],
-        steps=files.lines("steps.jsonl") if started else [],
-        timing=files.lines("timing.jsonl") if started else [],
+        history=_drop_stale_worst(files.read_records("history.jsonl"), recorded_modes, modes) if started else [],
+        steps=files.read_records("steps.jsonl") if started else [],
+        timing=files.read_records("timing.jsonl") if started else [],
         summary=summary,
         doubts=changed or files.damaged,
         modes=modes,
     )
 
 
-def _judged(history: list[dict[str, Any]], then: Modes, now: Modes) -> list[dict[str, Any]]:
+def _drop_stale_worst(
+    history: list[dict[str, Any]], recorded_modes: Modes, current_modes: Modes
+) -> list[dict[str, Any]]:
     """Drops the worst node's value of metrics whose direction has changed since: it was the best node then."""
-    named = dict.fromkeys(name for record in history for name in record if name.endswith("_worst"))
-    turned = {name for name in named if mode_of(name, then) != mode_of(name, now)}
-    return [{k: v for k, v in record.items() if k not in turned} for record in history] if turned else history
+    worst_metrics = dict.fromkeys(name for record in history for name in record if name.endswith("_worst"))
+    flipped = {name for name in worst_metrics if mode_of(name, recorded_modes) != mode_of(name, current_modes)}
+    return [{k: v for k, v in record.items() if k not in flipped} for record in history] if flipped else history
 
 
-class _Files:
+class _RunFileReader:
     """Reads the files of a run; `damaged` describes those that cannot be read."""
 
     def __init__(self, directory: Path) -> None:
@@ -311,20 +315,20 @@ class _Files:
     def json(self, name: str) -> dict[str, Any]:
         path = self.directory / name
         try:
-            found = read_json(path) if path.is_file() else {}
+            content = read_json(path) if path.is_file() else {}
         except ValueError:
-            found = None
-        if not isinstance(found, dict):
+            content = None
+        if not isinstance(content, dict):
             self.damaged.append(f"{name} is damaged")
             return {}
-        return found
+        return content
 
-    def lines(self, name: str) -> list[dict[str, Any]]:
+    def read_records(self, name: str) -> list[dict[str, Any]]:
         try:
-            found = read_jsonl(self.directory / name)
-            if any("step" not in record for record in found):
+            records = read_jsonl(self.directory / name)
+            if any("step" not in record for record in records):
                 raise ValueError("a record of something else")
-            return found
+            return records
         except ValueError:
             self.damaged.append(f"{name} is damaged")
             return []

@@ -14,10 +14,10 @@ from typing import Any, Literal
 
 from gossipsim.config import NETWORK
 from gossipsim.results.cells import Cell, Run, is_finite, is_number, recorded
-from gossipsim.results.metrics import COSTS, MEAN_SQUARE_DISTANCE, RELATIVE, SELECTION, Mode, is_cost
+from gossipsim.results.metrics import COST_COUNTERS, MEAN_SQUARE_DISTANCE, RELATIVE, SELECTION_METRICS, Mode, is_cost
 from gossipsim.results.statistics import Summary, summarize
 
-MOST_PLACES = 3
+MAX_LISTED_CELLS = 3
 """Cells listed in a warning."""
 
 
@@ -62,44 +62,51 @@ class Selection:
 
         0 does not count as an edge if all other values are positive.
         """
-        found = {}
+        edges = {}
         for name, value in self.chosen.params.items() if self.chosen else ():
-            tried = [given for each in self.candidates if is_number(given := each.params.get(name))]
+            tried = [param for candidate in self.candidates if is_number(param := candidate.params.get(name))]
             if len(tried) < len(self.candidates) or min(tried) == max(tried):
                 continue
             if value == max(tried):
-                found[name] = "largest"
+                edges[name] = "largest"
             elif value == min(tried) != 0:
-                found[name] = "smallest"
-        return found
+                edges[name] = "smallest"
+        return edges
 
 
 def edge_warnings(selections: Sequence[Selection]) -> list[str]:
     """One sentence for each best value at the edge of the values tried, with the cells concerned."""
-    found: dict[tuple[str, str, Any, str], list[Selection]] = {}
-    for each in selections:
-        for name, side in each.at_edge.items():
-            assert each.chosen is not None
-            found.setdefault((each.optimizer, name, each.chosen.params[name], side), []).append(each)
+    groups: dict[tuple[str, str, Any, str], list[Selection]] = {}
+    for selection in selections:
+        for name, side in selection.at_edge.items():
+            assert selection.chosen is not None
+            groups.setdefault((selection.optimizer, name, selection.chosen.params[name], side), []).append(selection)
     return [
-        f"tune: the best {name} of {optimizer} is {value:g}, the {side} value tried{_where(members, selections)}; "
+        f"tune: the best {name} of {optimizer} is {value:g}, the {side} value tried"
+        f"{_format_affected_cells(members, selections)}; "
         f"add {'larger' if side == 'largest' else 'smaller'} values"
-        for (optimizer, name, value, side), members in found.items()
+        for (optimizer, name, value, side), members in groups.items()
     ]
 
 
-def _where(members: Sequence[Selection], selections: Sequence[Selection]) -> str:
+def _format_affected_cells(members: Sequence[Selection], selections: Sequence[Selection]) -> str:
     """The cells that a warning is about; "" if it applies to all cells of the optimizer."""
-    every = [each for each in selections if each.optimizer == members[0].optimizer]
-    if len(members) == len(every):
+    same_optimizer = [selection for selection in selections if selection.optimizer == members[0].optimizer]
+    if len(members) == len(same_optimizer):
         return ""
-    parts = [part for part in ("task", "model", "cell") if len({getattr(each, part) for each in every}) > 1]
-    places = [" · ".join(getattr(each, part) for part in parts) for each in members]
-    more = f" and {len(places) - MOST_PLACES} more" if len(places) > MOST_PLACES else ""
-    return f" in {'; '.join(places[:MOST_PLACES])}{more}"
+    parts = [
+        part
+        for part in ("task", "model", "cell")
+        if len({getattr(selection, part) for selection in same_optimizer}) > 1
+    ]
+    cell_names = [" · ".join(getattr(selection, part) for part in parts) for selection in members]
+    more = f" and {len(cell_names) - MAX_LISTED_CELLS} more" if len(cell_names) > MAX_LISTED_CELLS else ""
+    return f" in {'; '.join(cell_names[:MAX_LISTED_CELLS])}{more}"
 
 
-def select(cells: Sequence[Cell], metric: str | None = None, targets: Targets | None = None) -> list[Selection]:
+def select_candidates(
+    cells: Sequence[Cell], metric: str | None = None, targets: Targets | None = None
+) -> list[Selection]:
     """A selection for each task, model, cell and tuned optimizer; untuned cells are left out.
 
     Args:
@@ -118,30 +125,30 @@ def select(cells: Sequence[Cell], metric: str | None = None, targets: Targets | 
             labels = cell.labels
             group = (labels["task"], labels["model"], labels["cell"], cell.tuned["optimizer"])
             groups.setdefault(group, []).append(cell)
-    return [_selection(group, members, metric, targets or {}) for group, members in groups.items()]
+    return [_build_selection(group, members, metric, targets or {}) for group, members in groups.items()]
 
 
-def _selection(
+def _build_selection(
     group: tuple[str, str, str, str], cells: Sequence[Cell], metric: str | None, targets: Targets
 ) -> Selection:
     if metric is None:
-        metric = _default(cells)
-    candidates = [_candidate(cell, metric, targets) for cell in cells]
-    chosen = _best(candidates, metric) if metric is not None else None
+        metric = _choose_default_metric(cells)
+    candidates = [_build_candidate(cell, metric, targets) for cell in cells]
+    chosen = _find_best_candidate(candidates, metric) if metric is not None else None
     task, model, cell, optimizer = group
     return Selection(task, model, cell, optimizer, metric, candidates, chosen)
 
 
-def _default(cells: Sequence[Cell]) -> str | None:
+def _choose_default_metric(cells: Sequence[Cell]) -> str | None:
     """The first of SELECTION that was recorded; a task's own scores come after accuracy."""
-    known = recorded(cells)
-    scores = [name for name in known if name.startswith("val_") and cells[0].mode(name) == "max"]
-    return next((name for name in (SELECTION[0], *scores, *SELECTION[1:]) if name in known), None)
+    metrics = recorded(cells)
+    scores = [name for name in metrics if name.startswith("val_") and cells[0].mode(name) == "max"]
+    return next((name for name in (SELECTION_METRICS[0], *scores, *SELECTION_METRICS[1:]) if name in metrics), None)
 
 
-def _candidate(cell: Cell, metric: str | None, targets: Targets) -> Candidate:
-    found = [value_of(run, metric, targets) for run in cell.complete] if metric is not None else []
-    values = [value for value in found if value is not None]
+def _build_candidate(cell: Cell, metric: str | None, targets: Targets) -> Candidate:
+    seed_values = [value_of(run, metric, targets) for run in cell.complete] if metric is not None else []
+    values = [value for value in seed_values if value is not None]
     counted = values if metric is not None and is_cost(metric) else cell.complete
     return Candidate(
         optimizer=cell.labels["optimizer"],
@@ -154,15 +161,15 @@ def _candidate(cell: Cell, metric: str | None, targets: Targets) -> Candidate:
     )
 
 
-def _best(candidates: Sequence[Candidate], metric: str) -> Candidate | None:
+def _find_best_candidate(candidates: Sequence[Candidate], metric: str) -> Candidate | None:
     mode = candidates[0].cell.mode(metric)
     if mode is None:
         return None
     sign = -1 if mode == "max" else 1
     ranks = [
-        (each.lost, sign * each.validation.mean, number)
-        for number, each in enumerate(candidates)
-        if each.validation is not None and is_finite(each.validation.mean)
+        (candidate.lost, sign * candidate.validation.mean, index)
+        for index, candidate in enumerate(candidates)
+        if candidate.validation is not None and is_finite(candidate.validation.mean)
     ]
     return candidates[min(ranks)[-1]] if ranks else None
 
@@ -183,7 +190,12 @@ def target_columns(targets: Targets) -> list[str]:
     >>> target_columns({"test_accuracy": [0.9]})[:2]
     ['epochs_to_test_accuracy_0.9', 'rounds_to_test_accuracy_0.9']
     """
-    return [_column(cost, metric, value) for metric, values in targets.items() for value in values for cost in COSTS]
+    return [
+        _name_cost_column(cost, metric, value)
+        for metric, values in targets.items()
+        for value in values
+        for cost in COST_COUNTERS
+    ]
 
 
 def reached(run: Run, targets: Targets) -> dict[str, float]:
@@ -191,16 +203,16 @@ def reached(run: Run, targets: Targets) -> dict[str, float]:
 
     Targets not reached and counters not recorded are absent.
     """
-    found: dict[str, float] = {}
+    costs: dict[str, float] = {}
     for metric, values in targets.items():
         mode = run.mode(metric.removeprefix(RELATIVE))
         for value in values:
-            there = (each for each in run.history if is_reached(metric, value, each, run.history[0], mode))
-            record = next(there, {})
-            for cost, counter in COSTS.items():
+            hits = (entry for entry in run.history if is_reached(metric, value, entry, run.history[0], mode))
+            record = next(hits, {})
+            for cost, counter in COST_COUNTERS.items():
                 if counter in record:
-                    found[_column(cost, metric, value)] = record[counter]
-    return found
+                    costs[_name_cost_column(cost, metric, value)] = record[counter]
+    return costs
 
 
 def is_reached(
@@ -212,10 +224,10 @@ def is_reached(
         start: the first record of the run, by which a relative metric is divided.
         mode: direction of the metric; None if unknown, and then nothing is reached.
     """
-    found = measured(metric, record, start)
-    if mode is None or not is_number(found):
+    value = measured(metric, record, start)
+    if mode is None or not is_number(value):
         return False
-    return found >= target if mode == "max" else found <= target
+    return value >= target if mode == "max" else value <= target
 
 
 def measured(metric: str, record: Mapping[str, Any], start: Mapping[str, Any]) -> Any:
@@ -225,11 +237,11 @@ def measured(metric: str, record: Mapping[str, Any], start: Mapping[str, Any]) -
         return record["consensus"] + record["distance"] ** 2
     if base == metric or metric in record:
         return record.get(metric)
-    value, first = (measured(base, each, start) for each in (record, start))
+    value, first = (measured(base, source, start) for source in (record, start))
     return value / first if is_number(value) and is_number(first) and first else None
 
 
-def _column(cost: str, metric: str, value: float) -> str:
+def _name_cost_column(cost: str, metric: str, value: float) -> str:
     return f"{cost}_to_{metric}_{value:g}"
 
 
@@ -240,8 +252,8 @@ def value_of(run: Run, metric: str, targets: Targets, which: Literal["last", "be
     a property of the network, such as ``network.slem``.
     """
     if metric.startswith(NETWORK) and metric not in run.last:
-        found = (run.summary.get("network") or {}).get(metric.removeprefix(NETWORK))
-        return found if is_number(found) else None
+        network_value = (run.summary.get("network") or {}).get(metric.removeprefix(NETWORK))
+        return network_value if is_number(network_value) else None
     if is_cost(metric):
         return reached(run, targets).get(metric)
     start = run.history[0] if run.history else {}

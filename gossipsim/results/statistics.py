@@ -64,10 +64,10 @@ class Sample(Protocol):
         ...
 
 
-def with_spread(mean: float | None, std: float | None) -> str:
+def format_mean_std(mean: float | None, std: float | None) -> str:
     """Mean ± standard deviation for a table; "-" without a mean.
 
-    >>> with_spread(0.91234, 0.00456), with_spread(0.5, None), with_spread(None, None)
+    >>> format_mean_std(0.91234, 0.00456), format_mean_std(0.5, None), format_mean_std(None, None)
     ('0.9123 ± 0.0046', '0.5', '-')
     """
     return "-" if mean is None else f"{mean:.4g}" + ("" if std is None else f" ± {std:.2g}")
@@ -91,7 +91,7 @@ def summarize(values: Iterable[float]) -> Summary | None:
     if not math.isfinite(mean):
         return Summary(sample.size, mean, math.nan, math.nan)
     std = float(sample.std(ddof=1))
-    return Summary(sample.size, mean, std, _quantile(sample.size - 1) * std / math.sqrt(sample.size))
+    return Summary(sample.size, mean, std, _compute_t_quantile(sample.size - 1) * std / math.sqrt(sample.size))
 
 
 def compare(a: Sample, b: Sample, metric: str) -> Comparison | None:
@@ -100,43 +100,45 @@ def compare(a: Sample, b: Sample, metric: str) -> Comparison | None:
     None if one of them has no value, or one that is not finite. Without any variance, p is 1 if the values are equal,
     else 0.
     """
-    of_a, of_b = a.values(metric), b.values(metric)
-    if not of_a or not of_b or not all(map(math.isfinite, [*of_a.values(), *of_b.values()])):
+    values_a, values_b = a.values(metric), b.values(metric)
+    if not values_a or not values_b or not all(map(math.isfinite, [*values_a.values(), *values_b.values()])):
         return None
-    shared = [seed for seed in of_a if seed in of_b]
-    if len(shared) >= 2 or len(shared) == len(of_a) == len(of_b):
-        differences = np.array([of_a[seed] - of_b[seed] for seed in shared])
+    shared = [seed for seed in values_a if seed in values_b]
+    if len(shared) >= 2 or len(shared) == len(values_a) == len(values_b):
+        differences = np.array([values_a[seed] - values_b[seed] for seed in shared])
         error = float(differences.std(ddof=1)) / math.sqrt(len(shared)) if len(shared) > 1 else math.nan
-        return _compared(len(shared), float(differences.mean()), error, len(shared) - 1, paired=True)
-    first, second = np.array(list(of_a.values())), np.array(list(of_b.values()))
+        return _run_t_test(len(shared), float(differences.mean()), error, len(shared) - 1, paired=True)
+    first, second = np.array(list(values_a.values())), np.array(list(values_b.values()))
     difference, n = float(first.mean() - second.mean()), min(first.size, second.size)
     if n < 2:
-        return _compared(n, difference, math.nan, 0, paired=False)
+        return _run_t_test(n, difference, math.nan, 0, paired=False)
     squares = [float(sample.var(ddof=1)) / sample.size for sample in (first, second)]
     total = sum(squares)
     share = squares[0] / total if total > 0 else 0.0
-    freedom = 1 / (share**2 / (first.size - 1) + (1 - share) ** 2 / (second.size - 1))
-    return _compared(n, difference, math.sqrt(total), freedom, paired=False)
+    dof = 1 / (share**2 / (first.size - 1) + (1 - share) ** 2 / (second.size - 1))
+    return _run_t_test(n, difference, math.sqrt(total), dof, paired=False)
 
 
-def _compared(n: int, difference: float, error: float, freedom: float, *, paired: bool) -> Comparison:
+def _run_t_test(n: int, difference: float, error: float, dof: float, *, paired: bool) -> Comparison:
     """The t-test of a difference with its standard error."""
     if math.isnan(error):
         return Comparison(n, difference, None, None, None, paired)
     if error == 0:
         return Comparison(n, difference, difference, difference, 1.0 if difference == 0 else 0.0, paired)
-    half = _quantile(freedom) * error
-    return Comparison(n, difference, difference - half, difference + half, _p(difference / error, freedom), paired)
+    half = _compute_t_quantile(dof) * error
+    return Comparison(
+        n, difference, difference - half, difference + half, _compute_p_value(difference / error, dof), paired
+    )
 
 
-def _quantile(freedom: float) -> float:
+def _compute_t_quantile(dof: float) -> float:
     """97.5% quantile of Student's t distribution."""
     from scipy import special  # imported in a third of the time that scipy.stats takes
 
-    return float(special.stdtrit(freedom, (1 + CONFIDENCE) / 2))
+    return float(special.stdtrit(dof, (1 + CONFIDENCE) / 2))
 
 
-def _p(t: float, freedom: float) -> float:
+def _compute_p_value(t: float, dof: float) -> float:
     from scipy import special
 
-    return float(2 * special.stdtr(freedom, -abs(t)))
+    return float(2 * special.stdtr(dof, -abs(t)))

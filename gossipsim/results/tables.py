@@ -13,7 +13,7 @@ from typing import Any
 
 from gossipsim.results.cells import Run, is_number
 from gossipsim.results.files import LABELS, write_bytes, write_json, write_text
-from gossipsim.results.long_format import Records, Row, long_columns
+from gossipsim.results.long_format import Records, Row, list_long_columns
 from gossipsim.results.reading import Results, load
 from gossipsim.results.selection import reached, target_columns
 from gossipsim.results.statistics import Summary, summarize
@@ -26,12 +26,12 @@ def write_tables(source: Path | str | Results) -> None:
     rows = [
         {name: row[name] for name in row if name not in targets or row[name] is not None} for row in results.table()
     ]
-    write_text(results.directory / "results.csv", as_csv(results.columns, rows))
-    write_text(results.directory / "results_mean.csv", as_csv(_mean_columns(results), mean_table(results)))
-    write_json(results.directory / "summary.json", _summary(results))
+    write_text(results.directory / "results.csv", format_csv(results.columns, rows))
+    write_text(results.directory / "results_mean.csv", format_csv(_list_mean_columns(results), mean_table(results)))
+    write_json(results.directory / "summary.json", _build_summary(results))
 
 
-def _mean_columns(results: Results) -> list[str]:
+def _list_mean_columns(results: Results) -> list[str]:
     """The columns of :func:`mean_table`, in order."""
     columns = [*LABELS, *results.paths]
     columns += [f"{name}_{statistic}" for name in results.metrics for statistic in ("mean", "std", "ci95")]
@@ -48,28 +48,28 @@ def mean_table(results: Results) -> list[dict[str, Any]]:
     ``n``, the mean covers the faster seeds only.
     """
     rows = []
-    chosen = {id(each.chosen.cell) for each in results.selections if each.chosen}
+    selected = {id(selection.chosen.cell) for selection in results.selections if selection.chosen}
     for cell in results.cells:
         row: dict[str, Any] = {**cell.swept, **cell.labels}
-        row |= {} if cell.tuned is None else {"selected": int(id(cell) in chosen)}
+        row |= {} if cell.tuned is None else {"selected": int(id(cell) in selected)}
         for metric in results.metrics:
-            row |= _statistics(metric, cell.summary(metric))
-        taken = [reached(run, results.targets) for run in cell.complete]
+            row |= _summary_to_columns(metric, cell.summary(metric))
+        run_costs = [reached(run, results.targets) for run in cell.complete]
         for column in target_columns(results.targets):
-            values = [each[column] for each in taken if column in each]
-            row |= _statistics(column, summarize(values)) | {f"{column}_n": len(values)}
+            values = [costs[column] for costs in run_costs if column in costs]
+            row |= _summary_to_columns(column, summarize(values)) | {f"{column}_n": len(values)}
         rows.append({**row, "n": len(cell.complete), "diverged": cell.diverged})
     return rows
 
 
-def _statistics(name: str, summary: Summary | None) -> dict[str, float]:
+def _summary_to_columns(name: str, summary: Summary | None) -> dict[str, float]:
     if summary is None:
         return {}
-    found = {f"{name}_mean": summary.mean, f"{name}_std": summary.std, f"{name}_ci95": summary.ci95}
-    return {column: value for column, value in found.items() if value is not None}
+    statistics = {f"{name}_mean": summary.mean, f"{name}_std": summary.std, f"{name}_ci95": summary.ci95}
+    return {column: value for column, value in statistics.items() if value is not None}
 
 
-def as_csv(columns: Sequence[str], rows: Iterable[Mapping[str, Any]]) -> str:
+def format_csv(columns: Sequence[str], rows: Iterable[Mapping[str, Any]]) -> str:
     """RFC 4180; floats as repr, blank if absent, nested values as JSON.
 
     Text that a spreadsheet would evaluate, such as ``=1+1``, gets a leading space. Every entry needs a column.
@@ -80,49 +80,49 @@ def as_csv(columns: Sequence[str], rows: Iterable[Mapping[str, Any]]) -> str:
     known = set(columns)
     for row in rows:
         assert row.keys() <= known, f"no column for {sorted(row.keys() - known)}"
-        writer.writerow([_not_computed(as_text(row[column])) if column in row else "" for column in columns])
+        writer.writerow([_escape_formula(to_csv_value(row[column])) if column in row else "" for column in columns])
     return text.getvalue()
 
 
-def _not_computed(value: str | int | float) -> str | int | float:
+def _escape_formula(value: str | int | float) -> str | int | float:
     return f" {value}" if isinstance(value, str) and value.startswith(("=", "+", "-", "@")) else value
 
 
-def as_text(value: Any) -> str | int | float:
+def to_csv_value(value: Any) -> str | int | float:
     """Numbers and text unchanged, anything else as JSON."""
-    plain = isinstance(value, str) or is_number(value)
-    return value if plain else json.dumps(value, ensure_ascii=False, sort_keys=True)
+    is_scalar = isinstance(value, str) or is_number(value)
+    return value if is_scalar else json.dumps(value, ensure_ascii=False, sort_keys=True)
 
 
-def _summary(results: Results) -> dict[str, Any]:
+def _build_summary(results: Results) -> dict[str, Any]:
     complete = [run for run in results.runs if run.status == "complete"]
     return {
         "name": results.name,
         "key": results.key,
         "runs": len(results.runs),
         "status": dict(Counter(run.status for run in results.runs)),
-        "best": {task: _best(complete, task, results.metrics) for task in _tasks(results)},
+        "best": {task: _find_best_values(complete, task, results.metrics) for task in _list_tasks(results)},
         "directories": {run.directory.relative_to(results.directory).as_posix(): run.status for run in results.runs},
     }
 
 
-def _tasks(results: Results) -> list[str]:
+def _list_tasks(results: Results) -> list[str]:
     return list(dict.fromkeys(run.labels["task"] for run in results.runs))
 
 
-def _best(complete: Sequence[Run], task: str, metrics: Sequence[str]) -> dict[str, Any]:
+def _find_best_values(complete: Sequence[Run], task: str, metrics: Sequence[str]) -> dict[str, Any]:
     """For each metric of a task: its best value at any evaluation of a complete run, and which run had it."""
-    found: dict[str, Any] = {}
+    best_values: dict[str, Any] = {}
     for metric in metrics:
         runs = [run for run in complete if run.labels["task"] == task and metric in run.best]
         if runs:
             choose = max if runs[0].mode(metric) == "max" else min
             run = choose(runs, key=lambda run: run.best[metric])
-            found[metric] = {"value": run.best[metric], **run.labels, "seed": run.seed, "key": run.key}
-    return found
+            best_values[metric] = {"value": run.best[metric], **run.labels, "seed": run.seed, "key": run.key}
+    return best_values
 
 
-_CHUNK = 50_000  # rows that are held as Python objects at a time
+_CHUNK_ROWS = 50_000  # rows that are held as Python objects at a time
 
 
 def export(results: Results, path: Path, records: Records = "history") -> None:
@@ -138,33 +138,35 @@ def export(results: Results, path: Path, records: Records = "history") -> None:
     rows = results.long(records)
     if path.suffix == ".csv":
         present = ({name: value for name, value in row.items() if value is not None} for row in rows)
-        write_bytes(path, as_csv(long_columns(results.paths), present).encode(errors="backslashreplace"))
+        write_bytes(path, format_csv(list_long_columns(results.paths), present).encode(errors="backslashreplace"))
     elif path.suffix == ".parquet":
-        write_bytes(path, _parquet(results, rows))
+        write_bytes(path, _encode_parquet(results, rows))
     else:
         raise ValueError(f"{path}: the file name must end in .csv or .parquet")
 
 
-def _parquet(results: Results, rows: Iterator[Row]) -> bytes:
+def _encode_parquet(results: Results, rows: Iterator[Row]) -> bytes:
     try:
         import pyarrow as pa  # type: ignore[import-untyped]
         from pyarrow import parquet
-    except ModuleNotFoundError as missing:
+    except ModuleNotFoundError as error:
         hint = "Parquet needs pyarrow: pip install pyarrow, or export to .csv"
-        raise ModuleNotFoundError(hint, name=missing.name) from missing
-    columns = long_columns(results.paths)
+        raise ModuleNotFoundError(hint, name=error.name) from error
+    columns = list_long_columns(results.paths)
     types: dict[str, Any] = dict.fromkeys(columns, pa.string())
     types |= {"seed": pa.int64(), "step": pa.int64(), "round": pa.int64(), "epoch": pa.float64(), "value": pa.float64()}
     for swept in results.paths:
         values = [value for run in results.runs if (value := run.swept.get(swept)) is not None]
         if values and all(map(is_number, values)):
             types[swept] = pa.int64() if all(isinstance(value, int) for value in values) else pa.float64()
-    texts = [name for name in columns if types[name] == pa.string()]
-    about = {"experiment": results.name, "key": results.key}
-    schema, sink = pa.schema(list(types.items()), metadata=about), io.BytesIO()
+    text_columns = [name for name in columns if types[name] == pa.string()]
+    metadata = {"experiment": results.name, "key": results.key}
+    schema, sink = pa.schema(list(types.items()), metadata=metadata), io.BytesIO()
     with parquet.ParquetWriter(sink, schema, compression="zstd") as writer:
-        while chunk := list(islice(rows, _CHUNK)):
+        while chunk := list(islice(rows, _CHUNK_ROWS)):
             for row in chunk:
-                row |= {name: str(as_text(row[name])) for name in texts if not isinstance(row[name], str | None)}
+                row |= {
+                    name: str(to_csv_value(row[name])) for name in text_columns if not isinstance(row[name], str | None)
+                }
             writer.write_table(pa.Table.from_pylist(chunk, schema))
     return sink.getvalue()

@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 
 from gossipsim.cli import app
 from gossipsim.config.schema import Shipped, shipped
-from gossipsim.report.citations import _data, _ignores_graph, cite, entries, sources_of
+from gossipsim.report.citations import _ignores_graph, _read_data, cite, find_sources, read_entries
 from gossipsim.strategies import claims_of
 
 FOLKLORE = {
@@ -59,8 +59,8 @@ def ours(kind: str) -> list[Shipped]:
 
 
 @pytest.mark.parametrize("kind", FOLKLORE)
-def test_everything_that_ships_has_an_entry_or_is_folklore(kind: str) -> None:
-    rules = _data("sources.json")
+def test_every_builtin_has_an_entry_or_is_folklore(kind: str) -> None:
+    rules = _read_data("sources.json")
     assert {part.name for part in ours(kind) if part.path not in rules} == FOLKLORE[kind]
 
 
@@ -82,22 +82,22 @@ def test_every_rule_names_entries_params_and_classes_that_exist() -> None:
     from gossipsim.spec.signature import accepted_by
 
     cited: set[str] = {"gossipsim", "paszke2019pytorch", "hagberg2008networkx"}
-    for path, rules in _data("sources.json").items():
+    for path, rules in _read_data("sources.json").items():
         target = locate(path.replace("optim.Backtracking", "optim.step_sizes.Backtracking"))
         accepted = accepted_by(target, 1 if ".optim." in path else 0)
         for rule in rules:
             keys = [rule] if isinstance(rule, str) else rule["cite"]
             cited |= set(keys)
-            assert set(keys) <= set(entries()), path
+            assert set(keys) <= set(read_entries()), path
             if isinstance(rule, dict):
                 assert accepted is not None
                 assert {*rule.get("params", {}), *rule.get("unless", {})} <= set(accepted.hints), path
                 assert all(locate(other) for other in rule.get("with", []))
-    assert cited == set(entries()), "an entry that nothing cites"
+    assert cited == set(read_entries()), "an entry that nothing cites"
 
 
 def test_entries_are_well_formed() -> None:
-    for key, entry in entries().items():
+    for key, entry in read_entries().items():
         assert entry.count("{") == entry.count("}"), key
         fields = set(re.findall(r"^  (\w+) = \{.+\},$", entry, re.MULTILINE))
         assert {"title", "author", "year"} <= fields, key
@@ -141,7 +141,7 @@ def test_runs_share_entries() -> None:
     assert keys(run_spec(), run_spec()) == keys(run_spec())
 
 
-def test_what_is_not_used_is_not_cited() -> None:
+def test_unused_parts_are_not_cited() -> None:
     alone = run_spec(network=run_spec()["network"] | {"nodes": 1})
     assert keys(alone) == ["robbins1951", "alpaydin1998digits", *SOFTWARE]
     averaged = run_spec(strategy={"class": "gossipsim.strategies.AllReduce"})
@@ -151,7 +151,7 @@ def test_what_is_not_used_is_not_cited() -> None:
         assert ("ying2021exponential" in keys(run_spec(strategy=scaffnew))) is cited
 
 
-def test_compositions_are_methods_of_their_own() -> None:
+def test_compositions_have_their_own_citations() -> None:
     tracking = {"class": "gossipsim.strategies.GradientTracking", "params": {}}
     ball = {"class": "gossipsim.optim.constraints.L2", "params": {"radius": 1.0}}
     rule = {"class": "gossipsim.optim.step_sizes.Backtracking", "params": {}}
@@ -162,11 +162,11 @@ def test_compositions_are_methods_of_their_own() -> None:
     assert "wai2017defw" not in keys(run_spec(optimizer=frank_wolfe))
 
 
-def test_params_decide() -> None:
+def test_citations_depend_on_params() -> None:
     path = "gossipsim.strategies.LocalThenGossip"
-    assert "stich2019local" not in sources_of(path, {"local_steps": 1}) + sources_of(path, {})
-    assert "stich2019local" in sources_of(path, {"local_steps": 4})
-    assert sources_of("gossipsim.data.Dirichlet", {"by": "node"}) == ["hsu2019dirichlet"]
+    assert "stich2019local" not in find_sources(path, {"local_steps": 1}) + find_sources(path, {})
+    assert "stich2019local" in find_sources(path, {"local_steps": 4})
+    assert find_sources("gossipsim.data.Dirichlet", {"by": "node"}) == ["hsu2019dirichlet"]
 
 
 def experiment(folder: Path, *, started: bool = True) -> Path:
@@ -183,7 +183,7 @@ def experiment(folder: Path, *, started: bool = True) -> Path:
 
 
 @pytest.mark.slow
-def test_a_run_an_experiment_and_a_workflow_without_torch(tmp_path: Path) -> None:
+def test_cite_reads_runs_experiments_and_workflows_without_torch(tmp_path: Path) -> None:
     directory = experiment(tmp_path)
     script = "import sys; sys.modules['torch'] = None; from gossipsim.cli import main; main()"
     printed = {
@@ -198,7 +198,7 @@ def test_a_run_an_experiment_and_a_workflow_without_torch(tmp_path: Path) -> Non
     assert "% optimizer torch.optim.SGD\n@article{robbins1951," in text
 
 
-def test_json_tells_of_classes_that_are_not_known(tmp_path: Path) -> None:
+def test_cite_json_lists_unknown_classes(tmp_path: Path) -> None:
     done = CliRunner().invoke(app, ["cite", str(experiment(tmp_path)), "--json"])
     printed = json.loads(done.stdout)
     assert printed["unknown"] == ["my_parts.MyGossip"]
@@ -212,7 +212,7 @@ def test_a_configuration_can_be_cited_too() -> None:
     assert "@article{wai2017defw" in done.stdout
 
 
-def test_where_there_is_nothing(tmp_path: Path) -> None:
+def test_cite_rejects_paths_without_runs(tmp_path: Path) -> None:
     for path, reason in (
         (tmp_path / "x", "not a run"),
         (experiment(tmp_path, started=False), "no run has started"),

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 import gossipsim
 from gossipsim.cli import app
-from gossipsim.report.figures.animation import Look, animate, film, stage
+from gossipsim.report.figures.animation import Look, animate, build_film, build_stage
 from gossipsim.results import Results
 from tests import helpers
 
@@ -36,7 +36,7 @@ def call(*arguments: object) -> tuple[int, str, str]:
     return result.exit_code, result.stdout, result.stderr
 
 
-def test_the_pictures_change_where_nodes_and_points_are(results: Results, tmp_path: Path) -> None:
+def test_animation_frames_change_at_nodes_and_points(results: Results, tmp_path: Path) -> None:
     path = animate(results, results.runs[0], tmp_path / "out.gif", Look(most=4, fps=10))
     assert path.stat().st_size < 200_000
     with Image.open(path) as gif:
@@ -55,29 +55,29 @@ def test_the_pictures_change_where_nodes_and_points_are(results: Results, tmp_pa
     assert (pictures[0][0] == 255).all()
 
 
-def test_a_film_has_the_numbers_of_the_files(results: Results) -> None:
+def test_film_data_matches_the_files(results: Results) -> None:
     run = results.runs[0]
     frames = run.frames()
-    shown = film(results, run, None, "local_test_accuracy", most=1000)
+    shown = build_film(results, run, None, "local_test_accuracy", max_frames=1000)
     assert shown.rounds.tolist() == [frame["round"] for frame in frames]
     assert shown.distances.tolist() == [frame["distance"] for frame in frames]
     assert shown.metric == "test_accuracy"
     assert shown.curve[1].tolist() == [record["test_accuracy"] for record in run.history]
     evaluated = {frame["step"]: frame["local_test_accuracy"] for frame in frames if "local_test_accuracy" in frame}
     assert shown.values[5].tolist() == evaluated[4]  # of the last evaluation before
-    few = film(results, run, "train_loss", "distance", most=5)
+    few = build_film(results, run, "train_loss", "distance", max_frames=5)
     assert (few.rounds[0], few.rounds[-1], len(few.rounds)) == (0, 12, 5)
 
 
-def test_the_bar_says_that_its_low_end_stands_for_nodes_that_agree_too(results: Results) -> None:
-    figure, _ = stage(film(results, results.runs[0], None, "distance", most=5))
+def test_color_bar_low_end_includes_agreeing_nodes(results: Results) -> None:
+    figure, _ = build_stage(build_film(results, results.runs[0], None, "distance", max_frames=5))
     (bar,) = (axes for axes in figure.axes if axes.get_xlabel() == "distance to the mean")
     low, high = (text.get_text() for text in bar.get_xticklabels())
     assert low.startswith("≤ ")
     assert float(low[2:]) < float(high)
 
 
-def test_of_an_experiment_the_run_with_these_words(results: Results) -> None:
+def test_animate_selects_a_run_by_words(results: Results) -> None:
     code, out, err = call(results.directory, "--run", "OnePeer seed_0", "--frames", 3)
     assert (code, err) == (0, "")
     assert str(results.runs[1].directory) in out
@@ -86,7 +86,7 @@ def test_of_an_experiment_the_run_with_these_words(results: Results) -> None:
     assert "OnePeerExponential" in path.name
 
 
-def test_a_run_directory(results: Results, tmp_path: Path) -> None:
+def test_animate_accepts_a_run_directory(results: Results, tmp_path: Path) -> None:
     code, out, _ = call(results.runs[1].directory, "-o", tmp_path / "out.gif", "--frames", 2)
     assert code == 0
     assert str(results.runs[1].directory) in out
@@ -95,7 +95,7 @@ def test_a_run_directory(results: Results, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("ffmpeg") is None, reason="ffmpeg is not installed")
-def test_mp4(results: Results, tmp_path: Path) -> None:
+def test_animate_writes_mp4(results: Results, tmp_path: Path) -> None:
     path = animate(results, results.runs[0], tmp_path / "out.mp4", Look(most=2))
     assert b"ftyp" in path.read_bytes()[:16]
 
@@ -109,7 +109,7 @@ def test_mp4(results: Results, tmp_path: Path) -> None:
         (["--run", "torus"], "--run 'torus': no run matches all these words"),
     ],
 )
-def test_what_cannot_be_shown_is_refused(arguments: list[str], message: str, results: Results) -> None:
+def test_animate_rejects_invalid_options(arguments: list[str], message: str, results: Results) -> None:
     code, out, err = call(results.directory, *arguments)
     assert (code, out) == (2, "")
     assert message in err

@@ -17,7 +17,7 @@ from gossipsim import report
 from gossipsim.config import Figure
 from gossipsim.execution.launch import make_plan
 from gossipsim.execution.options import Options
-from gossipsim.report.figures.compose import picture
+from gossipsim.report.figures.compose import build_custom_figure
 from gossipsim.report.style import Composition, Styles
 from gossipsim.results import load
 from tests.helpers import config
@@ -53,7 +53,7 @@ def experiment(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def drawn(experiment: Path, **figure: Any) -> matplotlib.figure.Figure:
     results = load(experiment)
     asked = Figure.model_validate({"name": "f", "metric": "train_loss", "over": "round"} | figure)
-    found = picture(results, asked, Styles.of(results), Composition.of(results))
+    found = build_custom_figure(results, asked, Styles.from_results(results), Composition.from_results(results))
     assert found is not None
     return found
 
@@ -79,7 +79,7 @@ def test_a_cost_over_a_swept_number_has_a_fitted_slope_for_each_line(experiment:
     assert {"Figure 3", "cycle_graph: slope 1.00", "complete_graph: slope 0.50", "nodes"} <= set(texts(figure))
 
 
-def test_lines_have_the_names_colours_and_labels_that_are_asked_for(experiment: Path) -> None:
+def test_lines_use_configured_names_colors_and_labels(experiment: Path) -> None:
     lines = [{"where": {"network.topology": "complete_graph"}, "name": "all to all", "colour": "#123456"}]
     axis = {"scale": "linear", "limits": [0, 80], "label": "workers"}
     figure = drawn(experiment, **COST, lines=lines, x=axis, y={"label": "steps"})
@@ -113,7 +113,7 @@ def test_a_color_may_be_spelled_in_both_ways(key: str) -> None:
         Figure.model_validate(figure | {"lines": [line | {"colour": "#123456", "color": "#123456"}]})
 
 
-def test_published_points_are_rings_in_the_colour_of_their_line(experiment: Path) -> None:
+def test_published_points_are_rings_in_the_color_of_their_line(experiment: Path) -> None:
     published = {"cycle_graph": [[4, 5.0], [16, 17.0]], "a paper's own": [[64, 3.0]]}
     figure = drawn(experiment, **COST, published=published)
     (axes,) = figure.axes
@@ -138,21 +138,21 @@ def test_a_reference_has_its_slope_on_the_axes_of_the_figure(experiment: Path) -
     assert {"slope −2", "O(1/t)"} <= set(texts(figure))
 
 
-def test_a_panel_for_each_value(experiment: Path) -> None:
+def test_figure_has_a_panel_per_value(experiment: Path) -> None:
     figure = drawn(experiment, panels="network.topology", y={"limits": [1e-4, 2]})
     assert [len(axes.lines) for axes in figure.axes] == [3, 3]
     assert all(axes.get_ylim() == (1e-4, 2) for axes in figure.axes)
     assert {"cycle_graph", "complete_graph", "nodes=4", "nodes=16", "nodes=64"} <= set(texts(figure))
 
 
-def test_numbers_that_follow_from_the_axis_tell_no_lines_apart(tmp_path: Path) -> None:
+def test_values_determined_by_the_axis_do_not_split_lines(tmp_path: Path) -> None:
     cells = {f"nodes={n}, steps={10 * n}": {"network.nodes": n, "trainer.params.steps": 10 * n} for n in NODES}
     folder = fake_experiment.experiment(tmp_path / "exp_0001", models=("M",), optimizers=("SGD",), cells=cells)
     (axes,) = drawn(folder, metric="test_accuracy", over="network.nodes").axes
     assert [list(line.get_xdata()) for line in points(axes)] == [list(NODES)]
 
 
-def test_the_report_shows_them_and_redraws_them_from_files(tmp_path: Path) -> None:
+def test_report_shows_custom_figures_and_redraws_them_from_files(tmp_path: Path) -> None:
     table = tmp_path / "figure_1.csv"
     table.write_text("step,measured,theirs\n1,0.5,\n5,0.1,0.2\n")
     asked = {"name": "Figure 1", "metric": "suboptimality", "over": "step", "published": str(table)}
@@ -164,7 +164,7 @@ def test_the_report_shows_them_and_redraws_them_from_files(tmp_path: Path) -> No
     assert load(done.directory).figures[0].published == {"measured": [[1, 0.5], [5, 0.1]], "theirs": [[5, 0.2]]}
 
 
-def test_a_property_of_the_network_over_its_size(tmp_path: Path) -> None:
+def test_figure_plots_a_network_property_against_size(tmp_path: Path) -> None:
     asked = {"name": "slem", "metric": "network.slem", "over": "network.nodes", "x": {"scale": "linear"}}
     done = gossipsim.run(config(workflow=str(tmp_path), grid={"network.nodes": [4, 8, 16]}, figures=[asked]))
     (line,) = points(drawn(done.directory, **asked).axes[0])
@@ -173,7 +173,7 @@ def test_a_property_of_the_network_over_its_size(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("blank_plots")
-def test_what_was_never_recorded_is_told(tmp_path: Path) -> None:
+def test_figure_of_an_unrecorded_metric_warns(tmp_path: Path) -> None:
     done = gossipsim.run(config(workflow=str(tmp_path), figures=[{"name": "a", "metric": "test_f1", "over": "step"}]))
     with pytest.warns(UserWarning, match="figure 'a' is not drawn: no complete run has test_f1 over step"):
         report.plots(done)
@@ -206,7 +206,7 @@ def test_what_was_never_recorded_is_told(tmp_path: Path) -> None:
         ({"published": "one.csv"}, "figures[0].published: one.csv: expected a column with a heading for each line"),
     ],
 )
-def test_mistakes_are_found_before_anything_runs(
+def test_invalid_figures_are_rejected_before_any_run(
     figure: dict[str, Any], message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

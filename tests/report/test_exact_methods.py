@@ -11,7 +11,7 @@ import pytest
 from gossipsim import report
 from gossipsim.report.curves import Curve
 from gossipsim.report.figures.axes import scale_vertically
-from gossipsim.report.tables import report_table
+from gossipsim.report.tables import build_report_table
 from gossipsim.results import load
 from tests.results import fake_experiment
 
@@ -34,7 +34,7 @@ def test_an_experiment_that_ends_at_zero_has_its_report(start: float, tmp_path: 
     page = report.build(path)
     assert page.stat().st_size > 100_000
     assert (path / "plots" / "digits" / "MLP" / "steps" / "suboptimality.png").exists()
-    made = report_table(load(path).cells)
+    made = build_report_table(load(path).cells)
     column = made.metrics.index("suboptimality")
     assert [entry.mark for row in made.rows if (entry := row.numbers[column])] == [
         "best",
@@ -42,7 +42,7 @@ def test_an_experiment_that_ends_at_zero_has_its_report(start: float, tmp_path: 
     ]  # -4e-16 is no better than 0
 
 
-def test_what_rounding_leaves_is_below_the_lowest_value_that_means_something() -> None:
+def test_rounding_errors_fall_below_the_log_axis_limit() -> None:
     means = np.array([*np.logspace(0, -14, 8), 0.0, 3e-16, -1e-16, 2e-16])
     axes = plt.figure().add_subplot()
     lowest = scale_vertically(axes, [Curve("o", "c", np.arange(12.0), means, None)], "suboptimality", bands=False)

@@ -10,7 +10,7 @@ import pytest
 from fontTools.ttLib import TTFont
 from matplotlib import font_manager
 
-from gossipsim.report.figures.settings import MissingFont, set_up
+from gossipsim.report.figures.settings import MissingFont, configure_matplotlib
 
 
 def chinese_font(path: Path) -> str:
@@ -25,15 +25,15 @@ def chinese_font(path: Path) -> str:
     return str(path)
 
 
-def test_an_installed_font_that_has_a_name_is_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_installed_font_that_covers_a_name_is_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(font_manager, "findSystemFonts", lambda: [chinese_font(tmp_path / "chinese.ttf")])
     with mpl.rc_context(), warnings.catch_warnings():
         warnings.simplefilter("error")
-        set_up(["SGD", "中"])
+        configure_matplotlib(["SGD", "中"])
         assert mpl.rcParams["font.family"][-1] == "Chinese for tests"
 
 
-def test_a_name_without_a_font_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_font_warns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(font_manager, "findSystemFonts", list)
     with mpl.rc_context(), pytest.warns(MissingFont, match="no installed font has 文: plots show boxes"):
-        set_up(["SGD", "文 \N{ZERO WIDTH JOINER}"])
+        configure_matplotlib(["SGD", "文 \N{ZERO WIDTH JOINER}"])

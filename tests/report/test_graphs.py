@@ -16,7 +16,7 @@ from gossipsim.report.page import svg
 @pytest.mark.parametrize(("name", "n"), [("ring", 1), ("ring", 2), ("ring", 250), ("torus", 12), ("binary_tree", 31)])
 def test_a_drawing_fits_its_square_and_nodes_do_not_touch(name, n):
     graph = network.resolve(name)(n)
-    drawing = Drawing.of(graph)
+    drawing = Drawing.from_graph(graph)
     t = np.linspace(0, 1, 21)
     curves = np.column_stack([(1 - t) ** 2, 2 * t * (1 - t), t**2]) @ drawing.lines
     assert len(curves) == graph.number_of_edges()
@@ -27,7 +27,7 @@ def test_a_drawing_fits_its_square_and_nodes_do_not_touch(name, n):
 
 
 def test_only_a_one_way_edge_has_an_arrowhead_and_it_touches_the_receiver():
-    drawing = Drawing.of(nx.DiGraph([(0, 1), (1, 0), (2, 1), (2, 2)]), np.array([[0.0, 0], [1, 0], [2, 0]]))
+    drawing = Drawing.from_graph(nx.DiGraph([(0, 1), (1, 0), (2, 1), (2, 2)]), np.array([[0.0, 0], [1, 0], [2, 0]]))
     assert len(drawing.lines) == 2
     [(tip, left, right)] = drawing.heads
     assert tip == pytest.approx([drawing.radius, 0])
@@ -35,15 +35,15 @@ def test_only_a_one_way_edge_has_an_arrowhead_and_it_touches_the_receiver():
 
 
 def test_a_line_bends_around_a_node_in_its_way():
-    drawing = Drawing.of(nx.complete_graph(3), np.array([[0.0, 0], [1, 0], [2, 0]]))
+    drawing = Drawing.from_graph(nx.complete_graph(3), np.array([[0.0, 0], [1, 0], [2, 0]]))
     assert (drawing.lines[:, 1, 1] != drawing.nodes[0, 1]).tolist() == [False, True, False]
 
 
 @pytest.mark.parametrize("graph", [network.torus(12), network.exponential(6)], ids=["bends", "arrowheads"])
 def test_figures_and_the_page_show_the_same_shapes(graph):
     axes = Figure().add_subplot()
-    GraphArtists(axes, Drawing.of(graph))
-    page = svg.graph(len(graph), list(graph.edges), directed=graph.is_directed())
+    GraphArtists(axes, Drawing.from_graph(graph))
+    page = svg.draw_graph(len(graph), list(graph.edges), directed=graph.is_directed())
     for collection, path in zip(axes.collections[:2], re.findall(r' d="(.*?)"', page), strict=True):
         drawn = np.array([shape.vertices[:3] for shape in collection.get_paths()]).reshape(-1, 6)
         written = np.array(re.findall(r"-?\d+", path), dtype=float).reshape(-1, 6)

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from gossipsim.report.tables import explain, marks, report_table, seeds
+from gossipsim.report.tables import build_report_table, explain_marks, format_seeds, mark_cells
 from gossipsim.results import Cell, Run
 
 
@@ -20,11 +20,11 @@ def cell(name: str, *values: float, first: int = 0, metric: str = "test_accuracy
 
 
 def ranked(*cells: Cell) -> list[tuple[str, str]]:
-    made = report_table(cells)
+    made = build_report_table(cells)
     return [(row.labels[1], row.numbers[0].mark if row.numbers[0] else "") for row in made.rows]
 
 
-def test_best_first_diverged_last_and_never_marked() -> None:
+def test_ranking_puts_best_first_and_diverged_last_unmarked() -> None:
     cells = [
         cell("d", 0.9, others=["diverged"]),
         cell("a", 0.5, 0.52),
@@ -33,18 +33,18 @@ def test_best_first_diverged_last_and_never_marked() -> None:
         cell("e", others=["failed"]),
     ]
     assert ranked(*cells) == [("b", "best"), ("c", "tie"), ("a", ""), ("d", ""), ("e", "")]
-    made = report_table(cells)
+    made = build_report_table(cells)
     assert made.metrics[0] == "test_accuracy"
-    last = [seeds(row.cell, reasons=True) for row in made.rows[-2:] if row.cell]
+    last = [format_seeds(row.cell, reasons=True) for row in made.rows[-2:] if row.cell]
     assert last == ["1 of 2 (1 diverged)", "0 of 1 (1 failed)"]
     assert "diverged seeds are ranked last" in made.note(best="★", tie="≈")
 
 
-def test_shared_seeds_tell_apart_what_their_spread_would_hide() -> None:
+def test_paired_seeds_separate_cells_despite_a_large_spread() -> None:
     """Seeds move both cells alike: the differences are steady though the deviations are ten times as large."""
     best, worse = (0.70, 0.80, 0.90), (0.689, 0.790, 0.891)
-    assert marks([cell("a", *best), cell("b", *worse)], "test_accuracy") == ["best", ""]
-    assert marks([cell("a", *best), cell("b", *worse, first=10)], "test_accuracy") == ["best", "tie"]
+    assert mark_cells([cell("a", *best), cell("b", *worse)], "test_accuracy") == ["best", ""]
+    assert mark_cells([cell("a", *best), cell("b", *worse, first=10)], "test_accuracy") == ["best", "tie"]
 
 
 def test_a_far_mean_with_a_wide_interval_is_a_tie_and_a_near_one_with_a_narrow_is_not() -> None:
@@ -52,10 +52,10 @@ def test_a_far_mean_with_a_wide_interval_is_a_tie_and_a_near_one_with_a_narrow_i
     assert ranked(*cells) == [("best", "best"), ("near", ""), ("wide", "tie")]
 
 
-def test_one_seed_each_claims_nothing() -> None:
+def test_single_seed_cells_have_no_ties() -> None:
     cells = [cell("a", 0.5), cell("b", 0.5001)]
     assert ranked(*cells) == [("b", "best"), ("a", "")]
-    note = report_table(cells).note(best="★", tie="≈")
+    note = build_report_table(cells).note(best="★", tie="≈")
     assert "does not show that others are worse" in note
     assert "interval" not in note
 
@@ -63,14 +63,14 @@ def test_one_seed_each_claims_nothing() -> None:
 @pytest.mark.parametrize(
     ("metric", "best"), [("test_loss", "low"), ("test_accuracy", "high"), ("suboptimality", "low")]
 )
-def test_direction(metric: str, best: str) -> None:
+def test_marks_follow_the_metric_direction(metric: str, best: str) -> None:
     cells = [cell("low", 0.1, 0.1, metric=metric), cell("high", 0.9, 0.9, metric=metric)]
-    assert dict(zip(("low", "high"), marks(cells, metric), strict=True))[best] == "best"
+    assert dict(zip(("low", "high"), mark_cells(cells, metric), strict=True))[best] == "best"
 
 
-def test_what_cannot_be_better_is_not_marked() -> None:
+def test_incomparable_values_are_not_marked() -> None:
     """A small consensus error alone is no success, a single cell no best, a value that is not finite no value."""
-    assert marks([cell("a", 1.0, metric="consensus"), cell("b", 2.0, metric="consensus")], "consensus") == ["", ""]
-    assert marks([cell("a", 1.0)], "test_accuracy") == [""]
-    assert marks([cell("a", 1.0), cell("b", float("nan"))], "test_accuracy") == ["", ""]
-    assert explain([cell("a", 1.0)], best="★", tie="≈", spread="") == ""
+    assert mark_cells([cell("a", 1.0, metric="consensus"), cell("b", 2.0, metric="consensus")], "consensus") == ["", ""]
+    assert mark_cells([cell("a", 1.0)], "test_accuracy") == [""]
+    assert mark_cells([cell("a", 1.0), cell("b", float("nan"))], "test_accuracy") == ["", ""]
+    assert explain_marks([cell("a", 1.0)], best="★", tie="≈", spread="") == ""

@@ -15,8 +15,14 @@ from gossipsim import report
 from gossipsim.report.curves import Curve
 from gossipsim.report.figures import draw, final_values
 from gossipsim.report.figures.axes import scale_horizontally, scale_vertically
-from gossipsim.report.figures.frame import HALF, LONGEST, facets, handles_of, shortened
-from gossipsim.report.figures.settings import set_up
+from gossipsim.report.figures.frame import (
+    HALF_WIDTH,
+    MAX_NAME_LENGTH,
+    build_legend_handles,
+    choose_facets,
+    shorten_names,
+)
+from gossipsim.report.figures.settings import configure_matplotlib
 from gossipsim.report.style import Composition, Styles
 from gossipsim.results import load
 from tests.results import fake_experiment
@@ -35,20 +41,22 @@ LONG = "stochastic gradient descent with heavy-ball momentum {}, cosine schedule
     ],
 )
 def test_long_names_are_cut_to_where_they_differ(names: list[str], told: list[str]) -> None:
-    short = shortened(names)
+    short = shorten_names(names)
     assert list(short) == names
     assert len(set(short.values())) == len(names)
-    assert all(len(text) <= LONGEST for text in short.values())
+    assert all(len(text) <= MAX_NAME_LENGTH for text in short.values())
     assert all(part in text for part, text in zip(told, short.values(), strict=True))
 
 
-def test_a_legend_tells_long_names_apart_also_where_it_has_one_of_them(tmp_path: Path) -> None:
+def test_legend_keeps_long_names_distinct_even_if_it_shows_only_one(tmp_path: Path) -> None:
     optimizers = tuple(LONG.format(rate) for rate in (0.1, 0.2, 0.3))
     results = load(fake_experiment.experiment(tmp_path / "exp_0001", models=("M",), optimizers=optimizers, seeds=(0,)))
-    styles, parts = Styles.of(results), Composition.of(results)
+    styles, parts = Styles.from_results(results), Composition.from_results(results)
 
     def legend(cells: list[Any]) -> list[str]:
-        return [str(handle.get_label()) for handle in handles_of(cells, facets(cells, styles, parts))[0]]
+        return [
+            str(handle.get_label()) for handle in build_legend_handles(cells, choose_facets(cells, styles, parts))[0]
+        ]
 
     every = legend(results.cells)
     assert len(set(every)) == 3
@@ -76,7 +84,7 @@ def test_no_tick_label_touches_another(sweep: str, tmp_path: Path, monkeypatch: 
                 assert left.x1 < right.x0, plot.title
 
     for module in (draw, final_values):
-        monkeypatch.setattr(module, "save", look)
+        monkeypatch.setattr(module, "save_plot", look)
     monkeypatch.setattr(draw, "draw_networks", lambda *_: [])
     monkeypatch.setattr(draw, "placements", lambda _: [])
     report.plots(fake_experiment.experiment(tmp_path / "exp_0001", models=("M",), cells=SWEEPS[sweep], seeds=(0,)))
@@ -90,9 +98,9 @@ def test_panels_side_by_side_keep_their_labels_apart(x: str, lengths: tuple[floa
     figure = Figure(figsize=(3.5, 2))
     curves = [Curve("o", "c", np.linspace(0, length, 12), np.linspace(1, 2, 12), None) for length in lengths]
     with mpl.rc_context():
-        set_up([])
-        for left in (0.6, 0.6 + HALF + 0.2):
-            scale_horizontally(figure.add_axes((left / 3.5, 0.2, HALF / 3.5, 0.7)), curves, x)
+        configure_matplotlib([])
+        for left in (0.6, 0.6 + HALF_WIDTH + 0.2):
+            scale_horizontally(figure.add_axes((left / 3.5, 0.2, HALF_WIDTH / 3.5, 0.7)), curves, x)
         (row,) = rows(figure)
     assert len(row) >= 4
     for one, other in pairwise(sorted(row, key=lambda box: box.x0)):
@@ -131,7 +139,7 @@ def test_the_untrained_model_does_not_squeeze_the_accuracy() -> None:
     assert limits([fast, slow])[0] < 0.1
 
 
-def test_an_accuracy_that_stays_is_not_blown_up() -> None:
+def test_flat_accuracy_is_not_magnified() -> None:
     low, high = limits([accuracy(0.1, 1.0, 1.0, 0.9999)])
     assert 0.04 < high - low < 0.2
     assert low < 0.9999

@@ -45,7 +45,7 @@ def write_page(directory: Path, **options: Any) -> Path:
             write_frames(run.directory, int(run.swept.get("network.nodes", 4)))
     write_tables(directory)
     results = load(directory)
-    write_text(directory / "report.html", pages.render(results, [], Provenance.of(results)))
+    write_text(directory / "report.html", pages.render_page(results, [], Provenance.of(results)))
     return directory / "report.html"
 
 
@@ -122,7 +122,7 @@ def fills(tab: Any) -> list[str]:
     return found
 
 
-def test_it_asks_the_network_for_nothing(opened: tuple[Any, list[str], list[str]], file: Path) -> None:
+def test_page_makes_no_network_requests(opened: tuple[Any, list[str], list[str]], file: Path) -> None:
     tab, requests, complaints = opened
     tab.evaluate("scrollTo(0, document.body.scrollHeight)")
     tab.locator("#player .beside .scatterlayer .trace").first.wait_for(state="attached")
@@ -203,7 +203,7 @@ def test_the_slider_moves_the_nodes(tab: Any) -> None:
     assert tab.locator("#tip").inner_text().startswith("node 0 · 150 samples · distance ")
 
 
-def test_it_plays_and_pauses(tab: Any) -> None:
+def test_player_plays_and_pauses(tab: Any) -> None:
     play = tab.locator("#player .play")
     play.click()
     tab.locator("#player .play[aria-label=pause]").wait_for()
@@ -220,7 +220,7 @@ def test_another_run_has_its_own_graph(tab: Any) -> None:
     assert tab.locator("#player circle").count() == 8
 
 
-def test_the_button_changes_the_colours(tab: Any) -> None:
+def test_theme_button_changes_the_colors(tab: Any) -> None:
     background = "getComputedStyle(document.body).backgroundColor"
     light = tab.evaluate(background)
     button = tab.locator("#theme")
@@ -233,7 +233,7 @@ def test_the_button_changes_the_colours(tab: Any) -> None:
     assert tab.evaluate(background) == dark
 
 
-def test_a_head_sorts_its_column(tab: Any) -> None:
+def test_table_header_sorts_its_column(tab: Any) -> None:
     head = tab.locator("#section-0 table.ranked th", has_text="train loss").first
     column = head.evaluate("(one) => one.cellIndex")
     head.focus()
@@ -244,7 +244,7 @@ def test_a_head_sorts_its_column(tab: Any) -> None:
     assert values == sorted(values)
 
 
-def test_a_phone_scrolls_in_one_direction(browser: Any, file: Path) -> None:
+def test_page_scrolls_only_vertically_on_a_phone(browser: Any, file: Path) -> None:
     context = browser.new_context(viewport={"width": 390, "height": 800}, has_touch=True, is_mobile=True)
     tab = context.new_page()
     tab.goto(file.as_uri())
@@ -255,7 +255,7 @@ def test_a_phone_scrolls_in_one_direction(browser: Any, file: Path) -> None:
     context.close()
 
 
-def test_paper_is_white_and_unfolded(browser: Any, file: Path) -> None:
+def test_printed_page_is_white_and_expanded(browser: Any, file: Path) -> None:
     context = browser.new_context(color_scheme="dark")
     tab = context.new_page()
     tab.goto(file.as_uri())
@@ -272,7 +272,7 @@ def test_paper_is_white_and_unfolded(browser: Any, file: Path) -> None:
     context.close()
 
 
-def test_a_name_that_is_code_does_nothing(browser: Any, tmp_path: Path) -> None:
+def test_script_in_a_name_does_not_run(browser: Any, tmp_path: Path) -> None:
     name = "</script><img src=x onerror=alert(1)><b>%{x}"
     file = write_page(tmp_path / "exp_0001", models=(name,), optimizers=(name,), cells={name: {"a.b": name}}, name=name)
     tab = browser.new_page()

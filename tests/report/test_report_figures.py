@@ -10,15 +10,15 @@ from matplotlib.figure import Figure
 from PIL import Image
 
 from gossipsim import report
-from gossipsim.report import metrics as names
-from gossipsim.report.curves import MOST_POINTS, Curve, curve, horizontal
+from gossipsim.report import metrics as report_metrics
+from gossipsim.report.curves import MAX_POINTS, Curve, build_curve, choose_x_axis
 from gossipsim.report.figures import draw as figures
 from gossipsim.report.figures import final_values
 from gossipsim.report.figures import frame as frames
 from gossipsim.report.figures import topology as graphs
 from gossipsim.report.figures.axes import scale_horizontally
-from gossipsim.report.figures.frame import MOST_LINES
-from gossipsim.report.page.svg import MOST_EDGES, topology
+from gossipsim.report.figures.frame import MAX_LINES
+from gossipsim.report.page.svg import MAX_EDGES, draw_topology
 from gossipsim.report.style import MARKERS, PALETTE, Styles
 from gossipsim.results import Cell, Run, load
 from tests.results import fake_experiment
@@ -78,9 +78,9 @@ def test_a_legend_lists_only_what_is_drawn(tmp_path: Path, monkeypatch: pytest.M
 
     def spy(cells: list[Cell], *arguments: Any, guide: str) -> Any:
         listed.append({cell.labels["optimizer"] for cell in cells})
-        return frames.frame(cells, *arguments, guide=guide)
+        return frames.build_frame(cells, *arguments, guide=guide)
 
-    monkeypatch.setattr(figures, "frame", spy)
+    monkeypatch.setattr(figures, "build_frame", spy)
     drawn = [path.name for path in report.plots(folder)]
     assert "fw_gap.png" in drawn
     assert sorted(map(len, listed)) == [1, 2, 2]  # one frame for the gap, one with both, and one with a guide
@@ -117,7 +117,7 @@ def test_same_results_give_the_same_files(plots: list[Path], directory: Path) ->
 
 def test_curve_is_mean_and_std_over_complete_seeds() -> None:
     seeds = [[0.1, 0.5, 0.9], [0.2, 0.6, 0.7], [0.3, 0.1, 0.8]]
-    found = curve(
+    found = build_curve(
         cell(*map(run, seeds), run([0.0, np.nan, 0.0], status="diverged"), run([9.0, 9.0], status="interrupted")),
         "epoch",
         "test_accuracy",
@@ -130,14 +130,14 @@ def test_curve_is_mean_and_std_over_complete_seeds() -> None:
 
 
 def test_curve_of_one_seed_has_no_band_and_long_ones_are_thinned() -> None:
-    found = curve(cell(run(list(np.linspace(0, 1, 5001)))), "step", "test_accuracy")
+    found = build_curve(cell(run(list(np.linspace(0, 1, 5001)))), "step", "test_accuracy")
     assert found is not None
     assert found.std is None
-    assert len(found.x) <= MOST_POINTS + 1
+    assert len(found.x) <= MAX_POINTS + 1
     assert (found.x[0], found.x[-1], found.mean[-1]) == (0, 50000, 1)
-    assert curve(cell(run([0.1, 0.2], status="diverged")), "step", "test_accuracy") is None
-    assert curve(cell(run([0.1])), "step", "test_accuracy") is None
-    assert curve(cell(run([0.1, 0.2])), "step", "absent") is None
+    assert build_curve(cell(run([0.1, 0.2], status="diverged")), "step", "test_accuracy") is None
+    assert build_curve(cell(run([0.1])), "step", "test_accuracy") is None
+    assert build_curve(cell(run([0.1, 0.2])), "step", "absent") is None
 
 
 def timed(times: list[float], losses: list[float]) -> Run:
@@ -146,39 +146,39 @@ def timed(times: list[float], losses: list[float]) -> Run:
     return one
 
 
-def test_seeds_that_are_elsewhere_after_a_step_are_compared_at_the_same_place() -> None:
+def test_curve_interpolates_seeds_at_different_positions() -> None:
     """Two straight lines in time: the mean over what both have covered is the mean of the lines, at every place."""
     slow = timed([0, 3, 6, 9], [1, 0.7, 0.4, 0.1])  # 1 - t/10
     fast = timed([0, 1, 2, 5], [1, 0.8, 0.6, 0.0])  # 1 - t/5
-    found = curve(cell(slow, fast), "sim_time", "test_accuracy")
+    found = build_curve(cell(slow, fast), "sim_time", "test_accuracy")
     assert found is not None
     assert found.std is not None
     np.testing.assert_allclose(found.x, [0, 1, 2, 3, 5])
     np.testing.assert_allclose(found.mean, 1 - 0.15 * found.x, atol=1e-15)
     np.testing.assert_allclose(found.std, 0.1 * found.x / np.sqrt(2), atol=1e-15)
-    by_step = curve(cell(slow, fast), "step", "test_accuracy")
+    by_step = build_curve(cell(slow, fast), "step", "test_accuracy")
     assert by_step is not None
     np.testing.assert_allclose(by_step.mean, [1, 0.75, 0.5, 0.05])
 
 
-def test_of_several_records_at_one_place_the_last_counts() -> None:
+def test_curve_uses_the_last_record_at_a_position() -> None:
     """Bytes do not change between two exchanges."""
     one, other = timed([0, 0, 4, 4], [1, 0.8, 0.5, 0.4]), timed([0, 2, 2, 8], [1, 0.9, 0.6, 0.0])
-    found = curve(cell(one, other), "sim_time", "test_accuracy")
+    found = build_curve(cell(one, other), "sim_time", "test_accuracy")
     assert found is not None
     np.testing.assert_allclose(found.x, [0, 2, 4])
     np.testing.assert_allclose(found.mean, [(0.8 + 1) / 2, (0.6 + 0.6) / 2, (0.4 + 0.4) / 2])
 
 
 def test_a_single_seed_is_drawn_through_its_records() -> None:
-    found = curve(cell(timed([0, 0, 4, 4], [1, 0.8, 0.5, 0.4])), "sim_time", "test_accuracy")
+    found = build_curve(cell(timed([0, 0, 4, 4], [1, 0.8, 0.5, 0.4])), "sim_time", "test_accuracy")
     assert found is not None
     np.testing.assert_array_equal(found.x, [0, 0, 4, 4])
     np.testing.assert_array_equal(found.mean, [1, 0.8, 0.5, 0.4])
 
 
 def test_seeds_that_have_nothing_in_common_have_no_curve() -> None:
-    assert curve(cell(timed([0, 1], [1, 0]), timed([2, 3], [1, 0])), "sim_time", "test_accuracy") is None
+    assert build_curve(cell(timed([0, 1], [1, 0]), timed([2, 3], [1, 0])), "sim_time", "test_accuracy") is None
 
 
 @pytest.mark.usefixtures("blank_plots")
@@ -186,7 +186,7 @@ def test_curves_against_rounds_bytes_and_simulated_time(tmp_path: Path, monkeypa
     """Against rounds where they are not the steps again, and against time where it is known."""
     folder = fake_experiment.experiment(tmp_path / "exp_0001", models=("MLP",), optimizers=("SGD",))
     for module in (figures, final_values, graphs):
-        monkeypatch.setattr(module, "save", lambda *_: None)
+        monkeypatch.setattr(module, "save_plot", lambda *_: None)
 
     def drawn(metric: str) -> set[str]:
         plots = [path for path in report.plots(folder) if path.parent.name == "MLP"]
@@ -226,11 +226,11 @@ def test_a_curve_that_ends_long_before_the_others_is_seen() -> None:
         assert sum(map(bool, labels)) >= 2, (x, labels)
 
 
-def test_epochs_are_the_axis_only_where_they_tell_records_apart() -> None:
-    assert horizontal([run([0.1, 0.2])]) == "epoch"
+def test_epochs_are_the_axis_only_if_they_differ_between_records() -> None:
+    assert choose_x_axis([run([0.1, 0.2])]) == "epoch"
     same = run([0.1, 0.2])
     same.history[1]["epoch"] = 0
-    assert horizontal([same]) == "step"
+    assert choose_x_axis([same]) == "step"
 
 
 def grid(optimizers: int, topologies: list[str], rests: int) -> Styles:
@@ -243,37 +243,37 @@ def grid(optimizers: int, topologies: list[str], rests: int) -> Styles:
     )
 
 
-def test_an_optimizer_keeps_its_colour_a_topology_its_dash_and_the_rest_its_marker() -> None:
+def test_styles_give_colors_to_optimizers_dashes_to_topologies_and_markers_to_the_rest() -> None:
     topologies = ["ring", "complete", "mine"]
     styles = grid(7, topologies, 4)
     all_styles = {(o, c): styles(o, c) for o in styles.optimizers for c in styles.cells}
-    for part, kept in (("colour", lambda o, _: o), ("dash", lambda _, c: c[:-4]), ("marker", lambda _, c: c[-2:])):
+    for part, kept in (("color", lambda o, _: o), ("dash", lambda _, c: c[:-4]), ("marker", lambda _, c: c[-2:])):
         looks: dict[str, set[str]] = {}
         for (optimizer, name), style in all_styles.items():
             looks.setdefault(kept(optimizer, name), set()).add(str(getattr(style, part)))
         assert all(len(found) == 1 for found in looks.values())
         assert len({look for found in looks.values() for look in found}) == len(looks)
-    assert [styles(f"o{k}", "ring, r0").colour for k in range(7)] == list(PALETTE[:7])
+    assert [styles(f"o{k}", "ring, r0").color for k in range(7)] == list(PALETTE[:7])
 
 
-def test_as_many_curves_as_a_panel_holds_look_different() -> None:
+def test_styles_are_distinct_in_a_full_panel() -> None:
     styles = grid(60, ["ring"], 1)
     looks = [styles(name, "ring, r0") for name in styles.optimizers]
-    assert len({look.colour for look in looks[: len(PALETTE)]}) == len(PALETTE)
-    assert len({(look.colour, look.marker) for look in looks}) == 60 > MOST_LINES
+    assert len({look.color for look in looks[: len(PALETTE)]}) == len(PALETTE)
+    assert len({(look.color, look.marker) for look in looks}) == 60 > MAX_LINES
 
 
-def test_one_optimizer_leaves_its_colours_to_the_rest_or_to_topologies() -> None:
-    assert len({styles.colour for styles in [Styles(["o"], ["a", "b"])("o", c) for c in "ab"]}) == 2
+def test_colors_show_swept_values_with_a_single_optimizer() -> None:
+    assert len({styles.color for styles in [Styles(["o"], ["a", "b"])("o", c) for c in "ab"]}) == 2
     rests = grid(1, ["ring", "star"], 5)
-    assert len({rests("o0", f"ring, r{k}").colour for k in range(5)}) == 5
-    assert rests("o0", "ring, r3").colour == rests("o0", "star, r3").colour
+    assert len({rests("o0", f"ring, r{k}").color for k in range(5)}) == 5
+    assert rests("o0", "ring, r3").color == rests("o0", "star, r3").color
     alone = grid(1, ["ring", "star"], 1)
     looks = [alone("o0", f"{topology}, r0") for topology in ("ring", "star")]
-    assert all(getattr(looks[0], part) != getattr(looks[1], part) for part in ("colour", "dash", "marker"))
+    assert all(getattr(looks[0], part) != getattr(looks[1], part) for part in ("color", "dash", "marker"))
 
 
-def test_grey_has_a_marker_for_each_optimizer_where_nothing_else_needs_them() -> None:
+def test_markers_show_optimizers_if_nothing_else_varies() -> None:
     styles = grid(3, ["ring", "star"], 1)
     assert len({styles(f"o{k}", "ring, r0").marker for k in range(3)}) == 3
 
@@ -283,13 +283,13 @@ def test_well_known_names_look_the_same_in_two_experiments(tmp_path: Path) -> No
         cells = {name: {"network.topology": f"networkx.{name}"} for name in topologies}
         folder = tmp_path / f"exp_{number:04d}"
         fake_experiment.experiment(folder, models=("M",), optimizers=optimizers, cells=cells, seeds=(0,))
-        return Styles.of(load(folder))
+        return Styles.from_results(load(folder))
 
     one = styles(1, ("SGD", "Mine", "Muon"), ("path_graph", "cycle_graph", "complete_graph"))
     other = styles(2, ("Muon", "Adam", "SGD"), ("complete_graph", "mine", "cycle_graph"))
-    assert one("SGD", "cycle_graph").colour == other("SGD", "mine").colour == PALETTE[0]
-    assert one("Muon", "cycle_graph").colour == other("Muon", "mine").colour
-    assert len({one(name, "cycle_graph").colour for name in one.optimizers}) == 3
+    assert one("SGD", "cycle_graph").color == other("SGD", "mine").color == PALETTE[0]
+    assert one("Muon", "cycle_graph").color == other("Muon", "mine").color
+    assert len({one(name, "cycle_graph").color for name in one.optimizers}) == 3
     for graph in ("cycle_graph", "complete_graph"):
         assert one("SGD", graph).dash == other("SGD", graph).dash
     assert len({str(other("SGD", graph).dash) for graph in other.cells}) == 3
@@ -297,22 +297,22 @@ def test_well_known_names_look_the_same_in_two_experiments(tmp_path: Path) -> No
     assert alone("SGD", "complete_graph").dash == "-"
 
 
-def test_styles_in_the_words_of_plotly() -> None:
+def test_styles_convert_to_plotly() -> None:
     styles = grid(1, ["ring", "complete"], len(MARKERS))
     assert styles("o0", "ring, r0").plotly_dash == "solid"
     assert styles("o0", "complete, r0").plotly_dash == "10px,3px"
     assert len({styles("o0", f"ring, r{k}").plotly_symbol for k in range(len(MARKERS))}) == len(MARKERS)
 
 
-def test_curves_worth_a_figure_are_bounded_and_ordered() -> None:
+def test_curve_metrics_are_limited_and_ordered() -> None:
     recorded = ["epoch", "train_loss", "test_accuracy", "local_test_accuracy_worst", "local_val_loss_mean", "my_f1"]
-    assert names.curve_metrics(recorded, ["epoch"], 14) == [
+    assert report_metrics.select_curve_metrics(recorded, ["epoch"], 14) == [
         "test_accuracy",
         "train_loss",
         "local_test_accuracy_worst",
         "my_f1",
     ]
-    assert len(names.curve_metrics([f"m{k}" for k in range(99)], [], 14)) == 14
+    assert len(report_metrics.select_curve_metrics([f"m{k}" for k in range(99)], [], 14)) == 14
 
 
 def test_single_node_and_constant_runs_are_drawn(tmp_path: Path) -> None:
@@ -343,7 +343,7 @@ def drawn(monkeypatch: pytest.MonkeyPatch) -> dict[str, Figure]:
     """The plots of the tests below by their names; none is written."""
     found: dict[str, Figure] = {}
     for module in (figures, final_values, graphs):
-        monkeypatch.setattr(module, "save", lambda figure, plot, _: found.update({plot.png.name: figure}))
+        monkeypatch.setattr(module, "save_plot", lambda figure, plot, _: found.update({plot.png.name: figure}))
     return found
 
 
@@ -366,20 +366,18 @@ def test_plots_show_every_cell(numeric: bool, tmp_path: Path, drawn: dict[str, F
     assert sum(len(axes.lines) for axes in drawn["test_accuracy.png"].axes) == 48
 
 
-def test_lines_without_room_are_the_last_of_the_configuration_and_listed(
-    tmp_path: Path, drawn: dict[str, Figure]
-) -> None:
+def test_excess_lines_are_dropped_in_config_order_and_listed(tmp_path: Path, drawn: dict[str, Figure]) -> None:
     """Later cells are better in the synthetic results, and left out all the same."""
-    cells = {f"alpha={k}": {"alpha": k} for k in range(MOST_LINES + 3)}
+    cells = {f"alpha={k}": {"alpha": k} for k in range(MAX_LINES + 3)}
     report.plots(fake_experiment.experiment(tmp_path / "e", models=("M",), optimizers=("O",), cells=cells, seeds=(0,)))
     note = " ".join(drawn["test_accuracy.png"].texts[-1].get_text().split())
     assert "last 3 lines in the order of the configuration (alpha=48; alpha=49; alpha=50)" in note
     (axes,) = drawn["test_accuracy.png"].axes
-    assert len(axes.lines) == MOST_LINES
-    assert points_of(drawn["final_test_accuracy_vs_alpha.png"]) == MOST_LINES + 3, "one line of them all"
+    assert len(axes.lines) == MAX_LINES
+    assert points_of(drawn["final_test_accuracy_vs_alpha.png"]) == MAX_LINES + 3, "one line of them all"
 
 
-def test_legends_follow_the_configuration_where_the_first_runs_failed(tmp_path: Path, drawn: dict[str, Figure]) -> None:
+def test_legends_keep_config_order_if_the_first_runs_failed(tmp_path: Path, drawn: dict[str, Figure]) -> None:
     statuses = {("M", "Adam", f"nodes={nodes}, cycle_graph", 0): "failed" for nodes in (4, 8)}
     options: dict[str, Any] = {"models": ("M",), "optimizers": ("Adam", "SGD"), "seeds": (0,), "statuses": statuses}
     report.plots(fake_experiment.experiment(tmp_path / "exp_0001", **options))
@@ -389,9 +387,7 @@ def test_legends_follow_the_configuration_where_the_first_runs_failed(tmp_path: 
         assert texts.index("cycle_graph") < texts.index("complete_graph"), name
 
 
-def test_cells_without_what_others_have_are_left_out_of_that_plot_only(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_cells_without_a_metric_are_left_out_of_that_plot_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The first cell failed, the second was never evaluated, one node always agrees, an accuracy is undefined."""
     cells = {f"nodes={n}": {"network.nodes": n} for n in (2, 3, 1, 4, 8)}
     statuses = {("M", "SGD", "nodes=2", 0): "failed"}
@@ -412,7 +408,7 @@ def test_cells_without_what_others_have_are_left_out_of_that_plot_only(
             seen[plot.png.name] = [list(np.asarray(line.get_xdata(), dtype=float)) for line in lines]
 
     for module in (figures, final_values, graphs):
-        monkeypatch.setattr(module, "save", look)
+        monkeypatch.setattr(module, "save_plot", look)
     report.plots(folder)
     assert [len(x) for x in seen["consensus.png"]] == [4, 4, 4]
     assert [len(x) for x in seen["test_accuracy.png"]] == [4, 3, 4]
@@ -420,9 +416,9 @@ def test_cells_without_what_others_have_are_left_out_of_that_plot_only(
 
 
 def test_topology_drawing() -> None:
-    drawing = topology(3, [[0, 1], [1, 0], [1, 2]], directed=True)
+    drawing = draw_topology(3, [[0, 1], [1, 0], [1, 2]], directed=True)
     assert drawing is not None
     assert drawing.count("<circle") == 3
     assert drawing.split('class="heads"')[1].count("Z") == 1
-    assert topology(1, [], directed=False) is not None
-    assert topology(200, [[0, 1]] * (MOST_EDGES + 1), directed=False) is None
+    assert draw_topology(1, [], directed=False) is not None
+    assert draw_topology(200, [[0, 1]] * (MAX_EDGES + 1), directed=False) is None

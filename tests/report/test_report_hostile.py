@@ -98,10 +98,10 @@ def harmless(tmp_path_factory: pytest.TempPathFactory) -> Results:
 
 
 def _page(results: Results) -> str:
-    return pages.render(results, [], Provenance.of(results))
+    return pages.render_page(results, [], Provenance.of(results))
 
 
-def test_the_page_has_the_elements_of_a_harmless_one(hostile: Results, harmless: Results) -> None:
+def test_hostile_names_add_no_elements_to_the_page(hostile: Results, harmless: Results) -> None:
     page, plain = Shape(_page(hostile)), Shape(_page(harmless))
     assert page.elements == plain.elements
     assert not any(value.startswith("javascript:") for value in page.values)
@@ -110,21 +110,21 @@ def test_the_page_has_the_elements_of_a_harmless_one(hostile: Results, harmless:
     assert str(7111 * 7111) not in _page(hostile)
 
 
-def test_the_scripts_are_ours_and_their_data_is_json(hostile: Results, harmless: Results) -> None:
+def test_page_has_only_builtin_scripts_and_json_data(hostile: Results, harmless: Results) -> None:
     for ours, plain in zip(Shape(_page(hostile)).scripts, Shape(_page(harmless)).scripts, strict=True):
         if ours != plain:
             json.loads(ours)
             assert "<" not in ours
 
 
-def test_a_readme_is_text(hostile: Results) -> None:
+def test_readme_escapes_hostile_names(hostile: Results) -> None:
     text = report.write_readme(hostile).read_text()
     title = text.splitlines()[0]
     assert title.startswith("# ")
     assert re.search(r"(?<!\\)[<>`]", title) is None
 
 
-def test_tables_are_text(hostile: Results) -> None:
+def test_tables_escape_hostile_names(hostile: Results) -> None:
     grid = table_of_cells(hostile.selected_cells)
     for line in typesetting.markdown(grid).splitlines():
         assert re.search(r"(?<!\\)<(?!/?u>)", line) is None

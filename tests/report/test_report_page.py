@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 
 from gossipsim import report
-from gossipsim.report.figures.frame import MOST_LINES
-from gossipsim.report.page.render import MOST_EMBEDDED, render
+from gossipsim.report.figures.frame import MAX_LINES
+from gossipsim.report.page.render import MAX_EMBEDDED_BYTES, render_page
 from gossipsim.report.provenance import Provenance
 from gossipsim.results import load, write_tables
 from tests.results import fake_experiment
@@ -108,7 +108,7 @@ def test_metrics_and_axes_of_the_curves_can_be_chosen(page: Page) -> None:
     assert {"train loss", "consensus error", "batch loss", "test accuracy, worst node"} <= set(labels)
 
 
-def test_numbers_of_the_curves_are_of_the_runs(page: Page, directory: Path) -> None:
+def test_curve_data_matches_the_runs(page: Page, directory: Path) -> None:
     data = json.loads(page.source.split('class="numbers">')[1].split("</script>")[0])
     cells = [cell for cell in load(directory).cells if cell.complete]
     lines = data["metrics"][0]["lines"]
@@ -158,9 +158,9 @@ def test_a_large_experiment_has_a_page_below_eight_megabytes(tmp_path: Path) -> 
     for run in load(directory).runs:
         (run.directory / "nodes.jsonl").write_text(text)
     results = load(directory)
-    source = render(results, [], Provenance.of(results))
-    assert len(source.encode()) < 8_000_000 - 1.4 * MOST_EMBEDDED
-    assert source.count('data-first="1"') == MOST_LINES
+    source = render_page(results, [], Provenance.of(results))
+    assert len(source.encode()) < 8_000_000 - 1.4 * MAX_EMBEDDED_BYTES
+    assert source.count('data-first="1"') == MAX_LINES
     assert re.search(r"\d+ of 300 cells, one seed each", source)
 
 
@@ -173,7 +173,7 @@ def test_tuned_optimizers_are_shown_with_their_candidates(tmp_path: Path) -> Non
         entry["tuned"] = {"optimizer": "SGD", "params": {"lr": float(entry["optimizer"][7:-1])}}
     (directory / "resolved.json").write_text(json.dumps(resolved))
     results = load(directory)
-    page = render(results, [], Provenance.of(results))
+    page = render_page(results, [], Provenance.of(results))
     tuning = page.split('<section id="tuning">')[1].split("</section>")[0]
     rows = tuning.split("<tbody>")[1].split("</tr>")[:2]
     assert ["★" in row for row in rows] == [
@@ -190,7 +190,7 @@ def test_every_link_leads_somewhere(page: Page, directory: Path) -> None:
         assert link[1:] in anchors if link.startswith("#") else (directory / link).is_file(), link
 
 
-def test_page_says_what_happened(page: Page) -> None:
+def test_page_reports_states_errors_and_provenance(page: Page) -> None:
     for text in (
         "13 complete",
         "2 diverged",
@@ -229,7 +229,7 @@ def test_hostile_names_are_text(hostile: Page) -> None:
     assert not any(name.startswith("on") for _, attributes in hostile.tags for name in attributes)
 
 
-def test_readme_says_how_to_reproduce(page: Page, directory: Path) -> None:
+def test_readme_explains_how_to_reproduce(page: Page, directory: Path) -> None:
     text = (directory / "README.md").read_text()
     assert page
     assert "gossipsim run 'configs/experiments/digits ring.json'" in text
@@ -247,7 +247,7 @@ def test_an_experiment_without_any_result_has_a_page(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("blank_plots")
-def test_results_and_workflows_are_taken_too(tmp_path: Path) -> None:
+def test_build_accepts_results_and_workflows(tmp_path: Path) -> None:
     options: dict[str, Any] = {"models": ("M",), "optimizers": ("SGD",), "cells": {"": {}}}
     directory = fake_experiment.experiment(tmp_path / "exp_0007", **options, statuses={("M", "SGD", "", 0): "missing"})
     assert report.build(tmp_path) == report.build(load(directory)) == directory / "report.html"

@@ -11,7 +11,14 @@ import pytest
 from matplotlib.figure import Figure
 
 from gossipsim import report
-from gossipsim.report.figures.partition import MOST_NODES, MOST_PARTITIONS, Placement, drawn, heat_map, placements
+from gossipsim.report.figures.partition import (
+    MAX_NODES,
+    MAX_PARTITIONS,
+    Placement,
+    draw_heat_map,
+    placements,
+    select_drawable,
+)
 from gossipsim.results import load
 from tests.results import fake_experiment
 
@@ -63,7 +70,7 @@ def test_a_figure_per_partition_and_not_per_optimizer_model_or_seed(directory: P
     assert [one.seed for one in found] == [0, 0]
 
 
-def test_a_partition_of_all_cells_is_named_after_none(tmp_path: Path) -> None:
+def test_partition_shared_by_all_cells_has_no_cell_name(tmp_path: Path) -> None:
     cells = {name: cell for name, cell in fake_experiment.CELLS.items() if "nodes=8" in name}
     runs = itertools.product(("MLP",), ("SGD",), cells, (0, 1))
     statuses = dict.fromkeys(runs, "diverged")
@@ -78,7 +85,7 @@ def test_a_partition_of_all_cells_is_named_after_none(tmp_path: Path) -> None:
     assert found.title == "digits (seed 0)"
 
 
-def test_the_page_shows_it_with_its_statistics(directory: Path) -> None:
+def test_page_shows_the_partition_with_its_statistics(directory: Path) -> None:
     page = (directory / "report.html").read_text()
     section = page.split('id="data"')[1].split("</section>")[0]
     assert section.count('<img src="data:image/png;base64,') == 2
@@ -88,7 +95,7 @@ def test_the_page_shows_it_with_its_statistics(directory: Path) -> None:
             assert f"<dt>{name}</dt><dd>{value}</dd>" in section
 
 
-def test_statistics_in_words() -> None:
+def test_placement_facts_describe_its_statistics() -> None:
     facts = placement([[4, 0, 0], [0, 2, 2], [1, 1, 0]]).facts()
     assert facts == {
         "nodes": "3",
@@ -99,9 +106,9 @@ def test_statistics_in_words() -> None:
     assert placement([[3, 3], [3, 3]]).facts()["samples of a node"] == "6"
 
 
-def test_what_a_figure_shows() -> None:
+def test_heat_map_shows_counts_as_shades_and_numbers() -> None:
     counts = [[120, 0, 7], [0, 1, 60]]
-    figure = heat_map(placement(counts, ["alpha=0.1"]))
+    figure = draw_heat_map(placement(counts, ["alpha=0.1"]))
     shown = colours(figure)
     assert shown.shape == (2, 3, 4)
     assert (shown[0, 1] == 1).all()
@@ -117,9 +124,9 @@ def test_what_a_figure_shows() -> None:
     assert "alpha=0.1" in {text.get_text() for text in figure.texts}
 
 
-@pytest.mark.parametrize("nodes", [25, 100, 300, 519, 1000, MOST_NODES])
-def test_every_node_of_many_has_a_row_of_pixels(nodes: int) -> None:
-    figure = heat_map(placement(np.eye(nodes, 10, dtype=int) + 1))
+@pytest.mark.parametrize("nodes", [25, 100, 300, 519, 1000, MAX_NODES])
+def test_large_heat_map_has_a_pixel_row_per_node(nodes: int) -> None:
+    figure = draw_heat_map(placement(np.eye(nodes, 10, dtype=int) + 1))
     rows = figure.axes[0].get_position().height * figure.get_figheight() / PIXEL
     assert rows == pytest.approx(nodes * round(rows / nodes))
     assert figure.axes[0].images[0].get_interpolation() == "nearest"
@@ -132,17 +139,17 @@ def test_every_node_of_many_has_a_row_of_pixels(nodes: int) -> None:
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("shape", [(1, 1), (1, 10), (2, 2), (24, 16), (24, 100), (40, 2)])
-def test_small_and_wide_ones(shape: tuple[int, int], tmp_path: Path) -> None:
-    figure = heat_map(placement(np.full(shape, 100_000)))
+def test_heat_map_handles_small_and_wide_shapes(shape: tuple[int, int], tmp_path: Path) -> None:
+    figure = draw_heat_map(placement(np.full(shape, 100_000)))
     figure.savefig(tmp_path / "figure.png")
     assert (tmp_path / "figure.png").stat().st_size > 1000
     assert bool(numbers(figure)) is (shape[1] <= 2 and shape[0] <= 24)
 
 
-def test_how_many_are_drawn() -> None:
+def test_drawn_partitions_are_limited() -> None:
     few = placement([[1, 2], [3, 4]])
     without = Placement("t", [""], 0, [2, 2], {}, None, None, Path("partition.png"))
-    many = placement(np.ones((MOST_NODES + 1, 2), dtype=int))
-    assert drawn([without, few, many]) == [few]
-    assert len(drawn([few] * (MOST_PARTITIONS + 5))) == MOST_PARTITIONS
+    many = placement(np.ones((MAX_NODES + 1, 2), dtype=int))
+    assert select_drawable([without, few, many]) == [few]
+    assert len(select_drawable([few] * (MAX_PARTITIONS + 5))) == MAX_PARTITIONS
     assert without.facts() == {"nodes": "2", "samples of a node": "2"}

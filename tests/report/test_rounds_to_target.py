@@ -38,7 +38,7 @@ def test_the_legend_has_the_slope(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         drawn[plot.png.name] = figure
 
     for module in (draw, final_values, topology):
-        monkeypatch.setattr(module, "save", keep)
+        monkeypatch.setattr(module, "save_plot", keep)
     report.plots(experiment(tmp_path / "exp_0001", {"test_accuracy": [0.8, 0.99]}))
     assert [name for name in drawn if name.startswith("rounds_to")] == ["rounds_to_test_accuracy_0.8_vs_nodes.png"]
     figure = drawn["rounds_to_test_accuracy_0.8_vs_nodes.png"]
@@ -52,7 +52,7 @@ def test_the_legend_has_the_slope(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert list(points.get_ydata()) == pytest.approx([10 * n**1.5 for n in NODES])
 
 
-def test_without_targets_there_is_no_such_plot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cost_plot_needs_targets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (draw, final_values, topology):
-        monkeypatch.setattr(module, "save", lambda *_: None)
+        monkeypatch.setattr(module, "save_plot", lambda *_: None)
     assert not [path for path in report.plots(experiment(tmp_path / "exp_0001", {})) if "rounds_to" in path.name]

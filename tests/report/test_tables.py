@@ -13,9 +13,9 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from gossipsim.report.page.sections import headline
-from gossipsim.report.tables import Axes, Number, Row, Table, pivot, report_table, table_of_cells
-from gossipsim.report.typesetting import SPREADS, comma_separated, escape, latex, markdown, write
+from gossipsim.report.page.sections import build_headline
+from gossipsim.report.tables import Axes, Entry, Row, Table, build_report_table, pivot, table_of_cells
+from gossipsim.report.typesetting import SPREADS, comma_separated, escape_latex, latex, markdown, write_paper_tables
 from gossipsim.results import Results, load, summarize
 from tests.results import fake_experiment
 
@@ -66,7 +66,9 @@ def test_latex_has_the_spread_that_its_note_names(results: Results, spread: Any)
     std = float(np.std(values, ddof=1))
     wanted = {"std": std, "ci95": stats.t.ppf(0.975, 2) * std / np.sqrt(3)}[spread]
     text = latex(table_of_cells(results.selected_cells, ["test_accuracy"]), spread=spread)
-    (line,) = [line for line in text.splitlines() if line.startswith(f"{escape(NAMES[0])} & {escape(cell)} &")]
+    (line,) = [
+        line for line in text.splitlines() if line.startswith(f"{escape_latex(NAMES[0])} & {escape_latex(cell)} &")
+    ]
     given = re.search(r"\\pm ([\d.]+)", line)
     assert given is not None
     assert float(given[1]) == pytest.approx(wanted, abs=0.51 * 10 ** -len(given[1].partition(".")[2]))
@@ -75,7 +77,7 @@ def test_latex_has_the_spread_that_its_note_names(results: Results, spread: Any)
 
 def test_the_headline_has_the_standard_deviation_and_the_interval_of_the_best(results: Results) -> None:
     cells = [cell for cell in results.selected_cells if cell.labels["cell"] == "nodes=4, complete_graph"]
-    found = headline(cells, report_table(cells))
+    found = build_headline(cells, build_report_table(cells))
     raw = {name: ends(results, "test_accuracy", optimizer=name, cell="nodes=4, complete_graph") for name in NAMES}
     best = max(raw.values(), key=lambda values: float(np.mean(values)))
     mean, std = np.mean(best), np.std(best, ddof=1)
@@ -84,7 +86,7 @@ def test_the_headline_has_the_standard_deviation_and_the_interval_of_the_best(re
     assert found.interval == f"{mean - half:.4f} to {mean + half:.4f}"
 
 
-def test_a_value_can_be_excluded(results: Results) -> None:
+def test_where_can_exclude_a_value(results: Results) -> None:
     axes, cells = Axes(results.swept), results.selected_cells
     assert axes.where(cells, [f"optimizer!={NAMES[0]}", "nodes!=8"]) == [
         cell for cell in cells if cell.labels["optimizer"] != NAMES[0] and cell.swept["network.nodes"] == 4
@@ -124,7 +126,7 @@ def test_a_pivot_compares_within_columns_and_blocks(results: Results) -> None:
             assert lacking == (["2 of 3"] if (column, nodes) == (0, "8") else [])
 
 
-def test_several_cells_in_one_place_are_refused_with_a_way_out(results: Results) -> None:
+def test_pivot_rejects_ambiguous_entries_with_a_hint(results: Results) -> None:
     with pytest.raises(ValueError, match=r"they differ in network\.nodes; add it to --rows, or .*--where 'nodes=4'"):
         pivot(results.selected_cells, results.swept, ["optimizer"], "topology", None)
     with pytest.raises(ValueError, match=r"'colour' is not an axis.*topology"):
@@ -157,29 +159,29 @@ def test_one_seed_shows_no_spread(tmp_path: Path) -> None:
         ([0.25], "$0.2500$"),
     ],
 )
-def test_digits_are_those_that_the_spread_leaves(values: list[float], shown: str) -> None:
+def test_number_of_digits_follows_the_spread(values: list[float], shown: str) -> None:
     summary = summarize(values)
     assert summary is not None
-    grid = Table(["optimizer", "n"], ["loss"], ["loss"], [Row(["SGD", "2"], [Number(summary)], ())], [])
+    grid = Table(["optimizer", "n"], ["loss"], ["loss"], [Row(["SGD", "2"], [Entry(summary)], ())], [])
     assert f"SGD & 2 & {shown} " in latex(grid)
 
 
 def test_names_are_escaped() -> None:
-    assert escape("a_b & 50% #1 {x} $5 ~ ^ \\") == (
+    assert escape_latex("a_b & 50% #1 {x} $5 ~ ^ \\") == (
         r"a\_b \& 50\% \#1 \{x\} \$5 \textasciitilde{} \textasciicircum{} \textbackslash{}"
     )
-    assert escape("α≤Δ 学 ☂ é") == r"$\alpha$$\leq$$\Delta$ 学 ? é"
+    assert escape_latex("α≤Δ 学 ☂ é") == r"$\alpha$$\leq$$\Delta$ 学 ? é"
 
 
-def test_a_table_says_which_latex_its_names_need() -> None:
+def test_latex_table_names_the_engine_it_needs() -> None:
     told = [
         latex(Table(["optimizer"], ["a"], ["loss"], [Row([name], [None], ())], [])) for name in ("Zürich α", "中文")
     ]
     assert ["% Needs XeLaTeX" in text for text in told] == [False, True]
 
 
-def test_both_files_lie_beside_the_report(results: Results) -> None:
-    written = write(results)
+def test_paper_tables_are_written_as_latex_and_markdown(results: Results) -> None:
+    written = write_paper_tables(results)
     assert [path.relative_to(results.directory).as_posix() for path in written] == [
         "tables/digits/M_1.tex",
         "tables/digits/M_1.md",

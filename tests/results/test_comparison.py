@@ -49,7 +49,7 @@ def test_an_experiment_equals_its_copy(pair: tuple[Path, Path]) -> None:
     assert "configuration" not in text
 
 
-def test_one_label_for_two_methods_is_told(pair: tuple[Path, Path]) -> None:
+def test_compare_reports_one_label_for_two_methods(pair: tuple[Path, Path]) -> None:
     for folder, name in zip(pair, ("a.First", "a.Second"), strict=True):
         for path in folder.glob("runs/*/M/SGD/ring/*/run.json"):
             write_json(path, read_json(path) | {"spec": {"strategy": {"class": name, "params": {}}, "seed": 0}})
@@ -59,7 +59,7 @@ def test_one_label_for_two_methods_is_told(pair: tuple[Path, Path]) -> None:
     assert text.count("warning") == 1
 
 
-def test_a_difference_is_that_of_the_raw_files(pair: tuple[Path, Path]) -> None:
+def test_compare_difference_matches_the_raw_files(pair: tuple[Path, Path]) -> None:
     change(pair[1], lambda seed, value: value - 0.05 - 0.001 * seed)
     code, text = call(*pair, "--json")
     assert code == 0
@@ -85,7 +85,7 @@ def test_a_difference_is_that_of_the_raw_files(pair: tuple[Path, Path]) -> None:
         (lambda seed, value: value - 0.05, ["--metric", "test_loss"], 0),
     ],
 )
-def test_only_a_difference_that_is_certain_and_bad_fails(
+def test_compare_fails_only_on_a_significant_regression(
     pair: tuple[Path, Path], accuracy: Callable[[int, float], float], more: list[str], code: int
 ) -> None:
     change(pair[1], accuracy)
@@ -93,7 +93,7 @@ def test_only_a_difference_that_is_certain_and_bad_fails(
     assert call(*pair, *more, "--fail-on-regression")[0] == code
 
 
-def test_lost_seeds_are_a_regression(tmp_path: Path) -> None:
+def test_incomplete_seeds_are_a_regression(tmp_path: Path) -> None:
     a = experiment(tmp_path / "a")
     b = experiment(tmp_path / "b", statuses={("M", "SGD", "star", 1): "failed"})
     code, text = call(a, b, "--fail-on-regression")
@@ -110,7 +110,7 @@ def test_one_seed_has_no_interval_and_fails_nothing(tmp_path: Path) -> None:
     assert "one seed only" in text
 
 
-def test_what_only_one_has_and_what_differs_around_it(tmp_path: Path) -> None:
+def test_compare_lists_unmatched_cells_and_changed_settings(tmp_path: Path) -> None:
     a = experiment(tmp_path / "a", cells={"ring": {"t": "ring"}, "path": {"t": "path"}})
     b = experiment(tmp_path / "b", name="another")
     write_json(b / "env.json", read_json(b / "env.json") | {"version": "0.2.0", "command": "other"})
@@ -121,7 +121,7 @@ def test_what_only_one_has_and_what_differs_around_it(tmp_path: Path) -> None:
     assert compared.environment == {"version": ("0.1.0", "0.2.0")}
 
 
-def test_bad_usage(pair: tuple[Path, Path], tmp_path: Path) -> None:
+def test_compare_rejects_bad_usage(pair: tuple[Path, Path], tmp_path: Path) -> None:
     assert call(pair[0], tmp_path / "nowhere")[0] == 2
     code, text = call(*pair, "--metric", "f1")
     assert (code, "not recorded in both experiments; available: epoch" in text) == (2, True)

@@ -57,7 +57,7 @@ def test_parquet_holds_every_number(results: Results, tmp_path: Path, records: A
         assert {row["epoch"] for row in rows} == {None}
 
 
-def test_csv_is_the_same(results: Results, tmp_path: Path) -> None:
+def test_csv_export_holds_the_same_numbers(results: Results, tmp_path: Path) -> None:
     export(results, tmp_path / "out.csv")
     export(results, tmp_path / "out.parquet")
     with (tmp_path / "out.csv").open(newline="") as file:
@@ -69,7 +69,7 @@ def test_csv_is_the_same(results: Results, tmp_path: Path) -> None:
         assert repr(float(row["value"])) == repr(other["value"])
 
 
-def test_runs_are_the_numbers_of_results_csv(results: Results) -> None:
+def test_long_run_records_match_results_csv(results: Results) -> None:
     write_tables(results)
     with (results.directory / "results.csv").open(newline="") as file:
         wide = list(csv.DictReader(file))
@@ -83,7 +83,7 @@ def test_runs_are_the_numbers_of_results_csv(results: Results) -> None:
     assert filled == len(long)
 
 
-def test_what_cannot_be_written_is_said(results: Results, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_export_reports_why_it_cannot_write(results: Results, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ValueError, match=r"out\.xlsx: the file name must end in \.csv or \.parquet"):
         export(results, tmp_path / "out.xlsx")
     with pytest.raises(ValueError, match="'rows' is not one of history, steps, runs"):

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from gossipsim.results import Occupied, Process, holders, lock, occupied
-from gossipsim.results.lock import LOCK
+from gossipsim.results.lock import LOCK_FILE
 
 FORK = multiprocessing.get_context("fork")
 
@@ -58,7 +58,7 @@ def held(directory: Path, *, shared: bool = False) -> Iterator[Any]:
         process.join()
 
 
-def test_a_second_one_is_told_who_has_it_and_since_when(tmp_path: Path) -> None:
+def test_lock_error_names_the_holder_and_start_time(tmp_path: Path) -> None:
     with held(tmp_path) as process:
         began = time.monotonic()
         with pytest.raises(Occupied) as refusal, occupied(tmp_path):
@@ -73,11 +73,11 @@ def test_a_second_one_is_told_who_has_it_and_since_when(tmp_path: Path) -> None:
     assert holders(tmp_path) == []
 
 
-def test_it_is_free_when_its_holder_is_killed(tmp_path: Path) -> None:
+def test_lock_is_released_when_its_holder_is_killed(tmp_path: Path) -> None:
     with held(tmp_path) as process:
         process.kill()
         process.join()
-        assert (tmp_path / LOCK).read_bytes(), "its name stays"
+        assert (tmp_path / LOCK_FILE).read_bytes(), "its name stays"
         assert holders(tmp_path) == [], "but is not believed"
         with occupied(tmp_path):
             (holder,) = holders(tmp_path)
@@ -85,7 +85,7 @@ def test_it_is_free_when_its_holder_is_killed(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_what_a_killed_holder_has_left_is_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lock_waits_for_the_children_of_a_killed_holder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A child has inherited the lock, and dies a moment later."""
     ours, theirs = FORK.Pipe()
 
@@ -103,14 +103,14 @@ def test_what_a_killed_holder_has_left_is_waited_for(tmp_path: Path, monkeypatch
     process.join()
     with occupied(tmp_path):
         pass
-    monkeypatch.setattr(lock, "AFTERMATH", 0.1)
-    with (tmp_path / LOCK).open("ab") as file:
+    monkeypatch.setattr(lock, "DEAD_HOLDER_SECONDS", 0.1)
+    with (tmp_path / LOCK_FILE).open("ab") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         with pytest.raises(Occupied, match="an unknown process holds its lock"), occupied(tmp_path):
             pass
 
 
-def test_it_is_free_when_its_holder_leaves_and_a_child_lives_on(tmp_path: Path) -> None:
+def test_lock_is_released_even_if_a_child_outlives_the_holder(tmp_path: Path) -> None:
     """The child has inherited the open file, and with it the lock."""
     with occupied(tmp_path):
         child = FORK.Process(target=time.sleep, args=(60,))
@@ -123,7 +123,7 @@ def test_it_is_free_when_its_holder_leaves_and_a_child_lives_on(tmp_path: Path) 
         child.join()
 
 
-def test_several_hold_it_together(tmp_path: Path) -> None:
+def test_shared_lock_has_several_holders(tmp_path: Path) -> None:
     with held(tmp_path, shared=True) as first, held(tmp_path, shared=True) as second:
         with pytest.raises(Occupied) as refusal, occupied(tmp_path):
             pass
@@ -137,7 +137,7 @@ def test_several_hold_it_together(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("patience", [0, 5])
-def test_patience(patience: float, tmp_path: Path) -> None:
+def test_lock_waits_as_long_as_its_patience(patience: float, tmp_path: Path) -> None:
     with held(tmp_path, shared=True):
         began = time.monotonic()
         if patience:
@@ -149,7 +149,7 @@ def test_patience(patience: float, tmp_path: Path) -> None:
             assert time.monotonic() - began > 0.5
 
 
-def test_a_file_system_without_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lock_reports_a_file_system_without_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: Any) -> None:
         raise OSError(37, "No locks available")
 
@@ -158,7 +158,7 @@ def test_a_file_system_without_locks(tmp_path: Path, monkeypatch: pytest.MonkeyP
         pass
 
 
-def test_who_lives() -> None:
+def test_process_liveness_depends_on_host_boot_and_pid() -> None:
     this = Process.this()
     assert this.lives() is True
     assert Process.of(json.loads(json.dumps(this.as_json()))) == this
@@ -177,7 +177,7 @@ def test_who_lives() -> None:
     assert Process.of(None) is None
 
 
-def test_a_process_that_is_dead_but_not_yet_counted() -> None:
+def test_zombie_process_counts_as_dead() -> None:
     ours, theirs = FORK.Pipe()
     process = FORK.Process(target=lambda: theirs.send(Process.this().as_json()))
     process.start()

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from gossipsim.cli import app
 from gossipsim.report import tables, typesetting
 from gossipsim.results import load, mode_of, write_json
-from gossipsim.results.metrics import TABLE, label, primary
+from gossipsim.results.metrics import TABLE, format_label, primary
 from tests.results import fake_experiment
 
 BETTER_HIGH = (
@@ -24,7 +24,7 @@ NOBODY_KNOWS = "margin accuracy_std estimate epsilon temperature"
 
 
 @pytest.mark.parametrize("before", ["test_", "local_val_", ""])
-def test_known_names_in_any_spelling(before: str) -> None:
+def test_direction_is_inferred_from_names_in_any_spelling(before: str) -> None:
     behind = "_worst" if before.startswith("local") else ""
     names = f"{BETTER_HIGH} {BETTER_LOW} {NOBODY_KNOWS}".split()
     found = {name: mode_of(f"{before}{name}{behind}") for name in names}
@@ -32,7 +32,7 @@ def test_known_names_in_any_spelling(before: str) -> None:
     assert {name for name, mode in found.items() if mode == "min"} == set(BETTER_LOW.split())
 
 
-def test_what_is_said_counts_more_than_the_name() -> None:
+def test_declared_direction_overrides_the_name() -> None:
     assert mode_of("local_test_score_worst", {"score": "min"}) == "min"
     assert mode_of("test_margin", {"test_margin": "max"}) == "max"
 
@@ -44,9 +44,9 @@ def test_a_score_of_the_task_ranks_before_losses() -> None:
     assert primary([*recorded, "test_accuracy"]) == "test_accuracy"
 
 
-def test_one_table_has_label_direction_and_kind_of_all_that_is_recorded() -> None:
+def test_metric_table_covers_all_recorded_metrics() -> None:
     assert all(known.label and known.kind for known in TABLE.values())
-    assert label("own_test_accuracy_worst") == "test accuracy, own data, worst node"
+    assert format_label("own_test_accuracy_worst") == "test accuracy, own data, worst node"
 
 
 @pytest.fixture
@@ -86,7 +86,7 @@ def test_reports_and_tables_know_the_direction_from_files(experiments: list[Path
     assert "test margin ↑" in text
 
 
-def test_the_worst_node_is_left_out_where_another_end_is_the_worse_one_by_now(experiments: list[Path]) -> None:
+def test_worst_node_is_dropped_if_the_direction_changed(experiments: list[Path]) -> None:
     path = experiments[0]
     for file in path.glob("runs/**/summary.json"):
         write_json(file, json.loads(file.read_text()) | {"metric_modes": {"margin": "max"}})

@@ -55,7 +55,7 @@ def test_safe_name_is_one_harmless_component(display: str) -> None:
 
 @settings(deadline=None)
 @given(st.lists(st.one_of(st.text(max_size=5), st.sampled_from([*HOSTILE, "SGD", "sgd", "SGD_2"]))))
-def test_unique_names_differ_where_case_is_ignored(displays: list[str]) -> None:
+def test_unique_names_differ_if_case_is_ignored(displays: list[str]) -> None:
     names = unique_names(displays)
     assert len({name.casefold() for name in names}) == len(displays)
     assert [safe_name(name) for name in names] == names
@@ -91,7 +91,7 @@ def test_write_json_leaves_no_temporary_file_when_renaming_fails(tmp_path: Path)
     assert os.listdir(tmp_path) == ["a.json"]
 
 
-def test_a_folder_that_was_removed_does_not_come_back(tmp_path: Path) -> None:
+def test_writing_does_not_recreate_a_removed_folder(tmp_path: Path) -> None:
     with pytest.raises(CannotWrite, match="its directory was removed"):
         write_json(tmp_path / "removed/run/run.json", {})
     assert list(tmp_path.iterdir()) == []
@@ -103,7 +103,7 @@ def test_read_json_names_the_damaged_file(tmp_path: Path) -> None:
         read_json(tmp_path / "a.json")
 
 
-def test_read_jsonl_at_every_place_where_writing_may_have_stopped(tmp_path: Path) -> None:
+def test_read_jsonl_tolerates_truncation_at_any_byte(tmp_path: Path) -> None:
     records = [{"step": 0, "loss": 2.5, "name": "é"}, {"step": 10, "loss": 1e-9}, {"step": 20}]
     lines = [json.dumps(record, ensure_ascii=False).encode() + b"\n" for record in records]
     content = b"".join(lines)
@@ -125,7 +125,7 @@ def test_read_jsonl_refuses_damage_before_the_last_line(tmp_path: Path) -> None:
         read_jsonl(path)
 
 
-def test_next_experiment_counts_on(tmp_path: Path) -> None:
+def test_next_experiment_increments_the_number(tmp_path: Path) -> None:
     workflow = tmp_path / "workflow"
     assert find_experiments(workflow) == []
     assert next_experiment(workflow).name == "exp_0001"

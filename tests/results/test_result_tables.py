@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from gossipsim.results import Results, higher_is_better, load, mean_table, write_tables
-from gossipsim.results.tables import as_csv
+from gossipsim.results.tables import format_csv
 from tests.results import fake_experiment
 
 DIVERGED = ("MLP", "SGD", "nodes=8, cycle_graph", 1)
@@ -79,7 +79,7 @@ def test_results_csv_has_the_agreed_columns(directory: Path, results: Results) -
             assert {row[name] for name in columns[9:]} == {""}
 
 
-def test_csv_lines_end_as_rfc_4180_wants(directory: Path) -> None:
+def test_csv_line_endings_follow_rfc_4180(directory: Path) -> None:
     for name in ("results.csv", "results_mean.csv"):
         content = (directory / name).read_bytes()
         assert content.endswith(b"\r\n")
@@ -149,7 +149,7 @@ def test_load_takes_the_newest_experiment_of_a_workflow(tmp_path: Path) -> None:
     assert load(tmp_path).name == "number 10"
 
 
-def test_load_says_what_a_wrong_directory_is(tmp_path: Path) -> None:
+def test_load_explains_a_wrong_directory(tmp_path: Path) -> None:
     directory = fake_experiment.experiment(tmp_path / "exp_0001", models=("MLP",))
     run = load(directory).runs[0].directory
     with pytest.raises(FileNotFoundError, match=r"it belongs to the experiment .*exp_0001, give that"):
@@ -179,6 +179,6 @@ def test_direction_of_metrics(metric: str, higher: bool) -> None:
     assert higher_is_better(metric) is higher
 
 
-def test_names_are_no_formulas_for_spreadsheets() -> None:
+def test_csv_escapes_spreadsheet_formulas() -> None:
     rows = [{"optimizer": name, "loss": -1.5} for name in ("=1+1", "+ momentum", "a=b")]
-    assert as_csv(["optimizer", "loss"], rows).splitlines()[1:] == [" =1+1,-1.5", " + momentum,-1.5", "a=b,-1.5"]
+    assert format_csv(["optimizer", "loss"], rows).splitlines()[1:] == [" =1+1,-1.5", " + momentum,-1.5", "a=b,-1.5"]

@@ -38,7 +38,7 @@ def test_interval_is_that_of_students_t(n: int) -> None:
     assert found.std == pytest.approx(np.std(values, ddof=1), rel=1e-12)
 
 
-def test_summary_of_little_and_of_nonsense() -> None:
+def test_summarize_handles_empty_and_non_finite_values() -> None:
     assert summarize([]) is None
     assert summarize([2.0, 2.0, 2.0]) == summarize(iter([2.0] * 3))
     with warnings.catch_warnings():
@@ -63,7 +63,7 @@ def test_shared_seeds_are_paired() -> None:
     assert (found.low, found.high) == (pytest.approx(interval.low), pytest.approx(interval.high))
 
 
-def test_other_seeds_by_welch() -> None:
+def test_unshared_seeds_use_welchs_test() -> None:
     a, b = draws(3, scale=0.1), draws(7, scale=3.0, seed=1)
     found = compare(sample(*a), sample(*b, first=10), "m")
     assert found is not None
@@ -75,7 +75,7 @@ def test_other_seeds_by_welch() -> None:
 
 
 @pytest.mark.parametrize("first", [0, 10])  # paired, and not
-def test_where_nothing_varies_the_difference_is_certain(first: int) -> None:
+def test_difference_is_certain_without_variance(first: int) -> None:
     same = compare(sample(2.0, 2.0), sample(2.0, 2.0, first=first), "m")
     assert same is not None
     assert (same.p, same.low, same.high, same.undecided) == (1.0, 0.0, 0.0, True)
@@ -92,7 +92,7 @@ def test_one_seed_has_a_difference_and_no_interval(a: tuple[float, ...], b: tupl
     assert (found.low, found.high, found.p, found.undecided) == (None, None, None, False)
 
 
-def test_nothing_is_said_of_what_is_not_finite_or_not_there() -> None:
+def test_compare_returns_none_for_missing_or_non_finite_values() -> None:
     assert compare(sample(1.0, math.nan), sample(1.0, 2.0), "m") is None
     assert compare(sample(1.0, 2.0), sample(1.0, math.inf), "m") is None
     assert compare(sample(1.0, 2.0), sample(1.0, 2.0), "other") is None

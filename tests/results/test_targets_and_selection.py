@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from gossipsim.results import Cell, Results, Run, load, mean_table, reached, value_of, write_json, write_tables
-from gossipsim.results.selection import edge_warnings, select
+from gossipsim.results.selection import edge_warnings, select_candidates
 from tests.results import fake_experiment
 
 TARGETS = {"test_accuracy": [0.69, 0.999], "train_loss": [1.0]}
@@ -33,13 +33,13 @@ def test_a_target_is_reached_by_the_first_record_that_is_good_enough() -> None:
     assert not [column for column in found if "0.95" in column]
 
 
-def test_what_is_not_a_number_reaches_nothing() -> None:
+def test_non_numbers_reach_no_target() -> None:
     history = [{"epoch": 0, "train_loss": float("nan")}, {"epoch": 1, "train_loss": None}, {"epoch": 2}]
     assert reached(run(history), {"train_loss": [1.0]}) == {}
     assert reached(run([{"epoch": 1, "train_loss": 0.5}]), {"train_loss": [1.0]}) == {"epochs_to_train_loss_1": 1}
 
 
-def test_a_relative_target_is_one_of_the_start() -> None:
+def test_relative_target_refers_to_the_initial_value() -> None:
     history = [{"round": k, "distance": 8.0 / 2**k, "test_accuracy": 0.1 * (k + 1)} for k in range(4)]
     found = reached(run(history), {"relative_distance": [0.25, 0.01], "relative_test_accuracy": [2]})
     assert found == {"rounds_to_relative_distance_0.25": 2, "rounds_to_relative_test_accuracy_2": 1}
@@ -76,7 +76,7 @@ def raw(run: Run) -> list[dict[str, Any]]:
     return [json.loads(line) for line in (run.directory / "history.jsonl").read_text().splitlines()]
 
 
-def test_targets_are_columns_that_the_raw_files_confirm(directory: Path, results: Results) -> None:
+def test_target_columns_match_the_raw_files(directory: Path, results: Results) -> None:
     table = fake_experiment.rows(directory / "results.csv")
     for row, run in zip(table, results.runs, strict=True):
         wanted = next((str(r["round"]) for r in raw(run) if r["test_accuracy"] >= 0.69), "")
@@ -87,7 +87,7 @@ def test_targets_are_columns_that_the_raw_files_confirm(directory: Path, results
     assert {row["rounds_to_test_accuracy_0.69"] for row in table} > {""}
 
 
-def test_their_means_say_how_many_seeds_got_there(directory: Path, results: Results) -> None:
+def test_target_means_count_the_seeds_that_reached_it(directory: Path, results: Results) -> None:
     table = fake_experiment.rows(directory / "results_mean.csv")
     counts = set()
     for row, cell in zip(table, results.cells, strict=True):
@@ -102,7 +102,7 @@ def test_their_means_say_how_many_seeds_got_there(directory: Path, results: Resu
     assert len(counts) > 1
 
 
-def test_the_best_by_validation_stands_for_its_optimizer(directory: Path, results: Results) -> None:
+def test_best_candidate_by_validation_represents_its_optimizer(directory: Path, results: Results) -> None:
     assert len(results.selections) == 4
     for selection in results.selections:
         assert (selection.optimizer, selection.metric, len(selection.candidates)) == ("SGD", "val_accuracy", 2)
@@ -134,16 +134,16 @@ def tuned(lr: float, *ends: dict[str, float], status: str = "complete") -> Cell:
     return Cell(runs[0].labels, {}, runs)
 
 
-def test_the_test_set_never_chooses() -> None:
+def test_selection_never_uses_the_test_set() -> None:
     cells = [tuned(0.1, {"val_loss": 1.0, "test_accuracy": 0.9}), tuned(1, {"val_loss": 0.5, "test_accuracy": 0.1})]
-    (selection,) = select(cells)
+    (selection,) = select_candidates(cells)
     assert selection.metric == "val_loss"
     assert selection.chosen is not None
     assert selection.chosen.params == {"lr": 1}
     with pytest.raises(ValueError, match="the test set cannot be used for selection"):
-        select(cells, "test_accuracy")
+        select_candidates(cells, "test_accuracy")
     with pytest.raises(ValueError, match="the test set cannot be used for selection"):
-        select(cells, "local_test_accuracy_worst")
+        select_candidates(cells, "local_test_accuracy_worst")
 
 
 @pytest.mark.parametrize(
@@ -161,22 +161,22 @@ def test_the_test_set_never_chooses() -> None:
         ({(0.9, 0.99): 1, (0.9, 0.999): 2}, None),
     ],
 )
-def test_a_best_value_at_the_edge_of_its_range_is_told(losses: dict[Any, float], told: str | None) -> None:
+def test_best_value_at_the_edge_of_its_range_warns(losses: dict[Any, float], told: str | None) -> None:
     cells = [tuned(0.1, {"val_loss": loss}) for loss in losses.values()]
     for cell, value in zip(cells, losses, strict=True):
         cell.runs[0].tuned.update(params={"lr": value})  # type: ignore[union-attr]
-    assert edge_warnings(select(cells)) == ([f"tune: {told}"] if told else [])
+    assert edge_warnings(select_candidates(cells)) == ([f"tune: {told}"] if told else [])
 
 
-def test_a_metric_may_be_named_and_ties_go_to_the_first() -> None:
+def test_selection_uses_the_named_metric_and_breaks_ties_by_order() -> None:
     cells = [tuned(0.1, {"suboptimality": 1.0, "train_loss": 3.0}), tuned(1, {"suboptimality": 1.0, "train_loss": 2.0})]
     for metric, lr in ((None, 0.1), ("train_loss", 1)):
-        (selection,) = select(cells, metric)
+        (selection,) = select_candidates(cells, metric)
         assert selection.chosen is not None
         assert selection.chosen.params == {"lr": lr}
 
 
-def test_the_cost_of_a_target_chooses_those_that_reach_it_first() -> None:
+def test_selection_by_cost_prefers_candidates_that_reach_the_target() -> None:
     """Of which a seed never gets there, that one loses, however fast the others are."""
 
     def candidate(lr: float, *rounds: int) -> Cell:
@@ -187,7 +187,7 @@ def test_the_cost_of_a_target_chooses_those_that_reach_it_first() -> None:
         return cell
 
     cells = [candidate(0.1, 30, 50), candidate(1, 20, 40), candidate(2, 5, 0)]
-    (selection,) = select(cells, "rounds_to_val_loss_0.2", {"val_loss": [0.2]})
+    (selection,) = select_candidates(cells, "rounds_to_val_loss_0.2", {"val_loss": [0.2]})
     assert [(each.validation and each.validation.mean, each.lost) for each in selection.candidates] == [
         (40, 0),
         (30, 0),
@@ -195,12 +195,12 @@ def test_the_cost_of_a_target_chooses_those_that_reach_it_first() -> None:
     ]
     assert selection.chosen is selection.candidates[1]
     with pytest.raises(ValueError, match="the test set cannot be used for selection"):
-        select(cells, "rounds_to_test_loss_0.2", {"test_loss": [0.2]})
+        select_candidates(cells, "rounds_to_test_loss_0.2", {"test_loss": [0.2]})
 
 
-def test_before_there_is_a_value_nothing_is_chosen_and_the_first_stands() -> None:
+def test_selection_without_values_shows_the_first_candidate() -> None:
     cells = [tuned(0.1, {}, status="missing"), tuned(1, {}, status="failed")]
-    (selection,) = select(cells)
+    (selection,) = select_candidates(cells)
     assert selection.chosen is None
     assert selection.standing is cells[0]
     results = Results(Path("x"), [run for cell in cells for run in cell.runs])
@@ -209,7 +209,7 @@ def test_before_there_is_a_value_nothing_is_chosen_and_the_first_stands() -> Non
     assert [cell.labels["optimizer"] for cell in results.selected_cells] == ["SGD(lr=0.1)"]
 
 
-def test_the_mean_square_distance_of_the_nodes_follows_from_what_is_recorded() -> None:
+def test_mean_square_distance_is_derived_from_recorded_metrics() -> None:
     rows, optimum = np.random.default_rng(0).standard_normal((6, 4)), np.ones(4)
     mean = rows.mean(axis=0)
     record = {"round": 3, "consensus": float(np.square(rows - mean).sum(1).mean())}

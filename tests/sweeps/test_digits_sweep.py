@@ -105,7 +105,7 @@ def of_cells(experiment: Path) -> dict[tuple[str, ...], list[dict[str, float]]]:
     return cells
 
 
-def test_every_run_is_there_and_complete(experiment: Path) -> None:
+def test_every_run_of_the_sweep_is_complete(experiment: Path) -> None:
     table = rows(experiment / "results.csv")
     assert len(table) == RUNS
     assert {row["status"] for row in table} == {"complete"}
@@ -147,7 +147,7 @@ def test_seeds_are_paired_over_cells(experiment: Path) -> None:
     assert len({value for values in firsts.values() for value in values}) == 3
 
 
-def test_the_report_and_the_tables_for_a_paper_show_it(experiment: Path) -> None:
+def test_report_and_paper_tables_show_the_best_cell(experiment: Path) -> None:
     page = (experiment / "report.html").read_bytes()
     assert len(page) <= 8_000_000
     raw = of_cells(experiment)

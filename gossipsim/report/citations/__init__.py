@@ -23,8 +23,8 @@ from gossipsim.results import find_experiments, read_json
 Spec = Mapping[str, Any]
 
 _SOFTWARE = {"gossipsim": "gossipsim", "torch": "paszke2019pytorch", "networkx": "hagberg2008networkx"}
-_NETWORK = ("topology", "weights", "links", "compression", "attack")
-_PARTS = ("strategy", "optimizer", "model", "task", "partition", *_NETWORK)
+_NETWORK_PARTS = ("topology", "weights", "links", "compression", "attack")
+_PARTS = ("strategy", "optimizer", "model", "task", "partition", *_NETWORK_PARTS)
 
 
 @dataclass
@@ -43,48 +43,48 @@ class Citation:
 
 
 @functools.cache
-def entries() -> dict[str, str]:
+def read_entries() -> dict[str, str]:
     """All entries of entries.bib, by key."""
     text = (files(__package__) / "entries.bib").read_text(encoding="utf-8")
-    found = re.findall(r"^@\w+\{([^,]+),\n.*?^\}$", text, re.MULTILINE | re.DOTALL)
+    keys = re.findall(r"^@\w+\{([^,]+),\n.*?^\}$", text, re.MULTILINE | re.DOTALL)
     blocks = re.split(r"\n\n(?=@)", text.strip())
-    return dict(zip(found, blocks, strict=True))
+    return dict(zip(keys, blocks, strict=True))
 
 
 @functools.cache
-def _data(name: str) -> dict[str, Any]:
+def _read_data(name: str) -> dict[str, Any]:
     content: dict[str, Any] = json.loads((files(__package__) / name).read_text(encoding="utf-8"))
     return content
 
 
-def sources_of(path: str, params: Mapping[str, Any], beside: Iterable[str] = ()) -> list[str]:
+def find_sources(path: str, params: Mapping[str, Any], other_paths: Iterable[str] = ()) -> list[str]:
     """BibTeX keys for a class with these params, or [] if none is known.
 
     Args:
-        beside: Class paths of the other components of the run, which can change the citation.
+        other_paths: Class paths of the other components of the run, which can change the citation.
 
-    >>> sources_of("gossipsim.strategies.gradient_tracking.GradientTracking", {"variant": "diging"})
+    >>> find_sources("gossipsim.strategies.gradient_tracking.GradientTracking", {"variant": "diging"})
     ['nedic2017diging']
     """
-    found: list[str] = []
-    for rule in _data("sources.json").get(_short(path), []):
+    keys: list[str] = []
+    for rule in _read_data("sources.json").get(_shorten_path(path), []):
         if isinstance(rule, str):
-            found.append(rule)
-        elif _applies(rule, params, {_short(other) for other in beside}):
-            found += rule["cite"]
-    return list(dict.fromkeys(found))
+            keys.append(rule)
+        elif _rule_applies(rule, params, {_shorten_path(other) for other in other_paths}):
+            keys += rule["cite"]
+    return list(dict.fromkeys(keys))
 
 
-def _short(path: str) -> str:
+def _shorten_path(path: str) -> str:
     """The package and name of a class, without the module: torch.optim.Adam for torch.optim.adam.Adam."""
     parts = path.split(".")
-    kept = 1 if parts[0] == "networkx" else 2
-    return ".".join([*parts[: min(kept, len(parts) - 1)], parts[-1]])
+    depth = 1 if parts[0] == "networkx" else 2
+    return ".".join([*parts[: min(depth, len(parts) - 1)], parts[-1]])
 
 
-def _applies(rule: Mapping[str, Any], params: Mapping[str, Any], beside: set[str]) -> bool:
+def _rule_applies(rule: Mapping[str, Any], params: Mapping[str, Any], other_paths: set[str]) -> bool:
     """Whether a rule of sources.json applies. null in a list of values matches a missing param."""
-    if "with" in rule and beside.isdisjoint(rule["with"]):
+    if "with" in rule and other_paths.isdisjoint(rule["with"]):
         return False
     if any(params.get(name) in values for name, values in rule.get("unless", {}).items()):
         return False
@@ -101,21 +101,21 @@ def cite(runs: Iterable[Spec], packages: Mapping[str, str]) -> tuple[list[Citati
     cited: dict[str, Citation] = {}
     unknown: dict[str, None] = {}
     for run in runs:
-        for kind, spec, beside in _used(run):
-            keys = sources_of(spec["class"], spec.get("params") or {}, beside)
+        for role, spec, other_paths in _iter_used_parts(run):
+            keys = find_sources(spec["class"], spec.get("params") or {}, other_paths)
             if not keys and not spec["class"].startswith(("gossipsim.", "torch.", "networkx.")):
                 unknown[spec["class"]] = None
             for key in keys:
-                _note(cited, key, f"{kind} {spec['class']}")
+                _add_citation(cited, key, f"{role} {spec['class']}")
     for package, key in _SOFTWARE.items():
         version = packages.get(package)
-        _note(cited, key, f"software {package}{f' {version}' if version else ''}", version)
+        _add_citation(cited, key, f"software {package}{f' {version}' if version else ''}", version)
     order = [*_PARTS, "software"]
-    return sorted(cited.values(), key=lambda one: order.index(one.reasons[0].split()[0])), list(unknown)
+    return sorted(cited.values(), key=lambda citation: order.index(citation.reasons[0].split()[0])), list(unknown)
 
 
-def _note(cited: dict[str, Citation], key: str, reason: str, version: str | None = None) -> None:
-    bibtex = entries()[key]
+def _add_citation(cited: dict[str, Citation], key: str, reason: str, version: str | None = None) -> None:
+    bibtex = read_entries()[key]
     if version:
         bibtex = f"{bibtex[:-1]}  note = {{Version {version}}},\n}}"
     citation = cited.setdefault(key, Citation(key, bibtex, []))
@@ -123,39 +123,39 @@ def _note(cited: dict[str, Citation], key: str, reason: str, version: str | None
         citation.reasons.append(reason)
 
 
-def _used(run: Spec) -> Iterator[tuple[str, Spec, list[str]]]:
+def _iter_used_parts(run: Spec) -> Iterator[tuple[str, Spec, list[str]]]:
     """Yields (kind, spec, class paths of all components) for each component that the run used, including nested specs.
 
     With a single node, network and partition are not used. Some strategies do not use the graph.
     """
     network = run.get("network") or {}
     network = {**network, "attack": network.get("byzantine", {}).get("attack")}
-    skipped = {"strategy", "partition", *_NETWORK} if network.get("nodes", 1) == 1 else set[str]()
+    skipped = {"strategy", "partition", *_NETWORK_PARTS} if network.get("nodes", 1) == 1 else set[str]()
     if _ignores_graph(run["strategy"]):
         skipped |= {"topology", "weights"}
-    parts = {kind: network.get(kind) if kind in _NETWORK else run.get(kind) for kind in _PARTS}
-    used = {kind: spec for kind, spec in parts.items() if spec and kind not in skipped}
+    parts = {role: network.get(role) if role in _NETWORK_PARTS else run.get(role) for role in _PARTS}
+    used = {role: spec for role, spec in parts.items() if spec and role not in skipped}
     paths = [spec["class"] for spec in used.values()]
-    for kind, spec in used.items():
-        for inside in _nested(spec):
-            yield kind, inside, paths
+    for role, spec in used.items():
+        for nested in _iter_nested_specs(spec):
+            yield role, nested, paths
 
 
 def _ignores_graph(strategy: Spec) -> bool:
-    conditions = _data("ignores_graph.json").get(_short(strategy["class"]))
-    return conditions is not None and _applies({"params": conditions}, strategy.get("params") or {}, set())
+    conditions = _read_data("ignores_graph.json").get(_shorten_path(strategy["class"]))
+    return conditions is not None and _rule_applies({"params": conditions}, strategy.get("params") or {}, set())
 
 
-def _nested(value: Any) -> Iterator[Spec]:
+def _iter_nested_specs(value: object) -> Iterator[Spec]:
     """Yields a spec and the specs inside it, outermost first."""
     if isinstance(value, Mapping):
         if isinstance(value.get("class"), str):
             yield value
-        for each in value.values():
-            yield from _nested(each)
+        for child in value.values():
+            yield from _iter_nested_specs(child)
     elif isinstance(value, list):
-        for each in value:
-            yield from _nested(each)
+        for child in value:
+            yield from _iter_nested_specs(child)
 
 
 def specs_of(path: Path) -> tuple[list[dict[str, Any]], dict[str, str]]:
@@ -171,18 +171,18 @@ def specs_of(path: Path) -> tuple[list[dict[str, Any]], dict[str, str]]:
 
         return [run.resolved() for run in plan(configuration).runs], {}
     if (path / "run.json").is_file():
-        return [read_json(path / "run.json")["spec"]], _packages(path)
-    experiment = path if (path / "resolved.json").is_file() else _newest(path)
+        return [read_json(path / "run.json")["spec"]], _read_package_versions(path)
+    experiment = path if (path / "resolved.json").is_file() else _find_newest_experiment(path)
     records = [
         experiment / entry["directory"] / "run.json" for entry in read_json(experiment / "resolved.json")["runs"]
     ]
     specs = [read_json(record)["spec"] for record in records if record.is_file()]
     if not specs:
         raise ValueError(f"{experiment}: no run has started; use its experiment file instead")
-    return specs, _packages(experiment)
+    return specs, _read_package_versions(experiment)
 
 
-def _newest(path: Path) -> Path:
+def _find_newest_experiment(path: Path) -> Path:
     for candidate in reversed(find_experiments(path)):
         if (candidate / "resolved.json").is_file():
             return candidate
@@ -191,7 +191,7 @@ def _newest(path: Path) -> Path:
     )
 
 
-def _packages(directory: Path) -> dict[str, str]:
+def _read_package_versions(directory: Path) -> dict[str, str]:
     """Package versions in the env.json of the experiment that contains a directory."""
     for folder in (directory, *directory.resolve().parents):
         if (folder / "resolved.json").is_file():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any, Literal
+from typing import Literal
 
 import numpy as np
 from matplotlib.axes import Axes
@@ -20,14 +20,14 @@ from matplotlib.ticker import (
 )
 from numpy.typing import NDArray
 
-from gossipsim.config.models import Axis as Asked
-from gossipsim.report import metrics as names
+from gossipsim.config.models import Axis as AxisConfig
+from gossipsim.report import metrics as report_metrics
 from gossipsim.report.curves import Curve
-from gossipsim.report.scales import after_start, log_limits, wants_log_cost, with_margin
+from gossipsim.report.scales import add_margin, compute_log_limits, prefers_log_cost, trim_untrained_range
 
-_COUNTS = 3  # range of whole numbers from which they have whole ticks
-_WIDE = 2.0  # inches, of an axis with room for many ticks
-_DIGIT, _GAP_OF_LABELS = 0.062, 0.05  # inches, of tick labels
+_MIN_INTEGER_RANGE = 3  # range of whole numbers from which they have whole ticks
+_WIDE_AXIS_INCHES = 2.0  # inches, of an axis with room for many ticks
+_DIGIT_WIDTH, _LABEL_GAP = 0.062, 0.05  # inches, of tick labels
 OVERHANG = 0.08  # inches, that a tick label may reach beyond its axis: the next panel is near
 
 
@@ -44,62 +44,66 @@ def scale_vertically(axes: Axes, curves: Sequence[Curve], metric: str, *, bands:
     means = np.concatenate([line.mean for line in curves])
     spread = [line.mean + sign * line.std for line in curves if bands and line.std is not None for sign in (-1, 1)]
     values = np.concatenate([means, *spread])
-    axes.set_ylabel(names.label(metric))
-    if limits := log_limits(means, values, metric, curves):
+    axes.set_ylabel(report_metrics.format_label(metric))
+    if limits := compute_log_limits(means, values, metric, curves):
         axes.set_yscale("log", nonpositive="clip")
         low, high = lowest, _ = limits
-        rounded = bool((means < low).any())
-        if rounded:
+        has_noise = bool((means < low).any())
+        if has_noise:
             low *= (low / high) ** 0.12  # room for the edge, apart from the lowest value that means something
         axes.set_ylim(low, high)
-        log_ticks(axes.yaxis, *limits)
-        if rounded:
-            _edge(axes.yaxis, low)
+        set_log_ticks(axes.yaxis, *limits)
+        if has_noise:
+            _label_zero_edge(axes.yaxis, low)
         return lowest
     axes.set_yscale("linear")
     low, high = float(values.min()), float(values.max())
     if not start:
-        low, high = after_start(curves, low, high, bands=bands, hidden=axes.get_xscale() == "log")
-    if low == high == 0 and names.never_negative(metric):
+        low, high = trim_untrained_range(curves, low, high, bands=bands, hidden=axes.get_xscale() == "log")
+    if low == high == 0 and report_metrics.is_never_negative(metric):
         high = 1.0
-    axes.set_ylim(with_margin(low, high))
-    whole = high - low >= _COUNTS and bool((means == np.round(means)).all())
-    axes.yaxis.set_major_locator(MaxNLocator(nbins=6, integer=whole))
+    axes.set_ylim(add_margin(low, high))
+    is_integer = high - low >= _MIN_INTEGER_RANGE and bool((means == np.round(means)).all())
+    axes.yaxis.set_major_locator(MaxNLocator(nbins=6, integer=is_integer))
     largest = max(abs(low), abs(high))
     if largest == 0 or 1e-3 < largest < 1e5:
         axes.yaxis.set_major_formatter(ScalarFormatter(useOffset=False))
         return -math.inf
     power = math.floor(math.log10(largest))  # in the label: above the axis it would stand in the title
-    axes.set_ylabel(f"{names.label(metric)} (1e{power})")
+    axes.set_ylabel(f"{report_metrics.format_label(metric)} (1e{power})")
     axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value / 10.0**power:.3g}"))
     return -math.inf
 
 
-def _edge(axis: Axis, low: float) -> None:
+def _label_zero_edge(axis: Axis, low: float) -> None:
     """Labels the edge of a log axis "≈ 0", for values that are zero up to rounding."""
     locator, formatter = axis.get_major_locator(), axis.get_major_formatter()
     axis.set_major_locator(FixedLocator([low, *locator()]))
-    axis.set_major_formatter(FuncFormatter(lambda value, at: "≈ 0" if value <= low * 1.01 else formatter(value, at)))
+    axis.set_major_formatter(
+        FuncFormatter(lambda value, position: "≈ 0" if value <= low * 1.01 else formatter(value, position))
+    )
 
 
-def log_ticks(axis: Axis, low: float, high: float, written: Formatter | None = None) -> None:
-    """Ticks at decades, and between them on a short axis. Labels are powers of ten unless `written` formats them."""
+def set_log_ticks(axis: Axis, low: float, high: float, formatter: Formatter | None = None) -> None:
+    """Ticks at decades, and between them on a short axis. Labels are powers of ten unless `formatter` formats them."""
     first, last = math.floor(math.log10(low)), math.ceil(math.log10(high))
     decades = math.log10(high / low)
     if decades < 2:
         ticks = [digit * 10.0**power for power in range(first, last + 1) for digit in (1, 2, 5)]
         if sum(low <= tick <= high for tick in ticks) < 2:
             ticks = [float(tick) for tick in MaxNLocator(nbins=5).tick_values(low, high)]
-        axis.set_major_formatter(written or FuncFormatter(lambda value, _: f"{value:g}"))
+        axis.set_major_formatter(formatter or FuncFormatter(lambda value, _: f"{value:g}"))
     else:
         stride = math.ceil(decades / 7)
         ticks = [10.0**power for power in range(first, last + 1) if power % stride == 0]
-        power_of_ten = FuncFormatter(lambda value, _: names.power_of_ten(round(math.log10(value))))
-        axis.set_major_formatter(written or power_of_ten)
+        power_of_ten = FuncFormatter(lambda value, _: report_metrics.format_power_of_ten(round(math.log10(value))))
+        axis.set_major_formatter(formatter or power_of_ten)
     axis.set_major_locator(FixedLocator([tick for tick in ticks if low <= tick <= high]))
     minor = [digit * 10.0**power for power in range(first, last + 1) for digit in range(2, 10)]
-    small = decades < 4
-    axis.set_minor_locator(FixedLocator([tick for tick in minor if low <= tick <= high]) if small else NullLocator())
+    has_minor_ticks = decades < 4
+    axis.set_minor_locator(
+        FixedLocator([tick for tick in minor if low <= tick <= high]) if has_minor_ticks else NullLocator()
+    )
     axis.set_minor_formatter(FuncFormatter(lambda *_: ""))
 
 
@@ -108,79 +112,83 @@ def scale_horizontally(axes: Axes, curves: Sequence[Curve], x: str) -> None:
 
     A cost axis is logarithmic if some curves end long before others; it then begins at the first record after zero.
     """
-    axes.set_xlabel(names.label(x))
+    axes.set_xlabel(report_metrics.format_label(x))
     ends = [line.x[-1] for line in curves]
     low, high = min(line.x[0] for line in curves), max(ends)
-    if wants_log_cost(x, ends):
+    if prefers_log_cost(x, ends):
         low = low or min(line.x[line.x > 0][0] for line in curves)
         axes.set_xscale("log", nonpositive="mask")
         axes.set_xlim(low / 1.1, high * 1.1)
-        log_ticks(axes.xaxis, low, high, EngFormatter(unit="B") if x == "bytes_sent" else None)
-        space_out(axes)
+        set_log_ticks(axes.xaxis, low, high, EngFormatter(unit="B") if x == "bytes_sent" else None)
+        thin_ticks(axes)
         return
     axes.set_xscale("linear")
     margin = 0.02 * (high - low)
     axes.set_xlim(low - margin, high + margin)
-    wide = width(axes) > _WIDE
+    wide = measure_width(axes) > _WIDE_AXIS_INCHES
     if x == "bytes_sent":
         axes.xaxis.set_major_locator(MaxNLocator(nbins=5 if wide else 3))
         axes.xaxis.set_major_formatter(EngFormatter(unit="B"))
     else:
         axes.xaxis.set_major_locator(MaxNLocator(nbins=7 if wide else 5, integer=x != "sim_time"))
         axes.xaxis.set_major_formatter(ScalarFormatter(useOffset=False))
-    space_out(axes)
+    thin_ticks(axes)
 
 
-def as_asked(axes: Axes, side: Literal["x", "y"], asked: Asked, values: NDArray[Any], *, logarithmic: bool) -> None:
+def apply_axis_config(
+    axes: Axes, side: Literal["x", "y"], config: AxisConfig, values: NDArray[np.float64], *, logarithmic: bool
+) -> None:
     """Applies the scale, limits and label given in the configuration; keeps the others."""
     axis = axes.xaxis if side == "x" else axes.yaxis
-    if asked.label:
-        axis.set_label_text(asked.label)
-    if asked.limits is None and logarithmic == (axis.get_scale() == "log"):
+    if config.label:
+        axis.set_label_text(config.label)
+    if config.limits is None and logarithmic == (axis.get_scale() == "log"):
         return
-    shown = values[(values > 0) & np.isfinite(values)] if logarithmic else values[np.isfinite(values)]
-    low, high = asked.limits or (float(shown.min()), float(shown.max()))
-    if asked.limits is None:  # some room
-        low, high = (low / 1.2, high * 1.2) if logarithmic else with_margin(low, high)
-    before = axis.get_major_formatter()
-    set_scale, beyond = (axes.set_xscale, "mask") if side == "x" else (axes.set_yscale, "clip")
-    set_scale("log", nonpositive=beyond) if logarithmic else set_scale("linear")
+    visible = values[(values > 0) & np.isfinite(values)] if logarithmic else values[np.isfinite(values)]
+    low, high = config.limits or (float(visible.min()), float(visible.max()))
+    if config.limits is None:  # some room
+        low, high = (low / 1.2, high * 1.2) if logarithmic else add_margin(low, high)
+    previous = axis.get_major_formatter()
+    set_scale, nonpositive = (axes.set_xscale, "mask") if side == "x" else (axes.set_yscale, "clip")
+    set_scale("log", nonpositive=nonpositive) if logarithmic else set_scale("linear")
     axes.set(**{f"{side}lim": (low, high)})
-    written = before if isinstance(before, EngFormatter) else None
+    formatter = previous if isinstance(previous, EngFormatter) else None
     if logarithmic:
-        log_ticks(axis, low, high, written)
+        set_log_ticks(axis, low, high, formatter)
     else:
         axis.set_major_locator(MaxNLocator(nbins=6))
-        axis.set_major_formatter(written or ScalarFormatter(useOffset=False))
+        axis.set_major_formatter(formatter or ScalarFormatter(useOffset=False))
         axis.set_minor_locator(NullLocator())
     if side == "x":
-        space_out(axes)
+        thin_ticks(axes)
 
 
-def width(axes: Axes) -> float:
+def measure_width(axes: Axes) -> float:
     """Width in inches."""
     return float(axes.bbox.width / axes.figure.dpi)
 
 
-def space_out(axes: Axes) -> None:
+def thin_ticks(axes: Axes) -> None:
     """Drops ticks of the horizontal axis until no labels overlap, including those of neighboring panels."""
     axis, (low, high) = axes.xaxis, sorted(axes.get_xlim())
     ticks = [float(tick) for tick in axis.get_major_locator()() if low <= tick <= high]
     if not ticks:
         return
-    halves = label_widths(axis.get_major_formatter().format_ticks(ticks)) / 2
-    places = axes.get_xaxis_transform().transform([(tick, 0.0) for tick in ticks])[:, 0]
+    half_widths = estimate_label_widths(axis.get_major_formatter().format_ticks(ticks)) / 2
+    pixels = axes.get_xaxis_transform().transform([(tick, 0.0) for tick in ticks])[:, 0]
     left, right = axes.get_xaxis_transform().transform([(low, 0.0), (high, 0.0)])[:, 0]
-    at = (places - left) / (right - left) * width(axes)
-    inside = np.flatnonzero((at - halves >= -OVERHANG) & (at + halves <= width(axes) + OVERHANG))
+    inches = (pixels - left) / (right - left) * measure_width(axes)
+    inside = np.flatnonzero(
+        (inches - half_widths >= -OVERHANG) & (inches + half_widths <= measure_width(axes) + OVERHANG)
+    )
     for stride in range(1, len(inside) + 1):
         for first in range(stride):
-            kept = inside[first::stride]
-            if (np.diff(at[kept]) >= halves[kept][1:] + halves[kept][:-1] + _GAP_OF_LABELS).all():
-                axis.set_major_locator(FixedLocator([ticks[number] for number in kept]))
+            indices = inside[first::stride]
+            if (np.diff(inches[indices]) >= half_widths[indices][1:] + half_widths[indices][:-1] + _LABEL_GAP).all():
+                axis.set_major_locator(FixedLocator([ticks[index] for index in indices]))
                 return
 
 
-def label_widths(texts: Sequence[str]) -> NDArray[np.float64]:
+def estimate_label_widths(texts: Sequence[str]) -> NDArray[np.float64]:
     """Approximate width of tick labels in inches. Measuring them would take as long as drawing them."""
-    return _DIGIT * np.array([len(text) for text in texts], dtype=np.float64)
+    return _DIGIT_WIDTH * np.array([len(text) for text in texts], dtype=np.float64)

@@ -15,7 +15,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator, NullFormatter, StrMethodFormatter
 
-REACHED, MISSED = "#1b7f79", "#c44e52"
+REACHED_COLOR, MISSED_COLOR = "#1b7f79", "#c44e52"
 
 
 def draw(measured: dict[str, Any], path: Path) -> None:
@@ -24,26 +24,28 @@ def draw(measured: dict[str, Any], path: Path) -> None:
     Args:
         measured: the output of `gossipsim bench --json`.
     """
-    goals, curve = _against_goals(measured), _curve(measured)
+    goals, curve = _compare_with_goals(measured), _extract_scaling_curve(measured)
     panels: list[tuple[Callable[[Axes], None], float]] = []
     if goals:
-        panels.append((lambda ax: _bars(ax, goals), _height(goals)))
+        panels.append((lambda ax: _draw_goal_bars(ax, goals), _compute_panel_height(goals)))
     if curve:
-        panels.append((lambda ax: _line(ax, curve), 3.0))
-    for unit, values in ({} if panels else _by_unit(measured)).items():
-        panels.append((partial(_plain, unit=unit, values=values), _height(values)))
+        panels.append((lambda ax: _draw_scaling_curve(ax, curve), 3.0))
+    for unit, values in ({} if panels else _group_by_unit(measured)).items():
+        panels.append((partial(_draw_value_bars, unit=unit, values=values), _compute_panel_height(values)))
     figure = Figure(figsize=(10, 1.2 + sum(size for _, size in panels)), layout="constrained")
     if panels:
         axes = figure.subplots(len(panels), 1, squeeze=False, height_ratios=[size for _, size in panels])[:, 0]
         for ax, (draw_panel, _) in zip(axes, panels, strict=True):
             draw_panel(ax)
-    about = measured["machine"]
-    title = f"gossipsim {about['gossipsim']}, torch {about['torch']}, {about['processor']}, {about['cores']} cores"
+    machine = measured["machine"]
+    title = (
+        f"gossipsim {machine['gossipsim']}, torch {machine['torch']}, {machine['processor']}, {machine['cores']} cores"
+    )
     figure.suptitle(title, fontsize=9)
     figure.savefig(path, dpi=144)
 
 
-def _height(bars: Sized) -> float:
+def _compute_panel_height(bars: Sized) -> float:
     """Inches."""
     return 0.7 + 0.3 * len(bars)
 
@@ -52,46 +54,48 @@ Bar = tuple[str, float, bool]
 """A name, how many times better than the goal, and whether the goal is reached."""
 
 
-def _against_goals(measured: dict[str, Any]) -> list[Bar]:
-    found = []
+def _compare_with_goals(measured: dict[str, Any]) -> list[Bar]:
+    bars = []
     for suite, values in measured["suites"].items():
-        for name, about in values["figures"].items():
-            if about["goal"] is None:
+        for name, figure in values["figures"].items():
+            if figure["goal"] is None:
                 continue
-            kind, goal = about["goal"].split()
-            limit, value = float(goal.replace(",", "")), about["value"]
-            better = limit / value if kind == "<=" else value / limit
-            found.append((f"{suite}: {name} ({value:,.3g}, goal {about['goal']})", better, bool(about["holds"])))
-    return found
+            relation, goal = figure["goal"].split()
+            limit, value = float(goal.replace(",", "")), figure["value"]
+            ratio = limit / value if relation == "<=" else value / limit
+            bars.append((f"{suite}: {name} ({value:,.3g}, goal {figure['goal']})", ratio, bool(figure["holds"])))
+    return bars
 
 
-def _curve(measured: dict[str, Any]) -> list[tuple[int, float]]:
+def _extract_scaling_curve(measured: dict[str, Any]) -> list[tuple[int, float]]:
     """(nodes, microseconds of a node-step)."""
     figures = measured["suites"].get("scaling", {"figures": {}})["figures"]
-    named = ((re.fullmatch(r"N=(\d+): .*", name), about["value"]) for name, about in figures.items())
-    return [(int(match[1]), value) for match, value in named if match]
+    matches = ((re.fullmatch(r"N=(\d+): .*", name), figure["value"]) for name, figure in figures.items())
+    return [(int(match[1]), value) for match, value in matches if match]
 
 
-def _by_unit(measured: dict[str, Any]) -> dict[str, dict[str, float]]:
+def _group_by_unit(measured: dict[str, Any]) -> dict[str, dict[str, float]]:
     """All figures, those of a unit together."""
-    found: dict[str, dict[str, float]] = {}
+    groups: dict[str, dict[str, float]] = {}
     for suite, values in measured["suites"].items():
-        for name, about in values["figures"].items():
-            found.setdefault(about["unit"], {})[f"{suite}: {name}"] = about["value"]
-    return found
+        for name, figure in values["figures"].items():
+            groups.setdefault(figure["unit"], {})[f"{suite}: {name}"] = figure["value"]
+    return groups
 
 
-def _plain(ax: Axes, *, unit: str, values: dict[str, float]) -> None:
-    ax.bar_label(ax.barh(list(values), list(values.values()), color=REACHED), fmt="{:,.3g}", padding=3, fontsize=7)
+def _draw_value_bars(ax: Axes, *, unit: str, values: dict[str, float]) -> None:
+    ax.bar_label(
+        ax.barh(list(values), list(values.values()), color=REACHED_COLOR), fmt="{:,.3g}", padding=3, fontsize=7
+    )
     ax.margins(x=0.08)
     ax.invert_yaxis()
     ax.tick_params(labelsize=7)
     ax.set_xlabel(unit)
 
 
-def _bars(ax: Axes, bars: list[Bar]) -> None:
+def _draw_goal_bars(ax: Axes, bars: list[Bar]) -> None:
     names, values, reached = zip(*bars, strict=True)
-    ax.barh(names, values, color=[REACHED if holds else MISSED for holds in reached])
+    ax.barh(names, values, color=[REACHED_COLOR if holds else MISSED_COLOR for holds in reached])
     ax.axvline(1.0, color="black", linewidth=1)
     ax.set_xscale("log")
     ax.xaxis.set_major_locator(LogLocator(subs=(1.0, 2.0, 5.0)))
@@ -102,9 +106,9 @@ def _bars(ax: Axes, bars: list[Bar]) -> None:
     ax.set_xlabel("times better than the goal (line: the goal)")
 
 
-def _line(ax: Axes, curve: list[tuple[int, float]]) -> None:
+def _draw_scaling_curve(ax: Axes, curve: list[tuple[int, float]]) -> None:
     nodes, cost = zip(*curve, strict=True)
-    ax.plot(nodes, cost, marker="o", color=REACHED)
+    ax.plot(nodes, cost, marker="o", color=REACHED_COLOR)
     ax.set_xscale("log", base=2)
     ax.set_xticks(nodes, [str(n) for n in nodes])
     ax.set_ylim(bottom=0)

@@ -20,41 +20,41 @@ from gossipsim.config import Figure
 from gossipsim.config.models import Reference
 from gossipsim.config.sweep import is_spec_path
 from gossipsim.report.curves import Curve
-from gossipsim.report.figures.axes import as_asked, scale_horizontally, scale_vertically
-from gossipsim.report.figures.final_values import place_numbers, wants_log_axis
-from gossipsim.report.figures.frame import MUTED, NEUTRAL, WIDTH, Facets, facets, frame
+from gossipsim.report.figures.axes import apply_axis_config, scale_horizontally, scale_vertically
+from gossipsim.report.figures.final_values import prefers_log_axis, set_numeric_ticks
+from gossipsim.report.figures.frame import MUTED, NEUTRAL, WIDTH, Facets, build_frame, choose_facets
 from gossipsim.report.figures.lines import (
+    AxisPositions,
     Line,
-    Places,
-    asked,
-    curves,
-    grouped,
-    measuring,
-    notes_of,
-    on_axes,
-    places_of,
-    scalings,
-    values_of,
+    build_curve_lines,
+    build_measure,
+    build_sweep_lines,
+    format_notes,
+    group_custom_lines,
+    group_lines,
+    measure_seeds,
+    position_cells,
+    to_axis_coordinates,
 )
-from gossipsim.report.figures.settings import Plot, save, set_up
+from gossipsim.report.figures.settings import Plot, configure_matplotlib, save_plot
 from gossipsim.report.provenance import Provenance
 from gossipsim.report.scales import spans_decades
 from gossipsim.report.style import MARKERS, TOPOLOGY, Composition, Style, Styles
 from gossipsim.results import COUNTERS, Cell, Results, matches, unique_names
 
-BANDS_UP_TO = 12  # curves in a panel; more bands than that hide each other
+MAX_BANDS = 12  # curves in a panel; more bands than that hide each other
 _DASHED = (0, (4, 2))
-_RING: dict[str, Any] = {"linestyle": "", "markersize": 6.5, "fillstyle": "none", "markeredgewidth": 0.9}
+_RING_STYLE: dict[str, Any] = {"linestyle": "", "markersize": 6.5, "fillstyle": "none", "markeredgewidth": 0.9}
 
 
 @dataclass(frozen=True)
-class _Published:
+class _PublishedPoints:
     """Points of a paper that belong to a line, or to none that was measured."""
 
     name: str
     x: NDArray[np.float64]
     y: NDArray[np.float64]
-    colour: str
+    color: str
     marker: str
     panels: frozenset[str]
     """The panels that have the line; empty for all of them."""
@@ -72,17 +72,17 @@ class _Scales:
     def fit(self, line: Line) -> tuple[float, float] | None:
         return line.fit(log_x=self.log_x, log_y=self.log_y)
 
-    def along(self, low: float, high: float) -> NDArray[np.float64]:
+    def space_evenly(self, low: float, high: float) -> NDArray[np.float64]:
         """Places from one end to the other."""
         return np.exp(np.linspace(np.log(low), np.log(high), 50)) if self.log_x else np.linspace(low, high, 50)
 
-    def straight(self, x: NDArray[np.float64], slope: float, offset: float) -> NDArray[np.float64]:
+    def evaluate_line(self, x: NDArray[np.float64], slope: float, offset: float) -> NDArray[np.float64]:
         y = slope * (np.log(x) if self.log_x else x) + offset
         return np.exp(y) if self.log_y else y
 
 
-def compose(
-    figure: Figure, found: Sequence[Line], cells: Sequence[Cell], laid_out: Facets, title: str, notes: Sequence[str]
+def compose_figure(
+    figure: Figure, lines: Sequence[Line], cells: Sequence[Cell], layout: Facets, title: str, notes: Sequence[str]
 ) -> matplotlib.figure.Figure:
     """Draws the lines, each in its panel.
 
@@ -90,162 +90,172 @@ def compose(
         cells: the cells in the lines, which determine the panels.
         title, notes: used unless the figure defines its own.
     """
-    published = _published(figure, found)
-    across = [line.curve for line in found] + [one.curve for one in published]
-    scales = _scales(figure, across)
-    shown = frame(
+    published = _collect_published(figure, lines)
+    all_curves = [line.curve for line in lines] + [points.curve for points in published]
+    scales = _choose_scales(figure, all_curves)
+    figure_frame = build_frame(
         cells,
-        laid_out,
+        layout,
         title if figure.title is None else figure.title,
         notes if figure.note is None else [figure.note],
-        handles=list(_handles(figure, found, published, scales)),
+        handles=list(_iter_legend_handles(figure, lines, published, scales)),
         width=figure.width or WIDTH,
     )
-    FigureCanvasAgg(shown.figure)
-    for panel, axes in shown.panels.items():
-        _scale(axes, figure, across, scales)
-        there = [line for line in found if line.panel == panel]
-        draw_curves(axes, [(line.style, line.curve) for line in there if not line.dotted])
-        for line in there:
+    FigureCanvasAgg(figure_frame.figure)
+    for panel, axes in figure_frame.panels.items():
+        _scale_axes(axes, figure, all_curves, scales)
+        panel_lines = [line for line in lines if line.panel == panel]
+        draw_curves(axes, [(line.style, line.curve) for line in panel_lines if not line.dotted])
+        for line in panel_lines:
             _draw_line(axes, line, scales.fit(line) if figure.fit else None, scales)
         for reference in figure.references:
-            _draw_reference(axes, reference, there, scales)
-        for one in published:
-            if panel in one.panels or not one.panels:
-                axes.plot(one.x, one.y, color=one.colour, marker=one.marker, zorder=4, **_RING)
-    shown.label()
-    return shown.figure
+            _draw_reference(axes, reference, panel_lines, scales)
+        for points in published:
+            if panel in points.panels or not points.panels:
+                axes.plot(points.x, points.y, color=points.color, marker=points.marker, zorder=4, **_RING_STYLE)
+    figure_frame.label()
+    return figure_frame.figure
 
 
-def draw_curves(axes: Axes, drawn: Sequence[tuple[Style, Curve]], *, bands: bool = True, lowest: float = -1.0) -> None:
+def draw_curves(
+    axes: Axes, styled_curves: Sequence[tuple[Style, Curve]], *, bands: bool = True, lowest: float = -1.0
+) -> None:
     """Draws curves; values below `lowest`, the smallest meaningful one, are drawn at the edge.
 
     On a log axis, leaves out records before the first positive value, when all nodes are still equal. A curve that is
     zero throughout, like the consensus error of a single node, is drawn at the edge.
     """
     edge = axes.get_ylim()[0]
-    crowded = len(drawn) > 4
-    along = axes.get_xscale() == "log"  # markers at even distances on paper, not in records
-    for number, (style, line) in enumerate(drawn):
-        every = max(1, len(line.x) // 6)
+    crowded = len(styled_curves) > 4
+    log_x = axes.get_xscale() == "log"  # markers at even distances on paper, not in records
+    for index, (style, line) in enumerate(styled_curves):
+        stride = max(1, len(line.x) // 6)
         begun = np.maximum.accumulate(line.mean > 0) | (lowest < 0) | (not (line.mean > 0).any())
         axes.plot(
             line.x,
             np.where(begun, np.where(line.mean < lowest, edge, line.mean), np.nan),
-            color=style.colour,
+            color=style.color,
             linestyle=style.dash,
-            marker=style.marker if len(drawn) > 1 else "",
-            markevery=(0.2 * (number + 0.5) / len(drawn), 0.2) if along else (number * every // len(drawn), every),
+            marker=style.marker if len(styled_curves) > 1 else "",
+            markevery=(0.2 * (index + 0.5) / len(styled_curves), 0.2)
+            if log_x
+            else (index * stride // len(styled_curves), stride),
             linewidth=1.0 if crowded else 1.2,
             markersize=2.6 if crowded else 3.2,
             alpha=0.9,
         )
         if bands and line.std is not None:
             low, high = line.mean - line.std, line.mean + line.std
-            axes.fill_between(line.x, low, high, color=style.colour, alpha=0.1 if crowded else 0.15, linewidth=0)
+            axes.fill_between(line.x, low, high, color=style.color, alpha=0.1 if crowded else 0.15, linewidth=0)
 
 
-def _published(figure: Figure, found: Sequence[Line]) -> list[_Published]:
+def _collect_published(figure: Figure, figure_lines: Sequence[Line]) -> list[_PublishedPoints]:
     """Published points, in the color of the line with the same name; others get a marker of their own."""
     points = figure.published if isinstance(figure.published, dict) else {}
-    lines = {line.name: line for line in found}
+    lines = {line.name: line for line in figure_lines}
     others = [name for name in points if name not in lines]
     return [
-        _Published(
+        _PublishedPoints(
             name,
             x=np.array([x for x, _ in pairs], dtype=np.float64),
             y=np.array([y for _, y in pairs], dtype=np.float64),
-            colour=lines[name].style.colour if name in lines else NEUTRAL,
+            color=lines[name].style.color if name in lines else NEUTRAL,
             marker="o" if name in lines else MARKERS[(1 + others.index(name)) % len(MARKERS)],
-            panels=frozenset(line.panel for line in found if line.name == name),
+            panels=frozenset(line.panel for line in figure_lines if line.name == name),
         )
         for name, pairs in points.items()
     ]
 
 
-def _scales(figure: Figure, curves: Sequence[Curve]) -> _Scales:
+def _choose_scales(figure: Figure, curves: Sequence[Curve]) -> _Scales:
     """The scales given in the configuration, else those that suit the values."""
     numbers = [float(x) for line in curves for x in line.x]
-    log_x = figure.over not in COUNTERS and wants_log_axis(numbers)
+    log_x = figure.over not in COUNTERS and prefers_log_axis(numbers)
     log_y = spans_decades(curves, figure.metric)
-    asked: dict[str | None, bool] = {"log": True, "linear": False}
-    return _Scales(asked.get(figure.x.scale, log_x), asked.get(figure.y.scale, log_y))
+    is_log: dict[str | None, bool] = {"log": True, "linear": False}
+    return _Scales(is_log.get(figure.x.scale, log_x), is_log.get(figure.y.scale, log_y))
 
 
-def _scale(axes: Axes, figure: Figure, curves: Sequence[Curve], scales: _Scales) -> None:
+def _scale_axes(axes: Axes, figure: Figure, curves: Sequence[Curve], scales: _Scales) -> None:
     counted = figure.over in COUNTERS
     if counted:
         scale_horizontally(axes, curves, figure.over)
     else:
-        place_numbers(axes, sorted({float(x) for line in curves for x in line.x}), logarithmic=scales.log_x)
+        set_numeric_ticks(axes, sorted({float(x) for line in curves for x in line.x}), logarithmic=scales.log_x)
         axes.set_xlabel(figure.over.rpartition(".")[2].replace("_", " "))
     scale_vertically(axes, curves, figure.metric, bands=True, start=not counted)
-    as_asked(axes, "x", figure.x, np.concatenate([line.x for line in curves]), logarithmic=scales.log_x)
-    as_asked(axes, "y", figure.y, np.concatenate([line.mean for line in curves]), logarithmic=scales.log_y)
+    apply_axis_config(axes, "x", figure.x, np.concatenate([line.x for line in curves]), logarithmic=scales.log_x)
+    apply_axis_config(axes, "y", figure.y, np.concatenate([line.mean for line in curves]), logarithmic=scales.log_y)
 
 
 def _draw_line(axes: Axes, line: Line, fit: tuple[float, float] | None, scales: _Scales) -> None:
     """The points of a swept number with their intervals, joined unless a fit goes through them; the fit of a curve."""
-    look: dict[str, Any] = {"color": line.style.colour, "linewidth": 0.9}
+    line_style: dict[str, Any] = {"color": line.style.color, "linewidth": 0.9}
     if line.dotted:
-        joined = "" if fit else line.style.dash
+        linestyle = "" if fit else line.style.dash
         bars: dict[str, Any] = {"markersize": 3.4, "capsize": 1.5, "elinewidth": 0.9}
-        axes.errorbar(line.x, line.mean, line.spread, marker=line.style.marker, linestyle=joined, **look, **bars)
+        axes.errorbar(
+            line.x, line.mean, line.spread, marker=line.style.marker, linestyle=linestyle, **line_style, **bars
+        )
     if fit is not None:
-        shown = line.x[line.x > 0] if scales.log_x else line.x
-        places = scales.along(float(shown.min()), float(shown.max()))
+        visible_x = line.x[line.x > 0] if scales.log_x else line.x
+        positions = scales.space_evenly(float(visible_x.min()), float(visible_x.max()))
         dash = line.style.dash if line.dotted else _DASHED
-        axes.plot(places, scales.straight(places, *fit), linestyle=dash, alpha=0.8, **look)
+        axes.plot(positions, scales.evaluate_line(positions, *fit), linestyle=dash, alpha=0.8, **line_style)
 
 
-def _draw_reference(axes: Axes, reference: Reference, there: Sequence[Line], scales: _Scales) -> None:
+def _draw_reference(axes: Axes, reference: Reference, lines: Sequence[Line], scales: _Scales) -> None:
     """Draws a line of given slope through its point, or through the middle of its line if the panel has that."""
-    along = _along(reference, there)
+    line = _find_reference_line(reference, lines)
     if isinstance(reference.through, list):
-        x, y = (np.array([each]) for each in reference.through)
-    elif along is not None:
-        x, y = along.x, along.mean
+        x, y = (np.array([coordinate]) for coordinate in reference.through)
+    elif line is not None:
+        x, y = line.x, line.mean
     else:
         return
-    x, y = on_axes(x, y, log_x=scales.log_x, log_y=scales.log_y)
+    x, y = to_axis_coordinates(x, y, log_x=scales.log_x, log_y=scales.log_y)
     if not len(x):
         return
-    places = scales.along(*axes.get_xlim())
-    heights = scales.straight(places, reference.slope, float(np.mean(y - reference.slope * x)))
-    axes.plot(places, heights, color=_colour(reference, there), linestyle=_DASHED, linewidth=0.9, zorder=1.5)
+    positions = scales.space_evenly(*axes.get_xlim())
+    heights = scales.evaluate_line(positions, reference.slope, float(np.mean(y - reference.slope * x)))
+    axes.plot(
+        positions, heights, color=_get_reference_color(reference, lines), linestyle=_DASHED, linewidth=0.9, zorder=1.5
+    )
 
 
-def _along(reference: Reference, lines: Sequence[Line]) -> Line | None:
+def _find_reference_line(reference: Reference, lines: Sequence[Line]) -> Line | None:
     """The line that a reference goes through."""
     return next((line for line in lines if reference.through in (None, line.name)), None)
 
 
-def _colour(reference: Reference, lines: Sequence[Line]) -> str:
-    along = _along(reference, lines) if isinstance(reference.through, str) else None
-    return along.style.colour if along else MUTED
+def _get_reference_color(reference: Reference, lines: Sequence[Line]) -> str:
+    line = _find_reference_line(reference, lines) if isinstance(reference.through, str) else None
+    return line.style.color if line else MUTED
 
 
-def _handles(
-    figure: Figure, found: Sequence[Line], published: Sequence[_Published], scales: _Scales
+def _iter_legend_handles(
+    figure: Figure, lines: Sequence[Line], published: Sequence[_PublishedPoints], scales: _Scales
 ) -> Iterator[Line2D]:
     """A legend entry for each name; if a line is in several panels, its slopes are listed in their order."""
-    for name in dict.fromkeys(line.name for line in found):
-        same = [line for line in found if line.name == name]
-        slopes = [fit[0] for line in same if figure.fit and (fit := scales.fit(line))]
-        told = f": slope {' / '.join(f'{slope:.2f}' for slope in slopes)}".replace("-", "−") if slopes else ""
-        style = same[0].style
-        dash: Any = "" if same[0].dotted and figure.fit and not slopes else style.dash
+    for name in dict.fromkeys(line.name for line in lines):
+        namesakes = [line for line in lines if line.name == name]
+        slopes = [fit[0] for line in namesakes if figure.fit and (fit := scales.fit(line))]
+        slope_text = f": slope {' / '.join(f'{slope:.2f}' for slope in slopes)}".replace("-", "−") if slopes else ""
+        style = namesakes[0].style
+        dash: Any = "" if namesakes[0].dotted and figure.fit and not slopes else style.dash
         yield Line2D(
-            [], [], color=style.colour, linestyle=dash, marker=style.marker, linewidth=1.3, label=f"{name}{told}"
+            [], [], color=style.color, linestyle=dash, marker=style.marker, linewidth=1.3, label=f"{name}{slope_text}"
         )
     for reference in figure.references:
         name = reference.name or f"slope {reference.slope:g}".replace("-", "−")
-        yield Line2D([], [], color=_colour(reference, found), linestyle=_DASHED, linewidth=0.9, label=name)
-    if any(one.panels for one in published):
-        yield Line2D([], [], color=NEUTRAL, marker="o", label="published", **_RING)
-    for one in published:
-        if not one.panels:
-            yield Line2D([], [], color=one.colour, marker=one.marker, label=f"{one.name}, published", **_RING)
+        yield Line2D([], [], color=_get_reference_color(reference, lines), linestyle=_DASHED, linewidth=0.9, label=name)
+    if any(points.panels for points in published):
+        yield Line2D([], [], color=NEUTRAL, marker="o", label="published", **_RING_STYLE)
+    for points in published:
+        if not points.panels:
+            yield Line2D(
+                [], [], color=points.color, marker=points.marker, label=f"{points.name}, published", **_RING_STYLE
+            )
 
 
 # The figures defined in the configuration of an experiment: ``plots/<name>``.
@@ -255,76 +265,82 @@ class NothingToDraw(UserWarning):
     """No run has the data for a figure."""
 
 
-SECTION = "asked"
+CUSTOM_SECTION = "asked"
 """The section of these plots in the report."""
 
 
-def draw_asked(results: Results, styles: Styles, parts: Composition, provenance: Provenance) -> Iterator[Plot]:
+def draw_custom_figures(results: Results, styles: Styles, parts: Composition, provenance: Provenance) -> Iterator[Plot]:
     """Draws each of them that has data."""
     files = unique_names([figure.name for figure in results.figures])
     for figure, file in zip(results.figures, files, strict=True):
-        composed = _composed(results, figure, styles, parts)
+        composed = _compose_with_notes(results, figure, styles, parts)
         if composed is None:
             text = f"figure {figure.name!r} is not drawn: no complete run has {figure.metric} over {figure.over}"
             warnings.warn(NothingToDraw(text), stacklevel=2)
         else:
-            drawn, notes = composed
+            image, notes = composed
             png = results.directory / "plots" / f"{file}.png"
             caption = "" if figure.note is None else " ".join(notes)
-            plot = Plot("", "", SECTION, figure.name, figure.over, png, caption)
-            save(drawn, plot, provenance)
+            plot = Plot("", "", CUSTOM_SECTION, figure.name, figure.over, png, caption)
+            save_plot(image, plot, provenance)
             yield plot
 
 
-def texts_of(results: Results) -> list[str]:
+def collect_texts(results: Results) -> list[str]:
     """All text that may appear in figures, to choose fonts."""
-    asked_for = [figure.model_dump_json() for figure in results.figures]
-    return [*(text for run in results.runs for text in run.labels.values()), *asked_for]
+    figure_configs = [figure.model_dump_json() for figure in results.figures]
+    return [*(text for run in results.runs for text in run.labels.values()), *figure_configs]
 
 
-def picture(results: Results, figure: Figure, styles: Styles, parts: Composition) -> matplotlib.figure.Figure | None:
+def build_custom_figure(
+    results: Results, figure: Figure, styles: Styles, parts: Composition
+) -> matplotlib.figure.Figure | None:
     """One figure; None if no run has its data."""
-    composed = _composed(results, figure, styles, parts)
+    composed = _compose_with_notes(results, figure, styles, parts)
     return composed and composed[0]
 
 
-def _composed(
+def _compose_with_notes(
     results: Results, figure: Figure, styles: Styles, parts: Composition
 ) -> tuple[matplotlib.figure.Figure, list[str]] | None:
     """The figure, and the notes that it has unless the configuration gives its own."""
-    cells = _cells(results, figure)
-    counted, measure = figure.over in COUNTERS, measuring(figure, results.targets)
-    there = cells if counted else [cell for cell in cells if values_of(cell, measure)]
-    if not there:
+    cells = _select_cells(results, figure)
+    counted, measure = figure.over in COUNTERS, build_measure(figure, results.targets)
+    with_values = cells if counted else [cell for cell in cells if measure_seeds(cell, measure)]
+    if not with_values:
         return None
-    places = Places.of_curves(there) if counted else places_of(there, figure.over, parts)
-    laid_out = _panels(there, figure, styles, parts, len(set(places.values)))
-    groups = list(asked(there, places, laid_out, figure)) if figure.lines else grouped(there, places, laid_out)
-    found = curves(groups, figure.over, figure.metric) if counted else scalings(groups, measure)
-    if not found:
+    positions = AxisPositions.for_curves(with_values) if counted else position_cells(with_values, figure.over, parts)
+    layout = _choose_facets(with_values, figure, styles, parts, len(set(positions.values)))
+    groups = (
+        list(group_custom_lines(with_values, positions, layout, figure))
+        if figure.lines
+        else group_lines(with_values, positions, layout)
+    )
+    lines = build_curve_lines(groups, figure.over, figure.metric) if counted else build_sweep_lines(groups, measure)
+    if not lines:
         return None
-    notes = notes_of(figure, found, there, len(cells) - len(there))
-    return compose(figure, found, there, laid_out, figure.name, notes), notes
+    notes = format_notes(figure, lines, with_values, len(cells) - len(with_values))
+    return compose_figure(figure, lines, with_values, layout, figure.name, notes), notes
 
 
-def _cells(results: Results, figure: Figure) -> list[Cell]:
+def _select_cells(results: Results, figure: Figure) -> list[Cell]:
     """The cells that a figure, or one of its lines, selects."""
-    wanted = [figure.where | line.where for line in figure.lines] or [figure.where]
+    conditions = [figure.where | line.where for line in figure.lines] or [figure.where]
     return [
         cell
         for cell in results.selected_cells
         if cell.complete
-        and any(all(matches(cell.runs[0], key, value) for key, value in where.items()) for where in wanted)
+        and any(all(matches(cell.runs[0], key, value) for key, value in where.items()) for where in conditions)
     ]
 
 
-def _panels(cells: list[Cell], figure: Figure, styles: Styles, parts: Composition, share: int) -> Facets:
+def _choose_facets(cells: list[Cell], figure: Figure, styles: Styles, parts: Composition, share: int) -> Facets:
     """The panels given in the configuration, else as many as the lines need."""
-    without = () if figure.over in COUNTERS else (figure.over, *parts.following(figure.over))
+    without = () if figure.over in COUNTERS else (figure.over, *parts.find_dependent_paths(figure.over))
     path = figure.panels
     if path is None:
-        plain = Facets(styles.within(parts.rest(without)) if without else styles)
-        return plain if figure.lines else facets(cells, styles, parts, without=without, share=share)
+        single_panel = Facets(styles.with_rests(parts.rest(without)) if without else styles)
+        return single_panel if figure.lines else choose_facets(cells, styles, parts, without=without, share=share)
 
     def panel(cell: Cell) -> str:
         if path in cell.labels:
@@ -333,17 +349,17 @@ def _panels(cells: list[Cell], figure: Figure, styles: Styles, parts: Compositio
         named = styles.topology(label) if path == TOPOLOGY else parts.value(label, path)
         return named.partition("=")[2] if is_spec_path(path) and path != TOPOLOGY else named
 
-    rest = [each for each in (*without, path) if each != TOPOLOGY]
-    return Facets(styles.within(parts.rest(rest)) if rest else styles, (path,), (panel,))
+    rest = [swept_path for swept_path in (*without, path) if swept_path != TOPOLOGY]
+    return Facets(styles.with_rests(parts.rest(rest)) if rest else styles, (path,), (panel,))
 
 
 def write_svg(results: Results, figure: Figure, path: Path) -> bool:
     """Writes one figure as SVG and returns whether there was data. The same results give the same bytes."""
     with mpl.rc_context():
-        set_up([*texts_of(results), figure.model_dump_json()])
+        configure_matplotlib([*collect_texts(results), figure.model_dump_json()])
         mpl.rcParams["svg.hashsalt"] = "gossipsim"
-        drawn = picture(results, figure, Styles.of(results), Composition.of(results))
-        if drawn is not None:
+        image = build_custom_figure(results, figure, Styles.from_results(results), Composition.from_results(results))
+        if image is not None:
             path.parent.mkdir(parents=True, exist_ok=True)
-            drawn.savefig(path, metadata={"Date": None})
-    return drawn is not None
+            image.savefig(path, metadata={"Date": None})
+    return image is not None

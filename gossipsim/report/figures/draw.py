@@ -21,45 +21,45 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from gossipsim.config import Figure
 from gossipsim.config.models import Axis
 from gossipsim.config.names import short_paths
-from gossipsim.report import metrics as names
-from gossipsim.report.curves import Curve, curve, further_axes, horizontal
+from gossipsim.report import metrics as report_metrics
+from gossipsim.report.curves import Curve, build_curve, choose_x_axis, list_extra_axes
 from gossipsim.report.figures.axes import scale_horizontally, scale_vertically
-from gossipsim.report.figures.compose import BANDS_UP_TO, compose, draw_asked, draw_curves, texts_of
+from gossipsim.report.figures.compose import MAX_BANDS, collect_texts, compose_figure, draw_curves, draw_custom_figures
 from gossipsim.report.figures.final_values import draw_finals
-from gossipsim.report.figures.frame import GUIDE, MUTED, Facets, Frame, facets, frame
+from gossipsim.report.figures.frame import GUIDE_DASH, MUTED, Facets, Frame, build_frame, choose_facets
 from gossipsim.report.figures.lines import (
-    FEWEST,
-    Places,
-    fitting,
-    grouped,
-    measuring,
-    notes_of,
-    places_of,
-    scalings,
-    values_of,
+    MIN_SAMPLES,
+    AxisPositions,
+    build_measure,
+    build_sweep_lines,
+    format_notes,
+    group_lines,
+    limit_lines,
+    measure_seeds,
+    position_cells,
 )
-from gossipsim.report.figures.partition import drawn, heat_map, placements
-from gossipsim.report.figures.settings import Plot, save, set_up
-from gossipsim.report.figures.theory import NAME, guides
+from gossipsim.report.figures.partition import draw_heat_map, placements, select_drawable
+from gossipsim.report.figures.settings import Plot, configure_matplotlib, save_plot
+from gossipsim.report.figures.theory import GUIDE_LABEL, build_guides
 from gossipsim.report.figures.topology import draw_networks
 from gossipsim.report.provenance import Provenance, plural
 from gossipsim.report.style import Composition, Styles, make_distinct
 from gossipsim.results import COUNTERS, LABELS, Cell, Results, is_number, recorded, safe_name
 from gossipsim.spec import did_you_mean
 
-MOST_METRICS = 14  # per task and model
-MOST_STEP_METRICS = 6
-_FEWER = ("step", "gradient_evals")  # axes with plots of the first two metrics only
-_GUIDED = ("epoch", "step", "round")  # the axes along which mixing is a straight line
+MAX_METRICS = 14  # per task and model
+MAX_STEP_METRICS = 6
+_MINOR_AXES = ("step", "gradient_evals")  # axes with plots of the first two metrics only
+_GUIDE_AXES = ("epoch", "step", "round")  # the axes along which mixing is a straight line
 
 
 @dataclass(frozen=True)
-class _Group:
-    """The cells of one task and model that are drawn together; ``shown`` are those with a curve."""
+class _CellGroup:
+    """The cells of one task and model that are drawn together; ``visible`` are those with a curve."""
 
     directory: Path
     cells: list[Cell]
-    shown: list[Cell]
+    visible: list[Cell]
     notes: list[str]
     facets: Facets
 
@@ -68,43 +68,43 @@ class _Group:
         return self.cells[0].labels
 
 
-def draw(results: Results, provenance: Provenance) -> list[Plot]:
+def draw_plots(results: Results, provenance: Provenance) -> list[Plot]:
     """Draws all figures of an experiment, whatever the reader's own matplotlib settings are."""
     with mpl.rc_context(), warnings.catch_warnings():
-        set_up(texts_of(results))
-        warnings.filterwarnings("ignore", "Glyph .* missing")  # set_up has told
-        return list(_draw(results, Styles.of(results), Composition.of(results), provenance))
+        configure_matplotlib(collect_texts(results))
+        warnings.filterwarnings("ignore", "Glyph .* missing")  # configure_matplotlib has warned
+        return list(_iter_plots(results, Styles.from_results(results), Composition.from_results(results), provenance))
 
 
-def _draw(results: Results, styles: Styles, parts: Composition, provenance: Provenance) -> Iterator[Plot]:
-    yield from draw_asked(results, styles, parts, provenance)
-    for group in _groups(results, styles, parts):
+def _iter_plots(results: Results, styles: Styles, parts: Composition, provenance: Provenance) -> Iterator[Plot]:
+    yield from draw_custom_figures(results, styles, parts, provenance)
+    for group in _group_cells(results, styles, parts):
         yield from _draw_group(group, provenance)
         yield from draw_finals(group.directory, group.cells, styles, parts, results.swept, provenance)
         yield from draw_costs(group.directory, group.cells, styles, parts, results.swept, results.targets, provenance)
-    for placement in drawn(placements(results)):
+    for placement in select_drawable(placements(results)):
         plot = Plot(placement.task, "", "data", "samples of each class at each node", "", placement.png)
-        save(heat_map(placement), plot, provenance)
+        save_plot(draw_heat_map(placement), plot, provenance)
         yield plot
     yield from draw_networks(results, styles, provenance)
 
 
-def _groups(results: Results, styles: Styles, parts: Composition) -> list[_Group]:
+def _group_cells(results: Results, styles: Styles, parts: Composition) -> list[_CellGroup]:
     cells: dict[Path, list[Cell]] = {}
     for cell in results.selected_cells:
-        cells.setdefault(_place(results, cell), []).append(cell)
-    return [_group(directory, members, styles, parts) for directory, members in cells.items()]
+        cells.setdefault(_get_plot_folder(results, cell), []).append(cell)
+    return [_build_group(directory, members, styles, parts) for directory, members in cells.items()]
 
 
-def _place(results: Results, cell: Cell) -> Path:
+def _get_plot_folder(results: Results, cell: Cell) -> Path:
     """The folder for the plots of its task and model."""
     return results.directory.joinpath(
         "plots", *cell.runs[0].directory.relative_to(results.directory / "runs").parts[:2]
     )
 
 
-def _group(directory: Path, members: list[Cell], styles: Styles, parts: Composition) -> _Group:
-    notes = [_seeds_note(members)]
+def _build_group(directory: Path, members: list[Cell], styles: Styles, parts: Composition) -> _CellGroup:
+    notes = [_format_seeds_note(members)]
     if any(cell.tuned for cell in members):
         notes.append("Tuned optimizers: the candidate selected by validation.")
     if diverged := sum(cell.diverged for cell in members):
@@ -112,94 +112,98 @@ def _group(directory: Path, members: list[Cell], styles: Styles, parts: Composit
     if absent := sum(len(cell.runs) - len(cell.complete) - cell.diverged for cell in members):
         notes.append(f"{plural(absent, 'run')} without a result.")
     complete = [cell for cell in members if cell.complete]
-    laid_out = facets(complete, styles, parts)
-    groups, not_shown = fitting(grouped(complete, Places.of_curves(complete), laid_out))
-    shown = [cell for group in groups for _, cell in group.members]
-    return _Group(directory, members, shown, [*notes, *not_shown], laid_out)
+    layout = choose_facets(complete, styles, parts)
+    groups, not_shown = limit_lines(group_lines(complete, AxisPositions.for_curves(complete), layout))
+    visible = [cell for group in groups for _, cell in group.members]
+    return _CellGroup(directory, members, visible, [*notes, *not_shown], layout)
 
 
-def _seeds_note(members: Sequence[Cell]) -> str:
+def _format_seeds_note(members: Sequence[Cell]) -> str:
     seeds = sorted({len(cell.complete) for cell in members} - {0})
     if not seeds or seeds[-1] == 1:
         return "One seed." if seeds else "No complete run."
-    many = f"{seeds[0]} to {seeds[-1]}" if len(seeds) > 1 else str(seeds[0])
-    return f"Mean over {many} seeds; band: one standard deviation."
+    count = f"{seeds[0]} to {seeds[-1]}" if len(seeds) > 1 else str(seeds[0])
+    return f"Mean over {count} seeds; band: one standard deviation."
 
 
-def _draw_group(group: _Group, provenance: Provenance) -> Iterator[Plot]:
+def _draw_group(group: _CellGroup, provenance: Provenance) -> Iterator[Plot]:
     labels = group.labels
-    across = horizontal(run for cell in group.cells for run in cell.complete)
+    main_axis = choose_x_axis(run for cell in group.cells for run in cell.complete)
     frames: dict[tuple[int, ...], Frame] = {}  # by the cells in them: not every cell has every metric
-    for section, metric, x, records in _wanted(group.cells):
-        lines = [(cell, curve(cell, x, metric, records=records)) for cell in group.shown]
-        drawn = [(cell, line) for cell, line in lines if line is not None and line.advances]
-        if not drawn or (names.never_negative(metric) and not any((line.mean > 0).any() for _, line in drawn)):
+    for section, metric, x, records in _plan_figures(group.cells):
+        lines = [(cell, build_curve(cell, x, metric, records=records)) for cell in group.visible]
+        cell_curves = [(cell, line) for cell, line in lines if line is not None and line.advances]
+        if not cell_curves or (
+            report_metrics.is_never_negative(metric) and not any((line.mean > 0).any() for _, line in cell_curves)
+        ):
             continue
-        guided = metric == "consensus" and x in _GUIDED
-        present = (int(guided), *(id(cell) for cell, _ in drawn))
+        guided = metric == "consensus" and x in _GUIDE_AXES
+        present = (int(guided), *(id(cell) for cell, _ in cell_curves))
         if present not in frames:
             title = f"{labels['task']} · {labels['model']}"
-            cells = [cell for cell, _ in drawn]
-            frames[present] = frame(cells, group.facets, title, group.notes, guide=NAME if guided else "")
+            cells = [cell for cell, _ in cell_curves]
+            frames[present] = build_frame(cells, group.facets, title, group.notes, guide=GUIDE_LABEL if guided else "")
             FigureCanvasAgg(frames[present].figure)
-        shown = frames[present]
-        _draw_curves(shown, drawn, metric, x)
-        suffix = "" if x == across or section == "steps" else f"_vs_{x}"
+        figure_frame = frames[present]
+        _draw_curves(figure_frame, cell_curves, metric, x)
+        suffix = "" if x == main_axis or section == "steps" else f"_vs_{x}"
         folder = group.directory / "steps" if section == "steps" else group.directory
-        title = f"{names.label(metric)} against {names.label(x)}"
+        title = f"{report_metrics.format_label(metric)} against {report_metrics.format_label(x)}"
         plot = Plot(labels["task"], labels["model"], section, title, x, folder / f"{safe_name(metric)}{suffix}.png")
-        save(shown.figure, plot, provenance)
+        save_plot(figure_frame.figure, plot, provenance)
         yield plot
 
 
-def _wanted(cells: Sequence[Cell]) -> Iterator[tuple[str, str, str, str]]:
+def _plan_figures(cells: Sequence[Cell]) -> Iterator[tuple[str, str, str, str]]:
     """(section, metric, horizontal axis, kind of records) of each figure."""
     runs = [run for cell in cells for run in cell.complete]
-    metrics = names.curve_metrics(recorded(cells), COUNTERS, MOST_METRICS, cells[0].modes)
-    across = horizontal(runs)
+    metrics = report_metrics.select_curve_metrics(recorded(cells), COUNTERS, MAX_METRICS, cells[0].modes)
+    main_axis = choose_x_axis(runs)
     for metric in metrics:
-        yield "curves", metric, across, "history"
-    for axis in further_axes(runs, across):
-        for metric in names.main_metrics(metrics, cells[0].modes)[: 2 if axis in _FEWER else names.MOST_MAIN]:
+        yield "curves", metric, main_axis, "history"
+    for axis in list_extra_axes(runs, main_axis):
+        for metric in report_metrics.select_main_metrics(metrics, cells[0].modes)[
+            : 2 if axis in _MINOR_AXES else report_metrics.MAX_MAIN_METRICS
+        ]:
             yield "curves", metric, axis, "history"
     logged = dict.fromkeys(name for run in runs for record in run.steps for name in record if is_number(record[name]))
-    for metric in [name for name in logged if name not in COUNTERS][:MOST_STEP_METRICS]:
+    for metric in [name for name in logged if name not in COUNTERS][:MAX_STEP_METRICS]:
         yield "steps", metric, "step", "steps"
 
 
-def _draw_curves(shown: Frame, drawn: Sequence[tuple[Cell, Curve]], metric: str, x: str) -> None:
-    curves = [line for _, line in drawn]
-    panels: dict[str, list[tuple[Cell, Curve]]] = {name: [] for name in shown.panels}
-    for cell, line in drawn:
-        panels[shown.facets.of(cell)].append((cell, line))
-    bands = max(map(len, panels.values())) <= BANDS_UP_TO
-    for name, axes in shown.panels.items():
+def _draw_curves(figure_frame: Frame, cell_curves: Sequence[tuple[Cell, Curve]], metric: str, x: str) -> None:
+    curves = [line for _, line in cell_curves]
+    panels: dict[str, list[tuple[Cell, Curve]]] = {name: [] for name in figure_frame.panels}
+    for cell, line in cell_curves:
+        panels[figure_frame.facets.get_title(cell)].append((cell, line))
+    bands = max(map(len, panels.values())) <= MAX_BANDS
+    for name, axes in figure_frame.panels.items():
         for artist in [*axes.lines, *axes.collections, *axes.texts]:
             artist.remove()
         scale_horizontally(axes, curves, x)
         lowest = scale_vertically(axes, curves, metric, bands=bands, start=False)
-        styled = [(shown.facets.styles(line.optimizer, line.cell), line) for _, line in panels[name]]
+        styled = [(figure_frame.facets.styles(line.optimizer, line.cell), line) for _, line in panels[name]]
         draw_curves(axes, styled, bands=bands, lowest=lowest)
-        if shown.guided:
-            _draw_guides(axes, panels[name], shown.facets.styles, x)
-    shown.label()
+        if figure_frame.guided:
+            _draw_guides(axes, panels[name], figure_frame.facets.styles, x)
+    figure_frame.label()
 
 
-def _draw_guides(axes: Axes, drawn: Sequence[tuple[Cell, Curve]], styles: Styles, x: str) -> None:
+def _draw_guides(axes: Axes, cell_curves: Sequence[tuple[Cell, Curve]], styles: Styles, x: str) -> None:
     """Thin dotted lines, each with its topology at a height of its own."""
     if axes.get_yscale() != "log":
         return
-    found = guides(drawn, x, styles.topology, lowest=axes.get_ylim()[0])
+    guide_lines = build_guides(cell_curves, x, styles.topology, lowest=axes.get_ylim()[0])
     left, right = axes.get_xlim()
-    for number, one in enumerate(found):
-        axes.plot(one.x, one.y, color=MUTED, linestyle=GUIDE, linewidth=0.9, zorder=3)
-        heights = np.log(one.y)
-        at = int(np.argmin(np.abs(heights - heights[-1] - (heights[0] - heights[-1]) * (0.12 + 0.2 * number))))
-        late = one.x[at] > (left + right) / 2  # below the line, where there is room to the left
-        name = one.topology if len(found) > 1 else "slem"
-        text = f"{name} {one.slem:.2f} " if late else f" {name} {one.slem:.2f}"
+    for index, guide in enumerate(guide_lines):
+        axes.plot(guide.x, guide.y, color=MUTED, linestyle=GUIDE_DASH, linewidth=0.9, zorder=3)
+        heights = np.log(guide.y)
+        label_index = int(np.argmin(np.abs(heights - heights[-1] - (heights[0] - heights[-1]) * (0.12 + 0.2 * index))))
+        late = guide.x[label_index] > (left + right) / 2  # below the line, where there is room to the left
+        name = guide.topology if len(guide_lines) > 1 else "slem"
+        text = f"{name} {guide.slem:.2f} " if late else f" {name} {guide.slem:.2f}"
         side, up = ("right", "top") if late else ("left", "bottom")
-        axes.text(one.x[at], one.y[at], text, fontsize=5.5, color=MUTED, ha=side, va=up)
+        axes.text(guide.x[label_index], guide.y[label_index], text, fontsize=5.5, color=MUTED, ha=side, va=up)
 
 
 # Rounds to a target against a swept number, on log axes: ``rounds_to_<metric>_<target>_vs_<path>``.
@@ -223,20 +227,20 @@ def draw_costs(
         for path, short in zip(swept, short_paths(swept), strict=True):
             title = f"rounds to {target.replace('_', ' ')} against {short}"
             figure = Figure(name=title[:48], metric=f"rounds_to_{target}", over=path, fit=True, x=log, y=log)
-            measure = measuring(figure, targets)
-            there = [cell for cell in cells if values_of(cell, measure)]
-            places = places_of(there, path, parts)
-            if not places.numeric or len(set(places.values)) < FEWEST or min(places.values) <= 0:
+            measure = build_measure(figure, targets)
+            with_values = [cell for cell in cells if measure_seeds(cell, measure)]
+            positions = position_cells(with_values, path, parts)
+            if not positions.numeric or len(set(positions.values)) < MIN_SAMPLES or min(positions.values) <= 0:
                 continue
-            without = (path, *parts.following(path))
-            laid_out = facets(there, styles, parts, without=without, share=len(set(places.values)))
-            groups, not_shown = fitting(grouped(there, places, laid_out))
-            found = scalings(groups, measure)
-            notes = [*notes_of(figure, found, there, len(cells) - len(there)), *not_shown]
+            without = (path, *parts.find_dependent_paths(path))
+            layout = choose_facets(with_values, styles, parts, without=without, share=len(set(positions.values)))
+            groups, not_shown = limit_lines(group_lines(with_values, positions, layout))
+            lines = build_sweep_lines(groups, measure)
+            notes = [*format_notes(figure, lines, with_values, len(cells) - len(with_values)), *not_shown]
             png = directory / f"rounds_to_{safe_name(target)}_vs_{safe_name(short)}.png"
             plot = Plot(labels["task"], labels["model"], "final", title, short, png)
-            drawn = compose(figure, found, there, laid_out, f"{plot.task} · {plot.model}", notes)
-            save(drawn, plot, provenance)
+            image = compose_figure(figure, lines, with_values, layout, f"{plot.task} · {plot.model}", notes)
+            save_plot(image, plot, provenance)
             yield plot
 
 
@@ -250,31 +254,31 @@ def plot(results: Results, metric: str, x: str = "epoch", ax: Any = None) -> Axe
         ValueError: for a metric that no run has recorded.
     """
     if metric not in results.metrics:
-        near = did_you_mean(metric, results.metrics)
-        raise ValueError(f"no run has recorded {metric!r}{near}; there are {', '.join(results.metrics)}")
-    across = horizontal(results.runs) if x == "epoch" else x
-    found = [(cell, line) for cell in results.cells if (line := curve(cell, across, metric)) is not None]
-    if not found:
+        suggestion = did_you_mean(metric, results.metrics)
+        raise ValueError(f"no run has recorded {metric!r}{suggestion}; there are {', '.join(results.metrics)}")
+    main_axis = choose_x_axis(results.runs) if x == "epoch" else x
+    cell_curves = [(cell, line) for cell in results.cells if (line := build_curve(cell, main_axis, metric)) is not None]
+    if not cell_curves:
         raise ValueError(f"no finished run has two values of {metric} to draw a line through")
     if ax is None:
         from matplotlib import pyplot
 
         _, ax = pyplot.subplots(layout="constrained")
     axes: Axes = ax
-    styles = Styles.of(results)
-    varying = [name for name in LABELS if len({cell.labels[name] for cell, _ in found}) > 1]
-    looks = make_distinct([styles(cell.labels["optimizer"], cell.labels["cell"]) for cell, _ in found])
-    shares_colors = len({style.colour for style in looks}) < len(looks)
-    for (cell, line), style in zip(found, looks, strict=True):
+    styles = Styles.from_results(results)
+    varying = [name for name in LABELS if len({cell.labels[name] for cell, _ in cell_curves}) > 1]
+    line_styles = make_distinct([styles(cell.labels["optimizer"], cell.labels["cell"]) for cell, _ in cell_curves])
+    shares_colors = len({style.color for style in line_styles}) < len(line_styles)
+    for (cell, line), style in zip(cell_curves, line_styles, strict=True):
         label = ", ".join(cell.labels[name] for name in varying) or cell.labels["optimizer"]
         markers: dict[str, Any] = {"marker": style.marker, "markevery": 0.15} if shares_colors else {}
-        axes.plot(line.x, line.mean, color=style.colour, linestyle=style.dash, label=label, **markers)
+        axes.plot(line.x, line.mean, color=style.color, linestyle=style.dash, label=label, **markers)
         if line.std is not None:
-            axes.fill_between(line.x, line.mean - line.std, line.mean + line.std, color=style.colour, alpha=0.15, lw=0)
-    curves = [line for _, line in found]
+            axes.fill_between(line.x, line.mean - line.std, line.mean + line.std, color=style.color, alpha=0.15, lw=0)
+    curves = [line for _, line in cell_curves]
     scale_vertically(axes, curves, metric, bands=True)
-    scale_horizontally(axes, curves, across)
-    axes.set_ylabel(names.label(metric))
-    if len(found) > 1:
+    scale_horizontally(axes, curves, main_axis)
+    axes.set_ylabel(report_metrics.format_label(metric))
+    if len(cell_curves) > 1:
         axes.legend(frameon=False, handlelength=3.5)  # long enough for every dash pattern
     return axes

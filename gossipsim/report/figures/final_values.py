@@ -20,24 +20,31 @@ from matplotlib.ticker import NullLocator
 from numpy.typing import NDArray
 
 from gossipsim.config.names import short_paths
-from gossipsim.report import metrics as names
+from gossipsim.report import metrics as report_metrics
 from gossipsim.report.curves import Curve
-from gossipsim.report.figures.axes import OVERHANG, label_widths, scale_vertically, width
-from gossipsim.report.figures.frame import HALF, Facets, facets, frame, shortened
-from gossipsim.report.figures.lines import Group, Places, fitting, grouped, places_of, without_value
-from gossipsim.report.figures.settings import Plot, save
+from gossipsim.report.figures.axes import OVERHANG, estimate_label_widths, measure_width, scale_vertically
+from gossipsim.report.figures.frame import HALF_WIDTH, Facets, build_frame, choose_facets, shorten_names
+from gossipsim.report.figures.lines import (
+    AxisPositions,
+    LineGroup,
+    format_missing_note,
+    group_lines,
+    limit_lines,
+    position_cells,
+)
+from gossipsim.report.figures.settings import Plot, save_plot
 from gossipsim.report.provenance import Provenance
 from gossipsim.report.style import TOPOLOGY, Composition, Style, Styles
 from gossipsim.results import Cell, safe_name
 
-MOST_VALUES = 12  # side by side
-_LOG_FROM = 7.0  # ratio of the largest to the smallest value from which the small ones need a log axis
-_LEAST_SEEDS = 3  # for a useful interval
-_BETWEEN_WORDS = re.compile(r"(?<=[a-z])(?=[A-Z])")  # of a class name
-_ROOM = 0.7  # of a place on the axis, for what stands side by side in it
-_APART = 0.05  # inches, between tick labels
-_SMALL_LETTER, _LINES = 0.042, 3  # inches; of a label that is too long for one line
-_FEWEST_LETTERS = 6  # in a line
+MAX_CATEGORIES = 12  # side by side
+_MIN_LOG_RATIO = 7.0  # ratio of the largest to the smallest value from which the small ones need a log axis
+_MIN_SEEDS = 3  # for a useful interval
+_WORD_BOUNDARY = re.compile(r"(?<=[a-z])(?=[A-Z])")  # of a class name
+_CATEGORY_WIDTH = 0.7  # of a place on the axis, for what stands side by side in it
+_LABEL_GAP = 0.05  # inches, between tick labels
+_SMALL_LETTER_WIDTH, _MAX_LABEL_LINES = 0.042, 3  # inches; of a label that is too long for one line
+_MIN_LINE_LETTERS = 6  # in a line
 
 
 @dataclass(frozen=True)
@@ -69,163 +76,196 @@ def draw_finals(
     provenance: Provenance,
 ) -> Iterator[Plot]:
     """A figure for each swept path with several values among these cells of one task and model."""
-    metric = names.ranking_metric(cells)
+    metric = report_metrics.select_ranking_metric(cells)
     if metric is None:
         return
-    there = [cell for cell in cells if cell.summary(metric) is not None]
+    with_values = [cell for cell in cells if cell.summary(metric) is not None]
     labels = cells[0].labels
     title = f"{labels['task']} · {labels['model']}"
     for path, short in zip(swept, short_paths(swept), strict=True):
-        places = places_of(there, path, parts)
-        if not len(set(places.words)) >= 2 or (not places.numeric and len(set(places.words)) > MOST_VALUES):
+        positions = position_cells(with_values, path, parts)
+        if not len(set(positions.words)) >= 2 or (not positions.numeric and len(set(positions.words)) > MAX_CATEGORIES):
             continue
-        without = (path, *(parts.following(path) if places.numeric else ()))
-        laid_out = facets(there, styles, parts, without=without, share=len(set(places.words)))
-        if not places.numeric and not laid_out.tells_topology and path != TOPOLOGY:
-            laid_out = _topology_by_marker(there, laid_out)
-        groups, not_shown = fitting(grouped(there, places, laid_out))
-        found, drawn = series(groups, metric), [cell for group in groups for _, cell in group.members]
-        notes = [_note(there, short, numeric=places.numeric), *without_value(len(cells) - len(there)), *not_shown]
-        crowded = not places.numeric and len(set(places.words)) * _FEWEST_LETTERS * _SMALL_LETTER > HALF
-        shown = frame(drawn, laid_out, title, notes, dashes=places.numeric, most_columns=1 if crowded else 2)
-        FigureCanvasAgg(shown.figure)
-        for name, axes in shown.panels.items():
-            _scale(axes, found, metric, places, short)
-            _draw(axes, [one for one in found if one.panel == name], numeric=places.numeric)
-        shown.label()
+        without = (path, *(parts.find_dependent_paths(path) if positions.numeric else ()))
+        layout = choose_facets(with_values, styles, parts, without=without, share=len(set(positions.words)))
+        if not positions.numeric and not layout.splits_by_topology and path != TOPOLOGY:
+            layout = _mark_topologies(with_values, layout)
+        groups, not_shown = limit_lines(group_lines(with_values, positions, layout))
+        lines, drawn_cells = build_series(groups, metric), [cell for group in groups for _, cell in group.members]
+        notes = [
+            _format_note(with_values, short, numeric=positions.numeric),
+            *format_missing_note(len(cells) - len(with_values)),
+            *not_shown,
+        ]
+        crowded = (
+            not positions.numeric and len(set(positions.words)) * _MIN_LINE_LETTERS * _SMALL_LETTER_WIDTH > HALF_WIDTH
+        )
+        figure_frame = build_frame(
+            drawn_cells, layout, title, notes, dashes=positions.numeric, max_columns=1 if crowded else 2
+        )
+        FigureCanvasAgg(figure_frame.figure)
+        for name, axes in figure_frame.panels.items():
+            _scale_axes(axes, lines, metric, positions, short)
+            _draw_series(axes, [series for series in lines if series.panel == name], numeric=positions.numeric)
+        figure_frame.label()
         png = directory / f"final_{safe_name(metric)}_vs_{safe_name(short)}.png"
         plot = Plot(
-            labels["task"], labels["model"], "final", f"final {names.label(metric)} against {short}", short, png
+            labels["task"],
+            labels["model"],
+            "final",
+            f"final {report_metrics.format_label(metric)} against {short}",
+            short,
+            png,
         )
-        save(shown.figure, plot, provenance)
+        save_plot(figure_frame.figure, plot, provenance)
         yield plot
 
 
-def _topology_by_marker(cells: Sequence[Cell], laid_out: Facets) -> Facets:
+def _mark_topologies(cells: Sequence[Cell], layout: Facets) -> Facets:
     """Adds the topology to the markers, since there are no lines to show it by dashes."""
-    styles = laid_out.styles
+    styles = layout.styles
     labels = {cell.labels["cell"] for cell in cells}
     if len({styles.topology(label) for label in labels}) == 1:
-        return laid_out
+        return layout
     both = {label: ", ".join(filter(None, (styles.topology(label), styles.rest(label)))) for label in styles.cells}
-    return replace(laid_out, styles=styles.within(both))
+    return replace(layout, styles=styles.with_rests(both))
 
 
-def series(groups: Sequence[Group], metric: str) -> list[Series]:
+def build_series(groups: Sequence[LineGroup], metric: str) -> list[Series]:
     """The values of each line, whose cells all have some."""
-    found = []
+    lines = []
     for _, panel, style, members in groups:
         summaries = [summary for _, cell in members if (summary := cell.summary(metric)) is not None]
-        found.append(
+        lines.append(
             Series(
                 panel,
                 style,
                 np.array([value for value, _ in members]),
-                [[names.judged(value, metric) for value in cell.values(metric).values()] for _, cell in members],
-                np.array([names.judged(summary.mean, metric) for summary in summaries]),
+                [
+                    [report_metrics.clamp_rounding_error(value, metric) for value in cell.values(metric).values()]
+                    for _, cell in members
+                ],
+                np.array([report_metrics.clamp_rounding_error(summary.mean, metric) for summary in summaries]),
                 np.array([summary.std or 0.0 for summary in summaries]),
-                np.array([summary.ci95 or 0.0 if summary.n >= _LEAST_SEEDS else 0.0 for summary in summaries]),
+                np.array([summary.ci95 or 0.0 if summary.n >= _MIN_SEEDS else 0.0 for summary in summaries]),
             )
         )
-    return found
+    return lines
 
 
-def _note(cells: Sequence[Cell], path: str, *, numeric: bool) -> str:
-    most = max(len(cell.complete) for cell in cells)
-    if most == 1:
+def _format_note(cells: Sequence[Cell], path: str, *, numeric: bool) -> str:
+    max_seeds = max(len(cell.complete) for cell in cells)
+    if max_seeds == 1:
         return f"By {path}, at the end of the run; one seed."
     if numeric:
-        return f"By {path}, at the end of the run: mean over {most} seeds, bars of one standard deviation."
-    interval = "; bar: 95% confidence interval (Student t)" if most >= _LEAST_SEEDS else ""
-    return f"By {path}, at the end of the run. Small dots: {most} seeds; large: their mean{interval}."
+        return f"By {path}, at the end of the run: mean over {max_seeds} seeds, bars of one standard deviation."
+    interval = "; bar: 95% confidence interval (Student t)" if max_seeds >= _MIN_SEEDS else ""
+    return f"By {path}, at the end of the run. Small dots: {max_seeds} seeds; large: their mean{interval}."
 
 
-def _scale(axes: Axes, found: Sequence[Series], metric: str, places: Places, label: str) -> None:
-    dots = [Curve("", "", one.values, np.array([value]), None) for one in found for own in one.seeds for value in own]
-    bars = [one.curve for one in found] if places.numeric else _within(found)
+def _scale_axes(axes: Axes, lines: Sequence[Series], metric: str, positions: AxisPositions, label: str) -> None:
+    dots = [
+        Curve("", "", series.values, np.array([value]), None)
+        for series in lines
+        for seed_values in series.seeds
+        for value in seed_values
+    ]
+    bars = [series.curve for series in lines] if positions.numeric else _clip_intervals(lines)
     scale_vertically(axes, [*bars, *dots], metric, bands=True)
     axes.set_xlabel(label)
-    if places.numeric:
-        place_numbers(axes, sorted(set(places.values)))
+    if positions.numeric:
+        set_numeric_ticks(axes, sorted(set(positions.values)))
     else:
-        _place_words(axes, list(dict.fromkeys(places.words)))
+        _set_category_ticks(axes, list(dict.fromkeys(positions.words)))
 
 
-def wants_log_axis(values: Sequence[float]) -> bool:
+def prefers_log_axis(values: Sequence[float]) -> bool:
     """Whether swept numbers need a log axis to be told apart."""
-    return min(values) > 0 and max(values) / min(values) >= _LOG_FROM
+    return min(values) > 0 and max(values) / min(values) >= _MIN_LOG_RATIO
 
 
-def place_numbers(axes: Axes, values: list[float], *, logarithmic: bool | None = None) -> None:
+def set_numeric_ticks(axes: Axes, values: list[float], *, logarithmic: bool | None = None) -> None:
     """Ticks at those values whose labels fit.
 
     With None, the axis is logarithmic if that separates the values better.
     """
     if logarithmic is None:
-        logarithmic = wants_log_axis(values)
-    widths = label_widths([f"{value:g}" for value in values])
-    margin = max(0.05, (max(widths[0], widths[-1]) / 2 - OVERHANG) / width(axes))  # of the axis
-    at = np.log(values) if logarithmic else np.array(values)
-    more = margin / (1 - 2 * margin) * float(at[-1] - at[0])
-    ends = np.array([at[0] - more, at[-1] + more])
+        logarithmic = prefers_log_axis(values)
+    widths = estimate_label_widths([f"{value:g}" for value in values])
+    margin = max(0.05, (max(widths[0], widths[-1]) / 2 - OVERHANG) / measure_width(axes))  # of the axis
+    scaled = np.log(values) if logarithmic else np.array(values)
+    padding = margin / (1 - 2 * margin) * float(scaled[-1] - scaled[0])
+    ends = np.array([scaled[0] - padding, scaled[-1] + padding])
     axes.set_xscale("log" if logarithmic else "linear")
     axes.xaxis.set_minor_locator(NullLocator())
     axes.set_xlim(*(np.exp(ends) if logarithmic else ends))
-    inches = (at - ends[0]) / float(np.ptp(ends)) * width(axes)
-    kept = [0]
-    for number in range(1, len(values)):
-        if inches[number] - inches[kept[-1]] > (widths[number] + widths[kept[-1]]) / 2 + _APART:
-            kept.append(number)
-    axes.set_xticks([values[number] for number in kept], [f"{values[number]:g}" for number in kept])
+    inches = (scaled - ends[0]) / float(np.ptp(ends)) * measure_width(axes)
+    indices = [0]
+    for index in range(1, len(values)):
+        if inches[index] - inches[indices[-1]] > (widths[index] + widths[indices[-1]]) / 2 + _LABEL_GAP:
+            indices.append(index)
+    axes.set_xticks([values[index] for index in indices], [f"{values[index]:g}" for index in indices])
 
 
-def _place_words(axes: Axes, words: list[str]) -> None:
+def _set_category_ticks(axes: Axes, words: list[str]) -> None:
     """Places values side by side, with small labels in several lines if they do not fit into one."""
     axes.set_xlim(-0.5, len(words) - 0.5)
-    if max(label_widths(words)) + _APART <= width(axes) / len(words):
+    if max(estimate_label_widths(words)) + _LABEL_GAP <= measure_width(axes) / len(words):
         axes.set_xticks(range(len(words)), words)
         return
-    letters = int(width(axes) / len(words) / _SMALL_LETTER)
-    spaced = [_BETWEEN_WORDS.sub(" ", word) for word in words]
-    short = shortened(spaced, _LINES * letters)
-    axes.set_xticks(range(len(words)), [_in_lines(short[word], letters) for word in spaced])
+    letters = int(measure_width(axes) / len(words) / _SMALL_LETTER_WIDTH)
+    spaced = [_WORD_BOUNDARY.sub(" ", word) for word in words]
+    short = shorten_names(spaced, _MAX_LABEL_LINES * letters)
+    axes.set_xticks(range(len(words)), [_wrap_label(short[word], letters) for word in spaced])
     axes.tick_params(axis="x", labelsize=5.5, pad=1.5)
     axes.set_xlabel("")  # further lines need its room; the note has it
 
 
-def _in_lines(text: str, letters: int) -> str:
+def _wrap_label(text: str, letters: int) -> str:
     """Breaks between words if possible, else wherever a line is full."""
     lines = textwrap.wrap(text, letters)
-    if len(lines) > _LINES:
+    if len(lines) > _MAX_LABEL_LINES:
         lines = [text[begin : begin + letters] for begin in range(0, len(text), letters)]
     return "\n".join(lines)
 
 
-def _within(found: Sequence[Series]) -> list[Curve]:
+def _clip_intervals(lines: Sequence[Series]) -> list[Curve]:
     """The intervals, shortened if they would dwarf the measured values: those of few seeds can be very long."""
-    values = [value for one in found for own in one.seeds for value in own]
-    room = 0.5 * (max(values) - min(values))
-    lows = [np.maximum(one.mean - one.ci95, min(values) - room) for one in found]
-    highs = [np.minimum(one.mean + one.ci95, max(values) + room) for one in found]
+    values = [value for series in lines for seed_values in series.seeds for value in seed_values]
+    margin = 0.5 * (max(values) - min(values))
+    lows = [np.maximum(series.mean - series.ci95, min(values) - margin) for series in lines]
+    highs = [np.minimum(series.mean + series.ci95, max(values) + margin) for series in lines]
     return [
-        Curve("", "", one.values, (low + high) / 2, (high - low) / 2)
-        for one, low, high in zip(found, lows, highs, strict=True)
+        Curve("", "", series.values, (low + high) / 2, (high - low) / 2)
+        for series, low, high in zip(lines, lows, highs, strict=True)
     ]
 
 
-def _draw(axes: Axes, found: Sequence[Series], *, numeric: bool) -> None:
-    for number, one in enumerate(found):
-        colour, marker = one.style.colour, one.style.marker
+def _draw_series(axes: Axes, lines: Sequence[Series], *, numeric: bool) -> None:
+    for index, series in enumerate(lines):
+        color, marker = series.style.color, series.style.marker
         if numeric:
-            bars = axes.errorbar(one.values, one.mean, one.std, color=colour, fmt="none", linewidth=0.8, capsize=1.5)
+            bars = axes.errorbar(
+                series.values, series.mean, series.std, color=color, fmt="none", linewidth=0.8, capsize=1.5
+            )
             bars.lines[2][0].set_alpha(0.6)
-            line = {"linestyle": one.style.dash, "linewidth": 1.1, "marker": marker, "markersize": 3.2}
-            axes.plot(one.values, one.mean, color=colour, **line)
+            line = {"linestyle": series.style.dash, "linewidth": 1.1, "marker": marker, "markersize": 3.2}
+            axes.plot(series.values, series.mean, color=color, **line)
             continue
-        step = _ROOM / len(found)
-        at = one.values + (number - (len(found) - 1) / 2) * step
-        for place, own in zip(at, one.seeds, strict=True):
-            beside = place + step * 0.22
-            axes.plot([beside] * len(own), own, ".", color=colour, markersize=3.4, markeredgewidth=0, alpha=0.6)
-        axes.vlines(at, one.mean - one.ci95, one.mean + one.ci95, color=colour, linewidth=0.9, alpha=0.8)
-        axes.plot(at, one.mean, linestyle="", color=colour, marker=marker, markersize=3.4)
+        step = _CATEGORY_WIDTH / len(lines)
+        positions = series.values + (index - (len(lines) - 1) / 2) * step
+        for x, seed_values in zip(positions, series.seeds, strict=True):
+            dot_x = x + step * 0.22
+            axes.plot(
+                [dot_x] * len(seed_values),
+                seed_values,
+                ".",
+                color=color,
+                markersize=3.4,
+                markeredgewidth=0,
+                alpha=0.6,
+            )
+        axes.vlines(
+            positions, series.mean - series.ci95, series.mean + series.ci95, color=color, linewidth=0.9, alpha=0.8
+        )
+        axes.plot(positions, series.mean, linestyle="", color=color, marker=marker, markersize=3.4)

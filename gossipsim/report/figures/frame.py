@@ -23,18 +23,20 @@ from gossipsim.results import Cell
 
 # Inches. The default width is a column of a two-column paper.
 WIDTH = 3.5
-_PLOT, _WIDE_ROW, _ROW = 1.95, 1.45, 1.15  # heights of panels: the only one, one of a column, one of two columns
+# heights of panels: the only one, one of a column, one of two columns
+_PLOT_HEIGHT, _WIDE_ROW_HEIGHT, _ROW_HEIGHT = 1.95, 1.45, 1.15
 _LEFT, _RIGHT, _TOP, _UNTITLED, _BOTTOM = 0.6, 0.1, 0.24, 0.08, 0.4
-_ABOVE, _BETWEEN = 0.23, 0.2  # the title of a panel; between two columns
-HALF = (WIDTH - _LEFT - _RIGHT - _BETWEEN) / 2  # width of a panel of two columns, in a figure of the default width
-_LETTERS = 76  # of a note, in a line of the default width
+_PANEL_TITLE, _COLUMN_GAP = 0.23, 0.2  # the title of a panel; between two columns
+# width of a panel of two columns, in a figure of the default width
+HALF_WIDTH = (WIDTH - _LEFT - _RIGHT - _COLUMN_GAP) / 2
+_NOTE_LETTERS = 76  # of a note, in a line of the default width
 _ENTRY, _NOTE = 0.15, 0.1
 _HANDLE, _DOT, _CHARACTER = 0.42, 0.2, 0.054  # a piece of line, a marker alone, a letter
-_APART = 0.1  # between an entry and the next
-_SIDE_BY_SIDE = 6  # curves in a panel of half the width, of two
+_ENTRY_GAP = 0.1  # between an entry and the next
+_MAX_HALF_PANEL_CURVES = 6  # curves in a panel of half the width, of two
 NEUTRAL = "#444444"
 MUTED = "#666666"
-GUIDE = (0, (1, 1.5))
+GUIDE_DASH = (0, (1, 1.5))
 
 
 @dataclass(frozen=True)
@@ -43,23 +45,23 @@ class Frame:
 
     figure: Figure
     panels: dict[str, Axes]
-    across: Text
-    up: Text
+    x_label: Text
+    y_label: Text
     facets: Facets
     guided: bool = False
 
     def label(self) -> None:
         """One label for all panels, and tick labels at the outer ones only."""
         axes = list(self.panels.values())
-        self.across.set_text(axes[0].get_xlabel())
-        self.up.set_text(axes[0].get_ylabel())
-        for one in axes:
-            one.set_xlabel("")
-            one.set_ylabel("")
+        self.x_label.set_text(axes[0].get_xlabel())
+        self.y_label.set_text(axes[0].get_ylabel())
+        for panel in axes:
+            panel.set_xlabel("")
+            panel.set_ylabel("")
 
 
 @dataclass(frozen=True)
-class _Block:
+class _LegendBlock:
     """Entries of one kind (colors, dashes or markers), in as many columns as fit."""
 
     handles: list[Line2D]
@@ -73,9 +75,9 @@ class _Block:
     def columns(self) -> list[float]:
         """Widths of the columns, entries running along the rows."""
         letters = (len(str(handle.get_label())) for handle in self.handles)
-        widths = [self.handle + _CHARACTER * (count + 1) + _APART for count in letters]
+        widths = [self.handle + _CHARACTER * (count + 1) + _ENTRY_GAP for count in letters]
         for count in range(len(widths), 1, -1):
-            columns = [max(widths[number::count]) for number in range(count)]
+            columns = [max(widths[index::count]) for index in range(count)]
             if sum(columns) <= self.width - 0.1:
                 return columns
         return [max(widths)]
@@ -86,20 +88,20 @@ class _Block:
 
     def draw(self, figure: Figure, top: float) -> None:
         """Rows from `top` (inches) down. A Legend would take a third of the time of the whole figure."""
-        across, up = 1 / self.width, 1 / figure.get_figheight()
+        x_scale, y_scale = 1 / self.width, 1 / figure.get_figheight()
         columns = self.columns
         left = max(0.0, (self.width - sum(columns)) / 2)
-        for number, handle in enumerate(self.handles):
-            row, column = divmod(number, len(columns))
-            x, y = left + sum(columns[:column]), (top - (row + 0.5) * _ENTRY) * up
+        for index, handle in enumerate(self.handles):
+            row, column = divmod(index, len(columns))
+            x, y = left + sum(columns[:column]), (top - (row + 0.5) * _ENTRY) * y_scale
             begin, middle, end = (x + offset * self.handle for offset in (0.1, 0.45, 0.8))
-            handle.set_data([begin * across, middle * across, end * across], [y, y, y])
+            handle.set_data([begin * x_scale, middle * x_scale, end * x_scale], [y, y, y])
             handle.set(transform=figure.transFigure, markevery=[1])
             figure.add_artist(handle)
-            figure.text((x + self.handle) * across, y, str(handle.get_label()), fontsize=7, va="center_baseline")
+            figure.text((x + self.handle) * x_scale, y, str(handle.get_label()), fontsize=7, va="center_baseline")
 
 
-def frame(
+def build_frame(
     cells: Sequence[Cell],
     facets: Facets,
     title: str,
@@ -107,7 +109,7 @@ def frame(
     *,
     dashes: bool = True,
     guide: str = "",
-    most_columns: int = 2,
+    max_columns: int = 2,
     handles: list[Line2D] | None = None,
     width: float = WIDTH,
 ) -> Frame:
@@ -117,87 +119,109 @@ def frame(
         title: above the panels; "" leaves no space for one.
         dashes: whether lines are drawn, so that dashes have a meaning.
         guide: legend entry of the thin dotted line of theory, if there is one.
-        most_columns: maximum columns of panels; 1 if tick labels need the full width.
+        max_columns: maximum columns of panels; 1 if tick labels need the full width.
         handles: legend entries; default: the meaning of colors, dashes and markers.
         width: width of the figure in inches.
     """
-    kinds = handles_of(cells, facets, dashes=dashes) if handles is None else [handles]
-    blocks = [_Block(entries, width) for entries in kinds if entries]
+    handle_groups = build_legend_handles(cells, facets, dashes=dashes) if handles is None else [handles]
+    blocks = [_LegendBlock(entries, width) for entries in handle_groups if entries]
     if guide:
-        blocks.append(_Block([Line2D([], [], color=MUTED, linestyle=GUIDE, linewidth=0.9, label=guide)], width))
-    lines = textwrap.wrap(" ".join(notes), int(_LETTERS * width / WIDTH))
+        blocks.append(
+            _LegendBlock([Line2D([], [], color=MUTED, linestyle=GUIDE_DASH, linewidth=0.9, label=guide)], width)
+        )
+    lines = textwrap.wrap(" ".join(notes), int(_NOTE_LETTERS * width / WIDTH))
     legend = sum(block.height + 0.04 for block in blocks)
     below = _BOTTOM + legend + _NOTE * len(lines) + 0.08
-    names = list(dict.fromkeys(facets.of(cell) for cell in cells))
-    most = max(sum(facets.of(cell) == name for cell in cells) for name in names)
-    columns = 1 if most_columns == 1 or len(names) == 1 or (len(names) == 2 and most > _SIDE_BY_SIDE) else 2
+    names = list(dict.fromkeys(facets.get_title(cell) for cell in cells))
+    max_curves = max(sum(facets.get_title(cell) == name for cell in cells) for name in names)
+    columns = (
+        1 if max_columns == 1 or len(names) == 1 or (len(names) == 2 and max_curves > _MAX_HALF_PANEL_CURVES) else 2
+    )
     rows = -(-len(names) // columns)
-    plot = _PLOT if len(names) == 1 else (_WIDE_ROW if columns == 1 else _ROW if rows > 1 else _WIDE_ROW)
-    above = _ABOVE if len(names) > 1 else 0.0
-    tall = rows * (plot + above)
-    height = (_TOP if title else _UNTITLED) + tall + below
+    plot_height = (
+        _PLOT_HEIGHT
+        if len(names) == 1
+        else (_WIDE_ROW_HEIGHT if columns == 1 else _ROW_HEIGHT if rows > 1 else _WIDE_ROW_HEIGHT)
+    )
+    above = _PANEL_TITLE if len(names) > 1 else 0.0
+    panels_height = rows * (plot_height + above)
+    height = (_TOP if title else _UNTITLED) + panels_height + below
     figure = Figure(figsize=(width, height))
-    wide = (width - _LEFT - _RIGHT - (columns - 1) * _BETWEEN) / columns
+    panel_width = (width - _LEFT - _RIGHT - (columns - 1) * _COLUMN_GAP) / columns
     panels = {}
-    titles = shortened(names, int(wide / _CHARACTER))
-    for number, name in enumerate(names):
-        row, column = divmod(number, columns)
-        left, bottom = _LEFT + column * (wide + _BETWEEN), below + tall - (row + 1) * (plot + above)
-        axes = figure.add_axes((left / width, bottom / height, wide / width, plot / height))
+    titles = shorten_names(names, int(panel_width / _CHARACTER))
+    for index, name in enumerate(names):
+        row, column = divmod(index, columns)
+        left, bottom = (
+            _LEFT + column * (panel_width + _COLUMN_GAP),
+            below + panels_height - (row + 1) * (plot_height + above),
+        )
+        axes = figure.add_axes((left / width, bottom / height, panel_width / width, plot_height / height))
         axes.grid(visible=True, which="major")
         for axis in (axes.xaxis, axes.yaxis):
             axis.set_label_coords(0, 0)  # empty labels, whose position need not be computed
-        axes.tick_params(labelleft=column == 0, labelbottom=number + columns >= len(names))
+        axes.tick_params(labelleft=column == 0, labelbottom=index + columns >= len(names))
         if above:
-            up = (bottom + plot + 0.05) / height
-            figure.text(left / width, up, titles[name], fontsize=7, color=NEUTRAL, va="baseline")
+            title_y = (bottom + plot_height + 0.05) / height
+            figure.text(left / width, title_y, titles[name], fontsize=7, color=NEUTRAL, va="baseline")
         panels[name] = axes
     # Labels at fixed places: to find places, matplotlib measures every tick label again.
     middle = (_LEFT + width - _RIGHT) / 2 / width
-    across = figure.text(middle, (below - 0.29) / height, "", fontsize=8, ha="center", va="center_baseline")
-    beside = figure.text(0.09 / width, (below + (tall - above) / 2) / height, "", fontsize=8, rotation=90, ha="center")
-    beside.set_verticalalignment("center")
-    heading = shorten(title, int(LONGEST * width / WIDTH))
+    x_label = figure.text(middle, (below - 0.29) / height, "", fontsize=8, ha="center", va="center_baseline")
+    y_label = figure.text(
+        0.09 / width, (below + (panels_height - above) / 2) / height, "", fontsize=8, rotation=90, ha="center"
+    )
+    y_label.set_verticalalignment("center")
+    heading = shorten(title, int(MAX_NAME_LENGTH * width / WIDTH))
     figure.text(_LEFT / width, 1 - 0.14 / height, heading, color=NEUTRAL, va="center_baseline")
     top = below - _BOTTOM
     for block in blocks:
         block.draw(figure, top)
         top -= block.height + 0.04
     figure.text(0.07 / width, 0.05 / height, "\n".join(lines), fontsize=6, color=MUTED, va="bottom")
-    return Frame(figure, panels, across, beside, facets, bool(guide))
+    return Frame(figure, panels, x_label, y_label, facets, bool(guide))
 
 
-def handles_of(cells: Sequence[Cell], facets: Facets, *, dashes: bool = True) -> list[list[Line2D]]:
+def build_legend_handles(cells: Sequence[Cell], facets: Facets, *, dashes: bool = True) -> list[list[Line2D]]:
     """The meaning of colors, dashes and markers, in the order of the configuration.
 
     Leaves out kinds with a single value, and those in the titles of the panels.
     """
     styles = facets.styles
     names = {"optimizer": styles.group, "topology": styles.topology, "rest": styles.rest}
-    shown: dict[str, dict[str, Style]] = {kind: {} for kind in names}
+    used_styles: dict[str, dict[str, Style]] = {dimension: {} for dimension in names}
     for cell in cells:
         style = styles(cell.labels["optimizer"], cell.labels["cell"])
-        for kind, name in names.items():
-            shown[kind].setdefault(name(cell.labels["optimizer" if kind == "optimizer" else "cell"]), style)
+        for dimension, name in names.items():
+            used_styles[dimension].setdefault(
+                name(cell.labels["optimizer" if dimension == "optimizer" else "cell"]), style
+            )
     blocks = []
-    for kind in dict.fromkeys((styles.coloured, *(["topology"] if dashes else []), styles.marked)):
-        told = kind == "topology" and facets.tells_topology
-        if not told and (len(shown[kind]) > 1 or kind == "optimizer"):
-            short = shortened(styles.names(kind))  # the same in all figures, whichever names are in them
-            there = [name for name in short if name in shown[kind]]
-            blocks.append([_handle(kind, short[name], shown[kind][name], styles, dashes) for name in there])
+    for dimension in dict.fromkeys(
+        (styles.color_dimension, *(["topology"] if dashes else []), styles.marker_dimension)
+    ):
+        in_titles = dimension == "topology" and facets.splits_by_topology
+        if not in_titles and (len(used_styles[dimension]) > 1 or dimension == "optimizer"):
+            short = shorten_names(styles.names(dimension))  # the same in all figures, whichever names are in them
+            present = [name for name in short if name in used_styles[dimension]]
+            blocks.append(
+                [
+                    _build_handle(dimension, short[name], used_styles[dimension][name], styles, dashes)
+                    for name in present
+                ]
+            )
     return blocks
 
 
-def _handle(kind: str, name: str, style: Style, styles: Styles, dashes: bool) -> Line2D:
+def _build_handle(dimension: str, name: str, style: Style, styles: Styles, dashes: bool) -> Line2D:
     """A sample of what this kind determines: color, dash or marker."""
-    coloured, marked = kind == styles.coloured, kind == styles.marked
-    dashed = kind == "topology" and dashes
+    colored, marked = dimension == styles.color_dimension, dimension == styles.marker_dimension
+    dashed = dimension == "topology" and dashes
     return Line2D(
         [],
         [],
-        color=style.colour if coloured else NEUTRAL,
-        linestyle=style.dash if dashed else "-" if coloured else "",
+        color=style.color if colored else NEUTRAL,
+        linestyle=style.dash if dashed else "-" if colored else "",
         linewidth=1.3 if dashed or marked else 2.4,
         marker=style.marker if marked else "",
         label=name or "—",
@@ -208,31 +232,31 @@ def _handle(kind: str, name: str, style: Style, styles: Styles, dashes: bool) ->
 #
 # Panels are made for one or two of the swept paths, first of those that have neither a color nor a dash pattern.
 
-CROWDED = 8  # curves in one panel
-FULL = 12  # curves that a panel of several may hold
-MOST_LINES = 48  # in any panel; more cannot be told apart
-MOST_PANELS = 6
+MAX_UNSPLIT_CURVES = 8  # curves in one panel
+MAX_PANEL_CURVES = 12  # curves that a panel of several may hold
+MAX_LINES = 48  # in any panel; more cannot be told apart
+MAX_PANELS = 6
 
 _Key = Callable[[Cell], str]
 
 
 @dataclass(frozen=True)
 class Facets:
-    """The panels of a figure; ``of`` gives the title of a cell's panel, ``paths`` the swept paths in it."""
+    """The panels of a figure; ``get_title`` gives the title of a cell's panel, ``paths`` the swept paths in it."""
 
     styles: Styles
     paths: tuple[str, ...] = ()
     keys: tuple[_Key, ...] = field(default=(), repr=False)
 
-    def of(self, cell: Cell) -> str:
+    def get_title(self, cell: Cell) -> str:
         return ", ".join(key(cell) for key in self.keys)
 
     @property
-    def tells_topology(self) -> bool:
+    def splits_by_topology(self) -> bool:
         return TOPOLOGY in self.paths
 
 
-def facets(
+def choose_facets(
     cells: Sequence[Cell], styles: Styles, parts: Composition, *, without: Collection[str] = (), share: int = 1
 ) -> Facets:
     """A single panel if there are few curves, else the smallest number of panels that separates them.
@@ -241,128 +265,130 @@ def facets(
         without: swept paths that the figure shows otherwise.
         share: number of cells per curve.
     """
-    plain = Facets(styles.within(parts.rest(without)) if without else styles)
-    if len(cells) <= CROWDED * share:
-        return plain
-    choices = _dimensions(cells, plain.styles, parts, without)
-    for most in (CROWDED, FULL, 2 * FULL, MOST_LINES):
+    single_panel = Facets(styles.with_rests(parts.rest(without)) if without else styles)
+    if len(cells) <= MAX_UNSPLIT_CURVES * share:
+        return single_panel
+    choices = _find_panel_keys(cells, single_panel.styles, parts, without)
+    for max_curves in (MAX_UNSPLIT_CURVES, MAX_PANEL_CURVES, 2 * MAX_PANEL_CURVES, MAX_LINES):
         for count in (1, 2):
-            for chosen in itertools.combinations(choices, count):
-                keys = tuple(choices[path] for path in chosen)
+            for paths in itertools.combinations(choices, count):
+                keys = tuple(choices[path] for path in paths)
                 sizes = Counter(tuple(key(cell) for key in keys) for cell in cells)
-                if 2 <= len(sizes) <= MOST_PANELS and max(sizes.values()) <= most * share:
-                    return Facets(_left(styles, parts, (*without, *chosen)), chosen, keys)
-    return plain
+                if 2 <= len(sizes) <= MAX_PANELS and max(sizes.values()) <= max_curves * share:
+                    return Facets(_restrict_styles(styles, parts, (*without, *paths)), paths, keys)
+    return single_panel
 
 
-def _left(styles: Styles, parts: Composition, told: tuple[str, ...]) -> Styles:
-    return styles.within(parts.rest([path for path in told if path != TOPOLOGY]))
+def _restrict_styles(styles: Styles, parts: Composition, titled: tuple[str, ...]) -> Styles:
+    return styles.with_rests(parts.rest([path for path in titled if path != TOPOLOGY]))
 
 
-def _dimensions(cells: Sequence[Cell], styles: Styles, parts: Composition, without: Collection[str]) -> dict[str, _Key]:
+def _find_panel_keys(
+    cells: Sequence[Cell], styles: Styles, parts: Composition, without: Collection[str]
+) -> dict[str, _Key]:
     """The swept paths that can form panels, best candidates first."""
 
     def value(path: str) -> _Key:
         return lambda cell: parts.value(cell.labels["cell"], path)
 
-    found: dict[str, _Key] = {path: value(path) for path in parts.paths() if path not in without}
+    keys: dict[str, _Key] = {path: value(path) for path in parts.paths() if path not in without}
     topology: dict[str, _Key] = {} if TOPOLOGY in without else {TOPOLOGY: lambda c: styles.topology(c.labels["cell"])}
-    found = topology | found if styles.coloured == "rest" else found | topology
-    return {path: key for path, key in found.items() if len({key(cell) for cell in cells}) > 1}
+    keys = topology | keys if styles.color_dimension == "rest" else keys | topology
+    return {path: key for path, key in keys.items() if len({key(cell) for cell in cells}) > 1}
 
 
 # Shortens names to the available space, keeping them distinct.
 
-LONGEST = 48  # characters in the width of a figure
-_NUMBERED = 5  # characters of " #12"
+MAX_NAME_LENGTH = 48  # characters in the width of a figure
+_SUFFIX_LENGTH = 5  # characters of " #12"
 _WORD = re.compile(r"[^\s,;:=(/_-]*[\s,;:=(/_-]+|[^\s,;:=(/_-]+")
-_LOOSE = " ,;"  # what may go beside an ellipsis
+_SEPARATORS = " ,;"  # what may go beside an ellipsis
 
 
-def shorten(text: str, longest: int = LONGEST) -> str:
-    """One line of at most `longest` characters, with the middle left out.
+def shorten(text: str, max_length: int = MAX_NAME_LENGTH) -> str:
+    """One line of at most `max_length` characters, with the middle left out.
 
     >>> shorten("a name that is long", 12)
     'a name…long'
     """
     text = " ".join(text.split())
-    half = longest // 2
-    return text if len(text) <= longest else f"{text[:half].rstrip()}…{text[1 - half :].lstrip()}"
+    half = max_length // 2
+    return text if len(text) <= max_length else f"{text[:half].rstrip()}…{text[1 - half :].lstrip()}"
 
 
-def shortened(names: Iterable[str], longest: int = LONGEST) -> dict[str, str]:
-    """Each name in at most `longest` characters; names that would become equal keep the parts in which they differ.
+def shorten_names(names: Iterable[str], max_length: int = MAX_NAME_LENGTH) -> dict[str, str]:
+    """Each name in at most `max_length` characters; names that would become equal keep the parts in which they differ.
 
     >>> names = ["momentum SGD, lr=0.1, no weight decay", "momentum SGD, lr=0.2, no weight decay"]
-    >>> list(shortened(names, 24).values())
+    >>> list(shorten_names(names, 24).values())
     ['momentum SGD, lr=0.1…', 'momentum SGD, lr=0.2…']
     """
-    found = {name: shorten(name, longest) for name in names}
-    for group in _alike(found):
-        found |= dict(zip(group, _differing(group, longest), strict=True))
-    for group in _alike(found):  # they differ in more than there is room for
-        found |= {name: shorten(name, longest - _NUMBERED) for name in group}
-    return dict(zip(found, distinct(list(found.values())), strict=True))
+    short_names = {name: shorten(name, max_length) for name in names}
+    for group in _find_collisions(short_names):
+        short_names |= dict(zip(group, _keep_differences(group, max_length), strict=True))
+    for group in _find_collisions(short_names):  # they differ in more than there is room for
+        short_names |= {name: shorten(name, max_length - _SUFFIX_LENGTH) for name in group}
+    return dict(zip(short_names, distinct(list(short_names.values())), strict=True))
 
 
-def compounds(rows: Sequence[Sequence[str]], longest: int = LONGEST) -> list[str]:
+def shorten_compound_names(rows: Sequence[Sequence[str]], max_length: int = MAX_NAME_LENGTH) -> list[str]:
     """Names of several parts, such as an optimizer and a topology; long parts use the space that short ones leave.
 
-    >>> compounds([["momentum SGD, lr=0.1, no weight decay", "ring"], ["Adam", "ring"]], 30)
+    >>> shorten_compound_names([["momentum SGD, lr=0.1, no weight decay", "ring"], ["Adam", "ring"]], 30)
     ['momentum SGD…eight decay, ring', 'Adam, ring']
     """
     columns = [list(dict.fromkeys(column)) for column in zip(*rows, strict=True)]
-    room, short = longest - 2 * (len(columns) - 1), dict[int, dict[str, str]]()
-    widest = {number: max(map(len, column)) for number, column in enumerate(columns)}
-    for done, number in enumerate(sorted(widest, key=widest.__getitem__)):
-        share = min(widest[number], room // (len(columns) - done))
-        short[number] = shortened(columns[number], share)
-        room -= share
-    return [", ".join(filter(None, (short[number][part] for number, part in enumerate(row)))) for row in rows]
+    chars_left, short = max_length - 2 * (len(columns) - 1), dict[int, dict[str, str]]()
+    widest = {index: max(map(len, column)) for index, column in enumerate(columns)}
+    for done, index in enumerate(sorted(widest, key=widest.__getitem__)):
+        share = min(widest[index], chars_left // (len(columns) - done))
+        short[index] = shorten_names(columns[index], share)
+        chars_left -= share
+    return [", ".join(filter(None, (short[index][part] for index, part in enumerate(row)))) for row in rows]
 
 
-def _alike(found: dict[str, str]) -> list[list[str]]:
+def _find_collisions(short_names: dict[str, str]) -> list[list[str]]:
     groups: dict[str, list[str]] = {}
-    for name, text in found.items():
+    for name, text in short_names.items():
         groups.setdefault(text, []).append(name)
     return [group for group in groups.values() if len(group) > 1]
 
 
-def _differing(names: Sequence[str], longest: int) -> list[str]:
+def _keep_differences(names: Sequence[str], max_length: int) -> list[str]:
     """The words in which names differ, the word before each, and as much of the beginning as fits."""
-    rows = _aligned([_WORD.findall(" ".join(name.split())) for name in names])
+    rows = _align_words([_WORD.findall(" ".join(name.split())) for name in names])
     columns = range(len(rows[0]))
-    kept = {column for column in columns if len({row[column] for row in rows}) > 1}
+    kept_columns = {column for column in columns if len({row[column] for row in rows}) > 1}
 
     def fits(column: int) -> bool:
-        return all(len(_joined(row, kept | {column})) <= longest for row in rows)
+        return all(len(_join_with_ellipses(row, kept_columns | {column})) <= max_length for row in rows)
 
-    kept |= {column - 1 for column in sorted(kept) if column and fits(column - 1)}
+    kept_columns |= {column - 1 for column in sorted(kept_columns) if column and fits(column - 1)}
     for column in itertools.takewhile(fits, columns):
-        kept.add(column)
-    return [shorten(_joined(row, kept), longest) for row in rows]
+        kept_columns.add(column)
+    return [shorten(_join_with_ellipses(row, kept_columns), max_length) for row in rows]
 
 
-def _aligned(rows: list[list[str]]) -> list[list[str]]:
+def _align_words(rows: list[list[str]]) -> list[list[str]]:
     """Rows with equal numbers of words: if they differ, everything between the common ends counts as one word."""
     if len(set(map(len, rows))) == 1:
         return rows
-    start = _shared(rows)
-    end = _shared([row[start:][::-1] for row in rows])
+    start = _count_common_prefix(rows)
+    end = _count_common_prefix([row[start:][::-1] for row in rows])
     return [[*row[:start], "".join(row[start : len(row) - end]), *row[len(row) - end :]] for row in rows]
 
 
-def _shared(rows: list[list[str]]) -> int:
+def _count_common_prefix(rows: list[list[str]]) -> int:
     """How many words rows have in common at their beginning."""
     return sum(1 for _ in itertools.takewhile(lambda words: len(set(words)) == 1, zip(*rows, strict=False)))
 
 
-def _joined(words: Sequence[str], kept: set[int]) -> str:
+def _join_with_ellipses(words: Sequence[str], kept_columns: set[int]) -> str:
     """The kept words, an ellipsis for each stretch of others."""
     text = ""
-    for number, word in enumerate(words):
-        if number in kept:
-            text += word.lstrip(_LOOSE) if text.endswith("…") else word
+    for index, word in enumerate(words):
+        if index in kept_columns:
+            text += word.lstrip(_SEPARATORS) if text.endswith("…") else word
         elif not text.endswith("…"):
-            text = f"{text.rstrip(_LOOSE)}…"
+            text = f"{text.rstrip(_SEPARATORS)}…"
     return text.strip()

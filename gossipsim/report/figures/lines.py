@@ -15,19 +15,19 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossipsim.config import Figure
-from gossipsim.report.curves import Curve, curve
-from gossipsim.report.figures.frame import MOST_LINES, Facets, compounds, shorten
+from gossipsim.report.curves import Curve, build_curve
+from gossipsim.report.figures.frame import MAX_LINES, Facets, shorten, shorten_compound_names
 from gossipsim.report.provenance import plural
 from gossipsim.report.style import PALETTE, TOPOLOGY, Composition, Style
 from gossipsim.results import Cell, Run, is_number, matches, summarize, value_of
 from gossipsim.results.selection import Targets
 
 LONGEST = 39  # characters of a name in the legend, before its slope
-FEWEST = 3  # points for a slope, seeds for an interval
-MOST_LISTED = 40  # names in a note
+MIN_SAMPLES = 3  # points for a slope, seeds for an interval
+MAX_LISTED = 40  # names in a note
 
 
-class Group(NamedTuple):
+class LineGroup(NamedTuple):
     """Cells that form one line, each with its position on the axis."""
 
     name: str
@@ -55,23 +55,23 @@ class Line:
 
     def fit(self, *, log_x: bool, log_y: bool) -> tuple[float, float] | None:
         """Slope and offset by least squares, on the logarithms for log axes; None with too few points."""
-        x, y = on_axes(self.x, self.mean, log_x=log_x, log_y=log_y)
-        if len(np.unique(x)) < FEWEST:
+        x, y = to_axis_coordinates(self.x, self.mean, log_x=log_x, log_y=log_y)
+        if len(np.unique(x)) < MIN_SAMPLES:
             return None
         slope, offset = np.polyfit(x, y, 1)
         return float(slope), float(offset)
 
 
-def on_axes(
+def to_axis_coordinates(
     x: NDArray[np.float64], y: NDArray[np.float64], *, log_x: bool, log_y: bool
 ) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
     """Coordinates of points in a figure, without those that do not fit on a log axis."""
-    there = np.isfinite(x) & np.isfinite(y) & ((x > 0) | (not log_x)) & ((y > 0) | (not log_y))
-    return (np.log(x[there]) if log_x else x[there]), (np.log(y[there]) if log_y else y[there])
+    valid = np.isfinite(x) & np.isfinite(y) & ((x > 0) | (not log_x)) & ((y > 0) | (not log_y))
+    return (np.log(x[valid]) if log_x else x[valid]), (np.log(y[valid]) if log_y else y[valid])
 
 
 @dataclass(frozen=True)
-class Places:
+class AxisPositions:
     """Position and tick label of each cell on the axis."""
 
     numeric: bool
@@ -79,156 +79,168 @@ class Places:
     words: list[str]
 
     @classmethod
-    def of_curves(cls, cells: Sequence[Cell]) -> Places:
+    def for_curves(cls, cells: Sequence[Cell]) -> AxisPositions:
         """For cells that are a curve each."""
         return cls(True, [0.0] * len(cells), [""] * len(cells))
 
 
-def places_of(cells: Sequence[Cell], path: str, parts: Composition) -> Places:
+def position_cells(cells: Sequence[Cell], path: str, parts: Composition) -> AxisPositions:
     """Cells in order; those without a value at the path are a word of their own."""
     values = [cell.swept.get(path) for cell in cells]
     topology = path == TOPOLOGY or path.startswith(f"{TOPOLOGY}.")
     if not topology and all(map(is_number, values)):
         numbers = [float(value) for value in values if is_number(value)]
-        return Places(True, numbers, [f"{number:g}" for number in numbers])
+        return AxisPositions(True, numbers, [f"{number:g}" for number in numbers])
     words = []
     for cell in cells:
         label = cell.labels["cell"]
-        told = parts.topologies.get(label, "") if topology else parts.value(label, path).partition("=")[2]
-        words.append(told or cell.labels.get(path, "—"))
+        value_text = parts.topologies.get(label, "") if topology else parts.value(label, path).partition("=")[2]
+        words.append(value_text or cell.labels.get(path, "—"))
     order = list(dict.fromkeys(words))
-    return Places(False, [float(order.index(word)) for word in words], words)
+    return AxisPositions(False, [float(order.index(word)) for word in words], words)
 
 
-def joined(cells: Sequence[Cell], places: Places, laid_out: Facets) -> dict[tuple[str, ...], list[tuple[float, Cell]]]:
+def _join_cells(
+    cells: Sequence[Cell], positions: AxisPositions, layout: Facets
+) -> dict[tuple[str, ...], list[tuple[float, Cell]]]:
     """Cells that look the same in the same panel, by value; lines in the order of the configuration.
 
     Keys: panel, color, dash, marker, and the names of optimizer, topology and rest.
     """
-    styles = laid_out.styles
+    styles = layout.styles
     groups: dict[tuple[str, ...], list[tuple[float, Cell]]] = {}
     in_order = sorted(
-        zip(cells, places.values, strict=True),
-        key=lambda item: styles.place(item[0].labels["optimizer"], item[0].labels["cell"]),
+        zip(cells, positions.values, strict=True),
+        key=lambda pair: styles.sort_key(pair[0].labels["optimizer"], pair[0].labels["cell"]),
     )
     for cell, value in in_order:
         label = cell.labels["cell"]
         style = styles(cell.labels["optimizer"], label)
-        look = (style.colour, str(style.dash) if places.numeric else "", style.marker)
-        names_of = (styles.group(cell.labels["optimizer"]), styles.topology(label) * places.numeric, styles.rest(label))
-        groups.setdefault((laid_out.of(cell), *look, *names_of), []).append((value, cell))
+        look = (style.color, str(style.dash) if positions.numeric else "", style.marker)
+        line_names = (
+            styles.group(cell.labels["optimizer"]),
+            styles.topology(label) * positions.numeric,
+            styles.rest(label),
+        )
+        groups.setdefault((layout.get_title(cell), *look, *line_names), []).append((value, cell))
     return {key: sorted(members, key=lambda member: member[0]) for key, members in groups.items()}
 
 
-def grouped(cells: Sequence[Cell], places: Places, laid_out: Facets) -> list[Group]:
+def group_lines(cells: Sequence[Cell], positions: AxisPositions, layout: Facets) -> list[LineGroup]:
     """A line for the cells that look the same in the same panel, named by how it differs from the others."""
-    found: dict[tuple[str, ...], list[tuple[float, Cell]]] = {}
-    for (panel, *_, optimizer, topology, rest), members in joined(cells, places, laid_out).items():
-        for place, cell in members:
+    lines: dict[tuple[str, ...], list[tuple[float, Cell]]] = {}
+    for (panel, *_, optimizer, topology, rest), members in _join_cells(cells, positions, layout).items():
+        for position, cell in members:
             key = (panel, cell.labels["task"], cell.labels["model"], optimizer, topology, rest)
-            found.setdefault(key, []).append((place, cell))
+            lines.setdefault(key, []).append((position, cell))
     panels: dict[str, list[tuple[str, ...]]] = {}
-    for panel, *parts in found:
+    for panel, *parts in lines:
         panels.setdefault(panel, []).append(tuple(parts))
-    differ = [k for k in range(5) if any(len({part[k] for part in parts}) > 1 for parts in panels.values())]
-    names = compounds([[parts[k] for k in differ] for _, *parts in found], LONGEST)
+    differing = [k for k in range(5) if any(len({part[k] for part in parts}) > 1 for parts in panels.values())]
+    names = shorten_compound_names([[parts[k] for k in differing] for _, *parts in lines], LONGEST)
     groups = []
-    for name, (panel, *_), members in zip(names, found, found.values(), strict=True):
+    for name, (panel, *_), members in zip(names, lines, lines.values(), strict=True):
         first = members[0][1].labels
-        style = laid_out.styles(first["optimizer"], first["cell"])
-        groups.append(Group(name or shorten(first["optimizer"], LONGEST), panel, style, members))
+        style = layout.styles(first["optimizer"], first["cell"])
+        groups.append(LineGroup(name or shorten(first["optimizer"], LONGEST), panel, style, members))
     return groups
 
 
-def fitting(groups: Sequence[Group]) -> tuple[list[Group], list[str]]:
+def limit_lines(groups: Sequence[LineGroup]) -> tuple[list[LineGroup], list[str]]:
     """The first lines of each panel, as many as fit, and a note that lists the others.
 
     Lines are dropped by their order in the configuration, never by their results.
     """
-    kept, others, shown = list[Group](), list[Group](), Counter[str]()
+    visible, hidden, counts = list[LineGroup](), list[LineGroup](), Counter[str]()
     for group in groups:
-        shown[group.panel] += 1
-        (kept if shown[group.panel] <= MOST_LINES else others).append(group)
-    if not others:
-        return kept, []
-    names = [" ".join(filter(None, (f"{group.panel}:" if group.panel else "", group.name))) for group in others]
-    more = f"; and {len(names) - MOST_LISTED} more" if len(names) > MOST_LISTED else ""
-    listed = "; ".join(names[:MOST_LISTED])
-    return kept, [
+        counts[group.panel] += 1
+        (visible if counts[group.panel] <= MAX_LINES else hidden).append(group)
+    if not hidden:
+        return visible, []
+    names = [" ".join(filter(None, (f"{group.panel}:" if group.panel else "", group.name))) for group in hidden]
+    more = f"; and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else ""
+    listed = "; ".join(names[:MAX_LISTED])
+    return visible, [
         f"Not shown: the last {plural(len(names), 'line')} in the order of the configuration ({listed}{more})."
     ]
 
 
-def asked(cells: Sequence[Cell], places: Places, laid_out: Facets, figure: Figure) -> Iterator[Group]:
+def group_custom_lines(
+    cells: Sequence[Cell], positions: AxisPositions, layout: Facets, figure: Figure
+) -> Iterator[LineGroup]:
     """The lines defined in the configuration, in each panel that has their cells; each has its own color."""
-    free = [colour for colour in PALETTE if colour not in {line.colour for line in figure.lines}]
+    free = [color for color in PALETTE if color not in {line.colour for line in figure.lines}]
     for line in figure.lines:
         name = line.name or shorten(", ".join(map(str, line.where.values())), LONGEST)
         panels: dict[str, list[tuple[float, Cell]]] = {}
-        for place, cell in zip(places.values, cells, strict=True):
+        for position, cell in zip(positions.values, cells, strict=True):
             if all(matches(cell.runs[0], key, value) for key, value in line.where.items()):
-                panels.setdefault(laid_out.of(cell), []).append((place, cell))
-        colour = line.colour
+                panels.setdefault(layout.get_title(cell), []).append((position, cell))
+        color = line.colour
         for panel, members in panels.items():
             first = members[0][1].labels
-            style = laid_out.styles(first["optimizer"], first["cell"])
-            if colour is None:
-                colour = style.colour if style.colour in free else free[0]
-                free = [each for each in free if each != colour] or list(PALETTE)
-            yield Group(name, panel, replace(style, colour=colour), sorted(members, key=lambda member: member[0]))
+            style = layout.styles(first["optimizer"], first["cell"])
+            if color is None:
+                color = style.color if style.color in free else free[0]
+                free = [other for other in free if other != color] or list(PALETTE)
+            yield LineGroup(name, panel, replace(style, color=color), sorted(members, key=lambda member: member[0]))
 
 
-def curves(groups: Sequence[Group], x: str, metric: str) -> list[Line]:
+def build_curve_lines(groups: Sequence[LineGroup], x: str, metric: str) -> list[Line]:
     """The curve of each group's cell, if it has recorded the metric."""
-    found = []
+    lines = []
     for name, panel, style, ((_, cell), *_) in groups:
-        line = curve(cell, x, metric) or curve(cell, x, metric, records="steps")
+        line = build_curve(cell, x, metric) or build_curve(cell, x, metric, records="steps")
         if line is not None and line.advances:
-            found.append(Line(name, panel, style, line.x, line.mean, line.std, dotted=False))
-    return found
+            lines.append(Line(name, panel, style, line.x, line.mean, line.std, dotted=False))
+    return lines
 
 
-def scalings(groups: Sequence[Group], measure: Callable[[Run], float | None]) -> list[Line]:
+def build_sweep_lines(groups: Sequence[LineGroup], measure: Callable[[Run], float | None]) -> list[Line]:
     """A line over a swept number for each group, without cells in which a seed has no value."""
-    found = []
+    lines = []
     for name, panel, style, members in groups:
-        seeds = [(place, values_of(cell, measure)) for place, cell in members]
-        points = [(place, summary) for place, values in seeds if (summary := summarize(values)) is not None]
+        seeds = [(position, measure_seeds(cell, measure)) for position, cell in members]
+        points = [(position, summary) for position, values in seeds if (summary := summarize(values)) is not None]
         if points:
             means = np.array([summary.mean for _, summary in points])
-            halves = np.array([summary.ci95 or 0.0 if summary.n >= FEWEST else 0.0 for _, summary in points])
-            found.append(Line(name, panel, style, np.array([x for x, _ in points]), means, halves, dotted=True))
-    return found
+            halves = np.array([summary.ci95 or 0.0 if summary.n >= MIN_SAMPLES else 0.0 for _, summary in points])
+            lines.append(Line(name, panel, style, np.array([x for x, _ in points]), means, halves, dotted=True))
+    return lines
 
 
-def values_of(cell: Cell, measure: Callable[[Run], float | None]) -> list[float]:
+def measure_seeds(cell: Cell, measure: Callable[[Run], float | None]) -> list[float]:
     """The value of each complete seed; [] unless all have one, since the mean of the fast ones would be biased."""
-    found = [value for run in cell.complete if (value := measure(run)) is not None]
-    return found if len(found) == len(cell.complete) else []
+    values = [value for run in cell.complete if (value := measure(run)) is not None]
+    return values if len(values) == len(cell.complete) else []
 
 
-def measuring(figure: Figure, targets: Targets) -> Callable[[Run], float | None]:
+def build_measure(figure: Figure, targets: Targets) -> Callable[[Run], float | None]:
     """The value of a run that a figure shows."""
     return lambda run: value_of(run, figure.metric, targets, figure.value)
 
 
-def without_value(cells: int) -> list[str]:
+def format_missing_note(cells: int) -> list[str]:
     """The note about cells that a figure cannot show."""
     return [f"{plural(cells, 'cell')} left out: not every seed has a value."] if cells else []
 
 
-def notes_of(figure: Figure, found: Sequence[Line], cells: Sequence[Cell], left_out: int) -> list[str]:
+def format_notes(figure: Figure, lines: Sequence[Line], cells: Sequence[Cell], left_out: int) -> list[str]:
     """The note below a figure: number of seeds and kind of interval.
 
     Args:
         cells: those shown.
         left_out: number of cells not shown.
     """
-    most = max(len(cell.complete) for cell in cells)
-    kind = "95% confidence interval" if found[0].dotted else "one standard deviation"
-    certain = f"; {'bars' if found[0].dotted else 'band'}: {kind}"
-    notes = ["One seed." if most == 1 else f"Mean over {most} seeds{certain if most >= FEWEST else ''}."]
-    notes += without_value(left_out)
-    if figure.fit and found[0].dotted:
+    max_seeds = max(len(cell.complete) for cell in cells)
+    spread = "95% confidence interval" if lines[0].dotted else "one standard deviation"
+    spread_note = f"; {'bars' if lines[0].dotted else 'band'}: {spread}"
+    notes = [
+        "One seed."
+        if max_seeds == 1
+        else f"Mean over {max_seeds} seeds{spread_note if max_seeds >= MIN_SAMPLES else ''}."
+    ]
+    notes += format_missing_note(left_out)
+    if figure.fit and lines[0].dotted:
         notes.append("Lines: fitted.")
     return notes

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import math
 import textwrap
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -28,19 +28,19 @@ from gossipsim.report.style import PALETTE
 from gossipsim.results import Results
 
 # Drawn; the counts of all are in the summaries of their runs.
-MOST_PARTITIONS = 16
-MOST_NODES = 2000
+MAX_PARTITIONS = 16
+MAX_NODES = 2000
 
 # Inches, as in the other figures; the rows get lower where there are many nodes.
 _WIDTH, _LEFT, _RIGHT, _TOP = 3.5, 0.45, 0.1, 0.24
 _SIDE, _GAP = 0.55, 0.1
 _AXIS, _BAR, _BAR_LABEL, _NOTE = 0.36, 0.07, 0.3, 0.1
-_ROW, _LEAST_ROWS, _TALL_ROWS = 0.15, 6, 24
+_ROW, _MIN_ROWS, _MAX_TALL_ROWS = 0.15, 6, 24
 _PIXEL = 1 / 144  # of the PNG
-_KINDS = {"class": "classes", "group": "groups"}
-_DIGIT = 0.045  # in a written count
+_PLURALS = {"class": "classes", "group": "groups"}
+_DIGIT_WIDTH = 0.045  # in a written count
 
-_COUNTS = LinearSegmentedColormap.from_list("counts", ["#d5e7f3", "#6aaed6", PALETTE[0], "#002b49"])
+_COUNT_COLORS = LinearSegmentedColormap.from_list("counts", ["#d5e7f3", "#6aaed6", PALETTE[0], "#002b49"])
 
 
 @dataclass(frozen=True)
@@ -70,13 +70,15 @@ class Placement:
 
     def facts(self) -> dict[str, str]:
         """The statistics in words."""
-        small, large = min(self.sizes), max(self.sizes)
-        each = f"{small}" if small == large else f"{small} to {large}"
-        facts = {"nodes": f"{len(self.sizes)}", "samples of a node": each}
+        min_size, max_size = min(self.sizes), max(self.sizes)
+        size_range = f"{min_size}" if min_size == max_size else f"{min_size} to {max_size}"
+        facts = {"nodes": f"{len(self.sizes)}", "samples of a node": size_range}
         if self.counts and self.distances:
-            owned = [sum(count > 0 for count in row) for row in self.counts]
-            few, many = min(owned), max(owned)
-            facts[f"{_KINDS[self.kind]} of a node"] = f"{few}" if few == many else f"{few} to {many}"
+            class_counts = [sum(count > 0 for count in row) for row in self.counts]
+            min_classes, max_classes = min(class_counts), max(class_counts)
+            facts[f"{_PLURALS[self.kind]} of a node"] = (
+                f"{min_classes}" if min_classes == max_classes else f"{min_classes} to {max_classes}"
+            )
             farthest = int(np.argmax(self.distances))
             facts["total-variation distance"] = (
                 f"mean {np.mean(self.distances):.3f}, largest {self.distances[farthest]:.3f} (node {farthest})"
@@ -86,29 +88,31 @@ class Placement:
 
 def placements(results: Results) -> list[Placement]:
     """One entry per distinct partition, in the order of the runs."""
-    users: dict[str, dict[str, Path]] = {}
+    paths_by_partition: dict[str, dict[str, Path]] = {}
     seen: set[tuple[str, str]] = set()
     for run in results.runs:
-        place = run.labels["task"], run.labels["cell"]
-        if place in seen or not run.summary.get("shard_sizes"):
+        task_and_cell = run.labels["task"], run.labels["cell"]
+        if task_and_cell in seen or not run.summary.get("shard_sizes"):
             continue
-        seen.add(place)
-        identity = json.dumps([run.labels["task"], run.seed, *_counted(run.summary)])
+        seen.add(task_and_cell)
+        identity = json.dumps([run.labels["task"], run.seed, *_extract_counts(run.summary)])
         task, _, _, cell, _ = run.directory.relative_to(results.directory / "runs").parts
         name = f"partition_{cell}" if run.labels["cell"] else "partition"
-        users.setdefault(identity, {})[run.labels["cell"]] = results.directory / "plots" / task / f"{name}.png"
-    found = []
-    tasks = [json.loads(identity)[0] for identity in users]
-    for identity, cells in users.items():
+        paths_by_partition.setdefault(identity, {})[run.labels["cell"]] = (
+            results.directory / "plots" / task / f"{name}.png"
+        )
+    distinct = []
+    tasks = [json.loads(identity)[0] for identity in paths_by_partition]
+    for identity, cells in paths_by_partition.items():
         task, seed, sizes, split, kind, counts, distances = json.loads(identity)
-        png, named = next(iter(cells.values())), list(cells)
+        png, cell_labels = next(iter(cells.values())), list(cells)
         if tasks.count(task) == 1:
-            png, named = png.with_name("partition.png"), []
-        found.append(Placement(task, named, seed, sizes, split or {}, counts, distances, png, kind))
-    return found
+            png, cell_labels = png.with_name("partition.png"), []
+        distinct.append(Placement(task, cell_labels, seed, sizes, split or {}, counts, distances, png, kind))
+    return distinct
 
 
-def _counted(summary: Mapping[str, Any]) -> list[Any]:
+def _extract_counts(summary: Mapping[str, Any]) -> list[Any]:
     """Sizes, split, and the number of samples of each class (or group, if nodes own groups) on each node."""
     sizes, split = summary["shard_sizes"], summary.get("split")
     if groups := summary.get("groups"):
@@ -116,51 +120,55 @@ def _counted(summary: Mapping[str, Any]) -> list[Any]:
     return [sizes, split, "class", summary.get("class_histogram"), summary.get("total_variation")]
 
 
-def drawn(found: list[Placement]) -> list[Placement]:
+def select_drawable(partitions: list[Placement]) -> list[Placement]:
     """Partitions with a figure: those with classes or groups, up to a maximum number."""
-    with_classes = [one for one in found if one.counts and one.distances and len(one.sizes) <= MOST_NODES]
-    return with_classes[:MOST_PARTITIONS]
+    with_classes = [
+        placement
+        for placement in partitions
+        if placement.counts and placement.distances and len(placement.sizes) <= MAX_NODES
+    ]
+    return with_classes[:MAX_PARTITIONS]
 
 
-def heat_map(placement: Placement) -> Figure:
+def draw_heat_map(placement: Placement) -> Figure:
     """Nodes (rows) by classes or groups (columns), the darker the more samples; then sizes and distances."""
     counts = np.array(placement.counts)
     nodes, classes = counts.shape
-    lines = textwrap.wrap(_caption(placement), 76)
-    plot = _plot_height(nodes)
+    lines = textwrap.wrap(_format_caption(placement), 76)
+    plot_height = _compute_plot_height(nodes)
     below = _AXIS + _BAR + _BAR_LABEL + _NOTE * len(lines)
-    height = _TOP + plot + below
+    height = _TOP + plot_height + below
     figure = Figure(figsize=(_WIDTH, height))
     FigureCanvasAgg(figure)
-    wide = _WIDTH - _LEFT - _RIGHT - 2 * (_SIDE + _GAP)
+    map_width = _WIDTH - _LEFT - _RIGHT - 2 * (_SIDE + _GAP)
 
     def panel(left: float, width: float, bottom: float, tall: float) -> Axes:
         return figure.add_axes((left / _WIDTH, bottom / height, width / _WIDTH, tall / height))
 
-    heat = panel(_LEFT, wide, below, plot)
+    heat = panel(_LEFT, map_width, below, plot_height)
     heat.set_xlabel(placement.kind, labelpad=1)
-    _draw_counts(heat, counts, numbers=_numbers_fit(counts, wide / classes))
+    _draw_counts(heat, counts, numbers=_numbers_fit(counts, map_width / classes))
     heat.set_ylabel("node")
-    heat.yaxis.set_label_coords(-0.33 / wide, 0.5)
-    first = _LEFT + wide + _GAP
-    _draw_side(panel(first, _SIDE, below, plot), placement.sizes, "samples", max(placement.sizes))
+    heat.yaxis.set_label_coords(-0.33 / map_width, 0.5)
+    first = _LEFT + map_width + _GAP
+    _draw_side(panel(first, _SIDE, below, plot_height), placement.sizes, "samples", max(placement.sizes))
     distances = placement.distances or []
-    _draw_side(panel(first + _SIDE + _GAP, _SIDE, below, plot), distances, "TV", 1)
-    _draw_scale(panel(_LEFT, wide, below - _AXIS - _BAR, _BAR), int(counts.max()))
-    title = shorten(_shared(placement.cells) or placement.task)
+    _draw_side(panel(first + _SIDE + _GAP, _SIDE, below, plot_height), distances, "TV", 1)
+    _draw_scale(panel(_LEFT, map_width, below - _AXIS - _BAR, _BAR), int(counts.max()))
+    title = shorten(_format_common_label(placement.cells) or placement.task)
     figure.text(0.02, 1 - 0.14 / height, title, color="#444444", va="center_baseline")
     figure.text(0.02, 0.05 / height, "\n".join(lines), fontsize=6, color="#666666", va="bottom")
     return figure
 
 
-def _shared(cells: list[str]) -> str:
+def _format_common_label(cells: list[str]) -> str:
     """The common part of the cells' labels, or all labels if there is none."""
     parts = [cell.split(", ") for cell in cells]
     common = [part for part in parts[0] if all(part in other for other in parts)] if parts else []
     return ", ".join(common) or "; ".join(filter(None, cells))
 
 
-def _caption(placement: Placement) -> str:
+def _format_caption(placement: Placement) -> str:
     facts = placement.facts()
     return (
         f"{placement.task}, seed {placement.seed}: {plural(len(placement.sizes), 'node')} with "
@@ -169,35 +177,35 @@ def _caption(placement: Placement) -> str:
     )
 
 
-def _plot_height(nodes: int) -> float:
+def _compute_plot_height(nodes: int) -> float:
     """Rows of a full height while they are few; then of whole pixels, so that every node is seen."""
-    if nodes <= _TALL_ROWS:
-        return _ROW * max(nodes, _LEAST_ROWS)
-    return nodes * _PIXEL * math.ceil(_ROW * _TALL_ROWS / (nodes * _PIXEL))
+    if nodes <= _MAX_TALL_ROWS:
+        return _ROW * max(nodes, _MIN_ROWS)
+    return nodes * _PIXEL * math.ceil(_ROW * _MAX_TALL_ROWS / (nodes * _PIXEL))
 
 
-def _numbers_fit(counts: NDArray[Any], cell: float) -> bool:
-    return len(counts) <= _TALL_ROWS and len(str(counts.max())) * _DIGIT <= cell
+def _numbers_fit(counts: NDArray[np.int64], cell: float) -> bool:
+    return len(counts) <= _MAX_TALL_ROWS and len(str(counts.max())) * _DIGIT_WIDTH <= cell
 
 
-def _draw_counts(axes: Axes, counts: NDArray[Any], *, numbers: bool) -> None:
+def _draw_counts(axes: Axes, counts: NDArray[np.int64], *, numbers: bool) -> None:
     nodes, classes = counts.shape
-    colours = _COUNTS(Normalize(vmin=1, vmax=max(int(counts.max()), 2))(counts))
-    colours[counts == 0] = (1, 1, 1, 1)
-    axes.imshow(colours, aspect="auto", interpolation="nearest")
-    axes.xaxis.set_major_locator(FixedLocator(_numbered(classes, 16)))
-    axes.yaxis.set_major_locator(FixedLocator(_numbered(nodes, _TALL_ROWS)))
+    colors = _COUNT_COLORS(Normalize(vmin=1, vmax=max(int(counts.max()), 2))(counts))
+    colors[counts == 0] = (1, 1, 1, 1)
+    axes.imshow(colors, aspect="auto", interpolation="nearest")
+    axes.xaxis.set_major_locator(FixedLocator(_choose_ticks(classes, 16)))
+    axes.yaxis.set_major_locator(FixedLocator(_choose_ticks(nodes, _MAX_TALL_ROWS)))
     axes.tick_params(length=2)
     axes.spines[["top", "right"]].set_visible(True)
     if not numbers:
         return
     dark = counts > 0.4 * counts.max()
-    for node, number in zip(*np.nonzero(counts), strict=True):
-        colour = "white" if dark[node, number] else "#1d2430"
-        axes.text(number, node, str(counts[node, number]), size=5, color=colour, ha="center", va="center_baseline")
+    for node, column in zip(*np.nonzero(counts), strict=True):
+        color = "white" if dark[node, column] else "#1d2430"
+        axes.text(column, node, str(counts[node, column]), size=5, color=color, ha="center", va="center_baseline")
 
 
-def _numbered(count: int, all_up_to: int) -> range:
+def _choose_ticks(count: int, all_up_to: int) -> range:
     """Which rows or columns have their number at the axis: all, or about ten at round numbers."""
     if count <= all_up_to:
         return range(count)
@@ -206,24 +214,24 @@ def _numbered(count: int, all_up_to: int) -> range:
     return range(0, count, step)
 
 
-def _draw_side(axes: Axes, values: list[Any], label: str, most: float) -> None:
+def _draw_side(axes: Axes, values: Sequence[float], label: str, maximum: float) -> None:
     """A bar per node, in the rows of the heat map, and the mean as a line."""
     axes.stairs(values, np.arange(len(values) + 1) - 0.5, orientation="horizontal", fill=True, color="#9aa6b5")
     axes.axvline(float(np.mean(values)), color=PALETTE[1], linewidth=0.8)
-    axes.set_xlim(0, 1.02 * most)
+    axes.set_xlim(0, 1.02 * maximum)
     axes.set_ylim(len(values) - 0.5, -0.5)
-    _two_ticks(axes, 0, most)
+    _set_end_ticks(axes, 0, maximum)
     axes.set_xlabel(label, labelpad=1)
 
 
-def _draw_scale(axes: Axes, most: int) -> None:
+def _draw_scale(axes: Axes, max_count: int) -> None:
     """The color scale; white means no samples."""
-    axes.imshow(_COUNTS(np.linspace(0, 1, 256))[None, :], aspect="auto", extent=(1, max(most, 2), 0, 1))
-    _two_ticks(axes, 1, max(most, 2))
+    axes.imshow(_COUNT_COLORS(np.linspace(0, 1, 256))[None, :], aspect="auto", extent=(1, max(max_count, 2), 0, 1))
+    _set_end_ticks(axes, 1, max(max_count, 2))
     axes.set_xlabel("samples (white: none)", labelpad=-6, fontsize=7)
 
 
-def _two_ticks(axes: Axes, low: float, high: float) -> None:
+def _set_end_ticks(axes: Axes, low: float, high: float) -> None:
     """Ticks at both ends only, their labels inside, so that those of two panels stay apart."""
     axes.set_yticks([])
     axes.set_xticks([low, high])

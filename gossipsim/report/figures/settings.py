@@ -46,54 +46,54 @@ class MissingFont(UserWarning):
     """No installed font has a character of a name."""
 
 
-def set_up(text: Iterable[str], **settings: Any) -> None:
+def configure_matplotlib(text: Iterable[str], **settings: Any) -> None:
     """Configures matplotlib for figures that show `text`, independently of the user's settings.
 
     Warns about characters that no installed font has.
     """
     mpl.rcdefaults()
-    _add_cut()
-    beyond = {character for character in "".join(text) if ord(character) not in _LETTERS and _is_seen(character)}
-    families = [FONT, "DejaVu Sans", *_families("".join(sorted(beyond)))] if beyond else [FONT]
-    chosen: Any = {**_SETTINGS, "font.family": families, **settings}
-    mpl.rcParams.update(chosen)
+    _register_font_subset()
+    uncovered = {character for character in "".join(text) if ord(character) not in _LETTERS and _is_visible(character)}
+    families = [FONT, "DejaVu Sans", *_find_fallback_fonts("".join(sorted(uncovered)))] if uncovered else [FONT]
+    rc_params: Any = {**_SETTINGS, "font.family": families, **settings}
+    mpl.rcParams.update(rc_params)
 
 
-def _is_seen(character: str) -> bool:
+def _is_visible(character: str) -> bool:
     return not unicodedata.category(character).startswith(("C", "Z"))
 
 
 @lru_cache(maxsize=16)
-def _families(characters: str) -> list[str]:
+def _find_fallback_fonts(characters: str) -> list[str]:
     """Installed fonts that together have what DejaVu Sans lacks."""
-    missing = set(characters) - _in_font(font_manager.findfont("DejaVu Sans"))
-    found: list[str] = []
-    for file in sorted(font_manager.findSystemFonts(), key=_slanted_last) if missing else ():
-        if has := missing & _in_font(file):
-            missing -= has
+    missing = set(characters) - _read_font_characters(font_manager.findfont("DejaVu Sans"))
+    families: list[str] = []
+    for file in sorted(font_manager.findSystemFonts(), key=_rank_font) if missing else ():
+        if covered := missing & _read_font_characters(file):
+            missing -= covered
             font_manager.fontManager.addfont(file)  # which may be younger than matplotlib's list
-            found.append(font_manager.get_font(file).family_name)
+            families.append(font_manager.get_font(file).family_name)
         if not missing:
             break
     if missing:
-        told = f"no installed font has {''.join(sorted(missing))}: plots show boxes instead"
-        warnings.warn(MissingFont(f"{told}; install one, such as Noto Sans"), stacklevel=2)
-    return found
+        message = f"no installed font has {''.join(sorted(missing))}: plots show boxes instead"
+        warnings.warn(MissingFont(f"{message}; install one, such as Noto Sans"), stacklevel=2)
+    return families
 
 
-def _slanted_last(file: str) -> tuple[bool, str]:
+def _rank_font(file: str) -> tuple[bool, str]:
     name = Path(file).stem.lower()
-    return any(kind in name for kind in ("bold", "italic", "oblique", "black", "thin", "light", "mono")), name
+    return any(variant in name for variant in ("bold", "italic", "oblique", "black", "thin", "light", "mono")), name
 
 
-def _in_font(file: str) -> set[str]:
+def _read_font_characters(file: str) -> set[str]:
     try:
         return set(map(chr, FT2Font(file).get_charmap()))
     except (OSError, RuntimeError):
         return set()
 
 
-def _add_cut() -> None:
+def _register_font_subset() -> None:
     """Makes a small cut of DejaVu Sans known to matplotlib as ``gossipsim sans``.
 
     matplotlib parses a font's whole file for every PDF; with the cut, a PDF takes half the time (0.10 s for
@@ -102,14 +102,14 @@ def _add_cut() -> None:
     if any(font.name == FONT for font in font_manager.fontManager.ttflist):
         return
     # the name changes with what the cut is made of
-    content = zlib.crc32(f"{mpl.__version__} {sorted(_LETTERS)}".encode())
-    path = Path(mpl.get_cachedir()) / f"gossipsim_sans_{content:08x}.ttf"
+    checksum = zlib.crc32(f"{mpl.__version__} {sorted(_LETTERS)}".encode())
+    path = Path(mpl.get_cachedir()) / f"gossipsim_sans_{checksum:08x}.ttf"
     if not path.exists():
-        _cut_font(Path(font_manager.findfont("DejaVu Sans")), path)
+        _write_font_subset(Path(font_manager.findfont("DejaVu Sans")), path)
     font_manager.fontManager.addfont(path)
 
 
-def _cut_font(source: Path, target: Path) -> None:
+def _write_font_subset(source: Path, target: Path) -> None:
     import io
 
     from fontTools.subset import Options, Subsetter  # type: ignore[import-untyped]
@@ -150,7 +150,7 @@ class Plot:
     """Information that is not in the figure itself."""
 
 
-def save(figure: Figure, plot: Plot, provenance: Provenance) -> None:
+def save_plot(figure: Figure, plot: Plot, provenance: Provenance) -> None:
     """Writes both files; the same results give the same bytes."""
     title = ": ".join(filter(None, (", ".join(filter(None, (plot.task, plot.model))), plot.title)))
     origin = f"{provenance.command}; key {provenance.key}; gossipsim {provenance.version}"

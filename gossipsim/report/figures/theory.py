@@ -23,11 +23,11 @@ from numpy.typing import NDArray
 from gossipsim.report.curves import Curve
 from gossipsim.results import Cell, Run, is_finite
 
-NAME = "mixing alone: × slem² per round"
-MOST = 4  # in one panel
+GUIDE_LABEL = "mixing alone: × slem² per round"
+MAX_GUIDES = 4  # in one panel
 _POINTS = 60
-_HIGH = 0.5  # of the largest value: a guide begins where a curve first gets there
-_EXACT = 1e-6  # a slem below is that of a network that reaches the mean at once
+_START_FRACTION = 0.5  # of the largest value: a guide begins where a curve first gets there
+_MIN_SLEM = 1e-6  # a slem below is that of a network that reaches the mean at once
 
 
 @dataclass(frozen=True)
@@ -40,17 +40,17 @@ class Guide:
     y: NDArray[np.float64]
 
 
-def slem(run: Run) -> float | None:
+def read_slem(run: Run) -> float | None:
     """Factor by which one round shrinks sqrt(consensus); None if unknown, or if nothing decays."""
-    certificate = run.summary.get("network") or {}
-    if "phases" in certificate:  # no single rate
+    properties = run.summary.get("network") or {}
+    if "phases" in properties:  # no single rate
         return None
-    found = certificate.get("expected_slem", certificate.get("slem"))
-    return float(found) if is_finite(found) and _EXACT < found < 1 - 1e-12 else None
+    rate = properties.get("expected_slem", properties.get("slem"))
+    return float(rate) if is_finite(rate) and _MIN_SLEM < rate < 1 - 1e-12 else None
 
 
-def guides(
-    drawn: Sequence[tuple[Cell, Curve]], x: str, topology_of: Callable[[str], str], *, lowest: float
+def build_guides(
+    cell_curves: Sequence[tuple[Cell, Curve]], x: str, topology_of: Callable[[str], str], *, lowest: float
 ) -> list[Guide]:
     """One line per topology and slem, from near the peak of its highest curve down to `lowest`; [] if there are too
     many.
@@ -58,34 +58,34 @@ def guides(
     ``topology_of``: cell label -> topology.
     """
     highest: dict[tuple[str, float], tuple[float, Cell, Curve]] = {}
-    for cell, line in drawn:
-        speed = slem(cell.complete[0])
+    for cell, line in cell_curves:
+        rate = read_slem(cell.complete[0])
         peak = float(line.mean.max())
-        if speed is None or peak <= 0:
+        if rate is None or peak <= 0:
             continue
-        key = topology_of(cell.labels["cell"]), round(speed, 9)
+        key = topology_of(cell.labels["cell"]), round(rate, 9)
         if key not in highest or peak > highest[key][0]:
             highest[key] = peak, cell, line
-    if len(highest) > MOST:
+    if len(highest) > MAX_GUIDES:
         return []
-    found = [_guide(name, speed, cell, line, x, lowest) for (name, speed), (_, cell, line) in highest.items()]
-    return [one for one in found if one is not None]
+    candidates = [_build_guide(name, rate, cell, line, x, lowest) for (name, rate), (_, cell, line) in highest.items()]
+    return [guide for guide in candidates if guide is not None]
 
 
-def _guide(topology: str, speed: float, cell: Cell, line: Curve, x: str, lowest: float) -> Guide | None:
-    start = int(np.argmax(line.mean >= _HIGH * line.mean.max()))
-    rounds = _rounds(cell.complete[0], x, line.x)
-    level, left = float(line.mean[start]), float(rounds[-1] - rounds[start])
-    if left <= 0 or level <= lowest:
+def _build_guide(topology: str, rate: float, cell: Cell, line: Curve, x: str, lowest: float) -> Guide | None:
+    start = int(np.argmax(line.mean >= _START_FRACTION * line.mean.max()))
+    rounds = _interpolate_rounds(cell.complete[0], x, line.x)
+    level, rounds_left = float(line.mean[start]), float(rounds[-1] - rounds[start])
+    if rounds_left <= 0 or level <= lowest:
         return None
-    needed = math.log(lowest / level) / (2 * math.log(speed))
-    after = np.linspace(0, min(left, needed), _POINTS)
-    places = np.interp(rounds[start] + after, rounds[start:], line.x[start:])
-    return Guide(topology, speed, places, level * speed ** (2 * after))
+    needed = math.log(lowest / level) / (2 * math.log(rate))
+    elapsed = np.linspace(0, min(rounds_left, needed), _POINTS)
+    positions = np.interp(rounds[start] + elapsed, rounds[start:], line.x[start:])
+    return Guide(topology, rate, positions, level * rate ** (2 * elapsed))
 
 
-def _rounds(run: Run, x: str, places: NDArray[np.float64]) -> NDArray[np.float64]:
+def _interpolate_rounds(run: Run, x: str, positions: NDArray[np.float64]) -> NDArray[np.float64]:
     """The rounds at places of the horizontal axis, between evaluations by proportion."""
-    known = [(record[x], record["round"]) for record in run.history if {x, "round"} <= record.keys()]
-    at, rounds = np.array(known, dtype=float).reshape(-1, 2).T
-    return np.interp(places, at, rounds) if len(at) else np.zeros_like(places)
+    points = [(record[x], record["round"]) for record in run.history if {x, "round"} <= record.keys()]
+    recorded_x, rounds = np.array(points, dtype=float).reshape(-1, 2).T
+    return np.interp(positions, recorded_x, rounds) if len(recorded_x) else np.zeros_like(positions)

@@ -17,21 +17,21 @@ from markupsafe import Markup
 from matplotlib.colors import to_hex
 from numpy.typing import NDArray
 
-from gossipsim.report import metrics as names
+from gossipsim.report import metrics as report_metrics
 from gossipsim.report.curves import Curve
 from gossipsim.report.figures.topology import SHADES
 from gossipsim.report.page import svg
-from gossipsim.report.page.explorer import rounded, script_json
-from gossipsim.report.scales import distance_limits, limits
+from gossipsim.report.page.explorer import format_script_json, round_values
+from gossipsim.report.scales import compute_distance_limits, compute_limits
 from gossipsim.results import Results, Run
-from gossipsim.results.metrics import PRIMARY
+from gossipsim.results.metrics import PRIMARY_METRICS
 
-MOST_BYTES = 900_000
-MOST_FRAMES = 120  # of a run
-MOST_METRICS = 2  # of the nodes' own, beside their distance
+MAX_BYTES = 900_000
+MAX_FRAMES = 120  # of a run
+MAX_METRICS = 2  # of the nodes' own, beside their distance
 _LEVELS = 65_535  # this level: the node is at the mean
 
-_LOCAL = "local_"
+_LOCAL_PREFIX = "local_"
 
 
 @dataclass(frozen=True)
@@ -45,7 +45,7 @@ class Film:
 
 @dataclass(frozen=True)
 class Player:
-    """``metrics`` are what nodes can be coloured by; ``recorded`` counts the cells that have frames."""
+    """``metrics`` are what nodes can be colored by; ``recorded`` counts the cells that have frames."""
 
     films: list[Film]
     metrics: list[str]
@@ -54,32 +54,32 @@ class Player:
 
     @property
     def groups(self) -> dict[str, list[Film]]:
-        found: dict[str, list[Film]] = {}
+        groups: dict[str, list[Film]] = {}
         for film in self.films:
-            found.setdefault(film.group, []).append(film)
-        return found
+            groups.setdefault(film.group, []).append(film)
+        return groups
 
 
-def player(results: Results) -> Player | None:
+def build_player(results: Results) -> Player | None:
     """For each cell the first seed with snapshots, as far as space allows; None if there are none."""
     films: list[Film] = []
     data: list[dict[str, Any]] = []
     graphs: dict[str, int] = {}
-    drawn: list[str] = []
+    drawings: list[str] = []
     metrics: list[str] = []
-    room, runs = MOST_BYTES, _recorded(results)
+    bytes_left, runs = MAX_BYTES, _find_playable_runs(results)
     for run in runs:
         frames = run.frames()
-        film = _film(run, _thinned(frames), metrics)
-        room -= len(script_json(film=film))
-        if room < 0:
+        film = _encode_film(run, _thin_frames(frames), metrics)
+        bytes_left -= len(format_script_json(film=film))
+        if bytes_left < 0:
             break
         nodes = len(frames[0]["distance"])
         graph = run.summary.get("graph") or {"edges": [], "directed": False}
         identity = f"{nodes} {graph}"
         if identity not in graphs:
-            graphs[identity] = len(drawn)
-            drawn.append(svg.graph(nodes, graph["edges"], directed=graph["directed"]))
+            graphs[identity] = len(drawings)
+            drawings.append(svg.draw_graph(nodes, graph["edges"], directed=graph["directed"]))
         data.append({"graph": graphs[identity], **film})
         labels = run.labels
         group = " · ".join((labels["task"], labels["model"], labels["optimizer"]))
@@ -87,46 +87,48 @@ def player(results: Results) -> Player | None:
     if not films:
         return None
     shades = [to_hex(shade) for shade in SHADES(np.linspace(0, 1, 10))]
-    numbers = script_json(graphs=drawn, films=data, shades=shades)
-    return Player(films, [_title(name) for name in metrics], len(runs), numbers)
+    numbers = format_script_json(graphs=drawings, films=data, shades=shades)
+    return Player(films, [_format_local_label(name) for name in metrics], len(runs), numbers)
 
 
-def _recorded(results: Results) -> list[Run]:
+def _find_playable_runs(results: Results) -> list[Run]:
     """The first run of each cell that has a result and frames."""
-    found = []
+    playable = []
     for cell in results.selected_cells:
         runs = (run for run in cell.runs if run.status in ("complete", "diverged"))
         if run := next((run for run in runs if (run.directory / "nodes.jsonl").is_file()), None):
-            found.append(run)
-    return found
+            playable.append(run)
+    return playable
 
 
-def _thinned(frames: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+def _thin_frames(frames: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
     """Evenly spaced frames, including the first and last; evaluations move to the next frame that is kept."""
-    stride = max(1, -(-(len(frames) - 1) // (MOST_FRAMES - 1)))
-    kept, waiting = [], dict[str, Any]()
-    for number, frame in enumerate(frames):
-        waiting |= {name: value for name, value in frame.items() if name.startswith(_LOCAL)}
-        if number % stride == 0 or number == len(frames) - 1:
-            kept.append({**frame, **waiting})
-            waiting = {}
-    return kept
+    stride = max(1, -(-(len(frames) - 1) // (MAX_FRAMES - 1)))
+    thinned, pending = [], dict[str, Any]()
+    for index, frame in enumerate(frames):
+        pending |= {name: value for name, value in frame.items() if name.startswith(_LOCAL_PREFIX)}
+        if index % stride == 0 or index == len(frames) - 1:
+            thinned.append({**frame, **pending})
+            pending = {}
+    return thinned
 
 
-def _film(run: Run, frames: Sequence[Mapping[str, Any]], metrics: list[str]) -> dict[str, Any]:
+def _encode_film(run: Run, frames: Sequence[Mapping[str, Any]], metrics: list[str]) -> dict[str, Any]:
     """The data of a run; appends new metrics to `metrics`."""
-    distances = np.array([[_number(value) for value in frame["distance"]] for frame in frames])
-    low, high, levels = quantised(distances)
+    distances = np.array([[_none_to_nan(value) for value in frame["distance"]] for frame in frames])
+    low, high, levels = quantize_distances(distances)
     consensus = np.square(distances).mean(axis=1)
-    found = sorted({name for frame in frames for name in frame if name.startswith(_LOCAL)}, key=_importance)
-    metrics += [name for name in found[:MOST_METRICS] if name not in metrics]
+    local_metrics = sorted(
+        {name for frame in frames for name in frame if name.startswith(_LOCAL_PREFIX)}, key=_rank_metric
+    )
+    metrics += [name for name in local_metrics[:MAX_METRICS] if name not in metrics]
     local = {
         metrics.index(name): {
-            number: rounded((_number(value) for value in frame[name]), digits=4)
-            for number, frame in enumerate(frames)
+            index: round_values((_none_to_nan(value) for value in frame[name]), digits=4)
+            for index, frame in enumerate(frames)
             if name in frame
         }
-        for name in found[:MOST_METRICS]
+        for name in local_metrics[:MAX_METRICS]
     }
     return {
         "steps": [frame["step"] for frame in frames],
@@ -134,32 +136,34 @@ def _film(run: Run, frames: Sequence[Mapping[str, Any]], metrics: list[str]) -> 
         "low": low,
         "high": high,
         "levels": base64.b64encode(levels.astype("<u2").tobytes()).decode(),
-        "consensus": rounded(consensus),
-        "limits": limits(Curve("", "", np.arange(float(len(frames))), np.nan_to_num(consensus), None), start=True)[4:6],
+        "consensus": round_values(consensus),
+        "limits": compute_limits(
+            Curve("", "", np.arange(float(len(frames))), np.nan_to_num(consensus), None), start=True
+        )[4:6],
         "local": local,
         "sizes": run.summary.get("shard_sizes") or [],
     }
 
 
-def quantised(distances: NDArray[np.float64]) -> tuple[float, float, NDArray[np.int64]]:
+def quantize_distances(distances: NDArray[np.float64]) -> tuple[float, float, NDArray[np.int64]]:
     """The smallest and largest distance of the scale, and the level of each distance between them.
 
     A node at the mean, or with non-finite parameters, has level 65,535.
     """
-    known = np.where(np.isfinite(distances) & (distances > 0), distances, np.nan)
-    low, high = distance_limits(distances)
-    levels = np.clip(np.log(known / low) / math.log(high / low), 0, 1) * (_LEVELS - 1)
+    positive = np.where(np.isfinite(distances) & (distances > 0), distances, np.nan)
+    low, high = compute_distance_limits(distances)
+    levels = np.clip(np.log(positive / low) / math.log(high / low), 0, 1) * (_LEVELS - 1)
     return low, high, np.where(np.isnan(levels), _LEVELS, np.round(levels)).astype(np.int64)
 
 
-def _number(value: Any) -> float:
+def _none_to_nan(value: float | None) -> float:
     return float("nan") if value is None else float(value)
 
 
-def _importance(name: str) -> tuple[int, str]:
-    metric = name.removeprefix(_LOCAL)
-    return PRIMARY.index(metric) if metric in PRIMARY else len(PRIMARY), name
+def _rank_metric(name: str) -> tuple[int, str]:
+    metric = name.removeprefix(_LOCAL_PREFIX)
+    return PRIMARY_METRICS.index(metric) if metric in PRIMARY_METRICS else len(PRIMARY_METRICS), name
 
 
-def _title(name: str) -> str:
-    return names.label(name.removeprefix(_LOCAL))
+def _format_local_label(name: str) -> str:
+    return report_metrics.format_label(name.removeprefix(_LOCAL_PREFIX))

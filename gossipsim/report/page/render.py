@@ -15,25 +15,25 @@ from pathlib import Path
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from markupsafe import Markup
 
-from gossipsim.report import metrics as names
+from gossipsim.report import metrics as report_metrics
 from gossipsim.report.figures.partition import placements
 from gossipsim.report.figures.settings import Plot
 from gossipsim.report.labels import join_labels, split_shared_labels
 from gossipsim.report.page import sections, svg
-from gossipsim.report.page.explorer import MOST_NUMBERS, Explorer, explorer
-from gossipsim.report.page.player import player
-from gossipsim.report.page.sections import Headline, headline
-from gossipsim.report.provenance import Provenance, plural, states
+from gossipsim.report.page.explorer import MAX_NUMBERS, Explorer, build_explorer
+from gossipsim.report.page.player import build_player
+from gossipsim.report.page.sections import Headline, build_headline
+from gossipsim.report.provenance import Provenance, count_states, plural
 from gossipsim.report.style import Styles
-from gossipsim.report.tables import TRAIN_SECONDS, Number, Table, report_table, seeds
+from gossipsim.report.tables import TRAIN_SECONDS, Entry, Table, build_report_table, format_seeds
 from gossipsim.results import Results, Summary, read_json
 from gossipsim.results.metrics import COST_AXES
 from gossipsim.results.selection import edge_warnings
 
 # These keep the page below 8 MB, whatever the experiment; what is beyond them is linked, or in the CSV files.
-MOST_EMBEDDED = 2_400_000  # bytes of images
-MOST_RUNS = 1000
-MOST_CONFIGURATION = 200_000
+MAX_EMBEDDED_BYTES = 2_400_000  # bytes of images
+MAX_RUNS = 1000
+MAX_CONFIG_CHARS = 200_000
 
 
 @dataclass(frozen=True)
@@ -56,7 +56,7 @@ class Section:
     explorer: Explorer | None
     table: Table
     costs: Table | None
-    colours: list[str]
+    colors: list[str]
     pictures: list[Picture]
 
 
@@ -71,11 +71,11 @@ class Shards:
     picture: Picture | None
 
 
-def render(results: Results, plots: Sequence[Plot], provenance: Provenance) -> str:
+def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance) -> str:
     """The text of report.html."""
-    pictures = _pictures(results.directory, plots)
-    parts = _sections(results, plots, pictures)
-    film = player(results)
+    pictures = _embed_pictures(results.directory, plots)
+    parts = _build_sections(results, plots, pictures)
+    film = build_player(results)
     shared_by_runs, run_labels = split_shared_labels([run.labels for run in results.runs])
     shared_by_candidates, candidate_labels = split_shared_labels(
         [
@@ -85,39 +85,39 @@ def render(results: Results, plots: Sequence[Plot], provenance: Provenance) -> s
         ]
     )
     return (
-        _templates()
+        _build_environment()
         .get_template("report.html")
         .render(
             results=results,
             provenance=provenance,
-            description=_description(results.directory),
-            states=states(results),
-            tiles=sections.tiles(results),
+            description=_read_description(results.directory),
+            states=count_states(results),
+            tiles=sections.build_tiles(results),
             sections=parts,
             player=film,
             selections=results.selections,
             candidate_labels=candidate_labels,
             shared_by_candidates=shared_by_candidates,
-            budget=sections.budget(results.selections),
+            budget=sections.describe_budget(results.selections),
             edges=edge_warnings(results.selections),
-            networks=sections.networks(results.runs),
+            networks=sections.build_networks(results.runs),
             asked_pictures=[pictures[plot.png] for plot in plots if plot.section == "asked"],
             network_pictures=[pictures[plot.png] for plot in plots if plot.section == "network"],
-            shards=_shards(results, pictures),
-            failures=sections.failures(results.runs),
-            warnings=sections.warnings(results.runs),
-            environment=sections.flat(provenance.environment),
-            config=_configuration(results.directory),
-            runs=results.runs[:MOST_RUNS],
+            shards=_build_shards(results, pictures),
+            failures=sections.list_failures(results.runs),
+            warnings=sections.count_warnings(results.runs),
+            environment=sections.flatten_values(provenance.environment),
+            config=_read_configuration(results.directory),
+            runs=results.runs[:MAX_RUNS],
             run_names=[join_labels(labels.values()) for labels in run_labels],
             shared_by_runs=shared_by_runs,
-            primary=names.primary(results.metrics, results.cells[0].modes if results.cells else None),
-            scripts=scripts(with_plotly=film is not None or any(part.explorer for part in parts)),
+            primary=report_metrics.primary(results.metrics, results.cells[0].modes if results.cells else None),
+            scripts=build_scripts(with_plotly=film is not None or any(part.explorer for part in parts)),
         )
     )
 
 
-def _templates() -> Environment:
+def _build_environment() -> Environment:
     environment = Environment(
         loader=FileSystemLoader(Path(__file__).parent / "templates"),
         autoescape=True,
@@ -126,90 +126,90 @@ def _templates() -> Environment:
         lstrip_blocks=True,
     )
     environment.filters |= {
-        "number": names.number,
+        "number": report_metrics.number,
         "plural": plural,
-        "label": names.label,
-        "ink": svg.ink,
-        "spread": _spread,
-        "entry": _entry,
-        "seeds": seeds,
+        "label": report_metrics.format_label,
+        "ink": svg.to_css_color,
+        "spread": _format_summary,
+        "entry": _format_entry,
+        "seeds": format_seeds,
     }
     return environment
 
 
-def _spread(summary: Summary | None, metric: str | None) -> str:
-    return names.with_spread(summary.mean, summary.std, metric or "") if summary else ""
+def _format_summary(summary: Summary | None, metric: str | None) -> str:
+    return report_metrics.with_spread(summary.mean, summary.std, metric or "") if summary else ""
 
 
-def _entry(number: Number | None, metric: str) -> str:
+def _format_entry(entry: Entry | None, metric: str) -> str:
     """An entry of a table as text."""
-    if number is None:
+    if entry is None:
         return ""
     if metric == TRAIN_SECONDS:
-        return f"{number.summary.mean:.3g}"
-    return _spread(number.summary, metric) + (f" ({number.seeds})" if number.seeds else "")
+        return f"{entry.summary.mean:.3g}"
+    return _format_summary(entry.summary, metric) + (f" ({entry.seeds})" if entry.seeds else "")
 
 
-def _pictures(directory: Path, plots: Sequence[Plot]) -> dict[Path, Picture]:
+def _embed_pictures(directory: Path, plots: Sequence[Plot]) -> dict[Path, Picture]:
     """Every figure by its file; embedded as far as space allows, plots against cost last."""
-    room, pictures = MOST_EMBEDDED, {}
+    bytes_left, pictures = MAX_EMBEDDED_BYTES, {}
     for plot in sorted(plots, key=lambda plot: plot.x in COST_AXES):
-        room -= plot.png.stat().st_size
-        data = "data:image/png;base64," + base64.b64encode(plot.png.read_bytes()).decode() if room >= 0 else None
+        bytes_left -= plot.png.stat().st_size
+        data = "data:image/png;base64," + base64.b64encode(plot.png.read_bytes()).decode() if bytes_left >= 0 else None
         pictures[plot.png] = Picture(plot.title, plot.png.relative_to(directory).as_posix(), data, plot.note)
     return pictures
 
 
-def _sections(results: Results, plots: Sequence[Plot], pictures: Mapping[Path, Picture]) -> list[Section]:
-    styles = Styles.of(results)
+def _build_sections(results: Results, plots: Sequence[Plot], pictures: Mapping[Path, Picture]) -> list[Section]:
+    styles = Styles.from_results(results)
     groups = dict.fromkeys((cell.labels["task"], cell.labels["model"]) for cell in results.selected_cells)
-    found = []
-    for number, (task, model) in enumerate(groups):
+    page_sections = []
+    for index, (task, model) in enumerate(groups):
         cells = [
             cell for cell in results.selected_cells if (cell.labels["task"], cell.labels["model"]) == (task, model)
         ]
-        ranked = report_table(cells)
-        looks = [styles(cell.labels["optimizer"], cell.labels["cell"]) for row in ranked.rows if (cell := row.cell)]
-        found.append(
+        table = build_report_table(cells)
+        row_styles = [styles(cell.labels["optimizer"], cell.labels["cell"]) for row in table.rows if (cell := row.cell)]
+        page_sections.append(
             Section(
-                anchor=f"section-{number}",
+                anchor=f"section-{index}",
                 title=f"{task} · {model}",
-                headline=headline(cells, ranked),
-                explorer=explorer(cells, styles, results.swept, room=MOST_NUMBERS // len(groups)),
-                table=ranked.drop_shared_labels(),
-                costs=sections.costs(cells, results.targets),
-                colours=[look.colour for look in looks],
+                headline=build_headline(cells, table),
+                explorer=build_explorer(cells, styles, results.swept, max_numbers=MAX_NUMBERS // len(groups)),
+                table=table.drop_shared_labels(),
+                costs=sections.build_cost_table(cells, results.targets),
+                colors=[style.color for style in row_styles],
                 pictures=[pictures[plot.png] for plot in plots if (plot.task, plot.model) == (task, model)],
             )
         )
-    return found
+    return page_sections
 
 
-def _shards(results: Results, pictures: Mapping[Path, Picture]) -> list[Shards]:
+def _build_shards(results: Results, pictures: Mapping[Path, Picture]) -> list[Shards]:
     """One entry per distinct partition."""
     return [
         Shards(
-            sections.shards_title(placement, results),
+            sections.format_shards_title(placement, results),
             ", ".join(f"{key} {value}" for key, value in placement.split.items()),
             placement.facts(),
-            sections.heat_map(placement),
+            sections.build_heat_map(placement),
             pictures.get(placement.png),
         )
         for placement in placements(results)
     ]
 
 
-def _description(directory: Path) -> str:
+def _read_description(directory: Path) -> str:
     document = read_json(directory / "config.json") if (directory / "config.json").is_file() else {}
     return str(document.get("description") or "")
 
 
-def _configuration(directory: Path) -> str | None:
+def _read_configuration(directory: Path) -> str | None:
     path = directory / "config.json"
     if not path.is_file():
         return None
     text = json.dumps(read_json(path), indent=2, ensure_ascii=False)
-    return text if len(text) <= MOST_CONFIGURATION else f"{text[:MOST_CONFIGURATION]}\n... (all of it in config.json)"
+    return text if len(text) <= MAX_CONFIG_CHARS else f"{text[:MAX_CONFIG_CHARS]}\n... (all of it in config.json)"
 
 
 # The scripts of report.html: its own, the embedded plotly.js, and a security policy that allows only these two.
@@ -217,44 +217,44 @@ def _configuration(directory: Path) -> str | None:
 # plotly.js is 4.8 MB; compressed it takes 2 MB of the page and unpacks in a few hundredths of a second.
 
 _TEMPLATES = Path(__file__).parent / "templates"
-_OURS = ("page.js", "curves.js", "player.js")
+_PAGE_SCRIPTS = ("page.js", "curves.js", "player.js")
 
 
 @dataclass(frozen=True)
 class Scripts:
-    """``ours`` is the page's script, ``plotly`` the compressed library ("" if the page has no charts).
+    """``page_code`` is the page's script, ``plotly`` the compressed library ("" if the page has no charts).
 
     ``policy`` is the Content-Security-Policy: nothing is loaded from elsewhere, and only these scripts run, so a name
     that ended up in the page as code would have no effect.
     """
 
-    ours: Markup
+    page_code: Markup
     plotly: Markup
     policy: str
 
 
-def scripts(*, with_plotly: bool) -> Scripts:
-    ours = "\n".join(["", *((_TEMPLATES / name).read_text("utf-8") for name in _OURS)])
-    packed, checksum = _plotly() if with_plotly else ("", "")
-    allowed = [_checksum(ours.encode()), *([checksum] if checksum else [])]
+def build_scripts(*, with_plotly: bool) -> Scripts:
+    page_code = "\n".join(["", *((_TEMPLATES / name).read_text("utf-8") for name in _PAGE_SCRIPTS)])
+    packed, checksum = _pack_plotly() if with_plotly else ("", "")
+    allowed = [_hash_script(page_code.encode()), *([checksum] if checksum else [])]
     policy = {
         "default-src": "'none'",
         "img-src": "data: blob:",
         "style-src": "'unsafe-inline'",
-        "script-src": " ".join(f"'{one}'" for one in allowed),
+        "script-src": " ".join(f"'{source}'" for source in allowed),
         "base-uri": "'none'",
         "form-action": "'none'",
     }
-    return Scripts(Markup(ours), Markup(packed), "; ".join(f"{name} {value}" for name, value in policy.items()))
+    return Scripts(Markup(page_code), Markup(packed), "; ".join(f"{name} {value}" for name, value in policy.items()))
 
 
 @cache
-def _plotly() -> tuple[str, str]:
+def _pack_plotly() -> tuple[str, str]:
     """plotly.js, compressed and encoded as base64, and the checksum of the original."""
     code = pkgutil.get_data("plotly", "package_data/plotly.min.js")
     assert code is not None
-    return base64.b64encode(gzip.compress(code, 6, mtime=0)).decode(), _checksum(code)
+    return base64.b64encode(gzip.compress(code, 6, mtime=0)).decode(), _hash_script(code)
 
 
-def _checksum(code: bytes) -> str:
+def _hash_script(code: bytes) -> str:
     return f"sha256-{base64.b64encode(hashlib.sha256(code).digest()).decode()}"

@@ -8,43 +8,43 @@ from collections.abc import Sequence
 import numpy as np
 from markupsafe import Markup, escape
 
-from gossipsim.report.graphs import MOST_EDGES, Drawing, Places, circle, graph_of
+from gossipsim.report.graphs import MAX_EDGES, Drawing, Points, lay_out_circle, summary_to_graph
 from gossipsim.report.style import Style
 
 _UNITS = 1000  # SVG units per unit of a drawing
-_ARRANGED = 64  # larger graphs are drawn on a circle: spring layouts take longer and show less
+_MAX_LAYOUT_NODES = 64  # larger graphs are drawn on a circle: spring layouts take longer and show less
 
 
-def topology(nodes: int, edges: Sequence[Sequence[int]], *, directed: bool) -> Markup | None:
+def draw_topology(nodes: int, edges: Sequence[Sequence[int]], *, directed: bool) -> Markup | None:
     """A picture of a graph; None if it has too many edges."""
-    if len(edges) > MOST_EDGES:
+    if len(edges) > MAX_EDGES:
         return None
     return Markup(
         f'<svg class="topology" viewBox="-1130 -1130 2260 2260" role="img" '
-        f'aria-label="graph of {nodes} nodes">{graph(nodes, edges, directed=directed)}</svg>'
+        f'aria-label="graph of {nodes} nodes">{draw_graph(nodes, edges, directed=directed)}</svg>'
     )
 
 
-def graph(nodes: int, edges: Sequence[Sequence[int]], *, directed: bool) -> str:
+def draw_graph(nodes: int, edges: Sequence[Sequence[int]], *, directed: bool) -> str:
     """The SVG elements of a graph; only its nodes if it has too many edges."""
-    shown = graph_of(nodes, {"edges": edges if len(edges) <= MOST_EDGES else [], "directed": directed})
-    drawing = Drawing.of(shown, circle(nodes) if nodes > _ARRANGED else None)
-    lines = "".join("M{} {}Q{} {} {} {}".format(*line) for line in _coordinates(drawing.lines))
-    heads = "".join("M{} {}L{} {} {} {}Z".format(*head) for head in _coordinates(drawing.heads))
+    drawn_graph = summary_to_graph(nodes, {"edges": edges if len(edges) <= MAX_EDGES else [], "directed": directed})
+    drawing = Drawing.from_graph(drawn_graph, lay_out_circle(nodes) if nodes > _MAX_LAYOUT_NODES else None)
+    lines = "".join("M{} {}Q{} {} {} {}".format(*line) for line in _to_svg_coordinates(drawing.lines))
+    heads = "".join("M{} {}L{} {} {} {}Z".format(*head) for head in _to_svg_coordinates(drawing.heads))
     radius = round(_UNITS * drawing.radius)
-    dots = "".join(f'<circle cx="{x}" cy="{y}" r="{radius}"/>' for x, y in _coordinates(drawing.nodes))
+    dots = "".join(f'<circle cx="{x}" cy="{y}" r="{radius}"/>' for x, y in _to_svg_coordinates(drawing.nodes))
     return (
         f'<path class="edges" d="{lines}" opacity="{drawing.opacity:.2f}"/>'
         f'<path class="heads" d="{heads}"/><g class="nodes">{dots}</g>'
     )
 
 
-def _coordinates(shapes: Places) -> list[list[int]]:
+def _to_svg_coordinates(shapes: Points) -> list[list[int]]:
     """x, y, x, y, ... of each shape in SVG units, with y downward."""
     return [shape.ravel().tolist() for shape in np.rint(shapes * (_UNITS, -_UNITS)).astype(int)]
 
 
-def sample(style: Style) -> Markup:
+def draw_legend_sample(style: Style) -> Markup:
     """A piece of a curve for the legend: its color, dashes and marker."""
     dashes = _DASHES.get(style.plotly_dash, style.plotly_dash.replace("px", ""))
     dashed = ""
@@ -52,21 +52,22 @@ def sample(style: Style) -> Markup:
         offset = float(dashes.replace(",", " ").split()[0]) / 2 - 18
         dashed = f' stroke-dasharray="{escape(dashes)}" stroke-dashoffset="{offset:g}"'
     return Markup(
-        f'<svg class="sample" viewBox="0 0 36 12" style="--curve:{ink(style.colour)}" aria-hidden="true">'
-        f'<path class="line" d="M0 6H36"{dashed}/><path class="marker" d="{_marker(style.plotly_symbol)}"/></svg>'
+        f'<svg class="sample" viewBox="0 0 36 12" style="--curve:{to_css_color(style.color)}" aria-hidden="true">'
+        f'<path class="line" d="M0 6H36"{dashed}/>'
+        f'<path class="marker" d="{_outline_marker(style.plotly_symbol)}"/></svg>'
     )
 
 
-def ink(colour: str) -> str:
+def to_css_color(color: str) -> str:
     """Color of a curve on the page; black becomes the text color, which is light on a dark page.
 
-    >>> ink("#0072B2"), ink("#000000")
+    >>> to_css_color("#0072B2"), to_css_color("#000000")
     ('#0072B2', 'var(--text)')
     """
-    return "var(--text)" if colour.lower() in ("#000000", "#000", "black") else colour
+    return "var(--text)" if color.lower() in ("#000000", "#000", "black") else color
 
 
-def _marker(symbol: str) -> str:
+def _outline_marker(symbol: str) -> str:
     """Outline of a plotly marker around (18, 6); a circle if unknown."""
     points = _MARKERS.get(symbol.removesuffix("-open"))
     if points is None:
@@ -74,7 +75,7 @@ def _marker(symbol: str) -> str:
     return "M" + "L".join(f"{18 + x:g} {6 + y:g}" for x, y in points) + "Z"
 
 
-def _star(points: int, inner: float) -> list[tuple[float, float]]:
+def _outline_star(points: int, inner: float) -> list[tuple[float, float]]:
     """A star, or with `inner` 1 a polygon of twice as many corners."""
     corners = [(4.2 * (inner if k % 2 else 1), math.pi * k / points - math.pi / 2) for k in range(2 * points)]
     return [(round(r * math.cos(angle), 2), round(r * math.sin(angle), 2)) for r, angle in corners]
@@ -93,7 +94,7 @@ _MARKERS: dict[str, list[tuple[float, float]]] = {
     "triangle-right": [(4, 0), (-3.2, -4), (-3.2, 4)],
     "cross": _PLUS,
     "x": [(0.7071 * (x - y), 0.7071 * (x + y)) for x, y in _PLUS],
-    "star": _star(5, 0.4),
-    "pentagon": _star(5, 1.0)[::2],
-    "hexagon": _star(3, 1.0),
+    "star": _outline_star(5, 0.4),
+    "pentagon": _outline_star(5, 1.0)[::2],
+    "hexagon": _outline_star(3, 1.0),
 }

@@ -1,4 +1,4 @@
-"""Panels, guides, final values and node colours: what the further kinds of figures show."""
+"""Panels, guides, final values and node colors: what the further kinds of figures show."""
 
 import json
 from pathlib import Path
@@ -7,13 +7,13 @@ import numpy as np
 import pytest
 from matplotlib.figure import Figure
 
-from gossipsim.report.curves import Curve, curve, further_axes
+from gossipsim.report.curves import Curve, build_curve, list_extra_axes
 from gossipsim.report.figures.axes import scale_vertically
-from gossipsim.report.figures.final_values import series
-from gossipsim.report.figures.frame import CROWDED, facets, handles_of
-from gossipsim.report.figures.lines import grouped, places_of
-from gossipsim.report.figures.theory import guides
-from gossipsim.report.figures.topology import networks, node_colours
+from gossipsim.report.figures.final_values import build_series
+from gossipsim.report.figures.frame import MAX_UNSPLIT_CURVES, build_legend_handles, choose_facets
+from gossipsim.report.figures.lines import group_lines, position_cells
+from gossipsim.report.figures.theory import build_guides
+from gossipsim.report.figures.topology import choose_node_colors, group_networks
 from gossipsim.report.style import Composition, Styles
 from gossipsim.results import Results, load
 from tests.results import fake_experiment
@@ -33,24 +33,27 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> Results:
 
 
 def test_crowded_curves_are_laid_out_in_panels_of_a_swept_value(results: Results) -> None:
-    laid_out = facets(results.cells, Styles.of(results), Composition.of(results))
+    laid_out = choose_facets(results.cells, Styles.from_results(results), Composition.from_results(results))
     panels: dict[str, int] = {}
     for cell in results.cells:
-        panels[laid_out.of(cell)] = panels.get(laid_out.of(cell), 0) + 1
+        panels[laid_out.get_title(cell)] = panels.get(laid_out.get_title(cell), 0) + 1
     assert panels == {"alpha=0.1": 6, "alpha=1": 6, "alpha=10": 6}
-    few = facets(results.cells[:CROWDED], Styles.of(results), Composition.of(results))
-    assert {few.of(cell) for cell in results.cells} == {""}
+    few = choose_facets(
+        results.cells[:MAX_UNSPLIT_CURVES], Styles.from_results(results), Composition.from_results(results)
+    )
+    assert {few.get_title(cell) for cell in results.cells} == {""}
 
 
-def test_a_legend_has_a_block_for_colours_and_one_for_dashes(results: Results) -> None:
-    laid_out = facets(results.cells, Styles.of(results), Composition.of(results))
-    blocks = handles_of(results.cells, laid_out)
+def test_legend_has_a_block_for_colors_and_one_for_dashes(results: Results) -> None:
+    laid_out = choose_facets(results.cells, Styles.from_results(results), Composition.from_results(results))
+    blocks = build_legend_handles(results.cells, laid_out)
     assert [[handle.get_label() for handle in block] for block in blocks] == [
         ["SGD", "StochasticFrankWolfe"],
         list(TOPOLOGIES),
     ]
-    markers = handles_of(
-        results.cells[:CROWDED], facets(results.cells[:2], Styles.of(results), Composition.of(results))
+    markers = build_legend_handles(
+        results.cells[:MAX_UNSPLIT_CURVES],
+        choose_facets(results.cells[:2], Styles.from_results(results), Composition.from_results(results)),
     )
     assert [handle.get_label() for handle in markers[-1]] == ["alpha=0.1", "alpha=1", "alpha=10"]
 
@@ -58,9 +61,9 @@ def test_a_legend_has_a_block_for_colours_and_one_for_dashes(results: Results) -
 def test_the_guide_shrinks_by_slem_squared_per_round(results: Results) -> None:
     cell = next(cell for cell in results.cells if cell.labels["cell"].startswith("cycle"))
     for axis in ("epoch", "step"):
-        line = curve(cell, axis, "consensus")
+        line = build_curve(cell, axis, "consensus")
         assert line is not None
-        [guide] = guides([(cell, line)], axis, Styles.of(results).topology, lowest=1e-30)
+        [guide] = build_guides([(cell, line)], axis, Styles.from_results(results).topology, lowest=1e-30)
         slem = cell.runs[0].summary["network"]["slem"]
         per_round = (
             np.diff(np.log(guide.y)) / np.diff(guide.x) / (fake_experiment.STEPS_PER_EPOCH if axis == "epoch" else 1)
@@ -73,16 +76,16 @@ def test_the_guide_shrinks_by_slem_squared_per_round(results: Results) -> None:
 
 def test_a_network_that_reaches_the_mean_at_once_has_no_guide(results: Results) -> None:
     cell = next(cell for cell in results.cells if cell.labels["cell"].startswith("complete"))
-    line = curve(cell, "epoch", "consensus")
+    line = build_curve(cell, "epoch", "consensus")
     assert line is not None
-    assert guides([(cell, line)], "epoch", Styles.of(results).topology, lowest=1e-30) == []
+    assert build_guides([(cell, line)], "epoch", Styles.from_results(results).topology, lowest=1e-30) == []
 
 
 def test_final_values_are_means_over_seeds_at_the_swept_value(results: Results) -> None:
-    places = places_of(results.cells, "alpha", Composition.of(results))
+    places = position_cells(results.cells, "alpha", Composition.from_results(results))
     assert places.numeric
-    laid_out = facets([], Styles.of(results), Composition.of(results), without=("alpha",))
-    found = series(grouped(results.cells, places, laid_out), "test_accuracy")
+    laid_out = choose_facets([], Styles.from_results(results), Composition.from_results(results), without=("alpha",))
+    found = build_series(group_lines(results.cells, places, laid_out), "test_accuracy")
     assert len(found) == 2 * len(TOPOLOGIES)
     sgd_on_a_ring = found[0]
     np.testing.assert_array_equal(sgd_on_a_ring.values, [0.1, 1, 10])
@@ -98,24 +101,24 @@ def test_final_values_are_means_over_seeds_at_the_swept_value(results: Results) 
 
 
 def test_topologies_stand_side_by_side_with_all_seeds(results: Results) -> None:
-    places = places_of(results.cells, "network.topology", Composition.of(results))
+    places = position_cells(results.cells, "network.topology", Composition.from_results(results))
     assert not places.numeric
     assert dict.fromkeys(places.words) == dict.fromkeys(TOPOLOGIES)
-    laid_out = facets([], Styles.of(results), Composition.of(results))
-    found = series(grouped(results.cells, places, laid_out), "test_accuracy")
+    laid_out = choose_facets([], Styles.from_results(results), Composition.from_results(results))
+    found = build_series(group_lines(results.cells, places, laid_out), "test_accuracy")
     assert len(found) == 2 * 3  # optimizers and alphas
     assert all(len(seeds) == 3 for one in found for seeds in one.seeds)
 
 
 def test_axes_that_only_rescale_another_are_left_out(results: Results) -> None:
-    assert further_axes(results.runs, "epoch") == ["bytes_sent"]
+    assert list_extra_axes(results.runs, "epoch") == ["bytes_sent"]
     run = results.runs[0]
     slower = [
         {**record, "round": record["round"] // 4, "gradient_evals": 3 * record["gradient_evals"]}
         for record in run.history
     ]
     other = type(run)(run.directory, run.key, 0, run.labels, {}, "complete", history=slower)
-    assert further_axes([run, other], "epoch") == ["round", "bytes_sent", "gradient_evals"]
+    assert list_extra_axes([run, other], "epoch") == ["round", "bytes_sent", "gradient_evals"]
 
 
 def test_agreement_to_rounding_is_drawn_at_the_edge() -> None:
@@ -129,13 +132,13 @@ def test_agreement_to_rounding_is_drawn_at_the_edge() -> None:
     assert axes.get_ylim()[0] < 1e-14
 
 
-def test_nodes_are_coloured_by_their_distance_where_it_was_recorded(results: Results, tmp_path: Path) -> None:
-    found = networks(results, Styles.of(results))
+def test_nodes_are_colored_by_distance_if_recorded(results: Results, tmp_path: Path) -> None:
+    found = group_networks(results, Styles.from_results(results))
     runs = found["cycle_graph"]
-    assert node_colours(runs).label == "total variation of classes"
-    assert node_colours(runs).values in [run.summary["total_variation"] for run in runs]
+    assert choose_node_colors(runs).label == "total variation of classes"
+    assert choose_node_colors(runs).values in [run.summary["total_variation"] for run in runs]
     frames = [{"step": step, "round": step, "distance": [0.1 * step, 0.2, 0.3, 0.4]} for step in (0, 7)]
     recorded = type(runs[0])(tmp_path, "k", 0, runs[0].labels, {}, "complete", summary=runs[0].summary)
     (tmp_path / "nodes.jsonl").write_text("".join(json.dumps(frame) + "\n" for frame in frames))
-    colours = node_colours([recorded])
+    colours = choose_node_colors([recorded])
     assert (colours.label, colours.values) == ("distance to the mean after step 7", frames[-1]["distance"])
