@@ -68,8 +68,8 @@ def test_exact_methods_on_well_conditioned_matrices(shape):
 
 def test_exact_fast_skips_the_svd_if_accurate_enough(monkeypatch):
     calls = []
-    svd = module._svd
-    monkeypatch.setattr(module, "_svd", lambda X: calls.append(X) or svd(X))
+    svd = module._polar_by_svd
+    monkeypatch.setattr(module, "_polar_by_svd", lambda X: calls.append(X) or svd(X))
     for spectrum in ("Gaussian", "power 1/2", "condition 1e3", "condition 1e6", "rank 3"):
         orthogonalize(matrix((100, 100), spectrum, torch.float32), "exact_fast")
     assert not calls
