@@ -76,7 +76,7 @@ def test_exact_fast_skips_the_svd_if_accurate_enough(monkeypatch):
     G = matrix((300, 300), "one large", torch.float32)
     assert value(G, orthogonalize(G, "exact_fast")) > 0.999
     assert len(calls) == 1
-    monkeypatch.setattr(module, "_LARGEST_LOSS", 1.0)
+    monkeypatch.setattr(module, "_MAX_VALUE_LOSS", 1.0)
     assert value(G, orthogonalize(G, "exact_fast")) < 0.996  # what it would be otherwise
     assert len(calls) == 1
 
