@@ -48,45 +48,47 @@ class LowRank(Compressor):
     def encode(self, row: Tensor, shapes: Shapes, stream: torch.Generator) -> tuple[Tensor, ...]:
         payload: list[Tensor] = []
         pieces = torch.split(row, [shape.numel() for shape in shapes])
-        for piece, matrix in zip(pieces, self._matrices(shapes), strict=True):
+        for piece, matrix in zip(pieces, self._iter_matrix_shapes(shapes), strict=True):
             fresh = piece.clone()  # products of views have other bits at other addresses
-            payload += [fresh] if matrix is None else self._factors(fresh.view(matrix), stream)
+            payload += [fresh] if matrix is None else self._compute_factors(fresh.view(matrix), stream)
         return tuple(payload)
 
     def decode(self, payload: tuple[Tensor, ...], like: Tensor, shapes: Shapes) -> Tensor:
-        arrived = iter(payload)
+        tensors = iter(payload)
         pieces = [
-            next(arrived) if matrix is None else (next(arrived) @ next(arrived).T).flatten()
-            for matrix in self._matrices(shapes)
+            next(tensors) if matrix is None else (next(tensors) @ next(tensors).T).flatten()
+            for matrix in self._iter_matrix_shapes(shapes)
         ]
         return torch.cat(pieces).to(like)
 
     def nbytes(self, d: int, itemsize: int, shapes: Shapes) -> int:
-        numbers = [
+        sizes = [
             shape.numel() if matrix is None else self.rank * sum(matrix)
-            for shape, matrix in zip(shapes, self._matrices(shapes), strict=True)
+            for shape, matrix in zip(shapes, self._iter_matrix_shapes(shapes), strict=True)
         ]
-        return itemsize * sum(numbers)
+        return itemsize * sum(sizes)
 
     def contraction(self, d: int, shapes: Shapes) -> float:
         """The minimum over the parameters; uncompressed ones have 1."""
-        return min(1.0 if matrix is None else self.rank / min(matrix) for matrix in self._matrices(shapes))
+        return min(1.0 if matrix is None else self.rank / min(matrix) for matrix in self._iter_matrix_shapes(shapes))
 
-    def _matrices(self, shapes: Shapes) -> Iterator[tuple[int, int] | None]:
+    def _iter_matrix_shapes(self, shapes: Shapes) -> Iterator[tuple[int, int] | None]:
         """The shape (n, m) of each parameter as a matrix; None if it is sent uncompressed."""
         for shape in shapes:
             n, m = (shape[0], math.prod(shape[1:])) if len(shape) > 1 else (shape.numel(), 1)
             yield (n, m) if self.rank * (n + m) < n * m else None
 
-    def _factors(self, M: Tensor, stream: torch.Generator) -> list[Tensor]:
+    def _compute_factors(self, M: Tensor, stream: torch.Generator) -> list[Tensor]:
         Q = torch.randn(M.shape[1], self.rank, generator=stream, dtype=M.dtype, device=stream.device).to(M.device)
-        P = _orthonormal(M @ Q)
+        P = _orthonormalize_columns(M @ Q)
         for _ in range(self.iterations - 1):
-            P = _orthonormal(M @ _orthonormal(M.T @ P))  # unless Q is made orthonormal too, M's scale is squared
+            P = _orthonormalize_columns(
+                M @ _orthonormalize_columns(M.T @ P)
+            )  # unless Q is made orthonormal too, M's scale is squared
         return [P, M.T @ P]
 
 
-def _orthonormal(M: Tensor) -> Tensor:
+def _orthonormalize_columns(M: Tensor) -> Tensor:
     """An orthonormal basis that spans the columns of M (n, r)."""
     basis: Tensor = torch.linalg.qr(M).Q
     return basis.contiguous()

@@ -38,15 +38,15 @@ class Sign(Compressor):
 
     def encode(self, row: Tensor, shapes: Shapes, stream: torch.Generator) -> tuple[Tensor, ...]:
         scale = row.abs().sum(dtype=torch.float64) / len(row)
-        return scale.to(row.dtype).view(1), pack(row < 0, 1)
+        return scale.to(row.dtype).view(1), pack_bits(row < 0, 1)
 
     def decode(self, payload: tuple[Tensor, ...], like: Tensor, shapes: Shapes) -> Tensor:
         scale, signs = payload
         scale = scale.to(like)
-        return torch.where(unpack(signs, len(like), 1).to(like.device, torch.bool), -scale, scale)
+        return torch.where(unpack_bits(signs, len(like), 1).to(like.device, torch.bool), -scale, scale)
 
     def nbytes(self, d: int, itemsize: int, shapes: Shapes) -> int:
-        return itemsize + packed_bytes(d, 1)
+        return itemsize + count_packed_bytes(d, 1)
 
     def contraction(self, d: int, shapes: Shapes) -> float:
         """1/d, attained by rows with a single nonzero entry. Rows of equal magnitudes are sent exactly."""
@@ -71,24 +71,24 @@ class QSGD(Compressor):
         self._width = (2 * levels).bit_length()
 
     def encode(self, row: Tensor, shapes: Shapes, stream: torch.Generator) -> tuple[Tensor, ...]:
-        blocks = self._blocks(row)
+        blocks = self._split_into_blocks(row)
         norms = (blocks.double() * blocks.double()).sum(1, keepdim=True).sqrt().to(row.dtype)
         scaled = (blocks.abs() / norms * self.levels).nan_to_num(0).clamp(max=self.levels)  # 0/0 is 0
         lower = scaled.floor()
         uniform = torch.rand(len(row), generator=stream, dtype=row.dtype, device=stream.device)
-        level = lower + (self._blocks(uniform.to(row.device)) < scaled - lower)
+        level = lower + (self._split_into_blocks(uniform.to(row.device)) < scaled - lower)
         codes = torch.copysign(level, blocks) + self.levels
-        return norms.flatten(), pack(codes.flatten()[: len(row)], self._width)
+        return norms.flatten(), pack_bits(codes.flatten()[: len(row)], self._width)
 
     def decode(self, payload: tuple[Tensor, ...], like: Tensor, shapes: Shapes) -> Tensor:
         norms, packed = payload
-        codes = unpack(packed, len(like), self._width).to(like) - self.levels
+        codes = unpack_bits(packed, len(like), self._width).to(like) - self.levels
         shrink = 1.0 if self.unbiased else 1 + self.omega(len(like))
-        row = self._blocks(codes / self.levels / shrink) * norms.to(like).unsqueeze(1)
+        row = self._split_into_blocks(codes / self.levels / shrink) * norms.to(like).unsqueeze(1)
         return row.flatten()[: len(like)]
 
     def nbytes(self, d: int, itemsize: int, shapes: Shapes) -> int:
-        return math.ceil(d / self._block(d)) * itemsize + packed_bytes(d, self._width)
+        return math.ceil(d / self._get_block_size(d)) * itemsize + count_packed_bytes(d, self._width)
 
     def contraction(self, d: int, shapes: Shapes) -> float:
         omega = self.omega(d)
@@ -96,15 +96,15 @@ class QSGD(Compressor):
 
     def omega(self, d: int) -> float:
         """The variance of the unbiased form, E||Q(x) - x||^2 <= omega ||x||^2."""
-        entries = self._block(d)
+        entries = self._get_block_size(d)
         return min(entries / self.levels**2, math.sqrt(entries) / self.levels)
 
-    def _block(self, d: int) -> int:
+    def _get_block_size(self, d: int) -> int:
         return d if self.block is None else min(self.block, d)
 
-    def _blocks(self, row: Tensor) -> Tensor:
+    def _split_into_blocks(self, row: Tensor) -> Tensor:
         """Reshapes (d,) to (blocks, entries per block), padded with zeros."""
-        entries = self._block(len(row))
+        entries = self._get_block_size(len(row))
         return functional.pad(row, (0, -len(row) % entries)).view(-1, entries)
 
 
@@ -113,44 +113,46 @@ class QSGD(Compressor):
 # Eight numbers of `width` bits fill `width` bytes: they are combined in one 64-bit word, whose lower bytes are kept.
 # Wider numbers send their lowest byte first. Bytes are little-endian, as on every processor that torch runs on.
 
-_BYTE = 8
+_BYTE_BITS = 8
 
 
-def packed_bytes(count: int, width: int) -> int:
+def count_packed_bytes(count: int, width: int) -> int:
     """The size of `count` numbers of `width` bits each."""
-    return -(-count * width // _BYTE)
+    return -(-count * width // _BYTE_BITS)
 
 
-def pack(codes: Tensor, width: int) -> Tensor:
+def pack_bits(codes: Tensor, width: int) -> Tensor:
     """Integers in [0, 2^width) (n,) as bytes: uint8 (packed_bytes(n, width),).
 
-    >>> pack(torch.tensor([1, 0, 3, 2]), 2)
+    >>> pack_bits(torch.tensor([1, 0, 3, 2]), 2)
     tensor([177], dtype=torch.uint8)
     """
     codes = codes.long()
-    if width > _BYTE:
-        return torch.cat([pack(codes & 0xFF, _BYTE), pack(codes >> _BYTE, width - _BYTE)])
-    eights = functional.pad(codes, (0, -len(codes) % _BYTE)).view(-1, _BYTE)
-    words = (eights << _places(width, codes.device)).sum(1)  # no bit is in two of them
-    packed = words.view(torch.uint8).view(-1, _BYTE)[:, :width].flatten()
-    return packed[: packed_bytes(len(codes), width)].clone()
+    if width > _BYTE_BITS:
+        return torch.cat([pack_bits(codes & 0xFF, _BYTE_BITS), pack_bits(codes >> _BYTE_BITS, width - _BYTE_BITS)])
+    groups = functional.pad(codes, (0, -len(codes) % _BYTE_BITS)).view(-1, _BYTE_BITS)
+    words = (groups << _make_bit_offsets(width, codes.device)).sum(1)  # no bit is in two of them
+    packed = words.view(torch.uint8).view(-1, _BYTE_BITS)[:, :width].flatten()
+    return packed[: count_packed_bytes(len(codes), width)].clone()
 
 
-def unpack(packed: Tensor, count: int, width: int) -> Tensor:
+def unpack_bits(packed: Tensor, count: int, width: int) -> Tensor:
     """The `count` integers that were packed: int64 (count,).
 
-    >>> unpack(torch.tensor([177], dtype=torch.uint8), 4, 2)
+    >>> unpack_bits(torch.tensor([177], dtype=torch.uint8), 4, 2)
     tensor([1, 0, 3, 2])
     """
-    if width > _BYTE:
-        lower = packed_bytes(count, _BYTE)
-        return unpack(packed[:lower], count, _BYTE) + (unpack(packed[lower:], count, width - _BYTE) << _BYTE)
+    if width > _BYTE_BITS:
+        lower = count_packed_bytes(count, _BYTE_BITS)
+        return unpack_bits(packed[:lower], count, _BYTE_BITS) + (
+            unpack_bits(packed[lower:], count, width - _BYTE_BITS) << _BYTE_BITS
+        )
     padded = functional.pad(packed, (0, -len(packed) % width)).view(-1, width)
-    words = functional.pad(padded, (0, _BYTE - width)).view(torch.int64)
-    eights: Tensor = (words >> _places(width, words.device)) & (2**width - 1)
-    return eights.flatten()[:count]
+    words = functional.pad(padded, (0, _BYTE_BITS - width)).view(torch.int64)
+    groups: Tensor = (words >> _make_bit_offsets(width, words.device)) & (2**width - 1)
+    return groups.flatten()[:count]
 
 
 @cache
-def _places(width: int, device: torch.device) -> Tensor:
-    return width * torch.arange(_BYTE, device=device)
+def _make_bit_offsets(width: int, device: torch.device) -> Tensor:
+    return width * torch.arange(_BYTE_BITS, device=device)

@@ -26,7 +26,7 @@ from gossipsim.compression.compressor import Compressor, Shapes
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import Fraction, PositiveInt
 
-_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+_INTEGER_TYPES = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 _SEED_BYTES = 8
 
 
@@ -41,7 +41,7 @@ class _Share:
         if (self.fraction is None) == (self.k is None):
             raise ValueError(f"give either fraction or k, got fraction={self.fraction}, k={self.k}")
 
-    def of(self, d: int) -> int:
+    def count_entries(self, d: int) -> int:
         if self.k is None:
             assert self.fraction is not None
             return max(1, round(self.fraction * d))
@@ -71,18 +71,18 @@ class TopK(Compressor):
         self._share = _Share(fraction, k)
 
     def encode(self, row: Tensor, shapes: Shapes, stream: torch.Generator) -> tuple[Tensor, ...]:
-        indices = _largest(row, self._share.of(len(row)))
-        return row[indices], indices.to(_index_type(len(row)))
+        indices = _largest(row, self._share.count_entries(len(row)))
+        return row[indices], indices.to(_choose_index_type(len(row)))
 
     def decode(self, payload: tuple[Tensor, ...], like: Tensor, shapes: Shapes) -> Tensor:
         values, indices = payload
-        return _scatter(values, indices.long(), like)
+        return _scatter_into_row(values, indices.long(), like)
 
     def nbytes(self, d: int, itemsize: int, shapes: Shapes) -> int:
-        return self._share.of(d) * (itemsize + _index_type(d).itemsize)
+        return self._share.count_entries(d) * (itemsize + _choose_index_type(d).itemsize)
 
     def contraction(self, d: int, shapes: Shapes) -> float:
-        return self._share.of(d) / d
+        return self._share.count_entries(d) / d
 
 
 @keeps_arguments
@@ -113,9 +113,9 @@ class RandK(Compressor):
         self.unbiased, self.common = unbiased, common
 
     def encode(self, row: Tensor, shapes: Shapes, stream: torch.Generator) -> tuple[Tensor, ...]:
-        d, k = len(row), self._share.of(len(row))
+        d, k = len(row), self._share.count_entries(len(row))
         seed = torch.randint(2**63 - 1, (1,), generator=stream, device=stream.device)
-        values = row[_places(seed, d, k).to(row.device)]
+        values = row[_draw_indices(seed, d, k).to(row.device)]
         if self.unbiased:
             values *= d / k
         if not row.isfinite().all():
@@ -124,18 +124,18 @@ class RandK(Compressor):
 
     def decode(self, payload: tuple[Tensor, ...], like: Tensor, shapes: Shapes) -> Tensor:
         values, seed = payload
-        return _scatter(values, _places(seed, len(like), len(values)).to(like.device), like)
+        return _scatter_into_row(values, _draw_indices(seed, len(like), len(values)).to(like.device), like)
 
     def nbytes(self, d: int, itemsize: int, shapes: Shapes) -> int:
-        return self._share.of(d) * itemsize + _SEED_BYTES
+        return self._share.count_entries(d) * itemsize + _SEED_BYTES
 
     def contraction(self, d: int, shapes: Shapes) -> float:
-        k = self._share.of(d)
+        k = self._share.count_entries(d)
         return max(0.0, 2 - d / k) if self.unbiased else k / d
 
     def omega(self, d: int) -> float:
         """The variance of the unbiased form, E||Q(x) - x||^2 = omega ||x||^2."""
-        return d / self._share.of(d) - 1
+        return d / self._share.count_entries(d) - 1
 
 
 def _largest(row: Tensor, k: int) -> Tensor:
@@ -144,28 +144,28 @@ def _largest(row: Tensor, k: int) -> Tensor:
     Without their sign bit, floating-point numbers are in the order of the integers with the same bits, NaN on top;
     comparing those finds a NaN too, and ties are exact.
     """
-    integers = _INTEGERS[row.element_size()]
+    integers = _INTEGER_TYPES[row.element_size()]
     magnitudes = row.view(integers) & torch.iinfo(integers).max
     threshold = magnitudes.kthvalue(len(row) - k + 1).values
-    chosen = (magnitudes >= threshold).nonzero().squeeze(1)
-    if surplus := len(chosen) - k:
-        ties = (magnitudes[chosen] == threshold).nonzero().squeeze(1)
-        keep = torch.ones_like(chosen, dtype=torch.bool)
+    indices = (magnitudes >= threshold).nonzero().squeeze(1)
+    if surplus := len(indices) - k:
+        ties = (magnitudes[indices] == threshold).nonzero().squeeze(1)
+        keep = torch.ones_like(indices, dtype=torch.bool)
         keep[ties[-surplus:]] = False
-        chosen = chosen[keep]
-    return chosen
+        indices = indices[keep]
+    return indices
 
 
-def _places(seed: Tensor, d: int, k: int) -> Tensor:
+def _draw_indices(seed: Tensor, d: int, k: int) -> Tensor:
     """k of d indices (int64), which sender and receiver draw from the same seed. For small k, takes O(k)."""
     return torch.from_numpy(np.random.default_rng(int(seed)).choice(d, k, replace=False, shuffle=False))
 
 
-def _scatter(values: Tensor, indices: Tensor, like: Tensor) -> Tensor:
+def _scatter_into_row(values: Tensor, indices: Tensor, like: Tensor) -> Tensor:
     row = torch.zeros_like(like)
     row[indices] = values.to(like)
     return row
 
 
-def _index_type(d: int) -> torch.dtype:
+def _choose_index_type(d: int) -> torch.dtype:
     return torch.int32 if d < 2**31 else torch.int64

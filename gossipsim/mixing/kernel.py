@@ -15,7 +15,7 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from gossipsim.mixing.plan import MixingPlan, Term, address
+from gossipsim.mixing.plan import MixingPlan, Term, get_address
 from gossipsim.native import LANES, Floats, Integers, native, registers
 from gossipsim.world import Arriving
 from gossipsim.world.world import add_rows
@@ -26,13 +26,13 @@ CACHE_BYTES = 3 << 18
 SHARED_CACHE_BYTES = 1 << 22
 """Maximum size of a block of rows that are read in place: a part of the last-level cache."""
 
-MANY_ROWS = 512
+MAX_IN_PLACE_ROWS = 512
 """With more rows than this, blocks are always copied, because rows and sums span too many pages for the TLB."""
 
-_STRIP = 64  # columns; blocks are whole strips
+_STRIP_COLUMNS = 64  # blocks are whole strips
 
-_NOWHERE = np.zeros(1, dtype=np.int64)
-_NOWHERE_AT = address(_NOWHERE)
+_NO_ADDRESSES = np.zeros(1, dtype=np.int64)
+_NO_ADDRESSES_PTR = get_address(_NO_ADDRESSES)
 
 
 def combine(plan: MixingPlan, X: torch.Tensor, arriving: Arriving | None, out: torch.Tensor) -> None:
@@ -42,69 +42,70 @@ def combine(plan: MixingPlan, X: torch.Tensor, arriving: Arriving | None, out: t
         X: Rows of one type, each contiguous in memory.
         arriving: The received rows; None if the plan receives none.
     """
-    code = sums.of(X.dtype) if X.device.type == "cpu" else None
-    if code is None:
+    kernel = sums.of(X.dtype) if X.device.type == "cpu" else None
+    if kernel is None:
         received = X[:0] if arriving is None else arriving.wait()
         available = torch.cat([X, received]) if len(received) else X
         if X.is_cuda and X.numel():
-            _sparse_product(plan, available, out)
+            _combine_on_gpu(plan, available, out)
         else:
-            out.copy_(by_torch(available, plan.terms, len(X)))
+            out.copy_(combine_with_torch(available, plan.terms, len(X)))
         return
-    far = _NOWHERE if arriving is None else arriving.addresses()
+    remote = _NO_ADDRESSES if arriving is None else arriving.addresses()
     if X.numel():
-        near, target = X.data_ptr(), out.data_ptr()
-        key = X.dtype, X.shape[1], near == target
+        source, target = X.data_ptr(), out.data_ptr()
+        key = X.dtype, X.shape[1], source == target
         if (prepared := plan.prepared.get(key)) is None:
-            prepared = plan.prepared[key] = _prepared(plan, X, overwritten=near == target)
-        rows = near, near, X.stride(0), _NOWHERE_AT if far is _NOWHERE else address(far), target, out.stride(0)
-        code(*prepared, *rows, _scratch(X.dtype, prepared[0] * prepared[2]) if prepared[3] else 0)
+            prepared = plan.prepared[key] = _prepare_arguments(plan, X, overwritten=source == target)
+        remote_address = _NO_ADDRESSES_PTR if remote is _NO_ADDRESSES else get_address(remote)
+        rows = source, source, X.stride(0), remote_address, target, out.stride(0)
+        kernel(*prepared, *rows, _get_scratch_address(X.dtype, prepared[0] * prepared[2]) if prepared[3] else 0)
     if arriving is not None:
         arriving.release()
 
 
-def _sparse_product(plan: MixingPlan, available: torch.Tensor, out: torch.Tensor) -> None:
+def _combine_on_gpu(plan: MixingPlan, available: torch.Tensor, out: torch.Tensor) -> None:
     """One kernel for the distinct sums, and one to place them. A dense product would spread a node's NaN to all."""
-    places, starts, weights, sum_of_row = plan.on_device(available.dtype)
-    distinct = torch.nn.functional.embedding_bag(places, available, starts, mode="sum", per_sample_weights=weights)
+    sources, starts, weights, sum_of_row = plan.on_device(available.dtype)
+    distinct = torch.nn.functional.embedding_bag(sources, available, starts, mode="sum", per_sample_weights=weights)
     torch.index_select(distinct, 0, sum_of_row, out=out)
 
 
-def _prepared(plan: MixingPlan, X: torch.Tensor, *, overwritten: bool) -> tuple[int, ...]:
+def _prepare_arguments(plan: MixingPlan, X: torch.Tensor, *, overwritten: bool) -> tuple[int, ...]:
     """The arguments of the machine code that are constant for a plan."""
     (n, d), size = X.shape, X.element_size()
-    formed, copied = plan.sums(X.dtype)
-    copies_rows = overwritten and formed.count > 1
-    width = _width(SHARED_CACHE_BYTES, n, d, size)
-    if not copies_rows and formed.reach * d * size <= CACHE_BYTES:
+    distinct, copied = plan.sums(X.dtype)
+    copies_rows = overwritten and distinct.count > 1
+    width = _choose_block_width(SHARED_CACHE_BYTES, n, d, size)
+    if not copies_rows and distinct.reach * d * size <= CACHE_BYTES:
         width = d
-    elif copies_rows or (n > MANY_ROWS and width < d):
-        copies_rows, width = True, _width(CACHE_BYTES, n, d, size)
-    return n, d, width, int(copies_rows), formed.count, *formed.addresses, copied.count, *copied.addresses
+    elif copies_rows or (n > MAX_IN_PLACE_ROWS and width < d):
+        copies_rows, width = True, _choose_block_width(CACHE_BYTES, n, d, size)
+    return n, d, width, int(copies_rows), distinct.count, *distinct.addresses, copied.count, *copied.addresses
 
 
-def _width(budget: int, rows: int, columns: int, size: int) -> int:
+def _choose_block_width(budget: int, rows: int, columns: int, size: int) -> int:
     """The number of columns of a block with at most `budget` bytes."""
-    return min(columns, max(1, budget // (rows * size * _STRIP)) * _STRIP)
+    return min(columns, max(1, budget // (rows * size * _STRIP_COLUMNS)) * _STRIP_COLUMNS)
 
 
 _buffers: dict[torch.dtype, torch.Tensor] = {}
 
 
-def _scratch(dtype: torch.dtype, elements: int) -> int:
+def _get_scratch_address(dtype: torch.dtype, elements: int) -> int:
     """Address of a reused scratch buffer; page faults on a new one would cost more than mixing."""
-    kept = _buffers.get(dtype)
-    if kept is None or kept.shape[0] < elements:
-        kept = _buffers[dtype] = torch.empty(max(elements, CACHE_BYTES // dtype.itemsize), dtype=dtype)
-    return kept.data_ptr()
+    buffer = _buffers.get(dtype)
+    if buffer is None or buffer.shape[0] < elements:
+        buffer = _buffers[dtype] = torch.empty(max(elements, CACHE_BYTES // dtype.itemsize), dtype=dtype)
+    return buffer.data_ptr()
 
 
-def by_torch(available: torch.Tensor, terms: list[Term], rows: int) -> torch.Tensor:
+def combine_with_torch(available: torch.Tensor, terms: list[Term], rows: int) -> torch.Tensor:
     """The same sums with torch operations: (available rows, d) -> (rows, d)."""
     d = available.shape[1]
     mixed = available.new_empty(rows, d)
     weights = [term.weights.to(available.dtype) for term in terms]
-    width = _width(CACHE_BYTES, max(rows, 1), max(d, 1), available.element_size())
+    width = _choose_block_width(CACHE_BYTES, max(rows, 1), max(d, 1), available.element_size())
     for start in range(0, d, width):
         source, target = available[:, start : start + width], mixed[:, start : start + width]
         for k, (term, w) in enumerate(zip(terms, weights, strict=True)):
@@ -120,128 +121,134 @@ def by_torch(available: torch.Tensor, terms: list[Term], rows: int) -> torch.Ten
 
 @native()
 def sums(
-    near: int,
+    n: int,
     columns: int,
     width: int,
     copies_rows: int,
-    formed: int,
+    count: int,
     starts: Integers,
-    places: Integers,
+    sources: Integers,
     weights: Floats,
     targets: Integers,
     copied: int,
     copied_starts: Integers,
-    copied_places: Integers,
+    copied_sources: Integers,
     ones: Floats,
     copied_targets: Integers,
-    home: int,
+    base: int,
     rows: Floats,
     stride: int,
-    far: Integers,
+    remote: Integers,
     out: Floats,
     out_stride: int,
-    aside: Floats,
+    scratch: Floats,
 ) -> None:
     """Computes sums of rows, and then copies of these sums.
 
     Args:
-        near: Number of hosted rows.
+        n: Number of hosted rows.
         columns: Length of a row.
         width: Number of columns to process at a time.
-        copies_rows: Whether to copy hosted rows to `aside` first, because `out` overwrites them.
-        formed: Number of sums.
+        copies_rows: Whether to copy hosted rows to `scratch` first, because `out` overwrites them.
+        count: Number of sums.
         starts: Position of each sum's first term, (formed + 1).
-        places: Row of each term. Those from `near` on are received rows.
+        sources: Row of each term. Those from `n` on are received rows.
         weights: Weight of each term.
         targets: Row of `out` for each sum, (formed).
         copied: Number of copies. The next four arguments describe them like sums over `out`, with weights of 1.
-        home: Address of `rows`.
+        base: Address of `rows`.
         rows: Hosted rows. Row p begins at rows[p * stride].
         stride: Distance between hosted rows.
-        far: Addresses of the received rows.
+        remote: Addresses of the received rows.
         out: Results. Row p begins at out[p * out_stride].
         out_stride: Distance between rows of `out`.
-        aside: Scratch memory for (near, width) numbers.
+        scratch: Scratch memory for (n, width) numbers.
     """
     for begin in range(0, columns, width):
         size = min(width, columns - begin)
-        source, step, at = rows, stride, begin
+        source, step, offset = rows, stride, begin
         if copies_rows:
-            for p in range(near):
+            for p in range(n):
                 for c in range(size):
-                    aside[p * size + c] = rows[p * stride + begin + c]
-            source, step, at = aside, size, 0
-        for i in range(formed):
-            terms, new = (starts[i], starts[i + 1]), targets[i] * out_stride + begin
-            _sum(size, terms, places, weights, near, source, step, at, rows, home, far, begin, out, new)
+                    scratch[p * size + c] = rows[p * stride + begin + c]
+            source, step, offset = scratch, size, 0
+        for i in range(count):
+            terms, target = (starts[i], starts[i + 1]), targets[i] * out_stride + begin
+            _compute_sum(size, terms, sources, weights, n, source, step, offset, rows, base, remote, begin, out, target)
         for i in range(copied):
-            terms, new = (copied_starts[i], copied_starts[i + 1]), copied_targets[i] * out_stride + begin
-            _sum(size, terms, copied_places, ones, near, out, out_stride, begin, rows, home, far, begin, out, new)
+            terms, target = (copied_starts[i], copied_starts[i + 1]), copied_targets[i] * out_stride + begin
+            _compute_sum(
+                size, terms, copied_sources, ones, n, out, out_stride, begin, rows, base, remote, begin, out, target
+            )
 
 
-def _sum(
+def _compute_sum(
     size: int,
     terms: tuple[int, int],
-    places: Integers,
+    sources: Integers,
     weights: Floats,
-    near: int,
+    n: int,
     source: Floats,
     step: int,
-    at: int,
+    offset: int,
     rows: Floats,
-    home: int,
-    far: Integers,
+    base: int,
+    remote: Integers,
     begin: int,
     out: Floats,
-    new: int,
+    target: int,
 ) -> None:
     """Computes one sum, strip by strip."""
     c = 0
     while size - c >= 8 * LANES:
-        _strip(8 * LANES, c, terms, places, weights, near, source, step, at, rows, home, far, begin, out, new)
+        _compute_strip(
+            8 * LANES, c, terms, sources, weights, n, source, step, offset, rows, base, remote, begin, out, target
+        )
         c += 8 * LANES
     while size - c >= LANES:
-        _strip(LANES, c, terms, places, weights, near, source, step, at, rows, home, far, begin, out, new)
+        _compute_strip(
+            LANES, c, terms, sources, weights, n, source, step, offset, rows, base, remote, begin, out, target
+        )
         c += LANES
     while c < size:
-        _strip(1, c, terms, places, weights, near, source, step, at, rows, home, far, begin, out, new)
+        _compute_strip(1, c, terms, sources, weights, n, source, step, offset, rows, base, remote, begin, out, target)
         c += 1
 
 
-def _strip(
+def _compute_strip(
     width: int,
     first: int,
     terms: tuple[int, int],
-    places: Integers,
+    sources: Integers,
     weights: Floats,
-    near: int,
+    n: int,
     source: Floats,
     step: int,
-    at: int,
+    offset: int,
     rows: Floats,
-    home: int,
-    far: Integers,
+    base: int,
+    remote: Integers,
     begin: int,
     out: Floats,
-    new: int,
+    target: int,
 ) -> None:
     """Computes `width` columns of a sum. They stay in registers because `width` is constant at each call."""
     sums = registers(out)
-    nothing = 0.0 if terms[0] == terms[1] else -0.0  # adding to -0.0 changes no number
+    zero = 0.0 if terms[0] == terms[1] else -0.0  # adding to -0.0 changes no number
     for c in range(width):
-        sums[c] = nothing
+        sums[c] = zero
     for k in range(terms[0], terms[1]):
-        p, weight = places[k], weights[k]
-        if p < near:
-            row = p * step + at + first
+        p, weight = sources[k], weights[k]
+        if p < n:
+            row = p * step + offset + first
             for c in range(width):
                 sums[c] += weight * source[row + c]
         else:
-            row = (far[p - near] - home) // (32 // LANES) + begin + first
+            row = (remote[p - n] - base) // (32 // LANES) + begin + first
             for c in range(width):
                 sums[c] += weight * rows[row + c]
     for c in range(width):
-        out[new + first + c] = sums[c]
+        out[target + first + c] = sums[c]
 
 
 def compile_kernels(dtype: str | None = None) -> None:

@@ -11,10 +11,11 @@ from typing import Any
 import numpy as np
 import scipy.sparse as sp
 import torch
+from numpy.typing import NDArray
 
 from gossipsim.mixing.kernel import combine
-from gossipsim.mixing.neighborhoods import ByNode, Rule
-from gossipsim.mixing.plan import MixingPlan, mixing_plan
+from gossipsim.mixing.neighborhoods import NodewiseCombiner, Rule
+from gossipsim.mixing.plan import MixingPlan, build_mixing_plan
 from gossipsim.network import (
     Byzantine,
     Clock,
@@ -32,7 +33,7 @@ from gossipsim.network.clock import Seconds
 from gossipsim.utils.streams import draws
 from gossipsim.world import Arriving, World
 
-Weights = np.ndarray[Any, np.dtype[np.float64]]
+Weights = NDArray[np.float64]
 """A weight for each of all N nodes, (N,)."""
 
 
@@ -72,11 +73,11 @@ def row_bytes(X: torch.Tensor) -> int:
     return X.shape[-1] * X.element_size()
 
 
-def mean_of(world: World, X: torch.Tensor, of: Mask | None) -> torch.Tensor:
+def mean_of(world: World, X: torch.Tensor, mask: Mask | None) -> torch.Tensor:
     """The mean (d,) of the rows of the nodes in a mask (N,), or of all nodes; zero without any. Collective."""
-    if of is None or of.all():
+    if mask is None or mask.all():
         return world.mean(X)
-    return world.sum(torch.where(world.hosting(of), X, torch.zeros_like(X))) / max(int(of.sum()), 1)
+    return world.sum(torch.where(world.hosting(mask), X, torch.zeros_like(X))) / max(int(mask.sum()), 1)
 
 
 @dataclass(slots=True)
@@ -98,12 +99,12 @@ class Exchange:
     onto: torch.Tensor | None
     count: Callable[[], None]
     watch: Callable[[torch.Tensor], None] | None = None
-    by_node: ByNode | None = None
+    by_node: NodewiseCombiner | None = None
 
     def finish(self, out: torch.Tensor | None = None) -> torch.Tensor:
         """Waits for all messages, and returns the mixed rows (n, d), written to `out` if given. `out` may be X."""
         self.count()
-        mixed = torch.empty_like(self.rows) if out is None or not self._fits(out) else out
+        mixed = torch.empty_like(self.rows) if out is None or not self._can_write_to(out) else out
         if not self.plan.identity:
             (self.by_node or combine)(self.plan, self.rows, self.arriving, mixed)
         elif mixed is not self.rows:
@@ -114,14 +115,14 @@ class Exchange:
             self.watch(mixed)
         return mixed if out is None or out is mixed else out.copy_(mixed)
 
-    def _fits(self, out: torch.Tensor) -> bool:
+    def _can_write_to(self, out: torch.Tensor) -> bool:
         """Whether the kernel can write directly to `out`."""
         compatible = out.shape == self.rows.shape and out.dtype == self.rows.dtype and out.device == self.rows.device
         return compatible and out.stride(1) == 1 and self.onto is None
 
 
 @dataclass
-class _Round:
+class _RoundState:
     """W of one round after message loss, and the plans of this process for it."""
 
     delivery: Delivery
@@ -161,8 +162,8 @@ class Mix:
     byzantine: Byzantine | None = None
     clock: Clock | None = field(init=False)
     conservation: Conservation = field(init=False, repr=False)
-    _rounds: dict[int, _Round] = field(default_factory=dict, repr=False)
-    _cached: tuple[int, _Round] | None = field(default=None, repr=False)
+    _rounds: dict[int, _RoundState] = field(default_factory=dict, repr=False)
+    _cached: tuple[int, _RoundState] | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         self.clock = None if self.links is None else self.links.clock(self.network.nodes, self.seed)
@@ -189,19 +190,19 @@ class Mix:
     @property
     def matrix(self) -> Matrix:
         """W of this round (N, N), after message loss."""
-        return self._current().delivery.W
+        return self._get_round_state().delivery.W
 
     @property
     def present(self) -> Mask:
         """Boolean mask (N,) of the nodes that are online in this round."""
-        there = self._current().present
-        return np.ones(self.world.nodes, dtype=bool) if there is None else there
+        online = self._get_round_state().present
+        return np.ones(self.world.nodes, dtype=bool) if online is None else online
 
     @property
     def complete(self) -> bool:
         """Whether all nodes are online in this round."""
-        there = self._current().present
-        return there is None or bool(there.all())
+        online = self._get_round_state().present
+        return online is None or bool(online.all())
 
     def __call__(self, X: torch.Tensor | Compressed, out: torch.Tensor | None = None) -> torch.Tensor:
         """W_t X for the hosted rows: (n, d) -> (n, d), written to `out` if given. `out` may be X.
@@ -216,25 +217,35 @@ class Mix:
 
         Computation in between overlaps with communication, also in simulated time if the clock supports it.
         """
-        now, left = self._current(), None if self.clock is None else self.clock.departures()
-        watched = self.byzantine is None and self.conservation.is_due(self.round, now.delivery.W)
+        state, departures = self._get_round_state(), None if self.clock is None else self.clock.departures()
+        watched = self.byzantine is None and self.conservation.is_due(self.round, state.delivery.W)
         if isinstance(X, Compressed):
-            count = partial(self._count, X.nbytes, left)
-            return self._send(now.delivery.W, now.plan, X.rows, count, watched=X.rows if watched else None)
+            count = partial(self._record_exchange, X.nbytes, departures)
+            return self._send(state.delivery.W, state.plan, X.rows, count, watched=X.rows if watched else None)
         if self.compress is not None and self.world.nodes > 1:
             Q = self.compress(X)
-            if now.differences is None:
-                D = as_matrix(now.delivery.W - sp.eye_array(self.world.nodes))
-                now.differences = D, mixing_plan(D, self.world)
-            return self._send(*now.differences, Q.rows, partial(self._count, Q.nbytes, left), X, X if watched else None)
+            if state.differences is None:
+                D = as_matrix(state.delivery.W - sp.eye_array(self.world.nodes))
+                state.differences = D, build_mixing_plan(D, self.world)
+            return self._send(
+                *state.differences,
+                Q.rows,
+                partial(self._record_exchange, Q.nbytes, departures),
+                X,
+                X if watched else None,
+            )
         return self._send(
-            now.delivery.W, now.plan, X, partial(self._count, row_bytes(X), left), watched=X if watched else None
+            state.delivery.W,
+            state.plan,
+            X,
+            partial(self._record_exchange, row_bytes(X), departures),
+            watched=X if watched else None,
         )
 
     def update(self, X: torch.Tensor) -> None:
         """X <- W_t X in place: like `X[:] = mix(X)`, but with fewer copies."""
-        if self.world.nodes == 1 and self._current().plan.identity:
-            self._count(row_bytes(X))
+        if self.world.nodes == 1 and self._get_round_state().plan.identity:
+            self._record_exchange(row_bytes(X))
         else:
             self(X, out=X)
 
@@ -243,8 +254,10 @@ class Mix:
 
         Messages are not compressed.
         """
-        now = self._current()
-        return self._send(now.delivery.W, now.plan, X, partial(self._count, row_bytes(X)), rule=rule).finish(out)
+        state = self._get_round_state()
+        return self._send(
+            state.delivery.W, state.plan, X, partial(self._record_exchange, row_bytes(X)), rule=rule
+        ).finish(out)
 
     def by(self, M: Matrix, X: torch.Tensor, *, messages: int | None = None) -> torch.Tensor:
         """M X for the hosted rows: (n, d) -> (n, d), for algorithms that choose their own weights.
@@ -257,13 +270,13 @@ class Mix:
 
         def count() -> None:
             if messages is None:
-                self._count(row_bytes(X))
+                self._record_exchange(row_bytes(X))
             elif messages > 0:
                 self.exchanges += 1
                 self.traffic.count(messages, row_bytes(X))
 
         M = as_matrix(M)
-        return self._send(M, mixing_plan(M, self.world), X, count).finish()
+        return self._send(M, build_mixing_plan(M, self.world), X, count).finish()
 
     def average(
         self, G: torch.Tensor, weights: Weights | None = None, collective: Collective | None = None
@@ -281,12 +294,12 @@ class Mix:
         return self._all_reduce(X, np.ones(self.world.nodes, dtype=bool), None, collective)
 
     def _all_reduce(
-        self, X: torch.Tensor, of: Mask, weights: Weights | None, collective: Collective | None
+        self, X: torch.Tensor, mask: Mask, weights: Weights | None, collective: Collective | None
     ) -> torch.Tensor:
-        self.traffic.count(rows_sent(collective, int(of.sum())), row_bytes(X))
+        self.traffic.count(rows_sent(collective, int(mask.sum())), row_bytes(X))
         if self.clock is not None:
-            self.clock.meet(of, row_bytes(X), collective)
-        return self.mean(X, of, weights)
+            self.clock.meet(mask, row_bytes(X), collective)
+        return self.mean(X, mask, weights)
 
     def from_server(self, x: torch.Tensor, taking_part: Mask) -> torch.Tensor:
         """Sends `x` (d,) from a server to the nodes in the mask `taking_part` (N,)."""
@@ -320,13 +333,13 @@ class Mix:
         Computation in between overlaps with both messages, also in simulated time if the clock supports it.
         """
         rows, nbytes = (X.rows, X.nbytes) if isinstance(X, Compressed) else (X, row_bytes(X))
-        left, taking_part = None if self.clock is None else self.clock.departures(), taking_part & self.present
+        departures, taking_part = None if self.clock is None else self.clock.departures(), taking_part & self.present
         mean = self.mean(rows, taking_part, weights)
 
         def finish() -> torch.Tensor:
             self.traffic.count(2 * int(taking_part.sum()), nbytes)
             if self.clock is not None:
-                self.clock.through_server(taking_part, nbytes, left)
+                self.clock.through_server(taking_part, nbytes, departures)
             return mean
 
         return finish
@@ -357,38 +370,38 @@ class Mix:
         by_node = None
         if rule is not None or self.byzantine is not None:
             random = partial(draws, self.seed, f"attack {self.exchanges}")
-            by_node = ByNode(W, self.world.hosted, self.byzantine, rule, random)
+            by_node = NodewiseCombiner(W, self.world.hosted, self.byzantine, rule, random)
         return Exchange(plan, X, arriving, onto, count, watch, by_node)
 
-    def _count(self, nbytes: int, left: Seconds | None = None) -> None:
+    def _record_exchange(self, nbytes: int, departures: Seconds | None = None) -> None:
         """Records an exchange along W_t.
 
         Args:
             nbytes: Size of each message.
-            left: Simulated time at which each node sent its messages. Default: now.
+            departures: Simulated time at which each node sent its messages. Default: now.
         """
-        delivery = self._current().delivery
+        delivery = self._get_round_state().delivery
         self.exchanges += 1
         self.traffic.count(delivery.messages, nbytes)
         if self.clock is not None:
-            self.clock.exchange(delivery.W, nbytes, left)
+            self.clock.exchange(delivery.W, nbytes, departures)
 
-    def _current(self) -> _Round:
+    def _get_round_state(self) -> _RoundState:
         """Cached state of the current round."""
         if self._cached is None or self._cached[0] != self.round:
-            self._cached = (self.round, self._of_round())
+            self._cached = (self.round, self._look_up_round())
         return self._cached[1]
 
-    def _of_round(self) -> _Round:
+    def _look_up_round(self) -> _RoundState:
         period = None if self.links is not None and self.links.loses else self.network.period
-        place = self.round if period is None else self.round % period
-        if place not in self._rounds:
+        key = self.round if period is None else self.round % period
+        if key not in self._rounds:
             if period is None:
                 self._rounds.clear()
-            self._rounds[place] = self._prepare()
-        return self._rounds[place]
+            self._rounds[key] = self._prepare_round()
+        return self._rounds[key]
 
-    def _prepare(self) -> _Round:
+    def _prepare_round(self) -> _RoundState:
         W, present = self.network.matrix(self.round), None
         reliable = self.links is None or not self.links.loses
         if reliable and self._cached is not None and self._cached[1].delivery.W is W:  # within a phase of a schedule
@@ -397,7 +410,7 @@ class Mix:
         if self.links is not None and self.links.loses:
             delivery = self.links.deliver(W, self.round, self.seed)
             present = self.links.present(self.round, self.world.nodes, self.seed)
-        return _Round(delivery, present, mixing_plan(delivery.W, self.world))
+        return _RoundState(delivery, present, build_mixing_plan(delivery.W, self.world))
 
 
 # A check in every simulation: if the columns of W sum to one, an exchange preserves the mean of all rows.
@@ -409,13 +422,13 @@ class Mix:
 # A sum of k terms has a rounding error of about sqrt(k) times the precision and the size of the terms. Nodes with equal
 # neighbors, as in a complete graph, make equal errors, so the errors of all nodes are added.
 
-EVERY = 50
+CHECK_EVERY = 50
 """Rounds between checks, each of which reads the rows a few times."""
 
-ROUNDINGS = 32
+MAX_ERROR_MULTIPLE = 32
 """Allowed multiple of the expected rounding error. The largest observed was 4.5, for 1,000 equal nodes."""
 
-_WIDE = {"cpu": 1 << 16, "cuda": 1 << 24}
+_CHUNK_ELEMENTS = {"cpu": 1 << 16, "cuda": 1 << 24}
 """Numbers that are converted to double precision at a time."""
 
 
@@ -424,25 +437,25 @@ class MeanMoved(RuntimeError):
 
 
 class Conservation:
-    """Samples one exchange every `EVERY` rounds; the next :meth:`check` reports violations."""
+    """Samples one exchange every `CHECK_EVERY` rounds; the next :meth:`check` reports violations."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._round = -1
-        self._known: Matrix | None = None
+        self._matrix: Matrix | None = None
         self._weights: torch.Tensor | None = None
-        self._seen: torch.Tensor | None = None
+        self._sample: torch.Tensor | None = None
 
     def is_due(self, round_: int, W: Matrix) -> bool:
         """Whether to sample the next exchange: the first of its round, with a W whose columns sum to one."""
-        if round_ % EVERY or round_ == self._round or self._world.nodes == 1:
+        if round_ % CHECK_EVERY or round_ == self._round or self._world.nodes == 1:
             return False
         self._round = round_
-        if W is not self._known:
-            self._known, self._weights = W, self._weights_of(W)
+        if W is not self._matrix:
+            self._matrix, self._weights = W, self._compute_error_weights(W)
         return self._weights is not None
 
-    def _weights_of(self, W: Matrix) -> torch.Tensor | None:
+    def _compute_error_weights(self, W: Matrix) -> torch.Tensor | None:
         """The weight of each hosted row's rounding error, (n,); None if W does not preserve the mean."""
         if np.abs(np.asarray(W.sum(axis=0)) - 1.0).max() > 1e-9:
             return None
@@ -457,12 +470,12 @@ class Conservation:
             sent: The rows that are sent, which differ from X if they are compressed.
         """
         assert self._weights is not None, "the exchange is not due"
-        before, rounding = _along(X), torch.finfo(X.dtype).eps
+        before, rounding = _project_on_signs(X), torch.finfo(X.dtype).eps
         added = [X] if sent is X else [X, sent]
         sizes = sum(torch.linalg.vector_norm(rows, dim=1).double() for rows in added) * self._weights
 
         def compare(mixed: torch.Tensor) -> None:
-            self._seen = torch.stack([_along(mixed) - before, sizes * rounding], dim=1)
+            self._sample = torch.stack([_project_on_signs(mixed) - before, sizes * rounding], dim=1)
 
         return compare
 
@@ -472,29 +485,29 @@ class Conservation:
         Raises:
             MeanMoved: The mean was not preserved.
         """
-        if self._seen is None:
+        if self._sample is None:
             return
-        table, self._seen = self._world.all_gather(self._seen.cpu(), self._world.nodes), None
+        table, self._sample = self._world.all_gather(self._sample.cpu(), self._world.nodes), None
         moved, expected = table.sum(0).tolist()
-        if math.isfinite(moved) and abs(moved) > ROUNDINGS * expected:
+        if math.isfinite(moved) and abs(moved) > MAX_ERROR_MULTIPLE * expected:
             raise MeanMoved(
                 f"round {self._round}: gossip did not preserve the mean (error {abs(moved) / expected:.2g} times "
                 "rounding error); messages were corrupted, or the strategy changed X during the exchange"
             )
 
 
-def _along(X: torch.Tensor) -> torch.Tensor:
+def _project_on_signs(X: torch.Tensor) -> torch.Tensor:
     """r^T x_i for the rows of X (n, d): (n,) float64."""
-    along = torch.zeros(len(X), dtype=torch.float64, device=X.device)
-    signs, wide = _signs(X.shape[1]).to(X.device, non_blocking=True), _WIDE[X.device.type]
-    for some, r in zip(torch.split(X, wide, dim=1), torch.split(signs, wide), strict=True):
-        height = max(1, wide // max(len(r), 1))
-        for few, sums in zip(torch.split(some, height), torch.split(along, height), strict=True):
-            sums.add_(few.double() @ r.double())
-    return along
+    projections = torch.zeros(len(X), dtype=torch.float64, device=X.device)
+    signs, chunk_size = _draw_signs(X.shape[1]).to(X.device, non_blocking=True), _CHUNK_ELEMENTS[X.device.type]
+    for columns, r in zip(torch.split(X, chunk_size, dim=1), torch.split(signs, chunk_size), strict=True):
+        height = max(1, chunk_size // max(len(r), 1))
+        for block, sums in zip(torch.split(columns, height), torch.split(projections, height), strict=True):
+            sums.add_(block.double() @ r.double())
+    return projections
 
 
 @lru_cache(maxsize=4)
-def _signs(d: int) -> torch.Tensor:
+def _draw_signs(d: int) -> torch.Tensor:
     stream = torch.Generator().manual_seed(0)
     return torch.randint(0, 2, (d,), generator=stream, dtype=torch.int8).mul_(2).sub_(1)

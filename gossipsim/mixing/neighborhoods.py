@@ -29,7 +29,7 @@ def weighted_sum(rows: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
 
 
 @dataclass(frozen=True)
-class ByNode:
+class NodewiseCombiner:
     """Replaces :func:`gossipsim.mixing.kernel.combine` in one exchange.
 
     Attributes:
@@ -44,8 +44,11 @@ class ByNode:
     random: Callable[[int], np.random.Generator]
 
     def __call__(self, plan: MixingPlan, X: torch.Tensor, arriving: Arriving | None, out: torch.Tensor) -> None:
-        known = X.clone() if arriving is None else torch.cat([X, arriving.wait()])  # `out` may be X
-        places, weights = torch.from_numpy(plan.places).to(X.device), torch.from_numpy(plan.weights).to(X).unsqueeze(1)
+        available = X.clone() if arriving is None else torch.cat([X, arriving.wait()])  # `out` may be X
+        sources, weights = (
+            torch.from_numpy(plan.positions).to(X.device),
+            torch.from_numpy(plan.weights).to(X).unsqueeze(1),
+        )
         honest = np.ones(self.W.shape[0], dtype=bool) if self.byzantine is None else self.byzantine.honest
         for k, node in enumerate(self.hosted):
             entries = slice(plan.starts[k], plan.starts[k + 1])
@@ -53,17 +56,21 @@ class ByNode:
             if not len(forged):
                 out[k] = 0
                 continue
-            rows, mask = known.index_select(0, places[entries]), torch.from_numpy(forged).to(X.device)
-            seen = Neighborhood(node, known[k].clone(), rows, weights[entries], mask, partial(self.random, node))
+            rows, mask = available.index_select(0, sources[entries]), torch.from_numpy(forged).to(X.device)
+            neighborhood = Neighborhood(
+                node, available[k].clone(), rows, weights[entries], mask, partial(self.random, node)
+            )
             if honest[node] and forged.any():
-                rows[mask] = self._forge(seen, int(forged.sum()))
-            alone = len(rows) == 1 and plan.places[entries.start] == k
-            out[k] = weighted_sum(rows, seen.weights) if self.rule is None or alone else self.rule(seen)
+                rows[mask] = self._forge_rows(neighborhood, int(forged.sum()))
+            isolated = len(rows) == 1 and plan.positions[entries.start] == k
+            out[k] = (
+                weighted_sum(rows, neighborhood.weights) if self.rule is None or isolated else self.rule(neighborhood)
+            )
 
-    def _forge(self, seen: Neighborhood, count: int) -> torch.Tensor:
+    def _forge_rows(self, neighborhood: Neighborhood, count: int) -> torch.Tensor:
         assert self.byzantine is not None
-        rows, d = self.byzantine.attack(seen), len(seen.own)
-        got = tuple(rows.shape) if isinstance(rows, torch.Tensor) else type(rows).__name__
-        if got not in ((d,), (count, d)):
-            raise ValueError(f"network.byzantine.attack must return a tensor ({d},) or ({count}, {d}), got {got}")
-        return rows.to(seen.rows)
+        rows, d = self.byzantine.attack(neighborhood), len(neighborhood.own)
+        shape = tuple(rows.shape) if isinstance(rows, torch.Tensor) else type(rows).__name__
+        if shape not in ((d,), (count, d)):
+            raise ValueError(f"network.byzantine.attack must return a tensor ({d},) or ({count}, {d}), got {shape}")
+        return rows.to(neighborhood.rows)

@@ -15,10 +15,10 @@ from gossipsim.world import Chosen, World
 
 Integers = npt.NDArray[np.int64]
 
-_WORTH_COPYING = 4  # minimum terms of a sum for which copying an equal result is faster than computing it
+_MIN_TERMS_TO_COPY = 4  # minimum terms of a sum for which copying an equal result is faster than computing it
 
 
-def address(array: npt.NDArray[Any]) -> int:
+def get_address(array: npt.NDArray[Any]) -> int:
     """The address of an array; five times as fast as `array.ctypes.data`."""
     first: int = array.__array_interface__["data"][0]
     return first
@@ -30,13 +30,13 @@ class Sums:
 
     Attributes:
         starts: Position of each sum's first term, (sums + 1).
-        places: Row of each term, (terms).
+        positions: Row of each term, (terms).
         weights: Weight of each term, (terms), in the type of the rows.
         targets: Row of each result, (sums).
     """
 
     starts: Integers
-    places: Integers
+    positions: Integers
     weights: npt.NDArray[Any]
     targets: Integers
 
@@ -51,16 +51,21 @@ class Sums:
 
         If this many rows fit into the cache, every row is read from memory only once.
         """
-        if len(np.unique(self.places)) == len(self.places):
+        if len(np.unique(self.positions)) == len(self.positions):
             return 0
         begin = self.starts[:-1][np.diff(self.starts) > 0]
-        spans = np.maximum.reduceat(self.places, begin) - np.minimum.reduceat(self.places, begin)
+        spans = np.maximum.reduceat(self.positions, begin) - np.minimum.reduceat(self.positions, begin)
         return int(np.quantile(spans, 0.9)) + 1
 
     @cached_property
     def addresses(self) -> tuple[int, int, int, int]:
         """Addresses of the four arrays."""
-        return address(self.starts), address(self.places), address(self.weights), address(self.targets)
+        return (
+            get_address(self.starts),
+            get_address(self.positions),
+            get_address(self.weights),
+            get_address(self.targets),
+        )
 
 
 @dataclass(frozen=True)
@@ -84,8 +89,8 @@ class MixingPlan:
 
     Attributes:
         rows: Number of hosted rows.
-        starts: Position of the first entry of each hosted row of W; like `places` and `weights` as in :class:`Sums`.
-        places: Positions of the entries in [hosted rows, received rows].
+        starts: Position of the first entry of each hosted row of W; like `positions` and `weights` as in :class:`Sums`.
+        positions: Positions of the entries in [hosted rows, received rows].
         weights: Entries of W, float64.
         sends: Rows to send, for :meth:`World.begin`. A row is sent once to each process that needs it.
         receives: Number of rows to receive, for :meth:`World.begin`.
@@ -96,7 +101,7 @@ class MixingPlan:
 
     rows: int
     starts: Integers
-    places: Integers
+    positions: Integers
     weights: npt.NDArray[np.float64]
     sends: list[tuple[int, Chosen]]
     receives: list[tuple[int, int]]
@@ -112,25 +117,30 @@ class MixingPlan:
         Sums are equal if a row of W has the same entries as the previous one, as in a complete graph.
         """
         if dtype not in self._sums:
-            self._sums[dtype] = self._distinct(self.weights.astype(str(dtype).removeprefix("torch.")))
+            self._sums[dtype] = self._deduplicate_sums(self.weights.astype(str(dtype).removeprefix("torch.")))
         return self._sums[dtype]
 
     def on_device(self, dtype: torch.dtype) -> list[torch.Tensor]:
-        """Places, starts and weights of the distinct sums, and the number of each row's sum, as tensors."""
+        """Positions, starts and weights of the distinct sums, and the number of each row's sum, as tensors."""
         if dtype not in self._tensors:
             sums, _ = self.sums(torch.float64)
             sum_of_row = np.searchsorted(sums.targets, np.arange(self.rows), side="right") - 1
-            arrays = sums.places, sums.starts[:-1], torch.from_numpy(sums.weights).to(dtype), sum_of_row
-            self._tensors[dtype] = [torch.as_tensor(each).to(self.device, non_blocking=True) for each in arrays]
+            arrays = sums.positions, sums.starts[:-1], torch.from_numpy(sums.weights).to(dtype), sum_of_row
+            self._tensors[dtype] = [torch.as_tensor(array).to(self.device, non_blocking=True) for array in arrays]
         return self._tensors[dtype]
 
-    def _distinct(self, weights: npt.NDArray[Any]) -> tuple[Sums, Sums]:
-        repeats = _repeats(self.starts, self.places, weights)
+    def _deduplicate_sums(self, weights: npt.NDArray[Any]) -> tuple[Sums, Sums]:
+        repeats = _find_repeated_sums(self.starts, self.positions, weights)
         rows = np.arange(self.rows)
         first = np.maximum.accumulate(np.where(repeats, 0, rows))  # of each run of equal rows
         degrees = np.diff(self.starts)
-        formed, kept = rows[~repeats], np.repeat(~repeats, degrees)
-        sums = Sums(_offsets(degrees[formed]), self.places[kept], weights[kept], formed)
+        distinct_rows, distinct_terms = rows[~repeats], np.repeat(~repeats, degrees)
+        sums = Sums(
+            _counts_to_offsets(degrees[distinct_rows]),
+            self.positions[distinct_terms],
+            weights[distinct_terms],
+            distinct_rows,
+        )
         copies = rows[repeats]
         ones = np.ones(len(copies), dtype=weights.dtype)
         return sums, Sums(np.arange(len(copies) + 1), first[copies], ones, copies)
@@ -146,33 +156,33 @@ class MixingPlan:
             terms.append(
                 Term(
                     None if len(rows) == self.rows else torch.from_numpy(rows).to(self.device),
-                    torch.from_numpy(self.places[entries]).to(self.device),
+                    torch.from_numpy(self.positions[entries]).to(self.device),
                     torch.from_numpy(self.weights[entries]).unsqueeze(1).to(self.device),
                 )
             )
         return terms
 
 
-def mixing_plan(W: Matrix, world: World) -> MixingPlan:
+def build_mixing_plan(W: Matrix, world: World) -> MixingPlan:
     """The plan of this process for W (N, N). Rows without entries give zeros."""
-    mine = world.hosted
+    hosted = world.hosted
     stops = np.array([block.stop for block in world.blocks])
-    starts = W.indptr[mine.start : mine.stop + 1].astype(np.int64)
+    starts = W.indptr[hosted.start : hosted.stop + 1].astype(np.int64)
     entries = slice(int(starts[0]), int(starts[-1]))
     sources, weights = W.indices[entries].astype(np.int64), W.data[entries]
     starts -= starts[0]
 
-    at_home = (sources >= mine.start) & (sources < mine.stop)
-    halo = np.unique(sources[~at_home])
-    places = np.where(at_home, sources - mine.start, len(mine) + np.searchsorted(halo, sources))
+    is_local = (sources >= hosted.start) & (sources < hosted.stop)
+    halo = np.unique(sources[~is_local])
+    positions = np.where(is_local, sources - hosted.start, len(hosted) + np.searchsorted(halo, sources))
     peers, counts = np.unique(np.searchsorted(stops, halo, side="right"), return_counts=True)
-    sends = _sends(W, mine, entries, stops, world.device) if world.size > 1 else []
+    sends = _plan_sends(W, hosted, entries, stops, world.device) if world.size > 1 else []
 
-    identity = np.array_equal(sources, np.arange(mine.start, mine.stop)) and len(sources) == len(mine)
+    identity = np.array_equal(sources, np.arange(hosted.start, hosted.stop)) and len(sources) == len(hosted)
     return MixingPlan(
-        rows=len(mine),
+        rows=len(hosted),
         starts=starts,
-        places=places,
+        positions=positions,
         weights=weights,
         sends=sends,
         receives=list(zip(peers.tolist(), counts.tolist(), strict=True)),
@@ -181,19 +191,22 @@ def mixing_plan(W: Matrix, world: World) -> MixingPlan:
     )
 
 
-def _sends(W: Matrix, mine: range, own: slice, stops: Integers, device: torch.device) -> list[tuple[int, Chosen]]:
-    """(peer, hosted rows that it needs), for each peer that needs any. `own` are the entries of the hosted rows."""
-    wanted = (W.indices >= mine.start) & (W.indices < mine.stop)
-    wanted[own] = False
-    entries = np.flatnonzero(wanted)
+def _plan_sends(
+    W: Matrix, hosted: range, hosted_entries: slice, stops: Integers, device: torch.device
+) -> list[tuple[int, Chosen]]:
+    """(peer, hosted rows that it needs), for each peer that needs any. `hosted_entries` are the entries of the hosted
+    rows."""
+    needed = (W.indices >= hosted.start) & (W.indices < hosted.stop)
+    needed[hosted_entries] = False
+    entries = np.flatnonzero(needed)
     receivers = np.searchsorted(W.indptr, entries, side="right") - 1
     peers = np.searchsorted(stops, receivers, side="right")
-    pairs = np.unique(np.stack([peers, W.indices[entries] - mine.start], axis=1), axis=0).astype(np.int64)
+    pairs = np.unique(np.stack([peers, W.indices[entries] - hosted.start], axis=1), axis=0).astype(np.int64)
     bounds = np.flatnonzero(np.diff(pairs[:, 0])) + 1
-    return [(int(group[0, 0]), _chosen(group[:, 1], device)) for group in np.split(pairs, bounds) if len(group)]
+    return [(int(group[0, 0]), _select_rows(group[:, 1], device)) for group in np.split(pairs, bounds) if len(group)]
 
 
-def _chosen(rows: Integers, device: torch.device) -> Chosen:
+def _select_rows(rows: Integers, device: torch.device) -> Chosen:
     """A selection of rows. A single one is a slice, which is ten times as fast as an index."""
     return (
         slice(int(rows[0]), int(rows[0]) + 1)
@@ -202,18 +215,20 @@ def _chosen(rows: Integers, device: torch.device) -> Chosen:
     )
 
 
-def _repeats(starts: Integers, places: Integers, weights: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
+def _find_repeated_sums(starts: Integers, positions: Integers, weights: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
     """Mask of the sums that have the same terms as the previous one and are long enough to copy."""
     degrees = np.diff(starts)
     candidates = np.zeros(len(degrees), dtype=bool)
-    candidates[1:] = (degrees[1:] == degrees[:-1]) & (degrees[1:] >= _WORTH_COPYING)
+    candidates[1:] = (degrees[1:] == degrees[:-1]) & (degrees[1:] >= _MIN_TERMS_TO_COPY)
     entries = np.flatnonzero(np.repeat(candidates, degrees))
-    before = entries - np.repeat(degrees[candidates], degrees[candidates])
-    same = (places[entries] == places[before]) & (weights[entries] == weights[before])
-    candidates[candidates] = np.logical_and.reduceat(same, _offsets(degrees[candidates])[:-1]) if len(same) else False
+    previous = entries - np.repeat(degrees[candidates], degrees[candidates])
+    same = (positions[entries] == positions[previous]) & (weights[entries] == weights[previous])
+    candidates[candidates] = (
+        np.logical_and.reduceat(same, _counts_to_offsets(degrees[candidates])[:-1]) if len(same) else False
+    )
     return candidates
 
 
-def _offsets(counts: Integers) -> Integers:
+def _counts_to_offsets(counts: Integers) -> Integers:
     """Cumulative sums, starting with 0."""
     return np.concatenate([[0], np.cumsum(counts)]).astype(np.int64)

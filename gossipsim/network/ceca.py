@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from gossipsim.network.topologies import DiGraph, Graph, directed, undirected
+from gossipsim.network.topologies import DiGraph, Graph, build_directed, build_undirected
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import PositiveInt
 
@@ -53,8 +53,8 @@ class CECA:
     def graph(self, round: int) -> Graph | DiGraph:  # noqa: A002  the protocol's name
         """The graph of one round; `round` counts from 0."""
         if self.n == 1:
-            return undirected(1, ())
+            return build_undirected(1, ())
         m, b = self.heard[round % self.period], self.digits[round % self.period]
         if self.ports == 1:
-            return undirected(self.n, ((j, (j + 2 * m + 1) % self.n) for j in range(1, self.n, 2)))
-        return directed(self.n, ((i, (i + m + b) % self.n) for i in range(self.n)))
+            return build_undirected(self.n, ((j, (j + 2 * m + 1) % self.n) for j in range(1, self.n, 2)))
+        return build_directed(self.n, ((i, (i + m + b) % self.n) for i in range(self.n)))

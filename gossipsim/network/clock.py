@@ -37,13 +37,14 @@ from __future__ import annotations
 from typing import Any, Literal, Protocol
 
 import numpy as np
+from numpy.typing import NDArray
 
 from gossipsim.network.spectrum import Matrix
 from gossipsim.utils.streams import draws
 
-Seconds = np.ndarray[Any, np.dtype[np.float64]]
-Ids = np.ndarray[Any, np.dtype[np.int64]]
-Mask = np.ndarray[Any, np.dtype[np.bool_]]
+Seconds = NDArray[np.float64]
+Ids = NDArray[np.int64]
+Mask = NDArray[np.bool_]
 Times = tuple[Seconds | float, Seconds | float, Seconds | float]
 """Latency, time to leave the sender, and time to enter the receiver: one number per message, or 0.0 for all."""
 
@@ -146,7 +147,7 @@ class Clock:
 
     def work(self, acting: Mask) -> None:
         """Adds the duration of one local step to the acting nodes (N,)."""
-        self.seconds[acting] += self._durations()[acting]
+        self.seconds[acting] += self._draw_durations()[acting]
         self._steps[acting] += 1
 
     def departures(self) -> Seconds | None:
@@ -161,41 +162,41 @@ class Clock:
             nbytes: Size of a message.
             departures: Departure times (N,). None: messages leave now.
         """
-        receivers, senders = ends(W)
-        apart = receivers != senders
-        receivers, senders = receivers[apart], senders[apart]
-        left = (self.seconds if departures is None else departures)[senders]
-        np.maximum.at(self.seconds, receivers, self._transfers.arrivals(left, senders, receivers, nbytes))
+        receivers, senders = list_endpoints(W)
+        off_diagonal = receivers != senders
+        receivers, senders = receivers[off_diagonal], senders[off_diagonal]
+        sent_at = (self.seconds if departures is None else departures)[senders]
+        np.maximum.at(self.seconds, receivers, self._transfers.draw_arrivals(sent_at, senders, receivers, nbytes))
 
     def meet(self, taking_part: Mask, nbytes: int, collective: Collective | None = None) -> None:
         """All-reduce among the participants (N,); without a collective each sends its row to all others."""
         members = np.flatnonzero(taking_part)
-        self.seconds[members] = finish(collective, self.seconds[members], members, self._transfers, nbytes)
+        self.seconds[members] = time_all_reduce(collective, self.seconds[members], members, self._transfers, nbytes)
 
     def from_server(self, taking_part: Mask, nbytes: int) -> None:
         """The participants (N,) receive the latest result of the server."""
         members = np.flatnonzero(taking_part)
         departures, server = np.maximum(self.seconds[members], self.server), np.full_like(members, len(taking_part))
-        self.seconds[members] = self._transfers.arrivals(departures, server, members, nbytes)
+        self.seconds[members] = self._transfers.draw_arrivals(departures, server, members, nbytes)
 
     def to_server(self, taking_part: Mask, nbytes: int) -> None:
         """The server receives the messages of the participants (N,), who do not wait."""
         members = np.flatnonzero(taking_part)
         server = np.full_like(members, len(taking_part))
-        arrivals = self._transfers.arrivals(self.seconds[members], members, server, nbytes)
+        arrivals = self._transfers.draw_arrivals(self.seconds[members], members, server, nbytes)
         self.server = float(arrivals.max(initial=self.server))
 
     def through_server(self, taking_part: Mask, nbytes: int, departures: Seconds | None = None) -> None:
         """The participants (N,) receive the server's answer to messages with these departure times; None: now."""
-        present = self.seconds
-        self.seconds = (present if departures is None else departures).copy()
+        current_times = self.seconds
+        self.seconds = (current_times if departures is None else departures).copy()
         self.to_server(taking_part, nbytes)
         self.from_server(taking_part, nbytes)
-        self.seconds = np.maximum(self.seconds, present)
+        self.seconds = np.maximum(self.seconds, current_times)
 
     def travel(self, senders: Ids, receivers: Ids, nbytes: int) -> Seconds:
         """Travel time in seconds of messages that leave at the same time, one from each sender to its receiver."""
-        return self._transfers.arrivals(np.zeros(len(senders)), senders, receivers, nbytes)
+        return self._transfers.draw_arrivals(np.zeros(len(senders)), senders, receivers, nbytes)
 
     # --- asynchronous algorithms: every node computes at its own pace ---
 
@@ -205,7 +206,7 @@ class Clock:
         Steps of nodes outside `among` cannot end earlier than this one.
         """
         if self._finish is None:
-            self._finish = self.seconds + self._durations()
+            self._finish = self.seconds + self._draw_durations()
         node = int(np.argmin(np.where(among, self._finish, np.inf)))
         self._finish[~among] = np.maximum(self._finish[~among], self._finish[node])
         self.seconds[node] = max(self.seconds[node], self._finish[node])
@@ -215,32 +216,32 @@ class Clock:
     def begin(self, node: int) -> None:
         """Starts a local step of `node` at its current time."""
         assert self._finish is not None, "next_to_finish comes first"
-        self._finish[node] = self.seconds[node] + self._durations()[node]
+        self._finish[node] = self.seconds[node] + self._draw_durations()[node]
 
     def swap(self, node: int, other: int, nbytes: int) -> None:
         """`node`, which has finished its step, and `other` exchange rows; a node takes part in one swap at a time.
 
         If the clock overlaps, `other` is busy only while its link is in use, not until its message has arrived.
         """
-        both = np.array([node, other])
+        pair = np.array([node, other])
         busy = self._links_busy if self.overlaps else self.seconds
-        begins = max(self.seconds[node], busy[both].max())
-        delays, leaving, entering = self._transfers.times(both, both[::-1], nbytes)
-        flowing = np.maximum(leaving, entering)
-        done = begins + np.max(delays + flowing)
-        busy[both] = begins + np.max(flowing) if self.overlaps else done
-        self.seconds[node] = done
+        start = max(self.seconds[node], busy[pair].max())
+        delays, leaving, entering = self._transfers.draw_times(pair, pair[::-1], nbytes)
+        transfer_times = np.maximum(leaving, entering)
+        end = start + np.max(delays + transfer_times)
+        busy[pair] = start + np.max(transfer_times) if self.overlaps else end
+        self.seconds[node] = end
 
-    def _durations(self) -> Seconds:
+    def _draw_durations(self) -> Seconds:
         rng = draws(self._seed, "compute", self._draws)
         self._draws += 1
         if self._compute is None:
             return np.zeros(len(self.seconds))
         durations = self._compute.of_nodes(self._steps, rng)
-        return checked("compute", durations, len(self.seconds), durations >= 0)
+        return check_model_values("compute", durations, len(self.seconds), durations >= 0)
 
 
-def ends(W: Matrix) -> tuple[Ids, Ids]:
+def list_endpoints(W: Matrix) -> tuple[Ids, Ids]:
     """Receiver and sender of each entry of W, in the order of `W.data`, the diagonal included."""
     return np.repeat(np.arange(W.shape[0]), np.diff(W.indptr)), W.indices.astype(np.int64)
 
@@ -266,7 +267,7 @@ class Transfers:
         self._seed, self._latency, self._bandwidth = seed, latency, bandwidth
         self._uplink, self._downlink, self._server_width = uplink, downlink, server
 
-    def times(self, senders: Ids, receivers: Ids, nbytes: float) -> Times:
+    def draw_times(self, senders: Ids, receivers: Ids, nbytes: float) -> Times:
         """Times of messages that are sent at once, each as if it were the only one that its receiver gets.
 
         The server is the sender or the receiver of all of them, or of none.
@@ -282,62 +283,62 @@ class Transfers:
         entering: Seconds | float = 0.0
         if self._latency is not None:
             delays = self._latency.of_edges(*ends, exchange, rng)
-            checked("latency", delays, count, delays >= 0)
+            check_model_values("latency", delays, count, delays >= 0)
         if self._bandwidth is not None:
             widths = self._bandwidth.of_edges(*ends, exchange, rng)
-            leaving = nbytes / checked("bandwidth", widths, count, widths > 0)
+            leaving = nbytes / check_model_values("bandwidth", widths, count, widths > 0)
         if self._uplink is not None or self._server_width is not None:
-            widths = self._widths("uplink", self._uplink, exchange, rng)
+            widths = self._draw_bandwidths("uplink", self._uplink, exchange, rng)
             leaving = np.maximum(leaving, np.bincount(senders)[senders] * nbytes / widths[senders])
         if self._downlink is not None or self._server_width is not None:
-            entering = nbytes / self._widths("downlink", self._downlink, exchange, rng)[receivers]
+            entering = nbytes / self._draw_bandwidths("downlink", self._downlink, exchange, rng)[receivers]
         return delays, leaving, entering
 
-    def arrivals(self, departures: Seconds, senders: Ids, receivers: Ids, nbytes: float) -> Seconds:
-        """Arrival time of each message, see :func:`arrive`."""
-        return arrive(departures, receivers, self.times(senders, receivers, nbytes))
+    def draw_arrivals(self, departures: Seconds, senders: Ids, receivers: Ids, nbytes: float) -> Seconds:
+        """Arrival time of each message, see :func:`compute_arrivals`."""
+        return compute_arrivals(departures, receivers, self.draw_times(senders, receivers, nbytes))
 
-    def _widths(self, name: str, model: EdgeModel | None, exchange: int, rng: np.random.Generator) -> Seconds:
+    def _draw_bandwidths(self, name: str, model: EdgeModel | None, exchange: int, rng: np.random.Generator) -> Seconds:
         """Bandwidths (N + 1,), the server's last."""
-        everyone = np.arange(self.server)
-        widths = np.full(self.server, np.inf) if model is None else model.of_edges(everyone, everyone, exchange, rng)
-        checked(name, widths, self.server, widths > 0)
+        nodes = np.arange(self.server)
+        widths = np.full(self.server, np.inf) if model is None else model.of_edges(nodes, nodes, exchange, rng)
+        check_model_values(name, widths, self.server, widths > 0)
         return np.append(widths, widths.max() if self._server_width is None else self._server_width)
 
 
-def arrive(departures: Seconds, receivers: Ids, times: Times) -> Seconds:
+def compute_arrivals(departures: Seconds, receivers: Ids, times: Times) -> Seconds:
     """Arrival time of each message. The latest time of a receiver is exact: it then has all of its messages."""
     delays, leaving, entering = times
     arrivals: Seconds = departures + (delays + leaving)
     if isinstance(entering, float):
         return arrivals
     begins = departures + delays
-    return np.maximum(arrivals, begins + _from_here_on(begins, receivers) * entering)
+    return np.maximum(arrivals, begins + _count_later_messages(begins, receivers) * entering)
 
 
-def _from_here_on(begins: Seconds, receivers: Ids) -> Ids:
+def _count_later_messages(begins: Seconds, receivers: Ids) -> Ids:
     """For each message, the number of messages to the same receiver that begin no earlier, itself included.
 
-    >>> _from_here_on(np.array([3.0, 1.0, 2.0, 5.0]), np.array([0, 0, 1, 0])).tolist()
+    >>> _count_later_messages(np.array([3.0, 1.0, 2.0, 5.0]), np.array([0, 0, 1, 0])).tolist()
     [2, 3, 1, 1]
     """
     order = np.lexsort((begins, receivers))
-    left = np.empty(len(order), dtype=np.int64)
-    left[order] = np.cumsum(np.bincount(receivers))[receivers[order]] - np.arange(len(order))
-    return left
+    counts = np.empty(len(order), dtype=np.int64)
+    counts[order] = np.cumsum(np.bincount(receivers))[receivers[order]] - np.arange(len(order))
+    return counts
 
 
-def checked(name: str, values: Seconds, count: int, sound: Mask) -> Seconds:
+def check_model_values(name: str, values: Seconds, count: int, valid: Mask) -> Seconds:
     """The values of a model, one for each of `count` nodes or messages.
 
     Raises:
-        ValueError: If the shape is wrong or a value is not `sound`.
+        ValueError: If the shape is wrong or a value is not `valid`.
     """
     if values.shape != (count,):
         raise ValueError(f"{name}: the model returned values of shape {values.shape}, expected ({count},)")
-    if not sound.all():
-        least = ">= 0" if name in ("latency", "compute") else "above 0"
-        raise ValueError(f"{name}: the model returned {values[~sound][0]}, expected numbers {least}")
+    if not valid.all():
+        bound = ">= 0" if name in ("latency", "compute") else "above 0"
+        raise ValueError(f"{name}: the model returned {values[~valid][0]}, expected numbers {bound}")
     return values
 
 
@@ -348,53 +349,55 @@ def rows_sent(collective: Collective | None, nodes: int) -> int:
     return 2 * nodes if collective == "server" else 2 * max(nodes - 1, 0)
 
 
-def finish(
+def time_all_reduce(
     collective: Collective | None, begin: Seconds, members: Ids, transfers: Transfers, nbytes: int
 ) -> Seconds | float:
     """Time at which the members (k,), which begin at times (k,), have the average of their rows of `nbytes`."""
     if collective is None:
-        return _all_to_all(begin, members, transfers, nbytes)
+        return _time_all_to_all(begin, members, transfers, nbytes)
     if collective == "server":
-        return _server(begin, members, transfers, nbytes)
+        return _time_server(begin, members, transfers, nbytes)
     if len(members) < 2:
         return begin
-    return (_ring if collective == "ring" else _tree)(begin, members, transfers, nbytes)
+    return (_time_ring if collective == "ring" else _time_tree)(begin, members, transfers, nbytes)
 
 
-def _all_to_all(begin: Seconds, members: Ids, transfers: Transfers, nbytes: int) -> float:
+def _time_all_to_all(begin: Seconds, members: Ids, transfers: Transfers, nbytes: int) -> float:
     senders, receivers = (side.ravel() for side in np.meshgrid(np.arange(len(members)), np.arange(len(members))))
-    apart = senders != receivers
-    senders, receivers = senders[apart], receivers[apart]
-    arrivals = transfers.arrivals(begin[senders], members[senders], members[receivers], nbytes)
+    off_diagonal = senders != receivers
+    senders, receivers = senders[off_diagonal], receivers[off_diagonal]
+    arrivals = transfers.draw_arrivals(begin[senders], members[senders], members[receivers], nbytes)
     return float(max(begin.max(initial=0.0), arrivals.max(initial=0.0)))
 
 
-def _ring(begin: Seconds, members: Ids, transfers: Transfers, nbytes: int) -> float:
+def _time_ring(begin: Seconds, members: Ids, transfers: Transfers, nbytes: int) -> float:
     """Latencies add up along the ring, and each link carries one piece per step."""
-    delays, leaving, entering = transfers.times(members, np.roll(members, -1), nbytes / len(members))
-    each = np.mean(delays) + np.max(np.maximum(leaving, entering))
-    return float(begin.max() + 2 * (len(members) - 1) * each)
+    delays, leaving, entering = transfers.draw_times(members, np.roll(members, -1), nbytes / len(members))
+    step_time = np.mean(delays) + np.max(np.maximum(leaving, entering))
+    return float(begin.max() + 2 * (len(members) - 1) * step_time)
 
 
-def _tree(begin: Seconds, members: Ids, transfers: Transfers, nbytes: int) -> Seconds:
+def _time_tree(begin: Seconds, members: Ids, transfers: Transfers, nbytes: int) -> Seconds:
     """Member i sends to i - 2^k, where k is the lowest set bit of i, and receives the total from there.
 
     Sender and receiver are busy until the message has arrived.
     """
-    done, places = begin.copy(), np.arange(len(members))
+    finish_times, indices = begin.copy(), np.arange(len(members))
     hops = [2**k for k in range((len(members) - 1).bit_length())]
-    up = [(places[hop :: 2 * hop], places[hop :: 2 * hop] - hop) for hop in hops]
+    up = [(indices[hop :: 2 * hop], indices[hop :: 2 * hop] - hop) for hop in hops]
     for senders, receivers in [*up, *((parents, children) for children, parents in reversed(up))]:
-        begins = np.maximum(done[senders], done[receivers])
-        done[senders] = done[receivers] = transfers.arrivals(begins, members[senders], members[receivers], nbytes)
-    return done
+        begins = np.maximum(finish_times[senders], finish_times[receivers])
+        finish_times[senders] = finish_times[receivers] = transfers.draw_arrivals(
+            begins, members[senders], members[receivers], nbytes
+        )
+    return finish_times
 
 
-def _server(begin: Seconds, members: Ids, transfers: Transfers, nbytes: int) -> Seconds:
+def _time_server(begin: Seconds, members: Ids, transfers: Transfers, nbytes: int) -> Seconds:
     """The server returns the first sums once the slowest node's first piece has arrived, the last after all pieces."""
     server = np.full_like(members, transfers.server)
-    up = transfers.times(members, server, nbytes)
-    down = transfers.times(server, members, nbytes)
-    first, last = (begin + up[0]).max(initial=0.0), arrive(begin, server, up).max(initial=0.0)
-    done: Seconds = np.maximum(arrive(np.full(len(members), first), members, down), last + down[0])
-    return done
+    up = transfers.draw_times(members, server, nbytes)
+    down = transfers.draw_times(server, members, nbytes)
+    first, last = (begin + up[0]).max(initial=0.0), compute_arrivals(begin, server, up).max(initial=0.0)
+    finish_times: Seconds = np.maximum(compute_arrivals(np.full(len(members), first), members, down), last + down[0])
+    return finish_times

@@ -53,12 +53,12 @@ class LogNormal:
         self.median, self.sigma = median, sigma
 
     def of_nodes(self, steps: Ids, rng: np.random.Generator) -> Seconds:
-        return self._draw(len(steps), rng)
+        return self._draw_values(len(steps), rng)
 
     def of_edges(self, senders: Ids, receivers: Ids, exchange: int, rng: np.random.Generator) -> Seconds:
-        return self._draw(len(senders), rng)
+        return self._draw_values(len(senders), rng)
 
-    def _draw(self, count: int, rng: np.random.Generator) -> Seconds:
+    def _draw_values(self, count: int, rng: np.random.Generator) -> Seconds:
         return rng.lognormal(math.log(self.median), self.sigma, count)
 
 
@@ -89,7 +89,7 @@ class PerNode:
     """
 
     def __init__(self, values: Sequence[float]) -> None:
-        self._values: Seconds = np.array([_number("values", value) for value in values])
+        self._values: Seconds = np.array([_check_number("values", value) for value in values])
 
     def check(self, nodes: int) -> None:
         if len(self._values) != nodes:
@@ -117,7 +117,7 @@ class PerEdge:
     def __init__(self, matrix: Sequence[Sequence[float]] | None = None, path: str | None = None) -> None:
         if (matrix is None) == (path is None):
             raise ValueError("PerEdge takes one of matrix and path")
-        self.matrix = _table("matrix", matrix) if path is None else _read(path, square=True)
+        self.matrix = _to_table("matrix", matrix) if path is None else _read_table(path, square=True)
 
     def check(self, nodes: int) -> None:
         if self.matrix.shape != (nodes, nodes):
@@ -141,7 +141,7 @@ class Trace:
     """
 
     def __init__(self, path: str) -> None:
-        self.matrix = _read(path, square=False)
+        self.matrix = _read_table(path, square=False)
 
     def check(self, nodes: int) -> None:
         if self.matrix.shape[1] != nodes:
@@ -180,7 +180,7 @@ class Stragglers:
     ) -> None:
         if nodes is not None and fraction is not None:
             raise ValueError("Stragglers takes one of nodes and fraction")
-        self._base, self._nodes, self._fraction = node_model("base", base), nodes, fraction
+        self._base, self._nodes, self._fraction = to_node_model("base", base), nodes, fraction
         self._slowdown, self._probability, self._seed = slowdown, probability, seed
 
     def check(self, nodes: int) -> None:
@@ -191,44 +191,48 @@ class Stragglers:
 
     def of_nodes(self, steps: Ids, rng: np.random.Generator) -> Seconds:
         seconds = self._base.of_nodes(steps, rng)
-        slow = self._stragglers(len(steps)) & (rng.random(len(steps)) < self._probability)
+        slow = self._select_stragglers(len(steps)) & (rng.random(len(steps)) < self._probability)
         return np.where(slow, self._slowdown * seconds, seconds)
 
-    def _stragglers(self, nodes: int) -> Mask:
+    def _select_stragglers(self, nodes: int) -> Mask:
         if self._nodes is None:
-            return _drawn(nodes, 1.0 if self._fraction is None else self._fraction, self._seed)
-        chosen = np.zeros(nodes, dtype=bool)
-        chosen[list(self._nodes)] = True
-        return chosen
+            return _draw_stragglers(nodes, 1.0 if self._fraction is None else self._fraction, self._seed)
+        slow = np.zeros(nodes, dtype=bool)
+        slow[list(self._nodes)] = True
+        return slow
 
 
-def node_model(name: str, value: float | NodeModel) -> NodeModel:
+def to_node_model(name: str, value: float | NodeModel) -> NodeModel:
     """A model of local steps: `value`, or a constant number of seconds.
 
     Raises:
         ValueError: If `value` is neither; the message starts with `name`.
     """
     if isinstance(value, int | float):
-        return Constant(_number(name, value))
+        return Constant(_check_number(name, value))
     if not hasattr(value, "of_nodes"):
-        raise ValueError(f"{name} must be a number or a model of steps such as Stragglers, got {_kind(value)}")
+        raise ValueError(
+            f"{name} must be a number or a model of steps such as Stragglers, got {_describe_value(value)}"
+        )
     return value
 
 
-def edge_model(name: str, value: float | EdgeModel) -> EdgeModel:
+def to_edge_model(name: str, value: float | EdgeModel) -> EdgeModel:
     """A model of messages: `value`, or a constant.
 
     Raises:
         ValueError: If `value` is neither; the message starts with `name`.
     """
     if isinstance(value, int | float):
-        return Constant(_number(name, value))
+        return Constant(_check_number(name, value))
     if not hasattr(value, "of_edges"):
-        raise ValueError(f"{name} must be a number or a model of messages such as PerEdge, got {_kind(value)}")
+        raise ValueError(
+            f"{name} must be a number or a model of messages such as PerEdge, got {_describe_value(value)}"
+        )
     return value
 
 
-def width_model(name: str, value: float | EdgeModel | None) -> EdgeModel | None:
+def to_bandwidth_model(name: str, value: float | EdgeModel | None) -> EdgeModel | None:
     """A model of bandwidths: `value`, or a constant in bytes per second; None: unlimited.
 
     Raises:
@@ -236,7 +240,7 @@ def width_model(name: str, value: float | EdgeModel | None) -> EdgeModel | None:
     """
     if value == 0:
         raise ValueError(f"{name} must be above 0, got 0; null means unlimited")
-    return None if value is None else edge_model(name, value)
+    return None if value is None else to_edge_model(name, value)
 
 
 def check_size(model: object, nodes: int) -> None:
@@ -251,38 +255,38 @@ def check_size(model: object, nodes: int) -> None:
 
 
 @functools.cache
-def _drawn(nodes: int, fraction: float, seed: int) -> Mask:
+def _draw_stragglers(nodes: int, fraction: float, seed: int) -> Mask:
     """Mask of a random fraction of the nodes."""
-    chosen = np.zeros(nodes, dtype=bool)
-    chosen[draws(seed, "stragglers", 0).permutation(nodes)[: round(fraction * nodes)]] = True
-    return chosen
+    slow = np.zeros(nodes, dtype=bool)
+    slow[draws(seed, "stragglers", 0).permutation(nodes)[: round(fraction * nodes)]] = True
+    return slow
 
 
-def _number(name: str, value: float) -> float:
+def _check_number(name: str, value: float) -> float:
     """Validates a finite number >= 0."""
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < math.inf:
         raise ValueError(f"{name} must be a number >= 0, got {value!r}")
     return float(value)
 
 
-def _read(path: str, *, square: bool) -> Seconds:
+def _read_table(path: str, *, square: bool) -> Seconds:
     file = Path(stored_path(path))
-    found = file.stat() if file.is_file() else None
-    state = () if found is None else (found.st_ino, found.st_size, found.st_mtime_ns)
+    stat = file.stat() if file.is_file() else None
+    state = () if stat is None else (stat.st_ino, stat.st_size, stat.st_mtime_ns)
     try:
-        values = _numbers(path, square, state)
+        values = _read_cached(path, square, state)
     except ValueError as error:
         raise ValueError(f"path: no table of numbers in {error}") from error
-    return _table("path", values)
+    return _to_table("path", values)
 
 
 @functools.lru_cache(maxsize=4)
-def _numbers(path: str, square: bool, state: tuple[int, ...]) -> Seconds:
+def _read_cached(path: str, square: bool, state: tuple[int, ...]) -> Seconds:
     """The numbers in a file, cached per process while the `state` of the file does not change."""
     return read_numbers(path, square=square)
 
 
-def _table(name: str, values: object) -> Seconds:
+def _to_table(name: str, values: object) -> Seconds:
     try:
         table = np.array(values, dtype=np.float64)
     except (TypeError, ValueError) as error:
@@ -295,5 +299,5 @@ def _table(name: str, values: object) -> Seconds:
     return table
 
 
-def _kind(value: object) -> str:
+def _describe_value(value: object) -> str:
     return repr(value) if isinstance(value, str) else type(value).__name__

@@ -13,7 +13,6 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any
 
 import networkx as nx
 
@@ -21,16 +20,17 @@ from gossipsim.files.cells import is_missing, number_in, text_of
 from gossipsim.files.columns import counts_from, whole_number
 from gossipsim.files.paths import FileError, content_of, existing_file
 from gossipsim.files.text_table import Lines
+from gossipsim.network.topologies import Graph
 
-_SENDERS = ("source", "src", "from", "sender", "start", "fromnodeid")
-_RECEIVERS = ("target", "dst", "to", "receiver", "end", "tonodeid")
-_PAIRS = (("origin", "destination"), ("fromnode", "tonode"), ("u", "v"), ("a", "b"), ("tail", "head"))
+_SENDER_HEADINGS = ("source", "src", "from", "sender", "start", "fromnodeid")
+_RECEIVER_HEADINGS = ("target", "dst", "to", "receiver", "end", "tonodeid")
+_HEADING_PAIRS = (("origin", "destination"), ("fromnode", "tonode"), ("u", "v"), ("a", "b"), ("tail", "head"))
 """Further headings, which can also be names of nodes."""
 
-_NUMBERED = (("0", "1"), ("1", "2"))
+_NUMBER_SUFFIXES = (("0", "1"), ("1", "2"))
 
-_MOST_HEADINGS = 5
-_BEGINNING = 1 << 20  # bytes
+_MAX_HEADING_ROWS = 5
+_PREVIEW_BYTES = 1 << 20  # bytes
 _ATTRIBUTES = r"\{[^{}\n]*\}[ \t]*$"  # what networkx.write_edgelist adds
 _WEIGHT_ATTRIBUTE = r"'weight': ([^,}]+)"
 
@@ -57,18 +57,20 @@ class _Cells:
     lines: list[int]
 
     @classmethod
-    def of(cls, path: str, text: str) -> _Cells:
+    def from_text(cls, path: str, text: str) -> _Cells:
         """The rows of a text, without comments and without the attributes that networkx adds."""
         text = re.sub(_ATTRIBUTES, "", text, flags=re.MULTILINE) if "{" in text else text
         try:
-            found = list(Lines(path, text.encode(), comments=True).rows())
+            numbered_rows = list(Lines(path, text.encode(), comments=True).rows())
         except csv.Error as error:
             raise FileError(f"{path}: {error}") from error
-        first = min((next(i for i, cell in enumerate(row) if cell) for row, _ in found), default=0)
-        stop = max((len(row) - next(i for i, cell in enumerate(reversed(row)) if cell) for row, _ in found), default=0)
-        return cls(path, [row[first:stop] for row, _ in found], [number for _, number in found])
+        first = min((next(i for i, cell in enumerate(row) if cell) for row, _ in numbered_rows), default=0)
+        stop = max(
+            (len(row) - next(i for i, cell in enumerate(reversed(row)) if cell) for row, _ in numbered_rows), default=0
+        )
+        return cls(path, [row[first:stop] for row, _ in numbered_rows], [line for _, line in numbered_rows])
 
-    def wrong(self, row: int, message: str) -> FileError:
+    def make_error(self, row: int, message: str) -> FileError:
         """An error about a row, to be raised: file, line, message."""
         return FileError(f"{self.path}:{self.lines[row]}: {message}")
 
@@ -83,42 +85,42 @@ class _Columns:
     start: int
 
 
-def check_nodes(path: str, nodes: int) -> None:
+def check_node_count(path: str, nodes: int) -> None:
     """Rejects a long file whose beginning has more than `nodes` nodes; the rest could take minutes and gigabytes.
 
     Raises:
         ValueError: If the beginning has more nodes.
     """
-    found = 0
+    count = 0
     with suppress(ValueError):  # errors are reported when the whole file is read
-        if existing_file(path).stat().st_size > 4 * _BEGINNING:
-            found = len(read_edges(path, _BEGINNING).nodes)
-    if found > nodes:
+        if existing_file(path).stat().st_size > 4 * _PREVIEW_BYTES:
+            count = len(read_edges(path, _PREVIEW_BYTES).nodes)
+    if count > nodes:
         raise ValueError(
-            f"{path} has {found} nodes in its first {_BEGINNING >> 10} kB alone but network.nodes is {nodes}; set "
+            f"{path} has {count} nodes in its first {_PREVIEW_BYTES >> 10} kB alone but network.nodes is {nodes}; set "
             "network.nodes to their number, or give another file"
         )
 
 
-def read_edges(path: str, most: int | None = None) -> Edges:
+def read_edges(path: str, max_bytes: int | None = None) -> Edges:
     """The nodes and edges in a file. Nodes are sorted if all are integers, otherwise in order of appearance.
 
     Args:
         path: The file.
-        most: Number of bytes to read, up to the last complete line. None: the whole file.
+        max_bytes: Number of bytes to read, up to the last complete line. None: the whole file.
 
     Raises:
         ValueError: If there is no such file, or a line is neither an edge nor a node; with file and line.
     """
-    if most is None:
+    if max_bytes is None:
         content = content_of(path)
     else:
         with existing_file(path).open("rb") as file:
-            content = file.read(most).rpartition(b"\n")[0]
-    if kind := format_of(content):
-        if most is not None:
-            raise FileError(f"{path}: cannot read only the beginning of a file in the format {kind}")
-        return read_graph(path, content, kind)
+            content = file.read(max_bytes).rpartition(b"\n")[0]
+    if file_format := detect_format(content):
+        if max_bytes is not None:
+            raise FileError(f"{path}: cannot read only the beginning of a file in the format {file_format}")
+        return read_graph(path, content, file_format)
     try:
         text = text_of(content)
     except ValueError as error:
@@ -127,35 +129,37 @@ def read_edges(path: str, most: int | None = None) -> Edges:
 
 
 def _read_edge_list(path: str, text: str) -> Edges:
-    cells = _Cells.of(path, text)
-    columns = _columns(cells)
-    found = [_ends(cells, row, columns) for row in range(columns.start, len(cells.rows))]
-    notes = _unused(cells, columns) or _note_weights(re.findall(_WEIGHT_ATTRIBUTE, text))
-    if _starts_with_node_count(found):
+    cells = _Cells.from_text(path, text)
+    columns = _find_columns(cells)
+    entries = [_read_endpoints(cells, row, columns) for row in range(columns.start, len(cells.rows))]
+    notes = _note_weight_column(cells, columns) or _note_weights(re.findall(_WEIGHT_ATTRIBUTE, text))
+    if _starts_with_node_count(entries):
         notes.append(f"line {cells.lines[columns.start]} is read as the number of nodes; if it is a node, move it down")
-        found, columns = found[1:], replace(columns, start=columns.start + 1)
-    hint = _suggest_header(cells.lines[columns.start], found) if found else ""
-    known = {name: _as_number(name) for ends in found for name in ends}
-    words = [name for name, number in known.items() if number is None]
-    if len(words) < len(known) and all(is_missing(name) or " " in name for name in words):
-        for row, ends in enumerate(found, columns.start):
-            if wrong := next((name for name in ends if not (known[name] or "").isdecimal()), None):
-                raise cells.wrong(row, f"{wrong!r} is not an integer, unlike the other nodes; correct the line")
-        found = [[known[name] or name for name in ends] for ends in found]
-        nodes = sorted({name for ends in found for name in ends}, key=lambda name: (int(name), name))
+        entries, columns = entries[1:], replace(columns, start=columns.start + 1)
+    hint = _suggest_header(cells.lines[columns.start], entries) if entries else ""
+    numbers = {name: _normalize_number(name) for ends in entries for name in ends}
+    words = [name for name, value in numbers.items() if value is None]
+    if len(words) < len(numbers) and all(is_missing(name) or " " in name for name in words):
+        for row, ends in enumerate(entries, columns.start):
+            if invalid_name := next((name for name in ends if not (numbers[name] or "").isdecimal()), None):
+                raise cells.make_error(
+                    row, f"{invalid_name!r} is not an integer, unlike the other nodes; correct the line"
+                )
+        entries = [[numbers[name] or name for name in ends] for ends in entries]
+        nodes = sorted({name for ends in entries for name in ends}, key=lambda name: (int(name), name))
     else:
-        nodes = list(known)
-        if len(words) < len(known):
+        nodes = list(numbers)
+        if len(words) < len(numbers):
             notes.append(f"nodes are numbered in order of appearance, since {words[0]!r} is not a number")
-    return Edges(nodes, [(ends[0], ends[1]) for ends in found if len(ends) == 2], notes, hint)
+    return Edges(nodes, [(ends[0], ends[1]) for ends in entries if len(ends) == 2], notes, hint)
 
 
 def _starts_with_node_count(rows: Sequence[Sequence[str]]) -> bool:
     """Whether the first row is the number of nodes in the other rows, and does not begin a list of nodes."""
     if len(rows) < 2 or len(rows[0]) != 1 or len(rows[1]) != 2:
         return False
-    nodes = {_as_number(name) or name for row in rows[1:] for name in row}
-    return _as_number(rows[0][0]) == str(len(nodes)) and str(len(nodes)) not in nodes
+    nodes = {_normalize_number(name) or name for row in rows[1:] for name in row}
+    return _normalize_number(rows[0][0]) == str(len(nodes)) and str(len(nodes)) not in nodes
 
 
 def _suggest_header(line: int, rows: Sequence[Sequence[str]]) -> str:
@@ -166,59 +170,62 @@ def _suggest_header(line: int, rows: Sequence[Sequence[str]]) -> str:
     return ""
 
 
-def format_header_hint(topology: Any) -> str:
+def format_header_hint(topology: object) -> str:
     """The :attr:`Edges.hint` of a graph from a file, to be appended to an error."""
     hint = topology.graph.get("header_hint") if isinstance(topology, nx.Graph) else None
     return f"; {hint}" if hint else ""
 
 
-def _as_number(name: str) -> str | None:
+def _normalize_number(name: str) -> str | None:
     """An integer without decimals, any other number as it is written, or None if `name` is not a number.
 
-    >>> _as_number("3.000e+00"), _as_number("3,0"), _as_number("1.5"), _as_number("n3")
+    >>> _normalize_number("3.000e+00"), _normalize_number("3,0"), _normalize_number("1.5"), _normalize_number("n3")
     ('3', '3', '1.5', None)
     """
-    plain = name.replace(",", ".")
-    return whole_number(plain) or (name if number_in(plain) is not None else None)
+    with_point = name.replace(",", ".")
+    return whole_number(with_point) or (name if number_in(with_point) is not None else None)
 
 
-def _ends(cells: _Cells, row: int, columns: _Columns) -> list[str]:
+def _read_endpoints(cells: _Cells, row: int, columns: _Columns) -> list[str]:
     """The two names of an edge, or the name of a single node."""
-    found = cells.rows[row]
-    if len(found) == 1 and not found[0].startswith("#"):
-        return found
-    ends = [found[column] if column < len(found) else "" for column in (columns.sender, columns.receiver)]
+    row_cells = cells.rows[row]
+    if len(row_cells) == 1 and not row_cells[0].startswith("#"):
+        return row_cells
+    ends = [row_cells[column] if column < len(row_cells) else "" for column in (columns.sender, columns.receiver)]
     if any(not end or end.startswith("#") for end in ends):
-        there = next((end for end in ends if end and not end.startswith("#")), "7")
-        raise cells.wrong(
+        example = next((end for end in ends if end and not end.startswith("#")), "7")
+        raise cells.make_error(
             row,
             f"one end of the edge is missing ({' - '.join(end or '?' for end in ends)}); write both, or "
-            f"{there} twice for a node without edges",
+            f"{example} twice for a node without edges",
         )
     return ends
 
 
-def _columns(cells: _Cells) -> _Columns:
+def _find_columns(cells: _Cells) -> _Columns:
     """The columns of the edges, from the headings, or else the first two.
 
     Raises:
         ValueError: If there are more columns without headings.
     """
     rows = cells.rows
-    start = _headings(rows)
+    start = _count_heading_rows(rows)
     heading = [cell.lower().replace(" ", "") for cell in rows[start - 1]] if start else []
     width = max(map(len, rows[start:]), default=0)
     if heading and len(heading) == width - 1 and all(len(row) == width for row in rows[start:]):
         heading.insert(0, "")  # R writes no heading above row names
-    ends = [next((heading.index(word) for word in known if word in heading), None) for known in (_SENDERS, _RECEIVERS)]
+    ends = [
+        next((heading.index(word) for word in headings if word in heading), None)
+        for headings in (_SENDER_HEADINGS, _RECEIVER_HEADINGS)
+    ]
     if ends[0] is not None and ends[1] is not None:
         return _Columns(ends[0], ends[1], heading.index("weight") if "weight" in heading else None, start)
-    if width == 1 and len(rows) > 1 and rows[0][0].lower() in _SENDERS + _RECEIVERS:
-        raise cells.wrong(0, f"there is no column beside {rows[0][0]!r}; give both ends of each edge")
+    if width == 1 and len(rows) > 1 and rows[0][0].lower() in _SENDER_HEADINGS + _RECEIVER_HEADINGS:
+        raise cells.make_error(0, f"there is no column beside {rows[0][0]!r}; give both ends of each edge")
     index = int(len(heading) > 2 and not heading[0])
     if width - index > 2 and not _has_weights([row[index:] for row in rows[start:] if len(row) > 1]):
         row = next(row for row in range(start, len(rows)) if len(rows[row]) > 2)
-        raise cells.wrong(
+        raise cells.make_error(
             row,
             f"a line holds one edge (two names), got {len(rows[row])} names; if there are other columns, add headings "
             "such as source,target,weight",
@@ -226,37 +233,43 @@ def _columns(cells: _Cells) -> _Columns:
     return _Columns(index, index + 1, index + 2 if width - index > 2 else None, start)
 
 
-def _headings(rows: Sequence[Sequence[str]]) -> int:
+def _count_heading_rows(rows: Sequence[Sequence[str]]) -> int:
     """Number of title and heading rows above the edges."""
-    for row, found in enumerate(rows[:_MOST_HEADINGS]):
+    for row, cells in enumerate(rows[:_MAX_HEADING_ROWS]):
         below = rows[row + 1 :]
-        words = [cell.lower().replace(" ", "") for cell in found]
-        named = any(word in words for word in _SENDERS) and any(word in words for word in _RECEIVERS)
-        if named and not any(cell in found for other in below for cell in other if cell):
+        words = [cell.lower().replace(" ", "") for cell in cells]
+        names_both_ends = any(word in words for word in _SENDER_HEADINGS) and any(
+            word in words for word in _RECEIVER_HEADINGS
+        )
+        if names_both_ends and not any(cell in cells for other in below for cell in other if cell):
             return row + 1
-        is_edge = row > 0 and _only(found, numbers=True) and _only(rows[0], numbers=True)  # below nodes or their count
-        is_pair = len(found) == 2 and _is_pair(words) and not is_edge
-        if is_pair and not any(cell in other for other in below for cell in found):
+        is_edge = (
+            row > 0 and _has_only(cells, numbers=True) and _has_only(rows[0], numbers=True)
+        )  # below nodes or their count
+        is_pair = len(cells) == 2 and _is_heading_pair(words) and not is_edge
+        if is_pair and not any(cell in other for other in below for cell in cells):
             return row + 1
-        if below and not found[0] and len(found) > 2 and counts_from([other[0] for other in below]) is not None:
+        if below and not cells[0] and len(cells) > 2 and counts_from([other[0] for other in below]) is not None:
             return row + 1  # pandas' index column
-        if below and _only(found, numbers=False) and all(_only(other, numbers=True) for other in below):
+        if below and _has_only(cells, numbers=False) and all(_has_only(other, numbers=True) for other in below):
             return row + 1
-        if sum(map(bool, found)) > 1:  # no title
+        if sum(map(bool, cells)) > 1:  # no title
             return 0
     return 0
 
 
-def _is_pair(words: Sequence[str]) -> bool:
+def _is_heading_pair(words: Sequence[str]) -> bool:
     """Whether two words are headings: origin and destination, or a word with two numbers, such as node1, node2."""
     first, second = (re.sub(r"[\W_]+", "", word) for word in words)
     stems = {word.rstrip("0123456789") for word in (first, second)}
-    return (first, second) in _PAIRS or (first != second and len(stems) == 1 and (first[-1:], second[-1:]) in _NUMBERED)
+    return (first, second) in _HEADING_PAIRS or (
+        first != second and len(stems) == 1 and (first[-1:], second[-1:]) in _NUMBER_SUFFIXES
+    )
 
 
-def _only(row: Sequence[str], *, numbers: bool) -> bool:
+def _has_only(row: Sequence[str], *, numbers: bool) -> bool:
     """Whether all non-empty cells of a row are numbers, or none of them."""
-    return all((_as_number(cell) is not None) == numbers for cell in row if not is_missing(cell))
+    return all((_normalize_number(cell) is not None) == numbers for cell in row if not is_missing(cell))
 
 
 def _has_weights(edges: Sequence[Sequence[str]]) -> bool:
@@ -269,7 +282,7 @@ def _has_weights(edges: Sequence[Sequence[str]]) -> bool:
     return None not in values and (ones or any(value is not None and value % 1 for value in values))
 
 
-def _unused(cells: _Cells, columns: _Columns) -> list[str]:
+def _note_weight_column(cells: _Cells, columns: _Columns) -> list[str]:
     if columns.weight is None:
         return []
     return _note_weights(row[columns.weight] for row in cells.rows[columns.start :] if len(row) > columns.weight)
@@ -283,10 +296,10 @@ def _note_weights(weights: Iterable[str]) -> list[str]:
 
 # Reads graphs in GML, GraphML, Pajek, METIS, Matrix Market, JSON and adjacency lists, by networkx and scipy.
 
-_HEAD = 1 << 12
+_DETECTION_BYTES = 1 << 12
 """Number of bytes used to detect the format."""
 
-_STARTS = {
+_FORMAT_PATTERNS = {
     "Matrix Market": r"%%MatrixMarket",
     "GraphML": r"(<\?xml[^>]*>\s*)?(<!--.*?-->\s*)*<graphml",
     "GML": r"(?:(?:Creator|Version|comment)\b.*\n\s*)*graph\s*\[",
@@ -300,34 +313,38 @@ _STARTS = {
 _REMEDY = "write it with networkx.write_edgelist(G, path, data=False)"
 
 
-def format_of(content: bytes) -> str | None:
+def detect_format(content: bytes) -> str | None:
     """The name of the format; None for an edge list.
 
-    >>> format_of(b"graph [\\n  node [\\n"), format_of(b"0 1\\n1 2\\n")
+    >>> detect_format(b"graph [\\n  node [\\n"), detect_format(b"0 1\\n1 2\\n")
     ('GML', None)
     """
     try:
         text = (
-            text_of(content[:_HEAD]) if not content.startswith(b"%%MatrixMarket") else content[:_HEAD].decode("latin-1")
+            text_of(content[:_DETECTION_BYTES])
+            if not content.startswith(b"%%MatrixMarket")
+            else content[:_DETECTION_BYTES].decode("latin-1")
         )
     except ValueError:
         return None
-    found = (name for name, start in _STARTS.items() if re.match(r"\s*" + start, text, re.IGNORECASE | re.DOTALL))
-    return next(found, "METIS" if len(content) > 3 and _is_metis(content) else None)
+    matches = (
+        name for name, start in _FORMAT_PATTERNS.items() if re.match(r"\s*" + start, text, re.IGNORECASE | re.DOTALL)
+    )
+    return next(matches, "METIS" if len(content) > 3 and _is_metis(content) else None)
 
 
-def read_graph(path: str, content: bytes, kind: str) -> Edges:
+def read_graph(path: str, content: bytes, file_format: str) -> Edges:
     """The nodes of a graph, integers in ascending order, and its edges, in both directions if it is undirected.
 
     Raises:
         FileError: if it cannot be read.
     """
-    if kind not in _READERS:
-        raise FileError(f"{path}: is in the format {kind}; {_REMEDY}")
+    if file_format not in _READERS:
+        raise FileError(f"{path}: is in the format {file_format}; {_REMEDY}")
     try:
-        graph = _READERS[kind](content)
+        graph = _READERS[file_format](content)
     except Exception as error:  # whatever the parsers of networkx raise
-        raise FileError(f"{path}: is no {kind} that networkx reads ({error}); {_REMEDY}") from error
+        raise FileError(f"{path}: is no {file_format} that networkx reads ({error}); {_REMEDY}") from error
     nodes = list(map(str, graph))
     if all(map(str.isdecimal, nodes)):
         nodes.sort(key=int)
@@ -335,65 +352,66 @@ def read_graph(path: str, content: bytes, kind: str) -> Edges:
     return Edges(nodes, pairs, _note_weights(str(weight) for *_, weight in graph.edges(data="weight", default=1.0)))
 
 
-def _parse_gml(content: bytes) -> Any:
+def _parse_gml(content: bytes) -> Graph:
     """Reads every file as a multigraph: networkx rejects parallel links unless the file declares them."""
     text = re.sub(r"(?m)^(\s*graph\s*\[)", r"\1 multigraph 1 ", text_of(content), count=1)
     return nx.parse_gml(text, label="id")
 
 
-def _matrix_market(content: bytes) -> Any:
+def _parse_matrix_market(content: bytes) -> Graph:
     from scipy.io import mmread
     from scipy.sparse import csr_array
 
-    found = csr_array(mmread(io.BytesIO(content)))
-    one_way = abs(found - found.T).nnz > 0
-    return nx.from_scipy_sparse_array(found, create_using=nx.DiGraph if one_way else nx.Graph)
+    matrix = csr_array(mmread(io.BytesIO(content)))
+    is_directed = abs(matrix - matrix.T).nnz > 0
+    graph: Graph = nx.from_scipy_sparse_array(matrix, create_using=nx.DiGraph if is_directed else nx.Graph)
+    return graph
 
 
-def _json(content: bytes) -> Any:
-    found = json.loads(content)
-    if "adjacency" in found:
-        return nx.adjacency_graph(found)
-    return nx.node_link_graph(found, edges="links" if "links" in found else "edges")
+def _parse_json(content: bytes) -> Graph:
+    document = json.loads(content)
+    if "adjacency" in document:
+        return nx.adjacency_graph(document)
+    return nx.node_link_graph(document, edges="links" if "links" in document else "edges")
 
 
-def _adjacency(content: bytes) -> Any:
+def _parse_adjacency_list(content: bytes) -> Graph:
     lines = text_of(content).split("\n")
     multiline = any(re.fullmatch(r"\S+ \{.*\}", line) for line in lines)
     return nx.parse_multiline_adjlist(iter(lines)) if multiline else nx.parse_adjlist(lines)
 
 
-def _metis(content: bytes) -> Any:
-    rows = _metis_rows(content)
-    neighbours = [list(map(int, row.split())) for row in rows[1:]]
-    graph = nx.empty_graph(len(neighbours))
-    graph.add_edges_from((node, other - 1) for node, others in enumerate(neighbours) for other in others)
+def _parse_metis(content: bytes) -> Graph:
+    rows = _split_metis_rows(content)
+    neighbors = [list(map(int, row.split())) for row in rows[1:]]
+    graph: Graph = nx.empty_graph(len(neighbors))
+    graph.add_edges_from((node, other - 1) for node, others in enumerate(neighbors) for other in others)
     return graph
 
 
-def _metis_rows(content: bytes) -> list[str]:
+def _split_metis_rows(content: bytes) -> list[str]:
     return [line for line in text_of(content).rstrip("\n").split("\n") if not line.startswith("%")]
 
 
 def _is_metis(content: bytes) -> bool:
     """Whether the first line has the numbers of nodes and edges, and each other line the neighbors of a node."""
-    first = re.match(rb"(?:%.*\n)*[ \t]*(\d+)[ \t]+(\d+)[ \t]*\r?\n", content)
-    if first is None or content.count(b"\n") < int(first[1]):
+    header = re.match(rb"(?:%.*\n)*[ \t]*(\d+)[ \t]+(\d+)[ \t]*\r?\n", content)
+    if header is None or content.count(b"\n") < int(header[1]):
         return False
-    rows = _metis_rows(content)[1:]
-    if len(rows) > int(first[1]) or not all(re.fullmatch(r"[\d\s]*", row) for row in rows):
+    rows = _split_metis_rows(content)[1:]
+    if len(rows) > int(header[1]) or not all(re.fullmatch(r"[\d\s]*", row) for row in rows):
         return False
-    rows += [""] * (int(first[1]) - len(rows))
+    rows += [""] * (int(header[1]) - len(rows))
     edges = {(node, int(other)) for node, row in enumerate(rows, 1) for other in row.split()}
-    return len(edges) == 2 * int(first[2]) > 0 and all((other, node) in edges for node, other in edges)
+    return len(edges) == 2 * int(header[2]) > 0 and all((other, node) in edges for node, other in edges)
 
 
-_READERS: dict[str, Callable[[bytes], Any]] = {
-    "Matrix Market": _matrix_market,
+_READERS: dict[str, Callable[[bytes], Graph]] = {
+    "Matrix Market": _parse_matrix_market,
     "GraphML": lambda content: nx.parse_graphml(content.decode()),
     "GML": _parse_gml,
     "Pajek": lambda content: nx.parse_pajek(text_of(content)),
-    "JSON": _json,
-    "adjacency list": _adjacency,
-    "METIS": _metis,
+    "JSON": _parse_json,
+    "adjacency list": _parse_adjacency_list,
+    "METIS": _parse_metis,
 }

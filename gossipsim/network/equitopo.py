@@ -26,10 +26,11 @@ import math
 from collections.abc import Iterable
 
 import numpy as np
+from numpy.typing import NDArray
 from scipy import sparse
 
 from gossipsim.network.spectrum import Matrix, as_matrix
-from gossipsim.network.topologies import DiGraph, Graph, directed, undirected
+from gossipsim.network.topologies import DiGraph, Graph, build_directed, build_undirected
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Fraction, PositiveInt
 
@@ -53,15 +54,15 @@ class DEquiStatic:
     period = 1
 
     def __init__(self, n: PositiveInt, M: PositiveInt | None = None, seed: int = 0) -> None:
-        self.n, self.hops = n, _draw_hops(n, _logarithm(n) if M is None else M, seed)
+        self.n, self.hops = n, _draw_hops(n, _ceil_log2(n) if M is None else M, seed)
 
     def graph(self, round: int) -> DiGraph:  # noqa: A002  the protocol's name
         """The directed graph, the same in every round."""
-        return directed(self.n, _arcs(self.n, self.hops))
+        return build_directed(self.n, _list_arcs(self.n, self.hops))
 
     def matrix(self, round: int) -> Matrix:  # noqa: A002
         """W (n, n), the same in every round. A hop that was drawn twice has twice the weight."""
-        return _basis(self.n, self.hops)
+        return _average_basis(self.n, self.hops)
 
 
 @checked
@@ -83,15 +84,15 @@ class UEquiStatic:
     period = 1
 
     def __init__(self, n: PositiveInt, M: PositiveInt | None = None, seed: int = 0) -> None:
-        self.n, self.hops = n, _draw_hops(n, _logarithm(n) if M is None else M, seed)
+        self.n, self.hops = n, _draw_hops(n, _ceil_log2(n) if M is None else M, seed)
 
     def graph(self, round: int) -> Graph:  # noqa: A002  the protocol's name
         """The graph, the same in every round."""
-        return undirected(self.n, _arcs(self.n, self.hops))
+        return build_undirected(self.n, _list_arcs(self.n, self.hops))
 
     def matrix(self, round: int) -> Matrix:  # noqa: A002
         """W (n, n), the same in every round."""
-        W = _basis(self.n, self.hops)
+        W = _average_basis(self.n, self.hops)
         return as_matrix((W + W.T) / 2)
 
 
@@ -117,22 +118,24 @@ class ODEquiDyn:
     """
 
     def __init__(self, n: PositiveInt, M: PositiveInt | None = None, eta: Fraction = 0.5, seed: int = 0) -> None:
-        self.n, self.hops = n, _hops_of_rounds(n, M, seed)
+        self.n, self.hops = n, _choose_hops(n, M, seed)
         self.eta, self.seed = eta, seed
         waves = np.exp(2j * np.pi * np.outer(self.hops, np.arange(1, n)) / n)
-        kept = 1 - self.eta * (n - 1) / n
+        self_weight = 1 - self.eta * (n - 1) / n
         self.expected_messages = n if self.hops else 0
-        self.expected_slem = _root_of_largest_mean(np.abs(kept + (1 - kept) * waves) ** 2)
+        self.expected_slem = _compute_expected_slem(np.abs(self_weight + (1 - self_weight) * waves) ** 2)
 
     def graph(self, round: int) -> DiGraph:  # noqa: A002  the protocol's name
         """The directed graph of one round; `round` counts from 0."""
-        return directed(self.n, _arcs(self.n, self._hop(round)))
+        return build_directed(self.n, _list_arcs(self.n, self._draw_hop(round)))
 
     def matrix(self, round: int) -> Matrix:  # noqa: A002
         """W (n, n) of one round, doubly stochastic."""
-        return as_matrix((1 - self.eta) * sparse.eye_array(self.n) + self.eta * _basis(self.n, self._hop(round)))
+        return as_matrix(
+            (1 - self.eta) * sparse.eye_array(self.n) + self.eta * _average_basis(self.n, self._draw_hop(round))
+        )
 
-    def _hop(self, round: int) -> list[int]:  # noqa: A002
+    def _draw_hop(self, round: int) -> list[int]:  # noqa: A002
         from gossipsim.utils.streams import draws
 
         return [self.hops[draws(self.seed, "od_equidyn", round).integers(len(self.hops))]] if self.hops else []
@@ -160,37 +163,39 @@ class OUEquiDyn:
     """
 
     def __init__(self, n: PositiveInt, M: PositiveInt | None = None, eta: Fraction = 0.5, seed: int = 0) -> None:
-        self.n, self.hops = n, _hops_of_rounds(n, M, seed)
+        self.n, self.hops = n, _choose_hops(n, M, seed)
         self.eta, self.seed = eta, seed
-        kept = 1 - self.eta * (n - 1) / n
+        self_weight = 1 - self.eta * (n - 1) / n
         # The exchange P is its own inverse; its mean over the first node of the pairing is circulant.
-        used = np.array([[2 * len(_pairs(n, hop, 0)) / n] for hop in self.hops])
-        self.expected_messages = float(n * used.mean()) if self.hops else 0.0
-        mean = 1 - used * (1 - np.cos(2 * np.pi * np.outer(self.hops, np.arange(1, n)) / n))
-        self.expected_slem = _root_of_largest_mean(kept**2 + (1 - kept) ** 2 + 2 * kept * (1 - kept) * mean)
+        paired_fraction = np.array([[2 * len(_pair_greedily(n, hop, 0)) / n] for hop in self.hops])
+        self.expected_messages = float(n * paired_fraction.mean()) if self.hops else 0.0
+        mean = 1 - paired_fraction * (1 - np.cos(2 * np.pi * np.outer(self.hops, np.arange(1, n)) / n))
+        self.expected_slem = _compute_expected_slem(
+            self_weight**2 + (1 - self_weight) ** 2 + 2 * self_weight * (1 - self_weight) * mean
+        )
 
     def graph(self, round: int) -> Graph:  # noqa: A002  the protocol's name
         """The pairs of one round; `round` counts from 0."""
-        return undirected(self.n, self._exchange(round))
+        return build_undirected(self.n, self._draw_pairs(round))
 
     def matrix(self, round: int) -> Matrix:  # noqa: A002
         """W (n, n) of one round, symmetric and doubly stochastic."""
-        pairs = np.array(self._exchange(round), dtype=np.int64).reshape(-1, 2)
-        given = self.eta * (self.n - 1) / self.n
-        upper = sparse.csr_array((np.full(len(pairs), given), (pairs[:, 0], pairs[:, 1])), shape=(self.n, self.n))
+        pairs = np.array(self._draw_pairs(round), dtype=np.int64).reshape(-1, 2)
+        weight = self.eta * (self.n - 1) / self.n
+        upper = sparse.csr_array((np.full(len(pairs), weight), (pairs[:, 0], pairs[:, 1])), shape=(self.n, self.n))
         W = upper + upper.T
         return as_matrix(W + sparse.diags_array(1 - np.asarray(W.sum(axis=1))))
 
-    def _exchange(self, round: int) -> list[tuple[int, int]]:  # noqa: A002
+    def _draw_pairs(self, round: int) -> list[tuple[int, int]]:  # noqa: A002
         from gossipsim.utils.streams import draws
 
         if not self.hops:
             return []
-        drawn = draws(self.seed, "ou_equidyn", round)
-        return _pairs(self.n, self.hops[drawn.integers(len(self.hops))], int(drawn.integers(self.n)))
+        rng = draws(self.seed, "ou_equidyn", round)
+        return _pair_greedily(self.n, self.hops[rng.integers(len(self.hops))], int(rng.integers(self.n)))
 
 
-def _logarithm(n: int) -> int:
+def _ceil_log2(n: int) -> int:
     return max(1, (n - 1).bit_length())
 
 
@@ -208,15 +213,15 @@ def _draw_hops(n: int, count: int, seed: int) -> list[int]:
     return hops
 
 
-def _hops_of_rounds(n: int, M: int | None, seed: int) -> list[int]:
+def _choose_hops(n: int, M: int | None, seed: int) -> list[int]:
     return list(range(1, n)) if M is None else _draw_hops(n, M, seed)
 
 
-def _arcs(n: int, hops: Iterable[int]) -> Iterable[tuple[int, int]]:
+def _list_arcs(n: int, hops: Iterable[int]) -> Iterable[tuple[int, int]]:
     return ((i, (i + hop) % n) for hop in hops for i in range(n))
 
 
-def _basis(n: int, hops: list[int]) -> Matrix:
+def _average_basis(n: int, hops: list[int]) -> Matrix:
     """Mean of the basis matrices A_u over the hops."""
     receivers = np.arange(n)
     senders = np.concatenate([(receivers - hop) % n for hop in hops] or [receivers[:0]])
@@ -225,18 +230,18 @@ def _basis(n: int, hops: list[int]) -> Matrix:
     return as_matrix(incoming + sparse.diags_array(1 - np.asarray(incoming.sum(axis=1))))
 
 
-def _pairs(n: int, hop: int, first: int) -> list[tuple[int, int]]:
+def _pair_greedily(n: int, hop: int, first: int) -> list[tuple[int, int]]:
     """Pairs the nodes greedily, starting with `first`: each with the one `hop` further if both are still free."""
-    alone = [True] * n
+    unpaired = [True] * n
     pairs = []
     for node in itertools.chain(range(first, n), range(first)):
         other = (node + hop) % n
-        if alone[node] and alone[other]:
-            alone[node] = alone[other] = False
+        if unpaired[node] and unpaired[other]:
+            unpaired[node] = unpaired[other] = False
             pairs.append((node, other))
     return pairs
 
 
-def _root_of_largest_mean(eigenvalues: np.ndarray[tuple[int, int], np.dtype[np.float64]]) -> float:
+def _compute_expected_slem(eigenvalues: NDArray[np.float64]) -> float:
     """Square root of the largest mean over hops, for eigenvalues (hops, frequencies); 0 if there are none."""
     return math.sqrt((eigenvalues.sum(axis=0) / max(len(eigenvalues), 1)).max(initial=0.0))

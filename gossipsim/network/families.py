@@ -18,7 +18,7 @@ import scipy  # loads subpackages on first use
 from scipy.sparse.csgraph import minimum_spanning_tree
 
 from gossipsim.network.edges import read_edges
-from gossipsim.network.topologies import DiGraph, Graph, directed, undirected
+from gossipsim.network.topologies import DiGraph, Graph, build_directed, build_undirected
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import PositiveInt
 
@@ -30,13 +30,13 @@ def directed_ring(n: PositiveInt) -> DiGraph:
     >>> sorted(directed_ring(3).edges)
     [(0, 1), (1, 2), (2, 0)]
     """
-    return directed(n, ((i, (i + 1) % n) for i in range(n) if n > 1))
+    return build_directed(n, ((i, (i + 1) % n) for i in range(n) if n > 1))
 
 
 @checked
 def binary_tree(n: PositiveInt) -> Graph:
     """A binary tree: node i > 0 exchanges with its parent (i - 1) // 2; the last level is filled from the left."""
-    return undirected(n, (((i - 1) // 2, i) for i in range(1, n)))
+    return build_undirected(n, (((i - 1) // 2, i) for i in range(1, n)))
 
 
 @checked
@@ -50,9 +50,9 @@ def caterpillar(n: PositiveInt, spine: PositiveInt | None = None) -> Graph:
     Raises:
         ValueError: If `spine` is not from 1 to n.
     """
-    length = _part("caterpillar", "spine", spine, default=(n + 1) // 2, largest=n)
+    length = _check_part_size("caterpillar", "spine", spine, default=(n + 1) // 2, largest=n)
     leaves = ((leaf % length, leaf) for leaf in range(length, n))
-    return undirected(n, itertools.chain(itertools.pairwise(range(length)), leaves))
+    return build_undirected(n, itertools.chain(itertools.pairwise(range(length)), leaves))
 
 
 @checked
@@ -60,7 +60,7 @@ def two_cliques(n: PositiveInt) -> Graph:
     """Two complete graphs of half the nodes each, joined by one edge; the first is larger if `n` is odd."""
     half = (n + 1) // 2
     bridge = [(half - 1, half)] if n > 1 else []
-    return undirected(n, [*_clique(0, half), *bridge, *_clique(half, n)])
+    return build_undirected(n, [*_list_clique_edges(0, half), *bridge, *_list_clique_edges(half, n)])
 
 
 @checked
@@ -74,11 +74,11 @@ def barbell(n: PositiveInt, clique: PositiveInt | None = None) -> Graph:
     Raises:
         ValueError: If `clique` is not from 1 to n / 2.
     """
-    size = _part("barbell", "clique", clique, default=max(n // 3, 1), largest=max(n // 2, 1))
+    size = _check_part_size("barbell", "clique", clique, default=max(n // 3, 1), largest=max(n // 2, 1))
     if n == 1:
-        return undirected(1, ())
+        return build_undirected(1, ())
     bridge = itertools.pairwise(range(size - 1, n - size + 1))
-    return undirected(n, [*_clique(0, size), *bridge, *_clique(n - size, n)])
+    return build_undirected(n, [*_list_clique_edges(0, size), *bridge, *_list_clique_edges(n - size, n)])
 
 
 @checked
@@ -92,8 +92,8 @@ def lollipop(n: PositiveInt, clique: PositiveInt | None = None) -> Graph:
     Raises:
         ValueError: If `clique` is not from 1 to n.
     """
-    size = _part("lollipop", "clique", clique, default=(n + 1) // 2, largest=n)
-    return undirected(n, [*_clique(0, size), *itertools.pairwise(range(size - 1, n))])
+    size = _check_part_size("lollipop", "clique", clique, default=(n + 1) // 2, largest=n)
+    return build_undirected(n, [*_list_clique_edges(0, size), *itertools.pairwise(range(size - 1, n))])
 
 
 @checked
@@ -114,13 +114,13 @@ def geometric(n: PositiveInt, radius: float | None = None, seed: int = 0) -> Gra
     if not radius > 0:
         raise ValueError(f"geometric: radius must be positive, got {radius!r}")
     points = np.random.default_rng(seed).random((n, 2))
-    graph = undirected(n, sorted(scipy.spatial.KDTree(points).query_pairs(radius)))
+    graph = build_undirected(n, sorted(scipy.spatial.KDTree(points).query_pairs(radius)))
     if not nx.is_connected(graph):
         distances = scipy.spatial.distance.cdist(points, points)
-        needed = float(minimum_spanning_tree(distances).max())
+        min_radius = float(minimum_spanning_tree(distances).max())
         raise ValueError(
             f"geometric: {n} nodes drawn with seed {seed} are not connected at radius {radius:.6g}; "
-            f"take a radius of at least {math.ceil(needed * 1e4) / 1e4:.4f}, or another seed"
+            f"take a radius of at least {math.ceil(min_radius * 1e4) / 1e4:.4f}, or another seed"
         )
     return graph
 
@@ -139,11 +139,11 @@ def barabasi_albert(n: PositiveInt, m: PositiveInt = 2, seed: int = 0) -> Graph:
         ValueError: If `m` is not from 1 to n - 1.
     """
     if m >= n:
-        allowed = (
+        problem = (
             f"m must be an integer from 1 to n - 1 = {n - 1}, got {m!r}" if n > 1 else "n must be at least 2, got 1"
         )
-        raise ValueError(f"barabasi_albert: {allowed}")
-    return undirected(n, nx.barabasi_albert_graph(n, m, seed=seed).edges)
+        raise ValueError(f"barabasi_albert: {problem}")
+    return build_undirected(n, nx.barabasi_albert_graph(n, m, seed=seed).edges)
 
 
 @checked
@@ -170,7 +170,7 @@ def expander(n: PositiveInt) -> Graph:
         for x, y in itertools.product(range(side), repeat=2)
         for other_x, other_y in neighbors(x, y)
     )
-    return undirected(n, (pair for pair in pairs if pair[0] != pair[1]))
+    return build_undirected(n, (pair for pair in pairs if pair[0] != pair[1]))
 
 
 def edge_list(path: str, directed_edges: bool = False) -> Graph:
@@ -189,24 +189,24 @@ def edge_list(path: str, directed_edges: bool = False) -> Graph:
         ValueError: If the file cannot be read, has no nodes, or has a line that is neither an edge nor a node.
     """
     try:
-        found = read_edges(path)
+        edges = read_edges(path)
     except ValueError as error:
         raise ValueError(f"edge_list: path: cannot read {error}") from error
-    if not found.nodes:
+    if not edges.nodes:
         raise ValueError(f"edge_list: {path} has no nodes; expected one edge per line, such as `0 1`")
-    index = {name: place for place, name in enumerate(found.nodes)}
-    pairs = ((index[one], index[other]) for one, other in found.pairs)
-    graph = directed(len(index), pairs) if directed_edges else undirected(len(index), pairs)
-    graph.graph.update({"notes": found.notes} if found.notes else {})
-    graph.graph.update({"header_hint": found.hint} if found.hint else {})
+    index = {name: position for position, name in enumerate(edges.nodes)}
+    pairs = ((index[sender], index[receiver]) for sender, receiver in edges.pairs)
+    graph = build_directed(len(index), pairs) if directed_edges else build_undirected(len(index), pairs)
+    graph.graph.update({"notes": edges.notes} if edges.notes else {})
+    graph.graph.update({"header_hint": edges.hint} if edges.hint else {})
     return graph
 
 
-def _clique(first: int, stop: int) -> itertools.combinations[tuple[int, int]]:
+def _list_clique_edges(first: int, stop: int) -> itertools.combinations[tuple[int, int]]:
     return itertools.combinations(range(first, stop), 2)
 
 
-def _part(family: str, name: str, value: int | None, *, default: int, largest: int) -> int:
+def _check_part_size(family: str, name: str, value: int | None, *, default: int, largest: int) -> int:
     """Validates the size of a part of the graph."""
     if value is None:
         return default

@@ -21,11 +21,12 @@ import warnings
 from typing import Any, ClassVar
 
 import numpy as np
+from numpy.typing import NDArray
 from scipy import sparse
 
 from gossipsim.network.spectrum import Matrix, Vector, as_matrix
 from gossipsim.network.topologies import Graph
-from gossipsim.network.weights import DOUBLY, NONNEGATIVE, Claims, adjacency, require_undirected
+from gossipsim.network.weights import NONNEGATIVE, SYMMETRIC_STOCHASTIC, Claims, graph_to_adjacency, require_undirected
 
 _DIGITS = 9
 _MARGIN = 1e-12  # on the diagonal, for rounding
@@ -40,10 +41,10 @@ class FDLA:
         ValueError: If cvxpy is not installed, the graph is directed, or the solver fails.
     """
 
-    claims: ClassVar[Claims] = {"undirected": DOUBLY}
+    claims: ClassVar[Claims] = {"undirected": SYMMETRIC_STOCHASTIC}
 
     def __call__(self, graph: Graph, /) -> Matrix:
-        return _fastest(graph, "FDLA", nonnegative=False)
+        return _build_fastest_matrix(graph, "FDLA", nonnegative=False)
 
 
 class FMMC:
@@ -55,32 +56,32 @@ class FMMC:
         ValueError: If cvxpy is not installed, the graph is directed, or the solver fails.
     """
 
-    claims: ClassVar[Claims] = {"undirected": DOUBLY | NONNEGATIVE}
+    claims: ClassVar[Claims] = {"undirected": SYMMETRIC_STOCHASTIC | NONNEGATIVE}
 
     def __call__(self, graph: Graph, /) -> Matrix:
-        return _fastest(graph, "FMMC", nonnegative=True)
+        return _build_fastest_matrix(graph, "FMMC", nonnegative=True)
 
 
-def _fastest(graph: Graph, name: str, *, nonnegative: bool) -> Matrix:
-    A = adjacency(graph)
+def _build_fastest_matrix(graph: Graph, name: str, *, nonnegative: bool) -> Matrix:
+    A = graph_to_adjacency(graph)
     require_undirected(A, name, "gossipsim.network.MetropolisHastings")
     upper = sparse.triu(A, format="coo")
     i, j, n = upper.row, upper.col, A.shape[0]
     if len(i) == 0:
         return as_matrix(sparse.eye_array(n))
-    w = _solve(name, i, j, n, nonnegative=nonnegative).round(_DIGITS)
+    w = _solve_weights(name, i, j, n, nonnegative=nonnegative).round(_DIGITS)
     if nonnegative:
         w = np.maximum(w, 0)
-        given = np.bincount(i, w, minlength=n) + np.bincount(j, w, minlength=n)
-        w = w * min(1.0, (1 - _MARGIN) / float(given.max()))
+        weight_sums = np.bincount(i, w, minlength=n) + np.bincount(j, w, minlength=n)
+        w = w * min(1.0, (1 - _MARGIN) / float(weight_sums.max()))
     half = sparse.csr_array((w, (i, j)), shape=(n, n))
     W = half + half.T
     return as_matrix(W + sparse.diags_array(1 - np.asarray(W.sum(axis=1))))
 
 
-def _solve(name: str, i: Any, j: Any, n: int, *, nonnegative: bool) -> Vector:
+def _solve_weights(name: str, i: NDArray[np.int32], j: NDArray[np.int32], n: int, *, nonnegative: bool) -> Vector:
     """The optimal weights of the edges (i, j)."""
-    cp: Any = _cvxpy(name)
+    cp: Any = _import_cvxpy(name)
     edges = np.arange(len(i))
     ones = np.ones(len(i))
     incidence = sparse.csr_array((np.concatenate([ones, -ones]), (np.tile(edges, 2), np.concatenate([i, j]))))
@@ -101,7 +102,7 @@ def _solve(name: str, i: Any, j: Any, n: int, *, nonnegative: bool) -> Vector:
     return np.asarray(w.value, dtype=np.float64)
 
 
-def _cvxpy(name: str) -> Any:
+def _import_cvxpy(name: str) -> Any:
     try:
         return importlib.import_module("cvxpy")
     except ImportError as error:

@@ -23,8 +23,8 @@ from typing import Any, Literal, TypedDict
 import numpy as np
 from scipy import sparse
 
-from gossipsim.network.clock import Clock, EdgeModel, Ids, Mask, NodeModel, Seconds, ends
-from gossipsim.network.durations import PerEdge, check_size, edge_model, node_model, width_model
+from gossipsim.network.clock import Clock, EdgeModel, Ids, Mask, NodeModel, Seconds, list_endpoints
+from gossipsim.network.durations import PerEdge, check_size, to_bandwidth_model, to_edge_model, to_node_model
 from gossipsim.network.spectrum import Matrix, as_matrix
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import ProperFraction
@@ -33,7 +33,7 @@ from gossipsim.utils.streams import draws
 Renormalise = Literal["receiver", "sender"]
 
 _ROUNDING = 1e-12
-_ALL = frozenset({"row_stochastic", "column_stochastic"})
+_BOTH_SUMS = frozenset({"row_stochastic", "column_stochastic"})
 
 
 class Absence(TypedDict, total=False):
@@ -59,23 +59,23 @@ class Delivery:
     messages: int
 
 
-def renormalized(W: Matrix, lost: Mask, renormalise: Renormalise = "receiver") -> Matrix:
-    """W without the off-diagonal entries in the mask `lost` (nnz,), whose weight moves to the diagonal."""
-    if not lost.any():
+def remove_dropped(W: Matrix, dropped: Mask, renormalise: Renormalise = "receiver") -> Matrix:
+    """W without the off-diagonal entries in the mask `dropped` (nnz,), whose weight moves to the diagonal."""
+    if not dropped.any():
         return W
-    receivers, senders = ends(W)
-    arrives, everyone = (receivers != senders) & ~lost, np.arange(W.shape[0])
-    keepers = (receivers if renormalise == "receiver" else senders)[lost]
-    diagonal = W.diagonal() + np.bincount(keepers, W.data[lost], minlength=W.shape[0])
+    receivers, senders = list_endpoints(W)
+    arrives, nodes = (receivers != senders) & ~dropped, np.arange(W.shape[0])
+    keepers = (receivers if renormalise == "receiver" else senders)[dropped]
+    diagonal = W.diagonal() + np.bincount(keepers, W.data[dropped], minlength=W.shape[0])
     diagonal[np.abs(diagonal - 1) < _ROUNDING] = 1.0  # isolated nodes keep their rows, bitwise
-    places = [np.concatenate([side[arrives], everyone]) for side in (receivers, senders)]
-    return as_matrix(sparse.csr_array((np.concatenate([W.data[arrives], diagonal]), tuple(places)), shape=W.shape))
+    coordinates = [np.concatenate([side[arrives], nodes]) for side in (receivers, senders)]
+    return as_matrix(sparse.csr_array((np.concatenate([W.data[arrives], diagonal]), tuple(coordinates)), shape=W.shape))
 
 
 def among(W: Matrix, members: Mask) -> Matrix:
     """W restricted to exchanges among the members (N,); receivers replace other nodes' values by their own."""
-    receivers, senders = ends(W)
-    return renormalized(W, (receivers != senders) & ~(members[receivers] & members[senders]))
+    receivers, senders = list_endpoints(W)
+    return remove_dropped(W, (receivers != senders) & ~(members[receivers] & members[senders]))
 
 
 @checked
@@ -125,18 +125,18 @@ class Links:
         server_bandwidth: float | None = None,
         overlap: bool | None = None,
     ) -> None:
-        self._drop = _probabilities(drop, symmetric=symmetric)
+        self._drop = _check_drop(drop, symmetric=symmetric)
         self.symmetric, self.renormalise = symmetric, renormalise
-        self._absences = tuple(_absence(one) for one in absences)
-        self._churn = None if churn is None else _churn(churn)
-        self._compute = None if compute is None else node_model("compute", compute)
-        self._latency = None if latency is None else edge_model("latency", latency)
-        self._bandwidth = width_model("bandwidth", bandwidth)
-        self._uplink = width_model("uplink", uplink)
-        self._downlink = self._uplink if downlink is None else width_model("downlink", downlink)
+        self._absences = tuple(_check_absence(absence) for absence in absences)
+        self._churn = None if churn is None else _check_churn(churn)
+        self._compute = None if compute is None else to_node_model("compute", compute)
+        self._latency = None if latency is None else to_edge_model("latency", latency)
+        self._bandwidth = to_bandwidth_model("bandwidth", bandwidth)
+        self._uplink = to_bandwidth_model("uplink", uplink)
+        self._downlink = self._uplink if downlink is None else to_bandwidth_model("downlink", downlink)
         if server_bandwidth is not None and not isinstance(server_bandwidth, int | float):
             raise ValueError(f"server_bandwidth must be a number, got {type(server_bandwidth).__name__}")
-        width_model("server_bandwidth", server_bandwidth)
+        to_bandwidth_model("server_bandwidth", server_bandwidth)
         self._server = server_bandwidth
         self._shared = any(width is not None for width in (uplink, downlink, server_bandwidth))
         self._overlap = self._shared if overlap is None else overlap
@@ -150,10 +150,10 @@ class Links:
     @property
     def loses(self) -> bool:
         """Whether messages can be missing, by drops or absences, so that W changes from round to round."""
-        return self.drops or self._comes_and_goes
+        return self.drops or self._has_absences
 
     @property
-    def _comes_and_goes(self) -> bool:
+    def _has_absences(self) -> bool:
         return bool(self._absences) or (self._churn is not None and self._churn["leave"] > 0)
 
     def problems(self, nodes: int) -> Iterator[tuple[str, str]]:
@@ -163,11 +163,11 @@ class Links:
                 check_size(getattr(self, f"_{name}"), nodes)
             except ValueError as error:
                 yield name, str(error)
-        if wrong := [node for absence in self._absences for node in absence["nodes"] if node >= nodes]:
-            yield "absences", f"nodes are numbered 0 ... {nodes - 1}, got {wrong[0]}"
+        if unknown_nodes := [node for absence in self._absences for node in absence["nodes"] if node >= nodes]:
+            yield "absences", f"nodes are numbered 0 ... {nodes - 1}, got {unknown_nodes[0]}"
             return
         for start in sorted({absence["leave"] for absence in self._absences}):
-            if not self._scheduled(start, nodes).any():
+            if not self._apply_absences(start, nodes).any():
                 yield "absences", f"all nodes are absent in round {start}; keep at least one"
 
     def cautions(self, certificate: dict[str, Any], needs: frozenset[str], over: str) -> Iterator[str]:
@@ -186,85 +186,88 @@ class Links:
                     "messages of a node do not slow each other down with `bandwidth`, so simulated time does not grow "
                     "with the number of nodes; use `uplink` instead to compare strategies"
                 )
-            if over == "complete" and self._comes_and_goes:
+            if over == "complete" and self._has_absences:
                 yield (
                     "a node that rejoins keeps its old parameters; strategies that average only gradients never "
                     "re-synchronize it"
                 )
-        elif self.loses and (gone := _ALL - self._keeps(symmetric=certificate["symmetric"])):
+        elif self.loses and (broken_sums := _BOTH_SUMS - self._find_preserved_sums(symmetric=certificate["symmetric"])):
             if {"column_stochastic", "row_stochastic"} & needs:
-                gone &= needs
-            if "column_stochastic" in gone and certificate["column_stochastic"]:
+                broken_sums &= needs
+            if "column_stochastic" in broken_sums and certificate["column_stochastic"]:
                 push = "column_stochastic" in needs
                 remedy = 'set renormalise to "sender"' if push else "a symmetric W and symmetric drops preserve it"
                 yield f"missing messages change the column sums of W, so the mean of the nodes drifts; {remedy}"
-            if "row_stochastic" in gone and certificate["row_stochastic"]:
+            if "row_stochastic" in broken_sums and certificate["row_stochastic"]:
                 yield (
                     "missing messages change the row sums of W, so parameters change even if all nodes agree; use a "
                     'push-sum method, or set renormalise to "receiver"'
                 )
 
-    def _keeps(self, *, symmetric: bool) -> frozenset[str]:
+    def _find_preserved_sums(self, *, symmetric: bool) -> frozenset[str]:
         """The sums of W that drops and absences preserve."""
         if symmetric and (self.symmetric or not self.drops):
-            return _ALL
+            return _BOTH_SUMS
         return frozenset({"row_stochastic" if self.renormalise == "receiver" else "column_stochastic"})
 
     def clock(self, nodes: int, seed: int) -> Clock | None:
         """The clock of a run; None if time is not simulated."""
-        timed = (self._compute, self._latency, self._bandwidth, self._uplink, self._downlink, self._server)
-        if all(model is None for model in timed):
+        models = (self._compute, self._latency, self._bandwidth, self._uplink, self._downlink, self._server)
+        if all(model is None for model in models):
             return None
-        return Clock(nodes, seed, *timed, overlaps=self._overlap)
+        return Clock(nodes, seed, *models, overlaps=self._overlap)
 
     def present(self, round: int, nodes: int, seed: int) -> Mask | None:  # noqa: A002  the protocol's name
         """Mask (N,) of the nodes that are online in a round; None if all always are."""
-        if not self._comes_and_goes:
+        if not self._has_absences:
             return None
-        there = self._scheduled(round, nodes)
-        return there if self._churn is None else there & self._chain(round, nodes, seed, self._churn)
+        online = self._apply_absences(round, nodes)
+        return online if self._churn is None else online & self._simulate_churn(round, nodes, seed, self._churn)
 
-    def _scheduled(self, round: int, nodes: int) -> Mask:  # noqa: A002
-        there = np.ones(nodes, dtype=bool)
+    def _apply_absences(self, round: int, nodes: int) -> Mask:  # noqa: A002
+        online = np.ones(nodes, dtype=bool)
         for absence in self._absences:
             if absence["leave"] <= round and ("back" not in absence or round < absence["back"]):
-                there[absence["nodes"]] = False
-        return there
+                online[absence["nodes"]] = False
+        return online
 
-    def _chain(self, round: int, nodes: int, seed: int, churn: Churn) -> Mask:  # noqa: A002
+    def _simulate_churn(self, round: int, nodes: int, seed: int, churn: Churn) -> Mask:  # noqa: A002
         """Nodes online by churn: a Markov chain, continued from the last computed round."""
-        known, there = self._chains.get((nodes, seed), (0, np.ones(nodes, dtype=bool)))
-        if known > round:
-            known, there = 0, np.ones(nodes, dtype=bool)
-        for step in range(known + 1, round + 1):
-            luck = draws(seed, "churn", step).random(nodes)
-            there = np.where(there, luck >= churn["leave"], luck < churn["back"])
-        self._chains[nodes, seed] = round, there
-        return there
+        last_round, online = self._chains.get((nodes, seed), (0, np.ones(nodes, dtype=bool)))
+        if last_round > round:
+            last_round, online = 0, np.ones(nodes, dtype=bool)
+        for step in range(last_round + 1, round + 1):
+            uniform = draws(seed, "churn", step).random(nodes)
+            online = np.where(online, uniform >= churn["leave"], uniform < churn["back"])
+        self._chains[nodes, seed] = round, online
+        return online
 
     def deliver(self, W: Matrix, round: int, seed: int) -> Delivery:  # noqa: A002
         """W and the number of messages of a round, after drops and absences."""
-        receivers, senders = ends(W)
-        n, apart = W.shape[0], receivers != senders
-        there = self.present(round, n, seed)
-        reaches = apart if there is None else apart & there[receivers] & there[senders]
-        sent = int(reaches.sum())
+        receivers, senders = list_endpoints(W)
+        n, off_diagonal = W.shape[0], receivers != senders
+        online = self.present(round, n, seed)
+        delivered = off_diagonal if online is None else off_diagonal & online[receivers] & online[senders]
+        sent = int(delivered.sum())
         if self.drops:
-            reaches = reaches & (self._luck(receivers, senders, n, round, seed) >= self._chances(senders, receivers))
-        return Delivery(renormalized(W, apart & ~reaches, self.renormalise), sent)
+            delivered = delivered & (
+                self._draw_per_edge(receivers, senders, n, round, seed)
+                >= self._get_drop_probabilities(senders, receivers)
+            )
+        return Delivery(remove_dropped(W, off_diagonal & ~delivered, self.renormalise), sent)
 
-    def _chances(self, senders: Ids, receivers: Ids) -> float | Seconds:
+    def _get_drop_probabilities(self, senders: Ids, receivers: Ids) -> float | Seconds:
         return self._drop.matrix[senders, receivers] if isinstance(self._drop, PerEdge) else self._drop
 
-    def _luck(self, receivers: Ids, senders: Ids, n: int, round: int, seed: int) -> Seconds:  # noqa: A002
+    def _draw_per_edge(self, receivers: Ids, senders: Ids, n: int, round: int, seed: int) -> Seconds:  # noqa: A002
         """A random number in [0, 1) per entry of W, the same for both directions of an edge if `symmetric`."""
         low, high = np.minimum(receivers, senders), np.maximum(receivers, senders)
         keys = low * n + high if self.symmetric else receivers * n + senders
-        edges, which = np.unique(keys, return_inverse=True)
-        return draws(seed, "links", round).random(len(edges))[which]
+        edges, edge_of_entry = np.unique(keys, return_inverse=True)
+        return draws(seed, "links", round).random(len(edges))[edge_of_entry]
 
 
-def _probabilities(drop: float | PerEdge, *, symmetric: bool) -> float | PerEdge:
+def _check_drop(drop: float | PerEdge, *, symmetric: bool) -> float | PerEdge:
     """Validates `drop`."""
     if isinstance(drop, PerEdge):
         if drop.matrix.max() >= 1:
@@ -278,27 +281,27 @@ def _probabilities(drop: float | PerEdge, *, symmetric: bool) -> float | PerEdge
     return drop
 
 
-def _absence(given: Absence) -> Absence:
+def _check_absence(entry: Absence) -> Absence:
     """Validates an absence and sets the default of `leave`."""
     example = 'write {"nodes": [0, 1], "leave": 10, "back": 20}'
-    if not isinstance(given, dict) or not isinstance(given.get("nodes"), list) or not given["nodes"]:
-        raise ValueError(f"absences: each needs a list of nodes, got {given!r}; {example}")
-    if unknown := sorted(set(given) - set(Absence.__annotations__)):
+    if not isinstance(entry, dict) or not isinstance(entry.get("nodes"), list) or not entry["nodes"]:
+        raise ValueError(f"absences: each needs a list of nodes, got {entry!r}; {example}")
+    if unknown := sorted(set(entry) - set(Absence.__annotations__)):
         raise ValueError(f"absences: {unknown[0]!r} is unknown; {example}")
-    for value in (*given["nodes"], *(given[key] for key in ("leave", "back") if key in given)):
+    for value in (*entry["nodes"], *(entry[key] for key in ("leave", "back") if key in entry)):
         if isinstance(value, bool) or not isinstance(value, int) or value < 0:
             raise ValueError(f"absences: nodes and rounds are integers >= 0, got {value!r}")
-    absence: Absence = {"leave": 0, **given}
+    absence: Absence = {"leave": 0, **entry}
     if "back" in absence and absence["back"] <= absence["leave"]:
         raise ValueError(f"absences: back must come after leave, got {absence['leave']} and {absence['back']}")
     return absence
 
 
-def _churn(given: Churn) -> Churn:
+def _check_churn(churn: Churn) -> Churn:
     """Validates `churn`."""
-    if not isinstance(given, dict) or set(given) != set(Churn.__annotations__):
-        raise ValueError(f'churn must be {{"leave": probability, "back": probability}}, got {given!r}')
-    for key, value in given.items():
+    if not isinstance(churn, dict) or set(churn) != set(Churn.__annotations__):
+        raise ValueError(f'churn must be {{"leave": probability, "back": probability}}, got {churn!r}')
+    for key, value in churn.items():
         if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= 1:
             raise ValueError(f"churn: {key} must be a probability in [0, 1], got {value!r}")
-    return given
+    return churn

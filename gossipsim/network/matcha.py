@@ -35,9 +35,9 @@ from scipy import sparse
 from scipy.linalg import eigh, eigvalsh  # numpy's own threads would wait for those of scipy's optimizer
 from scipy.sparse.linalg import LinearOperator, lobpcg, splu
 
-from gossipsim.network.pairwise import base_graph
-from gossipsim.network.spectrum import DENSE_LIMIT, Matrix, as_matrix, bandwidth
-from gossipsim.network.topologies import Graph, undirected
+from gossipsim.network.pairwise import build_base_graph
+from gossipsim.network.spectrum import DENSE_LIMIT, Matrix, as_matrix, compute_bandwidth
+from gossipsim.network.topologies import Graph, build_undirected
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Fraction, PositiveInt
 
@@ -53,10 +53,10 @@ _SMOOTHING = (
     1e-3,
     1e-4,
 )  # of lambda_2, relative to the mean eigenvalue; each starts at the last solution
-_CONSTANT_LAST = 2.0  # added to every entry of a Laplacian it moves the constant vector's eigenvalue from 0 to 2 n
+_CONSTANT_SHIFT = 2.0  # added to every entry of a Laplacian it moves the constant vector's eigenvalue from 0 to 2 n
 _DIGITS = 6  # of probabilities and alpha, to hide rounding errors of LAPACK
 
-_MOST_SUBSPACES, _STEPS, _ACCURACY = 20, 100, 1e-5
+_MAX_SUBSPACES, _LOBPCG_STEPS, _ACCURACY = 20, 100, 1e-5
 
 _EIGENVECTORS = 6  # added to a subspace per step; symmetric graphs have fourfold eigenvalues
 
@@ -89,42 +89,42 @@ class Matcha:
     """
 
     def __init__(self, n: PositiveInt, graph: str | Graph = "ring", budget: Fraction = 0.5, seed: int = 0) -> None:
-        self.support = base_graph("matcha", graph, n)
+        self.support = build_base_graph("matcha", graph, n)
         self.n, self.seed = n, seed
-        self.matchings = edge_coloring(self.support)
-        self.probabilities = _probabilities(n, self.matchings, budget)
+        self.matchings = color_edges(self.support)
+        self.probabilities = _optimize_probabilities(n, self.matchings, budget)
         sizes = [len(matching) for matching in self.matchings]
         self.expected_messages = 2 * float(self.probabilities @ np.array(sizes, dtype=np.float64))
-        self.alpha, self.expected_slem = _edge_weight(n, self.matchings, self.probabilities)
+        self.alpha, self.expected_slem = _optimize_edge_weight(n, self.matchings, self.probabilities)
 
     def graph(self, round: int) -> Graph:  # noqa: A002  the protocol's name
         """The graph of one round; `round` counts from 0."""
-        return undirected(self.n, self._links(round))
+        return build_undirected(self.n, self._draw_edges(round))
 
     def matrix(self, round: int) -> Matrix:  # noqa: A002
         """W (n, n) of one round, symmetric with unit row sums."""
-        ends = np.array(self._links(round), dtype=np.int64).reshape(-1, 2)
+        ends = np.array(self._draw_edges(round), dtype=np.int64).reshape(-1, 2)
         upper = sparse.csr_array((np.full(len(ends), self.alpha), (ends[:, 0], ends[:, 1])), shape=(self.n, self.n))
         W = upper + upper.T
         return as_matrix(W + sparse.diags_array(1 - np.asarray(W.sum(axis=1))))
 
-    def _links(self, round: int) -> list[_Edge]:  # noqa: A002
+    def _draw_edges(self, round: int) -> list[_Edge]:  # noqa: A002
         from gossipsim.utils.streams import draws
 
         used = draws(self.seed, "matcha", round).random(len(self.matchings)) < self.probabilities
-        return [edge for matching, chosen in zip(self.matchings, used, strict=True) if chosen for edge in matching]
+        return [edge for matching, is_used in zip(self.matchings, used, strict=True) if is_used for edge in matching]
 
 
-def edge_coloring(graph: Graph) -> list[list[_Edge]]:
+def color_edges(graph: Graph) -> list[list[_Edge]]:
     """Decomposes the edges into at most one more matching than the largest degree, by the algorithm of Misra and Gries.
 
     >>> import networkx as nx
-    >>> [len(matching) for matching in edge_coloring(nx.petersen_graph())]
+    >>> [len(matching) for matching in color_edges(nx.petersen_graph())]
     [5, 4, 4, 2]
     """
     coloring = _Coloring(graph)
     for u, v in sorted((min(edge), max(edge)) for edge in graph.edges):
-        coloring.add(u, v)
+        coloring.add_edge(u, v)
     matchings: dict[int, list[_Edge]] = {}
     for node, neighbors in sorted(coloring.neighbor.items()):
         for color, other in neighbors.items():
@@ -139,15 +139,15 @@ class _Coloring:
     def __init__(self, graph: Graph) -> None:
         self.neighbor: dict[int, dict[int, int]] = {node: {} for node in graph}
 
-    def add(self, u: int, v: int) -> None:
+    def add_edge(self, u: int, v: int) -> None:
         """Colors one more edge, and recolors others if necessary."""
-        c, d = self._free(u), self._free(v)
-        if u not in self._path(v, c, d):  # always in bipartite graphs, which need no additional color
+        c, d = self._find_free_color(u), self._find_free_color(v)
+        if u not in self._follow_path(v, c, d):  # always in bipartite graphs, which need no additional color
             self._swap_path(v, c, d)
             self.neighbor[u][c], self.neighbor[v][c] = v, u
             return
-        fan = self._fan(u, v)
-        d = self._free(fan[-1])
+        fan = self._build_fan(u, v)
+        d = self._find_free_color(fan[-1])
         self._swap_path(u, d, c)
         # After the swap d is free at u; up to some node where it is free too, the fan is still one.
         colors = {other: color for color, other in self.neighbor[u].items()}
@@ -160,19 +160,19 @@ class _Coloring:
         for other, color in zip(fan[: end + 1], [*freed, d], strict=True):
             self.neighbor[u][color], self.neighbor[other][color] = other, u
 
-    def _free(self, node: int) -> int:
+    def _find_free_color(self, node: int) -> int:
         return next(color for color in range(len(self.neighbor[node]) + 1) if color not in self.neighbor[node])
 
-    def _fan(self, u: int, v: int) -> list[int]:
+    def _build_fan(self, u: int, v: int) -> list[int]:
         """A maximal fan: neighbors of u, starting with v; the color of each one's edge is free at the previous."""
-        fan, left = [v], dict(self.neighbor[u])
+        fan, remaining = [v], dict(self.neighbor[u])
         while True:
-            color = next((c for c in left if c not in self.neighbor[fan[-1]]), None)
+            color = next((c for c in remaining if c not in self.neighbor[fan[-1]]), None)
             if color is None:
                 return fan
-            fan.append(left.pop(color))
+            fan.append(remaining.pop(color))
 
-    def _path(self, start: int, color: int, other: int) -> list[int]:
+    def _follow_path(self, start: int, color: int, other: int) -> list[int]:
         """The nodes along the path from `start` whose edges alternate between the two colors."""
         path = [start]
         while color != other and color in self.neighbor[path[-1]]:
@@ -182,7 +182,7 @@ class _Coloring:
 
     def _swap_path(self, start: int, first: int, second: int) -> None:
         """Swaps the two colors along that path."""
-        edges = list(itertools.pairwise(self._path(start, first, second)))
+        edges = list(itertools.pairwise(self._follow_path(start, first, second)))
         turns = list(itertools.islice(itertools.cycle([(first, second), (second, first)]), len(edges)))
         for (i, j), (old, _) in zip(edges, turns, strict=True):
             del self.neighbor[i][old], self.neighbor[j][old]
@@ -190,47 +190,47 @@ class _Coloring:
             self.neighbor[i][new], self.neighbor[j][new] = j, i
 
 
-def _probabilities(n: int, matchings: list[list[_Edge]], budget: float) -> _Dense:
+def _optimize_probabilities(n: int, matchings: list[list[_Edge]], budget: float) -> _Dense:
     """The p that maximizes lambda_2(sum_j p_j L_j)."""
     count = len(matchings)
     if count < 2 or budget == 1:
         return np.full(count, budget)
     mean_eigenvalue = 2 * budget * sum(map(len, matchings)) / (n - 1)
     i, j = np.concatenate(matchings).T
-    owner = np.repeat(np.arange(count), list(map(len, matchings)))
+    matching_of_edge = np.repeat(np.arange(count), list(map(len, matchings)))
 
-    def of_graph(p: _Dense) -> _Eigenvalues:
-        values, vectors = eigh(_laplacian(n, matchings, p) + _CONSTANT_LAST)
+    def solve_on_graph(p: _Dense) -> _Eigenvalues:
+        values, vectors = eigh(_build_laplacian(n, matchings, p) + _CONSTANT_SHIFT)
         V = vectors[:, :-1]
 
         def slopes(shares: _Dense) -> _Dense:
             # The slope of lambda_i by p_j is v_i^T L_j v_i, of each edge the square of a difference.
-            of_edges = ((V[i] - V[j]) ** 2 * shares).sum(axis=1) / mean_eigenvalue
-            return np.asarray(np.bincount(owner, of_edges, minlength=count), dtype=np.float64)
+            edge_slopes = ((V[i] - V[j]) ** 2 * shares).sum(axis=1) / mean_eigenvalue
+            return np.asarray(np.bincount(matching_of_edge, edge_slopes, minlength=count), dtype=np.float64)
 
         return values[:-1] / mean_eigenvalue, slopes
 
     if n <= DENSE_LIMIT:
-        return np.asarray(np.clip(_smoothed(of_graph, count, budget), 0, 1).round(_DIGITS))
+        return np.asarray(np.clip(_maximize_smoothed(solve_on_graph, count, budget), 0, 1).round(_DIGITS))
 
     def solve(V: _Dense) -> tuple[_Dense, float]:
-        ends = np.split(V[i] - V[j], np.cumsum(list(map(len, matchings)))[:-1])
-        parts = np.stack([difference.T @ difference for difference in ends]) / mean_eigenvalue
+        differences = np.split(V[i] - V[j], np.cumsum(list(map(len, matchings)))[:-1])
+        parts = np.stack([difference.T @ difference for difference in differences]) / mean_eigenvalue
 
-        def of_directions(p: _Dense) -> _Eigenvalues:
+        def solve_on_subspace(p: _Dense) -> _Eigenvalues:
             values, U = eigh(np.tensordot(p, parts, axes=1))
             return values, lambda shares: np.einsum("jkl,ka,la,a->j", parts, U, U, shares, optimize=True)
 
-        p = np.clip(_smoothed(of_directions, count, budget), 0, 1)
-        return p, float(of_directions(p)[0][0])
+        p = np.clip(_maximize_smoothed(solve_on_subspace, count, budget), 0, 1)
+        return p, float(solve_on_subspace(p)[0][0])
 
     best, _ = _optimize_on_subspaces(
-        solve, lambda p: _sparse_laplacian(n, matchings, p / mean_eigenvalue), np.full(count, budget)
+        solve, lambda p: _build_sparse_laplacian(n, matchings, p / mean_eigenvalue), np.full(count, budget)
     )
     return np.asarray(best.round(_DIGITS), dtype=np.float64)
 
 
-def _smoothed(eigenvalues: Callable[[_Dense], _Eigenvalues], count: int, budget: float) -> _Dense:
+def _maximize_smoothed(eigenvalues: Callable[[_Dense], _Eigenvalues], count: int, budget: float) -> _Dense:
     """The p that maximizes the smoothed lowest eigenvalue, -mu log sum_i exp(-lambda_i / mu) - mu |p|^2."""
 
     def loss(p: _Dense, mu: float) -> tuple[float, _Dense]:
@@ -251,48 +251,48 @@ def _smoothed(eigenvalues: Callable[[_Dense], _Eigenvalues], count: int, budget:
     return p
 
 
-def _edge_weight(n: int, matchings: list[list[_Edge]], p: _Dense) -> tuple[float, float]:
+def _optimize_edge_weight(n: int, matchings: list[list[_Edge]], p: _Dense) -> tuple[float, float]:
     """The best alpha and its sqrt(||E[W^T W] - J||); the largest eigenvalue is convex in alpha."""
     if not matchings:
         return 0.0, 0.0
     if n > DENSE_LIMIT:
-        return _edge_weight_of_large(n, matchings, p)
-    mean = _laplacian(n, matchings, p)
-    second = mean @ mean + 2 * _laplacian(n, matchings, p * (1 - p))
+        return _optimize_edge_weight_sparse(n, matchings, p)
+    mean = _build_laplacian(n, matchings, p)
+    second_moment = mean @ mean + 2 * _build_laplacian(n, matchings, p * (1 - p))
 
     def contraction(alpha: float) -> float:
-        return float(eigvalsh(np.eye(n) - 1 / n - 2 * alpha * mean + alpha**2 * second)[-1])
+        return float(eigvalsh(np.eye(n) - 1 / n - 2 * alpha * mean + alpha**2 * second_moment)[-1])
 
     # Along a unit vector v the best alpha is at most 1 / v^T Lbar v, so at most 1 / lambda_2.
-    bound = 1 / float(eigvalsh(mean + _CONSTANT_LAST)[0])
-    alpha = round(_least(contraction, bound), _DIGITS)
+    bound = 1 / float(eigvalsh(mean + _CONSTANT_SHIFT)[0])
+    alpha = round(_minimize_scalar(contraction, bound), _DIGITS)
     return alpha, math.sqrt(max(0.0, contraction(alpha)))
 
 
-def _edge_weight_of_large(n: int, matchings: list[list[_Edge]], p: _Dense) -> tuple[float, float]:
-    mean = _sparse_laplacian(n, matchings, p)
-    second = as_matrix(mean @ mean + 2 * _sparse_laplacian(n, matchings, p * (1 - p)))
+def _optimize_edge_weight_sparse(n: int, matchings: list[list[_Edge]], p: _Dense) -> tuple[float, float]:
+    mean = _build_sparse_laplacian(n, matchings, p)
+    second_moment = as_matrix(mean @ mean + 2 * _build_sparse_laplacian(n, matchings, p * (1 - p)))
     # Larger ones would let the fastest vector v grow, as v^T E[L^2] v >= (v^T Lbar v)^2; the degree is below lambda_n.
     bound = 2 / float(mean.diagonal().max())
 
     def solve(V: _Dense) -> tuple[float, float]:
-        A, B = V.T @ (mean @ V), V.T @ (second @ V)
+        A, B = V.T @ (mean @ V), V.T @ (second_moment @ V)
         lowest: Callable[[float], float] = lambda alpha: float(eigvalsh(2 * alpha * A - alpha**2 * B)[0])  # noqa: E731
-        alpha = round(_least(lambda alpha: -lowest(alpha), bound), _DIGITS)
+        alpha = round(_minimize_scalar(lambda alpha: -lowest(alpha), bound), _DIGITS)
         return alpha, lowest(alpha)
 
-    alpha, gained = _optimize_on_subspaces(
-        solve, lambda alpha: as_matrix(2 * alpha * mean - alpha**2 * second), bound / 4
+    alpha, decrease = _optimize_on_subspaces(
+        solve, lambda alpha: as_matrix(2 * alpha * mean - alpha**2 * second_moment), bound / 4
     )
-    return alpha, math.sqrt(max(0.0, 1 - gained))
+    return alpha, math.sqrt(max(0.0, 1 - decrease))
 
 
-def _least(function: Callable[[float], float], bound: float) -> float:
+def _minimize_scalar(function: Callable[[float], float], bound: float) -> float:
     best: Any = scipy.optimize.minimize_scalar(function, bounds=(0, bound), method="bounded", options={"xatol": 1e-9})
     return float(best.x)
 
 
-def _laplacian(n: int, matchings: list[list[_Edge]], weights: _Dense) -> _Dense:
+def _build_laplacian(n: int, matchings: list[list[_Edge]], weights: _Dense) -> _Dense:
     """sum_j weights_j L_j, dense."""
     L = np.zeros((n, n))
     for matching, weight in zip(matchings, weights, strict=True):
@@ -302,7 +302,7 @@ def _laplacian(n: int, matchings: list[list[_Edge]], weights: _Dense) -> _Dense:
     return L
 
 
-def _sparse_laplacian(n: int, matchings: list[list[_Edge]], weights: _Dense) -> Matrix:
+def _build_sparse_laplacian(n: int, matchings: list[list[_Edge]], weights: _Dense) -> Matrix:
     i, j = np.concatenate(matchings).T
     upper = sparse.csr_array((np.repeat(weights, list(map(len, matchings))), (i, j)), shape=(n, n))
     neighbors = upper + upper.T
@@ -318,33 +318,38 @@ def _optimize_on_subspaces(
         solve: Solves the problem on a subspace: for orthonormal columns V (n, k), returns the best x for V^T matrix(x)
             V and the lowest eigenvalue there.
         matrix: Returns a symmetric matrix (n, n) with zero row sums; the eigenvalue 0 of the constant vector is
-            ignored. first: Initial x.
+            ignored.
+        first: Initial x.
     """
     start = matrix(first)
     preconditioners = [None]  # sufficient unless the eigenvalues cluster near zero
-    if bandwidth(start) <= 4 * math.sqrt(start.shape[0]):
-        preconditioners.append(_inverse(start))
-    V, true = _lowest(start, preconditioners)
-    for _ in range(_MOST_SUBSPACES):
-        x, promised = solve(V)
-        found, true = _lowest(matrix(x), preconditioners)
-        if true >= promised - _ACCURACY * abs(promised):
+    if compute_bandwidth(start) <= 4 * math.sqrt(start.shape[0]):
+        preconditioners.append(_build_shifted_inverse(start))
+    V, attained = _find_lowest_eigenpairs(start, preconditioners)
+    for _ in range(_MAX_SUBSPACES):
+        x, upper_bound = solve(V)
+        eigenvectors, attained = _find_lowest_eigenpairs(matrix(x), preconditioners)
+        if attained >= upper_bound - _ACCURACY * abs(upper_bound):
             break
-        V = np.linalg.qr(np.hstack([V, found]))[0]
-    return x, true
+        V = np.linalg.qr(np.hstack([V, eigenvectors]))[0]
+    return x, attained
 
 
-def _lowest(N: Matrix, preconditioners: list[Any]) -> tuple[_Dense, float]:
+def _find_lowest_eigenpairs(N: Matrix, preconditioners: list[Any]) -> tuple[_Dense, float]:
     """Eigenvectors (n, k) of the lowest eigenvalues, and the lowest eigenvalue."""
     guess = np.random.default_rng(0).standard_normal((N.shape[0], _EIGENVECTORS))
     constant = np.ones((N.shape[0], 1))
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", UserWarning)  # approximate directions are sufficient
-        found = [lobpcg(N, guess, M=M, Y=constant, largest=False, tol=1e-8, maxiter=_STEPS) for M in preconditioners]
-    return np.linalg.qr(np.hstack([vectors for _, vectors in found]))[0], min(float(values[0]) for values, _ in found)
+        eigenpairs = [
+            lobpcg(N, guess, M=M, Y=constant, largest=False, tol=1e-8, maxiter=_LOBPCG_STEPS) for M in preconditioners
+        ]
+    return np.linalg.qr(np.hstack([vectors for _, vectors in eigenpairs]))[0], min(
+        float(values[0]) for values, _ in eigenpairs
+    )
 
 
-def _inverse(N: Matrix) -> Any:
+def _build_shifted_inverse(N: Matrix) -> Any:
     """The inverse of N with a small shift, for long and thin graphs, whose lowest eigenvalues cluster."""
     n = N.shape[0]
     factors = splu((N + sparse.eye_array(n) / n**2).tocsc(), permc_spec="MMD_AT_PLUS_A")

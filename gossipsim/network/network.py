@@ -18,7 +18,7 @@ from __future__ import annotations
 import copy
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from numbers import Real
@@ -29,7 +29,7 @@ import numpy as np
 from scipy.linalg import eigh
 from scipy.sparse.csgraph import connected_components
 
-from gossipsim.network.edges import check_nodes, format_header_hint
+from gossipsim.network.edges import check_node_count, format_header_hint
 from gossipsim.network.spectrum import (
     DENSE_LIMIT,
     TOLERANCE,
@@ -37,24 +37,24 @@ from gossipsim.network.spectrum import (
     Properties,
     Spectrum,
     as_matrix,
+    compute_properties,
     contraction,
     exact_after,
-    properties,
     spectrum,
 )
-from gossipsim.network.topologies import Graph, numbering
-from gossipsim.network.weights import MetropolisHastings, Own, Weights, adjacency
+from gossipsim.network.topologies import Graph, number_nodes
+from gossipsim.network.weights import MetropolisHastings, Own, Weights, graph_to_adjacency
 from gossipsim.spec.topologies import PACKAGE, family_of
 
 NEEDS = frozenset(
     {"connected", "doubly_stochastic", "row_stochastic", "column_stochastic", "symmetric", "static", "tree"}
 )
 
-MOST_NODES_EXACT = 1500  # up to which `exact_after` is computed, from dense products
+MAX_NODES_EXACT = 1500  # up to which `exact_after` is computed, from dense products
 _ROUNDS_WITHOUT_PERIOD = 16  # examined for topologies without a `period`
-_KEPT_ROUNDS = 4
-_MOST_SAMPLED, _LEAST_SAMPLED, _SAMPLED_NODES = 256, 16, 2**14  # see _sample
-_EXPONENTIAL = ("binomial_tree", "dorogovtsev_goltsev_mendes_graph", "hypercube_graph", "mycielski_graph")
+_CACHED_ROUNDS = 4
+_MAX_SAMPLED_ROUNDS, _MIN_SAMPLED_ROUNDS, _SAMPLED_NODE_ROUNDS = 256, 16, 2**14  # see _sample_rounds
+_EXPONENTIAL_GENERATORS = ("binomial_tree", "dorogovtsev_goltsev_mendes_graph", "hypercube_graph", "mycielski_graph")
 _WEIGHTED_BUILT_INS = (f"{PACKAGE}karate", f"{PACKAGE}les_miserables")  # their weights count encounters
 _LARGEST_EXPONENT = 12
 _SUMS = {"row_stochastic": ((1, "rows"),), "column_stochastic": ((0, "columns"),)}
@@ -90,12 +90,12 @@ class Network:
             raise ValueError(f"network.topology: must be a networkx graph or an object with graph(round), got {got}")
         self.nodes = nodes
         self.topology = topology
-        self.weights: Weights = weights or (Own() if self._brings_weights else MetropolisHastings())
-        self.name = name or (topology.name if static else "") or _class_path(topology)
-        self.period: int | None = 1 if static else _period(topology)
+        self.weights: Weights = weights or (Own() if self._has_own_weights else MetropolisHastings())
+        self.name = name or (topology.name if static else "") or _format_class_path(topology)
+        self.period: int | None = 1 if static else _read_period(topology)
         self._graphs: OrderedDict[int, Graph] = OrderedDict()
         self._matrices: OrderedDict[int, Matrix] = OrderedDict()
-        self._numbers: dict[Any, int] = {}  # by the names of nodes in round 0
+        self._numbers: dict[Hashable, int] = {}  # by the names of nodes in round 0
         self.graph(0)
 
     def graph(self, round: int) -> Graph:  # noqa: A002  the protocol's name
@@ -104,7 +104,7 @@ class Network:
         Raises:
             ValueError: If it does not have exactly `nodes` nodes.
         """
-        return self._cached(self._graphs, round, self._build_graph)
+        return self._get_or_build(self._graphs, round, self._build_graph)
 
     def matrix(self, round: int) -> Matrix:  # noqa: A002
         """W (nodes, nodes) of one round, float64 CSR, sorted indices, no stored zeros.
@@ -115,7 +115,7 @@ class Network:
         Raises:
             ValueError: If W has another shape, a NaN, or weight on an edge that does not exist.
         """
-        return self._cached(self._matrices, round, self._build_matrix)
+        return self._get_or_build(self._matrices, round, self._build_matrix)
 
     def messages(self, round: int) -> int:  # noqa: A002
         """Number of rows sent in one exchange of this round, one per directed edge."""
@@ -146,8 +146,8 @@ class Network:
     @property
     def mean_slem(self) -> float:
         """Contraction of sqrt(consensus) per round: mean over a period, or in the mean square if there is none."""
-        found = self._slem if self.period is not None else self._expected_slem or self._sampled.slem
-        return self._slem if found is None else found
+        slem = self._slem if self.period is not None else self._expected_slem or self._sampled.slem
+        return self._slem if slem is None else slem
 
     def certificate(self) -> dict[str, Any]:
         """Properties of this network, as JSON values.
@@ -169,17 +169,17 @@ class Network:
         static = None if varying else self._spectrum
         certificate: dict[str, Any] = {
             "name": self.name,
-            "weights": _class_path(self.weights),
+            "weights": _format_class_path(self.weights),
             "nodes": self.nodes,
             "edges": self._union.number_of_edges(),
             "directed": self.graph(0).is_directed(),
             "connected": len(self._component_sizes) == 1,
-            "max_degree": max(_max_degree(self.graph(r)) for r in self._rounds),
+            "max_degree": max(_find_max_degree(self.graph(r)) for r in self._rounds),
             "time_varying": varying,
             "period": self.period,
-            **{key: self._holds(key) for key in ("doubly_stochastic", "row_stochastic", "column_stochastic")},
-            "symmetric": self._holds("symmetric"),
-            "nonnegative": self._holds("nonnegative"),
+            **{key: self._has_property(key) for key in ("doubly_stochastic", "row_stochastic", "column_stochastic")},
+            "symmetric": self._has_property("symmetric"),
+            "nonnegative": self._has_property("nonnegative"),
             "lambda_2": None if static is None else static.lambda_2,
             "lambda_min": None if static is None else static.lambda_min,
             "slem": self._slem,
@@ -188,7 +188,7 @@ class Network:
         if varying:
             certificate["slem_period"] = self._slem_period
             certificate["slem_rounds"] = self._slem_rounds
-            if self.nodes <= MOST_NODES_EXACT:
+            if self.nodes <= MAX_NODES_EXACT:
                 certificate["exact_after"] = self._exact_after
         if self.period is None:
             certificate["rounds_examined"] = len(self._rounds)
@@ -207,37 +207,38 @@ class Network:
         errors: list[str] = []
         warnings: list[str] = []
         if len(self._component_sizes) > 1:
-            (errors if "connected" in needs else warnings).append(self._disconnected())
+            (errors if "connected" in needs else warnings).append(self._describe_disconnected())
         sums = needs & {"row_stochastic", "column_stochastic", "doubly_stochastic"}
-        for wanted in sorted(sums):
-            if not self._holds(wanted):
-                errors.append(self._not_stochastic(wanted))
-        if not sums and not self._holds("doubly_stochastic"):
-            warnings.append(self._not_stochastic("doubly_stochastic"))
-        if "symmetric" in needs and not self._holds("symmetric"):
+        for required in sorted(sums):
+            if not self._has_property(required):
+                errors.append(self._describe_not_stochastic(required))
+        if not sums and not self._has_property("doubly_stochastic"):
+            warnings.append(self._describe_not_stochastic("doubly_stochastic"))
+        if "symmetric" in needs and not self._has_property("symmetric"):
             errors.append(
-                f"{self._where('weights')} is not symmetric (W[i, j] differs from W[j, i]); "
+                f"{self._describe_field('weights')} is not symmetric (W[i, j] differs from W[j, i]); "
                 f"use an undirected topology with {PACKAGE}MetropolisHastings"
             )
         if "static" in needs and self.period != 1:
             errors.append(
-                f"{self._where('topology')} changes from round to round; use a static one such as {PACKAGE}ring"
+                f"{self._describe_field('topology')} changes from round to round; "
+                f"use a static one such as {PACKAGE}ring"
             )
         if "tree" in needs and not nx.is_tree(self.graph(0).to_undirected(as_view=True)):
             errors.append(
-                f"{self._where('topology')} is not a tree: it has cycles; use {PACKAGE}path, {PACKAGE}star or "
+                f"{self._describe_field('topology')} is not a tree: it has cycles; use {PACKAGE}path, {PACKAGE}star or "
                 f"{PACKAGE}binary_tree"
             )
-        if self._brings_weights and not isinstance(self.weights, Own):
+        if self._has_own_weights and not isinstance(self.weights, Own):
             warnings.append(
-                f"{self._where('weights')} replaces this topology's own weights, on which its convergence "
+                f"{self._describe_field('weights')} replaces this topology's own weights, on which its convergence "
                 f"depends; use {PACKAGE}Own"
             )
         for part in ("topology", "weights"):
-            warnings.extend(f"{self._where(part)}: {note}" for note in _notes_of(getattr(self, part)))
+            warnings.extend(f"{self._describe_field(part)}: {note}" for note in _read_notes(getattr(self, part)))
         warnings.extend(self._describe_ignored_weights())
-        if not errors and len(self._component_sizes) == 1 and self._holds("doubly_stochastic"):
-            warnings.extend(self._not_contracting())
+        if not errors and len(self._component_sizes) == 1 and self._has_property("doubly_stochastic"):
+            warnings.extend(self._describe_not_contracting())
         return errors, warnings
 
     # --- properties, computed once ---
@@ -248,7 +249,7 @@ class Network:
 
     @cached_property
     def _properties(self) -> list[Properties]:
-        return [properties(self.matrix(r)) for r in self._rounds]
+        return [compute_properties(self.matrix(r)) for r in self._rounds]
 
     @cached_property
     def _spectrum(self) -> Spectrum:
@@ -276,85 +277,85 @@ class Network:
     @cached_property
     def _messages(self) -> Sequence[float]:
         """Numbers of rows sent in rounds that are representative of all."""
-        if (expected := self._said("expected_messages")) is not None:
+        if (expected := self._read_declared("expected_messages")) is not None:
             return [expected]
         return self._sampled.messages if self.period is None else [self.messages(r) for r in self._rounds]
 
     @cached_property
     def _sampled(self) -> _Sample:
-        return _sample(self.matrix, self.nodes)
+        return _sample_rounds(self.matrix, self.nodes)
 
     @property
     def _expected_slem(self) -> float | None:
-        return self._said("expected_slem")
+        return self._read_declared("expected_slem")
 
-    def _said(self, key: str) -> float | None:
+    def _read_declared(self, key: str) -> float | None:
         """An attribute of the topology that holds for its own weights, or for Metropolis-Hastings if it has none."""
-        meant = isinstance(self.weights, Own if self._brings_weights else MetropolisHastings)
-        return getattr(self.topology, key, None) if meant else None
+        applies = isinstance(self.weights, Own if self._has_own_weights else MetropolisHastings)
+        return getattr(self.topology, key, None) if applies else None
 
-    def _holds(self, key: str) -> bool:
-        return all(getattr(known, key) for known in self._properties)
+    def _has_property(self, key: str) -> bool:
+        return all(getattr(of_round, key) for of_round in self._properties)
 
     @cached_property
     def _union(self) -> Graph:
         if self.period == 1:
             return self.graph(0)
         if isinstance(support := getattr(self.topology, "support", None), nx.Graph):
-            return _normalize(support, self._numbers_of(support))
-        return union_of(map(self.graph, self._rounds), self.nodes)
+            return _normalize_graph(support, self._get_node_numbers(support))
+        return unite_graphs(map(self.graph, self._rounds), self.nodes)
 
     @property
-    def _brings_weights(self) -> bool:
+    def _has_own_weights(self) -> bool:
         return callable(getattr(self.topology, "matrix", None))
 
     @cached_property
     def _component_sizes(self) -> list[int]:
-        _, labels = connected_components(adjacency(self._union), directed=True, connection="strong")
+        _, labels = connected_components(graph_to_adjacency(self._union), directed=True, connection="strong")
         return sorted(np.bincount(labels).tolist(), reverse=True)
 
     # --- messages ---
 
-    def _where(self, field: str) -> str:
+    def _describe_field(self, field: str) -> str:
         if field == "topology":
             return f"network.topology: {self.name} with {self.nodes} nodes"
-        return f"network.weights: {_class_path(self.weights)} on {self.name} with {self.nodes} nodes"
+        return f"network.weights: {_format_class_path(self.weights)} on {self.name} with {self.nodes} nodes"
 
-    def _disconnected(self) -> str:
+    def _describe_disconnected(self) -> str:
         when = {1: "", None: f" over the first {_ROUNDS_WITHOUT_PERIOD} rounds"}.get(
             self.period, f" over its period of {self.period} rounds"
         )
         sizes = ", ".join(map(str, self._component_sizes[:5])) + (", ..." if len(self._component_sizes) > 5 else "")
         return (
-            f"{self._where('topology')} is not {'strongly ' if self._union.is_directed() else ''}connected{when}: "
-            f"{len(self._component_sizes)} components of {sizes} nodes cannot reach a common average; add edges "
-            "(random graphs: increase the density or change the seed), or use a connected topology such as "
+            f"{self._describe_field('topology')} is not {'strongly ' if self._union.is_directed() else ''}"
+            f"connected{when}: {len(self._component_sizes)} components of {sizes} nodes cannot reach a common average; "
+            "add edges (random graphs: increase the density or change the seed), or use a connected topology such as "
             f"{PACKAGE}ring{format_header_hint(self.topology)}"
         )
 
     def _describe_ignored_weights(self) -> list[str]:
         """A warning if the edges of the user's graph have weights that are not those of W."""
-        graph = self._given_graph(0)
+        graph = self._read_raw_graph(0)
         weighted = [edge for edge in graph.edges(data="weight", default=1) if isinstance(edge[2], Real)]
         if self.name in _WEIGHTED_BUILT_INS or all(weight == 1 for *_, weight in weighted):
             return []
-        numbers, W = self._numbers_of(graph), self.matrix(0)
+        numbers, W = self._get_node_numbers(graph), self.matrix(0)
         senders, receivers = ([numbers[edge[end]] for edge in weighted] for end in (0, 1))
         weights = [float(weight) for *_, weight in weighted]
         if np.allclose(W[receivers, senders], weights) or np.allclose(W[senders, receivers], weights):
             return []
         return [
-            f"{self._where('topology')}: the weights of its edges are ignored; to mix with them, pass "
+            f"{self._describe_field('topology')}: the weights of its edges are ignored; to mix with them, pass "
             f"mixing=networkx.to_numpy_array(graph).T to gossipsim.train, or set network.weights to {PACKAGE}FromFile"
         ]
 
-    def _not_stochastic(self, wanted: str) -> str:
+    def _describe_not_stochastic(self, required: str) -> str:
         details = []
-        for axis, name in _SUMS.get(wanted, ((1, "rows"), (0, "columns"))):
+        for axis, name in _SUMS.get(required, ((1, "rows"), (0, "columns"))):
             sums = np.concatenate([np.asarray(self.matrix(r).sum(axis=axis)) for r in self._rounds])
             if abs(sums - 1).max() > TOLERANCE:
-                details.append(f"{name} sum to {_near_one(sums.min())} ... {_near_one(sums.max())}")
-        if wanted == "column_stochastic":
+                details.append(f"{name} sum to {_format_near_one(sums.min())} ... {_format_near_one(sums.max())}")
+        if required == "column_stochastic":
             remedy = f"use {PACKAGE}Push"
         elif not self._union.is_directed():
             remedy = f"use {PACKAGE}MetropolisHastings"
@@ -364,56 +365,58 @@ class Network:
                 f"{PACKAGE}MetropolisHastings"
             )
         return (
-            f"{self._where('weights')} is not {wanted.replace('_', ' ')} ({', '.join(details)}), so gossip does not "
-            f"preserve the mean of the nodes; {remedy}"
+            f"{self._describe_field('weights')} is not {required.replace('_', ' ')} ({', '.join(details)}), "
+            f"so gossip does not preserve the mean of the nodes; {remedy}"
         )
 
-    def _not_contracting(self) -> list[str]:
+    def _describe_not_contracting(self) -> list[str]:
         if self._is_primitive() or min(self._slem_period, self._expected_slem or 1) < 1 - 1e-12:
             return []
         lazy = f"use {PACKAGE}Lazy, or weights with a positive diagonal such as {PACKAGE}MetropolisHastings"
-        if self._holds("nonnegative"):
+        if self._has_property("nonnegative"):
             cause = "the graph is bipartite or periodic, and nodes without a weight for themselves oscillate"
         else:
             cause = "negative weights amplify differences"
-        return [f"{self._where('weights')} does not contract (slem = {self._slem:.6g} >= 1): {cause}; {lazy}"]
+        return [f"{self._describe_field('weights')} does not contract (slem = {self._slem:.6g} >= 1): {cause}; {lazy}"]
 
     def _is_primitive(self) -> bool:
         """Whether long products contract although one period does not: true for W >= 0 with a positive diagonal."""
-        return self._holds("nonnegative") and all(bool((self.matrix(r).diagonal() > 0).all()) for r in self._rounds)
+        return self._has_property("nonnegative") and all(
+            bool((self.matrix(r).diagonal() > 0).all()) for r in self._rounds
+        )
 
     # --- building and caching ---
 
-    def _cached(self, kept: OrderedDict[int, _T], round: int, build: Callable[[int], _T]) -> _T:  # noqa: A002
-        place = round if self.period is None else round % self.period
-        if place not in kept:
-            kept[place] = build(place)
-            while self.period is None and len(kept) > _KEPT_ROUNDS:
-                kept.popitem(last=False)
-        return kept[place]
+    def _get_or_build(self, cache: OrderedDict[int, _T], round: int, build: Callable[[int], _T]) -> _T:  # noqa: A002
+        key = round if self.period is None else round % self.period
+        if key not in cache:
+            cache[key] = build(key)
+            while self.period is None and len(cache) > _CACHED_ROUNDS:
+                cache.popitem(last=False)
+        return cache[key]
 
     def _build_graph(self, round: int) -> Graph:  # noqa: A002
-        graph = self._given_graph(round)
+        graph = self._read_raw_graph(round)
         if not isinstance(graph, nx.Graph):
             raise ValueError(
                 f"network.topology: {self.name}: graph({round}) must be a networkx graph, got {type(graph).__name__}"
             )
         if graph.number_of_nodes() != self.nodes:
-            raise ValueError(self._wrong_size(graph))
-        self._numbers = self._numbers or numbering(graph)
-        return _normalize(graph, self._numbers_of(graph))
+            raise ValueError(self._describe_wrong_size(graph))
+        self._numbers = self._numbers or number_nodes(graph)
+        return _normalize_graph(graph, self._get_node_numbers(graph))
 
-    def _given_graph(self, round: int) -> Any:  # noqa: A002
+    def _read_raw_graph(self, round: int) -> Any:  # noqa: A002
         return self.topology if isinstance(self.topology, nx.Graph) else self.topology.graph(round)
 
-    def _numbers_of(self, graph: Graph) -> dict[Any, int]:
+    def _get_node_numbers(self, graph: Graph) -> dict[Hashable, int]:
         """Numbers of the nodes; named nodes keep those of round 0."""
-        return self._numbers if self._numbers.keys() == set(graph) else numbering(graph)
+        return self._numbers if self._numbers.keys() == set(graph) else number_nodes(graph)
 
-    def _wrong_size(self, graph: Graph) -> str:
+    def _describe_wrong_size(self, graph: Graph) -> str:
         count = graph.number_of_nodes()
-        last = self.name.rpartition(".")[2]
-        suggested = None if self.name.startswith(PACKAGE) else _replacement(last, graph, self.nodes)
+        generator = self.name.rpartition(".")[2]
+        suggested = None if self.name.startswith(PACKAGE) else _suggest_topology(generator, graph, self.nodes)
         message = f"network.topology: {self.name} has {count} nodes but network.nodes is {self.nodes}"
         message += format_header_hint(graph)
         if suggested is None:
@@ -423,28 +426,30 @@ class Network:
     def _build_matrix(self, round: int) -> Matrix:  # noqa: A002
         graph = self.graph(round)
         try:
-            own = isinstance(self.weights, Own) and self._brings_weights
-            W = as_matrix(self.topology.matrix(round) if own else self.weights(graph))
+            use_own_weights = isinstance(self.weights, Own) and self._has_own_weights
+            W = as_matrix(self.topology.matrix(round) if use_own_weights else self.weights(graph))
         except ValueError as error:
-            raise ValueError(f"{self._where('weights')}: {error}") from error
+            raise ValueError(f"{self._describe_field('weights')}: {error}") from error
         if W.shape != (self.nodes, self.nodes):
-            raise ValueError(f"{self._where('weights')}: W must have shape ({self.nodes}, {self.nodes}), got {W.shape}")
-        stray = _stray_entry(W, graph)
+            raise ValueError(
+                f"{self._describe_field('weights')}: W must have shape ({self.nodes}, {self.nodes}), got {W.shape}"
+            )
+        stray = _find_stray_entry(W, graph)
         if stray is None:
             return W
-        listed = self._given_graph(round)
-        order = np.argsort([self._numbers_of(listed)[node] for node in listed])
-        as_listed = as_matrix(W[order][:, order])  # what nx.to_numpy_array has
-        if _stray_entry(as_listed, graph) is None:
-            return as_listed
+        raw_graph = self._read_raw_graph(round)
+        order = np.argsort([self._get_node_numbers(raw_graph)[node] for node in raw_graph])
+        reordered = as_matrix(W[order][:, order])  # what nx.to_numpy_array has
+        if _find_stray_entry(reordered, graph) is None:
+            return reordered
         i, j = stray
         raise ValueError(
-            f"{self._where('weights')}: W[{i}, {j}] is not zero, but node {j} does not send to node {i} "
+            f"{self._describe_field('weights')}: W[{i}, {j}] is not zero, but node {j} does not send to node {i} "
             f"in round {round}; give weight to neighbors only"
         )
 
 
-def union_of(graphs: Iterable[Graph], nodes: int) -> Graph:
+def unite_graphs(graphs: Iterable[Graph], nodes: int) -> Graph:
     """The graph with all edges of normalized graphs; directed if one of them is."""
     union: Graph = nx.empty_graph(nodes)
     for graph in graphs:
@@ -471,10 +476,10 @@ def check_growth(path: str, params: Mapping[str, object], nodes: int) -> None:
     ValueError: networkx.hypercube_graph(n) has at least 2^n nodes, here n is 64; use gossipsim.network.hypercube
     """
     if path == f"{PACKAGE}edge_list" and isinstance(file := params.get("path"), str):
-        check_nodes(file, nodes)
+        check_node_count(file, nodes)
     n = params.get("n", nodes)
     module, _, name = path.rpartition(".")
-    if module.partition(".")[0] != "networkx" or name not in _EXPONENTIAL:
+    if module.partition(".")[0] != "networkx" or name not in _EXPONENTIAL_GENERATORS:
         return
     if isinstance(n, int) and n > _LARGEST_EXPONENT:
         suggested = family_of(path)
@@ -482,14 +487,14 @@ def check_growth(path: str, params: Mapping[str, object], nodes: int) -> None:
         raise ValueError(f"{path}(n) has at least 2^n nodes, here n is {n}{use}")
 
 
-def _replacement(generator: str, graph: Graph, nodes: int) -> str | None:
+def _suggest_topology(generator: str, graph: Graph, nodes: int) -> str | None:
     """The function of this package to suggest if a networkx `generator` returned a graph of another size."""
     suggested = family_of(generator)
-    return suggested.in_package if suggested and generator != suggested.in_package else _recognize(graph, nodes)
+    return suggested.in_package if suggested and generator != suggested.in_package else _recognize_shape(graph, nodes)
 
 
-def _recognize(graph: Graph, nodes: int) -> str | None:
-    """The same for a graph whose generator is unknown, by its shape."""
+def _recognize_shape(graph: Graph, nodes: int) -> str | None:
+    """The function of this package to suggest for a graph whose generator is unknown, by its shape."""
     count = graph.number_of_nodes()
     if count == nodes + 1 and max(dict(graph.degree).values()) == nodes and graph.number_of_edges() == nodes:
         return "star"
@@ -500,24 +505,25 @@ def _recognize(graph: Graph, nodes: int) -> str | None:
     return None
 
 
-def _period(topology: Any) -> int | None:
+def _read_period(topology: object) -> int | None:
     period = getattr(topology, "period", None)
     if period is not None and (isinstance(period, bool) or not isinstance(period, int) or period < 1):
         raise ValueError(
-            f"network.topology: {_class_path(topology)}.period must be a positive integer or None, got {period!r}"
+            f"network.topology: {_format_class_path(topology)}.period must be a positive integer or None, "
+            f"got {period!r}"
         )
     return period
 
 
-def _class_path(thing: Any) -> str:
+def _format_class_path(part: Any) -> str:
     """The class path of a class, a function or an object; the public one for those of this package."""
-    kind = thing if hasattr(thing, "__qualname__") else type(thing)
-    module = str(kind.__module__)
+    definition = part if hasattr(part, "__qualname__") else type(part)
+    module = str(definition.__module__)
     package = PACKAGE.rstrip(".")
-    return f"{package if module.startswith(package) else module}.{kind.__qualname__}"
+    return f"{package if module.startswith(package) else module}.{definition.__qualname__}"
 
 
-def _notes_of(part: Any) -> list[str]:
+def _read_notes(part: object) -> list[str]:
     """Notes of a topology or weights read from a file: the attribute `notes`, for graphs in ``graph.graph``."""
     if not hasattr(part, "notes"):
         part = getattr(part, "support", part)
@@ -525,12 +531,12 @@ def _notes_of(part: Any) -> list[str]:
     return notes if isinstance(notes, list) else []
 
 
-def _near_one(total: float) -> str:
+def _format_near_one(total: float) -> str:
     """A sum with four digits, or as many as it takes to differ from 1."""
-    return next((shown for digits in range(4, 11) if float(shown := f"{total:.{digits}g}") != 1), "1")
+    return next((text for digits in range(4, 11) if float(text := f"{total:.{digits}g}") != 1), "1")
 
 
-def _normalize(graph: Graph, numbers: dict[Any, int]) -> Graph:
+def _normalize_graph(graph: Graph, numbers: dict[Hashable, int]) -> Graph:
     """The graph with renumbered nodes, without self-loops, duplicate edges and attributes."""
     simple: Graph = nx.DiGraph() if graph.is_directed() else nx.Graph()
     simple.add_nodes_from(range(len(numbers)))
@@ -538,7 +544,7 @@ def _normalize(graph: Graph, numbers: dict[Any, int]) -> Graph:
     return simple
 
 
-def _stray_entry(W: Matrix, graph: Graph) -> tuple[int, int] | None:
+def _find_stray_entry(W: Matrix, graph: Graph) -> tuple[int, int] | None:
     """A nonzero entry (i, j) of W although j does not send to i, or None."""
     listeners = dict(graph.adjacency())
     receivers = np.repeat(np.arange(W.shape[0]), np.diff(W.indptr))
@@ -546,9 +552,9 @@ def _stray_entry(W: Matrix, graph: Graph) -> tuple[int, int] | None:
     return next(((i, j) for i, j in entries if i != j and i not in listeners[j]), None)
 
 
-def _max_degree(graph: Graph) -> int:
+def _find_max_degree(graph: Graph) -> int:
     """The largest degree; for directed graphs the larger of in- and out-degree."""
-    A = adjacency(graph)
+    A = graph_to_adjacency(graph)
     return int(max(A.sum(axis=0).max(), A.sum(axis=1).max()))
 
 
@@ -565,7 +571,7 @@ class _Sample:
     slem: float | None
 
 
-def _sample(matrix: Callable[[int], Matrix], nodes: int) -> _Sample:
+def _sample_rounds(matrix: Callable[[int], Matrix], nodes: int) -> _Sample:
     """Statistics of the first 16 to 256 rounds, which take about a second.
 
     In expectation, a round multiplies the squared distance to the mean by at most the largest eigenvalue of
@@ -575,7 +581,7 @@ def _sample(matrix: Callable[[int], Matrix], nodes: int) -> _Sample:
     """
     sent, dense = [], nodes <= DENSE_LIMIT
     squares = np.zeros((2, nodes, nodes)) if dense else None
-    rounds = min(_MOST_SAMPLED, max(_LEAST_SAMPLED, _SAMPLED_NODES // nodes))
+    rounds = min(_MAX_SAMPLED_ROUNDS, max(_MIN_SAMPLED_ROUNDS, _SAMPLED_NODE_ROUNDS // nodes))
     for t in range(rounds):
         W = matrix(t)
         sent.append(messages(W))
@@ -585,5 +591,5 @@ def _sample(matrix: Callable[[int], Matrix], nodes: int) -> _Sample:
     if squares is None:
         return _Sample(sent, None)
     slowest = [eigh(square, subset_by_index=[nodes - 1, nodes - 1])[1][:, 0] for square in squares]
-    shrunk = [float(x @ square @ x) for x, square in zip(slowest, squares[::-1], strict=True)]
-    return _Sample(sent, math.sqrt(max(0.0, sum(shrunk) / 2)))
+    factors = [float(x @ square @ x) for x, square in zip(slowest, squares[::-1], strict=True)]
+    return _Sample(sent, math.sqrt(max(0.0, sum(factors) / 2)))

@@ -21,9 +21,9 @@ from typing import Any
 import networkx as nx
 
 from gossipsim.network.network import check_growth
-from gossipsim.network.spectrum import extremes
-from gossipsim.network.topologies import Graph, numbering, undirected
-from gossipsim.network.weights import MaxDegree, adjacency
+from gossipsim.network.spectrum import find_extreme_eigenvalues
+from gossipsim.network.topologies import Graph, build_undirected, number_nodes
+from gossipsim.network.weights import MaxDegree, graph_to_adjacency
 from gossipsim.spec import BuildError, build, checked
 from gossipsim.spec.kinds import NODE_COUNTS
 from gossipsim.spec.ranges import PositiveInt
@@ -57,7 +57,7 @@ class RandomMatching:
         from gossipsim.utils.streams import draws
 
         order = draws(self.seed, "random_matching", round).permutation(self.n).tolist()
-        return undirected(self.n, zip(order[::2], order[1::2], strict=False))
+        return build_undirected(self.n, zip(order[::2], order[1::2], strict=False))
 
 
 @checked
@@ -84,66 +84,66 @@ class PairwiseGossip:
     """
 
     def __init__(self, n: PositiveInt, graph: str | Graph = "complete", maximal: bool = False, seed: int = 0) -> None:
-        self.support = base_graph("pairwise", graph, n)
+        self.support = build_base_graph("pairwise", graph, n)
         self.n, self.maximal, self.seed = n, maximal, seed
         self._edges = sorted((min(edge), max(edge)) for edge in self.support.edges)
-        self.expected_slem = None if maximal else self._expected_slem()
+        self.expected_slem = None if maximal else self._compute_expected_slem()
         self.expected_messages = None if maximal else min(2, 2 * len(self._edges))
 
-    def _expected_slem(self) -> float:
+    def _compute_expected_slem(self) -> float:
         if self.n == 1:
             return 0.0
         # I - L / (1 + d_max), whose second eigenvalue is mapped to that of I - L / (2 m).
-        lambda_2, _ = extremes(MaxDegree()(self.support))
-        degree = float(adjacency(self.support).sum(axis=1).max())
+        lambda_2, _ = find_extreme_eigenvalues(MaxDegree()(self.support))
+        degree = float(graph_to_adjacency(self.support).sum(axis=1).max())
         return math.sqrt(1 - (1 - lambda_2) * (1 + degree) / (2 * len(self._edges)))
 
     def graph(self, round: int) -> Graph:  # noqa: A002  the protocol's name
         """The pairs of one round; `round` counts from 0."""
         from gossipsim.utils.streams import draws
 
-        drawn = draws(self.seed, "pairwise", round)
+        rng = draws(self.seed, "pairwise", round)
         if not self._edges:
-            return undirected(self.n, ())
+            return build_undirected(self.n, ())
         if not self.maximal:
-            return undirected(self.n, [self._edges[drawn.integers(len(self._edges))]])
-        alone = [True] * self.n
+            return build_undirected(self.n, [self._edges[rng.integers(len(self._edges))]])
+        unpaired = [True] * self.n
         pairs = []
-        for place in drawn.permutation(len(self._edges)).tolist():
-            i, j = self._edges[place]
-            if alone[i] and alone[j]:
-                alone[i] = alone[j] = False
+        for index in rng.permutation(len(self._edges)).tolist():
+            i, j = self._edges[index]
+            if unpaired[i] and unpaired[j]:
+                unpaired[i] = unpaired[j] = False
                 pairs.append((i, j))
-        return undirected(self.n, pairs)
+        return build_undirected(self.n, pairs)
 
 
-def base_graph(family: str, graph: str | Graph, n: int) -> Graph:
+def build_base_graph(family: str, graph: str | Graph, n: int) -> Graph:
     """The underlying graph of a random topology, with nodes 0..n-1: `graph`, or the topology of that name.
 
     Raises:
         ValueError: If it is directed, not connected, changing, or has another number of nodes.
     """
-    built: Any = graph
+    topology: Any = graph
     if isinstance(graph, str):
         path = graph if "." in graph else path_of(graph)
         check_growth(path, {}, n)
         try:
-            built = build(path, seed=0, **dict.fromkeys(NODE_COUNTS, n))
+            topology = build(path, seed=0, **dict.fromkeys(NODE_COUNTS, n))
         except BuildError as error:
             raise ValueError(f"{family}: graph: {error}") from error
     problem = None
-    if not isinstance(built, nx.Graph):
-        problem = f"must be a static graph, got {type(built).__name__}"
-    elif built.is_directed():
+    if not isinstance(topology, nx.Graph):
+        problem = f"must be a static graph, got {type(topology).__name__}"
+    elif topology.is_directed():
         problem = "must be undirected"
-    elif built.number_of_nodes() != n:
-        problem = f"has {built.number_of_nodes()} nodes, but there are {n} in the network"
-    elif not nx.is_connected(built):
+    elif topology.number_of_nodes() != n:
+        problem = f"has {topology.number_of_nodes()} nodes, but there are {n} in the network"
+    elif not nx.is_connected(topology):
         problem = "must be connected"
     if problem is not None:
         raise ValueError(f'{family}: graph: {problem}; use one of any size, such as "ring", or a spec')
-    index = numbering(built)
-    support = undirected(n, ((index[u], index[v]) for u, v in built.edges() if u != v))
-    if not isinstance(graph, str) and any(weight != 1 for *_, weight in built.edges(data="weight", default=1)):
+    index = number_nodes(topology)
+    support = build_undirected(n, ((index[u], index[v]) for u, v in topology.edges() if u != v))
+    if not isinstance(graph, str) and any(weight != 1 for *_, weight in topology.edges(data="weight", default=1)):
         support.graph["notes"] = ["the weights of its edges are ignored"]
     return support

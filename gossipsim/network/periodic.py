@@ -28,7 +28,7 @@ import numpy as np
 from scipy import sparse
 
 from gossipsim.network.spectrum import Matrix, as_matrix
-from gossipsim.network.topologies import Graph, undirected
+from gossipsim.network.topologies import Graph, build_undirected
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import PositiveInt
 
@@ -54,7 +54,7 @@ class HyperHypercube:
     """
 
     def __init__(self, n: PositiveInt, k: PositiveInt = 1) -> None:
-        rough = n // _smooth_part(n, k + 1)
+        rough = n // _find_smooth_part(n, k + 1)
         if rough > 1:
             prime = next(p for p in range(2, rough + 1) if rough % p == 0)
             raise ValueError(
@@ -62,12 +62,12 @@ class HyperHypercube:
                 f"divides; use k >= {prime - 1}, or gossipsim.network.BaseGraph, which supports every n"
             )
         self.n = n
-        self._rounds = _hyper_hypercube(range(n), k) or [{}]
+        self._rounds = _build_hyper_hypercube(range(n), k) or [{}]
         self.period = len(self._rounds)
 
     def graph(self, round: int) -> Graph:  # noqa: A002  the protocol's name
         """The graph of one round; `round` counts from 0."""
-        return undirected(self.n, self._rounds[round % self.period])
+        return build_undirected(self.n, self._rounds[round % self.period])
 
 
 @checked
@@ -89,16 +89,16 @@ class BaseGraph:
 
     def __init__(self, n: PositiveInt, k: PositiveInt = 1) -> None:
         self.n = n
-        self._rounds = _base(range(n), k) or [{}]
+        self._rounds = _build_base_rounds(range(n), k) or [{}]
         self.period = len(self._rounds)
 
     def graph(self, round: int) -> Graph:  # noqa: A002  the protocol's name
         """The graph of one round; `round` counts from 0."""
-        return undirected(self.n, self._rounds[round % self.period])
+        return build_undirected(self.n, self._rounds[round % self.period])
 
     def matrix(self, round: int) -> Matrix:  # noqa: A002
         """W (n, n) of one round, symmetric and doubly stochastic."""
-        return _matrix(self.n, self._rounds[round % self.period])
+        return _edges_to_matrix(self.n, self._rounds[round % self.period])
 
 
 @checked
@@ -120,19 +120,19 @@ class SimpleBaseGraph:
 
     def __init__(self, n: PositiveInt, k: PositiveInt = 1) -> None:
         self.n = n
-        self._rounds = _simple_base(range(n), k) or [{}]
+        self._rounds = _build_simple_base_rounds(range(n), k) or [{}]
         self.period = len(self._rounds)
 
     def graph(self, round: int) -> Graph:  # noqa: A002  the protocol's name
         """The graph of one round; `round` counts from 0."""
-        return undirected(self.n, self._rounds[round % self.period])
+        return build_undirected(self.n, self._rounds[round % self.period])
 
     def matrix(self, round: int) -> Matrix:  # noqa: A002
         """W (n, n) of one round, symmetric and doubly stochastic."""
-        return _matrix(self.n, self._rounds[round % self.period])
+        return _edges_to_matrix(self.n, self._rounds[round % self.period])
 
 
-def _matrix(n: int, edges: _Round) -> Matrix:
+def _edges_to_matrix(n: int, edges: _Round) -> Matrix:
     ends = np.array(list(edges), dtype=np.int64).reshape(-1, 2)
     values = np.fromiter(edges.values(), dtype=np.float64)
     upper = sparse.csr_array((values, (ends[:, 0], ends[:, 1])), shape=(n, n))
@@ -140,76 +140,78 @@ def _matrix(n: int, edges: _Round) -> Matrix:
     return as_matrix(W + sparse.diags_array(1 - np.asarray(W.sum(axis=1))))
 
 
-def _base(nodes: Sequence[int], k: int) -> list[_Round]:
+def _build_base_rounds(nodes: Sequence[int], k: int) -> list[_Round]:
     """Algorithm 3: a hyper-hypercube across equal groups handles the (k + 1)-smooth part of n, if not longer."""
-    smooth = _smooth_part(len(nodes), k + 1)
+    smooth = _find_smooth_part(len(nodes), k + 1)
     size = len(nodes) // smooth
-    within = _side_by_side([_simple_base(nodes[start : start + size], k) for start in range(0, len(nodes), size)])
-    across = _side_by_side([_hyper_hypercube(nodes[start::size], k) for start in range(size)])
-    alone = _simple_base(nodes, k)
-    return alone if len(alone) < len(within) + len(across) else within + across
+    within = _merge_schedules(
+        [_build_simple_base_rounds(nodes[start : start + size], k) for start in range(0, len(nodes), size)]
+    )
+    across = _merge_schedules([_build_hyper_hypercube(nodes[start::size], k) for start in range(size)])
+    simple = _build_simple_base_rounds(nodes, k)
+    return simple if len(simple) < len(within) + len(across) else within + across
 
 
-def _simple_base(nodes: Sequence[int], k: int) -> list[_Round]:
+def _build_simple_base_rounds(nodes: Sequence[int], k: int) -> list[_Round]:
     """Algorithm 2, the simple Base-(k+1) graph."""
-    if _smooth_part(len(nodes), k + 1) == len(nodes):
-        return _hyper_hypercube(nodes, k)
-    parts = _by_powers(nodes, k + 1)
+    if _find_smooth_part(len(nodes), k + 1) == len(nodes):
+        return _build_hyper_hypercube(nodes, k)
+    parts = _split_by_powers(nodes, k + 1)
     last = len(parts) - 1
-    wholes = [list(itertools.chain(*blocks)) for blocks in parts]
-    meet = [_hyper_hypercube(whole, k) for whole in wholes]
-    settle = [_side_by_side([_hyper_hypercube(block, k) for block in blocks]) for blocks in parts]
-    rounds = [_together(meet, [time] * len(parts)) for time in range(len(meet[0]))]
-    for time in range(1 + len(settle[0])):
+    part_nodes = [list(itertools.chain(*blocks)) for blocks in parts]
+    part_schedules = [_build_hyper_hypercube(members, k) for members in part_nodes]
+    block_schedules = [_merge_schedules([_build_hyper_hypercube(block, k) for block in blocks]) for blocks in parts]
+    rounds = [_merge_rounds(part_schedules, [time] * len(parts)) for time in range(len(part_schedules[0]))]
+    for time in range(1 + len(block_schedules[0])):
         # Part t lends at time t and averages within its blocks afterwards; the last part does not lend.
         finished = min(time, last)
-        edges = _together(settle[:finished], [time - part - 1 for part in range(finished)])
+        edges = _merge_rounds(block_schedules[:finished], [time - part - 1 for part in range(finished)])
         if time < last:
-            edges |= _lend(parts[time], list(itertools.chain(*wholes[time + 1 :])), k)
+            edges |= _build_lending_round(parts[time], list(itertools.chain(*part_nodes[time + 1 :])), k)
         else:
-            edges |= _together([settle[last] or meet[last]], [time - last])
+            edges |= _merge_rounds([block_schedules[last] or part_schedules[last]], [time - last])
         rounds.append(edges)
     return rounds
 
 
-def _lend(blocks: list[Sequence[int]], borrowers: list[int], k: int) -> _Round:
+def _build_lending_round(blocks: list[Sequence[int]], borrowers: list[int], k: int) -> _Round:
     """One node of every block exchanges with each borrower; idle nodes, which are all equal by now, form cliques."""
     lenders = sum(len(block) for block in blocks)
     weight = lenders / (lenders + len(borrowers)) / len(blocks)
     edges = {
-        (min(node, block[place]), max(node, block[place])): weight
-        for place, node in enumerate(borrowers)
+        (min(node, block[index]), max(node, block[index])): weight
+        for index, node in enumerate(borrowers)
         for block in blocks
     }
     idle = [node for block in blocks for node in block[len(borrowers) :]]
     for start in range(0, len(idle), k + 1):
-        edges |= _clique(idle[start : start + k + 1])
+        edges |= _build_clique(idle[start : start + k + 1])
     return edges
 
 
-def _hyper_hypercube(nodes: Sequence[int], k: int) -> list[_Round]:
+def _build_hyper_hypercube(nodes: Sequence[int], k: int) -> list[_Round]:
     """Algorithm 1, for a (k + 1)-smooth number of nodes."""
     rounds, stride = [], 1
-    for size in _factors(len(nodes), k + 1):
+    for size in _find_fewest_factors(len(nodes), k + 1):
         edges: _Round = {}
         for start in range(len(nodes)):
             if start // stride % size == 0:
-                edges |= _clique(nodes[start : start + size * stride : stride])
+                edges |= _build_clique(nodes[start : start + size * stride : stride])
         rounds.append(edges)
         stride *= size
     return rounds
 
 
-def _clique(members: Sequence[int]) -> _Round:
+def _build_clique(members: Sequence[int]) -> _Round:
     return dict.fromkeys(itertools.combinations(sorted(members), 2), 1 / len(members))
 
 
-def _side_by_side(schedules: list[list[_Round]]) -> list[_Round]:
+def _merge_schedules(schedules: list[list[_Round]]) -> list[_Round]:
     """Runs schedules of equal length on disjoint nodes in parallel."""
-    return [_together(schedules, [time] * len(schedules)) for time in range(len(schedules[0]))]
+    return [_merge_rounds(schedules, [time] * len(schedules)) for time in range(len(schedules[0]))]
 
 
-def _together(schedules: list[list[_Round]], times: list[int]) -> _Round:
+def _merge_rounds(schedules: list[list[_Round]], times: list[int]) -> _Round:
     """The union of one round of each schedule; schedules repeat, and empty ones are skipped."""
     edges: _Round = {}
     for schedule, time in zip(schedules, times, strict=True):
@@ -218,7 +220,7 @@ def _together(schedules: list[list[_Round]], times: list[int]) -> _Round:
     return edges
 
 
-def _by_powers(nodes: Sequence[int], base: int) -> list[list[Sequence[int]]]:
+def _split_by_powers(nodes: Sequence[int], base: int) -> list[list[Sequence[int]]]:
     """Splits the nodes by the digits of n in a base, largest first: digit a at power p gives a blocks of base^p."""
     power = 1
     while power * base <= len(nodes):
@@ -235,7 +237,7 @@ def _by_powers(nodes: Sequence[int], base: int) -> list[list[Sequence[int]]]:
     return parts
 
 
-def _smooth_part(n: int, bound: int) -> int:
+def _find_smooth_part(n: int, bound: int) -> int:
     """The largest divisor of n without prime factors above `bound`."""
     rest = n
     for factor in range(2, min(bound, n) + 1):
@@ -245,10 +247,12 @@ def _smooth_part(n: int, bound: int) -> int:
 
 
 @cache
-def _factors(n: int, bound: int) -> tuple[int, ...]:
+def _find_fewest_factors(n: int, bound: int) -> tuple[int, ...]:
     """The fewest factors <= `bound` with product n, in ascending order, for a `bound`-smooth n."""
     if n == 1:
         return ()
-    splits = [(*_factors(n // factor, bound), factor) for factor in range(min(bound, n), 1, -1) if n % factor == 0]
+    splits = [
+        (*_find_fewest_factors(n // factor, bound), factor) for factor in range(min(bound, n), 1, -1) if n % factor == 0
+    ]
     _, fewest = min((len(factors), factors) for factors in splits)
     return tuple(sorted(fewest))

@@ -19,7 +19,7 @@ from typing import Any
 import networkx as nx
 from scipy.sparse import eye_array
 
-from gossipsim.network.network import Network, union_of
+from gossipsim.network.network import Network, unite_graphs
 from gossipsim.network.spectrum import Matrix, Properties, as_matrix
 from gossipsim.network.topologies import Graph
 from gossipsim.network.weights import Own, Weights
@@ -29,7 +29,7 @@ from gossipsim.spec.kinds import NODE_COUNTS
 from gossipsim.spec.ranges import Formula, Probability
 from gossipsim.spec.topologies import PACKAGE, path_of
 
-SILENT = "no communication"
+SILENT_PHASE_NAME = "no communication"
 
 
 @checked
@@ -72,13 +72,13 @@ class Schedule:
 
     def graph(self, round: int) -> Graph:  # noqa: A002  the protocol's name
         """The graph of a round."""
-        return self._network().graph(round)
+        return self._build_network().graph(round)
 
     def matrix(self, round: int) -> Matrix:  # noqa: A002
         """W of a round."""
-        return self._network().matrix(round)
+        return self._build_network().matrix(round)
 
-    def _network(self) -> ScheduledNetwork:
+    def _build_network(self) -> ScheduledNetwork:
         """For use outside of a run. Not cached, since the attributes of an object identify its runs."""
         graphs = [] if callable(self.phases) else [phase[1] for phase in self.phases]
         nodes = self.n or next((len(graph) for graph in graphs if isinstance(graph, nx.Graph)), None)
@@ -101,17 +101,17 @@ class ScheduledNetwork(Network):
     """
 
     def __init__(self, nodes: int, schedule: Schedule, weights: Weights | None = None, rounds: int | None = None):
-        self._silence = Network(nodes, nx.empty_graph(nodes), name=SILENT)
+        self._silence = Network(nodes, nx.empty_graph(nodes), name=SILENT_PHASE_NAME)
         phases: Any = schedule.phases
         if callable(phases):
             phases = [[0, GraphByRound(phases, nodes, schedule.seed)]]
-        self._starts, self._gamma = _starts([phase[0] for phase in phases]), schedule.gamma
+        self._starts, self._gamma = _resolve_starts([phase[0] for phase in phases]), schedule.gamma
         default = None if isinstance(weights, Own) else weights
-        self._phases = [self._phase(nodes, schedule.seed, *[*phase, default][1:3]) for phase in phases]
+        self._phases = [self._build_phase(nodes, schedule.seed, *[*phase, default][1:3]) for phase in phases]
         self._length = self._starts[-1] + 1 if rounds is None else max(rounds, 1)
         super().__init__(nodes, schedule, weights, f"{PACKAGE}Schedule")
 
-    def _phase(self, nodes: int, seed: int, topology: Any, weights: Any) -> Network:
+    def _build_phase(self, nodes: int, seed: int, topology: Any, weights: Any) -> Network:
         if topology is None:
             return self._silence
         if isinstance(weights, str):
@@ -119,20 +119,22 @@ class ScheduledNetwork(Network):
         name = topology if isinstance(topology, str) else None
         if isinstance(topology, nx.Graph):
             name = topology.name or f"graph with {topology.number_of_edges()} edges"
-        return Network(nodes, _built(topology, nodes, seed), weights() if isinstance(weights, type) else weights, name)
+        return Network(
+            nodes, _build_topology(topology, nodes, seed), weights() if isinstance(weights, type) else weights, name
+        )
 
-    def _at(self, round: int) -> tuple[Network, int, float]:  # noqa: A002
+    def _locate_round(self, round: int) -> tuple[Network, int, float]:  # noqa: A002
         """The network of a round, the round within its phase, and gamma."""
         k, gamma = bisect_right(self._starts, round) - 1, share_in(self._gamma, round, "gamma")
         return self._phases[k] if gamma else self._silence, round - self._starts[k], gamma
 
     def graph(self, round: int) -> Graph:  # noqa: A002
-        network, within, _ = self._at(round)
-        return network.graph(within)
+        network, phase_round, _ = self._locate_round(round)
+        return network.graph(phase_round)
 
     def matrix(self, round: int) -> Matrix:  # noqa: A002
-        network, within, gamma = self._at(round)
-        W = network.matrix(within)
+        network, phase_round, gamma = self._locate_round(round)
+        W = network.matrix(phase_round)
         if gamma == 1 or network is self._silence or self.nodes == 1:
             return W
         return as_matrix(gamma * W + (1 - gamma) * eye_array(self.nodes, format="csr"))
@@ -144,7 +146,7 @@ class ScheduledNetwork(Network):
     def messages_within(self, rounds: int) -> float:
         return sum(
             network.messages(t) if isinstance(network.topology, GraphByRound) else network.expected_messages(t)
-            for network, t, _ in map(self._at, range(rounds))
+            for network, t, _ in map(self._locate_round, range(rounds))
         )
 
     @cached_property
@@ -157,32 +159,32 @@ class ScheduledNetwork(Network):
 
     def problems(self, needs: frozenset[str]) -> tuple[list[str], list[str]]:
         """Errors and warnings of all phases. Disconnected nodes only cause a warning: they can be merged at the end."""
-        errors, warnings, where = list[str](), list[str](), self._where("topology")
+        errors, warnings, prefix = list[str](), list[str](), self._describe_field("topology")
         if "static" in needs:
-            errors.append(f"{where} changes from round to round; use a static one such as {PACKAGE}ring")
+            errors.append(f"{prefix} changes from round to round; use a static one such as {PACKAGE}ring")
         for start, phase in zip(self._starts, self._phases, strict=True):
-            wrong, unusual = phase.problems(needs - {"connected", "static"})
-            errors += wrong
-            warnings += [text for text in unusual if text != phase._disconnected()]
+            phase_errors, phase_warnings = phase.problems(needs - {"connected", "static"})
+            errors += phase_errors
+            warnings += [text for text in phase_warnings if text != phase._describe_disconnected()]
             if start >= self._length:
-                warnings.append(f"{where}: the phase from round {start} has no effect in {self._length} rounds")
+                warnings.append(f"{prefix}: the phase from round {start} has no effect in {self._length} rounds")
         if len(self._component_sizes) > 1:
-            warnings.append(f"{where} leaves {len(self._component_sizes)} groups of nodes that never communicate")
+            warnings.append(f"{prefix} leaves {len(self._component_sizes)} groups of nodes that never communicate")
         return errors, warnings
 
     def certificate(self) -> dict[str, Any]:
         return super().certificate() | {
             "directed": self._union.is_directed(),
-            "max_degree": max(phase.certificate()["max_degree"] for _, phase in self._reached()),
+            "max_degree": max(phase.certificate()["max_degree"] for _, phase in self._iter_reached_phases()),
             "phases": [
                 {"round": start, "name": phase.name, "messages": phase.mean_messages, "slem": phase.mean_slem}
-                for start, phase in self._reached()
+                for start, phase in self._iter_reached_phases()
             ],
         }
 
-    def _reached(self) -> Iterator[tuple[int, Network]]:
+    def _iter_reached_phases(self) -> Iterator[tuple[int, Network]]:
         """The phases that start within the run, with their first rounds."""
-        return (each for each in zip(self._starts, self._phases, strict=True) if each[0] < self._length)
+        return (phase for phase in zip(self._starts, self._phases, strict=True) if phase[0] < self._length)
 
     @property
     def _rounds(self) -> range:
@@ -190,18 +192,20 @@ class ScheduledNetwork(Network):
 
     @cached_property
     def _slem(self) -> float:
-        factors = [1 - gamma * (1 - network.mean_slem) for network, _, gamma in map(self._at, range(self._length))]
+        factors = [
+            1 - gamma * (1 - network.mean_slem) for network, _, gamma in map(self._locate_round, range(self._length))
+        ]
         return math.exp(sum(map(math.log, factors)) / len(factors)) if min(factors) > 1e-12 else 0.0
 
     @cached_property
     def _properties(self) -> list[Properties]:
-        return [known for _, phase in self._reached() for known in phase._properties]
+        return [of_round for _, phase in self._iter_reached_phases() for of_round in phase._properties]
 
     @cached_property
     def _union(self) -> Graph:
         if isinstance(self._phases[0].topology, GraphByRound):
-            return union_of(map(self.graph, range(self._length)), self.nodes)
-        return union_of((phase._union for _, phase in self._reached()), self.nodes)
+            return unite_graphs(map(self.graph, range(self._length)), self.nodes)
+        return unite_graphs((phase._union for _, phase in self._iter_reached_phases()), self.nodes)
 
 
 @dataclass
@@ -213,22 +217,27 @@ class GraphByRound:
     seed: int
 
     def graph(self, round: int) -> Any:  # noqa: A002
-        found = self.function(round)
-        topology = nx.empty_graph(self.nodes) if found is None else _built(found, self.nodes, self.seed)
+        spec = self.function(round)
+        topology = nx.empty_graph(self.nodes) if spec is None else _build_topology(spec, self.nodes, self.seed)
         return topology if isinstance(topology, nx.Graph) else topology.graph(round)
 
 
-def _built(topology: Any, nodes: int, seed: int) -> Any:
+def _build_topology(topology: Any, nodes: int, seed: int) -> Any:
     """A topology from its name, its class path, or a function of the number of nodes."""
     if isinstance(topology, str):
         return build(topology if "." in topology else path_of(topology), seed=seed, **dict.fromkeys(NODE_COUNTS, nodes))
     return topology(nodes) if callable(topology) else topology
 
 
-def _starts(given: list[Any]) -> list[int]:
+def _resolve_starts(first_rounds: list[Any]) -> list[int]:
     """The first rounds of the phases. In a short run, formulas can give a phase no rounds."""
-    starts = [round(eval_formula(start, {})) if is_formula(start) else start for start in given]
-    whole = all(isinstance(start, Integral) and not isinstance(start, bool) for start in starts)
-    if not whole or starts[0] != 0 or any(a > b for a, b in pairwise(starts)) or len(set(given)) < len(given):
+    starts = [round(eval_formula(start, {})) if is_formula(start) else start for start in first_rounds]
+    are_integers = all(isinstance(start, Integral) and not isinstance(start, bool) for start in starts)
+    if (
+        not are_integers
+        or starts[0] != 0
+        or any(a > b for a, b in pairwise(starts))
+        or len(set(first_rounds)) < len(first_rounds)
+    ):
         raise ValueError(f"phases: the first rounds must be increasing integers that start at 0, got {starts}")
     return starts

@@ -43,11 +43,11 @@ Vector = npt.NDArray[np.float64]
 DENSE_LIMIT = 400
 DENSE_GENERAL_LIMIT = 1500  # for eigenvalues of non-symmetric matrices
 TOLERANCE = 1e-10  # for sums of rows and columns and for symmetry; rounding errors are near 1e-15
-_RESTARTS = 30
+_MAX_RESTARTS = 30
 _SMALL_GAP = 1e-3
-_MOST_STEPS = 3000
-_FIRST_LOOK = 20
-_RESIDUAL = 1e-8  # the error of an eigenvalue is about its square
+_MAX_LANCZOS_STEPS = 3000
+_FIRST_CHECK_STEP = 20
+_MAX_RESIDUAL = 1e-8  # the error of an eigenvalue is about its square
 _BREAKDOWN = 1e-14
 
 
@@ -90,24 +90,24 @@ def spectrum(W: Any) -> Spectrum:
         ValueError: If W is not a square matrix of finite numbers.
     """
     matrix = as_matrix(W)
-    known = properties(matrix)
+    traits = compute_properties(matrix)
     lambda_2: float | None
     lambda_min: float | None
     if matrix.shape[0] == 1:
         lambda_2, lambda_min, slem = 0.0, 0.0, contraction([matrix])
-    elif known.symmetric and known.doubly_stochastic:
-        lambda_2, lambda_min = extremes(matrix)
+    elif traits.symmetric and traits.doubly_stochastic:
+        lambda_2, lambda_min = find_extreme_eigenvalues(matrix)
         slem = max(abs(lambda_2), abs(lambda_min))
-    elif known.doubly_stochastic and matrix.shape[0] > DENSE_LIMIT and _is_circulant(matrix):
+    elif traits.doubly_stochastic and matrix.shape[0] > DENSE_LIMIT and _is_circulant(matrix):
         eigenvalues = np.fft.fft(matrix[:, [0]].toarray().ravel())
-        (lambda_2, lambda_min), slem = _second_and_last(eigenvalues), float(np.abs(eigenvalues[1:]).max())
+        (lambda_2, lambda_min), slem = _select_second_and_last(eigenvalues), float(np.abs(eigenvalues[1:]).max())
     else:
-        lambda_2, lambda_min = _general_extremes(matrix)
+        lambda_2, lambda_min = _find_general_extremes(matrix)
         slem = contraction([matrix])
-    return Spectrum(**vars(known), lambda_2=lambda_2, lambda_min=lambda_min, slem=slem, spectral_gap=1 - slem)
+    return Spectrum(**vars(traits), lambda_2=lambda_2, lambda_min=lambda_min, slem=slem, spectral_gap=1 - slem)
 
 
-def properties(W: Matrix) -> Properties:
+def compute_properties(W: Matrix) -> Properties:
     """Sums, signs and symmetry of W, without eigenvalues."""
     row_stochastic, column_stochastic = (bool(np.abs(W.sum(axis=axis) - 1).max() <= TOLERANCE) for axis in (1, 0))
     asymmetry = abs(W - W.T)
@@ -120,7 +120,7 @@ def properties(W: Matrix) -> Properties:
     )
 
 
-def extremes(W: Matrix) -> tuple[float, float]:
+def find_extreme_eigenvalues(W: Matrix) -> tuple[float, float]:
     """Largest and smallest eigenvalue, without the constant vector's, of a symmetric W (n >= 2) with unit row sums."""
     n = W.shape[0]
     bound = float(abs(W).sum(axis=1).max())
@@ -128,10 +128,10 @@ def extremes(W: Matrix) -> tuple[float, float]:
         # The constant vector's eigenvalue is moved from 1 to below all others.
         eigenvalues = eigvalsh(W.toarray() - (2 + bound) / n)
         return float(eigenvalues[-1]), float(eigenvalues[1])
-    if bandwidth(W) <= 4 * math.sqrt(n):
-        return _nearest_to_bound(W, upper=True), _nearest_to_bound(W, upper=False)
-    low, high = _lanczos(lambda x: W @ x, n)
-    return _nearest_to_bound(W, upper=True) if _too_hard(high) else high.value, low.value
+    if compute_bandwidth(W) <= 4 * math.sqrt(n):
+        return _find_nearest_to_bound(W, upper=True), _find_nearest_to_bound(W, upper=False)
+    low, high = _run_lanczos(lambda x: W @ x, n)
+    return _find_nearest_to_bound(W, upper=True) if _needs_shift_invert(high) else high.value, low.value
 
 
 def contraction(rounds: Sequence[Matrix]) -> float:
@@ -142,14 +142,18 @@ def contraction(rounds: Sequence[Matrix]) -> float:
         for W in rounds[1:]:
             product = W @ product
         return float(np.linalg.norm(product - 1 / n, 2))
-    if len(rounds) == 1 and properties(rounds[0]).doubly_stochastic:
+    if len(rounds) == 1 and compute_properties(rounds[0]).doubly_stochastic:
         # (W - J)^T (W - J) = W^T W - J, sparse and positive semidefinite.
         W, transposed = rounds[0], rounds[0].T.tocsr()
-        found = _highest(lambda x: transposed @ (W @ x), n)
-        largest = _nearest_to_bound(as_matrix(transposed @ W), upper=True) if _too_hard(found) else found.value
+        highest = _find_highest_eigenvalue(lambda x: transposed @ (W @ x), n)
+        largest = (
+            _find_nearest_to_bound(as_matrix(transposed @ W), upper=True)
+            if _needs_shift_invert(highest)
+            else highest.value
+        )
         return math.sqrt(max(0.0, largest))
 
-    def squared(x: Vector) -> Vector:
+    def apply_gram(x: Vector) -> Vector:
         y = x
         for W in rounds:
             y = W @ y
@@ -159,16 +163,16 @@ def contraction(rounds: Sequence[Matrix]) -> float:
             z = W.T @ z
         return np.asarray(z - y.mean())
 
-    return math.sqrt(max(0.0, _highest(squared, n, centered=False).value))
+    return math.sqrt(max(0.0, _find_highest_eigenvalue(apply_gram, n, centered=False).value))
 
 
-def bandwidth(W: Matrix) -> int:
+def compute_bandwidth(W: Matrix) -> int:
     """Bandwidth of W after reverse Cuthill-McKee ordering; small for long and thin graphs."""
     order = reverse_cuthill_mckee(W, symmetric_mode=True)
-    place = np.empty_like(order)
-    place[order] = np.arange(len(order), dtype=order.dtype)
+    position = np.empty_like(order)
+    position[order] = np.arange(len(order), dtype=order.dtype)
     coordinates = W.tocoo()
-    return int(np.abs(place[coordinates.row] - place[coordinates.col]).max())
+    return int(np.abs(position[coordinates.row] - position[coordinates.col]).max())
 
 
 def as_matrix(W: Any) -> Matrix:
@@ -192,85 +196,86 @@ def as_matrix(W: Any) -> Matrix:
     return matrix
 
 
-def unrounded(W: Matrix) -> tuple[Matrix, list[str]]:
+def restore_unit_sums(W: Matrix) -> tuple[Matrix, list[str]]:
     """Restores sums of one that rounding in a file has changed; returns W and notes for the user.
 
     The precision of the entries (float32, or a number of decimals) limits how far rounding can have moved a sum; larger
     deviations are left alone. Entries change in proportion to their size, which preserves zeros, signs and symmetry.
     """
     sums = [np.asarray(W.sum(axis=axis), dtype=np.float64) for axis in (1, 0)]
-    unit = _last_digit(W.data)
-    entries = [np.diff(each.indptr) for each in (W, W.tocsc())]
-    meant = [
-        bool((np.abs(each - 1) <= unit * count + TOLERANCE).all()) for each, count in zip(sums, entries, strict=True)
+    unit = _estimate_rounding_error(W.data)
+    entries = [np.diff(matrix.indptr) for matrix in (W, W.tocsc())]
+    is_unit = [
+        bool((np.abs(totals - 1) <= unit * count + TOLERANCE).all())
+        for totals, count in zip(sums, entries, strict=True)
     ]
-    off = [float(np.abs(each - 1).max()) for each, one in zip(sums, meant, strict=True) if one]
-    if max(off, default=0.0) <= TOLERANCE:
+    errors = [float(np.abs(totals - 1).max()) for totals, applies in zip(sums, is_unit, strict=True) if applies]
+    if max(errors, default=0.0) <= TOLERANCE:
         return W, []
-    what = " and ".join(name for name, one in zip(("rows", "columns"), meant, strict=True) if one)
-    return _with_unit_sums(W, *meant), [
-        f"{what} sum to one only up to rounding (error {max(off):.2g}) and were rescaled; save W with all digits, as "
-        "numpy.save does in float64"
+    axes = " and ".join(name for name, applies in zip(("rows", "columns"), is_unit, strict=True) if applies)
+    return _rescale_to_unit_sums(W, *is_unit), [
+        f"{axes} sum to one only up to rounding (error {max(errors):.2g}) and were rescaled; save W with all digits, "
+        "as numpy.save does in float64"
     ]
 
 
-def _last_digit(entries: Vector) -> float:
+def _estimate_rounding_error(entries: Vector) -> float:
     """Largest rounding error of entries stored as float32 or with three to eleven decimals; 0 for other entries."""
     if (entries.astype(np.float32) == entries).all():
         return float(np.finfo(np.float32).eps)
-    return next((0.5 * 10.0**-places for places in range(3, 12) if (entries.round(places) == entries).all()), 0.0)
+    return next((0.5 * 10.0**-decimals for decimals in range(3, 12) if (entries.round(decimals) == entries).all()), 0.0)
 
 
-def _with_unit_sums(W: Matrix, rows: bool, columns: bool) -> Matrix:
+def _rescale_to_unit_sums(W: Matrix, rows: bool, columns: bool) -> Matrix:
     """W_ij + |W_ij| (y_i + z_j) with unit sums of rows (else y = 0), of columns (else z = 0), or of both."""
     n, symmetric = W.shape[0], abs(W - W.T).nnz == 0
-    size = abs(W)
-    of_rows, of_columns = (sparse.diags_array(np.asarray(size.sum(axis=axis))) for axis in (1, 0))
-    system: Any = sparse.block_array([[of_rows, size], [size.T, of_columns]], format="csr")
-    kept = np.repeat([rows, columns], n)
+    magnitudes = abs(W)
+    row_sums, column_sums = (sparse.diags_array(np.asarray(magnitudes.sum(axis=axis))) for axis in (1, 0))
+    system: Any = sparse.block_array([[row_sums, magnitudes], [magnitudes.T, column_sums]], format="csr")
+    active = np.repeat([rows, columns], n)
     missing = np.concatenate([1 - np.asarray(W.sum(axis=axis)) for axis in (1, 0)])
     solution = np.zeros(2 * n)
     # singular (y + 1, z - 1 is the same), but what is missing lies in its range, up to the rounding of the sums
-    solution[kept], _ = cg(system[kept][:, kept], missing[kept], rtol=0, atol=1e-15 * n, maxiter=20 * n)
+    solution[active], _ = cg(system[active][:, active], missing[active], rtol=0, atol=1e-15 * n, maxiter=20 * n)
     y, z = solution[:n], solution[n:]
     if symmetric:
         y = z = (y + z) / 2
-    return as_matrix(W + (sparse.diags_array(y) @ size + size @ sparse.diags_array(z)))
+    return as_matrix(W + (sparse.diags_array(y) @ magnitudes + magnitudes @ sparse.diags_array(z)))
 
 
-def _second_and_last(eigenvalues: Any) -> tuple[float, float]:
+def _select_second_and_last(eigenvalues: npt.NDArray[np.inexact[Any]]) -> tuple[float, float]:
     real_parts = np.sort(np.real(eigenvalues))
     return float(real_parts[-2]), float(real_parts[0])
 
 
-def _general_extremes(W: Matrix) -> tuple[float | None, float | None]:
+def _find_general_extremes(W: Matrix) -> tuple[float | None, float | None]:
     """Second largest and smallest real part of the eigenvalues of any W; n >= 2."""
     n = W.shape[0]
     if n <= DENSE_LIMIT:
-        return _second_and_last(eigvals(W.toarray()))
+        return _select_second_and_last(eigvals(W.toarray()))
     options: Any = {
         "ncv": 40,
         "tol": 1e-8,
-        "maxiter": _RESTARTS,
-        "v0": _start(n),
+        "maxiter": _MAX_RESTARTS,
+        "v0": _make_start_vector(n),
         "return_eigenvectors": False,
     }
     try:
         highest_two: Any = eigs(W, k=2, which="LR", **options)
         lowest: Any = eigs(W, k=1, which="SR", **options)
     except ArpackError:
-        return _second_and_last(eigvals(W.toarray())) if n <= DENSE_GENERAL_LIMIT else (None, None)
+        return _select_second_and_last(eigvals(W.toarray())) if n <= DENSE_GENERAL_LIMIT else (None, None)
     return float(np.real(highest_two).min()), float(np.real(lowest)[0])
 
 
 def _is_circulant(W: Matrix) -> bool:
     """Whether W_ij depends only on i - j mod n, as in directed rings and exponential graphs; W is then normal."""
     n = W.shape[0]
-    moved = np.roll(np.arange(n), 1)
-    return bool((W - W[moved][:, moved]).count_nonzero() == 0)
+    rolled = np.roll(np.arange(n), 1)
+    return bool((W - W[rolled][:, rolled]).count_nonzero() == 0)
 
 
-def _nearest_to_bound(W: Matrix, *, upper: bool) -> float:
+def _find_nearest_to_bound(W: Matrix, *, upper: bool) -> float:
     """The eigenvalue nearest to Gershgorin's bound on that side, the constant vector projected out."""
     n = W.shape[0]
     diagonal = W.diagonal()
@@ -287,15 +292,15 @@ def _nearest_to_bound(W: Matrix, *, upper: bool) -> float:
 
     operator: Any = LinearOperator((n, n), matvec=inverse, dtype=np.float64)
     values: Any = eigsh(
-        W, k=1, sigma=shift, OPinv=operator, which="LM", ncv=20, v0=_start(n), return_eigenvectors=False
+        W, k=1, sigma=shift, OPinv=operator, which="LM", ncv=20, v0=_make_start_vector(n), return_eigenvectors=False
     )
     return float(values[0])
 
 
-def _too_hard(found: _Eigenvalue) -> bool:
+def _needs_shift_invert(highest: _Eigenvalue) -> bool:
     """Whether to solve for the largest eigenvalue by shift-and-invert instead."""
     # A small gap means small separators (Cheeger): sparse factors. An expander's would fill the memory.
-    return not found.converged and found.value > 1 - _SMALL_GAP
+    return not highest.converged and highest.value > 1 - _SMALL_GAP
 
 
 @dataclass(frozen=True)
@@ -306,12 +311,12 @@ class _Eigenvalue:
     converged: bool
 
 
-def _highest(apply: Callable[[Vector], Vector], n: int, *, centered: bool = True) -> _Eigenvalue:
-    """The highest eigenvalue of :func:`_lanczos`, without waiting for the lowest to converge."""
-    return _lanczos(apply, n, centered=centered, both=False)[1]
+def _find_highest_eigenvalue(apply: Callable[[Vector], Vector], n: int, *, centered: bool = True) -> _Eigenvalue:
+    """The highest eigenvalue of :func:`_run_lanczos`, without waiting for the lowest to converge."""
+    return _run_lanczos(apply, n, centered=centered, both=False)[1]
 
 
-def _lanczos(
+def _run_lanczos(
     apply: Callable[[Vector], Vector], n: int, *, centered: bool = True, both: bool = True
 ) -> tuple[_Eigenvalue, _Eigenvalue]:
     """The lowest and the highest eigenvalue of the symmetric operator `apply`, which is of order 1.
@@ -322,43 +327,43 @@ def _lanczos(
         centered: Whether to restrict the operator to vectors of zero mean.
         both: Whether to wait until the lowest has converged, too.
     """
-    v, before = _start(n) + (0.0 if centered else 1.0), np.zeros(n)
-    v /= math.sqrt(_product(v, v))
-    level = _product(v, apply(v))  # the constant vector is given an eigenvalue between the two
+    v, v_previous = _make_start_vector(n) + (0.0 if centered else 1.0), np.zeros(n)
+    v /= math.sqrt(_dot_single_threaded(v, v))
+    level = _dot_single_threaded(v, apply(v))  # the constant vector is given an eigenvalue between the two
     diagonal: list[float] = []
     off_diagonal: list[float] = []
-    looks = itertools.accumulate(itertools.repeat(_FIRST_LOOK), lambda steps, _: steps * 4 // 3)
-    next_look = next(looks)
+    check_steps = itertools.accumulate(itertools.repeat(_FIRST_CHECK_STEP), lambda steps, _: steps * 4 // 3)
+    next_check = next(check_steps)
     while True:
         w = apply(v)
         if centered:
             w = w + (level * v.mean() - w.mean())
-        diagonal.append(_product(v, w))
+        diagonal.append(_dot_single_threaded(v, w))
         w -= diagonal[-1] * v
         if off_diagonal:
-            w -= off_diagonal[-1] * before
-        off_diagonal.append(math.sqrt(_product(w, w)))
-        finished = off_diagonal[-1] <= _BREAKDOWN or len(off_diagonal) == _MOST_STEPS
-        if finished or len(off_diagonal) == next_look:
-            low, high = (_extreme(diagonal, off_diagonal, place) for place in (0, len(off_diagonal) - 1))
+            w -= off_diagonal[-1] * v_previous
+        off_diagonal.append(math.sqrt(_dot_single_threaded(w, w)))
+        finished = off_diagonal[-1] <= _BREAKDOWN or len(off_diagonal) == _MAX_LANCZOS_STEPS
+        if finished or len(off_diagonal) == next_check:
+            low, high = (_compute_ritz_value(diagonal, off_diagonal, index) for index in (0, len(off_diagonal) - 1))
             if finished or (high.converged and (low.converged or not both)):
                 return low, high
-            next_look = next(looks)
-        before, v = v, w / off_diagonal[-1]
+            next_check = next(check_steps)
+        v_previous, v = v, w / off_diagonal[-1]
 
 
-def _extreme(diagonal: list[float], off_diagonal: list[float], place: int) -> _Eigenvalue:
-    values, vectors = eigh_tridiagonal(diagonal, off_diagonal[:-1], select="i", select_range=(place, place))
+def _compute_ritz_value(diagonal: list[float], off_diagonal: list[float], index: int) -> _Eigenvalue:
+    values, vectors = eigh_tridiagonal(diagonal, off_diagonal[:-1], select="i", select_range=(index, index))
     residual = off_diagonal[-1] * abs(float(vectors[-1, 0]))
-    return _Eigenvalue(float(values[0]), residual <= _RESIDUAL)
+    return _Eigenvalue(float(values[0]), residual <= _MAX_RESIDUAL)
 
 
-def _product(v: Vector, w: Vector) -> float:
+def _dot_single_threaded(v: Vector, w: Vector) -> float:
     """<v, w> on one thread: the bits of a BLAS product depend on the number of cores."""
     return float(np.einsum("i,i", v, w))
 
 
-def _start(n: int) -> Vector:
+def _make_start_vector(n: int) -> Vector:
     """Fixed starting vector of zero mean, for reproducible bits."""
     v = np.random.default_rng(0).standard_normal(n)
     return np.asarray(v - v.mean())
@@ -374,9 +379,9 @@ def _start(n: int) -> Vector:
 
 _Dense = npt.NDArray[np.float64]
 
-_EXACT = 1e-12
+_EXACT_TOLERANCE = 1e-12
 _NEGLIGIBLE = 1e-17
-_DOUBLINGS = 60
+_MAX_DOUBLINGS = 60
 
 
 @checked
@@ -397,12 +402,12 @@ def effective_neighbours(W: Any, decay: ProperFraction) -> float:
         ValueError: If `decay` is not in [0, 1), or W is not doubly stochastic.
     """
     _require_doubly_stochastic("effective_neighbours", [W])
-    step = _deviation(W)
+    step = _subtract_mean_matrix(W)
     n = len(step)
     # The constant vector is known (lambda = 1); the rest is summed by doubling: S_2t = S_t + M^t S_t (M^t)^T.
     covariance = step @ step.T
     power = math.sqrt(decay) * step
-    for _ in range(_DOUBLINGS):
+    for _ in range(_MAX_DOUBLINGS):
         with np.errstate(over="ignore", invalid="ignore"):
             added = power @ covariance @ power.T
             covariance = covariance + added
@@ -411,8 +416,8 @@ def effective_neighbours(W: Any, decay: ProperFraction) -> float:
         if np.abs(added).max() <= _NEGLIGIBLE * np.abs(covariance).max():
             break
         power = power @ power
-    alone = 1 / (1 - decay)
-    return alone / ((alone + float(np.trace(covariance))) / n)
+    isolated_variance = 1 / (1 - decay)
+    return isolated_variance / ((isolated_variance + float(np.trace(covariance))) / n)
 
 
 @checked
@@ -436,33 +441,33 @@ def mixing_time(rounds: Sequence[Any], accuracy: Annotated[float, Interval(gt=0,
     if n == 1:
         return 0
     if len(rounds) == 1 and (static := spectrum(rounds[0])).symmetric:
-        return _first_power(static.slem, accuracy)
-    steps = [_deviation(W) for W in rounds]
-    reached = np.eye(n) - 1 / n
-    period = reached
+        return _find_first_power(static.slem, accuracy)
+    steps = [_subtract_mean_matrix(W) for W in rounds]
+    product = np.eye(n) - 1 / n
+    period = product
     for step in steps:
         period = step @ period
     # The largest number of whole periods that do not suffice, bit by bit from the highest.
     powers: list[_Dense] = []
-    while _norm(period) > accuracy:
-        if len(powers) == _DOUBLINGS or not np.isfinite(period).all():
+    while _compute_spectral_norm(period) > accuracy:
+        if len(powers) == _MAX_DOUBLINGS or not np.isfinite(period).all():
             return None
         powers.append(period)
         with np.errstate(over="ignore", invalid="ignore"):
             period = period @ period
     periods = 0
     for bit, power in reversed(list(enumerate(powers))):
-        further = power @ reached
-        if _norm(further) > accuracy:
-            reached, periods = further, periods + (1 << bit)
+        candidate = power @ product
+        if _compute_spectral_norm(candidate) > accuracy:
+            product, periods = candidate, periods + (1 << bit)
     for extra, step in enumerate(steps, 1):
-        reached = step @ reached
-        if _norm(reached) <= accuracy:
+        product = step @ product
+        if _compute_spectral_norm(product) <= accuracy:
             return periods * len(steps) + extra
     return (periods + 1) * len(steps)
 
 
-def _first_power(slem: float, accuracy: float) -> int | None:
+def _find_first_power(slem: float, accuracy: float) -> int | None:
     """The first t with slem^t <= accuracy; ||W^t - J|| = slem^t for a symmetric W."""
     if slem >= 1 - TOLERANCE:
         return None
@@ -488,31 +493,31 @@ def exact_after(rounds: Sequence[Any]) -> int | None:
         raise ValueError("exact_after: rounds is empty; give the mixing matrices of one period")
     n = matrices[0].shape[0]
     product: _Dense = np.eye(n)
-    for done, W in enumerate([None, *matrices]):
+    for count, W in enumerate([None, *matrices]):
         product = product if W is None else W @ product
-        if np.abs(product - 1 / n).max() <= _EXACT:
-            return done
+        if np.abs(product - 1 / n).max() <= _EXACT_TOLERANCE:
+            return count
     return None
 
 
-def _deviation(W: Any) -> _Dense:
+def _subtract_mean_matrix(W: object) -> _Dense:
     """W - J, dense. Products of such matrices are the products of the W, minus J."""
     dense: _Dense = as_matrix(W).toarray()
     return dense - 1 / len(dense)
 
 
-def _norm(matrix: _Dense) -> float:
+def _compute_spectral_norm(matrix: _Dense) -> float:
     return float(np.linalg.norm(matrix, 2)) if np.isfinite(matrix).all() else math.inf
 
 
-def _require_doubly_stochastic(what: str, rounds: Sequence[Any]) -> None:
+def _require_doubly_stochastic(caller: str, rounds: Sequence[object]) -> None:
     if not rounds:
-        raise ValueError(f"{what}: rounds is empty; give the mixing matrices of one period")
-    for place, W in enumerate(rounds):
+        raise ValueError(f"{caller}: rounds is empty; give the mixing matrices of one period")
+    for index, W in enumerate(rounds):
         matrix = as_matrix(W)
         sums = np.concatenate([matrix.sum(axis=0), matrix.sum(axis=1)])
         if np.abs(sums - 1).max() > TOLERANCE:
             raise ValueError(
-                f"{what}: W must be doubly stochastic, but row and column sums of matrix {place} range from "
+                f"{caller}: W must be doubly stochastic, but row and column sums of matrix {index} range from "
                 f"{sums.min():.4g} to {sums.max():.4g}; use gossipsim.network.MetropolisHastings"
             )

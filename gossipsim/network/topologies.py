@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 from typing import TYPE_CHECKING, Any
 
 import networkx as nx
@@ -37,19 +37,19 @@ def ring(n: PositiveInt) -> Graph:
     >>> sorted(ring(4).edges)
     [(0, 1), (0, 3), (1, 2), (2, 3)]
     """
-    return undirected(n, ((i, (i + 1) % n) for i in range(n) if n > 1))
+    return build_undirected(n, ((i, (i + 1) % n) for i in range(n) if n > 1))
 
 
 @checked
 def path(n: PositiveInt) -> Graph:
     """A path: the slowest connected graph for its number of edges."""
-    return undirected(n, ((i, i + 1) for i in range(n - 1)))
+    return build_undirected(n, ((i, i + 1) for i in range(n - 1)))
 
 
 @checked
 def star(n: PositiveInt) -> Graph:
     """A star: node 0 exchanges with all others. (networkx's star_graph(n) has n + 1 nodes.)"""
-    return undirected(n, ((0, i) for i in range(1, n)))
+    return build_undirected(n, ((0, i) for i in range(1, n)))
 
 
 @checked
@@ -61,7 +61,7 @@ def federated_star(n: PositiveInt) -> Graph:
 @checked
 def complete(n: PositiveInt) -> Graph:
     """The complete graph: all nodes exchange with each other, and one round gives the exact mean."""
-    return undirected(n, itertools.combinations(range(n), 2))
+    return build_undirected(n, itertools.combinations(range(n), 2))
 
 
 @checked
@@ -71,9 +71,9 @@ def grid(n: PositiveInt) -> Graph:
     >>> max(dict(grid(12).degree).values())
     4
     """
-    rows = _most_square(n, smallest_side=1)
+    rows = _find_shorter_side(n, smallest_side=1)
     assert rows is not None
-    return _lattice(rows, n // rows, wrap=False)
+    return _build_lattice(rows, n // rows, wrap=False)
 
 
 @checked
@@ -83,13 +83,13 @@ def torus(n: PositiveInt) -> Graph:
     Raises:
         ValueError: If `n` is not a product of two factors >= 3.
     """
-    rows = _most_square(n, smallest_side=3)
+    rows = _find_shorter_side(n, smallest_side=3)
     if rows is None:
-        below = next((m for m in range(n - 1, 8, -1) if _most_square(m, smallest_side=3)), None)
-        above = next(m for m in itertools.count(max(n + 1, 9)) if _most_square(m, smallest_side=3))
+        below = next((m for m in range(n - 1, 8, -1) if _find_shorter_side(m, smallest_side=3)), None)
+        above = next(m for m in itertools.count(max(n + 1, 9)) if _find_shorter_side(m, smallest_side=3))
         nearest = f"{above}" if below is None else f"{below} or {above}"
         raise ValueError(f"torus: n must be a product of two sides of at least 3, got {n}; nearest valid: {nearest}")
-    return _lattice(rows, n // rows, wrap=True)
+    return _build_lattice(rows, n // rows, wrap=True)
 
 
 @checked
@@ -104,7 +104,7 @@ def hypercube(n: PositiveInt) -> Graph:
         raise ValueError(
             f"hypercube: n must be a power of two, got {n}; nearest valid: {1 << dimension} or {2 << dimension}"
         )
-    return undirected(n, ((i, i ^ (1 << k)) for i in range(n) for k in range(dimension) if i < i ^ (1 << k)))
+    return build_undirected(n, ((i, i ^ (1 << k)) for i in range(n) for k in range(dimension) if i < i ^ (1 << k)))
 
 
 @checked
@@ -121,7 +121,7 @@ def erdos_renyi(n: PositiveInt, p: Probability | None = None, seed: int = 0) -> 
     """
     if p is None:
         p = min(1.0, 2 * math.log(n) / (n - 1)) if n > 1 else 0.0
-    return undirected(n, nx.fast_gnp_random_graph(n, p, seed=seed).edges)
+    return build_undirected(n, nx.fast_gnp_random_graph(n, p, seed=seed).edges)
 
 
 @checked
@@ -144,7 +144,7 @@ def random_regular(n: PositiveInt, degree: NonNegativeInt = 4, seed: int = 0) ->
             f"random_regular: n x degree must be even, got n = {n} and degree = {degree}; "
             f"take degree {degrees}, or n = {n + 1}"
         )
-    return undirected(n, nx.random_regular_graph(degree, n, seed=seed).edges)
+    return build_undirected(n, nx.random_regular_graph(degree, n, seed=seed).edges)
 
 
 @checked
@@ -163,9 +163,9 @@ def small_world(n: PositiveInt, k: PositiveInt = 4, p: Probability = 0.1, seed: 
     if k % 2:
         raise ValueError(f"small_world: k must be an even number of at least 2, got {k!r}")
     if k >= n:
-        smaller = f"take k = {(n - 1) // 2 * 2}" if n > 2 else "use gossipsim.network.ring"
-        raise ValueError(f"small_world: k must be less than n, got n = {n} and k = {k}; {smaller}")
-    return undirected(n, nx.watts_strogatz_graph(n, k, p, seed=seed).edges)
+        remedy = f"take k = {(n - 1) // 2 * 2}" if n > 2 else "use gossipsim.network.ring"
+        raise ValueError(f"small_world: k must be less than n, got n = {n} and k = {k}; {remedy}")
+    return build_undirected(n, nx.watts_strogatz_graph(n, k, p, seed=seed).edges)
 
 
 @checked
@@ -175,7 +175,7 @@ def exponential(n: PositiveInt) -> DiGraph:
     >>> sorted(exponential(6).successors(0))
     [1, 2, 4]
     """
-    return directed(n, ((i, (i + hop) % n) for hop in _hops(n) for i in range(n)))
+    return build_directed(n, ((i, (i + hop) % n) for hop in _list_exponential_hops(n) for i in range(n)))
 
 
 @checked
@@ -190,15 +190,15 @@ class OnePeerExponential:
 
     def __init__(self, n: PositiveInt) -> None:
         self.n = n
-        self.period = max(1, len(_hops(n)))
+        self.period = max(1, len(_list_exponential_hops(n)))
 
     def graph(self, round: int) -> DiGraph:  # noqa: A002  the protocol's name
         """The directed graph of one round; `round` counts from 0."""
-        hops = _hops(self.n)
+        hops = _list_exponential_hops(self.n)
         if not hops:
-            return directed(1, ())
+            return build_directed(1, ())
         hop = hops[round % self.period]
-        return directed(self.n, ((i, (i + hop) % self.n) for i in range(self.n)))
+        return build_directed(self.n, ((i, (i + hop) % self.n) for i in range(self.n)))
 
 
 def karate() -> Graph:
@@ -225,28 +225,30 @@ def les_miserables() -> Graph:
     return graph
 
 
-def numbering(graph: Graph) -> dict[Any, int]:
+def number_nodes(graph: Graph) -> dict[Hashable, int]:
     """Numbers the nodes from 0 to n - 1: by their names if these are the integers 0..n-1 (also as text), else in order.
 
     networkx lists nodes in the order in which they were added, by themselves or with an edge.
 
-    >>> numbering(nx.Graph([(0, 2), (2, 1)])), numbering(nx.Graph([("0", "1")])), numbering(nx.Graph([("b", "a")]))
-    ({0: 0, 2: 2, 1: 1}, {'0': 0, '1': 1}, {'b': 0, 'a': 1})
+    >>> number_nodes(nx.Graph([(0, 2), (2, 1)])), number_nodes(nx.Graph([("0", "1")]))
+    ({0: 0, 2: 2, 1: 1}, {'0': 0, '1': 1})
+    >>> number_nodes(nx.Graph([("b", "a")]))
+    {'b': 0, 'a': 1}
     """
-    own = {node: _own_number(node) for node in graph}
-    if set(own.values()) == set(range(len(own))):
-        return {node: number for node, number in own.items() if number is not None}
-    return {node: place for place, node in enumerate(graph)}
+    numbers = {node: _name_to_number(node) for node in graph}
+    if set(numbers.values()) == set(range(len(numbers))):
+        return {node: number for node, number in numbers.items() if number is not None}
+    return {node: index for index, node in enumerate(graph)}
 
 
-def _own_number(node: object) -> int | None:
+def _name_to_number(node: object) -> int | None:
     """The integer that is the node's name, as a number or in its usual spelling."""
     if isinstance(node, str):
         return int(node) if node.isdecimal() and str(int(node)) == node else None
     return int(node) if isinstance(node, int | np.integer) and not isinstance(node, bool) else None
 
 
-def undirected(n: int, edges: Iterable[tuple[int, int]]) -> Graph:
+def build_undirected(n: int, edges: Iterable[tuple[int, int]]) -> Graph:
     """The undirected graph of nodes 0..n-1 with these edges."""
     graph: Graph = nx.Graph()
     graph.add_nodes_from(range(n))
@@ -254,7 +256,7 @@ def undirected(n: int, edges: Iterable[tuple[int, int]]) -> Graph:
     return graph
 
 
-def directed(n: int, edges: Iterable[tuple[int, int]]) -> DiGraph:
+def build_directed(n: int, edges: Iterable[tuple[int, int]]) -> DiGraph:
     """The directed graph of nodes 0..n-1 with these edges, sender first."""
     graph: DiGraph = nx.DiGraph()
     graph.add_nodes_from(range(n))
@@ -262,7 +264,7 @@ def directed(n: int, edges: Iterable[tuple[int, int]]) -> DiGraph:
     return graph
 
 
-def _lattice(rows: int, columns: int, *, wrap: bool) -> Graph:
+def _build_lattice(rows: int, columns: int, *, wrap: bool) -> Graph:
     def edges() -> Iterable[tuple[int, int]]:
         for row, column in itertools.product(range(rows), range(columns)):
             node = row * columns + column
@@ -271,14 +273,14 @@ def _lattice(rows: int, columns: int, *, wrap: bool) -> Graph:
             if wrap or row + 1 < rows:
                 yield node, (row + 1) % rows * columns + column
 
-    return undirected(rows * columns, edges())
+    return build_undirected(rows * columns, edges())
 
 
-def _most_square(n: int, *, smallest_side: int) -> int | None:
+def _find_shorter_side(n: int, *, smallest_side: int) -> int | None:
     """The shorter side of the most square factorization of `n`, or None if it is below `smallest_side`."""
     shorter = next(side for side in range(math.isqrt(n), 0, -1) if n % side == 0)
     return shorter if shorter >= smallest_side else None
 
 
-def _hops(n: int) -> list[int]:
+def _list_exponential_hops(n: int) -> list[int]:
     return [1 << k for k in range((n - 1).bit_length())]

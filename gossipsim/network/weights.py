@@ -26,18 +26,18 @@ from scipy import sparse
 from scipy.sparse.linalg import cg
 
 from gossipsim.files.numbers import read_numbers
-from gossipsim.network.spectrum import Matrix, Vector, as_matrix, extremes, unrounded
+from gossipsim.network.spectrum import Matrix, Vector, as_matrix, find_extreme_eigenvalues, restore_unit_sums
 from gossipsim.network.topologies import Graph
 
 Claims = Mapping[str, frozenset[str]]
 
-_ROW = frozenset({"row_stochastic"})
-DOUBLY = frozenset({"row_stochastic", "column_stochastic", "doubly_stochastic", "symmetric"})
+_ROW_STOCHASTIC = frozenset({"row_stochastic"})
+SYMMETRIC_STOCHASTIC = frozenset({"row_stochastic", "column_stochastic", "doubly_stochastic", "symmetric"})
 NONNEGATIVE = frozenset({"nonnegative"})
-_COLUMN = frozenset({"column_stochastic"})
+_COLUMN_STOCHASTIC = frozenset({"column_stochastic"})
 _MEASURED: frozenset[str] = frozenset()  # nothing is declared: the network computes the properties of W
 
-_BALANCED = 1e-14  # tolerance for |row sum - 1|
+_BALANCE_TOLERANCE = 1e-14  # tolerance for |row sum - 1|
 _NEWTON_STEPS = 100
 
 
@@ -54,10 +54,15 @@ class MetropolisHastings:
     all these degrees are equal (exponential graphs), and row-stochastic otherwise.
     """
 
-    claims: ClassVar[Claims] = {"undirected": DOUBLY | NONNEGATIVE, "directed": _ROW | NONNEGATIVE}
+    claims: ClassVar[Claims] = {
+        "undirected": SYMMETRIC_STOCHASTIC | NONNEGATIVE,
+        "directed": _ROW_STOCHASTIC | NONNEGATIVE,
+    }
 
     def __call__(self, graph: Graph, /) -> Matrix:
-        return _from_edges(adjacency(graph), lambda incoming, outgoing: 1 / (1 + np.maximum(incoming, outgoing)))
+        return _weigh_edges(
+            graph_to_adjacency(graph), lambda incoming, outgoing: 1 / (1 + np.maximum(incoming, outgoing))
+        )
 
 
 class Metropolis:
@@ -68,14 +73,17 @@ class Metropolis:
     in-degree of the receiver and the out-degree of the sender.
     """
 
-    claims: ClassVar[Claims] = {"undirected": DOUBLY | NONNEGATIVE, "directed": _ROW | NONNEGATIVE}
+    claims: ClassVar[Claims] = {
+        "undirected": SYMMETRIC_STOCHASTIC | NONNEGATIVE,
+        "directed": _ROW_STOCHASTIC | NONNEGATIVE,
+    }
 
     def __call__(self, graph: Graph, /) -> Matrix:
-        A = adjacency(graph)
-        W = _from_edges(A, lambda incoming, outgoing: 1 / np.maximum(incoming, outgoing))
-        own = W.diagonal()
-        own[np.abs(own) <= np.finfo(np.float64).eps * (np.diff(A.indptr) + 1)] = 0  # zero up to rounding
-        return as_matrix(W - sparse.diags_array(W.diagonal() - own))
+        A = graph_to_adjacency(graph)
+        W = _weigh_edges(A, lambda incoming, outgoing: 1 / np.maximum(incoming, outgoing))
+        diagonal = W.diagonal()
+        diagonal[np.abs(diagonal) <= np.finfo(np.float64).eps * (np.diff(A.indptr) + 1)] = 0  # zero up to rounding
+        return as_matrix(W - sparse.diags_array(W.diagonal() - diagonal))
 
 
 class Uniform:
@@ -84,10 +92,10 @@ class Uniform:
     If degrees differ, the nodes converge to an average weighted by 1 + d_i instead of the mean.
     """
 
-    claims: ClassVar[Claims] = {"undirected": _ROW | NONNEGATIVE, "directed": _ROW | NONNEGATIVE}
+    claims: ClassVar[Claims] = {"undirected": _ROW_STOCHASTIC | NONNEGATIVE, "directed": _ROW_STOCHASTIC | NONNEGATIVE}
 
     def __call__(self, graph: Graph, /) -> Matrix:
-        return _from_edges(adjacency(graph), lambda incoming, outgoing: 1 / (1 + incoming))
+        return _weigh_edges(graph_to_adjacency(graph), lambda incoming, outgoing: 1 / (1 + incoming))
 
 
 class MaxDegree:
@@ -96,11 +104,14 @@ class MaxDegree:
     Doubly stochastic on directed graphs if every node has equal in- and out-degree.
     """
 
-    claims: ClassVar[Claims] = {"undirected": DOUBLY | NONNEGATIVE, "directed": _ROW | NONNEGATIVE}
+    claims: ClassVar[Claims] = {
+        "undirected": SYMMETRIC_STOCHASTIC | NONNEGATIVE,
+        "directed": _ROW_STOCHASTIC | NONNEGATIVE,
+    }
 
     def __call__(self, graph: Graph, /) -> Matrix:
-        return _from_edges(
-            adjacency(graph),
+        return _weigh_edges(
+            graph_to_adjacency(graph),
             lambda incoming, outgoing: np.full(incoming.shape, 1 / (1 + incoming.max(initial=0))),
         )
 
@@ -114,19 +125,19 @@ class BestConstant:
         ValueError: If called with a directed graph.
     """
 
-    claims: ClassVar[Claims] = {"undirected": DOUBLY}
+    claims: ClassVar[Claims] = {"undirected": SYMMETRIC_STOCHASTIC}
 
     def __call__(self, graph: Graph, /) -> Matrix:
-        neighbors = adjacency(graph)
+        neighbors = graph_to_adjacency(graph)
         require_undirected(neighbors, "BestConstant", "gossipsim.network.MetropolisHastings")
         largest_degree = float(neighbors.sum(axis=1).max())
         if largest_degree == 0:
             return as_matrix(sparse.eye_array(neighbors.shape[0]))
         # I - L / (2 d_max) is a mixing matrix whose eigenvalues are those of L, mapped.
-        half_step = _from_edges(neighbors, lambda incoming, outgoing: np.full(incoming.shape, 0.5 / largest_degree))
-        smallest, largest = (2 * largest_degree * (1 - value) for value in extremes(half_step))
+        half_step = _weigh_edges(neighbors, lambda incoming, outgoing: np.full(incoming.shape, 0.5 / largest_degree))
+        smallest, largest = (2 * largest_degree * (1 - value) for value in find_extreme_eigenvalues(half_step))
         step = 2 / (smallest + largest)
-        return _from_edges(neighbors, lambda incoming, outgoing: np.full(incoming.shape, step))
+        return _weigh_edges(neighbors, lambda incoming, outgoing: np.full(incoming.shape, step))
 
 
 class Lazy:
@@ -164,11 +175,14 @@ class Push:
     Push-sum methods correct this by dividing by a weight that is mixed in the same way.
     """
 
-    claims: ClassVar[Claims] = {"undirected": _COLUMN | NONNEGATIVE, "directed": _COLUMN | NONNEGATIVE}
+    claims: ClassVar[Claims] = {
+        "undirected": _COLUMN_STOCHASTIC | NONNEGATIVE,
+        "directed": _COLUMN_STOCHASTIC | NONNEGATIVE,
+    }
 
     def __call__(self, graph: Graph, /) -> Matrix:
-        reversed_edges = as_matrix(adjacency(graph).T)
-        return as_matrix(_from_edges(reversed_edges, lambda incoming, outgoing: 1 / (1 + incoming)).T)
+        reversed_edges = as_matrix(graph_to_adjacency(graph).T)
+        return as_matrix(_weigh_edges(reversed_edges, lambda incoming, outgoing: 1 / (1 + incoming)).T)
 
 
 class Sinkhorn:
@@ -181,12 +195,12 @@ class Sinkhorn:
         ValueError: If called with a directed graph.
     """
 
-    claims: ClassVar[Claims] = {"undirected": DOUBLY | NONNEGATIVE}
+    claims: ClassVar[Claims] = {"undirected": SYMMETRIC_STOCHASTIC | NONNEGATIVE}
 
     def __call__(self, graph: Graph, /) -> Matrix:
-        neighbors = adjacency(graph)
+        neighbors = graph_to_adjacency(graph)
         require_undirected(neighbors, "Sinkhorn", "gossipsim.network.MetropolisHastings")
-        scale = _balance(as_matrix(neighbors + sparse.eye_array(neighbors.shape[0])))
+        scale = _find_balancing_scale(as_matrix(neighbors + sparse.eye_array(neighbors.shape[0])))
         W = neighbors.copy()
         receivers = np.repeat(np.arange(W.shape[0]), np.diff(W.indptr))
         W.data = scale[receivers] * scale[W.indices]
@@ -218,7 +232,7 @@ class FromFile:
             W = as_matrix(table)
         except ValueError as error:
             raise ValueError(f"FromFile: path: no mixing matrix in {path}: {error}") from error
-        self._W, self.notes = unrounded(W)
+        self._W, self.notes = restore_unit_sums(W)
 
     def __call__(self, graph: Graph, /) -> Matrix:
         return self._W.copy()
@@ -242,51 +256,53 @@ class Own:
         )
 
 
-def adjacency(graph: Graph) -> Matrix:
+def graph_to_adjacency(graph: Graph) -> Matrix:
     """Adjacency matrix (n, n) in networkx's order of the nodes: A[i, j] = 1 if i receives from j, i != j."""
     n = graph.number_of_nodes()
     index = {node: position for position, node in enumerate(graph)}
-    heard_by = [neighbors for _, neighbors in graph.adjacency()]
-    senders = np.repeat(np.arange(n), list(map(len, heard_by)))
-    receivers = np.fromiter(map(index.__getitem__, chain.from_iterable(heard_by)), dtype=np.int64, count=len(senders))
-    proper = senders != receivers
-    senders, receivers = senders[proper], receivers[proper]
+    listeners = [neighbors for _, neighbors in graph.adjacency()]
+    senders = np.repeat(np.arange(n), list(map(len, listeners)))
+    receivers = np.fromiter(map(index.__getitem__, chain.from_iterable(listeners)), dtype=np.int64, count=len(senders))
+    off_diagonal = senders != receivers
+    senders, receivers = senders[off_diagonal], receivers[off_diagonal]
     A: Matrix = sparse.csr_array((np.ones(len(senders)), (receivers, senders)), shape=(n, n))
     A.sort_indices()
     return A
 
 
-def _from_edges(A: Matrix, weight: Callable[[Vector, Vector], Vector]) -> Matrix:
+def _weigh_edges(A: Matrix, weight: Callable[[Vector, Vector], Vector]) -> Matrix:
     """W from a function of the receivers' in-degrees and the senders' out-degrees, for all edges at once."""
     incoming, outgoing = (np.asarray(A.sum(axis=axis), dtype=np.float64) for axis in (1, 0))
     receivers = np.repeat(np.arange(A.shape[0]), np.diff(A.indptr))
     W = A.copy()
     W.data = weight(incoming[receivers], outgoing[A.indices])
-    return as_matrix(W + sparse.diags_array(_rest(W)))
+    return as_matrix(W + sparse.diags_array(_compute_self_weights(W)))
 
 
-def _rest(W: Matrix) -> Vector:
+def _compute_self_weights(W: Matrix) -> Vector:
     """One minus each row's sum. If that equals the weight of every neighbor up to rounding, exactly this weight.
 
     The rows of a complete graph are then bitwise equal, and need to be mixed only once.
     """
     rest: Vector = np.asarray(1 - W.sum(axis=1), dtype=np.float64)
     degrees = np.diff(W.indptr)
-    some = np.flatnonzero(degrees)
-    least, most = (extreme.reduceat(W.data, W.indptr[some]) for extreme in (np.minimum, np.maximum))
-    even = (least == most) & (np.abs(rest[some] - least) <= np.finfo(np.float64).eps * (degrees[some] + 1))
-    rest[some[even]] = least[even]
+    connected = np.flatnonzero(degrees)
+    min_weight, max_weight = (extreme.reduceat(W.data, W.indptr[connected]) for extreme in (np.minimum, np.maximum))
+    uniform = (min_weight == max_weight) & (
+        np.abs(rest[connected] - min_weight) <= np.finfo(np.float64).eps * (degrees[connected] + 1)
+    )
+    rest[connected[uniform]] = min_weight[uniform]
     return rest
 
 
-def require_undirected(A: Matrix, weights: str, instead: str) -> None:
+def require_undirected(A: Matrix, weights: str, alternative: str) -> None:
     if abs(A - A.T).nnz:
         raise ValueError(
-            f"{weights} needs an undirected graph, got a directed one; use {instead} or an undirected topology"
+            f"{weights} needs an undirected graph, got a directed one; use {alternative} or an undirected topology"
         )
 
 
-def _balance(B: Matrix) -> Vector:
+def _find_balancing_scale(B: Matrix) -> Vector:
     """Finds x > 0 (n,) such that x_i B_ij x_j has unit row sums, for a symmetric B >= 0 with a positive diagonal.
 
     y = log x minimizes the strictly convex sum_ij e^(y_i + y_j) B_ij / 2 - sum_i y_i. Newton's method, because
@@ -303,7 +319,7 @@ def _balance(B: Matrix) -> Vector:
             break
         if error < best_error:
             best, best_error = y, error
-        if error <= _BALANCED:
+        if error <= _BALANCE_TOLERANCE:
             break
         step, _ = cg(scaled + sparse.diags_array(sums), 1 - sums, rtol=1e-6, M=sparse.diags_array(0.5 / sums))
         y = y + step / max(1.0, float(np.abs(step).max()))

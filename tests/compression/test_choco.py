@@ -180,7 +180,7 @@ def test_exchanges_keep_the_mean_and_reach_it(name: str, tmp_path: Path) -> None
     assert gossip.consensus < 0.4 * consensus
 
 
-def test_without_compression_it_is_local_steps_then_gossip(tmp_path: Path) -> None:
+def test_choco_without_compression_is_local_steps_then_gossip(tmp_path: Path) -> None:
     choco = _config(tmp_path, "star", {"compressor": _spec("Identity")})  # gamma = delta/(2 - delta) = 1
     plain = choco | {"strategy": "gossipsim.strategies.LocalThenGossip"}
     found, expected = (testing.trajectory(Parts(plan(config).runs[0]), 40) for config in (choco, plain))
@@ -212,7 +212,7 @@ def test_layout_and_recorded_bytes(tmp_path: Path) -> None:
 
 @pytest.mark.sampled(3)
 @compressors
-def test_one_node_is_the_plain_optimizer_to_the_bit(name: str, tmp_path: Path) -> None:
+def test_one_node_matches_the_plain_optimizer_bitwise(name: str, tmp_path: Path) -> None:
     spec, _, gamma = COMPRESSORS[name]
     compressor = spec | {"params": _for_many(spec)}
     strategy = helpers.spec("gossipsim.strategies.choco.CHOCO", compressor=compressor, gamma=gamma)
@@ -296,12 +296,12 @@ def test_a_gamma_that_is_too_large_diverges_and_the_default_does_not(
         ),
     ],
 )
-def test_refusals(make: Callable[[], CHOCO], message: str) -> None:
+def test_choco_rejects_invalid_arguments(make: Callable[[], CHOCO], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         make()
 
 
-def test_a_compressor_that_is_no_contraction_is_refused(tmp_path: Path) -> None:
+def test_non_contracting_compressor_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"compressor: QSGD is not a contraction for d=12.* set unbiased to false"):
         _Gossip(tmp_path, "ring", {"compressor": _spec("QSGD", levels=1)})
 

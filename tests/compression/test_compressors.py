@@ -57,7 +57,7 @@ def _error(compressor: Compressor, row: torch.Tensor, draws: int = 200) -> np.nd
 
 @compressors
 @pytest.mark.parametrize("seed", [0, 1, 2])
-def test_it_is_what_numpy_makes_of_the_same_draws(name: str, seed: int) -> None:
+def test_compressors_match_numpy_references(name: str, seed: int) -> None:
     compressor, reference = SUBJECTS[name]
     ours, theirs, row = _stream(seed), _stream(seed), _row(seed=seed)
     for _ in range(3):  # the streams stay in step
@@ -72,7 +72,7 @@ def test_it_is_what_numpy_makes_of_the_same_draws(name: str, seed: int) -> None:
     "shapes",
     [[(1,)], [()], [(17,)], [(1, 1)], [(3, 7), (3,)], [(20, 30)], [(8, 4, 3, 3), (8,), (8,)], [(13,)] * 9, [(2, 64)]],
 )
-def test_the_size_of_a_payload(name: str, dtype: torch.dtype, shapes: list[tuple[int, ...]]) -> None:
+def test_nbytes_is_the_size_of_the_payload(name: str, dtype: torch.dtype, shapes: list[tuple[int, ...]]) -> None:
     sizes = [torch.Size(shape) for shape in shapes]
     d = sum(shape.numel() for shape in sizes)
     compressor, _ = SUBJECTS[name]
@@ -88,7 +88,7 @@ def test_the_size_of_a_payload(name: str, dtype: torch.dtype, shapes: list[tuple
     assert not decoded.any()  # zero stays zero
 
 
-def test_sizes_by_hand() -> None:
+def test_payload_sizes_match_known_values() -> None:
     shapes = [torch.Size((100, 50)), torch.Size((100,))]
     sizes = {
         Identity(): 5100 * 4,
@@ -113,7 +113,7 @@ def test_sizes_by_hand() -> None:
 @pytest.mark.parametrize(
     ("kind", "scale"), [("Gaussian", 1.0), ("Gaussian", 1e30), ("one entry", 1e-30), ("equal", 1e30), ("graded", 1e-30)]
 )
-def test_contraction(name: str, kind: str, scale: float) -> None:
+def test_compressors_satisfy_their_contraction_bound(name: str, kind: str, scale: float) -> None:
     """E||Q(x) - x||^2 <= (1 - delta) ||x||^2, or omega ||x||^2, to four standard errors of the mean of 200 draws."""
     rows = {
         "Gaussian": _row(),
@@ -131,7 +131,7 @@ def test_contraction(name: str, kind: str, scale: float) -> None:
         assert errors.mean() <= compressor.omega(D) + noise
 
 
-def test_where_the_bounds_are_attained() -> None:
+def test_contraction_bounds_are_attained() -> None:
     ones = torch.ones(D, dtype=torch.float64)
     spike = torch.eye(D, dtype=torch.float64)[5]
     assert _error(TopK(k=11), ones, 1)[0] == pytest.approx(1 - 11 / D, abs=1e-12)
@@ -152,7 +152,7 @@ def test_low_rank_of_equal_singular_values() -> None:
         assert float((error * error).sum() / 6) == pytest.approx(1 - LowRank(2).contraction(54, shapes), abs=1e-12)
 
 
-def test_low_rank_is_exact_where_the_rank_is_low_and_nearly_the_best_with_more_iterations() -> None:
+def test_low_rank_is_exact_for_low_ranks_and_near_optimal_with_more_iterations() -> None:
     shapes, stream = [torch.Size((12, 2, 10))], _stream()
     U, V = (torch.randn(n, 3, dtype=torch.float64, generator=stream) for n in (12, 20))
     row = (U @ V.T).reshape(-1)
@@ -191,7 +191,7 @@ def test_qsgd_is_unbiased(levels: int) -> None:
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("unbiased", [True, False])
-def test_rand_k_is_unbiased_where_it_says_so(unbiased: bool) -> None:
+def test_rand_k_is_unbiased_if_requested(unbiased: bool) -> None:
     row, stream, compressor = _row(20), _stream(), RandK(k=7, unbiased=unbiased)
     draws = torch.stack([compress(row, compressor, [], stream) for _ in range(1500)])
     assert compressor.unbiased == unbiased
@@ -233,7 +233,7 @@ def test_top_k_of_a_large_row() -> None:
     assert np.array_equal(values.numpy(), row.numpy()[expected])
 
 
-def test_a_share_is_rounded_to_the_nearest_number() -> None:
+def test_fraction_is_rounded_to_the_nearest_count() -> None:
     """0.07 * 100 is a little above 7 in floating point."""
     assert [TopK(0.07).nbytes(d, 4, []) // 8 for d in (1, 7, 8, 100, 107, 108)] == [1, 1, 1, 7, 7, 8]
 
@@ -241,7 +241,7 @@ def test_a_share_is_rounded_to_the_nearest_number() -> None:
 @compressors
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_nothing_hides_a_divergence(name: str, bad: float, dtype: torch.dtype) -> None:
+def test_compressors_propagate_non_finite_values(name: str, bad: float, dtype: torch.dtype) -> None:
     compressor, _ = SUBJECTS[name]
     for place in (0, 20, 40, D - 1):
         row = _row(dtype=dtype)
@@ -283,7 +283,7 @@ def test_draws_do_not_depend_on_the_row(name: str) -> None:
 
 
 @compressors
-def test_the_row_is_left_alone(name: str) -> None:
+def test_compressors_do_not_modify_the_row(name: str) -> None:
     """And the payload is not a view of it."""
     compressor, _ = SUBJECTS[name]
     row = _row()
@@ -296,7 +296,7 @@ def test_the_row_is_left_alone(name: str) -> None:
 
 
 @compressors
-def test_a_row_of_one_number(name: str) -> None:
+def test_compressors_support_rows_of_one_entry(name: str) -> None:
     compressor, _ = SUBJECTS[name]
     if name in ("top 11", "random 11"):
         return
@@ -342,7 +342,7 @@ def test_a_compressor_needs_no_base_class() -> None:
         (lambda: LowRank(2, 0), "iterations: expected an integer >= 1, got 0"),
     ],
 )
-def test_refusals(make: Any, message: str) -> None:
+def test_compressors_reject_invalid_arguments(make: Any, message: str) -> None:
     with pytest.raises(ValueError) as refused:
         make()
     assert str(refused.value) == message

@@ -31,7 +31,7 @@ def _network(name: str, nodes: int) -> Network:
         for nodes in ((10,) if name == "matcha" else (10, 300, 1000))
     ],
 )
-def test_an_exchange_keeps_the_mean_but_for_rounding(name: str, nodes: int) -> None:
+def test_exchange_preserves_the_mean_up_to_rounding(name: str, nodes: int) -> None:
     network = _network(name, nodes)
     apart = torch.randn(network.nodes, 50, generator=torch.Generator().manual_seed(0))
     for X in (apart, apart[:1].expand_as(apart).clone(), apart.double()):

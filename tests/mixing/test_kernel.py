@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossipsim.mixing import Exchange, Mix, kernel
-from gossipsim.mixing.kernel import by_torch, combine, sums
-from gossipsim.mixing.plan import MixingPlan, mixing_plan
+from gossipsim.mixing.kernel import combine, combine_with_torch, sums
+from gossipsim.mixing.plan import MixingPlan, build_mixing_plan
 from gossipsim.network import Network, complete, ring
 from gossipsim.world import Arriving, World
 from tests.mixing.definition import bits, by_definition
@@ -38,7 +38,7 @@ def matrices(rng: np.random.Generator, n: int, density: float, *, alike: bool) -
 def parts(W: sp.csr_array, X: torch.Tensor, size: int) -> list[tuple[MixingPlan, torch.Tensor, torch.Tensor]]:
     """For each of `size` processes its plan, its rows, and those that it receives."""
     worlds = [World(len(X), Seat(rank, size)) for rank in range(size)]  # type: ignore[arg-type]
-    plans = [mixing_plan(W, world) for world in worlds]
+    plans = [build_mixing_plan(W, world) for world in worlds]
     found = []
     for world, plan in zip(worlds, plans, strict=True):
         arriving = [torch.tensor(worlds[peer].hosted)[dict(plans[peer].sends)[world.rank]] for peer, _ in plan.receives]
@@ -58,7 +58,7 @@ def parts(W: sp.csr_array, X: torch.Tensor, size: int) -> list[tuple[MixingPlan,
     size=st.sampled_from([1, 2, 3, "n"]),
     alike=st.booleans(),
 )
-def test_the_bits_are_those_of_the_definition(
+def test_kernel_matches_the_definition_bitwise(
     seed: int, n: int, d: int, dtype: torch.dtype, density: float, size: int | str, alike: bool
 ) -> None:
     rng = np.random.default_rng(seed)
@@ -74,7 +74,9 @@ def test_the_bits_are_those_of_the_definition(
     for (plan, hosted, received), out in zip(found, new, strict=True):
         combine(plan, hosted, Arriving.there(received), out)
     assert bits(torch.cat(new)) == expected
-    in_torch = [by_torch(torch.cat([hosted, received]), plan.terms, len(hosted)) for plan, hosted, received in found]
+    in_torch = [
+        combine_with_torch(torch.cat([hosted, received]), plan.terms, len(hosted)) for plan, hosted, received in found
+    ]
     assert bits(torch.cat(in_torch)) == expected
     for plan, hosted, received in found:
         combine(plan, hosted, Arriving.there(received), hosted)
@@ -100,15 +102,15 @@ def test_blocks_of_columns_do_not_change_the_bits(
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("n", [5, 7, 49, 100])
-def test_equal_sums_are_formed_once(n: int, dtype: torch.dtype) -> None:
-    plan = mixing_plan(Network(n, complete(n)).matrix(0), World(n))
+def test_equal_sums_are_computed_once(n: int, dtype: torch.dtype) -> None:
+    plan = build_mixing_plan(Network(n, complete(n)).matrix(0), World(n))
     formed, copied = plan.sums(dtype)
     assert (formed.count, copied.count) == (1, n - 1)
-    formed, copied = mixing_plan(Network(n, ring(n)).matrix(0), World(n)).sums(dtype)
+    formed, copied = build_mixing_plan(Network(n, ring(n)).matrix(0), World(n)).sums(dtype)
     assert (formed.count, copied.count) == (n, 0)
 
 
-def test_other_kinds_of_numbers_are_left_to_torch() -> None:
+def test_other_dtypes_fall_back_to_torch() -> None:
     X = torch.randn(6, 40, generator=torch.Generator().manual_seed(0)).to(torch.bfloat16)
     mix = Mix(World(6), Network(6, ring(6)))
     assert sums.of(torch.bfloat16) is None
@@ -126,7 +128,7 @@ def test_without_a_compiler_the_bits_are_the_same(monkeypatch: pytest.MonkeyPatc
     assert bits(X) == bits(expected)
 
 
-def test_machine_code_is_made_here() -> None:
+def test_kernel_compiles_for_float32_and_float64() -> None:
     """The other tests would pass without it."""
     assert sums.of(torch.float32) is not None
     assert sums.of(torch.float64) is not None
@@ -138,7 +140,7 @@ def finished(exchange: Exchange, out: torch.Tensor) -> torch.Tensor:
     return out
 
 
-def test_results_go_where_they_are_wanted() -> None:
+def test_finish_writes_to_out() -> None:
     X = torch.randn(6, 40, generator=torch.Generator().manual_seed(0))
     mix, before = Mix(World(6), Network(6, ring(6))), X.clone()
     expected = mix(X)
@@ -150,7 +152,7 @@ def test_results_go_where_they_are_wanted() -> None:
     assert mix.traffic.messages == 5 * 12
 
 
-def test_an_exchange_is_on_record_once_it_is_finished() -> None:
+def test_exchange_is_recorded_when_it_finishes() -> None:
     X = torch.zeros(6, 40)
     mix = Mix(World(6), Network(6, ring(6)))
     exchange = mix.begin(X)

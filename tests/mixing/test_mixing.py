@@ -34,7 +34,7 @@ def _rows(nodes: int, d: int, dtype: torch.dtype = torch.float64) -> torch.Tenso
 
 
 @pytest.mark.parametrize("name", GRAPHS)
-def test_it_is_the_product_with_w(name: str) -> None:
+def test_mix_is_the_product_with_w(name: str) -> None:
     network = _network(name)
     X = _rows(network.nodes, 50)
     expected = network.matrix(0).toarray() @ X.numpy()
@@ -43,14 +43,14 @@ def test_it_is_the_product_with_w(name: str) -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("name", GRAPHS)
-def test_its_bits_are_those_of_the_definition(name: str, dtype: torch.dtype) -> None:
+def test_mix_matches_the_definition_bitwise(name: str, dtype: torch.dtype) -> None:
     network = _network(name)
     X = _rows(network.nodes, 300, dtype)
     expected = by_definition(network.matrix(0), X.numpy())
     assert bits(Mix(World(network.nodes), network)(X)) == bits(expected)
 
 
-def test_a_direction_is_from_sender_to_receiver() -> None:
+def test_directed_edges_run_from_sender_to_receiver() -> None:
     """On 0 -> 1 -> 2 a change travels along the arrows only: W[i, j] is what i gives to what it has from j."""
     network = Network(3, nx.DiGraph([(0, 1), (1, 2)]))
     X = torch.tensor([[1.0], [0.0], [0.0]], dtype=torch.float64)
@@ -68,7 +68,7 @@ def test_one_node_gets_its_row_back_exactly() -> None:
     assert mix.traffic == Traffic(messages=0, bytes_sent=0)
 
 
-def test_the_result_is_a_new_matrix_and_the_argument_is_left_alone() -> None:
+def test_mix_returns_a_new_matrix_and_keeps_its_argument() -> None:
     network = _network("complete")
     X = _rows(network.nodes, 5)
     before = X.clone()
@@ -118,7 +118,7 @@ def test_a_changing_graph_mixes_with_the_matrix_of_its_round() -> None:
         assert np.abs(X.numpy() - expected).max() < 1e-12
 
 
-def test_one_node_keeps_nothing_of_its_argument() -> None:
+def test_one_node_result_does_not_alias_its_argument() -> None:
     X = _rows(1, 3)
     Mix(World(1), Network(1, nx.empty_graph(1)))(X).zero_()
     assert bool(X.abs().min() > 0)

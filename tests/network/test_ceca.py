@@ -119,14 +119,14 @@ def recursion(steps: int, ports: int, nodes: int = N) -> Any:
 
 
 @pytest.mark.parametrize(("nodes", "ports"), [(6, 2), (6, 1), (5, 2), (3, 2), (2, 1)])
-def test_strategy_is_its_recursion(nodes: int, ports: int, tmp_path: Any) -> None:
+def test_ceca_strategy_matches_its_recursion(nodes: int, ports: int, tmp_path: Any) -> None:
     results = gossipsim.run(config(tmp_path, steps=110, nodes=nodes, ports=ports))
     assert results.runs[0].status == "complete", results.runs[0].error
     np.testing.assert_allclose(results.runs[0].parameters(), recursion(110, ports, nodes), rtol=0, atol=1e-12)
 
 
 @pytest.mark.slow
-def test_laws(tmp_path: Any) -> None:
+def test_ceca_obeys_the_laws(tmp_path: Any) -> None:
     testing.layout(config(tmp_path, steps=5, nodes=5))
     testing.mean_preservation(config(tmp_path))
     testing.traffic(config(tmp_path, nodes=5))
@@ -156,12 +156,12 @@ def test_strategy_refuses_other_exchanges(network_: dict[str, Any], says: str, t
         (lambda: CECA(0), "n: expected an integer >= 1, got 0"),
     ],
 )
-def test_refusals(call: Any, says: str) -> None:
+def test_ceca_rejects_invalid_arguments(call: Any, says: str) -> None:
     with pytest.raises(ValueError) as error:
         call()
     assert says in str(error.value)
 
 
-def test_one_node() -> None:
+def test_ceca_with_one_node() -> None:
     assert Network(1, CECA(1)).matrix(3).toarray().tolist() == [[1.0]]
     assert MetropolisHastings()(network.CECA(1, ports=1).graph(0)).toarray().tolist() == [[1.0]]

@@ -41,25 +41,25 @@ def rounds(timer, count, W=RING, steps=1):
     return timer.seconds
 
 
-def test_nothing_that_takes_time_has_no_clock():
+def test_links_without_durations_have_no_clock():
     assert Links(drop=0.5).clock(N, 0) is None
     assert Links(compute=0).clock(N, 0).now == 0
 
 
 @pytest.mark.parametrize("steps", [1, 4])
-def test_equal_nodes(steps):
+def test_clock_of_equal_nodes_matches_closed_form(steps):
     """T rounds take T (steps c + l + bytes/r)."""
     found = rounds(clock(compute=C, latency=L, bandwidth=BANDWIDTH), 20, steps=steps)
     np.testing.assert_array_equal(found, 20 * (steps * C + L + BYTES / BANDWIDTH))
 
 
-def test_only_what_is_given_takes_time():
+def test_unset_durations_take_no_time():
     assert rounds(clock(compute=C), 5).tolist() == [5 * C] * N
     assert rounds(clock(latency=L), 5).tolist() == [5 * L] * N
     assert rounds(clock(bandwidth=BANDWIDTH), 5).tolist() == [5 * 0.5] * N
 
 
-def test_a_straggler_delays_those_within_k_hops():
+def test_straggler_delays_nodes_within_k_hops():
     """From round d on, a node at distance d has waited for T - d + 1 slow steps, d - 1 others and d messages."""
     m, slow = L + BYTES / BANDWIDTH, 10 * C  # more than a message each way and a step: it waits for nobody
     timer = clock(compute=Stragglers(base=C, nodes=[3]), latency=L, bandwidth=BANDWIDTH)
@@ -96,7 +96,7 @@ def by_events(W, compute, delay, count):
 
 
 @pytest.mark.parametrize("graph", ["directed", "random", "star"])
-def test_against_an_event_queue(graph):
+def test_clock_matches_an_event_queue(graph):
     graphs = {
         "directed": Push()(exponential(N)),
         "random": MetropolisHastings()(nx.erdos_renyi_graph(N, 0.4, seed=2)),
@@ -111,7 +111,7 @@ def test_against_an_event_queue(graph):
     np.testing.assert_allclose(found, expected, rtol=1e-13)
 
 
-def test_meetings_wait_for_the_slowest_of_those_who_take_part():
+def test_all_reduce_waits_for_the_slowest_participant():
     delay = np.random.default_rng(0).uniform(1, 2, (N, N))
     timer = clock(compute=PerNode(np.arange(N) + 1.0), latency=PerEdge(delay))
     timer.work(EVERYONE)
@@ -127,7 +127,7 @@ def test_meetings_wait_for_the_slowest_of_those_who_take_part():
     np.testing.assert_array_equal(alone.seconds, C)
 
 
-def test_a_server_waits_for_the_slowest_of_those_who_take_part():
+def test_server_waits_for_the_slowest_participant():
     delay = np.random.default_rng(0).uniform(1, 2, (N, N))
     timer = clock(compute=PerNode(np.arange(N) + 1.0), latency=PerEdge(delay))
     timer.work(EVERYONE)
@@ -140,7 +140,7 @@ def test_a_server_waits_for_the_slowest_of_those_who_take_part():
     np.testing.assert_array_equal(timer.seconds, expected)
 
 
-def test_everyone_at_a_server_and_back():
+def test_server_round_trip_matches_closed_form():
     """T (c + 2 (l + bytes/r))"""
     timer = clock(compute=C, latency=L, bandwidth=BANDWIDTH)
     for _ in range(7):
@@ -150,7 +150,7 @@ def test_everyone_at_a_server_and_back():
     assert timer.now == 7 * (C + 2 * (L + BYTES / BANDWIDTH))
 
 
-def test_time_passes_for_those_who_are_away():
+def test_clocks_of_absent_nodes_advance():
     timer = clock(compute=PerNode([1.0, 2.0, 3.0, 4.0, 50.0, 1.0, 1.0, 1.0]))
     away = np.isin(np.arange(N), [3, 4])
     timer.work(EVERYONE)
@@ -162,7 +162,7 @@ def test_time_passes_for_those_who_are_away():
     assert timer.now == 50.0
 
 
-def test_who_is_next():
+def test_next_to_finish_orders_nodes_by_time_then_id():
     """Node i finishes at multiples of c_i, ties by the lowest id; the others do not wait."""
     pace = np.array([3.0, 2.0, 7.0, 2.5])
     timer = Clock(4, 0, PerNode(pace))
@@ -174,7 +174,7 @@ def test_who_is_next():
     assert found == sorted((k * c, i) for i, c in enumerate(pace) for k in range(1, 40))[:30]
 
 
-def test_nobody_who_is_away_is_next():
+def test_next_to_finish_skips_absent_nodes():
     timer = Clock(3, 0, PerNode([1.0, 2.0, 3.0]))
     for _ in range(4):
         node = timer.next_to_finish(np.array([False, True, True]))
@@ -183,7 +183,7 @@ def test_nobody_who_is_away_is_next():
     assert timer.now == 6.0
 
 
-def test_a_trace_goes_by_the_steps_of_each_node(tmp_path):
+def test_compute_trace_is_indexed_by_each_nodes_step(tmp_path):
     table = np.arange(1.0, 7.0).reshape(3, 2)
     np.save(tmp_path / "t.npy", table)
     np.savetxt(tmp_path / "t.csv", table, delimiter=",")
@@ -195,7 +195,7 @@ def test_a_trace_goes_by_the_steps_of_each_node(tmp_path):
         assert timer.seconds.tolist() == [1 + 3 + 5 + 1, 2 + 4 + 6]  # 4 steps and 3
 
 
-def test_a_trace_of_messages_goes_by_the_exchanges_and_senders(tmp_path):
+def test_message_trace_is_indexed_by_exchange_and_sender(tmp_path):
     np.save(tmp_path / "t.npy", np.array([[1.0, 10.0], [2.0, 20.0]]))
     timer = clock(2, latency=Trace(str(tmp_path / "t.npy")))
     W = MetropolisHastings()(nx.path_graph(2))
@@ -218,7 +218,7 @@ ENDS = np.zeros(1000, dtype=np.int64)
         (Exponential(2.0), 2.0 * np.log(2), 2.0),
     ],
 )
-def test_distributions(model, median, mean):
+def test_random_durations_follow_their_distributions(model, median, mean):
     for draw in (lambda: model.of_nodes(STEPS, RNG), lambda: model.of_edges(ENDS, ENDS, 0, RNG)):
         values = np.concatenate([draw() for _ in range(40)])
         assert np.median(values) == pytest.approx(median, rel=0.04)
@@ -226,7 +226,7 @@ def test_distributions(model, median, mean):
         assert values.min() > 0
 
 
-def test_stragglers():
+def test_stragglers_slow_down_selected_nodes():
     nodes = len(STEPS)
     always = Stragglers(base=2.0, fraction=0.125, slowdown=5).of_nodes(STEPS, RNG)
     assert np.count_nonzero(always == 10) == 125
@@ -243,7 +243,7 @@ def test_stragglers():
     assert (Stragglers(fraction=0.0).of_nodes(STEPS, RNG) == 1).all()
 
 
-def test_draws_are_those_of_the_seed():
+def test_random_durations_depend_on_the_seed():
     found = {seed: rounds(clock(seed=seed, compute=Exponential(1.0), latency=Exponential(1.0)), 4) for seed in (0, 1)}
     assert (found[0] != found[1]).all()
     again = rounds(clock(seed=0, compute=Exponential(1.0), latency=Exponential(1.0)), 4)
@@ -275,12 +275,12 @@ def test_draws_are_those_of_the_seed():
         (lambda: Links(latency=Stragglers()), "latency must be a number or a model of messages .* got Stragglers"),
     ],
 )
-def test_values_out_of_range(build, message):
+def test_duration_models_reject_values_out_of_range(build, message):
     with pytest.raises(ValueError, match=message):
         build()
 
 
-def test_sizes(tmp_path):
+def test_duration_models_of_wrong_size_are_reported(tmp_path):
     np.save(tmp_path / "t.npy", np.ones((5, 3)))
     trace = Trace(str(tmp_path / "t.npy"))
     links = Links(compute=Stragglers(base=PerNode([1.0])), latency=PerEdge(np.ones((3, 4)).tolist()), bandwidth=trace)
@@ -295,7 +295,7 @@ def test_sizes(tmp_path):
     assert not list(Links(compute=LogNormal(1.0, 1.0), bandwidth=trace).problems(3))
 
 
-def test_what_models_give_is_checked():
+def test_clock_validates_values_of_models():
     class Mine:
         def __init__(self, values):
             self.values = values

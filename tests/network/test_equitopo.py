@@ -33,7 +33,7 @@ def test_static_graphs_are_the_mean_of_their_basis(n, seed):
     np.testing.assert_allclose(matrices(undirected, 1)[0], (expected + expected.T) / 2, rtol=0, atol=1e-15)
 
 
-def test_all_hops_together_are_the_mean():
+def test_all_hops_together_give_the_exact_mean():
     n = 7
     assert np.abs(np.mean([basis(n, hop) for hop in range(1, n)], axis=0) - 1 / n).max() < 1e-15
 
@@ -136,7 +136,7 @@ def test_measured_contraction_per_round(make):
 
 
 @pytest.mark.parametrize("make", DYNAMIC)
-def test_one_peer_per_round_and_a_round_of_its_own(make):
+def test_dynamic_graphs_have_one_peer_and_reproducible_rounds(make):
     net = Network(15, make(15, seed=1), Own())
     again = make(15, seed=1)
     for t in (0, 3, 2, 7):
@@ -161,7 +161,7 @@ def test_one_peer_per_round_and_a_round_of_its_own(make):
         (lambda: OUEquiDyn(0), "n: expected an integer >= 1, got 0"),
     ],
 )
-def test_refusals(call, says):
+def test_equitopo_rejects_invalid_arguments(call, says):
     with pytest.raises(ValueError) as error:
         call()
     assert says in str(error.value)

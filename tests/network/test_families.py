@@ -49,7 +49,7 @@ def test_caterpillar_is_a_path_with_leaves(n, spine):
 
 
 @pytest.mark.parametrize("n", [4, 5, 8, 13, 16])
-def test_bottlenecks_are_networkx_s(n):
+def test_bottleneck_graphs_match_networkx(n):
     half, third = n // 2, max(n // 3, 1)
     if n % 2 == 0:
         assert edges(network.two_cliques(n)) == edges(nx.barbell_graph(half, 0))
@@ -62,7 +62,7 @@ def test_bottlenecks_are_networkx_s(n):
     assert edges(network.lollipop(n)) == edges(network.lollipop(n, (n + 1) // 2))
 
 
-def test_odd_two_cliques():
+def test_two_cliques_with_odd_node_count():
     graph = network.two_cliques(7)
     assert graph.number_of_edges() == 6 + 3 + 1
     assert list(nx.bridges(graph)) == [(3, 4)]
@@ -73,13 +73,13 @@ def test_odd_two_cliques():
     "name",
     ["directed_ring", "binary_tree", "caterpillar", "two_cliques", "barbell", "lollipop", "geometric", "base"],
 )
-def test_one_and_two_nodes(name, n):
+def test_families_support_one_and_two_nodes(name, n):
     certificate = Network(n, network.resolve(name)(n)).certificate()
     assert certificate["connected"]
     assert certificate["slem"] == pytest.approx(0, abs=1e-15)
 
 
-def test_geometric_joins_what_is_near():
+def test_geometric_joins_nearby_points():
     n, radius = 60, 0.4
     graph = network.geometric(n, radius, seed=3)
     points = np.random.default_rng(3).random((n, 2))
@@ -93,7 +93,7 @@ def test_geometric_connects_by_default(n):
     assert all(nx.is_connected(network.geometric(n, seed=seed)) for seed in range(10))
 
 
-def test_geometric_error_names_a_radius_that_does():
+def test_geometric_error_suggests_a_connecting_radius():
     with pytest.raises(ValueError, match=r"30 nodes drawn with seed 0 are not connected at radius 0\.05") as error:
         network.geometric(30, radius=0.05)
     needed = float(str(error.value).split("at least ")[1].split(",")[0])
@@ -155,24 +155,24 @@ def test_edge_list(tmp_path):
         (lambda: network.resolve("barbel"), "did you mean 'barbell'"),
     ],
 )
-def test_refusals_name_what_is_allowed(call, says):
+def test_family_errors_name_the_valid_values(call, says):
     with pytest.raises(ValueError) as error:
         call()
     assert says in str(error.value)
 
 
 @pytest.mark.parametrize(("text", "says"), [("0 1\n1 2 3\n", ":2: a line holds one edge"), ("# \n", "has no nodes")])
-def test_edge_list_refusals(tmp_path, text, says):
+def test_edge_list_rejects_invalid_files(tmp_path, text, says):
     file = tmp_path / "graph.txt"
     file.write_text(text)
     with pytest.raises(ValueError, match=says):
         network.edge_list(str(file))
 
 
-def test_a_long_edge_list_among_more_nodes_is_refused_from_its_beginning(tmp_path, monkeypatch):
+def test_long_edge_list_with_too_many_nodes_is_rejected_early(tmp_path, monkeypatch):
     file = tmp_path / "edges.csv"
     file.write_text("source,target\n" + "".join(f"{i},{i + 1}\n" for i in range(400)))
-    monkeypatch.setattr("gossipsim.network.edges._BEGINNING", 500)
+    monkeypatch.setattr("gossipsim.network.edges._PREVIEW_BYTES", 500)
     check_growth("gossipsim.network.edge_list", {"path": str(file)}, 401)
     with pytest.raises(ValueError, match=r"edges.csv has \d\d nodes in its first .* but network.nodes is 8"):
         check_growth("gossipsim.network.edge_list", {"path": str(file)}, 8)

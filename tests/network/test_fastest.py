@@ -53,7 +53,7 @@ class TestWeights:
 
     @pytest.mark.parametrize("weights", [FDLA(), FMMC()])
     @pytest.mark.parametrize("name", GRAPHS)
-    def test_claims(self, name, weights):
+    def test_fastest_weights_satisfy_their_claims(self, name, weights):
         graph = GRAPHS[name]
         W = weights(graph).toarray()
         assert np.array_equal(W, W.T)
@@ -64,7 +64,7 @@ class TestWeights:
         assert np.array_equal(W, weights(graph).toarray())
 
     @pytest.mark.parametrize("name", GRAPHS)
-    def test_nothing_is_faster(self, name):
+    def test_fastest_weights_beat_other_weights(self, name):
         """FDLA is the fastest of all symmetric weights, FMMC of all nonnegative ones."""
         graph = GRAPHS[name]
         fdla, fmmc = slem(FDLA(), graph), slem(FMMC(), graph)
@@ -75,7 +75,7 @@ class TestWeights:
 
     @pytest.mark.parametrize("weights", [FDLA(), FMMC()])
     @pytest.mark.parametrize("name", ["small example", "lollipop", "binary_tree", "random"])
-    def test_nothing_near_is_faster(self, name, weights):
+    def test_fastest_weights_are_locally_optimal(self, name, weights):
         """The problem is convex: a better W would make one of many random directions an improvement."""
         graph, rng = GRAPHS[name], np.random.default_rng(0)
         W = weights(graph).toarray()
@@ -96,12 +96,12 @@ class TestWeights:
                 assert np.linalg.norm(moved - 1 / n, 2) >= found - ACCURACY
 
     @pytest.mark.parametrize("name", ["path", "ring", "torus", "hypercube", "complete", "star"])
-    def test_edges_that_are_all_alike_have_one_weight(self, name):
+    def test_edge_transitive_graphs_get_one_weight(self, name):
         """FDLA has a constant weight on edge-transitive graphs, and on paths."""
         assert slem(FDLA(), GRAPHS[name]) == pytest.approx(slem(BestConstant(), GRAPHS[name]), abs=ACCURACY)
 
     @pytest.mark.parametrize("n", [2, 3, 8])
-    def test_closed_forms(self, n):
+    def test_fastest_weights_match_closed_forms(self, n):
         """A path: cos(pi / n), with weights 1/2 (Boyd, Diaconis, Sun and Xiao, 2006). A star of c clients: 1 - 1/c for
         FMMC, where weights of 1/c use up the hub; c / (c + 2) for FDLA, as the Laplacian has 1 and c + 1."""
         for weights in (FDLA(), FMMC()):
@@ -115,7 +115,7 @@ class TestWeights:
         assert spectrum(FDLA()(GRAPHS["star"])).nonnegative is False
         assert spectrum(FMMC()(GRAPHS["star"])).nonnegative is True
 
-    def test_in_a_network(self):
+    def test_fdla_works_in_a_network(self):
         certificate = Network(9, GRAPHS["lollipop"], FDLA()).certificate()
         assert certificate["doubly_stochastic"]
         assert certificate["weights"] == "gossipsim.network.FDLA"
@@ -127,17 +127,17 @@ class TestWeights:
 
 
 @pytest.mark.parametrize("weights", [FDLA(), FMMC()])
-def test_one_node(weights):
+def test_fastest_weights_with_one_node(weights):
     assert weights(network.ring(1)).toarray().tolist() == [[1.0]]
 
 
 @pytest.mark.parametrize("weights", [FDLA(), FMMC()])
-def test_one_way_edges_are_refused(weights):
+def test_directed_graphs_are_rejected(weights):
     with pytest.raises(ValueError, match="needs an undirected graph"):
         weights(network.directed_ring(4))
 
 
-def test_without_cvxpy_it_says_how_to_get_it(monkeypatch):
+def test_missing_cvxpy_error_has_install_command(monkeypatch):
     def missing(name, *rest):
         if name == "cvxpy":
             raise ModuleNotFoundError("No module named 'cvxpy'", name="cvxpy")

@@ -25,7 +25,7 @@ def delivered(links, W, rounds=40, seed=0):
 @pytest.mark.parametrize("M", [W, PUSH, LOPSIDED], ids=["symmetric", "directed", "lopsided"])
 @pytest.mark.parametrize("renormalise", ["receiver", "sender"])
 @pytest.mark.parametrize("symmetric", [True, False])
-def test_what_is_lost_goes_to_the_diagonal(M, renormalise, symmetric):
+def test_dropped_weight_moves_to_the_diagonal(M, renormalise, symmetric):
     links = Links(drop=0.3, symmetric=symmetric, renormalise=renormalise, absences=[{"nodes": [2, 5], "back": 20}])
     dense, lossless = M.toarray(), messages(M)
     for t, delivery in enumerate(delivered(links, M)):
@@ -58,7 +58,7 @@ def test_symmetric_losses_keep_a_symmetric_w_symmetric(symmetric, doubly):
         assert unit == {0: doubly or renormalise == "sender", 1: doubly or renormalise == "receiver"}
 
 
-def test_who_is_cut_off_keeps_its_row_to_the_bit():
+def test_isolated_node_keeps_its_row_bitwise():
     """Even if the weights sum to one only up to rounding."""
     thirds = as_matrix(np.full((3, 3), 1 / 3) + np.diag([0.0, 1e-16, -1e-16]))
     tenths = as_matrix(np.full((10, 10), 0.1))
@@ -68,7 +68,7 @@ def test_who_is_cut_off_keeps_its_row_to_the_bit():
         np.testing.assert_array_equal(found, np.eye(n))
 
 
-def test_without_losses_w_is_w():
+def test_w_is_unchanged_without_drops():
     assert not Links().loses
     assert not Links(latency=1.0, compute=1.0).loses
     late = Links(absences=[{"nodes": [0], "leave": 5}])
@@ -113,7 +113,7 @@ def test_drop_frequencies_of_single_edges():
     assert all(abs(delivery.W - delivery.W.T).max() < 1e-15 for delivery in delivered(links, W))
 
 
-def test_seeds_and_rounds_differ_and_repeat():
+def test_drops_depend_only_on_seed_and_round():
     links = Links(drop=0.5)
     patterns = {(t, s): links.deliver(W, t, s).W.indices.tobytes() for t in range(5) for s in range(5)}
     assert len(set(patterns.values())) == 25
@@ -153,7 +153,7 @@ def test_churn_is_a_markov_chain():
     assert (fresh.present(700, n, seed=4) != there[700]).any()
 
 
-def test_who_leaves_and_what_is_lost_are_independent():
+def test_churn_and_drops_are_independent():
     rounds, edges = 1000, np.nonzero(np.triu(W.toarray(), 1))
     links = Links(churn={"leave": 0.5, "back": 0.5})
     there = np.array([links.present(t, N, 0) for t in range(rounds)])
@@ -194,7 +194,7 @@ def test_symmetric_losses_and_absences_keep_the_mean():
     np.testing.assert_allclose(X, np.tile(X0.mean(0), (N, 1)), rtol=0, atol=1e-9)
 
 
-def test_one_sided_losses_agree_on_something_else():
+def test_one_sided_drops_lose_either_mean_or_consensus():
     network = Network(N, GRAPH)
     X = gossip(Links(drop=0.4, symmetric=False), network, 400, X0)
     assert np.ptp(X, axis=0).max() < 1e-9  # rows keep their sums: they agree
@@ -206,7 +206,7 @@ def test_one_sided_losses_agree_on_something_else():
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("absences", [(), [{"nodes": [4], "leave": 3, "back": 50}]])
-def test_push_sum_finds_the_mean_where_senders_keep_what_is_lost(absences):
+def test_push_sum_finds_the_mean_with_sender_renormalization(absences):
     """X / w, with push weights for both, on a directed graph."""
     network = Network(N, exponential(N), Push())
     both = np.concatenate([X0, np.ones((N, 1))], axis=1)
@@ -217,7 +217,7 @@ def test_push_sum_finds_the_mean_where_senders_keep_what_is_lost(absences):
     assert np.abs(received[:, :3] / received[:, 3:] - X0.mean(0)).max() > 1e-2
 
 
-def test_the_mixed_rows_are_those_of_w():
+def test_mix_uses_the_delivered_matrix():
     links, network = Links(drop=0.3, symmetric=False), Network(N, GRAPH)
     X = X0
     for t in range(5):
@@ -225,7 +225,7 @@ def test_the_mixed_rows_are_those_of_w():
     np.testing.assert_allclose(gossip(links, network, 5, X0), X, rtol=0, atol=1e-14)
 
 
-def test_traffic_counts_what_is_lost_and_not_what_is_never_sent():
+def test_traffic_counts_dropped_but_not_unsent_messages():
     network = Network(8, ring(8))
     sent = {}
     for name, links in {"none": None, "drop": Links(drop=0.5), "away": Links(absences=[{"nodes": [3]}])}.items():
@@ -244,14 +244,14 @@ MEAN_MOVES = "missing messages change the column sums of W"
 ROWS_CHANGE = "missing messages change the row sums of W"
 
 
-def test_links_that_many_messages_do_not_share():
+def test_unshared_bandwidth_warns_off_the_graph():
     (text,) = cautions(Links(bandwidth=1e6), over="server")
     assert text == "messages of a node do not slow each other down with `bandwidth`"
     assert cautions(Links(bandwidth=1e6), over="complete") == [text]
     assert cautions(Links(bandwidth=1e6)) == cautions(Links(bandwidth=1e6, uplink=1e6), over="server") == []
 
 
-def test_cautions():
+def test_cautions_name_the_sums_that_drops_change():
     one_sided = {"drop": 0.1, "symmetric": False}
     assert cautions(Links(drop=0.1, churn={"leave": 0.1, "back": 0.1})) == []
     assert cautions(Links(), symmetric=False) == []
@@ -298,7 +298,7 @@ def test_cautions():
         ({"compute": PerEdge([[1]])}, "compute must be .* got PerEdge"),
     ],
 )
-def test_values_out_of_range(params, message):
+def test_links_reject_values_out_of_range(params, message):
     with pytest.raises(ValueError, match=message):
         Links(**params)
 
@@ -318,11 +318,11 @@ def test_values_out_of_range(params, message):
         ),
     ],
 )
-def test_what_does_not_fit_the_network(params, problem):
+def test_problems_report_mismatches_with_the_network(params, problem):
     assert list(Links(**params).problems(4)) == ([] if problem is None else [problem])
 
 
-def test_deliver_leaves_w_as_it_is():
+def test_deliver_does_not_modify_w():
     before = (W.data.copy(), W.indices.copy(), W.indptr.copy())
     delivered(Links(drop=0.5, churn={"leave": 0.2, "back": 0.2}), W)
     for array, expected in zip((W.data, W.indices, W.indptr), before, strict=True):

@@ -11,7 +11,7 @@ from scipy.optimize import linprog
 
 from gossipsim import network
 from gossipsim.network import BestConstant, Matcha, MetropolisHastings, Network, Own, spectrum
-from gossipsim.network.matcha import edge_coloring
+from gossipsim.network.matcha import color_edges
 
 GRAPHS = {
     "path": (network.path(7), 2),
@@ -29,7 +29,7 @@ BUDGETS = [0.2, 0.5, 0.9]
 
 
 def laplacian(n, edges):
-    return nx.laplacian_matrix(network.topologies.undirected(n, edges)).toarray().astype(float)
+    return nx.laplacian_matrix(network.topologies.build_undirected(n, edges)).toarray().astype(float)
 
 
 def laplacians(matcha):
@@ -41,7 +41,7 @@ def laplacians(matcha):
 def test_edge_coloring_is_proper_and_short(n, seed, density):
     """Vizing's bound, and König's for bipartite graphs."""
     graph = nx.gnp_random_graph(n, density, seed=seed)
-    matchings = edge_coloring(graph)
+    matchings = color_edges(graph)
     assert sorted(itertools.chain(*matchings)) == sorted((min(edge), max(edge)) for edge in graph.edges)
     for matching in matchings:
         ends = [node for edge in matching for node in edge]
@@ -54,7 +54,7 @@ def test_edge_coloring_is_proper_and_short(n, seed, density):
 def test_numbers_of_matchings(name):
     graph, expected = GRAPHS[name]
     if expected is not None:
-        assert len(edge_coloring(graph)) <= expected
+        assert len(color_edges(graph)) <= expected
 
 
 def cutting_planes(parts, budget):
@@ -83,7 +83,7 @@ def cutting_planes(parts, budget):
 @pytest.mark.sampled(8)
 @pytest.mark.parametrize("budget", BUDGETS)
 @pytest.mark.parametrize("name", GRAPHS)
-def test_probabilities_maximise_lambda_2(name, budget):
+def test_probabilities_maximize_lambda_2(name, budget):
     """Optimal up to 2e-4, the effect of smoothing lambda_2, by the upper bound of cutting planes."""
     graph, _ = GRAPHS[name]
     matcha = Matcha(len(graph), graph, budget)
@@ -98,7 +98,7 @@ def test_probabilities_maximise_lambda_2(name, budget):
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("graph", ["ring", "torus", "path", "small_world", "random_regular"])
-def test_large_graphs_are_solved_by_their_slow_directions(graph, monkeypatch):
+def test_large_graphs_are_solved_on_subspaces(graph, monkeypatch):
     dense = Matcha(100, graph, budget=0.5)
     monkeypatch.setattr("gossipsim.network.matcha.DENSE_LIMIT", 10)
     sparse = Matcha(100, graph, budget=0.5)
@@ -133,7 +133,7 @@ def second_moment(matcha, alpha):
 @pytest.mark.sampled(7)
 @pytest.mark.parametrize("budget", BUDGETS)
 @pytest.mark.parametrize("name", ["path", "even ring", "odd ring", "star", "torus", "complete", "barbell"])
-def test_alpha_minimises_the_expected_contraction(name, budget):
+def test_alpha_minimizes_the_expected_contraction(name, budget):
     graph, _ = GRAPHS[name]
     matcha = Matcha(len(graph), graph, budget)
 
@@ -147,7 +147,7 @@ def test_alpha_minimises_the_expected_contraction(name, budget):
 
 
 @pytest.mark.parametrize("name", GRAPHS)
-def test_the_whole_budget_is_the_best_constant_weight(name):
+def test_full_budget_gives_the_best_constant_weight(name):
     graph, _ = GRAPHS[name]
     matcha = Matcha(len(graph), graph, budget=1)
     best = BestConstant()(graph)
@@ -158,7 +158,7 @@ def test_the_whole_budget_is_the_best_constant_weight(name):
 
 
 @pytest.mark.parametrize("budget", BUDGETS)
-def test_links_that_hold_the_graph_together_are_used_most(budget):
+def test_bottleneck_edges_are_used_most(budget):
     matcha = Matcha(10, "two_cliques", budget)
     (bridge,) = nx.bridges(matcha.support)
     with_bridge = [bridge in matching for matching in matcha.matchings]
@@ -167,7 +167,7 @@ def test_links_that_hold_the_graph_together_are_used_most(budget):
 
 
 @pytest.mark.parametrize("name", ["even ring", "barbell", "torus"])
-def test_rounds(name):
+def test_rounds_are_unions_of_sampled_matchings(name):
     graph, _ = GRAPHS[name]
     n = len(graph)
     matcha = Matcha(n, graph, 0.5, seed=2)
@@ -194,7 +194,7 @@ def test_messages_keep_to_the_budget():
     assert mean == pytest.approx(0.25 * 64, rel=0.1)
 
 
-def test_measured_contraction():
+def test_measured_contraction_matches_expectation():
     """The mean contraction of the slowest vector over many rounds is the expected one."""
     matcha = Matcha(8, "ring", budget=0.5, seed=1)
     slowest = np.linalg.eigh(second_moment(matcha, matcha.alpha) - 1 / 8)[1][:, -1]
@@ -219,7 +219,7 @@ def test_certificate_and_problems():
 
 
 @pytest.mark.parametrize("n", [1, 2])
-def test_few_nodes(n):
+def test_matcha_supports_few_nodes(n):
     matcha = Matcha(n, budget=0.5)
     assert len(matcha.matchings) == n - 1
     assert Network(n, matcha, Own()).certificate()["expected_slem"] == pytest.approx([0, np.sqrt(0.5)][n - 1], abs=1e-9)
@@ -234,7 +234,7 @@ def test_few_nodes(n):
         (lambda: Matcha(8, nx.empty_graph(8)), "matcha: graph: must be connected"),
     ],
 )
-def test_refusals(call, says):
+def test_matcha_rejects_invalid_arguments(call, says):
     with pytest.raises(ValueError) as error:
         call()
     assert says in str(error.value)

@@ -28,7 +28,7 @@ def test_a_known_period_is_counted_exactly(topology):
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("make", RANDOM.values(), ids=RANDOM)
-def test_closed_forms_are_what_many_rounds_come_to(make):
+def test_closed_forms_match_means_over_many_rounds(make):
     """Without closed forms, sampled rounds give the same values within five standard errors."""
     topology = make(9)
     known = Network(9, topology)

@@ -26,7 +26,7 @@ def made(name, n):
 
 @pytest.mark.parametrize("n", [1, 2])
 @pytest.mark.parametrize("name", SIZED)
-def test_one_and_two_nodes_work_or_say_why_not(name, n):
+def test_one_and_two_nodes_work_or_raise_a_clear_error(name, n):
     says = REFUSED.get(name, (None, None))[n - 1]
     if says is not None:
         with pytest.raises(BuildError) as error:
@@ -46,13 +46,13 @@ def test_one_and_two_nodes_work_or_say_why_not(name, n):
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_name_is_a_public_name_of_the_package(name):
+def test_short_names_resolve_to_public_names(name):
     assert getattr(network, NAMES[name].__name__) is network.resolve(name) is NAMES[name]
     assert NAMES[name].__name__ in network.__all__
 
 
 @pytest.mark.parametrize("name", SIZED)
-def test_sixteen_nodes_mix(name):
+def test_named_topologies_mix_sixteen_nodes(name):
     """The default size of the command: connected, doubly stochastic, and contracting."""
     topology = made(name, 16)
     net = Network(16, topology, Own() if hasattr(topology, "matrix") else None)

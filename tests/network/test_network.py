@@ -52,7 +52,7 @@ def test_labels_follow_networkx_order():
     assert set(named.graph(0).edges) == {(0, 1), (1, 2)}
 
 
-def test_normalised_graph_is_simple_and_bare():
+def test_normalized_graph_is_simple_without_attributes():
     messy = nx.MultiDiGraph()
     messy.add_weighted_edges_from([(0, 1, 5.0), (0, 1, 7.0), (1, 1, 1.0), (1, 2, 2.0), (2, 0, 1.0)])
     graph = Network(3, messy).graph(0)
@@ -61,7 +61,7 @@ def test_normalised_graph_is_simple_and_bare():
     assert all(not data for _, _, data in graph.edges(data=True))
 
 
-def test_matrix_is_kept_and_clean():
+def test_matrix_is_cached_and_canonical():
     net = Network(16, network.torus(16))
     assert net.matrix(0) is net.matrix(7)
     assert net.matrix(0).has_sorted_indices
@@ -85,13 +85,13 @@ def test_matrix_is_kept_and_clean():
         ),
     ],
 )
-def test_wrong_node_count_names_the_way_out(nodes, graph, name, says):
+def test_wrong_node_count_error_suggests_a_fix(nodes, graph, name, says):
     with pytest.raises(ValueError) as error:
         Network(nodes, graph, name=name)
     assert says in str(error.value)
 
 
-def test_wrong_count_in_a_later_round():
+def test_wrong_node_count_in_a_later_round_is_rejected():
     class Growing:
         def graph(self, round_number):
             return nx.path_graph(3 + round_number)
@@ -102,13 +102,13 @@ def test_wrong_count_in_a_later_round():
 
 
 @pytest.mark.parametrize("topology", [None, 3, object(), np.eye(3)])
-def test_what_is_no_topology(topology):
+def test_invalid_topology_is_rejected(topology):
     with pytest.raises(ValueError, match="networkx graph or an object with graph"):
         Network(3, topology)
 
 
 @pytest.mark.parametrize("nodes", [0, -1, True, 2.5])
-def test_what_is_no_number_of_nodes(nodes):
+def test_invalid_node_count_is_rejected(nodes):
     with pytest.raises(ValueError, match=r"network\.nodes"):
         Network(nodes, network.ring(3))
 
@@ -121,12 +121,12 @@ def test_what_is_no_number_of_nodes(nodes):
         (lambda graph: np.full((4, 4), 0.25), r"W\[0, 2\] is not zero, but node 2 does not send to node 0"),
     ],
 )
-def test_weights_that_cannot_be(weights, says):
+def test_invalid_weights_are_rejected(weights, says):
     with pytest.raises(ValueError, match=says):
         Network(4, network.ring(4), weights).matrix(0)
 
 
-def test_one_node():
+def test_network_with_one_node():
     net = Network(1, network.complete(1))
     assert net.matrix(0).toarray().tolist() == [[1.0]]
     assert net.certificate()["slem"] == 0
@@ -188,7 +188,7 @@ def test_a_bad_period_is_refused():
         Network(4, topology)
 
 
-def test_disconnected():
+def test_disconnected_graph_is_reported():
     net = Network(7, nx.disjoint_union(nx.path_graph(5), nx.path_graph(2)), name="my.graph")
     errors, warnings = net.problems(DOUBLY)
     assert warnings == []
@@ -200,12 +200,12 @@ def test_disconnected():
     assert len(warnings) == 1
 
 
-def test_one_way_street_is_not_strongly_connected():
+def test_directed_path_is_not_strongly_connected():
     errors, _ = Network(3, nx.path_graph(3, create_using=nx.DiGraph)).problems(frozenset({"connected"}))
     assert "not strongly connected: 3 components" in errors[0]
 
 
-def test_row_stochastic_only():
+def test_row_stochastic_weights_are_reported():
     net = Network(5, network.star(5), Uniform(), name="gossipsim.network.star")
     errors, warnings = net.problems(DOUBLY)
     assert warnings == []
@@ -227,7 +227,7 @@ def test_irregular_digraph_points_to_another_topology():
     )
 
 
-def test_bipartite_without_own_share_oscillates():
+def test_bipartite_graph_without_self_weights_oscillates():
     net = Network(6, network.ring(6), MaxDegreeWithoutOwnShare())
     assert net.certificate()["slem"] == pytest.approx(1)
     errors, warnings = net.problems(DOUBLY)
@@ -239,7 +239,7 @@ def test_bipartite_without_own_share_oscillates():
     assert Network(5, network.ring(5), MaxDegreeWithoutOwnShare()).problems(DOUBLY) == ([], [])
 
 
-def test_growing_differences_are_named():
+def test_amplifying_weights_warn():
     net = Network(2, network.ring(2), lambda graph: np.array([[1.5, -0.5], [-0.5, 1.5]]))
     assert "negative weights amplify differences" in net.problems(DOUBLY)[1][0]
 
@@ -261,7 +261,7 @@ def test_a_period_that_contracts_only_later_is_no_problem():
     assert net.problems(DOUBLY) == ([], [])
 
 
-def test_directed_cycle_without_own_share_is_named():
+def test_directed_cycle_without_self_weights_warns():
     def forward(graph):
         return nx.to_numpy_array(graph).T
 

@@ -25,7 +25,7 @@ def test_integers_keep_their_numbers_in_any_order_of_the_edges(number):
         assert list(kept) == [0, 1, 2, 3]
 
 
-def test_directions_stay_with_them():
+def test_numbering_preserves_edge_directions():
     assert set(Network(4, nx.DiGraph([(3, 0), (0, 1), (1, 2), (2, 3)])).graph(0).edges) == {
         (3, 0),
         (0, 1),
@@ -34,7 +34,7 @@ def test_directions_stay_with_them():
     }
 
 
-def test_a_subgraph_that_was_relabelled():
+def test_relabeled_subgraph_keeps_its_numbers():
     part = nx.cycle_graph(9).subgraph([7, 8, 0, 1])
     relabelled = nx.relabel_nodes(part, {7: 3, 8: 1, 0: 0, 1: 2})
     assert edges(Network(4, relabelled).graph(0)) == {frozenset(pair) for pair in [(3, 1), (1, 0), (0, 2)]}
@@ -64,7 +64,7 @@ class Rounds:
 
 
 @pytest.mark.parametrize("names", [[0, 1, 2, 3], "abcd"], ids=["integers", "names"])
-def test_a_node_is_the_same_one_in_all_rounds(names):
+def test_node_keeps_its_number_in_all_rounds(names):
     net = Network(4, Rounds(names))
     places = [list(net.topology.graph(0)).index(name) for name in names] if names == "abcd" else range(4)
     for t, (u, v) in enumerate(LINKS):
@@ -104,13 +104,13 @@ def test_rows_of_given_weights_belong_to_their_nodes(listed, tmp_path):
         assert np.array_equal(net.matrix(0).toarray(), W)
 
 
-def test_weight_for_strangers_is_refused_all_the_same():
+def test_weight_on_non_neighbors_is_rejected():
     W = np.full((4, 4), 0.25)
     with pytest.raises(ValueError, match=r"W\[0, 1\] is not zero, but node 1 does not send to node 0"):
         Network(4, Weighted(W)).matrix(0)
 
 
 @pytest.mark.parametrize("random", [Matcha, PairwiseGossip])
-def test_random_rounds_of_a_graph_are_on_its_links(random):
+def test_random_topologies_keep_the_edges_of_their_graph(random):
     assert edges(random(4, nx.Graph(LINKS)).support) == set(map(frozenset, LINKS))
     assert edges(random(4, "ring").support) == edges(ring(4))

@@ -107,7 +107,7 @@ def test_measured_contraction_of_one_edge():
 
 
 @pytest.mark.parametrize("name", ["path", "star", "torus", "complete", "barbell"])
-def test_maximal_matchings_leave_no_two_neighbours_alone(name):
+def test_maximal_matchings_leave_no_two_neighbors_unpaired(name):
     n = 9
     topology = PairwiseGossip(n, name, maximal=True)
     base = network.resolve(name)(n)
@@ -121,7 +121,7 @@ def test_maximal_matchings_leave_no_two_neighbours_alone(name):
 
 
 @pytest.mark.parametrize("make", [RandomMatching, PairwiseGossip, lambda n, seed: PairwiseGossip(n, maximal=True)])
-def test_rounds_are_functions_of_seed_and_number(make):
+def test_graphs_depend_only_on_seed_and_round(make):
     """Rounds can be computed in any order, since random draws do not depend on earlier ones."""
     one, other = make(12, seed=5), make(12, seed=5)
     forwards = [set(one.graph(t).edges) for t in range(6)]
@@ -132,7 +132,7 @@ def test_rounds_are_functions_of_seed_and_number(make):
 
 
 @pytest.mark.parametrize("make", [RandomMatching, PairwiseGossip])
-def test_seeds_differ(make):
+def test_different_seeds_give_different_pairs(make):
     rounds = [[frozenset(make(12, seed=seed).graph(t).edges) for t in range(4)] for seed in (0, 1)]
     assert rounds[0] != rounds[1]
 
@@ -155,7 +155,7 @@ def test_other_weights_have_no_known_rate():
     assert "expected_slem" not in certificate
 
 
-def test_graphs_may_be_given():
+def test_pairwise_gossip_accepts_graph_objects():
     """Any networkx graph works, with any labels, loops and duplicate edges."""
     given = nx.MultiGraph([("b", "a"), ("a", "c"), ("a", "c"), ("c", "c")])
     topology = PairwiseGossip(3, given)
@@ -165,7 +165,7 @@ def test_graphs_may_be_given():
     assert PairwiseGossip(5, "networkx.cycle_graph").support.number_of_edges() == 5
 
 
-def test_one_node():
+def test_pairwise_gossip_with_one_node():
     for topology in (RandomMatching(1), PairwiseGossip(1), PairwiseGossip(1, maximal=True)):
         assert Network(1, topology).certificate()["slem"] == 0
 
@@ -192,7 +192,7 @@ def test_gossip_ends_at_the_mean():
         (lambda: PairwiseGossip(4, 7), "must be a static graph, got int"),
     ],
 )
-def test_refusals(call, says):
+def test_pairwise_gossip_rejects_invalid_arguments(call, says):
     with pytest.raises(ValueError) as error:
         call()
     assert says in str(error.value)

@@ -98,7 +98,7 @@ def test_known_numbers_of_rounds_of_the_simple_graph(n, rounds):
 
 
 @pytest.mark.parametrize("k", PEERS)
-def test_taking_factors_out_is_never_longer(k):
+def test_base_graph_is_never_longer_than_the_simple_one(k):
     both = [(BaseGraph(n, k).period, SimpleBaseGraph(n, k).period) for n in range(1, 65)]
     assert all(base <= simple for base, simple in both)
     assert any(base < simple for base, simple in both)
@@ -124,7 +124,7 @@ def test_hyper_hypercube(n, k):
     assert math.prod(sizes) == n
 
 
-def test_fewest_rounds():
+def test_hyper_hypercube_takes_the_fewest_rounds():
     assert HyperHypercube(16, k=15).period == 1
     assert HyperHypercube(64, k=3).period == 3
     assert HyperHypercube(36, k=8).period == 2  # 9 x 4 or 6 x 6
@@ -136,7 +136,7 @@ def test_hyper_hypercube_is_the_hypercube_of_one_dimension_per_round():
     assert set(union.edges) == set(network.hypercube(16).edges)
 
 
-def test_other_weights_on_a_base_graph_are_warned_of():
+def test_other_weights_on_a_base_graph_warn():
     needs = frozenset({"connected", "doubly_stochastic"})
     errors, warnings = Network(25, BaseGraph(25, 2), MetropolisHastings()).problems(needs)
     assert errors == []
@@ -146,7 +146,7 @@ def test_other_weights_on_a_base_graph_are_warned_of():
     assert Network(25, BaseGraph(25, 2), MetropolisHastings()).certificate()["exact_after"] is None
 
 
-def test_own_needs_a_topology_that_brings_weights():
+def test_own_weights_need_a_topology_with_a_matrix():
     with pytest.raises(ValueError, match=r"network\.weights: gossipsim\.network\.Own.*with matrix\(round\)"):
         Network(4, network.ring(4), Own()).matrix(0)
 
@@ -165,6 +165,6 @@ def test_own_weights_are_checked_like_all_others():
 
 @pytest.mark.parametrize("make", [BaseGraph, SimpleBaseGraph, HyperHypercube])
 @pytest.mark.parametrize(("n", "k"), [(0, 1), (4, 0), (4, True), (4, 1.5)])
-def test_refusals(make, n, k):
+def test_periodic_topologies_reject_invalid_arguments(make, n, k):
     with pytest.raises(ValueError, match=r"expected an integer >= 1"):
         make(n, k)

@@ -42,7 +42,7 @@ def first_by_hand(rounds, accuracy, limit=2000):
 
 @pytest.mark.parametrize("decay", DECAYS)
 @pytest.mark.parametrize("name", GRAPHS)
-def test_effective_neighbours_is_its_formula(name, decay):
+def test_effective_neighbours_matches_its_formula(name, decay):
     W = MetropolisHastings()(GRAPHS[name])
     squares = np.linalg.eigvalsh(W.toarray()) ** 2
     squares[-1] = 1  # the constant vector's, exactly
@@ -51,7 +51,7 @@ def test_effective_neighbours_is_its_formula(name, decay):
 
 
 @pytest.mark.parametrize("decay", DECAYS)
-def test_effective_neighbours_at_the_ends(decay):
+def test_effective_neighbours_in_extreme_cases(decay):
     assert effective_neighbours(MetropolisHastings()(network.complete(12)), decay) == pytest.approx(12, rel=1e-12)
     assert effective_neighbours(np.eye(12), decay) == pytest.approx(1, rel=1e-6)
     assert effective_neighbours([[1.0]], decay) == 1
@@ -86,7 +86,7 @@ def test_effective_neighbours_grow_with_the_decay_up_to_n():
     assert 19.9 < found[-1] <= 20
 
 
-def test_walks_that_explode_have_no_neighbours():
+def test_effective_neighbours_is_zero_for_diverging_walks():
     W = np.array([[2.0, -1.0], [-1.0, 2.0]])
     assert effective_neighbours(W, 0.5) == 0
 
@@ -147,14 +147,14 @@ def test_exact_after():
     assert exact_after([*period(HyperHypercube(8)), Lazy()(network.ring(8))]) == 3
 
 
-def test_certificate_says_when_the_mean_is_exact():
+def test_certificate_reports_exact_after():
     assert Network(16, OnePeerExponential(16)).certificate()["exact_after"] == 4
     assert Network(12, OnePeerExponential(12)).certificate()["exact_after"] is None
     assert "exact_after" not in Network(16, network.ring(16)).certificate()
 
 
 def test_no_dense_product_for_thousands_of_nodes(monkeypatch):
-    monkeypatch.setattr(importlib.import_module("gossipsim.network.network"), "MOST_NODES_EXACT", 15)
+    monkeypatch.setattr(importlib.import_module("gossipsim.network.network"), "MAX_NODES_EXACT", 15)
     assert "exact_after" not in Network(16, OnePeerExponential(16)).certificate()
 
 
@@ -169,7 +169,7 @@ def test_no_dense_product_for_thousands_of_nodes(monkeypatch):
         (lambda: exact_after([]), "rounds is empty"),
     ],
 )
-def test_refusals(call, says):
+def test_rate_functions_reject_invalid_arguments(call, says):
     with pytest.raises(ValueError) as error:
         call()
     assert says in str(error.value)

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from gossipsim import network
 from gossipsim.network import FromFile, MetropolisHastings, Network, Push, Sinkhorn, as_matrix, spectrum
-from gossipsim.network.spectrum import properties, unrounded
+from gossipsim.network.spectrum import compute_properties, restore_unit_sums
 
 
 @st.composite
@@ -53,7 +53,7 @@ def test_sinkhorn_is_the_limit_of_the_textbook_iteration(name):
     np.testing.assert_allclose(Sinkhorn()(graph).toarray(), reference, rtol=0, atol=1e-13)
 
 
-def test_sinkhorn_of_three_on_a_path():
+def test_sinkhorn_of_a_three_node_path():
     """x (x + y) = 1 and y (2 x + y) = 1 with x at the ends: the diagonal is (sqrt 5 - 1) / 2 and sqrt 5 - 2."""
     golden = (np.sqrt(5) - 1) / 2
     W = Sinkhorn()(network.path(3))
@@ -74,13 +74,13 @@ def test_sinkhorn_of_a_large_graph(make):
     assert W.data.min() > 0
 
 
-def test_sinkhorn_refuses_one_way_edges():
+def test_sinkhorn_rejects_directed_graphs():
     with pytest.raises(ValueError, match="Sinkhorn needs an undirected graph"):
         Sinkhorn()(network.directed_ring(4))
 
 
 @pytest.mark.parametrize("directed", [False, True])
-def test_push_is_its_formula(directed):
+def test_push_matches_its_formula(directed):
     @settings(max_examples=40, deadline=None)
     @given(graph=graphs(directed=directed))
     def check(graph):
@@ -105,7 +105,7 @@ def test_push_sum_finds_the_mean_that_push_alone_misses():
     assert np.abs(x - 4.5).max() > 0.1
 
 
-def test_what_is_told_where_columns_are_needed():
+def test_column_stochastic_error_suggests_push():
     needs = frozenset({"connected", "column_stochastic"})
     graph = nx.DiGraph([(0, 1), (1, 2), (2, 0), (0, 2)])
     errors, _ = Network(3, graph).problems(needs)
@@ -136,7 +136,7 @@ def test_one_number_is_a_matrix_for_one_node(tmp_path):
 
 
 @pytest.mark.parametrize("weights", [Push(), Sinkhorn()])
-def test_one_node(weights):
+def test_special_weights_with_one_node(weights):
     assert weights(network.ring(1)).toarray().tolist() == [[1.0]]
 
 
@@ -151,7 +151,7 @@ def test_one_node(weights):
         ("W.npy", "no array", "no mixing matrix in"),
     ],
 )
-def test_files_that_hold_no_matrix(tmp_path, name, content, says):
+def test_files_without_a_matrix_are_rejected(tmp_path, name, content, says):
     if content is not None:
         (tmp_path / name).write_text(content)
     with pytest.raises(ValueError, match=says):
@@ -167,31 +167,31 @@ def test_pickled_arrays_are_refused(tmp_path):
 @settings(max_examples=40, deadline=None)
 @example(graph=nx.gnp_random_graph(7, 0.5, seed=7), saved=9, symmetric=False, seed=0)
 @given(graph=graphs(), saved=st.sampled_from(["float32", 3, 6, 9]), symmetric=st.booleans(), seed=st.integers(0, 9))
-def test_sums_that_rounding_has_moved_are_one_again(graph, saved, symmetric, seed):
+def test_rounded_sums_are_restored_to_one(graph, saved, symmetric, seed):
     W = MetropolisHastings()(graph).toarray()
     if not symmetric:
         W = W[np.random.default_rng(seed).permutation(len(W))]  # of a permutation: rows and columns still sum to one
     rounded = W.astype(np.float32).astype(float) if saved == "float32" else W.round(saved)
-    found, notes = unrounded(as_matrix(rounded))
-    assert properties(found).doubly_stochastic
-    assert properties(found).nonnegative
+    found, notes = restore_unit_sums(as_matrix(rounded))
+    assert compute_properties(found).doubly_stochastic
+    assert compute_properties(found).nonnegative
     assert abs(found.toarray() - W).max() <= (1e-6 if saved == "float32" else 2 * 10.0**-saved)
     assert (found.toarray() == rounded).all() or "up to rounding" in notes[0]
     if symmetric:
         assert abs(found - found.T).max() == 0
 
 
-def test_only_rounding_is_undone():
+def test_sums_beyond_rounding_are_left_unchanged():
     for W in ([[0.5, 0.502], [0.5, 0.5]], [[0.9, 0.1], [0.2, 0.8]], [[1.0, 0.0], [0.0, 1.0]]):
-        found, notes = unrounded(as_matrix(W))
+        found, notes = restore_unit_sums(as_matrix(W))
         assert found.toarray().tolist() == W
         assert notes == []
-    receivers, notes = unrounded(as_matrix([[0.3333, 0.6666], [0.25, 0.75]]))
+    receivers, notes = restore_unit_sums(as_matrix([[0.3333, 0.6666], [0.25, 0.75]]))
     assert abs(receivers.sum(axis=1) - 1).max() < 1e-15
     assert notes[0].startswith("rows sum to one only up to rounding")
 
 
-def test_a_network_says_what_was_done_to_a_file(tmp_path):
+def test_network_warns_about_rescaled_weights(tmp_path):
     np.save(tmp_path / "W.npy", np.full((3, 3), 1 / 3, dtype=np.float32))
     (tmp_path / "edges.txt").write_text("0 1 0.5\n1 2 0.25\n2 0 1\n")
     net = Network(3, network.edge_list(str(tmp_path / "edges.txt")), FromFile(str(tmp_path / "W.npy")))

@@ -43,23 +43,23 @@ def check(graph, eigenvalues, tolerance=1e-12):
 
 
 @pytest.mark.parametrize("n", [3, 4, 7, 16, 64, 101])
-def test_ring(n, solver):
+def test_spectrum_of_ring(n, solver):
     check(network.ring(n), [1 / 3 + 2 / 3 * np.cos(2 * np.pi * k / n) for k in range(n)])
 
 
 @pytest.mark.parametrize("n", [3, 4, 7, 64])
-def test_path(n, solver):
+def test_spectrum_of_path(n, solver):
     check(network.path(n), [1 / 3 + 2 / 3 * np.cos(np.pi * k / n) for k in range(n)])
 
 
 @pytest.mark.parametrize("n", [3, 8, 60])
-def test_star(n, solver):
+def test_spectrum_of_star(n, solver):
     assert metropolis(network.star(n)).lambda_2 == pytest.approx(1 - 1 / n, abs=1e-12)
     assert metropolis(network.star(n)).lambda_min == pytest.approx(0, abs=1e-9)
 
 
 @pytest.mark.parametrize(("rows", "columns"), [(3, 3), (3, 4), (4, 4), (5, 6), (7, 8)])
-def test_torus(rows, columns, solver):
+def test_spectrum_of_torus(rows, columns, solver):
     cosines = [
         (1 + 2 * np.cos(2 * np.pi * i / rows) + 2 * np.cos(2 * np.pi * j / columns)) / 5
         for i in range(rows)
@@ -69,7 +69,7 @@ def test_torus(rows, columns, solver):
 
 
 @pytest.mark.parametrize("dimension", [2, 3, 4, 6])
-def test_hypercube(dimension, solver):
+def test_spectrum_of_hypercube(dimension, solver):
     eigenvalues = [1 - 2 * k / (dimension + 1) for k in range(dimension + 1)]
     check(network.hypercube(2**dimension), eigenvalues)
 
@@ -92,7 +92,7 @@ def test_sparse_solvers_agree_with_dense_ones(monkeypatch):
 
 
 @pytest.mark.parametrize("n", [2, 4, 6, 10, 16, 30, 48, 100])
-def test_exponential_even(n, solver):
+def test_spectrum_of_even_exponential_graph(n, solver):
     tau = int(np.ceil(np.log2(n)))
     measured = metropolis(network.exponential(n))
     assert measured.slem == pytest.approx((tau - 1) / (tau + 1), abs=1e-9)
@@ -118,7 +118,7 @@ def test_one_peer_is_exact_iff_power_of_two(n, solver):
     assert certificate["slem_rounds"][0] == pytest.approx(expected, abs=1e-9)
 
 
-def test_one_node():
+def test_spectrum_of_one_node():
     measured = spectrum([[1.0]])
     assert (measured.slem, measured.spectral_gap, measured.lambda_2) == (0, 1, 0)
     assert measured.doubly_stochastic
@@ -136,7 +136,7 @@ def test_contraction_is_the_slem():
         assert size == pytest.approx(spectrum(W).slem, rel=1e-6)
 
 
-def test_negative_weights_are_not_called_unstochastic():
+def test_negative_weights_can_be_stochastic():
     measured = spectrum([[1.25, -0.25], [-0.25, 1.25]])
     assert measured.doubly_stochastic
     assert not measured.nonnegative
@@ -144,13 +144,13 @@ def test_negative_weights_are_not_called_unstochastic():
 
 
 @pytest.mark.parametrize("W", [np.ones((2, 3)), [1.0, 2.0], [[np.nan]], np.zeros((0, 0))])
-def test_refuses_what_is_no_mixing_matrix(W):
+def test_spectrum_rejects_invalid_matrices(W):
     with pytest.raises(ValueError, match="a mixing matrix"):
         spectrum(W)
 
 
 @pytest.mark.slow
-def test_hundred_thousand_nodes():
+def test_spectrum_of_hundred_thousand_nodes():
     start = time.process_time()
     net = Network(100_000, network.ring(100_000))
     W = net.matrix(0)
@@ -162,7 +162,7 @@ def test_hundred_thousand_nodes():
 
 
 @pytest.mark.slow
-def test_large_directed_graphs():
+def test_spectrum_of_large_directed_graphs():
     """Eigenvalues of circulant matrices are sums of roots of unity; those of the exponential graph cluster."""
     for graph, hops in (
         (network.exponential(100_000), 2 ** np.arange(17)),
@@ -175,7 +175,7 @@ def test_large_directed_graphs():
         assert (measured.lambda_2, measured.lambda_min) == pytest.approx(without_the_constant(eigenvalues.real))
 
 
-def test_large_expander():
+def test_spectrum_of_large_expander():
     """Too wide for shift-and-invert: a hypercube of 8192 nodes."""
     dimension = 13
     measured = metropolis(network.hypercube(2**dimension))
@@ -183,7 +183,7 @@ def test_large_expander():
     assert measured.lambda_min == pytest.approx(-1 + 2 / (dimension + 1), abs=1e-12)
 
 
-def test_large_exact_mean():
+def test_spectrum_of_large_complete_graph():
     """A complete graph above the dense limit, for which the centered operator is zero."""
     measured = metropolis(network.complete(module.DENSE_LIMIT + 1))
     assert measured.slem == pytest.approx(0, abs=1e-10)

@@ -19,7 +19,7 @@ REFERENCES = {
 
 
 @pytest.mark.parametrize("name", REFERENCES)
-def test_same_graph_as_networkx(name):
+def test_topologies_match_networkx(name):
     n, reference = REFERENCES[name]
     ours = NAMES[name](n)
     assert list(ours) == list(range(n))
@@ -27,7 +27,7 @@ def test_same_graph_as_networkx(name):
 
 
 @pytest.mark.parametrize("name", SIZED)
-def test_exactly_n_nodes_in_order(name):
+def test_topologies_have_exactly_n_nodes_in_order(name):
     topology = resolve(name)(16)
     graph = topology if isinstance(topology, nx.Graph) else topology.graph(3)
     assert list(graph) == list(range(16))
@@ -39,7 +39,7 @@ def test_exactly_n_nodes_in_order(name):
     "name",
     ["ring", "path", "star", "complete", "grid", "hypercube", "erdos_renyi", "exponential", "one_peer_exponential"],
 )
-def test_one_and_two_nodes(name, n):
+def test_topologies_support_one_and_two_nodes(name, n):
     certificate = Network(n, resolve(name)(n)).certificate()
     assert certificate["connected"]
     assert certificate["slem"] == pytest.approx(0, abs=1e-15)
@@ -95,14 +95,14 @@ def test_random_regular_is_regular():
         (lambda: resolve("one-peer-exponential"), "did you mean 'one_peer_exponential'"),
     ],
 )
-def test_refusals_name_what_is_allowed(call, says):
+def test_topology_errors_name_the_valid_values(call, says):
     with pytest.raises(ValueError) as error:
         call()
     assert says in str(error.value)
 
 
 @pytest.mark.parametrize("n", [9, 12, 15, 16, 24, 36, 100])
-def test_torus_is_the_most_square(n):
+def test_torus_is_as_square_as_possible(n):
     graph = network.torus(n)
     assert set(dict(graph.degree).values()) == {4}
     rows = max(a for a in range(3, n) if n % a == 0 and a * a <= n)

@@ -62,11 +62,11 @@ def test_a_random_topology_has_an_expectation_and_no_mixing_time():
     assert found["period"] is None
 
 
-def test_what_does_not_keep_the_mean_has_no_speed():
+def test_speed_is_omitted_if_the_mean_is_not_preserved():
     assert "mixing_time" not in certificate("star", "--weights", "gossipsim.network.Uniform")
 
 
-def test_weights_are_the_topology_s_own_where_it_has_any():
+def test_weights_default_to_those_of_the_topology():
     assert certificate("base", "-n", 12)["weights"] == "gossipsim.network.Own"
     assert certificate("ring")["weights"] == "gossipsim.network.MetropolisHastings"
     told = certificate("base", "-n", 12, "--weights", "gossipsim.network.MetropolisHastings")
@@ -102,7 +102,7 @@ def width_and_height(png):
         (["one_peer_exponential", "-n", 1001], True),
     ],
 )
-def test_pictures(arguments, wide, tmp_path):
+def test_plot_writes_an_image(arguments, wide, tmp_path):
     file = tmp_path / "f.png"
     outcome = call(*arguments, "--plot", file)
     assert outcome.exit_code == 0, outcome.output
@@ -114,14 +114,14 @@ def test_pictures(arguments, wide, tmp_path):
 
 
 @pytest.mark.slow
-def test_what_does_not_fit_in_memory(monkeypatch):
+def test_oversized_graph_reports_memory_error(monkeypatch):
     monkeypatch.setattr("gossipsim.builder.memory.SHARE_OF_MEMORY", 1)
     outcome = call("complete", "-n", 7000)
     assert outcome.exit_code == 2
     assert "MemoryError: needs more memory than is free" in outcome.output
 
 
-def test_a_graph_that_fits_in_memory_but_not_its_matrix(monkeypatch):
+def test_oversized_matrix_reports_memory_error(monkeypatch):
     def too_large(*args, **kwargs):
         raise MemoryError
 
@@ -146,7 +146,7 @@ def test_one_panel_for_each_round_up_to_eight(tmp_path):
 
 
 @pytest.mark.parametrize("ending", [".png", ".pdf", ".svg", ".PNG"])
-def test_formats_and_the_same_bytes_again(ending, tmp_path):
+def test_plot_formats_are_reproducible(ending, tmp_path):
     digests = set()
     for number in range(2):
         file = tmp_path / f"{number}{ending}"
@@ -165,7 +165,7 @@ def test_formats_and_the_same_bytes_again(ending, tmp_path):
         ("no/such/folder/f.png", "--plot: cannot write no/such/folder/f.png: No such file or directory"),
     ],
 )
-def test_plot_refusals(file, says, tmp_path, monkeypatch):
+def test_plot_rejects_invalid_arguments(file, says, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     outcome = call("ring", "--plot", file)
     assert (outcome.exit_code, outcome.stdout) == (2, "")
@@ -173,7 +173,7 @@ def test_plot_refusals(file, says, tmp_path, monkeypatch):
     assert says in line
 
 
-def test_json_stays_json_beside_a_picture(tmp_path):
+def test_json_output_stays_valid_with_a_plot(tmp_path):
     assert certificate("star", "--plot", tmp_path / "f.png")["nodes"] == 16
     assert (tmp_path / "f.png").is_file()
 
@@ -184,7 +184,7 @@ def distances(at):
 
 @pytest.mark.parametrize("n", [1, 2, 3, 16, 40])
 @pytest.mark.parametrize("make", [network.ring, network.directed_ring, network.exponential, network.complete])
-def test_what_looks_the_same_from_every_node_is_on_a_circle(make, n):
+def test_vertex_transitive_graphs_are_drawn_on_a_circle(make, n):
     at = places(make(n))
     assert at.shape == (n, 2)
     np.testing.assert_allclose(np.hypot(*at.T), 1 if n > 1 else 0)
@@ -201,7 +201,7 @@ def test_star_has_its_hub_in_the_middle():
 
 
 @pytest.mark.parametrize(("make", "n", "rows"), [(network.grid, 12, 3), (network.torus, 16, 4), (network.torus, 12, 3)])
-def test_grids_are_grids(make, n, rows):
+def test_grids_are_drawn_as_grids(make, n, rows):
     at = places(make(n))
     assert len(set(at[:, 1])) == rows
     assert {tuple(place) for place in at} == {(x, -y) for x in range(n // rows) for y in range(rows)}
@@ -209,7 +209,7 @@ def test_grids_are_grids(make, n, rows):
     assert lengths.count(1) == 2 * n - rows - n // rows
 
 
-def test_trees_hang_from_their_middle():
+def test_trees_are_rooted_at_their_center():
     tree = network.binary_tree(15)
     at = places(tree)
     assert np.argmax(at[:, 1]) == 0
@@ -219,7 +219,7 @@ def test_trees_hang_from_their_middle():
 
 
 @pytest.mark.parametrize("n", [3, 10, 20, 21, 60])
-def test_a_path_is_a_line_that_turns_where_it_is_long(n):
+def test_path_is_drawn_as_a_line_that_wraps_if_long(n):
     at = places(network.path(n))
     np.testing.assert_allclose(np.abs(np.diff(at, axis=0)).sum(axis=1), 1)
     assert (len(set(at[:, 1])) == 1) == (n <= 20)
@@ -248,17 +248,17 @@ def test_hypercube_has_parallel_edges():
     ],
 )
 @pytest.mark.parametrize("n", [4, 8, 16, 32])
-def test_no_two_nodes_share_a_place(name, n):
+def test_no_two_nodes_share_a_position(name, n):
     apart = distances(places(network.resolve(name)(n))) + 9 * np.eye(n)
     assert apart.min() > 1e-3
 
 
-def test_graphs_in_pieces_are_drawn(tmp_path):
+def test_disconnected_graphs_are_drawn(tmp_path):
     assert places(nx.empty_graph(5)).shape == (5, 2)
     assert places(nx.Graph([(0, 1), (2, 3), (3, 4)])).shape == (5, 2)
 
 
-def test_caption():
+def test_caption_summarizes_the_certificate():
     ring = {"name": "ring", "nodes": 4, "edges": 4, "directed": False, "time_varying": False, "slem": 1 / 3}
     assert caption(ring, shown=1) == "ring · n = 4 · 4 edges\nslem 0.3333 · spectral gap 0.6667"
     arc = {"name": "x", "nodes": 2, "edges": 1, "directed": True, "time_varying": False, "slem": 4e-16}

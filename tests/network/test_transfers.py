@@ -49,7 +49,7 @@ def test_each_node_has_its_own_link() -> None:
     assert after_one_exchange(nx.path_graph(3), uplink=widths, downlink=1e300) == [4 * B, B, 4 * B]
 
 
-def test_what_comes_late_finds_the_link_free() -> None:
+def test_late_message_finds_the_server_link_free() -> None:
     """A server receives N - 1 messages while the straggler computes, and then one."""
     timer = clock(compute=PerNode([1.0] * (N - 1) + [50.0]), uplink=WIDTH)
     timer.work(EVERYONE)
@@ -59,13 +59,13 @@ def test_what_comes_late_finds_the_link_free() -> None:
     assert timer.seconds.tolist() == [50 + B + N * B] * N
 
 
-def test_against_a_queue() -> None:
+def test_transfers_match_a_queue() -> None:
     """A receiver's link handles messages one after another, in order of arrival."""
     rng = np.random.default_rng(0)
     departures, width = rng.uniform(0, 5, 40), np.array([100.0, 300.0, 900.0])
     receivers = rng.integers(0, 3, 40)
     links = Transfers(50, 0, downlink=PerNode([*width, *[1.0] * 47]))
-    arrivals = links.arrivals(departures, np.arange(10, 50), receivers, BYTES / 4)
+    arrivals = links.draw_arrivals(departures, np.arange(10, 50), receivers, BYTES / 4)
     for node in range(3):
         free = 0.0
         for begin in sorted(departures[receivers == node]):
@@ -100,7 +100,7 @@ def test_collectives_of_equal_nodes(collective: Any, nodes: int) -> None:
 
 
 @pytest.mark.parametrize("collective", EXPECTED)
-def test_collectives_wait_for_the_slowest_of_those_who_are_there(collective: Any) -> None:
+def test_collectives_wait_for_the_slowest_participant(collective: Any) -> None:
     there = np.arange(N) != 2
     timer = clock(latency=L, uplink=WIDTH)
     timer.seconds[:] = [0, 1, 70, 3, 50, 0, 0, 0]
@@ -110,7 +110,7 @@ def test_collectives_wait_for_the_slowest_of_those_who_are_there(collective: Any
 
 
 @pytest.mark.parametrize("collective", EXPECTED)
-def test_one_node_by_itself(collective: Any) -> None:
+def test_collectives_with_one_node(collective: Any) -> None:
     timer = clock(1, latency=L, uplink=WIDTH)
     timer.meet(np.array([True]), BYTES, collective)
     assert timer.now == (2 * L + B if collective == "server" else 0)
@@ -125,7 +125,7 @@ def test_a_ring_is_as_fast_as_its_narrowest_link_and_adds_up_latencies() -> None
     assert timer.now == pytest.approx(2 * (N - 1) / N * (10 * B + L), rel=1e-14)
 
 
-def test_what_overlaps_counts_once() -> None:
+def test_overlapping_communication_counts_once() -> None:
     W = MetropolisHastings()(ring(N))
     for compute, seconds in ((0.5, 1.25), (3.0, 3.0)):
         timer = clock(compute=compute, latency=L, uplink=WIDTH)
@@ -168,11 +168,11 @@ def test_state_of_a_clock_without_shared_links_is_loaded() -> None:
         ({"server_bandwidth": PerNode([1.0])}, "server_bandwidth must be a number, got PerNode"),
     ],
 )
-def test_values_out_of_range(params: dict[str, Any], message: str) -> None:
+def test_shared_links_reject_values_out_of_range(params: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         Links(**params)
 
 
-def test_sizes() -> None:
+def test_link_models_of_wrong_size_are_reported() -> None:
     links = Links(uplink=PerNode([1.0]), downlink=PerNode([1.0, 2.0]))
     assert [name for name, _ in links.problems(2)] == ["uplink"]

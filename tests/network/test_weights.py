@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from gossipsim import network
 from gossipsim.network import BestConstant, Lazy, MaxDegree, Metropolis, MetropolisHastings, Network, Uniform, spectrum
-from gossipsim.network.weights import adjacency
+from gossipsim.network.weights import graph_to_adjacency
 
 WEIGHTS = [
     MetropolisHastings(),
@@ -69,7 +69,7 @@ def test_claims_on_directed_graphs(weights, graph):
 
 @settings(max_examples=40, deadline=None)
 @given(graph=graphs())
-def test_metropolis_hastings_is_its_formula(graph):
+def test_metropolis_hastings_matches_its_formula(graph):
     W, degree = MetropolisHastings()(graph).toarray(), dict(graph.degree)
     for u, v in graph.edges:
         assert W[u, v] == W[v, u] == 1 / (1 + max(degree[u], degree[v]))
@@ -79,14 +79,14 @@ def test_metropolis_hastings_is_its_formula(graph):
 
 @settings(max_examples=40, deadline=None)
 @given(graph=graphs())
-def test_metropolis_leaves_out_the_one(graph):
+def test_metropolis_divides_by_the_larger_degree(graph):
     W, degree = Metropolis()(graph).toarray(), dict(graph.degree)
     for u, v in graph.edges:
         assert W[u, v] == W[v, u] == 1 / max(degree[u], degree[v])
 
 
 @pytest.mark.parametrize("degree", [2, 3, 6, 7, 11])
-def test_metropolis_on_a_regular_bipartite_graph_oscillates_and_says_so(degree):
+def test_metropolis_on_a_regular_bipartite_graph_oscillates_and_warns(degree):
     """Even if the weights of the neighbors sum to one only up to rounding."""
     bipartite = Network(2 * degree, nx.complete_bipartite_graph(degree, degree), Metropolis())
     assert bipartite.matrix(0).diagonal().max() == 0
@@ -132,17 +132,17 @@ def test_edge_attribute_weight_is_ignored(name):
 
 def test_self_loops_and_multi_edges_do_not_count():
     messy = nx.MultiGraph([("a", "b"), ("a", "b"), ("b", "c"), ("c", "c")])
-    assert np.array_equal(adjacency(messy).toarray(), [[0, 1, 0], [1, 0, 1], [0, 1, 0]])
+    assert np.array_equal(graph_to_adjacency(messy).toarray(), [[0, 1, 0], [1, 0, 1], [0, 1, 0]])
     assert np.array_equal(MetropolisHastings()(messy).toarray(), MetropolisHastings()(nx.path_graph(3)).toarray())
 
 
 @pytest.mark.parametrize("weights", WEIGHTS, ids=lambda w: type(w).__name__)
-def test_one_node(weights):
+def test_weights_with_one_node(weights):
     assert weights(network.ring(1)).toarray().tolist() == [[1.0]]
 
 
 @pytest.mark.parametrize("name", ["ring", "path", "star", "complete", "karate"])
-def test_best_constant_is_best(name):
+def test_best_constant_is_the_fastest_constant_weight(name):
     graph = network.karate() if name == "karate" else getattr(network, name)(9)
     L = nx.laplacian_matrix(graph, weight=None).toarray().astype(float)
     eigenvalues = np.linalg.eigvalsh(L)
@@ -153,14 +153,14 @@ def test_best_constant_is_best(name):
     assert all(spectrum(np.eye(len(L)) - factor * step * L).slem >= best for factor in (0.98, 1.02))
 
 
-def test_lazy_halves_and_lifts():
+def test_lazy_averages_w_with_the_identity():
     base = spectrum(MetropolisHastings()(network.hypercube(8)))
     lazy = spectrum(Lazy()(network.hypercube(8)))
     assert lazy.lambda_min == pytest.approx((1 + base.lambda_min) / 2)
     assert lazy.lambda_2 == pytest.approx((1 + base.lambda_2) / 2)
 
 
-def test_refusals():
+def test_weights_reject_invalid_arguments():
     with pytest.raises(ValueError, match=r"BestConstant needs an undirected graph.*MetropolisHastings"):
         BestConstant()(network.exponential(5))
     assert "directed" not in BestConstant().claims

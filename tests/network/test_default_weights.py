@@ -52,18 +52,18 @@ def weights(*arguments, **network):
         *[f"{__name__}.Lopsided", f"{__name__}.lopsided"],
     ],
 )
-def test_they_are_the_topology_s_own(topology):
+def test_default_weights_are_those_of_the_topology(topology):
     assert weights(topology) == [OWN]
     assert weights("ring", {"network.topology": topology if "." in topology else ROOM + topology}) == [OWN]
     assert Parts(planned(topology)[0]).warnings() == []
 
 
-def test_they_are_what_it_says():
+def test_default_weights_match_the_matrix_of_the_topology():
     (run,) = planned(f"{__name__}.Lopsided")
     assert Parts(run).network.matrix(0).toarray().tolist() == [[0.9, 0.1], [0.1, 0.9]]
 
 
-def test_given_ones_stay():
+def test_explicit_weights_are_kept():
     assert weights("BaseGraph", weights=USUAL) == [USUAL]
     assert weights("BaseGraph", weights={"class": USUAL}) == [USUAL]
     assert weights("BaseGraph", {"network.weights": USUAL}) == [USUAL]
@@ -73,7 +73,7 @@ def test_given_ones_stay():
 
 
 @pytest.mark.parametrize("topology", ["ring", "OnePeerExponential", "CECA", "networkx.path_graph"])
-def test_others_are_what_they_were_and_so_is_the_key(topology):
+def test_other_topologies_default_to_metropolis_hastings_with_the_same_key(topology):
     (unset,), (given,) = planned(topology), planned(topology, weights=USUAL)
     assert unset.network["weights"]["class"] == USUAL
     assert unset.key == given.key
