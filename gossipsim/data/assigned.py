@@ -14,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from gossipsim.data.partition import Ints, sorted_shards
+from gossipsim.data.partition import Ints, sort_shards
 from gossipsim.files.numbers import TEXTS, load_numpy, read_numbers
 from gossipsim.files.paths import FileError, content_of, existing_file
 from gossipsim.files.text_table import read_text_table
@@ -58,11 +58,11 @@ class ByColumn:
                 f"column {self.column} has {len(values)} distinct values for {nodes} nodes, and samples of one value "
                 f"stay together: use another column or at most {len(values)} nodes"
             )
-        owner = np.repeat(np.arange(nodes), np.diff(_cuts(sizes, nodes)))[group]
-        return _shards(owner, nodes, self)
+        owner = np.repeat(np.arange(nodes), np.diff(_find_cuts(sizes, nodes)))[group]
+        return _owners_to_shards(owner, nodes, self)
 
 
-def _cuts(sizes: Ints, nodes: int) -> Ints:
+def _find_cuts(sizes: Ints, nodes: int) -> Ints:
     """Boundaries of `nodes` consecutive runs of groups, none empty, with nearly equal numbers of samples."""
     ends = sizes.cumsum()
     cuts = [0]
@@ -105,11 +105,11 @@ class FromFile:
         except (ValueError, OSError, EOFError, TypeError, AttributeError) as error:
             raise ValueError(f"path: {self.path}: {error}") from error
         try:
-            owner = stored if isinstance(stored, np.ndarray) else _owners(stored, len(labels), nodes)
-            _check(owner, len(labels), nodes)
+            owner = stored if isinstance(stored, np.ndarray) else _lists_to_owners(stored, len(labels), nodes)
+            _check_owners(owner, len(labels), nodes)
         except ValueError as error:
             raise ValueError(f"path: {self.path}: {error}") from error
-        return _shards(owner, nodes, self)
+        return _owners_to_shards(owner, nodes, self)
 
 
 def _read_text(file: Path, samples: int) -> Ints:
@@ -119,10 +119,10 @@ def _read_text(file: Path, samples: int) -> Ints:
     if 1 not in table.shape:
         raise ValueError(f"it has {table.shape[1]} columns; keep the one with the node that owns each sample")
     owner = table.ravel()
-    wrong = np.flatnonzero((owner != np.floor(owner)) | (owner < 0))
-    if len(wrong):
-        place = read_text_table(str(file), content_of(str(file)), matrix=True).place(int(wrong[0]))
-        raise FileError(f"{place}: expected the number of a node, got {owner[wrong[0]]:g}")
+    invalid = np.flatnonzero((owner != np.floor(owner)) | (owner < 0))
+    if len(invalid):
+        location = read_text_table(str(file), content_of(str(file)), matrix=True).place(int(invalid[0]))
+        raise FileError(f"{location}: expected the number of a node, got {owner[invalid[0]]:g}")
     if len(owner) == samples + 1 and owner[0] == 0:
         remedy = "if its first line is a heading, as pandas writes 0 for a column without a name, remove it"
         raise ValueError(f"{len(owner)} owners for {samples} training samples; {remedy}")
@@ -130,22 +130,25 @@ def _read_text(file: Path, samples: int) -> Ints:
 
 
 def _read_npy(file: Path, samples: int) -> Ints:
-    return _integers(load_numpy(file), "the array")
+    return _to_integers(load_numpy(file), "the array")
 
 
 def _read_json(file: Path, samples: int) -> list[Ints]:
     lists = json.loads(file.read_bytes())
-    if not isinstance(lists, list) or not all(isinstance(each, list) for each in lists):
+    if not isinstance(lists, list) or not all(isinstance(indices, list) for indices in lists):
         raise ValueError("expected a list of lists: the samples of each node")
-    return [_integers(np.array(each), f"list {node}") if each else np.array([], int) for node, each in enumerate(lists)]
+    return [
+        _to_integers(np.array(indices), f"list {node}") if indices else np.array([], int)
+        for node, indices in enumerate(lists)
+    ]
 
 
 def _read_npz(file: Path, samples: int) -> list[Ints]:
     with load_numpy(file) as arrays:
-        by_node = {int(found[0]): name for name in arrays.files if (found := re.search(r"\d+$", name))}
+        by_node = {int(match[0]): name for name in arrays.files if (match := re.search(r"\d+$", name))}
         if sorted(by_node) != list(range(len(arrays.files))):
             raise ValueError(f"expected arrays whose names end in 0, 1, 2, ..., one per node, got {arrays.files}")
-        return [_integers(arrays[by_node[node]], by_node[node]) for node in range(len(by_node))]
+        return [_to_integers(arrays[by_node[node]], by_node[node]) for node in range(len(by_node))]
 
 
 _READERS: dict[str, Callable[[Path, int], Ints | list[Ints]]] = {
@@ -156,17 +159,17 @@ _READERS: dict[str, Callable[[Path, int], Ints | list[Ints]]] = {
 }
 
 
-def _integers(values: NDArray[Any], name: str) -> Ints:
+def _to_integers(values: NDArray[Any], name: str) -> Ints:
     """Converts to a vector of integers; MATLAB and pandas save them as a column, or as floats."""
     if values.ndim == 2 and values.shape[1] == 1:
         values = values[:, 0]
-    whole = values.dtype.kind in "iu" or (values.dtype.kind == "f" and bool((values % 1 == 0).all()))
-    if values.ndim != 1 or not whole:
+    is_integral = values.dtype.kind in "iu" or (values.dtype.kind == "f" and bool((values % 1 == 0).all()))
+    if values.ndim != 1 or not is_integral:
         raise ValueError(f"{name} must be a vector of integers, got {values.dtype} of shape {values.shape}")
     return values.astype(np.int64)
 
 
-def _owners(lists: Sequence[Ints], samples: int, nodes: int) -> Ints:
+def _lists_to_owners(lists: Sequence[Ints], samples: int, nodes: int) -> Ints:
     """The owner of each sample, from the samples of each node."""
     if len(lists) != nodes:
         raise ValueError(
@@ -189,25 +192,25 @@ def _owners(lists: Sequence[Ints], samples: int, nodes: int) -> Ints:
     return owner
 
 
-def _check(owner: Ints, samples: int, nodes: int) -> None:
+def _check_owners(owner: Ints, samples: int, nodes: int) -> None:
     if len(owner) != samples:
         raise ValueError(f"{len(owner)} owners for {samples} training samples")
     if (owner == _UNOWNED).any():
-        lost = np.flatnonzero(owner == _UNOWNED)
-        raise ValueError(f"sample {lost[0]} belongs to no node ({len(lost)} such samples): give each an owner")
+        unowned = np.flatnonzero(owner == _UNOWNED)
+        raise ValueError(f"sample {unowned[0]} belongs to no node ({len(unowned)} such samples): give each an owner")
     if owner.min() == 1:
         raise ValueError(
             f"no sample belongs to node 0, only to 1 ... {owner.max()}: nodes are counted from 0, subtract 1 from each"
         )
     if owner.min() < 0 or owner.max() >= nodes:
-        wrong = int(np.flatnonzero((owner < 0) | (owner >= nodes))[0])
+        sample = int(np.flatnonzero((owner < 0) | (owner >= nodes))[0])
         raise ValueError(
-            f"sample {wrong} belongs to node {owner[wrong]}, there are {nodes} nodes (0 to {nodes - 1}): set "
+            f"sample {sample} belongs to node {owner[sample]}, there are {nodes} nodes (0 to {nodes - 1}): set "
             f"network.nodes to {owner.max() + 1}"
         )
 
 
-def _shards(owner: Ints, nodes: int, partition: object) -> list[Tensor]:
+def _owners_to_shards(owner: Ints, nodes: int, partition: object) -> list[Tensor]:
     order = np.argsort(owner, kind="stable")
     ends = np.bincount(owner, minlength=nodes).cumsum()
-    return sorted_shards(np.split(order, ends[:-1]), partition, len(owner), "give it one, or use fewer nodes")
+    return sort_shards(np.split(order, ends[:-1]), partition, len(owner), "give it one, or use fewer nodes")

@@ -27,7 +27,7 @@ class RandomShift:
     pixels: NonNegativeInt = 2
 
     def __call__(self, batch: Tensor, generator: torch.Generator) -> Tensor:
-        return _cropped(functional.pad(batch, [self.pixels] * 4, mode="replicate"), batch.shape, generator)
+        return _crop_randomly(functional.pad(batch, [self.pixels] * 4, mode="replicate"), batch.shape, generator)
 
 
 @checked
@@ -60,7 +60,7 @@ class RandomCrop:
     padding: NonNegativeInt = 4
 
     def __call__(self, batch: Tensor, generator: torch.Generator) -> Tensor:
-        return _cropped(functional.pad(batch, [self.padding] * 4), batch.shape, generator)
+        return _crop_randomly(functional.pad(batch, [self.padding] * 4), batch.shape, generator)
 
 
 @checked
@@ -80,8 +80,8 @@ class Cutout:
         inside = []
         for length in batch.shape[-2:]:
             first = torch.randint(0, length, (len(batch), 1), generator=generator) - self.size // 2
-            places = torch.arange(length)
-            inside.append((first <= places) & (places < first + self.size))
+            pixels = torch.arange(length)
+            inside.append((first <= pixels) & (pixels < first + self.size))
         cut = (inside[0][:, None, :, None] & inside[1][:, None, None, :]).to(batch.device, non_blocking=True)
         return batch.masked_fill(cut, 0)
 
@@ -151,11 +151,11 @@ class Augmentation:
         return batch, targets
 
 
-def _cropped(padded: Tensor, shape: torch.Size, generator: torch.Generator) -> Tensor:
+def _crop_randomly(padded: Tensor, shape: torch.Size, generator: torch.Generator) -> Tensor:
     """Crops each image to `shape` (batch, channels, height, width), at a random place of its own."""
     count, channels, height, width = shape
-    room = padded.shape[-1] - width
-    offsets = torch.randint(0, room + 1, (2, count, 1), generator=generator).to(padded.device, non_blocking=True)
+    max_offset = padded.shape[-1] - width
+    offsets = torch.randint(0, max_offset + 1, (2, count, 1), generator=generator).to(padded.device, non_blocking=True)
     rows = offsets[0] + torch.arange(height, device=padded.device)
     columns = offsets[1] + torch.arange(width, device=padded.device)
     image = torch.arange(count, device=padded.device).view(-1, 1, 1, 1)

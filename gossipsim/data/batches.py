@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import cached_property
-from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from gossipsim.utils.streams import orders, stream_key
 
@@ -46,7 +46,7 @@ class Batches:
         self.passes = np.zeros(len(shards), dtype=np.int64)
         self.positions = self._lengths.copy()
         self._order: torch.Tensor | None = None
-        self._stream_keys: np.ndarray[Any, np.dtype[np.uint64]] | None = None
+        self._stream_keys: NDArray[np.uint64] | None = None
 
     @cached_property
     def _extents(self) -> list[tuple[int, int, int]]:
@@ -81,21 +81,21 @@ class Batches:
         rows, size = slice(nodes.start, nodes.stop), int(self.sizes[nodes.start])
         starts, lengths, positions = self._starts[rows], self._lengths[rows], self.positions[rows]
         if self._whole:
-            return self._samples[_places(starts, size)]
-        order = self._orders()
-        left = lengths - positions
-        batch = order[_places(starts + positions, size).clamp_(max=len(order) - 1)]
-        used_up = np.flatnonzero(left < size)
+            return self._samples[_build_index_ranges(starts, size)]
+        order = self._get_orders()
+        remaining = lengths - positions
+        batch = order[_build_index_ranges(starts + positions, size).clamp_(max=len(order) - 1)]
+        used_up = np.flatnonzero(remaining < size)
         if len(used_up):
             self._shuffle(used_up + nodes.start)
-            first = _places(starts[used_up] - left[used_up], size)
-            behind = torch.arange(size) >= torch.from_numpy(left[used_up]).unsqueeze(1)
-            batch[used_up] = torch.where(behind, order[first.clamp_(min=0)], batch[used_up])
-            positions[used_up] = -left[used_up]
+            first = _build_index_ranges(starts[used_up] - remaining[used_up], size)
+            in_next_pass = torch.arange(size) >= torch.from_numpy(remaining[used_up]).unsqueeze(1)
+            batch[used_up] = torch.where(in_next_pass, order[first.clamp_(min=0)], batch[used_up])
+            positions[used_up] = -remaining[used_up]
         positions += size
         return batch
 
-    def _orders(self) -> torch.Tensor:
+    def _get_orders(self) -> torch.Tensor:
         """The current orders of all nodes, concatenated."""
         if self._order is None:
             self._order = torch.empty_like(self._samples)
@@ -104,21 +104,21 @@ class Batches:
             self._shuffle(begun)
         return self._order
 
-    def _shuffle(self, nodes: np.ndarray[Any, Any]) -> None:
+    def _shuffle(self, nodes: NDArray[np.int64]) -> None:
         """Starts a new pass over the shards of some nodes."""
         assert self._order is not None
         if self._stream_keys is None:
             self._stream_keys = np.array([stream_key(self._seed, key, "data") for key in self._keys], dtype=np.uint64)
         keys = self._stream_keys.reshape(-1, 2)
         for m in np.unique(self._lengths[nodes]).tolist():
-            alike = nodes[self._lengths[nodes] == m]
-            starts = self._starts[alike]
-            places = torch.from_numpy(orders(keys[alike], self.passes[alike], m))
-            shuffled = self._samples[places.add_(torch.from_numpy(starts).unsqueeze(1))]
-            self._order[_places(starts, m)] = shuffled
+            same_length = nodes[self._lengths[nodes] == m]
+            starts = self._starts[same_length]
+            permutations = torch.from_numpy(orders(keys[same_length], self.passes[same_length], m))
+            shuffled = self._samples[permutations.add_(torch.from_numpy(starts).unsqueeze(1))]
+            self._order[_build_index_ranges(starts, m)] = shuffled
         self.passes[nodes] += 1
 
 
-def _places(starts: np.ndarray[Any, Any], count: int) -> torch.Tensor:
+def _build_index_ranges(starts: NDArray[np.int64], count: int) -> torch.Tensor:
     """`count` consecutive indices from each start, (len(starts), count)."""
     return torch.from_numpy(starts).unsqueeze(1) + torch.arange(count)

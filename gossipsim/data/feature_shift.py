@@ -65,8 +65,8 @@ class FeatureShift:
         """Each node's angle (degrees) or standard deviation."""
         if nodes == 1:
             return [0.0]
-        along = [i / (nodes - 1) for i in range(nodes)]
-        return [self.strength * (2 * t - 1 if self.kind == "rotation" else t) for t in along]
+        fractions = [i / (nodes - 1) for i in range(nodes)]
+        return [self.strength * (2 * t - 1 if self.kind == "rotation" else t) for t in fractions]
 
     def __call__(
         self, labels: Tensor, nodes: int, generator: torch.Generator, inputs: Tensor, groups: object = None
@@ -94,7 +94,7 @@ class FeatureShift:
         levels = self.levels(len(shards))
         if self.kind == "rotation":
             for shard, angle in zip(shards, levels, strict=True):
-                shifted[shard] = _turned(shifted[shard], angle)
+                shifted[shard] = _rotate_images(shifted[shard], angle)
             return shifted
         # One draw for all samples: the owner of a sample decides the amount of noise only.
         noise = torch.randn(inputs.shape, generator=generator, dtype=inputs.dtype)
@@ -103,7 +103,7 @@ class FeatureShift:
         return shifted
 
 
-def _turned(images: Tensor, degrees: float) -> Tensor:
+def _rotate_images(images: Tensor, degrees: float) -> Tensor:
     """Rotates images (m, channels, height, width) counterclockwise about their center.
 
     Index arithmetic without matrix products, whose bits depend on where in memory their operands lie.
@@ -112,8 +112,8 @@ def _turned(images: Tensor, degrees: float) -> Tensor:
     cosine, sine = math.cos(math.radians(degrees)), math.sin(math.radians(degrees))
     y = torch.arange(height, dtype=torch.float64)[:, None] - (height - 1) / 2
     x = torch.arange(width, dtype=torch.float64)[None, :] - (width - 1) / 2
-    top, bottom, down = _between(cosine * y + sine * x + (height - 1) / 2, height)
-    left, right, across = _between(cosine * x - sine * y + (width - 1) / 2, width)
+    top, bottom, down = _find_adjacent_pixels(cosine * y + sine * x + (height - 1) / 2, height)
+    left, right, across = _find_adjacent_pixels(cosine * x - sine * y + (width - 1) / 2, width)
     pixels = images.reshape(-1, height * width).T.contiguous()  # all images' value of a pixel together: 7 times faster
 
     def corner(row: Tensor, column: Tensor, weight: Tensor) -> Tensor:
@@ -124,8 +124,8 @@ def _turned(images: Tensor, degrees: float) -> Tensor:
     return (upper + lower).T.reshape(images.shape)
 
 
-def _between(place: Tensor, size: int) -> tuple[Tensor, Tensor, Tensor]:
-    """The pixels before and after `place` on a side of `size` pixels, and how far it lies from the one before."""
-    place = place.clamp(0, size - 1).round(decimals=9)  # rounded: quarter turns are exact
-    before = place.floor().long()
-    return before, (before + 1).clamp(max=size - 1), place - before
+def _find_adjacent_pixels(coordinate: Tensor, size: int) -> tuple[Tensor, Tensor, Tensor]:
+    """The pixels before and after `coordinate` on a side of `size` pixels, and how far it lies from the one before."""
+    coordinate = coordinate.clamp(0, size - 1).round(decimals=9)  # rounded: quarter turns are exact
+    before = coordinate.floor().long()
+    return before, (before + 1).clamp(max=size - 1), coordinate - before

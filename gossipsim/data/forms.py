@@ -57,7 +57,7 @@ def per_node(data: Iterable[Any] | Callable[[int], Any]) -> PerNode:
     return PerNode(entries)
 
 
-def is_frame(data: Any) -> bool:
+def is_frame(data: object) -> bool:
     """Whether a value is a pandas DataFrame."""
     return hasattr(data, "columns") and hasattr(data, "dtypes") and hasattr(data, "iloc")
 
@@ -66,8 +66,8 @@ def is_arrays(data: Any) -> bool:
     """Whether a value is (inputs, targets, ...), as opposed to a list of samples."""
     if isinstance(data, tuple) and len(data) == 2 and isinstance(data[0], list) and len(data[0]) > 2:
         return True
-    fits = isinstance(data, tuple) or (isinstance(data, list) and len(data) == 2)
-    return fits and len(data) > 0 and hasattr(data[0], "shape") and not hasattr(data[0], "column_names")
+    is_sequence = isinstance(data, tuple) or (isinstance(data, list) and len(data) == 2)
+    return is_sequence and len(data) > 0 and hasattr(data[0], "shape") and not hasattr(data[0], "column_names")
 
 
 def to_datasets(sets: Mapping[str, Any], target: str | int | None) -> dict[str, Any]:
@@ -82,7 +82,7 @@ def to_datasets(sets: Mapping[str, Any], target: str | int | None) -> dict[str, 
     """
     sets = {name: _split_table(name, data, target) if is_frame(data) else data for name, data in sets.items()}
     arrays = _number_classes(_align_columns({name: list(data) for name, data in sets.items() if is_arrays(data)}))
-    datasets: dict[str, Any] = {name: _dataset_of_arrays(name, columns) for name, columns in arrays.items()}
+    datasets: dict[str, Any] = {name: _arrays_to_dataset(name, columns) for name, columns in arrays.items()}
     for name, data in sets.items():
         if isinstance(data, Mapping) and data and all(hasattr(values, "__array__") for values in data.values()):
             entries: dict[str, Any] = {key: _to_tensor(name, values) for key, values in data.items()}
@@ -138,11 +138,13 @@ def _check_dataset(name: str, data: Any) -> None:
 def _split_table(name: str, table: Any, target: str | int | None) -> tuple[Any, Any]:
     columns = list(table.columns)
     if target not in columns:
-        near = did_you_mean(str(target), list(map(str, columns)))
+        suggestion = did_you_mean(str(target), list(map(str, columns)))
         table_name = "the table" if name == "train" else name
-        raise ValueError(f"target={target!r}: not a column of {table_name}{near}: {', '.join(map(str, columns[:10]))}")
+        raise ValueError(
+            f"target={target!r}: not a column of {table_name}{suggestion}: {', '.join(map(str, columns[:10]))}"
+        )
     features = table.drop(columns=[target])
-    numeric = {column: float for column, kind in features.dtypes.items() if kind.kind in "biuf"}
+    numeric = {column: float for column, dtype in features.dtypes.items() if dtype.kind in "biuf"}
     _check_complete(name, features)
     return features.astype(numeric), table[target]
 
@@ -184,7 +186,7 @@ def _check_complete(name: str, values: Any) -> None:
             raise ValueError(f"{name} has missing cells in the columns {', '.join(missing)}; use dropna() or fillna()")
 
 
-def _dataset_of_arrays(name: str, arrays: Sequence[Any]) -> TensorDataset:
+def _arrays_to_dataset(name: str, arrays: Sequence[Any]) -> TensorDataset:
     tensors = [_to_tensor(name, values) for values in arrays]
     if len({tensor.shape[:1] for tensor in tensors}) > 1 or not tensors[0].dim():
         shapes = " and ".join(str(tuple(tensor.shape)) for tensor in tensors)
@@ -198,7 +200,7 @@ def _to_tensor(name: str, values: Any) -> Tensor:
     if hasattr(values, "tocsr"):
         return SparseRows(values.tocsr())
     _check_complete(name, values)
-    if is_frame(values) and (texts := [str(key) for key, kind in values.dtypes.items() if kind.kind not in "biuf"]):
+    if is_frame(values) and (texts := [str(key) for key, dtype in values.dtypes.items() if dtype.kind not in "biuf"]):
         raise ValueError(f"{name}: the columns {', '.join(texts)} are not numeric; remove or encode them")
     try:
         array = np.asarray(values)

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gossipsim.data.partition import Ints, numpy_generator, sorted_shards
+from gossipsim.data.partition import Ints, numpy_generator, sort_shards
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Probability
 
@@ -40,18 +40,18 @@ class Groups:
         """
         if isinstance(groups, cls):
             return groups
-        each = groups.cpu().numpy() if isinstance(groups, Tensor) else np.asarray(groups)
-        if each.ndim != 1 or each.dtype.kind not in "iubUO":
+        labels = groups.cpu().numpy() if isinstance(groups, Tensor) else np.asarray(groups)
+        if labels.ndim != 1 or labels.dtype.kind not in "iubUO":
             raise ValueError(
-                f"groups must be one integer or string per sample, got {each.dtype} of shape {tuple(each.shape)}"
+                f"groups must be one integer or string per sample, got {labels.dtype} of shape {tuple(labels.shape)}"
             )
-        names, index = np.unique(each, return_inverse=True)
+        names, index = np.unique(labels, return_inverse=True)
         return cls(torch.from_numpy(index.astype(np.int64)), tuple(map(str, names.tolist())))
 
     def among(self, names: Sequence[str]) -> Tensor:
         """The group of each sample as an index into other names; -1 for groups that they lack."""
-        places = {name: place for place, name in enumerate(names)}
-        return torch.tensor([places.get(name, -1) for name in self.names], dtype=torch.int64)[self.index]
+        positions = {name: position for position, name in enumerate(names)}
+        return torch.tensor([positions.get(name, -1) for name in self.names], dtype=torch.int64)[self.index]
 
 
 @checked
@@ -84,14 +84,14 @@ class ByGroup:
     def __call__(self, labels: Tensor, nodes: int, generator: torch.Generator, groups: Groups) -> list[Tensor]:
         rng = numpy_generator(generator)
         order, group = rng.permutation(len(labels)), groups.index.numpy()
-        mixed, own = np.split(order, [round((1 - self.skew) * len(labels))])
-        members = [own[group[own] == k] for k in range(len(groups.names))]
-        dealt = _dealt([each for each in members if len(each)], nodes, rng)
-        shards = [np.concatenate(parts) for parts in zip(np.array_split(mixed, nodes), dealt, strict=True)]
-        return sorted_shards(shards, self, len(labels), "use fewer nodes or a larger train_size")
+        mixed, grouped = np.split(order, [round((1 - self.skew) * len(labels))])
+        members = [grouped[group[grouped] == k] for k in range(len(groups.names))]
+        assigned = _assign_groups([samples for samples in members if len(samples)], nodes, rng)
+        shards = [np.concatenate(parts) for parts in zip(np.array_split(mixed, nodes), assigned, strict=True)]
+        return sort_shards(shards, self, len(labels), "use fewer nodes or a larger train_size")
 
 
-def _dealt(groups: list[Ints], nodes: int, rng: np.random.Generator) -> list[Ints]:
+def _assign_groups(groups: list[Ints], nodes: int, rng: np.random.Generator) -> list[Ints]:
     """The samples of each node, partitioned by group."""
     if not groups:
         return [np.empty(0, dtype=np.int64)] * nodes
@@ -111,29 +111,31 @@ def _dealt(groups: list[Ints], nodes: int, rng: np.random.Generator) -> list[Int
     return [np.concatenate(shard) for shard in shards]
 
 
-def dealt_alike(kinds: Tensor, shards: Sequence[Tensor], others: Tensor, generator: torch.Generator) -> list[Tensor]:
+def dealt_alike(
+    labels: Tensor, shards: Sequence[Tensor], held_out_labels: Tensor, generator: torch.Generator
+) -> list[Tensor]:
     """Splits held-out samples like the training set: a node gets the same fraction of each class or group.
 
-    Each held-out sample belongs to one node. Kinds that are not in the training set are split in proportion to the
+    Each held-out sample belongs to one node. Labels that are not in the training set are split in proportion to the
     nodes' numbers of samples.
 
     Args:
-        kinds: (samples,) the class or group of each training sample, from 0.
+        labels: (samples,) the class or group of each training sample, from 0.
         shards: indices of each node's training samples.
-        others: (held-out samples,) their class or group; -1 if the training set lacks it.
+        held_out_labels: (held-out samples,) their class or group; -1 if the training set lacks it.
 
-    >>> kinds, shards = torch.tensor([0, 0, 1, 1]), [torch.tensor([0, 1]), torch.tensor([2, 3])]
-    >>> dealt_alike(kinds, shards, torch.tensor([1, 0, 1]), torch.Generator())
+    >>> labels, shards = torch.tensor([0, 0, 1, 1]), [torch.tensor([0, 1]), torch.tensor([2, 3])]
+    >>> dealt_alike(labels, shards, torch.tensor([1, 0, 1]), torch.Generator())
     [tensor([1]), tensor([0, 2])]
     """
-    rng, width = numpy_generator(generator), int(max(kinds.max(), others.max())) + 1
-    counts = np.stack([np.bincount(kinds[shard].numpy(), minlength=width) for shard in shards], axis=1)
-    everywhere = np.array([len(shard) for shard in shards])
-    found: list[list[Ints]] = [[] for _ in shards]
-    for kind in range(-1, width):
-        members = rng.permutation(np.flatnonzero(others.numpy() == kind))
-        owned = counts[kind] if kind >= 0 and counts[kind].any() else everywhere
+    rng, width = numpy_generator(generator), int(max(labels.max(), held_out_labels.max())) + 1
+    counts = np.stack([np.bincount(labels[shard].numpy(), minlength=width) for shard in shards], axis=1)
+    shard_sizes = np.array([len(shard) for shard in shards])
+    pieces: list[list[Ints]] = [[] for _ in shards]
+    for label in range(-1, width):
+        members = rng.permutation(np.flatnonzero(held_out_labels.numpy() == label))
+        owned = counts[label] if label >= 0 and counts[label].any() else shard_sizes
         ends = np.rint(owned.cumsum() / owned.sum() * len(members)).astype(np.int64)
         for node, part in enumerate(np.split(members, ends[:-1])):
-            found[node].append(part)
-    return [torch.from_numpy(np.sort(np.concatenate(parts))) for parts in found]
+            pieces[node].append(part)
+    return [torch.from_numpy(np.sort(np.concatenate(parts))) for parts in pieces]

@@ -26,10 +26,10 @@ SHARE = 0.25
 """Fraction of the machine's memory that the inputs of a data set may take; larger ones are read on demand."""
 
 ALWAYS_FITS = 1 << 28
-"""Bytes of samples that any GPU has room for."""
+"""Size of samples, in bytes, that fits on any GPU."""
 
 
-_SEVERAL_PARTS = (
+_SEVERAL_PARTS_REMEDY = (
     "set target to its position, such as -1, to pass the others to the model; or use dicts or training_step"
 )
 
@@ -81,7 +81,7 @@ def scale_bytes(inputs: Tensor, targets: Tensor) -> Pair:
     if isinstance(inputs, Entries):
         name, values = next(iter(inputs.entries.items()))
         return Entries({**inputs.entries, name: scale_bytes(values, targets)[0]}), targets
-    if isinstance(inputs, OnDemand) or 4 * inputs.nbytes > max(SHARE * _memory(), ALWAYS_FITS):
+    if isinstance(inputs, OnDemand) or 4 * inputs.nbytes > max(SHARE * _get_memory_bytes(), ALWAYS_FITS):
         return OnDemand(lambda rows: inputs[rows].float() / 255, inputs.shape, torch.float32, inputs.device), targets
     return inputs.float() / 255, targets
 
@@ -104,31 +104,31 @@ def in_memory(data: Any, names: Names = (None, None), entries: Sequence[str] = (
     >>> in_memory(Subset(Subset(TensorDataset(x, 2 * x), [3, 1, 0]), [0, 2])).tensors
     (tensor([3., 0.]), tensor([6., 0.]))
     """
-    if (tensors := _tensors_of(data)) is None:
+    if (tensors := _extract_tensors(data)) is None:
         samples = Samples(data, names, entries)
-        columns = _columns(samples)
+        columns = _load_columns(samples)
         classes = () if isinstance(columns[1], Tensor) else np.unique(columns[1]).tolist()
         return Held(samples.to_pair(columns, classes), samples, classes)
     if (count := len(tensors)) != 2:
         remedy = "if the inputs are also the targets, pass them twice, or use training_step"
         if count > 1:
-            remedy = _SEVERAL_PARTS
+            remedy = _SEVERAL_PARTS_REMEDY
         raise ValueError(f"has {count} tensors, expected two, (inputs, targets): {remedy}")
-    if hasattr(data, "tensors") and not any(tensor.dtype in UNSIGNED for tensor in tensors):
+    if hasattr(data, "tensors") and not any(tensor.dtype in UNSIGNED_DTYPES for tensor in tensors):
         return data
-    return TensorDataset(*(tensor.long() if tensor.dtype in UNSIGNED else tensor for tensor in tensors))
+    return TensorDataset(*(tensor.long() if tensor.dtype in UNSIGNED_DTYPES else tensor for tensor in tensors))
 
 
-def _tensors_of(data: Any) -> Sequence[Tensor] | None:
+def _extract_tensors(data: Any) -> Sequence[Tensor] | None:
     """The tensors whose rows are the samples, if only torch's own `__getitem__` is involved; else None."""
     getitem = getattr(type(data), "__getitem__", None)
     if getitem in (TensorDataset.__getitem__, None) and not hasattr(data, "__getitems__"):
         return getattr(data, "tensors", None)
-    if type(data) is Subset and (whole := _tensors_of(data.dataset)) is not None:
+    if type(data) is Subset and (parent_tensors := _extract_tensors(data.dataset)) is not None:
         rows = torch.as_tensor(data.indices, dtype=torch.int64)
-        return [(tensor.long() if tensor.dtype in UNSIGNED else tensor)[rows] for tensor in whole]
+        return [(tensor.long() if tensor.dtype in UNSIGNED_DTYPES else tensor)[rows] for tensor in parent_tensors]
     if type(data) is ConcatDataset:
-        parts = [_tensors_of(part) or () for part in data.datasets]
+        parts = [_extract_tensors(part) or () for part in data.datasets]
         if all(parts) and len({tuple(tensor.shape[1:] for tensor in part) for part in parts}) == 1:
             return [join_rows(column) for column in zip(*parts, strict=True)]
     return None
@@ -139,41 +139,47 @@ def fetch_samples(data: Any, indices: Sequence[int]) -> Any:
     return data.__getitems__(list(indices)) if getattr(data, "__getitems__", None) else [data[i] for i in indices]
 
 
-def _columns(samples: Samples) -> Sequence[Any]:
+def _load_columns(samples: Samples) -> Sequence[Any]:
     """(inputs, targets, further entries ...) of all samples, in memory or read on demand."""
     with seeded(0, None, "data set"):
         first = samples.read([0])
-    large = [one.nbytes * len(samples) > SHARE * _memory() for one in first]
+    large = [column.nbytes * len(samples) > SHARE * _get_memory_bytes() for column in first]
     if not any(large):
-        return _read(samples)
-    several = isinstance(first[1], Tensor) and first[1].numel() > 1
-    targets = _on_demand(samples, first, 1) if large[1] and several else samples.targets()
+        return _read_all_samples(samples)
+    has_vector_targets = isinstance(first[1], Tensor) and first[1].numel() > 1
+    targets = _make_lazy_column(samples, first, 1) if large[1] and has_vector_targets else samples.targets()
     if targets is None:  # one per sample is always held: partitions look at them
-        (targets,) = _read(samples, slice(1, 2))
-    return [_on_demand(samples, first, 0), targets, *(_on_demand(samples, first, k) for k in range(2, len(first)))]
+        (targets,) = _read_all_samples(samples, slice(1, 2))
+    return [
+        _make_lazy_column(samples, first, 0),
+        targets,
+        *(_make_lazy_column(samples, first, k) for k in range(2, len(first))),
+    ]
 
 
-def _on_demand(samples: Samples, first: Sequence[Any], part: int) -> Tensor:
-    one = first[part]
-    return OnDemand(lambda places: samples.drawn(places)[part], (len(samples), *one.shape[1:]), one.dtype, one.device)
+def _make_lazy_column(samples: Samples, first: Sequence[Any], part: int) -> Tensor:
+    example = first[part]
+    return OnDemand(
+        lambda places: samples.drawn(places)[part], (len(samples), *example.shape[1:]), example.dtype, example.device
+    )
 
 
-def _memory() -> float:
+def _get_memory_bytes() -> float:
     """Size of the machine's memory in bytes."""
     return float(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
 
 
-def _read(samples: Samples, parts: slice = slice(None)) -> list[Column]:
+def _read_all_samples(samples: Samples, parts: slice = slice(None)) -> list[Column]:
     """(inputs, targets, further entries ...) of all samples, or a slice of these parts."""
-    found = []
+    batches = []
     with seeded(0, None, "data set"):
         for start in range(0, len(samples), BATCH):
-            found.append(samples.read(range(start, min(start + BATCH, len(samples))))[parts])
+            batches.append(samples.read(range(start, min(start + BATCH, len(samples))))[parts])
         samples.has_drawn = has_drawn(0, None, "data set")
-    return [_joined(columns) for columns in zip(*found, strict=True)]
+    return [_join_batches(columns) for columns in zip(*batches, strict=True)]
 
 
-def _joined(columns: Sequence[Any]) -> Column:
+def _join_batches(columns: Sequence[Any]) -> Column:
     """Concatenates batches."""
     if len(set(map(type, columns))) > 1:
         raise ValueError("has both strings and numbers as targets: use one kind for all samples")
@@ -195,25 +201,25 @@ class OnDemand(Rows):
 
     @staticmethod
     def __new__(
-        cls, read: Callable[[list[int]], Any], shape: Sequence[int], kind: torch.dtype, place: torch.device
+        cls, read: Callable[[list[int]], Any], shape: Sequence[int], dtype: torch.dtype, device: torch.device
     ) -> OnDemand:
         """`read` returns the rows at some indices."""
-        seen: OnDemand = Tensor._make_wrapper_subclass(cls, tuple(shape), dtype=kind, device=place)
-        seen.read, seen.kind, seen.place = read, kind, place
-        return seen
+        rows: OnDemand = Tensor._make_wrapper_subclass(cls, tuple(shape), dtype=dtype, device=device)
+        rows.read, rows.kind, rows.place = read, dtype, device
+        return rows
 
     def take(self, index: Tensor) -> Tensor:
         """The rows at these indices, (len(index), ...)."""
-        places = index.tolist()
-        if not places:
+        indices = index.tolist()
+        if not indices:
             return torch.empty(0, *self.shape[1:], dtype=self.kind, device=self.place)
-        found = self.read(places)
-        if not isinstance(found, Tensor) or found.shape[1:] != self.shape[1:]:
-            shapes = tuple(self.shape[1:]), tuple(found.shape[1:])
+        rows = self.read(indices)
+        if not isinstance(rows, Tensor) or rows.shape[1:] != self.shape[1:]:
+            shapes = tuple(self.shape[1:]), tuple(rows.shape[1:])
             raise ValueError(f"samples differ in shape, such as {shapes[0]} and {shapes[1]}: crop, resize or pad them")
-        return found.to(self.place, self.kind)
+        return rows.to(self.place, self.kind)
 
-    def __repr__(self, *, tensor_contents: Any = None) -> str:  # type: ignore[override]
+    def __repr__(self, *, tensor_contents: object = None) -> str:  # type: ignore[override]
         return f"OnDemand(shape={tuple(self.shape)}, dtype={self.kind})"
 
 
@@ -232,23 +238,23 @@ def _index_select(rows: OnDemand, dim: int, index: Tensor) -> Tensor:
     return rows.take(index)
 
 
-def _getitem(rows: OnDemand, key: Any) -> Tensor:
+def _select_rows(rows: OnDemand, key: int | slice | Tensor | list[int]) -> Tensor:
     if isinstance(key, int):
         return rows.take(torch.tensor([key]))[0]
     return rows.take(torch.arange(len(rows))[key.cpu() if isinstance(key, Tensor) else key])
 
 
-def _to(rows: OnDemand, *args: Any, **kwargs: Any) -> OnDemand:
+def _cast_rows(rows: OnDemand, *args: object, **kwargs: object) -> OnDemand:
     values = [*args, *kwargs.values()]
-    kind = next((each for each in values if isinstance(each, torch.dtype)), rows.kind)
-    place = next((torch.device(each) for each in values if isinstance(each, str | torch.device)), rows.place)
-    return OnDemand(rows.read, rows.shape, kind, place)
+    dtype = next((value for value in values if isinstance(value, torch.dtype)), rows.kind)
+    device = next((torch.device(value) for value in values if isinstance(value, str | torch.device)), rows.place)
+    return OnDemand(rows.read, rows.shape, dtype, device)
 
 
 OnDemand.rules = {
     "index_select": _index_select,
-    "getitem": _getitem,
-    "to": _to,
+    "getitem": _select_rows,
+    "to": _cast_rows,
     **dict.fromkeys(("detach", "contiguous"), lambda rows: rows),
     "nbytes": lambda rows: 0,
     "data_ptr": id,
@@ -271,8 +277,8 @@ Names = tuple[str | None, str | None]
 Column = Tensor | NDArray[np.str_]
 """One part of some samples; strings stay strings."""
 
-UNSIGNED = (torch.uint16, torch.uint32, torch.uint64)
-"""Types with hardly any operations in torch."""
+UNSIGNED_DTYPES = (torch.uint16, torch.uint32, torch.uint64)
+"""Types that torch supports in few operations."""
 
 
 Randomness = Literal["global", "own"]
@@ -285,8 +291,8 @@ def find_randomness(read: Callable[[Sequence[int]], Any], length: int) -> Random
     for _ in range(2):
         with seeded(0, None, "data set"):
             digests.add(identify(read(indices)).digest)
-            drawn = has_drawn(0, None, "data set")
-    return "own" if len(digests) > 1 else "global" if drawn else None
+            used_global_rng = has_drawn(0, None, "data set")
+    return "own" if len(digests) > 1 else "global" if used_global_rng else None
 
 
 class Samples:
@@ -317,7 +323,7 @@ class Samples:
             raise ValueError(f"is of {self._kind}, which has no length and no samples by number: use a TensorDataset")
         if not len(data):
             raise ValueError(f"is of {self._kind} and has no samples")
-        self._whole, self.data = data, with_tensors(data)
+        self._whole, self.data = data, use_torch_format(data)
         self.has_drawn = False
         self.entries: tuple[str, ...] = ()
         self._keys: tuple[str, ...] = ()
@@ -327,18 +333,18 @@ class Samples:
     def __len__(self) -> int:
         return len(self.data)
 
-    def read(self, places: Sequence[int]) -> tuple[Column, ...]:
+    def read(self, indices: Sequence[int]) -> tuple[Column, ...]:
         """(inputs, targets, further entries ...) of some samples."""
-        inputs, targets, *more = zip(*map(self._parts, fetch_samples(self.data, places)), strict=True)
-        columns = [("inputs", map(self._input, inputs)), ("targets", map(_target, targets))]
-        columns += [(name, map(_value, values)) for name, values in zip(self._more, more, strict=True)]
-        return tuple(self._column(what, list(values)) for what, values in columns)
+        inputs, targets, *extras = zip(*map(self._split_sample, fetch_samples(self.data, indices)), strict=True)
+        columns = [("inputs", map(self._convert_input, inputs)), ("targets", map(_convert_target, targets))]
+        columns += [(name, map(_convert_value, values)) for name, values in zip(self._more, extras, strict=True)]
+        return tuple(self._stack_column(role, list(values)) for role, values in columns)
 
     def to_pair(self, columns: Sequence[Any], classes: Sequence[str]) -> Pair:
         """(inputs, targets) of the columns that :meth:`read` returns."""
-        inputs, targets, *more = columns
-        if more:
-            inputs = Entries(dict(zip((self.entries[0], *self._more), (inputs, *more), strict=True)))
+        inputs, targets, *extras = columns
+        if extras:
+            inputs = Entries(dict(zip((self.entries[0], *self._more), (inputs, *extras), strict=True)))
         return inputs, torch.from_numpy(np.searchsorted(classes, targets)) if classes else targets
 
     @cached_property
@@ -346,14 +352,14 @@ class Samples:
         """Why samples differ between accesses; None if they are fixed."""
         return find_randomness(self.read, len(self)) or ("global" if self.has_drawn else None)
 
-    def drawn(self, places: list[int]) -> tuple[Column, ...]:
+    def drawn(self, indices: list[int]) -> tuple[Column, ...]:
         """Like :meth:`read`, with random numbers that depend on the samples only.
 
         The last result is cached, as inputs, targets and further entries are requested one after the other.
         """
-        if places != self._drawn[0]:
-            with seeded(0, None, f"samples from {places[0]}"):
-                self._drawn = places, self.read(places)
+        if indices != self._drawn[0]:
+            with seeded(0, None, f"samples from {indices[0]}"):
+                self._drawn = indices, self.read(indices)
         return self._drawn[1]
 
     def column(self, name: str) -> Sequence[Any]:
@@ -362,32 +368,35 @@ class Samples:
         if names is not None and name in names:
             return list(self._whole.with_format(None)[name])
         try:
-            return [self.data[place][name] for place in range(len(self))]
+            return [self.data[index][name] for index in range(len(self))]
         except (KeyError, TypeError, IndexError):
             raise ValueError(f"is of {self._kind}, whose samples have no {name!r}") from None
 
     def targets(self) -> Column | None:
         """The targets of all samples, if they are available without reading the inputs."""
-        data, places = self.data, None
+        data, indices = self.data, None
         while isinstance(data, Subset):
-            chosen = torch.as_tensor(data.indices, dtype=torch.int64)
-            data, places = data.dataset, chosen if places is None else chosen[places]
+            subset = torch.as_tensor(data.indices, dtype=torch.int64)
+            data, indices = data.dataset, subset if indices is None else subset[indices]
         if names := getattr(data, "column_names", None):
-            name = self._names[1] or next((each for each in TARGETS if each in names), None)
-            found = None if name is None or data.format["type"] == "custom" else data[name][:]
+            name = self._names[1] or next((key for key in TARGETS if key in names), None)
+            stored = None if name is None or data.format["type"] == "custom" else data[name][:]
         else:
-            found = next((getattr(data, each) for each in ("targets", "labels") if hasattr(data, each)), None)
-        if found is None or getattr(data, "target_transform", None) is not None:
+            stored = next((getattr(data, key) for key in ("targets", "labels") if hasattr(data, key)), None)
+        if stored is None or getattr(data, "target_transform", None) is not None:
             return None
-        whole = found if isinstance(found, Tensor) else self._column("targets", list(map(_target, found)))
-        listed, some = whole if places is None else whole[places], list(range(0, len(self), -(-len(self) // BATCH)))
-        is_unchanged = len(listed) == len(self) and np.array_equal(listed[some], self.drawn(some)[1])
-        return listed if is_unchanged else None  # `__getitem__` may convert them
+        all_targets = (
+            stored if isinstance(stored, Tensor) else self._stack_column("targets", list(map(_convert_target, stored)))
+        )
+        targets = all_targets if indices is None else all_targets[indices]
+        probes = list(range(0, len(self), -(-len(self) // BATCH)))
+        is_unchanged = len(targets) == len(self) and np.array_equal(targets[probes], self.drawn(probes)[1])
+        return targets if is_unchanged else None  # `__getitem__` may convert them
 
-    def _parts(self, sample: Any) -> tuple[Any, ...]:
+    def _split_sample(self, sample: Any) -> tuple[Any, ...]:
         """(input, target, further entries ...) as the data set has them."""
         if isinstance(sample, Mapping):
-            return self._entries_of(sample)
+            return self._extract_entries(sample)
         if not isinstance(sample, tuple | list):
             raise ValueError(
                 f"is of {self._kind}, whose samples are not (input, target): use TensorDataset(inputs, targets), "
@@ -396,116 +405,120 @@ class Samples:
         if len(sample) != 2:
             raise ValueError(
                 f"is of {self._kind}, whose samples have {len(sample)} parts instead of two, (input, target): "
-                f"{_SEVERAL_PARTS}"
+                f"{_SEVERAL_PARTS_REMEDY}"
             )
         return tuple(sample)
 
-    def _entries_of(self, sample: Mapping[str, Any]) -> tuple[Any, ...]:
+    def _extract_entries(self, sample: Mapping[str, Any]) -> tuple[Any, ...]:
         if not self._keys:
-            self._keys = tuple(self._key(sample, *each) for each in zip(self._names, (INPUTS, TARGETS), strict=True))
+            self._keys = tuple(
+                self._find_key(sample, *names) for names in zip(self._names, (INPUTS, TARGETS), strict=True)
+            )
             self.entries = self._keys[0], *(str(name) for name in sample if name not in self._keys)
         try:
             return tuple(sample[key] for key in (*self._keys, *self._more))
         except KeyError as error:
             raise ValueError(f"is of {self._kind}, which has samples without {error}") from None
 
-    def _key(self, sample: Mapping[str, Any], wanted: str | None, usual: Sequence[str]) -> str:
-        name = wanted or next((each for each in usual if each in sample), None)
+    def _find_key(self, sample: Mapping[str, Any], requested: str | None, usual: Sequence[str]) -> str:
+        name = requested or next((key for key in usual if key in sample), None)
         if name is None or name not in sample:
-            what = "input" if usual is INPUTS else "target"
+            role = "input" if usual is INPUTS else "target"
             raise ValueError(
-                f"is of {self._kind}, whose samples have {', '.join(map(str, sample))}: say which is the {what}"
+                f"is of {self._kind}, whose samples have {', '.join(map(str, sample))}: say which is the {role}"
             )
         return name
 
-    def _input(self, value: Any) -> Any:
+    def _convert_input(self, value: Any) -> Any:
         """An input as numbers. Pictures must all have the same channels."""
         if hasattr(value, "getbands"):
-            channels = _channels(value)
+            channels = _get_channel_names(value)
             self._channels = self._channels or channels
             if self._channels != channels:
                 raise ValueError(
                     f"is of {self._kind}, some of whose pictures are {self._channels} and others {channels}: "
                     'convert all of them to one mode in the data set, such as picture.convert("RGB")'
                 )
-        return _value(value)
+        return _convert_value(value)
 
-    def _column(self, what: str, values: Sequence[Any]) -> Column:
+    def _stack_column(self, role: str, values: Sequence[Any]) -> Column:
         """One part of some samples, (samples, ...)."""
         texts = sum(map(_is_text, values))
-        if texts and (texts < len(values) or what != "targets"):
+        if texts and (texts < len(values) or role != "targets"):
             example = next(str(value) for value in values if _is_text(value))
             raise ValueError(
-                f"is of {self._kind}, whose {what} are texts, such as {example[:40]!r}: turn them into numbers"
-                f"{', as a tokenizer does' if what == 'inputs' else ''}"
+                f"is of {self._kind}, whose {role} are texts, such as {example[:40]!r}: turn them into numbers"
+                f"{', as a tokenizer does' if role == 'inputs' else ''}"
             )
         try:
-            found = np.array(values) if texts else default_collate(list(values))
+            column = np.array(values) if texts else default_collate(list(values))
         except (TypeError, ValueError, RuntimeError) as error:
             shapes = {tuple(getattr(value, "shape", ())) for value in values}
             remedy = "; bring them to one shape: crop, resize or pad them, or pass collate" if len(shapes) > 1 else ""
             reason = str(error).partition("\n")[0]
-            raise ValueError(f"is of {self._kind}, whose {what} do not make a tensor: {reason}{remedy}") from error
-        if not isinstance(found, np.ndarray) and type(found) is not Tensor:
+            raise ValueError(f"is of {self._kind}, whose {role} do not make a tensor: {reason}{remedy}") from error
+        if not isinstance(column, np.ndarray) and type(column) is not Tensor:
             raise ValueError(
-                f"is of {self._kind}, whose {what} are of {type(values[0]).__name__}: turn them into tensors"
+                f"is of {self._kind}, whose {role} are of {type(values[0]).__name__}: turn them into tensors"
             )
-        return found
+        return column
 
 
-def with_tensors(data: Any) -> Any:
+def use_torch_format(data: Any) -> Any:
     """A data set of Hugging Face with its numbers as tensors and its images as pictures, unless it has a transform."""
-    if not hasattr(data, "with_format") or (chosen := data.format)["type"] == "custom":
+    if not hasattr(data, "with_format") or (current_format := data.format)["type"] == "custom":
         return data
-    names = data.column_names if chosen["output_all_columns"] else chosen["columns"]
-    numbers = [name for name in names if type(data.features[name]).__name__ != "Image"]
-    options = chosen["format_kwargs"] if chosen["type"] == "torch" else {}
-    return data.select_columns(names).with_format("torch", numbers, output_all_columns=True, **options)
+    names = data.column_names if current_format["output_all_columns"] else current_format["columns"]
+    numeric_columns = [name for name in names if type(data.features[name]).__name__ != "Image"]
+    options = current_format["format_kwargs"] if current_format["type"] == "torch" else {}
+    return data.select_columns(names).with_format("torch", numeric_columns, output_all_columns=True, **options)
 
 
-def _value(value: Any) -> Any:
-    """A list as an array, a picture as numbers, and unsigned integers that torch hardly knows as int64."""
+def _convert_value(value: Any) -> Any:
+    """A list as an array, a picture as numbers, and unsigned integers with limited torch support as int64."""
     if hasattr(value, "getbands"):
-        return _pixels(value)
+        return _picture_to_tensor(value)
     if isinstance(value, list | tuple):
         value = np.asarray(value)
     if isinstance(value, Tensor):
-        return value.long() if value.dtype in UNSIGNED else value
-    large = isinstance(value, np.ndarray | np.generic) and value.dtype.kind == "u" and value.dtype.itemsize > 1
-    return value.astype(np.int64) if large else value
+        return value.long() if value.dtype in UNSIGNED_DTYPES else value
+    is_wide_unsigned = (
+        isinstance(value, np.ndarray | np.generic) and value.dtype.kind == "u" and value.dtype.itemsize > 1
+    )
+    return value.astype(np.int64) if is_wide_unsigned else value
 
 
-def _target(value: Any) -> Any:
+def _convert_target(value: Any) -> Any:
     """A picture of one channel is a mask: its numbers are classes, with a palette those of the entries."""
     if not hasattr(value, "getbands") or len(value.getbands()) > 1:
-        return _value(value)
+        return _convert_value(value)
     return np.asarray(value, dtype=np.float32 if value.mode == "F" else np.int64)
 
 
-PALETTES = {"P": "RGB", "PA": "RGBA"}
-"""Modes of pictures with a palette, and what their colors are."""
+PALETTE_MODES = {"P": "RGB", "PA": "RGBA"}
+"""Modes of pictures with a palette -> modes of their colors."""
 
 
-def _channels(picture: Any) -> str:
+def _get_channel_names(picture: Any) -> str:
     """The channels of a picture as a tensor: "L" for all modes that have one."""
-    return PALETTES.get(picture.mode) or ("".join(picture.getbands()) if len(picture.getbands()) > 1 else "L")
+    return PALETTE_MODES.get(picture.mode) or ("".join(picture.getbands()) if len(picture.getbands()) > 1 else "L")
 
 
-def _pixels(picture: Any) -> Tensor:
+def _picture_to_tensor(picture: Any) -> Tensor:
     """(channels, height, width) from 0 to 1."""
-    pixels = np.asarray(picture.convert(PALETTES[picture.mode]) if picture.mode in PALETTES else picture)
-    greatest = {"b": 1, "u": 255 if pixels.dtype.itemsize == 1 else 65535}.get(pixels.dtype.kind, 0)
-    if not greatest:
-        least, most = float(pixels.min()), float(pixels.max())
-        if picture.mode == "I" or not 0 <= least <= most <= 1:
+    pixels = np.asarray(picture.convert(PALETTE_MODES[picture.mode]) if picture.mode in PALETTE_MODES else picture)
+    full_scale = {"b": 1, "u": 255 if pixels.dtype.itemsize == 1 else 65535}.get(pixels.dtype.kind, 0)
+    if not full_scale:
+        minimum, maximum = float(pixels.min()), float(pixels.max())
+        if picture.mode == "I" or not 0 <= minimum <= maximum <= 1:
             raise ValueError(
-                f"has pictures of the mode {picture.mode}, here from {least:g} to {most:g}, whose range is not known: "
-                "return arrays from 0 to 1 instead, such as np.asarray(picture, np.float32)[None] / 65535"
+                f"has pictures of the mode {picture.mode}, here from {minimum:g} to {maximum:g}, whose range is not "
+                "known: return arrays from 0 to 1 instead, such as np.asarray(picture, np.float32)[None] / 65535"
             )
-        greatest = 1
-    values = torch.from_numpy(pixels.astype(np.float32)) / greatest
+        full_scale = 1
+    values = torch.from_numpy(pixels.astype(np.float32)) / full_scale
     return values[None] if values.dim() == 2 else values.permute(2, 0, 1).contiguous()
 
 
-def _is_text(value: Any) -> bool:
+def _is_text(value: object) -> bool:
     return isinstance(value, str) or (isinstance(value, np.ndarray) and value.dtype.kind == "U")

@@ -52,12 +52,12 @@ def shards_of(
     groups: object = None,
 ) -> list[Tensor]:
     """Calls `partition`, with `inputs` and `groups` if it has such parameters."""
-    named = inspect.signature(partition).parameters
-    offered = {name: value for name, value in {"inputs": inputs, "groups": groups}.items() if name in named}
-    return partition(labels, nodes, generator, **offered)
+    parameters = inspect.signature(partition).parameters
+    extras = {name: value for name, value in {"inputs": inputs, "groups": groups}.items() if name in parameters}
+    return partition(labels, nodes, generator, **extras)
 
 
-def seen_inputs(partition: Any, inputs: Tensor, shards: Sequence[Tensor], generator: torch.Generator) -> Tensor:
+def seen_inputs(partition: object, inputs: Tensor, shards: Sequence[Tensor], generator: torch.Generator) -> Tensor:
     """The training inputs after the ``transform`` of `partition`, if it has one.
 
     Raises:
@@ -66,10 +66,12 @@ def seen_inputs(partition: Any, inputs: Tensor, shards: Sequence[Tensor], genera
     transform = getattr(partition, "transform", None)
     if transform is None:
         return inputs
-    seen: Tensor = transform(inputs, shards, generator)
-    if seen.shape != inputs.shape:
-        raise ValueError(f"transform changed the shape of the inputs from {tuple(inputs.shape)} to {tuple(seen.shape)}")
-    return seen
+    transformed: Tensor = transform(inputs, shards, generator)
+    if transformed.shape != inputs.shape:
+        raise ValueError(
+            f"transform changed the shape of the inputs from {tuple(inputs.shape)} to {tuple(transformed.shape)}"
+        )
+    return transformed
 
 
 def numpy_generator(generator: torch.Generator) -> np.random.Generator:
@@ -78,10 +80,10 @@ def numpy_generator(generator: torch.Generator) -> np.random.Generator:
     return np.random.default_rng(words.tolist())
 
 
-def one_each(targets: Tensor) -> Tensor | None:
+def flatten_targets(targets: Tensor) -> Tensor | None:
     """The target of each sample, (samples,), from a vector, a column or one-hot classes; None if samples have several.
 
-    >>> one_each(torch.tensor([[3], [1]])), one_each(torch.tensor([[0.0, 1.0], [1.0, 0.0]]))
+    >>> flatten_targets(torch.tensor([[3], [1]])), flatten_targets(torch.tensor([[0.0, 1.0], [1.0, 0.0]]))
     (tensor([3, 1]), tensor([1, 0]))
     """
     if isinstance(targets, Rows):
@@ -98,35 +100,35 @@ def classes_among(targets: Tensor, num_classes: int) -> Tensor | None:
 
     A single output means two classes.
     """
-    labels = one_each(targets)
+    labels = flatten_targets(targets)
     if labels is None or labels.is_floating_point() or labels.is_complex() or not num_classes:
         return None
     labels = labels.long()
     return labels if int(labels.min()) >= 0 and int(labels.max()) < max(num_classes, 2) else None
 
 
-def targets_of(labels: Tensor, partition: object) -> NDArray[Any]:
+def require_single_targets(labels: Tensor, partition: object) -> NDArray[Any]:
     """The target of each sample, (samples,).
 
     Raises:
         ValueError: if samples have several targets.
     """
-    each = one_each(labels)
-    if each is None:
+    targets = flatten_targets(labels)
+    if targets is None:
         raise ValueError(
             f"{type(partition).__name__} needs one target per sample, but this task's targets have shape "
             f"{tuple(labels.shape[1:])}: use gossipsim.data.IID, QuantitySkew, ByColumn, ByGroup or FromFile"
         )
-    return each.cpu().numpy()
+    return targets.cpu().numpy()
 
 
-def classes_of(labels: Tensor, partition: object) -> tuple[NDArray[Any], Ints]:
+def index_classes(labels: Tensor, partition: object) -> tuple[NDArray[Any], Ints]:
     """The distinct classes, ascending, and the index of each sample's class among them, (samples,).
 
     Raises:
         ValueError: if the targets are not integers, one per sample.
     """
-    targets = targets_of(labels, partition)
+    targets = require_single_targets(labels, partition)
     if not (targets == np.rint(targets.astype(np.float64))).all():
         raise ValueError(
             f"{type(partition).__name__} partitions by class, but this task's targets are not integers: "
@@ -136,7 +138,7 @@ def classes_of(labels: Tensor, partition: object) -> tuple[NDArray[Any], Ints]:
     return classes, label.astype(np.int64)
 
 
-def sorted_shards(shards: Sequence[Ints], partition: object, samples: int, remedy: str) -> list[Tensor]:
+def sort_shards(shards: Sequence[Ints], partition: object, samples: int, remedy: str) -> list[Tensor]:
     """Converts `shards` to sorted tensors.
 
     Raises:
@@ -166,7 +168,7 @@ class IID:
 
     def __call__(self, labels: Tensor, nodes: int, generator: torch.Generator) -> list[Tensor]:
         shards = np.array_split(numpy_generator(generator).permutation(len(labels)), nodes)
-        return sorted_shards(shards, self, len(labels), "use fewer nodes or a larger train_size")
+        return sort_shards(shards, self, len(labels), "use fewer nodes or a larger train_size")
 
 
 def class_histogram(labels: Tensor, shards: Sequence[Tensor], num_classes: int) -> Tensor:

@@ -60,31 +60,31 @@ class Entries(Rows):
     @staticmethod
     def __new__(cls, entries: Mapping[str, Tensor]) -> Entries:
         first = next(iter(entries.values()))
-        seen: Entries = Tensor._make_wrapper_subclass(cls, first.shape, dtype=first.dtype, device=first.device)
-        seen.entries = entries
-        return seen
+        inputs: Entries = Tensor._make_wrapper_subclass(cls, first.shape, dtype=first.dtype, device=first.device)
+        inputs.entries = entries
+        return inputs
 
     def each(self, function: Callable[[Tensor], Tensor]) -> Entries:
         """Applies `function` to every entry."""
         return Entries({name: function(values) for name, values in self.entries.items()})
 
-    def __repr__(self, *, tensor_contents: Any = None) -> str:  # type: ignore[override]
-        return f"Entries({', '.join(f'{name}={tuple(one.shape)}' for name, one in self.entries.items())})"
+    def __repr__(self, *, tensor_contents: object = None) -> str:  # type: ignore[override]
+        return f"Entries({', '.join(f'{name}={tuple(values.shape)}' for name, values in self.entries.items())})"
 
 
-def _of_each(method: str) -> Callable[..., Entries]:
+def _make_entrywise_rule(method: str) -> Callable[..., Entries]:
     return lambda inputs, *args, **kwargs: inputs.each(lambda values: getattr(values, method)(*args, **kwargs))
 
 
-def _chunk(inputs: Entries, chunks: int, dim: int = 0) -> tuple[Entries, ...]:
+def _chunk_entries(inputs: Entries, chunks: int, dim: int = 0) -> tuple[Entries, ...]:
     parts = zip(*(values.chunk(chunks, dim) for values in inputs.entries.values()), strict=True)
     return tuple(Entries(dict(zip(inputs.entries, part, strict=True))) for part in parts)
 
 
 Entries.rules = {
-    **{name: _of_each(name) for name in ("index_select", "to", "detach", "contiguous", "clone", "cpu")},
-    "getitem": _of_each("__getitem__"),
-    "chunk": _chunk,
+    **{name: _make_entrywise_rule(name) for name in ("index_select", "to", "detach", "contiguous", "clone", "cpu")},
+    "getitem": _make_entrywise_rule("__getitem__"),
+    "chunk": _chunk_entries,
     "nbytes": lambda inputs: sum(values.nbytes for values in inputs.entries.values()),
     "data_ptr": lambda inputs: next(iter(inputs.entries.values())).data_ptr(),
 }

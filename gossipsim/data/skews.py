@@ -12,12 +12,12 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from gossipsim.data.partition import Ints, classes_of, numpy_generator, sorted_shards, targets_of
+from gossipsim.data.partition import Ints, index_classes, numpy_generator, require_single_targets, sort_shards
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Positive, PositiveInt
 
-_REDRAWS = 10_000
-_TRIED, _HOPELESS = 100, 50  # if 50 nodes lack samples on average, about one draw in e^50 succeeds
+_MAX_DRAWS = 10_000
+_TRIAL_DRAWS, _MAX_MEAN_LACKING = 100, 50  # if 50 nodes lack samples on average, about one draw in e^50 succeeds
 _FEWER_NODES = "use fewer nodes or a larger train_size"
 
 
@@ -40,11 +40,11 @@ class Shards:
 
     def __call__(self, labels: Tensor, nodes: int, generator: torch.Generator) -> list[Tensor]:
         rng = numpy_generator(generator)
-        by_label = np.argsort(targets_of(labels, self), kind="stable")
+        by_label = np.argsort(require_single_targets(labels, self), kind="stable")
         pieces = np.array_split(by_label, nodes * self.shards_per_node)
-        deal = rng.permutation(len(pieces)).reshape(nodes, self.shards_per_node)
-        shards = [np.concatenate([pieces[k] for k in row]) for row in deal]
-        return sorted_shards(shards, self, len(labels), "use fewer nodes or a smaller shards_per_node")
+        assignment = rng.permutation(len(pieces)).reshape(nodes, self.shards_per_node)
+        shards = [np.concatenate([pieces[k] for k in row]) for row in assignment]
+        return sort_shards(shards, self, len(labels), "use fewer nodes or a smaller shards_per_node")
 
 
 @dataclass(frozen=True)
@@ -62,8 +62,8 @@ class Sorted:
     """
 
     def __call__(self, labels: Tensor, nodes: int, generator: torch.Generator) -> list[Tensor]:
-        pieces = np.array_split(np.argsort(targets_of(labels, self), kind="stable"), nodes)
-        return sorted_shards(pieces, self, len(labels), _FEWER_NODES)
+        pieces = np.array_split(np.argsort(require_single_targets(labels, self), kind="stable"), nodes)
+        return sort_shards(pieces, self, len(labels), _FEWER_NODES)
 
 
 @checked
@@ -91,9 +91,9 @@ class Dirichlet:
 
     def __call__(self, labels: Tensor, nodes: int, generator: torch.Generator) -> list[Tensor]:
         rng = numpy_generator(generator)
-        classes, label = classes_of(labels, self)
+        classes, label = index_classes(labels, self)
         members = [rng.permutation(np.flatnonzero(label == c)) for c in range(len(classes))]
-        counts = self._counts(np.array([len(m) for m in members]), nodes, rng)
+        counts = self._draw_counts(np.array([len(m) for m in members]), nodes, rng)
         ends = counts.cumsum(axis=1)
         starts = ends - counts
         shards = [np.concatenate([m[starts[c, i] : ends[c, i]] for c, m in enumerate(members)]) for i in range(nodes)]
@@ -102,17 +102,17 @@ class Dirichlet:
             if self.by == "node"
             else 'set min_samples=1 to draw until none is empty, raise alpha, or use by="node"'
         )
-        return sorted_shards(shards, self, len(labels), remedy)
+        return sort_shards(shards, self, len(labels), remedy)
 
-    def _counts(self, supply: Ints, nodes: int, rng: np.random.Generator) -> Ints:
+    def _draw_counts(self, supply: Ints, nodes: int, rng: np.random.Generator) -> Ints:
         """Number of samples per class and node, (classes, nodes)."""
 
         def draw() -> Ints:
             if self.by == "node":
-                return _equal_sizes(rng.dirichlet(np.full(len(supply), self.alpha), size=nodes), supply, rng)
+                return _draw_equal_shards(rng.dirichlet(np.full(len(supply), self.alpha), size=nodes), supply, rng)
             return _split_classes(rng.dirichlet(np.full(nodes, self.alpha), size=len(supply)), supply)
 
-        return _until_each_has(self.min_samples, draw, supply, nodes, f"alpha={self.alpha}", ', or by="node"')
+        return _draw_until_min_samples(self.min_samples, draw, supply, nodes, f"alpha={self.alpha}", ', or by="node"')
 
 
 @checked
@@ -143,10 +143,10 @@ class QuantitySkew:
         def draw() -> Ints:
             return _split_classes(rng.dirichlet(np.full(nodes, self.alpha), size=1), supply)
 
-        counts = _until_each_has(self.min_samples, draw, supply, nodes, f"alpha={self.alpha}")
+        counts = _draw_until_min_samples(self.min_samples, draw, supply, nodes, f"alpha={self.alpha}")
         shards = np.split(order, counts[0].cumsum()[:-1])
         remedy = "set min_samples=1 to draw until none is empty, raise alpha, or use fewer nodes"
-        return sorted_shards(shards, self, len(labels), remedy)
+        return sort_shards(shards, self, len(labels), remedy)
 
 
 @checked
@@ -172,8 +172,8 @@ class ClassesPerNode:
 
     def __call__(self, labels: Tensor, nodes: int, generator: torch.Generator) -> list[Tensor]:
         rng = numpy_generator(generator)
-        classes, label = classes_of(labels, self)
-        owners = [[0]] * len(classes) if nodes == 1 else self._owners(len(classes), nodes, rng)
+        classes, label = index_classes(labels, self)
+        owners = [[0]] * len(classes) if nodes == 1 else self._draw_owners(len(classes), nodes, rng)
         shares: list[list[Ints]] = [[] for _ in range(nodes)]
         for c, owning in enumerate(owners):
             members = rng.permutation(np.flatnonzero(label == c))
@@ -184,45 +184,47 @@ class ClassesPerNode:
                 )
             for node, share in zip(rng.permutation(owning), np.array_split(members, len(owning)), strict=True):
                 shares[node].append(share)
-        return sorted_shards([np.concatenate(s) for s in shares], self, len(labels), _FEWER_NODES)
+        return sort_shards([np.concatenate(s) for s in shares], self, len(labels), _FEWER_NODES)
 
-    def _owners(self, classes: int, nodes: int, rng: np.random.Generator) -> list[list[int]]:
+    def _draw_owners(self, classes: int, nodes: int, rng: np.random.Generator) -> list[list[int]]:
         """The nodes that own each class: node by node, those with the fewest owners so far, ties at random."""
-        each = self.classes_per_node
-        if each > classes:
-            raise ValueError(f"classes_per_node must be at most {classes}, the classes of the training set, got {each}")
-        if nodes * each < classes:
+        per_node = self.classes_per_node
+        if per_node > classes:
             raise ValueError(
-                f"classes_per_node: {nodes} nodes x {each} leaves some of {classes} classes without an owner, and "
+                f"classes_per_node must be at most {classes}, the classes of the training set, got {per_node}"
+            )
+        if nodes * per_node < classes:
+            raise ValueError(
+                f"classes_per_node: {nodes} nodes x {per_node} leaves some of {classes} classes without an owner, and "
                 f"every sample needs one: set it to at least {math.ceil(classes / nodes)}, or use at least "
-                f"{math.ceil(classes / each)} nodes"
+                f"{math.ceil(classes / per_node)} nodes"
             )
         owners: list[list[int]] = [[] for _ in range(classes)]
         for node in rng.permutation(nodes).tolist():  # in node order, neighbors would have no class in common
             load = np.array([len(owning) for owning in owners])
-            for c in np.lexsort((rng.random(classes), load))[:each]:
+            for c in np.lexsort((rng.random(classes), load))[:per_node]:
                 owners[c].append(node)
         return owners
 
 
-def _until_each_has(
-    least: int | None, draw: Callable[[], Ints], supply: Ints, nodes: int, drawn_with: str, remedy: str = ""
+def _draw_until_min_samples(
+    min_samples: int | None, draw: Callable[[], Ints], supply: Ints, nodes: int, drawn_with: str, remedy: str = ""
 ) -> Ints:
-    """Counts (classes, nodes), drawn until each node has `least` samples; None takes the first draw."""
-    if least is None:
+    """Counts (classes, nodes), drawn until each node has `min_samples` samples; None takes the first draw."""
+    if min_samples is None:
         return draw()
-    if least * nodes > supply.sum():
-        raise ValueError(f"min_samples: {nodes} nodes x {least} is more than {supply.sum()} training samples")
+    if min_samples * nodes > supply.sum():
+        raise ValueError(f"min_samples: {nodes} nodes x {min_samples} is more than {supply.sum()} training samples")
     lacking = 0
-    for drawn in range(1, _REDRAWS + 1):
+    for attempt in range(1, _MAX_DRAWS + 1):
         counts = draw()
-        lacking += int(np.count_nonzero(counts.sum(axis=0) < least))
-        if counts.sum(axis=0).min() >= least:
+        lacking += int(np.count_nonzero(counts.sum(axis=0) < min_samples))
+        if counts.sum(axis=0).min() >= min_samples:
             return counts
-        if drawn == _TRIED and lacking > _HOPELESS * _TRIED:
+        if attempt == _TRIAL_DRAWS and lacking > _MAX_MEAN_LACKING * _TRIAL_DRAWS:
             break
     raise ValueError(
-        f"min_samples={least} was not reached by {nodes} nodes in {drawn} draws with {drawn_with}: "
+        f"min_samples={min_samples} was not reached by {nodes} nodes in {attempt} draws with {drawn_with}: "
         f"lower min_samples, raise alpha, use fewer nodes{remedy}"
     )
 
@@ -234,20 +236,20 @@ def _split_classes(proportions: NDArray[np.float64], supply: Ints) -> Ints:
     return np.diff(ends, axis=1, prepend=0)
 
 
-def _equal_sizes(proportions: NDArray[np.float64], supply: Ints, rng: np.random.Generator) -> Ints:
+def _draw_equal_shards(proportions: NDArray[np.float64], supply: Ints, rng: np.random.Generator) -> Ints:
     """Counts (classes, nodes) that sum to `supply`, in equal shards near `proportions` (nodes, classes)."""
     nodes, classes = proportions.shape
     counts = np.zeros((classes, nodes), dtype=np.int64)
-    wanted = np.array([len(part) for part in np.array_split(np.arange(supply.sum()), nodes)])
-    left = supply.copy()
-    while wanted.any():  # each round uses up a class or ends
-        weights = proportions * (left > 0)
-        weights[weights.sum(axis=1) == 0] = left
-        demand = rng.multinomial(wanted, weights / weights.sum(axis=1, keepdims=True)).T
+    unfilled = np.array([len(part) for part in np.array_split(np.arange(supply.sum()), nodes)])
+    remaining = supply.copy()
+    while unfilled.any():  # each round uses up a class or ends
+        weights = proportions * (remaining > 0)
+        weights[weights.sum(axis=1) == 0] = remaining
+        demand = rng.multinomial(unfilled, weights / weights.sum(axis=1, keepdims=True)).T
         for c in range(classes):
-            if demand[c].sum() > left[c]:
-                demand[c] = rng.multivariate_hypergeometric(demand[c], left[c])
+            if demand[c].sum() > remaining[c]:
+                demand[c] = rng.multivariate_hypergeometric(demand[c], remaining[c])
         counts += demand
-        left -= demand.sum(axis=1)
-        wanted -= demand.sum(axis=0)
+        remaining -= demand.sum(axis=1)
+        unfilled -= demand.sum(axis=0)
     return counts

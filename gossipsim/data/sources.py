@@ -21,7 +21,7 @@ from torch.utils import data as torch_data
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, default_collate
 
 from gossipsim.data.batches import Batches
-from gossipsim.data.in_memory import fetch_samples, with_tensors
+from gossipsim.data.in_memory import fetch_samples, use_torch_format
 from gossipsim.utils.streams import seeded
 
 Collate = Callable[[list[Any]], Any]
@@ -79,7 +79,7 @@ class Source:
     @cached_property
     def _readable(self) -> Any:
         """The data set; with tensors instead of lists if it is one of Hugging Face, and samples are stacked."""
-        return with_tensors(self.dataset) if self.is_plain else self.dataset
+        return use_torch_format(self.dataset) if self.is_plain else self.dataset
 
     def samples(self, indices: Sequence[int]) -> Any:
         """The samples at these indices."""
@@ -117,9 +117,9 @@ class Source:
         if type(self._sampler) is RandomSampler:
             return torch.arange(len(self._sampler.data_source))
         if self.loader is not None:
-            drawn = {frozenset(itertools.chain(*batches)) for batches in itertools.islice(self.passes(0, None), 3)}
-            if len(drawn) == 1:
-                return torch.tensor(sorted(drawn.pop()), dtype=torch.int64)
+            index_sets = {frozenset(itertools.chain(*batches)) for batches in itertools.islice(self.passes(0, None), 3)}
+            if len(index_sets) == 1:
+                return torch.tensor(sorted(index_sets.pop()), dtype=torch.int64)
         return torch.arange(len(self))
 
     @cached_property
@@ -163,14 +163,14 @@ class Sources:
         """
         batches: list[Tensor] = []
         for source, start in zip(self.sources, self.starts, strict=False):
-            own = index[(index >= start) & (index < start + len(source))]
-            if len(own) and source.has_own_batches:
-                members = set((own - start).tolist())
+            in_source = index[(index >= start) & (index < start + len(source))]
+            if len(in_source) and source.has_own_batches:
+                members = set((in_source - start).tolist())
                 groups = ([i + start for i in batch if i in members] for batch in source.first_pass)
                 batches += [torch.tensor(group) for group in groups if group]
-            elif len(own):
+            elif len(in_source):
                 size = 1 if source.has_fixed_batch_size else requested or source.batch_size or default
-                batches += torch.split(own, size or len(own))
+                batches += torch.split(in_source, size or len(in_source))
         return batches
 
 
@@ -184,10 +184,10 @@ class LoaderOrder:
     def __init__(self, sources: Sequence[Source], *, shared: bool) -> None:
         self.sources, self.shared = Sources(sources), shared
 
-    def batch_size(self, source: Source, of_trainer: int | None) -> int | None:
+    def batch_size(self, source: Source, trainer_size: int | None) -> int | None:
         """The batch size of a source. The trainer's applies unless a node has its own loader."""
-        own = source.has_fixed_batch_size or (source.loader is not None and not self.shared)
-        return source.batch_size if own else of_trainer
+        uses_loader_size = source.has_fixed_batch_size or (source.loader is not None and not self.shared)
+        return source.batch_size if uses_loader_size else trainer_size
 
     def epoch_length(self, batch_size: int | None, nodes: int) -> int:
         """Steps per epoch: the mean number of batches in a pass of a node."""
@@ -216,10 +216,10 @@ class LoaderBatches(Batches):
     def go_to(self, passes: Sequence[int], positions: Sequence[int]) -> None:
         """Repeats the passes so far, since a sampler can have a state."""
         super().go_to(passes, positions)
-        self._coming = [self._passes_of(k) for k in range(len(passes))]
+        self._coming = [self._iter_passes(k) for k in range(len(passes))]
         self._current = [
-            next(itertools.islice(coming, begun - 1, None)) if begun else []
-            for coming, begun in zip(self._coming, passes, strict=True)
+            next(itertools.islice(upcoming, begun - 1, None)) if begun else []
+            for upcoming, begun in zip(self._coming, passes, strict=True)
         ]
 
     def next(self, k: int) -> Tensor:
@@ -232,17 +232,17 @@ class LoaderBatches(Batches):
         raise ValueError(f"the sampler drew none of this node's samples in {MAX_EMPTY_PASSES} passes; use fewer nodes")
 
     def smallest(self, k: int) -> int:
-        return min(map(len, next(self._passes_of(k))), default=0)
+        return min(map(len, next(self._iter_passes(k))), default=0)
 
-    def _passes_of(self, k: int) -> Iterator[list[Tensor]]:
+    def _iter_passes(self, k: int) -> Iterator[list[Tensor]]:
         shard = self.shard(k)
         source, start = self._loaders.sources.locate(int(shard[0]))
         size = self._loaders.batch_size(source, self._batch_size)
         skipped = np.zeros(len(source), dtype=bool)
         skipped[source.selected.numpy()], skipped[shard.numpy() - start] = True, False
-        for drawn in source.passes(self._seed, self._keys[k]):
-            arrays = (np.array(batch, dtype=np.int64) for batch in drawn)
-            batches = [torch.from_numpy(own + start) for batch in arrays if len(own := batch[~skipped[batch]])]
+        for sampled in source.passes(self._seed, self._keys[k]):
+            arrays = (np.array(batch, dtype=np.int64) for batch in sampled)
+            batches = [torch.from_numpy(owned + start) for batch in arrays if len(owned := batch[~skipped[batch]])]
             if batches and size is not None:
                 batches = list(torch.split(batches[0], size))
                 if source.drop_last and len(batches[-1]) < size and len(batches) > 1:

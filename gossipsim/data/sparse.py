@@ -40,16 +40,16 @@ class SparseRows(Rows):
     @staticmethod
     def __new__(cls, matrix: csr_array[Any, Any]) -> SparseRows:
         dtype = torch.float64 if matrix.dtype == np.float64 else torch.float32
-        seen: SparseRows = Tensor._make_wrapper_subclass(cls, matrix.shape, dtype=dtype)
-        seen.matrix = matrix
-        return seen
+        rows: SparseRows = Tensor._make_wrapper_subclass(cls, matrix.shape, dtype=dtype)
+        rows.matrix = matrix
+        return rows
 
     @cached_property
     def transposed(self) -> Any:
         """The transposed matrix, cached for batches that are reused."""
         return self.matrix.T
 
-    def __repr__(self, *, tensor_contents: Any = None) -> str:  # type: ignore[override]
+    def __repr__(self, *, tensor_contents: object = None) -> str:  # type: ignore[override]
         return f"SparseRows({self.matrix.nnz} entries, shape={tuple(self.shape)}, dtype={self.dtype})"
 
 
@@ -107,8 +107,8 @@ def stored(batch: Batch | None) -> Any:
 def restored(batch: Any) -> Batch | None:
     """Restores a batch returned by :func:`stored`."""
     if batch is None or isinstance(batch[0], Tensor):
-        found: Batch | None = batch
-        return found
+        dense_batch: Batch | None = batch
+        return dense_batch
     parts, targets = batch
     if "entries" in parts:
         return Entries(parts["entries"]), targets
@@ -125,19 +125,19 @@ class _Product(torch.autograd.Function):
         return torch.from_numpy(inputs[0].matrix @ weights.detach().numpy())
 
     @staticmethod
-    def backward(ctx: Any, *gradients: Any) -> Any:
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None]:
         return torch.from_numpy(ctx.rows.transposed @ gradients[0].numpy()), None
 
 
-def _matmul(rows: Any, weights: Any) -> Tensor:
+def _multiply_by_weights(rows: Tensor, weights: Tensor) -> Tensor:
     if not isinstance(rows, SparseRows):
         raise TypeError("a sparse table is multiplied by weights from its right: write `inputs @ weights`")
-    product: Tensor = _Product.apply(weights, [rows])  # in a list, autograd takes it for no input of its own
+    product: Tensor = _Product.apply(weights, [rows])  # in a list, so autograd does not treat it as an input
     return product
 
 
-def _linear(rows: SparseRows, weight: Tensor, bias: Tensor | None = None) -> Tensor:
-    output = _matmul(rows, weight.t())
+def _apply_linear(rows: SparseRows, weight: Tensor, bias: Tensor | None = None) -> Tensor:
+    output = _multiply_by_weights(rows, weight.t())
     return output if bias is None else output + bias
 
 
@@ -147,58 +147,58 @@ def _index_select(rows: SparseRows, dim: int, index: Tensor) -> SparseRows:
     return SparseRows(rows.matrix[index.numpy()])
 
 
-def _getitem(rows: SparseRows, key: Any) -> Tensor:
-    """Some rows; of a single row or column its numbers."""
-    key = tuple(_plain(part) for part in key) if isinstance(key, tuple) else _plain(key)
-    found = rows.matrix[key]
-    if getattr(found, "ndim", 0) == 2:
-        return SparseRows(csr_array(found))
-    return torch.as_tensor(found.toarray() if hasattr(found, "toarray") else found)
+def _select_rows(rows: SparseRows, key: Any) -> Tensor:
+    """Selects rows. A single row or column is returned as a dense tensor."""
+    key = tuple(_to_numpy_index(part) for part in key) if isinstance(key, tuple) else _to_numpy_index(key)
+    selection = rows.matrix[key]
+    if getattr(selection, "ndim", 0) == 2:
+        return SparseRows(csr_array(selection))
+    return torch.as_tensor(selection.toarray() if hasattr(selection, "toarray") else selection)
 
 
-def _plain(key: Any) -> Any:
+def _to_numpy_index(key: Any) -> Any:
     return key.numpy() if isinstance(key, Tensor) else key
 
 
-def _reshape(rows: SparseRows, *shape: Any) -> SparseRows:
-    wanted = tuple(shape[0]) if len(shape) == 1 and not isinstance(shape[0], int) else shape
-    if len(wanted) != 2 or any(size not in (-1, own) for size, own in zip(wanted, rows.shape, strict=True)):
-        raise TypeError(f"a sparse table stays (samples, columns) = {tuple(rows.shape)}, asked for {wanted}")
+def _reshape_rows(rows: SparseRows, *shape: Any) -> SparseRows:
+    requested = tuple(shape[0]) if len(shape) == 1 and not isinstance(shape[0], int) else shape
+    if len(requested) != 2 or any(size not in (-1, actual) for size, actual in zip(requested, rows.shape, strict=True)):
+        raise TypeError(f"a sparse table stays (samples, columns) = {tuple(rows.shape)}, asked for {requested}")
     return rows
 
 
-def _flatten(rows: SparseRows, start_dim: int = 0, end_dim: int = -1) -> SparseRows:
-    return rows if start_dim == 1 else _reshape(rows, -1)
+def _flatten_rows(rows: SparseRows, start_dim: int = 0, end_dim: int = -1) -> SparseRows:
+    return rows if start_dim == 1 else _reshape_rows(rows, -1)
 
 
-def _to(rows: SparseRows, *args: Any, **kwargs: Any) -> SparseRows:
+def _cast_rows(rows: SparseRows, *args: object, **kwargs: object) -> SparseRows:
     for value in (*args, *kwargs.values()):
         if isinstance(value, str | torch.device) and torch.device(value).type != "cpu":
             raise ValueError(f'sparse tables need the CPU: set trainer.params.device to "cpu", not {value}')
     dtypes = [value for value in (*args, *kwargs.values()) if isinstance(value, torch.dtype)]
     if not dtypes or dtypes[0] == rows.dtype:
         return rows
-    kinds = {torch.float32: np.float32, torch.float64: np.float64}
-    if dtypes[0] not in kinds:
+    numpy_dtypes = {torch.float32: np.float32, torch.float64: np.float64}
+    if dtypes[0] not in numpy_dtypes:
         raise ValueError(f"a sparse table holds float32 or float64, not {dtypes[0]}")
-    return SparseRows(rows.matrix.astype(kinds[dtypes[0]]))
+    return SparseRows(rows.matrix.astype(numpy_dtypes[dtypes[0]]))
 
 
-def _itself(rows: SparseRows, *_: Any, **__: Any) -> SparseRows:
+def _return_unchanged(rows: SparseRows, *_: object, **__: object) -> SparseRows:
     return rows
 
 
 SparseRows.rules = {
-    **dict.fromkeys(("matmul", "mm", "mv"), _matmul),
-    "linear": _linear,
+    **dict.fromkeys(("matmul", "mm", "mv"), _multiply_by_weights),
+    "linear": _apply_linear,
     "index_select": _index_select,
-    "getitem": _getitem,
-    **dict.fromkeys(("reshape", "view"), _reshape),
-    "flatten": _flatten,
-    "to": _to,
-    "double": lambda rows: _to(rows, torch.float64),
-    "float": lambda rows: _to(rows, torch.float32),
-    **dict.fromkeys(("detach", "contiguous", "cpu", "clone"), _itself),
+    "getitem": _select_rows,
+    **dict.fromkeys(("reshape", "view"), _reshape_rows),
+    "flatten": _flatten_rows,
+    "to": _cast_rows,
+    "double": lambda rows: _cast_rows(rows, torch.float64),
+    "float": lambda rows: _cast_rows(rows, torch.float32),
+    **dict.fromkeys(("detach", "contiguous", "cpu", "clone"), _return_unchanged),
     "nbytes": lambda rows: rows.matrix.data.nbytes + rows.matrix.indices.nbytes + rows.matrix.indptr.nbytes,
     "data_ptr": lambda rows: rows.matrix.indptr.ctypes.data,
 }

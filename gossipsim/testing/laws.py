@@ -13,6 +13,7 @@ from typing import Any
 import networkx as nx
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from gossipsim.builder import Parts
 from gossipsim.caller import ExperimentWarning, preserve_process
@@ -24,7 +25,7 @@ from gossipsim.network import Network, spectrum
 from gossipsim.nodes import trainable
 from gossipsim.results import RECORDS, SEALED, Run
 from gossipsim.testing.reference_loop import plain_loop
-from gossipsim.testing.rounds import exchanges, states, trajectory
+from gossipsim.testing.rounds import states, trace_exchanges, trajectory
 from gossipsim.utils.streams import generator, seeded
 from gossipsim.world import Alone, Ranks, Transport, World, one_thread, watch
 from gossipsim.world.launcher import Emit
@@ -34,11 +35,13 @@ from gossipsim.world.launcher import Emit
 def layout(config: Config, processes: Sequence[int] = (1, 2, 4)) -> None:
     """Law 1: history, steps, snapshots and final parameters are byte-identical for every number of processes."""
     with tempfile.TemporaryDirectory(prefix="gossipsim-law-") as folder:
-        fingerprints = {count: fingerprint(only_run(config, count, Path(folder) / str(count))) for count in processes}
+        fingerprints = {
+            count: fingerprint(execute_first_run(config, count, Path(folder) / str(count))) for count in processes
+        }
     reference = fingerprints[processes[0]]
-    for count, found in fingerprints.items():
-        for name, value in found.items():
-            hold(
+    for count, files in fingerprints.items():
+        for name, value in files.items():
+            assert_law(
                 value == reference[name],
                 f"layout: {name} differs between {processes[0]} and {count} processes",
             )
@@ -47,22 +50,24 @@ def layout(config: Config, processes: Sequence[int] = (1, 2, 4)) -> None:
 @preserve_process()
 def degenerate(config: Config, steps: int = 12) -> None:
     """Law 2: a single node is bitwise identical to a hand-written PyTorch loop."""
-    alone = {"network": {"nodes": 1, "topology": "gossipsim.network.complete"}, "trainer.params.steps": steps}
+    overrides = {"network": {"nodes": 1, "topology": "gossipsim.network.complete"}, "trainer.params.steps": steps}
     if getattr(parts_of(config).trainer, "engine", None) in ("closed", "fast"):  # which is equal only up to rounding
-        alone["trainer.params.engine"] = "auto"
+        overrides["trainer.params.engine"] = "auto"
     with tempfile.TemporaryDirectory(prefix="gossipsim-law-") as folder:
-        found = only_run(config, 1, Path(folder), alone).parameters()[0]
+        actual = execute_first_run(config, 1, Path(folder), overrides).parameters()[0]
     with one_thread():
-        expected = plain_loop(parts_of(config, alone), steps)
-    difference = float(np.abs(found - expected).max())
-    hold(bool(np.array_equal(found, expected)), f"degenerate: one node differs from a plain loop by {difference}")
+        expected = plain_loop(parts_of(config, overrides), steps)
+    difference = float(np.abs(actual - expected).max())
+    assert_law(
+        bool(np.array_equal(actual, expected)), f"degenerate: one node differs from a plain loop by {difference}"
+    )
 
 
 @preserve_process()
 def mean_preservation(config: Config, rounds: int = 20, tolerance: float = 1e-12) -> None:
     """Law 3: mixing with a doubly stochastic W preserves the mean of the rows (float64)."""
     parts = parts_of(config)
-    mix, X = Mix(World(parts.count), parts.network), _random_rows(parts.count)
+    mix, X = Mix(World(parts.count), parts.network), _draw_random_rows(parts.count)
     if not parts.network.certificate()["doubly_stochastic"]:
         raise ValueError("mean: W is not doubly stochastic, the law does not apply")
     before = X.mean(0)
@@ -70,7 +75,7 @@ def mean_preservation(config: Config, rounds: int = 20, tolerance: float = 1e-12
         X = mix(X)
         mix.round += 1
     drift = float((X.mean(0) - before).abs().max())
-    hold(drift <= tolerance, f"mean: {rounds} rounds moved the average by {drift:.2e} > {tolerance:.0e}")
+    assert_law(drift <= tolerance, f"mean: {rounds} rounds moved the average by {drift:.2e} > {tolerance:.0e}")
 
 
 @preserve_process()
@@ -82,17 +87,19 @@ def contraction(config: Config, tolerance: float = 1e-8) -> None:
     parts = parts_of(config)
     W = parts.network.matrix(0)
     predicted = spectrum(W).slem
-    mix, X = Mix(World(parts.count), parts.network), _random_rows(parts.count)
+    mix, X = Mix(World(parts.count), parts.network), _draw_random_rows(parts.count)
     ratio = 0.0
     for _ in range(20_000):
         X = X - X.mean(0)
         X = X / torch.linalg.vector_norm(X, dim=0)
         mixed = mix(X)
-        new = float(torch.linalg.vector_norm(mixed - mixed.mean(0), dim=0).max())
-        hold(new <= predicted + tolerance, f"contraction: a direction shrank by {new}, slem is {predicted}")
-        if abs(new - ratio) <= tolerance * 1e-4 and abs(new - predicted) <= tolerance:
+        new_ratio = float(torch.linalg.vector_norm(mixed - mixed.mean(0), dim=0).max())
+        assert_law(
+            new_ratio <= predicted + tolerance, f"contraction: a direction shrank by {new_ratio}, slem is {predicted}"
+        )
+        if abs(new_ratio - ratio) <= tolerance * 1e-4 and abs(new_ratio - predicted) <= tolerance:
             return
-        ratio, X = new, torch.from_numpy(W.T @ (mixed - mixed.mean(0)).numpy())
+        ratio, X = new_ratio, torch.from_numpy(W.T @ (mixed - mixed.mean(0)).numpy())
     raise LawBroken(f"contraction: measured {ratio}, spectrum predicts {predicted}")
 
 
@@ -100,17 +107,17 @@ def contraction(config: Config, tolerance: float = 1e-8) -> None:
 def light_cone(config: Config, node: int = 0, rounds: int = 3) -> None:
     """Law 5: after k exchanges, a change at one node has reached exactly nodes within k hops."""
     parts = parts_of(config)
-    _pure_cone(parts, node, rounds)
-    changed = exchanges(parts, rounds, change=node)
-    reference = exchanges(parts, rounds)
+    _check_mixing_cone(parts, node, rounds)
+    changed = trace_exchanges(parts, rounds, change=node)
+    reference = trace_exchanges(parts, rounds)
     for (rows, count), (expected, _) in zip(changed, reference, strict=True):
         reached = set(np.flatnonzero((rows != expected).any(axis=1)).tolist())
-        allowed = _within(parts.network, node, count)
-        hold(
+        allowed = _find_reachable(parts.network, node, count)
+        assert_law(
             reached <= allowed,
             f"light cone: after {count} exchanges node {node} has reached {sorted(reached - allowed)}",
         )
-        hold(node in reached, f"light cone: a change at node {node} has disappeared")
+        assert_law(node in reached, f"light cone: a change at node {node} has disappeared")
 
 
 @preserve_process()
@@ -118,10 +125,10 @@ def relabelling(config: Config, rounds: int = 5, tolerance: float = 1e-9) -> Non
     """Law 6: permuting the nodes, with their streams and shards, permutes the results (up to rounding, in float64)."""
     parts = parts_of(config, {"trainer.params.dtype": "float64"})
     order = np.random.default_rng(0).permutation(parts.count)
-    found = trajectory(parts, rounds, permutation=order)[-1]
+    actual = trajectory(parts, rounds, permutation=order)[-1]
     expected = trajectory(parts, rounds)[-1][order]
-    difference = float(np.abs(found - expected).max())
-    hold(difference <= tolerance, f"relabelling: rows differ by {difference:.2e} > {tolerance:.0e}")
+    difference = float(np.abs(actual - expected).max())
+    assert_law(difference <= tolerance, f"relabelling: rows differ by {difference:.2e} > {tolerance:.0e}")
 
 
 def streams(seeds: int = 10, nodes: int = 200, purposes: Sequence[str] = ("data", "init", "model")) -> None:
@@ -132,7 +139,7 @@ def streams(seeds: int = 10, nodes: int = 200, purposes: Sequence[str] = ("data"
             for purpose in purposes:
                 words = torch.randint(0, 2**62, (2,), generator=generator(seed, node, purpose)).numpy().tobytes()
                 key = (seed, node, purpose)
-                hold(words not in seen, f"streams: {key} and {seen.get(words)} draw the same numbers")
+                assert_law(words not in seen, f"streams: {key} and {seen.get(words)} draw the same numbers")
                 seen[words] = key
 
 
@@ -140,40 +147,44 @@ def streams(seeds: int = 10, nodes: int = 200, purposes: Sequence[str] = ("data"
 def traffic(config: Config, processes: Sequence[int] = (1, 2), rounds: int = 4) -> None:
     """Law 9: the recorded bytes equal the traffic claimed by the strategy, for every number of processes.
 
-    If the traffic is random (`claims.chance`), it only has to be the same for every number of processes.
+    If the traffic is random (`claims.random_traffic`), it only has to be the same for every number of processes.
     """
     parts = parts_of(config)
     row = trajectory(parts, 1)[-1][0]
     counts = [mix.traffic.bytes_sent for _, mix in states(parts, rounds)]
     steady = counts[-1] - counts[-2]
-    expected = _claimed_bytes(parts, rounds - 1, row)
-    hold(parts.claims.chance or steady == expected, f"traffic: a round sends {steady} bytes, the claim is {expected}")
+    expected = _compute_claimed_bytes(parts, rounds - 1, row)
+    assert_law(
+        parts.claims.random_traffic or steady == expected,
+        f"traffic: a round sends {steady} bytes, the claim is {expected}",
+    )
     with tempfile.TemporaryDirectory(prefix="gossipsim-law-") as folder:
         recorded = {
-            count: only_run(config, count, Path(folder) / str(count)).history[-1]["bytes_sent"] for count in processes
+            count: execute_first_run(config, count, Path(folder) / str(count)).history[-1]["bytes_sent"]
+            for count in processes
         }
-    hold(len(set(recorded.values())) == 1, f"traffic: recorded bytes depend on the processes: {recorded}")
+    assert_law(len(set(recorded.values())) == 1, f"traffic: recorded bytes depend on the processes: {recorded}")
 
 
-def _claimed_bytes(parts: Parts, round_: int, row: np.ndarray[Any, Any]) -> float:
+def _compute_claimed_bytes(parts: Parts, round_: int, row: NDArray[np.floating[Any]]) -> float:
     """The bytes that all nodes send in a round, according to the strategy's claims."""
     claims, compressor = parts.claims, parts.claims.compressor or parts.compressor
     with seeded(0, 0, "init"):
         shapes = [p.shape for p in trainable(parts.model())]
-    parts_in_turn = claims.parts(shapes)
-    held = parts_in_turn[round_ % len(parts_in_turn)]
-    numbers = sum(shape.numel() for shape in held)
-    message = numbers * row.itemsize if compressor is None else compressor.nbytes(numbers, row.itemsize, held)
-    there, sent = parts.count, parts.network.messages(round_)
+    fragments = claims.parts(shapes)
+    fragment = fragments[round_ % len(fragments)]
+    numbers = sum(shape.numel() for shape in fragment)
+    message = numbers * row.itemsize if compressor is None else compressor.nbytes(numbers, row.itemsize, fragment)
+    online, sent = parts.count, parts.network.messages(round_)
     if parts.links is not None and parts.links.loses:
         present = parts.links.present(round_, parts.count, parts.run.seed)
-        there = parts.count if present is None else int(present.sum())
+        online = parts.count if present is None else int(present.sum())
         sent = parts.links.deliver(parts.network.matrix(round_), round_, parts.run.seed).messages
-    edges = claims.messages_per_exchange(there, sent)
+    edges = claims.messages_per_exchange(online, sent)
     return edges * (claims.sends * message + claims.numbers * row.itemsize)
 
 
-def _pure_cone(parts: Parts, node: int, exchanges: int) -> None:
+def _check_mixing_cone(parts: Parts, node: int, exchanges: int) -> None:
     """Checks that mixing alone reaches exactly the nodes within k hops, since W is nonzero on every edge."""
     mix = Mix(World(parts.count), parts.network)
     X = torch.zeros(parts.count, 1, dtype=torch.float64)
@@ -182,11 +193,11 @@ def _pure_cone(parts: Parts, node: int, exchanges: int) -> None:
         X = mix(X)
         mix.round += 1
         reached = set(torch.nonzero(X[:, 0]).flatten().tolist())
-        expected = _within(parts.network, node, k)
-        hold(reached == expected, f"light cone: {k} mixes reach {sorted(reached)}, expected {sorted(expected)}")
+        expected = _find_reachable(parts.network, node, k)
+        assert_law(reached == expected, f"light cone: {k} mixes reach {sorted(reached)}, expected {sorted(expected)}")
 
 
-def _within(network: Network, node: int, exchanges: int | None) -> set[int]:
+def _find_reachable(network: Network, node: int, exchanges: int | None) -> set[int]:
     """The nodes that are reachable in this number of exchanges, on the graphs of those rounds."""
     if exchanges is None:
         return set(range(network.nodes))
@@ -199,7 +210,7 @@ def _within(network: Network, node: int, exchanges: int | None) -> set[int]:
     return reached
 
 
-def _random_rows(nodes: int) -> torch.Tensor:
+def _draw_random_rows(nodes: int) -> torch.Tensor:
     return torch.randn(nodes, 4, dtype=torch.float64, generator=generator(0, None, "law"))
 
 
@@ -207,14 +218,14 @@ def _random_rows(nodes: int) -> torch.Tensor:
 #
 # The interruption simulates a kill: nothing is finished, and the last lines of files are incomplete.
 
-COMPARED = tuple(name for name in SEALED if name != "timing.jsonl")
+COMPARED_FILES = tuple(name for name in SEALED if name != "timing.jsonl")
 
-Hosted = tuple[int, str]
+Hosting = tuple[int, str]
 """Number of processes and engine of a run."""
 
 
 @preserve_process()
-def resume(config: Config, after: int | None = None, hosted: Sequence[Hosted] | None = None) -> int:
+def resume(config: Config, after: int | None = None, hosted: Sequence[Hosting] | None = None) -> int:
     """Law 7: a run that is interrupted, and resumed by other processes or another engine, writes identical bytes.
 
     Args:
@@ -228,25 +239,28 @@ def resume(config: Config, after: int | None = None, hosted: Sequence[Hosted] | 
         The step from which the run resumed; 0 if no round had ended before the interruption.
     """
     run = plan(config).runs[0]
-    first, other = _engines(Parts(run))
+    first, other = _choose_engines(Parts(run))
     until_cut, resumed, uninterrupted = hosted or ((1, first), (1, other), (1, other))
     with tempfile.TemporaryDirectory(prefix="gossipsim-law-") as folder, one_thread():
-        whole, cut = Path(folder) / "whole", Path(folder) / "cut"
-        total = _Attempt(run, whole).train(*uninterrupted)[-1]["step"]
+        whole_dir, cut_dir = Path(folder) / "whole", Path(folder) / "cut"
+        total = _Attempt(run, whole_dir).train(*uninterrupted)[-1]["step"]
         middle = total // 2 if after is None else after
-        _Attempt(run, cut, saves=True, until=middle).train(*until_cut)
-        hold(not (cut / "summary.json").exists(), f"resume: a run of {total} steps ended after {middle}")
-        _tear(cut)
-        messages = _Attempt(run, cut, saves=True).train(*resumed)
-        for name in COMPARED:
-            expected, found = ((at / name).read_bytes() if (at / name).exists() else b"" for at in (whole, cut))
-            hold(found == expected, f"resume: {name} differs if the run is interrupted after step {middle}")
+        _Attempt(run, cut_dir, saves=True, until=middle).train(*until_cut)
+        assert_law(not (cut_dir / "summary.json").exists(), f"resume: a run of {total} steps ended after {middle}")
+        _append_torn_lines(cut_dir)
+        messages = _Attempt(run, cut_dir, saves=True).train(*resumed)
+        for name in COMPARED_FILES:
+            expected, actual = (
+                (directory / name).read_bytes() if (directory / name).exists() else b""
+                for directory in (whole_dir, cut_dir)
+            )
+            assert_law(actual == expected, f"resume: {name} differs if the run is interrupted after step {middle}")
     return next(
         (int(message["note"].split()[-1]) for message in messages if "resuming from" in message.get("note", "")), 0
     )
 
 
-def _engines(parts: Parts) -> tuple[str, str]:
+def _choose_engines(parts: Parts) -> tuple[str, str]:
     """Two engines that must give the same bits. "closed" and "fast" equal the loop only up to rounding."""
     recipe = parts.recipe()
     if recipe.engine in ("closed", "fast"):
@@ -281,7 +295,7 @@ class _Attempt:
         self.directory.mkdir(exist_ok=True)
         messages: list[dict[str, Any]] = []
 
-        def fit(transport: Transport, emit: Emit, _: Any = None) -> None:
+        def fit(transport: Transport, emit: Emit, _: object = None) -> None:
             def forward(message: dict[str, Any]) -> None:
                 emit(message)
                 if self.until is not None and message.get("step", 0) > self.until:
@@ -304,11 +318,11 @@ class _Attempt:
         finally:
             ranks.stop()
         expected = ranks.failure is None or "_Interrupted" in ranks.failure.message
-        hold(expected, f"resume: the run on {processes} processes failed: {ranks.failure}")
+        assert_law(expected, f"resume: the run on {processes} processes failed: {ranks.failure}")
         return messages
 
 
-def _tear(directory: Path) -> None:
+def _append_torn_lines(directory: Path) -> None:
     """Appends an incomplete line to every file of records."""
     for path in (directory / name for name in RECORDS):
         if path.exists():
@@ -358,7 +372,7 @@ class LawBroken(AssertionError):
     """A law does not hold for the experiment."""
 
 
-def hold(condition: bool, message: str) -> None:
+def assert_law(condition: bool, message: str) -> None:
     if not condition:
         raise LawBroken(message)
 
@@ -370,13 +384,15 @@ def fingerprint(result: Run) -> dict[str, Any]:
     return files | {"params_sha256": result.summary["params_sha256"]}
 
 
-def only_run(config: Config, processes: int, workflow: Path, overrides: Mapping[str, Any] | None = None) -> Run:
+def execute_first_run(
+    config: Config, processes: int, workflow: Path, overrides: Mapping[str, Any] | None = None
+) -> Run:
     first = plan(config, overrides=overrides or {}).runs[0]
     cell = first.cell if processes <= first.network["nodes"] else {}  # otherwise choose a run that can use this many
-    alone = {**(overrides or {}), **cell, "seeds": [first.seed]}
+    selection = {**(overrides or {}), **cell, "seeds": [first.seed]}
     with warnings.catch_warnings(action="ignore", category=ExperimentWarning):  # the laws choose unusual settings
-        result = run(config, processes=processes, overrides=alone, workflow=workflow).runs[0]
-    hold(
+        result = run(config, processes=processes, overrides=selection, workflow=workflow).runs[0]
+    assert_law(
         result.status in ("complete", "diverged"),
         f"the run on {processes} processes {result.status}: {result.error}",
     )

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from gossipsim.builder import Parts, Tensors
 from gossipsim.data.augment import Augmentation
@@ -23,7 +24,7 @@ from gossipsim.tasks.dataset import bind_task
 from gossipsim.utils.streams import everywhere, generator, global_stream, seeded
 
 
-def plain_loop(parts: Parts, steps: int) -> np.ndarray[Any, Any]:
+def plain_loop(parts: Parts, steps: int) -> NDArray[np.floating[Any]]:
     """Trains one node in an ordinary PyTorch loop, and returns the final parameters (d,)."""
     trainer, seed = parts.trainer, parts.run.seed
     train, _ = parts.tensors(torch.device("cpu"), trainer.dtype)
@@ -35,31 +36,31 @@ def plain_loop(parts: Parts, steps: int) -> np.ndarray[Any, Any]:
     batches = parts.recipe(tried=False).order(parts.shards[:1], trainer.batch_size, seed, [0])
     epoch = parts.epoch_length if parts.count == 1 else trainer.epoch_length(len(parts.shards[0]), 1)
     transforms = generator(seed, 0, "samples")
-    alone, kept = parts.claims.alone, [torch.zeros_like(p) for p in trainable(model)]
-    outer = None if parts.claims.outer is None else _Outer(parts.claims, model)
-    sarah = None if parts.claims.sarah is None else _Sarah(parts, model)
+    direction_rule, states = parts.claims.single_node_update, [torch.zeros_like(p) for p in trainable(model)]
+    outer = None if parts.claims.outer is None else _OuterOptimizer(parts.claims, model)
+    sarah = None if parts.claims.sarah is None else _SarahEstimator(parts, model)
     augment = Augmentation.of(trainer.augment)
-    stream, elsewhere = generator(seed, 0, "augment"), generator(seed, 0, "global augment")
+    stream, global_augment = generator(seed, 0, "augment"), generator(seed, 0, "global augment")
     with global_stream(generator(seed, 0, "model")):
         for step in range(1, steps + 1):
-            whole = sarah is not None and (step - 1) % sarah.every == 0
-            batch = parts.shards[0] if whole else batches.next(0)
+            full_batch = sarah is not None and (step - 1) % sarah.every == 0
+            batch = parts.shards[0] if full_batch else batches.next(0)
             samples = read_batch(parts.task, train, batch, lambda: transforms)
-            with everywhere(elsewhere) if augment.custom else nullcontext():
+            with everywhere(global_augment) if augment.custom else nullcontext():
                 samples = augment(*samples, parts.task.num_classes, stream)
-            backward = partial(_backward, parts, model, samples)
+            backward = partial(_backpropagate_batch, parts, model, samples)
             backward()
             if sarah is not None:
-                sarah.replace_gradients(samples, whole=whole)
-            if alone is not None:
-                _replace_gradients(model, alone, kept)
-            _clip(parts, model)
+                sarah.replace_gradients(samples, full_batch=full_batch)
+            if direction_rule is not None:
+                _replace_gradients(model, direction_rule, states)
+            _clip_gradients(parts, model)
             if needs_closure(optimizer):
-                optimizer.step(partial(_clipped, parts, model, backward))
+                optimizer.step(partial(_recompute_clipped_gradients, parts, model, backward))
             else:
                 optimizer.step()
             if outer is not None:
-                outer.after(step)
+                outer.after_step(step)
             if scheduler is not None and (parts.schedule_every == "step" or step % epoch == 0):
                 scheduler.step()
     if averages(optimizer):
@@ -67,18 +68,18 @@ def plain_loop(parts: Parts, steps: int) -> np.ndarray[Any, Any]:
     return torch.cat([p.detach().reshape(-1) for p in trainable(model)]).numpy()
 
 
-def _replace_gradients(model: torch.nn.Module, alone: Alone, kept: list[torch.Tensor]) -> None:
+def _replace_gradients(model: torch.nn.Module, direction_rule: Alone, states: list[torch.Tensor]) -> None:
     """Replaces gradients by the strategy's direction for a single node, and updates its state.
 
     A missing gradient counts as zero. It stays missing if the direction is zero too.
     """
     for k, p in enumerate(trainable(model)):
-        direction, kept[k] = alone(kept[k], torch.zeros_like(p) if p.grad is None else p.grad)
+        direction, states[k] = direction_rule(states[k], torch.zeros_like(p) if p.grad is None else p.grad)
         if p.grad is not None or direction.any():
             p.grad = direction.clone()  # clipping must not change the state
 
 
-class _Outer:
+class _OuterOptimizer:
     """The strategy's outer optimizer for a single node, which updates the parameters after every round.
 
     Attributes:
@@ -101,7 +102,7 @@ class _Outer:
         self.round, self.end = 0, steps_of(self.outer.every, 0)
         self.sends = self.end - self.fragments.delay_within(self.end)
 
-    def after(self, step: int) -> None:
+    def after_step(self, step: int) -> None:
         assert self.outer is not None
         if step == self.sends:
             self.sent = [p.detach().clone() for p in self.parameters]
@@ -125,7 +126,7 @@ class _Outer:
             self.parameters[k].data.copy_(self.fragments.blend(self.parameters[k].detach(), self.x[k].detach()))
 
 
-class _Sarah:
+class _SarahEstimator:
     """SARAH gradients: a gradient on the whole shard, plus the sum of later differences on batches."""
 
     def __init__(self, parts: Parts, model: torch.nn.Module) -> None:
@@ -133,82 +134,82 @@ class _Sarah:
         self.model, self.before = model, copy.deepcopy(model)
         self.sums = [torch.zeros_like(p) for p in trainable(model)]
 
-    def replace_gradients(self, batch: Tensors, *, whole: bool) -> None:
-        if not whole:
-            _backward(self.parts, self.before, batch)
+    def replace_gradients(self, batch: Tensors, *, full_batch: bool) -> None:
+        if not full_batch:
+            _backpropagate_batch(self.parts, self.before, batch)
         for k, (p, old) in enumerate(zip(trainable(self.model), trainable(self.before), strict=True)):
-            unused, total = p.grad is None, _gradient(p)
-            if not whole:
-                total = total - _gradient(old) + self.sums[k]
+            unused, total = p.grad is None, _get_gradient(p)
+            if not full_batch:
+                total = total - _get_gradient(old) + self.sums[k]
             self.sums[k] = total.clone()
             p.grad = None if unused and not total.any() else total
             old.data.copy_(p)
 
 
-def _gradient(p: torch.Tensor) -> torch.Tensor:
+def _get_gradient(p: torch.Tensor) -> torch.Tensor:
     """The gradient; zeros if the loss does not depend on the parameter."""
     return torch.zeros_like(p) if p.grad is None else p.grad
 
 
-def _backward(parts: Parts, model: torch.nn.Module, batch: Tensors) -> torch.Tensor:
+def _backpropagate_batch(parts: Parts, model: torch.nn.Module, batch: Tensors) -> torch.Tensor:
     """Backpropagates the loss of a batch, and returns it."""
     model.zero_grad()
     (inputs, targets), accumulate = batch, parts.config.accumulate
     if accumulate > 1 and not is_mean_over_samples(parts.task, parts.task.train.tensors[1]):
-        return _in_two_passes(parts, model, inputs.chunk(accumulate), targets)
+        return _backpropagate_two_passes(parts, model, inputs.chunk(accumulate), targets)
     total = torch.zeros(())
-    for some, theirs in zip(inputs.chunk(accumulate), targets.chunk(accumulate), strict=True):
-        with _casting(parts):
-            loss = compute_loss(bind_task(parts.task, model), parts.training_loss, model, some, theirs)
-            loss = loss + _regularizer(parts, model)
-        loss = loss / (len(inputs) / len(some))
+    for input_chunk, target_chunk in zip(inputs.chunk(accumulate), targets.chunk(accumulate), strict=True):
+        with _autocast_mode(parts):
+            loss = compute_loss(bind_task(parts.task, model), parts.training_loss, model, input_chunk, target_chunk)
+            loss = loss + _compute_penalty(parts, model)
+        loss = loss / (len(inputs) / len(input_chunk))
         torch.autograd.backward(loss)
         total = total + loss.detach()
     return total
 
 
-def _in_two_passes(
+def _backpropagate_two_passes(
     parts: Parts, model: torch.nn.Module, chunks: Sequence[torch.Tensor], targets: torch.Tensor
 ) -> torch.Tensor:
     """Gradient accumulation for a loss that is not a mean over samples."""
-    seen, state = copy.deepcopy(model), torch.get_rng_state()
-    with torch.no_grad(), _casting(parts):
-        outputs = torch.cat([seen(some) for some in chunks]).requires_grad_()
-    with _casting(parts):
+    model_copy, state = copy.deepcopy(model), torch.get_rng_state()
+    with torch.no_grad(), _autocast_mode(parts):
+        outputs = torch.cat([model_copy(chunk) for chunk in chunks]).requires_grad_()
+    with _autocast_mode(parts):
         loss = (parts.training_loss or parts.task.loss_fn)(outputs, targets)
     (gradient,) = torch.autograd.grad(loss, outputs)
-    after = torch.get_rng_state()
+    final_state = torch.get_rng_state()
     torch.set_rng_state(state)
-    for some, own in zip(chunks, torch.split(gradient, [len(some) for some in chunks]), strict=True):
-        with _casting(parts):
-            output = model(some)
-        torch.autograd.backward(output, own)
-    torch.set_rng_state(after)
-    with _casting(parts):
-        added = _regularizer(parts, model)
-    if isinstance(added, torch.Tensor):
-        torch.autograd.backward(added)
-    return loss.detach() + added
+    for chunk, chunk_gradient in zip(chunks, torch.split(gradient, [len(chunk) for chunk in chunks]), strict=True):
+        with _autocast_mode(parts):
+            output = model(chunk)
+        torch.autograd.backward(output, chunk_gradient)
+    torch.set_rng_state(final_state)
+    with _autocast_mode(parts):
+        penalty = _compute_penalty(parts, model)
+    if isinstance(penalty, torch.Tensor):
+        torch.autograd.backward(penalty)
+    return loss.detach() + penalty
 
 
-def _casting(parts: Parts) -> torch.autocast:
+def _autocast_mode(parts: Parts) -> torch.autocast:
     return torch.autocast("cpu", torch.bfloat16, enabled=parts.config.precision == "bf16")
 
 
-def _regularizer(parts: Parts, model: torch.nn.Module) -> torch.Tensor | float:
+def _compute_penalty(parts: Parts, model: torch.nn.Module) -> torch.Tensor | float:
     """The task's regularizer."""
     regularizer = getattr(parts.task, "regularizer", None)
     return 0.0 if regularizer is None else regularizer(model)
 
 
-def _clipped(parts: Parts, model: torch.nn.Module, backward: Callable[[], torch.Tensor]) -> float:
+def _recompute_clipped_gradients(parts: Parts, model: torch.nn.Module, backward: Callable[[], torch.Tensor]) -> float:
     """The closure for optimizers that re-evaluate gradients."""
     loss = backward()
-    _clip(parts, model)
+    _clip_gradients(parts, model)
     return float(loss)
 
 
-def _clip(parts: Parts, model: torch.nn.Module) -> None:
+def _clip_gradients(parts: Parts, model: torch.nn.Module) -> None:
     clip = parts.run.optimizer.get("clip_grad_norm")
     if clip is not None:
         torch.nn.utils.clip_grad_norm_(model.parameters(), clip)

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 from threadpoolctl import ThreadpoolController
 
 from gossipsim.builder import Parts
@@ -19,8 +20,8 @@ from gossipsim.world.processes import limit_threads
 
 
 def trajectory(
-    parts: Parts, rounds: int, *, change: int | None = None, permutation: np.ndarray[Any, Any] | None = None
-) -> list[np.ndarray[Any, Any]]:
+    parts: Parts, rounds: int, *, change: int | None = None, permutation: NDArray[np.int64] | None = None
+) -> list[NDArray[np.floating[Any]]]:
     """The rows (N, d) after each round, with all nodes in this process.
 
     Args:
@@ -29,23 +30,23 @@ def trajectory(
         change: A node to whose initial parameters 1 is added.
         permutation: Another order of the nodes, with their random streams and shards.
     """
-    return [rows for rows, _ in exchanges(parts, rounds, change=change, permutation=permutation)]
+    return [rows for rows, _ in trace_exchanges(parts, rounds, change=change, permutation=permutation)]
 
 
-def exchanges(
-    parts: Parts, rounds: int, *, change: int | None = None, permutation: np.ndarray[Any, Any] | None = None
-) -> list[tuple[np.ndarray[Any, Any], int | None]]:
+def trace_exchanges(
+    parts: Parts, rounds: int, *, change: int | None = None, permutation: NDArray[np.int64] | None = None
+) -> list[tuple[NDArray[np.floating[Any]], int | None]]:
     """After each round: the rows, and the number of exchanges so far (None once all nodes have been averaged)."""
     rounds_run = states(parts, rounds, change=change, permutation=permutation)
     return [(nodes.X.numpy().copy(), None if mix.averaged else mix.exchanges) for nodes, mix in rounds_run]
 
 
 def states(
-    parts: Parts, rounds: int, *, change: int | None = None, permutation: np.ndarray[Any, Any] | None = None
+    parts: Parts, rounds: int, *, change: int | None = None, permutation: NDArray[np.int64] | None = None
 ) -> Iterator[tuple[Nodes, Mix]]:
     """Runs rounds of the strategy, and yields nodes and mix after each; for the arguments see :func:`trajectory`."""
     order = list(range(parts.count)) if permutation is None else [int(i) for i in permutation]
-    network = parts.network if permutation is None else _Permuted(parts.network, order)
+    network = parts.network if permutation is None else _PermutedNetwork(parts.network, order)
     world = World(parts.count)
     train, _ = parts.tensors(world.device, parts.trainer.dtype)
     pools = ThreadpoolController()
@@ -65,7 +66,7 @@ def states(
         yield nodes, mix
 
 
-class _Permuted(Network):
+class _PermutedNetwork(Network):
     """A network with permuted nodes: node k is node order[k] of the original."""
 
     def __init__(self, network: Network, order: list[int]) -> None:
@@ -73,7 +74,7 @@ class _Permuted(Network):
         self.nodes, self.period = network.nodes, network.period
         self.topology, self.name = network.topology, network.name
 
-    def matrix(self, round: int) -> Any:  # noqa: A002
+    def matrix(self, round: int) -> Matrix:  # noqa: A002
         W = self._network.matrix(round)[self._order][:, self._order].tocsr()
         W.sort_indices()
         return W
@@ -83,7 +84,7 @@ class _PermutedLinks(Links):
     """Links with permuted nodes, and the clock of the original."""
 
     def __init__(self, links: Links, order: list[int]) -> None:
-        self._links, self._order, self._back = links, order, np.argsort(order)
+        self._links, self._order, self._inverse_order = links, order, np.argsort(order)
         self.clock = links.clock  # type: ignore[method-assign]
 
     @property
@@ -91,9 +92,9 @@ class _PermutedLinks(Links):
         return self._links.loses
 
     def present(self, round: int, nodes: int, seed: int) -> Mask | None:  # noqa: A002
-        there = self._links.present(round, nodes, seed)
-        return None if there is None else there[self._order]
+        online = self._links.present(round, nodes, seed)
+        return None if online is None else online[self._order]
 
     def deliver(self, W: Matrix, round: int, seed: int) -> Delivery:  # noqa: A002
-        theirs = self._links.deliver(as_matrix(W[self._back][:, self._back]), round, seed)
-        return Delivery(as_matrix(theirs.W[self._order][:, self._order]), theirs.messages)
+        original = self._links.deliver(as_matrix(W[self._inverse_order][:, self._inverse_order]), round, seed)
+        return Delivery(as_matrix(original.W[self._order][:, self._order]), original.messages)

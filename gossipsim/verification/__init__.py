@@ -1,10 +1,9 @@
 """Checks of results: gates of an experiment, claims of papers, and theory.
 
-gates      thresholds in a configuration (`gates`, :class:`gossipsim.config.Gate`), for `gossipsim check`
-theory     compares built-in strategies and graphs with theory, for `gossipsim check` without a file
-claims     compares results with published values (`claims`, :class:`gossipsim.config.Claim`)
-papers     runs the experiments of papers, for `gossipsim reproduce`
-figures    draws their figures
+thresholds   gates in a configuration (`gates`, :class:`gossipsim.config.Gate`), for `gossipsim check`
+theory       compares built-in strategies and graphs with theory, for `gossipsim check` without a file
+claims       compares results with published values (`claims`, :class:`gossipsim.config.Claim`)
+papers       runs the experiments of papers, for `gossipsim reproduce`, and draws their figures
 """
 
 from __future__ import annotations

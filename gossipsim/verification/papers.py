@@ -24,9 +24,9 @@ from gossipsim.report.figures.frame import shorten
 from gossipsim.report.figures.lines import LONGEST
 from gossipsim.results import Results, Run, is_number
 from gossipsim.spec import as_markdown
-from gossipsim.verification.claims import FAIL, PASS, Finding, Measured, judge_claims
+from gossipsim.verification.claims import FAIL, PASS, Estimate, Finding, evaluate_claims
 
-FOLDER = "papers"
+PAPERS_FOLDER = "papers"
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,7 @@ class Reproduction:
 
 def papers() -> dict[str, Path]:
     """Name -> experiment file of each built-in paper."""
-    return {name: file for name, file in shipped().items() if file.parent.name == FOLDER}
+    return {name: file for name, file in shipped().items() if file.parent.name == PAPERS_FOLDER}
 
 
 def quick_papers() -> list[str]:
@@ -76,44 +76,44 @@ def reproduce(name: str, overrides: dict[str, Any] | None = None, *, quick: bool
         raise ConfigError([f"{name}: no claims to reproduce; add 'claims', or use `gossipsim run`"])
     claims = [claim for claim in plan.claims if not (quick and claim.slow)]
     if all(claim.metric.startswith(NETWORK) for claim in claims):
-        runs = [_without_running(run) for run in plan.runs]
+        runs = [_make_placeholder_run(run) for run in plan.runs]
         results = Results(Path(), runs, plan.name, swept=plan.swept, figures=plan.figures)
     else:
         results = launch(options, planned=(plan, warnings))
-    results = _with_networks(results, plan)
-    folder, draws = results.directory / "plots", not quick and results.directory != Path()
-    files = [folder / name for name in write_figures(plan.name, results, plan.figures, folder)] if draws else []
-    return Reproduction(plan.name, judge_claims(results, claims), results, time.perf_counter() - started, files)
+    results = _add_network_metrics(results, plan)
+    folder, with_figures = results.directory / "plots", not quick and results.directory != Path()
+    files = [folder / name for name in write_figures(plan.name, results, plan.figures, folder)] if with_figures else []
+    return Reproduction(plan.name, evaluate_claims(results, claims), results, time.perf_counter() - started, files)
 
 
 def write_figures(paper: str, results: Results, figures: Sequence[Figure], folder: Path) -> list[str]:
     """Writes each figure that has data as an SVG file; returns the names of the files."""
     from gossipsim.report.figures.compose import write_svg
 
-    names = [f"{paper}{f'_{number}' if number > 1 else ''}.svg" for number in range(1, len(figures) + 1)]
+    names = [f"{paper}{f'_{index}' if index > 1 else ''}.svg" for index in range(1, len(figures) + 1)]
     return [name for name, figure in zip(names, figures, strict=True) if write_svg(results, figure, folder / name)]
 
 
-def _without_running(run: RunSpec) -> Run:
+def _make_placeholder_run(run: RunSpec) -> Run:
     return Run(Path(), run.key, run.seed, run.labels, run.cell, status="complete", spec=run.resolved())
 
 
-def _with_networks(results: Results, plan: Plan) -> Results:
+def _add_network_metrics(results: Results, plan: Plan) -> Results:
     """Adds the properties of networks that claims use to the histories, like other metrics."""
-    asked = {claim.metric for claim in plan.claims if claim.metric.startswith(NETWORK)}
-    if not asked:
+    metrics = {claim.metric for claim in plan.claims if claim.metric.startswith(NETWORK)}
+    if not metrics:
         return results
     specs = {run.key: run for run in plan.runs}
-    runs = [replace(run, history=[*run.history, _of_network(specs[run.key], asked)]) for run in results.runs]
+    runs = [replace(run, history=[*run.history, _measure_network(specs[run.key], metrics)]) for run in results.runs]
     return replace(results, runs=runs)
 
 
-def _of_network(run: RunSpec, asked: Iterable[str]) -> dict[str, Any]:
+def _measure_network(run: RunSpec, metrics: Iterable[str]) -> dict[str, Any]:
     network = Parts(run).network
-    found = {"exact_after": None} | network.certificate()
-    if f"{NETWORK}exact_after" in asked and network.period == 1:
-        found["exact_after"] = exact_after([network.matrix(0)])
-    return {f"{NETWORK}{name}": value for name, value in found.items()}
+    properties = {"exact_after": None} | network.certificate()
+    if f"{NETWORK}exact_after" in metrics and network.period == 1:
+        properties["exact_after"] = exact_after([network.matrix(0)])
+    return {f"{NETWORK}{name}": value for name, value in properties.items()}
 
 
 BELOW = "<!-- What follows is written by `gossipsim reproduce --output`. -->"
@@ -126,20 +126,24 @@ _STYLES = {PASS: "green", FAIL: "red"}
 
 def comparison(reproductions: Sequence[Reproduction]) -> Table:
     """A table for the terminal, with a row per claim and the paths of the figures below."""
-    figures = "\n".join(escape(f"figure: {file}") for each in reproductions for file in each.figures)
-    shown = Table(*COLUMNS, caption=figures or None, caption_justify="left")
-    for each in reproductions:
-        for finding, new in _with_new_papers(each):
+    figures = "\n".join(escape(f"figure: {file}") for reproduction in reproductions for file in reproduction.figures)
+    table = Table(*COLUMNS, caption=figures or None, caption_justify="left")
+    for reproduction in reproductions:
+        for finding, is_first in _mark_first_findings(reproduction):
             style = _STYLES.get(finding.verdict, "yellow")
-            paper, *cells, verdict = _row(finding)
-            shown.add_row(escape(paper) if new else "", *map(escape, cells), f"[{style}]{verdict}[/{style}]")
-        shown.add_section()
-    return shown
+            paper, *cells, verdict = _format_row(finding)
+            table.add_row(escape(paper) if is_first else "", *map(escape, cells), f"[{style}]{verdict}[/{style}]")
+        table.add_section()
+    return table
 
 
 def as_json(reproductions: Sequence[Reproduction]) -> list[dict[str, Any]]:
     """One JSON object per claim. `interval` is the 95% confidence interval of `measured`."""
-    return [_plain(each.name, finding) for each in reproductions for finding in each.findings]
+    return [
+        _finding_to_json(reproduction.name, finding)
+        for reproduction in reproductions
+        for finding in reproduction.findings
+    ]
 
 
 def page(
@@ -155,86 +159,90 @@ def page(
         above: Text above the table, which is kept.
         figures: Name of a paper -> paths of its figures, relative to the page.
     """
-    seconds = sum(each.seconds for each in reproductions)
-    where = f"{machine['processor']}, {machine['cores']} cores, torch {machine['packages']['torch']}"
-    lines = [f"{above}{BELOW}", "", f"`{command}` made this table in {seconds:.0f} s on {where}.", ""]
+    seconds = sum(reproduction.seconds for reproduction in reproductions)
+    hardware = f"{machine['processor']}, {machine['cores']} cores, torch {machine['packages']['torch']}"
+    lines = [f"{above}{BELOW}", "", f"`{command}` made this table in {seconds:.0f} s on {hardware}.", ""]
     lines += [f"| {' | '.join(COLUMNS)} |", f"|{' --- |' * len(COLUMNS)}"]
-    about: list[str] = []
-    for each in reproductions:
-        for finding, new in _with_new_papers(each):
-            paper, *cells = map(as_markdown, _row(finding))
+    notes: list[str] = []
+    for reproduction in reproductions:
+        for finding, is_first in _mark_first_findings(reproduction):
+            paper, *cells = map(as_markdown, _format_row(finding))
             claim, source = finding.claim, finding.claim.source
             assert source is not None
-            lines.append(f"| {_linked(paper, claim) if new else ''} | {' | '.join(cells)} |")
+            lines.append(f"| {_link_paper(paper, claim) if is_first else ''} | {' | '.join(cells)} |")
             read_in = f"- {paper}: {source.read_in}"
-            about += [read_in] if read_in not in about else []
-            about += [f"    - {cells[0]}: {claim.note}"] if claim.note else []
-    drawn = [line for each in reproductions for line in _images(each, figures.get(each.name, ()))]
-    return "\n".join([*lines, "", *drawn, "## Sources and notes", "", *about, ""])
+            notes += [read_in] if read_in not in notes else []
+            notes += [f"    - {cells[0]}: {claim.note}"] if claim.note else []
+    images = [
+        line
+        for reproduction in reproductions
+        for line in _format_images(reproduction, figures.get(reproduction.name, ()))
+    ]
+    return "\n".join([*lines, "", *images, "## Sources and notes", "", *notes, ""])
 
 
-def _linked(paper: str, claim: Claim) -> str:
+def _link_paper(paper: str, claim: Claim) -> str:
     assert claim.source is not None
     return f"[{paper}](https://arxiv.org/abs/{claim.source.arxiv})" if claim.source.arxiv else paper
 
 
-def _plain(name: str, finding: Finding) -> dict[str, Any]:
-    paper, statement, published, measured, verdict = _row(finding)
-    claim, one = finding.claim, finding.measured[0] if len(finding.measured) == 1 else None
+def _finding_to_json(name: str, finding: Finding) -> dict[str, Any]:
+    paper, statement, published, measured, verdict = _format_row(finding)
+    claim, estimate = finding.claim, finding.measured[0] if len(finding.measured) == 1 else None
     return {
         "paper": paper,
         "claim": statement,
         "published": published if claim.published is None or claim.comparison != "=" else claim.published,
-        "measured": measured if one is None or not math.isfinite(one.value) else one.value,
+        "measured": measured if estimate is None or not math.isfinite(estimate.value) else estimate.value,
         "verdict": verdict,
-        "interval": None if one is None or one.low == one.high else [one.low, one.high],
+        "interval": None if estimate is None or estimate.low == estimate.high else [estimate.low, estimate.high],
         "experiment": name,
         "note": claim.note,
     }
 
 
-def _with_new_papers(reproduction: Reproduction) -> Iterator[tuple[Finding, bool]]:
+def _mark_first_findings(reproduction: Reproduction) -> Iterator[tuple[Finding, bool]]:
     """Yields each finding, and whether it is the first of its paper, where the title is shown."""
-    above = ""
+    previous = ""
     for finding in reproduction.findings:
-        paper = _row(finding)[0]
-        yield finding, paper != above
-        above = paper
+        paper = _format_row(finding)[0]
+        yield finding, paper != previous
+        previous = paper
 
 
-def _images(reproduction: Reproduction, files: Sequence[str]) -> list[str]:
+def _format_images(reproduction: Reproduction, files: Sequence[str]) -> list[str]:
     """Markdown for the figures of a paper, with its title."""
     if not files:
         return []
-    title = as_markdown(_row(reproduction.findings[0])[0])
+    title = as_markdown(_format_row(reproduction.findings[0])[0])
     return [f"**{title}**\n", *(f"![{reproduction.name}: measured and published]({file})\n" for file in files)]
 
 
-def _row(finding: Finding) -> tuple[str, ...]:
+def _format_row(finding: Finding) -> tuple[str, ...]:
     claim = finding.claim
     assert claim.source is not None
-    measured = finding.reason or " < ".join(map(_with_interval, finding.measured))
+    measured = finding.reason or " < ".join(map(_format_estimate, finding.measured))
     return (
         f"{claim.source.title} ({claim.source.year})",
         claim.statement,
-        _published(claim),
+        _format_published(claim),
         measured,
         finding.verdict,
     )
 
 
-def _published(claim: Claim) -> str:
+def _format_published(claim: Claim) -> str:
     if claim.published is None:
         return " < ".join("/".join(str(value).rpartition(".")[2] for value in cell.values()) for cell in claim.cells)
     sign = {"=": "", "<=": "≤ ", ">=": "≥ "}[claim.comparison]
     return f"{sign}{claim.published:.6g}" + (f" to within {claim.tolerance:.2g}" if claim.tolerance else "")
 
 
-def _with_interval(found: Measured) -> str:
+def _format_estimate(estimate: Estimate) -> str:
     """A number, with its 95% confidence interval if there is one."""
-    if found.high - found.low <= 2e-9 * abs(found.value):
-        return f"{found.value:.4g}"
-    return f"{found.value:.4g} [{found.low:.4g}, {found.high:.4g}]"
+    if estimate.high - estimate.low <= 2e-9 * abs(estimate.value):
+        return f"{estimate.value:.4g}"
+    return f"{estimate.value:.4g} [{estimate.low:.4g}, {estimate.high:.4g}]"
 
 
 # Draws the figures of a reproduced paper: those of its configuration, or else measured and published values.
@@ -242,23 +250,29 @@ def _with_interval(found: Measured) -> str:
 
 def draw(reproduction: Reproduction, folder: Path) -> list[str]:
     """Writes each figure as an SVG file; returns the names of the files."""
-    figures = reproduction.results.figures or list(_of_claims(reproduction))
+    figures = reproduction.results.figures or list(_build_claim_figures(reproduction))
     return write_figures(reproduction.name, reproduction.results, figures, folder)
 
 
-def _of_claims(reproduction: Reproduction) -> Iterator[Figure]:
+def _build_claim_figures(reproduction: Reproduction) -> Iterator[Figure]:
     """Figures of the claims: slopes with the published ones, or else values over the number that selects them."""
     measured = [finding for finding in reproduction.findings if finding.measured]
     if slopes := [finding for finding in measured if finding.claim.kind == "slope"]:
-        yield _of_slopes(reproduction.name, slopes)
-    elif values := [finding for finding in measured if _number_in(finding) and (finding.claim.published or 0) > 0]:
-        yield from _of_values(reproduction.name, values)
+        yield _build_slope_figure(reproduction.name, slopes)
+    elif values := [
+        finding for finding in measured if _find_swept_number(finding) and (finding.claim.published or 0) > 0
+    ]:
+        yield from _build_value_figures(reproduction.name, values)
 
 
-def _of_slopes(name: str, findings: Sequence[Finding]) -> Figure:
+def _build_slope_figure(name: str, findings: Sequence[Finding]) -> Figure:
     first = findings[0].claim
-    similar = [each.claim for each in findings if (each.claim.metric, each.claim.over) == (first.metric, first.over)]
-    names = {id(claim): _name(claim, "") for claim in similar}
+    similar = [
+        finding.claim
+        for finding in findings
+        if (finding.claim.metric, finding.claim.over) == (first.metric, first.over)
+    ]
+    names = {id(claim): _format_line_label(claim, "") for claim in similar}
     return Figure(
         name=shorten(name),
         metric=first.metric,
@@ -267,47 +281,47 @@ def _of_slopes(name: str, findings: Sequence[Finding]) -> Figure:
         x=Axis(scale="log" if first.axes == "log-log" else "linear"),
         y=Axis(scale="log"),
         references=[
-            Reference(slope=claim.published or 0.0, through=names[id(claim)], name=_published_label(claim))
+            Reference(slope=claim.published or 0.0, through=names[id(claim)], name=_format_slope_label(claim))
             for claim in similar
         ],
     )
 
 
-def _of_values(name: str, findings: Sequence[Finding]) -> Iterator[Figure]:
+def _build_value_figures(name: str, findings: Sequence[Finding]) -> Iterator[Figure]:
     """Measured and published values of a metric."""
     first = findings[0]
-    over = _number_in(first) or ""
+    over = _find_swept_number(first) or ""
     lines: dict[str, list[Finding]] = {}
-    for each in findings:
-        if each.claim.metric == first.claim.metric and is_number(each.claim.where.get(over)):
-            lines.setdefault(_name(each.claim, over), []).append(each)
-    lines = {line: found for line, found in lines.items() if len(found) > 1}
+    for finding in findings:
+        if finding.claim.metric == first.claim.metric and is_number(finding.claim.where.get(over)):
+            lines.setdefault(_format_line_label(finding.claim, over), []).append(finding)
+    lines = {line: group for line, group in lines.items() if len(group) > 1}
     if lines:
         yield Figure(
             name=shorten(name),
             metric=first.claim.metric,
             over=over,
             lines=[
-                Line(where={path: value for path, value in found[0].claim.where.items() if path != over}, name=line)
-                for line, found in lines.items()
+                Line(where={path: value for path, value in group[0].claim.where.items() if path != over}, name=line)
+                for line, group in lines.items()
             ],
             published={
-                line: [[float(each.claim.where[over]), each.claim.published or 0.0] for each in found]
-                for line, found in lines.items()
+                line: [[float(finding.claim.where[over]), finding.claim.published or 0.0] for finding in group]
+                for line, group in lines.items()
             },
         )
 
 
-def _published_label(claim: Claim) -> str:
+def _format_slope_label(claim: Claim) -> str:
     return f"published: slope {claim.published:g}".replace("-", "−")
 
 
-def _name(claim: Claim, over: str) -> str:
+def _format_line_label(claim: Claim, over: str) -> str:
     """Label of a line: the selection of the claim, without the number on the x axis."""
     return shorten(", ".join(str(value) for path, value in claim.where.items() if path != over) or "measured", LONGEST)
 
 
-def _number_in(finding: Finding) -> str | None:
+def _find_swept_number(finding: Finding) -> str | None:
     """The first swept number in the selection of a claim about a value."""
     numbers = (path for path, value in finding.claim.where.items() if is_number(value))
     return next(numbers, None) if finding.claim.kind == "value" else None

@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from rich.console import Console
 
 from gossipsim import strategies, testing
@@ -33,7 +34,7 @@ from gossipsim.world import World, one_thread
 from gossipsim.world.processes import cores
 
 Spec = str | Mapping[str, Any]
-Array = np.ndarray[Any, Any]
+Array = NDArray[np.float64]
 NODES, ROUNDS = 4, 120
 
 _FRANK_WOLFE = {
@@ -41,16 +42,16 @@ _FRANK_WOLFE = {
     "params": {"constraint": {"class": "gossipsim.optim.constraints.Linf", "params": {"radius": 5.0}}},
 }
 
-_UNEQUAL = {"dim": 3, "condition": 2.0}
+_HETEROGENEOUS_TASK = {"dim": 3, "condition": 2.0}
 """Nodes whose functions differ in curvature and minimizer."""
 
 _MUON = {"class": "gossipsim.optim.Muon", "params": {"lr": 0.05, "momentum": 0.0, "nesterov": False}}
 
-_ONE_APART = {"centers": [0.0] * (NODES - 1) + [float(NODES)]}
+_OUTLIER_TASK = {"centers": [0.0] * (NODES - 1) + [float(NODES)]}
 """The minimizer is 0 for all nodes but one, and their mean is 1."""
 
 _MARKS = {True: "[green]PASS[/green]", False: "[red]FAIL[/red]", None: "    "}
-_WIDTHS = (36, 44, 20)
+_COLUMN_WIDTHS = (36, 44, 20)
 
 
 @dataclass(frozen=True)
@@ -71,17 +72,19 @@ def check_theory(console: Console, strategies: Sequence[Spec], *, shared: bool, 
     """
     started, outcomes = time.perf_counter(), list[Outcome]()
     subjects = [subject_of(spec) for spec in strategies]
-    _line(console, "    ", "strategy", "gate", "wanted", "found")
+    _print_line(console, "    ", "strategy", "gate", "wanted", "found")
     if shared:
-        outcomes += _print(console, "(pure gossip)", of_networks())
+        outcomes += _print_outcomes(console, "(pure gossip)", of_networks())
     if with_laws:
         for subject in subjects:
             name = display(normalise(subject.spec))
-            outcomes += _print(console, name, of_strategy(subject)) + _print(console, name, laws(subject))
+            outcomes += _print_outcomes(console, name, of_strategy(subject)) + _print_outcomes(
+                console, name, check_laws(subject)
+            )
     else:
         outcomes += _print_in_parallel(console, strategies)
     if shared:  # last, as a process should not fork after a backward pass
-        outcomes += _print(console, "(oracles)", of_oracles())
+        outcomes += _print_outcomes(console, "(oracles)", of_oracles())
     judged = [outcome for outcome in outcomes if outcome.passed is not None]
     failed = sum(not outcome.passed for outcome in judged)
     seconds = time.perf_counter() - started
@@ -96,40 +99,40 @@ def _print_in_parallel(console: Console, strategies: Sequence[Spec]) -> list[Out
     context = get_context("fork")
     pipes = [context.Pipe(duplex=False) for _ in range(workers)]
     processes = [
-        context.Process(target=_measure, args=(strategies[k::workers], theirs), daemon=True)
-        for k, (_, theirs) in enumerate(pipes)
+        context.Process(target=_send_outcomes, args=(strategies[k::workers], child_end), daemon=True)
+        for k, (_, child_end) in enumerate(pipes)
     ]
     for process in processes:
         process.start()
-    for _, theirs in pipes:
-        theirs.close()
-    for number, spec in enumerate(strategies):
-        outcomes = json.loads(pipes[number % workers][0].recv_bytes())
-        printed += _print(console, display(normalise(spec)), [Outcome(**each) for each in outcomes])
+    for _, child_end in pipes:
+        child_end.close()
+    for index, spec in enumerate(strategies):
+        outcomes = json.loads(pipes[index % workers][0].recv_bytes())
+        printed += _print_outcomes(console, display(normalise(spec)), [Outcome(**fields) for fields in outcomes])
     for process in processes:
         process.join()
     return printed
 
 
-def _measure(strategies: Sequence[Spec], pipe: Connection[Any, Any]) -> None:
+def _send_outcomes(strategies: Sequence[Spec], pipe: Connection[Any, Any]) -> None:
     """The outcomes of each strategy, as JSON."""
     for spec in strategies:
         pipe.send_bytes(json.dumps([asdict(outcome) for outcome in of_strategy(subject_of(spec))]).encode())
 
 
-def _print(console: Console, name: str, outcomes: Iterable[Outcome]) -> list[Outcome]:
+def _print_outcomes(console: Console, name: str, outcomes: Iterable[Outcome]) -> list[Outcome]:
     printed = []
     for outcome in outcomes:
-        _line(console, _MARKS[outcome.passed], name, outcome.gate, outcome.wanted, outcome.found)
+        _print_line(console, _MARKS[outcome.passed], name, outcome.gate, outcome.wanted, outcome.found)
         printed.append(outcome)
     return printed
 
 
-def _line(console: Console, mark: str, *cells: str) -> None:
-    *padded, found = cells
-    text = " ".join(f"{cell:<{width}}" for cell, width in zip(padded, _WIDTHS, strict=True))
+def _print_line(console: Console, mark: str, *cells: str) -> None:
+    *padded, last_cell = cells
+    text = " ".join(f"{cell:<{width}}" for cell, width in zip(padded, _COLUMN_WIDTHS, strict=True))
     console.print(mark, end=" ", highlight=False)
-    console.print(f"{text} {found}", markup=False, highlight=False, soft_wrap=True)
+    console.print(f"{text} {last_cell}", markup=False, highlight=False, soft_wrap=True)
 
 
 def named(text: str) -> Spec:
@@ -179,63 +182,67 @@ def subject_of(spec: Spec) -> Subject:
     Raises:
         ConfigError: if it cannot be built.
     """
-    on_a_ring = Subject(spec, "gossipsim.network.ring", Claims())
-    claims = _parts(on_a_ring).claims
-    topology = "gossipsim.network.path" if "tree" in claims.needs else on_a_ring.topology
+    on_ring = Subject(spec, "gossipsim.network.ring", Claims())
+    claims = _build_parts(on_ring).claims
+    topology = "gossipsim.network.path" if "tree" in claims.needs else on_ring.topology
     return Subject(spec, topology, claims)
 
 
 def of_networks() -> Iterator[Outcome]:
     """Compares the contraction of pure gossip with closed forms, and checks that finite-time graphs reach consensus."""
     n = 16
-    closed_forms: list[tuple[str, Any, float]] = [
+    closed_forms: list[tuple[str, object, float]] = [
         ("ring", ring(n), 1 / 3 + 2 / 3 * math.cos(2 * math.pi / n)),
         ("path", path(n), 1 / 3 + 2 / 3 * math.cos(math.pi / n)),
         ("star", star(n), 1 - 1 / n),
         ("torus", torus(n), (3 + 2 * math.cos(2 * math.pi / 4)) / 5),
         ("hypercube", hypercube(n), 1 - 2 / 5),
     ]
-    for name, graph, wanted in closed_forms:
-        found = _contraction(Network(n, graph))
-        yield Outcome(abs(found - wanted) < 1e-6, f"contraction: {name}({n})", f"{wanted:.6f}", f"{found:.6f}")
-    exact: list[tuple[str, int, Any, Weights | None, int]] = [
+    for name, graph, predicted in closed_forms:
+        measured = _measure_contraction(Network(n, graph))
+        yield Outcome(
+            abs(measured - predicted) < 1e-6, f"contraction: {name}({n})", f"{predicted:.6f}", f"{measured:.6f}"
+        )
+    exact: list[tuple[str, int, object, Weights | None, int]] = [
         ("one-peer exponential", 16, OnePeerExponential(16), None, 4),
         ("Base-3 graph", 25, BaseGraph(25, k=2), Own(), 6),
     ]
     for name, n, topology, weights, rounds in exact:
-        left = _left_after(Network(n, topology, weights), rounds)
-        wanted_text = f"0 after {rounds} rounds"
-        yield Outcome(left < 1e-14, f"exact consensus: {name}({n})", wanted_text, f"{left:.1e}")
+        residual = _measure_residual(Network(n, topology, weights), rounds)
+        expectation = f"0 after {rounds} rounds"
+        yield Outcome(residual < 1e-14, f"exact consensus: {name}({n})", expectation, f"{residual:.1e}")
 
 
 def of_oracles() -> Iterator[Outcome]:
     """Muon on the complete graph, for (x - c_i)^2/2 with c = 0, 0, 0, 4: converges to the median 0, or with gradient
     tracking to the mean 1.
     """
-    for name, wanted in (("LocalThenGossip", 0.0), ("GradientTracking", 1.0)):
+    for name, predicted in (("LocalThenGossip", 0.0), ("GradientTracking", 1.0)):
         subject = Subject(f"gossipsim.strategies.{name}", "gossipsim.network.complete", Claims())
-        rows = testing.trajectory(_parts(subject, _ONE_APART, init=1.5, optimizer=_MUON, model="Matrix"), ROUNDS)
-        found = float(np.mean(rows[-10:]))
+        rows = testing.trajectory(
+            _build_parts(subject, _OUTLIER_TASK, init=1.5, optimizer=_MUON, model="Matrix"), ROUNDS
+        )
+        measured = float(np.mean(rows[-10:]))
         gate = f"Muon with {name}, complete graph"
-        yield Outcome(abs(found - wanted) <= 0.1, gate, f"{wanted:g} +- 0.1", f"{found:.3f}")
+        yield Outcome(abs(measured - predicted) <= 0.1, gate, f"{predicted:g} +- 0.1", f"{measured:.3f}")
 
 
 def of_strategy(subject: Subject) -> Iterator[Outcome]:
     """Checks the `Claims` of a strategy."""
-    for gate in (_one_node, _rate, _stability, _bias, _bias_with_oracles):
+    for gate in (_check_one_node, _check_rate, _check_stability, _check_bias, _check_oracle_bias):
         yield from gate(subject)
 
 
-def laws(subject: Subject) -> Iterator[Outcome]:
+def check_laws(subject: Subject) -> Iterator[Outcome]:
     """Checks the laws of the simulator for a strategy."""
-    config = _config(subject, _UNEQUAL, steps=12, batch_size=2)
+    config = _build_config(subject, _HETEROGENEOUS_TASK, steps=12, batch_size=2)
     for name, law in testing.LAWS.items():
         if name in ("mean", "contraction", "degenerate"):  # properties of the network, or covered by a gate above
             continue
-        yield _lawful(name, lambda law=law: law(config))  # type: ignore[misc]
+        yield _check_law(name, lambda law=law: law(config))  # type: ignore[misc]
 
 
-def _lawful(name: str, law: Callable[[], None]) -> Outcome:
+def _check_law(name: str, law: Callable[[], None]) -> Outcome:
     try:
         law()
     except testing.LawBroken as broken:
@@ -243,86 +250,92 @@ def _lawful(name: str, law: Callable[[], None]) -> Outcome:
     return Outcome(True, f"law: {name}", "holds", "holds")
 
 
-def _one_node(subject: Subject) -> Iterator[Outcome]:
-    config = _config(subject, _UNEQUAL, steps=12)
-    yield _lawful("one node is a plain PyTorch loop", lambda: testing.degenerate(config))
+def _check_one_node(subject: Subject) -> Iterator[Outcome]:
+    config = _build_config(subject, _HETEROGENEOUS_TASK, steps=12)
+    yield _check_law("one node is a plain PyTorch loop", lambda: testing.degenerate(config))
 
 
-def _rate(subject: Subject) -> Iterator[Outcome]:
+def _check_rate(subject: Subject) -> Iterator[Outcome]:
     """Rate of convergence if all f_i are equal: each eigenspace of W follows the characteristic polynomial."""
     a = 0.3
-    rows = _error(subject, a)
-    found = _rate_of(rows)
+    rows = _simulate_errors(subject, a)
+    measured = _estimate_rate(rows)
     if subject.claims.characteristic is None:
-        yield Outcome(found < 1, f"converges, eta h = {a}", "rate < 1", f"{found:.4f}")
+        yield Outcome(measured < 1, f"converges, eta h = {a}", "rate < 1", f"{measured:.4f}")
         return
-    eigenvalues, vectors = _eigen(subject)
-    wanted = convergence_rate(subject.claims.characteristic, eigenvalues, a)
-    yield Outcome(abs(found - wanted) < 0.03, f"rate per round, eta h = {a}", f"{wanted:.4f}", f"{found:.4f}")
+    eigenvalues, vectors = _compute_eigenpairs(subject)
+    predicted = convergence_rate(subject.claims.characteristic, eigenvalues, a)
+    yield Outcome(
+        abs(measured - predicted) < 0.03, f"rate per round, eta h = {a}", f"{predicted:.4f}", f"{measured:.4f}"
+    )
     if subject.claims.over != "graph":
         return
-    left = 0.0
+    residual = 0.0
     for w, v in zip(eigenvalues, vectors.T, strict=True):
         signal = np.einsum("n,tnd->t", v, rows[:30])
-        left = max(left, float(np.abs(np.convolve(signal, subject.claims.characteristic(w, a), mode="valid")).max()))
-    yield Outcome(left < 1e-12, "its recursion in every eigenspace of W", "error <= 1e-12", f"{left:.1e}")
+        residual = max(
+            residual, float(np.abs(np.convolve(signal, subject.claims.characteristic(w, a), mode="valid")).max())
+        )
+    yield Outcome(residual < 1e-12, "its recursion in every eigenspace of W", "error <= 1e-12", f"{residual:.1e}")
 
 
-def _stability(subject: Subject) -> Iterator[Outcome]:
+def _check_stability(subject: Subject) -> Iterator[Outcome]:
     """The largest stable step size: the error decreases just below it, and increases just above."""
     if subject.claims.characteristic is None:
         return
-    limit = stability_limit(subject.claims.characteristic, _eigen(subject)[0])
+    limit = stability_limit(subject.claims.characteristic, _compute_eigenpairs(subject)[0])
     for factor, side in ((0.9, "<"), (1.1, ">")):
-        found = _rate_of(_error(subject, factor * limit))
-        passed = found < 1 if side == "<" else found > 1
-        yield Outcome(passed, f"{factor} of its limit eta h = {limit:.4f}", f"rate {side} 1", f"{found:.4f}")
+        rate = _estimate_rate(_simulate_errors(subject, factor * limit))
+        passed = rate < 1 if side == "<" else rate > 1
+        yield Outcome(passed, f"{factor} of its limit eta h = {limit:.4f}", f"rate {side} 1", f"{rate:.4f}")
 
 
-def _bias(subject: Subject) -> Iterator[Outcome]:
+def _check_bias(subject: Subject) -> Iterator[Outcome]:
     """Distance from the optimum if the nodes' functions and curvatures differ."""
-    optimum = _optimum(parts := _parts(subject, _UNEQUAL, lr=0.18))
-    found = float(np.abs(testing.trajectory(parts, 5 * ROUNDS // 2)[-1] - optimum).max())
-    yield _judged("distance from the optimum, SGD", subject.claims.exact, found, exact=1e-8, biased=1e-3)
+    optimum = _get_optimum(parts := _build_parts(subject, _HETEROGENEOUS_TASK, lr=0.18))
+    distance = float(np.abs(testing.trajectory(parts, 5 * ROUNDS // 2)[-1] - optimum).max())
+    yield _evaluate_distance("distance from the optimum, SGD", subject.claims.exact, distance, exact=1e-8, biased=1e-3)
 
 
-def _bias_with_oracles(subject: Subject) -> Iterator[Outcome]:
+def _check_oracle_bias(subject: Subject) -> Iterator[Outcome]:
     """Distance of Frank-Wolfe from the mean 1, for (x - c_i)^2/2 with c = 0, 0, 0, 4, whose median is 0."""
-    parts = _parts(subject, _ONE_APART, optimizer=_FRANK_WOLFE)
+    parts = _build_parts(subject, _OUTLIER_TASK, optimizer=_FRANK_WOLFE)
     try:
         rows = testing.trajectory(parts, ROUNDS)[-1]
-    except ValueError as refused:
-        yield Outcome(None, "distance from the mean, Frank-Wolfe", "-", f"not possible: {refused}"[:60])
+    except ValueError as error:
+        yield Outcome(None, "distance from the mean, Frank-Wolfe", "-", f"not possible: {error}"[:60])
         return
-    found = abs(float(rows.mean()) - 1)
-    yield _judged("distance from the mean, Frank-Wolfe", subject.claims.exact_lmo, found, exact=0.1, biased=0.5)
+    distance = abs(float(rows.mean()) - 1)
+    yield _evaluate_distance(
+        "distance from the mean, Frank-Wolfe", subject.claims.exact_lmo, distance, exact=0.1, biased=0.5
+    )
 
 
-def _judged(gate: str, claim: bool | None, found: float, *, exact: float, biased: float) -> Outcome:
+def _evaluate_distance(gate: str, claim: bool | None, distance: float, *, exact: float, biased: float) -> Outcome:
     if claim is None:
-        return Outcome(None, gate, "no claim", f"{found:.1e}")
-    wanted = f"exact: <= {exact:g}" if claim else f"biased: >= {biased:g}"
-    return Outcome(found <= exact if claim else found >= biased, gate, wanted, f"{found:.1e}")
+        return Outcome(None, gate, "no claim", f"{distance:.1e}")
+    expectation = f"exact: <= {exact:g}" if claim else f"biased: >= {biased:g}"
+    return Outcome(distance <= exact if claim else distance >= biased, gate, expectation, f"{distance:.1e}")
 
 
-def _error(subject: Subject, a: float) -> Array:
+def _simulate_errors(subject: Subject, a: float) -> Array:
     """The rows after each round, (rounds, N, d), if all f_i are |x|^2/2 and the nodes start at different points."""
-    parts = _parts(subject, {"centers": [[0.0, 0.0]] * NODES}, lr=a, init=1.0)
+    parts = _build_parts(subject, {"centers": [[0.0, 0.0]] * NODES}, lr=a, init=1.0)
     return np.stack(testing.trajectory(parts, ROUNDS, change=0 if parts.claims.over == "graph" else None))
 
 
-def _rate_of(rows: Array) -> float:
+def _estimate_rate(rows: Array) -> float:
     """The asymptotic factor per round by which the rows approach 0, measured above the level of rounding errors."""
     distances = np.sqrt((rows * rows).sum(axis=(1, 2)))
     if not np.isfinite(distances).all():
         return math.inf
-    seen = np.flatnonzero(distances > 1e-11 * distances[0])
-    seen = seen[len(seen) // 2 :]
-    slope, _ = np.polyfit(seen, np.log(distances[seen]), 1)
+    rounds = np.flatnonzero(distances > 1e-11 * distances[0])
+    rounds = rounds[len(rounds) // 2 :]
+    slope, _ = np.polyfit(rounds, np.log(distances[rounds]), 1)
     return float(np.exp(slope))
 
 
-def _contraction(network: Network) -> float:
+def _measure_contraction(network: Network) -> float:
     """The contraction factor of pure gossip, by power iteration with :class:`~gossipsim.mixing.Mix`."""
     mix, ratio = Mix(World(network.nodes), network), 0.0
     X = torch.randn(network.nodes, 1, dtype=torch.float64, generator=generator(0, None, "theory"))
@@ -334,7 +347,7 @@ def _contraction(network: Network) -> float:
     return ratio
 
 
-def _left_after(network: Network, rounds: int) -> float:
+def _measure_residual(network: Network, rounds: int) -> float:
     """The largest distance from the mean after a number of rounds of pure gossip."""
     mix = Mix(World(network.nodes), network)
     X = torch.randn(network.nodes, 3, dtype=torch.float64, generator=generator(0, None, "theory"))
@@ -344,33 +357,33 @@ def _left_after(network: Network, rounds: int) -> float:
     return float((X - X.mean(0)).abs().max())
 
 
-def _eigen(subject: Subject) -> tuple[list[float], Array]:
+def _compute_eigenpairs(subject: Subject) -> tuple[list[float], Array]:
     """Eigenvalues of W, and its eigenvectors as columns."""
-    values, vectors = np.linalg.eigh(_parts(subject).network.matrix(0).toarray())
+    values, vectors = np.linalg.eigh(_build_parts(subject).network.matrix(0).toarray())
     return [float(value) for value in values], vectors
 
 
-def _optimum(parts: Parts) -> Array:
-    known = parts.optimum()
-    assert known is not None
-    assert known.x is not None
-    x: Array = known.x.numpy()
+def _get_optimum(parts: Parts) -> Array:
+    optimum = parts.optimum()
+    assert optimum is not None
+    assert optimum.x is not None
+    x: Array = optimum.x.numpy()
     return x
 
 
-def _parts(
+def _build_parts(
     subject: Subject,
-    task: Mapping[str, Any] = _UNEQUAL,
+    task: Mapping[str, Any] = _HETEROGENEOUS_TASK,
     *,
     lr: float = 0.1,
     init: float = 0.0,
     optimizer: Mapping[str, Any] | None = None,
     model: str = "Vector",
 ) -> Parts:
-    return Parts(plan(_config(subject, task, lr=lr, init=init, optimizer=optimizer, model=model)).runs[0])
+    return Parts(plan(_build_config(subject, task, lr=lr, init=init, optimizer=optimizer, model=model)).runs[0])
 
 
-def _config(
+def _build_config(
     subject: Subject,
     task: Mapping[str, Any],
     *,

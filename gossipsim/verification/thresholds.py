@@ -16,7 +16,7 @@ from gossipsim.config import Gate
 from gossipsim.results import Results, Run, matches, value_of
 from gossipsim.spec import as_markdown
 
-_HOLDS: dict[str, Callable[[float, Any], bool]] = {
+_COMPARISONS: dict[str, Callable[[float, Any], bool]] = {
     "<": operator.lt,
     "<=": operator.le,
     ">": operator.gt,
@@ -60,10 +60,10 @@ class Verdict:
 
 def judge(results: Results, gates: Sequence[Gate]) -> list[Verdict]:
     """Evaluates each gate. A gate fails if no run matches, or a matching run has no result."""
-    return [_verdict(results, gate) for gate in gates]
+    return [_evaluate_gate(results, gate) for gate in gates]
 
 
-def _verdict(results: Results, gate: Gate) -> Verdict:
+def _evaluate_gate(results: Results, gate: Gate) -> Verdict:
     runs = [run for run in results.runs if all(matches(run, key, value) for key, value in gate.where.items())]
     if not runs:
         return Verdict(gate, 0, None, False, "no run matches")
@@ -71,21 +71,21 @@ def _verdict(results: Results, gate: Gate) -> Verdict:
     for run in runs:
         value = value_of(run, gate.metric, results.targets, gate.value)
         if run.status != "complete" or value is None:
-            return Verdict(gate, len(runs), None, False, lacking(run, gate.metric))
+            return Verdict(gate, len(runs), None, False, explain_missing_value(run, gate.metric))
         values.append(value)
     if gate.aggregate != "every":
         values = [mean(values) if gate.aggregate == "mean" else median(values)]
-    holds = [_HOLDS[gate.comparison](value, gate.threshold) for value in values]
-    return Verdict(gate, len(runs), _furthest(values, gate), all(holds))
+    holds = [_COMPARISONS[gate.comparison](value, gate.threshold) for value in values]
+    return Verdict(gate, len(runs), _find_worst_value(values, gate), all(holds))
 
 
-def lacking(run: Run, metric: str) -> str:
+def explain_missing_value(run: Run, metric: str) -> str:
     """The reason why a run has no value of a metric."""
-    what = f"is {run.status}" if run.status != "complete" else f"has no {metric}"
-    return f"{run.labels['optimizer']}, {run.labels['cell']}, seed {run.seed} {what}"
+    problem = f"is {run.status}" if run.status != "complete" else f"has no {metric}"
+    return f"{run.labels['optimizer']}, {run.labels['cell']}, seed {run.seed} {problem}"
 
 
-def _furthest(values: Sequence[float], gate: Gate) -> float:
+def _find_worst_value(values: Sequence[float], gate: Gate) -> float:
     """The worst value for the gate."""
     if isinstance(gate.threshold, list):
         middle = sum(gate.threshold) / 2
@@ -98,18 +98,18 @@ _COLUMNS = ("", "gate", "wanted", "found", "runs")
 
 def table(verdicts: Sequence[Verdict]) -> Table:
     """A table for the terminal, with PASS or FAIL per gate."""
-    shown = Table(*_COLUMNS)
+    grid = Table(*_COLUMNS)
     for verdict in verdicts:
         style = "green" if verdict.passed else "red"
-        mark, *rest = _cells(verdict)
-        shown.add_row(f"[{style}]{mark}[/{style}]", *map(escape, rest))
-    return shown
+        mark, *rest = _format_cells(verdict)
+        grid.add_row(f"[{style}]{mark}[/{style}]", *map(escape, rest))
+    return grid
 
 
 def markdown(title: str, verdicts: Sequence[Verdict]) -> str:
     """A page of Markdown, with the same table."""
     passed = sum(verdict.passed for verdict in verdicts)
-    rows = [_COLUMNS, tuple("---" for _ in _COLUMNS), *map(_cells, verdicts)]
+    rows = [_COLUMNS, tuple("---" for _ in _COLUMNS), *map(_format_cells, verdicts)]
     lines = [f"| {' | '.join(map(as_markdown, row))} |" for row in rows]
     return "\n".join([f"# {as_markdown(title)}", "", f"{passed} of {len(verdicts)} gates passed.", "", *lines, ""])
 
@@ -129,6 +129,6 @@ def plain(verdicts: Sequence[Verdict]) -> list[dict[str, Any]]:
     ]
 
 
-def _cells(verdict: Verdict) -> tuple[str, ...]:
-    found = verdict.reason if verdict.value is None else f"{verdict.value:.6g}"
-    return ("PASS" if verdict.passed else "FAIL", verdict.name, verdict.wanted, found, str(verdict.runs))
+def _format_cells(verdict: Verdict) -> tuple[str, ...]:
+    measured = verdict.reason if verdict.value is None else f"{verdict.value:.6g}"
+    return ("PASS" if verdict.passed else "FAIL", verdict.name, verdict.wanted, measured, str(verdict.runs))

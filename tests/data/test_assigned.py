@@ -90,7 +90,7 @@ def read(path, samples, nodes):
 @pytest.mark.parametrize("suffix", SUFFIXES)
 @settings(max_examples=10, deadline=None)
 @given(nodes=st.integers(1, 12), more=st.lists(st.integers(0, 11), max_size=30), seed=st.integers(0, 9))
-def test_a_file_is_followed(suffix, nodes, more, seed, tmp_path_factory):
+def test_from_file_assigns_samples_as_listed(suffix, nodes, more, seed, tmp_path_factory):
     owner = np.random.default_rng(seed).permutation([*range(nodes), *(k % nodes for k in more)]).tolist()
     shards = read(write(tmp_path_factory.mktemp("owners"), suffix, owner), len(owner), nodes)
     assert [shard.tolist() for shard in shards] == [
@@ -105,7 +105,7 @@ def test_a_relative_path_starts_in_the_working_directory(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("suffix", SUFFIXES)
-def test_a_file_that_does_not_fit(suffix, tmp_path):
+def test_from_file_rejects_mismatched_assignments(suffix, tmp_path):
     path = write(tmp_path, suffix, [0, 1, 2, 1])
     lists = suffix in (".json", ".npz")
     with pytest.raises(ValueError, match="belongs to no node" if lists else "4 owners for 5 training samples"):
@@ -137,13 +137,13 @@ def test_a_file_that_does_not_fit(suffix, tmp_path):
         ("a.npz", "PK\x03\x04", "path: .*a.npz"),
     ],
 )
-def test_a_file_that_is_damaged(name, content, message, tmp_path):
+def test_from_file_rejects_damaged_files(name, content, message, tmp_path):
     (tmp_path / name).write_text(content)
     with pytest.raises(ValueError, match=message):
         read(str(tmp_path / name), 2, 2)
 
 
-def test_arrays_that_are_not_what_they_should_be(tmp_path):
+def test_from_file_rejects_malformed_arrays(tmp_path):
     np.save(tmp_path / "floats.npy", np.array([0, 0.5]))
     np.save(tmp_path / "negative.npy", np.array([0, -1, 0, -1]))
     np.savez(tmp_path / "names.npz", first=np.array([0]), second=np.array([1]))

@@ -11,7 +11,7 @@ def images(count: int = 64) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("augment", [RandomShift(2), RandomCrop(2), RandomFlip(), Cutout(3)])
-def test_the_generator_decides(augment):
+def test_augmentation_depends_only_on_the_generator(augment):
     first, again, other = (augment(images(), torch.Generator().manual_seed(s)) for s in (0, 0, 1))
     assert first.equal(again)
     assert not first.equal(other)
@@ -75,7 +75,7 @@ def test_mixup_takes_the_same_weights_for_inputs_and_targets():
     assert 0 < weight < 1
 
 
-def test_parameters_out_of_range():
+def test_augmentations_reject_parameters_out_of_range():
     with pytest.raises(ValueError, match="padding"):
         RandomCrop(-1)
     with pytest.raises(ValueError, match="size"):
@@ -88,7 +88,7 @@ def test_parameters_out_of_range():
         RandomFlip(1.5)
 
 
-def test_the_digits_that_come_with_the_package():
+def test_embedded_digits_load():
     pictures, labels = digits()
     assert pictures.shape == (1797, 8, 8)
     assert (int(pictures.min()), int(pictures.max())) == (0, 16)

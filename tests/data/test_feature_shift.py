@@ -27,7 +27,7 @@ def see(partition, inputs, nodes, seed=0):
 @pytest.mark.parametrize(("height", "width"), [(7, 7), (8, 8), (5, 9), (6, 1)])
 @settings(max_examples=20, deadline=None)
 @given(angle=st.floats(0, 180))
-def test_images_are_turned_as_scipy_turns_them(height, width, angle):
+def test_rotation_matches_scipy(height, width, angle):
     inputs = pictures(height=height, width=width)
     shards, seen = see(FeatureShift("rotation", angle), inputs, 2)
     for shard, degrees in zip(shards, (-angle, angle), strict=True):
@@ -57,7 +57,7 @@ def test_noise_has_the_standard_deviation_of_its_node(dtype):
         assert float(values.mean()) == pytest.approx(0, abs=0.2 * i * 0.04)
 
 
-def test_noise_of_a_sample_does_not_depend_on_who_owns_it():
+def test_noise_draw_of_a_sample_is_independent_of_its_owner():
     inputs = pictures(12)
     (a, seen_a), (b, seen_b) = (see(FeatureShift("noise", 1.0, base), inputs, 3) for base in (Sorted(), IID()))
     units = [torch.empty_like(inputs), torch.empty_like(inputs)]
@@ -72,7 +72,7 @@ def test_noise_of_a_sample_does_not_depend_on_who_owns_it():
 @pytest.mark.parametrize("kind", ["rotation", "noise"])
 @settings(max_examples=15, deadline=None)
 @given(samples=st.integers(12, 40), nodes=st.integers(1, 6), seed=st.integers(0, 5))
-def test_shards_are_those_of_the_base_and_the_seed_decides(kind, samples, nodes, seed):
+def test_shards_come_from_the_base_and_depend_on_the_seed(kind, samples, nodes, seed):
     inputs = pictures(samples)
     for base in (IID(), Dirichlet(1.0, min_samples=1), Sorted(), ByColumn(3)):
         partition, before = FeatureShift(kind, 20.0, base), inputs.clone()
@@ -86,7 +86,7 @@ def test_shards_are_those_of_the_base_and_the_seed_decides(kind, samples, nodes,
         assert seen.equal(inputs) == (nodes == 1)
 
 
-def test_two_shifts_one_after_the_other():
+def test_nested_shifts_compose():
     inputs = pictures(9)
     turned = FeatureShift("rotation", 90.0)
     _, seen = see(FeatureShift("noise", 0.0, turned), inputs, 3)
@@ -95,7 +95,7 @@ def test_two_shifts_one_after_the_other():
     assert 1e-4 < float((noisy - seen).abs().max()) < 1e-2
 
 
-def test_homogeneous_is_said_where_it_is_true():
+def test_homogeneous_only_without_shift_and_skew():
     assert not FeatureShift("noise", 0.1).homogeneous
     assert not FeatureShift("rotation", 10.0, IID()).homogeneous
     assert FeatureShift("noise", 0.0).homogeneous
@@ -118,7 +118,7 @@ class Flattening:
         return inputs.flatten(1)
 
 
-def test_what_cannot_be_shifted():
+def test_feature_shift_rejects_unsupported_inputs():
     for inputs in (torch.zeros(6, 4), torch.zeros(6, 8, 8)):
         with pytest.raises(ValueError, match=r'kind "rotation" turns images .* this task has inputs .*: use "noise"'):
             see(FeatureShift("rotation", 5.0), inputs, 2)
@@ -141,6 +141,6 @@ def test_what_cannot_be_shifted():
         (lambda: FeatureShift("noise", 1.0, "gossipsim.data.IID"), "base"),
     ],
 )
-def test_parameters_out_of_range(build, field):
+def test_feature_shift_rejects_parameters_out_of_range(build, field):
     with pytest.raises(ValueError, match=f"^{field}[: ]"):
         build()

@@ -42,14 +42,14 @@ def test_a_node_owns_whole_groups() -> None:
     assert {len(shard) for shard in shards} == {125}
 
 
-def test_nodes_share_groups_where_there_are_fewer_the_large_ones_by_more() -> None:
+def test_larger_groups_are_shared_by_more_nodes() -> None:
     domains = Groups.of(["news"] * 600 + ["mail"] * 300 + ["code"] * 100)
     shards = _shards(ByGroup(), 10, domains)
     assert sorted(map(len, _owners(shards, domains))) == [1, 3, 6]
     assert {len(domains.index[shard].unique()) for shard in shards} == {1}
 
 
-def test_skew_goes_from_at_random_to_whole_groups() -> None:
+def test_skew_interpolates_between_iid_and_whole_groups() -> None:
     at_random = IID()(LABELS, 8, torch.Generator().manual_seed(0))
     assert all(map(torch.equal, _shards(ByGroup(skew=0), 8), at_random))
     counts = [
@@ -60,7 +60,7 @@ def test_skew_goes_from_at_random_to_whole_groups() -> None:
     assert counts[2] == 1000
 
 
-def test_test_samples_follow_the_training_samples_of_their_kind() -> None:
+def test_held_out_samples_are_split_like_the_training_set() -> None:
     kinds, others = torch.tensor([0] * 30 + [1] * 10), torch.tensor([0] * 300 + [1] * 100 + [-1] * 80)
     shards = [torch.arange(10), torch.arange(10, 40)]
     mine, theirs = dealt_alike(kinds, shards, others, torch.Generator().manual_seed(0))
@@ -83,7 +83,7 @@ def _config(task: Any, partition: str) -> dict[str, Any]:
     return helpers.config(task, model, sgd, name="own", nodes=3, trainer=trainer, partition=partition)
 
 
-def test_a_nodes_own_model_on_its_own_test_data(tmp_path: Path) -> None:
+def test_node_models_are_evaluated_on_their_own_test_data(tmp_path: Path) -> None:
     config = _config(f"{__name__}.Signed", "gossipsim.data.ByGroup")
     runs = [gossipsim.run(config, processes=p, workflow=tmp_path / str(p)) for p in (1, 2)]
     assert len({(one.runs[0].directory / "history.jsonl").read_bytes() for one in runs}) == 1

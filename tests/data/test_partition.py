@@ -42,7 +42,7 @@ def stream(seed: int = 0) -> torch.Generator:
 @pytest.mark.parametrize("partition", PARTITIONS, ids=repr)
 @settings(max_examples=20, deadline=None)
 @given(samples=st.integers(40, 300), classes=st.integers(1, 7), nodes=st.integers(1, 10), seed=st.integers(0, 9))
-def test_every_sample_has_one_owner_and_the_seed_decides_which(partition, samples, classes, nodes, seed):
+def test_every_sample_has_one_owner_determined_by_the_seed(partition, samples, classes, nodes, seed):
     labels = torch.randint(0, classes, (samples,), generator=torch.Generator().manual_seed(seed))
     shards = partition(labels, nodes, stream(seed))
     assert len(shards) == nodes
@@ -62,7 +62,7 @@ def test_one_node_owns_everything_in_order(partition):
 
 
 @pytest.mark.parametrize("partition", [*(p for p in PARTITIONS if p not in WITHOUT_SEED), ClassesPerNode()], ids=repr)
-def test_seeds_differ(partition):
+def test_different_seeds_give_different_shards(partition):
     labels = torch.arange(400) % 5
     first, second = (partition(labels, 4, stream(seed)) for seed in (0, 1))
     assert not all(a.equal(b) for a, b in zip(first, second, strict=True))
@@ -104,7 +104,7 @@ def test_sorted_is_contiguous_in_the_labels():
     each=st.integers(1, 8),
     seed=st.integers(0, 9),
 )
-def test_k_classes_per_node_or_an_error_that_says_why_not(supply, nodes, each, seed):
+def test_classes_per_node_gives_k_classes_or_a_clear_error(supply, nodes, each, seed):
     labels = torch.repeat_interleave(torch.arange(len(supply)), torch.tensor(supply))
     labels = labels[torch.randperm(len(labels), generator=torch.Generator().manual_seed(seed))]
     partition = ClassesPerNode(each)
@@ -133,7 +133,7 @@ def test_k_classes_per_node_or_an_error_that_says_why_not(supply, nodes, each, s
         assert shares.max() - shares.min() <= 1
 
 
-def test_k_classes_per_node_names_the_way_out():
+def test_classes_per_node_error_suggests_a_fix():
     labels = torch.arange(100) % 10
     with pytest.raises(ValueError, match="set it to at least 4, or use at least 5 nodes"):
         ClassesPerNode(2)(labels, 3, stream())
@@ -179,7 +179,7 @@ def test_quantity_skew_has_the_moments_of_the_dirichlet_distribution():
     assert shares.var(axis=0).mean() == pytest.approx(variance, rel=0.1)
 
 
-def test_targets_that_are_not_classes():
+def test_partitions_with_continuous_targets():
     values = torch.linspace(-1, 1, 20) ** 3
     for partition in (Dirichlet(1.0, min_samples=1), ClassesPerNode()):
         with pytest.raises(ValueError, match=r"partitions by class, .* not integers: use gossipsim.data.Sorted"):
@@ -190,7 +190,7 @@ def test_targets_that_are_not_classes():
     assert len(ClassesPerNode(1)(signs, 2, stream())) == 2
 
 
-def test_several_targets_per_sample():
+def test_partitions_with_several_targets_per_sample():
     labels = torch.zeros(20, 3, dtype=torch.int64)
     for partition in (Dirichlet(1.0), ClassesPerNode(), Shards(), Sorted()):
         with pytest.raises(ValueError, match=r"one target per sample, .* \(3,\): use gossipsim.data.IID"):
@@ -204,7 +204,7 @@ def test_several_targets_per_sample():
 )
 @settings(max_examples=15, deadline=None)
 @given(nodes=st.integers(2, 12), seed=st.integers(0, 9))
-def test_a_sample_per_node_or_an_error(partition, nodes, seed):
+def test_every_node_gets_a_sample_or_partition_raises(partition, nodes, seed):
     labels = torch.randint(0, 3, (nodes,), generator=torch.Generator().manual_seed(seed))
     try:
         shards = partition(labels, nodes, stream(seed))
@@ -214,7 +214,7 @@ def test_a_sample_per_node_or_an_error(partition, nodes, seed):
         assert sorted(shard.item() for shard in shards) == list(range(nodes))
 
 
-def test_an_empty_shard_is_an_error_that_names_the_node_and_the_way_out():
+def test_empty_shard_error_names_the_node_and_a_fix():
     labels = torch.arange(100) % 10
     with pytest.raises(ValueError, match=r"node \d+ has no training samples .*alpha=0.01.* min_samples=1"):
         Dirichlet(0.01)(labels, 8, stream())
@@ -224,11 +224,11 @@ def test_an_empty_shard_is_an_error_that_names_the_node_and_the_way_out():
         IID()(torch.zeros(3), 5, stream())
 
 
-def test_min_samples_that_cannot_be_reached(monkeypatch):
+def test_unreachable_min_samples_is_rejected(monkeypatch):
     labels = torch.arange(100) % 2
     with pytest.raises(ValueError, match=r"by 1000 nodes in 100 draws"):  # hopeless: no need to try on
         Dirichlet(0.1, min_samples=30)(torch.arange(40_000) % 2, 1000, stream())
-    monkeypatch.setattr(skews, "_REDRAWS", 100)
+    monkeypatch.setattr(skews, "_MAX_DRAWS", 100)
     with pytest.raises(ValueError, match="60 is more than 100 training samples"):
         Dirichlet(1.0, min_samples=60)(labels, 2, stream())
     with pytest.raises(ValueError, match=r'min_samples=9 was not reached by 10 nodes .* nodes, or by="node"$'):
@@ -240,7 +240,7 @@ def test_min_samples_that_cannot_be_reached(monkeypatch):
 
 
 @pytest.mark.parametrize("alpha", [1e-6, 1e-3, 1e3, 1e6])
-def test_extreme_alpha(alpha):
+def test_partitions_support_extreme_alpha(alpha):
     labels = torch.arange(200) % 4
     shards = Dirichlet(alpha, by="node")(labels, 7, stream())
     assert torch.cat(shards).sort().values.equal(torch.arange(200))
@@ -260,7 +260,7 @@ def test_extreme_alpha(alpha):
         (lambda: ClassesPerNode(0), "classes_per_node"),
     ],
 )
-def test_parameters_out_of_range(build, field):
+def test_partitions_reject_parameters_out_of_range(build, field):
     with pytest.raises(ValueError, match=f"^{field}: "):
         build()
 

@@ -33,7 +33,7 @@ def parts(partition: Any, **options: Any) -> Parts:
 
 
 @pytest.mark.parametrize("partition", [SHIFT, BY_COLUMN], ids=["FeatureShift", "ByColumn"])
-def test_layout(partition: Any) -> None:
+def test_partitions_obey_the_layout_law(partition: Any) -> None:
     testing.layout(config(partition), processes=(1, 2))
 
 
@@ -60,7 +60,7 @@ def test_a_partition_into_unequal_random_shares_needs_no_tracking() -> None:
     assert any("data differ" in text for text in parts("gossipsim.data.Sorted").warnings())
 
 
-def test_what_does_not_fit_is_said_before_anything_runs(tmp_path: Any) -> None:
+def test_invalid_partitions_fail_before_the_run(tmp_path: Any) -> None:
     shift = {"class": "gossipsim.data.FeatureShift", "params": {"kind": "rotation", "strength": 9.0}}
     for partition, learner, message in [
         (shift, LOGISTIC, r'partition: kind "rotation" turns images .*: use "noise"'),
@@ -75,7 +75,7 @@ def test_what_does_not_fit_is_said_before_anything_runs(tmp_path: Any) -> None:
     assert not list(tmp_path.iterdir())
 
 
-def test_a_file_decides_who_owns_what(tmp_path: Any) -> None:
+def test_file_partition_sets_the_shards_of_a_run(tmp_path: Any) -> None:
     owner = np.random.default_rng(0).permutation(np.repeat(np.arange(4), [10, 50, 100, 240]))
     np.save(tmp_path / "owner.npy", owner)
     partition = {"class": "gossipsim.data.FromFile", "params": {"path": str(tmp_path / "owner.npy")}}
@@ -98,7 +98,7 @@ def test_a_logistic_problem_and_its_optimum(kind: str, tmp_path: Any) -> None:
     assert all(record["suboptimality"] > 0 for record in run.history)
 
 
-def test_of_shifted_inputs_nobody_knows_the_optimum(tmp_path: Any) -> None:
+def test_optimum_is_unknown_with_shifted_inputs(tmp_path: Any) -> None:
     noise = {"class": "gossipsim.data.FeatureShift", "params": {"kind": "noise", "strength": 1.0}}
     (run,) = gossipsim.run(config(noise, LOGISTIC), workflow=tmp_path).runs
     assert run.status == "complete", run.error

@@ -15,7 +15,7 @@ def test_no_two_keys_collide() -> None:
     testing.streams(seeds=20, nodes=300)
 
 
-def test_the_words_are_those_of_numpys_twister() -> None:
+def test_stream_matches_numpy_mersenne_twister() -> None:
     """torch keeps 32 bits of a seed only; ours are filled in from 128 bits, and must be the same twister."""
     stream = generator(3, 5, "data")
     twister = np.random.MT19937(seed_sequence(3, 5, "data"))
@@ -36,7 +36,7 @@ def test_equal_keys_give_equal_streams() -> None:
     assert torch.equal(torch.rand(9, generator=generator(7, 2, "x")), torch.rand(9, generator=generator(7, 2, "x")))
 
 
-def test_the_shared_stream_is_nobodys() -> None:
+def test_shared_stream_differs_from_that_of_node_zero() -> None:
     shared = torch.rand(4, generator=generator(0, None, "partition"))
     assert not torch.equal(shared, torch.rand(4, generator=generator(0, 0, "partition")))
 

@@ -11,7 +11,7 @@ import pytest
 import gossipsim
 from gossipsim.config import Claim, plan
 from gossipsim.results import Results, Run
-from gossipsim.verification.claims import FAIL, PASS, UNCERTAIN, judge_claims
+from gossipsim.verification.claims import FAIL, PASS, UNCERTAIN, evaluate_claims
 from tests.helpers import config
 
 SOURCE = {"title": "A paper", "year": 2020, "read_in": "section 1"}
@@ -33,7 +33,7 @@ TWO = results(*(run(seed, cell, value) for cell, values in {"a": (1, 1.2, 1.1), 
 
 
 def verdict(of: Results, **claim: Any) -> str:
-    (found,) = judge_claims(of, [Claim(statement="s", **{"metric": "loss"} | claim)])
+    (found,) = evaluate_claims(of, [Claim(statement="s", **{"metric": "loss"} | claim)])
     return found.verdict
 
 
@@ -47,7 +47,7 @@ def verdict(of: Results, **claim: Any) -> str:
         ({"published": 2, "comparison": ">="}, FAIL),
     ],
 )
-def test_a_value_is_held_against_its_interval_over_seeds(published: dict[str, Any], expected: str) -> None:
+def test_value_claim_uses_the_interval_over_seeds(published: dict[str, Any], expected: str) -> None:
     assert verdict(TWO, where={"cell": "a"}, **published) == expected
 
 
@@ -62,7 +62,7 @@ def test_an_ordering_needs_the_paired_interval() -> None:
 
 
 def test_a_ratio_is_that_of_the_first_to_the_second() -> None:
-    (found,) = judge_claims(
+    (found,) = evaluate_claims(
         TWO, [Claim(statement="s", kind="ratio", metric="loss", published=2, cells=[{"cell": "b"}, {"cell": "a"}])]
     )
     assert found.verdict == UNCERTAIN
@@ -86,13 +86,13 @@ def test_the_cost_of_a_target_and_divergence_are_metrics() -> None:
     assert verdict(results(lost), published=1) == FAIL
 
 
-def test_what_is_missing_is_told() -> None:
+def test_unmeasurable_claims_fail_with_a_reason() -> None:
     claims = [
         Claim(statement="s", metric="loss", published=1, where={"cell": "c"}),
         Claim(statement="s", metric="loss", published=1),
         Claim(statement="s", metric="nothing", published=1, where={"cell": "a"}),
     ]
-    reasons = [found.reason for found in judge_claims(TWO, claims)]
+    reasons = [found.reason for found in evaluate_claims(TWO, claims)]
     assert reasons[0] == "no run matches cell=c"
     assert "matches 2 cells instead of one" in reasons[1]
     assert reasons[2].endswith("has no nothing")
@@ -112,13 +112,13 @@ def test_what_is_missing_is_told() -> None:
         ({"source": SOURCE | {"arxiv": "1"}, "published": 1}, "claims[0].source.arxiv: "),
     ],
 )
-def test_bad_claims(claim: dict[str, Any], message: str) -> None:
+def test_invalid_claims_are_rejected(claim: dict[str, Any], message: str) -> None:
     with pytest.raises(gossipsim.ConfigError) as caught:
         plan(config(claims=[{"statement": "s", "metric": "train_loss"} | claim]))
     assert message in str(caught.value)
 
 
-def test_a_claim_without_source_has_that_of_the_one_before() -> None:
+def test_claim_without_source_inherits_the_previous_one() -> None:
     claims = [{"statement": "s", "metric": "train_loss", "published": 1}] * 2
     made = plan(config(claims=[claims[0] | {"source": SOURCE}, claims[1]]))
     assert [claim.source and claim.source.title for claim in made.claims] == ["A paper"] * 2

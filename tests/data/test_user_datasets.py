@@ -70,12 +70,12 @@ def test_other_sets_are_read_once() -> None:
         ([], "is of list and has no samples"),
     ],
 )
-def test_what_makes_no_two_tensors_is_refused(data: Any, message: str) -> None:
+def test_sets_without_inputs_and_targets_are_rejected(data: Any, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         in_memory(data)
 
 
-def test_a_task_of_ones_own_numbers_its_texts_itself() -> None:
+def test_custom_task_with_string_targets_is_rejected() -> None:
     task = DigitsSupervisedTask(train_size=2, val_size=0, test_size=1)
     task.test = [(torch.zeros(1, 8, 8), "two")]  # type: ignore[assignment]
     with pytest.raises(ValueError, match="test has texts as targets, such as 'two': number them, or use DatasetTask"):
@@ -141,7 +141,7 @@ DIRICHLET = {"class": "gossipsim.data.Dirichlet", "params": {"alpha": 0.5, "min_
 
 
 @pytest.mark.parametrize("kind", ["", "split", "column", "one-hot"])
-def test_runs_with_classes_however_they_are_written(kind: str, tmp_path: Path) -> None:
+def test_runs_accept_every_encoding_of_classes(kind: str, tmp_path: Path) -> None:
     (run,) = gossipsim.run(_config(kind, partition=DIRICHLET), workflow=tmp_path).runs
     assert run.status == "complete", run.error
     labels = DigitsSupervisedTask(train_size=100, val_size=0, test_size=50).train.tensors[1]
@@ -166,13 +166,13 @@ def test_runs_with_classes_however_they_are_written(kind: str, tmp_path: Path) -
         ),
     ],
 )
-def test_what_cannot_work_is_told_before_the_run(config: dict[str, Any], message: str, tmp_path: Path) -> None:
+def test_unusable_data_fails_before_the_run(config: dict[str, Any], message: str, tmp_path: Path) -> None:
     with pytest.raises(gossipsim.ConfigError, match=message):
         gossipsim.run(config, workflow=tmp_path)
     assert not list(tmp_path.iterdir())
 
 
-def test_a_batch_of_one_that_chance_brings_is_explained(tmp_path: Path) -> None:
+def test_random_batch_of_one_fails_with_an_explanation(tmp_path: Path) -> None:
     """Where not every node takes a step, nobody knows before whether that one will."""
     config = _config(
         model=f"{__name__}.Normed",
@@ -188,7 +188,7 @@ def test_a_batch_of_one_that_chance_brings_is_explained(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("outputs", "warned"), [(1000, True), (10, False)])
-def test_more_outputs_than_classes_are_told(outputs: int, warned: bool) -> None:
+def test_more_outputs_than_classes_warns(outputs: int, warned: bool) -> None:
     config = _config(model={"class": f"{__name__}.Wide", "params": {"outputs": outputs}})
     told = [text for text in Parts(plan(config).runs[0]).warnings() if "outputs for 10 classes" in text]
     assert len(told) == warned
