@@ -14,11 +14,11 @@ from typing import Annotated, Any, Literal, get_args
 
 import typer
 
-from gossipsim.cli.commands.arguments import refuse
-from gossipsim.cli.commands.checks import exit_code, gates_pass
-from gossipsim.cli.commands.experiments import preview, run_experiment
+from gossipsim.cli.commands.arguments import exit_with_error
+from gossipsim.cli.commands.checks import check_gates, run_check
+from gossipsim.cli.commands.experiments import preview_runs, run_experiment
 from gossipsim.execution.options import Options, parse_processes, parse_seeds
-from gossipsim.execution.terminal import BAD_CONFIGURATION, INTERRUPTED, call
+from gossipsim.execution.terminal import BAD_CONFIGURATION, INTERRUPTED, run_app
 from gossipsim.results import experiment_in, load
 
 Mode = Literal["single", "matrix", "checks"]
@@ -79,13 +79,13 @@ def legacy_command(
     experiment directory, for use with `gossipsim run`. Exit codes are those of `gossipsim run`; with --mode checks, the
     exit code is 1 if a gate fails.
     """
-    given = {name: value for name, value in locals().items() if value is not None}
+    arguments = {name: value for name, value in locals().items() if value is not None}
     try:
-        flags = _flags(given)
-        configs = _configs(mode, flags, size, given)
+        flags = _parse_flags(arguments)
+        configs = _build_configs(mode, flags, size, arguments)
         ranks = parse_processes(processes)
     except ValueError as error:
-        refuse(str(error))
+        exit_with_error(str(error))
     if print_config:
         typer.echo(json.dumps(configs if len(configs) > 1 else configs[0], indent=2))
         return
@@ -93,26 +93,26 @@ def legacy_command(
         Options(config, ranks, {"workflow": str(workflow / config["name"])}, jobs=jobs, new=mode == "checks")
         for config in configs
     ]
-    code = max(_run(mode, each, dry_run=dry_run) for each in options)
+    code = max(_run_mode(mode, run_options, dry_run=dry_run) for run_options in options)
     if not dry_run and code not in (BAD_CONFIGURATION, INTERRUPTED):
         folders = [experiment_in(workflow / config["name"]) for config in configs]
         for folder in folders:
             typer.echo(f"to run it with an experiment file: gossipsim run {folder / 'config.json'}")
         if animate:
-            _animate(folders)
+            _animate_first_run(folders)
     raise typer.Exit(code)
 
 
-def _run(mode: Mode, options: Options, *, dry_run: bool) -> int:
+def _run_mode(mode: Mode, options: Options, *, dry_run: bool) -> int:
     """Runs or checks an experiment. Returns the exit code."""
     if dry_run:
-        return preview(options, "text")
+        return preview_runs(options, "text")
     if mode == "checks":
-        return exit_code(lambda: gates_pass(options))
+        return run_check(lambda: check_gates(options))
     return run_experiment(options)
 
 
-def _animate(folders: list[Path]) -> None:
+def _animate_first_run(folders: list[Path]) -> None:
     """Animates the first run with snapshots of its nodes, and prints the path."""
     from gossipsim.report.figures.animation import animate
 
@@ -126,54 +126,55 @@ def _animate(folders: list[Path]) -> None:
     )
 
 
-def _flags(given: dict[str, Any]) -> Flags:
+def _parse_flags(arguments: dict[str, Any]) -> Flags:
     """Converts the given options to flags.
 
     Raises:
         ValueError: for mutually exclusive options.
     """
-    if "seed" in given and "seeds" in given:
+    if "seed" in arguments and "seeds" in arguments:
         raise ValueError("--seed and --seeds are mutually exclusive")
-    values = {name: given[name] for name in Flags.__dataclass_fields__ if name in given and name != "seeds"}
-    if "seeds" in given:
-        values["seeds"] = parse_seeds(given["seeds"])
-    elif "seed" in given:
-        values["seeds"] = [given["seed"]]
+    values = {name: arguments[name] for name in Flags.__dataclass_fields__ if name in arguments and name != "seeds"}
+    if "seeds" in arguments:
+        values["seeds"] = parse_seeds(arguments["seeds"])
+    elif "seed" in arguments:
+        values["seeds"] = [arguments["seed"]]
     with contextlib.suppress(KeyError, ValueError):  # absent, or auto*V
-        values["radius"] = float(given["radius"])
+        values["radius"] = float(arguments["radius"])
     return Flags(**values)
 
 
-def _configs(mode: Mode, flags: Flags, size: Size, given: dict[str, Any]) -> list[dict[str, Any]]:
+def _build_configs(mode: Mode, flags: Flags, size: Size, arguments: dict[str, Any]) -> list[dict[str, Any]]:
     """The experiments of a mode.
 
     Raises:
         ValueError: listing all invalid flags.
     """
-    chosen = [name for name in _CHOSEN_BY_MODE.get(mode, ()) if name in given]
-    wrong = [
-        f"--{name.replace('_', '-')}: not supported with --mode {mode}, which has its own values" for name in chosen
+    conflicting = [name for name in _CHOSEN_BY_MODE.get(mode, ()) if name in arguments]
+    errors = [
+        f"--{name.replace('_', '-')}: not supported with --mode {mode}, which has its own values"
+        for name in conflicting
     ]
-    if mode != "single" and "env" in given:
-        wrong.append(f"--env: not supported with --mode {mode}, which has its own value")
-    wrong += flags.problems() if mode == "single" else []
-    if given["animate"] and mode == "single" and flags.nodes == 1:
-        wrong.append("--animate: requires several nodes; use --env gossip")
-    if wrong:
-        raise ValueError("\n".join(wrong))
-    makers: dict[str, Callable[[], list[dict[str, Any]]]] = {
-        "single": lambda: [single(flags)],
-        "matrix": lambda: matrix(flags, size),
-        "checks": lambda: checks(flags),
+    if mode != "single" and "env" in arguments:
+        errors.append(f"--env: not supported with --mode {mode}, which has its own value")
+    errors += flags.problems() if mode == "single" else []
+    if arguments["animate"] and mode == "single" and flags.nodes == 1:
+        errors.append("--animate: requires several nodes; use --env gossip")
+    if errors:
+        raise ValueError("\n".join(errors))
+    builders: dict[str, Callable[[], list[dict[str, Any]]]] = {
+        "single": lambda: [build_single_config(flags)],
+        "matrix": lambda: build_matrix_configs(flags, size),
+        "checks": lambda: build_check_configs(flags),
     }
-    return makers[mode]()
+    return builders[mode]()
 
 
 def main() -> None:
     """Entry point of `python -m gossipsim.legacy_runner`."""
     app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
     app.command()(legacy_command)
-    call(app)
+    run_app(app)
 
 
 # The translation of flags to experiments.
@@ -202,7 +203,7 @@ CONSTRAINTS: dict[str, str] = {
     "nuclear": "NuclearBall",
     "spectral": "SpectralBall",
 }
-_OF_MATRICES = ("nuclear", "spectral")
+_MATRIX_CONSTRAINTS = ("nuclear", "spectral")
 
 _STRATEGIES = {
     "local_then_gossip": "LocalThenGossip",
@@ -210,14 +211,14 @@ _STRATEGIES = {
     "gradient_tracking": "GradientTracking",
 }
 
-_RATES: dict[str, dict[str, float]] = {
+_LEARNING_RATES: dict[str, dict[str, float]] = {
     "quadratic": {"gd": 0.5, "pgd": 0.5, "sgd": 0.1, "adam": 0.05},
     "logistic": {"gd": 0.5, "pgd": 0.5, "sgd": 0.2, "adam": 0.05},
     "mnist": {"gd": 0.1, "pgd": 0.1, "sgd": 0.1, "adam": 0.001, "fw": 0.1},
 }
 
-_BATCHES = {"quadratic": 4, "logistic": 32, "mnist": 64}
-_SIZES = {"dim": ("quadratic", "logistic"), "cond": ("quadratic",), "n_samples": ("logistic", "mnist")}
+_BATCH_SIZES = {"quadratic": 4, "logistic": 32, "mnist": 64}
+_TASKS_BY_SIZE_FLAG = {"dim": ("quadratic", "logistic"), "cond": ("quadratic",), "n_samples": ("logistic", "mnist")}
 _RADIUS = 5.0
 
 
@@ -251,85 +252,85 @@ class Flags:
 
     def problems(self) -> list[str]:
         """Errors about flags that have no effect or exclude each other."""
-        found = [
+        errors = [
             f"--{name.replace('_', '-')}: not supported with --env single, which has one node; use --env gossip"
             for name in ("strategy", "topology", "heterogeneity", "n_nodes")
             if self.env == "single" and getattr(self, name) is not None
         ]
-        found += [
+        errors += [
             f"--{name.replace('_', '-')}: not supported with --task {self.task}, only with {' and '.join(tasks)}"
-            for name, tasks in _SIZES.items()
+            for name, tasks in _TASKS_BY_SIZE_FLAG.items()
             if self.task not in tasks and getattr(self, name) is not None
         ]
-        found += [
+        errors += [
             f"--{name}: --optimizer {self.optimizer} is unconstrained; use fw or pgd"
             for name in ("constraint", "radius")
             if self.optimizer not in CONSTRAINED and getattr(self, name) is not None
         ]
         if self.optimizer == "fw" and self.task != "mnist" and self.lr is not None:
-            found.append(
+            errors.append(
                 "--lr: not supported by Frank-Wolfe with full gradients; use --step-size, e.g. --step-size '2/(t+2)'"
             )
         if self.optimizer != "fw" and self.step_size is not None:
-            found.append(f"--step-size: only supported by Frank-Wolfe; with --optimizer {self.optimizer}, use --lr")
+            errors.append(f"--step-size: only supported by Frank-Wolfe; with --optimizer {self.optimizer}, use --lr")
         if self.optimizer == "fw" and self.lr is not None and self.step_size is not None:
-            found.append("--step-size: mutually exclusive with --lr")
+            errors.append("--step-size: mutually exclusive with --lr")
         if self.optimizer == "gd" and self.batch_size is not None:
-            found.append("--batch-size: gd uses full gradients; use --optimizer sgd")
-        if self.constraint in _OF_MATRICES and self.task != "mnist":
-            found.append(
+            errors.append("--batch-size: gd uses full gradients; use --optimizer sgd")
+        if self.constraint in _MATRIX_CONSTRAINTS and self.task != "mnist":
+            errors.append(
                 f"--constraint {self.constraint}: a set of matrices, but --task {self.task} has vector parameters"
             )
         if self.constraint == "simplex" and self.radius is not None:
-            found.append("--radius: the probability simplex has no radius")
-        return found
+            errors.append("--radius: the probability simplex has no radius")
+        return errors
 
     def task_spec(self) -> Spec:
         """Spec of the task."""
         if self.task == "quadratic":
-            given: Spec = {"heterogeneity": 0.0 if self.heterogeneity != "label_skew" else 1.0}
-            named = {"dim": self.dim, "condition": self.cond}
-            return _spec("gossipsim.tasks.QuadraticTask", "quadratic", given | _given(named))
+            params: Spec = {"heterogeneity": 0.0 if self.heterogeneity != "label_skew" else 1.0}
+            sizes = {"dim": self.dim, "condition": self.cond}
+            return _make_spec("gossipsim.tasks.QuadraticTask", "quadratic", params | _drop_none(sizes))
         if self.task == "logistic":
-            named = {"dim": self.dim, "samples": self.n_samples}
-            return _spec("gossipsim.tasks.LogisticTask", "logistic", _given(named))
-        named = {"train_size": self.n_samples}
-        return _spec("gossipsim.tasks.MNISTSupervisedTask", "mnist", _given(named))
+            sizes = {"dim": self.dim, "samples": self.n_samples}
+            return _make_spec("gossipsim.tasks.LogisticTask", "logistic", _drop_none(sizes))
+        sizes = {"train_size": self.n_samples}
+        return _make_spec("gossipsim.tasks.MNISTSupervisedTask", "mnist", _drop_none(sizes))
 
     def model_spec(self) -> Spec:
         """Spec of the model: a vector or, on MNIST, a network with one hidden layer."""
         if self.task == "mnist":
-            return _spec("gossipsim.models.MLP", "MLP", {"hidden": [128]})
-        return _spec("gossipsim.models.Vector", "Vector")
+            return _make_spec("gossipsim.models.MLP", "MLP", {"hidden": [128]})
+        return _make_spec("gossipsim.models.Vector", "Vector")
 
     def optimizer_spec(self) -> Spec:
         """Spec of the optimizer, with its feasible set if it has one."""
-        rate = self.lr if self.lr is not None else _RATES[self.task].get(self.optimizer)
+        rate = self.lr if self.lr is not None else _LEARNING_RATES[self.task].get(self.optimizer)
         if self.optimizer in ("gd", "sgd"):
-            return _spec("torch.optim.SGD", self.optimizer.upper(), {"lr": rate})
+            return _make_spec("torch.optim.SGD", self.optimizer.upper(), {"lr": rate})
         if self.optimizer == "adam":
-            return _spec("gossipsim.optim.Adam", "Adam", {"lr": rate})
+            return _make_spec("gossipsim.optim.Adam", "Adam", {"lr": rate})
         params: Spec = {"constraint": self._constraint_spec()}
         name = f"{self.optimizer.upper()}-{self.constraint or 'l2'}"
         if self.optimizer == "pgd":
-            return _spec("gossipsim.optim.ProjectedSGD", name, params | {"lr": rate})
+            return _make_spec("gossipsim.optim.ProjectedSGD", name, params | {"lr": rate})
         if self.task == "mnist":
-            step: Spec = {"lr": rate, "rescale": "gradient"} if self.step_size is None else self._step()
-            return _spec("gossipsim.optim.StochasticFrankWolfe", name, params | step)
-        return _spec("gossipsim.optim.FrankWolfe", name, params | self._step())
+            step: Spec = {"lr": rate, "rescale": "gradient"} if self.step_size is None else self._step_size_params()
+            return _make_spec("gossipsim.optim.StochasticFrankWolfe", name, params | step)
+        return _make_spec("gossipsim.optim.FrankWolfe", name, params | self._step_size_params())
 
     def network(self) -> dict[str, Any] | None:
         """Nodes and topology. None: a single node."""
         if self.env == "single":
             return None
-        return {"nodes": self.nodes, "topology": named_topology(self.topology or "ring")}
+        return {"nodes": self.nodes, "topology": make_topology_spec(self.topology or "ring")}
 
     @property
     def nodes(self) -> int:
         return 1 if self.env == "single" else self.n_nodes or 8
 
     def strategy_spec(self) -> Spec:
-        return named_strategy(self.strategy or "local_then_gossip")
+        return make_strategy_spec(self.strategy or "local_then_gossip")
 
     def partition_spec(self) -> str:
         """Label shards or IID. Tasks without labels define their own partition."""
@@ -340,7 +341,7 @@ class Flags:
         if self.batch_size is not None:
             return self.batch_size
         minibatch = self.optimizer == "sgd" or (self.task == "mnist" and self.optimizer != "gd")
-        return _BATCHES[self.task] if minibatch else None
+        return _BATCH_SIZES[self.task] if minibatch else None
 
     def _constraint_spec(self) -> Spec:
         name = self.constraint or "l2"
@@ -350,7 +351,7 @@ class Flags:
         sparsity = {"k": 0.1 if self.task == "mnist" else 2} if name == "ksparse" else {}
         return {"class": f"gossipsim.optim.constraints.{CONSTRAINTS[name]}", "params": {"radius": radius} | sparsity}
 
-    def _step(self) -> Spec:
+    def _step_size_params(self) -> Spec:
         if self.step_size is None:
             return {"step_size": "2/(t+2)"}
         try:
@@ -359,7 +360,7 @@ class Flags:
             return {"step_size": self.step_size}
 
 
-def named_topology(name: str) -> Spec:
+def make_topology_spec(name: str) -> Spec:
     """Spec of a topology, by its short name as in `gossipsim topology`.
 
     Raises:
@@ -370,16 +371,16 @@ def named_topology(name: str) -> Spec:
     return {"class": path_of(name), "name": name}
 
 
-def named_strategy(name: str) -> Spec:
+def make_strategy_spec(name: str) -> Spec:
     """Spec of a strategy, by its old name."""
     return {"class": f"gossipsim.strategies.{_STRATEGIES[name]}", "name": name}
 
 
-def _spec(path: str, name: str, params: Spec | None = None) -> Spec:
+def _make_spec(path: str, name: str, params: Spec | None = None) -> Spec:
     return {"class": path, "name": name} | ({"params": params} if params else {})
 
 
-def _given(values: Spec) -> Spec:
+def _drop_none(values: Spec) -> Spec:
     return {name: value for name, value in values.items() if value is not None}
 
 
@@ -391,12 +392,12 @@ _EVALUATIONS = 20
 _STEPS, _CHECKED_STEPS = 200, 1000
 
 
-def single(flags: Flags) -> Config:
+def build_single_config(flags: Flags) -> Config:
     """An experiment with one task, optimizer and strategy."""
-    return _config("legacy", flags, [_entry(flags, [flags.optimizer])])
+    return _make_config("legacy", flags, [_make_task_entry(flags, [flags.optimizer])])
 
 
-def matrix(flags: Flags, size: Size) -> list[Config]:
+def build_matrix_configs(flags: Flags, size: Size) -> list[Config]:
     """Two experiments, with full gradients and with mini-batches: tasks x optimizers x strategies x topologies.
 
     Sizes, steps and seeds are taken from the flags.
@@ -407,62 +408,66 @@ def matrix(flags: Flags, size: Size) -> list[Config]:
         heterogeneity=flags.heterogeneity or "label_skew",
         n_nodes=flags.n_nodes or _NODES[size],
     )
-    deterministic = [_entry(replace(shared, task=task), _FULL_BATCH) for task in ("quadratic", "logistic")]
+    deterministic = [_make_task_entry(replace(shared, task=task), _FULL_BATCH) for task in ("quadratic", "logistic")]
     tasks: tuple[Task, ...] = ("logistic",) if size == "small" else ("logistic", "mnist")
-    stochastic = [_entry(replace(shared, task=task), _MINI_BATCH) for task in tasks]
+    stochastic = [_make_task_entry(replace(shared, task=task), _MINI_BATCH) for task in tasks]
     sgd = replace(shared, task="logistic", optimizer="sgd")
     configs = [
-        _config(f"legacy_matrix_{size}", shared, deterministic),
-        _config(f"legacy_matrix_{size}_minibatch", sgd, stochastic),
+        _make_config(f"legacy_matrix_{size}", shared, deterministic),
+        _make_config(f"legacy_matrix_{size}_minibatch", sgd, stochastic),
     ]
     grid = {
-        "network.topology": [named_topology(name) for name in _TOPOLOGIES[size]],
-        "strategy": [named_strategy(name) for name in get_args(Strategy)],
+        "network.topology": [make_topology_spec(name) for name in _TOPOLOGIES[size]],
+        "strategy": [make_strategy_spec(name) for name in get_args(Strategy)],
     }
     return [config | {"grid": grid} for config in configs]
 
 
-def checks(flags: Flags) -> list[Config]:
+def build_check_configs(flags: Flags) -> list[Config]:
     """Experiments with gates: methods that must converge to the optimum, and methods that cannot reach it."""
-    alone = replace(flags, env="single", heterogeneity=None, n_nodes=None, topology=None, strategy=None)
-    tasks = [_entry(replace(alone, task=task), _FULL_BATCH) for task in ("quadratic", "logistic")]
-    one_node = _config("legacy_checks_single", replace(alone, steps=flags.steps or _CHECKED_STEPS), tasks) | {
+    single_flags = replace(flags, env="single", heterogeneity=None, n_nodes=None, topology=None, strategy=None)
+    tasks = [_make_task_entry(replace(single_flags, task=task), _FULL_BATCH) for task in ("quadratic", "logistic")]
+    one_node = _make_config(
+        "legacy_checks_single", replace(single_flags, steps=flags.steps or _CHECKED_STEPS), tasks
+    ) | {
         "gates": [
-            _gate("gradient descent reaches the optimum", "suboptimality", "<=", 1e-8, optimizer="GD"),
-            _gate("projected gradient descent reaches the optimum", "suboptimality", "<=", 1e-8, optimizer="PGD-l2"),
-            _gate("Frank-Wolfe is near the optimum (1/t)", "suboptimality", "<=", 1e-2, optimizer="FW-l2"),
+            _make_gate("gradient descent reaches the optimum", "suboptimality", "<=", 1e-8, optimizer="GD"),
+            _make_gate(
+                "projected gradient descent reaches the optimum", "suboptimality", "<=", 1e-8, optimizer="PGD-l2"
+            ),
+            _make_gate("Frank-Wolfe is near the optimum (1/t)", "suboptimality", "<=", 1e-2, optimizer="FW-l2"),
         ]
     }
-    apart = replace(flags, env="gossip", heterogeneity="label_skew", n_nodes=flags.n_nodes or 4)
-    apart = replace(apart, steps=flags.steps or _CHECKED_STEPS)
-    tasks = [_entry(replace(apart, task=task), ("gd",)) for task in ("quadratic", "logistic")]
-    many = _config("legacy_checks_gossip", apart, tasks) | {
-        "grid": {"strategy": [named_strategy(name) for name in get_args(Strategy)]},
+    gossip_flags = replace(flags, env="gossip", heterogeneity="label_skew", n_nodes=flags.n_nodes or 4)
+    gossip_flags = replace(gossip_flags, steps=flags.steps or _CHECKED_STEPS)
+    tasks = [_make_task_entry(replace(gossip_flags, task=task), ("gd",)) for task in ("quadratic", "logistic")]
+    many_nodes = _make_config("legacy_checks_gossip", gossip_flags, tasks) | {
+        "grid": {"strategy": [make_strategy_spec(name) for name in get_args(Strategy)]},
         "gates": [
-            _gate("gradient tracking reaches the optimum", "distance", "<=", 1e-6, strategy="gradient_tracking"),
-            _gate("gradient tracking reaches consensus", "consensus", "<=", 1e-12, strategy="gradient_tracking"),
-            _gate(
+            _make_gate("gradient tracking reaches the optimum", "distance", "<=", 1e-6, strategy="gradient_tracking"),
+            _make_gate("gradient tracking reaches consensus", "consensus", "<=", 1e-12, strategy="gradient_tracking"),
+            _make_gate(
                 "local, then gossip converges to another point", "distance", ">=", 1e-4, strategy="local_then_gossip"
             ),
-            _gate(
+            _make_gate(
                 "gossip, then local converges to another point", "distance", ">=", 1e-4, strategy="gossip_then_local"
             ),
         ],
     }
-    return [one_node, many]
+    return [one_node, many_nodes]
 
 
-def _gate(name: str, metric: str, comparison: str, threshold: float, **where: str) -> Config:
+def _make_gate(name: str, metric: str, comparison: str, threshold: float, **where: str) -> Config:
     return {"name": name, "metric": metric, "comparison": comparison, "threshold": threshold, "where": where}
 
 
-def _entry(flags: Flags, optimizers: Sequence[Optimizer]) -> Config:
+def _make_task_entry(flags: Flags, optimizers: Sequence[Optimizer]) -> Config:
     """A task with its model and optimizers, for `tasks`."""
     specs = [replace(flags, optimizer=name).optimizer_spec() for name in optimizers]
     return {"task": flags.task_spec(), "models": [flags.model_spec()], "optimizers": specs}
 
 
-def _config(name: str, flags: Flags, tasks: list[Config]) -> Config:
+def _make_config(name: str, flags: Flags, tasks: list[Config]) -> Config:
     network, steps = flags.network(), flags.steps or _STEPS
     return {
         "name": name,

@@ -6,7 +6,7 @@ import typer
 
 from gossipsim.cli.commands.experiments import run as run_command
 from gossipsim.execution.launch import run
-from gossipsim.execution.terminal import call
+from gossipsim.execution.terminal import run_app
 
 __all__ = ["main", "run"]
 
@@ -15,7 +15,7 @@ def main() -> None:
     """Entry point of `python -m gossipsim.runner`."""
     app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
     app.command()(run_command)
-    call(app)
+    run_app(app)
 
 
 if __name__ == "__main__":

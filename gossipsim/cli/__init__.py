@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable
 from importlib.metadata import version
-from typing import Annotated, Any
+from typing import Annotated, TextIO
 
 import typer
 
@@ -13,7 +13,7 @@ from gossipsim.cli.commands.checks import bench, check, reproduce
 from gossipsim.cli.commands.experiments import plan, run, slurm, watch
 from gossipsim.cli.commands.results import animate, cite, compare, export, report, table
 from gossipsim.cli.commands.tools import doctor, new, schema, topology
-from gossipsim.execution.terminal import call
+from gossipsim.execution.terminal import run_app
 
 app = typer.Typer(
     add_completion=False,
@@ -23,8 +23,8 @@ app = typer.Typer(
 )
 
 
-def _print_version(wanted: bool) -> None:
-    if wanted:
+def _print_version(requested: bool) -> None:
+    if requested:
         typer.echo(f"gossipsim {version('gossipsim')}")
         raise typer.Exit
 
@@ -53,11 +53,16 @@ for panel, commands in PANELS.items():
 def main() -> None:
     """Entry point of the program `gossipsim`."""
     warnings.showwarning = _show_warning
-    call(app)
+    run_app(app)
 
 
 def _show_warning(
-    message: Warning | str, category: type[Warning], filename: str, lineno: int, file: Any = None, line: Any = None
+    message: Warning | str,
+    category: type[Warning],
+    filename: str,
+    lineno: int,
+    file: TextIO | None = None,
+    line: str | None = None,
 ) -> None:
     """Prints warnings of gossipsim in one line: they are about the user's files, not about a line of code."""
     text = warnings.formatwarning(message, category, filename, lineno)

@@ -25,24 +25,24 @@ def defer_compiler() -> None:
     """
     if _COMPILER in sys.modules:
         return
-    for kind in (Optimizer, *Optimizer.__subclasses__()):
-        for name, method in list(vars(kind).items()):
+    for cls in (Optimizer, *Optimizer.__subclasses__()):
+        for name, method in list(vars(cls).items()):
             match getattr(getattr(method, "__code__", None), "co_qualname", "").partition(".")[0]:
                 case "_disable_dynamo":
-                    setattr(kind, name, _until_imported(method.__wrapped__, method))
+                    setattr(cls, name, _bypass_until_imported(method.__wrapped__, method))
                 case "_use_grad_for_differentiable":
-                    setattr(kind, name, _until_imported(_with_grad_mode(method.__wrapped__), method))
+                    setattr(cls, name, _bypass_until_imported(_wrap_with_grad_mode(method.__wrapped__), method))
 
 
-def _until_imported(plain: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:
+def _bypass_until_imported(undecorated: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(original)
     def method(*args: Any, **kwargs: Any) -> Any:
-        return (original if _COMPILER in sys.modules else plain)(*args, **kwargs)
+        return (original if _COMPILER in sys.modules else undecorated)(*args, **kwargs)
 
     return method
 
 
-def _with_grad_mode(step: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_with_grad_mode(step: Callable[..., Any]) -> Callable[..., Any]:
     def method(self: Optimizer, *args: Any, **kwargs: Any) -> Any:
         with torch.set_grad_enabled(self.defaults["differentiable"]):
             return step(self, *args, **kwargs)

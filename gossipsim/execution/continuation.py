@@ -26,7 +26,7 @@ from gossipsim.trainers.record_schedule import Snapshots
 from gossipsim.trainers.supervised import SupervisedTrainer
 from gossipsim.utils.trees import Packed
 
-LENGTHS = ("steps", "epochs")
+LENGTH_PARAMS = ("steps", "epochs")
 """Parameters of a trainer that set the length of a run. If both are given, the first one counts."""
 
 
@@ -43,69 +43,78 @@ class ShorterRuns:
 
     def of(self, run: RunSpec, fingerprint: Fingerprint | None = None) -> tuple[Path, ...]:
         """Directories of shorter runs with a checkpoint, longest first. Empty if `run` itself has been started."""
-        if not self._stored or run.key in self._started:
+        if not self._stored or run.key in self._started_keys:
             return ()
-        decides = run.deciding
-        found = self._shorter(decides, schedule=True)
-        reasons = [find_mismatch(run, fingerprint, shorter.fingerprint) for shorter in found]
+        key_fields = run.deciding
+        candidates = self._find_shorter(key_fields, schedule=True)
+        reasons = [find_mismatch(run, fingerprint, shorter.fingerprint) for shorter in candidates]
         if reasons and all(reasons):
             self.refused[str(reasons[0])] += 1
             return ()
-        found = [shorter for shorter, reason in zip(found, reasons, strict=True) if reason is None]
+        candidates = [shorter for shorter, reason in zip(candidates, reasons, strict=True) if reason is None]
         saved = {
-            one.directory: names[0] for one in found if (names := Folder.of_result(one.directory, one.key).names())
+            stored.directory: names[0]
+            for stored in candidates
+            if (names := Folder.of_result(stored.directory, stored.key).names())
         }
-        if found and not saved:
+        if candidates and not saved:
             self.refused["the shorter runs have no checkpoint"] += 1
-        elif not found and self._shorter(decides, schedule=False):
+        elif not candidates and self._find_shorter(key_fields, schedule=False):
             self.refused["the shorter runs have a different optimizer.schedule"] += 1
         return tuple(sorted(saved, key=lambda directory: saved[directory], reverse=True))
 
     def warnings(self) -> list[str]:
         """One line per reason in `refused`."""
         return [
-            f"{count} run{'s start' if count > 1 else ' starts'} from step 0 instead of continuing shorter ones: {why}"
-            for why, count in self.refused.items()
+            f"{count} run{'s start' if count > 1 else ' starts'} from step 0 "
+            f"instead of continuing shorter ones: {reason}"
+            for reason, count in self.refused.items()
         ]
 
     @cached_property
-    def _started(self) -> set[str]:
+    def _started_keys(self) -> set[str]:
         """Keys of runs that have a result or a checkpoint."""
-        started = (one for one in self._stored if one.status in RESULTS or Folder(one.directory, one.key).names())
-        return {one.key for one in started}
+        started = (
+            stored
+            for stored in self._stored
+            if stored.status in RESULTS or Folder(stored.directory, stored.key).names()
+        )
+        return {stored.key for stored in started}
 
     @cached_property
-    def _results(self) -> dict[str, list[Stored]]:
+    def _results_by_trajectory(self) -> dict[str, list[Stored]]:
         """Results by :func:`trajectory`."""
-        found: dict[str, list[Stored]] = {}
-        for one in self._stored:
-            for schedule in (True, False) if one.status in RESULTS else ():
-                found.setdefault(trajectory(one.deciding, schedule=schedule), []).append(one)
-        return found
+        by_trajectory: dict[str, list[Stored]] = {}
+        for stored in self._stored:
+            for schedule in (True, False) if stored.status in RESULTS else ():
+                by_trajectory.setdefault(trajectory(stored.deciding, schedule=schedule), []).append(stored)
+        return by_trajectory
 
-    def _shorter(self, decides: Mapping[str, Any], *, schedule: bool) -> list[Stored]:
-        _, length = _length(decides)
-        found = self._results.get(trajectory(decides, schedule=schedule), [])
-        return [one for one in found if length is None or (_length(one.deciding)[1] or 0) < length]
+    def _find_shorter(self, key_fields: Mapping[str, Any], *, schedule: bool) -> list[Stored]:
+        _, length = _get_length(key_fields)
+        candidates = self._results_by_trajectory.get(trajectory(key_fields, schedule=schedule), [])
+        return [stored for stored in candidates if length is None or (_get_length(stored.deciding)[1] or 0) < length]
 
 
-def trajectory(decides: Mapping[str, Any], *, schedule: bool) -> str:
+def trajectory(key_fields: Mapping[str, Any], *, schedule: bool) -> str:
     """A digest that is equal for runs that differ in length only, and so pass through the same states.
 
     Args:
-        decides: What decides the result of a run, see :class:`gossipsim.config.RunSpec`.
+        key_fields: What decides the result of a run, see :class:`gossipsim.config.RunSpec`.
         schedule: Whether the optimizer's schedule is included.
     """
-    trainer = decides["trainer"]
-    params = {name: value for name, value in trainer["params"].items() if name not in LENGTHS}
-    optimizer = {name: value for name, value in decides["optimizer"].items() if schedule or name != "schedule"}
-    return digest({**decides, "optimizer": optimizer, "trainer": [trainer["class"], params, _length(decides)[0]]})
+    trainer = key_fields["trainer"]
+    params = {name: value for name, value in trainer["params"].items() if name not in LENGTH_PARAMS}
+    optimizer = {name: value for name, value in key_fields["optimizer"].items() if schedule or name != "schedule"}
+    return digest(
+        {**key_fields, "optimizer": optimizer, "trainer": [trainer["class"], params, _get_length(key_fields)[0]]}
+    )
 
 
-def _length(decides: Mapping[str, Any]) -> tuple[str, int | None]:
+def _get_length(key_fields: Mapping[str, Any]) -> tuple[str, int | None]:
     """("steps" or "epochs", their number). None is the default number."""
-    params = decides["trainer"]["params"]
-    unit = next((name for name in LENGTHS if params.get(name) is not None), LENGTHS[-1])
+    params = key_fields["trainer"]["params"]
+    unit = next((name for name in LENGTH_PARAMS if params.get(name) is not None), LENGTH_PARAMS[-1])
     return unit, params.get(unit)
 
 
@@ -133,34 +142,34 @@ def continue_from(shorter: Sequence[Path], parts: Parts, directory: Path) -> Non
                 (shared,) = checkpoint.shared.trees()
                 if checkpoint.step >= total or not snapshots.is_subset_of(Snapshots(*shared["frames"])):
                     continue
-                records = _records(source, shared["recorder"], snapshots)
+                records = _read_records(source, shared["recorder"], snapshots)
             except (Damaged, OSError, ValueError, KeyError):
                 continue
             for file, content in records.items():
                 with replacing(directory / f"{file}.jsonl") as out:
                     out.write(content)
-            shared |= {"frames": (snapshots.every, snapshots.evaluations), "recorder": _seals(records)}
+            shared |= {"frames": (snapshots.every, snapshots.evaluations), "recorder": _compute_seals(records)}
             state = Checkpoint(checkpoint.step, checkpoint.round, Packed.of([shared]), checkpoint.nodes)
             Folder(directory, parts.run.key).write(state)
             return
 
 
-def _records(source: Path, seals: Mapping[str, Mapping[str, Any]], snapshots: Snapshots) -> dict[str, bytes]:
+def _read_records(source: Path, seals: Mapping[str, Mapping[str, Any]], snapshots: Snapshots) -> dict[str, bytes]:
     """The records up to the checkpoint, without the snapshots of nodes that the longer run would not have written.
 
     Raises:
         ValueError: if the files have been changed since.
     """
-    found = {name: (source / f"{name}.jsonl").read_bytes()[: seal["bytes"]] for name, seal in seals.items()}
-    if any(_seals(found)[name] != dict(seal) for name, seal in seals.items()):
+    records = {name: (source / f"{name}.jsonl").read_bytes()[: seal["bytes"]] for name, seal in seals.items()}
+    if any(_compute_seals(records)[name] != dict(seal) for name, seal in seals.items()):
         raise ValueError(f"{source}: its records have been changed")
-    if "nodes" in found:
-        lines = found["nodes"].splitlines(keepends=True)
-        found["nodes"] = b"".join(line for line in lines if snapshots.due(json.loads(line)["step"]))
-    return found
+    if "nodes" in records:
+        lines = records["nodes"].splitlines(keepends=True)
+        records["nodes"] = b"".join(line for line in lines if snapshots.due(json.loads(line)["step"]))
+    return records
 
 
-def _seals(records: Mapping[str, bytes]) -> dict[str, dict[str, Any]]:
+def _compute_seals(records: Mapping[str, bytes]) -> dict[str, dict[str, Any]]:
     """In the format of :meth:`gossipsim.trainers.recorder.Recorder.state_dict`."""
     return {
         name: {"bytes": len(content), "sha256": hashlib.sha256(content).hexdigest()}

@@ -28,7 +28,7 @@ from rich.table import Table
 from rich.text import Text
 
 from gossipsim.config.names import short_paths
-from gossipsim.execution.executor import Silent
+from gossipsim.execution.executor import NullObserver
 from gossipsim.execution.experiment import Entry, Experiment
 from gossipsim.execution.progress import (
     STATUS_STYLES,
@@ -54,7 +54,7 @@ from gossipsim.results.metrics import MEAN_SQUARE_DISTANCE, RELATIVE, Mode, head
 from gossipsim.spec import did_you_mean
 from gossipsim.world import Failure
 
-REFRESHES = 4
+REFRESH_RATE = 4
 """Updates per second. More would slow down a run in this process."""
 
 MAX_METRICS = 4
@@ -71,7 +71,7 @@ HEARTBEAT = 30.0
 
 
 @dataclass
-class _UnderWay:
+class _ActiveRun:
     """A running run and its latest progress."""
 
     entry: Entry
@@ -125,9 +125,9 @@ class Display:
         self.statuses: dict[str, int] = {}
         self._total, self._existing = len(entries), len(entries) - len(pending)
         self._jobs = 1  # maximum number of concurrent runs so far
-        self._varying = _varying(entries)
-        self._waiting = {entry: _work(entry) for entry in pending}
-        self._under_way: dict[Entry, _UnderWay] = {}
+        self._varying = _find_varying_labels(entries)
+        self._waiting = {entry: _estimate_work(entry) for entry in pending}
+        self._active: dict[Entry, _ActiveRun] = {}
         self._estimate = Estimate()
         self._began = time.monotonic()
         self._lock = threading.Lock()  # a separate thread draws the bars
@@ -139,22 +139,22 @@ class Display:
         if self.console.is_jupyter and not self.console.quiet:
             self._bar = NotebookBar()
         elif self.console.is_terminal and not (self.console.is_dumb_terminal or self.console.quiet):
-            self._prompts.enter_context(before_prompts(self.to_plain_lines))
+            self._prompts.enter_context(intercept_prompts(self.remove_bars))
             self._live = Live(
-                get_renderable=self._picture, console=self.console, refresh_per_second=REFRESHES, transient=True
+                get_renderable=self._render, console=self.console, refresh_per_second=REFRESH_RATE, transient=True
             )
             self._live.start()
             self.console.show_cursor(True)  # a killed process could not show it again
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self.to_plain_lines()
+        self.remove_bars()
         self._prompts.close()
         self._update_bar(at_once=True)
 
-    def to_plain_lines(self) -> None:
+    def remove_bars(self) -> None:
         """Removes the bars. Progress is printed as lines from then on."""
         live, self._live = self._live, None
         if live is not None:
@@ -164,13 +164,13 @@ class Display:
         now = time.monotonic()
         with self._lock:
             self._waiting.pop(entry, None)
-            self._under_way[entry] = _UnderWay(entry, began=now, printed=now)
-            self._jobs = max(self._jobs, len(self._under_way))
+            self._active[entry] = _ActiveRun(entry, began=now, printed=now)
+            self._jobs = max(self._jobs, len(self._active))
         self._update_bar()
 
     def progressed(self, entry: Entry, message: dict[str, Any]) -> None:
         now = time.monotonic()
-        run = self._under_way[entry]
+        run = self._active[entry]
         with self._lock:
             run.total = message["total"]
             run.pace.reached(message["step"], now)
@@ -180,27 +180,27 @@ class Display:
         self._update_bar()
         if self._live is None and self._bar is None and now - run.printed >= HEARTBEAT:
             run.printed = now
-            self._heartbeat(entry, run.line(now))
+            self._print_heartbeat(entry, run.line(now))
 
     def noted(self, entry: Entry, text: str) -> None:
-        _plain(self.console, f"{self._title(entry, len(text) + 2)}: {text}")
+        _print_plain(self.console, f"{self._format_title(entry, len(text) + 2)}: {text}")
 
     def ended(self, entry: Entry, status: str, failure: Failure | None) -> None:
         with self._lock:
-            run = self._under_way.pop(entry)
+            run = self._active.pop(entry)
             self.statuses[status] = self.statuses.get(status, 0) + 1
             seconds = time.monotonic() - run.began
             if status != "failed":
-                self._estimate.learn(_work(entry), seconds)
-            number = self._existing + sum(self.statuses.values())
+                self._estimate.learn(_estimate_work(entry), seconds)
+            position = self._existing + sum(self.statuses.values())
         if self._bar is not None and status == "complete":
             self._update_bar()
             return
         figures = f"{headline(run.metrics)} {seconds:.1f} s".strip()
-        counted = f"{number:>{len(str(self._total))}}/{self._total}"
-        title = self._title(entry, len(f"{counted} {status}  {figures}"))
+        counter = f"{position:>{len(str(self._total))}}/{self._total}"
+        title = self._format_title(entry, len(f"{counter} {status}  {figures}"))
         self.console.print(
-            f"[dim]{counted}[/] [{STATUS_STYLES.get(status, '')}]{status}[/] ",
+            f"[dim]{counter}[/] [{STATUS_STYLES.get(status, '')}]{status}[/] ",
             escape(f"{title} "),
             f"[dim]{figures}[/]",
             sep="",
@@ -210,34 +210,34 @@ class Display:
         if failure is not None:
             print_failure(self.console, failure)
 
-    def _title(self, entry: Entry, others: int) -> str:
-        """The title of a run, shortened on a terminal to leave room for `others` characters."""
-        width = max(20, self.console.width - others) if self.console.is_terminal else sys.maxsize
+    def _format_title(self, entry: Entry, reserved: int) -> str:
+        """The title of a run, shortened on a terminal to leave room for `reserved` characters."""
+        width = max(20, self.console.width - reserved) if self.console.is_terminal else sys.maxsize
         return short_title(entry.run.labels, entry.run.seed, self._varying, width)
 
-    def _heartbeat(self, entry: Entry, line: Line) -> None:
+    def _print_heartbeat(self, entry: Entry, line: Line) -> None:
         share = f" ({line.step / line.total:.0%})" if line.total and line.step is not None else ""
         loss = "" if line.loss is None else f", loss {line.loss:.4g}"
         figures = (
             f": step {line.step}/{line.total}{share}{loss}, {per_second(line.speed)} node-steps/s, "
             f"ETA {clock(line.remaining)}"
         )
-        _plain(self.console, f"running {self._title(entry, len('running ' + figures))}{figures}")
+        _print_plain(self.console, f"running {self._format_title(entry, len('running ' + figures))}{figures}")
 
     def _update_bar(self, *, at_once: bool = False) -> None:
         if self._bar is not None and (at_once or self._bar.is_due()):
-            self._bar.show(*self._state())
+            self._bar.show(*self._read_state())
 
-    def _picture(self) -> RenderableType:
-        lines, overall = self._state()
+    def _render(self) -> RenderableType:
+        lines, overall = self._read_state()
         return draw(lines, overall, self._varying)
 
-    def _state(self) -> tuple[list[Line], Overall]:
+    def _read_state(self) -> tuple[list[Line], Overall]:
         """The running runs, and the whole experiment."""
         now = time.monotonic()
         with self._lock:
-            lines = [run.line(now) for run in self._under_way.values()]
-            active = [UnderWay(_work(r.entry), now - r.began, r.remaining(now)) for r in self._under_way.values()]
+            lines = [run.line(now) for run in self._active.values()]
+            active = [UnderWay(_estimate_work(r.entry), now - r.began, r.remaining(now)) for r in self._active.values()]
             overall = Overall(
                 total=self._total,
                 ended=self._existing + sum(self.statuses.values()),
@@ -249,7 +249,7 @@ class Display:
         return lines, overall
 
 
-class FailuresOnly(Silent):
+class FailurePrinter(NullObserver):
     """Observer for ranks other than rank 0 of a torchrun job: prints only their own failures."""
 
     def __init__(self, console: Console) -> None:
@@ -264,11 +264,11 @@ def print_failure(console: Console, failure: Failure) -> None:
     """Prints an error with its rank and node. The traceback is printed only for the rank that failed first."""
     if failure.traceback and not failure.secondary:
         console.print(failure.traceback.rstrip(), markup=False, highlight=False, soft_wrap=True)
-    place = f" at {failure.where()}" if failure.where() else ""
-    console.print(f"failed{place}: {failure.message}", markup=False, style="red", soft_wrap=True)
+    location = f" at {failure.where()}" if failure.where() else ""
+    console.print(f"failed{location}: {failure.message}", markup=False, style="red", soft_wrap=True)
 
 
-def announce(console: Console, experiment: Experiment, pending: Sequence[Entry], *, new: bool = False) -> None:
+def print_header(console: Console, experiment: Experiment, pending: Sequence[Entry], *, new: bool = False) -> None:
     """Prints the number of runs, the experiment directory, and the labels that all runs share.
 
     Args:
@@ -277,19 +277,19 @@ def announce(console: Console, experiment: Experiment, pending: Sequence[Entry],
     existing = len(experiment.entries) - len(pending)
     note = f", {existing} already finished" if existing else ""
     runs = f"{len(experiment.entries)} run{'s' if len(experiment.entries) > 1 else ''}"
-    _plain(console, f"{experiment.plan.name}: {runs}{note} -> {experiment.directory}")
+    _print_plain(console, f"{experiment.plan.name}: {runs}{note} -> {experiment.directory}")
     print_shared_labels(console, experiment.entries)
-    if not (existing or new) and (before := experiment.repeats()) is not None:
-        number = int(before.name.rpartition("_")[2])
-        _plain(console, f"{before} already has results of all these runs; to use them, add --exp-id {number}")
+    if not (existing or new) and (earlier := experiment.repeats()) is not None:
+        exp_id = int(earlier.name.rpartition("_")[2])
+        _print_plain(console, f"{earlier} already has results of all these runs; to use them, add --exp-id {exp_id}")
     if (changes := experiment.changes(pending)) is not None:
-        _plain(console, changes)
+        _print_plain(console, changes)
 
 
 def print_shared_labels(console: Console, entries: Sequence[Entry]) -> None:
     """Prints the labels that all runs share, which progress lines and the final table leave out."""
-    if entries and (line := format_shared(entries[0].run.labels, entries[0].run.seed, _varying(entries))):
-        _plain(console, line)
+    if entries and (line := format_shared(entries[0].run.labels, entries[0].run.seed, _find_varying_labels(entries))):
+        _print_plain(console, line)
 
 
 def print_warnings(console: Console, warnings: list[str]) -> None:
@@ -297,7 +297,7 @@ def print_warnings(console: Console, warnings: list[str]) -> None:
         console.print(f"warning: {warning}", style="yellow", markup=False, soft_wrap=True)
 
 
-def close(console: Console, results: Results) -> None:
+def print_summary(console: Console, results: Results) -> None:
     """Prints the final table (mean and standard deviation over seeds), failures, and the path of the report."""
     rows = mean_table(results)
     metrics = headlines(recorded(results.cells), results.cells[0].modes)[:MAX_METRICS]
@@ -308,11 +308,11 @@ def close(console: Console, results: Results) -> None:
         table = _build_table(results, rows, metrics)
     console.print(table)
     if any(row["n"] > 1 for row in rows):
-        _plain(console, "mean ± standard deviation of the last value over n complete seeds")
+        _print_plain(console, "mean ± standard deviation of the last value over n complete seeds")
     if results.failed:
         console.print(f"{len(results.failed)} run(s) failed; see the error in run.json of each", style="red")
-    made = ("report", results.report) if results.report else ("results", results.directory / "results.csv")
-    _plain(console, f"{made[0]}: {made[1]}")
+    output = ("report", results.report) if results.report else ("results", results.directory / "results.csv")
+    _print_plain(console, f"{output[0]}: {output[1]}")
 
 
 def _build_table(results: Results, rows: Sequence[Mapping[str, Any]], metrics: Sequence[str]) -> Table:
@@ -328,12 +328,12 @@ def _build_table(results: Results, rows: Sequence[Mapping[str, Any]], metrics: S
         columns.append([Text(values_of(labels[name]) if name == "cell" else labels[name]) for labels in distinct])
     for metric in metrics:
         heading = metric.replace("_", " ")
-        texts = format_column([(row.get(f"{metric}_mean"), row.get(f"{metric}_std")) for row in rows])
-        width = max(len(heading), len(texts[0]))  # padded here: rich drops trailing spaces when it justifies
-        best = _best(rows, f"{metric}_mean", mode_of(metric, results.cells[0].modes))
+        values = format_column([(row.get(f"{metric}_mean"), row.get(f"{metric}_std")) for row in rows])
+        width = max(len(heading), len(values[0]))  # padded here: rich drops trailing spaces when it justifies
+        best = _find_best_row(rows, f"{metric}_mean", mode_of(metric, results.cells[0].modes))
         styles = ["bold green" if row is best else "" for row in rows]
         table.add_column(Text(heading.rjust(width)), no_wrap=True)
-        columns.append([Text(text.rjust(width), style) for text, style in zip(texts, styles, strict=True)])
+        columns.append([Text(text.rjust(width), style) for text, style in zip(values, styles, strict=True)])
     table.add_column("n", no_wrap=True)
     for row, *row_texts in zip(rows, *columns, strict=True):
         diverged = f" (+{row['diverged']} diverged)" if row["diverged"] else ""
@@ -389,22 +389,22 @@ def _count_decimals(value: float, *, digits: int) -> int:
 
 def _align_points(numbers: Sequence[str]) -> list[str]:
     """Pads numbers to equal length, so that their decimal points are in the same position."""
-    parts = [number.partition(".") for number in numbers]
+    parts = [text.partition(".") for text in numbers]
     left = max(len(integer) for integer, _, _ in parts)
     texts = [integer.rjust(left) + point + fraction for integer, point, fraction in parts]
     width = max(map(len, texts))
     return [text.ljust(width) for text in texts]
 
 
-def _best(rows: Sequence[Mapping[str, Any]], column: str, mode: Mode | None) -> Mapping[str, Any] | None:
+def _find_best_row(rows: Sequence[Mapping[str, Any]], column: str, mode: Mode | None) -> Mapping[str, Any] | None:
     """The row with the best value. None if all are equal, or it is unknown whether higher is better."""
-    there = [row for row in rows if row.get(column) is not None]
-    if mode is None or len({row[column] for row in there}) < 2:
+    candidates = [row for row in rows if row.get(column) is not None]
+    if mode is None or len({row[column] for row in candidates}) < 2:
         return None
-    return (max if mode == "max" else min)(there, key=lambda row: row[column])
+    return (max if mode == "max" else min)(candidates, key=lambda row: row[column])
 
 
-def _plain(console: Console, text: str) -> None:
+def _print_plain(console: Console, text: str) -> None:
     console.print(text, markup=False, highlight=False, soft_wrap=True)
 
 
@@ -412,23 +412,23 @@ def valueless(results: Results) -> list[str]:
     """Warnings about targets and selections whose metric has no value in any run."""
     recorded = [*results.metrics, *([MEAN_SQUARE_DISTANCE] if "distance" in results.metrics else [])]
     undefined = {name for run in results.runs for record in run.history for name in record}.difference(recorded)
-    found = []
+    warnings = []
     for metric in results.targets if recorded else ():
         if metric.removeprefix(RELATIVE) in undefined:
-            found.append(f"targets: {metric!r} is undefined in all runs")
+            warnings.append(f"targets: {metric!r} is undefined in all runs")
         elif metric not in recorded and metric.removeprefix(RELATIVE) not in recorded:
-            found.append(f"targets: no run has recorded {metric!r}{did_you_mean(metric, recorded)}")
-    selects = results.selection.get("metric")
-    if selects in undefined:
-        found.append(f"selection: {selects!r} is undefined in all runs, so no candidate is selected")
-    return found
+            warnings.append(f"targets: no run has recorded {metric!r}{did_you_mean(metric, recorded)}")
+    selection_metric = results.selection.get("metric")
+    if selection_metric in undefined:
+        warnings.append(f"selection: {selection_metric!r} is undefined in all runs, so no candidate is selected")
+    return warnings
 
 
-def _work(entry: Entry) -> Work:
+def _estimate_work(entry: Entry) -> Work:
     return Work.of(entry.run.labels, {"trainer": entry.run.trainer, "network": entry.run.network})
 
 
-def _varying(entries: Sequence[Entry]) -> set[str]:
+def _find_varying_labels(entries: Sequence[Entry]) -> set[str]:
     return find_varying([(entry.run.labels, entry.run.seed) for entry in entries])
 
 
@@ -442,8 +442,8 @@ _plain_streams: ContextVar[tuple[TextIO, TextIO] | None] = ContextVar("plain_str
 
 
 @contextmanager
-def before_prompts(give_way: Callable[[], None]) -> Iterator[None]:
-    """In this context, calls `give_way` before each prompt of this process, but not of its forks.
+def intercept_prompts(on_prompt: Callable[[], None]) -> Iterator[None]:
+    """In this context, calls `on_prompt` before each prompt of this process, but not of its forks.
 
     Forks print to the present streams. The streams of the progress bars need a thread that forks do not have.
     """
@@ -453,7 +453,7 @@ def before_prompts(give_way: Callable[[], None]) -> Iterator[None]:
         @wraps(prompt)
         def wrapper(*args: Any, **kwargs: Any) -> Any:
             if os.getpid() == process:
-                give_way()
+                on_prompt()
             return prompt(*args, **kwargs)
 
         return wrapper
@@ -469,7 +469,7 @@ def before_prompts(give_way: Callable[[], None]) -> Iterator[None]:
 
 @cache
 def _register_fork_handler() -> None:
-    """The handler has no effect outside of :func:`before_prompts`."""
+    """The handler has no effect outside of :func:`intercept_prompts`."""
     os.register_at_fork(after_in_child=_restore_streams)
 
 

@@ -16,52 +16,52 @@ from typing import Any
 
 import torch
 
-from gossipsim.execution.terminal import as_typed
+from gossipsim.execution.terminal import format_command
 
 PACKAGES = ("gossipsim", "torch", "numpy", "networkx", "scipy")
 """Packages that results depend on."""
 
 
-def machine() -> dict[str, Any]:
+def describe_machine() -> dict[str, Any]:
     """Properties of the machine that affect the exact results and the speed."""
     return {
         "python": platform.python_version(),
         "platform": platform.platform(),
-        "processor": _processor(),
+        "processor": _read_processor_name(),
         "cores": os.cpu_count(),
         "threads_per_process": torch.get_num_threads(),
-        "packages": {name: _version(name) for name in PACKAGES},
+        "packages": {name: _get_version(name) for name in PACKAGES},
         "cpu_capability": torch.backends.cpu.get_cpu_capability(),
     }
 
 
-def environment(command: Sequence[str] | None = None, import_path: Sequence[Path] = ()) -> dict[str, Any]:
+def describe_environment(command: Sequence[str] | None = None, import_path: Sequence[Path] = ()) -> dict[str, Any]:
     """The content of env.json: command, date, machine and versions.
 
     Args:
         import_path: Folders that were searched for the user's own classes.
     """
     return {
-        "command": shlex.join(command) if command else as_typed(sys.argv),
+        "command": shlex.join(command) if command else format_command(sys.argv),
         "date": f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC",
-        **machine(),
+        **describe_machine(),
         **({"import_path": [str(folder.resolve()) for folder in import_path]} if import_path else {}),
     }
 
 
-def offers() -> dict[str, str]:
+def describe_resources() -> dict[str, str]:
     """Versions, cores, GPUs and folders of this machine, for `gossipsim doctor`."""
     from gossipsim.files.idx import data_root
     from gossipsim.world.processes import cores
 
-    here, root = machine(), data_root(None)
+    machine_info, root = describe_machine(), data_root(None)
     backends = torch.distributed.is_gloo_available(), torch.distributed.is_nccl_available()
     return {
-        **{name: here[name] for name in ("python", "platform", "processor")},
-        **here["packages"],
-        "torchvision": _version("torchvision"),
-        "cores": f"{cores()} usable of {here['cores']}",
-        "CPU capability": here["cpu_capability"],
+        **{name: machine_info[name] for name in ("python", "platform", "processor")},
+        **machine_info["packages"],
+        "torchvision": _get_version("torchvision"),
+        "cores": f"{cores()} usable of {machine_info['cores']}",
+        "CPU capability": machine_info["cpu_capability"],
         "GPUs": str(torch.cuda.device_count()),
         "gloo, nccl": ", ".join("yes" if available else "no" for available in backends),
         "data folder": f"{root} ({'exists' if root.exists() else 'created by the first download'})",
@@ -70,14 +70,14 @@ def offers() -> dict[str, str]:
 
 
 @cache
-def _version(package: str) -> str:
+def _get_version(package: str) -> str:
     try:
         return version(package)
     except PackageNotFoundError:
         return "not installed"
 
 
-def _processor() -> str:
+def _read_processor_name() -> str:
     """Name of the processor, or its architecture if the name is unknown."""
     try:
         with open("/proc/cpuinfo") as lines:

@@ -33,7 +33,7 @@ class Executor(Protocol):
     def execute(self, entries: list[Entry], observer: Observer) -> None: ...
 
 
-def simulate(run: RunSpec, directory: Path, transport: Transport, emit: Emit) -> str:
+def simulate_run(run: RunSpec, directory: Path, transport: Transport, emit: Emit) -> str:
     """Builds the parts of a run and trains. Returns "complete", "diverged" or "interrupted"."""
     parts = Parts(run)
     with deterministic_mode(transport.device), inject(run.faults, parts.strategy, directory, emit) as parts.strategy:
@@ -41,7 +41,7 @@ def simulate(run: RunSpec, directory: Path, transport: Transport, emit: Emit) ->
     return status
 
 
-def begin(entry: Entry) -> None:
+def begin_run(entry: Entry) -> None:
     """Marks a run as running. If it continues a shorter run, copies that run's last checkpoint.
 
     Raises:
@@ -52,7 +52,7 @@ def begin(entry: Entry) -> None:
         continue_from(entry.shorter, Parts(entry.run), entry.directory)
 
 
-def end(entry: Entry, observer: Observer, status: str, failure: Failure | None = None) -> None:
+def end_run(entry: Entry, observer: Observer, status: str, failure: Failure | None = None) -> None:
     """Writes the final status of a run, keeps its last checkpoint for longer runs, and notifies the observer.
 
     If the status of a result cannot be written, the run has failed. If not even that can be written, run.json keeps the
@@ -63,7 +63,7 @@ def end(entry: Entry, observer: Observer, status: str, failure: Failure | None =
             entry.mark(status, failure)
     except CannotWrite as error:
         if failure is None:
-            end(entry, observer, "failed", Failure.of(error))
+            end_run(entry, observer, "failed", Failure.of(error))
             return
     if status in RESULTS:
         Folder(entry.directory, entry.run.key).keep_last()
@@ -71,14 +71,14 @@ def end(entry: Entry, observer: Observer, status: str, failure: Failure | None =
         observer.ended(entry, status, failure)
 
 
-def interrupt(entry: Entry) -> None:
+def mark_interrupted(entry: Entry) -> None:
     """Marks a running run as interrupted. If that cannot be written, readers infer it from the dead process."""
     with suppress(CannotWrite):
         if entry.status() == "running":
             entry.mark("interrupted")
 
 
-def pass_on(observer: Observer, entry: Entry, message: dict[str, Any]) -> None:
+def forward_message(observer: Observer, entry: Entry, message: dict[str, Any]) -> None:
     """Forwards a message of a run to the observer."""
     if "note" in message:
         observer.noted(entry, message["note"])
@@ -86,14 +86,14 @@ def pass_on(observer: Observer, entry: Entry, message: dict[str, Any]) -> None:
         observer.progressed(entry, message)
 
 
-def located(failure: Failure, run: RunSpec, size: int) -> Failure:
+def locate_failure(failure: Failure, run: RunSpec, size: int) -> Failure:
     """Adds the node to a failure, if the rank hosts only one."""
     if failure.node is not None or failure.rank is None or failure.secondary:
         return failure
-    return replace(failure, node=only_node(run, size, failure.rank))
+    return replace(failure, node=find_only_node(run, size, failure.rank))
 
 
-def only_node(run: RunSpec, size: int, rank: int) -> int | None:
+def find_only_node(run: RunSpec, size: int, rank: int) -> int | None:
     """The node that a rank hosts, or None if it hosts several.
 
     Args:
@@ -103,7 +103,7 @@ def only_node(run: RunSpec, size: int, rank: int) -> int | None:
     return hosted[0] if len(hosted) == 1 else None
 
 
-class Observers:
+class ObserverGroup:
     """Notifies several observers, in order."""
 
     def __init__(self, *observers: Observer) -> None:
@@ -126,7 +126,7 @@ class Observers:
             observer.ended(entry, status, failure)
 
 
-class Silent:
+class NullObserver:
     """An observer that does nothing; a base class for others."""
 
     def started(self, entry: Entry) -> None:
@@ -142,7 +142,7 @@ class Silent:
         pass
 
 
-class Failures(Silent):
+class FailureCollector(NullObserver):
     """Collects failed runs, including those whose run.json could not be written."""
 
     def __init__(self) -> None:
@@ -153,7 +153,7 @@ class Failures(Silent):
             self.by_directory[entry.directory] = failure
 
 
-class TotalSteps(Silent):
+class TotalStepsWriter(NullObserver):
     """Writes `total_steps` to run.json at a run's first message, for `gossipsim watch`.
 
     If that fails, the run continues; its own next write reports the error.

@@ -21,7 +21,7 @@ from gossipsim.builder.fingerprints import Fingerprint, find_mismatch, take_fing
 from gossipsim.config import ConfigError, Plan, RunSpec
 from gossipsim.config.runs import canonical
 from gossipsim.execution.continuation import ShorterRuns
-from gossipsim.execution.environment import environment
+from gossipsim.execution.environment import describe_environment
 from gossipsim.results import (
     FOLLOWING,
     LABELS,
@@ -75,11 +75,11 @@ UNFINISHED = ".unfinished"
 VERSION = version("gossipsim")
 """Looked up once, as it takes longer than writing run.json."""
 
-MOST_LISTED = 10
+MAX_LISTED = 10
 """Maximum number of damaged results that are listed one by one."""
 
 
-MOST_READ = 5
+MAX_SEARCHED_EXPERIMENTS = 5
 """Maximum number of earlier experiments that are searched for the same runs with other input files."""
 
 
@@ -109,12 +109,12 @@ class Entry:
 
     def status(self) -> str:
         """The status in run.json. "missing" if there is none, or it belongs to another run."""
-        status = str(self._record().get("status"))
+        status = str(self._read_record().get("status"))
         return status if status in FOLLOWING else "missing"
 
     def state(self) -> str:
         """The status, but "interrupted" if the process that started the run is dead."""
-        return state_of({"status": "missing"} | self._record())
+        return state_of({"status": "missing"} | self._read_record())
 
     def doubts(self) -> list[str] | None:
         """How a result differs from its manifest, or from what the code builds now. None if there is no result."""
@@ -126,11 +126,11 @@ class Entry:
         """Why the result or the checkpoints do not belong to what the user's code builds now; None if they do."""
         if self.fingerprint is None or not self._has_progress():
             return None
-        return find_mismatch(self.run, self.fingerprint, self._record().get("fingerprint"))
+        return find_mismatch(self.run, self.fingerprint, self._read_record().get("fingerprint"))
 
     def is_unverified(self) -> bool:
         """Whether a result or a checkpoint of the user's code is used, although it has no fingerprint."""
-        unknown = self.fingerprint is not None and "fingerprint" not in self._record()
+        unknown = self.fingerprint is not None and "fingerprint" not in self._read_record()
         return unknown and self._has_progress() and not self.mismatch()
 
     def _has_progress(self) -> bool:
@@ -168,14 +168,14 @@ class Entry:
 
     def _clear(self, *, keep_checkpoint: bool) -> None:
         checkpoints = Folder(self.directory, self.run.key)
-        stays = keep_checkpoint and bool(checkpoints.names())
-        for name in (MANIFEST, *OUTCOME, *(() if stays else RECORDS)):
+        keeps_records = keep_checkpoint and bool(checkpoints.names())
+        for name in (MANIFEST, *OUTCOME, *(() if keeps_records else RECORDS)):
             (self.directory / name).unlink(missing_ok=True)
         remove_temporaries(self.directory)
-        if not stays:
+        if not keeps_records:
             checkpoints.clear()
 
-    def _record(self) -> dict[str, Any]:
+    def _read_record(self) -> dict[str, Any]:
         """run.json, or {} if it is missing or belongs to another run."""
         try:
             record: dict[str, Any] = read_json(self.directory / "run.json")
@@ -233,8 +233,8 @@ class Experiment:
         """The runs of the plan, each with its existing directory or a new one."""
         fingerprints = take_fingerprints(self.plan)
         return [
-            Entry(run, place, self._shorter.of(run, fingerprints.get(run.key)), fingerprints.get(run.key))
-            for run, place in zip(self._gathered.runs, self._gathered.places, strict=True)
+            Entry(run, directory, self._shorter_runs.of(run, fingerprints.get(run.key)), fingerprints.get(run.key))
+            for run, directory in zip(self._gathered.runs, self._gathered.places, strict=True)
         ]
 
     @cached_property
@@ -246,7 +246,7 @@ class Experiment:
         return gather(self.plan, self.directory, self._stored)
 
     @cached_property
-    def _shorter(self) -> ShorterRuns:
+    def _shorter_runs(self) -> ShorterRuns:
         return ShorterRuns(self._stored)
 
     @classmethod
@@ -260,30 +260,30 @@ class Experiment:
             directory = cls.choose(plan, exp_id=exp_id, new=new)
             if directory is not None:
                 return cls(plan, directory)
-            earlier = None if new else cls._with_other_code(plan)
-            made = cls(plan, next_experiment(Path(plan.workflow)))
+            earlier = None if new else cls._find_with_other_code(plan)
+            created = cls(plan, next_experiment(Path(plan.workflow)))
             if earlier is not None:
-                made._take_results(earlier)
-            return cls(plan, made.directory)
+                created._link_results(earlier)
+            return cls(plan, created.directory)
 
     @classmethod
-    def _with_other_code(cls, plan: Plan) -> Path | None:
+    def _find_with_other_code(cls, plan: Plan) -> Path | None:
         """The newest experiment, if it is unfinished and differs from the plan only in the user's own code."""
         newest = next(reversed(find_experiments(Path(plan.workflow))), None)
-        own = [run for run in plan.runs if run.code]
-        if newest is None or not own:
+        user_runs = [run for run in plan.runs if run.code]
+        if newest is None or not user_runs:
             return None
         stored = stored_runs(newest)
-        unfinished = (newest / UNFINISHED).exists() or any(one.status not in RESULTS for one in stored)
-        return newest if unfinished and any(changed_inputs(run, stored) for run in own) else None
+        unfinished = (newest / UNFINISHED).exists() or any(stored_run.status not in RESULTS for stored_run in stored)
+        return newest if unfinished and any(changed_inputs(run, stored) for run in user_runs) else None
 
-    def _take_results(self, earlier: Path) -> None:
+    def _link_results(self, earlier: Path) -> None:
         """Links the results of runs that do not use the edited code."""
-        there = {one.key: one for one in stored_runs(earlier) if one.status in RESULTS}
+        by_key = {run.key: run for run in stored_runs(earlier) if run.status in RESULTS}
         for entry in self.entries:
-            found = there.get(entry.run.key)
-            if found is not None and not find_mismatch(entry.run, entry.fingerprint, found.fingerprint):
-                shutil.copytree(found.directory, entry.directory, copy_function=_linked)
+            stored = by_key.get(entry.run.key)
+            if stored is not None and not find_mismatch(entry.run, entry.fingerprint, stored.fingerprint):
+                shutil.copytree(stored.directory, entry.directory, copy_function=_link_or_copy)
 
     @classmethod
     def choose(cls, plan: Plan, *, exp_id: int | None = None, new: bool = False) -> Path | None:
@@ -305,15 +305,15 @@ class Experiment:
                 names = ", ".join(path.name for path in existing) or "none"
                 raise ConfigError([f"--exp-id {exp_id}: {directory} does not exist (there: {names})"])
             return directory
-        usual, newest = _key(plan), True
+        plan_key, newest = _compute_plan_key(plan), True
         for directory in reversed([] if new else existing):
-            known, there = configurations(directory), cls(plan, directory)
-            key = usual if there.plan is plan else there.key
-            if key not in known or there.mismatch():
+            known, experiment = configurations(directory), cls(plan, directory)
+            key = plan_key if experiment.plan is plan else experiment.key
+            if key not in known or experiment.mismatch():
                 continue
-            if (directory / UNFINISHED).exists() or there.pending():
+            if (directory / UNFINISHED).exists() or experiment.pending():
                 return directory
-            if newest and known[key] != description(there.plan, key):
+            if newest and known[key] != description(experiment.plan, key):
                 return directory
             newest = False
         return None
@@ -321,7 +321,7 @@ class Experiment:
     @classmethod
     def finished(cls, plan: Plan) -> Path | None:
         """The newest experiment that has all results of a plan, or None."""
-        key = _key(plan)
+        key = _compute_plan_key(plan)
         return next(
             (
                 directory
@@ -334,7 +334,7 @@ class Experiment:
     @property
     def key(self) -> str:
         """SHA-256 of the keys of all runs. It identifies the configuration."""
-        return _key(self.plan)
+        return _compute_plan_key(self.plan)
 
     def pending(self) -> list[Entry]:
         """The runs without a result, or with one whose files were changed."""
@@ -362,11 +362,11 @@ class Experiment:
         if pending and self._previous is not None and (reason := self._previous.mismatch()):
             return f"training again instead of using {self._previous.directory}: {reason}; its results are kept"
         runs = {canonical([entry.run.files, entry.run.code]): entry.run for entry in reversed(pending)}
-        concerned = [run for run in runs.values() if run.files or run.code]
-        earlier = [one for one in find_experiments(self.directory.parent) if one < self.directory]
-        for directory in (self.directory, *reversed(earlier[-MOST_READ:])) if concerned else ():
+        with_inputs = [run for run in runs.values() if run.files or run.code]
+        earlier = [path for path in find_experiments(self.directory.parent) if path < self.directory]
+        for directory in (self.directory, *reversed(earlier[-MAX_SEARCHED_EXPERIMENTS:])) if with_inputs else ():
             stored = self._stored if directory == self.directory else stored_runs(directory)
-            if names := {name: None for run in concerned for name in changed_inputs(run, stored)}:
+            if names := {name: None for run in with_inputs for name in changed_inputs(run, stored)}:
                 files = {name: str(in_package(name, file)) for name, file in self.plan.own_files.items()}
                 changed = ", ".join(files.get(name, name) for name in names)
                 return f"changed since {directory}: {changed}; its results are kept"
@@ -374,19 +374,21 @@ class Experiment:
 
     def warnings(self) -> list[str]:
         """Warnings about results with changed files or without a manifest, and about runs that cannot be continued."""
-        results = {entry: found for entry in self.entries if (found := entry.doubts()) is not None}
-        changed = [f"{entry.directory}: {', '.join(found)}" for entry, found in results.items() if found]
-        lines = [f"{text}; the run will be repeated, and its files moved to {ASIDE}" for text in changed[:MOST_LISTED]]
-        if len(changed) > MOST_LISTED:
-            lines.append(f"{len(changed) - MOST_LISTED} more results have changed files")
+        results = {entry: differences for entry in self.entries if (differences := entry.doubts()) is not None}
+        changed = [
+            f"{entry.directory}: {', '.join(differences)}" for entry, differences in results.items() if differences
+        ]
+        lines = [f"{text}; the run will be repeated, and its files moved to {ASIDE}" for text in changed[:MAX_LISTED]]
+        if len(changed) > MAX_LISTED:
+            lines.append(f"{len(changed) - MAX_LISTED} more results have changed files")
         if unsealed := sum(not is_sealed(entry.directory) for entry in results):
             lines.append(f"{unsealed} of {len(results)} results have no {MANIFEST} and could not be verified")
-        return lines + self._fingerprint_warnings() + self._shorter.warnings()
+        return lines + self._fingerprint_warnings() + self._shorter_runs.warnings()
 
     def _fingerprint_warnings(self) -> list[str]:
         entries = [entry for entry in self.entries if entry.fingerprint]
         reasons = {entry.directory: entry.mismatch() for entry in entries if entry.status() not in RESULTS}
-        lines = [f"{path}: {reason}; it starts from step 0" for path, reason in reasons.items() if reason][:MOST_LISTED]
+        lines = [f"{path}: {reason}; it starts from step 0" for path, reason in reasons.items() if reason][:MAX_LISTED]
         if unverified := sum(entry.is_unverified() for entry in entries):
             lines.append(
                 f"{unverified} stored runs with your own code have no fingerprint: they are used unverified, and may "
@@ -408,26 +410,26 @@ class Experiment:
             ConfigError: if they cannot be written.
         """
         with _as_config_error(), writing(self.directory):
-            self._tidy()
-            self._describe(command)
+            self._remove_leftovers()
+            self._write_description(command)
 
-    def _tidy(self) -> None:
+    def _remove_leftovers(self) -> None:
         remove_temporaries(self.directory)
         for entry in self.entries:
             if entry.has_result():
                 Folder(entry.directory, entry.run.key).keep_last()
 
-    def _describe(self, command: Sequence[str] | None) -> None:
-        before = [one.directory for one in self._stored]
-        listed = listing(self.plan, self.key, self._gathered, self.directory, before)
+    def _write_description(self, command: Sequence[str] | None) -> None:
+        stored_directories = [run.directory for run in self._stored]
+        listed = listing(self.plan, self.key, self._gathered, self.directory, stored_directories)
         adds, pending = bool(self._gathered.others), bool(self.pending())
-        about = origin(self.directory, environment(command, self.plan.search_paths), pending=pending, adds=adds)
+        env = origin(self.directory, describe_environment(command, self.plan.search_paths), pending=pending, adds=adds)
         if adds:
             keep_configuration(self.directory, self.plan.document)
         keep_code(self.directory, self.plan.own_files)
         write_json(self.directory / "config.json", self.plan.document)
         write_json(self.directory / "resolved.json", listed)
-        write_json(self.directory / "env.json", about)
+        write_json(self.directory / "env.json", env)
 
     @contextmanager
     def locked(self) -> Iterator[None]:
@@ -468,12 +470,12 @@ class Experiment:
         return results
 
 
-def _linked(file: str, place: str) -> None:
+def _link_or_copy(source: str, target: str) -> None:
     """Hard link to a file, or a copy if the disk has no links. Files are replaced but never changed."""
     try:
-        os.link(file, place)
+        os.link(source, target)
     except OSError:
-        shutil.copy2(file, place)
+        shutil.copy2(source, target)
 
 
 @contextmanager
@@ -487,5 +489,5 @@ def _as_config_error() -> Iterator[None]:
         raise ConfigError([f"{error} (choose another directory with --workflow DIR)"]) from error
 
 
-def _key(plan: Plan) -> str:
+def _compute_plan_key(plan: Plan) -> str:
     return hashlib.sha256("".join(run.key for run in plan.runs).encode()).hexdigest()

@@ -33,11 +33,11 @@ LEDGER = "faults.jsonl"
 """File in a run's directory with the faults that have happened, in order."""
 
 _NEWEST_CHECKPOINT = "checkpoint/step_*.pt"
-_FULL = "/dev/full"
+_FULL_DEVICE = "/dev/full"
 _MORE_THAN_ANY_MEMORY = 1 << 62
 """Bytes."""
 
-_Action = Callable[[Fault, Any], object]
+_Action = Callable[[Fault, "_Nodes"], object]
 
 
 class _World(Protocol):
@@ -74,7 +74,7 @@ def inject(
         return
     ledger = _Ledger(directory / LEDGER)
     faulty = _FaultyStrategy(strategy, faults, directory, ledger)
-    with hooked(faulty.hooks):
+    with install_hooks(faulty.hooks):
         yield faulty
     if faulty.rank == 0:
         for fault in faults:
@@ -94,18 +94,18 @@ class _FaultyStrategy:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._strategy, name)
 
-    def round(self, nodes: _Nodes, mix: Any) -> None:
+    def round(self, nodes: _Nodes, mix: object) -> None:
         if self.rank is None:
             self._attach(nodes)
         self._inject_due(nodes)
         self._strategy.round(nodes, mix)
 
     def _attach(self, nodes: _Nodes) -> None:
-        self.rank, recorded = nodes.world.rank, nodes.between_steps
-        self._pending = [fault for fault in self._pending if _happens_here(fault, nodes)]
+        self.rank, original = nodes.world.rank, nodes.between_steps
+        self._pending = [fault for fault in self._pending if _is_local_fault(fault, nodes)]
 
         def between_steps() -> None:
-            recorded()
+            original()
             self._inject_due(nodes)
 
         nodes.between_steps = between_steps
@@ -120,20 +120,20 @@ class _FaultyStrategy:
             self._pending.remove(fault)
             self.hooks.append(_TornCheckpoint(self._directory, lambda: self._ledger.note(fault)))
             return
-        file = _target(self._directory, fault.file) if fault.fault == "corrupt" else None
+        file = _find_target_file(self._directory, fault.file) if fault.fault == "corrupt" else None
         if fault.fault == "corrupt" and file is None:
             return  # no such file yet
         self._pending.remove(fault)
         self._ledger.note(fault)
         if file is not None:
-            _corrupt(file)
+            _corrupt_file(file)
         elif fault.fault == "disk":
             self.hooks.append(_FullDisk(self._directory))
         else:
             _ACTIONS[fault.fault](fault, nodes)
 
 
-def _happens_here(fault: Fault, nodes: _Nodes) -> bool:
+def _is_local_fault(fault: Fault, nodes: _Nodes) -> bool:
     """Whether a fault happens in this process."""
     return fault.node in nodes.ids if fault.node is not None else nodes.world.rank == (fault.rank or 0)
 
@@ -145,7 +145,7 @@ class _Ledger:
     def count(self, fault: Fault) -> int:
         """Number of times that a fault has happened."""
         try:
-            return self._path.read_text("utf-8").splitlines().count(_line(fault))
+            return self._path.read_text("utf-8").splitlines().count(_format_ledger_line(fault))
         except FileNotFoundError:
             return 0
 
@@ -153,12 +153,12 @@ class _Ledger:
         """Records that a fault happens now."""
         descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         try:
-            os.write(descriptor, f"{_line(fault)}\n".encode())
+            os.write(descriptor, f"{_format_ledger_line(fault)}\n".encode())
         finally:
             os.close(descriptor)
 
 
-def _line(fault: Fault) -> str:
+def _format_ledger_line(fault: Fault) -> str:
     return json.dumps(fault.record())
 
 
@@ -166,20 +166,20 @@ def _send_signal(name: str) -> _Action:
     return lambda fault, nodes: os.kill(os.getpid(), signal.Signals[name])
 
 
-def _hang(fault: Fault, nodes: Any) -> None:
-    until = time.monotonic() + (fault.seconds or math.inf)
-    while (left := until - time.monotonic()) > 0:
-        time.sleep(min(left, 60))
+def _hang_process(fault: Fault, nodes: _Nodes) -> None:
+    deadline = time.monotonic() + (fault.seconds or math.inf)
+    while (remaining := deadline - time.monotonic()) > 0:
+        time.sleep(min(remaining, 60))
 
 
-def _raise(fault: Fault, nodes: Any) -> None:
+def _raise_error(fault: Fault, nodes: _Nodes) -> None:
     error = RuntimeError(f"injected fault {fault}")
     if fault.node is not None:
         error.node = fault.node  # type: ignore[attr-defined]  # like errors of code that runs for one node
     raise error
 
 
-def _slow(fault: Fault, nodes: Any) -> None:
+def _slow_transport(fault: Fault, nodes: _Nodes) -> None:
     assert fault.seconds is not None
     nodes.world.transport = _SlowTransport(nodes.world.transport, fault.seconds)
 
@@ -193,21 +193,21 @@ class _SlowTransport:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._transport, name)
 
-    def begin(self, *messages: Any) -> Any:
+    def begin(self, *messages: object) -> object:
         time.sleep(self._seconds)
         return self._transport.begin(*messages)
 
-    def lend(self, *messages: Any) -> Any:
+    def lend(self, *messages: object) -> object:
         time.sleep(self._seconds)
         return self._transport.lend(*messages)
 
 
-def _nan(fault: Fault, nodes: Any) -> None:
+def _inject_nan(fault: Fault, nodes: _Nodes) -> None:
     assert fault.node is not None
     nodes.X[nodes.ids.index(fault.node)] = math.nan
 
 
-def _kill_launcher(fault: Fault, nodes: Any) -> None:
+def _kill_launcher(fault: Fault, nodes: _Nodes) -> None:
     """Kills the parent of a rank. A process that is not a rank is its own launcher: its parent is the user's shell."""
     is_rank = multiprocessing.parent_process() is not None or "TORCHELASTIC_RUN_ID" in os.environ
     os.kill(os.getppid() if is_rank else os.getpid(), signal.SIGKILL)
@@ -217,12 +217,12 @@ _ACTIONS: dict[str, _Action] = {
     "kill": _send_signal("SIGKILL"),
     "stop": _send_signal("SIGSTOP"),
     "segv": lambda fault, nodes: ctypes.string_at(0),
-    "hang": _hang,
-    "raise": _raise,
+    "hang": _hang_process,
+    "raise": _raise_error,
     "exit": lambda fault, nodes: os._exit(0),
     "oom": lambda fault, nodes: bytearray(_MORE_THAN_ANY_MEMORY),
-    "slow": _slow,
-    "nan": _nan,
+    "slow": _slow_transport,
+    "nan": _inject_nan,
     "launcher": _kill_launcher,
 }
 
@@ -237,16 +237,16 @@ _audit_hook_added: list[bool] = []
 
 
 @contextmanager
-def hooked(hooks: Sequence[_Hook]) -> Iterator[None]:
+def install_hooks(hooks: Sequence[_Hook]) -> Iterator[None]:
     """Calls the hooks for audit events and ``os.fsync`` in this context. Hooks may be added to the list later."""
     if not _audit_hook_added:
-        sys.addaudithook(_notify)  # cannot be removed
+        sys.addaudithook(_notify_hooks)  # cannot be removed
         _audit_hook_added.append(True)
     _active_hooks.append(hooks)
     original = os.fsync
 
     def fsync(descriptor: int) -> None:
-        _notify("os.fsync", (descriptor,))
+        _notify_hooks("os.fsync", (descriptor,))
         original(descriptor)
 
     os.fsync = fsync  # type: ignore[assignment]
@@ -257,7 +257,7 @@ def hooked(hooks: Sequence[_Hook]) -> Iterator[None]:
         _active_hooks.remove(hooks)
 
 
-def _notify(event: str, arguments: tuple[Any, ...]) -> None:
+def _notify_hooks(event: str, arguments: tuple[Any, ...]) -> None:
     for hooks in _active_hooks:
         for hook in hooks:
             hook(event, arguments)
@@ -270,16 +270,16 @@ class _FullDisk:
         import fcntl  # does not exist on Windows, where this module is only imported
 
         self._folder = os.path.join(os.path.realpath(folder), "")
-        full = os.open(_FULL, os.O_WRONLY)
-        for descriptor in _open_files():
+        full = os.open(_FULL_DEVICE, os.O_WRONLY)
+        for descriptor in _list_descriptors():
             with suppress(OSError):
                 writes = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY
-                if writes and _path_of(descriptor).startswith(self._folder):
+                if writes and _read_descriptor_path(descriptor).startswith(self._folder):
                     os.dup2(full, descriptor, inheritable=False)
         os.close(full)
 
     def __call__(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "os.fsync" and _path_of(arguments[0]) == _FULL:
+        if event == "os.fsync" and _read_descriptor_path(arguments[0]) == _FULL_DEVICE:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         if event == "open" and not isinstance(arguments[0], int) and arguments[2] & (os.O_WRONLY | os.O_RDWR):
             path = os.path.realpath(os.fsdecode(arguments[0]))
@@ -287,11 +287,11 @@ class _FullDisk:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
 
 
-def _path_of(descriptor: int) -> str:
+def _read_descriptor_path(descriptor: int) -> str:
     return os.readlink(f"/proc/self/fd/{descriptor}")
 
 
-def _open_files() -> list[int]:
+def _list_descriptors() -> list[int]:
     try:
         return [int(name) for name in os.listdir("/proc/self/fd")]
     except OSError:
@@ -318,13 +318,13 @@ class _TornCheckpoint:
             os.kill(os.getpid(), signal.SIGKILL)
 
 
-def _target(run: Path, pattern: str | None) -> Path | None:
+def _find_target_file(directory: Path, pattern: str | None) -> Path | None:
     """The last file of a run that matches the pattern, or None."""
-    found = [path for path in run.glob(pattern or _NEWEST_CHECKPOINT) if path.is_file() and path.stat().st_size]
-    return max(found, default=None)
+    matches = [path for path in directory.glob(pattern or _NEWEST_CHECKPOINT) if path.is_file() and path.stat().st_size]
+    return max(matches, default=None)
 
 
-def _corrupt(path: Path) -> None:
+def _corrupt_file(path: Path) -> None:
     """Flips all bits of the middle byte."""
     with path.open("r+b") as file:
         file.seek(path.stat().st_size // 2)

@@ -22,7 +22,7 @@ from rich.console import Console
 
 from gossipsim.caller import preserve_process, warn_caller
 from gossipsim.execution.options import Options, parse_allow
-from gossipsim.execution.terminal import as_typed, is_main_process, under_torchrun
+from gossipsim.execution.terminal import format_command, is_main_process, is_under_torchrun
 from gossipsim.given import is_instance
 from gossipsim.spec import in_one_line, in_the_way
 from gossipsim.spec.own_code import describe_edited_modules
@@ -81,23 +81,23 @@ def run(
     return results
 
 
-def share_weights(given: Any) -> None:
+def share_weights(argument: Any) -> None:
     """Under torchrun, gives the modules and optimizers among Python objects the weights that they have on rank 0."""
-    if not under_torchrun():
+    if not is_under_torchrun():
         return
     from gossipsim.world import from_first_rank
 
-    if isinstance(given, Mapping | list | tuple):
-        for inside in given.values() if isinstance(given, Mapping) else given:
-            share_weights(inside)
-    elif is_instance(given, "torch.nn", "Module"):
-        from_first_rank([*given.parameters(), *given.buffers()])
-    elif is_instance(given, "torch.optim", "Optimizer"):
-        from_first_rank([p for group in given.param_groups for p in group["params"]])
+    if isinstance(argument, Mapping | list | tuple):
+        for element in argument.values() if isinstance(argument, Mapping) else argument:
+            share_weights(element)
+    elif is_instance(argument, "torch.nn", "Module"):
+        from_first_rank([*argument.parameters(), *argument.buffers()])
+    elif is_instance(argument, "torch.optim", "Optimizer"):
+        from_first_rank([p for group in argument.param_groups for p in group["params"]])
 
 
 @contextmanager
-def _fewer_collections() -> Iterator[None]:
+def _reduce_garbage_collection() -> Iterator[None]:
     """Makes garbage collections rare while torch or matplotlib is imported: each full one visits all their objects."""
     before = gc.get_threshold()
     gc.set_threshold(before[0] and max(before[0], 50_000), *before[1:])
@@ -107,7 +107,7 @@ def _fewer_collections() -> Iterator[None]:
         gc.set_threshold(*before)
 
 
-@_fewer_collections()
+@_reduce_garbage_collection()
 def make_plan(options: Options) -> Planned:
     """Reads and checks the configuration without writing anything. Returns the plan and warnings.
 
@@ -116,7 +116,7 @@ def make_plan(options: Options) -> Planned:
     """
     from gossipsim.config import ConfigError, plan
 
-    made = plan(options.config, overrides=options.overrides, seeds=options.seeds, allow=options.allow)
+    planned = plan(options.config, overrides=options.overrides, seeds=options.seeds, allow=options.allow)
     from gossipsim.builder.preflight import preflight
     from gossipsim.execution.compiler import defer_compiler
 
@@ -124,21 +124,21 @@ def make_plan(options: Options) -> Planned:
         defer_compiler()
     problems = []
     try:
-        warnings = preflight(made)
+        warnings = preflight(planned)
     except ConfigError as error:
         problems = error.errors
-    if problems := problems + _process_problems(made, options):  # after the user's modules, which may use CUDA
+    if problems := problems + _check_process_count(planned, options):  # after the user's modules, which may use CUDA
         raise ConfigError(problems)
-    return made, warnings + describe_edited_modules()
+    return planned, warnings + describe_edited_modules()
 
 
-def _process_problems(plan: Plan, options: Options) -> list[str]:
+def _check_process_count(plan: Plan, options: Options) -> list[str]:
     """Errors about the number of ranks: more than nodes, or more than GPUs."""
     from gossipsim.execution.local import LocalExecutor
 
     largest = max(run.network["nodes"] for run in plan.runs)
     allowed = f"the largest cell has {largest} node(s); use 1 to {largest}"
-    if under_torchrun():
+    if is_under_torchrun():
         size = int(os.environ["WORLD_SIZE"])
         return [f"torchrun started {size} ranks, but {allowed}"] if size > largest else []
     if isinstance(options.processes, int) and not 1 <= options.processes <= largest:
@@ -146,7 +146,7 @@ def _process_problems(plan: Plan, options: Options) -> list[str]:
     return LocalExecutor(options.processes, options.jobs).device_problems(plan.runs)
 
 
-class _Warnings:
+class _WarningReporter:
     """Reports each warning of an experiment once: on the console, and as a Python warning if `to_python`."""
 
     def __init__(self, console: Console, reword: Callable[[str], str], *, to_python: bool) -> None:
@@ -209,12 +209,12 @@ def launch(
         KeyboardInterrupt: after Ctrl-C, once the runs in progress have been saved.
     """
     console = console or Console(quiet=True)
-    warnings = _Warnings(console, options.reword, to_python=planned is None and not options.owns_process)
+    warnings = _WarningReporter(console, options.reword, to_python=planned is None and not options.owns_process)
     with preserve_process():
         plan, messages = planned or make_plan(options)
         warnings.add(messages)
         warnings.issue()
-        if under_torchrun():
+        if is_under_torchrun():
             results = _launch_with_torchrun(options, plan, warnings, console, everywhere=everywhere)
         else:
             results = _launch_locally(options, plan, warnings, console)
@@ -224,9 +224,9 @@ def launch(
         return results
 
 
-def _launch_locally(options: Options, plan: Plan, warnings: _Warnings, console: Console) -> Results:
+def _launch_locally(options: Options, plan: Plan, warnings: _WarningReporter, console: Console) -> Results:
     """Runs an experiment in this process or its forks, unless its results can be reused."""
-    if options.reuse and (finished := _finished(plan, console)) is not None:
+    if options.reuse and (finished := _load_finished(plan, console)) is not None:
         return finished
     from gossipsim.execution.local import LocalExecutor
 
@@ -236,11 +236,11 @@ def _launch_locally(options: Options, plan: Plan, warnings: _Warnings, console: 
         import_module("torch._dynamo")
     elif len(plan.runs) > 1 or executor.count(plan.runs[0]) > _FEW_RANKS:
         import_module("torch.fx.experimental.symbolic_shapes")
-    with _opened(plan, options) as (experiment, pending):
-        return _execute(experiment, pending, warnings, executor, options, console)
+    with _open_experiment(plan, options) as (experiment, pending):
+        return _execute_pending(experiment, pending, warnings, executor, options, console)
 
 
-def _finished(plan: Plan, console: Console) -> Results | None:
+def _load_finished(plan: Plan, console: Console) -> Results | None:
     """Results of the newest experiment that has all runs of a plan; prints which one."""
     from gossipsim.execution.experiment import Experiment
     from gossipsim.results import load
@@ -253,7 +253,7 @@ def _finished(plan: Plan, console: Console) -> Results | None:
 
 
 def _launch_with_torchrun(
-    options: Options, plan: Plan, warnings: _Warnings, console: Console, *, everywhere: bool
+    options: Options, plan: Plan, warnings: _WarningReporter, console: Console, *, everywhere: bool
 ) -> Results | None:
     """Joins the other ranks of a torchrun job for all runs."""
     from gossipsim.builder.fingerprints import take_fingerprints
@@ -281,7 +281,7 @@ def _launch_with_torchrun(
 
 
 def _launch_rank_0(
-    options: Options, plan: Plan, warnings: _Warnings, transport: Transport, console: Console, *, first: bool
+    options: Options, plan: Plan, warnings: _WarningReporter, transport: Transport, console: Console, *, first: bool
 ) -> Results:
     """Tells the other ranks which runs to execute, executes them and writes all files of the experiment.
 
@@ -290,35 +290,35 @@ def _launch_rank_0(
     """
     from gossipsim.execution.torchrun import TorchrunExecutor
 
-    joined = TorchrunExecutor(transport)
+    executor = TorchrunExecutor(transport)
     with ExitStack() as stack:
         try:
             continued = options if first else replace(options, new=False, skip_existing=True)
-            experiment, pending = stack.enter_context(_opened(plan, continued))
+            experiment, pending = stack.enter_context(_open_experiment(plan, continued))
         except BaseException:
-            joined.agree(None)
+            executor.agree(None)
             raise
-        places = {id(entry): place for place, entry in enumerate(experiment.entries)}
-        joined.agree([[places[id(entry)], entry.run.key, str(entry.directory.resolve())] for entry in pending])
-        return _execute(experiment, pending, warnings, joined, options, console)
+        indices = {id(entry): index for index, entry in enumerate(experiment.entries)}
+        executor.agree([[indices[id(entry)], entry.run.key, str(entry.directory.resolve())] for entry in pending])
+        return _execute_pending(experiment, pending, warnings, executor, options, console)
 
 
 def _follow_rank_0(plan: Plan, transport: Transport) -> None:
     """Executes the runs that rank 0 names."""
     from gossipsim.config import ConfigError
-    from gossipsim.execution.display import FailuresOnly
+    from gossipsim.execution.display import FailurePrinter
     from gossipsim.execution.experiment import Entry
     from gossipsim.execution.torchrun import TorchrunExecutor
 
-    joined = TorchrunExecutor(transport)
-    answer = joined.agree(None)
+    executor = TorchrunExecutor(transport)
+    answer = executor.agree(None)
     if answer is None:
         raise ConfigError([])
-    pending = [Entry(_with_key(plan.runs[i], key), Path(directory)) for i, key, directory in answer]
-    joined.execute(pending, FailuresOnly(Console(stderr=True)))
+    pending = [Entry(_select_by_key(plan.runs[i], key), Path(directory)) for i, key, directory in answer]
+    executor.execute(pending, FailurePrinter(Console(stderr=True)))
 
 
-def _with_key(run: RunSpec, key: str) -> RunSpec:
+def _select_by_key(run: RunSpec, key: str) -> RunSpec:
     """The run with the key that rank 0 has sent.
 
     Raises:
@@ -326,14 +326,14 @@ def _with_key(run: RunSpec, key: str) -> RunSpec:
     """
     from gossipsim.config import ConfigError
 
-    for found in (run, *run.earlier):
-        if found.key == key:
-            return found
+    for candidate in (run, *run.earlier):
+        if candidate.key == key:
+            return candidate
     raise ConfigError(["the ranks do not agree on what to run: their configurations, files, code or objects differ"])
 
 
 @contextmanager
-def _opened(plan: Plan, options: Options) -> Iterator[tuple[Experiment, list[Entry]]]:
+def _open_experiment(plan: Plan, options: Options) -> Iterator[tuple[Experiment, list[Entry]]]:
     """Locks the experiment that the options choose. Yields it with the runs to execute."""
     from gossipsim.execution.experiment import Experiment
 
@@ -343,46 +343,46 @@ def _opened(plan: Plan, options: Options) -> Iterator[tuple[Experiment, list[Ent
         yield experiment, experiment.pending() if options.skip_existing else experiment.restart()
 
 
-def _execute(
+def _execute_pending(
     experiment: Experiment,
     pending: list[Entry],
-    warnings: _Warnings,
+    warnings: _WarningReporter,
     executor: Executor,
     options: Options,
     console: Console,
 ) -> Results:
     """Executes the pending runs, then writes tables and report; after Ctrl-C only tables."""
-    from gossipsim.execution.display import Display, announce, print_warnings
-    from gossipsim.execution.executor import Failures, Observers, TotalSteps
+    from gossipsim.execution.display import Display, print_header, print_warnings
+    from gossipsim.execution.executor import FailureCollector, ObserverGroup, TotalStepsWriter
     from gossipsim.execution.trackers import Tracking, open_trackers
 
     warnings.add(experiment.warnings())
-    announce(console, experiment, pending, new=options.new)
+    print_header(console, experiment, pending, new=options.new)
     trackers = open_trackers(options.track, experiment.directory, experiment.plan.name)
-    failures, finished = Failures(), False
+    failures, finished = FailureCollector(), False
     try:
         with (
             Display(console, experiment.entries, pending) as display,
             Tracking(trackers, lambda text: print_warnings(console, [text])) as tracking,
         ):
-            executor.execute(pending, Observers(display, failures, TotalSteps(), tracking))
+            executor.execute(pending, ObserverGroup(display, failures, TotalStepsWriter(), tracking))
         finished = True
     except KeyboardInterrupt:
-        left = len(experiment.pending())
-        done = f"{len(experiment.entries) - left} of {len(experiment.entries)} runs have a result"
-        raise KeyboardInterrupt(f"{done}; to resume, run: {_resuming(sys.argv)}") from None
+        remaining = len(experiment.pending())
+        progress = f"{len(experiment.entries) - remaining} of {len(experiment.entries)} runs have a result"
+        raise KeyboardInterrupt(f"{progress}; to resume, run: {_format_resume_command(sys.argv)}") from None
     finally:
         results = experiment.finish(failures.by_directory)
         page = _make_report(results, console, full=options.report and finished, plots=options.plots)
     return replace(results, report=page)
 
 
-def _resuming(command: list[str]) -> str:
+def _format_resume_command(command: list[str]) -> str:
     """The command that resumes what `command` has started."""
-    return as_typed([argument for argument in command if argument not in ("--new", "--no-skip-existing")])
+    return format_command([argument for argument in command if argument not in ("--new", "--no-skip-existing")])
 
 
-@_fewer_collections()
+@_reduce_garbage_collection()
 def _make_report(results: Results, console: Console, *, full: bool, plots: bool) -> Path | None:
     """Writes README.md and, if `full`, report.html, whose path is returned.
 

@@ -12,7 +12,15 @@ from typing import Any
 
 from gossipsim.builder import Parts, tasks_in_memory
 from gossipsim.config import RunSpec
-from gossipsim.execution.executor import Observer, begin, end, interrupt, located, pass_on, simulate
+from gossipsim.execution.executor import (
+    Observer,
+    begin_run,
+    end_run,
+    forward_message,
+    locate_failure,
+    mark_interrupted,
+    simulate_run,
+)
 from gossipsim.execution.experiment import Entry
 from gossipsim.mixing import compile_kernels
 from gossipsim.world import (
@@ -59,7 +67,7 @@ class LocalExecutor:
 
     def _can_fork(self, run: RunSpec) -> bool:
         """Whether new ranks could train. A cluster job starts as a new process, which can always fork."""
-        if (device := _device(run)) not in self._forks:
+        if (device := _choose_device(run)) not in self._forks:
             self._forks[device] = not self.in_process or can_fork(device)
         return self._forks[device]
 
@@ -72,7 +80,7 @@ class LocalExecutor:
             return (
                 1
                 if self.jobs == "auto" or not self._can_fork(run)
-                else max(1, min(nodes, _hosts(run) // int(self.jobs)))
+                else max(1, min(nodes, _count_processors(run) // int(self.jobs)))
             )
         return int(self.processes)
 
@@ -81,8 +89,8 @@ class LocalExecutor:
         problems: dict[str, None] = dict.fromkeys(environment_problems())
         for run in runs:
             try:
-                require_gpus(_device(run), self.count(run))
-                if not self._stays_here(run) and not self._can_fork(run):
+                require_gpus(_choose_device(run), self.count(run))
+                if not self._runs_in_process(run) and not self._can_fork(run):
                     raise ValueError(
                         "device: CUDA is already initialized in this process, so it cannot start workers; "
                         "use --processes 1 and --jobs 1, or torchrun, or a new process that imports gossipsim first"
@@ -91,17 +99,17 @@ class LocalExecutor:
                 problems[f"{run.origins.of('trainer.params.device')}: {error}"] = None
         return list(problems)
 
-    def _stays_here(self, run: RunSpec) -> bool:
+    def _runs_in_process(self, run: RunSpec) -> bool:
         """Whether a run is executed in this process."""
         if not self._can_fork(run):
             return self.jobs in (1, "auto") and self.count(run) == 1
-        return self.in_process and self.jobs == 1 and self.count(run) == 1 and not is_gpu(_device(run))
+        return self.in_process and self.jobs == 1 and self.count(run) == 1 and not is_gpu(_choose_device(run))
 
     def together(self, entries: list[Entry]) -> list[Entry]:
         """Sorts runs so that those that can share ranks, and those with the same data, follow each other."""
         groups: dict[tuple[int, str], dict[str, list[Entry]]] = {}
         for entry in entries:
-            same_ranks = groups.setdefault((self.count(entry.run), _device(entry.run)), {})
+            same_ranks = groups.setdefault((self.count(entry.run), _choose_device(entry.run)), {})
             same_ranks.setdefault(Parts(entry.run).task_key, []).append(entry)
         return [entry for same_ranks in groups.values() for same_data in same_ranks.values() for entry in same_data]
 
@@ -116,18 +124,18 @@ class LocalExecutor:
         """
         queue = deque(self.together(entries))
         if gpus_for("cuda"):  # after a run in this process, it cannot fork
-            queue = deque(sorted(queue, key=lambda entry: self._stays_here(entry.run)))
-        with one_thread(), stoppable() as request, _Pool(list(queue), observer, request) as pool:
+            queue = deque(sorted(queue, key=lambda entry: self._runs_in_process(entry.run)))
+        with one_thread(), stoppable() as request, _RankPool(list(queue), observer, request) as pool:
             while (queue and not request.made) or pool.active:
-                while queue and not request.made and self._has_room(pool, queue[0].run):
+                while queue and not request.made and self._has_capacity(pool, queue[0].run):
                     entry = queue.popleft()
-                    if self._stays_here(entry.run):
-                        pool.dismiss()
-                        _run_here(entry, observer, request)
+                    if self._runs_in_process(entry.run):
+                        pool.stop_idle()
+                        _run_in_process(entry, observer, request)
                     else:
                         pool.begin(entry, self.count(entry.run))
                 if not queue:
-                    pool.dismiss()
+                    pool.stop_idle()
                 if request.made:
                     pool.ask_to_stop()
                 if pool.active:
@@ -135,17 +143,19 @@ class LocalExecutor:
             if request.made:
                 raise KeyboardInterrupt
 
-    def _has_room(self, pool: _Pool, run: RunSpec) -> bool:
+    def _has_capacity(self, pool: _RankPool, run: RunSpec) -> bool:
         if self.jobs != "auto":
             return len(pool.active) < int(self.jobs)
-        return not pool.active or sum(group.ranks.size for group in pool.active) + self.count(run) <= _hosts(run)
+        return not pool.active or sum(group.ranks.size for group in pool.active) + self.count(run) <= _count_processors(
+            run
+        )
 
 
-def _device(run: RunSpec) -> str:
+def _choose_device(run: RunSpec) -> str:
     return chosen_device(str(run.trainer["params"].get("device", "cpu")))
 
 
-def gpus_needed(run: RunSpec, processes: int | str) -> int:
+def count_required_gpus(run: RunSpec, processes: int | str) -> int:
     """The least number of GPUs on which a run can start."""
     device = str(run.trainer["params"].get("device", "cpu"))
     if device != "cuda":
@@ -153,13 +163,13 @@ def gpus_needed(run: RunSpec, processes: int | str) -> int:
     return 1 if processes == "auto" else LocalExecutor(processes).count(run)
 
 
-def _hosts(run: RunSpec) -> int:
+def _count_processors(run: RunSpec) -> int:
     """Number of cores or GPUs available for the ranks of a run."""
-    return len(gpus_for(_device(run))) if is_gpu(_device(run)) else cores()
+    return len(gpus_for(_choose_device(run))) if is_gpu(_choose_device(run)) else cores()
 
 
 @dataclass(eq=False)
-class _Group:
+class _RankGroup:
     """A group of forked ranks and their current run."""
 
     ranks: Ranks
@@ -179,11 +189,11 @@ class _Group:
             elif "stopping" in message:
                 self.stopping = True
             else:
-                pass_on(observer, self.entry, message)
+                forward_message(observer, self.entry, message)
         return self.ranks.busy
 
 
-class _Pool:
+class _RankPool:
     """Groups of forked ranks that are reused from run to run. Leaving the context ends all of them.
 
     Ranks inherit the entries and the data that this process had loaded when they were forked. If the next run needs
@@ -191,36 +201,36 @@ class _Pool:
     """
 
     def __init__(self, entries: list[Entry], observer: Observer, request: Request) -> None:
-        self.active: list[_Group] = []
-        self._idle: list[_Group] = []
+        self.active: list[_RankGroup] = []
+        self._idle: list[_RankGroup] = []
         self._entries, self._observer, self._request = entries, observer, request
-        self._places = {id(entry): place for place, entry in enumerate(entries)}
+        self._indices = {id(entry): index for index, entry in enumerate(entries)}
 
-    def __enter__(self) -> _Pool:
+    def __enter__(self) -> _RankPool:
         return self
 
     def __exit__(self, *_: object) -> None:
         with deferred():
             for group in self.active:
                 group.ranks.stop()
-                interrupt(group.entry)
-            self.dismiss()
+                mark_interrupted(group.entry)
+            self.stop_idle()
 
     def begin(self, entry: Entry, size: int) -> None:
         """Starts a run on idle ranks or new ones. A run that cannot be started has failed."""
         try:
             self._observer.started(entry)
-            begin(entry)
+            begin_run(entry)
             parts = Parts(entry.run)
             parts.task  # noqa: B018  loaded here once, shared by the ranks
             with deferred():
-                group = self._take(entry, size, parts.task_key)
-                group.ranks.begin(self._places[id(entry)])
+                group = self._acquire_group(entry, size, parts.task_key)
+                group.ranks.begin(self._indices[id(entry)])
                 self.active.append(group)
         except Exception as error:
-            end(entry, self._observer, "failed", Failure.of(error))
+            end_run(entry, self._observer, "failed", Failure.of(error))
         except BaseException:
-            interrupt(entry)
+            mark_interrupted(entry)
             raise
 
     def ask_to_stop(self) -> None:
@@ -239,56 +249,58 @@ class _Pool:
             if group.forward_messages(self._observer):
                 continue
             with deferred():
-                failure = group.ranks.failure and located(group.ranks.failure, group.entry.run, group.ranks.size)
+                failure = group.ranks.failure and locate_failure(group.ranks.failure, group.entry.run, group.ranks.size)
                 self.active.remove(group)
                 if failure is None:
                     self._idle.append(group)
-                end(group.entry, self._observer, "failed" if failure else group.status, failure)
+                end_run(group.entry, self._observer, "failed" if failure else group.status, failure)
 
-    def dismiss(self) -> None:
+    def stop_idle(self) -> None:
         """Ends the idle ranks."""
         while self._idle:
             self._idle.pop().ranks.stop()
 
-    def _take(self, entry: Entry, size: int, data: str) -> _Group:
+    def _acquire_group(self, entry: Entry, size: int, task_key: str) -> _RankGroup:
         """Returns ranks for a run. Idle ranks that do not fit are ended: runs that could use them follow each other."""
-        device = _device(entry.run)
+        device = _choose_device(entry.run)
         while self._idle:
             idle = self._idle.pop()
-            if (idle.ranks.size, idle.device) == (size, device) and data in idle.data and idle.ranks.alive():
-                return _Group(idle.ranks, device, idle.gpus, idle.data, entry)
+            if (idle.ranks.size, idle.device) == (size, device) and task_key in idle.data and idle.ranks.alive():
+                return _RankGroup(idle.ranks, device, idle.gpus, idle.data, entry)
             idle.ranks.stop()
         compile_kernels(entry.run.trainer.get("params", {}).get("dtype"))
-        taken = Counter(gpu for group in self.active for gpu in group.gpus)
-        gpus = sorted(gpus_for(device), key=lambda gpu: taken[gpu])[:size]
-        return _Group(Ranks(size, self._work, device=device, gpus=gpus), device, gpus, tasks_in_memory(), entry)
+        gpu_load = Counter(gpu for group in self.active for gpu in group.gpus)
+        gpus = sorted(gpus_for(device), key=lambda gpu: gpu_load[gpu])[:size]
+        return _RankGroup(
+            Ranks(size, self._execute_on_rank, device=device, gpus=gpus), device, gpus, tasks_in_memory(), entry
+        )
 
-    def _work(self, transport: Transport, emit: Emit, place: int) -> None:
-        """Executed by each rank: the run at `place` of the entries."""
-        entry = self._entries[place]
-        status = simulate(entry.run, entry.directory, transport, emit)
+    def _execute_on_rank(self, transport: Transport, emit: Emit, index: int) -> None:
+        """Executed by each rank: the run at `index` of the entries."""
+        entry = self._entries[index]
+        status = simulate_run(entry.run, entry.directory, transport, emit)
         if transport.rank == 0:
             emit({"status": status})
 
 
-def _run_here(entry: Entry, observer: Observer, request: Request) -> None:
+def _run_in_process(entry: Entry, observer: Observer, request: Request) -> None:
     """Executes a run in this process, which hosts all nodes."""
 
-    def hear(message: dict[str, Any]) -> None:
+    def handle_message(message: dict[str, Any]) -> None:
         if "stopping" in message:
             request.grant()
         else:
-            pass_on(observer, entry, message)
+            forward_message(observer, entry, message)
 
     failure = None
     try:
         observer.started(entry)
-        begin(entry)
+        begin_run(entry)
         with raising_exits():
-            status = simulate(entry.run, entry.directory, Alone(_device(entry.run)), hear)
+            status = simulate_run(entry.run, entry.directory, Alone(_choose_device(entry.run)), handle_message)
     except (Exception, SystemExit) as error:
-        status, failure = "failed", located(Failure.of(error, rank=0), entry.run, 1)
+        status, failure = "failed", locate_failure(Failure.of(error, rank=0), entry.run, 1)
     except BaseException:
-        interrupt(entry)
+        mark_interrupted(entry)
         raise
-    end(entry, observer, status, failure)
+    end_run(entry, observer, status, failure)

@@ -38,14 +38,14 @@ class Options:
     reword: Callable[[str], str] = str
 
 
-_DIGITS = 20
+_DIGIT_LIMIT = 20
 """Numbers with this many digits are rejected."""
 
 
 def parse_processes(value: str) -> int | str:
     if value in ("auto", "nodes"):
         return value
-    if value.isdecimal() and len(value) < _DIGITS and int(value) > 0:
+    if value.isdecimal() and len(value) < _DIGIT_LIMIT and int(value) > 0:
         return int(value)
     raise ValueError(f"--processes {value}: expected auto, nodes or a positive number")
 
@@ -53,7 +53,7 @@ def parse_processes(value: str) -> int | str:
 def parse_jobs(value: str) -> int | str:
     if value == "auto":
         return value
-    if value.isdecimal() and len(value) < _DIGITS and int(value) > 0:
+    if value.isdecimal() and len(value) < _DIGIT_LIMIT and int(value) > 0:
         return int(value)
     raise ValueError(f"--jobs {value}: expected auto or a positive number")
 
@@ -65,11 +65,11 @@ def parse_overrides(values: list[str]) -> dict[str, Any]:
         path, equals, value = text.partition("=")
         if not equals or not path:
             raise ValueError(f"--set {text}: expected path=value, e.g. trainer.params.epochs=3")
-        overrides[path] = _value(path, value)
+        overrides[path] = _parse_value(path, value)
     return overrides
 
 
-def _value(path: str, text: str) -> Any:
+def _parse_value(path: str, text: str) -> Any:
     """Parses JSON as strictly as in a file. Text that does not start like JSON is a string."""
     from gossipsim.config.json_source import parse
 
@@ -77,12 +77,12 @@ def _value(path: str, text: str) -> Any:
     if not source.problems:
         return source.value
     if source.readable or text.lstrip()[:1] in ("{", "[", '"'):
-        _, where, message = source.problems[0]
-        raise ValueError(": ".join(filter(None, (f"--set {path}", dotted(where), message))))
+        _, location, message = source.problems[0]
+        raise ValueError(": ".join(filter(None, (f"--set {path}", dotted(location), message))))
     return text
 
 
-def overrides_of(set_: list[str] | None, workflow: Path | None, device: str | None) -> dict[str, Any]:
+def collect_overrides(set_: list[str] | None, workflow: Path | None, device: str | None) -> dict[str, Any]:
     """Overrides from --set, --workflow and --device."""
     overrides = parse_overrides(set_ or [])
     if workflow is not None:
@@ -98,7 +98,7 @@ def parse_seeds(text: str) -> list[int]:
 
     first, colon, last = text.partition(":")
     parts = [first, last] if colon else text.split(",")
-    if not all(part.strip().isdecimal() and len(part) < _DIGITS for part in parts):
+    if not all(part.strip().isdecimal() and len(part) < _DIGIT_LIMIT for part in parts):
         raise ValueError(f"--seeds {text}: expected 0:5 (0 to 4), 1,7 or 3")
     seeds = range(int(first), int(last)) if colon else [int(part) for part in parts]
     if len(seeds) > MAX_RUNS:
@@ -116,12 +116,12 @@ def parse_allow(prefixes: Sequence[str]) -> tuple[str, ...]:
     return tuple(prefixes)
 
 
-def parse_track(names: Sequence[str], *, speaks: bool) -> tuple[str, ...]:
+def parse_track(names: Sequence[str], *, is_main: bool) -> tuple[str, ...]:
     """Checks that trackers are installed.
 
     Args:
-        speaks: Whether this rank prints and tracks. Others return no trackers.
+        is_main: Whether this rank prints and tracks. Others return no trackers.
     """
     from gossipsim.execution.trackers import check_trackers
 
-    return check_trackers(names) if names and speaks else ()
+    return check_trackers(names) if names and is_main else ()

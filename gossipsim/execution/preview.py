@@ -39,14 +39,14 @@ from gossipsim.world import Alone, World, now, one_thread, take_gpu
 from gossipsim.world.processes import cores
 
 
-def would_run(plan: Plan, options: Options) -> tuple[Experiment, list[Entry]]:
+def find_pending_runs(plan: Plan, options: Options) -> tuple[Experiment, list[Entry]]:
     """The experiment that would be continued or created, and the runs that would be executed."""
     directory = Experiment.choose(plan, exp_id=options.exp_id, new=options.new)
     experiment = Experiment(plan, directory or Path(plan.workflow) / "exp_new")
     return experiment, experiment.pending() if options.skip_existing else experiment.entries
 
 
-def runs_survey(experiment: Experiment, pending: list[Entry]) -> dict[str, Any]:
+def survey_runs(experiment: Experiment, pending: list[Entry]) -> dict[str, Any]:
     """All runs as JSON values, with `to_do` for those that would be executed."""
     to_do = set(pending)
     runs = [
@@ -63,24 +63,24 @@ def runs_survey(experiment: Experiment, pending: list[Entry]) -> dict[str, Any]:
     return {"name": experiment.plan.name, "directory": str(experiment.directory), "to_do": len(pending), "runs": runs}
 
 
-def list_runs(console: Console, experiment: Experiment, pending: list[Entry]) -> None:
+def print_runs(console: Console, experiment: Experiment, pending: list[Entry]) -> None:
     """Prints a line per run: "run", or "skip" if it has a result."""
     to_do = set(pending)
     lines = [f"{'run ' if entry in to_do else 'skip'}  {entry.title}" for entry in experiment.entries]
-    _plain(console, "\n".join(lines))
-    _print_todo(console, len(pending), len(experiment.entries))
+    _print_plain(console, "\n".join(lines))
+    _print_pending(console, len(pending), len(experiment.entries))
 
 
-def survey(experiment: Experiment, pending: list[Entry], options: Options, *, timed: bool) -> dict[str, Any]:
+def survey_cells(experiment: Experiment, pending: list[Entry], options: Options, *, timed: bool) -> dict[str, Any]:
     """All cells as JSON values, with their finished runs and estimated costs."""
     cells: dict[Path, list[Entry]] = {}
     for entry in experiment.entries:
         cells.setdefault(entry.directory.parent, []).append(entry)
-    kinds = {kind_of(entries[0].run) for entries in cells.values()}
-    estimator = Estimator(len(kinds), timed=timed, jobs=options.jobs)
-    local = LocalExecutor(options.processes, options.jobs)
+    cost_keys = {compute_cost_key(entries[0].run) for entries in cells.values()}
+    estimator = Estimator(len(cost_keys), timed=timed, jobs=options.jobs)
+    executor = LocalExecutor(options.processes, options.jobs)
     to_do = set(pending)
-    rows = [_cell(entries, to_do, estimator, local) for entries in cells.values()]
+    rows = [_survey_cell(entries, to_do, estimator, executor) for entries in cells.values()]
     untimed = [row for row in rows if row["cost"]["seconds"] is None]
     return {
         "name": experiment.plan.name,
@@ -88,18 +88,20 @@ def survey(experiment: Experiment, pending: list[Entry], options: Options, *, ti
         "runs": len(experiment.entries),
         "to_do": len(pending),
         "cells": rows,
-        "candidates": _candidates(experiment.plan),
+        "candidates": _count_candidates(experiment.plan),
         "bytes_sent": sum((row["cost"]["bytes_sent"] or 0) * row["missing"] for row in rows),
-        "seconds": _seconds(rows, options.jobs),
+        "seconds": _estimate_total_seconds(rows, options.jobs),
         "untimed": len(untimed),
         "not_tried": estimator.failures,
     }
 
 
-def _cell(entries: list[Entry], to_do: set[Entry], estimator: Estimator, local: LocalExecutor) -> dict[str, Any]:
+def _survey_cell(
+    entries: list[Entry], to_do: set[Entry], estimator: Estimator, executor: LocalExecutor
+) -> dict[str, Any]:
     run = entries[0].run
     parts = Parts(run)
-    costs, processes = parts.costs(), local.count(run)
+    costs, processes = parts.costs(), executor.count(run)
     missing = sum(entry in to_do for entry in entries)
     certificate = parts.network.certificate() if parts.claims.over == "graph" else {}
     return {
@@ -119,7 +121,7 @@ def _cell(entries: list[Entry], to_do: set[Entry], estimator: Estimator, local: 
     }
 
 
-def _seconds(rows: list[dict[str, Any]], jobs: int | str) -> float | None:
+def _estimate_total_seconds(rows: list[dict[str, Any]], jobs: int | str) -> float | None:
     """Estimated seconds until all runs are finished. Cells of unknown time count with the mean of the others."""
     known = [row["cost"]["seconds"] for row in rows if row["cost"]["seconds"] is not None]
     if not known:
@@ -127,53 +129,53 @@ def _seconds(rows: list[dict[str, Any]], jobs: int | str) -> float | None:
     mean, total, longest = sum(known) / len(known), 0.0, 0.0
     for row in rows:
         seconds = mean if row["cost"]["seconds"] is None else row["cost"]["seconds"]
-        total += seconds * row["missing"] / at_a_time(jobs, row["processes"])
+        total += seconds * row["missing"] / count_concurrent_runs(jobs, row["processes"])
         longest = max(longest, seconds * (row["missing"] > 0))
     return max(total, longest)
 
 
-def _candidates(plan: Plan) -> dict[str, int]:
+def _count_candidates(plan: Plan) -> dict[str, int]:
     """Number of candidates per optimizer. 1 if it is not tuned."""
-    found: dict[str, dict[str, None]] = {}
+    candidates: dict[str, dict[str, None]] = {}
     for run in plan.runs:
         family = run.tuned["optimizer"] if run.tuned else run.labels["optimizer"]
-        found.setdefault(family, {})[run.labels["optimizer"]] = None
-    return {family: len(names) for family, names in found.items()}
+        candidates.setdefault(family, {})[run.labels["optimizer"]] = None
+    return {family: len(names) for family, names in candidates.items()}
 
 
-def list_cells(console: Console, experiment: Experiment, found: dict[str, Any]) -> None:
-    """Prints the result of :func:`survey` as a table, with the properties of the strategies."""
-    rows = found["cells"]
+def print_cells(console: Console, experiment: Experiment, survey: dict[str, Any]) -> None:
+    """Prints the result of :func:`survey_cells` as a table, with the properties of the strategies."""
+    rows = survey["cells"]
     labels = [name for name in LABELS if name == "optimizer" or len({row[name] for row in rows}) > 1]
     table = Table(*labels, "done", "nodes", "λ2", "SLEM", "parameters", "sent/round", "rounds", "sent/run")
     table.add_column("memory/process")
     table.add_column("time/run")
     for row in rows:
         cost = row["cost"]
-        numbers = [_number(row[name]) for name in ("lambda_2", "slem")]
+        numbers = [_format_number(row[name]) for name in ("lambda_2", "slem")]
         sizes = [
-            _size(row["bytes_per_round"]),
-            _count(cost["rounds"]),
-            _size(cost["bytes_sent"]),
-            _size(cost["memory"]),
+            _format_size(row["bytes_per_round"]),
+            _format_count(cost["rounds"]),
+            _format_size(cost["bytes_sent"]),
+            _format_size(cost["memory"]),
         ]
         done = f"{row['complete']}/{row['complete'] + row['missing']}"
-        shown = [done, str(row["nodes"]), *numbers, f"{row['parameters']:,}", *sizes, _duration(cost["seconds"])]
-        table.add_row(*[escape(row[name]) for name in labels], *shown)
+        texts = [done, str(row["nodes"]), *numbers, f"{row['parameters']:,}", *sizes, _format_duration(cost["seconds"])]
+        table.add_row(*[escape(row[name]) for name in labels], *texts)
     console.print(table)
     _print_claims(console, experiment)
     _print_engines(console, rows, labels)
     for text in dict.fromkeys(phases_text(row["phases"]) for row in rows if "phases" in row):
-        _plain(console, f"phases: {text}")
-    if any(number > 1 for number in found["candidates"].values()):
-        candidates = ", ".join(f"{name} {number}" for name, number in found["candidates"].items())
-        _plain(console, f"candidates: {candidates}")
-    for reason in found["not_tried"]:
-        _plain(console, f"could not be measured: {reason}")
-    _print_todo(console, found["to_do"], found["runs"])
-    if found["seconds"] is not None:
-        extrapolated = f" ({found['untimed']} cells extrapolated)" if found["untimed"] else ""
-        _plain(console, f"estimated time: {_duration(found['seconds'])}, plus the report{extrapolated}")
+        _print_plain(console, f"phases: {text}")
+    if any(count > 1 for count in survey["candidates"].values()):
+        candidates = ", ".join(f"{name} {count}" for name, count in survey["candidates"].items())
+        _print_plain(console, f"candidates: {candidates}")
+    for reason in survey["not_tried"]:
+        _print_plain(console, f"could not be measured: {reason}")
+    _print_pending(console, survey["to_do"], survey["runs"])
+    if survey["seconds"] is not None:
+        extrapolated = f" ({survey['untimed']} cells extrapolated)" if survey["untimed"] else ""
+        _print_plain(console, f"estimated time: {_format_duration(survey['seconds'])}, plus the report{extrapolated}")
 
 
 def _print_engines(console: Console, rows: list[dict[str, Any]], labels: list[str]) -> None:
@@ -183,7 +185,7 @@ def _print_engines(console: Console, rows: list[dict[str, Any]], labels: list[st
         for label in labels:
             values = dict.fromkeys(row[label] for row in rows if row["engine"] == engine)
             names += values if len(values) < len({row[label] for row in rows}) else ()
-        _plain(console, f"engine {engine}" + (f" [{', '.join(names)}]" if names else ""))
+        _print_plain(console, f"engine {engine}" + (f" [{', '.join(names)}]" if names else ""))
 
 
 def _print_claims(console: Console, experiment: Experiment) -> None:
@@ -191,31 +193,31 @@ def _print_claims(console: Console, experiment: Experiment) -> None:
     claimed: dict[str, dict[str, None]] = {}
     for entry in {entry.directory.parent: entry for entry in experiment.entries}.values():
         parts = Parts(entry.run)
-        claimed.setdefault(_claims(parts), {}).update(dict.fromkeys(_limits(parts)))
+        claimed.setdefault(_describe_claims(parts), {}).update(dict.fromkeys(_describe_stability_limits(parts)))
     for sentence, limits in claimed.items():
         stable = f"; stable for eta h < {', '.join(limits)}" if limits else ""
-        _plain(console, f"{sentence}{stable}")
+        _print_plain(console, f"{sentence}{stable}")
 
 
-def _number(value: float | None) -> str:
+def _format_number(value: float | None) -> str:
     return "-" if value is None else f"{round(value, 12):.4g}"
 
 
-def _count(value: int | None) -> str:
+def _format_count(value: int | None) -> str:
     return "-" if value is None else f"{value:,}"
 
 
-def _size(value: int | None) -> str:
+def _format_size(value: int | None) -> str:
     return "-" if value is None else decimal(value)
 
 
-def _duration(seconds: float | None) -> str:
+def _format_duration(seconds: float | None) -> str:
     if seconds is None:
         return "-"
     return f"{seconds:.2g} s" if seconds < 99.5 else str(timedelta(seconds=round(seconds)))
 
 
-def _claims(parts: Parts) -> str:
+def _describe_claims(parts: Parts) -> str:
     """Properties and requirements of a strategy, in one line."""
     claims = parts.claims
     bias = {True: "exact", False: "biased", None: "bias unknown"}
@@ -227,16 +229,18 @@ def _claims(parts: Parts) -> str:
         words.append("weights nodes by their samples")
     numbers = f" and {claims.numbers} number" if claims.numbers else ""
     row = "row" if claims.sends == 1 else "rows"
-    way = {"graph": "over each edge", "complete": "to all others", "server": "to a server, which answers"}[claims.over]
+    route = {"graph": "over each edge", "complete": "to all others", "server": "to a server, which answers"}[
+        claims.over
+    ]
     if claims.over == "complete" and claims.messages is not None:
-        way = "between some nodes"
+        route = "between some nodes"
     if claims.collective is not None:
-        way = f"through a {claims.collective}"
-    words.append(f"sends {claims.sends} {'compressed ' if claims.compressor else ''}{row}{numbers} {way} per round")
+        route = f"through a {claims.collective}"
+    words.append(f"sends {claims.sends} {'compressed ' if claims.compressor else ''}{row}{numbers} {route} per round")
     return f"{display(parts.run.strategy)}: {'; '.join(words)}"
 
 
-def _limits(parts: Parts) -> list[str]:
+def _describe_stability_limits(parts: Parts) -> list[str]:
     """The largest stable product of step size and curvature on this graph, if it is known."""
     claims, network = parts.claims, parts.network
     eigenvalues = known_eigenvalues(claims, network) if claims.over == "graph" else None
@@ -246,11 +250,11 @@ def _limits(parts: Parts) -> list[str]:
     return [f"{limit:.4g} on {network.certificate()['name'].rpartition('.')[2]}({parts.count})"]
 
 
-def _print_todo(console: Console, pending: int, runs: int) -> None:
-    _plain(console, f"{pending} of {runs} runs pending. Nothing was run or written.")
+def _print_pending(console: Console, pending: int, runs: int) -> None:
+    _print_plain(console, f"{pending} of {runs} runs pending. Nothing was run or written.")
 
 
-def _plain(console: Console, text: str) -> None:
+def _print_plain(console: Console, text: str) -> None:
     console.print(text, markup=False, highlight=False, soft_wrap=True)
 
 
@@ -266,7 +270,7 @@ def _plain(console: Console, text: str) -> None:
 # divided accordingly; communication between processes and the report are not included. On CPUs, processor time is
 # measured, which equals the time on an otherwise idle machine.
 
-SECONDS_PER_KIND, SECONDS_IN_ALL = 2.0, 20.0
+SECONDS_PER_KIND, TOTAL_SECONDS = 2.0, 20.0
 """Maximum time for measuring one kind of run, and all kinds. The current round is always finished."""
 
 MAX_ROUNDS = 200
@@ -281,7 +285,7 @@ EVALUATED_SAMPLES = 2000
 
 
 @dataclass(frozen=True)
-class Measured:
+class Measurement:
     """Cost of one kind of run, in one process that hosts all nodes. Times are in seconds.
 
     Attributes:
@@ -302,37 +306,37 @@ class Measured:
     record: float = 0.0
     evaluation: float = 0.0
 
-    def of_more(self, times: float) -> Measured:
-        """The cost for `times` as many nodes."""
-        state, optimizers = round(self.state * times), round(self.optimizers * times)
-        return replace(self, state=state, optimizers=optimizers, step=self.step * times, record=self.record * times)
+    def scale_nodes(self, factor: float) -> Measurement:
+        """The cost for `factor` as many nodes."""
+        state, optimizers = round(self.state * factor), round(self.optimizers * factor)
+        return replace(self, state=state, optimizers=optimizers, step=self.step * factor, record=self.record * factor)
 
 
-def kind_of(run: RunSpec) -> str:
+def compute_cost_key(run: RunSpec) -> str:
     """A text that is equal for runs with the same cost per step."""
-    optimizer = run.optimizer | {"params": _without_numbers(run.optimizer["params"])}
-    params = {k: v for k, v in run.trainer["params"].items() if k not in _LENGTH}
+    optimizer = run.optimizer | {"params": _mask_numbers(run.optimizer["params"])}
+    params = {k: v for k, v in run.trainer["params"].items() if k not in _LENGTH_PARAMS}
     subject = [run.task, run.model, optimizer, run.strategy, run.network["nodes"], run.trainer["class"], params]
     extras = [run.network.get(name) for name in ("links", "compression", "byzantine")]
     return json.dumps([subject, extras], sort_keys=True)
 
 
-_LENGTH = ("epochs", "steps", "log_every", "log", "eval_every")
+_LENGTH_PARAMS = ("epochs", "steps", "log_every", "log", "eval_every")
 
 
-def _without_numbers(value: Any) -> Any:
+def _mask_numbers(value: object) -> object:
     if isinstance(value, dict):
-        return {key: _without_numbers(item) for key, item in value.items()}
+        return {key: _mask_numbers(item) for key, item in value.items()}
     return 0 if isinstance(value, int | float) and not isinstance(value, bool) else value
 
 
-def _path(nodes: int) -> dict[str, Any]:
+def _build_path_network(nodes: int) -> dict[str, Any]:
     """A network that works with most strategies."""
     parts = {"topology": "gossipsim.network.path", "weights": "gossipsim.network.MetropolisHastings"}
     return {"nodes": nodes, **{name: final_spec(spec) for name, spec in parts.items()}}
 
 
-def measure(run: RunSpec, seconds: float | None) -> Measured | None:
+def measure_run(run: RunSpec, seconds: float | None) -> Measurement | None:
     """Runs rounds for `seconds`, or a single one if None, which gives everything except times.
 
     Returns None if the trainer is not a SupervisedTrainer.
@@ -341,10 +345,10 @@ def measure(run: RunSpec, seconds: float | None) -> Measured | None:
     trainer = parts.trainer
     if not isinstance(trainer, SupervisedTrainer):
         return None
-    few = max(2, MAX_ROW_BYTES * parts.count // parts.costs()["row_bytes"])
-    if few < parts.count:
-        found = measure(replace(run, network=_path(few)), seconds)
-        return None if found is None else found.of_more(parts.count / few)
+    max_nodes = max(2, MAX_ROW_BYTES * parts.count // parts.costs()["row_bytes"])
+    if max_nodes < parts.count:
+        measurement = measure_run(replace(run, network=_build_path_network(max_nodes)), seconds)
+        return None if measurement is None else measurement.scale_nodes(parts.count / max_nodes)
     import torch._dynamo  # noqa: F401  the first optimizer imports it, which is not measured
 
     if rounds_within(parts.strategy, LOCAL_STEPS, run.seed) == 0 and hasattr(parts.strategy, "local_steps"):
@@ -352,56 +356,58 @@ def measure(run: RunSpec, seconds: float | None) -> Measured | None:
     clock = time.process_time if trainer.device == "cpu" else partial(now, take_gpu(trainer.device))
     with one_thread():
         started = clock()
-        nodes, train, held_out = _nodes(parts)
+        nodes, train, held_out = _build_nodes(parts)
         mix = connect(nodes, parts.network, parts.links, parts.compressor, parts.byzantine)
         parts.strategy.init(nodes, mix)
-        most = min(MAX_ROUNDS, (parts.rounds or 1) - 1) if parts.is_scheduled else MAX_ROUNDS
+        max_rounds = min(MAX_ROUNDS, (parts.rounds or 1) - 1) if parts.is_scheduled else MAX_ROUNDS
         setup = clock() - started
         run_round(parts.strategy, nodes, mix, mixes_state=trainer.mixes_state)  # the first is slower and not timed
         sets = [tensor for pair in (train, *held_out.values()) for tensor in pair]
         data = sum(tensor.nbytes for tensor in sets)
         if seconds is None:
-            return Measured(mix.round / max(nodes.step, 1), *nodes.state_bytes(), data, nodes.engine_choice)
-        first, started, until = nodes.step, clock(), time.perf_counter() + seconds / 2
-        for _ in range(most):
+            return Measurement(mix.round / max(nodes.step, 1), *nodes.state_bytes(), data, nodes.engine_choice)
+        first_step, started, deadline = nodes.step, clock(), time.perf_counter() + seconds / 2
+        for _ in range(max_rounds):
             run_round(parts.strategy, nodes, mix, mixes_state=trainer.mixes_state)
-            if time.perf_counter() > until:
+            if time.perf_counter() > deadline:
                 break
-        step = (clock() - started) / max(nodes.step - first, 1)
-        record, evaluation = _observing(parts, nodes, train, held_out, clock)
+        step = (clock() - started) / max(nodes.step - first_step, 1)
+        record, evaluation = _time_evaluations(parts, nodes, train, held_out, clock)
         rounds_per_step = mix.round / max(nodes.step, 1)
-        return Measured(
+        return Measurement(
             rounds_per_step, *nodes.state_bytes(), data, nodes.engine_choice, setup, step, record, evaluation
         )
 
 
-def _nodes(parts: Parts) -> tuple[Nodes, Tensors, dict[str, Tensors]]:
+def _build_nodes(parts: Parts) -> tuple[Nodes, Tensors, dict[str, Tensors]]:
     world = World(parts.count, Alone(parts.trainer.device))
     train, held_out = parts.tensors(world.device, parts.trainer.dtype)
     shards = [shard.to(world.device) for shard in parts.shards]
     return Nodes(world, parts.task, parts.recipe(), shards, train), train, held_out
 
 
-def _observing(
+def _time_evaluations(
     parts: Parts, nodes: Nodes, train: Tensors, held_out: dict[str, Tensors], clock: Callable[[], float]
 ) -> tuple[float, float]:
     """Seconds for a record of steps.jsonl and for an evaluation, extrapolated from a part of large data sets."""
-    each = math.ceil(EVALUATED_SAMPLES / parts.count)
-    shards = [shard[:each].to(nodes.world.device) for shard in parts.shards]
-    few = {name: (x[:EVALUATED_SAMPLES], y[:EVALUATED_SAMPLES]) for name, (x, y) in held_out.items()}
-    evaluator = Evaluator(nodes, shards, train, few, parts.optimum(), parts.trainer.local_eval)
+    per_shard = math.ceil(EVALUATED_SAMPLES / parts.count)
+    shards = [shard[:per_shard].to(nodes.world.device) for shard in parts.shards]
+    subsets = {name: (x[:EVALUATED_SAMPLES], y[:EVALUATED_SAMPLES]) for name, (x, y) in held_out.items()}
+    evaluator = Evaluator(nodes, shards, train, subsets, parts.optimum(), parts.trainer.local_eval)
     models = 1 + len(evaluated_nodes(parts.count, parts.trainer.local_eval))
-    tried, samples = sum(map(len, shards)), sum(map(len, parts.shards))
-    theory = _measure_seconds(lambda: evaluator.optimality(nodes.world.mean(nodes.X)), clock) * samples / tried
-    record = theory + _measure_seconds(lambda: evaluator.distances(nodes.world.mean(nodes.X)), clock)
-    tried += models * sum(len(x) for x, _ in few.values())
+    timed_samples, samples = sum(map(len, shards)), sum(map(len, parts.shards))
+    optimality_seconds = (
+        _measure_seconds(lambda: evaluator.optimality(nodes.world.mean(nodes.X)), clock) * samples / timed_samples
+    )
+    record = optimality_seconds + _measure_seconds(lambda: evaluator.distances(nodes.world.mean(nodes.X)), clock)
+    timed_samples += models * sum(len(x) for x, _ in subsets.values())
     samples += models * sum(len(x) for x, _ in held_out.values())
 
     def evaluate() -> None:
         mean = nodes.world.mean(nodes.X)
         evaluator.all_metrics(mean, evaluator.distances(mean), evaluator.own_metrics())
 
-    return record, _measure_seconds(evaluate, clock) * samples / tried
+    return record, _measure_seconds(evaluate, clock) * samples / timed_samples
 
 
 def _measure_seconds(observe: Callable[[], object], clock: Callable[[], float]) -> float:
@@ -433,10 +439,10 @@ class Estimator:
     """
 
     def __init__(self, kinds: int, *, timed: bool, jobs: int | str) -> None:
-        self._seconds = min(SECONDS_PER_KIND, SECONDS_IN_ALL / max(kinds, 1)) if timed else None
+        self._seconds = min(SECONDS_PER_KIND, TOTAL_SECONDS / max(kinds, 1)) if timed else None
         self._jobs = jobs
-        self._measured: dict[str, Measured | None] = {}
-        self._spent = 0.0
+        self._measured: dict[str, Measurement | None] = {}
+        self._seconds_spent = 0.0
         self.failures: list[str] = []
 
     def cost(self, run: RunSpec, costs: dict[str, Any], processes: int) -> Cost:
@@ -445,25 +451,25 @@ class Estimator:
         Args:
             costs: Return value of :meth:`Parts.costs`.
         """
-        parts, found = Parts(run), self._measure(run)
+        parts, measurement = Parts(run), self._measure(run)
         trainer = parts.trainer
         if not isinstance(trainer, SupervisedTrainer):
             return Cost(None, None, None, None, None)
         length, steps = parts.epoch_length, parts.steps
         assert steps is not None
-        if found is None:
+        if measurement is None:
             return Cost(steps, None, None, None, None)
         rounds = rounds_within(parts.strategy, steps, run.seed)
         if rounds is None:
-            rounds = int(steps * found.rounds_per_step + 1e-9)  # an unfinished last round does not count
+            rounds = int(steps * measurement.rounds_per_step + 1e-9)  # an unfinished last round does not count
         hosted = math.ceil(parts.count / processes)
         row = costs["row_bytes"] // parts.count
-        own = 4 * row + (found.state + found.optimizers) / parts.count
-        memory = round(hosted * own + row + found.data)
+        node_bytes = 4 * row + (measurement.state + measurement.optimizers) / parts.count
+        memory = round(hosted * node_bytes + row + measurement.data)
         seconds = None
-        if found.setup is not None:
-            work = self._work(trainer, found, steps, length) * hosted / parts.count
-            seconds = found.setup + work * self._slow(processes)
+        if measurement.setup is not None:
+            work = self._estimate_seconds(trainer, measurement, steps, length) * hosted / parts.count
+            seconds = measurement.setup + work * self._estimate_slowdown(processes)
         begun = steps_after_rounds(parts.strategy, steps) > 0
         sent = bytes_sent(costs["messages_in_turn"], parts.claims, parts.network, rounds, begun=begun)
         sent += rows_sent(COLLECTIVE, parts.count) * row if trainer.merge else 0
@@ -474,31 +480,31 @@ class Estimator:
         measured = self._measure(run)
         return None if measured is None else measured.engine
 
-    def _work(self, trainer: SupervisedTrainer, found: Measured, steps: int, length: int) -> float:
+    def _estimate_seconds(self, trainer: SupervisedTrainer, measurement: Measurement, steps: int, length: int) -> float:
         unit = 1 if trainer.steps is not None else length
         evaluations = 2 if trainer.eval_every is None else 1 + math.ceil(steps / (trainer.eval_every * unit))
         records = 1 + math.ceil(steps / min(trainer.frequencies.values()))
-        return steps * found.step + records * found.record + evaluations * found.evaluation
+        return steps * measurement.step + records * measurement.record + evaluations * measurement.evaluation
 
-    def _slow(self, processes: int) -> float:
+    def _estimate_slowdown(self, processes: int) -> float:
         """Slowdown if there are more processes than cores."""
-        return max(1.0, at_a_time(self._jobs, processes) * processes / cores())
+        return max(1.0, count_concurrent_runs(self._jobs, processes) * processes / cores())
 
-    def _measure(self, run: RunSpec) -> Measured | None:
-        kind = kind_of(run)
-        if kind not in self._measured:
-            seconds = self._seconds if self._spent < SECONDS_IN_ALL else None
+    def _measure(self, run: RunSpec) -> Measurement | None:
+        key = compute_cost_key(run)
+        if key not in self._measured:
+            seconds = self._seconds if self._seconds_spent < TOTAL_SECONDS else None
             started = time.perf_counter()
             try:
-                self._measured[kind] = measure(run, seconds)
+                self._measured[key] = measure_run(run, seconds)
             except Exception as error:  # user code can raise anything; the run itself will report it
-                self._measured[kind] = None
+                self._measured[key] = None
                 reason = f"{type(error).__name__}: {' '.join(str(error).split())}"
                 self.failures.append(f"{run.labels['optimizer']}: {reason}")
-            self._spent += time.perf_counter() - started
-        return self._measured[kind]
+            self._seconds_spent += time.perf_counter() - started
+        return self._measured[key]
 
 
-def at_a_time(jobs: int | str, processes: int) -> int:
+def count_concurrent_runs(jobs: int | str, processes: int) -> int:
     """Number of concurrent runs. "auto": as many as there are cores for their processes."""
     return int(jobs) if jobs != "auto" else max(1, cores() // processes)

@@ -20,7 +20,7 @@ from contextlib import contextmanager, redirect_stderr
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from rich.console import Console
 
@@ -28,14 +28,18 @@ from gossipsim.config import ConfigError
 from gossipsim.execution.display import Display, print_shared_labels
 from gossipsim.execution.experiment import Entry, Experiment
 from gossipsim.execution.local import LocalExecutor
-from gossipsim.execution.terminal import lasting_output
+from gossipsim.execution.terminal import open_tolerant_stdout
 from gossipsim.results import RESULTS, occupied, read_json, write_json
 from gossipsim.spec import allow_only, use_import_path
 from gossipsim.spec.own_code import OwnCode, class_paths, own_folders
 from gossipsim.trainers.checkpoints import Folder
 from gossipsim.utils.allocator import keep_freed_memory
 
-SLURM = {
+if TYPE_CHECKING:
+    from submitit import Job
+    from submitit.helpers import DelayedSubmission
+
+SLURM_PARAMETERS = {
     "slurm_setup": ["export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK"],  # since 22.05, srun does not take sbatch's
     "slurm_additional_parameters": {"requeue": True},
 }
@@ -50,11 +54,11 @@ SECONDS_TO_APPEAR = 15
 SECONDS_TO_SUBMIT = 120.0
 """How long a job waits for the process that is still submitting the other jobs."""
 
-FRUITLESS = 3
+MAX_IDLE_RESTARTS = 3
 """Number of restarts after which a job without a saved checkpoint is not requeued; it may have been preempted early."""
 
 
-def check_cluster(kind: str) -> None:
+def check_cluster(executor: str) -> None:
     """Checks that jobs can be submitted from this machine.
 
     Raises:
@@ -64,7 +68,7 @@ def check_cluster(kind: str) -> None:
         import submitit
     except ImportError:
         raise ConfigError(["gossipsim slurm needs submitit: pip install submitit"]) from None
-    if kind == "slurm" and submitit.SlurmExecutor.affinity() < 0:
+    if executor == "slurm" and submitit.SlurmExecutor.affinity() < 0:
         raise ConfigError(["--executor slurm: srun was not found on this machine; --executor local needs no cluster"])
 
 
@@ -75,7 +79,7 @@ def submit(
     *,
     job_count: int | None = None,
     runs_per_job: int | None = None,
-) -> list[Any]:
+) -> list[Job[dict[str, int]]]:
     """Submits the runs without a result as jobs. Returns submitit's jobs.
 
     Raises:
@@ -89,13 +93,17 @@ def submit(
         pending = executor.together(experiment.pending())
         directory = experiment.directory.resolve()
         paths = [Path(path).resolve() for path in experiment.plan.search_paths]
-        parts = shares(pending, job_count=job_count, runs_per_job=runs_per_job)
-        placed = [[one.resolved() for one in part] for part in parts]
+        parts = split_runs(pending, job_count=job_count, runs_per_job=runs_per_job)
+        resolved_parts = [[entry.resolved() for entry in part] for part in parts]
         allow = experiment.plan.allow
-        return cluster.submit([Share(directory, part, paths, allow, executor) for part in placed]) if placed else []
+        return (
+            cluster.submit([Share(directory, part, paths, allow, executor) for part in resolved_parts])
+            if resolved_parts
+            else []
+        )
 
 
-def shares(entries: Sequence[Entry], *, job_count: int | None, runs_per_job: int | None) -> list[list[Entry]]:
+def split_runs(entries: Sequence[Entry], *, job_count: int | None, runs_per_job: int | None) -> list[list[Entry]]:
     """Splits runs evenly into consecutive parts, one per job."""
     if not entries:
         return []
@@ -119,41 +127,44 @@ class Share:
         keep_freed_memory()
         allow_only(self.allow)
         use_import_path([str(path) for path in self.search_paths])
-        self._refuse_other_code()
+        self._check_code_unchanged()
         import torch._dynamo  # noqa: F401  once here, not in every forked rank
 
-        with _requeued_in_time(self._saved), occupied(self.directory, shared=True, patience=SECONDS_TO_SUBMIT):
+        with (
+            _requeue_at_time_limit(self._read_progress),
+            occupied(self.directory, shared=True, patience=SECONDS_TO_SUBMIT),
+        ):
             pending = [entry for entry in self.entries if not entry.has_result()]
-            console = Console(width=160, file=lasting_output())
+            console = Console(width=160, file=open_tolerant_stdout())
             print_shared_labels(console, self.entries)
             with Display(console, self.entries, pending) as display:
                 self.executor.execute(pending, display)
         return dict(Counter(entry.status() for entry in self.entries))
 
-    def _refuse_other_code(self) -> None:
+    def _check_code_unchanged(self) -> None:
         """Checks that the user's own modules are unchanged since the job was submitted.
 
         Raises:
             RuntimeError: naming the changed modules.
         """
         for run in (entry.run for entry in self.entries if entry.run.code):
-            now = OwnCode(class_paths([run.resolved(), run.metrics]), own_folders()).digests
-            if changed := [name for name in sorted({*now, *run.code}) if now.get(name) != run.code.get(name)]:
+            digests = OwnCode(class_paths([run.resolved(), run.metrics]), own_folders()).digests
+            if changed := [name for name in sorted({*digests, *run.code}) if digests.get(name) != run.code.get(name)]:
                 raise RuntimeError(f"changed since this job was submitted: {', '.join(changed)}; submit it again")
 
-    def checkpoint(self) -> Any:
+    def checkpoint(self) -> DelayedSubmission:
         """Called by submitit at the time limit. Returns the work to requeue, which is the same."""
         from submitit.helpers import DelayedSubmission
 
         return DelayedSubmission(self)
 
-    def _saved(self) -> list[Any]:
+    def _read_progress(self) -> list[bool | list[str]]:
         """The progress of all runs on disk: a result, or names of checkpoints."""
-        return [one.status() in RESULTS or Folder(one.directory, one.run.key).names() for one in self.entries]
+        return [entry.status() in RESULTS or Folder(entry.directory, entry.run.key).names() for entry in self.entries]
 
 
 @contextmanager
-def _requeued_in_time(saved: Callable[[], object]) -> Iterator[None]:
+def _requeue_at_time_limit(read_progress: Callable[[], object]) -> Iterator[None]:
     """In this context, Slurm's warning before the time limit stops the runs like Ctrl-C, so that they are saved. Then
     submitit's own signal handler requeues the job.
 
@@ -165,31 +176,31 @@ def _requeued_in_time(saved: Callable[[], object]) -> Iterator[None]:
     """
     from submitit import JobEnvironment
 
-    ending, here, heard = signal.Signals[f"SIG{JobEnvironment.USR_SIG}"], os.getpid(), list[int]()
+    warning_signal, parent_pid, received = signal.Signals[f"SIG{JobEnvironment.USR_SIG}"], os.getpid(), list[int]()
 
-    def stop(number: int, _: object) -> None:
-        heard.append(number)
+    def stop(signum: int, _: object) -> None:
+        received.append(signum)
         signal.raise_signal(signal.SIGINT)
 
     def leave_to_parent() -> None:
-        if os.getppid() == here:
-            signal.pthread_sigmask(signal.SIG_BLOCK, (ending, signal.SIGTERM, signal.SIGCONT))
+        if os.getppid() == parent_pid:
+            signal.pthread_sigmask(signal.SIG_BLOCK, (warning_signal, signal.SIGTERM, signal.SIGCONT))
 
-    before = saved()
+    before = read_progress()
     os.register_at_fork(after_in_child=leave_to_parent)
     signal.signal(signal.SIGINT, signal.default_int_handler)  # background jobs of a shell ignore it
-    requeue = signal.signal(ending, stop)
+    requeue = signal.signal(warning_signal, stop)
     try:
         yield
     except KeyboardInterrupt:
-        if not heard:
+        if not received:
             raise SystemExit("cancelled; run the same `gossipsim slurm` command to resume") from None
     finally:
-        signal.signal(ending, requeue)
-    if heard:
-        if saved() == before and int(os.environ.get("SLURM_RESTART_COUNT", "0")) >= FRUITLESS:
+        signal.signal(warning_signal, requeue)
+    if received:
+        if read_progress() == before and int(os.environ.get("SLURM_RESTART_COUNT", "0")) >= MAX_IDLE_RESTARTS:
             raise TimeoutError("the job reached its time limit before any run saved a checkpoint; increase --time")
-        signal.raise_signal(ending)
+        signal.raise_signal(warning_signal)
 
 
 class Cluster:
@@ -206,7 +217,7 @@ class Cluster:
         self.folder, self.kind = directory / "slurm", kind
         always = {f"{kind}_max_num_timeout": sys.maxsize}  # a job without progress ends itself
         self._executor = submitit.AutoExecutor(folder=self.folder, cluster=kind, **always)
-        self._executor.update_parameters(**(SLURM if kind == "slurm" else {}), **parameters)
+        self._executor.update_parameters(**(SLURM_PARAMETERS if kind == "slurm" else {}), **parameters)
 
     def active(self) -> list[str]:
         """IDs of jobs of an earlier submission that are still queued or running.
@@ -220,24 +231,24 @@ class Cluster:
             return []
         if record["executor"] != "slurm":
             return []
-        queue = _output("squeue", "--noheader", "--array", "--format=%i", f"--user={os.getuid()}")
+        queue = _run_slurm_command("squeue", "--noheader", "--array", "--format=%i", f"--user={os.getuid()}")
         waiting = set(record["jobs"] if queue is None else queue.split())
         return [job for job in record["jobs"] if job in waiting]
 
-    def submit(self, work: Sequence[Share]) -> list[Any]:
+    def submit(self, work: Sequence[Share]) -> list[Job[dict[str, int]]]:
         """Submits one job per share, in arrays of the maximum length that Slurm allows. Returns submitit's jobs.
 
         Raises:
             ConfigError: if Slurm rejects them.
         """
-        jobs: list[Any] = []
-        longest = _longest_array() if self.kind == "slurm" else len(work)
-        for first in range(0, len(work), longest):
-            jobs += self._submit(work[first : first + longest])
+        jobs: list[Job[dict[str, int]]] = []
+        max_size = _read_max_array_size() if self.kind == "slurm" else len(work)
+        for first in range(0, len(work), max_size):
+            jobs += self._submit(work[first : first + max_size])
             write_json(self.folder / "jobs.json", {"executor": self.kind, "jobs": [job.job_id for job in jobs]})
         return jobs
 
-    def _submit(self, work: Sequence[Share]) -> list[Any]:
+    def _submit(self, work: Sequence[Share]) -> list[Job[dict[str, int]]]:
         from submitit.core.utils import FailedJobError
 
         try:
@@ -249,18 +260,18 @@ class Cluster:
             hint = "check --partition, --time, --cpus and --gpus; `sinfo` lists the partitions"
             raise ConfigError([f"Slurm rejected the jobs: {reason}; {hint}"]) from error
 
-    def failures(self, jobs: Sequence[Any]) -> Iterator[str]:
+    def wait_for_failures(self, jobs: Sequence[Job[dict[str, int]]]) -> Iterator[str]:
         """Waits until all jobs have ended. Yields a line for each job that failed."""
         while self.active():
             time.sleep(POLL_SECONDS)
         for job in jobs:
             if self.kind == "local":
                 job.wait()
-            if (error := _error_of(job)) is not None:
+            if (error := _read_job_error(job)) is not None:
                 yield f"job {job.job_id}: {error} (log: {job.paths.stderr})"
 
 
-def _error_of(job: Any) -> str | None:
+def _read_job_error(job: Job[dict[str, int]]) -> str | None:
     """The error that ended a job, or None if it succeeded."""
     from submitit.core.utils import pickle_load
 
@@ -273,13 +284,15 @@ def _error_of(job: Any) -> str | None:
     return "cancelled, or ended by the system"
 
 
-def _longest_array() -> int:
+def _read_max_array_size() -> int:
     """Maximum length of a job array: MaxArraySize of the cluster, by default 1001."""
-    found = re.search(r"^MaxArraySize\s*=\s*(\d+)", _output("scontrol", "show", "config") or "", re.MULTILINE)
-    return max(1, int(found[1])) if found else 1001
+    match = re.search(
+        r"^MaxArraySize\s*=\s*(\d+)", _run_slurm_command("scontrol", "show", "config") or "", re.MULTILINE
+    )
+    return max(1, int(match[1])) if match else 1001
 
 
-def _output(*command: str) -> str | None:
+def _run_slurm_command(*command: str) -> str | None:
     """Output of a Slurm command, or None if it fails."""
-    ended = subprocess.run(command, capture_output=True, text=True, check=False)
-    return None if ended.returncode else ended.stdout
+    process = subprocess.run(command, capture_output=True, text=True, check=False)
+    return None if process.returncode else process.stdout

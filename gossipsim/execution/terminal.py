@@ -23,7 +23,7 @@ from gossipsim.utils.allocator import keep_freed_memory
 OK, FAILED, BAD_CONFIGURATION, INTERRUPTED = 0, 1, 2, 130
 """Exit codes."""
 
-WIDTH_OF_A_FILE = 160
+FILE_WIDTH = 160
 """Width of tables in files and pipes, in characters."""
 
 NEEDS_UNIX = (
@@ -32,30 +32,30 @@ NEEDS_UNIX = (
 )
 
 
-def call(app: typer.Typer) -> None:
+def run_app(app: typer.Typer) -> None:
     """Runs a program. After an interrupt, it exits at once, without waiting for torch to shut down."""
     # Idle threads of OpenBLAS would spin for 2^28 cycles after every start and fork.
     os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
     keep_freed_memory()
     atexit.register(_skip_final_collections)
     _open_streams()
-    output, errors = Output(sys.stdout), Output(sys.stderr)
+    output, errors = GuardedStream(sys.stdout), GuardedStream(sys.stderr)
     errors.lasting = True
     sys.stdout, sys.stderr = cast(TextIO, output), cast(TextIO, errors)
     try:
-        with one_line():
+        with exit_on_known_errors():
             app()
-    except SystemExit as end:
+    except SystemExit as exit_request:
         if output.has_failed():
-            raise SystemExit(FAILED) from end
-        if end.code == INTERRUPTED:
+            raise SystemExit(FAILED) from exit_request
+        if exit_request.code == INTERRUPTED:
             sys.stderr.flush()
             os._exit(INTERRUPTED)
         raise
     except OSError as error:
         if output.has_failed():
             raise SystemExit(FAILED) from error
-        if _has_no_folder():
+        if _is_cwd_removed():
             typer.echo("the working directory has been removed; change to an existing one", err=True)
             raise SystemExit(BAD_CONFIGURATION) from error
         raise
@@ -64,21 +64,21 @@ def call(app: typer.Typer) -> None:
 def _skip_final_collections() -> None:
     """Keeps Python from visiting all objects of torch several times while it shuts down."""
     # Extensions built with nanobind, such as triton, would print their uncollected objects as leaks.
-    if not any(kind.__module__ == "nanobind" for kind in type.__subclasses__(type)):
+    if not any(metaclass.__module__ == "nanobind" for metaclass in type.__subclasses__(type)):
         gc.freeze()
 
 
-def under_torchrun() -> bool:
+def is_under_torchrun() -> bool:
     """Whether this process was started by torchrun."""
     return "TORCHELASTIC_RUN_ID" in os.environ
 
 
 def is_main_process() -> bool:
     """Whether this process prints messages. Of the ranks of a torchrun job, only rank 0 does."""
-    return not under_torchrun() or os.environ["RANK"] == "0"
+    return not is_under_torchrun() or os.environ["RANK"] == "0"
 
 
-def as_typed(command: Sequence[str]) -> str:
+def format_command(command: Sequence[str]) -> str:
     """The command line in `sys.argv`, in a form that can be typed again."""
     program, *arguments = command
     modules = {"runner.py": "python -m gossipsim.runner", "__main__.py": "python -m gossipsim"}
@@ -87,14 +87,14 @@ def as_typed(command: Sequence[str]) -> str:
 
 
 def terminal(*, quiet: bool = False, lasting: bool = False) -> Console:
-    """A console with the width of the terminal, or `WIDTH_OF_A_FILE` for files and pipes.
+    """A console with the width of the terminal, or `FILE_WIDTH` for files and pipes.
 
     Args:
-        lasting: Whether the program continues if the output can no longer be written; see :class:`Output`.
+        lasting: Whether the program continues if the output can no longer be written; see :class:`GuardedStream`.
     """
-    console = Console(quiet=quiet, file=lasting_output() if lasting else None)
+    console = Console(quiet=quiet, file=open_tolerant_stdout() if lasting else None)
     if not console.is_terminal:
-        console.width = WIDTH_OF_A_FILE
+        console.width = FILE_WIDTH
     return console
 
 
@@ -104,7 +104,7 @@ def print_error(text: str, style: str = "") -> None:
 
 
 @contextmanager
-def one_line() -> Iterator[None]:
+def exit_on_known_errors() -> Iterator[None]:
     """In this context, errors of writing files, and missing support for this system, end the program with one line."""
     try:
         yield
@@ -122,7 +122,7 @@ def one_line() -> Iterator[None]:
         raise SystemExit(FAILED) from error
 
 
-def _has_no_folder() -> bool:
+def _is_cwd_removed() -> bool:
     try:
         os.getcwd()
     except OSError:
@@ -130,16 +130,16 @@ def _has_no_folder() -> bool:
     return False
 
 
-def lasting_output() -> TextIO:
-    """The standard output, marked as lasting: see :class:`Output`."""
+def open_tolerant_stdout() -> TextIO:
+    """The standard output, marked as lasting: see :class:`GuardedStream`."""
     output: Any = sys.stdout
-    if not isinstance(output, Output):
-        output = Output(sys.stdout)
+    if not isinstance(output, GuardedStream):
+        output = GuardedStream(sys.stdout)
     output.lasting = True
     return cast(TextIO, output)
 
 
-class Output:
+class GuardedStream:
     """A text stream that records write errors: a closed pipe or a full disk.
 
     Attributes:
@@ -152,12 +152,12 @@ class Output:
         self._failure: OSError | None = None
 
     def write(self, text: str) -> int:
-        with self._watched():
+        with self._record_errors():
             self._stream.write(text)
         return len(text)
 
     def flush(self) -> None:
-        with self._watched():
+        with self._record_errors():
             self._stream.flush()
 
     def __getattr__(self, name: str) -> Any:
@@ -175,7 +175,7 @@ class Output:
         return True
 
     @contextmanager
-    def _watched(self) -> Iterator[None]:
+    def _record_errors(self) -> Iterator[None]:
         try:
             yield
         except OSError as error:
@@ -188,9 +188,9 @@ class Output:
     def _silence(self) -> None:
         """Discards all buffered and further output."""
         with suppress(OSError):
-            nowhere = os.open(os.devnull, os.O_WRONLY)
-            os.dup2(nowhere, self._stream.fileno())
-            os.close(nowhere)
+            devnull = os.open(os.devnull, os.O_WRONLY)
+            os.dup2(devnull, self._stream.fileno())
+            os.close(devnull)
 
     def _report(self, consequence: str = "") -> None:
         assert self._failure is not None
@@ -204,12 +204,12 @@ def _open_streams() -> None:
 
     Characters that the terminal's encoding does not support are printed as escape sequences.
     """
-    for number, name in enumerate(("stdin", "stdout", "stderr")):
+    for descriptor, name in enumerate(("stdin", "stdout", "stderr")):
         try:
-            os.fstat(number)
+            os.fstat(descriptor)
         except OSError:
             os.open(os.devnull, os.O_RDWR)  # gets the lowest free number
         if getattr(sys, name) is None:
-            setattr(sys, name, open(number, "w" if number else "r", closefd=False))  # noqa: SIM115
+            setattr(sys, name, open(descriptor, "w" if descriptor else "r", closefd=False))  # noqa: SIM115
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")

@@ -12,7 +12,16 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, NoReturn
 
-from gossipsim.execution.executor import Observer, begin, end, interrupt, located, only_node, pass_on, simulate
+from gossipsim.execution.executor import (
+    Observer,
+    begin_run,
+    end_run,
+    find_only_node,
+    forward_message,
+    locate_failure,
+    mark_interrupted,
+    simulate_run,
+)
 from gossipsim.execution.experiment import Entry
 from gossipsim.results import CannotWrite
 from gossipsim.world import (
@@ -55,64 +64,64 @@ class TorchrunExecutor:
             for entry in entries:
                 if self.rank == 0:
                     observer.started(entry)
-                with self._stoppable(entry) as request:
+                with self._stop_on_signal(entry) as request:
                     try:
                         if self.rank == 0:
-                            begin(entry)
+                            begin_run(entry)
                         self.agree(None)  # from here on, the run's directory exists
-                        emit = self._forwarding(observer, entry, request)
-                        status = simulate(entry.run, entry.directory, self.transport, emit)
+                        emit = self._make_forwarder(observer, entry, request)
+                        status = simulate_run(entry.run, entry.directory, self.transport, emit)
                         self._world.all_gather_text("finished")  # torchrun takes a rank that exits early for successful
                     except (Exception, SystemExit) as error:
-                        self._fail(entry, observer, error, request)
+                        self._fail_job(entry, observer, error, request)
                 if self.rank == 0:
-                    end(entry, observer, status)
+                    end_run(entry, observer, status)
                 if status == "interrupted":
                     raise KeyboardInterrupt
 
-    def _forwarding(self, observer: Observer, entry: Entry, request: Request) -> Emit:
+    def _make_forwarder(self, observer: Observer, entry: Entry, request: Request) -> Emit:
         """Forwards messages of a run to the observer, on rank 0 only."""
 
         def forward(message: dict[str, Any]) -> None:
             if "stopping" in message:
                 request.grant()
             elif self.rank == 0:
-                pass_on(observer, entry, message)
+                forward_message(observer, entry, message)
 
         return forward
 
     @contextmanager
-    def _stoppable(self, entry: Entry) -> Iterator[Request]:
+    def _stop_on_signal(self, entry: Entry) -> Iterator[Request]:
         """In this context, the first SIGTERM or SIGINT requests a stop. A second one, or a timeout, ends this rank.
 
         torchrun sends these signals to all ranks, after Ctrl-C and after the death of a rank. The run's status is
         updated.
         """
-        heard: list[signal.Signals] = []
+        received: list[signal.Signals] = []
 
-        def react(number: signal.Signals) -> None:
-            heard.append(number)
+        def handle_signal(signum: signal.Signals) -> None:
+            received.append(signum)
             if request.made:
                 give_up()
             request.make()
 
         def give_up() -> None:
-            if self.rank == 0 and heard[0] != signal.SIGTERM:
-                interrupt(entry)
+            if self.rank == 0 and received[0] != signal.SIGTERM:
+                mark_interrupted(entry)
             elif self.rank == 0 and entry.status() == "running":
                 message = "torchrun ended the job because a rank died; its report names the rank"
                 with suppress(CannotWrite):
                     entry.mark("failed", Failure(message))
-            os._exit(128 + heard[0])
+            os._exit(128 + received[0])
 
         request = Request(give_up)
-        with handle_signals((signal.SIGTERM, signal.SIGINT), react), listening(lambda: request.made):
+        with handle_signals((signal.SIGTERM, signal.SIGINT), handle_signal), listening(lambda: request.made):
             try:
                 yield request
             finally:
                 request.grant()
 
-    def _fail(self, entry: Entry, observer: Observer, error: BaseException, request: Request) -> NoReturn:
+    def _fail_job(self, entry: Entry, observer: Observer, error: BaseException, request: Request) -> NoReturn:
         """Records a failure and ends the job. Ranks that failed only because of another rank let that one report first.
 
         If the rank that failed first cannot report, a rank that has noticed its death does so, or rank 0.
@@ -120,15 +129,15 @@ class TorchrunExecutor:
         size, failure = self.transport.size, Failure.of(error, self.rank)
         lost = error if isinstance(error, PeerLost) else None
         if failure.peer is not None:
-            failure = replace(failure, rank=failure.peer, node=only_node(entry.run, size, failure.peer))
+            failure = replace(failure, rank=failure.peer, node=find_only_node(entry.run, size, failure.peer))
         if lost is None:
             tell_torchrun(error)  # before writing files, which may fail on a full disk
-            end(entry, observer, "failed", located(failure, entry.run, size))
+            end_run(entry, observer, "failed", locate_failure(failure, entry.run, size))
         else:
             request.wait(0 if lost.hopeless else self.SECONDS_FOR_FIRST_REPORT)
             time.sleep(0.1 * min(self.rank, 10))  # not all ranks at the same time
-            if self._reports_for(lost) and entry.status() == "running":
-                end(entry, observer, "failed", located(failure, entry.run, size))
+            if self._must_report(lost) and entry.status() == "running":
+                end_run(entry, observer, "failed", locate_failure(failure, entry.run, size))
                 if lost.process:
                     end_stuck(lost.process)  # torchrun would give it 30 s
             tell_torchrun(error)
@@ -136,7 +145,7 @@ class TorchrunExecutor:
         sys.stderr.flush()
         os._exit(1)
 
-    def _reports_for(self, lost: PeerLost) -> bool:
+    def _must_report(self, lost: PeerLost) -> bool:
         """Whether this rank has to report the death of another, which may have reported its error itself."""
         if lost.peer is None:
             return self.rank == 0

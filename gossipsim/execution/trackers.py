@@ -16,7 +16,7 @@ from contextvars import Context
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
-from types import TracebackType
+from types import ModuleType, TracebackType
 from typing import IO, TYPE_CHECKING, Any, ClassVar, Protocol
 
 from gossipsim.results import LABELS, is_finite, safe_name
@@ -35,7 +35,7 @@ TRACKERS = {
 }
 """Tracker, which is also the name of its Python module -> how to install it."""
 
-KINDS = ("steps", "history")
+RECORD_KINDS = ("steps", "history")
 """Files that are read. At the same step, records of steps.jsonl come first."""
 
 
@@ -51,11 +51,11 @@ def check_trackers(names: Sequence[str]) -> tuple[str, ...]:
         if find_spec(name) is None:
             raise ValueError(f"--track {name}: {name} is not installed; {TRACKERS[name]}")
     if "wandb" in names:
-        _log_in()
+        _log_in_to_wandb()
     return tuple(dict.fromkeys(names))
 
 
-def _log_in() -> None:
+def _log_in_to_wandb() -> None:
     """Logs in to wandb before the run, as it may ask for a key on the terminal."""
     wandb = importlib.import_module("wandb")
     if wandb.setup().settings.mode in ("offline", "disabled"):
@@ -114,22 +114,22 @@ class Tracking:
     def __init__(self, trackers: Mapping[str, Tracker], warn: Callable[[str], None]) -> None:
         self._trackers = dict(trackers)
         self._warn = warn
-        self._runs: dict[Entry, _Followed] = {}
+        self._runs: dict[Entry, _TrackedRun] = {}
 
     def __enter__(self) -> Tracking:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         for entry in list(self._runs):
             self.ended(entry, "interrupted", None)
 
     def started(self, entry: Entry) -> None:
-        followed = self._runs[entry] = _Followed(GrowingRecords(entry.directory), {})
+        tracked = self._runs[entry] = _TrackedRun(GrowingRecords(entry.directory), {})
         for name, tracker in list(self._trackers.items()):
-            with self._guarded(name):
-                followed.logs[name] = tracker.start(entry)
+            with self._disable_on_error(name):
+                tracked.logs[name] = tracker.start(entry)
 
     def progressed(self, entry: Entry, message: dict[str, Any]) -> None:
         self._forward(self._runs[entry], message["step"])
@@ -138,36 +138,36 @@ class Tracking:
         pass
 
     def ended(self, entry: Entry, status: str, failure: Failure | None) -> None:
-        followed = self._runs.pop(entry)
-        self._forward(followed, None)
-        followed.records.close()
-        for name, log in followed.logs.items():
-            with self._guarded(name):
+        tracked = self._runs.pop(entry)
+        self._forward(tracked, None)
+        tracked.records.close()
+        for name, log in tracked.logs.items():
+            with self._disable_on_error(name):
                 log.end(status)
 
-    def _forward(self, followed: _Followed, step: int | None) -> None:
-        if not followed.logs:
+    def _forward(self, tracked: _TrackedRun, step: int | None) -> None:
+        if not tracked.logs:
             return
-        for kind, record in followed.records.until(step):
+        for kind, record in tracked.records.read_until(step):
             values = {name: value for name, value in record.items() if name != "step" and is_finite(value)}
-            for name, log in list(followed.logs.items()):
-                with self._guarded(name):
+            for name, log in list(tracked.logs.items()):
+                with self._disable_on_error(name):
                     log.record(kind, record["step"], values)
 
     @contextmanager
-    def _guarded(self, name: str) -> Iterator[None]:
+    def _disable_on_error(self, name: str) -> Iterator[None]:
         try:
             yield
         except Exception as error:
             if self._trackers.pop(name, None) is not None:
                 reason = " ".join(f"{type(error).__name__}: {error}".split())
                 self._warn(f"{name} tracking failed ({reason}); continuing without it")
-            for followed in self._runs.values():
-                followed.logs.pop(name, None)
+            for tracked in self._runs.values():
+                tracked.logs.pop(name, None)
 
 
 @dataclass
-class _Followed:
+class _TrackedRun:
     records: GrowingRecords
     logs: dict[str, Log]
 
@@ -178,23 +178,23 @@ class GrowingRecords:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._files: dict[str, IO[bytes]] = {}
-        self._rest = dict.fromkeys(KINDS, b"")
+        self._partial_lines = dict.fromkeys(RECORD_KINDS, b"")
         self._waiting: list[tuple[int, int, dict[str, Any]]] = []
 
-    def until(self, step: int | None) -> list[tuple[str, dict[str, Any]]]:
+    def read_until(self, step: int | None) -> list[tuple[str, dict[str, Any]]]:
         """New records up to `step`, as (kind, record). None: all.
 
         A run that reports step k has written all records before k. Later records are held back, as records of the other
         file may precede them.
         """
-        for kind in KINDS:
+        for kind in RECORD_KINDS:
             self._waiting += [
-                (record["step"], KINDS.index(kind), record) for record in self._read(kind) if "step" in record
+                (record["step"], RECORD_KINDS.index(kind), record) for record in self._read(kind) if "step" in record
             ]
-        self._waiting.sort(key=lambda found: found[:2])
-        ready = [found for found in self._waiting if step is None or found[0] <= step]
+        self._waiting.sort(key=lambda queued: queued[:2])
+        ready = [queued for queued in self._waiting if step is None or queued[0] <= step]
         self._waiting = self._waiting[len(ready) :]
-        return [(KINDS[kind], record) for _, kind, record in ready]
+        return [(RECORD_KINDS[kind], record) for _, kind, record in ready]
 
     def close(self) -> None:
         for file in self._files.values():
@@ -206,7 +206,7 @@ class GrowingRecords:
             if not path.exists():
                 return []
             self._files[kind] = path.open("rb")
-        *lines, self._rest[kind] = (self._rest[kind] + self._files[kind].read()).split(b"\n")
+        *lines, self._partial_lines[kind] = (self._partial_lines[kind] + self._files[kind].read()).split(b"\n")
         return [json.loads(line) for line in lines]
 
 
@@ -225,8 +225,10 @@ class TensorBoard:
         folder = self.experiment / "tensorboard" / entry.directory.relative_to(self.experiment / "runs")
         shutil.rmtree(folder, ignore_errors=True)
         writer = SummaryWriter(folder, flush_secs=10)
-        about = {"key": entry.run.key, **entry.run.resolved()}
-        writer.add_text("run", f"    {json.dumps(about, indent=2)}".replace("\n", "\n    "))  # a Markdown code block
+        description = {"key": entry.run.key, **entry.run.resolved()}
+        writer.add_text(
+            "run", f"    {json.dumps(description, indent=2)}".replace("\n", "\n    ")
+        )  # a Markdown code block
         return TensorBoardRun(writer)
 
 
@@ -247,7 +249,7 @@ class TensorBoardRun:
 
 # Weights & Biases, and Trackio, which has the same interface. Runs are grouped by cell.
 
-_LONGEST = 128  # maximum length of a name in wandb
+_MAX_NAME_LENGTH = 128  # maximum length of a name in wandb
 
 
 class WandbLike:
@@ -266,8 +268,8 @@ class WandbLike:
         group = " / ".join(labels[name] for name in LABELS if labels[name] != "default")
         arguments = {
             "project": self.project,
-            "name": entry.title[-_LONGEST:],
-            "group": group[-_LONGEST:],
+            "name": entry.title[-_MAX_NAME_LENGTH:],
+            "group": group[-_MAX_NAME_LENGTH:],
             "config": {**entry.run.resolved(), "swept": entry.run.cell, "labels": dict(labels), "key": entry.run.key},
             **self.init_arguments(module),
         }
@@ -277,7 +279,7 @@ class WandbLike:
     def prepare(self) -> None:
         """Called before the library is imported."""
 
-    def init_arguments(self, module: Any) -> dict[str, Any]:
+    def init_arguments(self, module: ModuleType) -> dict[str, Any]:
         return {}
 
     def finish_arguments(self, failed: bool) -> dict[str, Any]:
@@ -289,7 +291,7 @@ class Wandb(WandbLike):
 
     library = "wandb"
 
-    def init_arguments(self, module: Any) -> dict[str, Any]:
+    def init_arguments(self, module: ModuleType) -> dict[str, Any]:
         settings = module.Settings(silent=True, console="off")  # its console capture would record the progress bars
         return {"dir": str(self.experiment), "reinit": "create_new", "settings": settings}
 
@@ -305,7 +307,7 @@ class Trackio(WandbLike):
     def prepare(self) -> None:
         os.environ.setdefault("TRACKIO_DIR", str(self.experiment / "trackio"))  # read when trackio is imported
 
-    def init_arguments(self, module: Any) -> dict[str, Any]:
+    def init_arguments(self, module: ModuleType) -> dict[str, Any]:
         return {"embed": False}
 
 

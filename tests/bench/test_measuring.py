@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from gossipsim.cli.bench import SUITES, measure, measuring, summary_of, table
-from gossipsim.cli.bench.measuring import Figure, Interleaved, OthersWork, caution
+from gossipsim.cli.bench import SUITES, build_table, describe_suite, measuring, run_benchmarks
+from gossipsim.cli.bench.measuring import BackgroundLoad, Figure, Interleaved, warn_background_load
 from gossipsim.report.figures.benchmarks import draw
 
 
@@ -46,26 +46,26 @@ def test_actions_take_turns() -> None:
         (Figure(199_999, "1/s", at_least=200_000), ">= 200,000", False),
     ],
 )
-def test_goals(figure: Figure, goal: str, holds: bool | None) -> None:
+def test_figure_checks_its_goal(figure: Figure, goal: str, holds: bool | None) -> None:
     assert figure.goal == goal
     assert figure.holds is holds
 
 
-def test_a_loaded_machine_is_told() -> None:
-    assert caution([0.1, None, 0.2], cores=2) is None
-    assert "other work kept 1.5 of 2 cores busy" in str(caution([0.1, 1.5, None], cores=2))
+def test_background_load_warns() -> None:
+    assert warn_background_load([0.1, None, 0.2], cores=2) is None
+    assert "other work kept 1.5 of 2 cores busy" in str(warn_background_load([0.1, 1.5, None], cores=2))
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/stat").exists(), reason="the system does not tell what its cores do")
-def test_own_work_is_not_that_of_others() -> None:
-    others, busy_before, started = OthersWork(), measuring._busy_seconds(), time.perf_counter()
+def test_background_load_excludes_this_process() -> None:
+    others, busy_before, started = BackgroundLoad(), measuring._read_busy_seconds(), time.perf_counter()
     until = time.process_time() + 0.5
     while time.process_time() < until:
         pass
     alone, seconds = others.cores(), time.perf_counter() - started
-    all_cores = (measuring._busy_seconds() - busy_before) / seconds
-    others = OthersWork()
+    all_cores = (measuring._read_busy_seconds() - busy_before) / seconds
+    others = BackgroundLoad()
     busy = subprocess.Popen([sys.executable, "-c", "while True: pass"])
     try:
         time.sleep(1.0)
@@ -84,25 +84,25 @@ def _two(repeats: int) -> dict[str, Figure]:
     return {"N=4: cost": Figure(2.0, "us"), "speed": Figure(4.0, "x", at_least=8)}
 
 
-def test_what_is_written_and_drawn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_results_are_written_and_drawn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(SUITES, "scaling", _two)
     told: list[str] = []
-    measured: dict[str, Any] = json.loads(json.dumps(measure(2, ["scaling"], told.append)))
+    measured: dict[str, Any] = json.loads(json.dumps(run_benchmarks(2, ["scaling"], told.append)))
     assert told == ["scaling"]
     kept: list[set[str]] = []
     monkeypatch.setitem(SUITES, "mixing", _two)
-    measure(2, ["scaling", "mixing"], keep=lambda so_far: kept.append(set(so_far["suites"])))
+    run_benchmarks(2, ["scaling", "mixing"], on_result=lambda so_far: kept.append(set(so_far["suites"])))
     assert kept == [{"scaling"}, {"scaling", "mixing"}]
     assert measured["repeats"] == 2
     assert {"processor", "cores", "threads per process", "torch", "numpy"} <= set(measured["machine"])
     figures = measured["suites"]["scaling"]["figures"]
     assert figures["speed"] == {"value": 4.0, "unit": "x", "goal": ">= 8", "holds": False}
     assert figures["N=4: cost"]["holds"] is None
-    assert table(measured).row_count == 2
+    assert build_table(measured).row_count == 2
     for suffix in (".png", ".svg"):
         draw(measured, tmp_path / f"plot{suffix}")
     assert "times better than the goal" in (tmp_path / "plot.svg").read_text()
 
 
-def test_every_suite_says_what_it_is() -> None:
-    assert all(len(summary_of(name)) > 20 for name in SUITES)
+def test_every_suite_has_a_summary() -> None:
+    assert all(len(describe_suite(name)) > 20 for name in SUITES)

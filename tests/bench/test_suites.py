@@ -21,20 +21,20 @@ from gossipsim.world.transport import Transport
 TINY_GPT = {"class": "gossipsim.models.GPT", "params": {"width": 8, "layers": 1, "heads": 2}}
 
 SMALL: dict[str, tuple[Callable[[], Figures], int]] = {
-    "one_node": (lambda: one_node.one_node(1, (("logistic", LOGISTIC, 20),)), 2),
-    "many_nodes": (lambda: many_nodes.against_naive(1, (Case("logistic", LOGISTIC, 5, 20, 8.0),)), 1),
-    "engines": (lambda: many_nodes.engines(1, (("logistic", LOGISTIC, 5, 20, ("auto", "stacked")),)), 2),
-    "linear_models": (lambda: many_nodes.linear_models(1, steps=80, nodes=5), 5),
-    "language": (lambda: one_node.language(1, steps=8, nodes=2, model=TINY_GPT), 2),
-    "networks": (lambda: networks.networks(1, [networks.Case("MLP", MLP, (9,), 4, 2, 3, {"fast": 3})]), 1),
-    "thousand_nodes": (lambda: many_nodes.thousand(1, nodes=6, steps=20), 1),
-    "scaling": (lambda: many_nodes.scaling(1, (4, 8), work=160), 1),
-    "mixing": (lambda: exchange.mixing(1, ((8, 100),)), 3),
-    "exchange": (lambda: exchange.exchange(1, size=3, rounds=2), 2),
-    "ring_step": (lambda: exchange.ring_step(1, size=3, steps=4), 1),
-    "ddp": (lambda: exchange.ddp(1, size=2, steps=4), 2),
-    "startup": (lambda: startup.startup(1, {3: 0.6}), 1),
-    "many_ranks": (lambda: startup.many_ranks(1, size=4, steps=10), 0),
+    "one_node": (lambda: one_node.measure_one_node(1, (("logistic", LOGISTIC, 20),)), 2),
+    "many_nodes": (lambda: many_nodes.measure_many_nodes(1, (Case("logistic", LOGISTIC, 5, 20, 8.0),)), 1),
+    "engines": (lambda: many_nodes.measure_engines(1, (("logistic", LOGISTIC, 5, 20, ("auto", "stacked")),)), 2),
+    "linear_models": (lambda: many_nodes.measure_linear_models(1, steps=80, nodes=5), 5),
+    "language": (lambda: one_node.measure_language_model(1, steps=8, nodes=2, model=TINY_GPT), 2),
+    "networks": (lambda: networks.measure_networks(1, [networks.Case("MLP", MLP, (9,), 4, 2, 3, {"fast": 3})]), 1),
+    "thousand_nodes": (lambda: many_nodes.measure_thousand_nodes(1, nodes=6, steps=20), 1),
+    "scaling": (lambda: many_nodes.measure_scaling(1, (4, 8), work=160), 1),
+    "mixing": (lambda: exchange.measure_mixing(1, ((8, 100),)), 3),
+    "exchange": (lambda: exchange.measure_exchange(1, size=3, rounds=2), 2),
+    "ring_step": (lambda: exchange.measure_ring_step(1, size=3, steps=4), 1),
+    "ddp": (lambda: exchange.measure_ddp(1, size=2, steps=4), 2),
+    "startup": (lambda: startup.measure_startup(1, {3: 0.6}), 1),
+    "many_ranks": (lambda: startup.measure_many_ranks(1, size=4, steps=10), 0),
 }
 """Suites with tiny sizes, and how many of their figures have a goal."""
 
@@ -47,7 +47,7 @@ def _single_thread() -> Iterator[None]:
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", SMALL)
-def test_a_suite_measures_something(name: str) -> None:
+def test_suite_returns_positive_figures(name: str) -> None:
     suite, goals = SMALL[name]
     figures = suite()
     assert all(math.isfinite(figure.value) and figure.value > 0 for figure in figures.values())
@@ -59,7 +59,7 @@ def _bias(model: nn.Module) -> torch.Tensor:
     return dict(model.named_parameters())["linear.bias"]
 
 
-def test_the_naive_loop_takes_the_step_of_ours() -> None:
+def test_naive_loop_matches_the_simulator_step() -> None:
     """One round of the baseline moves models as D-SGD does: a step each, then the mean of three."""
     parts = job(images(40), LOGISTIC, 10, 4)
     naive = NaiveLoop(parts)
@@ -79,7 +79,7 @@ def test_the_naive_loop_takes_the_step_of_ours() -> None:
 
 
 @pytest.mark.parametrize(("model", "engine"), [(LOGISTIC, "closed"), (MLP, "fast")])
-def test_auto_takes_the_engine_that_is_meant(model: dict[str, Any], engine: str) -> None:
+def test_auto_selects_the_expected_engine(model: dict[str, Any], engine: str) -> None:
     """What `many_nodes` measures is this engine, or its goals mean nothing."""
     parts = job(images(640), model, 10, 64)
     train, _ = parts.tensors(torch.device("cpu"), torch.float32)
@@ -88,9 +88,9 @@ def test_auto_takes_the_engine_that_is_meant(model: dict[str, Any], engine: str)
 
 
 @pytest.mark.slow
-def test_a_rank_that_fails_is_told() -> None:
+def test_failing_rank_raises() -> None:
     def fail(transport: Transport) -> float:
         raise ZeroDivisionError("on purpose")
 
     with Workers(2, {"fail": fail}) as workers, pytest.raises(RuntimeError, match="on purpose"):
-        workers.largest("fail")()
+        workers.max_over_ranks("fail")()

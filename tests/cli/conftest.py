@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 
 import gossipsim.report
 from gossipsim.cli import app
-from gossipsim.execution.terminal import one_line
+from gossipsim.execution.terminal import exit_on_known_errors
 from gossipsim.spec import use_import_path
 
 MINE = Path(__file__).with_name("mine.py").read_text()
@@ -59,7 +59,11 @@ class Workplace:
         result = CliRunner().invoke(app, [str(argument) for argument in arguments])
         if result.exception is None or isinstance(result.exception, SystemExit):
             return Outcome(result.exit_code, result.stdout, result.stderr)
-        with redirect_stderr(StringIO()) as err, pytest.raises(SystemExit) as end, one_line():  # as the program does
+        with (
+            redirect_stderr(StringIO()) as err,
+            pytest.raises(SystemExit) as end,
+            exit_on_known_errors(),
+        ):  # as the program does
             raise result.exception
         return Outcome(int(str(end.value.code)), result.stdout, result.stderr + err.getvalue())
 

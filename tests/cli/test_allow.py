@@ -24,7 +24,7 @@ def _no_limit_afterwards() -> object:
 
 
 @pytest.mark.parametrize("command", [["run", "--dry-run"], ["plan", "--no-time"], ["run"]])
-def test_what_is_named_runs(command: list[str], place: Workplace) -> None:
+def test_allowed_classes_run(command: list[str], place: Workplace) -> None:
     place.write("c.json", config())
     assert place.call(*command, "c.json", "--allow", "torch.optim").code == 0
 
@@ -32,7 +32,7 @@ def test_what_is_named_runs(command: list[str], place: Workplace) -> None:
 @pytest.mark.parametrize(
     "command", [["run"], ["run", "--dry-run"], ["plan"], ["check"], ["slurm", "--executor", "local"]]
 )
-def test_the_rest_is_an_error_with_its_line(command: list[str], place: Workplace) -> None:
+def test_other_classes_are_errors_with_their_line(command: list[str], place: Workplace) -> None:
     place.write("canary.py", "open('ran', 'w').close()\n")
     place.write("c.json", config(strategy="canary.Strategy"))
     if command[0] == "slurm":
@@ -46,7 +46,7 @@ def test_the_rest_is_an_error_with_its_line(command: list[str], place: Workplace
     assert not (place.folder / "ran").exists()
 
 
-def test_a_prefix_is_a_dotted_name(place: Workplace) -> None:
+def test_allow_prefix_must_be_a_dotted_name(place: Workplace) -> None:
     assert place.refused(config(), "--allow", "torch.") == [
         "--allow torch.: expected the beginning of a class path, e.g. torch.optim"
     ]
@@ -54,18 +54,18 @@ def test_a_prefix_is_a_dotted_name(place: Workplace) -> None:
         gossipsim.run(config(), allow=["a-b"])
 
 
-def test_it_goes_with_a_file_of_gates(place: Workplace) -> None:
+def test_check_with_allow_requires_a_config(place: Workplace) -> None:
     outcome = place.call("check", "--allow", "torch.optim")
     assert outcome.errors == ["check: --json and --allow require CONFIG"]
 
 
-def test_from_python(place: Workplace) -> None:
+def test_allow_applies_to_python_api(place: Workplace) -> None:
     with pytest.raises(gossipsim.ConfigError, match="outside of what --allow names: networkx"):
         gossipsim.run(config(), allow=["networkx"])
     assert gossipsim.run(config(), allow=["torch.optim"]).runs[0].status == "complete"
 
 
-def test_the_module_that_torchrun_starts_knows_it_too(place: Workplace) -> None:
+def test_allow_applies_to_runner_module(place: Workplace) -> None:
     place.write("c.json", config())
     command = [sys.executable, "-m", "gossipsim.runner", "--config", "c.json", "--allow", "networkx"]
     done = warm.run(command, capture_output=True, text=True, check=False, env=os.environ | {"PYTHONPATH": str(ROOT)})
@@ -73,7 +73,7 @@ def test_the_module_that_torchrun_starts_knows_it_too(place: Workplace) -> None:
     assert "'torch.optim.SGD' is outside of what --allow names: networkx" in done.stderr
 
 
-def test_a_command_of_the_system_is_not_carried_out(place: Workplace) -> None:
+def test_allow_blocks_system_commands(place: Workplace) -> None:
     spec = {"class": "torch.os.system", "params": {"command": "touch ran"}}
     (line,) = place.refused(config(model=spec))
     assert line.startswith(

@@ -155,7 +155,7 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_a_mistake_is_one_line_with_its_place(mistake: str, place: Workplace) -> None:
+def test_config_error_is_one_line_with_its_location(mistake: str, place: Workplace) -> None:
     content, marker, message = MISTAKES[mistake]
     (line,) = place.refused(content)
     number = place.line(marker) - (mistake == "rejected value")  # the object begins on the line before its class
@@ -171,11 +171,11 @@ def test_a_mistake_is_one_line_with_its_place(mistake: str, place: Workplace) ->
         ("[]", ":1: an experiment is a JSON object, got [] (a list)"),
     ],
 )
-def test_a_file_that_is_not_json(text: str, expected: str, place: Workplace) -> None:
+def test_invalid_json_is_refused(text: str, expected: str, place: Workplace) -> None:
     assert place.refused(text) == [f"c.json{expected}"]
 
 
-def test_mistakes_of_the_text_are_told_with_the_others(place: Workplace) -> None:
+def test_json_errors_are_reported_with_other_errors(place: Workplace) -> None:
     text = """{
  "name": "small",
  "name": "other",
@@ -190,7 +190,7 @@ def test_mistakes_of_the_text_are_told_with_the_others(place: Workplace) -> None
     ]
 
 
-def test_a_missing_file(place: Workplace) -> None:
+def test_missing_file_is_refused(place: Workplace) -> None:
     place.write("experiment.json", config())
     outcome = place.call("run", "experimnet.json")
     assert (outcome.code, outcome.out) == (2, "")
@@ -199,7 +199,7 @@ def test_a_missing_file(place: Workplace) -> None:
     assert line == f"experimnet.json: no such file: looked for {looked} (did you mean 'experiment.json'?)"
 
 
-def test_mistakes_in_all_files_at_once_and_sorted(place: Workplace) -> None:
+def test_errors_of_all_files_are_reported_sorted(place: Workplace) -> None:
     place.write("tasks/a/models.json", ["gossipsim.models.Vector"])
     place.write("tasks/a/optimizers.json", '[\n {"class": "torch.optim.SGD",\n  "params": {"lrr": 1}}\n]')
     place.write("tasks/b/task.json", '{"class": "gossipsim.tasks.QuadraticTsk"}')
@@ -219,7 +219,7 @@ def test_mistakes_in_all_files_at_once_and_sorted(place: Workplace) -> None:
     assert "did you mean 'QuadraticTask'?" in lines[4]
 
 
-def test_what_only_building_can_tell_is_told_at_once_and_sorted(place: Workplace) -> None:
+def test_build_errors_are_reported_together_and_sorted(place: Workplace) -> None:
     content = config(
         optimizer=with_params(SGD, lr=-1),
         trainer=FULL_BATCHES | {"precision": "bf16"},
@@ -258,7 +258,7 @@ def test_a_swept_mistake_names_the_entry_of_the_grid(place: Workplace) -> None:
 
 
 @pytest.mark.parametrize("processes", [5, 64])
-def test_more_processes_than_any_cell_can_use(processes: int, place: Workplace) -> None:
+def test_too_many_processes_are_refused(processes: int, place: Workplace) -> None:
     lines = place.refused(config(), processes=processes)
     assert lines == [f"--processes {processes}: the largest cell has 4 node(s); use 1 to 4"]
 
@@ -295,12 +295,12 @@ def test_more_processes_than_any_cell_can_use(processes: int, place: Workplace) 
         (["--workflow", "mine.py"], "mine.py: cannot be written (File exists): move the existing file or folder"),
     ],
 )
-def test_bad_options(arguments: list[str], expected: str, place: Workplace) -> None:
+def test_invalid_options_are_refused(arguments: list[str], expected: str, place: Workplace) -> None:
     (line,) = place.refused(config(), *arguments)
     assert line.startswith(expected)
 
 
-def test_a_gpu_that_is_not_there(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_gpu_is_refused(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossipsim.world.gpus.count_gpus", lambda: 0)
     (line,) = place.refused(config(), "--device", "cuda")
     assert line.endswith("no GPU found on this machine; use --device cpu")
@@ -309,13 +309,13 @@ def test_a_gpu_that_is_not_there(place: Workplace, monkeypatch: pytest.MonkeyPat
     assert "cuda with 4 processes needs 4 GPUs, this machine has 1; use --processes 1" in line
 
 
-def test_more_torchrun_ranks_than_any_cell_can_use(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_torchrun_ranks_are_refused(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"TORCHELASTIC_RUN_ID": "x", "WORLD_SIZE": "8", "RANK": "0"}.items():
         monkeypatch.setenv(name, value)
     assert place.refused(config()) == ["torchrun started 8 ranks, but the largest cell has 4 node(s); use 1 to 4"]
 
 
-def test_self_loops_and_odd_optimizers_that_work(place: Workplace) -> None:
+def test_self_loops_and_unusual_optimizers_are_accepted(place: Workplace) -> None:
     """Near misses: LBFGS where its closure can be had, and a graph with a self-loop."""
     outcome = place.run(config(optimizer="torch.optim.LBFGS", **_network(topology="mine.path_with_self_loops")))
     assert outcome.code == 0, outcome
@@ -324,7 +324,7 @@ def test_self_loops_and_odd_optimizers_that_work(place: Workplace) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux says how much memory there is")
 @pytest.mark.parametrize("dim", [10**8, 10**15])
-def test_what_does_not_fit_in_memory(place: Workplace, monkeypatch: pytest.MonkeyPatch, dim: int) -> None:
+def test_config_too_large_for_memory_is_refused(place: Workplace, monkeypatch: pytest.MonkeyPatch, dim: int) -> None:
     """As if 400 MB were free; afterwards there is no limit."""
     monkeypatch.setattr("gossipsim.builder.memory.SHARE_OF_MEMORY", 1)
     before = resource.getrlimit(resource.RLIMIT_DATA)

@@ -10,7 +10,7 @@ from tests.cli.conftest import Workplace
 
 
 @pytest.mark.slow
-def test_matrix_oracles(place: Workplace) -> None:
+def test_bench_measures_matrix_oracles(place: Workplace) -> None:
     outcome = place.call("bench", "nuclear_lmo", "polar_factor", "--repeats", "1", "--json")
     assert outcome.code == 0, outcome.err
     suites = json.loads(outcome.out)["suites"]
@@ -23,19 +23,19 @@ def test_matrix_oracles(place: Workplace) -> None:
         assert 0.999 <= figures["polar_factor"][f"{shape}_share_of_optimum"] <= 1 + 1e-5
 
 
-def test_a_table(place: Workplace) -> None:
+def test_bench_prints_a_table(place: Workplace) -> None:
     outcome = place.call("bench", "frank_wolfe_step", "--repeats", "1")
     assert outcome.code == 0, outcome.err
     assert all(f"{name}_ratio" in outcome.out for name in ("L1", "L2", "Linf"))
 
 
-def test_an_unknown_suite(place: Workplace) -> None:
+def test_bench_refuses_unknown_suite(place: Workplace) -> None:
     outcome = place.call("bench", "frank_wolf_step")
     assert outcome.code == 2
     assert "frank_wolfe_step" in outcome.err
 
 
-def test_the_list_measures_nothing(place: Workplace) -> None:
+def test_bench_list_measures_nothing(place: Workplace) -> None:
     outcome = place.call("bench", "--list")
     assert outcome.code == 0, outcome.err
     names = [line.split()[0] for line in outcome.out.splitlines()]
@@ -43,7 +43,7 @@ def test_the_list_measures_nothing(place: Workplace) -> None:
 
 
 @pytest.mark.slow
-def test_files(place: Workplace) -> None:
+def test_bench_writes_json_and_plot(place: Workplace) -> None:
     outcome = place.call("bench", "frank_wolfe_step", "--repeats", "1", "-o", "f.json", "--plot", "f.svg")
     assert outcome.code == 0, outcome.err
     written = json.loads((place.folder / "f.json").read_text())
@@ -54,7 +54,7 @@ def test_files(place: Workplace) -> None:
 
 
 @pytest.mark.parametrize(("option", "value"), [("--plot", "f.txt"), ("-o", "nowhere/f.json")])
-def test_files_that_cannot_be(place: Workplace, option: str, value: str) -> None:
+def test_bench_refuses_invalid_output_paths(place: Workplace, option: str, value: str) -> None:
     outcome = place.call("bench", "frank_wolfe_step", option, value)
     assert outcome.code == 2
     assert value in outcome.err

@@ -19,7 +19,7 @@ def _gates(*gates: dict[str, Any]) -> dict[str, Any]:
     return config() | {"gates": list(gates)}
 
 
-def test_passes_and_fails(place: Workplace) -> None:
+def test_check_reports_passing_and_failing_gates(place: Workplace) -> None:
     passing = {"metric": "train_loss", "threshold": 1e9, "name": "finite"}
     place.write("mine.json", _gates(passing))
     outcome = place.call("check", "mine.json", "--processes", "1")
@@ -35,7 +35,7 @@ def test_passes_and_fails(place: Workplace) -> None:
     assert len(list(place.folder.rglob("check.md"))) == 2  # a gate judges a new run, never an old result
 
 
-def test_json_says_the_same(place: Workplace) -> None:
+def test_check_json_has_the_same_verdicts(place: Workplace) -> None:
     gates = _gates(
         {"metric": "train_loss", "threshold": 1e9, "name": "finite"},
         {"metric": "rounds_to_train_loss_1e+09", "threshold": 0},
@@ -52,7 +52,7 @@ def test_json_says_the_same(place: Workplace) -> None:
     assert (place.folder / found["directory"] / "check.md").is_file()
 
 
-def test_nothing_to_check(place: Workplace) -> None:
+def test_check_refuses_config_without_gates(place: Workplace) -> None:
     place.write("mine.json", config())
     outcome = place.call("check", "mine.json")
     assert outcome.code == 2
@@ -71,7 +71,7 @@ def test_nothing_to_check(place: Workplace) -> None:
         ({"metric": "train_loss", "threshold": 1, "were": {}}, "gates[0].were: unknown key (did you mean 'where'?)"),
     ],
 )
-def test_bad_gates(gate: dict[str, Any], message: str) -> None:
+def test_check_refuses_invalid_gates(gate: dict[str, Any], message: str) -> None:
     with pytest.raises(gossipsim.ConfigError) as caught:
         plan(_gates(gate))
     assert message in str(caught.value)
@@ -106,13 +106,13 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> gossipsim.Results:
         ({"network.topology": "ring"}, 4),
     ],
 )
-def test_where_selects_runs(results: gossipsim.Results, where: dict[str, Any], count: int) -> None:
+def test_gate_where_selects_runs(results: gossipsim.Results, where: dict[str, Any], count: int) -> None:
     (verdict,) = judge(results, [Gate(metric="train_loss", threshold=1e9, where=where)])
     assert verdict.runs == count
     assert verdict.passed == (count > 0)
 
 
-def test_values_and_aggregates(results: gossipsim.Results) -> None:
+def test_gate_values_and_aggregates(results: gossipsim.Results) -> None:
     last = [run.last["distance"] for run in results.runs]
     best = [run.best["distance"] for run in results.runs]
 
@@ -136,14 +136,14 @@ MEDIAN_VERSUS_MEAN = Path(__file__).parents[2] / "configs" / "experiments" / "me
 
 
 @pytest.mark.slow
-def test_median_versus_mean(place: Workplace) -> None:
+def test_median_versus_mean_passes_its_gates(place: Workplace) -> None:
     outcome = place.call("check", str(MEDIAN_VERSUS_MEAN), "--processes", "1")
     assert outcome.code == 0, outcome.out + outcome.err
     verdicts = [line for line in outcome.out.splitlines() if "PASS" in line or "FAIL" in line]
     assert len(verdicts) == len(json.loads(MEDIAN_VERSUS_MEAN.read_text())["gates"])
 
 
-def test_a_shipped_gate_can_fail(place: Workplace) -> None:
+def test_builtin_gate_can_fail(place: Workplace) -> None:
     """Without steps nothing has moved yet, and every gate notices."""
     outcome = place.call("check", str(MEDIAN_VERSUS_MEAN), "--processes", "1", "--set", "trainer.params.steps=1")
     assert outcome.code == 1

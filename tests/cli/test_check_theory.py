@@ -41,20 +41,20 @@ def _gates(outcomes: list[Outcome]) -> dict[str, bool | None]:
     return {outcome.gate: outcome.passed for outcome in outcomes}
 
 
-def test_graphs_do_what_their_spectra_say_and_oracles_need_tracking() -> None:
+def test_graphs_match_their_spectra_and_oracles_need_tracking() -> None:
     gates = _gates([*of_networks(), *of_oracles()])
     assert len(gates) >= 9
     assert all(gates.values())
 
 
 @pytest.mark.parametrize("name", ["RelaySGD"])
-def test_shipped_strategies_pass(name: str) -> None:
+def test_builtin_strategies_pass(name: str) -> None:
     gates = _gates(list(of_strategy(subject_of(named(name)))))
     assert len(gates) >= 4
     assert all(gates.values())
 
 
-def test_every_shipped_strategy_is_checked() -> None:
+def test_every_builtin_strategy_is_checked() -> None:
     checked = {normalise(spec)["class"] for spec in shipped()}
     ours = {f"gossipsim.strategies.{name}" for name in gossipsim.strategies.__all__ if _is_strategy(name)}
     assert ours - checked == {"gossipsim.strategies.CECA"}  # it has a graph of its own
@@ -65,7 +65,7 @@ def _is_strategy(name: str) -> bool:
     return name != "Strategy" and hasattr(getattr(gossipsim.strategies, name), "round")
 
 
-def test_ones_own_is_held_to_its_claims(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_user_strategy_is_checked_against_its_claims(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     place.write("own.py", OWN)
     monkeypatch.chdir(place.folder)
     found = {name: _gates(list(of_strategy(subject_of(f"own.{name}")))) for name in ("Plain", "Boasting", "WrongRate")}
@@ -77,7 +77,7 @@ def test_ones_own_is_held_to_its_claims(place: Workplace, monkeypatch: pytest.Mo
 
 
 @pytest.mark.slow
-def test_the_command_prints_gates_and_laws(place: Workplace) -> None:
+def test_check_prints_gates_and_laws(place: Workplace) -> None:
     place.write("own.py", OWN)
     outcome = place.call("check", "--strategy", "own.TwiceTheTraffic")
     assert outcome.code == 1, outcome.out + outcome.err
@@ -99,7 +99,7 @@ def test_the_command_prints_gates_and_laws(place: Workplace) -> None:
         (["c.json", "--strategy", "EXTRA"], "mutually exclusive"),
     ],
 )
-def test_bad_usage(arguments: list[str], message: str, place: Workplace) -> None:
+def test_check_refuses_bad_usage(arguments: list[str], message: str, place: Workplace) -> None:
     place.write("c.json", {"name": "x"})
     outcome = place.call("check", *arguments)
     assert outcome.code == 2
@@ -109,6 +109,6 @@ def test_bad_usage(arguments: list[str], message: str, place: Workplace) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize("spec", shipped(), ids=lambda spec: display(normalise(spec)))
-def test_all_shipped_strategies_pass(spec: Any) -> None:
+def test_all_builtin_strategies_pass(spec: Any) -> None:
     outcomes = list(of_strategy(subject_of(spec)))
     assert [outcome for outcome in outcomes if outcome.passed is False] == []

@@ -19,7 +19,7 @@ def python(code: str) -> str:
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("arguments", [["--help"], ["--version"], ["run", "--help"], ["run", "nowhere"]])
-def test_answers_without_torch(arguments: list[str]) -> None:
+def test_light_commands_do_not_import_torch(arguments: list[str]) -> None:
     code = f"""
 import sys
 from gossipsim.cli import app
@@ -43,7 +43,7 @@ def test_help_names_the_commands_and_the_exit_codes(place: Workplace) -> None:
     )
 
 
-def test_schema(place: Workplace) -> None:
+def test_schema_prints_json_schema(place: Workplace) -> None:
     outcome = place.call("schema")
     schema = json.loads(outcome.out)
     assert outcome.code == 0
@@ -94,7 +94,7 @@ def test_topology_refuses_in_one_line(arguments: list[str], expected: str, place
     assert expected in line
 
 
-def test_doctor(place: Workplace) -> None:
+def test_doctor_describes_the_machine(place: Workplace) -> None:
     outcome = place.call("doctor")
     assert outcome.code == 0
     assert all(word in outcome.out for word in ("python", "torch", "gossipsim", "cores", "GPUs", "data folder"))
@@ -116,7 +116,7 @@ def test_report_rebuilds_from_files(place: Workplace, monkeypatch: pytest.Monkey
     assert (place.folder / "wf/exp_0001/results.csv").is_file()
 
 
-def test_report_of_nothing_is_refused(place: Workplace) -> None:
+def test_report_refuses_missing_experiment(place: Workplace) -> None:
     outcome = place.call("report", "nowhere")
     assert (outcome.code, outcome.out) == (2, "")
     (line,) = outcome.errors
@@ -142,7 +142,7 @@ COMMANDS = [str(info.name or getattr(info.callback, "__name__", "")) for info in
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_every_command_explains_itself_with_an_example(command: str, place: Workplace) -> None:
+def test_every_command_help_has_an_example(command: str, place: Workplace) -> None:
     outcome = place.call(command, "--help")
     assert outcome.code == 0
     _, _, explained = outcome.out.partition("\n")[2].partition("Usage: ")
@@ -160,12 +160,12 @@ def test_every_command_explains_itself_with_an_example(command: str, place: Work
         (["export", "wf", "--record", "steps"], "--records"),
     ],
 )
-def test_a_slip_is_answered_with_what_was_meant(arguments: list[str], suggestion: str, place: Workplace) -> None:
+def test_typo_gets_a_suggestion(arguments: list[str], suggestion: str, place: Workplace) -> None:
     outcome = place.call(*arguments)
     assert outcome.code == 2
     assert suggestion in outcome.err
 
 
 @pytest.mark.parametrize("command", ["plan", "report", "check", "compare", "watch", "cite", "topology", "bench"])
-def test_what_a_script_wants_to_read_comes_as_json(command: str, place: Workplace) -> None:
+def test_commands_offer_json_output(command: str, place: Workplace) -> None:
     assert "--json" in place.call(command, "--help").out

@@ -18,7 +18,7 @@ def mnist(*seeds: int) -> Config:
     return config(task=task, model="gossipsim.models.LogisticRegression", optimizer=SGD, seeds=list(seeds))
 
 
-def test_runs_on_other_data_are_other_runs(place: Workplace) -> None:
+def test_changed_data_changes_run_keys(place: Workplace) -> None:
     save("data")
     assert place.run(mnist(0, 1)).code == 0
     before = place.records()
@@ -31,12 +31,10 @@ def test_runs_on_other_data_are_other_runs(place: Workplace) -> None:
     assert [record["key"] for record in place.records()] == [record["key"] for record in before]
 
 
-def test_results_from_before_data_was_in_keys_are_gone_on_with(
-    place: Workplace, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_results_without_data_in_keys_are_reused(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     save("data")
     with monkeypatch.context() as then:
-        then.setitem(_Planner.runs.__globals__, "input_files", named_files)
+        then.setitem(_Planner.build_runs.__globals__, "input_files", named_files)
         assert place.run(mnist(0, 1)).code == 0
     before = place.records()
     next(iter(Path("wf").rglob("run.json"))).unlink()
@@ -53,7 +51,7 @@ def by_file(labels, nodes, generator, source, unused=None):
 """
 
 
-def test_every_param_that_is_a_file_counts(place: Workplace) -> None:
+def test_every_file_param_enters_the_key(place: Workplace) -> None:
     place.write("mine_too.py", OWNERS)
     place.write("owners", "0\n1\n" * 10)
     task = {"class": "gossipsim.tasks.DigitsSupervisedTask", "params": {"train_size": 20, "val_size": 0}}
@@ -67,14 +65,12 @@ def test_every_param_that_is_a_file_counts(place: Workplace) -> None:
     assert "changed since wf/exp_0001: owners; its results are kept" in out
 
 
-def test_results_from_before_all_files_were_in_keys_are_gone_on_with(
-    place: Workplace, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_results_without_all_files_in_keys_are_reused(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     place.write("curve", "1.0")
     given = config(strategy={"class": "mine.Breaks", "params": {"how": "curve"}}, seeds=[0, 1])
     with monkeypatch.context() as then:
-        then.setitem(_Planner.runs.__globals__, "input_files", named_files)
-        then.setattr(_Planner, "code", lambda self, specs: {})
+        then.setitem(_Planner.build_runs.__globals__, "input_files", named_files)
+        then.setattr(_Planner, "hash_own_code", lambda self, specs: {})
         assert place.run(given).code == 0
     next(iter(Path("wf").rglob("run.json"))).unlink()
     assert "2 runs, 1 already finished -> wf/exp_0001" in place.run(given).out

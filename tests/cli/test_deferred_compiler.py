@@ -9,7 +9,7 @@ PROGRAM = """
 import sys
 import torch
 from gossipsim.execution.compiler import defer_compiler
-from gossipsim.execution.terminal import call
+from gossipsim.execution.terminal import run_app
 
 def trained(kind):
     x = torch.tensor([1.0, -2.0], requires_grad=True)
@@ -28,7 +28,7 @@ def compare():
     __import__("torch._dynamo")
     print(deferred == list(map(trained, kinds)))
 
-call(compare)
+run_app(compare)
 """
 
 

@@ -80,7 +80,7 @@ def small() -> dict[str, Any]:
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("processes", [1, 2])
-def test_a_disk_that_fills_up(processes: int, place: Workplace) -> None:
+def test_full_disk_fails_runs_and_keeps_results(processes: int, place: Workplace) -> None:
     def body() -> None:
         outcome = place.run(spoiling("nothing", "fill", "no more"), processes=processes)
         failed(outcome, "cannot be written (No space left on device): free some space", "wf/exp_0001/runs", count=2)
@@ -97,7 +97,7 @@ def test_a_disk_that_fills_up(processes: int, place: Workplace) -> None:
 
 
 @pytest.mark.slow
-def test_a_disk_that_fills_up_under_torchrun(place: Workplace) -> None:
+def test_full_disk_fails_torchrun_job(place: Workplace) -> None:
     """The job ends; what it had before is there, and is not run again."""
 
     def body() -> None:
@@ -120,7 +120,7 @@ def test_a_disk_that_fills_up_under_torchrun(place: Workplace) -> None:
     mounted(body, "256k")
 
 
-def test_results_that_do_not_fit(place: Workplace) -> None:
+def test_oversized_results_fail_the_run(place: Workplace) -> None:
     """Parameters of 1.2 MB."""
 
     def body() -> None:
@@ -133,7 +133,7 @@ def test_results_that_do_not_fit(place: Workplace) -> None:
     mounted(body, "800k")
 
 
-def test_a_limit_of_file_sizes(place: Workplace) -> None:
+def test_file_size_limit_fails_the_run(place: Workplace) -> None:
     def body() -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, (20_000, 20_000))
         outcome = place.run(config(seeds=[0, 1]) | {"network": {"nodes": 600}})
@@ -143,7 +143,7 @@ def test_a_limit_of_file_sizes(place: Workplace) -> None:
     elsewhere(body)
 
 
-def test_a_disk_that_becomes_write_protected(place: Workplace) -> None:
+def test_read_only_disk_fails_runs_and_keeps_results(place: Workplace) -> None:
     def body() -> None:
         outcome = place.run(spoiling("nothing", "write-protect"))
         failed(outcome, "cannot be written (Read-only file system): make it writable", "wf/exp_0001/runs")
@@ -164,7 +164,7 @@ def test_a_disk_that_becomes_write_protected(place: Workplace) -> None:
     mounted(body)
 
 
-def test_somebody_without_permission(place: Workplace) -> None:
+def test_user_without_permission_is_refused(place: Workplace) -> None:
     if os.geteuid() != 0:
         pytest.skip("becoming somebody else takes root")
     assert place.run(small()).code == 0
@@ -188,14 +188,14 @@ def test_somebody_without_permission(place: Workplace) -> None:
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("processes", [1, 2])
-def test_a_run_that_is_removed_while_it_is_under_way(processes: int, place: Workplace) -> None:
+def test_removing_a_running_run_is_reported(processes: int, place: Workplace) -> None:
     outcome = place.run(spoiling("nothing", "remove the run", "no more"), processes=processes)
     failed(outcome, "was removed or replaced during the run", "exp_0001/runs")
     assert statuses() == ["complete", "complete"]
 
 
 @pytest.mark.parametrize("processes", [1, 2])
-def test_an_experiment_that_is_removed_while_it_is_under_way(processes: int, place: Workplace) -> None:
+def test_removing_a_running_experiment_is_reported(processes: int, place: Workplace) -> None:
     outcome = place.run(spoiling("remove the experiment", "no more"), processes=processes)
     failed(outcome, "was removed or replaced during the run", "wf/exp_0001", count=2)
     assert outcome.err.startswith("wf/exp_0001: was removed or replaced")
@@ -203,7 +203,7 @@ def test_an_experiment_that_is_removed_while_it_is_under_way(processes: int, pla
 
 
 @pytest.mark.parametrize("name", ["wf", "wf/exp_0001/.lock/x", "wf/exp_0001/config.json/x"])
-def test_something_in_the_way_before_the_first_run(name: str, place: Workplace) -> None:
+def test_file_blocking_the_experiment_is_refused(name: str, place: Workplace) -> None:
     if name != "wf":
         assert place.run(small()).code == 0
         (place.folder / name).parent.unlink(missing_ok=True)
@@ -215,7 +215,7 @@ def test_something_in_the_way_before_the_first_run(name: str, place: Workplace) 
     assert "move the existing file or folder" in line
 
 
-def test_a_file_in_the_place_of_a_run(place: Workplace) -> None:
+def test_file_blocking_a_run_directory_fails_the_run(place: Workplace) -> None:
     assert place.run(config(seeds=[0, 1])).code == 0
     first, _ = sorted(path.parent for path in Path("wf").rglob("run.json"))
     shutil.rmtree(first)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from gossipsim.cli.bench.measuring import machine
+from gossipsim.cli.bench.measuring import describe_bench_machine
 from gossipsim.execution.terminal import NEEDS_UNIX
 from tests.cli.conftest import Workplace
 from tests.helpers import config
@@ -24,11 +24,11 @@ main()
 """
 
 
-def test_macos(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commands_work_without_linux_only_functions(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ON_LINUX_ONLY:
         monkeypatch.delattr(os, name, raising=False)
     assert f"{os.cpu_count()} usable of {os.cpu_count()}" in place.call("doctor").out
-    assert machine()["cores"] == os.cpu_count()
+    assert describe_bench_machine()["cores"] == os.cpu_count()
     outcome = place.run(config(), processes="auto")
     assert outcome.code == 0, outcome
     assert place.call("plan", "c.json").code == 0
@@ -36,7 +36,7 @@ def test_macos(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-def test_windows(place: Workplace) -> None:
+def test_run_on_windows_asks_for_unix(place: Workplace) -> None:
     """Runs are for other systems; what reads their results is tested in tests/results/test_without_torch.py."""
     place.write("c.json", config())
     environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])}

@@ -60,7 +60,7 @@ def test_further_seeds_are_added(place: Workplace, monkeypatch: pytest.MonkeyPat
     assert place.experiments() == ["exp_0001", "exp_0002"], "the same configuration begins a new one, as ever"
 
 
-def test_other_values_are_other_cells(place: Workplace) -> None:
+def test_new_swept_values_add_cells(place: Workplace) -> None:
     """Neither configuration sweeps what they differ in."""
     assert place.run(config(), "--seeds", "0:2").code == 0
     before = files()
@@ -74,7 +74,7 @@ def test_other_values_are_other_cells(place: Workplace) -> None:
     assert len({row["key"] for row in rows()}) == 8
 
 
-def test_specs_of_one_name_are_told_apart(place: Workplace) -> None:
+def test_specs_with_the_same_name_get_distinct_labels(place: Workplace) -> None:
     for lr in (0.1, 0.2):
         optimizer = with_params(SGD, lr=lr) | {"name": "SGD"}
         assert place.run(config(optimizer=optimizer), *(SAME_EXPERIMENT if lr > 0.1 else ())).code == 0
@@ -129,7 +129,7 @@ def test_a_label_stands_for_one_method(part: str, first: Any, second: Any, place
     assert len(shown) == len(methods), "in tables and exports, too"
 
 
-def test_specs_of_one_name_in_one_sweep_are_told_apart(place: Workplace) -> None:
+def test_swept_specs_with_the_same_name_get_distinct_labels(place: Workplace) -> None:
     place.write("two.py", TWO)
     strategies = [{"class": f"two.{name}", "name": "ours"} for name in ("First", "Second")]
     content = config(grid={"strategy": strategies, "network.nodes": [3, 4]})
@@ -168,7 +168,7 @@ def test_a_whole_optimizer_that_is_swept_has_its_label_in_every_table(place: Wor
         ({"steps": None, "epochs": 3}, {"steps": None, "epochs": 8}, {"strategy": "gossipsim.strategies.ADPSGD"}),
     ],
 )
-def test_a_longer_run_goes_on_where_the_finished_one_stopped(
+def test_longer_run_continues_the_finished_one(
     short: dict[str, Any], long: dict[str, Any], changes: dict[str, Any], place: Workplace
 ) -> None:
     """With the bytes of one that was that long from the start, and nothing of the shorter one changes."""
@@ -185,7 +185,7 @@ def test_a_longer_run_goes_on_where_the_finished_one_stopped(
     assert found.timing[0] == first.timing[0]
 
 
-def test_a_longer_run_that_was_killed_as_it_began(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_longer_run_resumes_after_interrupt_at_its_start(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     assert place.run(trained(steps=6)).code == 0
     before = files()
 
@@ -193,7 +193,7 @@ def test_a_longer_run_that_was_killed_as_it_began(place: Workplace, monkeypatch:
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patched:
-        patched.setattr("gossipsim.execution.local.simulate", stop)
+        patched.setattr("gossipsim.execution.local.simulate_run", stop)
         assert place.run(trained(steps=9), *SAME_EXPERIMENT).code == 130
     assert files().items() >= before.items()
     assert [run.status for run in gossipsim.load("wf").runs] == ["interrupted", "complete"]
@@ -211,7 +211,7 @@ def test_a_longer_run_that_was_killed_as_it_began(place: Workplace, monkeypatch:
         ({}, SGD | {"schedule": SCHEDULE}, "the shorter runs have a different optimizer.schedule"),
     ],
 )
-def test_why_a_longer_run_begins_at_the_start(
+def test_longer_run_reports_why_it_restarts(
     short: dict[str, Any], long: dict[str, Any], why: str, place: Workplace
 ) -> None:
     assert place.run(trained(steps=6, **short)).code == 0
@@ -225,7 +225,7 @@ def test_why_a_longer_run_begins_at_the_start(
 
 
 @pytest.mark.parametrize("part", ["optimizer", "topology", "merge"])
-def test_a_longer_run_whose_start_may_depend_on_its_length(part: str, place: Workplace) -> None:
+def test_longer_run_with_length_dependent_parts_matches_a_fresh_one(part: str, place: Workplace) -> None:
     def history(steps: int, *options: str) -> Any:
         content = trained(steps=steps, merge=part == "merge")
         if part == "optimizer":
@@ -240,7 +240,7 @@ def test_a_longer_run_whose_start_may_depend_on_its_length(part: str, place: Wor
     assert history(16, *SAME_EXPERIMENT) == history(16, "--new")
 
 
-def test_a_state_that_cannot_be_had_is_missed_by_longer_runs_only(place: Workplace) -> None:
+def test_unsavable_state_affects_only_longer_runs(place: Workplace) -> None:
     own = """from gossipsim.strategies import LocalThenGossip
 class Secretive(LocalThenGossip):
     def state_dict(self):
@@ -256,7 +256,7 @@ class Secretive(LocalThenGossip):
 
 
 @pytest.mark.parametrize("options", [(), SAME_EXPERIMENT])
-def test_what_decides_no_result_runs_nothing_again(options: Sequence[Any], place: Workplace) -> None:
+def test_changes_outside_the_key_rerun_nothing(options: Sequence[Any], place: Workplace) -> None:
     content = config(seeds=[0, 1])
     assert place.run(content).code == 0
     before = files()
@@ -275,7 +275,7 @@ def test_what_decides_no_result_runs_nothing_again(options: Sequence[Any], place
     assert place.experiments() == ["exp_0001", "exp_0002"], "the same configuration begins a new one, as ever"
 
 
-def test_results_that_no_list_has_are_found(place: Workplace) -> None:
+def test_results_missing_from_resolved_json_are_found(place: Workplace) -> None:
     assert place.run(config(seeds=[0, 1, 2])).code == 0
     path = Path("wf/exp_0001/resolved.json")
     listed = json.loads(path.read_text())
@@ -284,7 +284,7 @@ def test_results_that_no_list_has_are_found(place: Workplace) -> None:
     assert [row["seed"] for row in rows()] == ["2", "0", "1", "3"]
 
 
-def test_two_names_for_one_run_keep_their_places(place: Workplace) -> None:
+def test_two_names_for_one_run_keep_their_directories(place: Workplace) -> None:
     content = config(seeds=[0])
     content["tasks"][0]["optimizers"] = [SGD | {"name": "a"}, SGD | {"name": "b"}]
     assert place.run(content).code == 0

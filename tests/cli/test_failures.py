@@ -50,7 +50,7 @@ def check(place: Workplace, content: Config, processes: int, kind: str, message:
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(("processes", "node", "rank"), [(1, None, 0), (2, None, 1), (4, 3, 3)])
-def test_a_strategy_that_raises(processes: int, node: int | None, rank: int, place: Workplace) -> None:
+def test_strategy_error_fails_the_run(processes: int, node: int | None, rank: int, place: Workplace) -> None:
     content = breaking("raise")
     outcome = place.run(content, processes=processes)
     assert outcome.code == 1
@@ -67,7 +67,7 @@ def test_a_strategy_that_raises(processes: int, node: int | None, rank: int, pla
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("processes", [1, 4])
-def test_an_optimizer_that_raises_on_one_node(processes: int, place: Workplace) -> None:
+def test_optimizer_error_names_its_node(processes: int, place: Workplace) -> None:
     content = config(optimizer={"class": "mine.StopsAtNodeThree", "params": {"lr": 0.1}})
     content["tasks"][0]["optimizers"].append(SGD)
     error = check(place, content, processes, "ArithmeticError", "optimizer gave up")
@@ -76,7 +76,7 @@ def test_an_optimizer_that_raises_on_one_node(processes: int, place: Workplace) 
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("processes", [1, 4])
-def test_a_model_that_raises_on_one_node(processes: int, place: Workplace) -> None:
+def test_model_error_names_its_node(processes: int, place: Workplace) -> None:
     content = config(model="mine.GivesUp")
     content["tasks"][0]["models"].append("gossipsim.models.Vector")
     error = check(place, content, processes, "LookupError", "model gave up")
@@ -95,7 +95,7 @@ def test_a_model_that_raises_on_one_node(processes: int, place: Workplace) -> No
         ("mute", 4, "Mute: no error message (ValueError in __str__)"),
     ],
 )
-def test_a_rank_that_dies(how: str, processes: int, message: str, place: Workplace) -> None:
+def test_dead_rank_fails_the_run(how: str, processes: int, message: str, place: Workplace) -> None:
     started = time.monotonic()
     outcome = place.run(breaking(how), processes=processes)
     assert time.monotonic() - started < 20
@@ -111,14 +111,14 @@ def test_a_rank_that_dies(how: str, processes: int, message: str, place: Workpla
     assert failed["error"]["node"] == (3 if processes == 4 else None)
 
 
-def test_several_jobs_at_a_time_and_one_of_them_fails(place: Workplace) -> None:
+def test_failure_spares_concurrent_runs(place: Workplace) -> None:
     outcome = place.run(breaking("raise"), "--jobs", "2", "--seeds", "0:2")
     assert outcome.code == 1
     assert sorted(record["status"] for record in place.records()) == ["complete", "complete", "failed", "failed"]
     assert "4/4" in outcome.out
 
 
-def test_ranks_that_cannot_be_started(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_to_start_ranks_is_reported(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     started = []
 
     def start(process: Any, *, begin: Any = multiprocessing.context.ForkProcess.start) -> None:
@@ -138,9 +138,7 @@ def test_ranks_that_cannot_be_started(place: Workplace, monkeypatch: pytest.Monk
         assert process.exitcode == -signal.SIGKILL
 
 
-def test_a_report_that_cannot_be_made_does_not_spoil_the_results(
-    place: Workplace, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_report_failure_keeps_the_results(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(directory: Path, **_: object) -> None:
         raise OSError(f"no font for {directory}")
 
@@ -155,7 +153,7 @@ def test_a_report_that_cannot_be_made_does_not_spoil_the_results(
 @pytest.mark.parametrize("processes", [1, 4])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.slow
-def test_an_interrupted_run_says_so_and_leaves_nobody_behind(
+def test_interrupt_is_recorded_and_leaves_no_process(
     number: int, processes: int, place: Workplace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gossipsim.world.stopping.PATIENCE", 0.5)

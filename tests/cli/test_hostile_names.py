@@ -33,7 +33,7 @@ def _tree(folder: Path) -> set[str]:
 
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", NAMES.values(), ids=NAMES)
-def test_nothing_is_written_elsewhere(place: Workplace, name: str) -> None:
+def test_names_cannot_write_outside_the_workflow(place: Workplace, name: str) -> None:
     specs = [each | {"name": name} for each in (QUADRATIC, {"class": "gossipsim.models.Vector"}, SGD)]
     content = config(*specs)
     place.write("c.json", content)
@@ -54,7 +54,7 @@ def test_nothing_is_written_elsewhere(place: Workplace, name: str) -> None:
 @pytest.mark.parametrize(
     "name", ["../escaped", "/tmp/gossipsim_escaped", "..", ".hidden", "a/b", "a\0b", "a\nb", "x" * 101, ""]
 )
-def test_the_name_of_an_experiment_is_that_of_a_folder(place: Workplace, name: str) -> None:
+def test_experiment_name_must_be_a_folder_name(place: Workplace, name: str) -> None:
     content = config(name=name)
     del content["workflow"]
     (line,) = place.refused(content)
@@ -62,7 +62,7 @@ def test_the_name_of_an_experiment_is_that_of_a_folder(place: Workplace, name: s
     assert line.startswith(f"c.json:{line_of_name}: name: expected a valid folder name")
 
 
-def test_results_of_others_do_not_lead_elsewhere(place: Workplace) -> None:
+def test_run_directories_cannot_leave_the_experiment(place: Workplace) -> None:
     assert place.run(config()).code == 0
     resolved = place.folder / "wf" / "exp_0001" / "resolved.json"
     text = resolved.read_text()
@@ -76,7 +76,7 @@ def test_results_of_others_do_not_lead_elsewhere(place: Workplace) -> None:
         assert f"resolved.json: '{elsewhere}' is not a folder of this experiment" in outcome.err
 
 
-def test_gates_of_any_name_are_judged(place: Workplace) -> None:
+def test_gates_with_any_name_are_evaluated(place: Workplace) -> None:
     gate = {"name": "[/red] | <b>", "metric": "train_loss", "threshold": 1e9}
     place.write("c.json", config(gates=[gate]))
     outcome = place.call("check", "c.json", "--processes", 1)

@@ -104,13 +104,13 @@ MISTAKES: dict[str, tuple[dict[str, Any], str, str]] = {
 
 
 @pytest.mark.parametrize("name", MISTAKES)
-def test_one_line_for_every_mistake(name: str, place: Workplace) -> None:
+def test_link_errors_are_one_line_each(name: str, place: Workplace) -> None:
     content, text, message = MISTAKES[name]
     (line,) = place.refused(content)
     assert line.startswith(f"c.json:{place.line(text)}: network.links{message}"), line
 
 
-def test_sweeps(place: Workplace) -> None:
+def test_links_can_be_swept(place: Workplace) -> None:
     """Of a parameter, of the whole with and without, and from the command line."""
     swept = _with_links(latency=0.5) | {"grid": {"network.links.params.drop": [0, 0.1, 0.3]}}
     outcome = place.run(swept)
@@ -133,7 +133,7 @@ def test_sweeps(place: Workplace) -> None:
     assert (resolved["class"], resolved["params"]) == (CLASS, {"drop": 0.5})
 
 
-def test_without_links_the_key_of_a_run_stays(place: Workplace) -> None:
+def test_run_key_is_unchanged_without_links(place: Workplace) -> None:
     """A network without links is no other run for it."""
     assert place.run(config()).code == 0
     assert place.run(config(network=config()["network"] | {"links": None}), "--new").code == 0

@@ -31,7 +31,7 @@ def experiment(known: bool = False, **more: Any) -> Config:
     return whole | {"selection": {"metric": "val_margin"}, "targets": {"test_margin": [0.5]}} | more
 
 
-def test_a_metric_that_is_to_select_or_be_reached_needs_a_direction(place: Workplace) -> None:
+def test_selection_and_target_metrics_need_a_direction(place: Workplace) -> None:
     place.write("margins.py", MARGIN)
     errors = place.refused(experiment())
     assert [error.partition(": ")[2].partition(":")[0] for error in errors] == [
@@ -44,7 +44,7 @@ def test_a_metric_that_is_to_select_or_be_reached_needs_a_direction(place: Workp
 
 
 @pytest.mark.parametrize("said", [{"known": True}, {"metrics": {"margin": "max"}}])
-def test_either_way_to_say_it_will_do(said: dict[str, object], place: Workplace) -> None:
+def test_metric_direction_can_be_declared_in_either_form(said: dict[str, object], place: Workplace) -> None:
     place.write("margins.py", MARGIN)
     assert place.run(experiment(**said)).code == 0
     header, *rows = (place.folder / "wf/exp_0001/results.csv").read_text().splitlines()
@@ -63,7 +63,7 @@ def test_a_change_of_direction_runs_nothing_again(place: Workplace) -> None:
     assert ["lr=0.0001" in row for row in chosen] == [True]
 
 
-def test_what_is_wrong_with_a_class_is_told_before_the_run(place: Workplace) -> None:
+def test_invalid_metric_class_is_refused_before_the_run(place: Workplace) -> None:
     base = config(DIGITS, "gossipsim.models.LogisticRegression", SGD)
     metrics = {
         "c": "collections.Counter",
@@ -96,7 +96,7 @@ def test_a_metric_that_does_not_fit_the_task_is_refused_before_the_run(place: Wo
         assert error.endswith(f"; use torchmetrics.classification.{name}")
 
 
-def test_a_metric_of_ones_own_can_be_logged(place: Workplace) -> None:
+def test_user_metric_can_be_logged(place: Workplace) -> None:
     place.write("margins.py", MARGIN)
     content = experiment(known=True)
     content["trainer"]["params"]["log"] = {"test_margin": 1, "test_marign": 1}
@@ -107,7 +107,7 @@ def test_a_metric_of_ones_own_can_be_logged(place: Workplace) -> None:
     assert "log: the task has no test_marign" in summary
 
 
-def test_an_optimizer_is_tuned_by_what_a_target_costs(place: Workplace) -> None:
+def test_optimizer_is_tuned_by_target_cost(place: Workplace) -> None:
     """Both learning rates end at the optimum; the larger one is there first."""
     tuned = {"class": "torch.optim.SGD", "tune": {"lr": [0.2, 0.9]}}
     base = config(optimizer=tuned, nodes=1, trainer={"steps": 300, "batch_size": None, "eval_every": 1})

@@ -29,7 +29,7 @@ def _stamps(place: Workplace, experiment: str = "exp_0001") -> dict[str, int]:
     return {path.parent.name: path.stat().st_mtime_ns for path in sorted(files, key=lambda path: path.stat().st_mtime)}
 
 
-def test_overrides_and_seeds(place: Workplace) -> None:
+def test_set_and_seeds_override_the_config(place: Workplace) -> None:
     arguments = ["--set", "trainer.params.steps=3", "--set", "strategy=gossipsim.strategies.GradientTracking"]
     outcome = place.run(config(), *arguments, "--seeds", "1:3", "--workflow", "elsewhere")
     assert outcome.code == 0
@@ -41,13 +41,13 @@ def test_overrides_and_seeds(place: Workplace) -> None:
     assert json.loads((place.folder / "elsewhere/exp_0001/env.json").read_text())["command"]
 
 
-def test_the_configuration_as_an_option(place: Workplace) -> None:
+def test_config_can_be_given_as_an_option(place: Workplace) -> None:
     place.write("c.json", config())
     assert place.call("run", "--config", "c.json", "--processes", "1").code == 0
     assert place.experiments() == ["exp_0001"]
 
 
-def test_exp_id_skips_what_has_a_result(place: Workplace) -> None:
+def test_exp_id_skips_finished_runs(place: Workplace) -> None:
     assert place.run(config(seeds=[0, 1])).code == 0
     before = _stamps(place)
     again = place.run(config(seeds=[0, 1]), "--exp-id", "1")
@@ -64,7 +64,7 @@ def test_exp_id_skips_what_has_a_result(place: Workplace) -> None:
     assert place.experiments() == ["exp_0001"]
 
 
-def test_a_key_that_differs_is_another_run(place: Workplace) -> None:
+def test_changed_key_makes_a_new_run(place: Workplace) -> None:
     place.run(config())
     before = _stamps(place)
     outcome = place.run(config(), "--exp-id", "1", "--set", "trainer.params.steps=7")
@@ -73,7 +73,7 @@ def test_a_key_that_differs_is_another_run(place: Workplace) -> None:
     assert [run.summary["steps"] for run in gossipsim.load("wf/exp_0001").runs] == [7, 6]
 
 
-def test_a_new_experiment_begins_when_all_is_there_or_when_asked_for(place: Workplace) -> None:
+def test_new_experiment_starts_if_finished_or_requested(place: Workplace) -> None:
     said = "wf/exp_0001 already has results of all these runs; to use them, add --exp-id 1"
     assert [said in place.run(config()).out for _ in range(2)] == [False, True]
     assert place.experiments() == ["exp_0001", "exp_0002"]
@@ -148,7 +148,7 @@ def test_processes_and_jobs_do_not_change_a_byte(place: Workplace) -> None:
                 assert found.read_bytes() == wanted.read_bytes(), found
 
 
-def test_what_changed_between_two_experiments_of_one_process_is_seen(place: Workplace) -> None:
+def test_changes_between_experiments_in_one_process_are_detected(place: Workplace) -> None:
     """Two folders with a my_task.py each, as in a notebook: no task of the first is left in a cache."""
     for dim in (3, 7):
         source = f"""
@@ -183,7 +183,7 @@ def test_plan_shows_cells_and_their_cost(place: Workplace) -> None:
     assert place.call("plan", "c.json", "--seeds", "x").code == 2
 
 
-def test_a_misspelt_target_is_told(place: Workplace) -> None:
+def test_misspelled_target_warns(place: Workplace) -> None:
     (error,) = place.refused(config(targets={"train_loss": [0.1], "consensos": [0.1]}))
     assert "targets.consensos: " in error
     assert "(did you mean 'consensus'?)" in error

@@ -77,7 +77,7 @@ def called(output: Callable[[], None], *arguments: object) -> tuple[int | None, 
         (both_full, ""),
     ],
 )
-def test_runs_go_on(output: Callable[[], None], told: str, processes: int, place: Workplace) -> None:
+def test_runs_continue_without_stdout(output: Callable[[], None], told: str, processes: int, place: Workplace) -> None:
     path = place.write("c.json", config(seeds=[0, 1]))
     assert called(output, "run", path, "--processes", processes) == (0, told)
     assert [record["status"] for record in place.records()] == ["complete", "complete"]
@@ -87,7 +87,7 @@ def test_runs_go_on(output: Callable[[], None], told: str, processes: int, place
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize("output", [full, left, closed, both_full])
-def test_a_strategy_that_prints(output: Callable[[], None], processes: int, place: Workplace) -> None:
+def test_printing_strategy_survives_broken_stdout(output: Callable[[], None], processes: int, place: Workplace) -> None:
     """Nor does it print into files that have taken the place of closed streams."""
     path = place.write("c.json", config(strategy="mine.Speaks"))
     code, errors = called(output, "run", path, "--processes", processes)
@@ -101,7 +101,7 @@ def test_a_strategy_that_prints(output: Callable[[], None], processes: int, plac
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize(("output", "told"), [(full, f"{TAKES_NO_MORE} (No space left on device)\n"), (left, "")])
 @pytest.mark.parametrize("command", ["schema", "doctor", "topology", "plan", "run"])
-def test_what_was_asked_for_and_cannot_be_printed(
+def test_commands_fail_if_their_output_cannot_be_written(
     output: Callable[[], None], told: str, command: str, place: Workplace
 ) -> None:
     path = place.write("c.json", config())
@@ -109,12 +109,12 @@ def test_what_was_asked_for_and_cannot_be_printed(
     assert called(output, command, *arguments) == (1, told)
 
 
-def test_a_mistake_that_cannot_be_told(place: Workplace) -> None:
+def test_usage_error_keeps_its_exit_code_without_stderr(place: Workplace) -> None:
     assert called(both_full, "run", place.write("c.json", config(seed=1))) == (2, "")
     assert called(both_full, "rum") == (2, "")
 
 
-def test_a_working_directory_that_was_removed(place: Workplace) -> None:
+def test_removed_working_directory_is_reported(place: Workplace) -> None:
     path = place.write("c.json", config())
 
     def removed() -> None:
@@ -127,13 +127,13 @@ def test_a_working_directory_that_was_removed(place: Workplace) -> None:
         assert (code, told) == (2, "the working directory has been removed; change to an existing one\n")
 
 
-def test_letters_that_a_terminal_does_not_have(place: Workplace) -> None:
+def test_unencodable_output_is_escaped(place: Workplace) -> None:
     path = place.write("c.json", config() | {"name": "λ"})
     assert called(ascii_only, "run", path, "--processes", 1) == (0, "")
     assert r"\u03bb: 1 run" in Path("stdout").read_text(encoding="ascii")
 
 
-def test_letters_that_names_of_files_cannot_have() -> None:
+def test_unencodable_file_name_is_reported() -> None:
     refusal = pytest.raises(CannotWrite, match=r"wf: cannot be written \(file names on this system cannot contain 'λ'")
     with refusal, writing(Path("wf")):
         "λ".encode("ascii")

@@ -65,7 +65,7 @@ def test_both_versions_in_one_experiment_are_two_cells(place: Workplace) -> None
 def test_results_from_before_code_was_in_keys_are_kept(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     place.write("half.py", HALF)
     with monkeypatch.context() as then:
-        then.setattr(_Planner, "code", lambda self, specs: {})
+        then.setattr(_Planner, "hash_own_code", lambda self, specs: {})
         assert place.run(half(0, 1)).code == 0
     before = place.records()
     next(iter(Path("wf").rglob("run.json"))).unlink()
@@ -74,7 +74,7 @@ def test_results_from_before_code_was_in_keys_are_kept(place: Workplace, monkeyp
     assert "changed since" not in place.run(half(0, 1)).out, "nothing is known of the code of then"
 
 
-def test_results_that_an_edit_does_not_concern_are_kept(place: Workplace) -> None:
+def test_results_unaffected_by_an_edit_are_kept(place: Workplace) -> None:
     place.write(
         "half.py", HALF + "\n\nclass Whole(Half):\n    def round(self, nodes, mix):\n        raise ValueError\n"
     )

@@ -11,7 +11,7 @@ from torch import nn
 
 import gossipsim
 from gossipsim.builder import Parts
-from gossipsim.execution.preview import kind_of
+from gossipsim.execution.preview import compute_cost_key
 from tests.cli.conftest import Workplace
 from tests.helpers import DIGITS, SGD, config
 
@@ -26,7 +26,7 @@ def _plan(place: Workplace, content: Any, *arguments: Any) -> dict[str, Any]:
     return found
 
 
-def test_memory_rounds_and_bytes_by_hand(place: Workplace) -> None:
+def test_plan_matches_known_memory_rounds_and_bytes(place: Workplace) -> None:
     """Adam on two processes of two nodes each: 4 rows, two moments and a step count per node; tracking keeps 2 rows."""
     tracking = {"class": "gossipsim.strategies.GradientTracking"}
     adam = {"class": "torch.optim.Adam"}
@@ -44,7 +44,7 @@ def test_memory_rounds_and_bytes_by_hand(place: Workplace) -> None:
     assert cell["cost"]["seconds"] is found["seconds"] is None
 
 
-def test_the_memory_of_many_rows_is_known_from_fewer(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plan_extrapolates_memory_from_fewer_nodes(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     content = config(
         task=DIGITS,
         model="gossipsim.models.LogisticRegression",
@@ -79,7 +79,7 @@ def test_planned_steps_rounds_and_bytes_are_those_of_the_run(place: Workplace) -
     assert cell["cost"]["bytes_sent"] == last["bytes_sent"]
 
 
-def test_what_exists_is_counted(place: Workplace) -> None:
+def test_plan_counts_finished_runs(place: Workplace) -> None:
     content = config(seeds=[0, 1], grid={"optimizer.params.lr": [0.05, 0.1]})
     assert place.run(content, "--set", "optimizer.params.lr=0.05").code == 0
     assert [(c["complete"], c["missing"]) for c in _plan(place, content, "--no-time")["cells"]] == [(0, 2), (0, 2)]
@@ -105,7 +105,7 @@ def test_a_measurement_is_shared_by_runs_of_one_kind(place: Workplace) -> None:
     from gossipsim.config import plan
 
     def kinds(grid: dict[str, list[Any]]) -> int:
-        return len({kind_of(run) for run in plan(config(grid=grid)).runs})
+        return len({compute_cost_key(run) for run in plan(config(grid=grid)).runs})
 
     same = {"network.topology": ["gossipsim.network.ring", "gossipsim.network.star"], "optimizer.params.lr": [1, 2]}
     assert kinds(same | {"trainer.params.steps": [1, 2]}) == 1
@@ -121,7 +121,7 @@ def test_a_strategy_that_breaks_does_not_end_the_plan(place: Workplace) -> None:
     assert "1 of 1 runs pending. Nothing was run or written." in outcome.out
 
 
-def test_candidates_are_told(place: Workplace) -> None:
+def test_plan_lists_candidates(place: Workplace) -> None:
     tasks = [
         {"task": "gossipsim.tasks.QuadraticTask", "models": ["gossipsim.models.Vector"], "optimizers": [ADAM, SGD]}
     ]
@@ -141,14 +141,14 @@ def test_candidates_are_told(place: Workplace) -> None:
     ]
 
 
-def test_a_selection_among_nothing_warns(place: Workplace) -> None:
+def test_selection_without_candidates_warns(place: Workplace) -> None:
     found = _plan(place, config(selection={"metric": "distance"}), "--no-time")
     (warning,) = found["warnings"]
     where = f"c.json:{place.line('selection')}: selection"
     assert warning == f"{where}: no optimizer has 'tune', so nothing is selected"
 
 
-def test_a_dry_run_as_json(place: Workplace) -> None:
+def test_dry_run_prints_json(place: Workplace) -> None:
     place.write("c.json", config(seeds=[0, 1]))
     found = json.loads(place.call("run", "c.json", "--dry-run", "--json").out)
     assert [(run["seed"], run["status"], run["to_do"]) for run in found["runs"]] == [
@@ -183,7 +183,7 @@ def test_seeds_are_common_random_numbers_across_cells(place: Workplace) -> None:
     assert len(ends) == 8
 
 
-def test_a_round_of_a_million_steps_is_not_tried_as_a_whole(place: Workplace) -> None:
+def test_plan_shortens_very_long_rounds(place: Workplace) -> None:
     strategy = {"class": "gossipsim.strategies.DiLoCo", "params": {"local_steps": 1_000_000, "over": "graph"}}
     (cell,) = _plan(place, config(strategy=strategy, trainer={"steps": 3_000_000}))["cells"]
     assert cell["cost"]["rounds"] == 3

@@ -42,7 +42,7 @@ def results(place: Workplace, experiment: int) -> dict[str, bytes]:
 
 
 @pytest.mark.slow
-def test_a_group_of_ranks_per_size(place: Workplace, forked: list[Ranks]) -> None:
+def test_pool_forks_one_group_per_size(place: Workplace, forked: list[Ranks]) -> None:
     content = config(grid={"strategy": ["gossipsim.strategies.LocalThenGossip"], "network.nodes": [2, 3]}, seeds=[0, 1])
     assert place.run(content).code == 0
     descriptors = len(os.listdir("/proc/self/fd"))
@@ -63,7 +63,7 @@ def test_small_tasks_of_all_runs_are_shared(place: Workplace, forked: list[Ranks
     assert len(forked) == 1
 
 
-def test_two_jobs_of_one_process(place: Workplace, forked: list[Ranks]) -> None:
+def test_pool_runs_two_jobs_with_one_rank_each(place: Workplace, forked: list[Ranks]) -> None:
     assert place.run(config(), "--seeds", "0:6").code == 0
     assert place.run(config(), "--seeds", "0:6", "--new", "--jobs", "2").code == 0
     assert [ranks.size for ranks in forked] == [1, 1]
@@ -73,7 +73,7 @@ def test_two_jobs_of_one_process(place: Workplace, forked: list[Ranks]) -> None:
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("how", ["raise", "kill"])
-def test_a_failure_costs_one_group(how: str, place: Workplace, forked: list[Ranks]) -> None:
+def test_failure_replaces_one_group(how: str, place: Workplace, forked: list[Ranks]) -> None:
     content = config(strategy={"class": "mine.Breaks"}, grid={"strategy.params.how": ["not", how, "never"]})
     assert place.run(content, processes=4).code == 1
     statuses = {record["swept"]["strategy.params.how"]: record["status"] for record in place.records()}
@@ -84,7 +84,7 @@ def test_a_failure_costs_one_group(how: str, place: Workplace, forked: list[Rank
 
 @pytest.mark.slow
 @pytest.mark.parametrize("jobs", [1, 2])
-def test_ctrl_c_between_two_runs_keeps_what_is_finished(
+def test_ctrl_c_between_runs_keeps_finished_runs(
     jobs: int, place: Workplace, forked: list[Ranks], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def ended(display: Display, *arguments: Any, end: Any = Display.ended) -> None:
@@ -107,7 +107,7 @@ def test_ctrl_c_between_two_runs_keeps_what_is_finished(
 
 
 @pytest.mark.slow
-def test_jobs_auto(place: Workplace, forked: list[Ranks], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_jobs_auto_fills_the_cores(place: Workplace, forked: list[Ranks], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(4)))
     assert place.run(config(), "--seeds", "0:4", "--jobs", "auto", processes=2).code == 0
     assert [ranks.size for ranks in forked] == [2, 2]

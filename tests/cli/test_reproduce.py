@@ -46,7 +46,7 @@ def extra(strategy: str) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("strategy", "verdict"), [("gossipsim.strategies.EXTRA", "PASS"), ("broken.Forgetful", "FAIL")]
 )
-def test_a_claim_fails_where_the_algorithm_is_broken(place: Workplace, strategy: str, verdict: str) -> None:
+def test_claim_fails_for_a_broken_algorithm(place: Workplace, strategy: str, verdict: str) -> None:
     place.write("broken.py", BROKEN)
     place.write("paper.json", extra(strategy))
     outcome = place.call("reproduce", "paper.json", "--json")
@@ -64,7 +64,7 @@ def test_a_known_failure_is_shown_without_an_error_exit(place: Workplace) -> Non
     assert (outcome.code, json.loads(outcome.out)[0]["verdict"]) == (0, "FAIL")
 
 
-def test_graphs_are_judged_without_a_run(place: Workplace) -> None:
+def test_graph_claims_need_no_run(place: Workplace) -> None:
     outcome = place.call("reproduce", "exponential", "--output", "papers.md")
     assert outcome.code == 0, outcome.out + outcome.err
     assert "Exponential Graph" in outcome.out
@@ -90,13 +90,13 @@ def test_a_paper_that_cannot_run_here_does_not_stop_the_others(
     assert verdicts["exponential"]["verdict"] == "PASS"
 
 
-def test_list(place: Workplace) -> None:
+def test_reproduce_lists_all_papers(place: Workplace) -> None:
     assert len(place.call("reproduce", "--list").out.splitlines()) == len(papers())
     listed = json.loads(place.call("reproduce", "--list", "--json").out)
     assert {each["name"] for each in listed} == set(papers())
 
 
-def test_refusals(place: Workplace) -> None:
+def test_reproduce_refuses_unknown_papers_and_configs_without_claims(place: Workplace) -> None:
     outcome = place.call("reproduce", "exponentail")
     assert (outcome.code, outcome.out) == (2, "")
     assert "exponential" in outcome.err
@@ -115,7 +115,7 @@ def test_every_claim_names_its_source_and_is_on_the_page(name: str) -> None:
 
 
 @pytest.mark.slow
-def test_the_papers_in_three_minutes(place: Workplace) -> None:
+def test_papers_reproduce_within_three_minutes(place: Workplace) -> None:
     """With the verdicts that the documentation has.
 
     Three minutes on two cores are 360 s of processor time, the command's and that of the processes it starts. This is

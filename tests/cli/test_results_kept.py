@@ -64,7 +64,7 @@ ASIDE = "the run will be repeated, and its files moved to set_aside"
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize("harm", [truncate, flip, remove])
 @pytest.mark.parametrize("name", ["history.jsonl", "steps.jsonl", "parameters.npz", "summary.json", "timing.jsonl"])
-def test_what_has_changed_is_named_and_run_again(harm: Callable[[Path], str], name: str, place: Workplace) -> None:
+def test_changed_result_is_named_and_run_again(harm: Callable[[Path], str], name: str, place: Workplace) -> None:
     content = config(seeds=SEEDS)
     assert place.run(content).code == 0
     first, second = runs()
@@ -94,7 +94,7 @@ def test_what_has_changed_is_named_and_run_again(harm: Callable[[Path], str], na
 
 
 @pytest.mark.parametrize("name", ["history.jsonl", "run.json", MANIFEST, "summary.json"])
-def test_reports_of_what_cannot_be_read(name: str, place: Workplace) -> None:
+def test_report_warns_about_unreadable_results(name: str, place: Workplace) -> None:
     assert place.run(config(seeds=SEEDS)).code == 0
     first, _ = runs()
     (first / name).write_bytes(b"\0{]\n" + (first / name).read_bytes())
@@ -116,7 +116,7 @@ def test_results_of_earlier_versions_are_trusted_and_counted(place: Workplace) -
     assert outcome.out.count("2 of 2 results have no manifest.json and could not be verified") == 1
 
 
-def test_a_result_is_not_that_of_another_run(place: Workplace) -> None:
+def test_result_of_another_run_is_not_reused(place: Workplace) -> None:
     assert place.run(config(seeds=SEEDS)).code == 0
     first, second = runs()
     (first / MANIFEST).write_bytes((second / MANIFEST).read_bytes())
@@ -158,7 +158,7 @@ def dying(name: str, when: int) -> Callable[[], None]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["replace", "fsync"])
-def test_killed_between_any_two_writes(name: str, place: Workplace) -> None:
+def test_results_survive_a_kill_between_any_two_writes(name: str, place: Workplace) -> None:
     """Of the whole command, from its first file to its last."""
     content = config(seeds=[0])
     assert gossipsim.run(content, workflow="whole").runs[0].status == "complete"
@@ -235,7 +235,7 @@ def test_a_run_whose_launcher_was_killed_is_interrupted(place: Workplace) -> Non
 
 
 @pytest.mark.parametrize("relative", [True, False])
-def test_a_file_that_a_run_reads_decides_its_result(relative: bool, place: Workplace) -> None:
+def test_input_files_enter_the_run_key(relative: bool, place: Workplace) -> None:
     path = "f.npz" if relative else str(place.folder / "f.npz")
 
     def write(value: float) -> None:
@@ -266,7 +266,7 @@ def test_keys_of_configurations_without_files_stay(place: Workplace) -> None:
     assert plan(absent).runs[0].files == {}
 
 
-def test_a_launcher_of_another_machine_may_live(place: Workplace) -> None:
+def test_launcher_on_another_machine_counts_as_running(place: Workplace) -> None:
     assert place.run(config()).code == 0
     (directory,) = runs()
     launcher = Process.this().as_json() | {"host": "elsewhere", "pid": 1 << 30}

@@ -125,7 +125,9 @@ def finish(processes: int, expected: dict[str, bytes]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [(1, 2, 1), (2, 1, 4)])
-def test_killed_again_and_again(processes: tuple[int, ...], place: Workplace, expected: dict[str, bytes]) -> None:
+def test_run_resumes_after_repeated_kills(
+    processes: tuple[int, ...], place: Workplace, expected: dict[str, bytes]
+) -> None:
     for step, count in zip((8, 20), processes[:-1], strict=True):
         with under_way(count) as process:
             wait_for(step, process)
@@ -162,7 +164,7 @@ def killing(name: str, when: int, ending: str) -> Callable[[], None]:
 @pytest.mark.parametrize(
     ("name", "ending"), [("fsync", ".pt"), ("replace", ".pt"), ("fsync", ".json"), ("replace", ".json"), ("unlink", "")]
 )
-def test_killed_while_a_checkpoint_is_written(
+def test_run_resumes_after_a_kill_during_checkpointing(
     name: str, ending: str, processes: int, place: Workplace, expected: dict[str, bytes]
 ) -> None:
     with under_way(processes, killing(name, 3, ending)) as process:
@@ -174,7 +176,7 @@ def test_killed_while_a_checkpoint_is_written(
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("damage", ["newest", "all", "records"])
-def test_damage_is_told_and_what_is_whole_is_used(
+def test_damaged_checkpoint_is_reported_and_skipped(
     damage: str, place: Workplace, expected: dict[str, bytes], capsys: pytest.CaptureFixture[str]
 ) -> None:
     with under_way(1) as process:
@@ -198,7 +200,7 @@ def test_damage_is_told_and_what_is_whole_is_used(
     assert left(Path("wf")) == expected
 
 
-def test_no_skip_existing_begins_anew(place: Workplace, expected: dict[str, bytes]) -> None:
+def test_no_skip_existing_restarts_from_step_0(place: Workplace, expected: dict[str, bytes]) -> None:
     with under_way(1) as process:
         wait_for(16, process)
         process.kill()
@@ -208,7 +210,7 @@ def test_no_skip_existing_begins_anew(place: Workplace, expected: dict[str, byte
     assert left(Path("wf")) == expected
 
 
-def test_another_configuration_does_not_go_on_with_it(place: Workplace) -> None:
+def test_other_config_does_not_resume_the_checkpoint(place: Workplace) -> None:
     with under_way(1) as process:
         wait_for(16, process)
         process.kill()
@@ -235,7 +237,9 @@ class TestStopping:
     @pytest.mark.parametrize(
         ("number", "processes"), [(signal.SIGINT, 1), (signal.SIGTERM, 1), (signal.SIGINT, 4), (signal.SIGTERM, 2)]
     )
-    def test_once(self, number: signal.Signals, processes: int, place: Workplace, expected: dict[str, bytes]) -> None:
+    def test_first_signal_saves_and_stops(
+        self, number: signal.Signals, processes: int, place: Workplace, expected: dict[str, bytes]
+    ) -> None:
         with self._command(processes) as process:
             time.sleep(0.1)
             before = time.monotonic()
@@ -249,7 +253,7 @@ class TestStopping:
 
     @pytest.mark.slow
     @pytest.mark.parametrize("processes", [1, 2])
-    def test_twice(self, processes: int, place: Workplace) -> None:
+    def test_second_signal_stops_at_once(self, processes: int, place: Workplace) -> None:
         with self._command(processes, pause=30.0) as process:
             time.sleep(0.2)
             before = time.monotonic()
@@ -264,7 +268,9 @@ class TestStopping:
 
     @pytest.mark.slow
     @pytest.mark.parametrize("processes", [1, 2])
-    def test_a_round_without_end(self, processes: int, place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_endless_round_stops_after_timeout(
+        self, processes: int, place: Workplace, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         monkeypatch.setattr(stopping, "PATIENCE", 0.5)
         with self._command(processes, pause=30.0) as process:
             time.sleep(0.2)
@@ -292,9 +298,7 @@ class TestStopping:
             yield process
 
 
-def test_an_experiment_whose_report_was_cut_short_is_gone_on_with(
-    place: Workplace, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_experiment_resumes_after_interrupted_report(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     def stop(results: Results, **_: object) -> None:
         raise KeyboardInterrupt
 

@@ -23,7 +23,7 @@ def test_every_experiment_of_the_checkout_has_a_name() -> None:
     assert sorted(shipped().values()) == sorted(files), "two of them share a name"
 
 
-def test_a_name_means_the_file_here_first(place: Workplace) -> None:
+def test_local_file_takes_precedence_over_builtin_name(place: Workplace) -> None:
     (place.folder / "quickstart").mkdir()
     made = plan("quickstart")
     assert made.source == ROOT / "configs/experiments/quickstart.json"
@@ -33,7 +33,7 @@ def test_a_name_means_the_file_here_first(place: Workplace) -> None:
 
 
 @pytest.mark.parametrize("command", ["run", "plan", "check", "slurm --executor local"])
-def test_an_unknown_name_is_one_line_with_the_nearest(place: Workplace, command: str) -> None:
+def test_unknown_name_suggests_the_nearest(place: Workplace, command: str) -> None:
     place.write("quickest.json", config())
     outcome = place.call(*command.split(), "quikstart")
     assert (outcome.code, outcome.out) == (2, "")
@@ -41,7 +41,7 @@ def test_an_unknown_name_is_one_line_with_the_nearest(place: Workplace, command:
     assert line.startswith("quikstart: neither a file nor a built-in experiment; closest names: quickstart, quickest, ")
 
 
-def test_a_path_of_the_checkout_leads_to_the_name(place: Workplace) -> None:
+def test_checkout_path_leads_to_builtin_name(place: Workplace) -> None:
     (line,) = place.call("run", "configs/experiments/quickstart.json").errors
     assert line.endswith("(did you mean 'quickstart'?)")
 

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from gossipsim.cli.commands.experiments import _minutes
-from gossipsim.execution.slurm import shares
+from gossipsim.cli.commands.experiments import _parse_minutes
+from gossipsim.execution.slurm import split_runs
 from tests.cli.conftest import Workplace
 from tests.helpers import FULL_BATCHES, config
 
@@ -46,7 +46,7 @@ def slurm(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> Workplace:
     return place
 
 
-def test_arrays_are_no_longer_than_slurm_takes_them(slurm: Workplace) -> None:
+def test_job_arrays_respect_max_array_size(slurm: Workplace) -> None:
     slurm.write("c.json", config())
     command = ["slurm", "c.json", "--seeds", "0:5", "--runs-per-job", "1"]
     assert slurm.call(*command).out.startswith("small: jobs 1_0, 1_1, 2_0, 2_1, 3 -> ")
@@ -61,7 +61,7 @@ def test_arrays_are_no_longer_than_slurm_takes_them(slurm: Workplace) -> None:
     assert slurm.call(*command).out.startswith("small: jobs 4_0, ")
 
 
-def test_what_slurm_refuses(slurm: Workplace) -> None:
+def test_slurm_rejection_is_reported(slurm: Workplace) -> None:
     slurm.write("c.json", config())
     outcome = slurm.call("slurm", "c.json", "--partition", "nowhere")
     assert (outcome.code, outcome.out) == (2, "")
@@ -71,7 +71,7 @@ def test_what_slurm_refuses(slurm: Workplace) -> None:
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGUSR2, 7), (signal.SIGTERM, 1)], ids=["time", "cancelled"])
-def test_a_job_that_must_end_saves_its_runs(number: signal.Signals, code: int, slurm: Workplace) -> None:
+def test_job_saves_its_runs_before_it_ends(number: signal.Signals, code: int, slurm: Workplace) -> None:
     """Slurm signals every process of a job; submitit's handler, which ends it with a code here, puts it back."""
     slow = [{"fault": "slow", "rank": 0, "seconds": 0.05}]
     slurm.write("c.json", config(faults=slow, trainer=FULL_BATCHES | {"steps": 2000, "checkpoint_every": 1}))
@@ -100,18 +100,18 @@ def test_a_job_that_must_end_saves_its_runs(number: signal.Signals, code: int, s
 
 def test_shares_are_even_and_complete() -> None:
     runs = list(range(10))
-    assert [len(part) for part in shares(runs, job_count=4, runs_per_job=None)] == [2, 3, 3, 2]
-    assert shares(runs, job_count=None, runs_per_job=4) == [[0, 1, 2], [3, 4, 5, 6], [7, 8, 9]]
-    assert len(shares(runs, job_count=99, runs_per_job=None)) == 10
-    assert len(shares(runs, job_count=None, runs_per_job=None)) == 10
-    assert shares([], job_count=3, runs_per_job=None) == []
+    assert [len(part) for part in split_runs(runs, job_count=4, runs_per_job=None)] == [2, 3, 3, 2]
+    assert split_runs(runs, job_count=None, runs_per_job=4) == [[0, 1, 2], [3, 4, 5, 6], [7, 8, 9]]
+    assert len(split_runs(runs, job_count=99, runs_per_job=None)) == 10
+    assert len(split_runs(runs, job_count=None, runs_per_job=None)) == 10
+    assert split_runs([], job_count=3, runs_per_job=None) == []
 
 
-def test_times() -> None:
-    assert [_minutes(text) for text in ("90", "02:30:00", "0:00:30")] == [90, 150, 1]
+def test_time_limit_is_parsed_to_minutes() -> None:
+    assert [_parse_minutes(text) for text in ("90", "02:30:00", "0:00:30")] == [90, 150, 1]
     for text in ("1h", "0", "1:2"):
         with pytest.raises(ValueError, match=f"--time {text}"):
-            _minutes(text)
+            _parse_minutes(text)
 
 
 @pytest.mark.slow
@@ -133,7 +133,7 @@ def test_two_jobs_share_the_runs_of_an_experiment(place: Workplace, monkeypatch:
         assert path.read_bytes() == Path(str(path).replace("exp_0001", "exp_0002")).read_bytes()
 
 
-def test_without_submitit(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slurm_requires_submitit(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "submitit", None)
     place.write("c.json", config())
     outcome = place.call("slurm", "c.json")
@@ -142,7 +142,7 @@ def test_without_submitit(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> 
     assert not Path("wf").exists()
 
 
-def test_without_a_cluster(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slurm_requires_a_cluster(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "/nowhere")
     place.write("c.json", config())
     outcome = place.call("slurm", "c.json")

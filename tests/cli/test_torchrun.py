@@ -138,7 +138,7 @@ def test_a_failure_ends_the_job_names_the_culprit_and_is_recorded(
         ),
     ],
 )
-def test_a_bad_configuration_is_told_once_and_writes_nothing(
+def test_bad_config_is_reported_once_and_writes_nothing(
     culprit: str, options: Sequence[str], told: str, place: Workplace
 ) -> None:
     topology = culprit if culprit.startswith("networkx") else "gossipsim.network.ring"
@@ -151,7 +151,7 @@ def test_a_bad_configuration_is_told_once_and_writes_nothing(
     assert not [path for path in sorted(place.folder.rglob("*")) if path not in before and "pycache" not in str(path)]
 
 
-def test_an_experiment_is_resumed_by_other_means(place: Workplace) -> None:
+def test_torchrun_resumes_a_local_experiment(place: Workplace) -> None:
     """Begun in one process, completed under torchrun: what exists is skipped."""
     content = config(seeds=[0, 1])
     assert place.run(content).code == 0
@@ -165,7 +165,7 @@ def test_an_experiment_is_resumed_by_other_means(place: Workplace) -> None:
 
 
 @pytest.mark.parametrize(("transport", "new"), [("gloo", ()), ("shared", ("--new",))])
-def test_ranks_that_are_lost_are_started_again_and_go_on(
+def test_dead_ranks_are_restarted_and_resume(
     transport: str, new: tuple[str, ...], place: Workplace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Twice in one run: the job succeeds, with the bytes of a run to which nothing happened."""
@@ -184,7 +184,7 @@ def test_ranks_that_are_lost_are_started_again_and_go_on(
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_signal_stops_the_job_at_a_round_from_which_it_goes_on(
+def test_signal_stops_the_job_at_a_resumable_round(
     number: signal.Signals, place: Workplace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     content = config(**LEARNER | {"strategy": "mine.Slow"})

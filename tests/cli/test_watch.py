@@ -39,7 +39,7 @@ def look(place: Workplace) -> dict[str, Any]:
     return found
 
 
-def test_a_look_at_an_experiment_under_way(place: Workplace, under_way: Path) -> None:
+def test_watch_reads_a_running_experiment(place: Workplace, under_way: Path) -> None:
     found = look(place)
     assert found["statuses"] == {"complete": 1, "running": 1, "missing": 1}
     assert not found["ended"]
@@ -51,7 +51,7 @@ def test_a_look_at_an_experiment_under_way(place: Workplace, under_way: Path) ->
     assert found["eta_seconds"] >= run["eta_seconds"]
 
 
-def test_the_table_of_a_look(place: Workplace, under_way: Path) -> None:
+def test_watch_once_prints_progress(place: Workplace, under_way: Path) -> None:
     text = place.call("watch", "wf", "--once").out
     assert "3/6" in text
     assert "1/3 runs" in text
@@ -59,13 +59,13 @@ def test_the_table_of_a_look(place: Workplace, under_way: Path) -> None:
     assert "seed 1" in text
 
 
-def test_speed_comes_from_the_timings_once_there_are_some(place: Workplace, under_way: Path) -> None:
+def test_watch_takes_speed_from_timings(place: Workplace, under_way: Path) -> None:
     with (under_way / "timing.jsonl").open("w") as file:
         file.write('{"step": 2, "train_seconds": 0.5, "eval_seconds": 0.5}\n')
     assert look(place)["runs"][1]["node_steps_per_second"] == pytest.approx(4 * 2)
 
 
-def test_a_run_that_says_nothing_any_more_has_no_time_left_but_a_silence(place: Workplace, under_way: Path) -> None:
+def test_watch_shows_silence_instead_of_eta(place: Workplace, under_way: Path) -> None:
     for path in under_way.iterdir():
         os.utime(path, (time.time() - 900, time.time() - 900))
     run = look(place)["runs"][1]
@@ -80,7 +80,7 @@ def test_watching_ends_with_the_last_run(place: Workplace) -> None:
     assert place.call("watch", "wf/exp_0001", "--json").out.count("\n") == 1
 
 
-def test_what_is_no_experiment_is_refused(place: Workplace) -> None:
+def test_watch_refuses_other_directories(place: Workplace) -> None:
     outcome = place.call("watch", "nowhere", "--once")
     assert outcome.code == 2
     assert "nowhere" in outcome.err

@@ -20,10 +20,10 @@ from gossipsim.legacy_runner import (
     Optimizer,
     Strategy,
     Task,
-    checks,
+    build_check_configs,
+    build_matrix_configs,
+    build_single_config,
     legacy_command,
-    matrix,
-    single,
 )
 from gossipsim.network import NAMES
 from gossipsim.results import load
@@ -59,24 +59,24 @@ def test_every_combination_is_an_experiment(task: Task, strategy: Strategy, hete
     for optimizer, topology in itertools.product(get_args(Optimizer), ("ring", "complete")):
         flags = Flags("gossip", task, optimizer, strategy, topology, heterogeneity, n_nodes=4)
         assert flags.problems() == []
-        (run,) = plan(single(flags)).runs
+        (run,) = plan(build_single_config(flags)).runs
         assert run.network["nodes"] == 4
         assert run.labels["task"] == task
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_every_topology_that_has_a_short_name(name: str) -> None:
-    assert plan(single(Flags("gossip", topology=name))).runs
+def test_every_short_topology_name_is_accepted(name: str) -> None:
+    assert plan(build_single_config(Flags("gossip", topology=name))).runs
 
 
 @pytest.mark.parametrize("name", CONSTRAINTS)
-def test_every_set(name: Any) -> None:
-    config = single(Flags(task="mnist", optimizer="fw", constraint=name))
+def test_every_constraint_gives_a_valid_config(name: Any) -> None:
+    config = build_single_config(Flags(task="mnist", optimizer="fw", constraint=name))
     assert plan(config).runs
     assert CONSTRAINTS[name] in json.dumps(config)
 
 
-def test_what_flags_mean() -> None:
+def test_flags_translate_to_config() -> None:
     config = printed("--env", "gossip", "--task", "quadratic", "--optimizer", "fw", "--strategy", "gradient_tracking",
                      "--topology", "complete", "--heterogeneity", "label_skew", "--n-nodes", "5", "--steps", "30",
                      "--dim", "7", "--cond", "3", "--constraint", "l1", "--radius", "2.5", "--step-size", "1/(t+1)",
@@ -95,14 +95,14 @@ def test_what_flags_mean() -> None:
     assert config["seeds"] == [0, 1]
 
 
-def test_label_skew_is_shards_where_there_are_labels() -> None:
+def test_label_skew_uses_shards_if_there_are_labels() -> None:
     config = printed("--env", "gossip", "--task", "logistic", "--heterogeneity", "label_skew", "--n-samples", "300")
     assert config["partition"] == "gossipsim.data.Shards"
     assert config["tasks"][0]["task"]["params"] == {"samples": 300}
     assert printed("--task", "mnist", "--n-samples", "500")["tasks"][0]["task"]["params"] == {"train_size": 500}
 
 
-def test_whole_shards_but_for_sgd_and_images() -> None:
+def test_full_batches_except_for_sgd_and_images() -> None:
     batches = {
         (task, optimizer): Flags(task=task, optimizer=optimizer).batch()
         for task in get_args(Task)
@@ -144,7 +144,7 @@ def test_flags_that_do_not_fit_are_refused(arguments: list[str], message: str, h
     assert list(here.iterdir()) == []
 
 
-def test_a_run_and_the_configuration_to_go_on_from(here: Path) -> None:
+def test_run_stores_a_reusable_config(here: Path) -> None:
     arguments = ["--env", "gossip", "--strategy", "gradient_tracking", "--n-nodes", "3", "--steps", "60", "--animate"]
     code, out, _ = call(*arguments)
     assert code == 0
@@ -161,8 +161,8 @@ def test_a_run_and_the_configuration_to_go_on_from(here: Path) -> None:
 
 
 @pytest.mark.parametrize("size", ["small", "full"])
-def test_the_matrix_crosses_what_flags_choose_one_of(size: Any) -> None:
-    plans = [plan(config) for config in matrix(Flags(seeds=[0, 1]), size)]
+def test_matrix_crosses_all_flag_values(size: Any) -> None:
+    plans = [plan(config) for config in build_matrix_configs(Flags(seeds=[0, 1]), size)]
     runs = [run for made in plans for run in made.runs]
     assert {run.labels["optimizer"] for run in runs} == {"FW-l2", "PGD-l2", "GD", "SGD", "Adam"}
     assert {run.labels["task"] for run in runs} >= {"quadratic", "logistic"}
@@ -179,7 +179,7 @@ def test_a_dry_run_lists_the_matrix_and_writes_nothing(here: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_small_matrix(here: Path) -> None:
+def test_small_matrix_runs(here: Path) -> None:
     code, _, _ = call("--mode", "matrix", "--steps", "5", "--jobs", "2")
     assert code == 0
     runs = [
@@ -189,7 +189,7 @@ def test_a_small_matrix(here: Path) -> None:
     assert {run.status for run in runs} == {"complete"}
 
 
-def test_checks_fail_where_there_is_too_little_time(here: Path) -> None:
+def test_checks_fail_with_too_few_steps(here: Path) -> None:
     code, out, _ = call("--mode", "checks", "--steps", "3")
     assert code == 1
     assert "FAIL" in out
@@ -199,5 +199,5 @@ def test_checks_fail_where_there_is_too_little_time(here: Path) -> None:
 def test_checks_pass(here: Path) -> None:
     code, out, _ = call("--mode", "checks")
     assert code == 0
-    assert out.count("PASS") == sum(len(config["gates"]) for config in checks(Flags())) == 7
+    assert out.count("PASS") == sum(len(config["gates"]) for config in build_check_configs(Flags())) == 7
     assert "FAIL" not in out

@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 
 from gossipsim.cli import app
 from gossipsim.config import plan
-from gossipsim.execution.display import HEARTBEAT, Display, announce, close, format_column
+from gossipsim.execution.display import HEARTBEAT, Display, format_column, print_header, print_summary
 from gossipsim.execution.experiment import Entry, Experiment
 from gossipsim.execution.progress import Estimate, Line, Overall, Pace, UnderWay, Work, draw
 from gossipsim.results import load, mean_table
@@ -42,7 +42,7 @@ def console(width: int, *, terminal: bool) -> tuple[Console, io.StringIO]:
     return Console(file=file, width=width, height=24, force_terminal=terminal, color_system=None), file
 
 
-def test_pace_forgets_what_is_long_ago() -> None:
+def test_pace_forgets_old_steps() -> None:
     pace = Pace()
     assert pace.speed is None
     for second in range(100):
@@ -52,7 +52,7 @@ def test_pace_forgets_what_is_long_ago() -> None:
     assert pace.remaining(pace.step + 50, 101.0) == pytest.approx(3)
 
 
-def test_pace_keeps_little_of_many_messages() -> None:
+def test_pace_stores_few_of_many_messages() -> None:
     pace = Pace()
     for step in range(10_000):
         pace.reached(step, step * 1e-3)
@@ -60,7 +60,7 @@ def test_pace_keeps_little_of_many_messages() -> None:
     assert len(pace._seen) < 50
 
 
-def test_an_estimate_learns_most_from_what_is_most_alike() -> None:
+def test_estimate_prefers_the_most_similar_runs() -> None:
     ring, complete = Work(("t", "m", "SGD", "ring"), 10), Work(("t", "m", "SGD", "complete"), 20)
     adam = Work(("t", "m", "Adam", "ring"), 10)
     estimate = Estimate()
@@ -74,14 +74,14 @@ def test_an_estimate_learns_most_from_what_is_most_alike() -> None:
     assert estimate.remaining([], [UnderWay(complete, 10, None)], jobs=2) == pytest.approx(20)
 
 
-def test_before_a_run_has_ended_its_own_pace_is_the_measure() -> None:
+def test_estimate_uses_pace_before_any_run_ends() -> None:
     work = Work(("t", "m", "o", "c"), 1)
     assert Estimate().remaining([work, work], [UnderWay(work, 4, 6.0)], jobs=1) == pytest.approx(26)
     assert Estimate().remaining([work], [UnderWay(work, 4, None)], jobs=1) is None
 
 
 @pytest.mark.parametrize("width", [70, 80, 110, 140])
-def test_the_picture_fits_the_terminal(width: int) -> None:
+def test_bars_fit_the_terminal(width: int) -> None:
     labels = {"task": "digits", "model": "MLP" * 9, "optimizer": "SGD(lr=0.1, momentum=0.9)", "cell": "topology=ring"}
     screen, file = console(width, terminal=True)
     line = Line(labels, 3, step=12345, total=100000, loss=0.1234567, metric="test_accuracy 0.9123", speed=1e5)
@@ -97,7 +97,7 @@ def message(step: int, **more: Any) -> dict[str, Any]:
     return {"step": step, "total": 100, "loss": 0.5, **more}
 
 
-def test_lines_where_there_is_no_terminal(entries: list[Entry], now: list[float]) -> None:
+def test_display_prints_lines_without_a_terminal(entries: list[Entry], now: list[float]) -> None:
     screen, file = console(200, terminal=False)
     with Display(screen, entries, entries[1:]) as display:
         display.started(entries[1])
@@ -147,7 +147,7 @@ def test_a_fork_prints_past_the_bars(entries: list[Entry]) -> None:
 def test_the_best_value_of_each_metric_is_bold(tmp_path: Path) -> None:
     results = load(fake_experiment.experiment(tmp_path / "exp_0001", models=("M",), cells={"": {}}))
     file = io.StringIO()
-    close(Console(file=file, width=200, force_terminal=True, color_system="standard"), results)
+    print_summary(Console(file=file, width=200, force_terminal=True, color_system="standard"), results)
     (accuracies,) = [[row["test_accuracy_mean"] for row in mean_table(results)]]
     marked = re.findall(r"\x1b\[1;32m *([\d.]+) ±", file.getvalue())
     assert f"{max(accuracies):.4f}" == marked[0]
@@ -160,7 +160,7 @@ SWEEP = {"network.nodes": [4], "network.topology": ["gossipsim.network.ring", "g
 def run_lines(experiment: Experiment, *, terminal: bool = False) -> list[str]:
     """The output of an experiment up to its table."""
     screen, file = console(200, terminal=terminal)
-    announce(screen, experiment, experiment.entries, new=True)
+    print_header(screen, experiment, experiment.entries, new=True)
     display = Display(screen, experiment.entries, experiment.entries)
     for entry in experiment.entries:
         display.started(entry)
@@ -170,7 +170,7 @@ def run_lines(experiment: Experiment, *, terminal: bool = False) -> list[str]:
 
 def table_lines(directory: Path, width: int = 200, **options: Any) -> list[str]:
     screen, file = console(width, terminal=False)
-    close(screen, load(fake_experiment.experiment(directory / "exp_0001", **options)))
+    print_summary(screen, load(fake_experiment.experiment(directory / "exp_0001", **options)))
     return [line for line in file.getvalue().splitlines() if "│" in line or "┃" in line]
 
 

@@ -13,7 +13,7 @@ import pytest
 from typer.testing import CliRunner
 
 from gossipsim.cli import app
-from gossipsim.cli.scaffold import KINDS, names
+from gossipsim.cli.scaffold import KINDS, derive_names
 from gossipsim.config import plan
 
 NAMES = {kind: f"FreshMade{kind.capitalize()}" for kind in KINDS}
@@ -48,7 +48,7 @@ QUICK = ("optimizer",)
     "kind", [kind if kind in QUICK else pytest.param(kind, marks=pytest.mark.slow) for kind in KINDS]
 )
 @pytest.mark.usefixtures("fresh_modules")
-def test_the_tests_that_it_writes_pass(folder: Path, kind: str) -> None:
+def test_generated_tests_pass(folder: Path, kind: str) -> None:
     """They run the experiment and the laws."""
     file = folder / f"test_fresh_made_{kind}.py"
     options = ["-q", "-p", "no:cacheprovider", "-p", "no:xdist", "-c", "/dev/null", "--rootdir", str(folder)]
@@ -57,7 +57,7 @@ def test_the_tests_that_it_writes_pass(folder: Path, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_its_experiment_compares_the_part_with_ones_that_ship(folder: Path, kind: str) -> None:
+def test_generated_experiment_compares_with_builtin_parts(folder: Path, kind: str) -> None:
     runs = plan(folder / f"fresh_made_{kind}.json").runs
     texts = [json.dumps(run.resolved()) for run in runs]
     uses = [f"fresh_made_{kind}.{NAMES[kind]}" in text for text in texts]
@@ -66,7 +66,7 @@ def test_its_experiment_compares_the_part_with_ones_that_ship(folder: Path, kind
     assert kind == "task" or not all(uses)
 
 
-def test_what_it_writes_is_tidy(folder: Path) -> None:
+def test_generated_files_are_tidy(folder: Path) -> None:
     rules = ["--isolated", "--no-cache", "--line-length", "120"]
     check = [sys.executable, "-m", "ruff", "check", "-q", "--select", "E,F,W,I,UP", *rules, "."]
     subprocess.run(check, check=True, cwd=folder)
@@ -74,7 +74,7 @@ def test_what_it_writes_is_tidy(folder: Path) -> None:
     assert not any("{{" in file.read_text() for file in folder.iterdir() if file.is_file())
 
 
-def test_it_says_what_to_do_next(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_prints_next_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     done = CliRunner().invoke(app, ["new", "strategy", "my_gossip"])
     assert {path.name for path in tmp_path.iterdir()} == {"my_gossip.py", "my_gossip.json", "test_my_gossip.py"}
@@ -86,7 +86,7 @@ def test_it_says_what_to_do_next(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert "class MyGossip:" in (tmp_path / "my_gossip.py").read_text()
 
 
-def test_an_experiment_to_start_from(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_writes_an_experiment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     done = CliRunner().invoke(app, ["new", "experiment", "my-First"])
     assert [path.name for path in tmp_path.iterdir()] == ["my-First.json"]
@@ -95,7 +95,7 @@ def test_an_experiment_to_start_from(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert (made.name, made.workflow, len(made.runs)) == ("my-First", "workflow/my-First", 8)
 
 
-def test_it_does_not_overwrite(tmp_path: Path) -> None:
+def test_new_does_not_overwrite(tmp_path: Path) -> None:
     (tmp_path / "my_gossip.json").write_text("mine")
     arguments = ["new", "task", "MyGossip", "-o", str(tmp_path)]
     done = CliRunner().invoke(app, arguments)
@@ -119,7 +119,7 @@ def test_it_does_not_overwrite(tmp_path: Path) -> None:
         ("Statistics", "hide the module"),
     ],
 )
-def test_names_that_will_not_do(tmp_path: Path, name: str, reason: str) -> None:
+def test_new_refuses_invalid_names(tmp_path: Path, name: str, reason: str) -> None:
     done = CliRunner().invoke(app, ["new", "strategy", name, "-o", str(tmp_path)])
     assert done.exit_code == 2
     assert reason in done.stderr
@@ -132,5 +132,5 @@ def test_an_unknown_kind_lists_the_kinds() -> None:
     assert all(kind in done.stderr for kind in KINDS)
 
 
-def test_both_forms_of_a_name_are_one() -> None:
-    assert names("MyGossip") == names("my_gossip") == ("MyGossip", "my_gossip")
+def test_class_and_module_names_are_equivalent() -> None:
+    assert derive_names("MyGossip") == derive_names("my_gossip") == ("MyGossip", "my_gossip")

@@ -104,14 +104,14 @@ def test_a_wandb_like_library_gets_a_run_per_run(place: Workplace, trackio: Fake
             assert logged == expected
 
 
-def test_run_json_says_how_long_a_run_will_be_while_it_runs(place: Workplace, trackio: FakeLibrary) -> None:
+def test_run_json_has_total_steps_while_running(place: Workplace, trackio: FakeLibrary) -> None:
     place.run(config(), "--track", "trackio")
     assert ("running", 6) in trackio.seen
     assert set(trackio.seen) <= {("running", 6), ("complete", None)}
     assert "total_steps" not in place.records()[0]
 
 
-def test_a_tracker_that_breaks_is_told_of_once(place: Workplace, trackio: FakeLibrary) -> None:
+def test_failing_tracker_warns_once(place: Workplace, trackio: FakeLibrary) -> None:
     trackio.breaks = True
     outcome = place.run(config(seeds=[0, 1]), "--track", "trackio")
     assert outcome.code == 0
@@ -141,15 +141,19 @@ def test_a_library_that_is_missing_is_refused(place: Workplace, monkeypatch: pyt
 
 def test_records_come_in_the_order_of_steps_and_wait_for_whole_lines(tmp_path: Path) -> None:
     growing = GrowingRecords(tmp_path)
-    assert growing.until(None) == []
+    assert growing.read_until(None) == []
     (tmp_path / "steps.jsonl").write_text('{"step": 0}\n{"step": 5}\n{"step": 9}\n{"st')
     (tmp_path / "history.jsonl").write_text('{"step": 0, "loss": 2}\n')
-    assert growing.until(5) == [("steps", {"step": 0}), ("history", {"step": 0, "loss": 2}), ("steps", {"step": 5})]
+    assert growing.read_until(5) == [
+        ("steps", {"step": 0}),
+        ("history", {"step": 0, "loss": 2}),
+        ("steps", {"step": 5}),
+    ]
     with (tmp_path / "history.jsonl").open("a") as file:
         file.write('{"step": 5, "loss": 1}\n')
     with (tmp_path / "steps.jsonl").open("a") as file:
         file.write('ep": 12}\n')
-    assert growing.until(None) == [
+    assert growing.read_until(None) == [
         ("history", {"step": 5, "loss": 1}),
         ("steps", {"step": 9}),
         ("steps", {"step": 12}),

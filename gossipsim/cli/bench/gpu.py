@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from gossipsim.builder import Parts
-from gossipsim.cli.bench.jobs import CNN, Work, Workers, images, job, step_cost, without_gossip
+from gossipsim.cli.bench.jobs import CNN, Work, Workers, images, job, make_no_gossip_spec, step_cost
 from gossipsim.cli.bench.measuring import Figure, Figures, Interleaved
 from gossipsim.cli.bench.networks import CIFAR, RESNET20, PlainLoop
 from gossipsim.cli.bench.one_node import CONTEXT, GPT, MOMENTUM
@@ -35,51 +35,63 @@ def gpu(
 ) -> Figures:
     """16 and 64 nodes on a GPU compared with a plain loop, an exchange with a copy, and several GPUs with one."""
 
-    def run(case: Case, nodes: int, **more: Any) -> Parts:
+    def build_run(case: Case, nodes: int, **trainer_params: Any) -> Parts:
         return job(
-            *case[1:], 2 * steps, nodes, momentum=MOMENTUM, batch_size=16, log_every=steps, device="cuda", **more
+            *case[1:],
+            2 * steps,
+            nodes,
+            momentum=MOMENTUM,
+            batch_size=16,
+            log_every=steps,
+            device="cuda",
+            **trainer_params,
         )
 
     figures: Figures = {}
     for case in cases:
         for nodes in sizes:
-            parts = run(case, nodes, strategy=without_gossip())
-            found = _on_one_gpu({"ours": partial(_step, parts), "plain": _plain(parts, steps)}, repeats)
+            parts = build_run(case, nodes, strategy=make_no_gossip_spec())
+            timings = _time_on_one_gpu(
+                {"ours": partial(_time_step, parts), "plain": _time_plain_loop(parts, steps)}, repeats
+            )
             goal = 10 if nodes == sizes[-1] else None
-            figures[f"{case[0]} N={nodes}: times as fast"] = Figure(found.ratio("plain", "ours"), "x", at_least=goal)
-    ring = run(cases[0], 8)
-    found = _on_one_gpu({name: partial(_exchange, ring, d, name == "copy") for name in ("mix", "copy")}, repeats)
-    figures[f"exchange of 8 x {d:,}: over a copy"] = Figure(found.ratio("mix", "copy"), "x", at_most=2)
-    return figures | _several_gpus(run(cases[-1], sizes[-1]), f"{cases[-1][0]} N={sizes[-1]}", repeats)
+            figures[f"{case[0]} N={nodes}: times as fast"] = Figure(timings.ratio("plain", "ours"), "x", at_least=goal)
+    ring = build_run(cases[0], 8)
+    timings = _time_on_one_gpu(
+        {name: partial(_time_exchange, ring, d, name == "copy") for name in ("mix", "copy")}, repeats
+    )
+    figures[f"exchange of 8 x {d:,}: over a copy"] = Figure(timings.ratio("mix", "copy"), "x", at_most=2)
+    return figures | _measure_several_gpus(build_run(cases[-1], sizes[-1]), f"{cases[-1][0]} N={sizes[-1]}", repeats)
 
 
-def _on_one_gpu(work: dict[str, Work], repeats: int) -> Interleaved:
+def _time_on_one_gpu(work: dict[str, Work], repeats: int) -> Interleaved:
     with Workers(1, work, device="cuda") as workers:
-        return Interleaved({name: workers.largest(name) for name in work}, repeats)
+        return Interleaved({name: workers.max_over_ranks(name) for name in work}, repeats)
 
 
-def _several_gpus(parts: Parts, name: str, repeats: int) -> Figures:
+def _measure_several_gpus(parts: Parts, name: str, repeats: int) -> Figures:
     if not (counts := [count for count in (2, 4) if count <= len(gpus_for("cuda"))]):
         return {}
     with ExitStack() as stack:
         groups = {
-            n: stack.enter_context(Workers(n, {"step": partial(_step, parts)}, device="cuda")) for n in (1, *counts)
+            n: stack.enter_context(Workers(n, {"step": partial(_time_step, parts)}, device="cuda"))
+            for n in (1, *counts)
         }
-        found = Interleaved({str(n): group.largest("step") for n, group in groups.items()}, repeats)
-    return {f"{name}: {n} GPUs, times as fast as one": Figure(found.ratio("1", str(n)), "x") for n in counts}
+        timings = Interleaved({str(n): group.max_over_ranks("step") for n, group in groups.items()}, repeats)
+    return {f"{name}: {n} GPUs, times as fast as one": Figure(timings.ratio("1", str(n)), "x") for n in counts}
 
 
-def _step(parts: Parts, transport: Transport) -> float:
+def _time_step(parts: Parts, transport: Transport) -> float:
     with deterministic_mode(transport.device):
         return step_cost(parts, transport).wall
 
 
-def _plain(parts: Parts, steps: int) -> Work:
+def _time_plain_loop(parts: Parts, steps: int) -> Work:
     loop = cache(partial(PlainLoop, parts))
     return lambda transport: loop(transport.device).step_seconds(steps, partial(now, transport.device))
 
 
-def _exchange(parts: Parts, d: int, copies: bool, transport: Transport) -> float:
+def _time_exchange(parts: Parts, d: int, copies: bool, transport: Transport) -> float:
     """The time of ten exchanges, or of ten copies of the rows."""
     X, mix = torch.ones(parts.count, d, device=transport.device), Mix(World(parts.count, transport), parts.network)
     action: Callable[[torch.Tensor], object] = torch.clone if copies else mix.update

@@ -42,9 +42,9 @@ class RandomImages:
 
     def __init__(self, samples: int = 20_000, shape: Sequence[int] = (1, 28, 28)) -> None:
         self.input_shape = tuple(shape)
-        stream = torch.Generator().manual_seed(0)
-        images = torch.randn(samples, *self.input_shape, generator=stream)
-        self.train = TensorDataset(images, torch.randint(0, self.num_classes, (samples,), generator=stream))
+        rng = torch.Generator().manual_seed(0)
+        images = torch.randn(samples, *self.input_shape, generator=rng)
+        self.train = TensorDataset(images, torch.randint(0, self.num_classes, (samples,), generator=rng))
 
     def loss_fn(self, output: Tensor, target: Tensor) -> Tensor:
         """Cross-entropy."""
@@ -64,10 +64,10 @@ class RandomVectors:
     val = test = None
 
     def __init__(self, samples: int, dim: int = 57) -> None:
-        stream = torch.Generator().manual_seed(0)
+        rng = torch.Generator().manual_seed(0)
         self.input_shape = (dim,)
-        vectors = torch.randn(samples, dim, generator=stream)
-        self.train = TensorDataset(vectors, torch.randint(0, 2, (samples,), generator=stream))
+        vectors = torch.randn(samples, dim, generator=rng)
+        self.train = TensorDataset(vectors, torch.randint(0, 2, (samples,), generator=rng))
 
     def loss_fn(self, output: Tensor, target: Tensor) -> Tensor:
         """Binary cross-entropy."""
@@ -86,12 +86,12 @@ class SparseVectors(RandomVectors):
     loop_only = "the inputs are sparse"
 
     def __init__(self, samples: int, dim: int, filled: int) -> None:
-        stream = np.random.default_rng(0)
+        rng = np.random.default_rng(0)
         self.input_shape = (dim,)
-        places = np.sort(stream.integers(0, dim // filled, (samples, filled)) + np.arange(filled) * (dim // filled))
-        begins = np.arange(0, samples * filled + 1, filled)
-        features = csr_array((np.ones(samples * filled), places.ravel(), begins), shape=(samples, dim))
-        self.train: TensorDataset = SparseDataset(features, torch.from_numpy(stream.integers(0, 2, samples)))
+        columns = np.sort(rng.integers(0, dim // filled, (samples, filled)) + np.arange(filled) * (dim // filled))
+        row_starts = np.arange(0, samples * filled + 1, filled)
+        features = csr_array((np.ones(samples * filled), columns.ravel(), row_starts), shape=(samples, dim))
+        self.train: TensorDataset = SparseDataset(features, torch.from_numpy(rng.integers(0, 2, samples)))
 
 
 LOGISTIC = {"class": "gossipsim.models.LogisticRegression"}
@@ -105,12 +105,12 @@ def images(samples: int = 20_000, **params: Any) -> dict[str, Any]:
     return {"class": f"{__name__}.RandomImages", "params": {"samples": samples, **params}}
 
 
-def vectors(samples: int) -> dict[str, Any]:
+def make_vectors_spec(samples: int) -> dict[str, Any]:
     """The spec of :class:`RandomVectors`."""
     return {"class": f"{__name__}.RandomVectors", "params": {"samples": samples}}
 
 
-def sparse_vectors(samples: int, dim: int, filled: int) -> dict[str, Any]:
+def make_sparse_spec(samples: int, dim: int, filled: int) -> dict[str, Any]:
     """The spec of :class:`SparseVectors`, with `filled` nonzero values per sample."""
     return {"class": f"{__name__}.SparseVectors", "params": {"samples": samples, "dim": dim, "filled": filled}}
 
@@ -139,7 +139,7 @@ def job(
     return Parts(plan(config).runs[0])
 
 
-def without_gossip() -> dict[str, Any]:
+def make_no_gossip_spec() -> dict[str, Any]:
     """The spec of a strategy without communication."""
     return {"class": "gossipsim.strategies.LocalThenGossip", "params": {"local_steps": NEVER}}
 
@@ -156,7 +156,7 @@ class Cost:
 class _Clocks:
     """Receives the messages of a run and measures its time."""
 
-    tell: Callable[[int], None] | None = None
+    on_step: Callable[[int], None] | None = None
     marks: list[tuple[int, float, float]] = field(default_factory=list)
 
     def __call__(self, message: dict[str, Any]) -> None:
@@ -164,17 +164,19 @@ class _Clocks:
         if step > 0:
             if not self.marks or step == message["total"]:  # reading the clocks takes longer than a small step
                 self.marks.append((step, time.perf_counter(), time.process_time()))
-            if self.tell is not None:
-                self.tell(step)
+            if self.on_step is not None:
+                self.on_step(step)
 
     def cost(self) -> Cost:
         (first, wall, cpu), (last, wall_after, cpu_after) = self.marks[0], self.marks[-1]
         return Cost((wall_after - wall) / (last - first), (cpu_after - cpu) / (last - first))
 
 
-def train(parts: Parts, transport: Transport | None = None, tell: Callable[[int], None] | None = None) -> _Clocks:
-    """Trains like an ordinary run, including its files. `tell` is called with each recorded step."""
-    clocks = _Clocks(tell)
+def train_with_clocks(
+    parts: Parts, transport: Transport | None = None, on_step: Callable[[int], None] | None = None
+) -> _Clocks:
+    """Trains like an ordinary run, including its files. `on_step` is called with each recorded step."""
+    clocks = _Clocks(on_step)
     with tempfile.TemporaryDirectory(prefix="gossipsim-bench-") as folder:
         parts.trainer.fit(parts, transport or Alone(), Path(folder), clocks)
     return clocks
@@ -182,7 +184,7 @@ def train(parts: Parts, transport: Transport | None = None, tell: Callable[[int]
 
 def step_cost(parts: Parts, transport: Transport | None = None) -> Cost:
     """Cost of a step in this process, including records, without start and evaluations."""
-    return train(parts, transport).cost()
+    return train_with_clocks(parts, transport).cost()
 
 
 Work = Callable[[Transport], float]
@@ -201,58 +203,60 @@ class Workers:
             emit({"rank": link.rank, "value": work[name](link)})
 
         compile_kernels()
-        with _chosen(transport):
+        with _use_transport(transport):
             self._ranks = Ranks(size, target, device=device)
 
     def __enter__(self) -> Workers:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(
+        self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         self._ranks.stop()
 
-    def largest(self, name: str) -> Action:
+    def max_over_ranks(self, name: str) -> Action:
         """Executes the work and returns the largest value of all ranks."""
-        return lambda: max(self._do(name))
+        return lambda: max(self._execute(name))
 
     def mean(self, name: str) -> Action:
         """Executes the work and returns the mean value of all ranks."""
-        return lambda: fmean(self._do(name))
+        return lambda: fmean(self._execute(name))
 
-    def _do(self, name: str) -> list[float]:
+    def _execute(self, name: str) -> list[float]:
         """Executes the work and returns the value of each rank.
 
         Raises:
             RuntimeError: if a rank failed.
         """
-        found: dict[int, float] = {}
+        by_rank: dict[int, float] = {}
         self._ranks.begin(name)
         while self._ranks.busy:
             watch([self._ranks], timeout=1.0)
-            found |= {message["rank"]: message["value"] for message in self._ranks.poll()}
+            by_rank |= {message["rank"]: message["value"] for message in self._ranks.poll()}
         if self._ranks.failure is not None:
             raise RuntimeError(f"bench: {self._ranks.size} ranks failed: {self._ranks.failure}")
-        return [found[rank] for rank in sorted(found)]
+        return [by_rank[rank] for rank in sorted(by_rank)]
 
 
-def cpu(parts: Parts) -> Action:
+def time_cpu(parts: Parts) -> Action:
     """CPU time of a step in this process."""
     return lambda: step_cost(parts).cpu
 
 
-def wall_on_ranks(parts: Parts) -> Work:
+def time_wall_on_ranks(parts: Parts) -> Work:
     """Wall time of a step on ranks. The data is loaded now, so that ranks forked later share it."""
     parts.task  # noqa: B018
     return lambda transport: step_cost(parts, transport).wall
 
 
-def cpu_on_ranks(parts: Parts) -> Work:
-    """CPU time of a step on ranks, see :func:`wall_on_ranks`."""
+def time_cpu_on_ranks(parts: Parts) -> Work:
+    """CPU time of a step on ranks, see :func:`time_wall_on_ranks`."""
     parts.task  # noqa: B018
     return lambda transport: step_cost(parts, transport).cpu
 
 
 @contextmanager
-def _chosen(transport: str | None) -> Iterator[None]:
+def _use_transport(transport: str | None) -> Iterator[None]:
     name = "GOSSIPSIM_TRANSPORT"
     before = os.environ.get(name)
     if transport is not None:

@@ -19,18 +19,18 @@ from gossipsim.cli.bench.jobs import (
     MLP,
     VECTOR,
     Workers,
-    cpu,
-    cpu_on_ranks,
     images,
     job,
-    sparse_vectors,
-    vectors,
-    wall_on_ranks,
+    make_sparse_spec,
+    make_vectors_spec,
+    time_cpu,
+    time_cpu_on_ranks,
+    time_wall_on_ranks,
 )
 from gossipsim.cli.bench.measuring import Action, Figure, Figures, Interleaved
 
 PROCESSES = 2
-NOISE = 0.97
+AUTO_ENGINE_GOAL = 0.97
 """Goal for `auto` compared with the loop. If `auto` selects the loop, they differ only by noise."""
 
 
@@ -48,20 +48,22 @@ class Case:
 CASES = (Case("logistic", LOGISTIC, 256, 80, 8.0), Case("mlp", MLP, 64, 80, 4.0))
 
 
-def against_naive(repeats: int, cases: tuple[Case, ...] = CASES) -> Figures:
+def measure_many_nodes(repeats: int, cases: tuple[Case, ...] = CASES) -> Figures:
     """Two processes that share the nodes, compared with one that loops over them and copies state dicts."""
     figures: Figures = {}
     for case in cases:
         parts = job(images(), case.model, case.steps, case.nodes)
         rounds = max(case.steps // 4, 1)
         naive = NaiveLoop(parts)
-        with Workers(PROCESSES, {"ours": wall_on_ranks(parts)}) as workers:
-            found = Interleaved({"ours": workers.largest("ours"), "naive": partial(naive.seconds, rounds)}, repeats)
+        with Workers(PROCESSES, {"ours": time_wall_on_ranks(parts)}) as workers:
+            timings = Interleaved(
+                {"ours": workers.max_over_ranks("ours"), "naive": partial(naive.seconds, rounds)}, repeats
+            )
         name = f"{case.name} N={case.nodes}"
         figures |= {
-            f"{name}: node-steps per second": Figure(case.nodes / found.median("ours"), "1/s"),
-            f"{name}: naive loop": Figure(case.nodes / found.median("naive"), "1/s"),
-            f"{name}: times as fast": Figure(found.ratio("naive", "ours"), "x", at_least=case.goal),
+            f"{name}: node-steps per second": Figure(case.nodes / timings.median("ours"), "1/s"),
+            f"{name}: naive loop": Figure(case.nodes / timings.median("naive"), "1/s"),
+            f"{name}: times as fast": Figure(timings.ratio("naive", "ours"), "x", at_least=case.goal),
         }
     return figures
 
@@ -90,8 +92,8 @@ class NaiveLoop:
             optimizer.step()
         states = [copy.deepcopy(model.state_dict()) for model in self.models]
         for i, model in enumerate(self.models):
-            near = [states[j % len(states)] for j in (i - 1, i, i + 1)]
-            model.load_state_dict({key: torch.stack([s[key] for s in near]).mean(0) for key in near[0]})
+            neighbors = [states[j % len(states)] for j in (i - 1, i, i + 1)]
+            model.load_state_dict({key: torch.stack([s[key] for s in neighbors]).mean(0) for key in neighbors[0]})
 
 
 ENGINES = (
@@ -101,84 +103,91 @@ ENGINES = (
 )
 
 
-def engines(
+def measure_engines(
     repeats: int, cases: tuple[tuple[str, dict[str, Any], int, int, tuple[str, ...]], ...] = ENGINES
 ) -> Figures:
     """The engines `auto` and `stacked`, compared with `loop`: CPU time of one process."""
     figures: Figures = {}
-    for name, model, nodes, steps, kinds in cases:
-        runs = {kind: job(images(), model, steps, nodes, engine=kind) for kind in ("loop", *kinds)}
-        found = Interleaved({kind: cpu(parts) for kind, parts in runs.items()}, repeats)
-        goals = {"auto": NOISE, "stacked": 1.3}
-        for kind in kinds:
-            gain = Figure(found.ratio("loop", kind), "x", at_least=goals[kind])
-            figures[f"{name}: {kind}, times as fast as loop"] = gain
+    for name, model, nodes, steps, engine_names in cases:
+        runs = {engine: job(images(), model, steps, nodes, engine=engine) for engine in ("loop", *engine_names)}
+        timings = Interleaved({engine: time_cpu(parts) for engine, parts in runs.items()}, repeats)
+        goals = {"auto": AUTO_ENGINE_GOAL, "stacked": 1.3}
+        for engine in engine_names:
+            gain = Figure(timings.ratio("loop", engine), "x", at_least=goals[engine])
+            figures[f"{name}: {engine}, times as fast as loop"] = gain
     return figures
 
 
-def thousand(repeats: int, nodes: int = 1000, steps: int = 110) -> Figures:
+def measure_thousand_nodes(repeats: int, nodes: int = 1000, steps: int = 110) -> Figures:
     """A thousand nodes in one process, with a logistic model of 57 parameters."""
-    parts = job(vectors(50 * nodes), VECTOR, steps, nodes)
-    found = Interleaved({"ours": cpu(parts)}, repeats)
-    rate = Figure(nodes / found.median("ours"), "1/s", at_least=200_000)
+    parts = job(make_vectors_spec(50 * nodes), VECTOR, steps, nodes)
+    timings = Interleaved({"ours": time_cpu(parts)}, repeats)
+    rate = Figure(nodes / timings.median("ours"), "1/s", at_least=200_000)
     return {f"logistic N={nodes} d=57: node-steps per CPU-second": rate}
 
 
 SIZES = (64, 256, 1024, 4096)
 
 
-def scaling(repeats: int, sizes: tuple[int, ...] = SIZES, work: int = 1 << 17) -> Figures:
+def measure_scaling(repeats: int, sizes: tuple[int, ...] = SIZES, work: int = 1 << 17) -> Figures:
     """Cost of a node-step in one process, for increasing numbers of nodes (d = 57)."""
-    runs = {n: job(vectors(50 * n), VECTOR, max(work // n // 10, 3) * 10, n) for n in sizes}
-    found = Interleaved({str(n): cpu(parts) for n, parts in runs.items()}, repeats)
-    figures = {f"N={n}: CPU time of a node-step": Figure(found.median(str(n)) / n * 1e6, "us") for n in sizes}
+    runs = {n: job(make_vectors_spec(50 * n), VECTOR, max(work // n // 10, 3) * 10, n) for n in sizes}
+    timings = Interleaved({str(n): time_cpu(parts) for n, parts in runs.items()}, repeats)
+    figures = {f"N={n}: CPU time of a node-step": Figure(timings.median(str(n)) / n * 1e6, "us") for n in sizes}
     first, last = sizes[0], sizes[-1]
-    growth = Figure(found.ratio(str(last), str(first)) * first / last, "x", at_most=1.5)
+    growth = Figure(timings.ratio(str(last), str(first)) * first / last, "x", at_most=1.5)
     return figures | {f"growth from N={sizes[0]} to N={sizes[-1]}": growth}
 
 
 # Linear models, with gradients in closed form: cost of a round, and D-SGD compared with a naive loop.
 
 
-def linear_models(repeats: int, steps: int = 2000, nodes: int = 256) -> Figures:
+def measure_linear_models(repeats: int, steps: int = 2000, nodes: int = 256) -> Figures:
     """CPU time of linear models: rounds of quadratics, and logistic regression compared with a naive loop."""
-    tracking = _quadratics(8, 10, "GradientTracking", steps)
-    autograd = _quadratics(8, 10, "GradientTracking", steps // 4, engine="stacked")
-    descent = _quadratics(100, 20, "LocalAndGossip", steps)
-    found = Interleaved({"tracking": cpu(tracking), "autograd": cpu(autograd), "descent": cpu(descent)}, repeats)
+    tracking = _build_quadratic_parts(8, 10, "GradientTracking", steps)
+    autograd = _build_quadratic_parts(8, 10, "GradientTracking", steps // 4, engine="stacked")
+    descent = _build_quadratic_parts(100, 20, "LocalAndGossip", steps)
+    timings = Interleaved(
+        {"tracking": time_cpu(tracking), "autograd": time_cpu(autograd), "descent": time_cpu(descent)}, repeats
+    )
     name = "gradient tracking, 8 nodes, d = 10"
     return {
-        f"{name}: a round": Figure(found.median("tracking") * 1e6, "us", at_most=60),
-        f"{name}: times as fast as stacked": Figure(found.ratio("autograd", "tracking"), "x", at_least=7),
-        "DGD, 100 nodes, d = 20: a round": Figure(found.median("descent") * 1e6, "us"),
-        f"logistic N={nodes}: times as fast as a naive loop": _against_naive(repeats, nodes, max(steps // 25, 20)),
-        **_sparse(repeats, max(steps // 10, 20)),
+        f"{name}: a round": Figure(timings.median("tracking") * 1e6, "us", at_most=60),
+        f"{name}: times as fast as stacked": Figure(timings.ratio("autograd", "tracking"), "x", at_least=7),
+        "DGD, 100 nodes, d = 20: a round": Figure(timings.median("descent") * 1e6, "us"),
+        f"logistic N={nodes}: times as fast as a naive loop": _compare_with_naive(repeats, nodes, max(steps // 25, 20)),
+        **_measure_sparse(repeats, max(steps // 10, 20)),
     }
 
 
-def _sparse(repeats: int, steps: int) -> Figures:
+def _measure_sparse(repeats: int, steps: int) -> Figures:
     """Sparse data of the size of a9a, with full gradients, and of rcv1, with batches."""
-    a9a = _on_sparse(steps, 32_561, 123, 14, batch_size=None)
-    small, large = (_on_sparse(steps, 20_242, 47_236, 74, batch_size=size) for size in (32, 320))
-    actions = {"round": cpu(a9a), "product": _product(a9a), "small": cpu(small), "large": cpu(large)}
-    found = Interleaved(actions, repeats)
+    a9a = _build_sparse_parts(steps, 32_561, 123, 14, batch_size=None)
+    small, large = (_build_sparse_parts(steps, 20_242, 47_236, 74, batch_size=size) for size in (32, 320))
+    actions = {
+        "round": time_cpu(a9a),
+        "product": _time_product(a9a),
+        "small": time_cpu(small),
+        "large": time_cpu(large),
+    }
+    timings = Interleaved(actions, repeats)
     return {
         "32,561 x 123, sparse, 20 nodes: a round over one product with the data": Figure(
-            found.ratio("round", "product"), "x", at_most=2
+            timings.ratio("round", "product"), "x", at_most=2
         ),
         "20,242 x 47,236, sparse, 20 nodes: a round with batches of 320 over one with 32": Figure(
-            found.ratio("large", "small"), "x", at_most=5
+            timings.ratio("large", "small"), "x", at_most=5
         ),
     }
 
 
-def _on_sparse(steps: int, samples: int, dim: int, filled: int, batch_size: int | None) -> Parts:
-    task = sparse_vectors(samples, dim, filled)
+def _build_sparse_parts(steps: int, samples: int, dim: int, filled: int, batch_size: int | None) -> Parts:
+    task = make_sparse_spec(samples, dim, filled)
     strategy = {"class": "gossipsim.strategies.LocalAndGossip"}
     return job(task, VECTOR, steps, 20, strategy=strategy, dtype="float64", batch_size=batch_size)
 
 
-def _product(parts: Parts, times: int = 20) -> Action:
+def _time_product(parts: Parts, times: int = 20) -> Action:
     """CPU time of a product of the run's data with a vector, in scipy."""
     train: Any = parts.task.train
     features = train.features
@@ -193,14 +202,14 @@ def _product(parts: Parts, times: int = 20) -> Action:
     return multiply
 
 
-def _quadratics(nodes: int, dim: int, strategy: str, steps: int, **trainer: Any) -> Parts:
+def _build_quadratic_parts(nodes: int, dim: int, strategy: str, steps: int, **trainer: Any) -> Parts:
     """Runs with full gradients in float64, and a record every tenth round."""
     task = {"class": "gossipsim.tasks.QuadraticTask", "params": {"dim": dim}}
     spec = {"class": f"gossipsim.strategies.{strategy}"}
     return job(task, VECTOR, steps, nodes, "ring", spec, batch_size=None, dtype="float64", **trainer)
 
 
-def _against_naive(repeats: int, nodes: int, steps: int) -> Figure:
+def _compare_with_naive(repeats: int, nodes: int, steps: int) -> Figure:
     """CPU time of one process with a naive loop, divided by that of the slower of two ranks that share the nodes."""
     parts = job(images(), LOGISTIC, steps, nodes)
     naive, rounds = NaiveLoop(parts), max(steps // 10, 1)
@@ -210,6 +219,6 @@ def _against_naive(repeats: int, nodes: int, steps: int) -> Figure:
         naive.seconds(rounds)
         return (time.process_time() - started) / rounds
 
-    with Workers(PROCESSES, {"ours": cpu_on_ranks(parts)}) as workers:
-        found = Interleaved({"ours": workers.largest("ours"), "naive": loop}, repeats)
-    return Figure(found.ratio("naive", "ours"), "x", at_least=20)
+    with Workers(PROCESSES, {"ours": time_cpu_on_ranks(parts)}) as workers:
+        timings = Interleaved({"ours": workers.max_over_ranks("ours"), "naive": loop}, repeats)
+    return Figure(timings.ratio("naive", "ours"), "x", at_least=20)

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from gossipsim.execution.environment import offers
+from gossipsim.execution.environment import describe_resources
 from gossipsim.world.processes import cores
 
 
@@ -71,7 +71,7 @@ class Interleaved:
         return median(row[name] / row[to] for row in self.rows)
 
 
-def seconds(action: Callable[[], Any]) -> Action:
+def time_wall(action: Callable[[], object]) -> Action:
     """Measures the wall time of a function."""
 
     def timed() -> float:
@@ -82,46 +82,50 @@ def seconds(action: Callable[[], Any]) -> Action:
     return timed
 
 
-def machine() -> dict[str, Any]:
+def describe_bench_machine() -> dict[str, Any]:
     """Versions, processor and cores of this machine."""
-    return offers() | {"cores": cores(), "threads per process": torch.get_num_threads()}
+    return describe_resources() | {"cores": cores(), "threads per process": torch.get_num_threads()}
 
 
-class OthersWork:
+class BackgroundLoad:
     """Measures the number of cores used by other processes since its creation, without this process and its ranks."""
 
     def __init__(self) -> None:
-        self._busy, self._own, self._started = _busy_seconds(), _own_seconds(), time.perf_counter()
+        self._busy_seconds, self._own_seconds, self._started = (
+            _read_busy_seconds(),
+            _read_own_seconds(),
+            time.perf_counter(),
+        )
 
     def cores(self) -> float | None:
         """Average number of cores so far. None if it is unknown."""
-        if self._busy is None or (busy := _busy_seconds()) is None:
+        if self._busy_seconds is None or (busy := _read_busy_seconds()) is None:
             return None
-        others = busy - self._busy - (_own_seconds() - self._own)
+        others = busy - self._busy_seconds - (_read_own_seconds() - self._own_seconds)
         return max(0.0, others / max(time.perf_counter() - self._started, 1e-9))
 
 
-def caution(others: Iterable[float | None], cores: int) -> str | None:
+def warn_background_load(others: Iterable[float | None], cores: int) -> str | None:
     """A warning if other processes used the machine, or None.
 
     Args:
         others: Number of cores that they used, per benchmark.
     """
-    most = max((busy for busy in others if busy is not None), default=0.0)
-    if most <= 0.1 * cores:
+    peak = max((busy for busy in others if busy is not None), default=0.0)
+    if peak <= 0.1 * cores:
         return None
     return (
-        f"other work kept {most:.1f} of {cores} cores busy; ratios may be inaccurate, and absolute times certainly are"
+        f"other work kept {peak:.1f} of {cores} cores busy; ratios may be inaccurate, and absolute times certainly are"
     )
 
 
-def _own_seconds() -> float:
+def _read_own_seconds() -> float:
     """CPU time of this process and its finished children."""
     times = os.times()
     return times.user + times.system + times.children_user + times.children_system
 
 
-def _busy_seconds() -> float | None:
+def _read_busy_seconds() -> float | None:
     """CPU time of all processes since the start of the machine."""
     try:
         with open("/proc/stat") as lines:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import torch
 
 from gossipsim.builder import Parts
-from gossipsim.cli.bench.jobs import CNN, MLP, cpu, images, job, without_gossip
+from gossipsim.cli.bench.jobs import CNN, MLP, images, job, make_no_gossip_spec, time_cpu
 from gossipsim.cli.bench.measuring import Figure, Figures, Interleaved
 from gossipsim.cli.bench.one_node import MOMENTUM, Training
 
@@ -51,32 +51,36 @@ CASES = (
 )
 
 
-def networks(repeats: int, cases: Sequence[Case] = CASES) -> Figures:
+def measure_networks(repeats: int, cases: Sequence[Case] = CASES) -> Figures:
     """MLPs, CNNs and ResNets: CPU time of a node's step without gossip, compared with a plain float32 loop."""
     figures: Figures = {}
     has_bf16 = torch.cpu._is_avx512_bf16_supported()  # emulated, a step takes minutes
     for case in cases:
         data = images(min(case.nodes * case.batch * case.steps, 60_000), shape=list(case.shape))
-        make = partial(
+        build_run = partial(
             job,
             data,
             case.model,
             2 * case.steps,
             case.nodes,
             "ring",
-            without_gossip(),
+            make_no_gossip_spec(),
             MOMENTUM,
             batch_size=case.batch,
             log_every=case.steps,
             log={"nodes": case.steps},  # a run has about 100 snapshots, which here would be one per step
         )
-        runs = {variant: cpu(make(**VARIANTS[variant])) for variant in case.goals if has_bf16 or "bf16" not in variant}
-        found = Interleaved(runs | {"plain": partial(PlainLoop(make()).step_seconds, case.steps)}, repeats)
+        runs = {
+            variant: time_cpu(build_run(**VARIANTS[variant]))
+            for variant in case.goals
+            if has_bf16 or "bf16" not in variant
+        }
+        timings = Interleaved(runs | {"plain": partial(PlainLoop(build_run()).step_seconds, case.steps)}, repeats)
         name = f"{case.name}, batch {case.batch}"
-        figures[f"{name}: step of a plain loop"] = Figure(found.median("plain") / case.nodes * 1e3, "ms")
+        figures[f"{name}: step of a plain loop"] = Figure(timings.median("plain") / case.nodes * 1e3, "ms")
         for variant in runs:
             figures[f"{name}: {variant}, times as fast"] = Figure(
-                found.ratio("plain", variant), "x", at_least=case.goals[variant]
+                timings.ratio("plain", variant), "x", at_least=case.goals[variant]
             )
     return figures
 

@@ -10,10 +10,11 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch.utils.data import DataLoader, Dataset
 
 from gossipsim.builder import Parts
-from gossipsim.cli.bench.jobs import CNN, MLP, cpu, images, job
+from gossipsim.cli.bench.jobs import CNN, MLP, images, job, time_cpu
 from gossipsim.cli.bench.measuring import Figure, Figures, Interleaved
 from gossipsim.spec import locate
 
@@ -21,27 +22,27 @@ BATCH, MOMENTUM = 64, 0.9
 CASES = (("mlp", MLP, 410), ("cnn", CNN, 110))
 
 
-def one_node(repeats: int, cases: tuple[tuple[str, dict[str, Any], int], ...] = CASES) -> Figures:
+def measure_one_node(repeats: int, cases: tuple[tuple[str, dict[str, Any], int], ...] = CASES) -> Figures:
     """An MLP and a CNN on images of MNIST's shape, batch 64: CPU time of a step, one thread each."""
     figures: Figures = {}
     for name, model, steps in cases:
         parts = job(images(), model, steps, momentum=MOMENTUM, batch_size=BATCH)
-        few = max(steps // 4, 2)
+        loader_steps = max(steps // 4, 2)
         bare, loader = BareLoop(parts), _LoaderLoop(parts)
-        found = Interleaved(
+        timings = Interleaved(
             {
-                "ours": cpu(parts),
+                "ours": time_cpu(parts),
                 "bare": partial(bare.step_seconds, steps),
-                "loader": partial(loader.step_seconds, few),
+                "loader": partial(loader.step_seconds, loader_steps),
             },
             repeats,
         )
         figures |= {
-            f"{name}: step": Figure(found.median("ours") * 1e6, "us"),
-            f"{name}: step of a bare loop": Figure(found.median("bare") * 1e6, "us"),
-            f"{name}: step with a DataLoader": Figure(found.median("loader") * 1e6, "us"),
-            f"{name}: over a bare loop": Figure(found.ratio("ours", "bare"), "x", at_most=1.05),
-            f"{name}: times as fast as with a DataLoader": Figure(found.ratio("loader", "ours"), "x", at_least=6),
+            f"{name}: step": Figure(timings.median("ours") * 1e6, "us"),
+            f"{name}: step of a bare loop": Figure(timings.median("bare") * 1e6, "us"),
+            f"{name}: step with a DataLoader": Figure(timings.median("loader") * 1e6, "us"),
+            f"{name}: over a bare loop": Figure(timings.ratio("ours", "bare"), "x", at_most=1.05),
+            f"{name}: times as fast as with a DataLoader": Figure(timings.ratio("loader", "ours"), "x", at_least=6),
         }
     return figures
 
@@ -82,7 +83,7 @@ class _LoaderLoop(Training):
 
     def __init__(self, parts: Parts) -> None:
         super().__init__(parts)
-        self.loader = DataLoader(_Items(len(self.inputs)), self.batch, shuffle=True)
+        self.loader = DataLoader(_ByteImages(len(self.inputs)), self.batch, shuffle=True)
 
     def step_seconds(self, steps: int) -> float:
         batches = iter(self.loader)
@@ -93,14 +94,14 @@ class _LoaderLoop(Training):
         return (time.process_time() - started) / steps
 
 
-class _Items(Dataset[tuple[torch.Tensor, int]]):
+class _ByteImages(Dataset[tuple[torch.Tensor, int]]):
     """Images stored as bytes, converted to tensors and normalized one at a time."""
 
     def __init__(self, samples: int) -> None:
-        stream = np.random.default_rng(0)
-        self.pixels = stream.integers(0, 256, (samples, 28, 28), dtype=np.uint8)
-        self.labels = stream.integers(0, 10, samples).tolist()
-        self.transform = _transform()
+        rng = np.random.default_rng(0)
+        self.pixels = rng.integers(0, 256, (samples, 28, 28), dtype=np.uint8)
+        self.labels = rng.integers(0, 10, samples).tolist()
+        self.transform = _build_transform()
 
     def __len__(self) -> int:
         return len(self.pixels)
@@ -109,7 +110,7 @@ class _Items(Dataset[tuple[torch.Tensor, int]]):
         return self.transform(self.pixels[index]), self.labels[index]
 
 
-def _transform() -> Callable[[np.ndarray[Any, Any]], torch.Tensor]:
+def _build_transform() -> Callable[[NDArray[np.uint8]], torch.Tensor]:
     """ToTensor and Normalize of torchvision, or an equivalent function if it is not installed."""
     if importlib.util.find_spec("torchvision") is None:
         return lambda pixels: torch.from_numpy(pixels).unsqueeze(0).float().div(255).sub_(0.1307).div_(0.3081)
@@ -122,8 +123,8 @@ def _transform() -> Callable[[np.ndarray[Any, Any]], torch.Tensor]:
             "torchvision.transforms.Normalize",
         )
     )
-    whole = compose([to_tensor(), normalize((0.1307,), (0.3081,))])
-    return lambda pixels: whole(image(pixels))
+    pipeline = compose([to_tensor(), normalize((0.1307,), (0.3081,))])
+    return lambda pixels: pipeline(image(pixels))
 
 
 # Training of a small language model, compared with a plain PyTorch loop.
@@ -133,19 +134,22 @@ ADAMW = {"class": "torch.optim.AdamW", "params": {"lr": 3e-3}}
 CONTEXT, SEQUENCES = 64, 16
 
 
-def language(repeats: int, steps: int = 48, nodes: int = 8, model: dict[str, Any] = GPT) -> Figures:
+def measure_language_model(repeats: int, steps: int = 48, nodes: int = 8, model: dict[str, Any] = GPT) -> Figures:
     """A GPT with AdamW on Python's help, batches of 16 x 64 bytes: CPU time of a step, one thread each."""
     text = {"class": "gossipsim.tasks.TextTask", "params": {"context": CONTEXT}}
-    one, many = (
-        job(text, model, taken, count, optimizer=ADAMW, batch_size=SEQUENCES, log_every=1)
-        for count, taken in ((1, steps), (nodes, max(steps // 4, 4)))
+    one_node_parts, many_node_parts = (
+        job(text, model, run_steps, count, optimizer=ADAMW, batch_size=SEQUENCES, log_every=1)
+        for count, run_steps in ((1, steps), (nodes, max(steps // 4, 4)))
     )
-    bare = BareLoop(one)
-    found = Interleaved({"one": cpu(one), "many": cpu(many), "bare": partial(bare.step_seconds, steps)}, repeats)
-    together = f"{nodes} nodes in one process"
+    bare = BareLoop(one_node_parts)
+    timings = Interleaved(
+        {"one": time_cpu(one_node_parts), "many": time_cpu(many_node_parts), "bare": partial(bare.step_seconds, steps)},
+        repeats,
+    )
+    label = f"{nodes} nodes in one process"
     return {
-        "step": Figure(found.median("one") * 1e6, "us"),
-        "tokens per second": Figure(SEQUENCES * CONTEXT / found.median("one"), "1/s"),
-        "over a bare loop": Figure(found.ratio("one", "bare"), "x", at_most=1.03),
-        f"{together}: over {nodes} bare steps": Figure(found.ratio("many", "bare") / nodes, "x", at_most=1.05),
+        "step": Figure(timings.median("one") * 1e6, "us"),
+        "tokens per second": Figure(SEQUENCES * CONTEXT / timings.median("one"), "1/s"),
+        "over a bare loop": Figure(timings.ratio("one", "bare"), "x", at_most=1.03),
+        f"{label}: over {nodes} bare steps": Figure(timings.ratio("many", "bare") / nodes, "x", at_most=1.05),
     }

@@ -14,11 +14,10 @@ import sys
 import time
 from pathlib import Path
 from statistics import median
-from typing import Any
 
 from gossipsim.builder import Parts
 from gossipsim.builder.preflight import check
-from gossipsim.cli.bench.jobs import MLP, images, job, train
+from gossipsim.cli.bench.jobs import MLP, images, job, train_with_clocks
 from gossipsim.cli.bench.measuring import Figure, Figures
 from gossipsim.config import RunSpec
 from gossipsim.mixing import compile_kernels
@@ -27,79 +26,79 @@ from gossipsim.world.launcher import Emit
 from gossipsim.world.transport import Transport
 
 GOALS = {8: 0.6, 16: 1.0, 64: 2.5, 128: 5.0}
-MOST_MEMORY = 25.0
+MEMORY_GOAL = 25.0
 
 
-def startup(repeats: int, goals: dict[int, float] = GOALS) -> Figures:
+def measure_startup(repeats: int, goals: dict[int, float] = GOALS) -> Figures:
     """Startup of an MLP with one rank per node, from the fork to the first exchange on every rank."""
     figures: Figures = {}
     for size, goal in goals.items():
-        cold, again, memory = zip(*[_in_a_process(size) for _ in range(repeats)], strict=True)
+        cold, warm, memory = zip(*[_time_start_in_subprocess(size) for _ in range(repeats)], strict=True)
         figures[f"{size} ranks: first step done"] = Figure(median(cold), "s", at_most=goal)
-        figures[f"{size} ranks: first step of the next run"] = Figure(median(again), "s")
-        goal_here = MOST_MEMORY if size == 64 else None
-        figures[f"{size} ranks: memory of a rank (PSS)"] = Figure(median(memory), "MB", at_most=goal_here)
+        figures[f"{size} ranks: first step of the next run"] = Figure(median(warm), "s")
+        memory_goal = MEMORY_GOAL if size == 64 else None
+        figures[f"{size} ranks: memory of a rank (PSS)"] = Figure(median(memory), "MB", at_most=memory_goal)
     return figures
 
 
-def many_ranks(repeats: int, size: int = 256, steps: int = 20) -> Figures:
+def measure_many_ranks(repeats: int, size: int = 256, steps: int = 20) -> Figures:
     """Time of a whole run of a quadratic, with one rank per node on a ring. Measured once."""
     compile_kernels()
     task = {"class": "gossipsim.tasks.QuadraticTask", "params": {"nodes": size}}
     parts = job(task, {"class": "gossipsim.models.Vector"}, steps, size)
     check(parts, set())  # as before any run, so that the ranks share the loaded data and modules
     started = time.perf_counter()
-    ranks = _ranks(parts.run, size)
+    ranks = _fork_ranks(parts.run, size)
     try:
-        _reached(ranks, "train", started)
-        took = time.perf_counter() - started
+        _collect_messages(ranks, "train", started)
+        seconds = time.perf_counter() - started
     finally:
         ranks.stop()
-    return {f"{size} ranks: a quadratic, {steps} steps, to the end": Figure(took, "s")}
+    return {f"{size} ranks: a quadratic, {steps} steps, to the end": Figure(seconds, "s")}
 
 
-def _in_a_process(size: int) -> tuple[float, float, float]:
-    """Calls :func:`start` in a new process."""
+def _time_start_in_subprocess(size: int) -> tuple[float, float, float]:
+    """Calls :func:`time_start` in a new process."""
     command = [sys.executable, "-m", "gossipsim.cli.bench.startup", str(size)]
     output = subprocess.run(command, check=True, capture_output=True, text=True).stdout
-    cold, again, megabytes = json.loads(output)
-    return cold, again, megabytes
+    cold, warm, megabytes = json.loads(output)
+    return cold, warm, megabytes
 
 
-def start(size: int) -> tuple[float, float, float]:
+def time_start(size: int) -> tuple[float, float, float]:
     """Seconds to the first step of a first and a second run on the same ranks, and MB per rank."""
     compile_kernels()
     parts = job(images(32 * size), MLP, 1, size, log_every=1)
     check(parts, set())  # as before any run, so that the ranks share the loaded data and modules
     started = time.perf_counter()
-    ranks = _ranks(parts.run, size)
+    ranks = _fork_ranks(parts.run, size)
     try:
-        cold = max(moment for moment, _ in _reached(ranks, "train", started))
-        again = max(moment for moment, _ in _reached(ranks, "train", time.perf_counter()))
-        megabytes = [value for _, value in _reached(ranks, "memory", started)]
-        return cold, again, sum(megabytes) / size
+        cold = max(moment for moment, _ in _collect_messages(ranks, "train", started))
+        warm = max(moment for moment, _ in _collect_messages(ranks, "train", time.perf_counter()))
+        megabytes = [value for _, value in _collect_messages(ranks, "memory", started)]
+        return cold, warm, sum(megabytes) / size
     finally:
         ranks.stop()
 
 
-def _ranks(run: RunSpec, size: int) -> Ranks:
+def _fork_ranks(run: RunSpec, size: int) -> Ranks:
     """Ranks that build the parts of a run for every job, like those of an experiment."""
 
-    def target(transport: Transport, emit: Emit, what: str) -> None:
-        if what == "memory":
-            emit({"value": _proportional_megabytes()})
+    def target(transport: Transport, emit: Emit, command: str) -> None:
+        if command == "memory":
+            emit({"value": _read_pss_megabytes()})
             return
         parts = Parts(run)
         last = parts.trainer.steps
-        train(parts, transport, lambda step: emit({"value": step}) if step == last else None)
+        train_with_clocks(parts, transport, lambda step: emit({"value": step}) if step == last else None)
 
     return Ranks(size, target)
 
 
-def _reached(ranks: Ranks, what: str, since: float) -> list[tuple[float, Any]]:
+def _collect_messages(ranks: Ranks, command: str, since: float) -> list[tuple[float, float]]:
     """Executes a job on all ranks. Returns the time and value of each message."""
-    ranks.begin(what)
-    received: list[tuple[float, Any]] = []
+    ranks.begin(command)
+    received: list[tuple[float, float]] = []
     while ranks.busy:
         watch([ranks], timeout=1.0)
         messages = ranks.poll()
@@ -109,17 +108,17 @@ def _reached(ranks: Ranks, what: str, since: float) -> list[tuple[float, Any]]:
     return received
 
 
-def _proportional_megabytes() -> float:
+def _read_pss_megabytes() -> float:
     """Memory of this process, with shared pages divided among the processes that share them. NaN if unknown."""
     try:
-        found = re.search(r"^Pss:\s+(\d+) kB", Path("/proc/self/smaps_rollup").read_text(), re.MULTILINE)
+        match = re.search(r"^Pss:\s+(\d+) kB", Path("/proc/self/smaps_rollup").read_text(), re.MULTILINE)
     except OSError:
-        found = None
-    return int(found[1]) / 1000 if found else float("nan")
+        match = None
+    return int(match[1]) / 1000 if match else float("nan")
 
 
 if __name__ == "__main__":
     import torch._dynamo  # noqa: F401  imported by the first optimizer; once here, not in every rank
 
     with one_thread():
-        print(json.dumps(start(int(sys.argv[1]))))
+        print(json.dumps(time_start(int(sys.argv[1]))))

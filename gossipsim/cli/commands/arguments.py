@@ -12,9 +12,9 @@ import typer
 from gossipsim.execution.terminal import BAD_CONFIGURATION, is_main_process
 from gossipsim.spec import printable
 
-EXPERIMENT = "Experiment file, or name of a built-in experiment. `gossipsim run` lists them."
+CONFIG_HELP = "Experiment file, or name of a built-in experiment. `gossipsim run` lists them."
 
-Config = Annotated[Path, typer.Argument(help=EXPERIMENT, metavar="CONFIG")]
+Config = Annotated[Path, typer.Argument(help=CONFIG_HELP, metavar="CONFIG")]
 
 Directory = Annotated[
     Path, typer.Argument(help="Experiment directory (exp_0001), or a workflow directory for its newest experiment.")
@@ -56,11 +56,11 @@ Allow = Annotated[
 ]
 
 
-SECONDS_TO_SPEAK = 5.0
+EXIT_DELAY = 5.0
 """Delay before the other ranks of a torchrun job exit, so that rank 0 can print the errors."""
 
 
-def refuse(message: str) -> NoReturn:
+def exit_with_error(message: str) -> NoReturn:
     """Prints an error on stderr and exits with the code for bad usage."""
     raise typer.Exit(report_errors(message.split("\n")))
 
@@ -71,5 +71,5 @@ def report_errors(errors: Iterable[str]) -> int:
         for line in errors:
             typer.echo(printable(line), err=True)
     else:
-        time.sleep(SECONDS_TO_SPEAK)  # torchrun ends rank 0 as soon as another rank exits
+        time.sleep(EXIT_DELAY)  # torchrun ends rank 0 as soon as another rank exits
     return BAD_CONFIGURATION

@@ -12,9 +12,9 @@ from typing import Annotated, Any
 import typer
 from rich.console import Console
 
-from gossipsim.cli.commands.arguments import Allow, Processes, Seeds, Set, Workflow, refuse
+from gossipsim.cli.commands.arguments import Allow, Processes, Seeds, Set, Workflow, exit_with_error
 from gossipsim.execution.options import Options, parse_allow, parse_overrides, parse_processes, parse_seeds
-from gossipsim.execution.terminal import FAILED, INTERRUPTED, OK, as_typed, terminal
+from gossipsim.execution.terminal import FAILED, INTERRUPTED, OK, format_command, terminal
 
 
 def check(
@@ -46,36 +46,36 @@ def check(
     or configuration, 130 interrupted.
     """
     if config is not None and strategy is not None:
-        refuse("check: CONFIG and --strategy are mutually exclusive")
+        exit_with_error("check: CONFIG and --strategy are mutually exclusive")
     if config is None and (json_ or allow):
-        refuse("check: --json and --allow require CONFIG")
+        exit_with_error("check: --json and --allow require CONFIG")
     try:
         overrides = parse_overrides(set_ or []) | ({} if workflow is None else {"workflow": str(workflow)})
-        listed = parse_seeds(seeds) if seeds is not None else None
+        seed_list = parse_seeds(seeds) if seeds is not None else None
         ranks, allowed = parse_processes(processes), parse_allow(allow or [])
     except ValueError as error:
-        refuse(str(error))
+        exit_with_error(str(error))
     if config is None:
-        raise typer.Exit(exit_code(lambda: _theory_holds(strategy)))
-    options = Options(config, processes=ranks, overrides=overrides, seeds=listed, new=True, allow=allowed)
-    raise typer.Exit(exit_code(lambda: gates_pass(options, as_json=json_)))
+        raise typer.Exit(run_check(lambda: _check_against_theory(strategy)))
+    options = Options(config, processes=ranks, overrides=overrides, seeds=seed_list, new=True, allow=allowed)
+    raise typer.Exit(run_check(lambda: check_gates(options, as_json=json_)))
 
 
-def exit_code(passes: Callable[[], bool]) -> int:
+def run_check(passes: Callable[[], bool]) -> int:
     """Runs a check and returns its exit code."""
     from gossipsim.config import ConfigError
 
     try:
         return OK if passes() else FAILED
     except ConfigError as error:
-        refuse("\n".join(error.errors))
+        exit_with_error("\n".join(error.errors))
     except ValueError as error:
-        refuse(str(error))
+        exit_with_error(str(error))
     except KeyboardInterrupt:
         return INTERRUPTED
 
 
-def _theory_holds(strategy: str | None) -> bool:
+def _check_against_theory(strategy: str | None) -> bool:
     """Compares one strategy with theory and checks its laws, or compares all built-in strategies and graphs."""
     from gossipsim.verification import check_theory, named, shipped
 
@@ -84,28 +84,28 @@ def _theory_holds(strategy: str | None) -> bool:
     return check_theory(terminal(), shipped(), shared=True, with_laws=False)
 
 
-def gates_pass(options: Options, *, as_json: bool = False) -> bool:
+def check_gates(options: Options, *, as_json: bool = False) -> bool:
     """Runs an experiment and evaluates its gates. Writes check.md and prints a table, or only JSON."""
     from gossipsim.execution.launch import launch, make_plan
     from gossipsim.results import write_text
     from gossipsim.verification import judge, markdown, plain, table
 
-    made, warnings = make_plan(options)
-    if not made.gates:
+    plan, warnings = make_plan(options)
+    if not plan.gates:
         raise ValueError(
             f'{options.config}: no gates to check; add "gates", e.g. '
             '[{"metric": "train_loss", "comparison": "<=", "threshold": 0.1}]'
         )
     console = terminal(quiet=as_json, lasting=not as_json)
-    results = launch(options, console, (made, warnings))
-    verdicts = judge(results, made.gates)
-    write_text(results.directory / "check.md", markdown(made.name, verdicts))
+    results = launch(options, console, (plan, warnings))
+    verdicts = judge(results, plan.gates)
+    write_text(results.directory / "check.md", markdown(plan.name, verdicts))
     console.print(table(verdicts))
     console.print(f"check: {results.directory / 'check.md'}", markup=False, highlight=False, soft_wrap=True)
     passed = all(verdict.passed for verdict in verdicts) and not results.failed
     if as_json:
-        found = {"passed": passed, "directory": str(results.directory), "failed_runs": len(results.failed)}
-        typer.echo(json.dumps(found | {"gates": plain(verdicts)}, indent=2))
+        summary = {"passed": passed, "directory": str(results.directory), "failed_runs": len(results.failed)}
+        typer.echo(json.dumps(summary | {"gates": plain(verdicts)}, indent=2))
     return passed
 
 
@@ -135,13 +135,13 @@ def reproduce(
 
     if list_:
         if names or quick or output or workflow:
-            refuse("reproduce: --list can only be combined with --json")
-        raise typer.Exit(exit_code(lambda: _list(as_json=json_)))
-    chosen = names or (quick_papers() if quick else list(papers()))
-    raise typer.Exit(exit_code(lambda: _reproduce(chosen, quick, json_, output, workflow)))
+            exit_with_error("reproduce: --list can only be combined with --json")
+        raise typer.Exit(run_check(lambda: _list_papers(as_json=json_)))
+    selected = names or (quick_papers() if quick else list(papers()))
+    raise typer.Exit(run_check(lambda: _reproduce_papers(selected, quick, json_, output, workflow)))
 
 
-def _list(*, as_json: bool) -> bool:
+def _list_papers(*, as_json: bool) -> bool:
     """Prints the claims of all built-in papers."""
     from gossipsim.config import plan
     from gossipsim.verification.papers import papers
@@ -150,21 +150,21 @@ def _list(*, as_json: bool) -> bool:
     if as_json:
         listed = [
             {"name": name, "claim": claim.statement, "source": claim.source and claim.source.model_dump()}
-            for name, found in claims.items()
-            for claim in found
+            for name, paper_claims in claims.items()
+            for claim in paper_claims
         ]
         typer.echo(json.dumps(listed, indent=2))
         return True
-    for name, found in claims.items():
-        source = found[0].source
+    for name, paper_claims in claims.items():
+        source = paper_claims[0].source
         assert source is not None
-        typer.echo(f"{name:<20} {source.title} ({source.year}), {len(found)} claims")
+        typer.echo(f"{name:<20} {source.title} ({source.year}), {len(paper_claims)} claims")
     return True
 
 
-def _reproduce(names: list[str], quick: bool, as_json: bool, output: Path | None, workflow: Path | None) -> bool:
+def _reproduce_papers(names: list[str], quick: bool, as_json: bool, output: Path | None, workflow: Path | None) -> bool:
     """Reproduces papers one after the other and prints the comparison. Returns whether no claim failed."""
-    from gossipsim.execution.environment import machine
+    from gossipsim.execution.environment import describe_machine
     from gossipsim.report.provenance import plural
     from gossipsim.results.files import write_bytes
     from gossipsim.verification import papers
@@ -174,26 +174,28 @@ def _reproduce(names: list[str], quick: bool, as_json: bool, output: Path | None
 
     console = terminal(quiet=as_json)
     overrides = {} if workflow is None else {"workflow": str(workflow)}
-    done = []
+    reproductions = []
     with console.status("") as status:
         for k, name in enumerate(names, 1):
             status.update(f"{k} of {len(names)}: {name}")
-            done.append(run_paper(name, overrides, quick=quick))
+            reproductions.append(run_paper(name, overrides, quick=quick))
     if output is not None:
         folder = output.parent / output.stem
-        figures = {each.name: [f"{output.stem}/{file}" for file in draw(each, folder)] for each in done}
-        text = papers.page(done, as_typed(sys.argv), machine(), _kept(output), figures)
+        figures = {paper.name: [f"{output.stem}/{file}" for file in draw(paper, folder)] for paper in reproductions}
+        text = papers.page(reproductions, format_command(sys.argv), describe_machine(), _read_preamble(output), figures)
         write_bytes(output, text.encode())
     if as_json:
-        typer.echo(json.dumps(papers.as_json(done), indent=2))
-    console.print(papers.comparison(done))
-    seconds = sum(each.seconds for each in done)
-    console.print(f"{plural(sum(len(each.findings) for each in done), 'claim')} in {seconds:.0f} s", highlight=False)
-    failed = [finding for each in done for finding in each.findings if finding.verdict == FAIL]
+        typer.echo(json.dumps(papers.as_json(reproductions), indent=2))
+    console.print(papers.comparison(reproductions))
+    seconds = sum(paper.seconds for paper in reproductions)
+    console.print(
+        f"{plural(sum(len(paper.findings) for paper in reproductions), 'claim')} in {seconds:.0f} s", highlight=False
+    )
+    failed = [finding for paper in reproductions for finding in paper.findings if finding.verdict == FAIL]
     return all(finding.claim.known_failure and not finding.reason for finding in failed)
 
 
-def _kept(page: Path) -> str:
+def _read_preamble(page: Path) -> str:
     """The handwritten part of a page, above the table of an earlier call."""
     from gossipsim.verification.papers import BELOW
 
@@ -211,27 +213,27 @@ def bench(
     listing: Annotated[bool, typer.Option("--list", help="List the benchmarks and exit.")] = False,
 ) -> None:
     """Measure speed on this machine, compared with plain PyTorch loops: gossipsim bench --repeats 7"""
-    from gossipsim.cli.bench import SUITES, measure, summary_of
+    from gossipsim.cli.bench import SUITES, describe_suite, run_benchmarks
 
     if unknown := sorted(set(suites or ()) - set(SUITES)):
-        refuse(f"unknown benchmark {', '.join(unknown)}; available: {', '.join(SUITES)}")
+        exit_with_error(f"unknown benchmark {', '.join(unknown)}; available: {', '.join(SUITES)}")
     if plot is not None and plot.suffix not in (".png", ".pdf", ".svg"):
-        refuse(f"--plot {plot}: the file name must end in .png, .pdf or .svg")
+        exit_with_error(f"--plot {plot}: the file name must end in .png, .pdf or .svg")
     for file in (output, plot):
         if file is not None and not file.absolute().parent.is_dir():
-            refuse(f"{file}: the folder {file.parent} does not exist; create it first")
+            exit_with_error(f"{file}: the folder {file.parent} does not exist; create it first")
     if listing:
         for name in suites or SUITES:
-            typer.echo(f"{name:18} {summary_of(name)}")
+            typer.echo(f"{name:18} {describe_suite(name)}")
         return
     _select_devices(suites or [])
-    telling = Console(stderr=True)
+    stderr = Console(stderr=True)
 
-    def keep(measured: dict[str, Any]) -> None:
+    def save_results(measured: dict[str, Any]) -> None:
         if output is not None:
             output.write_text(json.dumps(measured, indent=2) + "\n")
 
-    measured = measure(repeats, suites, lambda name: telling.print(f"measuring {name} ..."), keep)
+    measured = run_benchmarks(repeats, suites, lambda name: stderr.print(f"measuring {name} ..."), save_results)
     if plot is not None:
         from gossipsim.report.figures.benchmarks import draw
 
@@ -239,7 +241,7 @@ def bench(
     if as_json:
         typer.echo(json.dumps(measured, indent=2))
     else:
-        _show(measured)
+        _print_benchmarks(measured)
 
 
 def _select_devices(suites: list[str]) -> None:
@@ -250,18 +252,18 @@ def _select_devices(suites: list[str]) -> None:
         if gpus_for("cuda"):
             os.environ["CUDA_VISIBLE_DEVICES"] = ""
     elif len(suites) > 1:
-        refuse("the benchmark gpu needs a command of its own: gossipsim bench gpu")
+        exit_with_error("the benchmark gpu needs a command of its own: gossipsim bench gpu")
     elif not gpus_for("cuda"):
-        refuse("the benchmark gpu needs a GPU, and this machine has none")
+        exit_with_error("the benchmark gpu needs a GPU, and this machine has none")
 
 
-def _show(measured: dict[str, Any]) -> None:
-    from gossipsim.cli.bench import table
+def _print_benchmarks(measured: dict[str, Any]) -> None:
+    from gossipsim.cli.bench import build_table
 
     console = terminal()
-    console.print(table(measured))
-    about = measured["machine"]
+    console.print(build_table(measured))
+    machine = measured["machine"]
     names = ("processor", "cores", "threads per process", "python", "torch", "numpy", "gossipsim")
-    console.print("; ".join(f"{name}: {about[name]}" for name in names), highlight=False)
+    console.print("; ".join(f"{name}: {machine[name]}" for name in names), highlight=False)
     if measured["caution"]:
         console.print(measured["caution"], style="yellow")

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 from gossipsim.cli.commands.arguments import (
-    EXPERIMENT,
+    CONFIG_HELP,
     Allow,
     Config,
     Device,
@@ -27,20 +27,28 @@ from gossipsim.cli.commands.arguments import (
     Seeds,
     Set,
     Workflow,
-    refuse,
+    exit_with_error,
     report_errors,
 )
 from gossipsim.execution.launch import launch, make_plan
 from gossipsim.execution.options import (
     Options,
-    overrides_of,
+    collect_overrides,
     parse_allow,
     parse_jobs,
     parse_processes,
     parse_seeds,
     parse_track,
 )
-from gossipsim.execution.terminal import FAILED, INTERRUPTED, OK, is_main_process, print_error, terminal, under_torchrun
+from gossipsim.execution.terminal import (
+    FAILED,
+    INTERRUPTED,
+    OK,
+    is_main_process,
+    is_under_torchrun,
+    print_error,
+    terminal,
+)
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
@@ -50,7 +58,7 @@ if TYPE_CHECKING:
 
 
 def run(
-    config: Annotated[Path | None, typer.Argument(help=EXPERIMENT, metavar="CONFIG", show_default=False)] = None,
+    config: Annotated[Path | None, typer.Argument(help=CONFIG_HELP, metavar="CONFIG", show_default=False)] = None,
     config_option: Annotated[Path | None, typer.Option("--config", help="Same as CONFIG.", show_default=False)] = None,
     processes: Processes = "auto",
     set_: Set = None,
@@ -98,20 +106,20 @@ def run(
         options = Options(
             config=config or config_option or Path(),
             processes=parse_processes(processes),
-            overrides=overrides_of(set_, workflow, device),
+            overrides=collect_overrides(set_, workflow, device),
             seeds=parse_seeds(seeds) if seeds is not None else None,
             exp_id=exp_id,
             new=new,
             skip_existing=not no_skip_existing,
             jobs=parse_jobs(jobs),
-            track=parse_track(track or [], speaks=is_main_process()),
+            track=parse_track(track or [], is_main=is_main_process()),
             allow=parse_allow(allow or []),
             owns_process=True,
             plots=not no_plots,
         )
     except ValueError as error:
-        refuse(str(error))
-    raise typer.Exit(preview(options, "json" if as_json else "text") if dry_run else run_experiment(options))
+        exit_with_error(str(error))
+    raise typer.Exit(preview_runs(options, "json" if as_json else "text") if dry_run else run_experiment(options))
 
 
 def run_experiment(options: Options) -> int:
@@ -121,7 +129,7 @@ def run_experiment(options: Options) -> int:
 
     console = terminal(quiet=not is_main_process(), lasting=True)
     try:
-        with nullcontext() if under_torchrun() else _sigterm_as_ctrl_c():
+        with nullcontext() if is_under_torchrun() else _sigterm_as_ctrl_c():
             results = launch(options, console, everywhere=False)
     except ConfigError as error:
         return report_errors(error.errors)
@@ -134,9 +142,9 @@ def run_experiment(options: Options) -> int:
         return INTERRUPTED
     if results is None:
         return OK
-    from gossipsim.execution.display import close
+    from gossipsim.execution.display import print_summary
 
-    close(console, results)
+    print_summary(console, results)
     return FAILED if results.failed or (options.report and results.report is None) else OK
 
 
@@ -154,25 +162,25 @@ def _sigterm_as_ctrl_c() -> Iterator[None]:
         signal.signal(signal.SIGTERM, before)
 
 
-def preview(options: Options, form: Literal["text", "json"]) -> int:
+def preview_runs(options: Options, form: Literal["text", "json"]) -> int:
     """Checks the configuration and lists its runs without writing anything. Returns the exit code."""
     from gossipsim.config import ConfigError
 
     try:
         plan, warnings = make_plan(options)
         from gossipsim.execution.display import print_warnings
-        from gossipsim.execution.preview import list_runs, runs_survey, would_run
+        from gossipsim.execution.preview import find_pending_runs, print_runs, survey_runs
 
-        experiment, pending = would_run(plan, options)
+        experiment, pending = find_pending_runs(plan, options)
     except ConfigError as error:
         return report_errors(error.errors)
     console = terminal(quiet=not is_main_process())
     warnings += experiment.warnings()
     if form == "json":
-        console.print_json(data=runs_survey(experiment, pending) | {"warnings": warnings})
+        console.print_json(data=survey_runs(experiment, pending) | {"warnings": warnings})
         return OK
     print_warnings(console, warnings)
-    list_runs(console, experiment, pending)
+    print_runs(console, experiment, pending)
     return OK
 
 
@@ -201,33 +209,33 @@ def plan(
         options = Options(
             config,
             processes=parse_processes(processes),
-            overrides=overrides_of(set_, workflow, device=None),
+            overrides=collect_overrides(set_, workflow, device=None),
             seeds=parse_seeds(seeds) if seeds is not None else None,
             exp_id=exp_id,
             jobs=parse_jobs(jobs),
             allow=parse_allow(allow or []),
         )
-        made, warnings = make_plan(options)
-        from gossipsim.execution.preview import list_cells, survey, would_run
+        planned, warnings = make_plan(options)
+        from gossipsim.execution.preview import find_pending_runs, print_cells, survey_cells
 
-        experiment, pending = would_run(made, options)
+        experiment, pending = find_pending_runs(planned, options)
         warnings += experiment.warnings()
     except ConfigError as error:
-        refuse("\n".join(error.errors))
+        exit_with_error("\n".join(error.errors))
     except ValueError as error:
-        refuse(str(error))
-    found = survey(experiment, pending, options, timed=not no_time)
+        exit_with_error(str(error))
+    overview = survey_cells(experiment, pending, options, timed=not no_time)
     if as_json:
-        typer.echo(json.dumps(found | {"warnings": warnings}, indent=2))
+        typer.echo(json.dumps(overview | {"warnings": warnings}, indent=2))
         return
     from gossipsim.execution.display import print_warnings
 
     console = terminal()
     print_warnings(console, warnings)
-    list_cells(console, experiment, found)
+    print_cells(console, experiment, overview)
 
 
-ABANDONED = "no process is running this experiment; run its command again to resume it"
+ABANDONED_MESSAGE = "no process is running this experiment; run its command again to resume it"
 
 
 def watch(
@@ -252,11 +260,11 @@ def watch(
         if as_json:
             snapshot = _print_json(snapshot, once, interval)
         elif once:
-            console.print(_picture(snapshot))
+            console.print(_render_snapshot(snapshot))
         else:
-            snapshot = _follow(console, snapshot, interval)
+            snapshot = _follow_experiment(console, snapshot, interval)
     except (FileNotFoundError, ValueError) as error:
-        refuse(str(error))
+        exit_with_error(str(error))
     except KeyboardInterrupt:
         raise typer.Exit from None
     raise typer.Exit(FAILED if snapshot.abandoned and not once else OK)
@@ -273,7 +281,7 @@ def _print_json(snapshot: Snapshot, once: bool, interval: float) -> Snapshot:
     return snapshot
 
 
-def _follow(console: Console, snapshot: Snapshot, interval: float) -> Snapshot:
+def _follow_experiment(console: Console, snapshot: Snapshot, interval: float) -> Snapshot:
     """Updates a display on a terminal, or prints a line whenever a run ends. Returns the last snapshot."""
     from rich.live import Live
 
@@ -283,22 +291,22 @@ def _follow(console: Console, snapshot: Snapshot, interval: float) -> Snapshot:
     with Live(console=console, auto_refresh=False, transient=not console.is_terminal) as live:
         while True:
             if console.is_terminal:
-                live.update(_picture(snapshot), refresh=True)
+                live.update(_render_snapshot(snapshot), refresh=True)
             elif printed != (printed := snapshot.statuses):
-                _plain(console, snapshot.sentence())
+                _print_plain(console, snapshot.sentence())
             if snapshot.abandoned and not console.is_terminal:
-                _plain(console, ABANDONED)
+                _print_plain(console, ABANDONED_MESSAGE)
             if snapshot.ended or snapshot.abandoned:
                 return snapshot
             time.sleep(interval)
             snapshot = read_snapshot(snapshot.directory, snapshot)
 
 
-def _plain(console: Console, text: str) -> None:
+def _print_plain(console: Console, text: str) -> None:
     console.print(text, markup=False, highlight=False, soft_wrap=True)
 
 
-def _picture(snapshot: Snapshot) -> RenderableType:
+def _render_snapshot(snapshot: Snapshot) -> RenderableType:
     from rich.console import Group
     from rich.text import Text
 
@@ -311,7 +319,7 @@ def _picture(snapshot: Snapshot) -> RenderableType:
         parts.append(Text(shared))
     parts.append(draw([run.line() for run in snapshot.under_way], snapshot.overall(), varying))
     if snapshot.abandoned:
-        parts.append(Text(ABANDONED, style="dim"))
+        parts.append(Text(ABANDONED_MESSAGE, style="dim"))
     return Group(*parts)
 
 
@@ -349,69 +357,69 @@ def slurm(
     try:
         if job_count is not None and runs_per_job is not None:
             raise ValueError("--job-count and --runs-per-job are mutually exclusive")
-        overrides = overrides_of(set_, workflow, device)
-        wanted = None if seeds is None else parse_seeds(seeds)
-        parameters: dict[str, Any] = {"timeout_min": _minutes(time), "cpus_per_task": cpus, "name": "gossipsim"}
-        ranks, at_a_time = parse_processes(processes), parse_jobs(jobs)
+        overrides = collect_overrides(set_, workflow, device)
+        seed_list = None if seeds is None else parse_seeds(seeds)
+        parameters: dict[str, Any] = {"timeout_min": _parse_minutes(time), "cpus_per_task": cpus, "name": "gossipsim"}
+        ranks, concurrent_runs = parse_processes(processes), parse_jobs(jobs)
         allowed = parse_allow(allow or [])
     except ValueError as error:
-        refuse(str(error))
+        exit_with_error(str(error))
     if partition is not None:
         parameters["slurm_partition"] = partition
     from gossipsim.builder.preflight import preflight
     from gossipsim.config import ConfigError, plan
     from gossipsim.execution.display import print_warnings
     from gossipsim.execution.experiment import Experiment
-    from gossipsim.execution.local import LocalExecutor, gpus_needed
+    from gossipsim.execution.local import LocalExecutor, count_required_gpus
     from gossipsim.execution.slurm import Cluster, check_cluster, submit
 
     try:
         check_cluster(executor)
-        made = plan(config, overrides=overrides, seeds=wanted, allow=allowed)
-        warnings = preflight(made)
-        experiment = Experiment.open(made, exp_id=exp_id, new=new)
+        planned = plan(config, overrides=overrides, seeds=seed_list, allow=allowed)
+        warnings = preflight(planned)
+        experiment = Experiment.open(planned, exp_id=exp_id, new=new)
         print_warnings(terminal(), warnings + experiment.warnings())
-        if needed := gpus or max(gpus_needed(run, ranks) for run in made.runs):
+        if needed := gpus or max(count_required_gpus(run, ranks) for run in planned.runs):
             parameters["gpus_per_node"] = needed
         cluster = Cluster(experiment.directory, executor, parameters)
         submitted = submit(
             experiment,
-            LocalExecutor(ranks, at_a_time, in_process=False),
+            LocalExecutor(ranks, concurrent_runs, in_process=False),
             cluster,
             job_count=job_count,
             runs_per_job=runs_per_job,
         )
     except ConfigError as error:
-        refuse("\n".join(error.errors))
+        exit_with_error("\n".join(error.errors))
     ids = ", ".join(job.job_id for job in submitted) or "none; every run has a result"
-    typer.echo(f"{made.name}: jobs {ids} -> {experiment.directory}")
+    typer.echo(f"{planned.name}: jobs {ids} -> {experiment.directory}")
     if not wait:
         typer.echo(f"when all jobs have ended, run: gossipsim report {experiment.directory}")
         return
-    for failure in cluster.failures(submitted):
+    for failure in cluster.wait_for_failures(submitted):
         typer.echo(failure, err=True)
-    raise typer.Exit(_finish(experiment))
+    raise typer.Exit(_finish_experiment(experiment))
 
 
-def _minutes(text: str) -> int:
-    found = re.fullmatch(r"(\d+)(?::(\d\d):(\d\d))?", text)
-    if not found:
+def _parse_minutes(text: str) -> int:
+    match = re.fullmatch(r"(\d+)(?::(\d\d):(\d\d))?", text)
+    if not match:
         raise ValueError(f"--time {text}: expected minutes or HH:MM:SS")
-    first, minutes, seconds = found.groups()
+    first, minutes, seconds = match.groups()
     total = int(first) if minutes is None else 60 * int(first) + int(minutes) + (int(seconds) > 0)
     if total == 0:
         raise ValueError(f"--time {text}: must be at least one minute")
     return total
 
 
-def _finish(experiment: Experiment) -> int:
+def _finish_experiment(experiment: Experiment) -> int:
     """Makes tables and report, even if jobs have failed. Returns the exit code."""
-    from gossipsim.execution.display import close, print_shared_labels
+    from gossipsim.execution.display import print_shared_labels, print_summary
     from gossipsim.report import build, write_readme
 
     results = experiment.finish({})
     write_readme(results)
     console = terminal()
     print_shared_labels(console, experiment.entries)
-    close(console, replace(results, report=build(results)))
+    print_summary(console, replace(results, report=build(results)))
     return FAILED if results.failed or experiment.pending() else OK

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from gossipsim.cli.commands.arguments import Directory, refuse
+from gossipsim.cli.commands.arguments import Directory, exit_with_error
 from gossipsim.execution.terminal import FAILED, terminal
 
 if TYPE_CHECKING:
@@ -31,15 +31,15 @@ def report(
     try:
         results = load(directory)
     except (FileNotFoundError, ValueError) as error:
-        refuse(str(error))
+        exit_with_error(str(error))
     write_tables(results)
     write_readme(results)
     page = build(results)
     if as_json:
         plots = sorted((results.directory / "plots").rglob("*.png"))
         tables = [results.directory / name for name in ("results.csv", "results_mean.csv", "summary.json")]
-        made = {"report": str(page), "plots": list(map(str, plots)), "tables": list(map(str, tables))}
-        typer.echo(json.dumps(made, indent=2))
+        paths = {"report": str(page), "plots": list(map(str, plots)), "tables": list(map(str, tables))}
+        typer.echo(json.dumps(paths, indent=2))
     else:
         typer.echo(f"report: {page}")
 
@@ -97,25 +97,31 @@ def table(
     from gossipsim.report.typesetting import comma_separated, latex, markdown
     from gossipsim.results import load
 
-    wanted = metrics.split(",") if metrics else []
+    metric_names = metrics.split(",") if metrics else []
     try:
         results = load(directory)
         cells = Axes(results.swept).where(results.selected_cells, where or [])
         if columns is None and rows is not None:
             raise ValueError("--rows requires --columns")
         if columns is None:
-            grid = table_of_cells(cells, wanted)
-        elif len(wanted) > 1:
+            grid = table_of_cells(cells, metric_names)
+        elif len(metric_names) > 1:
             raise ValueError(f"--metrics {metrics}: with --columns, give a single metric")
         else:
-            grid = pivot(cells, results.swept, (rows or "optimizer").split(","), columns, wanted[0] if wanted else None)
+            grid = pivot(
+                cells,
+                results.swept,
+                (rows or "optimizer").split(","),
+                columns,
+                metric_names[0] if metric_names else None,
+            )
     except (FileNotFoundError, ValueError) as error:
-        refuse(str(error))
+        exit_with_error(str(error))
     if format_ is Format.CSV:
         typer.echo(comma_separated(grid), nl=False)
     else:
-        made = latex if format_ is Format.LATEX else markdown
-        typer.echo(made(grid, spread=spread.value), nl=False)
+        typeset = latex if format_ is Format.LATEX else markdown
+        typer.echo(typeset(grid, spread=spread.value), nl=False)
 
 
 class Records(StrEnum):
@@ -145,7 +151,7 @@ def export(
     try:
         write(load(directory), output, records.value)
     except (OSError, ValueError, ModuleNotFoundError) as error:
-        refuse(str(error))
+        exit_with_error(str(error))
     typer.echo(f"{records}: {output}")
 
 
@@ -182,22 +188,22 @@ def compare(
 
     try:
         first, second = load(a), load(b)
-        compared = compare_experiments(first, second, _metric(first, second, metric))
+        compared = compare_experiments(first, second, _choose_metric(first, second, metric))
     except (FileNotFoundError, ValueError) as error:
-        refuse(str(error))
+        exit_with_error(str(error))
     if fail_on_regression and any(pair.mode is None for pair in compared.pairs):
-        refuse(f"--fail-on-regression: {unknown_mode(compared.metric)}")
+        exit_with_error(f"--fail-on-regression: {unknown_mode(compared.metric)}")
     if not compared.pairs:
-        refuse(f"{a} and {b} have no common cell (same task, model, optimizer and swept values)")
+        exit_with_error(f"{a} and {b} have no common cell (same task, model, optimizer and swept values)")
     if json_:
         typer.echo(json.dumps(compared.as_json(tolerance), indent=2))
     else:
-        _print_table(compared, tolerance)
+        _print_comparison(compared, tolerance)
     worse = sum(pair.worse(compared.metric, tolerance) for pair in compared.pairs)
     raise typer.Exit(FAILED if fail_on_regression and worse else 0)
 
 
-def _metric(a: Results, b: Results, metric: str | None) -> str:
+def _choose_metric(a: Results, b: Results, metric: str | None) -> str:
     """The metric to compare.
 
     Raises:
@@ -205,47 +211,49 @@ def _metric(a: Results, b: Results, metric: str | None) -> str:
     """
     from gossipsim.report.metrics import primary
 
-    both = [name for name in a.metrics if name in b.metrics]
-    found = metric or primary(both, b.cells[0].modes)
-    if found is None or found not in both:
-        raise ValueError(f"--metric {metric}: not recorded in both experiments; available: {', '.join(both) or 'none'}")
-    return found
+    common = [name for name in a.metrics if name in b.metrics]
+    selected = metric or primary(common, b.cells[0].modes)
+    if selected is None or selected not in common:
+        raise ValueError(
+            f"--metric {metric}: not recorded in both experiments; available: {', '.join(common) or 'none'}"
+        )
+    return selected
 
 
-def _print_table(compared: Compared, tolerance: float) -> None:
+def _print_comparison(compared: Compared, tolerance: float) -> None:
     from rich.markup import escape
     from rich.table import Table
 
     console = terminal()
     table = Table("cell", "A", "B", "B - A", "95% interval", "p", "identical", "")
     for pair in compared.pairs:
-        table.add_row(*map(escape, _row(pair, compared.metric, tolerance)))
-    what = "mean ± standard deviation over complete seeds"
-    console.print(f"{compared.metric}, last value: {what}", markup=False, highlight=False)
+        table.add_row(*map(escape, _format_row(pair, compared.metric, tolerance)))
+    caption = "mean ± standard deviation over complete seeds"
+    console.print(f"{compared.metric}, last value: {caption}", markup=False, highlight=False)
     console.print(table)
 
-    def say(text: str) -> None:
+    def print_line(text: str) -> None:
         console.print(text, markup=False, highlight=False, soft_wrap=True)
 
     for pair in compared.pairs:
         for part, (in_a, in_b) in pair.classes.items():
-            say(f"warning: {' · '.join(pair.labels)}: the {part} is {in_a} in A, but {in_b} in B")
+            print_line(f"warning: {' · '.join(pair.labels)}: the {part} is {in_a} in A, but {in_b} in B")
     for name, labels in (("A", compared.only_a), ("B", compared.only_b)):
-        for each in labels:
-            say(f"only in {name}: {' · '.join(each)}")
-    for kind, differences in (("configuration", compared.configuration), ("environment", compared.environment)):
+        for cell in labels:
+            print_line(f"only in {name}: {' · '.join(cell)}")
+    for section, differences in (("configuration", compared.configuration), ("environment", compared.environment)):
         for path, (in_a, in_b) in differences.items():
-            say(f"{kind}: {path}: {json.dumps(in_a)} -> {json.dumps(in_b)}")
+            print_line(f"{section}: {path}: {json.dumps(in_a)} -> {json.dumps(in_b)}")
     worse = sum(pair.worse(compared.metric, tolerance) for pair in compared.pairs)
     same = sum(pair.same_bits == pair.shared > 0 for pair in compared.pairs)
-    say(f"{len(compared.pairs)} cells in both: {same} bitwise identical, {worse} worse in B")
+    print_line(f"{len(compared.pairs)} cells in both: {same} bitwise identical, {worse} worse in B")
 
 
-def _row(pair: Pair, metric: str, tolerance: float) -> list[str]:
+def _format_row(pair: Pair, metric: str, tolerance: float) -> list[str]:
     from gossipsim.report.metrics import number, with_spread
 
     change, labels = pair.change, " · ".join(pair.labels)
-    means = [with_spread(each.mean, each.std, metric) if each else "" for each in (pair.a, pair.b)]
+    means = [with_spread(summary.mean, summary.std, metric) if summary else "" for summary in (pair.a, pair.b)]
     interval = p = ""
     if change is not None and change.low is not None and change.high is not None and change.p is not None:
         interval, p = f"[{change.low:+.3g}, {change.high:+.3g}]", f"{change.p:.2g}"
@@ -275,14 +283,16 @@ def cite(
     try:
         citations, unknown = cite(*specs_of(path))
     except ConfigError as error:
-        refuse("\n".join(error.errors))
+        exit_with_error("\n".join(error.errors))
     except (OSError, ValueError) as error:
-        refuse(in_one_line(error))
+        exit_with_error(in_one_line(error))
     if as_json:
-        typer.echo(json.dumps({"citations": [asdict(one) for one in citations], "unknown": unknown}, indent=2))
+        typer.echo(
+            json.dumps({"citations": [asdict(citation) for citation in citations], "unknown": unknown}, indent=2)
+        )
         return
-    for one in citations:
-        typer.echo("".join(f"% {reason}\n" for reason in one.reasons) + one.bibtex + "\n")
+    for citation in citations:
+        typer.echo("".join(f"% {reason}\n" for reason in citation.reasons) + citation.bibtex + "\n")
     for class_path in unknown:
         typer.echo(f"% no entry for {class_path}")
     if unknown:
@@ -321,15 +331,15 @@ def animate(
     from gossipsim.report.figures.animation import Look, animate
 
     try:
-        results, chosen = _choose(directory, run)
-        written = animate(results, chosen, output, Look(metric, value, frames, fps))
+        results, selected = _select_run(directory, run)
+        written = animate(results, selected, output, Look(metric, value, frames, fps))
     except (OSError, ValueError) as error:
-        refuse(str(error))
-    typer.echo(f"run: {chosen.directory}")
+        exit_with_error(str(error))
+    typer.echo(f"run: {selected.directory}")
     typer.echo(f"animation: {written}")
 
 
-def _choose(directory: Path, selector: str | None) -> tuple[Results, Run]:
+def _select_run(directory: Path, selector: str | None) -> tuple[Results, Run]:
     """The selected run, and the results of its experiment.
 
     Raises:
@@ -341,24 +351,24 @@ def _choose(directory: Path, selector: str | None) -> tuple[Results, Run]:
     if (directory / "run.json").is_file():
         if selector is not None:
             raise ValueError(f"--run {selector!r}: {directory} is a single run; omit --run")
-        above = next((path for path in directory.resolve().parents if (path / "resolved.json").is_file()), None)
-        if above is None:
+        experiment = next((path for path in directory.resolve().parents if (path / "resolved.json").is_file()), None)
+        if experiment is None:
             raise ValueError(f"{directory}: no parent folder of this run is an experiment (with resolved.json)")
-        results = load(above)
+        results = load(experiment)
         return results, next(run for run in results.runs if run.directory.resolve() == directory.resolve())
     results = load(directory)
     words = (selector or "").lower().split()
-    fitting = [run for run in results.runs if all(word in _described(run) for word in words)]
-    if not fitting:
-        known = ", ".join(dict.fromkeys(_described(run) for run in results.runs[:5]))
+    matches = [run for run in results.runs if all(word in _describe_run(run) for word in words)]
+    if not matches:
+        known = ", ".join(dict.fromkeys(_describe_run(run) for run in results.runs[:5]))
         raise ValueError(f"--run {selector!r}: no run matches all these words; available: {known}, ...")
-    with_frames = [run for run in fitting if run.status in ("complete", "diverged") and run.frames()]
+    with_frames = [run for run in matches if run.status in ("complete", "diverged") and run.frames()]
     if not with_frames:
         raise ValueError(
-            f"{directory}: none of the {len(fitting)} runs is finished and has snapshots of its nodes (nodes.jsonl)"
+            f"{directory}: none of the {len(matches)} runs is finished and has snapshots of its nodes (nodes.jsonl)"
         )
     return results, min(with_frames, key=lambda run: run.status != "complete")
 
 
-def _described(run: Run) -> str:
+def _describe_run(run: Run) -> str:
     return " ".join((*run.labels.values(), f"seed_{run.seed}")).lower()

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 from rich.console import Console
 
-from gossipsim.cli.commands.arguments import refuse
+from gossipsim.cli.commands.arguments import exit_with_error
 from gossipsim.cli.scaffold import Kind, write_starting_files
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ def new(
     try:
         written = write_starting_files(kind, name, folder, force=force)
     except (ValueError, OSError) as error:
-        refuse(str(error))
+        exit_with_error(str(error))
     for path in written:
         typer.echo(f"wrote {path}")
     experiment = next(path for path in written if path.suffix == ".json")
@@ -49,7 +49,7 @@ def new(
     typer.echo(f"\nThen edit {shlex.quote(str(written[0]))}.")
 
 
-_DENSE = 512  # maximum number of nodes for all measures of speed, which then take seconds
+_MAX_DENSE_NODES = 512  # maximum number of nodes for all measures of speed, which then take seconds
 _ACCURACY, _DECAY = 1e-3, 0.99
 
 
@@ -74,11 +74,11 @@ def topology(
 
     try:
         with within_memory():
-            properties = _properties(name, n, weights, plot)
+            properties = _describe_topology(name, n, weights, plot)
     except (BuildError, LocateError, ValueError) as error:
-        refuse(in_one_line(error))
+        exit_with_error(in_one_line(error))
     except MemoryError as error:  # while computing the properties; one of the graph itself is a BuildError
-        refuse(f"MemoryError: {in_one_line(error)}")
+        exit_with_error(f"MemoryError: {in_one_line(error)}")
     if as_json:
         typer.echo(json.dumps(properties, indent=2))
         return
@@ -89,7 +89,7 @@ def topology(
         typer.echo(f"{'plot':<{width}}  {plot}")
 
 
-def _properties(name: str, n: int | None, weights: str | None, plot: Path | None) -> dict[str, Any]:
+def _describe_topology(name: str, n: int | None, weights: str | None, plot: Path | None) -> dict[str, Any]:
     """Properties of the graph, by default with 16 nodes if it has no fixed size. Draws it if `plot` is given."""
     from gossipsim.network import Network
     from gossipsim.spec import build, build_callable, locate
@@ -106,28 +106,28 @@ def _properties(name: str, n: int | None, weights: str | None, plot: Path | None
         raise ValueError(f"{name} has a fixed number of nodes; omit -n")
     size = n or 16
     topology = build(path, seed=0, **dict.fromkeys(NODE_COUNTS, size))
-    given = None if weights is None else build_callable(weights)
-    first = topology.graph(0) if callable(getattr(topology, "graph", None)) else topology
-    network = Network(size if sized else len(first), topology, given, name=name)
-    properties = network.certificate() | _speed(network)
+    weight_rule = None if weights is None else build_callable(weights)
+    first_graph = topology.graph(0) if callable(getattr(topology, "graph", None)) else topology
+    network = Network(size if sized else len(first_graph), topology, weight_rule, name=name)
+    properties = network.certificate() | _measure_mixing_speed(network)
     if plot is not None:
-        shown = UNENDING_ROUNDS if network.period is None else min(network.period, MOST_ROUNDS)
-        draw_topology(plot, [network.graph(t) for t in range(shown)], properties)
+        rounds = UNENDING_ROUNDS if network.period is None else min(network.period, MOST_ROUNDS)
+        draw_topology(plot, [network.graph(t) for t in range(rounds)], properties)
     return properties
 
 
-def _speed(network: Network) -> dict[str, Any]:
-    """Measures of speed, for periodic networks with a doubly stochastic matrix and up to `_DENSE` nodes."""
+def _measure_mixing_speed(network: Network) -> dict[str, Any]:
+    """Measures of speed, for periodic networks with a doubly stochastic matrix and up to `_MAX_DENSE_NODES` nodes."""
     from gossipsim.network import effective_neighbours, exact_after, mixing_time
 
-    if network.period is None or network.nodes > _DENSE or not network.certificate()["doubly_stochastic"]:
+    if network.period is None or network.nodes > _MAX_DENSE_NODES or not network.certificate()["doubly_stochastic"]:
         return {}
     rounds = [network.matrix(t) for t in range(network.period)]
-    found: dict[str, Any] = {"exact_after": exact_after(rounds)}
-    found |= {"accuracy": _ACCURACY, "mixing_time": mixing_time(rounds, _ACCURACY)}
+    measures: dict[str, Any] = {"exact_after": exact_after(rounds)}
+    measures |= {"accuracy": _ACCURACY, "mixing_time": mixing_time(rounds, _ACCURACY)}
     if network.period == 1:
-        found |= {"decay": _DECAY, "effective_neighbours": effective_neighbours(rounds[0], _DECAY)}
-    return found
+        measures |= {"decay": _DECAY, "effective_neighbours": effective_neighbours(rounds[0], _DECAY)}
+    return measures
 
 
 Document = Literal["experiment", "task", "models", "optimizers"]
@@ -146,8 +146,8 @@ def schema(
 
 def doctor() -> None:
     """Show versions, cores, GPUs and folders of this machine, e.g. for a bug report: gossipsim doctor"""
-    from gossipsim.execution.environment import offers
+    from gossipsim.execution.environment import describe_resources
 
     console = Console()
-    for name, value in offers().items():
+    for name, value in describe_resources().items():
         console.print(f"{name:<22} {value}", highlight=False, markup=False)

@@ -14,10 +14,10 @@ from typing import Any
 from gossipsim.execution.progress.table import Line, Overall, clock, find_varying, headline
 from gossipsim.results import ENDED, LABELS, holders, read_json, state_of
 
-SILENCE = 300.0
+SILENCE_SECONDS = 300.0
 """Seconds without a new record after which the process of a running run may be dead."""
 
-_TAIL = 1 << 16  # bytes at the end of a file that are searched for its last record
+_TAIL_BYTES = 1 << 16  # bytes at the end of a file that are searched for its last record
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,7 @@ class RunState:
     Attributes:
         speed: Node-steps per second.
         elapsed, remaining: Seconds since the start, and until the end.
-        silent: Seconds since the last record, if more than `SILENCE`.
+        silent: Seconds since the last record, if more than `SILENCE_SECONDS`.
         seconds: Time for training and evaluation, up to the last evaluation.
     """
 
@@ -139,7 +139,7 @@ class Snapshot:
         )
 
     def sentence(self) -> str:
-        """One line of plain text, e.g. `12/72 runs: 11 complete, 1 failed, 2 under way, ETA 3:20`."""
+        """One line of plain text, e.g. `12/72 runs: 11 complete, 1 failed, 2 running, ETA 3:20`."""
         overall = self.overall()
         counts = ", ".join(text for text, _ in overall.counts())
         eta = f", ETA {clock(overall.remaining)}" if overall.remaining is not None else ""
@@ -170,33 +170,36 @@ def read_snapshot(directory: Path, before: Snapshot | None = None) -> Snapshot:
     now = time.time()
     known = {run.directory: run for run in before.runs} if before is not None else {}
     runs = [_read_run(directory, entry, known.get(entry["directory"]), now) for entry in plan["runs"]]
-    began = _modified(directory / "env.json")
+    began = _read_mtime(directory / "env.json")
     elapsed = max(0.0, now - began) if began else 0.0
-    return Snapshot(directory, plan.get("name", directory.name), runs, elapsed, _at_work(directory))
+    return Snapshot(directory, plan.get("name", directory.name), runs, elapsed, _has_launcher(directory))
 
 
-def _at_work(directory: Path) -> bool:
+def _has_launcher(directory: Path) -> bool:
     """Whether a process holds the lock, or cluster jobs have been submitted."""
     return bool(holders(directory)) or (directory / "slurm" / "jobs.json").exists()
 
 
 def _read_run(experiment: Path, entry: Mapping[str, Any], known: RunState | None, now: float) -> RunState:
-    place = experiment / entry["directory"]
+    directory = experiment / entry["directory"]
     state = {
         "directory": entry["directory"],
         "labels": {label: entry[label] for label in LABELS},
         "seed": entry["seed"],
     }
     try:
-        record = read_json(place / "run.json")
+        record = read_json(directory / "run.json")
     except (OSError, ValueError):
         return RunState(**state)
     status = state_of(record)
     if known is not None and known.status == status and status in ENDED:
         return known
-    step_record, evaluation = _last_record(place / "steps.jsonl"), _last_record(place / "history.jsonl")
-    timing = _last_record(place / "timing.jsonl")
-    steps = [found["step"] for found in (step_record, evaluation) if "step" in found]
+    step_record, evaluation = (
+        _read_last_record(directory / "steps.jsonl"),
+        _read_last_record(directory / "history.jsonl"),
+    )
+    timing = _read_last_record(directory / "timing.jsonl")
+    steps = [last["step"] for last in (step_record, evaluation) if "step" in last]
     state |= {
         "status": status,
         "step": max(steps, default=None),
@@ -206,23 +209,23 @@ def _read_run(experiment: Path, entry: Mapping[str, Any], known: RunState | None
         "seconds": timing["train_seconds"] + timing["eval_seconds"] if timing else None,
     }
     if status == "running":
-        state |= _progress(place, record, state, timing.get("step"), now)
+        state |= _estimate_progress(directory, record, state, timing.get("step"), now)
     return RunState(**state)
 
 
-def _progress(
-    place: Path, record: Mapping[str, Any], state: Mapping[str, Any], timed: int | None, now: float
+def _estimate_progress(
+    directory: Path, record: Mapping[str, Any], state: Mapping[str, Any], timed_steps: int | None, now: float
 ) -> dict[str, Any]:
     """Speed and times of a running run, from its last evaluation or else from the times of its files."""
-    began = _modified(place / "run.json")
-    latest = max(_modified(place / name) for name in ("run.json", "steps.jsonl", "history.jsonl"))
+    began = _read_mtime(directory / "run.json")
+    latest = max(_read_mtime(directory / name) for name in ("run.json", "steps.jsonl", "history.jsonl"))
     step, total = state["step"], state["total_steps"]
     per_step = None
-    if timed and state["seconds"]:
-        per_step = state["seconds"] / timed
+    if timed_steps and state["seconds"]:
+        per_step = state["seconds"] / timed_steps
     elif step and latest > began:
         per_step = (latest - began) / step
-    silent = now - latest if now - latest > SILENCE else None
+    silent = now - latest if now - latest > SILENCE_SECONDS else None
     remaining = None
     if per_step and total and silent is None:
         remaining = max(0.0, (total - step) * per_step - (now - latest))
@@ -234,18 +237,18 @@ def _progress(
     }
 
 
-def _modified(path: Path) -> float:
+def _read_mtime(path: Path) -> float:
     try:
         return path.stat().st_mtime
     except OSError:
         return 0.0
 
 
-def _last_record(path: Path) -> dict[str, Any]:
+def _read_last_record(path: Path) -> dict[str, Any]:
     """The last complete line of a growing file, or {}."""
     try:
         with path.open("rb") as file:
-            file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL))
+            file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES))
             lines = file.read().split(b"\n")[:-1]
         record: dict[str, Any] = json.loads(lines[-1])
     except (OSError, ValueError, IndexError):
@@ -255,7 +258,7 @@ def _last_record(path: Path) -> dict[str, Any]:
 
 # Estimates the remaining time: of a run from its recent steps, of an experiment from its finished runs.
 
-WINDOW = 30.0
+SPEED_WINDOW = 30.0
 """Time window in seconds for measuring the speed of a run."""
 
 RESOLUTION = 0.25
@@ -263,7 +266,7 @@ RESOLUTION = 0.25
 
 
 class Pace:
-    """Steps per second of one run over the last `WINDOW` seconds, evaluations included."""
+    """Steps per second of one run over the last `SPEED_WINDOW` seconds, evaluations included."""
 
     def __init__(self) -> None:
         self.step = 0
@@ -275,7 +278,7 @@ class Pace:
             self._seen[-1] = (now, step)
         else:
             self._seen.append((now, step))
-        while len(self._seen) > 2 and self._seen[1][0] < now - WINDOW:
+        while len(self._seen) > 2 and self._seen[1][0] < now - SPEED_WINDOW:
             self._seen.popleft()
 
     @property
@@ -322,9 +325,8 @@ class Estimate:
     """Estimates durations from the most similar finished runs."""
 
     def __init__(self) -> None:
-        self._rates: dict[
-            tuple[str, ...], tuple[float, int]
-        ] = {}  # prefix of a kind -> (sum of seconds per amount, number of runs)
+        # prefix of a kind -> (sum of seconds per amount, number of runs)
+        self._rates: dict[tuple[str, ...], tuple[float, int]] = {}
 
     def learn(self, work: Work, seconds: float) -> None:
         for length in range(len(work.kind) + 1):
@@ -342,14 +344,16 @@ class Estimate:
         """Seconds until all runs have ended, with `jobs` concurrent runs. None if nothing is known yet."""
         under_way = list(under_way)
         source = self if self._rates else self._from_pace(under_way)
-        left = [run.remaining if run.remaining is not None else source._rest(run) for run in under_way]
-        ahead = [source.expect(work) for work in waiting]
-        known = [seconds for seconds in left + ahead if seconds is not None]
-        if len(known) < len(left) + len(ahead):
+        active_seconds = [
+            run.remaining if run.remaining is not None else source._expect_remaining(run) for run in under_way
+        ]
+        waiting_seconds = [source.expect(work) for work in waiting]
+        known = [seconds for seconds in active_seconds + waiting_seconds if seconds is not None]
+        if len(known) < len(active_seconds) + len(waiting_seconds):
             return None
-        return max([sum(known) / max(1, jobs), *(seconds for seconds in left if seconds is not None)])
+        return max([sum(known) / max(1, jobs), *(seconds for seconds in active_seconds if seconds is not None)])
 
-    def _rest(self, run: UnderWay) -> float | None:
+    def _expect_remaining(self, run: UnderWay) -> float | None:
         expected = self.expect(run.work)
         return None if expected is None else max(0.0, expected - run.elapsed)
 

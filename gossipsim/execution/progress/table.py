@@ -27,10 +27,10 @@ STATUS_STYLES = {
     "running": "cyan",
 }
 
-WIDE = 110
+WIDE_TERMINAL = 110
 """Terminal width from which bars are long and a metric is shown."""
 
-NARROW = 72
+NARROW_TERMINAL = 72
 """Terminal width below which runs have no bars."""
 
 
@@ -68,62 +68,62 @@ class Overall:
 
 def draw(lines: Sequence[Line], overall: Overall, varying: Collection[str]) -> RenderableType:
     """Renders as many runs as fit the height of the terminal, and a line for the experiment."""
-    return _Picture(lines, overall, varying)
+    return _ProgressView(lines, overall, varying)
 
 
 @dataclass(frozen=True)
-class _Picture:
+class _ProgressView:
     lines: Sequence[Line]
     overall: Overall
     varying: Collection[str]
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         width = options.max_width
-        most = max(1, console.height - 5) if console.is_terminal else len(self.lines)
+        max_rows = max(1, console.height - 5) if console.is_terminal else len(self.lines)
         parts: list[RenderableType] = []
         if self.lines:
-            parts.append(_runs(self.lines[:most], self.varying, width))
-        if len(self.lines) > most:
-            parts.append(Text(f"and {len(self.lines) - most} more running", style="dim"))
-        yield Group(*parts, _experiment(self.overall, width))
+            parts.append(_render_runs(self.lines[:max_rows], self.varying, width))
+        if len(self.lines) > max_rows:
+            parts.append(Text(f"and {len(self.lines) - max_rows} more running", style="dim"))
+        yield Group(*parts, _render_overall(self.overall, width))
 
 
-def _runs(lines: Sequence[Line], varying: Collection[str], width: int) -> Table:
-    bar, metrics = (24, True) if width >= WIDE else (10 if width >= NARROW else 0, False)
-    steps = [_steps(line) for line in lines]
-    figures = [_figures(line, metrics) for line in lines]
-    names = ["loss", *(["latest"] if metrics else []), "node-steps/s", "ETA"]
+def _render_runs(lines: Sequence[Line], varying: Collection[str], width: int) -> Table:
+    bar_width, show_metric = (24, True) if width >= WIDE_TERMINAL else (10 if width >= NARROW_TERMINAL else 0, False)
+    steps = [_format_steps(line) for line in lines]
+    figures = [_format_figures(line, show_metric) for line in lines]
+    names = ["loss", *(["latest"] if show_metric else []), "node-steps/s", "ETA"]
     widths = [max(8, *map(len, column)) for column in zip(names, *figures, strict=True)]
     step_width = max(8, *map(len, steps))
-    title = max(12, width - sum(widths) - bar - step_width - len(widths) - 2)
+    title_width = max(12, width - sum(widths) - bar_width - step_width - len(widths) - 2)
     table = Table.grid(padding=(0, 1, 0, 0), collapse_padding=True)
-    table.add_column(width=title, no_wrap=True)
-    if bar:
-        table.add_column(width=bar)
+    table.add_column(width=title_width, no_wrap=True)
+    if bar_width:
+        table.add_column(width=bar_width)
     for size in (step_width, *widths):
         table.add_column(justify="right", width=size, no_wrap=True)
-    table.add_row(*[Text(name, style="dim") for name in (*[""] * (2 if bar else 1), "step", *names)])
+    table.add_row(*[Text(name, style="dim") for name in (*[""] * (2 if bar_width else 1), "step", *names)])
     for line, step, values in zip(lines, steps, figures, strict=True):
         known = line.step is not None and line.total
-        progress = ProgressBar(total=line.total or 1, completed=line.step or 0, width=bar) if known else ""
-        name = Text(short_title(line.labels, line.seed, varying, title))
-        table.add_row(name, *([progress] if bar else []), step, *[Text(value) for value in values])
+        progress = ProgressBar(total=line.total or 1, completed=line.step or 0, width=bar_width) if known else ""
+        name = Text(short_title(line.labels, line.seed, varying, title_width))
+        table.add_row(name, *([progress] if bar_width else []), step, *[Text(value) for value in values])
     return table
 
 
-def _steps(line: Line) -> str:
+def _format_steps(line: Line) -> str:
     if line.step is None:
         return "starting"
     return f"{line.step}/{line.total}" if line.total else str(line.step)
 
 
-def _figures(line: Line, metrics: bool) -> list[str]:
+def _format_figures(line: Line, show_metric: bool) -> list[str]:
     loss = "-" if line.loss is None else f"{line.loss:.4g}"
-    last = clock(line.remaining) if line.silent is None else f"silent {clock(line.silent)}"
-    return [loss, *([line.metric] if metrics else []), per_second(line.speed), last]
+    eta = clock(line.remaining) if line.silent is None else f"silent {clock(line.silent)}"
+    return [loss, *([line.metric] if show_metric else []), per_second(line.speed), eta]
 
 
-def _experiment(overall: Overall, width: int) -> Table:
+def _render_overall(overall: Overall, width: int) -> Table:
     counts = Text()
     for text, style in overall.counts():
         counts.append(", " if counts else "").append(text, style=style)
@@ -134,16 +134,16 @@ def _experiment(overall: Overall, width: int) -> Table:
         times.append(f"ETA {clock(overall.remaining)}")
     table = Table.grid(padding=(0, 1, 0, 0), collapse_padding=True, expand=True)
     table.add_column(no_wrap=True)
-    table.add_column(width=24 if width >= WIDE else 10)
+    table.add_column(width=24 if width >= WIDE_TERMINAL else 10)
     table.add_column(ratio=1, no_wrap=True, overflow="ellipsis")
     table.add_column(justify="right", no_wrap=True)
-    bar = ProgressBar(total=max(1, overall.total), completed=overall.ended, width=24 if width >= WIDE else 10)
+    bar = ProgressBar(total=max(1, overall.total), completed=overall.ended, width=24 if width >= WIDE_TERMINAL else 10)
     runs = Text(f"{overall.ended}/{overall.total} runs", style="bold")
     table.add_row(runs, bar, counts, "  ".join(times))
     return table
 
 
-_BETWEEN = " / "
+_SEPARATOR = " / "
 _SWEPT_NAME = re.compile(r"(^|, )[^,=(]+=(?![^(]*\))")  # not a param, inside parentheses
 
 
@@ -248,7 +248,7 @@ def format_shared(labels: Mapping[str, str], seed: int, varying: Collection[str]
     parts = [label for label in split_labels(labels, varying)[0].values() if label != "default"]
     if varying and "seed" not in varying:  # the seed of a single run is its title
         parts.append(f"seed {seed}")
-    return f"{'all runs' if varying else 'run'}: {_BETWEEN.join(parts)}" if parts else ""
+    return f"{'all runs' if varying else 'run'}: {_SEPARATOR.join(parts)}" if parts else ""
 
 
 def short_title(labels: Mapping[str, str], seed: int, varying: Collection[str], width: int = sys.maxsize) -> str:
@@ -266,29 +266,29 @@ def short_title(labels: Mapping[str, str], seed: int, varying: Collection[str], 
     SGD / ring… / 0
     """
     parts: list[str] = []
-    for parts in _titles(labels, seed, varying):
-        if len(_BETWEEN.join(parts)) <= width:
-            return _BETWEEN.join(parts)
-    while len(_BETWEEN.join(parts)) > width and max(map(len, parts)) > 2:
-        longest = max(range(len(parts)), key=lambda place: len(parts[place]))
+    for parts in _generate_titles(labels, seed, varying):
+        if len(_SEPARATOR.join(parts)) <= width:
+            return _SEPARATOR.join(parts)
+    while len(_SEPARATOR.join(parts)) > width and max(map(len, parts)) > 2:
+        longest = max(range(len(parts)), key=lambda index: len(parts[index]))
         parts[longest] = f"{parts[longest].rstrip('…')[:-1].rstrip(' (,')}…"
-    return _BETWEEN.join(parts)[:width]
+    return _SEPARATOR.join(parts)[:width]
 
 
-def _titles(labels: Mapping[str, str], seed: int, varying: Collection[str]) -> Iterator[list[str]]:
+def _generate_titles(labels: Mapping[str, str], seed: int, varying: Collection[str]) -> Iterator[list[str]]:
     """Possible titles of a run, as lists of parts, from long to short."""
-    own = {name: label for name, label in split_labels(labels, varying)[1].items() if label != "default"}
-    seeds = [f"seed {seed}"] if "seed" in varying or not own else []
-    yield [*own.values(), *seeds]
-    if "cell" in own:
-        own["cell"] = values_of(own["cell"])
-    yield [*own.values(), *seeds]
-    yield [*own.values(), *([str(seed)] if seeds else [])]
+    distinct = {name: label for name, label in split_labels(labels, varying)[1].items() if label != "default"}
+    seeds = [f"seed {seed}"] if "seed" in varying or not distinct else []
+    yield [*distinct.values(), *seeds]
+    if "cell" in distinct:
+        distinct["cell"] = values_of(distinct["cell"])
+    yield [*distinct.values(), *seeds]
+    yield [*distinct.values(), *([str(seed)] if seeds else [])]
 
 
 # Progress of an experiment in a notebook: a single line with a bar, finished runs and remaining time.
 
-PAUSE = 0.5
+NOTEBOOK_INTERVAL = 0.5
 """Seconds between updates. Each one is a message to the browser."""
 
 
@@ -297,21 +297,23 @@ class NotebookBar:
 
     def __init__(self) -> None:
         self._handle: Any = None
-        self._shown = 0.0
+        self._last_update = 0.0
 
     def is_due(self) -> bool:
-        """Whether `PAUSE` seconds have passed since the last update."""
-        return time.monotonic() - self._shown >= PAUSE
+        """Whether `NOTEBOOK_INTERVAL` seconds have passed since the last update."""
+        return time.monotonic() - self._last_update >= NOTEBOOK_INTERVAL
 
     def show(self, lines: Sequence[Line], overall: Overall) -> None:
         """Updates the bar."""
-        self._shown = time.monotonic()
+        self._last_update = time.monotonic()
         begun = sum(line.step / line.total for line in lines if line.step and line.total)
         share = (overall.ended + begun) / max(1, overall.total)
         counts = ", ".join(text for text, _ in overall.counts())
-        left = f"ETA {clock(overall.remaining)}" if overall.ended < overall.total else clock(overall.elapsed)
+        time_text = f"ETA {clock(overall.remaining)}" if overall.ended < overall.total else clock(overall.elapsed)
         figures = [line.metric for line in lines[:1] if line.metric]
-        text = f"{overall.ended}/{overall.total} runs: {', '.join([*([counts] if counts else []), *figures, left])}"
+        text = (
+            f"{overall.ended}/{overall.total} runs: {', '.join([*([counts] if counts else []), *figures, time_text])}"
+        )
         content = {
             "text/plain": f"{share:.0%} {text}",
             "text/html": f'<progress value="{share:.3f}" style="width: 16em"></progress> {escape(text)}',
