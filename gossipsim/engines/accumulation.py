@@ -21,7 +21,7 @@ from gossipsim.tasks.dataset import loads_batches
 from gossipsim.utils.torch_private import pytree
 
 
-class Term(NamedTuple):
+class LossTerm(NamedTuple):
     """A part of a batch's loss to backpropagate.
 
     Attributes:
@@ -48,14 +48,14 @@ def is_mean_over_samples(task: Any, targets: Tensor) -> bool:
     return built_in and (targets.is_floating_point() or not bool((targets < 0).any()))
 
 
-def accumulate(
+def accumulate_micro_batches(
     compute: Callable[..., Any],
     model: nn.Module,
     loss_fn: Callable[[Any, Tensor], Tensor],
     micro_batches: Sequence[Tensor],
     targets: Tensor,
     stream: torch.Generator,
-) -> Iterator[Term]:
+) -> Iterator[LossTerm]:
     """The terms of a batch's loss, which the caller backpropagates in turn: the loss, then each micro-batch.
 
     Args:
@@ -63,47 +63,53 @@ def accumulate(
         micro_batches: The inputs.
         targets: The targets of the whole batch.
     """
-    start, buffers = stream.get_state(), {name: value.clone() for name, value in model.named_buffers()}
+    start_state, buffers = stream.get_state(), {name: value.clone() for name, value in model.named_buffers()}
     with torch.no_grad():
-        output, floating = _join([compute(model, inputs) for inputs in micro_batches], list(map(len, micro_batches)))
+        output, float_outputs = _join_outputs(
+            [compute(model, inputs) for inputs in micro_batches], list(map(len, micro_batches))
+        )
     loss = compute(loss_fn, output, targets)
-    end = stream.get_state()
-    yield Term([loss], None, loss)  # gives the outputs their gradients, and parameters those of a penalty
-    gradients = [torch.zeros_like(y) if y.grad is None else y.grad for y in floating]
-    del output, floating, loss
-    stream.set_state(start)
+    end_state = stream.get_state()
+    yield LossTerm([loss], None, loss)  # gives the outputs their gradients, and parameters those of a penalty
+    gradients = [torch.zeros_like(y) if y.grad is None else y.grad for y in float_outputs]
+    del output, float_outputs, loss
+    stream.set_state(start_state)
     restore_buffers(model, buffers)
-    first = 0
+    offset = 0
     for inputs in micro_batches:
-        own = [gradient[first : first + len(inputs)] for gradient in gradients]
-        pairs = [(y, g) for y, g in zip(_floating(compute(model, inputs)), own, strict=True) if y.requires_grad]
-        yield Term([y for y, _ in pairs], [g for _, g in pairs], torch.zeros(()))
-        first += len(inputs)
-    stream.set_state(end)
+        micro_gradients = [gradient[offset : offset + len(inputs)] for gradient in gradients]
+        pairs = [
+            (y, g)
+            for y, g in zip(_list_float_tensors(compute(model, inputs)), micro_gradients, strict=True)
+            if y.requires_grad
+        ]
+        yield LossTerm([y for y, _ in pairs], [g for _, g in pairs], torch.zeros(()))
+        offset += len(inputs)
+    stream.set_state(end_state)
 
 
-def _join(outputs: Sequence[Any], sizes: Sequence[int]) -> tuple[Any, list[Tensor]]:
+def _join_outputs(outputs: Sequence[object], sizes: Sequence[int]) -> tuple[object, list[Tensor]]:
     """The output for the whole batch, and its floating-point tensors.
 
     Raises:
         ValueError: A tensor does not have one entry per sample.
     """
-    flat = [pytree.tree_leaves(output) for output in outputs]
+    leaves = [pytree.tree_leaves(output) for output in outputs]
     joined = []
-    for values in zip(*flat, strict=True):
-        whole = values[0]
-        if isinstance(whole, Tensor):
+    for values in zip(*leaves, strict=True):
+        leaf = values[0]
+        if isinstance(leaf, Tensor):
             if any(value.dim() == 0 or len(value) != size for value, size in zip(values, sizes, strict=True)):
                 raise ValueError(
-                    f"the model's output has a tensor of shape {tuple(whole.shape)} for {sizes[0]} samples, but "
+                    f"the model's output has a tensor of shape {tuple(leaf.shape)} for {sizes[0]} samples, but "
                     "trainer.params.accumulate needs one entry per sample; set accumulate to 1"
                 )
-            whole = torch.cat(values)
-            whole.requires_grad_(whole.is_floating_point())
-        joined.append(whole)
+            leaf = torch.cat(values)
+            leaf.requires_grad_(leaf.is_floating_point())
+        joined.append(leaf)
     output = pytree.tree_unflatten(joined, pytree.tree_structure(outputs[0]))
-    return output, _floating(output)
+    return output, _list_float_tensors(output)
 
 
-def _floating(output: Any) -> list[Tensor]:
+def _list_float_tensors(output: object) -> list[Tensor]:
     return [leaf for leaf in pytree.tree_leaves(output) if isinstance(leaf, Tensor) and leaf.is_floating_point()]

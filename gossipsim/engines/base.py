@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import nn
 
 from gossipsim.data.augment import Augmentation
@@ -60,8 +61,10 @@ class Engine(ABC):
         """Makes these nodes draw a new batch for their next gradient."""
 
     @abstractmethod
-    def gradients(self, rows: Sequence[int], at: torch.Tensor | None, G: torch.Tensor, keep_losses: bool) -> None:
-        """Writes these nodes' gradients on their batches, at X or at the rows `at`, into their rows of G (n, d)."""
+    def compute_gradients(
+        self, rows: Sequence[int], points: torch.Tensor | None, G: torch.Tensor, keep_losses: bool
+    ) -> None:
+        """Writes these nodes' gradients on their batches, at X or at `points`, into their rows of G (n, d)."""
 
     @abstractmethod
     def step(self, rows: Sequence[int], G: torch.Tensor) -> None:
@@ -69,7 +72,7 @@ class Engine(ABC):
 
     @abstractmethod
     def descend(self, rows: Sequence[int], keep_losses: bool) -> None:
-        """:meth:`gradients` followed by :meth:`step`, with bitwise identical results."""
+        """:meth:`compute_gradients` followed by :meth:`step`, with bitwise identical results."""
 
     @abstractmethod
     def losses(self) -> torch.Tensor:
@@ -77,17 +80,17 @@ class Engine(ABC):
         and the first step at which the node was non-finite, or 0."""
 
     @abstractmethod
-    def learning_rates(self, out: torch.Tensor) -> None:
+    def write_learning_rates(self, out: torch.Tensor) -> None:
         """Writes the current learning rate of every entry of the rows into `out`; 0 if there is none."""
 
     @abstractmethod
-    def objectives(self, row: torch.Tensor, shards: Sequence[torch.Tensor], most: int) -> torch.Tensor | None:
+    def objectives(self, row: torch.Tensor, shards: Sequence[torch.Tensor], max_samples: int) -> torch.Tensor | None:
         """The nodes' objectives on their shards, all at one row (d,): (n,).
 
         None if the engine cannot evaluate them at once.
 
         Args:
-            most: Maximum number of samples per node and forward pass.
+            max_samples: Maximum number of samples per node and forward pass.
         """
 
     @abstractmethod
@@ -104,8 +107,8 @@ class Engine(ABC):
 
     # Only engines that declare the corresponding features in `support` need to override these.
 
-    def gradients_on_shards(self, rows: Sequence[int], G: torch.Tensor) -> None:
-        """Like :meth:`gradients` at X, on all samples of each node. Counts one gradient per batch of its shard."""
+    def compute_shard_gradients(self, rows: Sequence[int], G: torch.Tensor) -> None:
+        """Like :meth:`compute_gradients` at X, on each node's whole shard. Counts one gradient per batch of it."""
         raise ValueError(f'the engine "{self.name}" has no gradients on whole shards; set "sarah" in the claims')
 
     def privacy_spent(self) -> torch.Tensor:
@@ -155,7 +158,7 @@ class EngineContext:
         return self.recipe.loss or self.task.loss_fn
 
     @cached_property
-    def regularizer(self) -> Any:
+    def regularizer(self) -> Callable[[nn.Module], torch.Tensor] | None:
         """The task's `regularizer` (model -> penalty), or None."""
         return getattr(self.task, "regularizer", None)
 
@@ -165,12 +168,12 @@ class EngineContext:
         return getattr(self.task, "gradient_noise", None)
 
     @cached_property
-    def means_over_samples(self) -> bool:
+    def loss_is_mean(self) -> bool:
         """See :func:`~gossipsim.engines.accumulation.is_mean_over_samples`."""
         return is_mean_over_samples(self.task, self.train[1])
 
     @cached_property
-    def batch_stays(self) -> bool:
+    def has_fixed_batches(self) -> bool:
         """Whether every batch of a node is its whole, unchanged shard. Engines then keep it."""
         return self.recipe.batch_size is None and self.recipe.augment is None and self.recipe.plain_loop is None
 
@@ -179,7 +182,7 @@ class EngineContext:
         """The augmentation of the batches."""
         return Augmentation.of(self.recipe.augment)
 
-    def samples(self, index: torch.Tensor, k: int) -> tuple[torch.Tensor, torch.Tensor]:
+    def load_batch(self, index: torch.Tensor, k: int) -> tuple[torch.Tensor, torch.Tensor]:
         """The augmented batch of the k-th node with these samples."""
         inputs, targets = read_batch(self.task, self.train, index, lambda: self.streams.of("samples", k))
         if self.augment.steps:
@@ -201,17 +204,17 @@ def read_batch(
         return index.cpu(), torch.randint(2**62, index.shape, generator=stream())
     if isinstance(data := getattr(task, "train", None), Held) and data.samples.randomness:
         with everywhere(stream()):
-            inputs, targets = map(_like, data.draw(index), train)
+            inputs, targets = map(_cast_like, data.draw(index), train)
         return inputs, targets
     index = index.to(train[0].device, non_blocking=True)
     return train[0].index_select(0, index), train[1].index_select(0, index)
 
 
-def _like(values: torch.Tensor, held: torch.Tensor) -> torch.Tensor:
+def _cast_like(values: torch.Tensor, reference: torch.Tensor) -> torch.Tensor:
     """Samples with the dtype and the device of the held ones."""
-    if isinstance(values, Entries) and isinstance(held, Entries):
-        return Entries({name: _like(entry, held.entries[name]) for name, entry in values.entries.items()})
-    return values.to(held.device, held.dtype)
+    if isinstance(values, Entries) and isinstance(reference, Entries):
+        return Entries({name: _cast_like(entry, reference.entries[name]) for name, entry in values.entries.items()})
+    return values.to(reference.device, reference.dtype)
 
 
 def compute_loss(
@@ -236,7 +239,7 @@ class Finiteness:
 
     def __init__(self, count: int) -> None:
         self.step = 1
-        self.since: np.ndarray[Any, np.dtype[np.int64]] = np.zeros(count, dtype=np.int64)
+        self.since: NDArray[np.int64] = np.zeros(count, dtype=np.int64)
 
     def mark_non_finite(self, rows: Iterable[int]) -> None:
         """Marks these nodes as non-finite since the current step, unless they already were."""
@@ -244,7 +247,7 @@ class Finiteness:
             self.since[k] = self.since[k] or self.step
 
 
-def demands_finite(optimizer: torch.optim.Optimizer) -> bool:
+def needs_finite_gradients(optimizer: torch.optim.Optimizer) -> bool:
     """Whether its step may raise for non-finite gradients: oracles and projections factorize matrices."""
     return hasattr(optimizer, "lmo_based")
 
@@ -254,27 +257,27 @@ def is_finite(values: Iterable[torch.Tensor]) -> bool:
     return all(math.isfinite(tensor.sum().item()) or bool(tensor.isfinite().all()) for tensor in values)
 
 
-def non_finite(values: Sequence[torch.Tensor]) -> torch.Tensor:
+def find_non_finite(values: Sequence[torch.Tensor]) -> torch.Tensor:
     """The mask (n,) of the nodes with a non-finite entry in any of the values (n, ...)."""
-    return ~torch.stack([each.isfinite().reshape(len(each), -1).all(1) for each in values]).all(0)
+    return ~torch.stack([tensor.isfinite().reshape(len(tensor), -1).all(1) for tensor in values]).all(0)
 
 
 @contextmanager
-def made_finite(gradients: Sequence[torch.Tensor], X: torch.Tensor) -> Iterator[None]:
+def mask_non_finite(gradients: Sequence[torch.Tensor], X: torch.Tensor) -> Iterator[None]:
     """A context for a step, in which non-finite gradients (n, ...) are zero. Their rows of X (n, d) then become NaN."""
-    rows = non_finite(gradients)
+    rows = find_non_finite(gradients)
     for gradient in gradients:
         gradient.masked_fill_(rows.view(-1, *[1] * (gradient.dim() - 1)), 0)
     yield
     X.masked_fill_(rows.unsqueeze(1), math.nan)
 
 
-def template(recipe: NodeConfig) -> nn.Module:
+def build_template(recipe: NodeConfig) -> nn.Module:
     """A model that belongs to no node. It has a random stream of its own, so the nodes' draws do not change."""
     return recipe.initial_model(0)
 
 
-def fill_rates(
+def fill_learning_rates(
     optimizer: torch.optim.Optimizer, parameters: Sequence[torch.Tensor], views: Sequence[torch.Tensor]
 ) -> None:
     """Fills each parameter's view with its current learning rate; 0 if it has none."""

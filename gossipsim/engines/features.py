@@ -21,6 +21,7 @@ from gossipsim.engines.structure import (
 )
 from gossipsim.engines.support import Feature, Support
 from gossipsim.optim.stacking import elementwise, stacking_obstacle
+from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator, global_stream
 from gossipsim.utils.torch_private import (
     CAN_INSPECT,
@@ -32,13 +33,13 @@ from gossipsim.utils.torch_private import (
 
 Result = TypeVar("Result")
 
-Described = Iterator[tuple[Feature, str]]
+DescribedFeatures = Iterator[tuple[Feature, str]]
 """Features, each with a description for the user."""
 
-HAS_GLOBAL_HOOKS = (
+GLOBAL_HOOKS_REASON = (
     "there are global hooks for modules or optimizers" if CAN_INSPECT else "this version of PyTorch hides its hooks"
 )
-PRIVATE = "privacy needs the gradient of each sample"
+PRIVACY_REASON = "privacy needs the gradient of each sample"
 
 MAX_STRUCTURES = 8
 """Number of model structures per configuration whose trials are cached."""
@@ -59,7 +60,7 @@ class RunProfile:
     """
 
     def __init__(
-        self, recipe: NodeConfig, task: Any = None, keys: Sequence[int] = (0, 1), *, on_gpu: bool = False
+        self, recipe: NodeConfig, task: Task | None = None, keys: Sequence[int] = (0, 1), *, on_gpu: bool = False
     ) -> None:
         self.recipe, self.features = recipe, dict(_describe_settings(recipe))
         self.code, self.module_types, self.elementwise = CodeReport(()), set[type](), False
@@ -77,9 +78,9 @@ class RunProfile:
         self._add_features(_describe_shared_code(recipe, task))
         self.code.release_objects()
 
-    def find_obstacle(self, support: Support) -> str | None:
+    def find_unsupported_reason(self, support: Support) -> str | None:
         """Why an engine does not support these features, or None."""
-        return support.find_obstacle(self.features, requested=self.recipe.engine != "auto")
+        return support.find_unsupported_reason(self.features, requested=self.recipe.engine != "auto")
 
     def compute_once(self, subject: Hashable, compute: Callable[[], Result]) -> Result:
         """The result of `compute`, shared by the seeds whose models have the same structure."""
@@ -91,14 +92,14 @@ class RunProfile:
             results[subject] = compute()
         return results[subject]
 
-    def _add_features(self, features: Described) -> None:
+    def _add_features(self, features: DescribedFeatures) -> None:
         for feature, description in features:
             self.features.setdefault(feature, description)
 
     def _add_optimizer(self, model: nn.Module) -> None:
         """Builds the optimizer before it looks for hooks, because that can register some."""
         recipe, watch, stream = self.recipe, ModelWatch(model), generator(0, None, "features")
-        before = stream.get_state()
+        initial_state = stream.get_state()
         with global_stream(stream):
             optimizer, scheduler = recipe.optimizer(model)
         self.elementwise = elementwise(optimizer)
@@ -106,17 +107,17 @@ class RunProfile:
         if watch.has_changed():
             self.features[Feature.OPTIMIZER_CHANGES_MODEL] = "creating the optimizer changes the model"
         self._add_features(_describe_optimizer(optimizer, model))
-        if not torch.equal(before, stream.get_state()):
+        if not torch.equal(initial_state, stream.get_state()):
             self.features.setdefault(Feature.OPTIMIZER_PER_NODE, "creating the optimizer draws random numbers")
-        if (obstacle := _find_sharing_obstacle(recipe, optimizer, scheduler)) is not None:
-            self.features.setdefault(Feature.OPTIMIZER_PER_NODE, obstacle)
-        elif (obstacle := stacking_obstacle(optimizer)) is not None:
-            self.features[Feature.INEXACT_OPTIMIZER] = obstacle
+        if (reason := _find_unshareable_reason(recipe, optimizer, scheduler)) is not None:
+            self.features.setdefault(Feature.OPTIMIZER_PER_NODE, reason)
+        elif (reason := stacking_obstacle(optimizer)) is not None:
+            self.features[Feature.INEXACT_OPTIMIZER] = reason
 
 
-def _describe_settings(recipe: NodeConfig) -> Described:
+def _describe_settings(recipe: NodeConfig) -> DescribedFeatures:
     settings = {
-        Feature.PRIVACY: recipe.privacy is not None and PRIVATE,
+        Feature.PRIVACY: recipe.privacy is not None and PRIVACY_REASON,
         Feature.PLAIN_LOOP: recipe.plain_loop,
         Feature.BF16: recipe.bf16 and 'precision is "bf16"',
         Feature.SOFT_TARGETS: recipe.loss is not None and "label smoothing or mixup changes the loss",
@@ -126,12 +127,12 @@ def _describe_settings(recipe: NodeConfig) -> Described:
         Feature.OTHER_GENERATORS: recipe.uses_non_torch_rng and "the model draws from numpy.random or random",
         Feature.CLIPPING: recipe.clip_grad_norm is not None and "clip_grad_norm is applied per node",
         Feature.AUGMENTATION: recipe.augment is not None and "batches are augmented",
-        Feature.GLOBAL_HOOKS: may_have_global_hooks() and HAS_GLOBAL_HOOKS,
+        Feature.GLOBAL_HOOKS: may_have_global_hooks() and GLOBAL_HOOKS_REASON,
     }
     return ((feature, description) for feature, description in settings.items() if isinstance(description, str))
 
 
-def _describe_buffers(recipe: NodeConfig, model: nn.Module, keys: Sequence[int], on_gpu: bool) -> Described:
+def _describe_buffers(recipe: NodeConfig, model: nn.Module, keys: Sequence[int], on_gpu: bool) -> DescribedFeatures:
     """State of a model that is not part of its row."""
     describe = f"{type(model).__name__} has {{}}, which can differ between nodes".format
     buffers = list(model.buffers())
@@ -143,14 +144,14 @@ def _describe_buffers(recipe: NodeConfig, model: nn.Module, keys: Sequence[int],
         yield Feature.INTEGER_BUFFERS, describe("buffers")
     if recipe.init == "same" or not (buffers and keys) or is_frozen or (has_floats and not on_gpu):
         return
-    first = dict(recipe.initial_model(keys[0]).named_buffers())
+    first_buffers = dict(recipe.initial_model(keys[0]).named_buffers())
     for name, value in (named for key in keys[1:] for named in recipe.initial_model(key).named_buffers()):
-        if name not in first or value.layout != torch.strided or not torch.equal(value, first[name]):
+        if name not in first_buffers or value.layout != torch.strided or not torch.equal(value, first_buffers[name]):
             yield Feature.UNEQUAL_BUFFERS, describe(f"the buffer {name}")
             return
 
 
-def _describe_modules(modules: Iterable[nn.Module]) -> Described:
+def _describe_modules(modules: Iterable[nn.Module]) -> DescribedFeatures:
     for module in modules:
         name = type(module).__name__
         if list_forward_hooks(module):
@@ -164,7 +165,7 @@ def _describe_modules(modules: Iterable[nn.Module]) -> Described:
                 yield Feature.PARAMETER_SUBCLASSES, f"{name} has a parameter of the type {type(p).__name__}"
 
 
-def _find_replaced_method(instance: Any, main_method: str) -> str | None:
+def _find_replaced_method(instance: object, main_method: str) -> str | None:
     """A method that the instance replaces, or the main one if a built-in class was patched; otherwise None."""
     cls = type(instance)
     for name, value in vars(instance).items():
@@ -173,13 +174,13 @@ def _find_replaced_method(instance: Any, main_method: str) -> str | None:
     return main_method if is_built_in(cls) and not is_built_in(getattr(cls, main_method)) else None
 
 
-def _is_scheduler_wrapper(function: Any, cls: Any) -> bool:
+def _is_scheduler_wrapper(function: object, cls: Any) -> bool:
     """Whether it is the wrapper with which PyTorch's schedulers notice the steps of an optimizer of this class."""
     origin = getattr(function, "__globals__", {}).get("__name__")
     return origin == "torch.optim.lr_scheduler" and getattr(function, "__wrapped__", None) is cls.step
 
 
-def _describe_model_code(code: CodeReport) -> Described:
+def _describe_model_code(code: CodeReport) -> DescribedFeatures:
     if code.checkpoints:
         yield Feature.CHECKPOINTING, "the model uses activation checkpointing"
     if code.autograd_function:
@@ -190,7 +191,7 @@ def _describe_model_code(code: CodeReport) -> Described:
         yield Feature.UNKNOWN_MODEL_CODE, f"the model {code.unknown}"
 
 
-def _describe_shared_code(recipe: NodeConfig, task: Any) -> Described:
+def _describe_shared_code(recipe: NodeConfig, task: Task | None) -> DescribedFeatures:
     loss = CodeReport([recipe.loss or getattr(task, "loss_fn", None)])
     for _, description in _describe_modules(value for value in loss.objects.values() if isinstance(value, nn.Module)):
         yield Feature.LOSS_HOOKS, description
@@ -205,20 +206,20 @@ def _describe_shared_code(recipe: NodeConfig, task: Any) -> Described:
         yield Feature.SHARED_STATE, f"the augmentation {state}"
 
 
-def _describe_optimizer(optimizer: torch.optim.Optimizer, model: nn.Module) -> Described:
-    name, known = type(optimizer).__name__, set(map(id, model.parameters()))
+def _describe_optimizer(optimizer: torch.optim.Optimizer, model: nn.Module) -> DescribedFeatures:
+    name, model_ids = type(optimizer).__name__, set(map(id, model.parameters()))
     if get_step_hooks(optimizer):
         yield Feature.WRAPPED_STEP, f"{name} has hooks"
     if (method := _find_replaced_method(optimizer, "step")) is not None:
         yield Feature.WRAPPED_STEP, f"{name}.{method} is wrapped or replaced"
-    parameters = [id(p) for group in optimizer.param_groups for p in group["params"]]
-    if not known.issuperset(parameters):
+    optimized_ids = [id(p) for group in optimizer.param_groups for p in group["params"]]
+    if not model_ids.issuperset(optimized_ids):
         yield Feature.EXTERNAL_PARAMETERS, f"{name} has parameters outside of the model"
-    if len(set(parameters)) < len(parameters):
+    if len(set(optimized_ids)) < len(optimized_ids):
         yield Feature.OPTIMIZER_PER_NODE, f"{name} has a parameter twice"
 
 
-def _find_sharing_obstacle(recipe: NodeConfig, optimizer: torch.optim.Optimizer, scheduler: Any) -> str | None:
+def _find_unshareable_reason(recipe: NodeConfig, optimizer: torch.optim.Optimizer, scheduler: Any) -> str | None:
     """Why nodes cannot share an optimizer and a scheduler like these, or None."""
     name = type(optimizer).__name__
     if averages(optimizer):
@@ -236,11 +237,11 @@ def _find_sharing_obstacle(recipe: NodeConfig, optimizer: torch.optim.Optimizer,
 def _depends_on_node(recipe: NodeConfig, optimizer: torch.optim.Optimizer) -> bool:
     """Whether the optimizer of another node has other settings or state, or creating it changes the parameters."""
     model = recipe.initial_model(1)
-    before = [(p, p.detach().clone()) for p in trainable(model)]
+    initial_values = [(p, p.detach().clone()) for p in trainable(model)]
     with global_stream(generator(0, None, "features")):
-        other, _ = recipe.optimizer(model)
+        other_optimizer, _ = recipe.optimizer(model)
     first, second = (
-        describe_value([*({**group, "params": None} for group in built.param_groups), *built.state.values()])
-        for built in (optimizer, other)
+        describe_value([*({**group, "params": None} for group in instance.param_groups), *instance.state.values()])
+        for instance in (optimizer, other_optimizer)
     )
-    return first != second or not all(torch.equal(p, initial) for p, initial in before)
+    return first != second or not all(torch.equal(p, initial) for p, initial in initial_values)

@@ -69,17 +69,17 @@ def trainable(model: nn.Module) -> list[nn.Parameter]:
 def restore_buffers(model: nn.Module, values: Mapping[str, torch.Tensor | None]) -> None:
     """Restores buffers and frozen parameters returned by :meth:`RowLayout.buffers_of`, in place if shapes match."""
     for name, value in values.items():
-        owner, _, last = name.rpartition(".")
-        module = model.get_submodule(owner)
-        own = getattr(module, last)
-        if own is not None and value is not None and own.shape == value.shape:
-            if not (isinstance(own, nn.Parameter) and same_values(own, value)):  # writing would end the sharing
-                own.copy_(value)
+        path, _, attribute = name.rpartition(".")
+        module = model.get_submodule(path)
+        current = getattr(module, attribute)
+        if current is not None and value is not None and current.shape == value.shape:
+            if not (isinstance(current, nn.Parameter) and same_values(current, value)):  # writing would end the sharing
+                current.copy_(value)
         else:  # a buffer that was empty at first, or grows
-            setattr(module, last, None if value is None else value.clone())
+            setattr(module, attribute, None if value is None else value.clone())
 
 
-def zero_rows(n: int, d: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+def allocate_zero_rows(n: int, d: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
     """Zeros (n, d) with contiguous, aligned rows."""
     return padded((n, d), torch.empty(0, dtype=dtype, device=device)).zero_()
 
@@ -129,55 +129,64 @@ class FrozenBase:
     """Creates models that share their frozen parameters with the first one."""
 
     def __init__(self) -> None:
-        self._first: dict[torch.device | None, tuple[object, nn.Module]] = {}
+        self._first_models: dict[torch.device | None, tuple[object, nn.Module]] = {}
 
-    def model(self, build: Callable[[], nn.Module], draw: object, device: torch.device | None) -> nn.Module:
+    def build_model(self, build: Callable[[], nn.Module], rng_key: object, device: torch.device | None) -> nn.Module:
         """A model that equals `build()`.
 
         Args:
-            draw: Identifies the random numbers of `build`.
+            rng_key: Identifies the random numbers of `build`.
             device: Device of the model. None: the CPU.
         """
         device = None if device is None or device.type == "cpu" else device
-        if device not in self._first:
+        if device not in self._first_models:
             model = build().to(device)
-            if not _frozen(model):
+            if not _get_frozen_parameters(model):
                 return model
-            self._first[device] = draw, model
-        first_draw, first = self._first[device]
-        base = _frozen(first)
-        if draw == first_draw and _can_be_copied(first):  # saves the time and the memory of building a large model
-            return copy.deepcopy(first, {id(p): nn.Parameter(_shared(p), requires_grad=False) for p in base.values()})
+            self._first_models[device] = rng_key, model
+        first_key, first_model = self._first_models[device]
+        base = _get_frozen_parameters(first_model)
+        if rng_key == first_key and _can_be_copied(
+            first_model
+        ):  # saves the time and the memory of building a large model
+            return copy.deepcopy(
+                first_model, {id(p): nn.Parameter(_clone_on_write(p), requires_grad=False) for p in base.values()}
+            )
         model = build().to(device)
-        for name, p in _frozen(model).items():
+        for name, p in _get_frozen_parameters(model).items():
             if name in base and p is not base[name] and same_values(p, base[name]):
-                p.data = _shared(base[name])
+                p.data = _clone_on_write(base[name])
         return model
 
 
 def same_values(a: Tensor, b: Tensor) -> bool:
     """`torch.equal`, without reading tensors that share their memory."""
-    if type(a) in _PLAIN and type(b) in _PLAIN and a.layout == b.layout == torch.strided and _place(a) == _place(b):
+    if (
+        type(a) in _PLAIN_TENSOR_TYPES
+        and type(b) in _PLAIN_TENSOR_TYPES
+        and a.layout == b.layout == torch.strided
+        and _get_memory_location(a) == _get_memory_location(b)
+    ):
         return True
     return torch.equal(a, b.to(a.device))
 
 
-_PLAIN = (Tensor, nn.Parameter)
+_PLAIN_TENSOR_TYPES = (Tensor, nn.Parameter)
 
 
-def _place(values: Tensor) -> tuple[object, ...]:
+def _get_memory_location(values: Tensor) -> tuple[object, ...]:
     """The location of a tensor in memory. `data_ptr()` would count as a write."""
     address = get_storage_address(values)
     return values.device, address, values.storage_offset(), values.dtype, values.shape, values.stride()
 
 
-def _frozen(model: nn.Module) -> dict[str, nn.Parameter]:
+def _get_frozen_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
     """The frozen parameters that are ordinary dense tensors."""
     frozen = ((name, p) for name, p in model.named_parameters() if not p.requires_grad)
     return {name: p for name, p in frozen if type(p) is nn.Parameter and p.layout == torch.strided}
 
 
-def _shared(p: nn.Parameter) -> Tensor:
+def _clone_on_write(p: nn.Parameter) -> Tensor:
     """A copy-on-write clone."""
     try:
         return clone_lazily(p.data)
@@ -189,7 +198,7 @@ def _shared(p: nn.Parameter) -> Tensor:
 def _can_be_copied(model: nn.Module) -> bool:
     """Whether it is a LoRA model without closures, whose copies would still refer to the original."""
     attributes = (value for module in model.modules() for value in vars(module).values())
-    values = (one for value in attributes for one in (value.values() if isinstance(value, dict) else [value]))
+    values = (entry for value in attributes for entry in (value.values() if isinstance(value, dict) else [value]))
     if not isinstance(model, LoRA) or any(get_gradient_hooks(p) for p in model.parameters()):
         return False
     return not any(getattr(value, "__closure__", None) for value in values)

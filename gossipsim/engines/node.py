@@ -94,7 +94,7 @@ class NodeConfig:
             with seeded(self.seed, key, "init"):
                 return self.model()
 
-        return self.base.model(build, (self.model, self.seed, key), device)
+        return self.base.build_model(build, (self.model, self.seed, key), device)
 
 
 COMMON = "common"
@@ -105,20 +105,20 @@ class Streams:
     """The random streams of the hosted nodes, created on first use.
 
     Attributes:
-        made: The existing streams by purpose and position of the node.
+        generators: The existing streams by purpose and position of the node.
     """
 
     def __init__(self, seed: int, keys: Sequence[int], device: torch.device) -> None:
         self._seed, self._keys, self._device = seed, keys, device
-        self.made: dict[tuple[str, int], torch.Generator] = {}
+        self.generators: dict[tuple[str, int], torch.Generator] = {}
 
     def of(self, purpose: str, k: int) -> torch.Generator:
         """A stream of the k-th hosted node. The one for its model is on the device, others on the CPU."""
-        stream = self.made.get((purpose, k))
+        stream = self.generators.get((purpose, k))
         if stream is None:
             device = self._device if purpose == "model" else "cpu"
             key = None if purpose == COMMON else self._keys[k]
-            stream = self.made[purpose, k] = generator(self._seed, key, purpose, device)
+            stream = self.generators[purpose, k] = generator(self._seed, key, purpose, device)
         return stream
 
 
@@ -153,15 +153,15 @@ class Node:
     def state_dict(self) -> Tree:
         """State between steps: optimizer, scheduler and current batch. Parameters and buffers are stored separately."""
         return {
-            "optimizer": optimizer_tree(self.optimizer),
+            "optimizer": optimizer_to_tree(self.optimizer),
             "scheduler": scheduler_tree(self.scheduler),
             "unused": self.unused,
             "loss": self.loss,
             "batch": stored(self.batch),
-            **({"attributes": attributes} if (attributes := self._changed_attributes()) else {}),
+            **({"attributes": attributes} if (attributes := self._read_changed_attributes()) else {}),
         }
 
-    def _changed_attributes(self) -> dict[str, float]:
+    def _read_changed_attributes(self) -> dict[str, float]:
         current = read_attributes(self.model, of_layers=True) if self.initial_attributes else {}
         return {name: value for name, value in current.items() if self.initial_attributes.get(name) != value}
 
@@ -183,7 +183,7 @@ def read_attributes(model: nn.Module, *, of_layers: bool = False) -> dict[str, f
     return {
         f"{path}.{name}".lstrip("."): float(value) if isinstance(value, float) else value
         for path, module in model.named_modules()
-        if of_layers or type(module).__module__.partition(".")[0] not in COMPLETE
+        if of_layers or type(module).__module__.partition(".")[0] not in BUILT_IN_PACKAGES
         for name, value in vars(module).items()
         if (isinstance(value, float) or type(value) in (bool, int)) and (of_layers or name != "training")
     }
@@ -191,8 +191,8 @@ def read_attributes(model: nn.Module, *, of_layers: bool = False) -> dict[str, f
 
 def restore_attributes(model: nn.Module, attributes: Mapping[str, float]) -> None:
     """Restores attributes returned by :func:`read_attributes`."""
-    for dotted, value in attributes.items():
-        path, _, name = dotted.rpartition(".")
+    for dotted_name, value in attributes.items():
+        path, _, name = dotted_name.rpartition(".")
         vars(model.get_submodule(path))[name] = value
 
 
@@ -239,7 +239,7 @@ class RowOptimizer:
 
     def state_dict(self) -> Tree:
         """State between steps."""
-        return optimizer_tree(self.optimizer)
+        return optimizer_to_tree(self.optimizer)
 
     def load_state_dict(self, state: Tree) -> None:
         """Restores a state returned by :meth:`state_dict`."""
@@ -272,16 +272,16 @@ def needs_more_samples(error: BaseException) -> bool:
     return isinstance(error, ValueError) and "more than 1 value per channel" in str(error)
 
 
-class Blame:
+class AttachNodeId:
     """Adds the node's ID to an exception. A class, because a generator would cost 1 % of a small model's step."""
 
-    def __init__(self, ident: int) -> None:
-        self._id = ident
+    def __init__(self, node_id: int) -> None:
+        self._id = node_id
 
     def __enter__(self) -> None:
         pass
 
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+    def __exit__(self, error_type: object, error: BaseException | None, traceback: object) -> None:
         if isinstance(error, Exception):
             error.node = self._id  # type: ignore[attr-defined]
             if needs_more_samples(error):
@@ -292,11 +292,11 @@ class Blame:
 #
 # If one optimizer object steps many nodes, their states are the rows of its state.
 
-COMPLETE = ("torch", "gossipsim")
+BUILT_IN_PACKAGES = ("torch", "gossipsim")
 """Packages whose optimizers keep all state in `state` and `param_groups`. Others may also use attributes."""
 
 
-def optimizer_tree(optimizer: torch.optim.Optimizer, row: int | None = None) -> Tree:
+def optimizer_to_tree(optimizer: torch.optim.Optimizer, row: int | None = None) -> Tree:
     """The state of an optimizer, or of one row if its parameters are stacked.
 
     That is `state_dict()` if the class overrides it. Otherwise it is the state of every parameter, and the numbers and
@@ -304,39 +304,43 @@ def optimizer_tree(optimizer: torch.optim.Optimizer, row: int | None = None) -> 
     """
     if _has_own_state_dict(optimizer):
         return optimizer.state_dict()
-    places = _places(optimizer)
+    indices = _index_parameters(optimizer)
     state = {
-        (places[key] if isinstance(key, Tensor) else key): entries if row is None else _of_row(entries, key, row)
+        (indices[key] if isinstance(key, Tensor) else key): entries
+        if row is None
+        else _extract_row_state(entries, key, row)
         for key, entries in optimizer.state.items()
     }
-    groups = [_plain({name: group[name] for name in group if name != "params"}) for group in optimizer.param_groups]
-    inner = {name: optimizer_tree(one) for name, one in _inner(optimizer).items()}
-    return {"state": state, "groups": groups, "attributes": _attributes(optimizer), "inner": inner}
+    groups = [
+        _filter_storable({name: group[name] for name in group if name != "params"}) for group in optimizer.param_groups
+    ]
+    inner = {name: optimizer_to_tree(wrapped) for name, wrapped in _find_inner_optimizers(optimizer).items()}
+    return {"state": state, "groups": groups, "attributes": _read_custom_attributes(optimizer), "inner": inner}
 
 
 def restore_optimizer(optimizer: torch.optim.Optimizer, trees: Sequence[Tree], *, stacked: bool = False) -> None:
-    """Restores states returned by :func:`optimizer_tree`: a single one, or one per row if parameters are stacked."""
+    """Restores states returned by :func:`optimizer_to_tree`: a single one, or one per row if parameters are stacked."""
     if _has_own_state_dict(optimizer):
         optimizer.load_state_dict(trees[0])
         return
-    keys: dict[int | str, Any] = {place: p for p, place in _places(optimizer).items()}
+    keys: dict[int | str, Any] = {index: p for p, index in _index_parameters(optimizer).items()}
     optimizer.state.clear()
     for key, entries in trees[0]["state"].items():
-        own = _of_rows([tree["state"][key] for tree in trees], keys[key]) if stacked else entries
-        optimizer.state[keys.get(key, key)] = own
+        state = _stack_row_states([tree["state"][key] for tree in trees], keys[key]) if stacked else entries
+        optimizer.state[keys.get(key, key)] = state
     for group, values in zip(optimizer.param_groups, trees[0]["groups"], strict=True):
         group.update(values)
     for name, value in trees[0]["attributes"].items():
         setattr(optimizer, name, value)
-    for name, one in _inner(optimizer).items():
-        restore_optimizer(one, [trees[0]["inner"][name]])
+    for name, wrapped in _find_inner_optimizers(optimizer).items():
+        restore_optimizer(wrapped, [trees[0]["inner"][name]])
 
 
 def scheduler_tree(scheduler: Any) -> Tree:
     """The `state_dict()` or the attributes of an lr_scheduler, without objects; None if there is no scheduler."""
     if scheduler is None:
         return None
-    return _plain(scheduler.state_dict() if hasattr(scheduler, "state_dict") else vars(scheduler))
+    return _filter_storable(scheduler.state_dict() if hasattr(scheduler, "state_dict") else vars(scheduler))
 
 
 def restore_scheduler(scheduler: Any, tree: Tree) -> None:
@@ -347,42 +351,44 @@ def restore_scheduler(scheduler: Any, tree: Tree) -> None:
         vars(scheduler).update(tree)
 
 
-def _of_row(entries: dict[str, Any], p: Tensor, row: int) -> dict[str, Any]:
+def _extract_row_state(entries: dict[str, Any], p: Tensor, row: int) -> dict[str, Any]:
     return {name: entry_of_row(name, value, p, row) for name, value in entries.items()}
 
 
-def _of_rows(entries: Sequence[dict[str, Any]], p: Tensor) -> dict[str, Any]:
-    return {name: entry_of_rows(name, [each[name] for each in entries], p) for name in entries[0]}
+def _stack_row_states(entries: Sequence[dict[str, Any]], p: Tensor) -> dict[str, Any]:
+    return {name: entry_of_rows(name, [row_state[name] for row_state in entries], p) for name in entries[0]}
 
 
 def _has_own_state_dict(optimizer: torch.optim.Optimizer) -> bool:
     """Whether the class overrides `state_dict` and `load_state_dict`."""
-    kind, base = type(optimizer), torch.optim.Optimizer
-    return kind.state_dict is not base.state_dict and kind.load_state_dict is not base.load_state_dict
+    cls, base = type(optimizer), torch.optim.Optimizer
+    return cls.state_dict is not base.state_dict and cls.load_state_dict is not base.load_state_dict
 
 
-def _places(optimizer: torch.optim.Optimizer) -> dict[Tensor, int]:
+def _index_parameters(optimizer: torch.optim.Optimizer) -> dict[Tensor, int]:
     """The index of every parameter."""
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
-    return {p: number for number, p in enumerate(parameters)}
+    return {p: index for index, p in enumerate(parameters)}
 
 
-def _attributes(optimizer: torch.optim.Optimizer) -> dict[str, Tree]:
+def _read_custom_attributes(optimizer: torch.optim.Optimizer) -> dict[str, Tree]:
     """Attributes of third-party optimizers that not every optimizer has."""
-    if type(optimizer).__module__.split(".")[0] in COMPLETE:
+    if type(optimizer).__module__.split(".")[0] in BUILT_IN_PACKAGES:
         return {}
-    return _plain({name: value for name, value in vars(optimizer).items() if name not in _usual_attributes()})
+    return _filter_storable(
+        {name: value for name, value in vars(optimizer).items() if name not in _list_common_attributes()}
+    )
 
 
-def _inner(optimizer: torch.optim.Optimizer) -> dict[str, torch.optim.Optimizer]:
+def _find_inner_optimizers(optimizer: torch.optim.Optimizer) -> dict[str, torch.optim.Optimizer]:
     """Optimizers that this one wraps."""
-    return {name: one for name, one in vars(optimizer).items() if isinstance(one, torch.optim.Optimizer)}
+    return {name: value for name, value in vars(optimizer).items() if isinstance(value, torch.optim.Optimizer)}
 
 
-def _plain(values: dict[str, Any]) -> dict[str, Tree]:
+def _filter_storable(values: dict[str, Any]) -> dict[str, Tree]:
     return {name: value for name, value in values.items() if is_tree(value)}
 
 
 @cache
-def _usual_attributes() -> frozenset[str]:
+def _list_common_attributes() -> frozenset[str]:
     return frozenset(vars(torch.optim.SGD([torch.zeros(1)], lr=1.0)))

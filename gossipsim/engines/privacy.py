@@ -13,7 +13,7 @@ from annotated_types import Interval
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Positive
 
-_ORDERS = [1.1, 1.25, 1.5, 1.75, *(k / 2 for k in range(4, 16)), *range(8, 33), 48, 64, 128, 256]
+_RENYI_ORDERS = [1.1, 1.25, 1.5, 1.75, *(k / 2 for k in range(4, 16)), *range(8, 33), 48, 64, 128, 256]
 """Renyi orders. Each gives a valid bound, and the least one counts."""
 
 
@@ -39,8 +39,8 @@ class Privacy:
     def of(cls, settings: Mapping[str, float]) -> Privacy:
         """The settings of a configuration. Raises ValueError for invalid ones."""
         if not {"noise_multiplier"} <= set(settings) <= {"noise_multiplier", "max_grad_norm", "delta"}:
-            got = ", ".join(settings) or "nothing"
-            raise ValueError(f"privacy takes noise_multiplier, and optionally max_grad_norm and delta; got {got}")
+            names = ", ".join(settings) or "nothing"
+            raise ValueError(f"privacy takes noise_multiplier, and optionally max_grad_norm and delta; got {names}")
         try:
             return cls(**settings)
         except ValueError as error:
@@ -48,21 +48,21 @@ class Privacy:
 
     def epsilon(self, spent: Iterable[tuple[float, float]]) -> float:
         """The largest epsilon of any node, from the (sampling rate, number of gradients) of each."""
-        worst = most = 0.0
+        max_epsilon = max_count = 0.0
         for rate, count in sorted(spent, reverse=True):
-            if count > most:  # otherwise a node with a higher rate has spent more
-                most, total = count, count * _divergences(rate, self.noise_multiplier)
+            if count > max_count:  # otherwise a node with a higher rate has spent more
+                max_count, divergences = count, count * _compute_divergences(rate, self.noise_multiplier)
                 with warnings.catch_warnings():
                     warnings.filterwarnings("ignore", "Optimal order")
-                    found, _ = accountant().get_privacy_spent(orders=_ORDERS, rdp=total, delta=self.delta)
-                worst = max(worst, float(found))
-        return worst
+                    epsilon, _ = accountant().get_privacy_spent(orders=_RENYI_ORDERS, rdp=divergences, delta=self.delta)
+                max_epsilon = max(max_epsilon, float(epsilon))
+        return max_epsilon
 
 
 @cache
-def _divergences(rate: float, noise_multiplier: float) -> Any:
+def _compute_divergences(rate: float, noise_multiplier: float) -> Any:
     """The Renyi divergences of one gradient."""
-    return accountant().compute_rdp(q=rate, noise_multiplier=noise_multiplier, steps=1, orders=_ORDERS)
+    return accountant().compute_rdp(q=rate, noise_multiplier=noise_multiplier, steps=1, orders=_RENYI_ORDERS)
 
 
 def accountant() -> Any:

@@ -19,19 +19,19 @@ from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.privacy import Privacy
 from gossipsim.utils.trees import Tree
 
-AT_ONCE = 1 << 22
+MAX_CHUNK_ENTRIES = 1 << 22
 """Maximum number of entries of per-sample gradients that are computed at a time."""
 
 
 class PrivateLoopEngine(LoopEngine):
     """Clips the gradient of each sample and adds noise to their sum."""
 
-    def __init__(self, hosted: EngineContext, privacy: Privacy) -> None:
-        super().__init__(hosted)
+    def __init__(self, context: EngineContext, privacy: Privacy) -> None:
+        super().__init__(context)
         self._privacy, self._needs_rows = privacy, True
-        self._spent = torch.zeros(len(hosted.ids), 2, dtype=torch.float64)
-        for k, size in enumerate(hosted.batches.sizes.tolist()):
-            self._spent[k, 0] = size / len(hosted.batches.shard(k))
+        self._spent = torch.zeros(len(context.ids), 2, dtype=torch.float64)
+        for k, size in enumerate(context.batches.sizes.tolist()):
+            self._spent[k, 0] = size / len(context.batches.shard(k))
 
     def privacy_spent(self) -> Tensor:
         return self._spent
@@ -44,45 +44,45 @@ class PrivateLoopEngine(LoopEngine):
         super().load_state_dict(trees)
         self._spent[:, 1] = self._spent.new_tensor([tree["private"] for tree in trees])
 
-    def _gradient(self, k: int, out: Tensor) -> None:
-        hosted, node, bound = self._hosted, self._nodes[k], self._privacy.max_grad_norm
-        shard, stream = hosted.batches.shard(k), hosted.streams.of("privacy", k)
-        chosen = shard[torch.rand(len(shard), generator=stream, dtype=torch.float64) < self._spent[k, 0]]
+    def _write_gradient(self, k: int, out: Tensor) -> None:
+        context, node, max_norm = self._context, self._nodes[k], self._privacy.max_grad_norm
+        shard, stream = context.batches.shard(k), context.streams.of("privacy", k)
+        samples = shard[torch.rand(len(shard), generator=stream, dtype=torch.float64) < self._spent[k, 0]]
         noise = torch.randn(len(out), generator=stream, dtype=out.dtype).to(out.device)
-        total, loss = noise * (self._privacy.noise_multiplier * bound), 0.0
-        for some in torch.split(chosen, max(1, AT_ONCE // len(out))) if len(chosen) else ():
-            for G, losses in self._at_once(k, some) or self._one_by_one(k, some):
-                total += (G * (bound / torch.linalg.vector_norm(G, dim=1, keepdim=True)).clamp(max=1)).sum(0)
+        total, loss = noise * (self._privacy.noise_multiplier * max_norm), 0.0
+        for chunk in torch.split(samples, max(1, MAX_CHUNK_ENTRIES // len(out))) if len(samples) else ():
+            for G, losses in self._compute_vectorized(k, chunk) or self._compute_sequentially(k, chunk):
+                total += (G * (max_norm / torch.linalg.vector_norm(G, dim=1, keepdim=True)).clamp(max=1)).sum(0)
                 loss += losses
-        out.copy_(total / int(hosted.batches.sizes[k]))
+        out.copy_(total / int(context.batches.sizes[k]))
         self._spent[k, 1] += 1
         node.batch, node.unused = None, []  # which parameters step must not depend on the samples
-        if len(chosen):
-            self._note_loss(k, loss / len(chosen))
+        if len(samples):
+            self._record_loss(k, loss / len(samples))
 
-    def _at_once(self, k: int, index: Tensor) -> list[tuple[Tensor, float]]:
+    def _compute_vectorized(self, k: int, index: Tensor) -> list[tuple[Tensor, float]]:
         """The gradients (samples, d) with the sum of their losses; empty if they cannot be vectorized."""
-        hosted, model = self._hosted, self._nodes[k].model
-        if hosted.regularizer is not None or hosted.noise is not None or hosted.augment.custom or self._tasks:
+        context, model = self._context, self._nodes[k].model
+        if context.regularizer is not None or context.noise is not None or context.augment.custom or self._tasks:
             return []
 
         def loss(parameters: dict[str, Tensor], x: Tensor, y: Tensor) -> Tensor:
-            found: Tensor = hosted.loss_fn(functional_call(model, parameters, (x[None],)), y[None])
-            return found
+            sample_loss: Tensor = context.loss_fn(functional_call(model, parameters, (x[None],)), y[None])
+            return sample_loss
 
-        trained = {name: p.detach() for name, p in model.named_parameters() if p.requires_grad}
-        each = vmap(grad_and_value(loss), (None, 0, 0), randomness="different")
+        weights = {name: p.detach() for name, p in model.named_parameters() if p.requires_grad}
+        per_sample = vmap(grad_and_value(loss), (None, 0, 0), randomness="different")
         try:
-            gradients, losses = self._compute(k, each, trained, *hosted.samples(index, k))
+            gradients, losses = self._call_as_node(k, per_sample, weights, *context.load_batch(index, k))
         except (RuntimeError, ValueError, TypeError):  # other errors are raised again one by one
             return []
         return [(torch.cat([g.reshape(len(index), -1) for g in gradients.values()], dim=1), float(losses.sum()))]
 
-    def _one_by_one(self, k: int, index: Tensor) -> Iterator[tuple[Tensor, float]]:
+    def _compute_sequentially(self, k: int, index: Tensor) -> Iterator[tuple[Tensor, float]]:
         node = self._nodes[k]
         for sample in torch.split(index, 1):
-            node.batch, gradient = self._hosted.samples(sample, k), torch.empty_like(self._hosted.X[k])
-            super()._gradient(k, gradient)
+            node.batch, gradient = self._context.load_batch(sample, k), torch.empty_like(self._context.X[k])
+            super()._write_gradient(k, gradient)
             self._read_losses()
             assert node.loss is not None
             yield gradient[None], node.loss

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property, lru_cache, partial
 from itertools import pairwise
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
-from typing import Any
 
 import numpy as np
 import torch
@@ -22,8 +21,8 @@ from torch import Tensor, nn
 
 from gossipsim.spec.identity import closure_of
 
-CONSTANTS = (type(None), int, float, complex, str, bytes, torch.dtype, torch.device, np.generic)
-CONTAINERS = (list, dict, set, deque)
+CONSTANT_TYPES = (type(None), int, float, complex, str, bytes, torch.dtype, torch.device, np.generic)
+CONTAINER_TYPES = (list, dict, set, deque)
 
 PURE_PACKAGES = frozenset(
     {"torch", "numpy", "math", "operator", "_operator", "functools", "_functools", "itertools", "typing", "collections"}
@@ -35,24 +34,24 @@ PURE_BUILTINS = frozenset(
 IMPLICIT_METHODS = ("forward", "__call__", "__getattr__", "__getitem__", "__iter__", "__enter__", "__exit__")
 """Methods that run although no code names them."""
 
-MUTATORS = frozenset(
+MUTATING_METHODS = frozenset(
     {"append", "appendleft", "extend", "insert", "add", "update", "setdefault"}
     | {"pop", "popleft", "popitem", "remove", "discard", "clear", "reverse", "rotate"}
 )
 
-IGNORED = frozenset({"_replica", "_initial_norm"})
+IGNORED_ATTRIBUTES = frozenset({"_replica", "_initial_norm"})
 """Attributes that this package gives to models, and that no forward pass reads."""
 
 MAX_FUNCTIONS = 300
 """Number of functions after which the remaining code counts as unknown."""
 
 
-def get_package(value: Any) -> str:
+def get_package(value: object) -> str:
     """The top-level package that defines a value. For a wrapper, that of its own code."""
     return _get_module_name(value).partition(".")[0]
 
 
-def _get_module_name(value: Any) -> str:
+def _get_module_name(value: object) -> str:
     if isinstance(value, FunctionType):
         return str(value.__globals__.get("__name__"))
     if isinstance(value, ModuleType):
@@ -60,7 +59,7 @@ def _get_module_name(value: Any) -> str:
     return str((value if isinstance(value, type | BuiltinFunctionType) else type(value)).__module__)
 
 
-def is_built_in(value: Any) -> bool:
+def is_built_in(value: object) -> bool:
     """Whether a function or class, and all that it wraps, belongs to PyTorch or to this package."""
     wrapped = getattr(value, "__wrapped__", None)
     return get_package(value) in ("torch", "gossipsim") and (wrapped is None or is_built_in(wrapped))
@@ -89,22 +88,22 @@ class CodeReport:
         custom_names: The attributes and strings in code that is not built in.
     """
 
-    def __init__(self, roots: Iterable[Any], buffers: Iterable[str] = ()) -> None:
+    def __init__(self, roots: Iterable[object], buffers: Iterable[str] = ()) -> None:
         self.state: str | None = None
         self.unknown: str | None = None
         self.autograd_function: str | None = None
         self.checkpoints = False
-        self.objects: dict[int, Any] = {}
+        self.objects: dict[int, object] = {}
         self.custom_names: set[str] = set()
-        self._buffers, self._names, self._functions = set(buffers), set(IMPLICIT_METHODS), 0
-        self._owners: list[tuple[Any, set[str]]] = []
+        self._buffers, self._names, self._function_count = set(buffers), set(IMPLICIT_METHODS), 0
+        self._owners: list[tuple[object, set[str]]] = []
         self._mutations: list[tuple[str, FunctionType, bool]] = []
-        self._variables: list[tuple[str, Callable[[], Any], Any]] = []
+        self._variables: list[tuple[str, Callable[[], object], object]] = []
         pending = deque(roots)
         while pending:
             while pending:
                 value = pending.popleft()
-                if not isinstance(value, CONSTANTS) and id(value) not in self.objects:
+                if not isinstance(value, CONSTANT_TYPES) and id(value) not in self.objects:
                     self.objects[id(value)] = value
                     pending.extend(self._visit_value(value))
             pending.extend(self._read_attributes())
@@ -125,11 +124,11 @@ class CodeReport:
                 return name
         return None
 
-    def _visit_value(self, value: Any) -> Iterable[Any]:
+    def _visit_value(self, value: object) -> Iterable[object]:
         """Examines a value, and returns those that it leads to."""
         if isinstance(value, FunctionType):
             return self._visit_function(value)
-        if isinstance(value, (*CONTAINERS, tuple)):
+        if isinstance(value, (*CONTAINER_TYPES, tuple)):
             return value.values() if isinstance(value, dict) else value
         if (parts := _unwrap_callable(value)) is not None:
             return parts
@@ -141,7 +140,7 @@ class CodeReport:
             return self._visit_object(value)
         return ()
 
-    def _visit_object(self, value: Any) -> Iterator[Any]:
+    def _visit_object(self, value: object) -> Iterator[object]:
         package = get_package(value)
         if "random" in _get_module_name(value).split(".") and package != "torch":
             self.unknown = self.unknown or "uses numpy.random or random"
@@ -162,27 +161,27 @@ class CodeReport:
             self._owners.append((value, set()))
             yield from value.__bases__ if isinstance(value, type) else ()
 
-    def _read_attributes(self) -> Iterator[Any]:
+    def _read_attributes(self) -> Iterator[object]:
         """The attributes of all objects so far that any code so far names."""
-        for owner, done in self._owners:
+        for owner, visited in self._owners:
             attributes = getattr(owner, "__dict__", None)
             if not isinstance(attributes, Mapping):  # a proxy can answer any name
                 continue
-            for name in sorted((attributes.keys() & self._names) - done):
-                done.add(name)
+            for name in sorted((attributes.keys() & self._names) - visited):
+                visited.add(name)
                 if isinstance(owner, type | ModuleType):
                     self._watch_variable(name, partial(attributes.get, name))
                 yield attributes[name]
 
-    def _visit_function(self, function: FunctionType) -> Iterator[Any]:
+    def _visit_function(self, function: FunctionType) -> Iterator[object]:
         package = get_package(function)
         yield getattr(function, "__wrapped__", None)
         if package == "gossipsim":
             self._names.update(function.__code__.co_names)
             yield from filter(callable, closure_of(function).values())
         elif package not in PURE_PACKAGES:
-            self._functions += 1
-            if package in sys.stdlib_module_names or self._functions > MAX_FUNCTIONS:
+            self._function_count += 1
+            if package in sys.stdlib_module_names or self._function_count > MAX_FUNCTIONS:
                 self.unknown = self.unknown or f"calls {package}.{function.__qualname__}"
                 return
             yield from (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
@@ -191,7 +190,7 @@ class CodeReport:
                 self._check_instruction(function, instruction, on_local=on_local)
                 yield self._read_variable(function, instruction)
 
-    def _read_variable(self, function: FunctionType, instruction: dis.Instruction) -> Any:
+    def _read_variable(self, function: FunctionType, instruction: dis.Instruction) -> object:
         """The global or enclosing variable that an instruction loads, or None."""
         name = instruction.argval
         if instruction.opname == "LOAD_GLOBAL":
@@ -201,14 +200,14 @@ class CodeReport:
         else:
             return None
         if isinstance(value, FunctionType) and value.__module__ == "torch.utils.checkpoint":
-            self._note_checkpoint(function)
+            self._record_checkpointing(function)
         elif value is setattr:
-            self._note_state(function, "calls setattr")
+            self._record_state_change(function, "calls setattr")
         return value
 
-    def _watch_variable(self, name: str, read: Callable[[], Any]) -> Any:
+    def _watch_variable(self, name: str, read: Callable[[], object]) -> object:
         value = read()
-        if isinstance(value, (*CONSTANTS, tuple)):
+        if isinstance(value, (*CONSTANT_TYPES, tuple)):
             self._variables.append((name, read, value))
         return value
 
@@ -217,7 +216,7 @@ class CodeReport:
         if action in ("STORE", "DELETE"):
             is_outer = target == "GLOBAL" or (target == "DEREF" and name in function.__code__.co_freevars)
             if is_outer or (target == "ATTR" and name not in self._buffers):
-                self._note_state(function, f"assigns to {name}")
+                self._record_state_change(function, f"assigns to {name}")
             elif target in ("SUBSCR", "SLICE"):
                 self._mutations.append(("__setitem__", function, False))
         elif instruction.opname == "IMPORT_NAME" and name.partition(".")[0] not in ("torch", "math"):
@@ -227,45 +226,45 @@ class CodeReport:
             self.custom_names.add(name)
             if target == "CONST":
                 return
-            if name in MUTATORS or (name.endswith("_") and not name.endswith("__")):
+            if name in MUTATING_METHODS or (name.endswith("_") and not name.endswith("__")):
                 self._mutations.append((name, function, on_local))
             elif name in ("checkpoint", "checkpoint_sequential"):
-                self._note_checkpoint(function)
+                self._record_checkpointing(function)
             elif name in ("random", "manual_seed", "fork_rng", "autocast", "register_hook"):
                 self.unknown = self.unknown or f"uses {name}"
 
     def _check_mutations(self) -> None:
         """Looks for lasting objects that the mutating methods in the code apply to."""
         for method, function, on_local in self._mutations:
-            mutable = CONTAINERS if method in MUTATORS else (*CONTAINERS, Tensor, np.ndarray)
+            mutable = CONTAINER_TYPES if method in MUTATING_METHODS else (*CONTAINER_TYPES, Tensor, np.ndarray)
             for value in self.objects.values():
                 if isinstance(value, mutable) and hasattr(value, method):
                     change = f"may change a {type(value).__name__} with {method}"
-                    if on_local or (method == "__setitem__" and not isinstance(value, CONTAINERS)):
+                    if on_local or (method == "__setitem__" and not isinstance(value, CONTAINER_TYPES)):
                         self.unknown = self.unknown or change  # usually a temporary object
                     else:
-                        self._note_state(function, change)
+                        self._record_state_change(function, change)
 
-    def _note_state(self, function: FunctionType, change: str) -> None:
+    def _record_state_change(self, function: FunctionType, change: str) -> None:
         if _is_installed(function):
             self.unknown = self.unknown or f"{change} in {function.__name__}"
         else:
             self.state = self.state or f"{change} in {function.__name__}"
 
-    def _note_checkpoint(self, function: FunctionType) -> None:
+    def _record_checkpointing(self, function: FunctionType) -> None:
         if _is_installed(function):
             self.unknown = self.unknown or "may use activation checkpointing"
         else:
             self.checkpoints = True
 
 
-def _list_callbacks(instance: Any) -> Iterator[Any]:
+def _list_callbacks(instance: object) -> Iterator[object]:
     """What an object of PyTorch may call, such as the activation of a transformer or the parts of a schedule."""
     for name, attribute in getattr(instance, "__dict__", {}).items():
         for entry in attribute if isinstance(attribute, list) else [attribute]:
             if isinstance(entry, torch.optim.lr_scheduler.LRScheduler):
                 yield from (entry.step, entry.get_lr)
-            elif callable(entry) and name not in IGNORED:
+            elif callable(entry) and name not in IGNORED_ATTRIBUTES:
                 yield entry
 
 
@@ -274,7 +273,7 @@ def _is_installed(function: FunctionType) -> bool:
     return "-packages" in function.__code__.co_filename
 
 
-def _unwrap_callable(value: Any) -> list[Any] | None:
+def _unwrap_callable(value: object) -> list[object] | None:
     """The function and the bound arguments of a method, a partial or a property; None for other values."""
     if isinstance(value, MethodType | staticmethod | classmethod):
         return [value.__func__, getattr(value, "__self__", None)]

@@ -34,18 +34,18 @@ from torch import nn
 from gossipsim.data.in_memory import Held
 from gossipsim.engines import support
 from gossipsim.engines.base import Engine, EngineContext
-from gossipsim.engines.closed import ClosedFormEngine, Data, Problem, linear_kind
-from gossipsim.engines.closed.engine import LINEAR
+from gossipsim.engines.closed import ClosedFormEngine, Data, LinearProblem, find_linear_kernel
+from gossipsim.engines.closed.engine import LINEAR_MODULES
 from gossipsim.engines.fast import (
-    LARGEST_BATCH,
+    MAX_COMPILED_BATCH,
     CompiledEngine,
     CompiledLoopEngine,
     CompiledModel,
     ConvolutionalEngine,
     compile_model,
-    convolutional_obstacle,
+    find_unsupported_kernel_reason,
 )
-from gossipsim.engines.features import PRIVATE, RunProfile
+from gossipsim.engines.features import PRIVACY_REASON, RunProfile
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.private_loop import PrivateLoopEngine
@@ -57,18 +57,18 @@ from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.task import Task
 from gossipsim.world import World
 
-FEW = 4
-"""With fewer nodes than this per process, stacking them gains nothing."""
+MIN_STACKED_NODES = 4
+"""With fewer nodes per process, stacking them gains nothing."""
 
-TOO_FEW = f"fewer than {FEW} nodes in this process"
+TOO_FEW_NODES = f"fewer than {MIN_STACKED_NODES} nodes in this process"
 
-FEW_PRODUCTS = 1 << 17
+MIN_BATCH_PRODUCTS = 1 << 17
 """With fewer multiplications per batch, a loss that needs autograd for each node costs more than compilation saves."""
 
-MANY_PRODUCTS = 1 << 28
+MAX_BATCH_PRODUCTS = 1 << 28
 """With more multiplications per batch, the layers leave the cache, and PyTorch can be faster."""
 
-SMALL_IMAGES = 28 * 28
+MIN_IMAGE_SIZE = 28 * 28
 """With fewer numbers per sample, faster kernels save less than it costs to select them."""
 
 
@@ -86,23 +86,23 @@ class Choice(NamedTuple):
     code: CodeReport | None = None
 
 
-class Placeholder(LoopEngine):
+class EmptyEngine(LoopEngine):
     """The engine of a process without nodes, while the nodes of the others share their models and optimizers."""
 
     shares_models = True
 
 
-class Compiled(NamedTuple):
-    """A way to run the engine "closed" or "fast". `empty` is the engine of a process without nodes."""
+class CompiledPlan(NamedTuple):
+    """A way to run the engine "closed" or "fast". `empty_engine` is the engine of a process without nodes."""
 
     make: Callable[[EngineContext], Engine]
     name: str
-    how: str = ""
+    detail: str = ""
     network: CompiledModel | None = None
-    empty: type[LoopEngine] = LoopEngine
+    empty_engine: type[LoopEngine] = LoopEngine
 
 
-def select_engine(hosted: EngineContext, shards: list[torch.Tensor], world: World, *, compiled: bool = True) -> Choice:
+def select_engine(context: EngineContext, shards: list[torch.Tensor], world: World, *, compiled: bool = True) -> Choice:
     """The engine for the nodes of this process. Collective.
 
     Args:
@@ -111,35 +111,35 @@ def select_engine(hosted: EngineContext, shards: list[torch.Tensor], world: Worl
     Raises:
         ValueError: The requested engine does not support this run.
     """
-    recipe, on_gpu = hosted.recipe, hosted.X.is_cuda
-    requested = get_requested_engine(hosted)
+    recipe, on_gpu = context.recipe, context.X.is_cuda
+    requested = get_requested_engine(context)
     if recipe.privacy is not None:
-        return Choice(PrivateLoopEngine(hosted, recipe.privacy), f"loop: {PRIVATE}")
+        return Choice(PrivateLoopEngine(context, recipe.privacy), f"loop: {PRIVACY_REASON}")
     if requested == "loop":
-        return Choice(LoopEngine(hosted), "loop: requested")
+        return Choice(LoopEngine(context), "loop: requested")
     if requested == "auto" and (recipe.plain_loop is not None or world.nodes == 1):
-        return Choice(LoopEngine(hosted), f"loop: {recipe.plain_loop or TOO_FEW}")
-    profile, not_compiled = RunProfile(recipe, hosted.task, hosted.keys, on_gpu=on_gpu), ""
+        return Choice(LoopEngine(context), f"loop: {recipe.plain_loop or TOO_FEW_NODES}")
+    profile, uncompiled_reason = RunProfile(recipe, context.task, context.keys, on_gpu=on_gpu), ""
     if requested in ("closed", "fast") or (requested == "auto" and compiled and not on_gpu):
-        choice = _build_compiled(hosted, profile, world)
+        choice = _build_compiled(context, profile, world)
         if isinstance(choice, Choice):
             return choice
         if requested != "auto":
             raise ValueError(refusal(choice, requested))
-        not_compiled = choice
-    choice = _build_stacked(hosted, profile, shards, requested=requested == "stacked")
+        uncompiled_reason = choice
+    choice = _build_stacked(context, profile, shards, requested=requested == "stacked")
     if isinstance(choice, str):
         if requested == "stacked":
             raise ValueError(refusal(choice))
-        choice = Choice(LoopEngine(hosted), f"loop: {choice}")
-    if not_compiled in choice.reason:
+        choice = Choice(LoopEngine(context), f"loop: {choice}")
+    if uncompiled_reason in choice.reason:
         return choice
-    return choice._replace(reason=f"{choice.reason}; not compiled: {not_compiled}")
+    return choice._replace(reason=f"{choice.reason}; not compiled: {uncompiled_reason}")
 
 
-def get_requested_engine(hosted: EngineContext) -> str:
+def get_requested_engine(context: EngineContext) -> str:
     """The engine that the recipe asks for on this device."""
-    return "auto" if hosted.recipe.engine == "fast" and hosted.X.is_cuda else hosted.recipe.engine
+    return "auto" if context.recipe.engine == "fast" and context.X.is_cuda else context.recipe.engine
 
 
 def refusal(obstacle: str, engine: str = "stacked") -> str:
@@ -147,12 +147,12 @@ def refusal(obstacle: str, engine: str = "stacked") -> str:
     return f'"{engine}" does not support this run: {obstacle}; set it to "auto" or "loop"'
 
 
-def compiled_engine(recipe: NodeConfig, task: Task, train: Data) -> Compiled | str:
+def compiled_engine(recipe: NodeConfig, task: Task, train: Data) -> CompiledPlan | str:
     """How "closed" or "fast" runs the recipe, or why neither does; the same on every process."""
-    return _select_compiled(RunProfile(recipe, task), task, train)
+    return _plan_compiled(RunProfile(recipe, task), task, train)
 
 
-def closed_problem(recipe: NodeConfig, task: Task, train: Data) -> Problem | str:
+def closed_problem(recipe: NodeConfig, task: Task, train: Data) -> LinearProblem | str:
     """The problem that the closed engine solves, or why it does not support the run; the same on every process."""
     return _find_problem(RunProfile(recipe, task), task, train)
 
@@ -179,82 +179,84 @@ def stacked_obstacle(
     """
     exact = recipe.engine == "auto" if exact is None else exact
     declared = support.STACKED_ON_GPU if on_gpu else support.STACKED
-    return declared.find_obstacle(RunProfile(recipe, task, keys, on_gpu=on_gpu).features, requested=not exact)
+    return declared.find_unsupported_reason(RunProfile(recipe, task, keys, on_gpu=on_gpu).features, requested=not exact)
 
 
-def _build_compiled(hosted: EngineContext, profile: RunProfile, world: World) -> Choice | str:
+def _build_compiled(context: EngineContext, profile: RunProfile, world: World) -> Choice | str:
     """The engine "closed" or "fast", or why neither runs; the same on every process. Collective."""
-    compiled, engine = _select_compiled(profile, hosted.task, hosted.train), None
-    if isinstance(compiled, str):
-        return compiled
+    plan, engine = _plan_compiled(profile, context.task, context.train), None
+    if isinstance(plan, str):
+        return plan
     with suppress(Unstackable):
-        engine = compiled.make(hosted) if len(hosted.ids) else compiled.empty(hosted)
+        engine = plan.make(context) if len(context.ids) else plan.empty_engine(context)
     failed = torch.tensor([[engine is None]], dtype=torch.float64)
-    if (hosted.recipe.init == "independent" and world.all_gather(failed, world.size).any()) or engine is None:
+    if (context.recipe.init == "independent" and world.all_gather(failed, world.size).any()) or engine is None:
         return UNEQUAL_MODELS
-    why = "equal up to rounding" if hosted.recipe.engine == "auto" else "requested"
-    code = None if compiled.network is None else profile.code
-    return Choice(engine, f"{compiled.name}: {compiled.how}{why}", compiled.network, code)
+    reason = "equal up to rounding" if context.recipe.engine == "auto" else "requested"
+    code = None if plan.network is None else profile.code
+    return Choice(engine, f"{plan.name}: {plan.detail}{reason}", plan.network, code)
 
 
-def _select_compiled(profile: RunProfile, task: Task, train: Data) -> Compiled | str:
+def _plan_compiled(profile: RunProfile, task: Task, train: Data) -> CompiledPlan | str:
     problem = _find_problem(profile, task, train)
-    if isinstance(problem, Problem):
-        return Compiled(partial(ClosedFormEngine, problem=problem), "closed", empty=Placeholder)
+    if isinstance(problem, LinearProblem):
+        return CompiledPlan(partial(ClosedFormEngine, problem=problem), "closed", empty_engine=EmptyEngine)
     if profile.recipe.engine == "closed" or profile.recipe.plain_loop is not None:
         return problem
-    fast = _fast(profile, task, train)
-    is_linear = profile.recipe.engine == "auto" and profile.module_types <= LINEAR
+    fast = _plan_fast_engine(profile, task, train)
+    is_linear = profile.recipe.engine == "auto" and profile.module_types <= LINEAR_MODULES
     return problem if isinstance(fast, str) and is_linear else fast
 
 
-def _find_problem(profile: RunProfile, task: Task, train: Data) -> Problem | str:
-    obstacle = profile.find_obstacle(support.CLOSED)
+def _find_problem(profile: RunProfile, task: Task, train: Data) -> LinearProblem | str:
+    reason = profile.find_unsupported_reason(support.CLOSED)
     if profile.recipe.engine == "auto" and isinstance(task, DatasetTask) and isinstance(task.train, Held):
-        obstacle = obstacle or "the last bits would depend on whether the data set fits into memory"
-    kind = obstacle or profile.compute_once("closed", lambda: linear_kind(profile.recipe, task, train))
-    if isinstance(kind, str):
-        return kind
-    problem = Problem(kind, train)
+        reason = reason or "the last bits would depend on whether the data set fits into memory"
+    kernel = reason or profile.compute_once("closed", lambda: find_linear_kernel(profile.recipe, task, train))
+    if isinstance(kernel, str):
+        return kernel
+    problem = LinearProblem(kernel, train)
     return _try_shared_steps(profile, partial(ClosedFormEngine, problem=problem), task, train) or problem
 
 
-def _fast(profile: RunProfile, task: Task, train: Data) -> Compiled | str:
+def _plan_fast_engine(profile: RunProfile, task: Task, train: Data) -> CompiledPlan | str:
     recipe, network = profile.recipe, _find_network(profile, task, train)
     if isinstance(network, CompiledModel):
-        how = "compiled layers in float32 instead of bf16, " if recipe.bf16 else "compiled layers, "
-        shared = partial(CompiledEngine, network=network)
-        if profile.find_obstacle(support.COMPILED) or _try_shared_steps(profile, shared, task, train):
-            return Compiled(partial(CompiledLoopEngine, network=network), "fast", how, network)
-        return Compiled(shared, "fast", how, network, Placeholder)
+        detail = "compiled layers in float32 instead of bf16, " if recipe.bf16 else "compiled layers, "
+        make_shared = partial(CompiledEngine, network=network)
+        if profile.find_unsupported_reason(support.COMPILED) or _try_shared_steps(profile, make_shared, task, train):
+            return CompiledPlan(partial(CompiledLoopEngine, network=network), "fast", detail, network)
+        return CompiledPlan(make_shared, "fast", detail, network, EmptyEngine)
     if train[0].device.type != "cpu" or not any(issubclass(cls, nn.Conv2d) for cls in profile.module_types):
         return network
-    if recipe.engine == "auto" and math.prod(getattr(task, "input_shape", None) or ()) < SMALL_IMAGES:
+    if recipe.engine == "auto" and math.prod(getattr(task, "input_shape", None) or ()) < MIN_IMAGE_SIZE:
         return network
-    obstacle = profile.find_obstacle(support.CONVOLUTIONAL) or profile.compute_once(
-        "convolutional", lambda: convolutional_obstacle(recipe, task, train)
+    reason = profile.find_unsupported_reason(support.CONVOLUTIONAL) or profile.compute_once(
+        "convolutional", lambda: find_unsupported_kernel_reason(recipe, task, train)
     )
-    if obstacle is None:
-        return Compiled(ConvolutionalEngine, "fast", f"autograd with faster kernels ({network}), ")
-    return network if obstacle == network else f"{network}, and {obstacle}"
+    if reason is None:
+        return CompiledPlan(ConvolutionalEngine, "fast", f"autograd with faster kernels ({network}), ")
+    return network if reason == network else f"{network}, and {reason}"
 
 
 def _find_network(profile: RunProfile, task: Task, train: Data) -> CompiledModel | str:
     recipe = profile.recipe
-    auto, batch = recipe.engine == "auto", recipe.batch_size or math.inf
-    if (obstacle := profile.find_obstacle(support.COMPILED_LOOP)) is not None:
-        return obstacle
+    is_auto, batch_size = recipe.engine == "auto", recipe.batch_size or math.inf
+    if (reason := profile.find_unsupported_reason(support.COMPILED_LOOP)) is not None:
+        return reason
     if train[0].device.type != "cpu":
         return "it runs only on CPUs"
-    if auto and batch > LARGEST_BATCH:
-        return f"batch_size is not at most {LARGEST_BATCH}"
+    if is_auto and batch_size > MAX_COMPILED_BATCH:
+        return f"batch_size is not at most {MAX_COMPILED_BATCH}"
     network = profile.compute_once("fast", lambda: compile_model(recipe, task, train))
-    if isinstance(network, str) or not auto:
+    if isinstance(network, str) or not is_auto:
         return network
-    if network.products * batch > MANY_PRODUCTS:
+    if network.products * batch_size > MAX_BATCH_PRODUCTS:
         return "its batches are too large to gain from compilation"
-    pays = network.depth > 1 and (network.form is not None or network.products * batch >= FEW_PRODUCTS)
-    return network if pays else "it is too small to gain from compilation"
+    is_worthwhile = network.depth > 1 and (
+        network.form is not None or network.products * batch_size >= MIN_BATCH_PRODUCTS
+    )
+    return network if is_worthwhile else "it is too small to gain from compilation"
 
 
 def _try_shared_steps(profile: RunProfile, make: partial[Any], task: Task, train: Data) -> str | None:
@@ -268,25 +270,27 @@ def _try_shared_steps(profile: RunProfile, make: partial[Any], task: Task, train
 
 
 def _build_stacked(
-    hosted: EngineContext, profile: RunProfile, shards: list[torch.Tensor], *, requested: bool
+    context: EngineContext, profile: RunProfile, shards: list[torch.Tensor], *, requested: bool
 ) -> Choice | str:
     """The engine "stacked", or why this process does not use it."""
-    device, exactly, exact_losses, reason = hosted.X.device.type, False, False, "requested"
-    if not requested and len(hosted.ids) < FEW:
-        return TOO_FEW
-    if not requested and 2 * hosted.X[:1].nbytes > BLOCK_BYTES[device]:
+    device, bitwise, exact_losses, reason = context.X.device.type, False, False, "requested"
+    if not requested and len(context.ids) < MIN_STACKED_NODES:
+        return TOO_FEW_NODES
+    if not requested and 2 * context.X[:1].nbytes > BLOCK_BYTES[device]:
         return "stacking does not speed up models of this size"  # a trial would double the memory
     declared = support.STACKED if device == "cpu" else support.STACKED_ON_GPU
-    obstacle = declared.find_obstacle(profile.features, requested=requested)
-    if obstacle is None and not requested:
-        subject, exactly = ("stacked", len(hosted.ids), device), device == "cpu"
-        obstacle, exact_losses, speedup = profile.compute_once(subject, lambda: try_stacking(hosted, shards))
-        reason = f"{speedup:.1f} times as fast as the loop, bitwise identical" if exactly else "equal up to rounding"
-    if obstacle is not None:
-        return obstacle
-    if not len(hosted.ids):
-        return Choice(Placeholder(hosted), f"stacked: {reason}")
+    unsupported_reason = declared.find_unsupported_reason(profile.features, requested=requested)
+    if unsupported_reason is None and not requested:
+        cache_key, bitwise = ("stacked", len(context.ids), device), device == "cpu"
+        unsupported_reason, exact_losses, speedup = profile.compute_once(
+            cache_key, lambda: try_stacking(context, shards)
+        )
+        reason = f"{speedup:.1f} times as fast as the loop, bitwise identical" if bitwise else "equal up to rounding"
+    if unsupported_reason is not None:
+        return unsupported_reason
+    if not len(context.ids):
+        return Choice(EmptyEngine(context), f"stacked: {reason}")
     try:
-        return Choice(StackedEngine(hosted, exactly=exactly, exact_losses=exact_losses), f"stacked: {reason}")
+        return Choice(StackedEngine(context, bitwise=bitwise, exact_losses=exact_losses), f"stacked: {reason}")
     except Unstackable as error:
         return str(error)

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from functools import partial
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
-from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from gossipsim.engines.python_code import CONSTANTS, IGNORED
+from gossipsim.engines.python_code import CONSTANT_TYPES, IGNORED_ATTRIBUTES
 from gossipsim.spec.identity import closure_of
 from gossipsim.utils.torch_private import get_backward_hooks, get_forward_hooks, get_gradient_hooks, get_parameter_slots
 
-_NOT_SETTINGS = IGNORED | (vars(nn.Module()).keys() - {"training"})
+_NON_SETTING_ATTRIBUTES = IGNORED_ATTRIBUTES | (vars(nn.Module()).keys() - {"training"})
 
 MAX_DEPTH = 4
 """Levels of nested objects that the description of a setting includes."""
@@ -29,7 +29,11 @@ def describe_structure(model: nn.Module) -> Hashable:
             path,
             type(module).__qualname__,  # a function may define the class again for each model
             describe_value(type(module).forward),
-            tuple((name, describe_value(value)) for name, value in vars(module).items() if name not in _NOT_SETTINGS),
+            tuple(
+                (name, describe_value(value))
+                for name, value in vars(module).items()
+                if name not in _NON_SETTING_ATTRIBUTES
+            ),
             tuple((name, p.shape, p.requires_grad) for name, p in get_parameter_slots(module).items() if p is not None),
             len(list_forward_hooks(module)) + len(list_backward_hooks(module)),
         )
@@ -37,9 +41,9 @@ def describe_structure(model: nn.Module) -> Hashable:
     )
 
 
-def describe_value(value: Any, depth: int = MAX_DEPTH) -> Hashable:
+def describe_value(value: object, depth: int = MAX_DEPTH) -> Hashable:
     """A value that is equal for equal settings. Modules and parameters count only with their type."""
-    if isinstance(value, (*CONSTANTS, type, BuiltinFunctionType, ModuleType, slice, range)):
+    if isinstance(value, (*CONSTANT_TYPES, type, BuiltinFunctionType, ModuleType, slice, range)):
         return repr(value)
     if depth == 0 or isinstance(value, nn.Module | nn.Parameter):
         return type(value).__qualname__
@@ -59,7 +63,7 @@ def describe_value(value: Any, depth: int = MAX_DEPTH) -> Hashable:
     return label, tuple(describe_value(part, depth - 1) for part in parts)
 
 
-def _compute_checksum(values: Tensor | np.ndarray[Any, Any]) -> int | None:
+def _compute_checksum(values: Tensor | NDArray[np.generic]) -> int | None:
     if isinstance(values, np.ndarray):
         return zlib.crc32(values.tobytes())
     if type(values) is not Tensor or values.layout != torch.strided or values.is_meta or values.is_quantized:
@@ -68,7 +72,7 @@ def _compute_checksum(values: Tensor | np.ndarray[Any, Any]) -> int | None:
     return zlib.crc32(flat.view(torch.uint8).numpy().data)
 
 
-def list_forward_hooks(module: nn.Module) -> list[Any]:
+def list_forward_hooks(module: nn.Module) -> list[Callable[..., object]]:
     """The forward hooks of a module, without those of built-in tasks, which only unpack inputs and outputs."""
     return [
         hook
@@ -77,7 +81,7 @@ def list_forward_hooks(module: nn.Module) -> list[Any]:
     ]
 
 
-def list_backward_hooks(module: nn.Module) -> list[Any]:
+def list_backward_hooks(module: nn.Module) -> list[Callable[..., object]]:
     """The backward hooks of a module and of its own parameters."""
     parameters = (p for p in get_parameter_slots(module).values() if p is not None)
     return get_backward_hooks(module) + [hook for p in parameters for hook in get_gradient_hooks(p)]
@@ -93,15 +97,15 @@ class ModelWatch:
             for attributes in self._attributes
         ]
         self._parameters = list(model.parameters())
-        self._trained = [p.requires_grad for p in self._parameters]
+        self._requires_grad = [p.requires_grad for p in self._parameters]
 
     def has_changed(self) -> bool:
         """Whether a module, setting, mode or module hook differs from those at the start, or a parameter was frozen."""
-        for name in IGNORED:
+        for name in IGNORED_ATTRIBUTES:
             self._saved[0].pop(name, None)
             if name in self._attributes[0]:
                 self._saved[0][name] = self._attributes[0][name]
         try:
-            return self._attributes != self._saved or [p.requires_grad for p in self._parameters] != self._trained
+            return self._attributes != self._saved or [p.requires_grad for p in self._parameters] != self._requires_grad
         except (RuntimeError, ValueError):  # another tensor or array, which has no truth value
             return True

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 import torch
 
 from gossipsim.engines.base import Engine, EngineContext
-from gossipsim.engines.features import HAS_GLOBAL_HOOKS
+from gossipsim.engines.features import GLOBAL_HOOKS_REASON
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.selection import Choice, refusal
 from gossipsim.engines.stacked.engine import UNEQUAL_BATCHES
@@ -35,14 +35,14 @@ class EngineSupervisor:
 
     def __init__(self, context: EngineContext, world: World, select: Callable[..., Choice], requested: str) -> None:
         self._context, self._world, self._select, self._requested = context, world, select, requested
-        self._switch: str | None = None  # why and when the run has switched to the loop
+        self._switch_reason: str | None = None  # why and when the run has switched to the loop
         self._use_choice(select())
 
     @property
     def description(self) -> str:
         """The name of the current engine, and why it was selected."""
-        exception = self.engine.autograd_reason
-        return self._reason if exception is None else f"{self._reason}; autograd if {exception}"
+        autograd_reason = self.engine.autograd_reason
+        return self._reason if autograd_reason is None else f"{self._reason}; autograd if {autograd_reason}"
 
     def call_engine(self, call: Callable[[Engine, Sequence[int]], None], rows: Sequence[int]) -> None:
         """Calls the engine for some nodes. The loop takes over those that can no longer be stacked.
@@ -56,7 +56,7 @@ class EngineSupervisor:
             if self._requested != "auto":
                 error.args = (f"trainer.params.engine: {refusal(str(error), self._requested)}",)
                 raise
-            reason, pending = str(error), rows[error.done :]
+            reason, pending = str(error), rows[error.completed_nodes :]
         self._switch_to_loop(reason)
         call(self.engine, pending)
 
@@ -73,13 +73,13 @@ class EngineSupervisor:
     def state_dict(self) -> Tree:
         """The state between two rounds that is identical on every process. Collective."""
         world = self._world
-        counts = torch.tensor([[self.engine.gradient_evals, self._switch is not None]], dtype=torch.float64)
+        counts = torch.tensor([[self.engine.gradient_evals, self._switch_reason is not None]], dtype=torch.float64)
         gradient_evals, switched = world.all_gather(counts, world.size).sum(0).tolist()
         return {
             "gradient_evals": int(gradient_evals),
             "closed": self._selected_name == "closed",
             "fast": self._selected_name == "fast",
-            "switch": next(filter(None, world.all_gather_text(self._switch or "")), None) if switched else None,
+            "switch": next(filter(None, world.all_gather_text(self._switch_reason or "")), None) if switched else None,
         }
 
     def restore_engine(self, shared: Tree, trees: Sequence[Tree]) -> None:
@@ -97,7 +97,7 @@ class EngineSupervisor:
         """Restores the states that any engine has stored for the hosted nodes."""
         if self._selected_name != "closed":  # which keeps only the indices of a batch
             trees = [
-                tree | {"batch": self._context.samples(tree["samples"], k)} if "samples" in tree else tree
+                tree | {"batch": self._context.load_batch(tree["samples"], k)} if "samples" in tree else tree
                 for k, tree in enumerate(trees)
             ]
         self.engine.load_state_dict(trees)
@@ -115,7 +115,7 @@ class EngineSupervisor:
         self.engine.stop_compiling()
         loop = LoopEngine(self._context) if self.engine.shares_models else self.engine
         self._use_choice(Choice(loop, f"loop: {reason}"))
-        self._switch = reason
+        self._switch_reason = reason
 
     def _switch_to_loop(self, reason: str) -> None:
         """Continues in the loop, with the present state of all nodes.
@@ -137,7 +137,7 @@ class EngineSupervisor:
 
     def _find_unsupported_change(self) -> str | None:
         if may_have_global_hooks():
-            return HAS_GLOBAL_HOOKS
+            return GLOBAL_HOOKS_REASON
         if self._compiled_code is None:
             return None
         if (variable := self._compiled_code.find_changed_variable()) is not None:

@@ -2,8 +2,8 @@
 
 An engine takes a run only if it lists all of the run's features. The loop supports everything, so a new feature runs
 there until an engine declares it. The operations of engines are listed in the same way: `RULES` of
-:mod:`~gossipsim.engines.stacked.tensor`, the handlers of :mod:`~gossipsim.engines.fast.tracing`, and `LINEAR` of
-"closed".
+:mod:`~gossipsim.engines.stacked.tensor`, the handlers of :mod:`~gossipsim.engines.fast.tracing`, and `LINEAR_MODULES`
+of "closed".
 The tables in docs/reference/compatibility.md are generated from this module.
 """
 
@@ -69,7 +69,7 @@ class Support(NamedTuple):
     always: Set[Feature]
     on_request: Set[Feature] = frozenset()
 
-    def find_obstacle(self, features: Mapping[Feature, str], *, requested: bool) -> str | None:
+    def find_unsupported_reason(self, features: Mapping[Feature, str], *, requested: bool) -> str | None:
         """The description of the first feature that is not supported, or None."""
         supported = self.always | self.on_request if requested else self.always
         return next((description for feature, description in features.items() if feature not in supported), None)

@@ -14,29 +14,30 @@ from torch import Tensor, nn
 from gossipsim.data.augment import Augmentation
 from gossipsim.data.batches import Batches
 from gossipsim.engines.base import Engine, EngineContext, Finiteness
-from gossipsim.engines.layout import RowLayout, trainable, zero_rows
+from gossipsim.engines.layout import RowLayout, allocate_zero_rows, trainable
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig, Streams
 from gossipsim.engines.stacked.engine import StackedEngine
 from gossipsim.engines.stacked.tensor import Unstackable
 from gossipsim.engines.structure import describe_structure
+from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator, seeded
 from gossipsim.world import now
 
-SAMPLES = 6
+TRIAL_SAMPLES = 6
 """Number of training samples in the comparison."""
 
-ROUNDING = {torch.float32: 1e-4, torch.float64: 1e-10}
+GRADIENT_TOLERANCE = {torch.float32: 1e-4, torch.float64: 1e-10}
 """Allowed difference relative to the norm of the gradient. Another loss or model would differ by far more."""
 
-RELU_ROUNDING = 1e-2
+RELU_TOLERANCE = 1e-2
 """Allowed relative difference for deep networks with other kernels, where rounding flips single ReLUs."""
 
-TRIED, TRIED_ON_GPU, COMPARED = 64, 4, 6
+TRIAL_NODES, TRIAL_NODES_ON_GPU, COMPARED_NODES = 64, 4, 6
 """Number of nodes in a trial of stacked nodes, and of those that are compared with the loop."""
 
 
-def trial_model(recipe: NodeConfig) -> nn.Module:
+def build_trial_model(recipe: NodeConfig) -> nn.Module:
     """A model that is the same for all seeds with its structure, which share the results of trials.
 
     Models with frozen parameters are an exception: another copy of them would double the memory of the run.
@@ -44,19 +45,19 @@ def trial_model(recipe: NodeConfig) -> nn.Module:
     model = recipe.initial_model(0)
     if recipe.seed == 0 or not all(p.requires_grad for p in model.parameters()):
         return model
-    common = NodeConfig(recipe.model, recipe.optimizer, seed=0).initial_model(0)
-    return common if describe_structure(common) == describe_structure(model) else model
+    seed_zero_model = NodeConfig(recipe.model, recipe.optimizer, seed=0).initial_model(0)
+    return seed_zero_model if describe_structure(seed_zero_model) == describe_structure(model) else model
 
 
-def trial_batch(recipe: NodeConfig, task: Any, train: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:
+def build_trial_batch(recipe: NodeConfig, task: Task, train: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:
     """A copy of the first training samples, augmented in the same way each time."""
-    index = torch.arange(min(SAMPLES, len(train[0])))
+    index = torch.arange(min(TRIAL_SAMPLES, len(train[0])))
     with seeded(0, None, "trial batch"):
         inputs, targets = (values.index_select(0, index) for values in train)
         return Augmentation.of(recipe.augment)(inputs, targets, task.num_classes, generator(0, None, "augment"))
 
 
-def failed_trial(error: Exception) -> str:
+def format_trial_error(error: Exception) -> str:
     """An exception as the reason against an engine."""
     return f"{type(error).__name__} in a trial: {' '.join(str(error).split())}"
 
@@ -64,24 +65,28 @@ def failed_trial(error: Exception) -> str:
 def agrees_with_autograd(
     gradient: Callable[[Tensor, Tensor, Tensor], Tensor],
     model: nn.Module,
-    task: Any,
+    task: Task,
     train: tuple[Tensor, Tensor],
     loss_fn: Callable[[Any, Tensor], Tensor] | None = None,
 ) -> bool:
     """Whether `gradient(row, inputs, targets)` equals PyTorch's at the parameters of the model, up to rounding."""
-    inputs, targets = (values[:SAMPLES] for values in train)
+    inputs, targets = (values[:TRIAL_SAMPLES] for values in train)
     parameters, regularizer = trainable(model), getattr(task, "regularizer", None)
     try:
         loss = (loss_fn or task.loss_fn)(model(inputs), targets)
         gradients = torch.autograd.grad(loss if regularizer is None else loss + regularizer(model), parameters)
     except Exception:  # from custom code; if it is a bug, the run will raise it with its location
         return False
-    row, expected = (torch.cat([each.detach().reshape(-1) for each in some]) for some in (parameters, gradients))
-    return float((gradient(row, inputs, targets) - expected).norm()) <= ROUNDING[row.dtype] * float(expected.norm())
+    row, expected = (
+        torch.cat([tensor.detach().reshape(-1) for tensor in tensors]) for tensors in (parameters, gradients)
+    )
+    return float((gradient(row, inputs, targets) - expected).norm()) <= GRADIENT_TOLERANCE[row.dtype] * float(
+        expected.norm()
+    )
 
 
 def try_steps(
-    make: Callable[[EngineContext], Engine], recipe: NodeConfig, task: Any, train: tuple[Tensor, Tensor]
+    make: Callable[[EngineContext], Engine], recipe: NodeConfig, task: Task, train: tuple[Tensor, Tensor]
 ) -> str | None:
     """Why an engine does not update two nodes as their own optimizers do, or None; the same on every process.
 
@@ -91,7 +96,7 @@ def try_steps(
     layout = RowLayout(recipe.initial_model(0))
 
     def take_steps(make_engine: Callable[[EngineContext], Engine]) -> Tensor:
-        X, stream = zero_rows(2, layout.d, recipe.dtype, device), generator(0, None, "trial steps")
+        X, stream = allocate_zero_rows(2, layout.d, recipe.dtype, device), generator(0, None, "trial steps")
         batches, streams = Batches([torch.arange(1)] * 2, 1, 0, keys), Streams(0, keys, device)
         engine = make_engine(EngineContext(keys, keys, task, recipe, layout, X, train, batches, streams, Finiteness(2)))
         X.uniform_(-0.01, 0.01, generator=stream)  # small, so that they do not hide the steps
@@ -103,39 +108,41 @@ def try_steps(
         with seeded(0, None, "trial"):
             expected, rows = take_steps(LoopEngine), take_steps(make)
     except Exception as error:  # from custom code; if it is a bug, the loop will raise it with its location
-        return failed_trial(error)
-    differs = rows.sub_(expected).norm() > ROUNDING[rows.dtype] * expected.norm()
+        return format_trial_error(error)
+    differs = rows.sub_(expected).norm() > GRADIENT_TOLERANCE[rows.dtype] * expected.norm()
     return "the updated parameters differ if nodes share an optimizer" if differs else None
 
 
-Trial = tuple[str | None, bool, float]
-"""An obstacle or None, whether losses are bitwise identical too, and the speedup of the stacked engine."""
+StackingTrial = tuple[str | None, bool, float]
+"""Why stacking fails or None, whether losses are bitwise identical too, and the speedup of the stacked engine."""
 
 
-def try_stacking(hosted: EngineContext, shards: list[torch.Tensor]) -> Trial:
+def try_stacking(context: EngineContext, shards: list[torch.Tensor]) -> StackingTrial:
     """Compares gradients, steps and times of the stacked engine with those of the loop, on some of the nodes."""
-    count = min(len(hosted.ids), TRIED_ON_GPU if hosted.X.is_cuda else TRIED)
-    some = np.unique(np.linspace(0, count - 1, min(count, COMPARED)).astype(int)).tolist()
-    exactly = hosted.X.device.type == "cpu"
+    count = min(len(context.ids), TRIAL_NODES_ON_GPU if context.X.is_cuda else TRIAL_NODES)
+    compared = np.unique(np.linspace(0, count - 1, min(count, COMPARED_NODES)).astype(int)).tolist()
+    bitwise = context.X.device.type == "cpu"
     try:
-        stacked = StackedEngine(_copies(hosted, shards, list(range(count))), exactly=exactly, exact_losses=True)
-        loop = LoopEngine(_copies(hosted, shards, some))
-        _perturb(stacked._hosted.X)
-        loop._hosted.X.copy_(stacked._hosted.X[some])
-        G, expected = torch.zeros_like(stacked._hosted.X), torch.zeros_like(loop._hosted.X)
-        stacked.gradients(range(count), None, G, True)
+        stacked = StackedEngine(_copy_nodes(context, shards, list(range(count))), bitwise=bitwise, exact_losses=True)
+        loop = LoopEngine(_copy_nodes(context, shards, compared))
+        _perturb_rows(stacked._context.X)
+        loop._context.X.copy_(stacked._context.X[compared])
+        G, expected = torch.zeros_like(stacked._context.X), torch.zeros_like(loop._context.X)
+        stacked.compute_gradients(range(count), None, G, True)
         stacked.buffers()  # raises if they depend on data
-        loop.gradients(range(len(some)), None, expected, True)
-        if (obstacle := _compare_stacked(stacked, loop, some, G, expected)) is not None:
-            return obstacle, False, 0.0
-        losses = not exactly or torch.equal(stacked.losses()[some], loop.losses())
-        speedup = _seconds(loop, len(some), G.device) / _seconds(stacked, count, G.device) if exactly else math.inf
+        loop.compute_gradients(range(len(compared)), None, expected, True)
+        if (reason := _compare_stacked(stacked, loop, compared, G, expected)) is not None:
+            return reason, False, 0.0
+        exact_losses = not bitwise or torch.equal(stacked.losses()[compared], loop.losses())
+        speedup = (
+            _time_step(loop, len(compared), G.device) / _time_step(stacked, count, G.device) if bitwise else math.inf
+        )
     except Unstackable as error:
         return str(error), False, 0.0
     except Exception as error:  # from custom code; if it is a bug, the loop will raise it with its location
-        return failed_trial(error), False, 0.0
-    slower = f"stacking is slower here ({speedup:.2f} times as fast)"
-    return None if speedup > 1 else slower, losses, speedup
+        return format_trial_error(error), False, 0.0
+    slower_reason = f"stacking is slower here ({speedup:.2f} times as fast)"
+    return None if speedup > 1 else slower_reason, exact_losses, speedup
 
 
 def _compare_stacked(
@@ -143,42 +150,44 @@ def _compare_stacked(
 ) -> str | None:
     """How the gradients G of some stacked nodes, or their parameters after a step, differ from the loop's; or None."""
 
-    def agree(values: Tensor, reference: Tensor) -> bool:
+    def are_close(values: Tensor, reference: Tensor) -> bool:
         if values.is_cuda:
-            return bool((values - reference).norm() <= RELU_ROUNDING * reference.norm())
+            return bool((values - reference).norm() <= RELU_TOLERANCE * reference.norm())
         return torch.equal(values, reference)
 
-    differ = "differ" if G.is_cuda else "are not bitwise identical"
-    if not agree(G[rows], expected):
-        return f"stacked gradients {differ}"
+    mismatch = "differ" if G.is_cuda else "are not bitwise identical"
+    if not are_close(G[rows], expected):
+        return f"stacked gradients {mismatch}"
     if any(block.unused for block in stacked.blocks):
         return "some parameters have no gradient, perhaps only on some nodes"
-    start = loop._hosted.X.clone() if G.is_cuda else 0
+    start = loop._context.X.clone() if G.is_cuda else 0
     stacked.step(range(len(G)), G)
     loop.step(range(len(rows)), G[rows])
-    return None if agree(stacked._hosted.X[rows] - start, loop._hosted.X - start) else f"stacked updates {differ}"
-
-
-def _copies(hosted: EngineContext, shards: list[torch.Tensor], places: list[int]) -> EngineContext:
-    """Copies of a few nodes, for trial runs without side effects."""
-    recipe, keys = hosted.recipe, [hosted.keys[k] for k in places]
-    return replace(
-        hosted,
-        ids=range(len(places)),
-        keys=keys,
-        X=zero_rows(len(places), hosted.layout.d, hosted.X.dtype, hosted.X.device),
-        batches=Batches([shards[k] for k in places], recipe.batch_size, recipe.seed, keys),
-        streams=Streams(recipe.seed, keys, hosted.X.device),
-        finiteness=Finiteness(len(places)),
+    return (
+        None if are_close(stacked._context.X[rows] - start, loop._context.X - start) else f"stacked updates {mismatch}"
     )
 
 
-def _perturb(X: torch.Tensor) -> None:
+def _copy_nodes(context: EngineContext, shards: list[torch.Tensor], rows: list[int]) -> EngineContext:
+    """Copies of a few nodes, for trial runs without side effects."""
+    recipe, keys = context.recipe, [context.keys[k] for k in rows]
+    return replace(
+        context,
+        ids=range(len(rows)),
+        keys=keys,
+        X=allocate_zero_rows(len(rows), context.layout.d, context.X.dtype, context.X.device),
+        batches=Batches([shards[k] for k in rows], recipe.batch_size, recipe.seed, keys),
+        streams=Streams(recipe.seed, keys, context.X.device),
+        finiteness=Finiteness(len(rows)),
+    )
+
+
+def _perturb_rows(X: torch.Tensor) -> None:
     """Adds noise to the rows: equal rows, or zeros, would give identical bits by any method."""
     X.add_(torch.randn(X.shape, generator=torch.Generator().manual_seed(0), dtype=X.dtype).to(X.device), alpha=0.1)
 
 
-def _seconds(engine: Engine, count: int, device: torch.device) -> float:
+def _time_step(engine: Engine, count: int, device: torch.device) -> float:
     """Seconds per node and step, the best of three."""
     rows, times = range(count), []
     for _ in range(3):

@@ -12,15 +12,15 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from gossipsim.compression import Compressor, Shapes, compress
 from gossipsim.engines.base import Engine, EngineContext, Finiteness
 from gossipsim.engines.fast import CompiledModel
-from gossipsim.engines.layout import RowLayout, aligned, zero_rows
+from gossipsim.engines.layout import RowLayout, aligned, allocate_zero_rows
 from gossipsim.engines.node import COMMON, MakeOptimizer, Node, NodeConfig, RowOptimizer, Streams, averages
 from gossipsim.engines.selection import Choice, get_requested_engine, select_engine
 from gossipsim.engines.supervisor import EngineSupervisor
@@ -76,18 +76,18 @@ class Nodes:
         self.worked: Callable[[Mask], None] = lambda _: None
         self.keeps_loss: Callable[[int], bool] = lambda _: True
         self.acting: Mask = np.ones(world.nodes, dtype=bool)
-        self._everyone, self._all_rows = self.acting, range(len(self.ids))
+        self._all_acting, self._all_rows = self.acting, range(len(self.ids))
         self._state: dict[str, torch.Tensor] = {}
         self._server: dict[str, torch.Tensor] = {}
-        self._outer: list[RowOptimizer] = []
-        self._server_outer: list[RowOptimizer] = []
-        self._unseen_step = self._begun = False
+        self._node_optimizers: list[RowOptimizer] = []
+        self._server_optimizers: list[RowOptimizer] = []
+        self._unseen_step = self._step_begun = False
         self._events = self._events_per_step = 0  # 0: steps are not counted by events
         self._keys = None if streams is None else list(streams)
         self._shard_sizes = torch.tensor([len(shard) for shard in shards], dtype=torch.float64).unsqueeze(1)
         keys = list(self.ids) if self._keys is None else self._keys
-        self._rows = zero_rows(len(self.ids), self.layout.d, recipe.dtype, world.device)
-        hosted = EngineContext(
+        self._rows = allocate_zero_rows(len(self.ids), self.layout.d, recipe.dtype, world.device)
+        context = EngineContext(
             self.ids,
             keys,
             task,
@@ -99,14 +99,14 @@ class Nodes:
             Streams(recipe.seed, keys, world.device),
             Finiteness(len(self.ids)),
         )
-        self.batches, self.streams, self.finiteness = hosted.batches, hosted.streams, hosted.finiteness
+        self.batches, self.streams, self.finiteness = context.batches, context.streams, context.finiteness
         if engine is None:
-            select, requested = partial(select_engine, hosted, shards, world), get_requested_engine(hosted)
-            self._supervisor = EngineSupervisor(hosted, world, select, requested)
+            select, requested = partial(select_engine, context, shards, world), get_requested_engine(context)
+            self._supervisor = EngineSupervisor(context, world, select, requested)
         else:
-            built = engine(hosted)
+            given_engine = engine(context)
             self._supervisor = EngineSupervisor(
-                hosted, world, partial(Choice, built, f"{built.name}: given"), built.name
+                context, world, partial(Choice, given_engine, f"{given_engine.name}: given"), given_engine.name
             )
 
     @property
@@ -151,7 +151,7 @@ class Nodes:
         """State of the algorithm: a named matrix (n, d) like X, or (n, width), initially zero."""
         if name not in self._state:
             columns = self.layout.d if width is None else width
-            self._state[name] = zero_rows(len(self), columns, self.X.dtype, self.X.device)
+            self._state[name] = allocate_zero_rows(len(self), columns, self.X.dtype, self.X.device)
         return self._state[name]
 
     def server(self, name: str) -> torch.Tensor:
@@ -170,20 +170,23 @@ class Nodes:
             make: Builds the optimizer of a model.
             server: A single one for the :meth:`server` instead.
         """
-        kept = self._server_outer if server else self._outer
-        kept[:] = [RowOptimizer(copy.deepcopy(self.template), make) for _ in range(1 if server else len(self))]
-        return kept
+        optimizers = self._server_optimizers if server else self._node_optimizers
+        optimizers[:] = [RowOptimizer(copy.deepcopy(self.template), make) for _ in range(1 if server else len(self))]
+        return optimizers
 
     def state_bytes(self) -> tuple[int, int]:
         """Size of the algorithm's state and of the hosted optimizers' state, in bytes."""
-        optimizers = [*self.engine.optimizers, *(one.optimizer for one in self._outer + self._server_outer)]
+        optimizers = [
+            *self.engine.optimizers,
+            *(outer.optimizer for outer in self._node_optimizers + self._server_optimizers),
+        ]
         entries = [entry for optimizer in optimizers for entry in optimizer.state.values()]
         states = [value for entry in entries for value in entry.values()]
         sizes = [value.numel() * value.element_size() for value in states if isinstance(value, torch.Tensor)]
-        kept = [*self._state.values(), *self._server.values()]
-        return sum(rows.numel() * rows.element_size() for rows in kept), sum(sizes)
+        tensors = [*self._state.values(), *self._server.values()]
+        return sum(rows.numel() * rows.element_size() for rows in tensors), sum(sizes)
 
-    def uniform(self, purpose: str, index: int) -> np.ndarray[Any, np.dtype[np.float64]]:
+    def uniform(self, purpose: str, index: int) -> NDArray[np.float64]:
         """A random number in [0, 1) for each of all N nodes, (N,), which depends on the seed, `purpose` and `index`.
 
         Identical on every rank. For random choices of an algorithm, such as participation and pairing.
@@ -191,11 +194,9 @@ class Nodes:
         numbers = draws(self.recipe.seed, purpose, index).random(self.world.nodes)
         return numbers if self._keys is None else numbers[self._keys]
 
-    def samples(self) -> np.ndarray[Any, np.dtype[np.float64]]:
+    def samples(self) -> NDArray[np.float64]:
         """The number of training samples of each of all N nodes, (N,). Collective."""
-        sizes: np.ndarray[Any, np.dtype[np.float64]] = self.world.all_gather(self._shard_sizes, self.world.nodes)[
-            :, 0
-        ].numpy()
+        sizes: NDArray[np.float64] = self.world.all_gather(self._shard_sizes, self.world.nodes)[:, 0].numpy()
         return sizes
 
     def compress(self, X: torch.Tensor, compressor: Compressor, shapes: Shapes | None = None) -> Compressed:
@@ -228,25 +229,27 @@ class Nodes:
         """
         if not chosen.all():
             self._supervisor.require_individual_nodes()
-        before, self.acting = self.acting, self.acting & chosen
-        self._events_per_step, counted = int(before.sum()) if events else 0, self._events_per_step
+        was_acting, self.acting = self.acting, self.acting & chosen
+        self._events_per_step, previous_events = int(was_acting.sum()) if events else 0, self._events_per_step
         try:
             yield
         finally:
-            self.acting, self._events_per_step = before, counted
+            self.acting, self._events_per_step = was_acting, previous_events
 
     @contextmanager
     def without(self, absent: Mask) -> Iterator[None]:
         """A context in which the absent nodes (N,) do nothing. Their rows and state are restored at the end."""
-        gone = np.flatnonzero(absent[self.ids.start : self.ids.stop])
-        kept = {name: rows[gone].clone() for name, rows in self._state.items()} | {"": self.X[gone].clone()}
+        absent_rows = np.flatnonzero(absent[self.ids.start : self.ids.stop])
+        saved = {name: rows[absent_rows].clone() for name, rows in self._state.items()} | {
+            "": self.X[absent_rows].clone()
+        }
         try:
             with self.only(~absent):
                 yield
         finally:
-            self.X[gone] = kept.pop("")
+            self.X[absent_rows] = saved.pop("")
             for name, rows in self._state.items():
-                rows[gone] = kept.get(name, torch.zeros_like(rows[gone]))
+                rows[absent_rows] = saved.get(name, torch.zeros_like(rows[absent_rows]))
 
     @contextmanager
     def at_averages(self) -> Iterator[None]:
@@ -254,19 +257,19 @@ class Nodes:
 
         They differ from the training points for optimizers with `train()` and `eval()`, which average their iterates.
         """
-        switching = [optimizer for optimizer in self.engine.optimizers if averages(optimizer)]
-        if not switching:
+        averaging = [optimizer for optimizer in self.engine.optimizers if averages(optimizer)]
+        if not averaging:
             yield
             return
-        before = self.X.clone()
+        training_rows = self.X.clone()
         try:
-            for optimizer in switching:
+            for optimizer in averaging:
                 optimizer.eval()  # type: ignore[attr-defined]
             yield
         finally:
-            for optimizer in switching:
+            for optimizer in averaging:
                 optimizer.train()  # type: ignore[attr-defined]
-            self.X[:] = before  # exactly, so that evaluations do not change the run
+            self.X[:] = training_rows  # exactly, so that evaluations do not change the run
 
     def learning_rates(self) -> torch.Tensor:
         """The current learning rate of each entry of the rows, (n, d). It can differ between parameter groups.
@@ -275,10 +278,10 @@ class Nodes:
             ValueError: An optimizer has no learning rate, or it is zero.
         """
         rates = torch.zeros_like(self.X)
-        self.engine.learning_rates(rates)
+        self.engine.write_learning_rates(rates)
         if not (rates > 0).all():
-            kind = type(self.engine.optimizers[0]).__name__
-            raise ValueError(f"this strategy divides by the learning rate: {kind} must have an `lr` above 0")
+            name = type(self.engine.optimizers[0]).__name__
+            raise ValueError(f"this strategy divides by the learning rate: {name} must have an `lr` above 0")
         return rates
 
     def grad(self, at: torch.Tensor | None = None) -> torch.Tensor:
@@ -290,18 +293,20 @@ class Nodes:
         Args:
             at: Rows (n, d) at which to evaluate. Default: X.
         """
-        self._begin()
-        rows = self._acting_rows()
+        self._begin_gradient()
+        rows = self._list_acting_rows()
         G = torch.empty_like(self.X) if len(rows) == len(self) else torch.zeros_like(self.X)
         keep_losses = self.keeps_loss(self.step + 1)
-        self._supervisor.call_engine(lambda engine, pending: engine.gradients(pending, at, G, keep_losses), rows)
+        self._supervisor.call_engine(
+            lambda engine, pending: engine.compute_gradients(pending, at, G, keep_losses), rows
+        )
         return G
 
     def grad_on_shards(self) -> torch.Tensor:
         """Like `grad()`, on all samples of each node. Only for strategies that claim `sarah`."""
-        self._begin()
+        self._begin_gradient()
         G = torch.zeros_like(self.X)
-        self.engine.gradients_on_shards(self._acting_rows(), G)
+        self.engine.compute_shard_gradients(self._list_acting_rows(), G)
         return G
 
     def apply(self, G: torch.Tensor) -> None:
@@ -315,15 +320,17 @@ class Nodes:
         """
         if G.shape != self.X.shape:
             raise ValueError(f"apply: G must be {tuple(self.X.shape)}, a row per hosted node, not {tuple(G.shape)}")
-        self._supervisor.call_engine(lambda engine, pending: engine.step(pending, G), self._acting_rows())
-        self._step_taken()
+        self._supervisor.call_engine(lambda engine, pending: engine.step(pending, G), self._list_acting_rows())
+        self._finish_step()
 
     def descend(self) -> None:
         """`apply(grad())`, a plain local step of every node, with bitwise identical results but faster."""
-        self._begin()
+        self._begin_gradient()
         keep_losses = self.keeps_loss(self.step + 1)
-        self._supervisor.call_engine(lambda engine, pending: engine.descend(pending, keep_losses), self._acting_rows())
-        self._step_taken()
+        self._supervisor.call_engine(
+            lambda engine, pending: engine.descend(pending, keep_losses), self._list_acting_rows()
+        )
+        self._finish_step()
 
     def losses(self) -> torch.Tensor:
         """See :meth:`Engine.losses`."""
@@ -351,14 +358,14 @@ class Nodes:
             "events": self._events,
             "unseen_step": self._unseen_step,
             "server": self._server,
-            "server_outer": [one.state_dict() for one in self._server_outer],
+            "server_outer": [optimizer.state_dict() for optimizer in self._server_optimizers],
             **self._supervisor.state_dict(),
         }
 
     def node_states(self) -> list[Tree]:
         """The state of each hosted node between two rounds."""
         trees = [
-            kept
+            engine_state
             | {
                 "x": self.X[k],
                 "state": {name: rows[k] for name, rows in self._state.items()},
@@ -367,12 +374,12 @@ class Nodes:
                 "not_finite_since": int(self.finiteness.since[k]),
                 "streams": {},
             }
-            for k, kept in enumerate(self.engine.node_states())
+            for k, engine_state in enumerate(self.engine.node_states())
         ]
-        for (purpose, k), stream in self.streams.made.items():
+        for (purpose, k), stream in self.streams.generators.items():
             trees[k]["streams"][purpose] = stream.get_state()
-        for tree, one in zip(trees, self._outer, strict=False):
-            tree["outer"] = one.state_dict()
+        for tree, optimizer in zip(trees, self._node_optimizers, strict=False):
+            tree["outer"] = optimizer.state_dict()
         return trees
 
     def load_state_dict(self, shared: Tree, trees: Sequence[Tree]) -> None:
@@ -381,12 +388,12 @@ class Nodes:
         self.step, self._events, self._unseen_step = shared["step"], shared["events"], shared["unseen_step"]
         for name, vector in shared["server"].items():
             self.server(name).copy_(vector)
-        for one, tree in zip(self._server_outer, shared.get("server_outer", []), strict=True):
-            one.load_state_dict(tree)
-        for one, tree in zip(self._outer, trees, strict=False):
-            one.load_state_dict(tree["outer"])
+        for optimizer, tree in zip(self._server_optimizers, shared.get("server_outer", []), strict=True):
+            optimizer.load_state_dict(tree)
+        for optimizer, tree in zip(self._node_optimizers, trees, strict=False):
+            optimizer.load_state_dict(tree["outer"])
         self.finiteness.step = self.step + 1
-        self.streams.made.clear()
+        self.streams.generators.clear()
         for k, tree in enumerate(trees):
             self.X[k] = tree["x"]
             self.finiteness.since[k] = tree["not_finite_since"]
@@ -397,26 +404,26 @@ class Nodes:
         self._supervisor.load_node_states(trees)
         self.batches.go_to([tree["pass"] for tree in trees], [tree["position"] for tree in trees])
 
-    def _begin(self) -> None:
+    def _begin_gradient(self) -> None:
         """Runs before each gradient."""
         if self._unseen_step:
             self._unseen_step = False
             self.between_steps()
-        if not (self._begun or self._events_per_step):
-            self._begun = True
+        if not (self._step_begun or self._events_per_step):
+            self._step_begun = True
             self.computing(self.acting)
         self._supervisor.check_next_gradient()
 
-    def _acting_rows(self) -> Sequence[int]:
+    def _list_acting_rows(self) -> Sequence[int]:
         """The positions of the hosted nodes that take part."""
-        if self.acting is self._everyone:
+        if self.acting is self._all_acting:
             return self._all_rows
-        mine = self.acting[self.ids.start : self.ids.stop]
-        return self._all_rows if mine.all() else np.flatnonzero(mine).tolist()
+        local_mask = self.acting[self.ids.start : self.ids.stop]
+        return self._all_rows if local_mask.all() else np.flatnonzero(local_mask).tolist()
 
-    def _step_taken(self) -> None:
-        self.engine.forget_batches(self._acting_rows())
-        self._begun = False
+    def _finish_step(self) -> None:
+        self.engine.forget_batches(self._list_acting_rows())
+        self._step_begun = False
         if self._events_per_step:
             self._events += int(self.acting.sum())
             if self._events < self._events_per_step:

@@ -13,7 +13,7 @@ from torch.utils.data import TensorDataset
 from gossipsim import testing
 from gossipsim.builder import Parts
 from gossipsim.config import plan
-from gossipsim.engines.accumulation import _join
+from gossipsim.engines.accumulation import _join_outputs
 from gossipsim.nodes import Nodes
 from gossipsim.tasks.classification import Classification
 from gossipsim.world import World
@@ -111,13 +111,13 @@ def _after(experiment: dict[str, Any], accumulate: int) -> tuple[Tensor, Tensor]
     ],
     ids=["ignored", "ignored, ours", "ours", *LOSSES, "outputs by name", "closure"],
 )
-def test_parts_give_the_gradient_of_the_batch(experiment: dict[str, Any], accumulate: int) -> None:
+def test_micro_batches_give_the_gradient_of_the_batch(experiment: dict[str, Any], accumulate: int) -> None:
     for found, expected in zip(_after(experiment, accumulate), _after(experiment, 1), strict=True):
         assert found.isfinite().all()
         torch.testing.assert_close(found, expected, rtol=1e-12, atol=1e-14)
 
 
-def test_both_passes_draw_the_same_and_buffers_move_once() -> None:
+def test_accumulation_repeats_random_draws_and_updates_buffers_once() -> None:
     """As in a loop that evaluates the outputs with a copy of the model."""
     testing.degenerate(_config(spec(f"{__name__}.Labelled"), f"{__name__}.noisy"), steps=4)
     parts = Parts(plan(_config(spec(f"{__name__}.Labelled"), f"{__name__}.noisy")).runs[0])
@@ -133,4 +133,4 @@ def test_an_output_without_an_entry_for_each_sample_is_refused() -> None:
             return super().forward(x).sum()
 
     with pytest.raises(ValueError, match=r"output has a tensor of shape \(\) for 3 samples.*set accumulate to 1"):
-        _join([Scalar(4, 3)(torch.zeros(3, 4))], [3])
+        _join_outputs([Scalar(4, 3)(torch.zeros(3, 4))], [3])

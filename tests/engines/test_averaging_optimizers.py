@@ -51,16 +51,16 @@ def _config(task: Any = DIGITS, model: Any = "gossipsim.models.LogisticRegressio
     return config(task, model, optimizer, trainer={"steps": 8, "batch_size": 10, "eval_every": 3} | trainer)
 
 
-def test_one_node_is_the_loop_that_people_write() -> None:
+def test_averaging_optimizer_on_one_node_equals_a_plain_loop() -> None:
     testing.degenerate(_config())
 
 
-def test_it_goes_on_after_an_interruption_and_over_processes() -> None:
+def test_averaging_optimizer_resumes_and_is_layout_invariant() -> None:
     assert testing.resume(_config()) > 0
     testing.layout(_config(), processes=(1, 2))
 
 
-def test_the_mean_of_the_steps_is_evaluated_and_saved(tmp_path: Path) -> None:
+def test_averaged_iterate_is_evaluated_and_saved(tmp_path: Path) -> None:
     """On f(x) = |x - b|^2 / 2 with beta = 0, z takes plain steps from 0: z_k = b (1 - (1 - lr)^k)."""
     task = spec("gossipsim.tasks.QuadraticTask", dim=3, condition=1.0)
     experiment = _config(task, "gossipsim.models.Vector", batch_size=None, dtype="float64", eval_every=1)
@@ -82,6 +82,6 @@ def test_evaluations_do_not_change_the_training(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("engine", ["stacked", "closed"])
-def test_engines_of_many_nodes_leave_them_to_the_loop(engine: str, tmp_path: Path) -> None:
+def test_averaging_optimizers_run_in_the_loop(engine: str, tmp_path: Path) -> None:
     with pytest.raises(gossipsim.ConfigError, match="Averaged trains and evaluates at different points"):
         gossipsim.run(_config(engine=engine), workflow=tmp_path)

@@ -98,7 +98,7 @@ def _nodes(config: dict[str, Any]) -> Nodes:
 
 
 @pytest.mark.parametrize("init", ["same", "independent"])
-def test_every_node_has_its_own(init: str) -> None:
+def test_every_node_has_its_own_buffers(init: str) -> None:
     nodes = _nodes(_config("Belongings", init=init))
     before = [{name: value.clone() for name, value in own.items()} for own in nodes.engine.buffers()]
     assert [set(own) for own in before] == [{"body.weight", "body.bias", "scale", "mask", "seen", "shift"}] * NODES
@@ -112,7 +112,7 @@ def test_every_node_has_its_own(init: str) -> None:
         assert torch.equal(own["body.weight"], old["body.weight"])
 
 
-def test_stacked_nodes_have_them_too() -> None:
+def test_stacked_buffers_equal_those_of_the_loop() -> None:
     """Also where the nodes are not all in one block, whose batches are of one size."""
     engines = {engine: _nodes(_config("Counted", engine=engine, batch_size=50)) for engine in ("loop", "stacked")}
     assert len(engines["stacked"].engine.blocks) > 1
@@ -125,7 +125,7 @@ def test_stacked_nodes_have_them_too() -> None:
     assert torch.equal(engines["stacked"].X, engines["loop"].X)
 
 
-def test_nodes_that_differ_beside_their_rows_are_not_stacked() -> None:
+def test_nodes_with_different_buffers_are_not_stacked() -> None:
     assert _nodes(_config("Signed", engine="stacked")).engine.name == "stacked"
     with pytest.raises(ValueError, match=r"Signed has the buffer signs, which can differ between nodes"):
         _nodes(_config("Signed", engine="stacked", init="independent"))
@@ -136,14 +136,14 @@ def test_nodes_that_differ_beside_their_rows_are_not_stacked() -> None:
 
 
 @pytest.mark.parametrize("init", ["same", "independent"])
-def test_a_checkpoint_holds_what_has_changed(init: str) -> None:
+def test_checkpoint_omits_unchanged_frozen_parameters(init: str) -> None:
     nodes = _nodes(_config("Belongings", init=init))
     nodes.descend()
     trees = nodes.node_states()
     assert [set(tree["buffers"]) for tree in trees] == [{"scale", "mask", "seen", "shift"}] * NODES
 
 
-def test_buffers_that_come_later_are_restored() -> None:
+def test_buffers_created_during_the_run_are_restored() -> None:
     first, second = (_nodes(_config("Remembers")) for _ in range(2))
     first.descend()
     second.load_state_dict(first.state_dict(), first.node_states())
@@ -154,18 +154,18 @@ def test_buffers_that_come_later_are_restored() -> None:
 
 
 @pytest.mark.parametrize("init", ["same", "independent"])
-def test_runs_go_on_with_them(init: str) -> None:
+def test_runs_with_buffers_resume(init: str) -> None:
     config = _config("Belongings", nodes=3, init=init)
     assert testing.resume(config, hosted=((2, "loop"), (1, "loop"), (1, "loop"))) == 3
 
 
-def test_engines_go_on_with_what_the_other_has_kept() -> None:
+def test_engines_resume_from_each_others_buffers() -> None:
     config = _config("Counted", nodes=3, local_eval=False)
     for hosted in (((1, "loop"), (1, "stacked"), (1, "loop")), ((1, "stacked"), (1, "loop"), (1, "loop"))):
         assert testing.resume(config, hosted=hosted) == 3
 
 
 @pytest.mark.parametrize(("model", "init", "told"), [("Frozen", "same", 0), ("Frozen", "independent", 1)])
-def test_averages_over_different_frozen_layers_are_warned_of(model: str, init: str, told: int) -> None:
+def test_averaging_over_different_frozen_layers_warns(model: str, init: str, told: int) -> None:
     warnings = Parts(plan(_config(model, init=init)).runs[0]).warnings()
     assert len([text for text in warnings if "every node draws its own 1.weight, which is not trained" in text]) == told

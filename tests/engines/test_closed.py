@@ -17,7 +17,7 @@ from gossipsim import testing
 from gossipsim.builder import Parts
 from gossipsim.config import plan
 from gossipsim.data.sparse import SparseDataset, SparseRows
-from gossipsim.engines.closed import Problem
+from gossipsim.engines.closed import LinearProblem
 from gossipsim.engines.selection import closed_problem
 from gossipsim.models import Vector
 from gossipsim.nodes import Nodes
@@ -147,7 +147,7 @@ def _table(loss: str, kind: str = "Table") -> dict[str, Any]:
         (_table("softmax", "SparseTable"), LINEAR),
     ],
 )
-def test_gradients_are_those_of_pytorch(task: Any, model: Any, batch_size: int | None, dtype: str) -> None:
+def test_closed_form_gradients_equal_autograd(task: Any, model: Any, batch_size: int | None, dtype: str) -> None:
     config = _config(task, model, batch_size=batch_size, dtype=dtype)
     closed, loop = _nodes(config, engine="closed"), _nodes(config, engine="loop")
     at = torch.randn(closed.X.shape, generator=torch.Generator().manual_seed(0), dtype=closed.X.dtype) / 3
@@ -159,7 +159,7 @@ def test_gradients_are_those_of_pytorch(task: Any, model: Any, batch_size: int |
 
 @pytest.mark.parametrize("optimizer", [SGD, MOMENTUM, PROJECTED, "torch.optim.Adam"])
 @pytest.mark.parametrize("task", [NOISY, LOGISTIC])
-def test_a_run_is_that_of_the_loop(task: Any, optimizer: Any, tmp_path: Path) -> None:
+def test_closed_run_equals_the_loop(task: Any, optimizer: Any, tmp_path: Path) -> None:
     """Samples, their order, noise, regulariser, state of the optimizer and feasible sets are the same."""
     config, rows = _config(task, optimizer=optimizer), {}
     for engine in ("closed", "loop"):
@@ -171,7 +171,7 @@ def test_a_run_is_that_of_the_loop(task: Any, optimizer: Any, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("params", [{"weight_decay": 0.5}, {"maximize": True}, {"momentum": 0.9}, {}])
-def test_every_param_of_sgd_counts_in_its_steps(params: dict[str, Any]) -> None:
+def test_closed_step_applies_every_sgd_option(params: dict[str, Any]) -> None:
     optimizer = {"class": "torch.optim.SGD", "params": {"lr": 0.1} | params}
     closed, loop = (_nodes(_config(LOGISTIC, optimizer=optimizer), engine=engine) for engine in ("closed", "loop"))
     for nodes in (closed, loop):
@@ -183,7 +183,7 @@ def test_every_param_of_sgd_counts_in_its_steps(params: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize(("task", "model"), [(LOGISTIC, VECTOR), (DIGITS, LINEAR)])
-def test_a_plain_step_in_one_pass_has_the_bits_of_a_gradient_and_a_step(task: Any, model: Any, dtype: str) -> None:
+def test_fused_descend_equals_grad_and_apply_bitwise(task: Any, model: Any, dtype: str) -> None:
     one, two = (_nodes(_config(task, model, dtype=dtype), engine="closed") for _ in range(2))
     for _ in range(5):
         one.descend()
@@ -203,33 +203,33 @@ def test_a_plain_step_in_one_pass_has_the_bits_of_a_gradient_and_a_step(task: An
     ],
     ids=["full batches", "noise and momentum", "logistic", "softmax", "sparse"],
 )
-def test_the_bits_are_the_same_for_every_number_of_processes(config: dict[str, Any]) -> None:
+def test_closed_run_is_bitwise_identical_on_any_number_of_processes(config: dict[str, Any]) -> None:
     config["trainer"]["params"]["engine"] = "closed"
     testing.layout(config, processes=(1, 2, 5))
 
 
-def test_a_run_that_was_cut_off_goes_on_to_the_same_bits() -> None:
+def test_closed_run_resumes_bitwise() -> None:
     config = _config(LOGISTIC, optimizer=MOMENTUM)
     assert testing.resume(config, hosted=((2, "closed"), (1, "closed"), (3, "closed"))) > 0
     assert testing.resume(config) > 0
 
 
-def test_auto_takes_it_on_every_process_but_for_a_single_node() -> None:
+def test_auto_selects_closed_except_for_a_single_node() -> None:
     assert _nodes(_config(LOGISTIC, nodes=2)).engine_choice == "closed: equal up to rounding"
     assert _nodes(_config(LOGISTIC, nodes=1)).engine.name == "loop", "one node has PyTorch's bits"
 
 
-def test_strategies_of_one_experiment_get_what_they_can_use() -> None:
+def test_engine_is_selected_per_strategy() -> None:
     together, apart = _config(LOGISTIC), _config(LOGISTIC) | {"strategy": "gossipsim.strategies.RandomParticipation"}
     assert [_nodes(config).engine.name for config in (together, apart, together)] == ["closed", "loop", "closed"]
 
 
-def test_labels_that_are_no_classes_are_left_to_pytorch() -> None:
+def test_closed_rejects_invalid_class_labels() -> None:
     parts = Parts(plan(_config(DIGITS, LINEAR)).runs[0])
     inputs, targets = parts.task.train.tensors
     inputs, targets = inputs.double(), targets.clone()
     recipe = parts.recipe()
-    assert isinstance(closed_problem(recipe, parts.task, (inputs, targets)), Problem)
+    assert isinstance(closed_problem(recipe, parts.task, (inputs, targets)), LinearProblem)
     recipe.findings.clear()
     targets[150] = -100
     assert "no closed form" in str(closed_problem(recipe, parts.task, (inputs, targets)))
@@ -250,14 +250,16 @@ def test_labels_that_are_no_classes_are_left_to_pytorch() -> None:
         (_config(LOGISTIC) | {"strategy": "gossipsim.strategies.RandomParticipation"}, "nodes miss steps"),
     ],
 )
-def test_what_it_cannot_do_is_refused_or_left_to_others(config: dict[str, Any], reason: str, tmp_path: Path) -> None:
+def test_unsupported_run_falls_back_or_raises_if_closed_is_requested(
+    config: dict[str, Any], reason: str, tmp_path: Path
+) -> None:
     assert _nodes(config).engine.name in ("loop", "stacked", "fast")
     config["trainer"]["params"]["engine"] = "closed"
     with pytest.raises(gossipsim.ConfigError, match=rf"engine: \"closed\" does not support this run: .*{reason}"):
         gossipsim.run(config, workflow=tmp_path)
 
 
-def test_a_run_that_autograd_began_goes_on_with_it() -> None:
+def test_run_that_began_with_autograd_resumes_with_autograd() -> None:
     """Its last digits are then those of a run that was never cut off."""
     config = _config(LOGISTIC)
     before, after = _nodes(config, engine="loop"), _nodes(config)

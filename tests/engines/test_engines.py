@@ -23,7 +23,7 @@ SGD = {"class": "torch.optim.SGD", "params": {"lr": 0.05, "momentum": 0.9}}
 @pytest.fixture(autouse=True)
 def _without_fast(monkeypatch: pytest.MonkeyPatch) -> None:
     """The choice between stacked nodes and the loop is for models that the engine "fast" does not support."""
-    monkeypatch.setattr("gossipsim.engines.selection._fast", lambda *_: "not supported")
+    monkeypatch.setattr("gossipsim.engines.selection._plan_fast_engine", lambda *_: "not supported")
 
 
 def _config(
@@ -92,7 +92,7 @@ SCHEDULED = SGD | {"schedule": {"class": "torch.optim.lr_scheduler.ExponentialLR
     ],
 )
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "GradientTracking"])
-def test_stacked_nodes_leave_the_bytes_of_the_loop(config: dict[str, Any], strategy: str, tmp_path: Path) -> None:
+def test_stacked_run_writes_the_same_bytes_as_the_loop(config: dict[str, Any], strategy: str, tmp_path: Path) -> None:
     config = config | {"strategy": f"gossipsim.strategies.{strategy}"}
     prints = {}
     for engine in ("loop", "stacked"):
@@ -101,7 +101,7 @@ def test_stacked_nodes_leave_the_bytes_of_the_loop(config: dict[str, Any], strat
     assert prints["loop"] == prints["stacked"]
 
 
-def test_auto_takes_what_is_faster_and_says_so() -> None:
+def test_auto_selects_stacked_if_it_is_faster() -> None:
     nodes = _nodes(_config(nodes=40))
     assert nodes.engine.name == "stacked", nodes.engine_choice
     assert "bitwise identical" in nodes.engine_choice
@@ -128,7 +128,7 @@ def test_auto_takes_what_is_faster_and_says_so() -> None:
         (_config() | {"strategy": "gossipsim.strategies.RandomParticipation"}, "nodes miss steps"),
     ],
 )
-def test_auto_falls_back_to_the_loop_and_says_why(config: dict[str, Any], reason: str) -> None:
+def test_auto_falls_back_to_the_loop_with_a_reason(config: dict[str, Any], reason: str) -> None:
     nodes = _nodes(config)
     assert nodes.engine.name == "loop"
     assert reason in nodes.engine_choice
@@ -136,7 +136,7 @@ def test_auto_falls_back_to_the_loop_and_says_why(config: dict[str, Any], reason
 
 @pytest.mark.parametrize("name", ["SGD", "Adam", "Adagrad"])
 @pytest.mark.parametrize("flags", [{"foreach": True}, {"foreach": False}, {"maximize": True}])
-def test_flags_of_torch_mean_the_same_to_stacked_nodes(name: str, flags: dict[str, bool]) -> None:
+def test_stacked_nodes_follow_optimizer_flags(name: str, flags: dict[str, bool]) -> None:
     optimizer = {"class": f"torch.optim.{name}", "params": {"lr": 0.05, "weight_decay": 0.1} | flags}
     loop, stacked = (_nodes(_config(optimizer=optimizer, engine=engine)) for engine in ("loop", "stacked"))
     for nodes in (loop, stacked):
@@ -149,7 +149,7 @@ def test_flags_of_torch_mean_the_same_to_stacked_nodes(name: str, flags: dict[st
     ("optimizer", "reason"),
     [(SGD | {"clip_grad_norm": 1.0}, "clip_grad_norm"), (helpers.with_params(SGD, fused=True), "SGD is fused")],
 )
-def test_stacked_by_choice_is_refused_with_the_reason(optimizer: Any, reason: str, tmp_path: Path) -> None:
+def test_requested_stacked_engine_is_refused_with_a_reason(optimizer: Any, reason: str, tmp_path: Path) -> None:
     config = _config(optimizer=optimizer, engine="stacked")
     with pytest.raises(gossipsim.ConfigError, match=rf"trainer.params.engine: .*{reason}.*\"auto\" or \"loop\""):
         gossipsim.run(config, workflow=tmp_path)
@@ -165,7 +165,7 @@ def test_stacked_convolutions_stay_near_the_loop(tmp_path: Path) -> None:
     torch.testing.assert_close(rows["stacked"], rows["loop"], rtol=0, atol=1e-10)
 
 
-def test_a_strategy_that_leaves_nodes_out_is_told() -> None:
+def test_stacked_engine_raises_if_a_strategy_excludes_nodes() -> None:
     nodes = _nodes(_config(engine="stacked"))
     some = torch.arange(6).numpy() < 3
     with nodes.only(some), pytest.raises(ValueError, match=r"set trainer\.params\.engine to .loop."):

@@ -149,7 +149,7 @@ def test_results_do_not_depend_on_the_number_of_processes_or_on_interruptions(mo
 
 
 @pytest.mark.parametrize("model", [DROPOUT, RESNET])
-def test_label_smoothing_and_mixup(model, tmp_path):
+def test_fast_equals_the_loop_with_label_smoothing_and_mixup(model, tmp_path):
     recipe = {"label_smoothing": 0.2, "augment": ["gossipsim.data.RandomFlip", "gossipsim.data.Mixup"]}
     fast, loop = (
         _parameters(_config(model, dtype="float64", engine=name, **recipe), tmp_path / name)
@@ -250,12 +250,12 @@ def _compare_gradients(name, dtype):
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("name", LAYERS)
-def test_gradients_of_layers(name, dtype):
+def test_compiled_layer_gradients_equal_autograd(name, dtype):
     _compare_gradients(name, dtype)
 
 
 @pytest.mark.slow
-def test_gradients_with_the_vectors_of_other_processors():
+def test_compiled_gradients_hold_for_other_vector_widths():
     """With AVX-512 if this machine has none, and the other way around. numba must not have run in the process."""
     script = f"""
 import torch
@@ -269,7 +269,7 @@ for name in LAYERS:
 
 
 @pytest.mark.parametrize(("task", "outputs"), [(OwnLoss, 3), (Ridge, 1)])
-def test_other_losses(task, outputs):
+def test_fast_equals_the_loop_for_other_losses(task, outputs):
     fast, loop = (_nodes(partial(_mlp, outputs), engine, task=task) for engine in ("fast", "loop"))
     for nodes in (fast, loop) * 2:
         nodes.descend()
@@ -278,7 +278,7 @@ def test_other_losses(task, outputs):
 
 
 @pytest.mark.parametrize("kind", [partial(torch.optim.SGD, momentum=0.5), torch.optim.AdamW])
-def test_groups_of_parameters_and_both_ways_to_step(kind):
+def test_fused_and_separate_steps_support_parameter_groups(kind):
     def optimizer(parameters):
         first, second, third, _ = parameters
         return kind([{"params": [third, first], "weight_decay": 0.5}, {"params": [second], "lr": 0.3}], lr=0.01)
@@ -353,7 +353,7 @@ def test_a_forward_pass_that_does_more_than_its_layers_keeps_running(layer):
     ],
 )
 @pytest.mark.parametrize(("dtype", "rounding"), [(torch.float32, 1e-5), (torch.bfloat16, 2**-7)])
-def test_faster_kernels(layer, shape, dtype, rounding):
+def test_faster_kernels_agree_with_pytorch(layer, shape, dtype, rounding):
     torch.manual_seed(0)
     module, x = layer(), (3 + torch.randn(3, *shape)).to(dtype).requires_grad_()
     for p in module.parameters():
@@ -371,7 +371,7 @@ def test_faster_kernels(layer, shape, dtype, rounding):
 @pytest.mark.parametrize(
     ("dtype", "rounding"), [(torch.float32, 5e-6), pytest.param(torch.float64, 1e-14, marks=pytest.mark.slow)]
 )
-def test_winograd_convolutions_and_their_first_two_derivatives(shape, dtype, rounding):
+def test_winograd_agrees_with_conv2d_up_to_second_derivatives(shape, dtype, rounding):
     """The shapes have incomplete tiles, an incomplete group of images, and rows with gaps."""
     torch.manual_seed(0)
     module, images = nn.Conv2d(shape[1], 32, 3, padding=1), torch.randn(shape)

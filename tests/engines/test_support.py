@@ -30,7 +30,7 @@ RATE = 0.0
 
 @pytest.fixture(autouse=True)
 def _stacking_is_faster(monkeypatch):
-    monkeypatch.setattr("gossipsim.engines.trials._seconds", lambda engine, *_: 1 + (engine.name == "loop"))
+    monkeypatch.setattr("gossipsim.engines.trials._time_step", lambda engine, *_: 1 + (engine.name == "loop"))
 
 
 class Softmax:
@@ -203,7 +203,7 @@ def test_optimizers_that_depend_on_their_node_are_not_shared(model, engine, case
 
 
 def test_trial_rejects_a_wrong_step_kernel(monkeypatch):
-    monkeypatch.setattr(CompiledStep, "_sgd", lambda *_: [-0.1, 0, 0, 0])
+    monkeypatch.setattr(CompiledStep, "_prepare_sgd", lambda *_: [-0.1, 0, 0, 0])
     assert compare_with_loop()[0].startswith("fast")
 
 
@@ -309,7 +309,7 @@ def test_losses_with_state_run_in_the_loop_without_a_trial(loss):
 
 
 def test_a_loss_that_changes_temporary_tensors_is_compiled(monkeypatch):
-    monkeypatch.setattr("gossipsim.engines.selection.FEW_PRODUCTS", 0)
+    monkeypatch.setattr("gossipsim.engines.selection.MIN_BATCH_PRODUCTS", 0)
     weights = torch.arange(3)
 
     def loss(output, target):
@@ -447,7 +447,7 @@ class RareDrop:
 
 @pytest.mark.parametrize(("model", "engine"), [(mlp, "fast"), (stackable, "stacked")])
 def test_an_augmentation_can_drop_samples(model, engine, monkeypatch):
-    monkeypatch.setattr("gossipsim.engines.selection.FEW_PRODUCTS", 0)
+    monkeypatch.setattr("gossipsim.engines.selection.MIN_BATCH_PRODUCTS", 0)
     first, last = compare_with_loop(model=model, augment=RareDrop(), loss=nn.MSELoss, seed=1)
     assert first.startswith(engine)
     assert last.startswith("loop: the augmentation")
@@ -486,13 +486,13 @@ def test_layout_and_resume_hold_across_a_switch(model, augment, after):
 
 def test_nodes_use_the_engine_that_they_are_given():
     class Ascending(LoopEngine):
-        def gradients(self, rows, at, G, keep_losses):
-            super().gradients(rows, at, G, keep_losses)
+        def compute_gradients(self, rows, at, G, keep_losses):
+            super().compute_gradients(rows, at, G, keep_losses)
             G.neg_()
 
     selected = build_nodes("loop")
     shards = [selected.batches.shard(k) for k in range(4)]
-    train = selected.engine._hosted.train
+    train = selected.engine._context.train
     given = Nodes(World(4), selected.task, replace(selected.recipe, engine="auto"), shards, train, engine=Ascending)
     assert torch.equal(given.grad(), -selected.grad())
     assert given.engine_choice == "loop: given"

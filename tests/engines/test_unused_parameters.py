@@ -71,7 +71,7 @@ STEPS: dict[str, Callable[[Nodes], None]] = {
 
 @pytest.mark.parametrize("optimizer", [MOMENTUM, ADAMW], ids=["momentum", "AdamW"])
 @pytest.mark.parametrize(("model", "engine"), [("Experts", "loop"), ("InTurn", "loop"), ("InTurn", "stacked")])
-def test_all_ways_of_a_local_step_have_the_same_bits(model: str, engine: str, optimizer: Any) -> None:
+def test_local_step_variants_are_bitwise_identical(model: str, engine: str, optimizer: Any) -> None:
     rows = {}
     for name in (*STEPS, "in turn"):
         nodes = _nodes(_config(model, optimizer, engine=engine))
@@ -84,7 +84,7 @@ def test_all_ways_of_a_local_step_have_the_same_bits(model: str, engine: str, op
     assert all(torch.equal(found, rows["descend"]) for found in rows.values())
 
 
-def test_a_direction_that_a_strategy_makes_is_one() -> None:
+def test_nonzero_direction_updates_unused_parameters() -> None:
     """Such as a tracked gradient: it is about all parameters."""
     nodes = _nodes(_config("Experts", MOMENTUM, engine="loop"))
     start = nodes.X.clone()
@@ -92,7 +92,7 @@ def test_a_direction_that_a_strategy_makes_is_one() -> None:
     assert (start != nodes.X).all()
 
 
-def test_nodes_that_draw_are_not_stacked() -> None:
+def test_models_that_draw_random_numbers_are_not_stacked() -> None:
     assert "draws random numbers" in _nodes(_config("Experts", MOMENTUM)).engine_choice
     nodes = _nodes(_config("Experts", MOMENTUM, engine="stacked"))
     with pytest.raises(Unstackable, match="the model or its loss draws random numbers"):
@@ -101,11 +101,11 @@ def test_nodes_that_draw_are_not_stacked() -> None:
 
 
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "GradientTracking", "AllReduce"])
-def test_it_is_known_after_an_interruption(strategy: str) -> None:
+def test_unused_parameters_are_restored_on_resume(strategy: str) -> None:
     config = _config("Experts", MOMENTUM, nodes=3, log_every=2) | {"strategy": f"gossipsim.strategies.{strategy}"}
     assert testing.resume(config) == 5
 
 
-def test_state_that_is_mixed_is_that_of_all() -> None:
+def test_mixed_optimizer_state_covers_unused_parameters() -> None:
     """Where neighbours average their momentum, every node has one for every parameter."""
     testing.layout(_config("Experts", MOMENTUM, nodes=3, optimizer_state="mixed"), processes=(1, 2))

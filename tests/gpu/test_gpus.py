@@ -101,7 +101,7 @@ def _run(config: dict[str, Any], folder: Path, device: str = "cuda", **how: Any)
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[] if name in QUICK else pytest.mark.slow) for name in CASES]
 )
-def test_it_runs_as_on_the_processor(name: str, tmp_path: Path) -> None:
+def test_gpu_run_equals_cpu_run(name: str, tmp_path: Path) -> None:
     with gpus(1):
         (there,) = _run(CASES[name], tmp_path, processes=1).runs
     if not name.startswith(DROPOUT):
@@ -120,7 +120,7 @@ def test_each_rank_has_a_gpu_of_its_own(four: Driver, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("four")
-def test_runs_at_a_time_share_the_gpus_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_runs_divide_the_gpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     taken: list[list[int]] = []
     start = local.Ranks
 
@@ -140,7 +140,7 @@ def test_runs_at_a_time_share_the_gpus_out(tmp_path: Path, monkeypatch: pytest.M
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("four")
-def test_a_run_goes_on_from_its_checkpoint(tmp_path: Path) -> None:
+def test_gpu_run_resumes_from_its_checkpoint(tmp_path: Path) -> None:
     whole = _run(experiment(MLP, nodes=4), tmp_path / "whole", processes=1).runs[0]
     fault = {"faults": [{"fault": "raise", "node": 1, "step": 5}]}
     config = experiment(MLP, nodes=4, device="cuda", checkpoint_every=2) | fault
@@ -151,7 +151,7 @@ def test_a_run_goes_on_from_its_checkpoint(tmp_path: Path) -> None:
     assert np.allclose(mended.parameters(), whole.parameters(), rtol=1e-5)
 
 
-def test_what_cannot_be_is_told_before_the_run(four: Driver, tmp_path: Path) -> None:
+def test_invalid_devices_are_refused_before_the_run(four: Driver, tmp_path: Path) -> None:
     def refused(device: str, processes: int) -> str:
         config = experiment(MLP, nodes=8, device=device)
         with pytest.raises(gossipsim.ConfigError) as error:
@@ -166,7 +166,7 @@ def test_what_cannot_be_is_told_before_the_run(four: Driver, tmp_path: Path) -> 
     _run(experiment(MLP, nodes=4), tmp_path, processes=1)
 
 
-def test_the_pretended_gpu_refuses_what_a_gpu_does() -> None:
+def test_fake_gpu_raises_the_errors_of_cuda() -> None:
     with gpus(1):
         here, there = torch.ones(2), torch.ones(2, device="cuda")
         for wrong in (

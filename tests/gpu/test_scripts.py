@@ -53,24 +53,24 @@ def test_auto_takes_a_gpu_if_there_is_one():
             assert devices(config("auto", name=f"with{count}", workflow=str(count))) == {expected}
 
 
-def test_a_script_that_asks_for_cuda_keeps_all_gpus(driver):
+def test_checking_for_cuda_keeps_all_gpus_usable(driver):
     assert devices(config("cuda" if driver.is_available() else "cpu"), processes=2) == {"cuda:0"}
 
 
-def test_a_script_that_asks_before_it_imports_gossipsim(driver, monkeypatch):
+def test_gpu_is_usable_if_cuda_is_checked_before_the_import(driver, monkeypatch):
     monkeypatch.delenv("PYTORCH_NVML_BASED_CUDA_CHECK")
     assert devices(config("cuda" if driver.is_available() else "cpu")) == {"cuda:0"}
 
 
 @pytest.mark.slow
-def test_a_notebook_that_has_trained_on_the_cpu(driver):
+def test_gpu_is_usable_after_training_on_the_cpu(driver):
     assert devices(config("cpu", grid={"network.nodes": [1, 4]})) == {"cpu"}
     assert driver.threads == os.getpid()
     assert devices(config("cpu", workflow="again")) == {"cpu"}
     assert devices(config()) == {"cuda:0"}
 
 
-def test_a_model_file_that_uses_cuda_on_import(driver):
+def test_model_file_may_use_cuda_on_import(driver):
     Path("eager.py").write_text("import torch\nfrom gossipsim.models import MLP\nONE = torch.ones(1, device='cuda')")
     Path("c.json").write_text(json.dumps(config(model="eager.MLP")))
     assert devices("c.json") == {"cuda:0"}
@@ -86,7 +86,7 @@ def test_a_model_file_that_uses_cuda_on_import(driver):
         "torch.set_float32_matmul_precision('high')",
     ],
 )
-def test_settings_of_precision(line):
+def test_deterministic_mode_restores_precision_settings(line):
     script = f"""
 import torch
 from gossipsim.world import repeatable
@@ -110,7 +110,7 @@ class Recurrent(nn.Module):
         return self.lstm(x[:, 0])[0][:, -1]
 
 
-def test_recurrent_layers_and_fused_optimizers(driver, monkeypatch):
+def test_recurrent_layers_and_fused_optimizers_run_on_a_gpu(driver, monkeypatch):
     def flatten_as_cudnn(module):
         for p in module.parameters():
             p.data = p.data.clone()
@@ -121,7 +121,7 @@ def test_recurrent_layers_and_fused_optimizers(driver, monkeypatch):
 
 
 @pytest.mark.slow
-def test_the_second_pair_of_gpus():
+def test_second_job_runs_on_the_second_pair_of_gpus():
     Path("c.json").write_text(json.dumps(config(seeds=[0, 1])))
     with pretended.gpus(4):
         result = CliRunner().invoke(app, ["run", "c.json", "--processes", "2", "--jobs", "2"])
@@ -162,7 +162,7 @@ def test_slurm_jobs_have_their_own_ports(tmp_path):
 
 
 @pytest.mark.parametrize(("quota", "cores"), [("250000 100000", 3), ("max 100000", 64)])
-def test_the_quota_of_a_container(quota, cores, monkeypatch, tmp_path):
+def test_core_count_follows_the_container_quota(quota, cores, monkeypatch, tmp_path):
     monkeypatch.setattr(processes, "CGROUP", tmp_path)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(64), raising=False)
     Path("cpu.max").write_text(quota)
@@ -170,7 +170,7 @@ def test_the_quota_of_a_container(quota, cores, monkeypatch, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_benchmark(driver):
+def test_gpu_benchmark_reports_positive_figures(driver):
     figures = bench.gpu(1, [("MLP", images(64), MLP)], [4], steps=1, d=10)
     assert [figure.value > 0 for figure in figures.values()] == [True] * 3
 

@@ -114,7 +114,7 @@ def test_an_exchange_reaches_only_neighbors(topology):
 
 @pytest.mark.parametrize("method", ["newton_schulz", "polar_express", "svd"])
 @pytest.mark.parametrize("shape", [(3, 7), (7, 3)])
-def test_all_matrices_at_once(method, shape):
+def test_batched_orthogonalization_equals_single_matrices(method, shape):
     G = torch.randn(4, *shape, dtype=torch.float64) * torch.tensor([1, 0, 1e-30, math.nan]).view(4, 1, 1)
     expected = torch.stack([orthogonalize(each, method) for each in G])
     torch.testing.assert_close(orthogonalize_all(G, method), expected, equal_nan=True)

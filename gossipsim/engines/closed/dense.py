@@ -11,7 +11,14 @@ any number of processes. Products and sums may be fused.
 
 from __future__ import annotations
 
-from gossipsim.engines.closed.losses import LARGEST, begin_gradient, cross_entropy, descend, loss_of, penalty
+from gossipsim.engines.closed.losses import (
+    MAX_FLOAT,
+    begin_gradient,
+    compute_loss_and_slope,
+    compute_penalty,
+    cross_entropy,
+    descend_gradient,
+)
 from gossipsim.native import Floats, Integers, native, registers
 
 
@@ -72,7 +79,7 @@ def single(
         weight, total, size = scale / (last - first), 0.0, columns + intercept
         begin_gradient(size if gradient else 0, l2, rows, x, out, g)
         for j in range(first, last, 4):
-            total += _singles(
+            total += _add_scalar_samples(
                 columns,
                 intercept,
                 loss,
@@ -90,12 +97,12 @@ def single(
                 out,
                 g,
             )
-        losses[i] = weight * total + penalty(l2, size, rows, x)
-        descend(size if rate > 0 else 0, rate, rows, x, out, g)
-        non_finite[0] += not abs(losses[i]) <= LARGEST
+        losses[i] = weight * total + compute_penalty(l2, size, rows, x)
+        descend_gradient(size if rate > 0 else 0, rate, rows, x, out, g)
+        non_finite[0] += not abs(losses[i]) <= MAX_FLOAT
 
 
-def _singles(
+def _add_scalar_samples(
     columns: int,
     intercept: int,
     loss: int,
@@ -114,22 +121,22 @@ def _singles(
     g: int,
 ) -> float:
     """The sum of up to four samples' losses. Adds their gradient to `out`."""
-    places, products, slopes, total = registers(samples), registers(rows), registers(rows), 0.0
+    offsets, products, slopes, total = registers(samples), registers(rows), registers(rows), 0.0
     for s in range(4):
-        places[s], products[s], slopes[s] = samples[min(first + s, last - 1)] * columns, 0.0, 0.0
+        offsets[s], products[s], slopes[s] = samples[min(first + s, last - 1)] * columns, 0.0, 0.0
     for c in range(columns):
         for s in range(4):
-            products[s] += inputs[places[s] + c] * rows[x + c]
+            products[s] += inputs[offsets[s] + c] * rows[x + c]
     for s in range(min(last - first, 4)):
         z = products[s] + rows[x + columns] if intercept else products[s]
-        value, slope = loss_of(loss, z, targets[samples[first + s]], delta, exact)
+        value, slope = compute_loss_and_slope(loss, z, targets[samples[first + s]], delta, exact)
         total += value
         slopes[s] = weight * slope
     if gradient:
         for c in range(columns):
             sum_ = out[g + c]
             for s in range(4):
-                sum_ += slopes[s] * inputs[places[s] + c]
+                sum_ += slopes[s] * inputs[offsets[s] + c]
             out[g + c] = sum_
         if intercept:
             for s in range(4):
@@ -169,7 +176,7 @@ def softmax(
         weight, total, size = scale / (last - first), 0.0, classes * (columns + intercept)
         begin_gradient(size if gradient else 0, l2, rows, x, out, g)
         for j in range(first, last, 4):
-            total += _several(
+            total += _add_softmax_samples(
                 columns,
                 intercept,
                 classes,
@@ -186,12 +193,12 @@ def softmax(
                 g,
                 outputs,
             )
-        losses[i] = weight * total + penalty(l2, size, rows, x)
-        descend(size if rate > 0 else 0, rate, rows, x, out, g)
-        non_finite[0] += not abs(losses[i]) <= LARGEST
+        losses[i] = weight * total + compute_penalty(l2, size, rows, x)
+        descend_gradient(size if rate > 0 else 0, rate, rows, x, out, g)
+        non_finite[0] += not abs(losses[i]) <= MAX_FLOAT
 
 
-def _several(
+def _add_softmax_samples(
     columns: int,
     intercept: int,
     classes: int,
@@ -208,15 +215,15 @@ def _several(
     g: int,
     outputs: Floats,
 ) -> float:
-    """Like :func:`_singles`, for two classes at a time."""
-    places, total, c = registers(samples), 0.0, 0
+    """Like :func:`_add_scalar_samples`, for two classes at a time."""
+    offsets, total, c = registers(samples), 0.0, 0
     for s in range(4):
-        places[s] = samples[min(first + s, last - 1)] * columns
+        offsets[s] = samples[min(first + s, last - 1)] * columns
     while classes - c >= 2:
-        _outputs(2, columns, classes, places, inputs, rows, x, c, outputs)
+        _compute_outputs(2, columns, classes, offsets, inputs, rows, x, c, outputs)
         c += 2
     if c < classes:
-        _outputs(1, columns, classes, places, inputs, rows, x, c, outputs)
+        _compute_outputs(1, columns, classes, offsets, inputs, rows, x, c, outputs)
     for s in range(min(last - first, 4)):
         for c in range(classes if intercept else 0):
             outputs[s * classes + c] += rows[x + classes * columns + c]
@@ -226,21 +233,21 @@ def _several(
     if gradient:
         c = 0
         while classes - c >= 2:
-            _add_gradients(2, columns, classes, places, inputs, outputs, c, out, g)
+            _add_gradients(2, columns, classes, offsets, inputs, outputs, c, out, g)
             c += 2
         if c < classes:
-            _add_gradients(1, columns, classes, places, inputs, outputs, c, out, g)
+            _add_gradients(1, columns, classes, offsets, inputs, outputs, c, out, g)
         for s in range(4):
             for c in range(classes if intercept else 0):
                 out[g + classes * columns + c] += outputs[s * classes + c]
     return total
 
 
-def _outputs(
+def _compute_outputs(
     width: int,
     columns: int,
     classes: int,
-    places: Integers,
+    offsets: Integers,
     inputs: Floats,
     rows: Floats,
     x: int,
@@ -255,7 +262,7 @@ def _outputs(
     for k in range(columns):
         for q in range(width):
             for s in range(4):
-                products[s * width + q] += inputs[places[s] + k] * rows[w + q * columns + k]
+                products[s * width + q] += inputs[offsets[s] + k] * rows[w + q * columns + k]
     for s in range(4):
         for q in range(width):
             outputs[s * classes + c + q] = products[s * width + q]
@@ -265,7 +272,7 @@ def _add_gradients(
     width: int,
     columns: int,
     classes: int,
-    places: Integers,
+    offsets: Integers,
     inputs: Floats,
     outputs: Floats,
     c: int,
@@ -281,5 +288,5 @@ def _add_gradients(
         for q in range(width):
             sum_ = out[w + q * columns + k]
             for s in range(4):
-                sum_ += slopes[s * width + q] * inputs[places[s] + k]
+                sum_ += slopes[s * width + q] * inputs[offsets[s] + k]
             out[w + q * columns + k] = sum_

@@ -9,30 +9,31 @@ import ctypes
 import itertools
 import math
 from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import nn
 
 from gossipsim.data.sparse import SparseRows
-from gossipsim.engines.base import EngineContext, template
+from gossipsim.engines.base import EngineContext, build_template
 from gossipsim.engines.closed import dense
 from gossipsim.engines.closed.losses import LOSSES
-from gossipsim.engines.closed.sparse import ROOM, sparse
+from gossipsim.engines.closed.sparse import CHUNK_OUTPUTS, sparse
 from gossipsim.engines.layout import trainable
 from gossipsim.engines.node import NodeConfig
-from gossipsim.engines.stacked.engine import BLOCK_BYTES, Block, StackedEngine, equal_blocks
-from gossipsim.engines.trials import SAMPLES, agrees_with_autograd
+from gossipsim.engines.stacked.engine import BLOCK_BYTES, Block, StackedEngine, split_into_blocks
+from gossipsim.engines.trials import TRIAL_SAMPLES, agrees_with_autograd
 from gossipsim.models import LogisticRegression, Matrix, Vector
 from gossipsim.native import Code, Native
 from gossipsim.optim.stacking import uses_only_options
 from gossipsim.tasks.closed_form import ClosedForm, closed_form
 from gossipsim.tasks.linear_problem import Readout, readout
+from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator
 from gossipsim.utils.trees import Tree
 
-PLAIN_OPTIONS = frozenset({"lr", "dampening"})
+PLAIN_SGD_OPTIONS = frozenset({"lr", "dampening"})
 """The options of SGD with which the machine code takes the step. Dampening has no effect without momentum."""
 
 
@@ -42,62 +43,64 @@ class ClosedFormEngine(StackedEngine):
     name = "closed"
     settled = True
 
-    def __init__(self, hosted: EngineContext, problem: Problem) -> None:
-        count, row = len(hosted.ids), hosted.X[:1].nbytes
-        most = max(1, BLOCK_BYTES["cpu"] // max(row, 1))
-        super().__init__(hosted, exactly=True, division=equal_blocks(np.zeros(count), most))
-        self._problem, self._values = problem, hosted.X.new_zeros(count)
-        self._rows = [hosted.X[block.slice] for block in self.blocks]
-        self._scratch = hosted.X.new_empty(hosted.X.shape[1])
-        self._equal_batches = list(equal_blocks(hosted.batches.sizes, count))
-        self._starts = _offsets(hosted.batches.sizes.tolist())
+    def __init__(self, context: EngineContext, problem: LinearProblem) -> None:
+        count, row_bytes = len(context.ids), context.X[:1].nbytes
+        max_nodes = max(1, BLOCK_BYTES["cpu"] // max(row_bytes, 1))
+        super().__init__(context, bitwise=True, block_ranges=split_into_blocks(np.zeros(count), max_nodes))
+        self._problem, self._loss_buffer = problem, context.X.new_zeros(count)
+        self._rows = [context.X[block.slice] for block in self.blocks]
+        self._scratch = context.X.new_empty(context.X.shape[1])
+        self._equal_batches = list(split_into_blocks(context.batches.sizes, count))
+        self._starts = _counts_to_offsets(context.batches.sizes.tolist())
         self._samples_in_use: Samples | None = None
         self._shards: Samples | None = None
-        if hosted.batch_stays and problem.sparse:
-            self._problem, order = problem.in_order(self._next())
+        if context.has_fixed_batches and problem.sparse:
+            self._problem, order = problem.reorder_samples(self._draw_samples())
             self._samples_in_use = self._shards = self._starts, order
 
     def forget_batches(self, rows: Sequence[int]) -> None:
-        if not self._hosted.batch_stays:
+        if not self._context.has_fixed_batches:
             self._samples_in_use = None
 
-    def gradients(self, rows: Sequence[int], at: torch.Tensor | None, G: torch.Tensor, keep_losses: bool) -> None:
-        self._require_all(rows)
-        X = self._hosted.X if at is None else at
-        self._evaluate(0, X if X.stride(1) == 1 else X.contiguous(), G, keep_losses)
+    def compute_gradients(
+        self, rows: Sequence[int], points: torch.Tensor | None, G: torch.Tensor, keep_losses: bool
+    ) -> None:
+        self._require_all_nodes(rows)
+        X = self._context.X if points is None else points
+        self._run_kernel(0, X if X.stride(1) == 1 else X.contiguous(), G, keep_losses)
 
     def step(self, rows: Sequence[int], G: torch.Tensor) -> None:
-        self._require_all(rows)
-        whole = len(self.blocks) == 1
+        self._require_all_nodes(rows)
+        is_single_block = len(self.blocks) == 1
         for block, X in zip(self.blocks, self._rows, strict=True):
-            own = G if whole else G[block.slice]
-            if (rate := _plain_rate(block)) is None:
-                self._step(block, own.clone())  # an optimizer may modify its gradients
+            block_G = G if is_single_block else G[block.slice]
+            if (rate := _get_plain_sgd_rate(block)) is None:
+                self._step_block(block, block_G.clone())  # an optimizer may modify its gradients
             else:
-                X.add_(own, alpha=-rate)
+                X.add_(block_G, alpha=-rate)
 
     def descend(self, rows: Sequence[int], keep_losses: bool) -> None:
-        self._require_all(rows)
-        rates = {_plain_rate(block) for block in self.blocks}
-        if self._hosted.noise is None and len(rates) == 1 and (rate := rates.pop()) and rate > 0:
-            self._evaluate(0, self._hosted.X, self._scratch, keep_losses, rate)
+        self._require_all_nodes(rows)
+        rates = {_get_plain_sgd_rate(block) for block in self.blocks}
+        if self._context.noise is None and len(rates) == 1 and (rate := rates.pop()) and rate > 0:
+            self._run_kernel(0, self._context.X, self._scratch, keep_losses, rate)
             return
         for block, X in zip(self.blocks, self._rows, strict=True):
             G = torch.empty_like(X)
-            self._evaluate(block.rows.start, X, G, keep_losses)
-            self._step(block, G)
+            self._run_kernel(block.rows.start, X, G, keep_losses)
+            self._step_block(block, G)
 
-    def objectives(self, row: torch.Tensor, shards: Sequence[torch.Tensor], most: int) -> torch.Tensor:
+    def objectives(self, row: torch.Tensor, shards: Sequence[torch.Tensor], max_samples: int) -> torch.Tensor:
         if self._shards is None:
-            self._shards = _offsets(map(len, shards)), torch.cat(list(shards))
-        values = torch.empty_like(self._values)
+            self._shards = _counts_to_offsets(map(len, shards)), torch.cat(list(shards))
+        values = torch.empty_like(self._loss_buffer)
         self._problem(self._shards, row, values)
         return values.double()
 
     def node_states(self) -> list[Tree]:
         trees = super().node_states()
-        if self._samples_in_use is not None and not self._hosted.batch_stays:
-            index = torch.split(self._samples_in_use[1], self._hosted.batches.sizes.tolist())
+        if self._samples_in_use is not None and not self._context.has_fixed_batches:
+            index = torch.split(self._samples_in_use[1], self._context.batches.sizes.tolist())
             for tree, samples in zip(trees, index, strict=True):
                 tree["samples"] = samples
         return trees
@@ -109,46 +112,46 @@ class ClosedFormEngine(StackedEngine):
         else:
             self.forget_batches(range(len(trees)))
 
-    def _next(self) -> torch.Tensor:
+    def _draw_samples(self) -> torch.Tensor:
         """The samples of the next batches of all nodes."""
-        batches = [self._hosted.batches.next_of(some).reshape(-1) for some in self._equal_batches]
+        batches = [self._context.batches.next_of(rows).reshape(-1) for rows in self._equal_batches]
         return batches[0] if len(batches) == 1 else torch.cat(batches)
 
-    def _evaluate(self, first: int, X: torch.Tensor, G: torch.Tensor, keep_losses: bool, rate: float = 0.0) -> None:
+    def _run_kernel(self, first: int, X: torch.Tensor, G: torch.Tensor, keep_losses: bool, rate: float = 0.0) -> None:
         """Writes the gradients of the nodes from `first` on, at their rows X (n, d), to G (n, d).
 
         If `rate` is positive, the rows also take a step with this learning rate, and G (d,) is scratch memory.
         """
-        hosted, count = self._hosted, X.shape[0]
+        context, count = self._context, X.shape[0]
         if self._samples_in_use is None:
-            self._samples_in_use = self._starts, self._next()
-        values = self._values if count == self._values.shape[0] else self._values[first : first + count]
-        finite = self._problem(self._samples_in_use, X, values, G, first, rate, exact=keep_losses)
-        if hosted.noise is not None:
+            self._samples_in_use = self._starts, self._draw_samples()
+        losses = self._loss_buffer if count == self._loss_buffer.shape[0] else self._loss_buffer[first : first + count]
+        all_finite = self._problem(self._samples_in_use, X, losses, G, first, rate, exact=keep_losses)
+        if context.noise is not None:
             for k, row in enumerate(G, first):
-                row.add_(hosted.noise(hosted.streams.of("noise", k), row))
+                row.add_(context.noise(context.streams.of("noise", k), row))
         self.gradient_evals += count
-        if not finite:
-            hosted.finiteness.mark_non_finite((~values.isfinite()).nonzero().flatten().add_(first).tolist())
+        if not all_finite:
+            context.finiteness.mark_non_finite((~losses.isfinite()).nonzero().flatten().add_(first).tolist())
         if keep_losses:
-            self._losses[first : first + count, 0] = values
+            self._losses[first : first + count, 0] = losses
             self._losses[first : first + count, 1] = 1.0
 
-    def _step(self, block: Block, G: torch.Tensor) -> None:
-        self._optimizer_step(block, self._hosted.layout.stacked_views(G))
+    def _step_block(self, block: Block, G: torch.Tensor) -> None:
+        self._clip_and_step(block, self._context.layout.stacked_views(G))
 
 
-def _plain_rate(block: Block) -> float | None:
+def _get_plain_sgd_rate(block: Block) -> float | None:
     """The learning rate of plain SGD on the whole row, x <- x - lr g; None for any other optimizer or setting."""
     optimizer, group = block.optimizer, block.optimizer.param_groups[0]
     if type(optimizer) is not torch.optim.SGD or len(optimizer.param_groups) > 1:
         return None
-    if len(group["params"]) != len(block.parameters) or not uses_only_options(optimizer, PLAIN_OPTIONS):
+    if len(group["params"]) != len(block.parameters) or not uses_only_options(optimizer, PLAIN_SGD_OPTIONS):
         return None
     return float(group["lr"])
 
 
-def _offsets(counts: Iterable[int]) -> torch.Tensor:
+def _counts_to_offsets(counts: Iterable[int]) -> torch.Tensor:
     """Cumulative sums, starting with 0."""
     return torch.tensor([0, *itertools.accumulate(counts)])
 
@@ -160,11 +163,11 @@ Data = tuple[torch.Tensor, torch.Tensor]
 Samples = tuple[torch.Tensor, torch.Tensor]
 """The samples of several nodes: position of each node's first one, (nodes + 1,), and the indices of all samples."""
 
-LINEAR = {Vector, Matrix, LogisticRegression, nn.Linear, nn.Flatten, nn.Sequential}
+LINEAR_MODULES = {Vector, Matrix, LogisticRegression, nn.Linear, nn.Flatten, nn.Sequential}
 """Modules that a linear model may consist of."""
 
 
-class Kind(NamedTuple):
+class LinearKernel(NamedTuple):
     """The loss, the type of model, and the machine code for both; shared by similar runs."""
 
     form: ClosedForm
@@ -172,7 +175,7 @@ class Kind(NamedTuple):
     code: Code
 
 
-class Problem:
+class LinearProblem:
     """Computes the losses and gradients of a linear model.
 
     Args:
@@ -182,18 +185,18 @@ class Problem:
         sparse: Whether the inputs are sparse.
     """
 
-    def __init__(self, kind: Kind, data: Data) -> None:
-        (form, readout, code), (inputs, targets) = kind, data
+    def __init__(self, kernel: LinearKernel, data: Data) -> None:
+        (form, readout, code), (inputs, targets) = kernel, data
         self.sparse = isinstance(inputs, SparseRows)
-        self._arguments = kind, data
-        self._arrays = *_arrays(inputs), targets.to(inputs.dtype).contiguous()
-        self._scratch = torch.empty(max(4 * readout.outputs, 2 * ROOM), dtype=inputs.dtype)
+        self._arguments = kernel, data
+        self._arrays = *_list_input_arrays(inputs), targets.to(inputs.dtype).contiguous()
+        self._scratch = torch.empty(max(4 * readout.outputs, 2 * CHUNK_OUTPUTS), dtype=inputs.dtype)
         self._non_finite = ctypes.c_int64()
         loss = LOSSES.index(form.loss)
         shape = math.prod(inputs.shape[1:]), int(readout.intercept), readout.outputs
-        self._about = *shape, loss, form.scale, form.delta, form.l2
-        self._data = [values.data_ptr() for values in self._arrays]
-        self._code, self._last = code, (ctypes.addressof(self._non_finite), self._scratch.data_ptr())
+        self._settings = *shape, loss, form.scale, form.delta, form.l2
+        self._data_pointers = [values.data_ptr() for values in self._arrays]
+        self._code, self._scratch_pointers = code, (ctypes.addressof(self._non_finite), self._scratch.data_ptr())
 
     def __call__(
         self,
@@ -219,55 +222,66 @@ class Problem:
         """
         starts, index = samples
         stride = rows.stride(0) if rows.dim() == 2 else 0
-        target = (0, exact, 0, 0)
+        output_arguments = (0, exact, 0, 0)
         if out is not None:
-            target = (1, exact, out.data_ptr(), out.stride(0) if out.dim() == 2 else 0)
-        where = starts.data_ptr() + 8 * first, index.data_ptr(), *self._data, rows.data_ptr(), stride, *target
-        self._code(losses.shape[0], *self._about, *where, rate, losses.data_ptr(), *self._last)
+            output_arguments = (1, exact, out.data_ptr(), out.stride(0) if out.dim() == 2 else 0)
+        buffers = (
+            starts.data_ptr() + 8 * first,
+            index.data_ptr(),
+            *self._data_pointers,
+            rows.data_ptr(),
+            stride,
+            *output_arguments,
+        )
+        self._code(losses.shape[0], *self._settings, *buffers, rate, losses.data_ptr(), *self._scratch_pointers)
         return not self._non_finite.value
 
-    def in_order(self, samples: torch.Tensor) -> tuple[Problem, torch.Tensor]:
+    def reorder_samples(self, samples: torch.Tensor) -> tuple[LinearProblem, torch.Tensor]:
         """The problem with a contiguous copy of these samples, which is faster to read, and their indices there."""
-        kind, (inputs, targets) = self._arguments
-        return Problem(kind, (inputs[samples], targets[samples])), torch.arange(len(samples))
+        kernel, (inputs, targets) = self._arguments
+        return LinearProblem(kernel, (inputs[samples], targets[samples])), torch.arange(len(samples))
 
 
-def linear_kind(recipe: NodeConfig, task: Any, train: Data) -> Kind | str:
+def find_linear_kernel(recipe: NodeConfig, task: Task, train: Data) -> LinearKernel | str:
     """The kind of problem that a run's nodes solve, or why it is not supported. Identical on every process."""
-    inputs, model = train[0], template(recipe)
+    inputs, model = train[0], build_template(recipe)
     name, dtype = type(model).__name__, str(inputs.dtype).removeprefix("torch.")
     if type(inputs) not in (torch.Tensor, SparseRows):
         return "the samples are not in memory"
     if inputs.device.type != "cpu":
         return "it runs on CPUs only"
-    if not inputs.is_floating_point() or (found := _linear(model, inputs)) is None:
+    if not inputs.is_floating_point() or (structure := _find_readout(model, inputs)) is None:
         return f"{name} is not a linear model of the inputs"
-    if (form := closed_form(task, found.outputs)) is None or not are_targets_of(
-        train[1], form, len(inputs), found.outputs
+    if (form := closed_form(task, structure.outputs)) is None or not are_valid_targets(
+        train[1], form, len(inputs), structure.outputs
     ):
         return f"{type(task).__name__} has no closed form for {name} and these targets"
-    if (code := _native(form, inputs).of(inputs.dtype)) is None:
+    if (code := _select_kernel(form, inputs).of(inputs.dtype)) is None:
         return f"machine code for {dtype} is not available"
-    kind = Kind(form, found, code)
-    return kind if _agrees(Problem(kind, train), model, task, train) else "its gradients differ from PyTorch's"
+    kernel = LinearKernel(form, structure, code)
+    return (
+        kernel
+        if _matches_autograd(LinearProblem(kernel, train), model, task, train)
+        else "its gradients differ from PyTorch's"
+    )
 
 
-def _arrays(inputs: torch.Tensor) -> Sequence[torch.Tensor]:
+def _list_input_arrays(inputs: torch.Tensor) -> Sequence[torch.Tensor]:
     """The arrays with the samples, as the machine code reads them."""
     if not isinstance(inputs, SparseRows):
         return (inputs.flatten(1).contiguous(),)
     matrix = inputs.matrix
-    begins, places = matrix.indptr.astype(np.int64), matrix.indices.astype(np.int32, copy=False)
-    return [torch.from_numpy(values) for values in (begins, places, matrix.data)]
+    indptr, indices = matrix.indptr.astype(np.int64), matrix.indices.astype(np.int32, copy=False)
+    return [torch.from_numpy(values) for values in (indptr, indices, matrix.data)]
 
 
-def _native(form: ClosedForm, inputs: torch.Tensor) -> Native:
+def _select_kernel(form: ClosedForm, inputs: torch.Tensor) -> Native:
     if isinstance(inputs, SparseRows):
         return sparse
     return dense.softmax if form.loss == "softmax" else dense.single
 
 
-def are_targets_of(targets: torch.Tensor, form: ClosedForm, samples: int, outputs: int) -> bool:
+def are_valid_targets(targets: torch.Tensor, form: ClosedForm, samples: int, outputs: int) -> bool:
     """Whether there is one target per sample, and for softmax a valid class."""
     if targets.numel() != samples:
         return False
@@ -276,26 +290,26 @@ def are_targets_of(targets: torch.Tensor, form: ClosedForm, samples: int, output
     return not targets.is_floating_point() and int(targets.min()) >= 0 and int(targets.max()) < outputs
 
 
-def _linear(model: nn.Module, inputs: torch.Tensor) -> Readout | None:
+def _find_readout(model: nn.Module, inputs: torch.Tensor) -> Readout | None:
     """The structure of a linear model; None for other models, and for those with subclassed modules."""
-    if any(type(module) not in LINEAR for module in model.modules()):
+    if any(type(module) not in LINEAR_MODULES for module in model.modules()):
         return None
     return readout(model, tuple(inputs.shape[1:]))
 
 
-def _agrees(problem: Problem, model: nn.Module, task: Any, train: Data) -> bool:
+def _matches_autograd(problem: LinearProblem, model: nn.Module, task: Task, train: Data) -> bool:
     """Whether the gradient equals PyTorch's at random parameters that give outputs around 1."""
     stream = generator(0, None, "closed form")
     with torch.no_grad():
         for p in trainable(model):
             p.copy_(torch.randn(p.shape, generator=stream, dtype=torch.float64))
-        size = float(model(train[0][:SAMPLES]).abs().max())
+        max_output = float(model(train[0][:TRIAL_SAMPLES]).abs().max())
         for p in trainable(model):
-            p.mul_(1.5 / max(size, 1e-6))  # on both sides of the kinks of losses
+            p.mul_(1.5 / max(max_output, 1e-6))  # on both sides of the kinks of losses
 
     def gradient(row: torch.Tensor, inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-        found = torch.empty_like(row).unsqueeze(0)
-        problem((torch.tensor([0, len(inputs)]), torch.arange(len(inputs))), row, row.new_empty(1), found)
-        return found[0]
+        G = torch.empty_like(row).unsqueeze(0)
+        problem((torch.tensor([0, len(inputs)]), torch.arange(len(inputs))), row, row.new_empty(1), G)
+        return G[0]
 
     return agrees_with_autograd(gradient, model, task, train)

@@ -5,10 +5,18 @@ The time is linear in the nonzero entries of a batch plus the length of a node's
 
 from __future__ import annotations
 
-from gossipsim.engines.closed.losses import LARGEST, LOGISTIC, begin_gradient, cross_entropy, descend, loss_of, penalty
+from gossipsim.engines.closed.losses import (
+    LOGISTIC,
+    MAX_FLOAT,
+    begin_gradient,
+    compute_loss_and_slope,
+    compute_penalty,
+    cross_entropy,
+    descend_gradient,
+)
 from gossipsim.native import Floats, Integers, ShortIntegers, native
 
-ROOM = 64
+CHUNK_OUTPUTS = 64
 """Number of outputs that are computed at a time."""
 
 
@@ -24,8 +32,8 @@ def sparse(
     l2: float,
     starts: Integers,
     samples: Integers,
-    begins: Integers,
-    places: ShortIntegers,
+    indptr: Integers,
+    indices: ShortIntegers,
     entries: Floats,
     targets: Floats,
     rows: Floats,
@@ -42,38 +50,40 @@ def sparse(
     """Linear models with any number of outputs; see :func:`~gossipsim.engines.closed.dense.single`.
 
     Args:
-        begins: Position of each sample's first entry.
-        places: Columns of the entries.
+        indptr: Position of each sample's first entry.
+        indices: Columns of the entries.
         entries: Values of the entries. Sample j has those from begins[j] to begins[j + 1] - 1.
     """
-    non_finite[0], at_once = 0, max(ROOM // classes, 1)
+    non_finite[0], chunk_size = 0, max(CHUNK_OUTPUTS // classes, 1)
     for i in range(nodes):
         x, g, first, last = i * stride, i * out_stride, starts[i], starts[i + 1]
         weight, total, size = scale / (last - first), 0.0, classes * (columns + intercept)
         begin_gradient(size if gradient else 0, l2, rows, x, out, g)
-        for s in range(first, last, at_once):
-            count = min(at_once, last - s)
+        for s in range(first, last, chunk_size):
+            count = min(chunk_size, last - s)
             for q in range(count):
-                _outputs(columns, classes, intercept, samples[s + q], begins, places, entries, rows, x, outputs, q)
+                _compute_outputs(
+                    columns, classes, intercept, samples[s + q], indptr, indices, entries, rows, x, outputs, q
+                )
             if classes == 1:
-                total += _singles(loss, samples, s, count, targets, weight, delta, exact, outputs)
+                total += _sum_scalar_losses(loss, samples, s, count, targets, weight, delta, exact, outputs)
             else:
                 for q in range(count):
                     total += cross_entropy(classes, outputs, q * classes, int(targets[samples[s + q]]), weight)
             for q in range(count if gradient else 0):
-                _add_gradient(columns, classes, intercept, samples[s + q], begins, places, entries, outputs, q, out, g)
-        losses[i] = weight * total + penalty(l2, size, rows, x)
-        descend(size if rate > 0 else 0, rate, rows, x, out, g)
-        non_finite[0] += not abs(losses[i]) <= LARGEST
+                _add_gradient(columns, classes, intercept, samples[s + q], indptr, indices, entries, outputs, q, out, g)
+        losses[i] = weight * total + compute_penalty(l2, size, rows, x)
+        descend_gradient(size if rate > 0 else 0, rate, rows, x, out, g)
+        non_finite[0] += not abs(losses[i]) <= MAX_FLOAT
 
 
-def _outputs(
+def _compute_outputs(
     columns: int,
     classes: int,
     intercept: int,
     sample: int,
-    begins: Integers,
-    places: ShortIntegers,
+    indptr: Integers,
+    indices: ShortIntegers,
     entries: Floats,
     rows: Floats,
     x: int,
@@ -83,12 +93,12 @@ def _outputs(
     """The outputs of the model for one sample."""
     for c in range(classes):
         w, z = x + c * columns, rows[x + classes * columns + c] if intercept else 0.0
-        for k in range(begins[sample], begins[sample + 1]):
-            z += entries[k] * rows[w + places[k]]
+        for k in range(indptr[sample], indptr[sample + 1]):
+            z += entries[k] * rows[w + indices[k]]
         outputs[q * classes + c] = z
 
 
-def _singles(
+def _sum_scalar_losses(
     loss: int,
     samples: Integers,
     first: int,
@@ -102,14 +112,14 @@ def _singles(
     """The sum of the losses. Replaces the outputs by their derivatives times `weight`."""
     total = 0.0
     for q in range(count):
-        outputs[ROOM + q] = targets[samples[first + q]]
+        outputs[CHUNK_OUTPUTS + q] = targets[samples[first + q]]
     if loss == LOGISTIC and not exact:  # constants at compile time allow vectorization
         for q in range(count):
-            value, slope = loss_of(LOGISTIC, outputs[q], outputs[ROOM + q], delta, 0)
+            value, slope = compute_loss_and_slope(LOGISTIC, outputs[q], outputs[CHUNK_OUTPUTS + q], delta, 0)
             outputs[q], total = weight * slope, total + value
         return total
     for q in range(count):
-        value, slope = loss_of(loss, outputs[q], outputs[ROOM + q], delta, exact)
+        value, slope = compute_loss_and_slope(loss, outputs[q], outputs[CHUNK_OUTPUTS + q], delta, exact)
         outputs[q], total = weight * slope, total + value
     return total
 
@@ -119,8 +129,8 @@ def _add_gradient(
     classes: int,
     intercept: int,
     sample: int,
-    begins: Integers,
-    places: ShortIntegers,
+    indptr: Integers,
+    indices: ShortIntegers,
     entries: Floats,
     slopes: Floats,
     q: int,
@@ -130,7 +140,7 @@ def _add_gradient(
     """Adds the gradient of one sample to `out`."""
     for c in range(classes):
         w, slope = g + c * columns, slopes[q * classes + c]
-        for k in range(begins[sample], begins[sample + 1]):
-            out[w + places[k]] += slope * entries[k]
+        for k in range(indptr[sample], indptr[sample + 1]):
+            out[w + indices[k]] += slope * entries[k]
         if intercept:
             out[g + classes * columns + c] += slope

@@ -10,16 +10,16 @@ Small networks whose layers follow one another become machine code:
 Other convolutional networks keep autograd, with the faster kernels of `convolutional`, `winograd` and `group_norm`.
 """
 
-from gossipsim.engines.fast.convolutional import ConvolutionalEngine, convolutional_obstacle
+from gossipsim.engines.fast.convolutional import ConvolutionalEngine, find_unsupported_kernel_reason
 from gossipsim.engines.fast.engine import CompiledEngine, CompiledLoopEngine
-from gossipsim.engines.fast.network import LARGEST_BATCH, CompiledModel, compile_model
+from gossipsim.engines.fast.network import MAX_COMPILED_BATCH, CompiledModel, compile_model
 
 __all__ = [
-    "LARGEST_BATCH",
+    "MAX_COMPILED_BATCH",
     "CompiledEngine",
     "CompiledLoopEngine",
     "CompiledModel",
     "ConvolutionalEngine",
     "compile_model",
-    "convolutional_obstacle",
+    "find_unsupported_kernel_reason",
 ]

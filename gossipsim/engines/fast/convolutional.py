@@ -18,17 +18,18 @@ from torch.overrides import TorchFunctionMode
 
 from gossipsim.engines.fast.group_norm import group_norm
 from gossipsim.engines.fast.layers import to_pair
-from gossipsim.engines.fast.winograd import winograd_applies, winograd_convolution
+from gossipsim.engines.fast.winograd import can_use_winograd, winograd_convolution
 from gossipsim.engines.layout import trainable
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig
-from gossipsim.engines.trials import RELU_ROUNDING, failed_trial, trial_batch, trial_model
+from gossipsim.engines.trials import RELU_TOLERANCE, build_trial_batch, build_trial_model, format_trial_error
+from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import seeded
 
-WIDE, TINY = 256, 16
-"""With at least WIDE input channels and at most TINY output pixels, a matrix product is faster than oneDNN."""
+MIN_WIDE_CHANNELS, MAX_TINY_PIXELS = 256, 16
+"""Bounds on the input channels and the output pixels within which a matrix product is faster than oneDNN."""
 
-ROUNDING = 1e-5
+LOSS_TOLERANCE = 1e-5
 """Allowed relative difference of the loss in a trial. Gradients differ more whenever rounding flips a ReLU."""
 
 
@@ -37,9 +38,9 @@ class ConvolutionalEngine(LoopEngine):
 
     name = "fast"
 
-    def _compute(self, k: int, function: Callable[..., Any], *arguments: Any) -> Any:
+    def _call_as_node(self, k: int, function: Callable[..., Any], *arguments: Any) -> Any:
         with FasterKernels():
-            return super()._compute(k, function, *arguments)
+            return super()._call_as_node(k, function, *arguments)
 
 
 class FasterKernels(TorchFunctionMode):
@@ -72,26 +73,38 @@ def _is_random(name: str) -> bool:
     return any(torch.Tag.nondeterministic_seeded in getattr(operation, overload).tags for overload in operation)
 
 
-def _is_channels_last(x: Any) -> bool:
+def _is_channels_last(x: object) -> bool:
     return isinstance(x, Tensor) and x.is_contiguous(memory_format=torch.channels_last) and not x.is_contiguous()
 
 
-def _convolution(
-    x: Tensor, weight: Tensor, bias: Any = None, stride: Any = 1, padding: Any = 0, dilation: Any = 1, groups: int = 1
+def _convolve_faster(
+    x: Tensor,
+    weight: Tensor,
+    bias: Tensor | None = None,
+    stride: Any = 1,
+    padding: Any = 0,
+    dilation: Any = 1,
+    groups: int = 1,
 ) -> Tensor:
     if weight.shape[2:] == (1, 1) and to_pair(stride) != (1, 1) and weight.shape[1] % 16:
         x = x.contiguous()  # in channels_last, torch 2.15 corrupts memory if such channels do not fill a register
     elif x.dim() == 4:
-        x, steps = x.contiguous(memory_format=torch.channels_last), to_pair(stride)
-        plain = groups == 1 and to_pair(dilation) == (1, 1) and not isinstance(padding, str)
-        if plain and x.shape[1] >= WIDE and x.shape[2:].numel() <= TINY * steps[0] * steps[1]:
-            return _as_product(x, weight, bias, steps, to_pair(padding))
-        if plain and steps == to_pair(padding) == (1, 1) and winograd_applies(x, weight):
+        x, strides = x.contiguous(memory_format=torch.channels_last), to_pair(stride)
+        is_plain = groups == 1 and to_pair(dilation) == (1, 1) and not isinstance(padding, str)
+        if (
+            is_plain
+            and x.shape[1] >= MIN_WIDE_CHANNELS
+            and x.shape[2:].numel() <= MAX_TINY_PIXELS * strides[0] * strides[1]
+        ):
+            return _convolve_by_matmul(x, weight, bias, strides, to_pair(padding))
+        if is_plain and strides == to_pair(padding) == (1, 1) and can_use_winograd(x, weight):
             return winograd_convolution(x, weight, bias)
     return functional.conv2d(x, weight, bias, stride, padding, dilation, groups)
 
 
-def _as_product(x: Tensor, weight: Tensor, bias: Any, stride: tuple[int, ...], padding: tuple[int, ...]) -> Tensor:
+def _convolve_by_matmul(
+    x: Tensor, weight: Tensor, bias: Tensor | None, stride: tuple[int, ...], padding: tuple[int, ...]
+) -> Tensor:
     """Patches have the order of the weights, which are larger than they are and therefore stay in place."""
     if torch.is_autocast_enabled("cpu"):
         x = x.to(torch.get_autocast_dtype("cpu"))
@@ -103,7 +116,7 @@ def _as_product(x: Tensor, weight: Tensor, bias: Any, stride: tuple[int, ...], p
     return y.permute(2, 3, 0, 1).contiguous(memory_format=torch.channels_last)
 
 
-def _view(x: Tensor, *shape: Any, **options: Any) -> Tensor:
+def _view_or_copy(x: Tensor, *shape: Any, **options: Any) -> Tensor:
     """Models expect that they can flatten images with `view`."""
     try:
         return x.view(*shape, **options)
@@ -111,25 +124,25 @@ def _view(x: Tensor, *shape: Any, **options: Any) -> Tensor:
         return x.contiguous().view(*shape, **options)
 
 
-def _dropout(x: Tensor, p: float, training: bool, inplace: bool) -> Tensor:
+def _apply_dropout(x: Tensor, p: float, training: bool, inplace: bool) -> Tensor:
     """Random numbers are assigned in the order of memory, which must be that of the loop."""
     return functional.dropout(x.contiguous() if p and training and not inplace else x, p, training, inplace)
 
 
 _REPLACEMENTS: dict[Any, Callable[..., Tensor]] = {
-    functional.conv2d: _convolution,
+    functional.conv2d: _convolve_faster,
     functional.conv_transpose2d: lambda x, *more, **options: torch.conv_transpose2d(x.contiguous(), *more, **options),
     functional.group_norm: group_norm,
-    functional.dropout: _dropout,
-    Tensor.view: _view,
+    functional.dropout: _apply_dropout,
+    Tensor.view: _view_or_copy,
 }
 
 
-def convolutional_obstacle(recipe: NodeConfig, task: Any, train: tuple[Tensor, Tensor]) -> str | None:
+def find_unsupported_kernel_reason(recipe: NodeConfig, task: Task, train: tuple[Tensor, Tensor]) -> str | None:
     """Why the faster kernels do not apply to a run, or None; the same on every process."""
 
-    def differentiate(context: AbstractContextManager[Any]) -> tuple[Tensor, Tensor]:
-        model, (inputs, targets) = trial_model(recipe), trial_batch(recipe, task, train)
+    def differentiate(context: AbstractContextManager[object]) -> tuple[Tensor, Tensor]:
+        model, (inputs, targets) = build_trial_model(recipe), build_trial_batch(recipe, task, train)
         with seeded(0, None, "trial"):
             with context:
                 loss = (recipe.loss or task.loss_fn)(model(inputs), targets)
@@ -140,8 +153,8 @@ def convolutional_obstacle(recipe: NodeConfig, task: Any, train: tuple[Tensor, T
     try:
         (expected_loss, expected), (loss, gradient) = differentiate(nullcontext()), differentiate(kernels)
     except Exception as error:  # from custom code; if it is a bug, the loop will raise it with its location
-        return failed_trial(error)
-    if kernels.reordered is not None or not torch.isclose(loss, expected_loss, rtol=ROUNDING):
+        return format_trial_error(error)
+    if kernels.reordered is not None or not torch.isclose(loss, expected_loss, rtol=LOSS_TOLERANCE):
         return f"{kernels.reordered or 'its loss'} depends on the memory format"
-    differs = gradient.sub_(expected).norm() > RELU_ROUNDING * expected.norm()
+    differs = gradient.sub_(expected).norm() > RELU_TOLERANCE * expected.norm()
     return "its gradient depends on the memory format" if differs else None

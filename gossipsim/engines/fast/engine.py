@@ -11,13 +11,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gossipsim.engines.accumulation import Term
+from gossipsim.engines.accumulation import LossTerm
 from gossipsim.engines.base import EngineContext, is_finite
-from gossipsim.engines.fast.network import LARGEST_BATCH, CompiledModel, contiguous_rows
-from gossipsim.engines.fast.tape import GRADIENT, ROW, Call, program_of
-from gossipsim.engines.layout import RowLayout, padded, zero_rows
+from gossipsim.engines.fast.network import MAX_COMPILED_BATCH, CompiledModel, make_rows_contiguous
+from gossipsim.engines.fast.tape import GRADIENT, ROW, Call, calls_to_program
+from gossipsim.engines.layout import RowLayout, allocate_zero_rows, padded
 from gossipsim.engines.loop import LoopEngine
-from gossipsim.engines.node import Blame
+from gossipsim.engines.node import AttachNodeId
 from gossipsim.engines.stacked.engine import (
     BLOCK_BYTES,
     UNEQUAL_BATCHES,
@@ -25,7 +25,7 @@ from gossipsim.engines.stacked.engine import (
     Block,
     StackedEngine,
     describe_batch,
-    equal_blocks,
+    split_into_blocks,
 )
 from gossipsim.engines.stacked.tensor import Unstackable
 from gossipsim.engines.structure import ModelWatch, describe_structure
@@ -40,14 +40,18 @@ class CompiledEngine(StackedEngine):
     name = "fast"
     settled = True
 
-    def __init__(self, hosted: EngineContext, network: CompiledModel) -> None:
-        node = hosted.X[:1].nbytes + int(hosted.batches.sizes.max()) * hosted.train[0][:1].nbytes
-        super().__init__(hosted, exactly=True, division=equal_blocks(hosted.batches.sizes, BLOCK_BYTES["cpu"] // node))
-        self._network, self._gradient = network, torch.empty_like(hosted.X[0])
+    def __init__(self, context: EngineContext, network: CompiledModel) -> None:
+        node_bytes = context.X[:1].nbytes + int(context.batches.sizes.max()) * context.train[0][:1].nbytes
+        super().__init__(
+            context,
+            bitwise=True,
+            block_ranges=split_into_blocks(context.batches.sizes, BLOCK_BYTES["cpu"] // node_bytes),
+        )
+        self._network, self._gradient = network, torch.empty_like(context.X[0])
         self._steps: list[CompiledStep] = []
         if type(self.optimizers[0]) in KERNEL_OPTIONS:
-            self._steps = [CompiledStep(block, hosted.layout, hosted.X[block.slice]) for block in self.blocks]
-            self._step_alone = program_of(self._steps[0].calls, hosted.X.dtype)
+            self._steps = [CompiledStep(block, context.layout, context.X[block.slice]) for block in self.blocks]
+            self._step_program = calls_to_program(self._steps[0].calls, context.X.dtype)
 
     def describe_batches(self) -> Tensor:
         checksums = [
@@ -55,50 +59,54 @@ class CompiledEngine(StackedEngine):
             for block in self.blocks
             for batch in self.draw_batches(block)
         ]
-        return torch.from_numpy(np.column_stack([self._hosted.batches.sizes, checksums])).double()
+        return torch.from_numpy(np.column_stack([self._context.batches.sizes, checksums])).double()
 
     def step(self, rows: Sequence[int], G: Tensor) -> None:
-        if not (self._steps and supported(self.optimizers[0])):
+        if not (self._steps and has_step_kernel(self.optimizers[0])):
             super().step(rows, G)
             return
-        self._require_all(rows)
+        self._require_all_nodes(rows)
         for block, step in zip(self.blocks, self._steps, strict=True):
-            self._step_block(step, contiguous_rows(G[block.slice].to(self._gradient)))
+            self._step_block(step, make_rows_contiguous(G[block.slice].to(self._gradient)))
 
     def descend(self, rows: Sequence[int], keep_losses: bool) -> None:
-        self._require_all(rows)
-        for number, block in enumerate(self.blocks):
-            step = self._steps[number] if self._steps and supported(block.optimizer) else None
-            if step is not None and self._hosted.noise is None:
+        self._require_all_nodes(rows)
+        for index, block in enumerate(self.blocks):
+            step = self._steps[index] if self._steps and has_step_kernel(block.optimizer) else None
+            if step is not None and self._context.noise is None:
                 self._backpropagate(block, step.begin() | {"gradient": self._gradient}, keep_losses, step.calls)
             else:
                 G = padded((len(block.rows), len(self._gradient)), self._gradient)
                 self._write_gradients(block, None, G, keep_losses)
-                self._step_block(step, G) if step else self._optimizer_step(block, self._directions(block, G))
+                self._step_block(step, G) if step else self._clip_and_step(block, self._split_gradients(block, G))
             self._forget_batch(block)
 
-    def objectives(self, row: Tensor, shards: Sequence[Tensor], most: int) -> Tensor | None:
+    def objectives(self, row: Tensor, shards: Sequence[Tensor], max_samples: int) -> Tensor | None:
         if (form := self._network.form) is None:
             return None
         lengths, totals = np.array([len(shard) for shard in shards]), torch.zeros(len(shards), dtype=torch.float64)
-        for rows in equal_blocks(lengths, most // int(lengths.max())):
-            for index in torch.split(torch.stack([shards[k] for k in rows]), most, dim=1):
+        for rows in split_into_blocks(lengths, max_samples // int(lengths.max())):
+            for index in torch.split(torch.stack([shards[k] for k in rows]), max_samples, dim=1):
                 share = index.shape[1] / lengths[rows.start]
-                totals[rows.start : rows.stop] += self._network.losses(row, *self._samples(index)).double() * share
+                totals[rows.start : rows.stop] += (
+                    self._network.losses(row, *self._gather_samples(index)).double() * share
+                )
         return totals + form.l2 / 2 * row.double().square().sum() if form.l2 else totals
 
     def _step_block(self, step: CompiledStep, G: Tensor) -> None:
-        self._step_alone.run(len(G), step.begin() | {"gradient": G})
+        self._step_program.run(len(G), step.begin() | {"gradient": G})
 
-    def _write_gradients(self, block: Block, at: Tensor | None, rows: Tensor, keep_losses: bool) -> None:
-        X = self._hosted.X if at is None else at
+    def _write_gradients(self, block: Block, points: Tensor | None, rows: Tensor, keep_losses: bool) -> None:
+        X = self._context.X if points is None else points
         self._backpropagate(block, {"row": X[block.slice], "gradient": rows}, keep_losses)
         self._add_noise(block, rows)
 
     def _backpropagate(
-        self, block: Block, tensors: Mapping[str, Tensor], keep_losses: bool, then: tuple[Call, ...] = ()
+        self, block: Block, tensors: Mapping[str, Tensor], keep_losses: bool, followup_calls: tuple[Call, ...] = ()
     ) -> None:
-        losses = _backpropagate(self._network, self._hosted, block.rows, tensors, self._batch(block), then)
+        losses = _backpropagate_nodes(
+            self._network, self._context, block.rows, tensors, self._get_batch(block), followup_calls
+        )
         self.gradient_evals += len(block.rows)
         if not is_finite([losses]):
             self._mark_non_finite(block, [losses])
@@ -119,12 +127,12 @@ class CompiledLoopEngine(LoopEngine):
 
     name = "fast"
 
-    def __init__(self, hosted: EngineContext, network: CompiledModel) -> None:
-        super().__init__(hosted)
+    def __init__(self, context: EngineContext, network: CompiledModel) -> None:
+        super().__init__(context)
         self._network, self._watches = network, [ModelWatch(node.model) for node in self._nodes]
         self._models = [node.model for node in self._nodes]
-        if hosted.recipe.init == "independent":
-            structure = describe_structure(hosted.recipe.initial_model(0))
+        if context.recipe.init == "independent":
+            structure = describe_structure(context.recipe.initial_model(0))
             if any(describe_structure(model) != structure for model in self._models):
                 raise Unstackable(UNEQUAL_MODELS)
 
@@ -136,44 +144,44 @@ class CompiledLoopEngine(LoopEngine):
             return False
         if self._nodes[k].model is not self._models[k] or self._watches[k].has_changed():
             self.autograd_reason = "the model of a node has changed"
-        elif self._hosted.augment.custom and not self._network.accepts_batch(inputs, targets):
+        elif self._context.augment.custom and not self._network.accepts_batch(inputs, targets):
             self.autograd_reason = UNEQUAL_BATCHES
         else:
-            return len(inputs) <= LARGEST_BATCH
+            return len(inputs) <= MAX_COMPILED_BATCH
         return False
 
-    def _terms(self, k: int) -> Iterator[Term]:
-        node, hosted = self._nodes[k], self._hosted
+    def _compute_loss_terms(self, k: int) -> Iterator[LossTerm]:
+        node, context = self._nodes[k], self._context
         if node.batch is None:
-            node.batch = hosted.samples(hosted.batches.next(k), k)
+            node.batch = context.load_batch(context.batches.next(k), k)
         inputs, targets = node.batch
         if not self._can_use_network(k, inputs, targets):
-            yield from super()._terms(k)
+            yield from super()._compute_loss_terms(k)
             return
-        row = node.parameters[0].detach().as_strided((hosted.layout.d,), (1,))
+        row = node.parameters[0].detach().as_strided((context.layout.d,), (1,))
         tensors = {"row": row, "gradient": torch.empty_like(row)}
-        (loss,) = _backpropagate(self._network, hosted, [k], tensors, (inputs[None], targets[None]))
-        yield Term(node.parameters, hosted.layout.views(tensors["gradient"]), loss)
+        (loss,) = _backpropagate_nodes(self._network, context, [k], tensors, (inputs[None], targets[None]))
+        yield LossTerm(node.parameters, context.layout.views(tensors["gradient"]), loss)
 
 
-def _backpropagate(
+def _backpropagate_nodes(
     network: CompiledModel,
-    hosted: EngineContext,
+    context: EngineContext,
     rows: Sequence[int],
     tensors: Mapping[str, Tensor],
     batch: tuple[Tensor, Tensor],
-    then: tuple[Call, ...] = (),
+    followup_calls: tuple[Call, ...] = (),
 ) -> Tensor:
     """:meth:`CompiledModel.backpropagate` with the task's loss and the random streams of some hosted nodes."""
 
     def stream(k: int) -> torch.Generator:
-        return hosted.streams.of("model", rows[k])
+        return context.streams.of("model", rows[k])
 
     def loss(k: int, outputs: Tensor, targets: Tensor) -> Tensor:
-        with Blame(hosted.ids[rows[k]]), hosted.recipe.drawing(stream(k)):
-            return hosted.loss_fn(outputs, targets)
+        with AttachNodeId(context.ids[rows[k]]), context.recipe.drawing(stream(k)):
+            return context.loss_fn(outputs, targets)
 
-    return network.backpropagate(tensors, batch, stream, loss, then)
+    return network.backpropagate(tensors, batch, stream, loss, followup_calls)
 
 
 # Steps of SGD, Adam and AdamW as machine code: one pass over a node's parameters, while its gradient is in the cache.
@@ -188,12 +196,12 @@ KERNEL_OPTIONS: dict[type, frozenset[str]] = {
 }
 """The optimizers that have a kernel, and the options that it implements."""
 
-SETTINGS = 8
+SETTINGS_PER_PARAMETER = 8
 """Numbers that describe the step of one parameter."""
 
 
 class CompiledStep:
-    """The step of a block's optimizer, which must be :func:`supported`.
+    """The step of a block's optimizer, which must be :func:`has_step_kernel`.
 
     Attributes:
         calls: One call per parameter.
@@ -202,41 +210,52 @@ class CompiledStep:
     def __init__(self, block: Block, layout: RowLayout, X: Tensor) -> None:
         self._block, self._layout, self._X = block, layout, X
         self._is_sgd = type(block.optimizer) is torch.optim.SGD
-        groups = {id(p): number for number, group in enumerate(block.optimizer.param_groups) for p in group["params"]}
-        self._groups = {place: groups[id(p)] for place, p in enumerate(block.parameters) if id(p) in groups}
-        self._settings = X.new_zeros(len(block.parameters) * SETTINGS)
+        groups = {
+            id(p): group_index
+            for group_index, group in enumerate(block.optimizer.param_groups)
+            for p in group["params"]
+        }
+        self._groups = {index: groups[id(p)] for index, p in enumerate(block.parameters) if id(p) in groups}
+        self._settings = X.new_zeros(len(block.parameters) * SETTINGS_PER_PARAMETER)
         self._state: dict[str, tuple[Tensor, list[Tensor]]] = {}
         kernel, state = (sgd, ["momentum_buffer"]) if self._is_sgd else (adam, ["exp_avg", "exp_avg_sq"])
         rows = [ROW, GRADIENT, *map(Address, state)]
         self.calls: tuple[Call, ...] = tuple(
-            (kernel, s.stop - s.start, Address("settings", place * SETTINGS), *(each + s.start for each in rows))
-            for place, s in enumerate(layout.slices)
-            if place in self._groups
+            (
+                kernel,
+                s.stop - s.start,
+                Address("settings", index * SETTINGS_PER_PARAMETER),
+                *(address + s.start for address in rows),
+            )
+            for index, s in enumerate(layout.slices)
+            if index in self._groups
         )
 
     def begin(self) -> dict[str, Tensor]:
         """Counts a step, and returns the tensors that the calls need besides the gradient."""
-        settings = self._settings.numpy().reshape(-1, SETTINGS)
-        for place, number in self._groups.items():
-            values = (self._sgd if self._is_sgd else self._adam)(place, self._block.optimizer.param_groups[number])
-            settings[place, : len(values)] = values
-        unused = {"momentum_buffer": self._X}
+        settings = self._settings.numpy().reshape(-1, SETTINGS_PER_PARAMETER)
+        for index, group_index in self._groups.items():
+            values = (self._prepare_sgd if self._is_sgd else self._prepare_adam)(
+                index, self._block.optimizer.param_groups[group_index]
+            )
+            settings[index, : len(values)] = values
+        placeholders = {"momentum_buffer": self._X}
         return (
-            unused
+            placeholders
             | {name: rows for name, (rows, _) in self._state.items()}
             | {"row": self._X, "settings": self._settings}
         )
 
-    def _sgd(self, place: int, group: dict[str, Any]) -> list[float]:
+    def _prepare_sgd(self, index: int, group: dict[str, Any]) -> list[float]:
         if group["momentum"]:
-            self._bind(place, "momentum_buffer")
+            self._bind_state(index, "momentum_buffer")
         return [-group["lr"], group["weight_decay"], group["momentum"], group["nesterov"]]
 
-    def _adam(self, place: int, group: dict[str, Any]) -> list[float]:
-        state = self._block.optimizer.state[self._block.parameters[place]]
+    def _prepare_adam(self, index: int, group: dict[str, Any]) -> list[float]:
+        state = self._block.optimizer.state[self._block.parameters[index]]
         step = state.setdefault("step", torch.tensor(0.0)).add_(1).item()
-        self._bind(place, "exp_avg")
-        self._bind(place, "exp_avg_sq")
+        self._bind_state(index, "exp_avg")
+        self._bind_state(index, "exp_avg_sq")
         lr, decay, (beta1, beta2) = group["lr"], group["weight_decay"], group["betas"]
         decays = [0, 1 - lr * decay] if group["decoupled_weight_decay"] else [decay, 1]
         return [
@@ -249,17 +268,17 @@ class CompiledStep:
             group["eps"],
         ]
 
-    def _bind(self, place: int, name: str) -> None:
+    def _bind_state(self, index: int, name: str) -> None:
         """Makes an entry of the optimizer's state a view into rows like X."""
         if name not in self._state:
-            rows = zero_rows(len(self._X), self._layout.d, self._X.dtype, self._X.device)
+            rows = allocate_zero_rows(len(self._X), self._layout.d, self._X.dtype, self._X.device)
             self._state[name] = rows, self._layout.stacked_views(rows)
-        state, view = self._block.optimizer.state[self._block.parameters[place]], self._state[name][1][place]
-        if (kept := state.get(name)) is not view:  # before the first step, or from a checkpoint
-            state[name] = view.zero_() if kept is None else view.copy_(kept)
+        state, view = self._block.optimizer.state[self._block.parameters[index]], self._state[name][1][index]
+        if (previous := state.get(name)) is not view:  # before the first step, or from a checkpoint
+            state[name] = view.zero_() if previous is None else view.copy_(previous)
 
 
-def supported(optimizer: torch.optim.Optimizer) -> bool:
+def has_step_kernel(optimizer: torch.optim.Optimizer) -> bool:
     """Whether a kernel takes this optimizer's next step. A scheduler can change any option between steps."""
     options = KERNEL_OPTIONS.get(type(optimizer))
     return options is not None and uses_only_options(optimizer, options)

@@ -27,8 +27,10 @@ def group_norm(x: Tensor, groups: int, weight: Tensor | None, bias: Tensor | Non
     dtype, channels = torch.float32 if x.dtype == torch.bfloat16 else x.dtype, x.shape[1]
     scale = torch.ones(channels, dtype=dtype) if weight is None else weight.contiguous()
     shift = torch.zeros(channels, dtype=dtype) if bias is None else bias.contiguous()
-    valid = scale.shape == shift.shape == (channels,) and scale.dtype == shift.dtype == dtype and channels % groups == 0
-    if x.dim() != 4 or not valid or forward.of(dtype) is None or channels % vector_width(dtype):
+    is_valid = (
+        scale.shape == shift.shape == (channels,) and scale.dtype == shift.dtype == dtype and channels % groups == 0
+    )
+    if x.dim() != 4 or not is_valid or forward.of(dtype) is None or channels % vector_width(dtype):
         return functional.group_norm(x.contiguous(), groups, weight, bias, eps)
     y: Tensor = _GroupNorm.apply(x.contiguous(memory_format=torch.channels_last), scale, shift, groups, eps)
     return y
@@ -41,7 +43,7 @@ class _GroupNorm(torch.autograd.Function):
         y, moments = torch.empty_like(x), weight.new_empty(images, 2, channels)
         ctx.sizes = images, height * width, channels, channels // groups, x.dtype == torch.bfloat16
         ctx.save_for_backward(x, weight, moments)
-        _run(forward, (*ctx.sizes, eps), weight, bias, x, y, moments)
+        _run_kernel(forward, (*ctx.sizes, eps), weight, bias, x, y, moments)
         return y
 
     @staticmethod
@@ -49,14 +51,16 @@ class _GroupNorm(torch.autograd.Function):
     def backward(ctx: Any, dy: Tensor) -> Any:
         x, weight, moments = ctx.saved_tensors
         dx, sums = torch.empty_like(x), weight.new_zeros(4, len(weight))
-        _run(backward, ctx.sizes, weight, x, dy.contiguous(memory_format=torch.channels_last), dx, moments, *sums)
+        _run_kernel(
+            backward, ctx.sizes, weight, x, dy.contiguous(memory_format=torch.channels_last), dx, moments, *sums
+        )
         return dx, sums[0], sums[1], None, None
 
 
-def _run(kernel: Native, numbers: tuple[float, ...], *tensors: Tensor) -> None:
+def _run_kernel(kernel: Native, scalars: tuple[float, ...], *tensors: Tensor) -> None:
     code = kernel.of(tensors[0].dtype)
     assert code is not None
-    code(*numbers, *(tensor.data_ptr() for tensor in tensors))
+    code(*scalars, *(tensor.data_ptr() for tensor in tensors))
 
 
 @native()
@@ -80,22 +84,22 @@ def forward(
         for c in range(0, channels, WIDTH):
             sum_ = broadcast(x, 0)
             for p in range(pixels):
-                sum_ += _read(x, first + p * channels + c, half)
+                sum_ += _load_vector(x, first + p * channels + c, half)
             store(means, c, sum_)
         _average_groups(means, channels, group, pixels)
         for c in range(0, channels, WIDTH):
             sum_ = broadcast(x, 0)
             for p in range(pixels):
-                deviation = _read(x, first + p * channels + c, half) - load(means, c)
+                deviation = _load_vector(x, first + p * channels + c, half) - load(means, c)
                 sum_ += deviation * deviation
             store(scales, c, sum_)
         _average_groups(scales, channels, group, pixels)
         for c in range(channels):
             scales[c] = 1 / math.sqrt(scales[c] + eps)
-        for at in range(first, first + pixels * channels, channels):
+        for offset in range(first, first + pixels * channels, channels):
             for c in range(0, channels, WIDTH):
-                normal = (_read(x, at + c, half) - load(means, c)) * load(scales, c)
-                _write(y, at + c, half, normal * load(weight, c) + load(bias, c))
+                normal = (_load_vector(x, offset + c, half) - load(means, c)) * load(scales, c)
+                _store_vector(y, offset + c, half, normal * load(weight, c) + load(bias, c))
 
 
 @native()
@@ -122,18 +126,23 @@ def backward(
         for c in range(0, channels, WIDTH):
             a = b = broadcast(x, 0)
             for p in range(pixels):
-                slope = _read(dy, first + p * channels + c, half)
-                a, b = a + slope, b + slope * (_read(x, first + p * channels + c, half) - load(means, c))
+                slope = _load_vector(dy, first + p * channels + c, half)
+                a, b = a + slope, b + slope * (_load_vector(x, first + p * channels + c, half) - load(means, c))
             store(dbias, c, load(dbias, c) + a)
             store(dweight, c, load(dweight, c) + b * load(scales, c))
             store(A, c, a * load(weight, c))
             store(B, c, b * load(weight, c) * load(scales, c) * load(scales, c))
         _average_groups(A, channels, group, pixels)
         _average_groups(B, channels, group, pixels)
-        for at in range(first, first + pixels * channels, channels):
+        for offset in range(first, first + pixels * channels, channels):
             for c in range(0, channels, WIDTH):
-                common = load(A, c) + (_read(x, at + c, half) - load(means, c)) * load(B, c)
-                _write(dx, at + c, half, load(scales, c) * (load(weight, c) * _read(dy, at + c, half) - common))
+                common = load(A, c) + (_load_vector(x, offset + c, half) - load(means, c)) * load(B, c)
+                _store_vector(
+                    dx,
+                    offset + c,
+                    half,
+                    load(scales, c) * (load(weight, c) * _load_vector(dy, offset + c, half) - common),
+                )
 
 
 def _average_groups(sums: Floats, channels: int, group: int, pixels: int) -> None:
@@ -146,12 +155,12 @@ def _average_groups(sums: Floats, channels: int, group: int, pixels: int) -> Non
             sums[c] = sum_ / (group * pixels)
 
 
-def _read(x: Floats, at: int, half: int) -> Vector:
-    return load_bf16(x, at) if half else load(x, at)
+def _load_vector(x: Floats, offset: int, half: int) -> Vector:
+    return load_bf16(x, offset) if half else load(x, offset)
 
 
-def _write(x: Floats, at: int, half: int, vector: Vector) -> None:
+def _store_vector(x: Floats, offset: int, half: int, vector: Vector) -> None:
     if half:
-        store_bf16(x, at, vector)
+        store_bf16(x, offset, vector)
     else:
-        store(x, at, vector)
+        store(x, offset, vector)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 
-from gossipsim.engines.closed.losses import cross_entropy, exponential, loss_of, penalty
+from gossipsim.engines.closed.losses import compute_loss_and_slope, compute_penalty, cross_entropy, exp_nonpositive
 from gossipsim.native import LANES, Floats, ShortIntegers, native
 from gossipsim.native.intrinsics import (
     WIDTH,
@@ -66,16 +66,16 @@ def product(
         for i in range(0, rows, 8 if last - first == 1 else 4):
             j = first
             while last - j == 3 or last - j > 4:
-                _tile(4, 3, i, j, rows, inner, A, B, C, start, bias)
+                _multiply_tile(4, 3, i, j, rows, inner, A, B, C, start, bias)
                 j += 3
             while last - j >= 2:
-                _tile(4, 2, i, j, rows, inner, A, B, C, start, bias)
+                _multiply_tile(4, 2, i, j, rows, inner, A, B, C, start, bias)
                 j += 2
             if j < last:
-                _tile(8, 1, i, j, rows, inner, A, B, C, start, bias)
+                _multiply_tile(8, 1, i, j, rows, inner, A, B, C, start, bias)
 
 
-def _tile(
+def _multiply_tile(
     height: int,
     width: int,
     i: int,
@@ -106,10 +106,10 @@ def _tile(
         if i + r < rows:
             out = moved(C[0], C[1][i + r])
             for c in range(width):
-                sum_, at = sums[r * width + c], C[2][j + c]
+                sum_, offset = sums[r * width + c], C[2][j + c]
                 if start != ZERO:
-                    sum_ += broadcast(bias, bias[i + r]) if start == BIAS else load(out, at)
-                store(out, at, sum_)
+                    sum_ += broadcast(bias, bias[i + r]) if start == BIAS else load(out, offset)
+                store(out, offset, sum_)
 
 
 @native()
@@ -175,7 +175,7 @@ def multiply(count: int, factors: Floats, x: Floats, out: Floats) -> None:
 @native(contracts=True)
 def tanh(count: int, x: Floats, out: Floats, derivatives: Floats) -> None:
     for k in range(count):
-        e = exponential(-2 * abs(x[k]))
+        e = exp_nonpositive(-2 * abs(x[k]))
         y = math.copysign((1 - e) / (1 + e), x[k])
         out[k], derivatives[k] = y, 1 - y * y
 
@@ -183,19 +183,19 @@ def tanh(count: int, x: Floats, out: Floats, derivatives: Floats) -> None:
 @native(contracts=True)
 def sigmoid(count: int, x: Floats, out: Floats, derivatives: Floats) -> None:
     for k in range(count):
-        y = _sigmoid(x[k])
+        y = _compute_sigmoid(x[k])
         out[k], derivatives[k] = y, y * (1 - y)
 
 
 @native(contracts=True)
 def silu(count: int, x: Floats, out: Floats, derivatives: Floats) -> None:
     for k in range(count):
-        gate = _sigmoid(x[k])
+        gate = _compute_sigmoid(x[k])
         out[k], derivatives[k] = x[k] * gate, gate * (1 + x[k] * (1 - gate))
 
 
-def _sigmoid(x: float) -> float:
-    e = exponential(-abs(x))
+def _compute_sigmoid(x: float) -> float:
+    e = exp_nonpositive(-abs(x))
     return (1 if x > 0 else e) / (1 + e)
 
 
@@ -203,7 +203,7 @@ def _sigmoid(x: float) -> float:
 def gelu(count: int, x: Floats, out: Floats, derivatives: Floats) -> None:
     """In float32 the normal distribution is Hastings' polynomial, which vectorizes; its error is below 1e-7."""
     for k in range(count):
-        density = exponential(-0.5 * x[k] * x[k]) / math.sqrt(2 * math.pi)
+        density = exp_nonpositive(-0.5 * x[k] * x[k]) / math.sqrt(2 * math.pi)
         if LANES == 8:
             t = 1 / (1 + 0.2316419 * abs(x[k]))
             tail = t * (0.31938153 + t * (-0.356563782 + t * (1.781477937 + t * (-1.821255978 + t * 1.330274429))))
@@ -238,9 +238,9 @@ def unpool(
     for k in range(count):
         slope, winner = load(dy, k * WIDTH), load(winners, k * WIDTH)
         for j in range(size):
-            at, miss = windows[k * size + j], winner - broadcast(dx, j)
+            offset, miss = windows[k * size + j], winner - broadcast(dx, j)
             share = slope * broadcast(dx, 1 / size) if mean else where_above(miss * miss, zero, zero, slope)
-            store(dx, at, load(dx, at) + share if adds else share)
+            store(dx, offset, load(dx, offset) + share if adds else share)
 
 
 # Normalization. Set k consists of the vectors at starts[k] + members[j], for j < size.
@@ -284,8 +284,8 @@ def normalize_backward(
             slope = load(dy, starts[k] + members[j]) * share
             mean, along = mean + slope, along + slope * load(y, starts[k] + members[j])
         for j in range(size):
-            at = starts[k] + members[j]
-            store(dy, at, load(scales, k * WIDTH) * (load(dy, at) - mean - load(y, at) * along))
+            offset = starts[k] + members[j]
+            store(dy, offset, load(scales, k * WIDTH) * (load(dy, offset) - mean - load(y, offset) * along))
 
 
 @native()
@@ -295,8 +295,12 @@ def scale_channels(
     """out = weight x, plus the bias if it `shifts`, for vectors x (pixels, channels)."""
     for p in range(pixels):
         for c in range(channels):
-            at = (p * channels + c) * WIDTH
-            store(out, at, multiply_add(broadcast(x, weight[c]), load(x, at), broadcast(x, bias[c] if shifts else 0)))
+            offset = (p * channels + c) * WIDTH
+            store(
+                out,
+                offset,
+                multiply_add(broadcast(x, weight[c]), load(x, offset), broadcast(x, bias[c] if shifts else 0)),
+            )
 
 
 # Losses
@@ -312,8 +316,8 @@ def loss_and_slopes(
         if classes > 1:
             sum_ += cross_entropy(classes, outputs, s * classes, int(targets[s]), weight)
         else:
-            own, slope = loss_of(loss, outputs[s], targets[s], delta, 1)
-            sum_ += own
+            sample_loss, slope = compute_loss_and_slope(loss, outputs[s], targets[s], delta, 1)
+            sum_ += sample_loss
             outputs[s] = weight * slope
     value[0] = weight * sum_
 
@@ -321,6 +325,6 @@ def loss_and_slopes(
 @native(contracts=True)
 def add_penalty(count: int, l2: float, row: Floats, gradient: Floats, value: Floats) -> None:
     """Adds l2/2 ||row||^2 to the loss, and its gradient to the gradient."""
-    value[0] += penalty(l2, count, row, 0)
+    value[0] += compute_penalty(l2, count, row, 0)
     for k in range(count):
         gradient[k] += l2 * row[k]

@@ -14,7 +14,17 @@ from typing import Protocol
 import numpy as np
 
 from gossipsim.engines.fast import kernels
-from gossipsim.engines.fast.tape import CACHE_BYTES, GRADIENT, ROW, Features, Mask, Matrix, Offsets, Tape, grid
+from gossipsim.engines.fast.tape import (
+    CACHE_BYTES,
+    GRADIENT,
+    ROW,
+    Features,
+    Mask,
+    Matrix,
+    Offsets,
+    Tape,
+    combine_offsets,
+)
 from gossipsim.native import Address, Native
 
 Pair = tuple[int, int]
@@ -54,27 +64,30 @@ class Linear:
     def record(self, tape: Tape, x: Features) -> tuple[Features, Backward]:
         if x.offsets.ndim != 1:
             raise Unsupported("a linear layer gets samples that are not flat")
-        y, count = tape.features([self.outputs]), x.offsets.size
+        y, count = tape.allocate_features([self.outputs]), x.offsets.size
         rows, columns = np.arange(self.outputs) * count, np.arange(count)
         inputs, outputs = Matrix(x.address, x.offsets, x.groups), Matrix(y.address, y.offsets, y.groups)
         order = np.argsort(x.offsets)  # flattened images are read twice as fast in the order of memory
         tape.product(
-            Matrix(ROW + self.weight, rows, order), inputs._replace(rows=x.offsets[order]), outputs, _in_row(self.bias)
+            Matrix(ROW + self.weight, rows, order),
+            inputs._replace(rows=x.offsets[order]),
+            outputs,
+            _column_to_address(self.bias),
         )
 
-        def backward(dy: Address, needed: bool) -> Address:
+        def backward(dy: Address, needs_dx: bool) -> Address:
             slopes = outputs._replace(address=dy)
-            _bias_gradient(tape, y, dy, self.bias)
+            _record_bias_gradient(tape, y, dy, self.bias)
             if count < tape.width:
-                _weight_gradient(tape, inputs, slopes, Matrix(GRADIENT + self.weight, rows, columns))
+                _record_weight_gradient(tape, inputs, slopes, Matrix(GRADIENT + self.weight, rows, columns))
             else:  # vectors of inputs give the rows of the gradient without a transposition
-                table = tape.transposed(inputs, tape.allocate(tape.padded(count) * tape.padded(tape.batch)))
+                table = tape.add_transpose(inputs, tape.allocate(tape.round_up(count) * tape.round_up(tape.batch)))
                 tape.product(
-                    Matrix(dy, y.offsets, tape.samples(y)[: tape.batch]),
-                    table._replace(columns=tape.cover(count)),
-                    Matrix(GRADIENT + self.weight, rows, tape.cover(count)),
+                    Matrix(dy, y.offsets, tape.locate_samples(y)[: tape.batch]),
+                    table._replace(columns=tape.cover_with_vectors(count)),
+                    Matrix(GRADIENT + self.weight, rows, tape.cover_with_vectors(count)),
                 )
-            if not needed:
+            if not needs_dx:
                 return dy
             dx = tape.allocate(x.size)
             tape.product(Matrix(ROW + self.weight, columns, rows), slopes, inputs._replace(address=dx))
@@ -96,48 +109,63 @@ class Convolution:
     dilation: Pair
 
     def record(self, tape: Tape, x: Features) -> tuple[Features, Backward]:
-        images = _images(tape, x, self.padding)
-        corners, window = _windows(images, self.size, self.stride, self.dilation)
-        y = tape.features([self.outputs, *corners.shape])
-        places = np.arange(self.outputs * len(x.offsets) * window.size).reshape(self.outputs, -1, *self.size)
-        weights = Matrix(ROW + self.weight, places[:, 0, 0, 0], grid(places[0, 0], places[0, :, 0, 0]))
-        patches = Matrix(images.address, grid(window, images.offsets[:, 0, 0]), grid(images.groups, corners))
-        outputs = Matrix(y.address, y.offsets[:, 0, 0], grid(y.groups, y.offsets[0]))
-        tape.product(weights, patches, outputs, _in_row(self.bias))
+        images = _pad_images(tape, x, self.padding)
+        corners, window = _compute_windows(images, self.size, self.stride, self.dilation)
+        y = tape.allocate_features([self.outputs, *corners.shape])
+        weight_offsets = np.arange(self.outputs * len(x.offsets) * window.size).reshape(self.outputs, -1, *self.size)
+        weights = Matrix(
+            ROW + self.weight,
+            weight_offsets[:, 0, 0, 0],
+            combine_offsets(weight_offsets[0, 0], weight_offsets[0, :, 0, 0]),
+        )
+        patches = Matrix(
+            images.address, combine_offsets(window, images.offsets[:, 0, 0]), combine_offsets(images.groups, corners)
+        )
+        outputs = Matrix(y.address, y.offsets[:, 0, 0], combine_offsets(y.groups, y.offsets[0]))
+        tape.product(weights, patches, outputs, _column_to_address(self.bias))
 
-        def backward(dy: Address, needed: bool) -> Address:
-            _bias_gradient(tape, y, dy, self.bias)
-            _weight_gradient(
+        def backward(dy: Address, needs_dx: bool) -> Address:
+            _record_bias_gradient(tape, y, dy, self.bias)
+            _record_weight_gradient(
                 tape, patches, outputs._replace(address=dy), weights._replace(address=GRADIENT + self.weight)
             )
-            return self._input_gradient(tape, x, y._replace(address=dy), places) if needed else dy
+            return self._record_input_gradient(tape, x, y._replace(address=dy), weight_offsets) if needs_dx else dy
 
         return y, backward
 
-    def _input_gradient(self, tape: Tape, x: Features, dy: Features, places: Offsets) -> Address:
+    def _record_input_gradient(self, tape: Tape, x: Features, dy: Features, weight_offsets: Offsets) -> Address:
         """One product for each set of pixels that the same taps of the kernel read: edges, and phases of the stride."""
         dx = tape.allocate(x.size)
-        axes = [self._readers(axis, x.offsets.shape[1 + axis], dy.offsets.shape[1 + axis]) for axis in (0, 1)]
+        axes = [self._group_by_taps(axis, x.offsets.shape[1 + axis], dy.offsets.shape[1 + axis]) for axis in (0, 1)]
         down, across = dy.offsets[0, :, 0], dy.offsets[0, 0]
         for (rows, row_taps, row_readers), (columns, column_taps, column_readers) in itertools.product(*axes):
-            taps = places[0, 0][np.ix_(row_taps, column_taps)]
-            shifts = grid(down[row_readers[0]], across[column_readers[0]])
-            pixels = grid(down[row_readers[:, :1]].sum(1), across[column_readers[:, :1]].sum(1))
+            taps = weight_offsets[0, 0][np.ix_(row_taps, column_taps)]
+            shifts = combine_offsets(down[row_readers[0]], across[column_readers[0]])
+            pixels = combine_offsets(down[row_readers[:, :1]].sum(1), across[column_readers[:, :1]].sum(1))
             tape.product(
-                Matrix(ROW + self.weight, places[0, :, 0, 0], grid(taps, places[:, 0, 0, 0])),
-                Matrix(dy.address, grid(shifts - pixels[0], dy.offsets[:, 0, 0]), grid(dy.groups, pixels)),
-                Matrix(dx, x.offsets[:, 0, 0], grid(x.groups, x.offsets[0][np.ix_(rows, columns)])),
+                Matrix(
+                    ROW + self.weight, weight_offsets[0, :, 0, 0], combine_offsets(taps, weight_offsets[:, 0, 0, 0])
+                ),
+                Matrix(
+                    dy.address,
+                    combine_offsets(shifts - pixels[0], dy.offsets[:, 0, 0]),
+                    combine_offsets(dy.groups, pixels),
+                ),
+                Matrix(dx, x.offsets[:, 0, 0], combine_offsets(x.groups, x.offsets[0][np.ix_(rows, columns)])),
             )
         return dx
 
-    def _readers(self, axis: int, inputs: int, outputs: int) -> list[tuple[Offsets, Offsets, Offsets]]:
+    def _group_by_taps(self, axis: int, inputs: int, outputs: int) -> list[tuple[Offsets, Offsets, Offsets]]:
         """Along one axis: sets of input positions, the taps that read them, and for which outputs (positions, taps)."""
         reached = np.arange(inputs)[:, None] + self.padding[axis] - np.arange(self.size[axis]) * self.dilation[axis]
         readers, rest = np.divmod(reached, self.stride[axis])
         by_taps = defaultdict(list)
         for position, valid in enumerate((rest == 0) & (readers >= 0) & (readers < outputs)):
             by_taps[tuple(np.flatnonzero(valid))].append(position)
-        return [(np.array(some), np.array(taps, int), readers[some][:, list(taps)]) for taps, some in by_taps.items()]
+        return [
+            (np.array(positions), np.array(taps, int), readers[positions][:, list(taps)])
+            for taps, positions in by_taps.items()
+        ]
 
 
 @dataclass(frozen=True)
@@ -155,14 +183,14 @@ class Pooling:
         views = np.lib.stride_tricks.sliding_window_view(padded, (1, *self.size))[
             :, :: self.stride[0], :: self.stride[1]
         ]
-        y, windows = tape.features(views.shape[:3]), np.moveaxis(views, 0, 2)
+        y, windows = tape.allocate_features(views.shape[:3]), np.moveaxis(views, 0, 2)
         winners = tape.allocate(y.size)
         shape = y.offsets.size, self.size[0] * self.size[1], np.ascontiguousarray(windows, np.int32), self.mean
         groups = list(zip(x.groups, y.groups, strict=True))
         for source, target in groups:
             tape.add(kernels.pool, *shape, x.address + source, y.address + target, winners + target)
 
-        def backward(dy: Address, needed: bool) -> Address:
+        def backward(dy: Address, needs_dx: bool) -> Address:
             dx, vectors = tape.allocate(x.size), x.size // tape.width
             adds = not np.array_equal(np.sort(windows, None), np.sort(x.offsets, None))
             if adds:
@@ -181,10 +209,10 @@ class Rectifier:
     slope: float = 0.0
 
     def record(self, tape: Tape, x: Features) -> tuple[Features, Backward]:
-        y = tape.like(x)
+        y = tape.allocate_like(x)
         tape.add(kernels.rectify, x.size, self.slope, x.address, x.address, y.address)
 
-        def backward(dy: Address, needed: bool) -> Address:
+        def backward(dy: Address, needs_dx: bool) -> Address:
             tape.add(kernels.rectify, x.size, self.slope, x.address, dy, dy)
             return dy
 
@@ -198,9 +226,9 @@ class Activation:
     kernel: Native
 
     def record(self, tape: Tape, x: Features) -> tuple[Features, Backward]:
-        y, derivatives = tape.like(x), tape.like(x)
+        y, derivatives = tape.allocate_like(x), tape.allocate_like(x)
         tape.add(self.kernel, x.size, x.address, y.address, derivatives.address)
-        return y, _multiplication(tape, derivatives)
+        return y, _make_scaling_backward(tape, derivatives)
 
 
 @dataclass(frozen=True)
@@ -211,11 +239,11 @@ class Dropout:
     channels: bool = False
 
     def record(self, tape: Tape, x: Features) -> tuple[Features, Backward]:
-        y, mask, shape = tape.like(x), tape.like(x), x.offsets.shape
-        tape.read(Address(f"mask {len(tape.masks)}"), mask)
+        y, mask, shape = tape.allocate_like(x), tape.allocate_like(x), x.offsets.shape
+        tape.add_read(Address(f"mask {len(tape.masks)}"), mask)
         tape.masks.append(Mask(self.probability, (shape[0], 1, 1) if self.channels else shape, shape))
         tape.add(kernels.multiply, x.size, mask.address, x.address, y.address)
-        return y, _multiplication(tape, mask)
+        return y, _make_scaling_backward(tape, mask)
 
 
 @dataclass(frozen=True)
@@ -225,7 +253,7 @@ class Reshape:
     shape: tuple[int, ...]
 
     def record(self, tape: Tape, x: Features) -> tuple[Features, Backward]:
-        return x._replace(offsets=x.offsets.reshape(self.shape)), lambda dy, needed: dy
+        return x._replace(offsets=x.offsets.reshape(self.shape)), lambda dy, needs_dx: dy
 
 
 @dataclass(frozen=True)
@@ -239,12 +267,12 @@ class Normalization:
         members = x.offsets.reshape(self.groups, -1)
         if not np.array_equal(members, members[:, :1] + members[0]):
             raise Unsupported("a group normalization follows a reshape")
-        starts = grid(x.groups, members[:, 0])
+        starts = combine_offsets(x.groups, members[:, 0])
         sets = starts.size, members.shape[1], starts, np.sort(members[0])
-        y, scales = tape.like(x), tape.allocate(starts.size * tape.width)
+        y, scales = tape.allocate_like(x), tape.allocate(starts.size * tape.width)
         tape.add(kernels.normalize, *sets, self.eps, x.address, y.address, scales)
 
-        def backward(dy: Address, needed: bool) -> Address:
+        def backward(dy: Address, needs_dx: bool) -> Address:
             tape.add(kernels.normalize_backward, *sets, y.address, scales, dy)
             return dy
 
@@ -259,72 +287,74 @@ class Affine:
     bias: int | None
 
     def record(self, tape: Tape, x: Features) -> tuple[Features, Backward]:
-        y, channels = tape.features(x.offsets.shape), len(x.offsets)
+        y, channels = tape.allocate_features(x.offsets.shape), len(x.offsets)
         if not np.array_equal(x.offsets, y.offsets):
             raise Unsupported("a normalization with weights follows a reshape")
         scaling = x.size // (channels * tape.width), channels, ROW + self.weight
         tape.add(kernels.scale_channels, *scaling, self.bias is not None, ROW + (self.bias or 0), x.address, y.address)
 
-        def backward(dy: Address, needed: bool) -> Address:
-            _bias_gradient(tape, y, dy, self.bias)
+        def backward(dy: Address, needs_dx: bool) -> Address:
+            _record_bias_gradient(tape, y, dy, self.bias)
             tape.add(kernels.multiply, x.size, x.address, dy, y.address)  # later layers are done with y
-            _bias_gradient(tape, y, y.address, self.weight)
+            _record_bias_gradient(tape, y, y.address, self.weight)
             tape.add(kernels.scale_channels, *scaling, False, ROW, dy, dy)
             return dy
 
         return y, backward
 
 
-WEIGHTED = Linear, Convolution, Affine
+WEIGHTED_LAYERS = Linear, Convolution, Affine
 """The layers with parameters."""
 
 
-def _in_row(column: int | None) -> Address | None:
+def _column_to_address(column: int | None) -> Address | None:
     return None if column is None else ROW + column
 
 
-def _multiplication(tape: Tape, factors: Features) -> Backward:
-    def backward(dy: Address, needed: bool) -> Address:
+def _make_scaling_backward(tape: Tape, factors: Features) -> Backward:
+    def backward(dy: Address, needs_dx: bool) -> Address:
         tape.add(kernels.multiply, factors.size, factors.address, dy, dy)
         return dy
 
     return backward
 
 
-def _bias_gradient(tape: Tape, y: Features, dy: Address, bias: int | None) -> None:
+def _record_bias_gradient(tape: Tape, y: Features, dy: Address, bias: int | None) -> None:
     if bias is not None:
         channels = len(y.offsets)
         tape.add(kernels.sum_channels, y.size // (channels * tape.width), channels, dy, GRADIENT + bias)
 
 
-def _weight_gradient(tape: Tape, patches: Matrix, slopes: Matrix, out: Matrix) -> None:
+def _record_weight_gradient(tape: Tape, patches: Matrix, slopes: Matrix, out: Matrix) -> None:
     """out = slopes patches^T, summed over the samples. Vectors hold output channels here."""
-    channels, inputs = tape.padded(slopes.rows.size), patches.rows.size
-    sums = Matrix(tape.allocate(inputs * channels), np.arange(inputs) * channels, tape.cover(channels))
+    channels, inputs = tape.round_up(slopes.rows.size), patches.rows.size
+    sums = Matrix(tape.allocate(inputs * channels), np.arange(inputs) * channels, tape.cover_with_vectors(channels))
     step = max(CACHE_BYTES // (channels * tape.width * tape.dtype.itemsize), 16)
     table = tape.allocate(step * tape.width * channels)
     for first in range(0, slopes.columns.size, step):
-        some = slice(first, first + step)
-        transposed = tape.transposed(slopes._replace(columns=slopes.columns[some]), table)
-        samples = grid(patches.columns[some], np.arange(tape.width))
+        chunk = slice(first, first + step)
+        transposed = tape.add_transpose(slopes._replace(columns=slopes.columns[chunk]), table)
+        samples = combine_offsets(patches.columns[chunk], np.arange(tape.width))
         tape.product(patches._replace(columns=samples), transposed, sums, adds=first > 0)
-    sources = grid(np.arange(out.rows.size), sums.rows)
-    tape.add(kernels.copy_numbers, sources.size, sums.address, sources, out.address, grid(out.rows, out.columns))
+    sources = combine_offsets(np.arange(out.rows.size), sums.rows)
+    tape.add(
+        kernels.copy_numbers, sources.size, sums.address, sources, out.address, combine_offsets(out.rows, out.columns)
+    )
 
 
-def _images(tape: Tape, x: Features, padding: Pair) -> Features:
+def _pad_images(tape: Tape, x: Features, padding: Pair) -> Features:
     """The images x with a border of zeros."""
     _require_images(x)
     if not any(padding):
         return x
     sources = np.pad(x.offsets, [(0, 0), *((p, p) for p in padding)], constant_values=-x.size)
-    padded = tape.features(sources.shape)
-    sources = grid(x.groups, np.moveaxis(sources, 0, -1))
+    padded = tape.allocate_features(sources.shape)
+    sources = combine_offsets(x.groups, np.moveaxis(sources, 0, -1))
     tape.add(kernels.gather_vectors, sources.size, x.address, sources, padded.address)
     return padded
 
 
-def _windows(x: Features, size: Pair, stride: Pair, dilation: Pair) -> tuple[Offsets, Offsets]:
+def _compute_windows(x: Features, size: Pair, stride: Pair, dilation: Pair) -> tuple[Offsets, Offsets]:
     """The offsets of the first pixel of each window (height, width), and those of the pixels within a window."""
     reach = [(n - 1) * step + 1 for n, step in zip(size, dilation, strict=True)]
     views = np.lib.stride_tricks.sliding_window_view(x.offsets[0], reach)

@@ -5,34 +5,34 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, cached_property
-from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from gossipsim.engines.closed.engine import are_targets_of
+from gossipsim.engines.closed.engine import are_valid_targets
 from gossipsim.engines.closed.losses import LOSSES
 from gossipsim.engines.fast import kernels
-from gossipsim.engines.fast.layers import WEIGHTED, Backward, Dropout, Unsupported
-from gossipsim.engines.fast.tape import GRADIENT, ROW, Call, Mask, Tape, grid, program_of
-from gossipsim.engines.fast.tracing import Architecture, trace
+from gossipsim.engines.fast.layers import WEIGHTED_LAYERS, Backward, Dropout, Unsupported
+from gossipsim.engines.fast.tape import GRADIENT, ROW, Call, Mask, Tape, calls_to_program, combine_offsets
+from gossipsim.engines.fast.tracing import Architecture, trace_model
 from gossipsim.engines.layout import RowLayout
 from gossipsim.engines.node import NodeConfig
-from gossipsim.engines.trials import agrees_with_autograd, failed_trial, trial_batch, trial_model
+from gossipsim.engines.trials import agrees_with_autograd, build_trial_batch, build_trial_model, format_trial_error
 from gossipsim.native import Address, NotCompiled, Program, vector_width
 from gossipsim.tasks.closed_form import ClosedForm, closed_form
+from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator, global_stream, seeded
 
 INPUTS, OUTPUTS, TARGETS, LOSS = Address("inputs"), Address("outputs"), Address("targets"), Address("loss")
 
-MOST_PRODUCTS = 30_000_000
+MAX_SAMPLE_PRODUCTS = 30_000_000
 """Multiplications per sample in the forward pass above which PyTorch's kernels are as fast."""
 
-LARGEST_BATCH = 256
+MAX_COMPILED_BATCH = 256
 """Batch size above which PyTorch's kernels are as fast."""
 
-EVALUATED = 3
+EVALUATION_GROUPS = 3
 """Groups of samples that pass through the layers at a time in an evaluation."""
 
 Loss = Callable[[int, Tensor, Tensor], Tensor]
@@ -47,39 +47,39 @@ class _Passes:
 
     def __init__(self, architecture: Architecture, batch: int, dtype: torch.dtype) -> None:
         self.tape = tape = Tape(batch, dtype)
-        x, backwards = tape.features(architecture.input_shape or [1]), list[Backward]()
-        tape.read(INPUTS, x)
+        x, backwards = tape.allocate_features(architecture.input_shape or [1]), list[Backward]()
+        tape.add_read(INPUTS, x)
         for layer in architecture.layers:
             x, backward = layer.record(tape, x)
-            if tape.products > MOST_PRODUCTS * tape.padded(batch):
+            if tape.products > MAX_SAMPLE_PRODUCTS * tape.round_up(batch):
                 raise Unsupported("it is too large to gain from compilation")
-            if backwards or isinstance(layer, WEIGHTED):
+            if backwards or isinstance(layer, WEIGHTED_LAYERS):
                 backwards.append(backward)
-        sources = grid(tape.samples(x)[:batch], x.offsets)
+        sources = combine_offsets(tape.locate_samples(x)[:batch], x.offsets)
         tape.add(kernels.copy_numbers, sources.size, x.address, sources, OUTPUTS, np.arange(sources.size))
-        self.products, self.shape = tape.products // tape.padded(batch), (batch, *x.offsets.shape)
+        self.products, self.shape = tape.products // tape.round_up(batch), (batch, *x.offsets.shape)
         self.outputs = torch.empty(sources.size, dtype=dtype)
         self.forward, tape.calls = tuple(tape.calls), []
-        slopes = tape.like(x)
-        tape.read(OUTPUTS, slopes, zeros=True)
+        slopes = tape.allocate_like(x)
+        tape.add_read(OUTPUTS, slopes, zeros=True)
         dy = slopes.address
         for backward in reversed(backwards):
             dy = backward(dy, backward is not backwards[0])
         self.backward = tuple(tape.calls)
-        self.programs: dict[Any, Program] = {}
+        self.programs: dict[tuple[Call, ...], Program] = {}
 
     @cached_property
-    def predict(self) -> Program:
-        return program_of(self.forward, self.tape.dtype)
+    def forward_program(self) -> Program:
+        return calls_to_program(self.forward, self.tape.dtype)
 
-    def tensors(self) -> dict[str, Tensor]:
+    def get_shared_tensors(self) -> dict[str, Tensor]:
         """The memory that all nodes share. It holds nothing between two gradients, so all networks share it too."""
-        kept = _scratch(self.tape.dtype)
-        return {"scratch": kept.resize_(max(len(kept), self.tape.scratch)), "outputs": self.outputs}
+        scratch = _get_scratch(self.tape.dtype)
+        return {"scratch": scratch.resize_(max(len(scratch), self.tape.scratch)), "outputs": self.outputs}
 
 
 @cache
-def _scratch(dtype: torch.dtype) -> Tensor:
+def _get_scratch(dtype: torch.dtype) -> Tensor:
     return torch.empty(0, dtype=dtype)
 
 
@@ -97,9 +97,9 @@ class CompiledModel:
     ) -> None:
         self._training, self._evaluation, self._d, self._dtype, self.form = training, evaluation, d, dtype, form
         self._passes = cache(lambda batch: _Passes(training, batch, dtype))
-        self._evaluated = _Passes(evaluation, EVALUATED * vector_width(dtype), dtype)
-        self.products = self._evaluated.products
-        self.depth = sum(isinstance(layer, WEIGHTED) for layer in training.layers)
+        self._evaluation_passes = _Passes(evaluation, EVALUATION_GROUPS * vector_width(dtype), dtype)
+        self.products = self._evaluation_passes.products
+        self.depth = sum(isinstance(layer, WEIGHTED_LAYERS) for layer in training.layers)
 
     def accepts(self, inputs: Tensor) -> bool:
         """Whether :meth:`outputs` works for these inputs."""
@@ -112,25 +112,25 @@ class CompiledModel:
         """Whether :meth:`backpropagate` works for this batch of one node."""
         if not len(inputs) or (inputs.shape[1:], inputs.dtype) != (self._training.input_shape, self._dtype):
             return False
-        outputs = math.prod(self._evaluated.shape[1:])
-        return self.form is None or are_targets_of(targets, self.form, len(inputs), outputs)
+        outputs = math.prod(self._evaluation_passes.shape[1:])
+        return self.form is None or are_valid_targets(targets, self.form, len(inputs), outputs)
 
     def outputs(self, row: Tensor, inputs: Tensor) -> Tensor:
         """The outputs in evaluation mode at a row (d,). That of a sample does not depend on the others."""
-        count, passes = len(inputs), self._evaluated
+        count, passes = len(inputs), self._evaluation_passes
         if missing := -count % passes.tape.batch:
             inputs = torch.cat([inputs, inputs.new_zeros(missing, *inputs.shape[1:])])
         batches = inputs.contiguous().view(len(inputs) // passes.tape.batch, -1)
         outputs = inputs.new_empty(len(batches), *passes.shape)
-        named = {"row": row.contiguous(), "inputs": batches, "outputs": outputs}
-        passes.predict.run(len(batches), passes.tensors() | named)
-        return self._evaluation.head(outputs.flatten(0, 1)[:count])
+        arguments = {"row": row.contiguous(), "inputs": batches, "outputs": outputs}
+        passes.forward_program.run(len(batches), passes.get_shared_tensors() | arguments)
+        return self._evaluation.apply_head(outputs.flatten(0, 1)[:count])
 
     def losses(self, row: Tensor, inputs: Tensor, targets: Tensor) -> Tensor:
         """The closed form of the loss without its penalty at one row, on n batches (n, samples, ...): (n,)."""
         outputs, losses = self.outputs(row, inputs.flatten(0, 1)).view(len(inputs), -1), row.new_empty(len(inputs), 1)
-        named = {"outputs": outputs, "targets": contiguous_rows(targets.to(self._dtype)), "loss": losses}
-        program_of([self._loss(inputs.shape[1])], self._dtype).run(len(inputs), named)
+        arguments = {"outputs": outputs, "targets": make_rows_contiguous(targets.to(self._dtype)), "loss": losses}
+        calls_to_program([self._make_loss_call(inputs.shape[1])], self._dtype).run(len(inputs), arguments)
         return losses[:, 0]
 
     def backpropagate(
@@ -139,93 +139,105 @@ class CompiledModel:
         batch: tuple[Tensor, Tensor],
         stream: Callable[[int], torch.Generator],
         loss: Loss,
-        then: tuple[Call, ...] = (),
+        followup_calls: tuple[Call, ...] = (),
     ) -> Tensor:
         """Writes the gradients of n nodes, and returns their losses (n,).
 
         Args:
-            tensors: The "row" (n, d), the "gradient" (n, d) or (d,), and those that `then` uses.
+            tensors: The "row" (n, d), the "gradient" (n, d) or (d,), and those that `followup_calls` uses.
             batch: Inputs and targets, (n, samples, ...) each.
             stream: The random stream of a node, for dropout.
             loss: Used if there is no closed form.
-            then: Calls that follow the gradient of each node, while it is in the cache.
+            followup_calls: Calls that follow the gradient of each node, while it is in the cache.
         """
         inputs, targets = batch
         assert (inputs.shape[2:], inputs.dtype) == (self._training.input_shape, self._dtype)
         count, passes = len(inputs), self._passes(inputs.shape[1])
-        if then not in passes.programs:
-            passes.programs[then] = program_of([*self._calls(passes), *then], self._dtype)
-        program, losses = passes.programs[then], inputs.new_empty(count, 1)
-        named = {**tensors, **passes.tensors(), "inputs": contiguous_rows(inputs), "loss": losses}
-        for number, mask in enumerate(passes.tape.masks):
-            named[f"mask {number}"] = _draw(mask, inputs, stream)
+        if followup_calls not in passes.programs:
+            passes.programs[followup_calls] = calls_to_program(
+                [*self._list_gradient_calls(passes), *followup_calls], self._dtype
+            )
+        program, losses = passes.programs[followup_calls], inputs.new_empty(count, 1)
+        arguments = {**tensors, **passes.get_shared_tensors(), "inputs": make_rows_contiguous(inputs), "loss": losses}
+        for index, mask in enumerate(passes.tape.masks):
+            arguments[f"mask {index}"] = _draw_dropout_mask(mask, inputs, stream)
         if self.form is not None:
-            program.run(count, named | {"targets": contiguous_rows(targets.to(self._dtype))})
+            program.run(count, arguments | {"targets": make_rows_contiguous(targets.to(self._dtype))})
             return losses[:, 0]
         for k in range(count):
-            passes.predict.run(1, named, first=k)
+            passes.forward_program.run(1, arguments, first=k)
             outputs = passes.outputs.view(passes.shape).clone().requires_grad_()
-            value = loss(k, self._training.head(outputs.clone()), targets[k])
-            passes.outputs.view(passes.shape).copy_(torch.autograd.grad(value, outputs)[0])
-            losses[k] = value.detach()
-            program.run(1, named, first=k)
+            node_loss = loss(k, self._training.apply_head(outputs.clone()), targets[k])
+            passes.outputs.view(passes.shape).copy_(torch.autograd.grad(node_loss, outputs)[0])
+            losses[k] = node_loss.detach()
+            program.run(1, arguments, first=k)
         return losses[:, 0]
 
-    def _calls(self, passes: _Passes) -> Sequence[Call]:
+    def _list_gradient_calls(self, passes: _Passes) -> Sequence[Call]:
         """The whole gradient if the loss has a closed form, otherwise the backward pass."""
         if (form := self.form) is None:
             return passes.backward
         penalty = [(kernels.add_penalty, self._d, form.l2, ROW, GRADIENT, LOSS)] if form.l2 else []
-        return [*passes.forward, self._loss(passes.tape.batch), *passes.backward, *penalty]
+        return [*passes.forward, self._make_loss_call(passes.tape.batch), *passes.backward, *penalty]
 
-    def _loss(self, samples: int) -> Call:
+    def _make_loss_call(self, samples: int) -> Call:
         assert self.form is not None
         settings = LOSSES.index(self.form.loss), self.form.scale, self.form.delta
-        return kernels.loss_and_slopes, samples, math.prod(self._evaluated.shape[1:]), *settings, OUTPUTS, TARGETS, LOSS
+        return (
+            kernels.loss_and_slopes,
+            samples,
+            math.prod(self._evaluation_passes.shape[1:]),
+            *settings,
+            OUTPUTS,
+            TARGETS,
+            LOSS,
+        )
 
 
-def contiguous_rows(X: Tensor) -> Tensor:
+def make_rows_contiguous(X: Tensor) -> Tensor:
     """X (n, ...) or a copy, with each of its n parts contiguous."""
     return X if X[0].is_contiguous() else X.contiguous()
 
 
-def _draw(mask: Mask, inputs: Tensor, stream: Callable[[int], torch.Generator]) -> Tensor:
+def _draw_dropout_mask(mask: Mask, inputs: Tensor, stream: Callable[[int], torch.Generator]) -> Tensor:
     """The factors of dropout for each node and sample, from the same random numbers as in PyTorch."""
-    factors, kept = inputs.new_empty(*inputs.shape[:2], *mask.drawn), 1 - mask.probability
-    for k, own in enumerate(factors):
-        own.bernoulli_(kept, generator=stream(k))
-    return factors.div_(kept).expand(-1, -1, *mask.shape).contiguous()
+    factors, keep_probability = inputs.new_empty(*inputs.shape[:2], *mask.drawn_shape), 1 - mask.probability
+    for k, node_factors in enumerate(factors):
+        node_factors.bernoulli_(keep_probability, generator=stream(k))
+    return factors.div_(keep_probability).expand(-1, -1, *mask.shape).contiguous()
 
 
-def compile_model(recipe: NodeConfig, task: Any, train: tuple[Tensor, Tensor]) -> CompiledModel | str:
+def compile_model(recipe: NodeConfig, task: Task, train: tuple[Tensor, Tensor]) -> CompiledModel | str:
     """The compiled network of a run, or why there is none; the same on every process."""
-    model = trial_model(recipe)
+    model = build_trial_model(recipe)
     try:
         with seeded(0, None, "trace"):
-            return _checked_network(model, recipe, task, train)
+            return _compile_and_check(model, recipe, task, train)
     except Unsupported as reason:
         return str(reason)
     except NotCompiled:
         return "this machine cannot compile it"
     except Exception as error:  # from custom code; if it is a bug, the loop will raise it with its location
-        return failed_trial(error)
+        return format_trial_error(error)
 
 
-def _checked_network(
-    model: torch.nn.Module, recipe: NodeConfig, task: Any, train: tuple[Tensor, Tensor]
+def _compile_and_check(
+    model: torch.nn.Module, recipe: NodeConfig, task: Task, train: tuple[Tensor, Tensor]
 ) -> CompiledModel:
     inputs, targets = train
     if type(inputs) is not Tensor or type(targets) is not Tensor or inputs.dtype != recipe.dtype:
         raise Unsupported("the samples are not floating-point tensors in memory")
-    some, theirs = trial_batch(recipe, task, train)
-    batch_size = min(recipe.batch_size or len(inputs), LARGEST_BATCH)
-    training = trace(model, some[0], batch_size)
-    evaluation = trace(trial_model(recipe).eval(), inputs[0], batch_size)
+    trial_inputs, trial_targets = build_trial_batch(recipe, task, train)
+    batch_size = min(recipe.batch_size or len(inputs), MAX_COMPILED_BATCH)
+    training = trace_model(model, trial_inputs[0], batch_size)
+    evaluation = trace_model(build_trial_model(recipe).eval(), inputs[0], batch_size)
     if any(isinstance(layer, Dropout) for layer in evaluation.layers):
         raise Unsupported("it applies dropout in evaluations")
-    outputs = model(some.clone()).numel() // len(some)
+    outputs = model(trial_inputs.clone()).numel() // len(trial_inputs)
     form, loss_fn = None if recipe.loss else closed_form(task, outputs), recipe.loss or task.loss_fn
-    if form is not None and not all(are_targets_of(each, form, len(each), outputs) for each in (targets, theirs)):
+    if form is not None and not all(
+        are_valid_targets(labels, form, len(labels), outputs) for labels in (targets, trial_targets)
+    ):
         form = None
     if form is None and getattr(task, "regularizer", None) is not None:
         raise Unsupported("the task has a regularizer")
@@ -241,6 +253,6 @@ def _checked_network(
         return tensors["gradient"]
 
     with global_stream(generator(0, None, "dropout")):
-        if not agrees_with_autograd(gradient, model, task, (some, theirs), loss_fn):
+        if not agrees_with_autograd(gradient, model, task, (trial_inputs, trial_targets), loss_fn):
             raise Unsupported("its compiled gradient differs from PyTorch's")
     return network

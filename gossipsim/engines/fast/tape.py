@@ -8,11 +8,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from gossipsim.engines.fast import kernels
 from gossipsim.native import Address, Native, Program, vector_width
 
-Offsets = np.ndarray[Any, Any]
+Offsets = NDArray[np.integer]
 Call = tuple[Any, ...]
 """A kernel and its arguments."""
 
@@ -47,23 +48,23 @@ class Matrix(NamedTuple):
 
 
 class Mask(NamedTuple):
-    """A dropout mask: per sample, numbers of the shape `drawn` are broadcast to `shape`."""
+    """A dropout mask: per sample, numbers of the shape `drawn_shape` are broadcast to `shape`."""
 
     probability: float
-    drawn: tuple[int, ...]
+    drawn_shape: tuple[int, ...]
     shape: tuple[int, ...]
 
 
-def grid(*axes: Offsets) -> Offsets:
+def combine_offsets(*axes: Offsets) -> Offsets:
     """All sums of one offset from each axis; the last one changes fastest.
 
-    >>> grid(np.array([0, 10]), np.arange(3)).tolist()
+    >>> combine_offsets(np.array([0, 10]), np.arange(3)).tolist()
     [0, 1, 2, 10, 11, 12]
     """
     return np.ravel(sum(np.ix_(*(axis.ravel() for axis in axes))))
 
 
-def program_of(calls: Sequence[Call], dtype: torch.dtype) -> Program:
+def calls_to_program(calls: Sequence[Call], dtype: torch.dtype) -> Program:
     """Some calls as a program. Compiles their kernels."""
     program = Program(dtype)
     for call in calls:
@@ -94,22 +95,24 @@ class Tape:
     def allocate(self, size: int) -> Address:
         """Scratch memory for `size` numbers, aligned to a vector."""
         address = SCRATCH + self.scratch
-        self.scratch += self.padded(size)
+        self.scratch += self.round_up(size)
         return address
 
-    def features(self, shape: Sequence[int]) -> Features:
+    def allocate_features(self, shape: Sequence[int]) -> Features:
         """Memory for samples of a shape (channels, ...). The channels of a pixel are adjacent."""
-        each, groups = math.prod(shape) * self.width, math.ceil(self.batch / self.width)
-        offsets = np.moveaxis(np.arange(0, each, self.width).reshape(*shape[1:], shape[0]), -1, 0)
-        return Features(self.allocate(groups * each), np.arange(groups) * each, offsets, groups * each)
+        group_size, groups = math.prod(shape) * self.width, math.ceil(self.batch / self.width)
+        offsets = np.moveaxis(np.arange(0, group_size, self.width).reshape(*shape[1:], shape[0]), -1, 0)
+        return Features(
+            self.allocate(groups * group_size), np.arange(groups) * group_size, offsets, groups * group_size
+        )
 
-    def like(self, x: Features) -> Features:
+    def allocate_like(self, x: Features) -> Features:
         """Memory with the layout of x."""
         return x._replace(address=self.allocate(x.size))
 
-    def samples(self, x: Features) -> Offsets:
+    def locate_samples(self, x: Features) -> Offsets:
         """The offset of each sample, including those that fill the last group."""
-        return grid(x.groups, np.arange(self.width))
+        return combine_offsets(x.groups, np.arange(self.width))
 
     def product(self, a: Matrix, b: Matrix, out: Matrix, bias: Address | None = None, *, adds: bool = False) -> None:
         """out = a b + bias, or out += a b. The entries of b and `out` are vectors."""
@@ -119,18 +122,18 @@ class Tape:
         self.add(kernels.product, *shape, max(fitting // 3, 2) * 3, *a, *b, *out, start, bias or out.address)
         self.products += math.prod(shape) * self.width
 
-    def cover(self, count: int) -> Offsets:
+    def cover_with_vectors(self, count: int) -> Offsets:
         """The starts of vectors that cover at least `width` adjacent numbers. The last two may overlap."""
         starts: Offsets = np.minimum(np.arange(0, count, self.width), count - self.width)
         return starts
 
-    def read(self, table: Address, out: Features, *, zeros: bool = False) -> None:
+    def add_read(self, table: Address, out: Features, *, zeros: bool = False) -> None:
         """Copies a contiguous tensor (batch, ...) to `out`.
 
         Args:
             zeros: Fill the last group with zeros.
         """
-        count, samples = out.offsets.size, self.samples(out)
+        count, samples = out.offsets.size, self.locate_samples(out)
         rows = np.arange(samples.size) * count
         rows[self.batch :] = -count if zeros else 0
         if zeros or count < self.width:
@@ -138,32 +141,32 @@ class Tape:
                 kernels.copy_numbers,
                 out.size,
                 table,
-                grid(rows, np.arange(count)),
+                combine_offsets(rows, np.arange(count)),
                 out.address,
-                grid(samples, out.offsets),
+                combine_offsets(samples, out.offsets),
             )
             return
-        by_sample, by_feature = self._squares(rows, out.groups, out.offsets.ravel())
+        by_sample, by_feature = self._locate_squares(rows, out.groups, out.offsets.ravel())
         self.add(kernels.transpose_squares, by_sample.size // self.width, table, by_sample, out.address, by_feature)
 
-    def transposed(self, x: Matrix, out: Address) -> Matrix:
+    def add_transpose(self, x: Matrix, out: Address) -> Matrix:
         """Copies vectors x (features, n) to rows of adjacent features, one for each of the n `width` samples.
 
         Returns:
-            These rows, as vectors. The last feature is repeated to fill the last vector; see :meth:`padded`.
+            These rows, as vectors. The last feature is repeated to fill the last vector; see :meth:`round_up`.
         """
-        count = self.padded(x.rows.size)
+        count = self.round_up(x.rows.size)
         rows = np.arange(x.columns.size * self.width) * count
-        by_sample, by_feature = self._squares(rows, x.columns, x.rows.take(np.arange(count), mode="clip"))
+        by_sample, by_feature = self._locate_squares(rows, x.columns, x.rows.take(np.arange(count), mode="clip"))
         self.add(kernels.transpose_squares, by_sample.size // self.width, x.address, by_feature, out, by_sample)
-        return Matrix(out, rows, self.cover(count))
+        return Matrix(out, rows, self.cover_with_vectors(count))
 
-    def padded(self, count: int) -> int:
+    def round_up(self, count: int) -> int:
         """The next multiple of `width`."""
         return math.ceil(count / self.width) * self.width
 
-    def _squares(self, rows: Offsets, groups: Offsets, features: Offsets) -> tuple[Offsets, Offsets]:
+    def _locate_squares(self, rows: Offsets, groups: Offsets, features: Offsets) -> tuple[Offsets, Offsets]:
         """The vectors of the squares that cover a table: in its rows, and in its groups of samples."""
-        starts = self.cover(features.size)
+        starts = self.cover_with_vectors(features.size)
         by_sample = rows.reshape(-1, 1, self.width) + starts[:, None]
-        return by_sample, grid(groups, features[grid(starts, np.arange(self.width))])
+        return by_sample, combine_offsets(groups, features[combine_offsets(starts, np.arange(self.width))])

@@ -21,26 +21,26 @@ import torch
 from torch import Tensor
 from torch.nn.grad import conv2d_weight
 
-from gossipsim.engines.fast.tape import Matrix, Offsets, Tape, program_of
+from gossipsim.engines.fast.tape import Matrix, Offsets, Tape, calls_to_program
 from gossipsim.native import Address, Floats, Program, ShortIntegers, native, vector_width
 from gossipsim.native.intrinsics import WIDTH, Vector, broadcast, load, moved, multiply_add, store, vectors
 
 P, Q = 0.625, 1.5
 """The points are 0, P, -P, Q, -Q and infinity. The usual 1 and 2 give larger rounding errors."""
 
-TILES = 64
+TILES_PER_PASS = 64
 """Tiles that are transformed at a time, so that they stay in the cache. Wide layers take one per channel."""
 
 X, Y, FILTERS = Address("x"), Address("y"), Address("filters")
 
 
-def winograd_applies(x: Tensor, weight: Tensor) -> bool:
+def can_use_winograd(x: Tensor, weight: Tensor) -> bool:
     """Whether the algorithm supports these images and weights, and is faster: it needs many full tiles."""
     images, channels, height, width = x.shape
     if weight.shape[1:] != (channels, 3, 3) or x.dtype != weight.dtype or torch.is_autocast_enabled("cpu"):
         return False
-    tiles, fewest = _tiles(height, width), min(weight.shape[:2])
-    if height * width < 12 * tiles or images * tiles < max(TILES, fewest / 2) or fewest < 16:
+    tiles, min_channels = _count_tiles(height, width), min(weight.shape[:2])
+    if height * width < 12 * tiles or images * tiles < max(TILES_PER_PASS, min_channels / 2) or min_channels < 16:
         return False
     return transform_inputs.of(x.dtype) is not None and math.gcd(*weight.shape[:2]) % vector_width(x.dtype) == 0
 
@@ -57,7 +57,7 @@ class _Convolution(torch.autograd.Function):
         ctx.save_for_backward(x, weight)
         y = torch.empty(len(x), len(weight), *x.shape[2:], dtype=x.dtype, memory_format=torch.channels_last)
         taps = torch.unflatten(weight, 0, (-1, vector_width(x.dtype))).permute(3, 4, 0, 2, 1).reshape(9, -1)
-        _run(x, y, _filter_transform(x.dtype) @ taps, gradient=False)
+        _run_in_groups(x, y, _build_filter_transform(x.dtype) @ taps, gradient=False)
         return y
 
     @staticmethod
@@ -70,33 +70,33 @@ class _Convolution(torch.autograd.Function):
             dw = conv2d_weight(x, weight.shape, dy, padding=1)  # type: ignore[no-untyped-call]
         elif ctx.needs_input_grad[1]:
             sums = x.new_zeros(36, weight.shape[:2].numel())
-            _run(x, dy, sums, gradient=True)
-            dw = (sums.T @ _filter_transform(x.dtype)).view(weight.shape)
+            _run_in_groups(x, dy, sums, gradient=True)
+            dw = (sums.T @ _build_filter_transform(x.dtype)).view(weight.shape)
         return dx, dw
 
 
 @cache
-def _filter_transform(dtype: torch.dtype) -> Tensor:
+def _build_filter_transform(dtype: torch.dtype) -> Tensor:
     """The matrix (36, 9) of w -> G w G'."""
     points = 0, P, -P, Q, -Q
     G = np.array([*([p**k / math.prod(p - q for q in points if q != p) for k in range(3)] for p in points), [0, 0, 1]])
     return torch.tensor(np.kron(G, G), dtype=dtype)
 
 
-def _run(x: Tensor, y: Tensor, filters: Tensor, *, gradient: bool) -> None:
-    """Runs :func:`_program` on groups of images, and on the remaining ones."""
+def _run_in_groups(x: Tensor, y: Tensor, filters: Tensor, *, gradient: bool) -> None:
+    """Runs :func:`_build_program` on groups of images, and on the remaining ones."""
     images, channels, height, width = x.shape
-    group = max(max(TILES, channels) // _tiles(height, width), 1)
+    group = max(max(TILES_PER_PASS, channels) // _count_tiles(height, width), 1)
     groups, rest = divmod(images, group)
     for first, count, size in (0, groups, group), (images - rest, 1, rest):
         if count and size:
-            program, scratch = _program((size, height, width), channels, y.shape[1], x.dtype, gradient)
-            xs, ys = (each.narrow(0, first, count * size).permute(0, 2, 3, 1).view(count, -1) for each in (x, y))
+            program, scratch = _build_program((size, height, width), channels, y.shape[1], x.dtype, gradient)
+            xs, ys = (tensor.narrow(0, first, count * size).permute(0, 2, 3, 1).view(count, -1) for tensor in (x, y))
             program.run(count, {"x": xs, "y": ys, "filters": filters.view(-1), "scratch": x.new_empty(scratch)})
 
 
 @lru_cache(maxsize=256)
-def _program(
+def _build_program(
     shape: tuple[int, int, int], inputs: int, outputs: int, dtype: torch.dtype, gradient: bool
 ) -> tuple[Program, int]:
     """The calls for a group of images, and the size of their scratch memory.
@@ -107,38 +107,41 @@ def _program(
         gradient: False: writes y, from filters (36, outputs / WIDTH, inputs, WIDTH). True: reads dy from y, and adds
             to the gradient of the filters, (36, outputs, inputs).
     """
-    tape, pixels = Tape(1, dtype), _pixels(*shape)
+    tape, pixels = Tape(1, dtype), _list_tile_pixels(*shape)
     tiles, ins, outs = np.arange(len(pixels)), np.arange(inputs), np.arange(outputs)
-    x_rows, y_rows = tiles * _spaced(inputs), tiles * _spaced(outputs)
-    x_step, y_step = (_spaced(len(tiles) * _spaced(channels)) for channels in (inputs, outputs))
+    x_rows, y_rows = tiles * _pad_stride(inputs), tiles * _pad_stride(outputs)
+    x_step, y_step = (_pad_stride(len(tiles) * _pad_stride(channels)) for channels in (inputs, outputs))
     xs, ys = tape.allocate(36 * x_step), tape.allocate(36 * y_step)
-    of_outputs = len(tiles), outputs, Y, pixels[:, 1:5, 1:5] * outputs, ys, y_step
+    output_arguments = len(tiles), outputs, Y, pixels[:, 1:5, 1:5] * outputs, ys, y_step
     tape.add(transform_inputs, len(tiles), inputs, X, pixels * inputs, xs, x_step)
     if gradient:
-        tape.add(transform_slopes, *of_outputs)
+        tape.add(transform_slopes, *output_arguments)
     for k in range(36):
         x, y, w = xs + k * x_step, ys + k * y_step, FILTERS + k * inputs * outputs
         if gradient:
-            right, sums = Matrix(x, x_rows, tape.cover(inputs)), Matrix(w, outs * inputs, tape.cover(inputs))
+            right, sums = (
+                Matrix(x, x_rows, tape.cover_with_vectors(inputs)),
+                Matrix(w, outs * inputs, tape.cover_with_vectors(inputs)),
+            )
             tape.product(Matrix(y, outs, y_rows), right, sums, adds=True)
         else:
-            right = Matrix(w, ins * tape.width, tape.cover(outputs) * inputs)
-            tape.product(Matrix(x, x_rows, ins), right, Matrix(y, y_rows, tape.cover(outputs)))
+            right = Matrix(w, ins * tape.width, tape.cover_with_vectors(outputs) * inputs)
+            tape.product(Matrix(x, x_rows, ins), right, Matrix(y, y_rows, tape.cover_with_vectors(outputs)))
     if not gradient:
-        tape.add(restore_outputs, *of_outputs)
-    return program_of(tape.calls, dtype), tape.scratch
+        tape.add(restore_outputs, *output_arguments)
+    return calls_to_program(tape.calls, dtype), tape.scratch
 
 
-def _tiles(height: int, width: int) -> int:
+def _count_tiles(height: int, width: int) -> int:
     return math.ceil(height / 4) * math.ceil(width / 4)
 
 
-def _spaced(count: int) -> int:
+def _pad_stride(count: int) -> int:
     """A distance between rows of `count` numbers. With large powers of two, rows would collide in the cache."""
     return count + 16 if count % 128 == 0 else count
 
 
-def _pixels(images: int, height: int, width: int) -> Offsets:
+def _list_tile_pixels(images: int, height: int, width: int) -> Offsets:
     """The input pixels (tiles, 6, 6) of each tile; -1 outside of the image."""
     pixels = np.arange(images * height * width).reshape(images, height, width)
     padded = np.pad(pixels, [(0, 0), (1, 1 + -height % 4), (1, 1 + -width % 4)], constant_values=-1)
@@ -160,7 +163,7 @@ def transform_inputs(tiles: int, channels: int, x: Floats, pixels: ShortIntegers
             for j in range(6):
                 _times_b_transposed(x, moved(tile, j), 6)
                 for i in range(6):
-                    store(entries, (6 * i + j) * step + t * _spaced(channels) + c, tile[6 * i + j])
+                    store(entries, (6 * i + j) * step + t * _pad_stride(channels) + c, tile[6 * i + j])
 
 
 @native()
@@ -175,7 +178,7 @@ def transform_slopes(tiles: int, channels: int, dy: Floats, pixels: ShortInteger
             for j in range(6):
                 _times_a(dy, moved(tile, j), 6)
                 for i in range(6):
-                    store(entries, (6 * i + j) * step + t * _spaced(channels) + c, tile[6 * i + j])
+                    store(entries, (6 * i + j) * step + t * _pad_stride(channels) + c, tile[6 * i + j])
 
 
 @native()
@@ -186,14 +189,14 @@ def restore_outputs(tiles: int, channels: int, y: Floats, pixels: ShortIntegers,
         for c in range(0, channels, WIDTH):
             for j in range(6):
                 for i in range(6):
-                    tile[6 * i + j] = load(entries, (6 * i + j) * step + t * _spaced(channels) + c)
+                    tile[6 * i + j] = load(entries, (6 * i + j) * step + t * _pad_stride(channels) + c)
                 _times_a_transposed(y, moved(tile, j), 6)
             for i in range(4):
                 _times_a_transposed(y, moved(tile, 6 * i), 1)
                 for j in range(4):
-                    at = pixels[16 * t + 4 * i + j]
-                    if at >= 0:
-                        store(y, at + c, tile[6 * i + j])
+                    offset = pixels[16 * t + 4 * i + j]
+                    if offset >= 0:
+                        store(y, offset + c, tile[6 * i + j])
 
 
 def _read_row(x: Floats, pixels: ShortIntegers, count: int, row: Any) -> None:
@@ -207,31 +210,35 @@ def _read_row(x: Floats, pixels: ShortIntegers, count: int, row: Any) -> None:
 def _times_b_transposed(like: Floats, v: Any, s: int) -> None:
     """The row of a point has the coefficients of the polynomial whose roots are the other points."""
     v1, v2, v3, v4 = v[s], v[2 * s], v[3 * s], v[4 * s]
-    v[0] = _plus(like, _plus(like, v4, -P * P - Q * Q, v2), P * P * Q * Q, v[0])
-    v[s], v[2 * s] = _plus_minus(like, _plus(like, v4, -Q * Q, v2), P, _plus(like, v3, -Q * Q, v1))
-    v[3 * s], v[4 * s] = _plus_minus(like, _plus(like, v4, -P * P, v2), Q, _plus(like, v3, -P * P, v1))
-    v[5 * s] = _plus(like, _plus(like, v[5 * s], -P * P - Q * Q, v3), P * P * Q * Q, v1)
+    v[0] = _add_scaled(like, _add_scaled(like, v4, -P * P - Q * Q, v2), P * P * Q * Q, v[0])
+    v[s], v[2 * s] = _add_subtract_scaled(like, _add_scaled(like, v4, -Q * Q, v2), P, _add_scaled(like, v3, -Q * Q, v1))
+    v[3 * s], v[4 * s] = _add_subtract_scaled(
+        like, _add_scaled(like, v4, -P * P, v2), Q, _add_scaled(like, v3, -P * P, v1)
+    )
+    v[5 * s] = _add_scaled(like, _add_scaled(like, v[5 * s], -P * P - Q * Q, v3), P * P * Q * Q, v1)
 
 
 def _times_a(like: Floats, v: Any, s: int) -> None:
     """The values of the cubic polynomial with these coefficients."""
     v0, v1, v2, v3 = v[0], v[s], v[2 * s], v[3 * s]
-    v[s], v[2 * s] = _plus_minus(like, _plus(like, v0, P * P, v2), P, _plus(like, v1, P * P, v3))
-    v[3 * s], v[4 * s] = _plus_minus(like, _plus(like, v0, Q * Q, v2), Q, _plus(like, v1, Q * Q, v3))
+    v[s], v[2 * s] = _add_subtract_scaled(like, _add_scaled(like, v0, P * P, v2), P, _add_scaled(like, v1, P * P, v3))
+    v[3 * s], v[4 * s] = _add_subtract_scaled(
+        like, _add_scaled(like, v0, Q * Q, v2), Q, _add_scaled(like, v1, Q * Q, v3)
+    )
     v[5 * s] = v3
 
 
 def _times_a_transposed(like: Floats, v: Any, s: int) -> None:
     even_p, odd_p, even_q, odd_q = v[s] + v[2 * s], v[s] - v[2 * s], v[3 * s] + v[4 * s], v[3 * s] - v[4 * s]
     v[0] = v[0] + even_p + even_q
-    v[s] = _plus(like, broadcast(like, P) * odd_p, Q, odd_q)
-    v[2 * s] = _plus(like, broadcast(like, P * P) * even_p, Q * Q, even_q)
-    v[3 * s] = _plus(like, _plus(like, v[5 * s], P * P * P, odd_p), Q * Q * Q, odd_q)
+    v[s] = _add_scaled(like, broadcast(like, P) * odd_p, Q, odd_q)
+    v[2 * s] = _add_scaled(like, broadcast(like, P * P) * even_p, Q * Q, even_q)
+    v[3 * s] = _add_scaled(like, _add_scaled(like, v[5 * s], P * P * P, odd_p), Q * Q * Q, odd_q)
 
 
-def _plus(like: Floats, a: Vector, factor: float, b: Vector) -> Vector:
+def _add_scaled(like: Floats, a: Vector, factor: float, b: Vector) -> Vector:
     return multiply_add(broadcast(like, factor), b, a)
 
 
-def _plus_minus(like: Floats, a: Vector, factor: float, b: Vector) -> tuple[Vector, Vector]:
-    return _plus(like, a, factor, b), _plus(like, a, -factor, b)
+def _add_subtract_scaled(like: Floats, a: Vector, factor: float, b: Vector) -> tuple[Vector, Vector]:
+    return _add_scaled(like, a, factor, b), _add_scaled(like, a, -factor, b)

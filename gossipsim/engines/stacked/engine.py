@@ -14,16 +14,24 @@ import itertools
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property
-from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import nn
 
-from gossipsim.engines.base import Engine, EngineContext, demands_finite, fill_rates, is_finite, made_finite, non_finite
+from gossipsim.engines.base import (
+    Engine,
+    EngineContext,
+    fill_learning_rates,
+    find_non_finite,
+    is_finite,
+    mask_non_finite,
+    needs_finite_gradients,
+)
 from gossipsim.engines.layout import ALIGNMENT, aligned, padded, restore_buffers, trainable
-from gossipsim.engines.node import Node, optimizer_tree, restore_optimizer, restore_scheduler, scheduler_tree
-from gossipsim.engines.stacked.tensor import Drawing, Stacked, Unstackable, nodes_of, stack_exactly
+from gossipsim.engines.node import Node, optimizer_to_tree, restore_optimizer, restore_scheduler, scheduler_tree
+from gossipsim.engines.stacked.tensor import NodeStreamContext, Stacked, Unstackable, stack_exactly, unwrap_stacked
 from gossipsim.engines.structure import describe_structure, describe_value
 from gossipsim.optim.stacking import COUNTERS, stack_parameters
 from gossipsim.utils.streams import generator, global_stream
@@ -33,7 +41,7 @@ from gossipsim.utils.trees import Tree
 BLOCK_BYTES = {"cpu": 16 << 20, "cuda": 2 << 30}
 """Maximum memory of a block by device: half of an L3 cache, or enough to saturate a GPU."""
 
-ACTIVATIONS = 3
+ACTIVATION_COPIES = 3
 """Approximate number of copies of the layers' outputs in a step."""
 
 Gradients = Sequence[torch.Tensor | None]
@@ -49,9 +57,9 @@ class StackedEngine(Engine):
     """Computes the gradients block by block.
 
     Args:
-        exactly: Require results that are bitwise identical to those of a node by itself.
+        bitwise: Require results that are bitwise identical to those of a node by itself.
         exact_losses: The losses are bitwise identical too.
-        division: The blocks as ranges of hosted nodes. Default: :func:`blocks_of`.
+        block_ranges: The blocks as ranges of hosted nodes. Default: :func:`plan_blocks`.
 
     Raises:
         Unstackable: The models of the nodes differ in their structure.
@@ -62,34 +70,34 @@ class StackedEngine(Engine):
 
     def __init__(
         self,
-        hosted: EngineContext,
+        context: EngineContext,
         *,
-        exactly: bool,
+        bitwise: bool,
         exact_losses: bool = False,
-        division: Iterable[range] | None = None,
+        block_ranges: Iterable[range] | None = None,
     ) -> None:
-        self._hosted, self._exactly, self.exact_losses = hosted, exactly, exact_losses
+        self._context, self._bitwise, self.exact_losses = context, bitwise, exact_losses
         self.gradient_evals = 0
         self.blocks: list[Block] = []
-        for rows in blocks_of(hosted, self._evaluation_model.model) if division is None else division:
-            model = hosted.recipe.initial_model(hosted.keys[0]).to(hosted.X.device)
-            self.blocks.append(Block(hosted, rows, model))
+        for rows in plan_blocks(context, self._evaluation_model.model) if block_ranges is None else block_ranges:
+            model = context.recipe.initial_model(context.keys[0]).to(context.X.device)
+            self.blocks.append(Block(context, rows, model))
         self._has_no_buffers = not any(
             get_buffer_slots(module) for block in self.blocks[:1] for module in block.shell.model.modules()
         )
-        self._initialize()
+        self._initialize_rows()
         self.optimizers = [block.optimizer for block in self.blocks]
         self.schedulers = [block.scheduler for block in self.blocks if block.scheduler is not None]
-        self._demands_finite = any(map(demands_finite, self.optimizers))
-        self._losses = torch.zeros(len(hosted.ids), 3, dtype=torch.float64)
+        self._needs_finite = any(map(needs_finite_gradients, self.optimizers))
+        self._losses = torch.zeros(len(context.ids), 3, dtype=torch.float64)
 
     @cached_property
     def _evaluation_model(self) -> _ModelWithParameters:
-        return _ModelWithParameters(self._hosted.recipe.initial_model(0).to(self._hosted.X.device).eval())
+        return _ModelWithParameters(self._context.recipe.initial_model(0).to(self._context.X.device).eval())
 
     @cached_property
     def _unused_stream(self) -> torch.Generator:
-        return generator(0, None, "stacked", self._hosted.X.device)
+        return generator(0, None, "stacked", self._context.X.device)
 
     def __iter__(self) -> Iterator[Node]:
         raise TypeError("stacked nodes have no individual models; set trainer.params.engine to loop to access them")
@@ -98,77 +106,87 @@ class StackedEngine(Engine):
         for block in self.blocks:
             self._forget_batch(block)
 
-    def gradients(self, rows: Sequence[int], at: torch.Tensor | None, G: torch.Tensor, keep_losses: bool) -> None:
-        self._require_all(rows)
-        at = None if at is None else aligned(at)
+    def compute_gradients(
+        self, rows: Sequence[int], points: torch.Tensor | None, G: torch.Tensor, keep_losses: bool
+    ) -> None:
+        self._require_all_nodes(rows)
+        points = None if points is None else aligned(points)
         for block in self.blocks:
-            self._write_gradients(block, at, G[block.slice], keep_losses)
+            self._write_gradients(block, points, G[block.slice], keep_losses)
 
     def step(self, rows: Sequence[int], G: torch.Tensor) -> None:
-        self._require_all(rows)
+        self._require_all_nodes(rows)
         for block in self.blocks:
-            own = padded((len(block.rows), G.shape[1]), G)  # an optimizer may modify its gradients
-            self._optimizer_step(block, self._directions(block, own.copy_(G[block.slice])))
+            G_copy = padded((len(block.rows), G.shape[1]), G)  # an optimizer may modify its gradients
+            self._clip_and_step(block, self._split_gradients(block, G_copy.copy_(G[block.slice])))
 
     def descend(self, rows: Sequence[int], keep_losses: bool) -> None:
-        self._require_all(rows)
+        self._require_all_nodes(rows)
         for block in self.blocks:
-            if self._hosted.noise is not None:
-                G = torch.empty_like(self._hosted.X[block.slice])
+            if self._context.noise is not None:
+                G = torch.empty_like(self._context.X[block.slice])
                 self._write_gradients(block, None, G, keep_losses)
-                self._optimizer_step(block, self._directions(block, G))
+                self._clip_and_step(block, self._split_gradients(block, G))
             else:
-                self._optimizer_step(block, self._gradients(block, None, keep_losses))
+                self._clip_and_step(block, self._compute_block_gradients(block, None, keep_losses))
             self._forget_batch(block)
 
     def losses(self) -> torch.Tensor:
-        self._losses[:, 2] = torch.from_numpy(self._hosted.finiteness.since)
+        self._losses[:, 2] = torch.from_numpy(self._context.finiteness.since)
         return self._losses
 
-    def learning_rates(self, out: torch.Tensor) -> None:
+    def write_learning_rates(self, out: torch.Tensor) -> None:
         for block in self.blocks:
-            fill_rates(block.optimizer, block.parameters, self._hosted.layout.stacked_views(out[block.slice]))
+            fill_learning_rates(block.optimizer, block.parameters, self._context.layout.stacked_views(out[block.slice]))
 
     @torch.no_grad()
-    def objectives(self, row: torch.Tensor, shards: Sequence[torch.Tensor], most: int) -> torch.Tensor | None:
+    def objectives(self, row: torch.Tensor, shards: Sequence[torch.Tensor], max_samples: int) -> torch.Tensor | None:
         if not (self.exact_losses and self._has_no_buffers) or row.is_cuda:
             return None
         try:
-            with self._no_draws():
-                return self._compute_objectives(row, shards, most)
+            with self._forbid_random_draws():
+                return self._evaluate_blocks(row, shards, max_samples)
         except Exception:  # evaluation mode can use other operations; if it is a bug, single nodes will raise it
             return None
 
-    def _compute_objectives(self, row: torch.Tensor, shards: Sequence[torch.Tensor], most: int) -> torch.Tensor | None:
-        model, hosted, lengths = self._evaluation_model.model, self._hosted, np.array([len(shard) for shard in shards])
-        features = sum(values[0].numel() * values.element_size() for values in hosted.train)
+    def _evaluate_blocks(
+        self, row: torch.Tensor, shards: Sequence[torch.Tensor], max_samples: int
+    ) -> torch.Tensor | None:
+        model, context, lengths = (
+            self._evaluation_model.model,
+            self._context,
+            np.array([len(shard) for shard in shards]),
+        )
+        sample_bytes = sum(values[0].numel() * values.element_size() for values in context.train)
         totals = torch.zeros(len(shards), dtype=torch.float64)
-        views = hosted.layout.views(row.clone())
+        views = context.layout.views(row.clone())
         self._evaluation_model.set_parameters(views)
-        added = 0.0 if hosted.regularizer is None else hosted.regularizer(model).item()
-        for rows in equal_blocks(lengths, BLOCK_BYTES["cpu"] // (features * min(most, int(lengths.max(initial=1))))):
+        penalty = 0.0 if context.regularizer is None else context.regularizer(model).item()
+        for rows in split_into_blocks(
+            lengths, BLOCK_BYTES["cpu"] // (sample_bytes * min(max_samples, int(lengths.max(initial=1))))
+        ):
             length = int(lengths[rows.start])
             self._evaluation_model.set_parameters([Stacked(view.expand(len(rows), *view.shape)) for view in views])
-            for start in range(0, length, most):
-                index = torch.stack([shards[k][start : start + most] for k in rows])
+            for start in range(0, length, max_samples):
+                index = torch.stack([shards[k][start : start + max_samples] for k in rows])
                 share = index.shape[1] / length
-                with stack_exactly(self._exactly) as exactness:
-                    inputs, targets = (Stacked(values) for values in self._samples(index))
-                    loss = hosted.task.loss_fn(model(inputs), targets) * share
+                with stack_exactly(self._bitwise) as exactness:
+                    inputs, targets = (Stacked(values) for values in self._gather_samples(index))
+                    loss = context.task.loss_fn(model(inputs), targets) * share
                 if not exactness.losses:
                     return None
-                totals[rows.start : rows.stop] += nodes_of(loss).to("cpu", torch.float64)
-        return totals + added
+                totals[rows.start : rows.stop] += unwrap_stacked(loss).to("cpu", torch.float64)
+        return totals + penalty
 
     def buffers(self) -> list[dict[str, torch.Tensor]]:
-        return [buffers for block in self.blocks for buffers in self._buffers_of(block)]
+        return [buffers for block in self.blocks for buffers in self._list_node_buffers(block)]
 
     def node_states(self) -> list[Tree]:
         trees = [block.state_dict(row) for block in self.blocks for row in range(len(block.rows))]
-        losses = [loss if there else None for loss, there, _ in self._losses.tolist()]
-        stays = {"batch": None} if self._hosted.batch_stays else {}
-        kept = zip(trees, self.buffers(), losses, strict=True)
-        return [tree | {"buffers": own, "loss": loss} | stays for tree, own, loss in kept]
+        losses = [loss if has_loss else None for loss, has_loss, _ in self._losses.tolist()]
+        overrides = {"batch": None} if self._context.has_fixed_batches else {}
+        states = zip(trees, self.buffers(), losses, strict=True)
+        return [tree | {"buffers": buffers, "loss": loss} | overrides for tree, buffers, loss in states]
 
     def load_state_dict(self, trees: Sequence[Tree]) -> None:
         for block in self.blocks:
@@ -177,7 +195,7 @@ class StackedEngine(Engine):
             self._losses[k, :2] = torch.tensor([tree["loss"] or 0.0, tree["loss"] is not None])
 
     def can_load(self, trees: Sequence[Tree]) -> bool:
-        on_gpu = self._hosted.X.is_cuda
+        on_gpu = self._context.X.is_cuda
         return all(
             len({_describe_shared_state(tree, on_gpu) for tree in trees[block.slice]}) == 1 for block in self.blocks
         )
@@ -186,27 +204,29 @@ class StackedEngine(Engine):
         """The current, augmented batch of each of a block's nodes."""
         if block.batch is not None:
             return list(zip(*block.batch, strict=True))
-        if not block.drawn:
-            index = self._hosted.batches.next_of(block.rows).to(self._hosted.X.device, non_blocking=True)
-            block.drawn = [self._hosted.samples(samples, k) for samples, k in zip(index, block.rows, strict=True)]
-        return block.drawn
+        if not block.node_batches:
+            index = self._context.batches.next_of(block.rows).to(self._context.X.device, non_blocking=True)
+            block.node_batches = [
+                self._context.load_batch(samples, k) for samples, k in zip(index, block.rows, strict=True)
+            ]
+        return block.node_batches
 
-    def _initialize(self) -> None:
-        hosted = self._hosted
-        for block in self.blocks if hosted.X.is_cuda and not self._has_no_buffers else ():
-            block.set_buffers([dict(hosted.recipe.initial_model(hosted.keys[k]).named_buffers()) for k in block.rows])
-        if hosted.recipe.init == "same":
-            hosted.X[:] = self.blocks[0].start
+    def _initialize_rows(self) -> None:
+        context = self._context
+        for block in self.blocks if context.X.is_cuda and not self._has_no_buffers else ():
+            block.set_buffers([dict(context.recipe.initial_model(context.keys[k]).named_buffers()) for k in block.rows])
+        if context.recipe.init == "same":
+            context.X[:] = self.blocks[0].start
             return
-        structure = describe_structure(hosted.recipe.initial_model(0))
-        for k, key in enumerate(hosted.keys):
-            model = hosted.recipe.initial_model(key)
+        structure = describe_structure(context.recipe.initial_model(0))
+        for k, key in enumerate(context.keys):
+            model = context.recipe.initial_model(key)
             if describe_structure(model) != structure:
                 raise Unstackable(UNEQUAL_MODELS)
-            hosted.layout.flatten([p.detach().to(hosted.X.device) for p in trainable(model)], hosted.X[k])
+            context.layout.flatten([p.detach().to(context.X.device) for p in trainable(model)], context.X[k])
 
     @contextmanager
-    def _attempt_pass(self, block: Block) -> Iterator[Drawing | None]:
+    def _attempt_pass(self, block: Block) -> Iterator[NodeStreamContext | None]:
         """A context that restores a block's buffers and random streams after an error. Yields how its nodes draw.
 
         Raises:
@@ -214,8 +234,8 @@ class StackedEngine(Engine):
         """
         streams: dict[torch.Generator, torch.Tensor] = {}
 
-        def drawing(k: int) -> AbstractContextManager[Any]:
-            stream = self._hosted.streams.of("model", block.rows[k])
+        def use_node_stream(k: int) -> AbstractContextManager[object]:
+            stream = self._context.streams.of("model", block.rows[k])
             streams.setdefault(stream, stream.get_state())
             return global_stream(stream)
 
@@ -226,9 +246,9 @@ class StackedEngine(Engine):
             for name, value in get_buffer_slots(module).items()
         ]
         try:
-            yield drawing if self._hosted.X.is_cuda else None
+            yield use_node_stream if self._context.X.is_cuda else None
         except Exception as error:
-            if self._hosted.recipe.engine == "stacked":
+            if self._context.recipe.engine == "stacked":
                 raise
             for stream, state in streams.items():
                 stream.set_state(state)
@@ -237,41 +257,43 @@ class StackedEngine(Engine):
             reason = str(error) if isinstance(error, Unstackable) else f"{type(error).__name__} when stacked: {error}"
             raise Unstackable(" ".join(reason.split()), block.rows.start) from error
 
-    def _buffers_of(self, block: Block) -> list[dict[str, torch.Tensor]]:
+    def _list_node_buffers(self, block: Block) -> list[dict[str, torch.Tensor]]:
         """The buffers and frozen parameters of each of a block's nodes.
 
         Raises:
             Unstackable: They depend on the nodes' data, and only floating-point ones on GPUs may.
         """
-        buffers = self._hosted.layout.buffers_of(block.shell.model)
+        buffers = self._context.layout.buffers_of(block.shell.model)
         stacked = {name: value.nodes for name, value in buffers.items() if isinstance(value, Stacked)}
         for name, values in stacked.items():
             if not (values.is_cuda and values.is_floating_point()):
                 raise Unstackable(f"the buffer {name} depends on data, so it differs between nodes")
         return [buffers | {name: values[k] for name, values in stacked.items()} for k in range(len(block.rows))]
 
-    def _require_all(self, rows: Sequence[int]) -> None:
-        if len(rows) != len(self._hosted.ids):
+    def _require_all_nodes(self, rows: Sequence[int]) -> None:
+        if len(rows) != len(self._context.ids):
             raise ValueError(
                 "this strategy excludes nodes from a step, which stacked nodes do not support; set "
                 'trainer.params.engine to "loop", or "full_participation": false in the claims of the strategy'
             )
 
     def _forget_batch(self, block: Block) -> None:
-        if not self._hosted.batch_stays:
-            block.batch, block.drawn = None, []
+        if not self._context.has_fixed_batches:
+            block.batch, block.node_batches = None, []
 
-    def _batch(self, block: Block) -> tuple[torch.Tensor, torch.Tensor]:
+    def _get_batch(self, block: Block) -> tuple[torch.Tensor, torch.Tensor]:
         """Inputs and targets, (rows, batch, ...) each, aligned for every node."""
-        hosted = self._hosted
-        if block.batch is None and (block.drawn or hosted.recipe.augment is not None):
-            drawn = self.draw_batches(block)
-            if hosted.augment.custom and not self.settled:
-                self._require_stackable(block, drawn)
-            inputs, targets = (aligned(torch.stack(values)) for values in zip(*drawn, strict=True))
-            block.batch, block.drawn = (inputs, targets), []
+        context = self._context
+        if block.batch is None and (block.node_batches or context.recipe.augment is not None):
+            batches = self.draw_batches(block)
+            if context.augment.custom and not self.settled:
+                self._require_stackable(block, batches)
+            inputs, targets = (aligned(torch.stack(values)) for values in zip(*batches, strict=True))
+            block.batch, block.node_batches = (inputs, targets), []
         elif block.batch is None:
-            block.batch = self._samples(hosted.batches.next_of(block.rows).to(hosted.X.device, non_blocking=True))
+            block.batch = self._gather_samples(
+                context.batches.next_of(block.rows).to(context.X.device, non_blocking=True)
+            )
         return block.batch
 
     def _require_stackable(self, block: Block, batches: Sequence[Batch]) -> None:
@@ -279,73 +301,76 @@ class StackedEngine(Engine):
         if len(set(map(describe_batch, batches))) > 1:
             raise Unstackable(UNEQUAL_BATCHES, block.rows.start)
         read_in_place = (inputs for inputs, _ in batches if inputs.dim() <= 2 or inputs.is_contiguous())
-        if self._exactly and any(inputs.data_ptr() % ALIGNMENT for inputs in read_in_place):
+        if self._bitwise and any(inputs.data_ptr() % ALIGNMENT for inputs in read_in_place):
             raise Unstackable("the augmentation returns an unaligned slice of its input", block.rows.start)
 
-    def _samples(self, index: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    def _gather_samples(self, index: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Inputs and targets, (n, batch, ...) each, for indices (n, batch), aligned for every node."""
         flat = index.reshape(-1)
         inputs, targets = (
-            aligned(values.index_select(0, flat).view(*index.shape, *values.shape[1:])) for values in self._hosted.train
+            aligned(values.index_select(0, flat).view(*index.shape, *values.shape[1:]))
+            for values in self._context.train
         )
         return inputs, targets
 
-    def _gradients(self, block: Block, at: torch.Tensor | None, keep_losses: bool) -> Gradients:
+    def _compute_block_gradients(self, block: Block, points: torch.Tensor | None, keep_losses: bool) -> Gradients:
         """The gradients of a block's nodes on their batches."""
-        hosted, leaves = self._hosted, block.parameters
-        if at is not None:
-            leaves = [nn.Parameter(view) for view in hosted.layout.stacked_views(at[block.slice])]
-        inputs, targets = self._batch(block)
-        with self._attempt_pass(block) as drawing:
-            with self._no_draws(), stack_exactly(self._exactly, drawing) as exactness:
+        context, leaves = self._context, block.parameters
+        if points is not None:
+            leaves = [nn.Parameter(view) for view in context.layout.stacked_views(points[block.slice])]
+        inputs, targets = self._get_batch(block)
+        with self._attempt_pass(block) as use_node_stream:
+            with self._forbid_random_draws(), stack_exactly(self._bitwise, use_node_stream) as exactness:
                 block.shell.set_parameters([Stacked(p) for p in leaves])
                 output = block.shell.model(Stacked(inputs))
-                loss = hosted.loss_fn(output, Stacked(targets))
-                if hosted.regularizer is not None:
-                    loss = loss + hosted.regularizer(block.shell.model)
-            if not (self._has_no_buffers or hosted.X.is_cuda):
-                self._buffers_of(block)
-            values = losses = nodes_of(loss)
+                loss = context.loss_fn(output, Stacked(targets))
+                if context.regularizer is not None:
+                    loss = loss + context.regularizer(block.shell.model)
+            if not (self._has_no_buffers or context.X.is_cuda):
+                self._list_node_buffers(block)
+            recorded_losses = losses = unwrap_stacked(loss)
             gradients: Gradients = torch.autograd.grad(losses, leaves, torch.ones_like(losses), allow_unused=True)
             if keep_losses and not (losses.is_cuda or (self.exact_losses and exactness.losses)):
-                values = self._losses_one_by_one(block, leaves, nodes_of(output), targets)
-        block.unused = [place for place, gradient in enumerate(gradients) if gradient is None]
+                recorded_losses = self._compute_node_losses(block, leaves, unwrap_stacked(output), targets)
+        block.unused = [index for index, gradient in enumerate(gradients) if gradient is None]
         self.gradient_evals += len(block.rows)
         if (keep_losses or not losses.is_cuda) and not is_finite([losses.detach()]):
             self._mark_non_finite(block, [losses.detach()])
         if keep_losses:
-            self._losses[block.slice, 0] = values.detach().to("cpu", torch.float64)
+            self._losses[block.slice, 0] = recorded_losses.detach().to("cpu", torch.float64)
             self._losses[block.slice, 1] = 1.0
         return gradients
 
     @torch.no_grad()
-    def _losses_one_by_one(
+    def _compute_node_losses(
         self, block: Block, leaves: Sequence[torch.Tensor], outputs: torch.Tensor, targets: torch.Tensor
     ) -> torch.Tensor:
         """Each node's loss from its outputs, summed in the same order as for a single node."""
-        loss_fn, regularizer = self._hosted.loss_fn, self._hosted.regularizer
-        values = []
+        loss_fn, regularizer = self._context.loss_fn, self._context.regularizer
+        losses = []
         for k in range(len(outputs)):
             loss = loss_fn(outputs[k].clone(), targets[k].clone())
             if regularizer is not None:
                 block.shell.set_parameters([p[k] for p in leaves])
                 loss = loss + regularizer(block.shell.model)
-            values.append(loss)
-        return torch.stack(values)
+            losses.append(loss)
+        return torch.stack(losses)
 
-    def _write_gradients(self, block: Block, at: torch.Tensor | None, rows: torch.Tensor, keep_losses: bool) -> None:
+    def _write_gradients(
+        self, block: Block, points: torch.Tensor | None, rows: torch.Tensor, keep_losses: bool
+    ) -> None:
         """Writes the gradients of a block's nodes into `rows`, with the task's gradient noise."""
-        views = self._hosted.layout.stacked_views(rows)
-        for view, gradient in zip(views, self._gradients(block, at, keep_losses), strict=True):
+        views = self._context.layout.stacked_views(rows)
+        for view, gradient in zip(views, self._compute_block_gradients(block, points, keep_losses), strict=True):
             view.zero_() if gradient is None else view.copy_(gradient)
         self._add_noise(block, rows)
 
     def _add_noise(self, block: Block, rows: torch.Tensor) -> None:
-        noise = self._hosted.noise
+        noise = self._context.noise
         for k, row in zip(block.rows, rows, strict=True) if noise is not None else ():
-            row.add_(noise(self._hosted.streams.of("noise", k), row))
+            row.add_(noise(self._context.streams.of("noise", k), row))
 
-    def _directions(self, block: Block, G: torch.Tensor) -> Gradients:
+    def _split_gradients(self, block: Block, G: torch.Tensor) -> Gradients:
         """The gradients for a block's optimizer, from its rows of G.
 
         They are None for a parameter without a gradient in the last backward pass, unless the strategy has given it a
@@ -354,19 +379,19 @@ class StackedEngine(Engine):
         Raises:
             Unstackable: That applies to only some of the block's nodes.
         """
-        directions: list[torch.Tensor | None] = list(self._hosted.layout.stacked_views(G))
-        for place in block.unused:
-            view = directions[place]
+        directions: list[torch.Tensor | None] = list(self._context.layout.stacked_views(G))
+        for index in block.unused:
+            view = directions[index]
             assert view is not None
-            there = view.flatten(1).any(1) if view.dim() > 1 else view != 0
-            if not there.any():
-                directions[place] = None
-            elif not there.all():
+            is_nonzero = view.flatten(1).any(1) if view.dim() > 1 else view != 0
+            if not is_nonzero.any():
+                directions[index] = None
+            elif not is_nonzero.all():
                 raise Unstackable("only some nodes have a gradient for a parameter", block.rows.start)
         return directions
 
     @contextmanager
-    def _no_draws(self) -> Iterator[None]:
+    def _forbid_random_draws(self) -> Iterator[None]:
         """Raises if the model draws random numbers, which blocks cannot reproduce per node.
 
         Raises:
@@ -381,28 +406,30 @@ class StackedEngine(Engine):
 
     def _mark_non_finite(self, block: Block, values: Sequence[torch.Tensor]) -> None:
         """Marks the nodes with non-finite values (rows, ...)."""
-        self._hosted.finiteness.mark_non_finite((non_finite(values).nonzero().flatten() + block.rows.start).tolist())
+        self._context.finiteness.mark_non_finite(
+            (find_non_finite(values).nonzero().flatten() + block.rows.start).tolist()
+        )
 
-    def _optimizer_step(self, block: Block, gradients: Gradients) -> None:
-        if (most := self._hosted.recipe.clip_grad_norm) is not None:
-            gradients = _clipped(gradients, most)
-        present = [gradient for gradient in gradients if gradient is not None] if self._demands_finite else []
-        X = self._hosted.X[block.slice]
+    def _clip_and_step(self, block: Block, gradients: Gradients) -> None:
+        if (max_norm := self._context.recipe.clip_grad_norm) is not None:
+            gradients = _clip_gradients(gradients, max_norm)
+        present = [gradient for gradient in gradients if gradient is not None] if self._needs_finite else []
+        X = self._context.X[block.slice]
         if not present or (not X.is_cuda and is_finite(present)):
-            self._step_all(block, gradients)
+            self._step_optimizer(block, gradients)
             return
         if not X.is_cuda:
             self._mark_non_finite(block, present)
-        with made_finite(present, X):
-            self._step_all(block, gradients)
+        with mask_non_finite(present, X):
+            self._step_optimizer(block, gradients)
 
-    def _step_all(self, block: Block, gradients: Gradients) -> None:
+    def _step_optimizer(self, block: Block, gradients: Gradients) -> None:
         for p, gradient in zip(block.parameters, gradients, strict=True):
             p.grad = gradient
         block.optimizer.step()
-        for p, place in zip(block.parameters, block.places, strict=True):
+        for p, address in zip(block.parameters, block.addresses, strict=True):
             p.grad = None
-            if p.data_ptr() != place:
+            if p.data_ptr() != address:
                 raise ValueError(
                     f"{type(block.optimizer).__name__} rebound the data of a parameter instead of updating it in "
                     "place, so its row no longer follows; write `p.copy_(...)` for `p.data = ...`"
@@ -412,21 +439,21 @@ class StackedEngine(Engine):
 class Block:
     """Adjacent nodes with equal batch sizes, and the model and the optimizer that they share."""
 
-    def __init__(self, hosted: EngineContext, rows: range, model: nn.Module) -> None:
+    def __init__(self, context: EngineContext, rows: range, model: nn.Module) -> None:
         self.rows = rows
-        own = trainable(model)
-        self.optimizer, self.scheduler = hosted.recipe.optimizer(model)
-        self.start = torch.cat([p.detach().reshape(-1) for p in own])  # an optimizer may have projected it
-        views = hosted.layout.stacked_views(hosted.X[rows.start : rows.stop])
+        model_parameters = trainable(model)
+        self.optimizer, self.scheduler = context.recipe.optimizer(model)
+        self.start = torch.cat([p.detach().reshape(-1) for p in model_parameters])  # an optimizer may have projected it
+        views = context.layout.stacked_views(context.X[rows.start : rows.stop])
         self.parameters = [nn.Parameter(view) for view in views]
-        stacked = dict(zip(map(id, own), self.parameters, strict=True))
+        stacked = dict(zip(map(id, model_parameters), self.parameters, strict=True))
         groups = self.optimizer.param_groups
         stack_parameters(self.optimizer, [stacked[id(p)] for group in groups for p in group["params"]])
-        self.places = [p.data_ptr() for p in self.parameters]
+        self.addresses = [p.data_ptr() for p in self.parameters]
         self.shell = _ModelWithParameters(model)
         self.shell.set_parameters(self.parameters)  # frees the initial ones
         self.batch: Batch | None = None
-        self.drawn: list[Batch] = []  # the batches of its nodes until they are stacked
+        self.node_batches: list[Batch] = []  # the batches of its nodes until they are stacked
         self.unused: list[int] = []  # indices of the parameters without a gradient in the last backward pass
 
     @property
@@ -436,11 +463,11 @@ class Block:
     def set_buffers(self, by_node: Sequence[Mapping[str, torch.Tensor]]) -> None:
         """Gives the model the buffers of its nodes. Those that are not stacked are equal on all nodes."""
         for name, value in by_node[0].items():
-            owner, _, last = name.rpartition(".")
-            module = self.shell.model.get_submodule(owner)
+            path, _, attribute = name.rpartition(".")
+            module = self.shell.model.get_submodule(path)
             if self.start.is_cuda and value.is_floating_point():
-                get_buffer_slots(module)[last] = Stacked(
-                    torch.stack([own[name] for own in by_node]).to(self.start.device)
+                get_buffer_slots(module)[attribute] = Stacked(
+                    torch.stack([buffers[name] for buffers in by_node]).to(self.start.device)
                 )
             else:
                 restore_buffers(self.shell.model, {name: value})
@@ -449,10 +476,10 @@ class Block:
         """The state of one of its rows."""
         batch = None if self.batch is None else tuple(values[row] for values in self.batch)
         return {
-            "optimizer": optimizer_tree(self.optimizer, row),
+            "optimizer": optimizer_to_tree(self.optimizer, row),
             "scheduler": scheduler_tree(self.scheduler),
             "unused": self.unused,
-            "batch": self.drawn[row] if self.drawn else batch,
+            "batch": self.node_batches[row] if self.node_batches else batch,
         }
 
     def load_state_dict(self, trees: Sequence[Tree]) -> None:
@@ -462,7 +489,7 @@ class Block:
         self.set_buffers([tree["buffers"] for tree in trees])
         self.unused = trees[0].get("unused", [])
         if trees[0]["batch"] is not None:
-            self.batch, self.drawn = None, [tree["batch"] for tree in trees]
+            self.batch, self.node_batches = None, [tree["batch"] for tree in trees]
 
 
 class _ModelWithParameters:
@@ -470,16 +497,16 @@ class _ModelWithParameters:
 
     def __init__(self, model: nn.Module) -> None:
         self.model = model
-        numbers = {id(p): number for number, p in enumerate(trainable(model))}
-        self._places = [  # tied parameters occur more than once
-            (module, name, numbers[id(p)])
+        indices = {id(p): index for index, p in enumerate(trainable(model))}
+        self._slots = [  # tied parameters occur more than once
+            (module, name, indices[id(p)])
             for module in model.modules()
             for name, p in get_parameter_slots(module).items()
-            if p is not None and id(p) in numbers
+            if p is not None and id(p) in indices
         ]
 
     def set_parameters(self, values: Sequence[torch.Tensor]) -> None:
-        for module, name, index in self._places:
+        for module, name, index in self._slots:
             get_parameter_slots(module)[name] = values[index]
 
 
@@ -503,30 +530,32 @@ def _describe_shared_state(tree: Tree, on_gpu: bool) -> Hashable:
     return describe_value([buffers, counters, groups, tree.get("unused"), tree["batch"] is None])
 
 
-def _clipped(gradients: Gradients, most: float) -> Gradients:
+def _clip_gradients(gradients: Gradients, max_norm: float) -> Gradients:
     """Like `clip_grad_norm_` for each node."""
     norms = torch.stack([g.reshape(len(g), -1).norm(dim=1) for g in gradients if g is not None]).norm(dim=0)
-    factors = (most / (norms + 1e-6)).clamp(max=1)
+    factors = (max_norm / (norms + 1e-6)).clamp(max=1)
     return [None if g is None else g * factors.view(-1, *[1] * (g.dim() - 1)) for g in gradients]
 
 
-def blocks_of(hosted: EngineContext, model: nn.Module) -> Iterator[range]:
+def plan_blocks(context: EngineContext, model: nn.Module) -> Iterator[range]:
     """Divides the hosted nodes into blocks of at most BLOCK_BYTES, with equal batch sizes in each."""
-    row = hosted.layout.d * hosted.X.element_size()
-    node = row + ACTIVATIONS * _layer_bytes(model, hosted.train[0][: int(hosted.batches.sizes.max(initial=1))])
-    return equal_blocks(hosted.batches.sizes, BLOCK_BYTES[hosted.X.device.type] // max(node, 1))
+    row_bytes = context.layout.d * context.X.element_size()
+    node_bytes = row_bytes + ACTIVATION_COPIES * _measure_layer_bytes(
+        model, context.train[0][: int(context.batches.sizes.max(initial=1))]
+    )
+    return split_into_blocks(context.batches.sizes, BLOCK_BYTES[context.X.device.type] // max(node_bytes, 1))
 
 
 @torch.no_grad()
-def _layer_bytes(model: nn.Module, inputs: torch.Tensor) -> int:
+def _measure_layer_bytes(model: nn.Module, inputs: torch.Tensor) -> int:
     """The size of all layers' outputs for a batch of one node."""
     sizes: list[int] = []
 
-    def note(_: nn.Module, __: Any, output: Any) -> None:
+    def record_size(_: nn.Module, __: object, output: object) -> None:
         sizes.append(output.nbytes if isinstance(output, torch.Tensor) else 0)
 
     layers = [module for module in model.modules() if not list(module.children())]
-    hooks = [layer.register_forward_hook(note) for layer in layers]
+    hooks = [layer.register_forward_hook(record_size) for layer in layers]
     try:
         with global_stream(generator(0, None, "stacked", inputs.device)):
             model(inputs.clone())
@@ -536,10 +565,10 @@ def _layer_bytes(model: nn.Module, inputs: torch.Tensor) -> int:
     return sum(sizes)
 
 
-def equal_blocks(sizes: np.ndarray[Any, Any], most: int) -> Iterator[range]:
-    """Splits adjacent nodes with equal sizes into blocks of similar length, of at most `most` nodes."""
+def split_into_blocks(sizes: NDArray[np.number], max_nodes: int) -> Iterator[range]:
+    """Splits adjacent nodes with equal sizes into blocks of similar length, of at most `max_nodes` nodes."""
     edges = [0, *(np.flatnonzero(np.diff(sizes)) + 1).tolist(), len(sizes)]
     for start, stop in itertools.pairwise(edges):
-        count = -(-(stop - start) // max(most, 1))
+        count = -(-(stop - start) // max(max_nodes, 1))
         cuts = [start + (stop - start) * i // max(count, 1) for i in range(count + 1)]
         yield from (range(a, b) for a, b in itertools.pairwise(cuts))

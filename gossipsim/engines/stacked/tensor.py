@@ -31,26 +31,26 @@ class Unstackable(Exception):
     """An operation is not supported for many nodes at once.
 
     Attributes:
-        done: Number of nodes for which the engine has completed the call. It has not changed the others.
+        completed_nodes: Number of nodes for which the engine has completed the call. It has not changed the others.
     """
 
-    def __init__(self, reason: str, done: int = 0) -> None:
+    def __init__(self, reason: str, completed_nodes: int = 0) -> None:
         super().__init__(reason)
-        self.done = done
+        self.completed_nodes = completed_nodes
 
 
 Rule = Callable[..., Any]
 
-Drawing = Callable[[int], AbstractContextManager[Any]]
+NodeStreamContext = Callable[[int], AbstractContextManager[object]]
 """The position of a node -> a context in which random numbers come from its stream."""
 
 RULES: dict[str, Rule] = {}
 """Implementations of torch functions and methods, by name. That of the operator `__add__` is "add"."""
 
-VIEWS = frozenset({"flatten", "unflatten", "reshape", "view", "squeeze", "unsqueeze", "to"})
+VIEW_OPS = frozenset({"flatten", "unflatten", "reshape", "view", "squeeze", "unsqueeze", "to"})
 """Rules whose result can share its memory with their input."""
 
-IN_PLACE = (
+IN_PLACE_OPS = (
     {f"i{name}": name for name in ("add", "sub", "mul", "div", "truediv")}
     | {
         f"{name}_": name
@@ -65,45 +65,45 @@ IN_PLACE = (
 class Exactness:
     """Whether results must be bitwise identical to a single node's, and whether the values of losses were."""
 
-    demanded: bool
-    drawing: Drawing | None = None
+    required: bool
+    use_node_stream: NodeStreamContext | None = None
     losses: bool = True
 
 
-_now = Exactness(demanded=False)
+_exactness = Exactness(required=False)
 
 
 @contextmanager
-def stack_exactly(demanded: bool = True, drawing: Drawing | None = None) -> Iterator[Exactness]:
+def stack_exactly(required: bool = True, use_node_stream: NodeStreamContext | None = None) -> Iterator[Exactness]:
     """A context in which rules raise :class:`Unstackable` if results are not bitwise identical to a single node's.
 
     Only the values of losses may differ, not their gradients. The yielded object shows whether they can.
 
     Args:
-        demanded: False only records it, and never raises.
-        drawing: If given, `torch.vmap` replaces the rules. It supports nearly all operations, up to rounding.
+        required: False only records it, and never raises.
+        use_node_stream: If given, `torch.vmap` replaces the rules. It supports nearly all operations, up to rounding.
     """
-    global _now  # noqa: PLW0603  torch calls the rules, so it cannot be an argument
-    before, _now = _now, Exactness(demanded, drawing)
+    global _exactness  # noqa: PLW0603  torch calls the rules, so it cannot be an argument
+    previous, _exactness = _exactness, Exactness(required, use_node_stream)
     try:
-        yield _now
+        yield _exactness
     finally:
-        _now = before
+        _exactness = previous
 
 
-def inexact(what: str) -> None:
+def report_inexact(operation: str) -> None:
     """Called by rules whose results can differ from a single node's by rounding."""
-    if _now.demanded:
-        raise Unstackable(f"{what} is not bitwise reproducible when nodes are stacked")
-    _now.losses = False
+    if _exactness.required:
+        raise Unstackable(f"{operation} is not bitwise reproducible when nodes are stacked")
+    _exactness.losses = False
 
 
-def inexact_loss() -> None:
+def report_inexact_loss() -> None:
     """Called by rules whose value, but not its gradient, can differ from a single node's by rounding."""
-    _now.losses = False
+    _exactness.losses = False
 
 
-def rule(*names: str) -> Callable[[Rule], Rule]:
+def register_rule(*names: str) -> Callable[[Rule], Rule]:
     """Registers the implementation of the torch functions and methods with these names."""
 
     def register(function: Rule) -> Rule:
@@ -126,9 +126,9 @@ class Stacked(Tensor):
 
     @staticmethod
     def __new__(cls, nodes: Tensor) -> Stacked:
-        seen: Stacked = Tensor._make_wrapper_subclass(cls, nodes.shape[1:], dtype=nodes.dtype, device=nodes.device)
-        seen.nodes = nodes
-        return seen
+        wrapper: Stacked = Tensor._make_wrapper_subclass(cls, nodes.shape[1:], dtype=nodes.dtype, device=nodes.device)
+        wrapper.nodes = nodes
+        return wrapper
 
     @classmethod
     def __torch_function__(
@@ -139,13 +139,15 @@ class Stacked(Tensor):
         kwargs: Mapping[str, Any] | None = None,
     ) -> Any:
         name = getattr(func, "__name__", "").removeprefix("__").removesuffix("__") or str(func)
-        if name in _SAME_FOR_ONE_NODE or (name == "get" and _property(func) in _SAME_FOR_ONE_NODE):
+        if name in _SAME_FOR_ONE_NODE or (name == "get" and _get_property_name(func) in _SAME_FOR_ONE_NODE):
             with disable_subclass_dispatch():
                 return func(*args, **(kwargs or {}))
-        if _now.drawing is not None and name not in _NOT_MAPPED:
-            return (_node_by_node if _draws(name, kwargs or {}) else _mapped)(func, args, kwargs or {})
+        if _exactness.use_node_stream is not None and name not in _NOT_MAPPED:
+            return (_apply_node_dropout if _is_active_dropout(name, kwargs or {}) else _apply_vmap)(
+                func, args, kwargs or {}
+            )
         if name == "get":
-            raise Unstackable(f"the property {_property(func)} is not supported for stacked nodes")
+            raise Unstackable(f"the property {_get_property_name(func)} is not supported for stacked nodes")
         return _apply_rule(name, args, dict(kwargs or {}))
 
     @classmethod
@@ -168,13 +170,13 @@ _NOT_MAPPED = frozenset({"view", "contiguous", "to"})
 
 
 def _apply_rule(name: str, args: Sequence[Any], options: dict[str, Any]) -> Any:
-    if IN_PLACE.get(name, name) not in RULES or options.get("out") is not None:
+    if IN_PLACE_OPS.get(name, name) not in RULES or options.get("out") is not None:
         raise Unstackable(f"{name} is not supported for stacked nodes")
-    if options.pop("inplace", False) or name in IN_PLACE:
+    if options.pop("inplace", False) or name in IN_PLACE_OPS:
         return _apply_in_place(name, args, options)
     result = RULES[name](*args, **options)
     if not args or result is not args[0]:
-        result.aliases = args[0].aliases if name in VIEWS else []
+        result.aliases = args[0].aliases if name in VIEW_OPS else []
         if result.aliases is not None:
             result.aliases.append(weakref.ref(result))
     return result
@@ -182,7 +184,7 @@ def _apply_rule(name: str, args: Sequence[Any], options: dict[str, Any]) -> Any:
 
 def _apply_in_place(name: str, args: Sequence[Any], options: dict[str, Any]) -> Any:
     """Replaces the values of an intermediate result. That equals writing to it as long as it has no other view."""
-    target, result = args[0], RULES[IN_PLACE.get(name, name)](*args, **options)
+    target, result = args[0], RULES[IN_PLACE_OPS.get(name, name)](*args, **options)
     if result is target:
         return target
     if sum(alias() is not None for alias in getattr(target, "aliases", None) or ()) != 1:
@@ -194,50 +196,51 @@ def _apply_in_place(name: str, args: Sequence[Any], options: dict[str, Any]) -> 
     return target
 
 
-def _mapped(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+def _apply_vmap(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Calls a function once for all nodes."""
     leaves, structure = pytree.tree_flatten((args, kwargs))
     stacked = {id(leaf): leaf.nodes for leaf in leaves if isinstance(leaf, Stacked)}
 
-    def for_one_node(own: dict[int, Tensor]) -> Any:
-        positional, named = pytree.tree_unflatten([own.get(id(leaf), leaf) for leaf in leaves], structure)
-        results[:], shape[0] = pytree.tree_flatten(function(*positional, **named))
-        return [each for each in results if isinstance(each, Tensor)]
+    def call_one_node(node_tensors: dict[int, Tensor]) -> Any:
+        positional, named = pytree.tree_unflatten([node_tensors.get(id(leaf), leaf) for leaf in leaves], structure)
+        results[:], result_structure[0] = pytree.tree_flatten(function(*positional, **named))
+        return [leaf_result for leaf_result in results if isinstance(leaf_result, Tensor)]
 
     results: list[Any] = []
-    shape = [structure]
+    result_structure = [structure]
     try:
         with sdpa_kernel(SDPBackend.MATH) if "attention" in function.__name__ else nullcontext():  # has a batched form
-            tensors = iter(torch.vmap(for_one_node)(stacked))
+            tensors = iter(torch.vmap(call_one_node)(stacked))
     except torch.OutOfMemoryError:
         raise
     except RuntimeError as error:
         raise Unstackable(f"{function.__name__} is not supported for stacked nodes") from error
     return pytree.tree_unflatten(
-        [Stacked(next(tensors)) if isinstance(each, Tensor) else each for each in results], shape[0]
+        [Stacked(next(tensors)) if isinstance(leaf_result, Tensor) else leaf_result for leaf_result in results],
+        result_structure[0],
     )
 
 
-def _draws(name: str, kwargs: Mapping[str, Any]) -> bool:
+def _is_active_dropout(name: str, kwargs: Mapping[str, Any]) -> bool:
     return name.startswith("dropout") and bool(kwargs.get("p") and kwargs.get("training"))
 
 
-def _node_by_node(dropout: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Stacked:
+def _apply_node_dropout(dropout: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Stacked:
     """Dropout with the masks that the nodes would draw by themselves."""
-    assert _now.drawing is not None
+    assert _exactness.use_node_stream is not None
     X, masks = args[0].nodes, []
     ones = X.new_ones(X.shape[1:])
     for k in range(len(X)):
-        with _now.drawing(k):
+        with _exactness.use_node_stream(k):
             masks.append(dropout(ones, **{**kwargs, "inplace": False}))
     return Stacked(X.mul_(torch.stack(masks)) if kwargs.get("inplace") else X * torch.stack(masks))
 
 
-def _property(func: Callable[..., Any]) -> str:
+def _get_property_name(func: Callable[..., Any]) -> str:
     return str(getattr(getattr(func, "__self__", None), "__name__", ""))
 
 
-def nodes_of(value: Any) -> Any:
+def unwrap_stacked(value: Any) -> Any:
     """The tensor (n, *shape) of a Stacked; other values unchanged."""
     return value.nodes if isinstance(value, Stacked) else value
 
@@ -248,13 +251,13 @@ def nodes_of(value: Any) -> Any:
 #
 # - moving data;
 # - elementwise operations that IEEE 754 rounds in a unique way, such as sums, products and maxima;
-# - operations that follow torch's implementation for one node: matrix products (`product`), and functions such as
-#   exp. Torch evaluates the end of a tensor with different code than its bulk, so these work on a copy with gaps
-#   between the nodes (`Spaced`).
+# - operations that follow torch's implementation for one node: matrix products (`multiply_matrices`), and functions
+#   such as exp. Torch evaluates the end of a tensor with different code than its bulk, so these work on a copy with
+#   gaps between the nodes (`CopyWithGaps`).
 #
-# All others call `inexact`.
+# All others call `report_inexact`.
 
-ROUNDED: dict[str, Callable[..., Any]] = {
+EXACTLY_ROUNDED_OPS: dict[str, Callable[..., Tensor]] = {
     "add": operator.add,
     "radd": lambda a, b: b + a,
     "sub": operator.sub,
@@ -270,7 +273,7 @@ ROUNDED: dict[str, Callable[..., Any]] = {
 }
 """Elementwise operations with a unique rounding."""
 
-BY_SERIES: dict[str, Callable[..., Any]] = {
+TRANSCENDENTAL_OPS: dict[str, Callable[..., Tensor]] = {
     **{name: getattr(torch, name) for name in ("exp", "log", "log1p", "expm1", "sigmoid", "tanh", "sin", "cos")},
     **{name: getattr(functional, name) for name in ("softplus", "silu", "elu")},
     "log_sigmoid": functional.logsigmoid,
@@ -278,39 +281,39 @@ BY_SERIES: dict[str, Callable[..., Any]] = {
 """Elementwise operations whose code differs between the bulk and the end of a tensor."""
 
 
-def _entrywise(function: Callable[..., Any], prepare: Callable[[Tensor], Tensor]) -> Callable[..., Any]:
+def _make_elementwise_rule(function: Callable[..., Tensor], prepare: Callable[[Tensor], Tensor]) -> Rule:
     def apply(*args: Any, **kwargs: Any) -> Stacked:
         if any(isinstance(option, Stacked) for option in kwargs.values()):
             raise Unstackable(f"{function.__name__} with a tensor as a keyword is not supported for stacked nodes")
-        return Stacked(function(*_broadcastable(args, prepare), **kwargs))
+        return Stacked(function(*_align_operands(args, prepare), **kwargs))
 
     return apply
 
 
-def _with_gaps(X: Tensor) -> Tensor:
-    spaced: Tensor = Spaced.apply(X)
+def _copy_with_gaps(X: Tensor) -> Tensor:
+    spaced: Tensor = CopyWithGaps.apply(X)
     return spaced
 
 
-def _broadcastable(args: Sequence[Any], prepare: Callable[[Tensor], Tensor]) -> list[Any]:
+def _align_operands(args: Sequence[Any], prepare: Callable[[Tensor], Tensor]) -> list[Any]:
     """Operands that broadcast like the tensors of one node, after the dimension of the nodes."""
     rank = max(a.dim() for a in args if isinstance(a, Tensor))
-    return [_of_rank(prepare(a.nodes), rank) if isinstance(a, Stacked) else a for a in args]
+    return [_expand_to_rank(prepare(a.nodes), rank) if isinstance(a, Stacked) else a for a in args]
 
 
-def _of_rank(nodes: Tensor, rank: int) -> Tensor:
+def _expand_to_rank(nodes: Tensor, rank: int) -> Tensor:
     missing = rank - (nodes.dim() - 1)
     return nodes.reshape(nodes.shape[0], *[1] * missing, *nodes.shape[1:]) if missing else nodes
 
 
-for _name, _function in ROUNDED.items():
-    rule(_name)(_entrywise(_function, lambda X: X))
-for _name, _function in BY_SERIES.items():
-    rule(_name)(_entrywise(_function, _with_gaps))
+for _name, _function in EXACTLY_ROUNDED_OPS.items():
+    register_rule(_name)(_make_elementwise_rule(_function, lambda X: X))
+for _name, _function in TRANSCENDENTAL_OPS.items():
+    register_rule(_name)(_make_elementwise_rule(_function, _copy_with_gaps))
 
 
-@rule("pow")
-def _power(X: Stacked, exponent: Any) -> Stacked:
+@register_rule("pow")
+def _pow_rule(X: Stacked, exponent: object) -> Stacked:
     if exponent != 2:
         raise Unstackable(f"the power {exponent} is not supported for stacked nodes")
     return Stacked(X.nodes.pow(2))
@@ -319,17 +322,17 @@ def _power(X: Stacked, exponent: Any) -> Stacked:
 # --- products ---
 
 
-@rule("linear")
-def _linear(inputs: Any, weight: Any, bias: Any = None) -> Stacked:
+@register_rule("linear")
+def _linear_rule(inputs: Tensor, weight: Tensor, bias: Tensor | None = None) -> Stacked:
     if not (isinstance(inputs, Stacked) and isinstance(weight, Stacked)):
         raise Unstackable("linear is supported for stacked nodes only if inputs and weight belong to the nodes")
     X, W = inputs.nodes, weight.nodes
-    rows = Linear.apply(X.reshape(X.shape[0], -1, X.shape[-1]), W, nodes_of(bias))
+    rows = Linear.apply(X.reshape(X.shape[0], -1, X.shape[-1]), W, unwrap_stacked(bias))
     return Stacked(rows if X.dim() == 3 else rows.reshape(*X.shape[:-1], W.shape[1]))
 
 
-@rule("matmul", "mv")
-def _matmul(A: Any, x: Any) -> Stacked:
+@register_rule("matmul", "mv")
+def _matmul_rule(A: Tensor, x: Tensor) -> Stacked:
     if not (isinstance(A, Stacked) and isinstance(x, Stacked) and (A.dim(), x.dim()) == (2, 1)):
         raise Unstackable("matmul is supported for stacked nodes only for a matrix of data and a vector")
     if A.nodes.requires_grad:
@@ -340,58 +343,58 @@ def _matmul(A: Any, x: Any) -> Stacked:
 # --- shapes ---
 
 
-def _shifted(dim: int, rank: int) -> int:
+def _shift_dim(dim: int, rank: int) -> int:
     """The index of a dimension after that of the nodes."""
     return dim % max(rank, 1) + 1
 
 
-@rule("flatten")
-def _flatten(X: Stacked, start_dim: int = 0, end_dim: int = -1) -> Stacked:
+@register_rule("flatten")
+def _flatten_rule(X: Stacked, start_dim: int = 0, end_dim: int = -1) -> Stacked:
     if X.dim() == 0:
         return Stacked(X.nodes.unsqueeze(1))
-    return Stacked(X.nodes.flatten(_shifted(start_dim, X.dim()), _shifted(end_dim, X.dim())))
+    return Stacked(X.nodes.flatten(_shift_dim(start_dim, X.dim()), _shift_dim(end_dim, X.dim())))
 
 
-@rule("reshape", "view")
-def _reshape(X: Stacked, *shape: Any) -> Stacked:
+@register_rule("reshape", "view")
+def _reshape_rule(X: Stacked, *shape: Any) -> Stacked:
     sizes = shape if not shape or isinstance(shape[0], int) else shape[0]
     return Stacked(X.nodes.reshape(X.nodes.shape[0], *sizes))
 
 
-@rule("unflatten")
-def _unflatten(X: Stacked, dim: int, sizes: Sequence[int]) -> Stacked:
-    return Stacked(torch.unflatten(X.nodes, _shifted(dim, X.dim()), list(sizes)))
+@register_rule("unflatten")
+def _unflatten_rule(X: Stacked, dim: int, sizes: Sequence[int]) -> Stacked:
+    return Stacked(torch.unflatten(X.nodes, _shift_dim(dim, X.dim()), list(sizes)))
 
 
-@rule("squeeze")
-def _squeeze(X: Stacked, dim: int) -> Stacked:
-    return Stacked(X.nodes.squeeze(_shifted(dim, X.dim())))
+@register_rule("squeeze")
+def _squeeze_rule(X: Stacked, dim: int) -> Stacked:
+    return Stacked(X.nodes.squeeze(_shift_dim(dim, X.dim())))
 
 
-@rule("unsqueeze")
-def _unsqueeze(X: Stacked, dim: int) -> Stacked:
-    return Stacked(X.nodes.unsqueeze(_shifted(dim, X.dim() + 1)))
+@register_rule("unsqueeze")
+def _unsqueeze_rule(X: Stacked, dim: int) -> Stacked:
+    return Stacked(X.nodes.unsqueeze(_shift_dim(dim, X.dim() + 1)))
 
 
-@rule("stack")
-def _stack(tensors: Sequence[Stacked], dim: int = 0) -> Stacked:
-    if not all(isinstance(each, Stacked) for each in tensors):
+@register_rule("stack")
+def _stack_rule(tensors: Sequence[Stacked], dim: int = 0) -> Stacked:
+    if not all(isinstance(tensor, Stacked) for tensor in tensors):
         raise Unstackable("stack is supported for stacked nodes only if all tensors belong to the nodes")
-    return Stacked(torch.stack([each.nodes for each in tensors], _shifted(dim, tensors[0].dim() + 1)))
+    return Stacked(torch.stack([tensor.nodes for tensor in tensors], _shift_dim(dim, tensors[0].dim() + 1)))
 
 
-@rule("to")
-def _to(X: Stacked, *args: Any, **kwargs: Any) -> Stacked:
-    return Stacked(X.nodes.to(*map(nodes_of, args), **kwargs))
+@register_rule("to")
+def _to_rule(X: Stacked, *args: Any, **kwargs: Any) -> Stacked:
+    return Stacked(X.nodes.to(*map(unwrap_stacked, args), **kwargs))
 
 
-@rule("contiguous")
-def _contiguous(X: Stacked, memory_format: torch.memory_format = torch.contiguous_format) -> Stacked:
+@register_rule("contiguous")
+def _contiguous_rule(X: Stacked, memory_format: torch.memory_format = torch.contiguous_format) -> Stacked:
     return X
 
 
-@rule("dropout")
-def _dropout(X: Stacked, p: float = 0.5, training: bool = True) -> Stacked:
+@register_rule("dropout")
+def _dropout_rule(X: Stacked, p: float = 0.5, training: bool = True) -> Stacked:
     if training and p > 0:
         raise Unstackable("dropout draws random numbers per node, which is not supported for stacked nodes")
     return X
@@ -400,113 +403,121 @@ def _dropout(X: Stacked, p: float = 0.5, training: bool = True) -> Stacked:
 # --- sums ---
 
 
-@rule("sum")
-def _sum(X: Stacked, dim: Any = None, keepdim: bool = False) -> Stacked:
-    return _reduce(torch.sum, X, dim, keepdim)
+@register_rule("sum")
+def _sum_rule(X: Stacked, dim: int | Sequence[int] | None = None, keepdim: bool = False) -> Stacked:
+    return _apply_reduction(torch.sum, X, dim, keepdim)
 
 
-@rule("mean")
-def _mean(X: Stacked, dim: Any = None, keepdim: bool = False) -> Stacked:
-    return _reduce(torch.mean, X, dim, keepdim)
+@register_rule("mean")
+def _mean_rule(X: Stacked, dim: int | Sequence[int] | None = None, keepdim: bool = False) -> Stacked:
+    return _apply_reduction(torch.mean, X, dim, keepdim)
 
 
-def _reduce(function: Callable[..., Tensor], X: Stacked, dim: Any, keepdim: bool) -> Stacked:
+def _apply_reduction(
+    function: Callable[..., Tensor], X: Stacked, dim: int | Sequence[int] | None, keepdim: bool
+) -> Stacked:
     if dim is None:
         return Stacked(function(X.nodes.flatten(1), 1) if X.dim() else X.nodes)
-    inexact(f"{function.__name__} over some dimensions")
+    report_inexact(f"{function.__name__} over some dimensions")
     dims = [dim] if isinstance(dim, int) else list(dim)
-    return Stacked(function(X.nodes, [_shifted(each, X.dim()) for each in dims], keepdim))
+    return Stacked(function(X.nodes, [_shift_dim(axis, X.dim()) for axis in dims], keepdim))
 
 
 # --- losses ---
 
-_IGNORED = -100
+_IGNORE_INDEX = -100
 """The label that cross_entropy ignores."""
 
 
-@rule("cross_entropy")
-def _cross_entropy(output: Stacked, target: Stacked, *args: Any, **kwargs: Any) -> Stacked:
+@register_rule("cross_entropy")
+def _cross_entropy_rule(output: Stacked, target: Stacked, *args: Any, **kwargs: Any) -> Stacked:
     """The mean is summed in another order than for one node; its gradient is bitwise identical."""
-    _only_mean("cross_entropy", target, args, kwargs)
+    _require_plain_mean("cross_entropy", target, args, kwargs)
     if output.dim() != 2 or target.dim() != 1:
         raise Unstackable("cross_entropy is supported for stacked nodes only for logits (batch, classes)")
-    inexact_loss()
+    report_inexact_loss()
     losses = functional.cross_entropy(output.nodes.flatten(0, 1), target.nodes.flatten(), reduction="none")
     share = (
-        (target.nodes != _IGNORED).double().mean(1).to(losses.dtype)
+        (target.nodes != _IGNORE_INDEX).double().mean(1).to(losses.dtype)
     )  # 1 unless labels are ignored, which changes no bit
     return Stacked(losses.view(target.nodes.shape).mean(1) / share)
 
 
-@rule("binary_cross_entropy_with_logits")
-def _logistic_loss(output: Stacked, target: Stacked, *args: Any, **kwargs: Any) -> Stacked:
-    _only_mean("binary_cross_entropy_with_logits", target, args, kwargs)
+@register_rule("binary_cross_entropy_with_logits")
+def _logistic_loss_rule(output: Stacked, target: Stacked, *args: Any, **kwargs: Any) -> Stacked:
+    _require_plain_mean("binary_cross_entropy_with_logits", target, args, kwargs)
     return Stacked(LogisticLoss.apply(output.nodes, target.nodes))
 
 
-@rule("mse_loss")
-def _squared_error(output: Stacked, target: Stacked, *args: Any, **kwargs: Any) -> Stacked:
-    _only_mean("mse_loss", target, args, kwargs)
+@register_rule("mse_loss")
+def _mse_loss_rule(output: Stacked, target: Stacked, *args: Any, **kwargs: Any) -> Stacked:
+    _require_plain_mean("mse_loss", target, args, kwargs)
     if output.shape != target.shape:
         raise Unstackable(f"mse_loss of shapes {tuple(output.shape)} and {tuple(target.shape)} is not supported")
     return Stacked(SquaredError.apply(output.nodes, target.nodes))
 
 
-def _only_mean(name: str, target: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
-    usual = {"reduction": "mean", "label_smoothing": 0.0, "ignore_index": -100}
-    unusual = {key: value for key, value in kwargs.items() if value is not None and usual.get(key) != value}
-    if args or unusual or not isinstance(target, Stacked):
+def _require_plain_mean(name: str, target: Tensor, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
+    defaults = {"reduction": "mean", "label_smoothing": 0.0, "ignore_index": -100}
+    overrides = {key: value for key, value in kwargs.items() if value is not None and defaults.get(key) != value}
+    if args or overrides or not isinstance(target, Stacked):
         raise Unstackable(f"{name} is supported for stacked nodes only as the plain mean over a batch")
 
 
 # --- layers ---
 
 
-@rule("layer_norm")
-def _layer_norm(X: Stacked, shape: Sequence[int], weight: Any = None, bias: Any = None, eps: float = 1e-5) -> Stacked:
-    normal = functional.layer_norm(X.nodes, shape, eps=eps)
-    return Stacked(_scaled("layer_norm", normal, weight, bias, X.dim() - len(shape)))
+@register_rule("layer_norm")
+def _layer_norm_rule(
+    X: Stacked, shape: Sequence[int], weight: Stacked | None = None, bias: Stacked | None = None, eps: float = 1e-5
+) -> Stacked:
+    normalized = functional.layer_norm(X.nodes, shape, eps=eps)
+    return Stacked(_apply_affine("layer_norm", normalized, weight, bias, X.dim() - len(shape)))
 
 
-@rule("group_norm")
-def _group_norm(X: Stacked, groups: int, weight: Any = None, bias: Any = None, eps: float = 1e-5) -> Stacked:
+@register_rule("group_norm")
+def _group_norm_rule(
+    X: Stacked, groups: int, weight: Stacked | None = None, bias: Stacked | None = None, eps: float = 1e-5
+) -> Stacked:
     folded = functional.group_norm(X.nodes.flatten(0, 1), groups, eps=eps)
     channels = (-1, X.shape[1], *[1] * (X.dim() - 2))
-    weight, bias = (None if each is None else Stacked(each.nodes.view(channels)) for each in (weight, bias))
-    return Stacked(_scaled("group_norm", folded.view(X.nodes.shape), weight, bias, 1))
+    weight, bias = (None if param is None else Stacked(param.nodes.view(channels)) for param in (weight, bias))
+    return Stacked(_apply_affine("group_norm", folded.view(X.nodes.shape), weight, bias, 1))
 
 
-def _scaled(name: str, normal: Tensor, weight: Any, bias: Any, missing: int) -> Tensor:
-    """Applies the nodes' weights and biases, after `missing` dimensions of the batch."""
-    for function, each in ((torch.mul, weight), (torch.add, bias)):
-        if each is not None:
-            inexact(f"{name} with weights")
-            own = nodes_of(each)
-            normal = function(normal, own.reshape(own.shape[0], *[1] * missing, *own.shape[1:]))
-    return normal
+def _apply_affine(name: str, normalized: Tensor, weight: Tensor | None, bias: Tensor | None, batch_dims: int) -> Tensor:
+    """Applies the nodes' weights and biases, after `batch_dims` dimensions of the batch."""
+    for function, param in ((torch.mul, weight), (torch.add, bias)):
+        if param is not None:
+            report_inexact(f"{name} with weights")
+            values = unwrap_stacked(param)
+            normalized = function(normalized, values.reshape(values.shape[0], *[1] * batch_dims, *values.shape[1:]))
+    return normalized
 
 
-@rule("conv2d")
-def _conv2d(X: Stacked, weight: Stacked, bias: Any = None, *args: Any, **kwargs: Any) -> Stacked:
+@register_rule("conv2d")
+def _conv2d_rule(X: Stacked, weight: Stacked, bias: Stacked | None = None, *args: Any, **kwargs: Any) -> Stacked:
     """A grouped convolution, with one group of channels per node."""
-    inexact("conv2d")
+    report_inexact("conv2d")
     options = dict(zip(("stride", "padding", "dilation", "groups"), args, strict=False)) | kwargs
     options["groups"] = X.nodes.shape[0] * options.get("groups", 1)
-    own = None if bias is None else bias.nodes.flatten()
-    return _as_channels(X, lambda images: functional.conv2d(images, weight.nodes.flatten(0, 1), own, **options))
+    flat_bias = None if bias is None else bias.nodes.flatten()
+    return _apply_to_channels(
+        X, lambda images: functional.conv2d(images, weight.nodes.flatten(0, 1), flat_bias, **options)
+    )
 
 
-@rule("max_pool2d")
-def _max_pool2d(X: Stacked, *args: Any, **kwargs: Any) -> Stacked:
-    return _as_channels(X, lambda images: functional.max_pool2d(images, *args, **kwargs))
+@register_rule("max_pool2d")
+def _max_pool2d_rule(X: Stacked, *args: Any, **kwargs: Any) -> Stacked:
+    return _apply_to_channels(X, lambda images: functional.max_pool2d(images, *args, **kwargs))
 
 
-def _as_channels(X: Stacked, function: Callable[[Tensor], Tensor]) -> Stacked:
+def _apply_to_channels(X: Stacked, function: Callable[[Tensor], Tensor]) -> Stacked:
     """Calls a function on images with the channels of all nodes: (batch, nodes * channels, height, width)."""
     nodes, batch = X.nodes.shape[:2]
     images = X.nodes.transpose(0, 1).flatten(1, 2).contiguous(memory_format=torch.channels_last)
-    found = function(images)
-    return Stacked(found.view(batch, nodes, -1, *found.shape[2:]).transpose(0, 1))
+    output = function(images)
+    return Stacked(output.view(batch, nodes, -1, *output.shape[2:]).transpose(0, 1))
 
 
 # --- functions whose forward and backward passes are bitwise identical to those for one node ---
@@ -520,7 +531,7 @@ class Linear(torch.autograd.Function):
         X = aligned(X)
         ctx.save_for_backward(X, W)
         ctx.has_bias = bias is not None
-        return product(X, W.transpose(1, 2), bias)
+        return multiply_matrices(X, W.transpose(1, 2), bias)
 
     @staticmethod
     @once_differentiable
@@ -528,8 +539,8 @@ class Linear(torch.autograd.Function):
         X, W = ctx.saved_tensors
         G = aligned(gradient)
         return (
-            product(G, W) if ctx.needs_input_grad[0] else None,
-            product(G.transpose(1, 2), X) if ctx.needs_input_grad[1] else None,
+            multiply_matrices(G, W) if ctx.needs_input_grad[0] else None,
+            multiply_matrices(G.transpose(1, 2), X) if ctx.needs_input_grad[1] else None,
             G.sum(1) if ctx.has_bias else None,
         )
 
@@ -542,16 +553,16 @@ class MatrixVector(torch.autograd.Function):
         assert not ctx.needs_input_grad[0]
         A = aligned(A)
         ctx.save_for_backward(A)
-        return vector_product(A, aligned(x))
+        return multiply_vectors(A, aligned(x))
 
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, gradient: Tensor) -> tuple[None, Tensor]:
         (A,) = ctx.saved_tensors
-        return None, vector_product(A.transpose(1, 2), aligned(gradient))
+        return None, multiply_vectors(A.transpose(1, 2), aligned(gradient))
 
 
-class Spaced(torch.autograd.Function):
+class CopyWithGaps(torch.autograd.Function):
     """A copy with gaps between the nodes, so that torch treats each node's entries as a tensor of its own."""
 
     @staticmethod
@@ -573,7 +584,7 @@ class LogisticLoss(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, X: Tensor, target: Tensor) -> Tensor:
-        X = Spaced.apply(X)
+        X = CopyWithGaps.apply(X)
         ctx.save_for_backward(X, target)
         losses = functional.binary_cross_entropy_with_logits(X, target, reduction="none")
         return losses.flatten(1).mean(1)
@@ -605,7 +616,7 @@ class SquaredError(torch.autograd.Function):
         return (X - target).mul_(2 / X[0].numel()).mul_(g), None
 
 
-SMALL = 400
+MIN_BMM_PRODUCTS = 400
 """Number of multiplications below which torch.bmm uses a loop of its own.
 
 torch.bmm has three methods: this loop for small matrices, a batched product of the BLAS, and one product after the
@@ -614,7 +625,7 @@ gaps between the results here. Small products are computed node by node.
 """
 
 
-def product(A: Tensor, B: Tensor, bias: Tensor | None = None) -> Tensor:
+def multiply_matrices(A: Tensor, B: Tensor, bias: Tensor | None = None) -> Tensor:
     """A_i B_i (+ bias_i): (n, r, k), (n, k, c), (n, c) -> (n, r, c), bitwise identical to torch.mm and torch.addmm.
 
     Like torch, computes a column, c = 1, as a row.
@@ -622,19 +633,19 @@ def product(A: Tensor, B: Tensor, bias: Tensor | None = None) -> Tensor:
     n, r, c = A.shape[0], A.shape[1], B.shape[2]
     if c == 1 and r > 1:
         row = None if bias is None else bias.view(n, 1, 1).expand(n, 1, r)
-        return _product(B.transpose(1, 2), A.transpose(1, 2), row).transpose(1, 2)
-    return _product(A, B, None if bias is None else bias.unsqueeze(1))
+        return _multiply_batched(B.transpose(1, 2), A.transpose(1, 2), row).transpose(1, 2)
+    return _multiply_batched(A, B, None if bias is None else bias.unsqueeze(1))
 
 
-def vector_product(A: Tensor, x: Tensor) -> Tensor:
+def multiply_vectors(A: Tensor, x: Tensor) -> Tensor:
     """A_i x_i: (n, r, k), (n, k) -> (n, r), bitwise identical to torch.mv."""
-    return _product(x.unsqueeze(1), A.transpose(1, 2), None).squeeze(1)
+    return _multiply_batched(x.unsqueeze(1), A.transpose(1, 2), None).squeeze(1)
 
 
-def _product(A: Tensor, B: Tensor, bias: Tensor | None) -> Tensor:
+def _multiply_batched(A: Tensor, B: Tensor, bias: Tensor | None) -> Tensor:
     n, r, k, c = *A.shape, B.shape[2]
     out = padded((n, r, c), A, gap=True)
-    if r * k * c < SMALL or n == 1:
+    if r * k * c < MIN_BMM_PRODUCTS or n == 1:
         for i in range(n):
             if bias is None:
                 torch.mm(A[i], B[i], out=out[i])

@@ -12,7 +12,14 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from gossipsim.engines.layout import aligned, is_aligned, padded
-from gossipsim.engines.stacked.tensor import Stacked, Unstackable, nodes_of, product, stack_exactly, vector_product
+from gossipsim.engines.stacked.tensor import (
+    Stacked,
+    Unstackable,
+    multiply_matrices,
+    multiply_vectors,
+    stack_exactly,
+    unwrap_stacked,
+)
 from gossipsim.models import CNN, MLP, LogisticRegression, Matrix, ResNet18, Vector
 from gossipsim.tasks import LogisticTask
 
@@ -32,13 +39,13 @@ def _random(*shape: int, dtype: torch.dtype, gap: int = 0) -> Tensor:
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("n", [1, 2, 5])
 @pytest.mark.parametrize("gap", [0, 3])  # where parameters begin in a row
-def test_products_are_those_of_one_node(dtype: torch.dtype, n: int, gap: int) -> None:
+def test_stacked_products_equal_single_products_bitwise(dtype: torch.dtype, n: int, gap: int) -> None:
     for batch in (1, 2, 3, 8, 33):
         for before, after in ((1, 1), (5, 1), (57, 1), (500, 1), (13, 2), (64, 31), (57, 10)):
             X, G = _random(n, batch, before, dtype=dtype), _random(n, batch, after, dtype=dtype)
             W, b = _random(n, after, before, dtype=dtype, gap=gap), _random(n, after, dtype=dtype, gap=gap)
-            with_bias, without = product(X, W.transpose(1, 2), b), product(X, W.transpose(1, 2))
-            to_inputs, to_weights = product(G, W), product(G.transpose(1, 2), X)
+            with_bias, without = multiply_matrices(X, W.transpose(1, 2), b), multiply_matrices(X, W.transpose(1, 2))
+            to_inputs, to_weights = multiply_matrices(G, W), multiply_matrices(G.transpose(1, 2), X)
             for k in range(n):
                 x, g = X[k].clone(), G[k].clone()
                 assert torch.equal(with_bias[k], functional.linear(x, W[k], b[k])), (batch, before, after)
@@ -46,11 +53,11 @@ def test_products_are_those_of_one_node(dtype: torch.dtype, n: int, gap: int) ->
                 assert torch.equal(to_inputs[k], g @ W[k]), (batch, before, after)
                 assert torch.equal(to_weights[k], g.t() @ x), (batch, before, after)
                 if after == 1:
-                    assert torch.equal(vector_product(X, W[:, 0])[k], x @ W[k, 0])
-                    assert torch.equal(vector_product(X.transpose(1, 2), G[:, :, 0])[k], x.t() @ g[:, 0])
+                    assert torch.equal(multiply_vectors(X, W[:, 0])[k], x @ W[k, 0])
+                    assert torch.equal(multiply_vectors(X.transpose(1, 2), G[:, :, 0])[k], x.t() @ g[:, 0])
 
 
-def test_rows_of_any_length_begin_aligned() -> None:
+def test_rows_of_any_length_are_aligned() -> None:
     for shape in ((3, 5), (4, 16), (2, 7, 3), (1, 1)):
         for gap in (False, True):
             X = padded(shape, torch.empty(0), gap=gap)
@@ -143,15 +150,15 @@ class _Bench:
                 if p is not None:
                     module._parameters[name] = Stacked(stacked[id(p)])  # type: ignore[assignment]
         output = model(Stacked(inputs))
-        loss = nodes_of(self.loss(output, Stacked(targets)))
+        loss = unwrap_stacked(self.loss(output, Stacked(targets)))
         gradients = torch.autograd.grad(loss, leaves, torch.ones_like(loss))
-        at_once = [([g[k] for g in gradients], loss[k], nodes_of(output)[k]) for k in range(n)]
+        at_once = [([g[k] for g in gradients], loss[k], unwrap_stacked(output)[k]) for k in range(n)]
         return at_once, alone
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("case", CASES)
-def test_gradients_have_the_bits_of_one_node(case: str, dtype: torch.dtype) -> None:
+def test_stacked_gradients_equal_single_node_gradients_bitwise(case: str, dtype: torch.dtype) -> None:
     *parts, equal_losses = CASES[case]
     for n in (1, 2, 7):
         for batch in (1, 3, 32, 33):
@@ -165,7 +172,7 @@ def test_gradients_have_the_bits_of_one_node(case: str, dtype: torch.dtype) -> N
 
 
 @pytest.mark.parametrize("model", [lambda: CNN(IMAGE, 10), lambda: ResNet18(IMAGE, 10, width=4)])
-def test_convolutions_agree_to_rounding_and_are_refused_where_bits_count(model: Callable[[], nn.Module]) -> None:
+def test_stacked_convolutions_agree_up_to_rounding_and_raise_in_exact_mode(model: Callable[[], nn.Module]) -> None:
     bench = _Bench(model, IMAGE, functional.cross_entropy, _classes)
     at_once, alone = bench.compare(3, 5, torch.float64)
     for (found, loss, _), (expected, own_loss, _) in zip(at_once, alone, strict=True):
@@ -185,29 +192,29 @@ def test_convolutions_agree_to_rounding_and_are_refused_where_bits_count(model: 
         (nn.LayerNorm(64), "layer_norm with weights is not bitwise reproducible"),
     ],
 )
-def test_what_has_no_rule_is_told(layer: nn.Module, message: str) -> None:
+def test_operation_without_a_rule_raises_unstackable(layer: nn.Module, message: str) -> None:
     bench = _Bench(_chain(layer, nn.Linear(64, 10)), IMAGE, functional.cross_entropy, _classes)
     with stack_exactly(), pytest.raises(Unstackable, match=message):
         bench.compare(2, 4, torch.float32)
 
 
-def test_it_looks_like_a_tensor_of_one_node() -> None:
+def test_stacked_tensor_looks_like_a_tensor_of_one_node() -> None:
     X = Stacked(torch.randn(5, 3, 4))
     assert (X.shape, X.dim(), X.size(1), len(X), X.numel(), X.dtype) == ((3, 4), 2, 4, 3, 12, torch.float32)
     with pytest.raises(Unstackable, match="the property T is not supported"):
         _ = X.T
-    assert nodes_of((X + 1 - 2 * X) / 4).shape == (5, 3, 4)
+    assert unwrap_stacked((X + 1 - 2 * X) / 4).shape == (5, 3, 4)
 
 
-def test_layer_norm_has_the_eps_that_it_is_given() -> None:
+def test_layer_norm_rule_uses_the_given_eps() -> None:
     X = torch.randn(3, 5, 8, generator=torch.Generator().manual_seed(0))
-    found = nodes_of(functional.layer_norm(Stacked(X), [8], eps=0.5))  # type: ignore[arg-type]
+    found = unwrap_stacked(functional.layer_norm(Stacked(X), [8], eps=0.5))  # type: ignore[arg-type]
     assert torch.equal(found, torch.stack([functional.layer_norm(x, [8], eps=0.5) for x in X]))
 
 
 def test_ignored_labels_do_not_count_in_the_mean() -> None:
     outputs, labels = _random(3, 8, 10, dtype=torch.float64), _classes(3, 8, torch.float64)
     labels[1, :5] = labels[2, 0] = -100
-    found = nodes_of(functional.cross_entropy(Stacked(outputs), Stacked(labels)))  # type: ignore[arg-type]
+    found = unwrap_stacked(functional.cross_entropy(Stacked(outputs), Stacked(labels)))  # type: ignore[arg-type]
     alone = torch.stack([functional.cross_entropy(*node) for node in zip(outputs, labels, strict=True)])
     assert torch.allclose(found, alone, rtol=1e-14)
