@@ -78,7 +78,7 @@ def read_text_table(
     except UnicodeDecodeError as error:
         if encoding or marked_encoding(content):
             raise FileError(f"{path}: {error}") from None
-        options: Any = {"header": header, "kinds": classify, "matrix": matrix, "square": square}
+        options: Any = {"header": header, "classify": classify, "matrix": matrix, "square": square}
         table = read_text_table(path, content, "latin-1", delimiter, **options)
         if not matrix:
             _check_encoding(table)
