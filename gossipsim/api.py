@@ -25,7 +25,7 @@ from gossipsim.spec import BuildError, build, is_spec
 
 _DATASET_TASK = "gossipsim.tasks.DatasetTask"
 
-OPTIMIZER = {"class": "torch.optim.SGD", "params": {"lr": 0.05, "momentum": 0.9}}
+DEFAULT_OPTIMIZER = {"class": "torch.optim.SGD", "params": {"lr": 0.05, "momentum": 0.9}}
 """The default optimizer."""
 
 
@@ -149,8 +149,8 @@ def train(
     _refuse_inner_sweeps(model=model, optimizer=optimizer, schedule=schedule, strategy=strategy, partition=partition)
     if is_instance(model, "torch.nn.parallel", "DistributedDataParallel"):  # gossip replaces its all-reduce
         model = model.module
-    models, grid = _each(model), _Grid()
-    share_weights([models, _each(initial), _each(optimizer)])
+    models, grid = _expand_sweep(model), _Grid()
+    share_weights([models, _expand_sweep(initial), _expand_sweep(optimizer)])
     functions = {"loss": loss, "metrics": metrics, "training_step": training_step, "collate": collate}
     if batch_size is _BATCH_SIZE and not (_is_per_node(train) or is_instance(train, "torch.utils.data", "DataLoader")):
         batch_size = int(batch_size)
@@ -158,66 +158,72 @@ def train(
     trainer |= {"label_smoothing": label_smoothing, "eval_samples": eval_samples, "ema": ema, "initial": initial}
     trainer |= {"merge": merge, "privacy": privacy, "eval_every": eval_every, "eval_batch_size": eval_batch_size}
     trainer |= {"patience": patience, "keep_best": keep_best, "watch": watch, "callbacks": callbacks}
-    params = _trainer_params(trainer, grid)
-    specs = [_spec(_as_factory(value)) for value in models]
+    params = _collect_trainer_params(trainer, grid)
+    specs = [_to_spec(_as_factory(value)) for value in models]
     optimizers = [
-        _optimizer(_scheduled_optimizer(value, scheduler, lr), lr, specs, [model, functions])
-        | _schedule(scheduler, schedule_every)
-        for value in _each(optimizer)
-        for scheduler in _each(schedule)
+        _optimizer_to_spec(_choose_optimizer(value, scheduler, lr), lr, specs, [model, functions])
+        | _schedule_to_spec(scheduler, schedule_every)
+        for value in _expand_sweep(optimizer)
+        for scheduler in _expand_sweep(schedule)
     ]
-    task = _task(train, {"test": test, "val": val, "target": target} | functions)
-    network = {"nodes": grid.one("network.nodes", nodes), "topology": grid.one("network.topology", topology, _topology)}
+    task = _make_task_spec(train, {"test": test, "val": val, "target": target} | functions)
+    network = {
+        "nodes": grid.register("network.nodes", nodes),
+        "topology": grid.register("network.topology", topology, _convert_topology),
+    }
     config: dict[str, Any] = {
-        "name": name or _script(),
+        "name": name or _get_script_name(),
         "tasks": [{"task": task, "models": specs, "optimizers": optimizers}],
         "trainer": {"class": "gossipsim.trainers.SupervisedTrainer", "params": params},
-        "network": network | ({} if byzantine is None else {"byzantine": grid.one("network.byzantine", byzantine)}),
-        "strategy": grid.one("strategy", strategy),
-        "partition": grid.one("partition", partition, _partition),
+        "network": network
+        | ({} if byzantine is None else {"byzantine": grid.register("network.byzantine", byzantine)}),
+        "strategy": grid.register("strategy", strategy),
+        "partition": grid.register("partition", partition, _convert_partition),
         "seeds": list(seeds),
     }
     if isinstance(lr, Sweep):
-        grid.one("optimizer.params.lr", lr)
+        grid.register("optimizer.params.lr", lr)
     if mixing is not None:
-        config["network"]["weights"] = grid.one("network.weights", mixing, _weights)
+        config["network"]["weights"] = grid.register("network.weights", mixing, _convert_weights)
     if grid.swept:
         config["grid"] = grid.swept
     _warn_same_weights(models, config["seeds"])
     changes = dict(overrides or {})
-    return _launch(Options(config, processes, changes, new=new, reuse=not new, report=False, reword=_by_argument))
+    return _launch_experiment(
+        Options(config, processes, changes, new=new, reuse=not new, report=False, reword=_reword_for_train)
+    )
 
 
 def _warn_same_weights(models: list[Any], seeds: list[int]) -> None:
     if (
         is_main_process()
         and len(seeds) > 1
-        and any(is_instance(_unnamed(model)[0], "torch.nn", "Module") for model in models)
+        and any(is_instance(_split_name(model)[0], "torch.nn", "Module") for model in models)
     ):
         message = "all seeds start from the weights of this model; a class or function varies them"
         print_error(f"warning: {message}", "yellow")
         warn_caller([message], show=False)
 
 
-def _launch(options: Options) -> Results:
+def _launch_experiment(options: Options) -> Results:
     """Runs the experiment. Errors name the arguments of :func:`train`."""
     try:
         return launch(options, terminal(quiet=not is_main_process()))
     except ConfigError as error:
-        raise ConfigError([_by_argument(line) for line in error.errors]) from None
+        raise ConfigError([_reword_for_train(line) for line in error.errors]) from None
 
 
-def _refuse_inner_sweeps(**arguments: Any) -> None:
+def _refuse_inner_sweeps(**arguments: object) -> None:
     """Raises an error for sweeps inside a component. Only whole arguments can be swept."""
-    for argument, given in arguments.items():
-        for one in _each(given):
-            value = one.value if isinstance(one, Named) else one
-            inside = value.keywords if isinstance(value, functools.partial) else getattr(value, "__dict__", {})
-            for name, part in inside.items():
+    for argument, passed in arguments.items():
+        for candidate in _expand_sweep(passed):
+            value = candidate.value if isinstance(candidate, NamedValue) else candidate
+            attributes = value.keywords if isinstance(value, functools.partial) else getattr(value, "__dict__", {})
+            for name, part in attributes.items():
                 if isinstance(part, Sweep):
-                    kind = getattr(value, "func", type(value)).__name__
-                    each = ", ".join(f"{kind}({name}={one!r})" for one in part.values)
-                    raise ConfigError([f"{argument}: sweep whole arguments: {argument}=sweep({each})"])
+                    class_name = getattr(value, "func", type(value)).__name__
+                    examples = ", ".join(f"{class_name}({name}={option!r})" for option in part.values)
+                    raise ConfigError([f"{argument}: sweep whole arguments: {argument}=sweep({examples})"])
 
 
 class _Grid:
@@ -226,41 +232,44 @@ class _Grid:
     def __init__(self) -> None:
         self.swept: dict[str, list[Any]] = {}
 
-    def one(self, path: str, value: Any, convert: Callable[[Any], Any] = lambda value: value) -> Any:
+    def register(self, path: str, value: Any, convert: Callable[[Any], Any] = lambda value: value) -> Any:
         """Returns the value, or the first one of a sweep, which is recorded."""
         if not isinstance(value, Sweep):
             return convert(value)
         self.swept[path] = [
-            each if name is None else _spec(Named(each, name))
-            for each, name in zip(map(convert, value.values), value.names, strict=True)
+            option if name is None else _to_spec(NamedValue(option, name))
+            for option, name in zip(map(convert, value.values), value.names, strict=True)
         ]
         return self.swept[path][0]
 
 
-class Named(NamedTuple):
+class NamedValue(NamedTuple):
     """A value of a sweep, with its name in reports."""
 
     value: Any
     name: str
 
 
-def _each(value: Any) -> list[Any]:
+def _expand_sweep(value: Any) -> list[Any]:
     if not isinstance(value, Sweep):
         return [value]
-    return [each if name is None else Named(each, name) for each, name in zip(value.values, value.names, strict=True)]
+    return [
+        option if name is None else NamedValue(option, name)
+        for option, name in zip(value.values, value.names, strict=True)
+    ]
 
 
-def _spec(value: Any) -> Any:
+def _to_spec(value: Any) -> Any:
     """The spec of a component, as in a configuration."""
-    if isinstance(value, Named):
-        found = _spec(value.value)
-        return {"class": found, "name": value.name} if isinstance(found, str) else {**found, "name": value.name}
+    if isinstance(value, NamedValue):
+        spec = _to_spec(value.value)
+        return {"class": spec, "name": value.name} if isinstance(spec, str) else {**spec, "name": value.name}
     return value if isinstance(value, str | Mapping) else spec_of(value)
 
 
 def _as_factory(value: Any) -> Any:
     """An object that creates a model or an optimizer when it is called, as a function. Other values are unchanged."""
-    if isinstance(value, Named):
+    if isinstance(value, NamedValue):
         return value._replace(value=_as_factory(value.value))
     is_factory = isinstance(value, type | functools.partial) or inspect.isroutine(value)
     return (
@@ -270,56 +279,55 @@ def _as_factory(value: Any) -> Any:
     )
 
 
-def _unnamed(value: Any) -> tuple[Any, str | None]:
-    return value if isinstance(value, Named) else (value, None)
+def _split_name(value: Any) -> tuple[Any, str | None]:
+    return value if isinstance(value, NamedValue) else (value, None)
 
 
 def _count_nodes(train: Any, partition: Any, topology: Any) -> int:
     """The number of nodes that the other arguments imply."""
-    for lists in (train.data if _is_per_node(train) else None, partition):
-        if isinstance(lists, list | tuple):
-            return len(lists)
+    for by_node in (train.data if _is_per_node(train) else None, partition):
+        if isinstance(by_node, list | tuple):
+            return len(by_node)
     return len(topology) if hasattr(topology, "nodes") else 8
 
 
-def _trainer_params(arguments: Mapping[str, Any], grid: _Grid) -> dict[str, Any]:
+def _collect_trainer_params(arguments: Mapping[str, Any], grid: _Grid) -> dict[str, Any]:
     """The params of the trainer that were passed. The others stay out of the keys of the runs."""
-    params = {key: grid.one(f"trainer.params.{key}", value) for key, value in arguments.items()}
+    params = {key: grid.register(f"trainer.params.{key}", value) for key, value in arguments.items()}
     passed = {key: value for key, value in params.items() if not isinstance(value, _Default)}
     return {key: value for key, value in passed.items() if value is not None or key in ("batch_size", "eval_every")}
 
 
-def _scheduled_optimizer(optimizer: Any, schedule: Any, lr: Any) -> Any:
+def _choose_optimizer(optimizer: Any, schedule: Any, lr: Any) -> Any:
     """The optimizer, or its default. A scheduler object only works with its own one."""
-    scheduler, _ = _unnamed(schedule)
+    scheduler, _ = _split_name(schedule)
     if not is_scheduler(scheduler):
-        return optimizer or OPTIMIZER
-    if lr is not None or (optimizer is not None and _unnamed(optimizer)[0] is not scheduler.optimizer):
-        kind, other = type(scheduler).__name__, "optimizer" if lr is None else "lr"
-        raise ConfigError(
-            [f"schedule: {kind} was created for another {other}; pass a function: lambda opt: {kind}(opt, ...)"]
-        )
+        return optimizer or DEFAULT_OPTIMIZER
+    if lr is not None or (optimizer is not None and _split_name(optimizer)[0] is not scheduler.optimizer):
+        class_name, other = type(scheduler).__name__, "optimizer" if lr is None else "lr"
+        remedy = f"pass a function: lambda opt: {class_name}(opt, ...)"
+        raise ConfigError([f"schedule: {class_name} was created for another {other}; {remedy}"])
     return optimizer or scheduler.optimizer
 
 
-def _optimizer(given: Any, lr: Any, models: list[Any], users: list[Any]) -> dict[str, Any]:
+def _optimizer_to_spec(optimizer: Any, lr: Any, models: list[Any], users: list[Any]) -> dict[str, Any]:
     """The spec of an optimizer, with its learning rate.
 
     Args:
         models: The specs of the models.
         users: Objects that may refer to the optimizer.
     """
-    value, name = _unnamed(_as_factory(given))
-    parameters = _parameter_names(value)
+    value, name = _split_name(_as_factory(optimizer))
+    parameters = _list_parameter_names(value)
     if lr is not None and inspect.isroutine(value) and "lr" not in parameters:
         raise ConfigError([f"lr={lr}: not supported if the optimizer is a function, which sets its own learning rate"])
     if is_instance(value, "torch.optim", "Optimizer"):
-        value = _as_settings(value, models, users) or value
+        value = _optimizer_to_partial(value, models, users) or value
     elif parameters[:1] == ["model"] and not hasattr(value, "for_model"):
-        value = _of_model(value)
+        value = _wrap_model_factory(value)
     elif inspect.isfunction(value):
-        name = name or _what_it_makes(value)
-    spec = _full_spec(value if name is None else Named(value, name))
+        name = name or _describe_factory(value)
+    spec = _to_full_spec(value if name is None else NamedValue(value, name))
     if lr is not None and not isinstance(lr, Sweep):
         spec["params"] = {**spec.get("params", {}), "lr": lr}
         if name is None and "name" in spec:
@@ -327,7 +335,7 @@ def _optimizer(given: Any, lr: Any, models: list[Any], users: list[Any]) -> dict
     return spec
 
 
-def _as_settings(optimizer: Any, models: list[Any], users: list[Any]) -> functools.partial[Any] | None:
+def _optimizer_to_partial(optimizer: Any, models: list[Any], users: list[Any]) -> functools.partial[Any] | None:
     """An optimizer of torch as its class and settings, if that is known to be the same. All engines can use these."""
     from torch import nn
 
@@ -345,13 +353,13 @@ def _as_settings(optimizer: Any, models: list[Any], users: list[Any]) -> functoo
             model = model if isinstance(model, nn.Module) else build(spec)
         if not equals_its_settings(optimizer, model if isinstance(model, nn.Module) else None):
             return None
-    kind: Any = type(optimizer)
-    return functools.partial(kind, **settings)
+    cls: Any = type(optimizer)
+    return functools.partial(cls, **settings)
 
 
-def _schedule(given: Any, every: str | None) -> dict[str, Any]:
+def _schedule_to_spec(scheduler: Any, every: str | None) -> dict[str, Any]:
     """The entry "schedule" of an optimizer's spec. The parameter of a function can have any name."""
-    value, name = _unnamed(given)
+    value, name = _split_name(scheduler)
     if value is None:
         if every is not None:
             raise ConfigError(["schedule_every has no effect without a schedule"])
@@ -360,23 +368,24 @@ def _schedule(given: Any, every: str | None) -> dict[str, Any]:
     def schedule(optimizer: Any) -> Any:
         return value(optimizer)
 
-    is_function = inspect.isfunction(value) or (callable(value) and "optimizer" not in _parameter_names(value))
+    is_function = inspect.isfunction(value) or (callable(value) and "optimizer" not in _list_parameter_names(value))
     factory = schedule if is_function and not is_scheduler(value) else value
     return {
-        "schedule": _full_spec(factory if name is None else Named(factory, name)) | ({"every": every} if every else {})
+        "schedule": _to_full_spec(factory if name is None else NamedValue(factory, name))
+        | ({"every": every} if every else {})
     }
 
 
-def _full_spec(value: Any) -> dict[str, Any]:
-    spec = _spec(value)
+def _to_full_spec(value: Any) -> dict[str, Any]:
+    spec = _to_spec(value)
     return {"class": spec} if isinstance(spec, str) else dict(spec)
 
 
-def _parameter_names(function: Any) -> list[str]:
+def _list_parameter_names(function: object) -> list[str]:
     return list(inspect.signature(function).parameters) if callable(function) else []
 
 
-def _what_it_makes(make: Callable[..., Any]) -> str:
+def _describe_factory(make: Callable[..., Any]) -> str:
     """The name of the optimizer that a function creates, with its settings."""
     import torch
 
@@ -388,7 +397,7 @@ def _what_it_makes(make: Callable[..., Any]) -> str:
         return make.__name__.strip("<>")
 
 
-def _of_model(make: Callable[..., Any]) -> Any:
+def _wrap_model_factory(make: Callable[..., Any]) -> Any:
     """Wraps a function of a model like an optimizer class with the hook `for_model`."""
 
     def optimizer(params: Any, **settings: Any) -> Any:
@@ -398,16 +407,16 @@ def _of_model(make: Callable[..., Any]) -> Any:
     return optimizer
 
 
-def _topology(value: Any) -> Any:
+def _convert_topology(value: object) -> object:
     return f"gossipsim.network.{value}" if isinstance(value, str) and "." not in value else value
 
 
-def _weights(value: Any) -> Any:
+def _convert_weights(value: Any) -> Any:
     """Converts a matrix to a function of the graph."""
     return (lambda graph: value) if hasattr(value, "__array__") or hasattr(value, "tocsr") else value
 
 
-def _partition(value: Any) -> Any:
+def _convert_partition(value: Any) -> Any:
     """Converts a list with the indices of each node to a partition."""
 
     def indices(labels: Any, nodes: int, generator: Any) -> list[Any]:
@@ -418,21 +427,21 @@ def _partition(value: Any) -> Any:
     return indices if isinstance(value, list | tuple) else value
 
 
-def _task(train: Any, arguments: dict[str, Any]) -> Any:
+def _make_task_spec(train: Any, arguments: dict[str, Any]) -> Any:
     """The spec of the task. The adapter for each form of `train` removes the arguments that it uses."""
     arguments = {name: value for name, value in arguments.items() if value is not None}
     if swept := [name for name, value in {"train": train, **arguments}.items() if isinstance(value, Sweep)]:
         raise ConfigError([f"{swept[0]} cannot be a sweep; call train once for each value"])
     if isinstance(train, str | PathLike):
-        task = _table_task(train, arguments)
+        task = _make_table_spec(train, arguments)
     elif hasattr(getattr(train, "func", train), "loss_fn") or (
         isinstance(train, dict) and isinstance(train.get("class"), str)
     ):
         task = train
     else:
-        return _dataset_task(train, arguments)
+        return _make_dataset_spec(train, arguments)
     if arguments.keys() & {"loss", "training_step"}:  # the task provides only its samples
-        spec = _full_spec(task)
+        spec = _to_full_spec(task)
         return {"class": _DATASET_TASK, "params": {"train": spec, **arguments}, "name": display(spec)}
     if arguments:
         remedy = "pass loss or training_step as well, to use only its samples"
@@ -442,12 +451,12 @@ def _task(train: Any, arguments: dict[str, Any]) -> Any:
     return task
 
 
-def _table_task(path: str | PathLike[str], arguments: dict[str, Any]) -> dict[str, Any]:
+def _make_table_spec(path: str | PathLike[str], arguments: dict[str, Any]) -> dict[str, Any]:
     params = {name: arguments.pop(name) for name in ("target", "test", "val") if name in arguments}
     return {"class": "gossipsim.tasks.TableTask", "params": {"path": fspath(path), **params}}
 
 
-def _dataset_task(train: Any, arguments: dict[str, Any]) -> dict[str, Any]:
+def _make_dataset_spec(train: Any, arguments: dict[str, Any]) -> dict[str, Any]:
     """Converts arrays and DataFrames now, so that only their numbers identify them. Data per node stays as it is."""
     from gossipsim.data.forms import is_frame, to_datasets
 
@@ -464,16 +473,16 @@ def _dataset_task(train: Any, arguments: dict[str, Any]) -> dict[str, Any]:
     return {"class": _DATASET_TASK, "params": params | arguments, "name": name}
 
 
-def _is_per_node(data: Any) -> bool:
+def _is_per_node(data: object) -> bool:
     return is_instance(data, "gossipsim.data.forms", "PerNode")
 
 
-def _script() -> str:
+def _get_script_name() -> str:
     """Default name of an experiment: the script or "notebook"."""
     return "notebook" if "ipykernel" in sys.modules else Path(sys.argv[0] or "python").stem or "python"
 
 
-_ARGUMENTS = {
+_ARGUMENT_BY_PATH = {
     "tasks[0].task.params.": "",
     "tasks[0].task": "train",
     "tasks[0].models": "model",
@@ -487,12 +496,12 @@ _ARGUMENTS = {
 }
 
 
-def _by_argument(line: str) -> str:
+def _reword_for_train(line: str) -> str:
     """An error or a warning in the terms of :func:`train`, instead of the paths and keys of the configuration."""
     line = re.sub(r"(gossipsim\.given\.\w+|gossipsim\.tasks\.DatasetTask): ", "", line)
     line = re.sub(r"gossipsim\.given\.(\w+)_[0-9a-f]{12}", r"\1", line).replace('"every": ', "schedule_every=")
     text = re.sub(r"^(tasks\[0\]\.\w+)\[0\]", r"\1", line.removeprefix("<config>: "))
-    for path, argument in _ARGUMENTS.items():
+    for path, argument in _ARGUMENT_BY_PATH.items():
         if text.startswith(path):
             return re.sub(r"^(\w+): (?=\1\b)", "", argument + text.removeprefix(path))
     return text

@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager, nullcontext, redirect_stderr
 from gossipsim.spec.imports import import_scope
 from gossipsim.spec.trust import allow_only, allowed
 
-_VARIABLES = (
+_ENVIRONMENT_VARIABLES = (
     "CUBLAS_WORKSPACE_CONFIG",
     "TORCHINDUCTOR_CACHE_DIR",
     "KMP_DUPLICATE_LIB_OK",
@@ -21,7 +21,7 @@ _VARIABLES = (
 )
 """Environment variables that runs set if they are missing, or that torch and scikit-learn set on import."""
 
-_GENERATORS = (
+_GLOBAL_GENERATORS = (
     ("random", "getstate", "setstate"),
     ("numpy.random", "get_state", "set_state"),
     ("torch", "get_rng_state", "set_rng_state"),
@@ -37,10 +37,10 @@ class ExperimentWarning(UserWarning):
 def undo_import_effects() -> Iterator[None]:
     """Restores what modules change when they are imported: warning filters, environment variables, random state."""
     with warnings.catch_warnings(), ExitStack() as restore:
-        for variable in _VARIABLES:
+        for variable in _ENVIRONMENT_VARIABLES:
             if variable not in os.environ:
                 restore.callback(os.environ.pop, variable, None)
-        for name, getter, setter in _GENERATORS:
+        for name, getter, setter in _GLOBAL_GENERATORS:
             if (module := sys.modules.get(name)) is not None:
                 restore.callback(getattr(module, setter), getattr(module, getter)())
         yield
@@ -59,8 +59,8 @@ def preserve_process() -> Iterator[None]:
 
 
 def _release_parts() -> None:
-    if (parts := sys.modules.get("gossipsim.builder")) is not None:  # importing it would load torch
-        parts.clear_caches()
+    if (builder := sys.modules.get("gossipsim.builder")) is not None:  # importing it would load torch
+        builder.clear_caches()
 
 
 def warn_caller(messages: Iterable[str], *, show: bool = True) -> None:

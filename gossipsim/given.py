@@ -23,7 +23,7 @@ from typing import Any
 from gossipsim.spec.identity import identify
 from gossipsim.utils.hooks import hook
 
-_DIGITS = 12
+_DIGEST_DIGITS = 12
 _MISSING = object()
 
 
@@ -38,7 +38,7 @@ class ObjectPath(str):
     value: Any
     factory: Any
 
-    def __deepcopy__(self, memo: Any) -> ObjectPath:
+    def __deepcopy__(self, memo: object) -> ObjectPath:
         return self
 
     def __reduce__(self) -> tuple[type[str], tuple[str]]:
@@ -65,9 +65,11 @@ def spec_of(value: Any, *, inside: bool = False) -> str | dict[str, Any]:
     >>> spec_of(functools.partial(functools.reduce, initial=0))["params"]
     {'initial': 0}
     """
-    if not inside and (spec := _spec_of_factory(value)) is not None:
+    if not inside and (spec := _factory_to_spec(value)) is not None:
         return spec
-    return _by_constructor(value) or _register(value, _name(value), _factory(value, copies=not _is_shared(value)))
+    return _instance_to_spec(value) or _register_object(
+        value, _format_name(value), _make_factory(value, copies=not _is_shared(value))
+    )
 
 
 def constant(value: Any) -> dict[str, Any]:
@@ -76,10 +78,10 @@ def constant(value: Any) -> dict[str, Any]:
     def factory() -> Any:
         return value
 
-    return _register(value, _name(value), factory)
+    return _register_object(value, _format_name(value), factory)
 
 
-def objects_in(value: Any) -> list[ObjectPath]:
+def objects_in(value: object) -> list[ObjectPath]:
     """The paths of the Python objects in specs that exist in this process."""
     if isinstance(value, Mapping | list):
         return [path for item in (value.values() if isinstance(value, Mapping) else value) for path in objects_in(item)]
@@ -93,40 +95,40 @@ def is_instance(value: Any, module: str, name: str) -> bool:
     return isinstance(value, getattr(sys.modules.get(module), name, ()))
 
 
-def is_scheduler(value: Any) -> bool:
+def is_scheduler(value: object) -> bool:
     """Whether a value is the lr_scheduler of an optimizer."""
     return hasattr(value, "step") and is_instance(getattr(value, "optimizer", None), "torch.optim", "Optimizer")
 
 
-def _spec_of_factory(value: Any) -> str | dict[str, Any] | None:
+def _factory_to_spec(value: Any) -> str | dict[str, Any] | None:
     """The spec of a class, function, partial, optimizer or scheduler; None for other objects."""
     if isinstance(value, functools.partial):
-        return _spec_of_partial(value)
+        return _partial_to_spec(value)
     if inspect.isclass(value) or inspect.isroutine(value):
-        return _importable(value) or _register(value, _name(value), value)
+        return _find_import_path(value) or _register_object(value, _format_name(value), value)
     if is_instance(value, "torch.optim", "Optimizer"):
-        return _register(value, hook("describe_optimizer")(value), hook("optimizer_factory")(value))
+        return _register_object(value, hook("describe_optimizer")(value), hook("optimizer_factory")(value))
     if is_scheduler(value):
-        return _register(value, type(value).__name__, hook("scheduler_factory")(value))
+        return _register_object(value, type(value).__name__, hook("scheduler_factory")(value))
     return None
 
 
-def _spec_of_partial(partial: functools.partial[Any]) -> dict[str, Any]:
+def _partial_to_spec(partial: functools.partial[Any]) -> dict[str, Any]:
     """Class and params if the function is importable. Arrays stay arrays, except for the parts of gossipsim."""
-    path = None if partial.args else _importable(partial.func)
+    path = None if partial.args else _find_import_path(partial.func)
     if path is not None:
         arrays = [name for name, value in partial.keywords.items() if getattr(value, "ndim", 0)]
         objects = {} if path.startswith("gossipsim.") else {name: constant(partial.keywords[name]) for name in arrays}
         return {"class": path, "params": partial.keywords | objects}
     arguments = [("", value) for value in partial.args] + [(f"{k}=", value) for k, value in partial.keywords.items()]
-    shown = [f"{key}{value}" for key, value in arguments if isinstance(value, int | float | str)]
+    labels = [f"{key}{value}" for key, value in arguments if isinstance(value, int | float | str)]
     factory = functools.partial(partial)
     if hasattr(partial.func, "for_model") and not partial.args:
         vars(factory)["for_model"] = functools.partial(partial.func.for_model, **partial.keywords)
-    return _register(partial, _name(partial.func) + (f"({', '.join(shown)})" if shown else ""), factory)
+    return _register_object(partial, _format_name(partial.func) + (f"({', '.join(labels)})" if labels else ""), factory)
 
 
-def _importable(value: Any) -> str | None:
+def _find_import_path(value: Any) -> str | None:
     """The shortest class path that other processes can import; None if there is none."""
     module, name = getattr(value, "__module__", None), getattr(value, "__qualname__", None)
     if not module or not name or module == "__main__" or "<" in name:
@@ -134,35 +136,35 @@ def _importable(value: Any) -> str | None:
     packages = module.split(".")
     for length in range(1, len(packages) + 1):
         path = ".".join(packages[:length])
-        found: Any = sys.modules.get(path)
+        member: Any = sys.modules.get(path)
         for part in name.split("."):
-            found = getattr(found, part, None)
-        if found is value:
+            member = getattr(member, part, None)
+        if member is value:
             return f"{path}.{name}"
     return None
 
 
-def _by_constructor(value: Any) -> dict[str, Any] | None:
+def _instance_to_spec(value: Any) -> dict[str, Any] | None:
     """The class and params of a part of gossipsim, if they build an equal object."""
-    kind = type(value)
-    if not kind.__module__.startswith("gossipsim.") or (path := _importable(kind)) is None:
+    cls = type(value)
+    if not cls.__module__.startswith("gossipsim.") or (path := _find_import_path(cls)) is None:
         return None
-    parameters = inspect.signature(kind).parameters
-    kept = getattr(value, "arguments", {name: getattr(value, name, _MISSING) for name in parameters})
-    variable = any(one.kind is inspect.Parameter.VAR_POSITIONAL for one in parameters.values())
-    if variable or any(param is _MISSING for param in kept.values()):
+    parameters = inspect.signature(cls).parameters
+    arguments = getattr(value, "arguments", {name: getattr(value, name, _MISSING) for name in parameters})
+    has_varargs = any(parameter.kind is inspect.Parameter.VAR_POSITIONAL for parameter in parameters.values())
+    if has_varargs or any(param is _MISSING for param in arguments.values()):
         return None
-    params = {name: param for name, param in kept.items() if param is not parameters[name].default}
+    params = {name: param for name, param in arguments.items() if param is not parameters[name].default}
     if any(hasattr(param, "tolist") for param in params.values()):  # arrays do not belong in a configuration
         return None
     try:
-        same = identify(kind(**copy.deepcopy(params))) == identify(value)
+        is_equal = identify(cls(**copy.deepcopy(params))) == identify(value)
     except Exception:  # the class has changed its arguments
         return None
-    return {"class": path, "params": params} if same else None
+    return {"class": path, "params": params} if is_equal else None
 
 
-def _name(value: Any) -> str:
+def _format_name(value: object) -> str:
     """The display name: of a class or function its name, of an instance also its arguments."""
     if name := getattr(value, "__name__", None):
         return "function" if name == "<lambda>" else str(name)
@@ -170,13 +172,17 @@ def _name(value: Any) -> str:
         parameters = inspect.signature(type(value)).parameters.values()
     except (TypeError, ValueError):
         return type(value).__name__
-    kept = [(one.name, getattr(value, one.name, one.default)) for one in parameters if one.default is not one.empty]
-    defaults = {one.name: one.default for one in parameters}
-    shown = [f"{n}={v}" for n, v in kept if isinstance(v, bool | int | float | str) and v != defaults[n]]
-    return f"{type(value).__name__}({', '.join(shown)})" if shown else type(value).__name__
+    arguments = [
+        (param.name, getattr(value, param.name, param.default))
+        for param in parameters
+        if param.default is not param.empty
+    ]
+    defaults = {param.name: param.default for param in parameters}
+    labels = [f"{n}={v}" for n, v in arguments if isinstance(v, bool | int | float | str) and v != defaults[n]]
+    return f"{type(value).__name__}({', '.join(labels)})" if labels else type(value).__name__
 
 
-def _register(value: Any, name: str, factory: Any) -> dict[str, Any]:
+def _register_object(value: Any, name: str, factory: Any) -> dict[str, Any]:
     """Registers an object for :func:`gossipsim.spec.locate`, and returns its spec.
 
     An object that cannot be identified gets a new path each time, so its results are never reused.
@@ -184,10 +190,10 @@ def _register(value: Any, name: str, factory: Any) -> dict[str, Any]:
     digest, unknown = identify(value)
     if unknown:
         warnings.warn(f"{name} cannot be identified because of {unknown[0]}: it trains each time", stacklevel=2)
-        job = [os.environ.get(each) for each in ("TORCHELASTIC_RUN_ID", "MASTER_PORT")]  # the same on all ranks
+        job = [os.environ.get(variable) for variable in ("TORCHELASTIC_RUN_ID", "MASTER_PORT")]  # the same on all ranks
         digest = identify([digest, job if any(job) else secrets.token_hex()]).digest
-    word = name.partition("(")[0]
-    identifier = f"{word if word.isidentifier() else 'object'}_{digest[:_DIGITS]}"
+    stem = name.partition("(")[0]
+    identifier = f"{stem if stem.isidentifier() else 'object'}_{digest[:_DIGEST_DIGITS]}"
     path = ObjectPath(f"{__name__}.{identifier}")
     path.value, path.factory = value, factory
     _paths[id(path)] = path
@@ -198,9 +204,9 @@ def _register(value: Any, name: str, factory: Any) -> dict[str, Any]:
     return {"class": path, "params": {}, "name": name}
 
 
-def _factory(value: Any, *, copies: bool) -> Callable[[], Any]:
+def _make_factory(value: Any, *, copies: bool) -> Callable[[], Any]:
     """A class with the interface of the object that returns the object, or a copy, when called."""
-    kind = type(value)
+    cls = type(value)
 
     def given(_: type | None = None) -> Any:
         if copies and is_instance(value, "torch.nn", "Module"):
@@ -208,14 +214,14 @@ def _factory(value: Any, *, copies: bool) -> Callable[[], Any]:
         return copy.deepcopy(value) if copies else value
 
     try:
-        body = {"__new__": given, "__signature__": inspect.Signature(), "__module__": kind.__module__}
-        return types.new_class(kind.__name__, (kind,), {}, lambda namespace: namespace.update(body))
+        body = {"__new__": given, "__signature__": inspect.Signature(), "__module__": cls.__module__}
+        return types.new_class(cls.__name__, (cls,), {}, lambda namespace: namespace.update(body))
     except Exception:  # a function, or another class that rejects subclasses
         given.__signature__ = inspect.Signature()  # type: ignore[attr-defined]
         return given
 
 
-def _is_shared(value: Any) -> bool:
+def _is_shared(value: object) -> bool:
     """Whether runs can share the object: data, graphs and functions, but not models."""
     if is_instance(value, "torch.nn", "Module"):
         return False
@@ -228,5 +234,5 @@ def __getattr__(name: str) -> Any:
     if paths := objects_in(f"{__name__}.{name}"):
         return paths[0].factory
     if (model := _models.get(name, _definitions.get(name))) is not None:
-        return _factory(model, copies=True) if is_instance(model, "torch.nn", "Module") else model
+        return _make_factory(model, copies=True) if is_instance(model, "torch.nn", "Module") else model
     raise AttributeError(f"{name} was given as a Python object, which only exists while that script or notebook runs")

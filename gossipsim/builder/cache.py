@@ -33,7 +33,7 @@ class Cache(Generic[T]):
         self._used = 0
         self._objects: dict[str, T] = {}
 
-    def get(self, spec: Any, make: Callable[[], T]) -> T:
+    def get(self, spec: object, make: Callable[[], T]) -> T:
         """Returns the cached object for a spec, or builds it by `make()`."""
         key = cache_key(spec)
         if key not in self._objects:
@@ -52,7 +52,7 @@ class Cache(Generic[T]):
         self._used = 0
 
 
-def cache_key(spec: Any) -> str:
+def cache_key(spec: object) -> str:
     """A text that is equal for equal specs."""
     return json.dumps(spec, sort_keys=True)
 

@@ -71,7 +71,7 @@ class Conflict(NamedTuple):
 # Settings
 
 
-def _trainer_param(name: str) -> Setting:
+def _make_trainer_setting(name: str) -> Setting:
     """A param of the SupervisedTrainer that is off by default."""
 
     def is_used(parts: BuiltParts) -> bool:
@@ -119,11 +119,11 @@ DRIFT = Setting("`drift` in `log`", "trainer.params.log", lambda parts: "drift" 
 AUGMENT = Setting("`augment`", "trainer.params.augment", lambda parts: parts.config.augment is not None)
 MIXUP = Setting("`Mixup`", "trainer.params.augment", lambda parts: Augmentation.of(parts.config.augment).mixes_targets)
 SMOOTHING = Setting("`label_smoothing`", "trainer.params.label_smoothing", lambda parts: parts.config.label_smoothing)
-PRIVACY = _trainer_param("privacy")
-UNTIL = _trainer_param("until")
-PATIENCE = _trainer_param("patience")
-KEEP_BEST = _trainer_param("keep_best")
-EVAL_SAMPLES = _trainer_param("eval_samples")
+PRIVACY = _make_trainer_setting("privacy")
+UNTIL = _make_trainer_setting("until")
+PATIENCE = _make_trainer_setting("patience")
+KEEP_BEST = _make_trainer_setting("keep_best")
+EVAL_SAMPLES = _make_trainer_setting("eval_samples")
 BATCH_STATISTICS = Setting("BatchNorm", "model", _has_batch_statistics)
 OVERLAPPING_SHARDS = Setting("overlapping shards", "partition", _has_overlapping_shards)
 FEATURE_SHIFT = Setting("`FeatureShift`", "partition", lambda parts: hasattr(parts.partition, "transform"))

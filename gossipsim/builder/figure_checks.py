@@ -8,55 +8,60 @@ from pathlib import Path
 from typing import Any
 
 from gossipsim.builder import Parts
-from gossipsim.builder.metric_checks import no_target
+from gossipsim.builder.metric_checks import find_target_error
 from gossipsim.config import NETWORK, Figure, Plan
 from gossipsim.results import COUNTERS, LABELS, Run, is_number, matches, target_columns
 from gossipsim.results.metrics import RELATIVE, TABLE, is_cost, metric_of
 from gossipsim.spec import did_you_mean
 
 
-def figure_problems(plan: Plan) -> list[str]:
+def find_figure_errors(plan: Plan) -> list[str]:
     """Errors in `figures`, one line each."""
     if not plan.figures:
         return []
-    of = plan.runs[0].origins.of
+    origin_of = plan.runs[0].origins.of
     runs = [Run(Path(), "", run.seed, run.labels, run.cell, spec=run.resolved(), tuned=run.tuned) for run in plan.runs]
-    found = []
-    for number, figure in enumerate(plan.figures):
-        for at, message in _problems(plan, runs, figure):
-            found.append(f"{of(f'figures[{number}].{at}')}: {message}")
-    return found
+    errors = []
+    for index, figure in enumerate(plan.figures):
+        for path, message in _check_figure(plan, runs, figure):
+            errors.append(f"{origin_of(f'figures[{index}].{path}')}: {message}")
+    return errors
 
 
-def _problems(plan: Plan, runs: Sequence[Run], figure: Figure) -> Iterator[tuple[str, str]]:
-    counted = figure.over in COUNTERS
-    if not counted and not all(is_number(run.swept.get(figure.over)) for run in runs):
-        near = did_you_mean(figure.over, [*COUNTERS, *plan.swept])
-        yield "over", f"{figure.over!r} is neither a counter ({', '.join(COUNTERS)}) nor a swept number{near}"
+def _check_figure(plan: Plan, runs: Sequence[Run], figure: Figure) -> Iterator[tuple[str, str]]:
+    over_counter = figure.over in COUNTERS
+    if not over_counter and not all(is_number(run.swept.get(figure.over)) for run in runs):
+        suggestion = did_you_mean(figure.over, [*COUNTERS, *plan.swept])
+        yield "over", f"{figure.over!r} is neither a counter ({', '.join(COUNTERS)}) nor a swept number{suggestion}"
         return
-    if wrong := _metric_problem(plan, figure, counted):
-        yield "metric", wrong
+    if error := _find_metric_error(plan, figure, over_counter):
+        yield "metric", error
     if figure.panels is not None and figure.panels not in (*LABELS[:3], *plan.swept):
-        near = did_you_mean(figure.panels, [*LABELS[:3], *plan.swept])
-        yield "panels", f"{figure.panels!r} is neither swept nor task, model or optimizer{near}"
-    chosen = _selected(runs, figure.where)
-    if not chosen:
-        yield "where", f"no run matches {_shown(figure.where)}"
+        suggestion = did_you_mean(figure.panels, [*LABELS[:3], *plan.swept])
+        yield "panels", f"{figure.panels!r} is neither swept nor task, model or optimizer{suggestion}"
+    figure_runs = _select_runs(runs, figure.where)
+    if not figure_runs:
+        yield "where", f"no run matches {_format_conditions(figure.where)}"
         return
-    for number, line in enumerate(figure.lines):
-        found = _selected(chosen, line.where)
-        if not found:
-            yield f"lines[{number}].where", f"no run matches {_shown(figure.where | line.where)}"
-        elif several := _cells_at_one_place(found, figure):
-            message = f"{_shown(line.where)} matches {several} cells at the same place of the axis, instead of one"
-            yield f"lines[{number}].where", f"{message}; add a condition in which they differ"
+    for index, line in enumerate(figure.lines):
+        line_runs = _select_runs(figure_runs, line.where)
+        if not line_runs:
+            yield f"lines[{index}].where", f"no run matches {_format_conditions(figure.where | line.where)}"
+        elif cell_count := _count_overlapping_cells(line_runs, figure):
+            conditions = _format_conditions(line.where)
+            message = f"{conditions} matches {cell_count} cells at the same place of the axis, instead of one"
+            yield f"lines[{index}].where", f"{message}; add a condition in which they differ"
 
 
-def _metric_problem(plan: Plan, figure: Figure, counted: bool) -> str | None:
+def _find_metric_error(plan: Plan, figure: Figure, over_counter: bool) -> str | None:
     """An error if the metric cannot exist. Tasks can define metrics of their own."""
     metric, columns = figure.metric, target_columns(plan.targets)
     if is_cost(metric):
-        return f"{metric!r} has one value per run; set 'over' to a swept number" if counted else no_target(metric, plan)
+        return (
+            f"{metric!r} has one value per run; set 'over' to a swept number"
+            if over_counter
+            else find_target_error(metric, plan)
+        )
     if metric.startswith(NETWORK):
         known = [f"{NETWORK}{name}" for name, value in Parts(plan.runs[0]).network.certificate().items() if value]
         known += [f"{NETWORK}exact_after"]
@@ -67,17 +72,17 @@ def _metric_problem(plan: Plan, figure: Figure, counted: bool) -> str | None:
     names = [
         *TABLE,
         *columns,
-        *(f"{split}_{one}" for split in ("train", "val", "test") for one in ("loss", "accuracy")),
+        *(f"{split}_{quantity}" for split in ("train", "val", "test") for quantity in ("loss", "accuracy")),
     ]
     return f"no run records {metric!r}{did_you_mean(metric, names)}"
 
 
-def _selected(runs: Sequence[Run], where: Mapping[str, Any]) -> list[Run]:
+def _select_runs(runs: Sequence[Run], where: Mapping[str, Any]) -> list[Run]:
     return [run for run in runs if all(matches(run, key, value) for key, value in where.items())]
 
 
-def _cells_at_one_place(runs: Sequence[Run], figure: Figure) -> int:
-    """The maximum number of cells of a line at one place of its panel, or 0 if it is 1."""
+def _count_overlapping_cells(runs: Sequence[Run], figure: Figure) -> int:
+    """The maximum number of cells of a line at one position in its panel, or 0 if it is 1."""
     cells = {
         (
             run.tuned["optimizer"] if run.tuned else run.labels["optimizer"],
@@ -87,9 +92,9 @@ def _cells_at_one_place(runs: Sequence[Run], figure: Figure) -> int:
         ): (run.swept.get(figure.over), str(run.swept.get(str(figure.panels), run.labels.get(str(figure.panels)))))
         for run in runs
     }
-    most = max(Counter(cells.values()).values())
-    return most if most > 1 else 0
+    max_count = max(Counter(cells.values()).values())
+    return max_count if max_count > 1 else 0
 
 
-def _shown(where: Mapping[str, Any]) -> str:
+def _format_conditions(where: Mapping[str, Any]) -> str:
     return ", ".join(f"{key}={value}" for key, value in where.items()) or "the selection"

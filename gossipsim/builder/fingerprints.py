@@ -40,7 +40,7 @@ from gossipsim.spec.identity import closure_of, identify, is_library_code, loade
 from gossipsim.tasks.dataset import DatasetTask, loads_batches
 from gossipsim.tasks.outputs import logits_of
 from gossipsim.trainers.evaluation import Evaluator
-from gossipsim.trainers.metrics import tensors_of
+from gossipsim.trainers.metrics import MetricValues, list_tensors
 from gossipsim.trainers.supervised import SupervisedTrainer, connect, run_round
 from gossipsim.utils.streams import seeded
 from gossipsim.world import World, one_thread
@@ -51,27 +51,29 @@ Fingerprint = dict[str, Any]
 
 STRUCTURE, FROZEN = "module structure", "frozen weights"
 
-STEPS = 2
+TRIAL_STEPS = 2
 """Trial steps. Momentum has an effect from the second one on."""
 
 TRIAL_SAMPLES = 8
 """Samples per trial step, and per set in the trial evaluation."""
 
-MAX_READ = 100_000
+MAX_READ_SAMPLES = 100_000
 """Samples of a data set that are read for its digest, evenly spaced. Tensors in memory are covered completely."""
 
-MAX_NODES, MAX_ENTRIES = 256, 1 << 24
+MAX_TRIAL_NODES, MAX_TRIAL_ENTRIES = 256, 1 << 24
 """The user's strategy takes part in the trial up to this number of nodes, and of parameters on all nodes."""
 
-ROUNDING = 1e-3
+ROUNDING_TOLERANCE = 1e-3
 """Relative difference that another processor or version of PyTorch may cause."""
 
 
 def take_fingerprints(plan: Plan) -> Mapping[str, Fingerprint]:
     """The fingerprints of the runs with code of the user, by key. They are computed once, and kept in the plan."""
     runs = [run for run in plan.runs if run.key not in plan.fingerprints and has_user_code(run.deciding)]
-    samples: dict[str, str] = {}
-    for run, outcome in zip(runs, call_isolated([partial(_take, run, samples) for run in runs]), strict=True):
+    task_digests: dict[str, str] = {}
+    for run, outcome in zip(
+        runs, call_isolated([partial(_take_fingerprint, run, task_digests) for run in runs]), strict=True
+    ):
         fingerprint = outcome or {"error": "the trial steps crashed or did not end"}
         plan.fingerprints.update({form.key: fingerprint for form in (run, *run.earlier)})
     return plan.fingerprints
@@ -84,12 +86,12 @@ def warn_about_trials(fingerprints: Collection[Fingerprint]) -> list[str]:
         "shared": "all nodes of a process share and checkpoints omit",
         "unsaved": "evaluations and checkpoints omit",
     }
-    changed = {(kind, name) for fingerprint in fingerprints for kind in effects for name in fingerprint.get(kind, ())}
+    changed = {(key, name) for fingerprint in fingerprints for key in effects for name in fingerprint.get(key, ())}
     return [
         f"a run cannot be reused or resumed, because its trial on the CPU failed: {error}" for error in errors[:1]
     ] + [
-        f"training changes {name}, which {effects[kind]}; if the result depends on it, make it a buffer of the model"
-        for kind, name in sorted(changed)[:5]
+        f"training changes {name}, which {effects[key]}; if the result depends on it, make it a buffer of the model"
+        for key, name in sorted(changed)[:5]
     ]
 
 
@@ -106,7 +108,7 @@ def find_mismatch(run: RunSpec, current: Fingerprint | None, stored: Fingerprint
         return f"it cannot be verified ({error})"
     changed = [name for name, digest in current["digests"].items() if stored["digests"].get(name, digest) != digest]
     if current["platform"] != stored["platform"]:  # random numbers and sums differ in their last bits
-        changed = [name for name in ("loss", "outputs") if not _agree(current[name], stored[name])]
+        changed = [name for name in ("loss", "outputs") if not _are_close(current[name], stored[name])]
     return f"it differs in the {', '.join(changed)}" if changed else None
 
 
@@ -114,63 +116,72 @@ def find_model_change(model: nn.Module, input_shape: Any, stored: Fingerprint) -
     """What distinguishes a new initial model from that of a run, apart from the values that the run has stored."""
     if "digests" not in stored:
         return None
-    for name, digest in _describe_model(model).items() if stored["platform"] == _platform() else ():
+    for name, digest in _describe_model(model).items() if stored["platform"] == _digest_platform() else ():
         if stored["digests"][name] != digest:
             return name
-    return None if _agree(_probe_outputs(model, input_shape), stored["outputs"]) else "forward pass"
+    return None if _are_close(_probe_outputs(model, input_shape), stored["outputs"]) else "forward pass"
 
 
-def _agree(current: Sequence[float], stored: Sequence[float]) -> bool:
+def _are_close(current: Sequence[float], stored: Sequence[float]) -> bool:
     """Whether numbers are equal up to rounding. None at all means unknown."""
     if not current or not stored:
         return True
-    return len(current) == len(stored) and math.dist(current, stored) <= ROUNDING * math.hypot(*stored) + 1e-6
+    return len(current) == len(stored) and math.dist(current, stored) <= ROUNDING_TOLERANCE * math.hypot(*stored) + 1e-6
 
 
-def _take(run: RunSpec, samples: dict[str, str]) -> Fingerprint:
-    """The fingerprint of a run. `samples` caches the digests of tasks."""
+def _take_fingerprint(run: RunSpec, task_digests: dict[str, str]) -> Fingerprint:
+    """The fingerprint of a run. `task_digests` caches the digests of tasks."""
     try:
         with one_thread():
-            return _describe_run(Parts(run), samples)
+            return _describe_run(Parts(run), task_digests)
     except (Exception, SystemExit) as error:
         return {"error": f"{type(error).__name__}: {in_one_line(error)}"}
 
 
-def _describe_run(parts: Parts, samples: dict[str, str]) -> Fingerprint:
+def _describe_run(parts: Parts, task_digests: dict[str, str]) -> Fingerprint:
     task, run = parts.task, parts.run
-    if (key := f"{parts.task_key} {run.model}") not in samples:
-        samples[key] = _digest(list(_read_samples(task)))
+    if (key := f"{parts.task_key} {run.model}") not in task_digests:
+        task_digests[key] = _compute_digest(list(_read_samples(task)))
     model = parts.recipe().initial_model(0)
-    digests = {"samples": samples[key], "partition": _digest(torch.cat(parts.shards), list(map(len, parts.shards)))}
+    digests = {
+        "samples": task_digests[key],
+        "partition": _compute_digest(torch.cat(parts.shards), list(map(len, parts.shards))),
+    }
     if isinstance(task, DatasetTask) and task.order is not None:
-        digests["data order"] = _digest([np.concatenate(source.first_pass) for source in task.order.sources.sources])
+        digests["data order"] = _compute_digest(
+            [np.concatenate(source.first_pass) for source in task.order.sources.sources]
+        )
     digests |= _describe_model(model)
-    digests["initial weights"] = _digest([p.data for p in model.parameters() if p.requires_grad], [*model.buffers()])
+    digests["initial weights"] = _compute_digest(
+        [p.data for p in model.parameters() if p.requires_grad], [*model.buffers()]
+    )
     outputs = _probe_outputs(model, task.input_shape) if has_user_code(run.model) else []
     del model
     if has_user_code(run.network):
         matrix = parts.network.matrix(0)
-        digests["mixing matrix"] = _digest(matrix.data, matrix.indices, matrix.indptr)
-    if (course := parts.course) is not None:  # the name differs for a longer run, which may continue this one
-        digests[f"learning rates of {course.times} steps"] = _digest(np.array(course.rates))
-    fingerprint = {"platform": _platform(), "digests": digests, "outputs": outputs, "loss": []}
+        digests["mixing matrix"] = _compute_digest(matrix.data, matrix.indices, matrix.indptr)
+    if (trace := parts.course) is not None:  # the name differs for a longer run, which may continue this one
+        digests[f"learning rates of {trace.steps} steps"] = _compute_digest(np.array(trace.rates))
+    fingerprint = {"platform": _digest_platform(), "digests": digests, "outputs": outputs, "loss": []}
     if isinstance(parts.trainer, SupervisedTrainer):
-        before = _shared_numbers(run)
+        before = _read_shared_numbers(run)
         nodes = _take_first_steps(parts)
-        if changed := sorted(name for name, value in _shared_numbers(run).items() if before.get(name, value) != value):
+        if changed := sorted(
+            name for name, value in _read_shared_numbers(run).items() if before.get(name, value) != value
+        ):
             fingerprint["shared"] = changed
-        if unsaved := _changed_tensors(nodes.template, next(iter(nodes)).model):
+        if unsaved := _find_changed_tensors(nodes.template, next(iter(nodes)).model):
             fingerprint["unsaved"] = unsaved
-        metrics = _evaluate_few(parts, nodes)
-        digests |= {"first updates": _digest(nodes.X), "first metrics": _digest(metrics)}
+        metrics = _evaluate_trial_samples(parts, nodes)
+        digests |= {"first updates": _compute_digest(nodes.X), "first metrics": _compute_digest(metrics)}
         fingerprint["loss"] = [loss for loss in nodes.losses()[:1, 0].tolist() if math.isfinite(loss)]
     return fingerprint
 
 
-def _read_samples(task: Any) -> Iterator[Any]:
+def _read_samples(task: Any) -> Iterator[object]:
     """The samples of all sets, or digests of some at a time."""
     for source in task.batches.sources if loads_batches(task) else ():
-        for indices in _spread(len(source), MAX_READ):
+        for indices in _spread_indices(len(source), MAX_READ_SAMPLES):
             with seeded(0, None, "data set"):
                 identity = identify(source.samples(indices))
             if identity.unknown:
@@ -180,16 +191,16 @@ def _read_samples(task: Any) -> Iterator[Any]:
     for tensor in (tensor for data in sets for tensor in data.tensors):
         for values in tensor.entries.values() if isinstance(tensor, Entries) else [tensor]:
             if isinstance(values, OnDemand):
-                yield [_digest(values[list(indices)]) for indices in _spread(len(values), 4 * BATCH)]
+                yield [_compute_digest(values[list(indices)]) for indices in _spread_indices(len(values), 4 * BATCH)]
             elif isinstance(values, SparseRows):
                 yield values.matrix.data, values.matrix.indices, values.matrix.indptr
             else:
                 yield values
 
 
-def _spread(length: int, most: int) -> Iterator[range]:
-    """At most `most` evenly spaced indices, in batches."""
-    indices = range(0, length, -(-length // most))
+def _spread_indices(length: int, max_count: int) -> Iterator[range]:
+    """At most `max_count` evenly spaced indices, in batches."""
+    indices = range(0, length, -(-length // max_count))
     return (indices[start : start + BATCH] for start in range(0, len(indices), BATCH))
 
 
@@ -200,8 +211,8 @@ def _describe_model(model: nn.Module) -> dict[str, str]:
     fixed = [p.data for p in model.parameters() if not p.requires_grad]
     fixed += [buffer for buffer in model.buffers() if buffer.layout != torch.strided]
     text = re.sub(r" at 0x\w+", "", repr([layers, shapes]))
-    frozen = [_digest(tensor.clone()) for tensor in fixed]  # reading the memory itself would end its sharing
-    return {STRUCTURE: _digest(text), FROZEN: _digest(frozen)}
+    frozen = [_compute_digest(tensor.clone()) for tensor in fixed]  # reading the memory itself would end its sharing
+    return {STRUCTURE: _compute_digest(text), FROZEN: _compute_digest(frozen)}
 
 
 @torch.no_grad()
@@ -221,7 +232,7 @@ def _probe_outputs(model: nn.Module, input_shape: Any) -> list[float]:
                 output = model.eval()((2 * torch.rand(2, *input_shape)).to(dtype))
                 with suppress(ValueError):
                     output = logits_of(output)
-                outputs = tensors_of(output)[0].flatten()[:16].double().tolist()
+                outputs = list_tensors(output)[0].flatten()[:16].double().tolist()
                 break
     for tensor, value in zip((*parameters, *buffers), values, strict=True):
         tensor.data = value
@@ -230,7 +241,7 @@ def _probe_outputs(model: nn.Module, input_shape: Any) -> list[float]:
 
 
 def _take_first_steps(parts: Parts) -> Nodes:
-    """Takes STEPS steps with node 0 alone, or with all nodes for a strategy or network of a script.
+    """Takes TRIAL_STEPS steps with node 0 alone, or with all nodes for a strategy or network of a script.
 
     Those that a configuration file names are left out: no script has changed their modules since the key was read.
     """
@@ -238,36 +249,36 @@ def _take_first_steps(parts: Parts) -> Nodes:
     if recipe.plain_loop is None:  # loaders and training steps may rely on their batch size
         recipe = replace(recipe, batch_size=min(recipe.batch_size or TRIAL_SAMPLES, TRIAL_SAMPLES))
     from_script = bool(objects_in(parts.run.deciding)) and has_user_code([parts.run.strategy, parts.run.network])
-    together = from_script and parts.count <= MAX_NODES
-    together = together and parts.count * parts.costs()["parameters"] <= MAX_ENTRIES
-    shards = parts.shards if together else parts.shards[:1]
+    uses_all_nodes = from_script and parts.count <= MAX_TRIAL_NODES
+    uses_all_nodes = uses_all_nodes and parts.count * parts.costs()["parameters"] <= MAX_TRIAL_ENTRIES
+    shards = parts.shards if uses_all_nodes else parts.shards[:1]
     nodes = Nodes(World(len(shards)), parts.task, recipe, shards, parts.tensors(CPU, parts.dtype)[0])
 
     def stop_in_time() -> None:
-        if nodes.step >= STEPS:
+        if nodes.step >= TRIAL_STEPS:
             raise OutOfSteps
 
     nodes.between_steps, advance = stop_in_time, nodes.descend
     with suppress(OutOfSteps), seeded(parts.run.seed, None, "fingerprint"):
-        if together:
+        if uses_all_nodes:
             mix = connect(nodes, parts.network, parts.links, parts.compressor, parts.byzantine)
             parts.strategy.init(nodes, mix)
             advance = partial(run_round, parts.strategy, nodes, mix)
-        for _ in range(STEPS):
+        for _ in range(TRIAL_STEPS):
             advance()
     return nodes
 
 
-def _evaluate_few(parts: Parts, nodes: Nodes) -> Any:
+def _evaluate_trial_samples(parts: Parts, nodes: Nodes) -> MetricValues | None:
     """The task's metrics of node 0 on a few held-out samples; None if they need more."""
     train, held_out = parts.tensors(CPU, parts.dtype)
-    few = {name: (inputs[:TRIAL_SAMPLES], targets[:TRIAL_SAMPLES]) for name, (inputs, targets) in held_out.items()}
+    subsets = {name: (inputs[:TRIAL_SAMPLES], targets[:TRIAL_SAMPLES]) for name, (inputs, targets) in held_out.items()}
     with suppress(Exception):
-        return Evaluator(nodes, parts.shards[: len(nodes)], train, few, None, False).held_out_metrics(nodes.X[0])
+        return Evaluator(nodes, parts.shards[: len(nodes)], train, subsets, None, False).held_out_metrics(nodes.X[0])
     return None
 
 
-def _shared_numbers(run: RunSpec) -> dict[str, str]:
+def _read_shared_numbers(run: RunSpec) -> dict[str, str]:
     """The numbers in the variables of the user's functions, and in the attributes of a loss: all nodes share them."""
     functions = [run.task["params"].get(name) for name in ("loss", "training_step")]
     values = [path.value for path in objects_in([*functions, run.model, run.optimizer])]
@@ -280,29 +291,31 @@ def _shared_numbers(run: RunSpec) -> dict[str, str]:
     return {name: repr(value) for name, value in variables.items() if isinstance(value, int | float)}
 
 
-def _changed_tensors(initial: nn.Module, trained: nn.Module) -> list[str]:
+def _find_changed_tensors(initial: nn.Module, trained: nn.Module) -> list[str]:
     """The tensors of a model that training has changed, among those that are neither parameters nor dense buffers."""
 
-    def digests(model: nn.Module) -> dict[str, str]:
+    def digest_tensors(model: nn.Module) -> dict[str, str]:
         tensors = {
             f"{path}.{name}": value for path, module in model.named_modules() for name, value in vars(module).items()
         }
         tensors |= {name: buffer for name, buffer in model.named_buffers() if buffer.layout != torch.strided}
-        return {name: _digest(value) for name, value in tensors.items() if type(value) is Tensor and value.is_leaf}
+        return {
+            name: _compute_digest(value) for name, value in tensors.items() if type(value) is Tensor and value.is_leaf
+        }
 
-    before = digests(initial)
-    return [name.lstrip(".") for name, digest in digests(trained).items() if before.get(name, digest) != digest]
+    before = digest_tensors(initial)
+    return [name.lstrip(".") for name, digest in digest_tensors(trained).items() if before.get(name, digest) != digest]
 
 
-def _digest(*values: Any) -> str:
+def _compute_digest(*values: object) -> str:
     return identify(values).digest[:16]
 
 
 @cache
-def _platform() -> str:
+def _digest_platform() -> str:
     """A digest of what determines the last bits of results: the processor, and the versions of the libraries."""
     file = Path("/proc/cpuinfo")
     lines = file.read_text().splitlines() if file.exists() else []
     processor = sorted({line for line in lines if line.startswith(("model", "vendor_id", "cpu family", "CPU part"))})
     versions = sys.version_info[:2], str(torch.__version__), np.__version__, version("gossipsim")
-    return _digest(processor, platform.machine(), torch.backends.cpu.get_cpu_capability(), versions)
+    return _compute_digest(processor, platform.machine(), torch.backends.cpu.get_cpu_capability(), versions)

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from gossipsim.builder.models import cast, some, trial_samples
+from gossipsim.builder.models import abbreviate_names, cast_samples, pick_trial_samples
 from gossipsim.data.in_memory import Held, convert_tensors, scale_bytes
 from gossipsim.objects.replicas import counterparts, reachable
 from gossipsim.spec.own_code import class_paths
@@ -21,7 +21,7 @@ from gossipsim.tasks.sets import ROLES
 CPU = torch.device("cpu")
 
 
-def has_user_code(specs: Any) -> bool:
+def has_user_code(specs: object) -> bool:
     """Whether specs name a Python object, or anything else outside of gossipsim, torch and networkx."""
     built_in = ("gossipsim.", "torch.nn.", "torch.optim.", "networkx.")
     return any(path.startswith("gossipsim.given.") or not path.startswith(built_in) for path in class_paths(specs))
@@ -52,39 +52,39 @@ def inspect_model(build: Callable[[], Any]) -> ModelTraits:
     traits = ModelTraits(False, dtypes, _warn_modes(model), any(map(nn.parameter.is_lazy, model.parameters())))
     if counterparts(model):
         return traits
-    first = weakref.WeakValueDictionary({id(part): part for part in _parts_of(model)})
+    first_parts = weakref.WeakValueDictionary({id(part): part for part in _list_model_parts(model)})
     del model
-    return traits._replace(is_shared=any(id(part) in first for part in _parts_of(build())))
+    return traits._replace(is_shared=any(id(part) in first_parts for part in _list_model_parts(build())))
 
 
-def _parts_of(model: nn.Module) -> list[Any]:
+def _list_model_parts(model: nn.Module) -> list[nn.Module | Tensor]:
     return [*model.modules(), *model.parameters(), *model.buffers()]
 
 
 def set_training_mode(model: nn.Module) -> None:
     """Calls `model.train()`. Layers that the user has put into evaluation mode stay in it."""
-    staying = _kept_in_evaluation(model)
+    eval_modules = _find_eval_mode_modules(model)
     model.train()
-    for module in staying.values():
+    for module in eval_modules.values():
         module.training = False
 
 
-def _kept_in_evaluation(model: nn.Module) -> dict[str, nn.Module]:
+def _find_eval_mode_modules(model: nn.Module) -> dict[str, nn.Module]:
     """The modules in evaluation mode, except those of whole models that are trained and were merely loaded in it.
 
     A whole model is the model itself, the one that LoRA wraps, or any with `from_pretrained`. It can have new layers.
     """
     wrapped = list(model.children()) if getattr(model, "wraps_model", False) else []
     switched: set[nn.Module] = set()
-    for whole in (model, *wrapped, *(module for module in model.modules() if hasattr(module, "from_pretrained"))):
-        if whole.training or isinstance(whole, nn.Embedding):
+    for root in (model, *wrapped, *(module for module in model.modules() if hasattr(module, "from_pretrained"))):
+        if root.training or isinstance(root, nn.Embedding):
             continue
-        loaded = [module for module in whole.modules() if not module.training]
-        if whole is model and not hasattr(whole, "from_pretrained"):
-            is_deliberate = any(module.training and _depends_on_mode(module) for module in whole.modules())
+        loaded = [module for module in root.modules() if not module.training]
+        if root is model and not hasattr(root, "from_pretrained"):
+            is_deliberate = any(module.training and _depends_on_mode(module) for module in root.modules())
             trained = [] if is_deliberate else [p for module in loaded for p in module.parameters(recurse=False)]
         else:
-            trained = list(whole.parameters())
+            trained = list(root.parameters())
         if any(p.requires_grad for p in trained):
             switched.update(loaded)
     return {name: module for name, module in model.named_modules() if not module.training and module not in switched}
@@ -99,10 +99,10 @@ def _warn_modes(model: nn.Module) -> str | None:
     affected = [module for module in model.modules() if not module.training and _depends_on_mode(module)]
     if not affected or not any(module.training for module in model.modules()):
         return None
-    staying = _kept_in_evaluation(model)
-    if not model.training and "" not in staying:
+    eval_modules = _find_eval_mode_modules(model)
+    if not model.training and "" not in eval_modules:
         return "all layers are put into training mode; to exclude some, call model.train() and then their eval()"
-    for name, block in staying.items():
+    for name, block in eval_modules.items():
         if (
             block not in affected
             and set(block.modules()) & set(affected)
@@ -112,39 +112,39 @@ def _warn_modes(model: nn.Module) -> str | None:
     return None
 
 
-def has_bytes(task: Any) -> list[str]:
+def find_uint8_sets(task: object) -> list[str]:
     """The sets of a task whose inputs are of the type uint8."""
     sets = {role: getattr(task, role, None) for role in ROLES}
     return [role for role, data in sets.items() if data is not None and data.tensors[0].dtype == torch.uint8]
 
 
 def fit_task(
-    task: Any, build: Callable[[Any], nn.Module], dtype: torch.dtype, batch_size: int | None, *, measured: bool
+    task: Any, build: Callable[[Any], nn.Module], dtype: torch.dtype, batch_size: int | None, *, has_metrics: bool
 ) -> Any:
     """The variant of a task for a model. If held tensors do not fit the model, `try_model` reports that later.
 
     Args:
         build: Builds the model for a task.
-        measured: Whether the experiment has further metrics of the outputs.
+        has_metrics: Whether the experiment has further metrics of the outputs.
     """
-    if roles := has_bytes(task):
-        task = _settle_bytes(task, roles, build, dtype)
+    if roles := find_uint8_sets(task):
+        task = _adapt_uint8_inputs(task, roles, build, dtype)
     if not isinstance(task, DatasetTask):
         return task
     try:
-        return task.for_model(build(task), trial_samples(task, dtype, batch_size), measured=measured)
+        return task.for_model(build(task), pick_trial_samples(task, dtype, batch_size), measured=has_metrics)
     except Exception as error:
         if loads_batches(task) or isinstance(error, BroadcastLoss):
             raise
         return task
 
 
-def _settle_bytes(task: Any, roles: list[str], build: Callable[[Any], nn.Module], dtype: torch.dtype) -> Any:
+def _adapt_uint8_inputs(task: Any, roles: list[str], build: Callable[[Any], nn.Module], dtype: torch.dtype) -> Any:
     """Bytes stay bytes if the model takes them, as in PyTorch. Otherwise they are scaled to [0, 1] in all sets."""
     task, data = copy.copy(task), getattr(task, roles[0])
     try:
         with torch.no_grad():
-            build(task).eval()(cast(tuple(values[:2].clone() for values in data.tensors), CPU, dtype)[0])
+            build(task).eval()(cast_samples(tuple(values[:2].clone() for values in data.tensors), CPU, dtype)[0])
         notes = ["the model gets the inputs as uint8, not divided by 255"] if isinstance(data, Held) else []
     except Exception:
         notes = ["the model does not take inputs of the type uint8, so they are divided by 255"]
@@ -159,40 +159,42 @@ def check_loss(task: DatasetTask, model: nn.Module, samples: tuple[Tensor, Tenso
     Raises:
         ValueError: It does not, or it uses another instance of the model.
     """
-    bound = task.bound_to(model)
+    bound_task = task.bound_to(model)
     with torch.enable_grad():
         loss = (
-            bound.batch_loss(model, samples[0], 0)
+            bound_task.batch_loss(model, samples[0], 0)
             if loads_batches(task)
-            else bound.loss_fn(model(samples[0]), samples[1])
+            else bound_task.loss_fn(model(samples[0]), samples[1])
         )
-        leaves = {id(leaf): leaf for leaf in _leaves(step_results(loss)["loss"]) if isinstance(leaf, nn.Parameter)}
-    own = {id(p) for p in model.parameters()}
+        leaves = {id(leaf): leaf for leaf in _find_leaves(step_results(loss)["loss"]) if isinstance(leaf, nn.Parameter)}
+    param_ids = {id(p) for p in model.parameters()}
     if any(p.grad is not None for p in model.parameters()):
         raise ValueError("it calls backward(); only return the loss, and leave the backward pass and the step out")
     remedy = "use training_step=f(model, batch), which gets the model of each node"
-    if not loss.requires_grad or (leaves and not own & leaves.keys()):
+    if not loss.requires_grad or (leaves and not param_ids & leaves.keys()):
         raise ValueError(f"the loss does not depend on the parameters of the node's model; {remedy}")
-    others = leaves.keys() - own
+    foreign_ids = leaves.keys() - param_ids
     shapes = [p.shape for p in model.parameters()]
-    for module in reachable(task.own_loss).values() if others else ():
+    for module in reachable(task.own_loss).values() if foreign_ids else ():
         is_twin = type(module) is type(model) and [p.shape for p in module.parameters()] == shapes
-        if is_twin and any(id(p) in others for p in module.parameters()):
+        if is_twin and any(id(p) in foreign_ids for p in module.parameters()):
             raise ValueError(
                 f"the loss uses parameters of another {type(model).__name__}, which no node trains; {remedy}"
             )
-    listed = some([str(tuple(leaf.shape)) for key, leaf in leaves.items() if key in others])
+    foreign_shapes = abbreviate_names([str(tuple(leaf.shape)) for key, leaf in leaves.items() if key in foreign_ids])
     return (
-        [f"parameters outside of the model are not trained: {listed}; add them to it, or freeze them"] if others else []
+        [f"parameters outside of the model are not trained: {foreign_shapes}; add them to it, or freeze them"]
+        if foreign_ids
+        else []
     )
 
 
-def _leaves(loss: Tensor) -> Iterator[Tensor]:
+def _find_leaves(loss: Tensor) -> Iterator[Tensor]:
     """The tensors that a backward pass would give a gradient."""
-    waiting, visited = [loss.grad_fn], set()
-    while waiting:
-        if (function := waiting.pop()) is not None and function not in visited:
+    pending, visited = [loss.grad_fn], set()
+    while pending:
+        if (function := pending.pop()) is not None and function not in visited:
             visited.add(function)
-            waiting += [following for following, _ in function.next_functions]
+            pending += [next_function for next_function, _ in function.next_functions]
             if hasattr(function, "variable"):
                 yield function.variable

@@ -17,20 +17,20 @@ SHARE_OF_MEMORY = 75
 @contextmanager
 def within_memory() -> Iterator[None]:
     """In this context, allocating too much memory raises a MemoryError. Otherwise, Linux would kill the process."""
-    free, used = _kilobytes("/proc/meminfo", "MemAvailable"), _kilobytes("/proc/self/status", "VmData")
-    limit, most = resource.getrlimit(resource.RLIMIT_DATA)
-    if free and used and limit == resource.RLIM_INFINITY:
+    free, used = _read_kilobytes("/proc/meminfo", "MemAvailable"), _read_kilobytes("/proc/self/status", "VmData")
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
+    if free and used and soft_limit == resource.RLIM_INFINITY:
         free = min([free, *(size // 1024 for size in container_limit("memory.max"))])
-        resource.setrlimit(resource.RLIMIT_DATA, (1024 * used + SHARE_OF_MEMORY * free // 100 * 1024, most))
+        resource.setrlimit(resource.RLIMIT_DATA, (1024 * used + SHARE_OF_MEMORY * free // 100 * 1024, hard_limit))
     try:
         yield
     finally:
-        resource.setrlimit(resource.RLIMIT_DATA, (limit, most))
+        resource.setrlimit(resource.RLIMIT_DATA, (soft_limit, hard_limit))
 
 
-def _kilobytes(file: str, key: str) -> int | None:
+def _read_kilobytes(file: str, key: str) -> int | None:
     """Reads a value from /proc. None on systems without it."""
     with suppress(OSError):
-        found = re.search(rf"^{key}:\s*(\d+) kB$", Path(file).read_text(), re.MULTILINE)
-        return int(found[1]) if found else None
+        match = re.search(rf"^{key}:\s*(\d+) kB$", Path(file).read_text(), re.MULTILINE)
+        return int(match[1]) if match else None
     return None

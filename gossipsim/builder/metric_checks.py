@@ -9,19 +9,19 @@ import torch
 
 from gossipsim.builder import Parts
 from gossipsim.builder.errors import config_errors_at
-from gossipsim.builder.models import cast
+from gossipsim.builder.models import cast_samples
 from gossipsim.config import ConfigError, Plan
 from gossipsim.results import mode_of, target_columns
 from gossipsim.results.metrics import RELATIVE, TABLE, is_cost, unknown_mode
 from gossipsim.spec import did_you_mean, in_one_line
 from gossipsim.tasks.dataset import loads_batches
 from gossipsim.tasks.metrics import Adapted, metric_modes, metric_objects
-from gossipsim.trainers.metrics import named_numbers
+from gossipsim.trainers.metrics import flatten_metrics
 from gossipsim.utils.streams import seeded
 from gossipsim.world import alone
 
 
-def judge(plan: Plan, parts: Parts, done: set[str]) -> None:
+def check_metrics(plan: Plan, parts: Parts, done: set[str]) -> None:
     """Builds and tries the metrics, and checks the directions of those in `selection` and `targets`.
 
     Args:
@@ -36,22 +36,22 @@ def judge(plan: Plan, parts: Parts, done: set[str]) -> None:
     with config_errors_at(parts, "metrics"):
         objects = metric_objects(parts.task, parts.run.metrics)
         modes = metric_modes(parts.task, parts.run.metrics, objects)
-    _try(parts, objects)
-    judged = {f'targets["{metric}"]': metric.removeprefix(RELATIVE) for metric in plan.targets}
+    _try_metrics(parts, objects)
+    metric_by_path = {f'targets["{metric}"]': metric.removeprefix(RELATIVE) for metric in plan.targets}
     if metric := plan.selection.get("metric"):
-        judged["selection.metric"] = metric
-    of = parts.run.origins.of
-    if metric and is_cost(metric) and (wrong := no_target(metric, plan)):
-        raise ConfigError([f"{of('selection.metric')}: {wrong}"])
-    unknown = {at: name for at, name in judged.items() if mode_of(name, modes) is None}
+        metric_by_path["selection.metric"] = metric
+    origin_of = parts.run.origins.of
+    if metric and is_cost(metric) and (error := find_target_error(metric, plan)):
+        raise ConfigError([f"{origin_of('selection.metric')}: {error}"])
+    unknown = {path: name for path, name in metric_by_path.items() if mode_of(name, modes) is None}
     if unknown:
         names = [*TABLE, *(f"{split}_{name}" for split in ("val", "test") for name in ("accuracy", "loss"))]
         raise ConfigError(
-            [f"{of(at)}: {unknown_mode(name, did_you_mean(name, names))}" for at, name in unknown.items()]
+            [f"{origin_of(path)}: {unknown_mode(name, did_you_mean(name, names))}" for path, name in unknown.items()]
         )
 
 
-def _try(parts: Parts, objects: Mapping[str, Any]) -> None:
+def _try_metrics(parts: Parts, objects: Mapping[str, Any]) -> None:
     """Computes the metrics of torchmetrics for a few held-out samples. Your own metrics may need more samples.
 
     Raises:
@@ -62,35 +62,37 @@ def _try(parts: Parts, objects: Mapping[str, Any]) -> None:
     held_out = next((data for data in sets if data is not None and len(data.tensors[0])), None)
     if not objects or held_out is None or loads_batches(parts.task):
         return
-    samples = _telling(held_out.tensors[1])
-    inputs, targets = cast(tuple(each[samples] for each in held_out.tensors), torch.device("cpu"), parts.dtype)
-    wrong = []
+    samples = _pick_probe_indices(held_out.tensors[1])
+    inputs, targets = cast_samples(
+        tuple(tensor[samples] for tensor in held_out.tensors), torch.device("cpu"), parts.dtype
+    )
+    errors = []
     with alone(), seeded(parts.run.seed, 0, "init"), torch.no_grad():
         output = parts.model().eval()(inputs)
         for name, metric in objects.items():
             try:
                 metric.reset()
                 metric.update(output, targets)
-                dict(named_numbers({name: metric.compute()}))
+                dict(flatten_metrics({name: metric.compute()}))
             except Exception as error:
-                place = parts.run.origins.of(f'metrics["{name}"]' if name in parts.run.metrics else "task")
-                own = "" if name in parts.run.metrics else f"the metric {name}: "
-                wrong.append(f"{place}: {own}{in_one_line(error)}")
-    if wrong:
-        raise ConfigError(wrong)
+                origin = parts.run.origins.of(f'metrics["{name}"]' if name in parts.run.metrics else "task")
+                prefix = "" if name in parts.run.metrics else f"the metric {name}: "
+                errors.append(f"{origin}: {prefix}{in_one_line(error)}")
+    if errors:
+        raise ConfigError(errors)
 
 
-def _telling(targets: torch.Tensor) -> torch.Tensor:
+def _pick_probe_indices(targets: torch.Tensor) -> torch.Tensor:
     """The first two samples, and those with the smallest target, the largest target and the largest fractional part."""
     rows = targets.reshape(len(targets), -1).double()
-    found = [rows.amin(1).argmin(), rows.amax(1).argmax(), rows.frac().abs().amax(1).argmax()]
-    return torch.tensor(sorted({*range(min(2, len(rows))), *map(int, found)}))
+    extremes = [rows.amin(1).argmin(), rows.amax(1).argmax(), rows.frac().abs().amax(1).argmax()]
+    return torch.tensor(sorted({*range(min(2, len(rows))), *map(int, extremes)}))
 
 
-def no_target(cost: str, plan: Plan) -> str | None:
+def find_target_error(cost: str, plan: Plan) -> str | None:
     """Error message for the cost of a target that is not in `targets`; None if it is."""
     columns = target_columns(plan.targets)
     if cost in columns:
         return None
-    has = f"it gives {', '.join(columns)}" if columns else "it is empty"
-    return f"'targets' has no {cost!r}{did_you_mean(cost, columns)}; {has}"
+    hint = f"it gives {', '.join(columns)}" if columns else "it is empty"
+    return f"'targets' has no {cost!r}{did_you_mean(cost, columns)}; {hint}"

@@ -24,21 +24,22 @@ from gossipsim.spec import BuildError, build_optimizer, in_one_line, locate
 from gossipsim.spec.build import Spec
 from gossipsim.tasks.dataset import loads_batches
 from gossipsim.tasks.outputs import IGNORED, class_dims
+from gossipsim.tasks.task import Task
 from gossipsim.utils.torch_private import convert_tensors
 
 Tensors = tuple[torch.Tensor, torch.Tensor]
 
 
-def optimizer_of(spec: Spec, model: nn.Module) -> torch.optim.Optimizer:
+def build_model_optimizer(spec: Spec, model: nn.Module) -> torch.optim.Optimizer:
     """Builds the optimizer of a model, without its schedule."""
-    groups = matrices_only(model) if "decay_only" in spec else None
+    groups = build_decay_groups(model) if "decay_only" in spec else None
     try:
         optimizer: torch.optim.Optimizer = build_optimizer(spec, model, groups)
     except BuildError as error:
-        if not (refused := _refused(spec, model)):
+        if not (rejected := _find_rejected_params(spec, model)):
             raise
-        takes = "gossipsim.optim.Muon gives those to Adam" if spec["class"].endswith("Muon") else _SPLIT
-        reason = f"{error.message.rstrip('.')}. It takes all but {some(refused)}; {takes}"
+        remedy = "gossipsim.optim.Muon gives those to Adam" if spec["class"].endswith("Muon") else _SPLIT_HINT
+        reason = f"{error.message.rstrip('.')}. It takes all but {abbreviate_names(rejected)}; {remedy}"
         raise BuildError(error.path, reason) from error
     if not inspect.isclass(locate(spec["class"])):
         _check_parameters(optimizer, model)
@@ -49,29 +50,29 @@ def _check_parameters(optimizer: Any, model: nn.Module) -> None:
     """Rejects an optimizer with parameters that are not part of the node's model."""
     if not hasattr(optimizer, "param_groups"):
         raise ValueError(f"expected a function that returns one optimizer, got a {type(optimizer).__name__}")
-    own = set(map(id, model.parameters()))
-    outside = [p for p in parameters_of(optimizer) if id(p) not in own and p.requires_grad]
-    if outside:
+    param_ids = set(map(id, model.parameters()))
+    foreign = [p for p in parameters_of(optimizer) if id(p) not in param_ids and p.requires_grad]
+    if foreign:
         raise ValueError(
             f"{type(optimizer).__name__} has parameters that are not part of the node's model, of the shapes "
-            f"{some([str(tuple(p.shape)) for p in outside])}; register them in the model. A function must use its "
-            "argument: lambda model: SGD(model.head.parameters(), lr=0.1)"
+            f"{abbreviate_names([str(tuple(p.shape)) for p in foreign])}; register them in the model. "
+            "A function must use its argument: lambda model: SGD(model.head.parameters(), lr=0.1)"
         )
 
 
-_SPLIT = "a class of yours with for_model(model, ...) can give those to another optimizer"
+_SPLIT_HINT = "a class of yours with for_model(model, ...) can give those to another optimizer"
 
 
-def _refused(spec: Spec, model: nn.Module) -> list[str]:
+def _find_rejected_params(spec: Spec, model: nn.Module) -> list[str]:
     """The parameters that an optimizer rejects; empty if it rejects all."""
-    named = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
-    refused = []
-    for name, p in named:
+    trainable = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
+    rejected = []
+    for name, p in trainable:
         try:
             build_optimizer(spec, model, [p])
         except BuildError:
-            refused.append(name)
-    return refused if len(refused) < len(named) else []
+            rejected.append(name)
+    return rejected if len(rejected) < len(trainable) else []
 
 
 @contextmanager
@@ -85,7 +86,7 @@ def default_dtype(dtype: torch.dtype) -> Iterator[None]:
         torch.set_default_dtype(before)
 
 
-def ready(model: nn.Module, dtype: torch.dtype, task: Any) -> nn.Module:
+def prepare_model(model: nn.Module, dtype: torch.dtype, task: Any) -> nn.Module:
     """Converts a new model to `dtype`, and initializes its lazy layers for the inputs of a task.
 
     Complex numbers stay complex, with the same precision.
@@ -100,43 +101,43 @@ def ready(model: nn.Module, dtype: torch.dtype, task: Any) -> nn.Module:
         )
     if (adapt := getattr(task, "adapt_model", None)) is not None:
         adapt(model)
-    kinds = {True: dtype.to_complex(), False: dtype}
+    dtype_by_complex = {True: dtype.to_complex(), False: dtype}
     convert_tensors(  # `to` makes complex numbers real
-        model, lambda t: t.to(kinds[t.is_complex()]) if t.is_complex() or t.is_floating_point() else t
+        model, lambda t: t.to(dtype_by_complex[t.is_complex()]) if t.is_complex() or t.is_floating_point() else t
     )
     if any(map(is_lazy, (*model.parameters(), *model.buffers()))):
         data, modes = getattr(task, "train", None), [module.training for module in model.modules()]
         if loads_batches(task):
-            task.for_model(model, trial_samples(task, dtype, 1))
+            task.for_model(model, pick_trial_samples(task, dtype, 1))
         else:
             inputs = torch.zeros(2, *task.input_shape) if data is None else data.tensors[0][:2].clone()
             with torch.no_grad():
-                model.eval()(_cast(inputs, inputs.device, dtype))
+                model.eval()(_cast_tensor(inputs, inputs.device, dtype))
         for module, training in zip(model.modules(), modes, strict=True):
             module.training = training
     return model
 
 
-def trial_samples(task: Any, dtype: torch.dtype, batch_size: int | None) -> Tensors:
+def pick_trial_samples(task: Any, dtype: torch.dtype, batch_size: int | None) -> Tensors:
     """A few rows of the training tensors, with different targets. If the task loads its batches: the first batch."""
     inputs, targets = task.train.tensors
     if loads_batches(task):
         index = task.batches.split(task.batches.sources[0].selected, None, batch_size)[0]
     else:
         spread = torch.arange(0, len(inputs), math.ceil(len(inputs) / 5))
-        index = torch.unique(torch.cat([spread, _telling(targets, targets, torch.arange(len(inputs)))]))
-    return cast((inputs[index], targets[index]), torch.device("cpu"), dtype)
+        index = torch.unique(torch.cat([spread, _pick_probe_indices(targets, targets, torch.arange(len(inputs)))]))
+    return cast_samples((inputs[index], targets[index]), torch.device("cpu"), dtype)
 
 
-def cast(tensors: tuple[torch.Tensor, ...], device: torch.device, dtype: torch.dtype) -> Tensors:
-    inputs, targets = (_cast(t, device, dtype) for t in tensors)
+def cast_samples(tensors: tuple[torch.Tensor, ...], device: torch.device, dtype: torch.dtype) -> Tensors:
+    inputs, targets = (_cast_tensor(t, device, dtype) for t in tensors)
     return inputs, targets
 
 
-def _cast(tensor: torch.Tensor, device: torch.device, dtype: torch.dtype) -> torch.Tensor:
+def _cast_tensor(tensor: torch.Tensor, device: torch.device, dtype: torch.dtype) -> torch.Tensor:
     """Moves a tensor to a device, and converts floating-point numbers to `dtype`."""
     if isinstance(tensor, Entries):
-        return tensor.each(lambda one: _cast(one, device, dtype))
+        return tensor.each(lambda entry: _cast_tensor(entry, device, dtype))
     return placed(tensor, device, dtype if tensor.is_floating_point() else tensor.dtype)
 
 
@@ -144,108 +145,108 @@ class ModelProbe(NamedTuple):
     """Results of trying a model.
 
     Attributes:
-        outputs: Number of outputs per sample; None if they are not a vector.
+        num_outputs: Number of outputs per sample; None if they are not a vector.
         class_dim: The assumed class dimension of the outputs, if another one is equally likely.
-        normalized: Whether the outputs are probabilities, although the loss expects logits.
-        apart: Name of a randomly initialized buffer or frozen parameter that differs between nodes, if any.
+        is_normalized: Whether the outputs are probabilities, although the loss expects logits.
+        differing_tensor: Name of a randomly initialized buffer or frozen parameter that differs between nodes, if any.
         uses_non_torch_rng: Whether the model or its loss uses numpy.random or random.
-        unused: Names of the `initial` weights that do not fit the model.
+        unused_weights: Names of the `initial` weights that do not fit the model.
         binds_loss: Whether the loss refers to the model itself, as a penalty does.
         loss_warnings: Warnings about the user's loss.
     """
 
-    outputs: int | None
+    num_outputs: int | None
     class_dim: int | None
-    normalized: bool
-    apart: str | None
+    is_normalized: bool
+    differing_tensor: str | None
     uses_non_torch_rng: bool
-    unused: tuple[str, ...] = ()
+    unused_weights: tuple[str, ...] = ()
     binds_loss: bool = False
     loss_warnings: tuple[str, ...] = ()
 
 
-def apart(first: nn.Module, second: nn.Module) -> str | None:
+def find_differing_tensor(first: nn.Module, second: nn.Module) -> str | None:
     """Name of a buffer or frozen parameter that differs between the models of two nodes; None without any."""
     layout = RowLayout(first)
-    theirs = layout.buffers_of(second)
+    other_buffers = layout.buffers_of(second)
     return next(
-        (name for name, value in layout.buffers_of(first).items() if not torch.equal(value, theirs[name])), None
+        (name for name, value in layout.buffers_of(first).items() if not torch.equal(value, other_buffers[name])), None
     )
 
 
 def try_model(
-    model: nn.Module, task: Any, sets: Mapping[str, Tensors], used: Tensor
+    model: nn.Module, task: Any, sets: Mapping[str, Tensors], train_indices: Tensor
 ) -> tuple[int | None, int | None, bool]:
     """Evaluates the loss on samples of each set. There is no backward pass, after which this process could not fork.
 
     Args:
         sets: The training set, "train", and the held-out sets.
-        used: Indices of the training samples that nodes have.
+        train_indices: Indices of the training samples that nodes have.
 
     Returns:
-        `outputs`, `class_dim` and `normalized` of :class:`ModelProbe`.
+        `num_outputs`, `class_dim` and `is_normalized` of :class:`ModelProbe`.
 
     Raises:
         ValueError: if the model does not fit the task.
     """
-    outputs, guessed, normalized = None, None, False
+    num_outputs, class_dim, is_normalized = None, None, False
     for name, (inputs, targets) in sets.items():
-        samples = _telling(inputs, targets, used if name == "train" else torch.arange(len(inputs)))
+        samples = _pick_probe_indices(inputs, targets, train_indices if name == "train" else torch.arange(len(inputs)))
         try:
             with torch.no_grad():
                 output = (model if name == "train" else model.eval())(inputs[samples])
                 loss = task.loss_fn(output, targets[samples])
                 if name == "train":
-                    normalized = _is_normalized(task, output, targets[samples], loss)
-                    guessed = _guessed_class_dim(model, task, inputs[samples], output, targets[samples])
+                    is_normalized = _is_normalized(task, output, targets[samples], loss)
+                    class_dim = _guess_class_dim(model, task, inputs[samples], output, targets[samples])
         except Exception as error:
-            where = "" if name == "train" else f" of the {name} set"
+            set_note = "" if name == "train" else f" of the {name} set"
             reason = f"{type(error).__name__}: {in_one_line(error).rstrip('.')}"
-            numbering = _numbering(targets, task.num_classes or 0)
-            raise ValueError(f"with inputs {tuple(inputs[samples].shape)}{where}: {reason}{numbering}") from error
+            hint = _format_numbering_hint(targets, task.num_classes or 0)
+            raise ValueError(f"with inputs {tuple(inputs[samples].shape)}{set_note}: {reason}{hint}") from error
         if name == "train" and isinstance(output, Tensor) and output.dim() == 2:
-            outputs = output.shape[1]
-    return outputs, guessed, normalized
+            num_outputs = output.shape[1]
+    return num_outputs, class_dim, is_normalized
 
 
-def _is_normalized(task: Any, output: Any, targets: Tensor, loss: Any) -> bool:
+def _is_normalized(task: Any, output: object, targets: Tensor, loss: Tensor) -> bool:
     """Whether the outputs are probabilities although the loss expects logits: adding 1 to all does not change it."""
     if not isinstance(output, Tensor) or output.dim() < 2 or not output.is_floating_point() or (output < 0).any():
         return False
     sums = [output.sum(dim) for dim in (1, -1) if output.shape[dim] > 1]
-    one = torch.ones((), dtype=output.dtype)
-    if not any(torch.allclose(total, one.expand_as(total), atol=1e-2) for total in sums):
+    unit = torch.ones((), dtype=output.dtype)
+    if not any(torch.allclose(total, unit.expand_as(total), atol=1e-2) for total in sums):
         return False
     return torch.allclose(task.loss_fn(output + 1, targets), loss, rtol=1e-3)
 
 
-def _guessed_class_dim(model: nn.Module, task: Any, inputs: Tensor, output: Any, targets: Tensor) -> int | None:
+def _guess_class_dim(model: nn.Module, task: object, inputs: Tensor, output: Any, targets: Tensor) -> int | None:
     """The assumed class dimension of the outputs, if another one is equally likely; None if it is unambiguous.
 
     Raises:
         ValueError: if the classes are in the other dimension.
     """
     unsettled = getattr(task, "class_dim", -1) is None and isinstance(output, Tensor) and output.dim() > 2
-    if not unsettled or not _whole_numbers(targets) or len(dims := class_dims(output, targets)) < 2:
+    if not unsettled or not _is_integer_tensor(targets) or len(dims := class_dims(output, targets)) < 2:
         return None
-    if (found := _class_dim(model, inputs, output)) == dims[1]:
+    if (detected_dim := _detect_class_dim(model, inputs, output)) == dims[1]:
         raise ValueError(
-            f"the outputs {tuple(output.shape)} have their classes in dimension {found}: "
-            f'add "class_dim": {found} to the params of the task'
+            f"the outputs {tuple(output.shape)} have their classes in dimension {detected_dim}: "
+            f'add "class_dim": {detected_dim} to the params of the task'
         )
-    return None if found == dims[0] else dims[0]
+    return None if detected_dim == dims[0] else dims[0]
 
 
-def _class_dim(model: nn.Module, inputs: Tensor, output: Tensor) -> int | None:
+def _detect_class_dim(model: nn.Module, inputs: Tensor, output: Tensor) -> int | None:
     """The class dimension, whose size does not change with the length of the inputs; None if that cannot be tested."""
     model.eval()
     for dim in range(1, inputs.dim()):
-        for other in (
-            _with_length(inputs, dim, 2 * inputs.shape[dim]),
-            _with_length(inputs, dim, inputs.shape[dim] - 1),
+        for resized in (
+            _resize_dim(inputs, dim, 2 * inputs.shape[dim]),
+            _resize_dim(inputs, dim, inputs.shape[dim] - 1),
         ):
             try:
-                changed = [a != b for a, b in zip(model(other).shape, output.shape, strict=True)]
+                changed = [a != b for a, b in zip(model(resized).shape, output.shape, strict=True)]
             except Exception:  # most models have dimensions that cannot be changed
                 continue
             if changed[1] != changed[-1]:
@@ -253,84 +254,90 @@ def _class_dim(model: nn.Module, inputs: Tensor, output: Tensor) -> int | None:
     return None
 
 
-def _with_length(inputs: Tensor, dim: int, length: int) -> Tensor:
+def _resize_dim(inputs: Tensor, dim: int, length: int) -> Tensor:
     """Changes the size of a dimension by repetition or truncation."""
     if isinstance(inputs, Entries):
         size = inputs.shape[dim]
-        return inputs.each(lambda one: _with_length(one, dim, length) if one.shape[dim : dim + 1] == (size,) else one)
+        return inputs.each(
+            lambda entry: _resize_dim(entry, dim, length) if entry.shape[dim : dim + 1] == (size,) else entry
+        )
     return torch.cat([inputs, inputs], dim).narrow(dim, 0, length)
 
 
-def warn_model_mismatch(tried: ModelProbe, name: str, task: Any) -> Iterator[tuple[str, str]]:
-    """Warnings about a valid model, with their places."""
+def warn_model_mismatch(probe: ModelProbe, name: str, task: Task) -> Iterator[tuple[str, str]]:
+    """Warnings about a valid model, as (path, warning)."""
     classes = task.num_classes or 0
-    if tried.outputs is not None and tried.outputs > classes > 1 and _counts_classes(task, classes):
+    if probe.num_outputs is not None and probe.num_outputs > classes > 1 and _has_class_targets(task, classes):
         yield (
             "model",
             (
-                f"{name} has {tried.outputs} outputs for {classes} classes, and all of them are trained and sent; "
+                f"{name} has {probe.num_outputs} outputs for {classes} classes, and all of them are trained and sent; "
                 f'where it takes their number, set it: "params": {{"num_classes": {classes}}}'
             ),
         )
-    yield from ((loss_argument(task), text) for text in tried.loss_warnings)
-    if tried.unused:
-        yield "trainer.params.initial", f"{some(tried.unused)} not loaded: the model has no such name and shape"
-    if tried.normalized:
+    yield from ((find_loss_path(task), text) for text in probe.loss_warnings)
+    if probe.unused_weights:
+        yield (
+            "trainer.params.initial",
+            f"{abbreviate_names(probe.unused_weights)} not loaded: the model has no such name and shape",
+        )
+    if probe.is_normalized:
         yield "model", f"the outputs of {name} are probabilities, and the loss takes logits: leave out the softmax"
-    if tried.class_dim is not None:
-        taken = tried.class_dim
+    if probe.class_dim is not None:
+        assumed_dim = probe.class_dim
         yield (
             "task",
             (
-                f"the outputs of {name} have as many positions as classes; dimension {taken} is taken for the classes: "
-                f'if that is right, add "class_dim": {taken} to the params of the task, else {-taken}'
+                f"the outputs of {name} have as many positions as classes; dimension {assumed_dim} is taken for "
+                f'the classes: if that is right, add "class_dim": {assumed_dim} to the params of the task, '
+                f"else {-assumed_dim}"
             ),
         )
     if unused := getattr(task, "entries", ()):
-        what = f"the samples also have {', '.join(unused)}"
-        yield "model", f"{what}, which {name} does not use: its forward has no parameter of that name"
-    if tried.apart is not None:
+        prefix = f"the samples also have {', '.join(unused)}"
+        yield "model", f"{prefix}, which {name} does not use: its forward has no parameter of that name"
+    if probe.differing_tensor is not None:
         yield (
             "trainer.params.init",
             (
-                f"every node draws its own {tried.apart}, which is not trained and stays with it: averages of what is "
-                'trained on top of that fit none of them; set init to "same"'
+                f"every node draws its own {probe.differing_tensor}, which is not trained and stays with it: "
+                'averages of what is trained on top of that fit none of them; set init to "same"'
             ),
         )
 
 
-def loss_argument(task: Any) -> str:
+def find_loss_path(task: object) -> str:
     """The path of the param that defines the loss of a task."""
     if getattr(task, "training_step", None) is not None:
         return "task.params.training_step"
     return "task" if getattr(task, "own_loss", None) is None else "task.params.loss"
 
 
-def _counts_classes(task: Any, classes: int) -> bool:
+def _has_class_targets(task: Task, classes: int) -> bool:
     return classes_among(task.train.tensors[1], classes) is not None
 
 
-def _telling(inputs: Tensor, targets: Tensor, samples: Tensor) -> Tensor:
+def _pick_probe_indices(inputs: Tensor, targets: Tensor, samples: Tensor) -> Tensor:
     """The first two of `samples`, and those with the smallest and largest integers.
 
     These may be invalid classes for the loss, or invalid tokens for an embedding.
     """
-    found = samples[:2].tolist()
+    indices = samples[:2].tolist()
     for values in (*(inputs.entries.values() if isinstance(inputs, Entries) else [inputs]), targets):
-        if _whole_numbers(values):
-            seen = samples[:: math.ceil(len(samples) / BATCH)] if isinstance(values, OnDemand) else samples
-            rows = values[seen].reshape(len(seen), -1)
-            found += [int(seen[rows.amin(1).argmin()]), int(seen[rows.amax(1).argmax()])]
-    return torch.tensor(sorted(set(found)))
+        if _is_integer_tensor(values):
+            scanned = samples[:: math.ceil(len(samples) / BATCH)] if isinstance(values, OnDemand) else samples
+            rows = values[scanned].reshape(len(scanned), -1)
+            indices += [int(scanned[rows.amin(1).argmin()]), int(scanned[rows.amax(1).argmax()])]
+    return torch.tensor(sorted(set(indices)))
 
 
-def _whole_numbers(values: Tensor) -> bool:
+def _is_integer_tensor(values: Tensor) -> bool:
     return values.numel() > 0 and not (values.is_floating_point() or values.is_complex() or values.dtype == torch.bool)
 
 
-def _numbering(targets: Tensor, classes: int) -> str:
+def _format_numbering_hint(targets: Tensor, classes: int) -> str:
     """Hint for classes that are not numbered 0, 1, ...; empty if they are."""
-    if isinstance(targets, Rows) or not _whole_numbers(targets) or classes < 2:
+    if isinstance(targets, Rows) or not _is_integer_tensor(targets) or classes < 2:
         return ""
     labels = targets[targets != IGNORED]
     if not len(labels):
@@ -347,13 +354,13 @@ def _numbering(targets: Tensor, classes: int) -> str:
 # Parameter groups that apply weight decay to some parameters only.
 
 
-def matrices_only(model: nn.Module) -> list[dict[str, Any]]:
+def build_decay_groups(model: nn.Module) -> list[dict[str, Any]]:
     """Parameter groups without weight decay for embeddings, normalization layers and biases.
 
     Args:
         model: The model.
 
-    >>> [len(group["params"]) for group in matrices_only(nn.Sequential(nn.Embedding(9, 4), nn.Linear(4, 2)))]
+    >>> [len(group["params"]) for group in build_decay_groups(nn.Sequential(nn.Embedding(9, 4), nn.Linear(4, 2)))]
     [1, 2]
     """
     embeddings = {id(module.weight) for module in model.modules() if isinstance(module, nn.Embedding)}
@@ -367,7 +374,7 @@ def matrices_only(model: nn.Module) -> list[dict[str, Any]]:
 
 # Initial weights of a model, from a file or from another model.
 
-NESTED = ("state_dict", "model_state_dict", "model")
+STATE_DICT_KEYS = ("state_dict", "model_state_dict", "model")
 """Usual keys of the weights in a training checkpoint."""
 
 
@@ -381,23 +388,27 @@ def load_initial(model: nn.Module, initial: str | nn.Module) -> list[str]:
     """
     source = initial if isinstance(initial, str) else type(initial).__name__
     weights = read_weights(initial) if isinstance(initial, str) else initial.state_dict()
-    own = model.state_dict(keep_vars=True)
-    names, optional = {name: name for name in own}, set[str]()
-    if isinstance(model, LoRA) and not (own.keys() - model.base_names().keys()) & weights.keys():
+    model_state = model.state_dict(keep_vars=True)
+    names, optional = {name: name for name in model_state}, set[str]()
+    if isinstance(model, LoRA) and not (model_state.keys() - model.base_names().keys()) & weights.keys():
         names = model.base_names()
         optional = {name for name, p in model.named_parameters() if p.requires_grad}
-    found = {name: weights[theirs] for name, theirs in names.items() if theirs in weights}
-    for name in [name for name, value in found.items() if _shape(value) != _shape(own[name])]:
+    matched = {name: weights[source_name] for name, source_name in names.items() if source_name in weights}
+    for name in [name for name, value in matched.items() if _get_shape(value) != _get_shape(model_state[name])]:
         if name not in optional:
-            shapes = f"{_shape(found[name])} in {source}, but {_shape(own[name])} in the model"
+            shapes = f"{_get_shape(matched[name])} in {source}, but {_get_shape(model_state[name])} in the model"
             raise ValueError(f"{names[name]} has the shape {shapes}")
-        del found[name]
-    loaded = {id(own[name]) for name in found}  # files have tied weights only once
-    unused = sorted(weights.keys() - {names[name] for name in found})
-    if missing := [theirs for name, theirs in names.items() if id(own[name]) not in loaded and name not in optional]:
-        instead = f"; it has {some(unused)}" if unused else ""
-        raise ValueError(f"{source} does not have {some(missing)} of the model{instead}")
-    model.load_state_dict(found, strict=False)
+        del matched[name]
+    loaded = {id(model_state[name]) for name in matched}  # files have tied weights only once
+    unused = sorted(weights.keys() - {names[name] for name in matched})
+    if missing := [
+        source_name
+        for name, source_name in names.items()
+        if id(model_state[name]) not in loaded and name not in optional
+    ]:
+        hint = f"; it has {abbreviate_names(unused)}" if unused else ""
+        raise ValueError(f"{source} does not have {abbreviate_names(missing)} of the model{hint}")
+    model.load_state_dict(matched, strict=False)
     return unused
 
 
@@ -414,25 +425,25 @@ def read_weights(path: str) -> Mapping[str, Any]:
     try:
         if file.suffix.lower() == ".safetensors":
             return load_file(file)
-        found = torch.load(file, map_location="cpu", weights_only=True, mmap=zipfile.is_zipfile(file))
+        content = torch.load(file, map_location="cpu", weights_only=True, mmap=zipfile.is_zipfile(file))
     except (PermissionError, MemoryError):
         raise
     except Exception as error:  # damaged files raise many kinds
         raise ValueError(problem) from error
-    for weights in (*(found.get(key) for key in NESTED), found) if isinstance(found, Mapping) else ():
+    for weights in (*(content.get(key) for key in STATE_DICT_KEYS), content) if isinstance(content, Mapping) else ():
         if isinstance(weights, Mapping) and any(isinstance(value, Tensor) for value in weights.values()):
             return weights
     raise ValueError(problem)
 
 
-def some(names: Sequence[str]) -> str:
+def abbreviate_names(names: Sequence[str]) -> str:
     """The first names, and the number of the others.
 
-    >>> some("abcde")
+    >>> abbreviate_names("abcde")
     'a, b, c and 2 more'
     """
     return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
 
 
-def _shape(value: Any) -> tuple[int, ...]:
+def _get_shape(value: object) -> tuple[int, ...]:
     return tuple(getattr(value, "shape", ()))

@@ -37,8 +37,8 @@ def build_links(parts: HasRun) -> Links | None:
         links: Links = build(spec)
         if not hasattr(links, "deliver"):
             raise ValueError(f"{spec['class']} gave a {type(links).__name__}; use gossipsim.network.Links")
-    origin, problems = parts.run.origins.of, links.problems(parts.run.network["nodes"])
-    if errors := [f"{origin(f'network.links.params.{path}')}: {message}" for path, message in problems]:
+    origin_of, problems = parts.run.origins.of, links.problems(parts.run.network["nodes"])
+    if errors := [f"{origin_of(f'network.links.params.{path}')}: {message}" for path, message in problems]:
         raise ConfigError(errors)
     return links
 

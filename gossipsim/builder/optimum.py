@@ -30,28 +30,28 @@ def find_optimum(parts: BuiltParts, optimum: Callable[..., Optimum | None]) -> O
                 optimum = LeastSquares(task.A[honest], task.b[honest]).optimum
             elif "shards" not in inspect.signature(optimum).parameters:
                 return None
-        result: Optimum | None = call_with(optimum, offered)
+        result: Optimum | None = call_with_accepted(optimum, offered)
         return result
 
 
 def _build_projection(parts: BuiltParts, model: nn.Module) -> Project | None:
     """The Euclidean projection of a row onto the feasible sets of the optimizer; None without any."""
     optimizer, _ = parts.optimizer(model)
-    sets = {id(p): one for p, one in getattr(optimizer, "constraints", list)()}
-    if not sets:
+    constraints = {id(p): constraint for p, constraint in getattr(optimizer, "constraints", list)()}
+    if not constraints:
         return None
     layout, parameters = RowLayout(model), trainable(model)
 
     def project(x: torch.Tensor) -> torch.Tensor:
         nearest = x.clone()
         for p, view in zip(parameters, layout.views(nearest), strict=True):
-            if id(p) in sets:
-                view.copy_(sets[id(p)].project(view))
+            if id(p) in constraints:
+                view.copy_(constraints[id(p)].project(view))
         return nearest
 
     return project
 
 
-def call_with(function: Callable[..., Any], offered: Mapping[str, Any]) -> Any:
+def call_with_accepted(function: Callable[..., Any], offered: Mapping[str, Any]) -> Any:
     names = inspect.signature(function).parameters
     return function(**{name: value for name, value in offered.items() if name in names})

@@ -19,8 +19,8 @@ from gossipsim.builder.compatibility import find_plain_loop_reason, find_single_
 from gossipsim.builder.errors import config_errors_at, network_errors, seeded_build
 from gossipsim.builder.inspection import (
     ModelTraits,
+    find_uint8_sets,
     fit_task,
-    has_bytes,
     has_user_code,
     inspect_model,
     set_training_mode,
@@ -28,25 +28,25 @@ from gossipsim.builder.inspection import (
 from gossipsim.builder.models import (
     ModelProbe,
     Tensors,
-    cast,
+    build_model_optimizer,
+    cast_samples,
     default_dtype,
+    find_loss_path,
     load_initial,
-    loss_argument,
-    optimizer_of,
-    ready,
+    prepare_model,
 )
 from gossipsim.builder.networks import build_byzantine, build_compressor, build_links, build_network
 from gossipsim.builder.optimum import find_optimum
-from gossipsim.builder.schedules import ScheduleTrace, rounds_of_run, simulate_schedule, steppable
+from gossipsim.builder.schedules import ScheduleTrace, count_rounds, simulate_schedule, wrap_scheduler
 from gossipsim.builder.shards import (
     check_shards,
     check_task,
-    goes_by_groups,
-    groups_of,
+    get_groups,
+    needs_groups,
     partition_test_set,
     partition_train_set,
 )
-from gossipsim.builder.summary import about_data, about_network, costs
+from gossipsim.builder.summary import compute_costs, describe_data, describe_network
 from gossipsim.builder.validation import validate_model
 from gossipsim.builder.warnings import collect_warnings
 from gossipsim.compression import Compressor
@@ -94,21 +94,21 @@ class Parts:
 
     def __init__(self, run: RunSpec, cache: BuildCache = SHARED_CACHE) -> None:
         self.cache, self._model_bytes = cache, 0
-        self.run = self._as_written = run
+        self.run = self._unresolved_run = run
         self.count: int = run.network["nodes"]
         self.schedule_every: str = (run.optimizer.get("schedule") or {}).get("every", "epoch")
         if has_formulas(run.optimizer):
-            self.run = replace(run, optimizer=self._with_length())
+            self.run = replace(run, optimizer=self._resolve_length())
         if is_about_rounds(run.strategy, run.cell) or variables(run.network["topology"]):
-            network = run.network | {"topology": self._with_rounds("network.topology", run.network["topology"])}
-            self.run = replace(self.run, strategy=self._with_rounds("strategy", run.strategy), network=network)
+            network = run.network | {"topology": self._resolve_rounds("network.topology", run.network["topology"])}
+            self.run = replace(self.run, strategy=self._resolve_rounds("strategy", run.strategy), network=network)
 
     @property
     def depends_on_length(self) -> bool:
         """Whether a schedule may make the first steps depend on the length of the run."""
-        return self.run is not self._as_written or isinstance(self.network, ScheduledNetwork)
+        return self.run is not self._unresolved_run or isinstance(self.network, ScheduledNetwork)
 
-    def _with_rounds(self, path: str, spec: Spec) -> Any:
+    def _resolve_rounds(self, path: str, spec: Spec) -> Any:
         """A spec whose formulas depend on the round only. The length of the run thus becomes part of its key."""
         with config_errors_at(self, path):
             return with_rounds(spec, self.run.cell | ({"rounds": self.rounds} if "rounds" in variables(spec) else {}))
@@ -117,7 +117,7 @@ class Parts:
     def rounds(self) -> int | None:
         """Complete rounds of the run; None if the trainer is not a `SupervisedTrainer`."""
         with seeded_build(self, "strategy", self.run.seed):
-            return None if self.steps is None else rounds_of_run(self.run, self.steps)
+            return None if self.steps is None else count_rounds(self.run, self.steps)
 
     @property
     def is_scheduled(self) -> bool:
@@ -125,14 +125,14 @@ class Parts:
         by_function = callable(getattr(self.strategy, "gamma", None))
         return isinstance(self.network, ScheduledNetwork) or has_formulas(self.run.strategy) or by_function
 
-    def _with_length(self) -> Spec:
+    def _resolve_length(self) -> Spec:
         """The spec of the optimizer, with formulas of the length of the run evaluated."""
         length = {} if self.steps is None else {"steps": self.steps, "epochs": self.steps // self.epoch_length}
         spec: Spec
         spec, problems = with_length(self.run.optimizer, self.run.cell, length)
         if problems:
-            of = self.run.origins.of
-            raise ConfigError([f"{of(dotted(('optimizer', *path)))}: {message}" for path, message in problems])
+            origin_of = self.run.origins.of
+            raise ConfigError([f"{origin_of(dotted(('optimizer', *path)))}: {message}" for path, message in problems])
         return spec
 
     @cached_property
@@ -167,10 +167,10 @@ class Parts:
     @cached_property
     def task(self) -> Task:
         """The task, adapted to the model."""
-        if not (hasattr(self.data, "with_entries") or has_bytes(self.data)):
+        if not (hasattr(self.data, "with_entries") or find_uint8_sets(self.data)):
             return self.data
-        subject = [self.task_key, self.run.model, str(self.dtype), self._batch_size, self.run.metrics]
-        return self.cache.fitted_tasks.get(subject, self._fit_task)
+        key_parts = [self.task_key, self.run.model, str(self.dtype), self._batch_size, self.run.metrics]
+        return self.cache.fitted_tasks.get(key_parts, self._fit_task)
 
     @property
     def _batch_size(self) -> Any:
@@ -182,12 +182,14 @@ class Parts:
         with seeded(0, 0, "init"):
             if getattr(task, "entries", ()):
                 with config_errors_at(self, "model"):
-                    names = tuple(task.accepted(self._build_spec()))
+                    names = tuple(task.accepted(self._build_raw_model()))
                 with config_errors_at(self, "task"):
                     task = task.with_entries(names)
-            measured = any(metric["class"] for metric in self.run.metrics.values())
-            with config_errors_at(self, loss_argument(task)):
-                fitted: Task = fit_task(task, self._model_for, self.dtype, self._batch_size, measured=measured)
+            has_metrics = any(metric["class"] for metric in self.run.metrics.values())
+            with config_errors_at(self, find_loss_path(task)):
+                fitted: Task = fit_task(
+                    task, self._build_model_for, self.dtype, self._batch_size, has_metrics=has_metrics
+                )
         return fitted
 
     def with_implied_settings(self) -> Parts:
@@ -204,7 +206,9 @@ class Parts:
                 implied["batch_size"] = self.loader_order.sources.sources[0].batch_size
         if implied.keys() <= trainer["params"].keys():
             return self
-        return Parts(replace(self._as_written, trainer=trainer | {"params": implied | trainer["params"]}), self.cache)
+        return Parts(
+            replace(self._unresolved_run, trainer=trainer | {"params": implied | trainer["params"]}), self.cache
+        )
 
     @property
     def loader_order(self) -> LoaderOrder | None:
@@ -217,9 +221,9 @@ class Parts:
         if not isinstance(schedule := network.topology, Schedule):
             return network
         with network_errors(self):
-            subject = [self.run.network, self.rounds]
+            key_parts = [self.run.network, self.rounds]
             return self.cache.networks.get(
-                subject, lambda: ScheduledNetwork(self.count, schedule, network.weights, self.rounds)
+                key_parts, lambda: ScheduledNetwork(self.count, schedule, network.weights, self.rounds)
             )
 
     @cached_property
@@ -267,15 +271,17 @@ class Parts:
         if self.partition is None:
             with config_errors_at(self, "task"):
                 return check_shards(getattr(self.task, "shards", []), self.count, "the task's shards")
-        return self.cache.shards.get([self.run.task, self.count, self.run.partition, self.run.seed], self._deal)
+        return self.cache.shards.get(
+            [self.run.task, self.count, self.run.partition, self.run.seed], self._partition_train_set
+        )
 
-    def _deal(self) -> list[torch.Tensor]:
+    def _partition_train_set(self) -> list[torch.Tensor]:
         """Applies the partition to the training set."""
         with seeded_build(self, "partition", self.run.seed):
-            found = partition_train_set(
+            shards = partition_train_set(
                 self.partition, self.task, self.count, generator(self.run.seed, None, "partition")
             )
-            return check_shards(found, self.count, self.run.partition["class"])
+            return check_shards(shards, self.count, self.run.partition["class"])
 
     @cached_property
     def test_shards(self) -> list[torch.Tensor] | None:
@@ -292,7 +298,7 @@ class Parts:
         return model
 
     @property
-    def _initial(self) -> str | nn.Module | None:
+    def _initial_source(self) -> str | nn.Module | None:
         """The source of the initial weights, if any."""
         if self.run.trainer["params"].get("initial") is None or not isinstance(self.trainer, SupervisedTrainer):
             return None
@@ -301,7 +307,7 @@ class Parts:
     def load_initial_weights(self, model: nn.Module) -> list[str]:
         """Gives a model the initial weights, and returns the names of unused ones."""
         with config_errors_at(self, "trainer.params.initial"):
-            return [] if self._initial is None else load_initial(model, self._initial)
+            return [] if self._initial_source is None else load_initial(model, self._initial_source)
 
     @property
     def training_loss(self) -> SoftCrossEntropy | None:
@@ -316,7 +322,7 @@ class Parts:
 
     def new_model(self) -> nn.Module:
         """Like :meth:`model`, without the `initial` weights."""
-        model = self._model_for(self.task)
+        model = self._build_model_for(self.task)
         for name, trains in self.requires_grad.items():
             model.get_parameter(name).requires_grad_(trains)
         return model
@@ -325,20 +331,20 @@ class Parts:
     def requires_grad(self) -> dict[str, bool]:
         """The parameters that the user's optimizer freezes or unfreezes when it is created, with their new state."""
 
-        def compare() -> dict[str, bool]:
+        def find_changes() -> dict[str, bool]:
             with seeded(self.run.seed, 0, "init"):
-                model = self._model_for(self.task)
+                model = self._build_model_for(self.task)
                 before = {name: p.requires_grad for name, p in model.named_parameters()}
                 self.optimizer(model)
             after = {name: p.requires_grad for name, p in model.named_parameters()}
             if list(after) != list(before):
-                where = self.run.origins.of("optimizer")
-                raise ConfigError([f"{where}: it adds or replaces parameters of the model; do that in the model"])
+                origin = self.run.origins.of("optimizer")
+                raise ConfigError([f"{origin}: it adds or replaces parameters of the model; do that in the model"])
             return {name: trains for name, trains in after.items() if trains != before[name]}
 
-        subject = [self.task_key, self.run.model, self.run.optimizer]
+        key_parts = [self.task_key, self.run.model, self.run.optimizer]
         return (
-            self.cache.requires_grad.get(subject, compare)
+            self.cache.requires_grad.get(key_parts, find_changes)
             if has_user_code({"class": self.run.optimizer["class"]})
             else {}
         )
@@ -349,23 +355,23 @@ class Parts:
         if not has_user_code(self.run.model):
             return ModelTraits()
         with config_errors_at(self, "model"), seeded(self.run.seed, 0, "init"):
-            return self.cache.traits.get([self.task_key, self.run.model], lambda: inspect_model(self._build_spec))
+            return self.cache.traits.get([self.task_key, self.run.model], lambda: inspect_model(self._build_raw_model))
 
-    def _model_for(self, task: Task) -> nn.Module:
+    def _build_model_for(self, task: Task) -> nn.Module:
         is_shared = self.traits.is_shared
         if self._model_bytes > 32 * MIB:
             give_back_memory()  # malloc does not reuse all memory of the last model
         with config_errors_at(self, "model"), default_dtype(self.dtype):
-            model = replicate(self._build_spec()) if is_shared else self._build_spec()
+            model = replicate(self._build_raw_model()) if is_shared else self._build_raw_model()
             if not isinstance(model, nn.Module):
                 raise ValueError(f"{self.run.model['class']} gave a {type(model).__name__}, not a torch.nn.Module")
             self._model_bytes = sum(p.numel() * p.itemsize for p in model.parameters() if type(p) is nn.Parameter)
             if not any(p.requires_grad for p in model.parameters()):
                 raise ValueError(f"{self.run.model['class']} has no trainable parameters")
             set_training_mode(model)
-            return ready(model, self.dtype, task)
+            return prepare_model(model, self.dtype, task)
 
-    def _build_spec(self) -> Any:
+    def _build_raw_model(self) -> Any:
         """Builds the spec of the model."""
         return build(self.run.model, input_shape=self.data.input_shape, num_classes=self.data.num_classes)
 
@@ -374,13 +380,20 @@ class Parts:
         """The results of trying the model on a few samples."""
         run = self.run
         independent = self.count > 1 and run.trainer["params"].get("init") == "independent"
-        subject = [run.task, self.count, run.model, str(self.dtype), independent, run.trainer["params"].get("initial")]
-        return self.cache.probes.get(subject, lambda: validate_model(self, independent))
+        key_parts = [
+            run.task,
+            self.count,
+            run.model,
+            str(self.dtype),
+            independent,
+            run.trainer["params"].get("initial"),
+        ]
+        return self.cache.probes.get(key_parts, lambda: validate_model(self, independent))
 
     @property
     def watched(self) -> str | None:
         """The metric for `patience`, `keep_best` and a scheduler that needs one; None without any of these."""
-        trainer, mode = self.trainer, None if (course := self.course) is None else course.mode
+        trainer, mode = self.trainer, None if (trace := self.course) is None else trace.mode
         if not isinstance(trainer, SupervisedTrainer) or not (mode or trainer.patience or trainer.keep_best):
             return None
         has_val = getattr(self.task, "val", None) is not None
@@ -389,7 +402,7 @@ class Parts:
     def optimizer(self, model: nn.Module) -> tuple[torch.optim.Optimizer, Any]:
         """The optimizer of one node's model, and its learning-rate scheduler or None."""
         with config_errors_at(self, "optimizer"):
-            optimizer = optimizer_of(self.run.optimizer, model)
+            optimizer = build_model_optimizer(self.run.optimizer, model)
         schedule = self.run.optimizer.get("schedule")
         if schedule is None:
             return optimizer, None
@@ -398,7 +411,7 @@ class Parts:
             scheduler = build_schedule(spec, optimizer, model)
             if is_scheduler(scheduler) and not {*parameters_of(scheduler.optimizer)} & {*parameters_of(optimizer)}:
                 raise ValueError("the scheduler belongs to another optimizer; a function must use its argument")
-            return optimizer, steppable(schedule["class"], scheduler)
+            return optimizer, wrap_scheduler(schedule["class"], scheduler)
 
     @property
     def steps(self) -> int | None:
@@ -422,15 +435,15 @@ class Parts:
         schedule, steps = self.run.optimizer.get("schedule"), self.steps
         if schedule is None or steps is None:
             return None
-        times = steps if self.schedule_every == "step" else steps // self.epoch_length
-        subject = [self.task_key, self.run.model, self.run.optimizer, times]
-        return self.cache.schedules.get(subject, lambda: self._rehearse(times))
+        schedule_steps = steps if self.schedule_every == "step" else steps // self.epoch_length
+        key_parts = [self.task_key, self.run.model, self.run.optimizer, schedule_steps]
+        return self.cache.schedules.get(key_parts, lambda: self._simulate_schedule(schedule_steps))
 
-    def _rehearse(self, times: int) -> ScheduleTrace:
+    def _simulate_schedule(self, schedule_steps: int) -> ScheduleTrace:
         with seeded(self.run.seed, 0, "init"):
             optimizer, scheduler = self.optimizer(self.model())
         with config_errors_at(self, "optimizer.schedule"):
-            return simulate_schedule(optimizer, scheduler, times)
+            return simulate_schedule(optimizer, scheduler, schedule_steps)
 
     def recipe(self, *, tried: bool = True) -> NodeConfig:
         """The recipe for building a node.
@@ -469,7 +482,7 @@ class Parts:
         """(inputs, targets) of the training and held-out sets. Converts floating-point tensors to `dtype`."""
         splits = {name: getattr(self.task, name, None) for name in ("val", "test")}
         held_out = {
-            name: cast(data.tensors, device, dtype)
+            name: cast_samples(data.tensors, device, dtype)
             for name, data in splits.items()
             if data is not None and len(data.tensors[0])
         }
@@ -477,7 +490,7 @@ class Parts:
         with config_errors_at(self, "partition"):
             stream = generator(self.run.seed, None, "feature shift")
             inputs = seen_inputs(self.partition, inputs, self.shards, stream)
-        return cast((inputs, targets), device, dtype), held_out
+        return cast_samples((inputs, targets), device, dtype), held_out
 
     def optimum(self) -> Optimum | None:
         """x* and f* of the mean objective over the optimizer's feasible set; None if the task does not define them.
@@ -487,9 +500,9 @@ class Parts:
         optimum = getattr(self.task, "optimum", None)
         if optimum is None or hasattr(self.partition, "transform"):
             return None
-        run, dealt_by = self.run, None if self.partition is None else [self.run.partition, self.run.seed]
-        subject = [run.task, self.count, run.model, run.optimizer, dealt_by, run.network.get("byzantine")]
-        return self.cache.optima.get(subject, lambda: find_optimum(self, optimum))
+        run, partition_key = self.run, None if self.partition is None else [self.run.partition, self.run.seed]
+        key_parts = [run.task, self.count, run.model, run.optimizer, partition_key, run.network.get("byzantine")]
+        return self.cache.optima.get(key_parts, lambda: find_optimum(self, optimum))
 
     def warnings(self) -> list[str]:
         """Warnings about settings that are unusual or have no effect."""
@@ -497,16 +510,16 @@ class Parts:
 
     def describe(self) -> dict[str, Any]:
         """The parts in a run's summary.json: split, shards, network, warnings."""
-        groups = groups_of(self.task) if goes_by_groups(self.partition) else None
-        about = about_data(self.task, self.shards, groups) | about_network(self.network)
+        groups = get_groups(self.task) if needs_groups(self.partition) else None
+        description = describe_data(self.task, self.shards, groups) | describe_network(self.network)
         return (
-            about
+            description
             | ({"requires_grad": self.requires_grad} if self.requires_grad else {})
             | {"warnings": self.warnings()}
         )
 
     def costs(self) -> dict[str, Any]:
-        """See :func:`gossipsim.builder.summary.costs`."""
+        """See :func:`gossipsim.builder.summary.compute_costs`."""
         with seeded(self.run.seed, 0, "init"):
             shapes = [p.shape for p in self.new_model().parameters() if p.requires_grad]
-        return costs(shapes, self.dtype.itemsize, self.claims, self.network, self.compressor)
+        return compute_costs(shapes, self.dtype.itemsize, self.claims, self.network, self.compressor)

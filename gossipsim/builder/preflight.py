@@ -15,9 +15,9 @@ import torch
 from gossipsim.builder import Parts, clear_caches
 from gossipsim.builder.compatibility import PRIVACY, check_compatibility
 from gossipsim.builder.errors import config_errors_at, locate_network_error, network_errors, seeded_build
-from gossipsim.builder.figure_checks import figure_problems
+from gossipsim.builder.figure_checks import find_figure_errors
 from gossipsim.builder.memory import within_memory
-from gossipsim.builder.metric_checks import judge
+from gossipsim.builder.metric_checks import check_metrics
 from gossipsim.config import ConfigError, Plan
 from gossipsim.data.augment import Augmentation
 from gossipsim.engines.base import compute_loss, read_batch
@@ -49,7 +49,7 @@ def preflight(plan: Plan) -> list[str]:
     """
     clear_caches()
     done: set[str] = set()
-    problems = figure_problems(plan)
+    problems = find_figure_errors(plan)
     warnings: dict[str, None] = {}
     if plan.selection and not any(run.tuned for run in plan.runs):
         warnings[f"{plan.runs[0].origins.of('selection')}: no optimizer has 'tune', so nothing is selected"] = None
@@ -59,20 +59,20 @@ def preflight(plan: Plan) -> list[str]:
                 parts = Parts(run).with_implied_settings()
                 plan.runs[i] = parts.run
                 check(parts, done)
-                judge(plan, parts, done)
+                check_metrics(plan, parts, done)
                 if not problems:  # otherwise they are not shown, and would build failed parts again
                     warnings |= dict.fromkeys(parts.warnings())
             except ConfigError as error:
                 problems += [line for line in error.errors if line not in problems]
     if problems:
-        raise ConfigError(sorted(problems, key=_place))
+        raise ConfigError(sorted(problems, key=_error_sort_key))
     return list(warnings)
 
 
-def _place(error: str) -> tuple[str, int]:
+def _error_sort_key(error: str) -> tuple[str, int]:
     """Sort key of an error: its file and line. Errors of the command line come last."""
-    found = re.match(r"(.+?):(\d+): ", error)
-    return (found[1], int(found[2])) if found else ("\uffff", 0)
+    match = re.match(r"(.+?):(\d+): ", error)
+    return (match[1], int(match[2])) if match else ("\uffff", 0)
 
 
 def check(parts: Parts, done: set[str]) -> None:
@@ -86,47 +86,47 @@ def check(parts: Parts, done: set[str]) -> None:
     """
     run, problems = parts.run, []
     checks: list[tuple[Check, tuple[object, ...]]] = [
-        (_trainer, (run.trainer,)),
-        (_network, (run.network, run.strategy)),
-        (_links, (run.network, run.strategy, run.trainer)),
-        (_rounds, (run.task, run.network, run.strategy, run.trainer)),
+        (_check_trainer, (run.trainer,)),
+        (_check_network, (run.network, run.strategy)),
+        (_check_links, (run.network, run.strategy, run.trainer)),
+        (_check_rounds, (run.task, run.network, run.strategy, run.trainer)),
         (
             check_compatibility,
             (run.task, run.model, run.optimizer, run.partition, run.network, run.strategy, run.trainer),
         ),
-        (_accountant, (run.trainer,)),
-        (_shards, (run.task, run.partition, parts.count, run.seed)),
-        (_watch, (run.task, run.trainer, run.optimizer)),
-        (_model, (run.task, run.model, run.trainer, parts.count)),
-        (_training_batch, (run.task, run.model, run.trainer, parts.count)),
-        (_single_samples, (run.task, run.model, run.trainer, run.partition, run.strategy, parts.count, run.seed)),
-        (_compression, (run.task, run.model, run.trainer, run.network, run.strategy)),
-        (_optimizer, (run.task, run.model, run.optimizer, run.strategy, run.trainer)),
-        (_schedule, (run.task, run.partition, run.model, run.optimizer, run.trainer, parts.count, run.seed)),
-        (_engine, (run.task, run.model, run.optimizer, run.strategy, run.trainer, run.network)),
+        (_check_accountant, (run.trainer,)),
+        (_check_shards, (run.task, run.partition, parts.count, run.seed)),
+        (_check_watched_metric, (run.task, run.trainer, run.optimizer)),
+        (_check_model, (run.task, run.model, run.trainer, parts.count)),
+        (_check_training_batch, (run.task, run.model, run.trainer, parts.count)),
+        (_check_single_samples, (run.task, run.model, run.trainer, run.partition, run.strategy, parts.count, run.seed)),
+        (_check_compression, (run.task, run.model, run.trainer, run.network, run.strategy)),
+        (_check_optimizer, (run.task, run.model, run.optimizer, run.strategy, run.trainer)),
+        (_check_schedule, (run.task, run.partition, run.model, run.optimizer, run.trainer, parts.count, run.seed)),
+        (_check_engine, (run.task, run.model, run.optimizer, run.strategy, run.trainer, run.network)),
     ]
-    for check_, subject in checks:
-        key = f"{check_.__name__}{json.dumps(subject, sort_keys=True, default=str)}"
+    for check, specs in checks:
+        key = f"{check.__name__}{json.dumps(specs, sort_keys=True, default=str)}"
         if key in done:
             continue
         done.add(key)
         try:
-            check_(parts)
+            check(parts)
         except ConfigError as error:
             problems += [line for line in error.errors if line not in problems]
     if problems:
         raise ConfigError(problems)
 
 
-def _trainer(parts: Parts) -> object:
+def _check_trainer(parts: Parts) -> object:
     return parts.trainer
 
 
-def _shards(parts: Parts) -> object:
+def _check_shards(parts: Parts) -> object:
     return parts.shards
 
 
-def _network(parts: Parts) -> None:
+def _check_network(parts: Parts) -> None:
     network, claims = parts.network, parts.claims
     with network_errors(parts):
         network.certificate()  # reported even if the strategy does not use the network
@@ -140,24 +140,24 @@ def _network(parts: Parts) -> None:
             parts.strategy.check_network(network)
 
 
-def _links(parts: Parts) -> None:
+def _check_links(parts: Parts) -> None:
     """Checks that the clock can time a step and an exchange."""
     links = parts.links
     if links is None:
         return
     if (clock := links.clock(parts.count, parts.run.seed)) is not None:
-        everyone = np.ones(parts.count, dtype=bool)
+        all_nodes = np.ones(parts.count, dtype=bool)
         with config_errors_at(parts, "network.links"):
-            clock.work(everyone)
+            clock.work(all_nodes)
             if parts.claims.over == "graph":
                 clock.exchange(parts.network.matrix(0), nbytes=1)
             elif parts.claims.over == "server":
-                clock.to_server(everyone, nbytes=1)
+                clock.to_server(all_nodes, nbytes=1)
             else:
-                clock.meet(everyone, 1, parts.claims.collective)
+                clock.meet(all_nodes, 1, parts.claims.collective)
 
 
-def _rounds(parts: Parts) -> None:
+def _check_rounds(parts: Parts) -> None:
     """Checks schedules in every round."""
     if not parts.is_scheduled:
         return
@@ -170,27 +170,27 @@ def _rounds(parts: Parts) -> None:
                 share_in(gamma, t, "gamma")
 
 
-def _accountant(parts: Parts) -> None:
+def _check_accountant(parts: Parts) -> None:
     """Checks that the accountant of a private run is installed."""
     if PRIVACY.is_used(parts):
         with seeded_build(parts, "trainer.params.privacy"):
             accountant()
 
 
-def _compression(parts: Parts) -> None:
+def _check_compression(parts: Parts) -> None:
     """Checks that the compressor fits the model."""
-    has_own = parts.claims.compressor is not None
-    if has_own or parts.compressor is not None:
-        with config_errors_at(parts, "strategy.params.compressor" if has_own else "network.compression"):
+    in_strategy = parts.claims.compressor is not None
+    if in_strategy or parts.compressor is not None:
+        with config_errors_at(parts, "strategy.params.compressor" if in_strategy else "network.compression"):
             parts.costs()
 
 
-def _watch(parts: Parts) -> None:
+def _check_watched_metric(parts: Parts) -> None:
     """Checks that the watched metric is evaluated, and has the direction that the scheduler expects."""
     if (metric := parts.watched) is None:
         return
-    given = [f"trainer.params.{name}" for name in ("watch", "patience", "keep_best") if getattr(parts.trainer, name)]
-    with config_errors_at(parts, given[0] if given else "optimizer.schedule"):
+    paths = [f"trainer.params.{name}" for name in ("watch", "patience", "keep_best") if getattr(parts.trainer, name)]
+    with config_errors_at(parts, paths[0] if paths else "optimizer.schedule"):
         split, expected = metric.partition("_")[0], parts.course and parts.course.mode
         if parts.trainer.eval_every is None:
             raise ValueError(
@@ -205,13 +205,13 @@ def _watch(parts: Parts) -> None:
             raise ValueError(f'{metric} is watched, which needs a scheduler with mode="{mode}", not "{expected}"')
 
 
-def _model(parts: Parts) -> None:
+def _check_model(parts: Parts) -> None:
     """Checks that the model fits the task. Without a backward pass, after which this process could no longer fork."""
     _ = parts.tried  # raises an error if it does not fit
-    _size(parts)
+    _check_model_size(parts)
 
 
-def _training_batch(parts: Parts) -> None:
+def _check_training_batch(parts: Parts) -> None:
     """Checks that augmentation and label smoothing fit the samples and the loss."""
     augment, task = Augmentation.of(parts.config.augment), parts.task
     smooths = bool(parts.config.label_smoothing)
@@ -243,55 +243,57 @@ def _is_cross_entropy(task: Any, output: Any, targets: torch.Tensor) -> bool:
         output = 3 * torch.randn_like(output)
     targets = torch.randint_like(targets, task.num_classes)
     try:
-        plain = SoftCrossEntropy(0.0, getattr(task, "class_dim", None))(output, targets)
+        cross_entropy = SoftCrossEntropy(0.0, getattr(task, "class_dim", None))(output, targets)
     except (ValueError, IndexError):
         return False
-    return torch.allclose(task.loss_fn(output, targets), plain)
+    return torch.allclose(task.loss_fn(output, targets), cross_entropy)
 
 
-def _size(parts: Parts) -> None:
+def _check_model_size(parts: Parts) -> None:
     """Checks the number of parameters, if the task has a fixed optimum."""
     run = parts.run
     optimum = getattr(parts.task, "optimum", None)
     with config_errors_at(parts, "task"):
-        found = optimum() if optimum is not None and "model" not in inspect.signature(optimum).parameters else None
-    if found is None:
+        known_optimum = (
+            optimum() if optimum is not None and "model" not in inspect.signature(optimum).parameters else None
+        )
+    if known_optimum is None:
         return
     with seeded(run.seed, 0, "init"):
         size = sum(p.numel() for p in trainable(parts.model()))
-    if found.x is not None and size != found.x.numel():
+    if known_optimum.x is not None and size != known_optimum.x.numel():
         raise ConfigError(
             [
                 f"{run.origins.of('model')}: {run.model['class']} has {size} parameters, but the "
-                f"optimum of {run.task['class']} has {found.x.numel()}; use gossipsim.models.Vector or Matrix"
+                f"optimum of {run.task['class']} has {known_optimum.x.numel()}; use gossipsim.models.Vector or Matrix"
             ]
         )
 
 
-def _single_samples(parts: Parts) -> None:
+def _check_single_samples(parts: Parts) -> None:
     """Checks that no node trains on single samples if the model needs more, as with batch norm."""
     batch_size, name = parts.config.batch_size, parts.run.model["class"]
     order = parts.recipe(tried=False).order(parts.shards, batch_size, parts.run.seed, range(parts.count))
-    alone = next((k for k in range(parts.count) if order.smallest(k) == 1), None)
-    if alone is None or not parts.claims.full_participation:
+    node = next((k for k in range(parts.count) if order.smallest(k) == 1), None)
+    if node is None or not parts.claims.full_participation:
         return
     train, _ = parts.tensors(torch.device("cpu"), parts.dtype)
     try:
         with torch.no_grad(), seeded(parts.run.seed, 0, "init"):
-            batch = read_batch(parts.task, train, parts.shards[alone][:1], torch.Generator)
+            batch = read_batch(parts.task, train, parts.shards[node][:1], torch.Generator)
             compute_loss(parts.task, None, parts.model(), *batch)
     except ConfigError:
         raise
     except Exception as error:  # other errors are reported by the run
         if needs_more_samples(error):
-            own = "task" if parts.partition is None else "partition"
-            at = parts.run.origins.of("trainer.params.batch_size" if batch_size == 1 else own)
-            what = f"node {alone} trains on one sample at a time, and {name} normalizes over a batch"
-            last = "" if order.sizes[alone] == 1 else "that is the last batch of a pass; set drop_last=True"
-            raise ConfigError([f"{at}: {what}: {last or MORE_SAMPLES}"]) from error
+            shards_path = "task" if parts.partition is None else "partition"
+            origin = parts.run.origins.of("trainer.params.batch_size" if batch_size == 1 else shards_path)
+            problem = f"node {node} trains on one sample at a time, and {name} normalizes over a batch"
+            remedy = "" if order.sizes[node] == 1 else "that is the last batch of a pass; set drop_last=True"
+            raise ConfigError([f"{origin}: {problem}: {remedy or MORE_SAMPLES}"]) from error
 
 
-def _optimizer(parts: Parts) -> None:
+def _check_optimizer(parts: Parts) -> None:
     run = parts.run
     with seeded(run.seed, 0, "init"):
         parts.optimizer(parts.model())
@@ -301,21 +303,21 @@ def _optimizer(parts: Parts) -> None:
                 RowOptimizer(copy.deepcopy(parts.model()), outer.make)
 
 
-def _schedule(parts: Parts) -> object:
+def _check_schedule(parts: Parts) -> object:
     """Checks that the optimizer's schedule is as long as the run."""
     return parts.course
 
 
-def _engine(parts: Parts) -> None:
+def _check_engine(parts: Parts) -> None:
     """Checks that the requested engine supports the run."""
-    requested, obstacle = parts.config.engine, None
+    requested, reason = parts.config.engine, None
     on_gpu = is_gpu(parts.config.device)
     if requested == "stacked":
-        obstacle = stacked_obstacle(parts.recipe(), on_gpu=on_gpu, task=parts.task)
+        reason = stacked_obstacle(parts.recipe(), on_gpu=on_gpu, task=parts.task)
     elif requested == "closed" and on_gpu:
-        obstacle = "it runs only on CPUs"
+        reason = "it runs only on CPUs"
     elif requested in ("closed", "fast") and not on_gpu and not gpus_for("cuda"):  # see gossipsim.world.gpus
-        found = compiled_engine(parts.recipe(), parts.task, parts.tensors(torch.device("cpu"), parts.dtype)[0])
-        obstacle = found if isinstance(found, str) else None
-    if obstacle is not None:
-        raise ConfigError([f"{parts.run.origins.of('trainer.params.engine')}: {refusal(obstacle, requested)}"])
+        engine = compiled_engine(parts.recipe(), parts.task, parts.tensors(torch.device("cpu"), parts.dtype)[0])
+        reason = engine if isinstance(engine, str) else None
+    if reason is not None:
+        raise ConfigError([f"{parts.run.origins.of('trainer.params.engine')}: {refusal(reason, requested)}"])

@@ -16,25 +16,25 @@ from gossipsim.tasks.dataset import DatasetTask, loads_batches
 from gossipsim.tasks.task import Task
 
 
-def groups_of(task: Task, name: str = "groups") -> Groups | None:
+def get_groups(task: Task, name: str = "groups") -> Groups | None:
     """The groups of the training samples, or with "test_groups" of the test samples."""
-    found = getattr(task, name, None)
-    return None if found is None else Groups.of(found)
+    groups = getattr(task, name, None)
+    return None if groups is None else Groups.of(groups)
 
 
-def goes_by_groups(partition: Any) -> bool:
+def needs_groups(partition: Any) -> bool:
     """Whether a partition, or the one that it is based on, requires the groups of the samples."""
     if partition is None:
         return False
-    named = inspect.signature(partition).parameters.get("groups")
-    return (named is not None and named.default is named.empty) or goes_by_groups(getattr(partition, "base", None))
+    param = inspect.signature(partition).parameters.get("groups")
+    return (param is not None and param.default is param.empty) or needs_groups(getattr(partition, "base", None))
 
 
 def partition_train_set(partition: Any, task: Task, nodes: int, generator: torch.Generator) -> list[torch.Tensor]:
     """Splits the training set of a task by a partition."""
     inputs, labels = task.train.tensors
-    groups = groups_of(task)
-    if groups is None and goes_by_groups(partition):
+    groups = get_groups(task)
+    if groups is None and needs_groups(partition):
         raise ValueError(
             f"{type(task).__name__} has no groups: give it an attribute `groups` with a number or string for each "
             "sample"
@@ -56,19 +56,19 @@ def partition_test_set(
 
     None if the nodes have the same distribution, or if there are neither groups nor classes.
     """
-    own = getattr(task, "test_shards", None)
-    if (partition is None or isinstance(task, DatasetTask)) and own is not None and len(shards) > 1:
-        return list(own)
+    task_shards = getattr(task, "test_shards", None)
+    if (partition is None or isinstance(task, DatasetTask)) and task_shards is not None and len(shards) > 1:
+        return list(task_shards)
     if getattr(task, "test", None) is None or getattr(partition or task, "homogeneous", False) or len(shards) == 1:
         return None
     assert task.test is not None
-    groups, others = groups_of(task), groups_of(task, "test_groups")
-    if goes_by_groups(partition) and groups is not None and others is not None:
-        return dealt_alike(groups.index, shards, others.among(groups.names), generator)
-    classes, others_classes = (classes_among(data.tensors[1], task.num_classes) for data in (task.train, task.test))
-    if classes is None or others_classes is None:
+    groups, test_groups = get_groups(task), get_groups(task, "test_groups")
+    if needs_groups(partition) and groups is not None and test_groups is not None:
+        return dealt_alike(groups.index, shards, test_groups.among(groups.names), generator)
+    classes, test_classes = (classes_among(data.tensors[1], task.num_classes) for data in (task.train, task.test))
+    if classes is None or test_classes is None:
         return None
-    return dealt_alike(classes.cpu(), shards, others_classes.cpu(), generator)
+    return dealt_alike(classes.cpu(), shards, test_classes.cpu(), generator)
 
 
 def check_task(task: Any) -> None:
@@ -92,14 +92,14 @@ def _hold_in_memory(task: Any, name: str) -> None:
     if data is None and name != "train":
         return
     try:
-        found = in_memory(data)
-        if found is not data and (classes := getattr(found, "classes", ())):  # each set would number its own
+        loaded = in_memory(data)
+        if loaded is not data and (classes := getattr(loaded, "classes", ())):  # each set would number its own
             raise ValueError(f"has texts as targets, such as {classes[0]!r}: number them, or use DatasetTask")
     except ValueError as error:
         raise ValueError(f"{type(task).__name__}.{name} {error}") from error
-    if found is not data:
+    if loaded is not data:
         try:
-            setattr(task, name, found)
+            setattr(task, name, loaded)
         except AttributeError as error:  # a property, or a frozen dataclass
             raise ValueError(
                 f"{type(task).__name__}.{name} is a {type(data).__name__} that nothing can replace by its tensors: "

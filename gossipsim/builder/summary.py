@@ -19,11 +19,11 @@ MAX_DRAWN_EDGES = 5000
 """Graphs with more edges than this are not stored in a run's summary."""
 
 
-MAX_COUNTS = 1_000_000
+MAX_HISTOGRAM_ENTRIES = 1_000_000
 """Maximum size of the stored table with the samples per node and group."""
 
 
-def about_data(task: Task, shards: Sequence[torch.Tensor], groups: Groups | None) -> dict[str, Any]:
+def describe_data(task: Task, shards: Sequence[torch.Tensor], groups: Groups | None) -> dict[str, Any]:
     """Sizes of data sets and shards, and the distribution of the classes over the nodes, if there are classes.
 
     Args:
@@ -35,36 +35,36 @@ def about_data(task: Task, shards: Sequence[torch.Tensor], groups: Groups | None
     }
     if isinstance(task, DatasetTask) and task.order is not None:  # samplers select a part of their data sets
         sizes["train"] = sum(len(source.selected) for source in task.order.sources.sources)
-    about: dict[str, Any] = {"split": sizes}
+    description: dict[str, Any] = {"split": sizes}
     requested = getattr(task, "requested_split", None)
     if requested is not None and requested != sizes:
-        about["requested_split"] = requested
-    about["shard_sizes"] = [len(shard) for shard in shards]
+        description["requested_split"] = requested
+    description["shard_sizes"] = [len(shard) for shard in shards]
     if (classes := classes_among(task.train.tensors[1], task.num_classes)) is not None:
         histogram = class_histogram(classes, list(shards), task.num_classes)
-        about["class_histogram"] = _as_lists(histogram)
-        about["total_variation"] = _as_lists(total_variation(histogram))
-    if groups is not None and len(groups.names) * len(shards) <= MAX_COUNTS:
+        description["class_histogram"] = _to_lists(histogram)
+        description["total_variation"] = _to_lists(total_variation(histogram))
+    if groups is not None and len(groups.names) * len(shards) <= MAX_HISTOGRAM_ENTRIES:
         histogram = class_histogram(groups.index, list(shards), len(groups.names))
-        about["groups"] = {
+        description["groups"] = {
             "names": list(groups.names),
-            "histogram": _as_lists(histogram),
-            "total_variation": _as_lists(total_variation(histogram)),
+            "histogram": _to_lists(histogram),
+            "total_variation": _to_lists(total_variation(histogram)),
         }
-    return about
+    return description
 
 
-def about_network(network: Network) -> dict[str, Any]:
+def describe_network(network: Network) -> dict[str, Any]:
     """Properties of W, and the edges of the graph in the first round unless there are too many."""
-    about: dict[str, Any] = {"network": network.certificate()}
+    description: dict[str, Any] = {"network": network.certificate()}
     graph = network.first_graph
     if graph.number_of_edges() <= MAX_DRAWN_EDGES:
         edges = [[int(u), int(v)] for u, v in graph.edges]
-        about["graph"] = {"directed": graph.is_directed(), "edges": edges}
-    return about
+        description["graph"] = {"directed": graph.is_directed(), "edges": edges}
+    return description
 
 
-def costs(
+def compute_costs(
     shapes: Sequence[torch.Size], itemsize: int, claims: Claims, network: Network, compressor: Compressor | None
 ) -> dict[str, Any]:
     """Number of parameters, bytes per message and per round, bytes of one copy of all rows, and the SLEM of W.
@@ -78,13 +78,13 @@ def costs(
         compressor: Compressor of the network. That of the strategy takes precedence.
     """
     parameters = sum(shape.numel() for shape in shapes)
-    row = parameters * itemsize
+    row_bytes = parameters * itemsize
     compressor = claims.compressor or compressor
     messages = []
     for part in claims.parts(shapes):
         numbers = sum(shape.numel() for shape in part)
-        sent = numbers * itemsize if compressor is None else compressor.nbytes(numbers, itemsize, part)
-        messages.append(claims.sends * sent + claims.numbers * itemsize)
+        payload_bytes = numbers * itemsize if compressor is None else compressor.nbytes(numbers, itemsize, part)
+        messages.append(claims.sends * payload_bytes + claims.numbers * itemsize)
     message = sum(messages) / len(messages)
     on_graph = claims.over == "graph"
     edges = network.mean_messages if on_graph else 0
@@ -93,7 +93,7 @@ def costs(
         "message_bytes": round(message),
         "messages_in_turn": messages,
         "bytes_per_round": round(claims.messages_per_exchange(network.nodes, edges) * message),
-        "row_bytes": network.nodes * row,
+        "row_bytes": network.nodes * row_bytes,
         "slem": network.mean_slem if on_graph else None,
     }
 
@@ -105,11 +105,11 @@ def bytes_sent(messages: Sequence[int], claims: Claims, network: Network, rounds
         begun: Whether local steps of another round follow, for which a server has already sent its model.
     """
     edges = network.messages_within(rounds) / max(rounds, 1) if claims.over == "graph" else 0
-    each = claims.messages_per_exchange(network.nodes, edges)
-    turns, rest = divmod(rounds, len(messages))
+    messages_per_round = claims.messages_per_exchange(network.nodes, edges)
+    cycles, rest = divmod(rounds, len(messages))
     begun = begun and claims.over == "server" and claims.fragments is None
-    return round((turns * sum(messages) + sum(messages[:rest]) + begun * messages[0] / 2) * each)
+    return round((cycles * sum(messages) + sum(messages[:rest]) + begun * messages[0] / 2) * messages_per_round)
 
 
-def _as_lists(values: Any) -> Any:
+def _to_lists(values: Any) -> Any:
     return values.tolist() if hasattr(values, "tolist") else values

@@ -26,13 +26,13 @@ from gossipsim.results import Run, experiment_of, read_json
 from gossipsim.spec import importing_from
 from gossipsim.trainers.buffers import (
     Arrays,
-    attributes_of_node,
-    buffers_of_node,
-    first_and_mean,
-    flatten,
+    compute_first_and_mean,
+    flatten_buffers,
+    read_node_attributes,
+    read_node_buffers,
     restore_mean,
 )
-from gossipsim.trainers.early_stopping import BEST
+from gossipsim.trainers.early_stopping import BEST_PREFIX
 from gossipsim.world import World
 
 SECTIONS = ("task", "model", "optimizer", "trainer", "strategy", "partition", "network", "seed")
@@ -46,7 +46,9 @@ def model_of(run: Run, node: int | None, best: bool = False) -> nn.Module:
     with np.load(run.directory / "parameters.npz", allow_pickle=False) as stored:
         arrays = {name: stored[name] for name in stored if name != "params"}
     if best:
-        arrays = {name.removeprefix(BEST): values for name, values in arrays.items() if name.startswith(BEST)}
+        arrays = {
+            name.removeprefix(BEST_PREFIX): values for name, values in arrays.items() if name.startswith(BEST_PREFIX)
+        }
         if node is not None or not arrays:
             raise ValueError("best=True needs a run with keep_best or patience, and gives only the mean model")
         rows, node = torch.from_numpy(arrays["params"]), 0
@@ -68,25 +70,27 @@ def _load_model(run: Run, rows: torch.Tensor, arrays: Arrays, node: int | None) 
     forget_original(model)
     byzantine = set(run.spec["network"].get("byzantine", {}).get("nodes", ()))
     nodes = [k for k in range(len(rows)) if k not in byzantine] if node is None else [node]
-    layout, theirs = RowLayout(model), [buffers_of_node(arrays, k) for k in nodes]
+    layout, node_buffers = RowLayout(model), [read_node_buffers(arrays, k) for k in nodes]
     if layout.frozen and len(nodes) > 1 and recipe.init == "independent":  # what came with the model is not stored
-        theirs = [layout.buffers_of(recipe.initial_model(k)) | own for k, own in zip(nodes, theirs, strict=True)]
+        node_buffers = [
+            layout.buffers_of(recipe.initial_model(k)) | buffers for k, buffers in zip(nodes, node_buffers, strict=True)
+        ]
     row = World(len(nodes)).mean(rows[nodes] if byzantine else rows) if node is None else rows[node]
     with torch.no_grad():
         for p, view in zip((p for p in model.parameters() if p.requires_grad), layout.views(row), strict=True):
             p.copy_(view)
-        _put(model, layout, theirs)
-    restore_attributes(model, attributes_of_node(arrays, node or 0))
+        _restore_node_buffers(model, layout, node_buffers)
+    restore_attributes(model, read_node_attributes(arrays, node or 0))
     return model.eval()
 
 
 def _build_verified(run: Run) -> tuple[NodeConfig, nn.Module]:
     """The recipe of a run, and the initial model of node 0. Raises ValueError if that is not the model of the run."""
-    parts = _parts(run, without=("augment", "callbacks", "initial"))
+    parts = _rebuild_parts(run, without=("augment", "callbacks", "initial"))
     model = (recipe := parts.recipe(tried=False)).initial_model(0)
     if RowLayout(model).frozen and (initial := run.spec["trainer"]["params"].get("initial")):
         _check_unchanged(run, initial)
-        model = (recipe := _parts(run, without=("augment", "callbacks")).recipe(tried=False)).initial_model(0)
+        model = (recipe := _rebuild_parts(run, without=("augment", "callbacks")).recipe(tried=False)).initial_model(0)
     fingerprint = read_json(run.directory / "run.json").get("fingerprint", {})
     if changed := find_model_change(model, parts.task.input_shape, fingerprint):
         raise ValueError(
@@ -96,42 +100,48 @@ def _build_verified(run: Run) -> tuple[NodeConfig, nn.Module]:
     return recipe, model
 
 
-def _put(model: nn.Module, layout: RowLayout, theirs: list[dict[str, torch.Tensor]]) -> None:
+def _restore_node_buffers(model: nn.Module, layout: RowLayout, node_buffers: list[dict[str, torch.Tensor]]) -> None:
     """The buffers and frozen parameters of a node, or those of the mean model."""
-    beside, names = layout.buffers_of(model), list(theirs[0])
-    if missing := sorted(beside.keys() - theirs[0].keys() - layout.frozen):
+    model_buffers, names = layout.buffers_of(model), list(node_buffers[0])
+    if missing := sorted(model_buffers.keys() - node_buffers[0].keys() - layout.frozen):
         text = f"the files of this run do not have {', '.join(missing)}, which earlier versions did not store"
         warnings.warn(text, stacklevel=5)
-    if len(theirs) == 1:
-        restore_buffers(model, theirs[0])
+    if len(node_buffers) == 1:
+        restore_buffers(model, node_buffers[0])
     elif names:
         restore_mean(
-            beside, names, *first_and_mean(World(len(theirs)), torch.stack([flatten(own, names) for own in theirs]))
+            model_buffers,
+            names,
+            *compute_first_and_mean(
+                World(len(node_buffers)), torch.stack([flatten_buffers(buffers, names) for buffers in node_buffers])
+            ),
         )
 
 
-def _check_unchanged(run: Run, initial: Any) -> None:
+def _check_unchanged(run: Run, initial: object) -> None:
     """Raises ValueError if the file with the frozen parameters is not the one that the run has read."""
     if isinstance(initial, str) and digest_of(initial) != read_json(run.directory / "run.json")["files"].get(initial):
         raise ValueError(f"{initial} is missing or has changed since the run; restore it: it has the frozen parameters")
 
 
-def _parts(run: Run, without: tuple[str, ...]) -> Parts:
+def _rebuild_parts(run: Run, without: tuple[str, ...]) -> Parts:
     """The parts of a run, without some params of the trainer, whose files or objects may no longer exist."""
-    written = Anchor(Source(str(run.directory / "run.json"), run.spec))
+    anchor = Anchor(Source(str(run.directory / "run.json"), run.spec))
     spec: dict[str, Any] = {name: run.spec[name] for name in SECTIONS}
     if spec["trainer"]["class"].startswith("gossipsim.trainers."):
         params = {name: value for name, value in spec["trainer"]["params"].items() if name not in without}
         spec["trainer"] = {**spec["trainer"], "params": params}
-    parts = Parts(RunSpec(**spec, cell=run.swept, labels=run.labels, origins=Origins({(): written})))
-    if takes := run.summary.get("model_takes"):  # the data need not be there
-        parts.data = parts.task = SimpleNamespace(**{name: _as_given(value) for name, value in takes.items()})
+    parts = Parts(RunSpec(**spec, cell=run.swept, labels=run.labels, origins=Origins({(): anchor})))
+    if task_fields := run.summary.get("model_takes"):  # the data need not be there
+        parts.data = parts.task = SimpleNamespace(
+            **{name: _list_to_tuple(value) for name, value in task_fields.items()}
+        )
         if parts.traits.is_lazy and objects_in(run.spec["task"]):  # batches can be more than the shape tells
             del parts.data, parts.task
     parts.requires_grad = run.summary.get("requires_grad", {})
     return parts
 
 
-def _as_given(value: Any) -> Any:
+def _list_to_tuple(value: Any) -> Any:
     """JSON has no tuples, and a shape is one."""
     return tuple(value) if isinstance(value, list) else value

@@ -14,9 +14,9 @@ from gossipsim.builder.interface import BuiltParts
 from gossipsim.builder.models import (
     ModelProbe,
     Tensors,
-    apart,
-    loss_argument,
-    trial_samples,
+    find_differing_tensor,
+    find_loss_path,
+    pick_trial_samples,
     try_model,
 )
 from gossipsim.config import ConfigError
@@ -31,16 +31,18 @@ def validate_model(parts: BuiltParts, independent: bool) -> ModelProbe:
         model = parts.new_model()
         unused = parts.load_initial_weights(model)
         try:
-            with seeded_elsewhere(0) as others:
+            with seeded_elsewhere(0) as other_rngs:
                 sets = {} if loads_batches(parts.task) else {"train": train} | held_out
                 outputs = try_model(model, bind_task(parts.task, model), sets, torch.cat(parts.shards))
-                uses_non_torch_rng = others.drawn()
+                uses_non_torch_rng = other_rngs.drawn()
         except ValueError as error:
-            where, name = parts.run.origins.of("model"), parts.run.model["class"]
-            raise ConfigError([f"{where}: {name} does not fit {parts.run.task['class']} {error}"]) from error
+            origin, name = parts.run.origins.of("model"), parts.run.model["class"]
+            raise ConfigError([f"{origin}: {name} does not fit {parts.run.task['class']} {error}"]) from error
         binds_loss, loss_warnings = bind_task(parts.task, model) is not parts.task, _validate_loss(parts, held_out)
-    own = apart(*map(parts.recipe(tried=False).initial_model, (0, 1))) if independent else None
-    return ModelProbe(*outputs, own, uses_non_torch_rng, tuple(unused), binds_loss, tuple(loss_warnings))
+    differing_tensor = (
+        find_differing_tensor(*map(parts.recipe(tried=False).initial_model, (0, 1))) if independent else None
+    )
+    return ModelProbe(*outputs, differing_tensor, uses_non_torch_rng, tuple(unused), binds_loss, tuple(loss_warnings))
 
 
 def _validate_loss(parts: BuiltParts, held_out: Mapping[str, Tensors]) -> list[str]:
@@ -49,8 +51,8 @@ def _validate_loss(parts: BuiltParts, held_out: Mapping[str, Tensors]) -> list[s
     if not isinstance(task, DatasetTask) or (task.own_loss is None and task.batches is None):
         return []
     model = parts.new_model()
-    with config_errors_at(parts, loss_argument(task)):
-        warnings = check_loss(task, model, trial_samples(task, parts.dtype, parts.config.batch_size))
+    with config_errors_at(parts, find_loss_path(task)):
+        warnings = check_loss(task, model, pick_trial_samples(task, parts.dtype, parts.config.batch_size))
     for name, (index, _) in held_out.items():
         if task.batches is not None:
             with config_errors_at(parts, f"task.params.{name}"), torch.set_grad_enabled(task.needs_grad):

@@ -14,7 +14,7 @@ from gossipsim.builder.compatibility import warn_ignored_settings
 from gossipsim.builder.errors import network_errors
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.builder.interface import BuiltParts
-from gossipsim.builder.models import some, warn_model_mismatch
+from gossipsim.builder.models import abbreviate_names, warn_model_mismatch
 from gossipsim.builder.schedules import ScheduleTrace
 from gossipsim.config import RunSpec
 from gossipsim.data.in_memory import Held
@@ -34,10 +34,10 @@ from gossipsim.tasks.dataset import DatasetTask, loads_batches
 from gossipsim.trainers.evaluation import evaluated_nodes
 from gossipsim.utils.streams import seeded
 
-MAX_EIGENVALUES = 500
+MAX_SPECTRUM_NODES = 500
 """Maximum number of nodes for computing all eigenvalues of W."""
 
-MANY_SAMPLES = 10_000_000
+SLOW_EVALUATION_SAMPLES = 10_000_000
 """Samples evaluated in a run, above which slow evaluations get a warning."""
 
 
@@ -52,7 +52,7 @@ def collect_warnings(parts: BuiltParts) -> list[str]:
 
 
 def _warn_for_seed(parts: BuiltParts) -> Iterator[tuple[str, str]]:
-    """Warnings with their places."""
+    """The warnings of one run, as (path, warning)."""
     run, sizes = parts.run, [len(shard) for shard in parts.shards]
     specs = [run.task, run.model, run.optimizer, run.trainer, run.network, run.strategy, run.partition]
     yield from parts.cache.warnings.get(specs, lambda: list(_warn_for_all_seeds(parts)))
@@ -60,10 +60,12 @@ def _warn_for_seed(parts: BuiltParts) -> Iterator[tuple[str, str]]:
     yield from (
         ("trainer.params", text) for text in warn_frequent_evaluations(parts.trainer, steps, sum(sizes), parts.count)
     )
-    if steps is not None and (course := parts.course) is not None:
+    if steps is not None and (trace := parts.course) is not None:
         every = run.origins.anchor(("optimizer", "schedule", "every"))
-        chosen = parts.trainer.steps is None or every.find_existing_path() == every.path
-        yield from (("optimizer.schedule", text) for text in warn_schedule_length(course, steps, chosen=chosen))
+        is_explicit = parts.trainer.steps is None or every.find_existing_path() == every.path
+        yield from (
+            ("optimizer.schedule", text) for text in warn_schedule_length(trace, steps, is_explicit=is_explicit)
+        )
     if parts.count > 1:
         name = run.strategy["class"]
         for text in (
@@ -99,14 +101,14 @@ def _warn_for_all_seeds(parts: BuiltParts) -> Iterator[tuple[str, str]]:
 def _warn_optimizer(parts: BuiltParts) -> Iterator[tuple[str, str]]:
     """Warnings about the optimizer that is built, however it was passed."""
     path, strategy = parts.run.optimizer["class"], parts.run.strategy["class"]
-    kind = locate(path)
+    optimizer = locate(path)
     if has_user_code({"class": path}):
         with seeded(parts.run.seed, 0, "init"):
-            kind, _ = parts.optimizer(model := parts.new_model())
-        path = path if inspect.isclass(locate(path)) else type(kind).__name__
-        yield from (("optimizer", text) for text in warn_unoptimized(kind, model))
-    oracles = parts.count > 1 and getattr(kind, "lmo_based", False)
-    for text in warn_missing_tracking(strategy, parts.claims, path, parts.partition or parts.task, oracles=oracles):
+            optimizer, _ = parts.optimizer(model := parts.new_model())
+        path = path if inspect.isclass(locate(path)) else type(optimizer).__name__
+        yield from (("optimizer", text) for text in warn_unoptimized(optimizer, model))
+    uses_lmo = parts.count > 1 and getattr(optimizer, "lmo_based", False)
+    for text in warn_missing_tracking(strategy, parts.claims, path, parts.partition or parts.task, uses_lmo=uses_lmo):
         yield "strategy", text
     for text in warn_incomplete_method(
         strategy, {"optimizer": {"class": path}, "topology": parts.run.network["topology"]}
@@ -119,12 +121,12 @@ def _warn_objects(parts: BuiltParts) -> Iterator[tuple[str, str]]:
     yield from warn_data(parts.task, parts.run)
     if parts.traits.mode_warning:
         yield "model", parts.traits.mode_warning
-    if others := sorted(map(str, parts.traits.dtypes - {torch.float32, parts.dtype})):
-        yield "model", f"its {', '.join(others)} parameters are trained in {parts.dtype}, the trainer's dtype"
-    chosen = parts.run.trainer["params"].get("watch")
-    if parts.watched == "train_loss" and chosen is None:
+    if other_dtypes := sorted(map(str, parts.traits.dtypes - {torch.float32, parts.dtype})):
+        yield "model", f"its {', '.join(other_dtypes)} parameters are trained in {parts.dtype}, the trainer's dtype"
+    requested = parts.run.trainer["params"].get("watch")
+    if parts.watched == "train_loss" and requested is None:
         yield "trainer", "train_loss is watched, because there is no validation set; pass one, or set watch"
-    elif parts.watched is None and chosen is not None:
+    elif parts.watched is None and requested is not None:
         yield "trainer.params.watch", "has no effect without patience, keep_best or ReduceLROnPlateau"
 
 
@@ -135,7 +137,7 @@ def _warn_network(parts: BuiltParts) -> list[str]:
         return parts.network.problems(parts.claims.needs - {"reliable"})[1]
 
 
-def warn_unlogged_fields(requested: Iterable[str], task: Any) -> Iterator[str]:
+def warn_unlogged_fields(requested: Iterable[str], task: object) -> Iterator[str]:
     """Fields in `trainer.params.log` for data sets that the task does not have."""
     for name in requested:
         split = name.split("_")[0]
@@ -147,35 +149,37 @@ def warn_frequent_evaluations(trainer: Any, steps: int | None, samples: int, nod
     """Evaluations that take much longer than the training, except in small runs."""
     if steps is None or trainer.steps is None or not (every := trainer.eval_every) or not (batch := trainer.batch_size):
         return
-    seen = steps // every * samples * (1 + len(evaluated_nodes(nodes, trainer.local_eval)))
-    if seen > max(MANY_SAMPLES, 10 * 3 * steps * nodes * batch):  # a step costs three times an evaluation
+    evaluated_samples = steps // every * samples * (1 + len(evaluated_nodes(nodes, trainer.local_eval)))
+    if evaluated_samples > max(
+        SLOW_EVALUATION_SAMPLES, 10 * 3 * steps * nodes * batch
+    ):  # a step costs three times an evaluation
         yield (
             f"{steps // every} evaluations on {samples} samples take much longer than the {steps} steps: "
             f"an eval_every of {max(1, steps // 20)} makes 20"
         )
 
 
-def warn_schedule_length(course: ScheduleTrace, steps: int, *, chosen: bool) -> Iterator[str]:
+def warn_schedule_length(trace: ScheduleTrace, steps: int, *, is_explicit: bool) -> Iterator[str]:
     """Phases of a schedule that do not fit the length of the run.
 
     Args:
         steps: Steps of the run.
-        chosen: Whether the unit of the schedule, epochs or steps, was set explicitly.
+        is_explicit: Whether the unit of the schedule, epochs or steps, was set explicitly.
     """
-    per_epoch = course.times < steps and course.mode is None
-    often = f"once an epoch, {course.times} times in all" if per_epoch else f"{course.times} times"
-    if course.ahead:
+    per_epoch = trace.steps < steps and trace.mode is None
+    frequency = f"once an epoch, {trace.steps} times in all" if per_epoch else f"{trace.steps} times"
+    if trace.unreached_phases:
         remedy = f'if it counts steps, of which the run has {steps}, set "every": "step"'
         yield (
-            f"the schedule is stepped {often}, which is too few for {', '.join(course.ahead)}; "
+            f"the schedule is stepped {frequency}, which is too few for {', '.join(trace.unreached_phases)}; "
             f"{remedy if per_epoch else 'make it as long as the run'}"
         )
-    elif per_epoch and not chosen:
+    elif per_epoch and not is_explicit:
         yield (
-            f'the schedule is stepped {often}, but the run is {steps} steps long; set "every": "step" if it counts '
+            f'the schedule is stepped {frequency}, but the run is {steps} steps long; set "every": "step" if it counts '
             'steps, or "every": "epoch" to confirm'
         )
-    for length, phase in course.rising:
+    for length, phase in trace.rising_cosines:
         yield (
             f"the learning rate is at its minimum after {length} of {phase} steps of the schedule, and rises again; "
             f"set T_max to {phase}"
@@ -185,10 +189,10 @@ def warn_schedule_length(course: ScheduleTrace, steps: int, *, chosen: bool) -> 
 def warn_unstable_weights(name: str, claims: Claims, network: Network) -> Iterator[str]:
     """An eigenvalue of W below the lower bound of the strategy `name`."""
     bound = claims.lambda_min
-    found = None if bound is None or network.period != 1 else network.certificate()["lambda_min"]
-    if bound is not None and found is not None and found < bound - 1e-9:
+    lambda_min = None if bound is None or network.period != 1 else network.certificate()["lambda_min"]
+    if bound is not None and lambda_min is not None and lambda_min < bound - 1e-9:
         yield (
-            f"lambda_min of W is {found:.4g}, and {name} diverges with small steps below {bound:.4g}; "
+            f"lambda_min of W is {lambda_min:.4g}, and {name} diverges with small steps below {bound:.4g}; "
             "gossipsim.network.Lazy lifts it"
         )
 
@@ -205,9 +209,11 @@ def warn_unstable_rate(
 ) -> Iterator[str]:
     """An unstable learning rate of plain SGD, for the strategy `name` on quadratics with the task's curvature."""
     params = optimizer.get("params", {})
-    plain = optimizer["class"] == "torch.optim.SGD" and not params.get("momentum") and "schedule" not in optimizer
+    is_plain_sgd = (
+        optimizer["class"] == "torch.optim.SGD" and not params.get("momentum") and "schedule" not in optimizer
+    )
     eigenvalues = known_eigenvalues(claims, network)
-    if not plain or eigenvalues is None or not hasattr(task, "curvature"):
+    if not is_plain_sgd or eigenvalues is None or not hasattr(task, "curvature"):
         return
     lr = params.get("lr", torch.optim.SGD([torch.zeros(1)]).defaults["lr"])
     assert claims.characteristic is not None
@@ -221,7 +227,7 @@ def warn_unstable_rate(
 
 def known_eigenvalues(claims: Claims, network: Network) -> list[float] | None:
     """The eigenvalues of W that determine the stable step sizes; None if there is no theory."""
-    if claims.characteristic is None or network.period != 1 or network.nodes > MAX_EIGENVALUES:
+    if claims.characteristic is None or network.period != 1 or network.nodes > MAX_SPECTRUM_NODES:
         return None
     if claims.over != "graph":
         return [1.0]
@@ -232,9 +238,9 @@ def known_eigenvalues(claims: Claims, network: Network) -> list[float] | None:
     return _eigenvalues[network]
 
 
-def warn_missing_tracking(name: str, claims: Claims, optimizer: str, data: Any, *, oracles: bool) -> Iterator[str]:
+def warn_missing_tracking(name: str, claims: Claims, optimizer: str, data: object, *, uses_lmo: bool) -> Iterator[str]:
     """Linear minimization oracles with a strategy `name` that is biased for them; `data` is a partition or a task."""
-    if claims.exact_lmo is False and oracles and not getattr(data, "homogeneous", False):
+    if claims.exact_lmo is False and uses_lmo and not getattr(data, "homogeneous", False):
         yield (
             f"{optimizer} with {name} converges to the wrong point if the nodes' data differ, even on a complete "
             "graph; use gossipsim.strategies.GradientTracking"
@@ -245,11 +251,14 @@ def warn_unoptimized(optimizer: torch.optim.Optimizer, model: torch.nn.Module) -
     """Trainable parameters that the optimizer does not have."""
     optimized = set(map(id, parameters_of(optimizer)))
     if names := [name for name, p in model.named_parameters() if p.requires_grad and id(p) not in optimized]:
-        yield f"it does not train {some(names)}, which are still exchanged; freeze them with requires_grad_(False)"
+        yield (
+            f"it does not train {abbreviate_names(names)}, which are still exchanged; "
+            "freeze them with requires_grad_(False)"
+        )
 
 
 def warn_data(task: Any, run: RunSpec) -> Iterator[tuple[str, str]]:
-    """Assumptions about the user's data, and settings that it overrides, with their places."""
+    """Assumptions about the user's data, and settings that it overrides, as (path, warning)."""
     yield from (("task", text) for text in getattr(task, "assumptions", ()))
     samples = task if loads_batches(task) else task.train.samples if isinstance(task.train, Held) else None
     if samples is not None and samples.randomness == "own":
@@ -279,7 +288,7 @@ def warn_data(task: Any, run: RunSpec) -> Iterator[tuple[str, str]]:
         yield "trainer.params.privacy", "Poisson sampling replaces the order of the DataLoader"
 
 
-def warn_no_exchange(name: str, strategy: Any, steps: int | None, seed: int) -> Iterator[str]:
+def warn_no_exchange(name: str, strategy: object, steps: int | None, seed: int) -> Iterator[str]:
     """Local steps at the end of a run, or in all of it, without a later exchange."""
     rounds = None if steps is None else rounds_within(strategy, steps, seed)
     if steps is None or rounds is None:
@@ -293,10 +302,13 @@ def warn_no_exchange(name: str, strategy: Any, steps: int | None, seed: int) -> 
             f"{name} exchanges after every {every} local steps, and the run has {steps}: nodes never average; set "
             f"local_steps to {steps} or less, or take {every} steps or more"
         )
-    elif left := steps_after_rounds(strategy, steps):
-        often = "" if every is None else f", which {name} makes after every {every}"
-        more = "" if every is None else f" or {steps - left + every}"
-        yield f"the last {left} of {steps} steps end in no exchange{often}; {steps - left}{more} steps end with one"
+    elif trailing := steps_after_rounds(strategy, steps):
+        frequency = "" if every is None else f", which {name} makes after every {every}"
+        alternative = "" if every is None else f" or {steps - trailing + every}"
+        yield (
+            f"the last {trailing} of {steps} steps end in no exchange{frequency}; "
+            f"{steps - trailing}{alternative} steps end with one"
+        )
 
 
 def warn_sample_weights(name: str, claims: Claims, sizes: Sequence[int]) -> Iterator[str]:
@@ -311,6 +323,6 @@ def warn_sample_weights(name: str, claims: Claims, sizes: Sequence[int]) -> Iter
 def warn_incomplete_method(name: str, specs: Mapping[str, Any]) -> Iterator[str]:
     """A warning if a published method lacks the optimizer or the topology that belongs to it."""
     if name in COMPANIONS:
-        kind, wanted = COMPANIONS[name]
-        if wanted not in (used := specs[kind]["class"]):
-            yield f"{name} is the published method only with the {kind} {wanted}, but this run has {used}"
+        section, expected = COMPANIONS[name]
+        if expected not in (actual := specs[section]["class"]):
+            yield f"{name} is the published method only with the {section} {expected}, but this run has {actual}"

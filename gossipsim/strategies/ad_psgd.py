@@ -58,34 +58,34 @@ class ADPSGD:
         nodes.rows("read")[:] = nodes.X
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
-        for together in batches(events(nodes, mix), nodes.world.nodes):
-            self._finish(together, nodes, mix)
+        for group in batches(draw_events(nodes, mix), nodes.world.nodes):
+            self._finish(group, nodes, mix)
 
-    def _finish(self, together: list[Event], nodes: Nodes, mix: Mix) -> None:
+    def _finish(self, group: list[Event], nodes: Nodes, mix: Mix) -> None:
         read, finishing = nodes.rows("read"), np.zeros(nodes.world.nodes, dtype=bool)
-        finishing[[i for i, _ in together]] = True
-        pairs = [(i, j) for i, j in together if i != j]
+        finishing[[i for i, _ in group]] = True
+        pairs = [(i, j) for i, j in group if i != j]
         with nodes.only(finishing, events=True):
             G = nodes.grad(at=read)
             if pairs:
-                nodes.X[:] = mix.by(averaging(pairs, len(finishing)), nodes.X, messages=2 * len(pairs))
+                nodes.X[:] = mix.by(build_pair_matrix(pairs, len(finishing)), nodes.X, messages=2 * len(pairs))
             nodes.apply(G)
         read[:] = torch.where(nodes.world.hosting(finishing), nodes.X, read)
 
 
-def events(nodes: Nodes, mix: Mix) -> Iterator[Event]:
+def draw_events(nodes: Nodes, mix: Mix) -> Iterator[Event]:
     """The events of this round in order. Advances the clock."""
-    there, W, clock = mix.present, mix.matrix, mix.clock
+    present, W, clock = mix.present, mix.matrix, mix.clock
     mutual = (W * W.T).tocsr()
-    for k in range(int(there.sum())):
+    for k in range(int(present.sum())):
         numbers = nodes.uniform("event", mix.round * nodes.world.nodes + k)
         if clock is not None and clock.computes:
-            i = clock.next_to_finish(there)
+            i = clock.next_to_finish(present)
         else:
-            i = int(np.argmin(np.where(there, numbers, np.inf)))
-        around = mutual.indices[mutual.indptr[i] : mutual.indptr[i + 1]]
-        around = around[around != i]
-        j = int(around[np.argmin(numbers[around])]) if len(around) else i
+            i = int(np.argmin(np.where(present, numbers, np.inf)))
+        neighbors = mutual.indices[mutual.indptr[i] : mutual.indptr[i + 1]]
+        neighbors = neighbors[neighbors != i]
+        j = int(neighbors[np.argmin(numbers[neighbors])]) if len(neighbors) else i
         if clock is not None and i != j:
             clock.swap(i, j, row_bytes(nodes.X))
         if clock is not None and clock.computes:
@@ -99,18 +99,18 @@ def batches(events: Iterator[Event], nodes: int) -> list[list[Event]]:
     >>> batches(iter([(0, 1), (2, 3), (1, 2), (4, 4), (0, 1)]), 5)
     [[(0, 1), (2, 3), (4, 4)], [(1, 2)], [(0, 1)]]
     """
-    together: list[list[Event]] = []
-    free = np.zeros(nodes, dtype=np.int64)
+    groups: list[list[Event]] = []
+    next_free = np.zeros(nodes, dtype=np.int64)
     for event in events:
-        first = int(free[list(event)].max())
-        if first == len(together):
-            together.append([])
-        together[first].append(event)
-        free[list(event)] = first + 1
-    return together
+        first = int(next_free[list(event)].max())
+        if first == len(groups):
+            groups.append([])
+        groups[first].append(event)
+        next_free[list(event)] = first + 1
+    return groups
 
 
-def averaging(pairs: list[Event], nodes: int) -> Matrix:
+def build_pair_matrix(pairs: list[Event], nodes: int) -> Matrix:
     """Mixing matrix (N, N) that averages each pair and leaves the other nodes unchanged."""
     i, j = np.array(pairs).T
     others = np.setdiff1d(np.arange(nodes), pairs)

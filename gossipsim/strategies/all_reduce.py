@@ -18,7 +18,7 @@ from gossipsim.mixing import Mix
 from gossipsim.network import Collective
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked
-from gossipsim.strategies.fedavg import ClientWeights, weights_of
+from gossipsim.strategies.fedavg import ClientWeights, get_client_weights
 from gossipsim.strategies.strategy import Claims
 
 
@@ -45,7 +45,7 @@ class AllReduce:
             self.claims = replace(self.claims, exact=None, exact_lmo=None, by_samples=True)
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
-        self._weights = weights_of(nodes, self.client_weights)
+        self._weights = get_client_weights(nodes, self.client_weights)
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         nodes.apply(mix.average(nodes.grad(), self._weights, self.collective))

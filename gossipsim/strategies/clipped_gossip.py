@@ -46,10 +46,10 @@ class ClippedGossip:
     def round(self, nodes: Nodes, mix: Mix) -> None:
         for _ in range(steps_of(self.local_steps, mix.round)):
             nodes.descend()
-        mix.aggregate(nodes.X, self._clipped, out=nodes.X)
+        mix.aggregate(nodes.X, self._aggregate_clipped, out=nodes.X)
 
-    def _clipped(self, seen: Neighborhood) -> torch.Tensor:
-        differences = seen.rows - seen.own
+    def _aggregate_clipped(self, neighborhood: Neighborhood) -> torch.Tensor:
+        differences = neighborhood.rows - neighborhood.own
         norms = torch.linalg.vector_norm(differences, dim=1, keepdim=True)
-        clipped = seen.own + (differences * (self.radius / norms)).nan_to_num(0.0)
-        return weighted_sum(torch.where(norms <= self.radius, seen.rows, clipped), seen.weights)
+        clipped = neighborhood.own + (differences * (self.radius / norms)).nan_to_num(0.0)
+        return weighted_sum(torch.where(norms <= self.radius, neighborhood.rows, clipped), neighborhood.weights)

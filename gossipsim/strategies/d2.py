@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
-from gossipsim.strategies.exact_diffusion import corrected_half_step
+from gossipsim.strategies.exact_diffusion import take_corrected_half_step
 from gossipsim.strategies.strategy import Claims
 
 
@@ -34,4 +34,4 @@ class D2:
         nodes.rows("psi")[:] = nodes.X
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
-        mix(corrected_half_step(nodes), out=nodes.X)
+        mix(take_corrected_half_step(nodes), out=nodes.X)

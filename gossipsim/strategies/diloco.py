@@ -44,12 +44,12 @@ from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import Momentum, Positive
 from gossipsim.strategies.fedavg import (
     ClientWeights,
-    local_training,
-    start,
-    weights_of,
+    get_client_weights,
+    init_server,
+    train_clients,
 )
 from gossipsim.strategies.local_steps import Steps, steps_of
-from gossipsim.strategies.outer import LR, MOMENTUM, NESTEROV, outer_steps
+from gossipsim.strategies.outer import LR, MOMENTUM, NESTEROV, build_outer_optimizer
 from gossipsim.strategies.strategy import Claims
 
 Over = Literal["server", "graph"]
@@ -90,12 +90,12 @@ class DiLoCo:
     ) -> None:
         check_over(over, client_weights)
         self.local_steps, self.client_weights, self.over = local_steps, client_weights, over
-        self._outer = outer_steps(local_steps, outer_lr, outer_momentum, nesterov, outer_optimizer)
-        self.claims = self._claims(
+        self._outer = build_outer_optimizer(local_steps, outer_lr, outer_momentum, nesterov, outer_optimizer)
+        self.claims = self._build_claims(
             getattr(self._outer, "characteristic", None) if isinstance(local_steps, int) else None
         )
 
-    def _claims(self, polynomial: Callable[[float, float], Sequence[float]] | None) -> Claims:
+    def _build_claims(self, polynomial: Callable[[float, float], Sequence[float]] | None) -> Claims:
         """Claims; `polynomial` is the characteristic polynomial of momentum SGD, (a, w) -> coefficients."""
         if self.over == "graph":
             return Claims(
@@ -121,15 +121,15 @@ class DiLoCo:
     def init(self, nodes: Nodes, mix: Mix) -> None:
         self._outer.begin(nodes, server=self.over == "server")
         if self.over == "server":
-            start(nodes)
-            self._weights = weights_of(nodes, self.client_weights)
+            init_server(nodes)
+            self._weights = get_client_weights(nodes, self.client_weights)
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         if self.over == "graph":
             self._round_on_graph(nodes, mix)
             return
         x = nodes.server("x")
-        mean = local_training(nodes, mix, self.local_steps, mix.present, self._weights)
+        mean = train_clients(nodes, mix, self.local_steps, mix.present, self._weights)
         if mix.present.any():
             self._outer.step(nodes, x, mean)
         nodes.X[:] = x

@@ -21,7 +21,7 @@ from gossipsim.nodes import Nodes
 from gossipsim.strategies.strategy import Claims
 
 
-def corrected_half_step(nodes: Nodes) -> torch.Tensor:
+def take_corrected_half_step(nodes: Nodes) -> torch.Tensor:
     """Returns phi (n, d). Stores psi in `nodes.X`, and for the next round."""
     before, psi = nodes.X.clone(), nodes.rows("psi")
     nodes.descend()
@@ -45,5 +45,5 @@ class ExactDiffusion:
         nodes.rows("psi")[:] = nodes.X
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
-        phi = corrected_half_step(nodes)
+        phi = take_corrected_half_step(nodes)
         nodes.X[:] = (phi + mix(phi)) / 2

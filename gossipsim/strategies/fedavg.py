@@ -36,39 +36,39 @@ from gossipsim.strategies.strategy import Claims
 ClientWeights = Literal["equal", "samples"]
 
 
-def weights_of(nodes: Nodes, client_weights: ClientWeights) -> Weights | None:
+def get_client_weights(nodes: Nodes, client_weights: ClientWeights) -> Weights | None:
     """Weights of the nodes (N,); None: equal."""
     return nodes.samples() if client_weights == "samples" else None
 
 
-def clients(nodes: int, participation: float) -> int:
+def count_clients(nodes: int, participation: float) -> int:
     """Number of nodes that take part in a round."""
     return min(nodes, max(1, round(participation * nodes)))
 
 
-def sampled(nodes: Nodes, mix: Mix, participation: float) -> Mask:
+def sample_clients(nodes: Nodes, mix: Mix, participation: float) -> Mask:
     """Boolean mask (N,) of the nodes that take part in this round: those with the smallest random numbers."""
-    there = mix.present
-    order = np.argsort(np.where(there, nodes.uniform("participation", mix.round), np.inf))
-    chosen = np.zeros_like(there)
-    chosen[order[: clients(int(there.sum()), participation)]] = True
-    return chosen
+    present = mix.present
+    order = np.argsort(np.where(present, nodes.uniform("participation", mix.round), np.inf))
+    participants = np.zeros_like(present)
+    participants[order[: count_clients(int(present.sum()), participation)]] = True
+    return participants
 
 
-def start(nodes: Nodes) -> None:
+def init_server(nodes: Nodes) -> None:
     """Sets the first model of the server to the mean of the nodes."""
     nodes.server("x")[:] = nodes.world.mean(nodes.X)
 
 
-def local_training(
-    nodes: Nodes, mix: Mix, local_steps: Steps, chosen: Mask, weights: Weights | None = None
+def train_clients(
+    nodes: Nodes, mix: Mix, local_steps: Steps, participants: Mask, weights: Weights | None = None
 ) -> torch.Tensor:
     """Local steps of the chosen nodes from the server's model; returns the mean (d,) of their models."""
-    nodes.X[:] = mix.from_server(nodes.server("x"), chosen)
-    with nodes.only(chosen):
+    nodes.X[:] = mix.from_server(nodes.server("x"), participants)
+    with nodes.only(participants):
         for _ in range(steps_of(local_steps, mix.round)):
             nodes.descend()
-    return mix.to_server(nodes.X, chosen, weights)
+    return mix.to_server(nodes.X, participants, weights)
 
 
 @checked
@@ -92,7 +92,7 @@ class FedAvg:
             needs=frozenset(),
             by_samples=by_samples,
             over="server",
-            messages=lambda nodes, edges: 2 * clients(nodes, participation),
+            messages=lambda nodes, edges: 2 * count_clients(nodes, participation),
             characteristic=(lambda w, a: (1, -((1 - a) ** local_steps)))
             if participation == 1 and isinstance(local_steps, int)
             else None,
@@ -101,12 +101,12 @@ class FedAvg:
         )
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
-        start(nodes)
-        self._weights = weights_of(nodes, self.client_weights)
+        init_server(nodes)
+        self._weights = get_client_weights(nodes, self.client_weights)
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
-        x, chosen = nodes.server("x"), sampled(nodes, mix, self.participation)
-        mean = local_training(nodes, mix, self.local_steps, chosen, self._weights)
-        if chosen.any():
+        x, participants = nodes.server("x"), sample_clients(nodes, mix, self.participation)
+        mean = train_clients(nodes, mix, self.local_steps, participants, self._weights)
+        if participants.any():
             x[:] = mean
         nodes.X[:] = x

@@ -84,7 +84,7 @@ class GradientTracking:
     def round(self, nodes: Nodes, mix: Mix) -> None:
         X, Y, G_old = nodes.X, nodes.rows("Y"), nodes.rows("G_old")
         WY = None if mix.round == 0 or self.variant == "atc" else mix.begin(Y)  # sent while gradients are computed
-        G = nodes.grad() if self.sarah is None else self._recursive(nodes, mix.round, G_old)
+        G = nodes.grad() if self.sarah is None else self._estimate_sarah_gradient(nodes, mix.round, G_old)
         if self.momentum > 0:
             M = nodes.rows("M")
             G, M[:] = self._average(M, G)
@@ -104,7 +104,7 @@ class GradientTracking:
             nodes.apply(Y)
             mix.update(X)
 
-    def _recursive(self, nodes: Nodes, round_: int, V: torch.Tensor) -> torch.Tensor:
+    def _estimate_sarah_gradient(self, nodes: Nodes, round_: int, V: torch.Tensor) -> torch.Tensor:
         """The next estimate of SARAH, from the last one V."""
         assert self.sarah is not None
         before = nodes.rows("X_old")

@@ -28,7 +28,7 @@ from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import Positive
 from gossipsim.strategies.local_steps import Steps, steps_of
 from gossipsim.strategies.outer import OuterSGD
-from gossipsim.strategies.scaffold import corrected_steps
+from gossipsim.strategies.scaffold import take_corrected_steps
 from gossipsim.strategies.strategy import Claims
 
 
@@ -55,15 +55,15 @@ class KGT:
     def _characteristic(self, w: float, a: float) -> tuple[float, float, float]:
         steps = steps_of(self.local_steps, 0)
         s = sum((1 - a) ** k for k in range(steps)) / steps
-        kept = 1 - self._outer.lr * a * s * steps  # 1 - outer_lr (1 - q)
-        return 1, -(w * kept + 1 - (1 - w) * s), w * (kept - (1 - w) * s)
+        contraction = 1 - self._outer.lr * a * s * steps  # 1 - outer_lr (1 - q)
+        return 1, -(w * contraction + 1 - (1 - w) * s), w * (contraction - (1 - w) * s)
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
         pass
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         x, c = nodes.X.clone(), nodes.rows("c")
-        z = corrected_steps(nodes, steps_of(self.local_steps, mix.round), c)
+        z = take_corrected_steps(nodes, steps_of(self.local_steps, mix.round), c)
         c += mix(z) - z
         x, _ = self._outer(x, nodes.X, torch.zeros_like(x))
         nodes.X[:] = mix(x)

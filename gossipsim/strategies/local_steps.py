@@ -64,11 +64,11 @@ def steps_of(local_steps: Steps, round: int) -> int:  # noqa: A002
         return local_steps
     if isinstance(local_steps, str):
         return max(1, math.floor(eval_formula(local_steps, {"round": round}) + 0.5))
-    found = local_steps(round)
-    if not isinstance(found, int) or found < 1:
+    steps = local_steps(round)
+    if not isinstance(steps, int) or steps < 1:
         name = type(local_steps).__name__
-        raise ValueError(f"local_steps: {name} must return an integer >= 1, got {found!r} for round {round}")
-    return found
+        raise ValueError(f"local_steps: {name} must return an integer >= 1, got {steps!r} for round {round}")
+    return steps
 
 
 def rounds_of(local_steps: Steps, steps: int) -> tuple[int, int]:
@@ -80,6 +80,6 @@ def rounds_of(local_steps: Steps, steps: int) -> tuple[int, int]:
     if isinstance(local_steps, int):
         return divmod(steps, local_steps)
     rounds = 0
-    while steps >= (own := steps_of(local_steps, rounds)):
-        rounds, steps = rounds + 1, steps - own
+    while steps >= (round_steps := steps_of(local_steps, rounds)):
+        rounds, steps = rounds + 1, steps - round_steps
     return rounds, steps

@@ -55,12 +55,12 @@ class MultiGossip:
     def round(self, nodes: Nodes, mix: Mix) -> None:
         nodes.descend()
         if self.chebyshev:
-            nodes.X[:] = self._accelerated(nodes.X, mix)
+            nodes.X[:] = self._mix_chebyshev(nodes.X, mix)
             return
         for _ in range(self.exchanges):
             mix.update(nodes.X)
 
-    def _accelerated(self, X: torch.Tensor, mix: Mix) -> torch.Tensor:
+    def _mix_chebyshev(self, X: torch.Tensor, mix: Mix) -> torch.Tensor:
         before, now = X, mix(X)
         omega = 2.0  # such that the next is omega_2
         for _ in range(self.exchanges - 1):

@@ -93,7 +93,7 @@ class OuterOptimizer:
 Outer = OuterSGD | OuterOptimizer
 
 
-def outer_steps(every: Steps, lr: float, momentum: float, nesterov: bool, optimizer: Any) -> Outer:
+def build_outer_optimizer(every: Steps, lr: float, momentum: float, nesterov: bool, optimizer: Any) -> Outer:
     """The outer steps of `optimizer`; of momentum SGD if it is None.
 
     Raises:

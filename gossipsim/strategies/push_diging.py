@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
-from gossipsim.strategies.push_sum import NEEDS, push
+from gossipsim.strategies.push_sum import NEEDS, push_sum_step
 from gossipsim.strategies.strategy import Claims
 
 
@@ -39,4 +39,4 @@ class PushDIGing:
         Y[:] = G if mix.round == 0 else mix(Y) - G_old + G
         G_old[:] = G
         nodes.apply(Y)
-        push(nodes, mix, before)
+        push_sum_step(nodes, mix, before)

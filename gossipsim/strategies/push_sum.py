@@ -23,7 +23,7 @@ from gossipsim.strategies.strategy import Claims
 NEEDS = frozenset({"connected", "column_stochastic"})
 
 
-def push(nodes: Nodes, mix: Mix, before: torch.Tensor) -> None:
+def push_sum_step(nodes: Nodes, mix: Mix, before: torch.Tensor) -> None:
     """Computes the next Z from `before` (n, d) and the half step in the rows. Updates w."""
     w = nodes.rows("w", width=1)
     X = mix(nodes.X + (w - 1) * before)  # X - eta G with X = w Z, in this order exact for w = 1
@@ -49,4 +49,4 @@ class PushSum:
     def round(self, nodes: Nodes, mix: Mix) -> None:
         before = nodes.X.clone()
         nodes.descend()
-        push(nodes, mix, before)
+        push_sum_step(nodes, mix, before)

@@ -45,17 +45,17 @@ class QGDSGDm:
         pass
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
-        kept = nodes.rows("M^")
+        M_hat = nodes.rows("M^")
         M = nodes.grad()
-        M += self.momentum * kept  # in place: each temporary is as large as all rows
+        M += self.momentum * M_hat  # in place: each temporary is as large as all rows
         nodes.apply(M)
         psi = nodes.X.clone()
         mix.update(nodes.X)
         M += psi.sub_(nodes.X).div_(nodes.learning_rates())
-        kept[:] = self._keep(kept, M)
+        M_hat[:] = self._update_buffer(M_hat, M)
 
-    def _keep(self, kept: torch.Tensor, moved: torch.Tensor) -> torch.Tensor:
-        return self.mu * kept + (1 - self.mu) * moved
+    def _update_buffer(self, M_hat: torch.Tensor, moved: torch.Tensor) -> torch.Tensor:
+        return self.mu * M_hat + (1 - self.mu) * moved
 
     def _characteristic(self, w: float, a: float) -> tuple[float, float, float]:
         """(X, eta M^) has the matrix [[w (1 - a), -w beta], [(1 - mu)(1 - w (1 - a)), mu + (1 - mu) w beta]]."""
@@ -63,6 +63,6 @@ class QGDSGDm:
         trace = w * (1 - a) + mu + (1 - mu) * w * beta
         return 1, -trace, w * ((1 - a) * mu + (1 - mu) * beta)
 
-    def _alone(self, kept: torch.Tensor, g: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        M = self.momentum * kept + g
-        return M, self._keep(kept, M)
+    def _alone(self, M_hat: torch.Tensor, g: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        M = self.momentum * M_hat + g
+        return M, self._update_buffer(M_hat, M)

@@ -50,7 +50,7 @@ class RandomParticipation:
         pass
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
-        awake = self._awake(nodes, mix)
+        awake = self._draw_awake_nodes(nodes, mix)
         with nodes.only(awake):
             nodes.descend()
         W, sent = among(mix.matrix, awake), messages(among(mix.network.matrix(mix.round), awake))
@@ -58,9 +58,9 @@ class RandomParticipation:
         if mix.clock is not None:
             mix.clock.exchange(W, row_bytes(nodes.X))
 
-    def _awake(self, nodes: Nodes, mix: Mix) -> Mask:
+    def _draw_awake_nodes(self, nodes: Nodes, mix: Mix) -> Mask:
         """Boolean mask (N,) of the online nodes that take part."""
-        numbers, there = nodes.uniform("participation", mix.round), mix.present
-        at_least = max(self.probability, float(numbers[there].min(initial=1.0)))
-        awake: Mask = there & (numbers <= at_least)
+        numbers, present = nodes.uniform("participation", mix.round), mix.present
+        at_least = max(self.probability, float(numbers[present].min(initial=1.0)))
+        awake: Mask = present & (numbers <= at_least)
         return awake

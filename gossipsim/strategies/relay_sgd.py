@@ -39,14 +39,14 @@ from gossipsim.spec import checked
 from gossipsim.strategies.strategy import Claims
 
 
-def children(tree: Matrix) -> Matrix:
+def build_child_matrix(tree: Matrix) -> Matrix:
     """Matrix (N, N) with entry (i, j) = 1 if j is a child of i, for a tree with root 0."""
     order, parents = breadth_first_order(tree, 0, directed=False)
     below = order[1:]
     return as_matrix(sparse.csr_array((np.ones(len(below)), (parents[below], below)), shape=tree.shape))
 
 
-def width(tree: Matrix) -> int:
+def compute_diameter(tree: Matrix) -> int:
     """The diameter of a tree with these edges (N, N)."""
     from_root = shortest_path(tree, directed=False, unweighted=True, indices=0)
     return int(shortest_path(tree, directed=False, unweighted=True, indices=int(from_root.argmax())).max())
@@ -79,10 +79,10 @@ class RelaySGD:
         self.divide_by = divide_by
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
-        self._from_children = children(mix.matrix)
+        self._from_children = build_child_matrix(mix.matrix)
         self._from_parent = as_matrix(self._from_children.T)
         self._has_parent = nodes.world.hosting(self._from_parent.sum(axis=1) > 0)
-        self._filled_rounds = width(mix.matrix) - 1 if self.divide_by == "nodes" else 0
+        self._filled_rounds = compute_diameter(mix.matrix) - 1 if self.divide_by == "nodes" else 0
         if self._filled_rounds > 0:
             nodes.rows("start")[:] = nodes.X
 
@@ -91,12 +91,12 @@ class RelaySGD:
             nodes.rows(name, width=nodes.layout.d + 1) for name in ("sent up", "from above", "from below")
         )
         nodes.descend()
-        own = torch.cat([nodes.X, torch.ones_like(nodes.X[:, :1])], dim=1)
-        up = own + from_below
+        local = torch.cat([nodes.X, torch.ones_like(nodes.X[:, :1])], dim=1)
+        up = local + from_below
         from_above[:] = mix.by(self._from_parent, up + from_above) - sent_up
         sent_up[:] = up * self._has_parent
         from_below[:] = mix.by(self._from_children, sent_up, messages=0)
-        total = own + from_above + from_below
+        total = local + from_above + from_below
         if mix.round < self._filled_rounds:
             missing = nodes.world.nodes - total[:, -1:]
             total += missing * torch.cat([nodes.rows("start"), torch.ones_like(missing)], dim=1)

@@ -54,16 +54,16 @@ class RobustGossip:
     def round(self, nodes: Nodes, mix: Mix) -> None:
         for _ in range(steps_of(self.local_steps, mix.round)):
             nodes.descend()
-        mix.aggregate(nodes.X, self._krum if self.rule == "krum" else self._trimmed, out=nodes.X)
+        mix.aggregate(nodes.X, self._aggregate_krum if self.rule == "krum" else self._aggregate_trimmed, out=nodes.X)
 
-    def _trimmed(self, seen: Neighborhood) -> torch.Tensor:
-        m = len(seen.rows)
+    def _aggregate_trimmed(self, neighborhood: Neighborhood) -> torch.Tensor:
+        m = len(neighborhood.rows)
         cut = min(m if self.rule == "median" else self.tolerated, (m - 1) // 2)
-        return seen.rows.sort(dim=0).values[cut : m - cut].mean(0)  # NaN sorts last
+        return neighborhood.rows.sort(dim=0).values[cut : m - cut].mean(0)  # NaN sorts last
 
-    def _krum(self, seen: Neighborhood) -> torch.Tensor:
-        rows, nearest = seen.rows, max(1, len(seen.rows) - self.tolerated - 2)
+    def _aggregate_krum(self, neighborhood: Neighborhood) -> torch.Tensor:
+        rows, nearest = neighborhood.rows, max(1, len(neighborhood.rows) - self.tolerated - 2)
         squares = torch.cdist(rows, rows, compute_mode="donot_use_mm_for_euclid_dist").square()
         scores = squares.sort(dim=1).values[:, : nearest + 1].sum(1).nan_to_num(torch.inf)
         best = rows[scores == scores.min()]  # two rows that are each other's nearest always tie
-        return best[(best - seen.own).square().sum(1).nan_to_num(torch.inf).argmin()]
+        return best[(best - neighborhood.own).square().sum(1).nan_to_num(torch.inf).argmin()]

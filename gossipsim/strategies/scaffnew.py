@@ -60,10 +60,10 @@ class Scaffnew:
     def rounds_within(self, steps: int, seed: int) -> int:
         """Number of exchanges in a run of `steps` steps."""
         looked_at = min(steps, _COINS)
-        fallen = sum(self._exchanges(seed, step) for step in range(1, looked_at + 1))
+        fallen = sum(self._is_exchange_step(seed, step) for step in range(1, looked_at + 1))
         return fallen + round(self.probability * (steps - looked_at))
 
-    def _exchanges(self, seed: int, step: int) -> bool:
+    def _is_exchange_step(self, seed: int, step: int) -> bool:
         """Whether an exchange follows a step."""
         return bool(draws(seed, "scaffnew", step).random() < self.probability)
 
@@ -74,7 +74,7 @@ class Scaffnew:
         h = nodes.rows("h")
         while True:
             nodes.apply(nodes.grad() - h)
-            if self._exchanges(nodes.recipe.seed, nodes.step):
+            if self._is_exchange_step(nodes.recipe.seed, nodes.step):
                 break
         before = nodes.X.clone()
         if self.over == "server":

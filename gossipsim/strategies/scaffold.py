@@ -31,17 +31,17 @@ from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import Fraction, Positive
 from gossipsim.strategies.fedavg import (
     ClientWeights,
-    clients,
-    sampled,
-    start,
-    weights_of,
+    count_clients,
+    get_client_weights,
+    init_server,
+    sample_clients,
 )
 from gossipsim.strategies.local_steps import Steps, steps_of
 from gossipsim.strategies.outer import OuterSGD
 from gossipsim.strategies.strategy import Claims
 
 
-def corrected_steps(nodes: Nodes, steps: int, correction: torch.Tensor) -> torch.Tensor:
+def take_corrected_steps(nodes: Nodes, steps: int, correction: torch.Tensor) -> torch.Tensor:
     """`apply(G(X) + correction)` `steps` times; returns the mean of these directions (n, d)."""
     total = torch.zeros_like(nodes.X)
     for _ in range(steps):
@@ -80,27 +80,31 @@ class SCAFFOLD:
             by_samples=by_samples,
             sends=2,
             over="server",
-            messages=lambda nodes, edges: 2 * clients(nodes, participation),
+            messages=lambda nodes, edges: 2 * count_clients(nodes, participation),
             outer=self._outer,
             full_participation=participation == 1,
             characteristic=(lambda w, a: self._outer.characteristic(a)) if known else None,
         )
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
-        start(nodes)
-        self._weights = weights_of(nodes, self.client_weights)
+        init_server(nodes)
+        self._weights = get_client_weights(nodes, self.client_weights)
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         x, c, c_i = nodes.server("x"), nodes.server("c"), nodes.rows("c_i")
-        chosen = sampled(nodes, mix, self.participation)
-        mix.from_server(torch.cat([x, c]), chosen)
+        participants = sample_clients(nodes, mix, self.participation)
+        mix.from_server(torch.cat([x, c]), participants)
         nodes.X[:] = x
-        with nodes.only(chosen):
-            D = corrected_steps(nodes, steps_of(self.local_steps, mix.round), c - c_i)
-        c_i[:] = torch.where(nodes.world.hosting(chosen), (c_i - c) + D, c_i)
-        mean, mean_D = mix.to_server(torch.cat([nodes.X, D], dim=1), chosen, self._weights).chunk(2)
-        if chosen.any():
-            share = float(chosen.mean() if self._weights is None else self._weights[chosen].sum() / self._weights.sum())
+        with nodes.only(participants):
+            D = take_corrected_steps(nodes, steps_of(self.local_steps, mix.round), c - c_i)
+        c_i[:] = torch.where(nodes.world.hosting(participants), (c_i - c) + D, c_i)
+        mean, mean_D = mix.to_server(torch.cat([nodes.X, D], dim=1), participants, self._weights).chunk(2)
+        if participants.any():
+            share = float(
+                participants.mean()
+                if self._weights is None
+                else self._weights[participants].sum() / self._weights.sum()
+            )
             c[:] = (1 - share) * c + share * mean_D  # in this order exactly c_i for one node
             x[:], _ = self._outer(x, mean, torch.zeros_like(x))
         nodes.X[:] = x

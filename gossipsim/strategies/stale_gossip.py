@@ -58,7 +58,7 @@ class StaleGossip:
     def round(self, nodes: Nodes, mix: Mix) -> None:
         nodes.descend()
         sent = [nodes.X, *(nodes.rows(f"sent {k} ago") for k in range(1, self.max_delay + 1))]
-        fresh, *late = self._by_delay(nodes, mix)
+        fresh, *late = self._split_by_delay(nodes, mix)
         mixed = mix.by(fresh, nodes.X)
         for M, rows in zip(late, sent[1:], strict=True):
             mixed += mix.by(M, rows, messages=0)
@@ -66,11 +66,11 @@ class StaleGossip:
             sent[k].copy_(sent[k - 1])
         nodes.X[:] = mixed
 
-    def _by_delay(self, nodes: Nodes, mix: Mix) -> list[Matrix]:
+    def _split_by_delay(self, nodes: Nodes, mix: Mix) -> list[Matrix]:
         """Splits the matrix W of this round by the delay of its entries: 0, 1, ..., max_delay rounds."""
         W = mix.matrix.tocoo()
         receiver, sender = (nodes.uniform(f"delay, {end}", mix.round) for end in ("receiver", "sender"))
         delay = np.floor((receiver[W.row] + sender[W.col]) % 1 * (self.max_delay + 1))
         delay[W.row == W.col] = 0
-        chosen = [delay == k for k in range(self.max_delay + 1)]
-        return [sparse.csr_array((W.data[now], (W.row[now], W.col[now])), shape=W.shape) for now in chosen]
+        masks = [delay == k for k in range(self.max_delay + 1)]
+        return [sparse.csr_array((W.data[mask], (W.row[mask], W.col[mask])), shape=W.shape) for mask in masks]

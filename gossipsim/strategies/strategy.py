@@ -188,26 +188,26 @@ def rounds_within(strategy: Any, steps: int, seed: int) -> int | None:
 
     None if the strategy has neither a method of this name nor `local_steps`.
     """
-    counted = getattr(strategy, "rounds_within", None)
-    if callable(counted):
-        return int(counted(steps, seed))
-    every = _local_steps(strategy)
+    count_rounds = getattr(strategy, "rounds_within", None)
+    if callable(count_rounds):
+        return int(count_rounds(steps, seed))
+    every = _get_local_steps(strategy)
     return None if every is None else rounds_of(every, steps)[0]
 
 
 def steps_after_rounds(strategy: Any, steps: int) -> int:
     """Number of local steps after the last exchange of a run; 0 if the strategy has no `local_steps`."""
-    every = _local_steps(strategy)
+    every = _get_local_steps(strategy)
     return 0 if every is None else rounds_of(every, steps)[1]
 
 
 def steps_per_round(strategy: Any) -> int | None:
     """Local steps between two exchanges; None if there is no fixed number."""
-    every = _local_steps(strategy)
+    every = _get_local_steps(strategy)
     return every if isinstance(every, int) else None
 
 
-def _local_steps(strategy: Any) -> Steps | None:
+def _get_local_steps(strategy: object) -> Steps | None:
     """The attribute `local_steps`; None if it is missing or something else."""
     every = getattr(strategy, "local_steps", None)
     return every if callable(every) or is_formula(every) or (isinstance(every, int) and every > 0) else None
@@ -234,9 +234,9 @@ class Fragments:
         [range(0, 1), range(1, 3), range(3, 5)]
         """
         sizes = [shape.numel() for shape in shapes]
-        middles = [sum(sizes[:place]) + size / 2 for place, size in enumerate(sizes)]
-        chosen = groupby(range(len(sizes)), lambda place: int(self.count * middles[place] / sum(sizes)))
-        starts = [next(places) for _, places in chosen]
+        middles = [sum(sizes[:index]) + size / 2 for index, size in enumerate(sizes)]
+        groups = groupby(range(len(sizes)), lambda index: int(self.count * middles[index] / sum(sizes)))
+        starts = [next(indices) for _, indices in groups]
         return [range(*ends) for ends in pairwise([*starts, len(sizes)])]
 
     def delay_within(self, steps: int) -> int:
@@ -255,7 +255,7 @@ def convergence_rate(characteristic: Characteristic, eigenvalues: Sequence[float
         eigenvalues: Eigenvalues of a symmetric W with unit row sums, including 1.
         a: Step size times curvature, eta h, for SGD on functions of equal curvature h.
     """
-    return max(_largest_root(characteristic, w, a) for w in {round(w, 12) for w in eigenvalues})
+    return max(_find_largest_root(characteristic, w, a) for w in {round(w, 12) for w in eigenvalues})
 
 
 def stability_limit(characteristic: Characteristic, eigenvalues: Sequence[float]) -> float:
@@ -263,21 +263,21 @@ def stability_limit(characteristic: Characteristic, eigenvalues: Sequence[float]
 
     Infinite if eta h = 1000 is still stable, 0 if no step size is.
     """
-    tried = np.geomspace(0.01, 1000, 400)
-    stable = enumerate(convergence_rate(characteristic, eigenvalues, a) < 1 for a in tried)
+    candidates = np.geomspace(0.01, 1000, 400)
+    stable = enumerate(convergence_rate(characteristic, eigenvalues, a) < 1 for a in candidates)
     if not any(is_stable for _, is_stable in stable):  # stops at the first stable one
         return 0.0
     end = next((k for k, is_stable in stable if not is_stable), None)
     if end is None:
         return math.inf
-    low, high = tried[end - 1], tried[end]
+    low, high = candidates[end - 1], candidates[end]
     while high - low > 1e-9 * high:
         middle = (low + high) / 2
         low, high = (middle, high) if convergence_rate(characteristic, eigenvalues, middle) < 1 else (low, middle)
     return float(low)
 
 
-def _largest_root(characteristic: Characteristic, w: float, a: float) -> float:
+def _find_largest_root(characteristic: Characteristic, w: float, a: float) -> float:
     """The largest modulus of a root; infinite if the coefficients overflow, as they can for many local steps.
 
     For the mean (w = 1) a root at 1 is a conserved sum. The error has no part in it, so it does not count.
@@ -288,6 +288,6 @@ def _largest_root(characteristic: Characteristic, w: float, a: float) -> float:
         return math.inf
     roots = np.roots(coefficients)
     if abs(w - 1) < 1e-9 and len(roots):
-        kept = np.abs(roots - 1) < 1e-6
-        roots = np.delete(roots, np.flatnonzero(kept)[:1]) if kept.any() else roots
+        is_conserved = np.abs(roots - 1) < 1e-6
+        roots = np.delete(roots, np.flatnonzero(is_conserved)[:1]) if is_conserved.any() else roots
     return float(np.abs(roots).max(initial=0.0))

@@ -37,9 +37,9 @@ from gossipsim.nodes import MakeOptimizer, Nodes
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import Momentum, NonNegativeInt, Positive, PositiveInt
 from gossipsim.strategies.diloco import Over, check_over
-from gossipsim.strategies.fedavg import ClientWeights, start, weights_of
+from gossipsim.strategies.fedavg import ClientWeights, get_client_weights, init_server
 from gossipsim.strategies.local_steps import Steps, steps_of
-from gossipsim.strategies.outer import LR, MOMENTUM, NESTEROV, outer_steps
+from gossipsim.strategies.outer import LR, MOMENTUM, NESTEROV, build_outer_optimizer
 from gossipsim.strategies.strategy import Claims, Fragments
 from gossipsim.utils.streams import generator
 
@@ -89,7 +89,7 @@ class StreamingDiLoCo:
             raise ValueError('compressor must be null over a graph, or over "server"')
         self.local_steps, self.client_weights, self.over = local_steps, client_weights, over
         self.fragments, self.compressor = Fragments(fragments, delay, alpha), compressor
-        self._outer = outer_steps(local_steps, outer_lr, outer_momentum, nesterov, outer_optimizer)
+        self._outer = build_outer_optimizer(local_steps, outer_lr, outer_momentum, nesterov, outer_optimizer)
         self.claims = Claims(
             exact=None if local_steps == 1 else False,
             exact_lmo=False,
@@ -109,36 +109,36 @@ class StreamingDiLoCo:
         if self.over == "graph":
             nodes.rows("x")[:] = nodes.X
             return
-        start(nodes)
-        self._weights = weights_of(nodes, self.client_weights)
+        init_server(nodes)
+        self._weights = get_client_weights(nodes, self.client_weights)
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         x = nodes.server("x") if self.over == "server" else nodes.rows("x")
-        places, layout = self._places[mix.round % len(self._places)], nodes.layout
-        columns = slice(layout.slices[places[0]].start, layout.slices[places[-1]].stop)
+        indices, layout = self._places[mix.round % len(self._places)], nodes.layout
+        columns = slice(layout.slices[indices[0]].start, layout.slices[indices[-1]].stop)
         steps = steps_of(self.local_steps, mix.round)
         delay = self.fragments.delay_within(steps)
         for _ in range(steps - delay):
             nodes.descend()
-        own = nodes.X[:, columns].clone()
+        fragment = nodes.X[:, columns].clone()
         arriving: Callable[[], torch.Tensor]
         if self.over == "graph":
-            arriving = mix.begin(own).finish
+            arriving = mix.begin(fragment).finish
         elif self.compressor is None or nodes.world.nodes == 1:
-            arriving = mix.begin_through_server(own, mix.present, self._weights)
+            arriving = mix.begin_through_server(fragment, mix.present, self._weights)
         else:
-            shapes = layout.shapes[places.start : places.stop]
-            arriving = self._compressed(nodes, mix, x[columns], own, shapes, self.compressor)
+            shapes = layout.shapes[indices.start : indices.stop]
+            arriving = self._begin_compressed(nodes, mix, x[columns], fragment, shapes, self.compressor)
         for _ in range(delay):
             nodes.descend()
         self._outer.step(nodes, x, arriving(), columns.start)
         nodes.X[:, columns] = self.fragments.blend(nodes.X[:, columns], x[..., columns])
 
-    def _compressed(
-        self, nodes: Nodes, mix: Mix, x: torch.Tensor, own: torch.Tensor, shapes: Shapes, Q: Compressor
+    def _begin_compressed(
+        self, nodes: Nodes, mix: Mix, x: torch.Tensor, fragment: torch.Tensor, shapes: Shapes, Q: Compressor
     ) -> Callable[[], torch.Tensor]:
         """Sends the compressed difference to x. Returns a function that waits for x - D (width,)."""
-        arriving = mix.begin_through_server(nodes.compress(x - own, Q, shapes), mix.present, self._weights)
+        arriving = mix.begin_through_server(nodes.compress(x - fragment, Q, shapes), mix.present, self._weights)
 
         def answer() -> torch.Tensor:
             D = arriving()

@@ -50,16 +50,16 @@ class Teleportation:
             closure=True,
         )
 
-    def _network(self, nodes: int) -> Network:
+    def _build_network(self, nodes: int) -> Network:
         k = min(self.active, nodes)
         return Network(k, resolve(self.topology)(k))
 
     def _messages(self, nodes: int, edges: float) -> float:
-        small = self._network(nodes)
+        small = self._build_network(nodes)
         return small.mean_messages + small.nodes * (1 - 1 / nodes)
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
-        self._small = self._network(nodes.world.nodes)
+        self._small = self._build_network(nodes.world.nodes)
         nodes.X[:] = nodes.world.mean(nodes.X)
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
@@ -68,15 +68,15 @@ class Teleportation:
             for t in (max(mix.round - 1, 0), mix.round)
         )
         active = np.isin(np.arange(nodes.world.nodes), now)
-        nodes.X[:] = _send(mix, nodes.X, np.ones(len(now)), now, before)
+        nodes.X[:] = _send_rows(mix, nodes.X, np.ones(len(now)), now, before)
         with nodes.only(active):
             nodes.descend()
         W = self._small.matrix(mix.round).tocoo()
-        Z = _send(mix, nodes.X, W.data, now[W.row], now[W.col])
+        Z = _send_rows(mix, nodes.X, W.data, now[W.row], now[W.col])
         nodes.X[:] = torch.where(nodes.world.hosting(active), Z, mix.mean(Z, active))
 
 
-def _send(mix: Mix, X: torch.Tensor, weights: Any, receivers: Any, senders: Any) -> torch.Tensor:
+def _send_rows(mix: Mix, X: torch.Tensor, weights: Any, receivers: Any, senders: Any) -> torch.Tensor:
     """M X for the matrix with these entries, with its traffic and time."""
     M = as_matrix(sp.coo_array((weights, (receivers, senders)), shape=(mix.world.nodes,) * 2))
     if mix.clock is not None:

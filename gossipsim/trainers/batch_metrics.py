@@ -17,16 +17,16 @@ from torch import Tensor
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.outputs import IGNORED
 from gossipsim.trainers.metrics import (
-    KEPT_BYTES,
+    MAX_OUTPUT_BYTES,
     EvaluationModel,
-    Figures,
-    Part,
+    MetricValues,
+    PartMetrics,
     SetMetrics,
     Tensors,
     all_gather_json,
-    average,
-    named_numbers,
-    tensors_of,
+    average_parts,
+    flatten_metrics,
+    list_tensors,
 )
 from gossipsim.utils.streams import seeded
 from gossipsim.world import alone
@@ -36,7 +36,7 @@ class BatchMetrics(SetMetrics):
     """:class:`SetMetrics` and :class:`Objective` for sets that are (indices, labels).
 
     Attributes:
-        of_shards: The further results of the `training_step` in the last evaluation of each shard, by its address.
+        shard_metrics: The further results of the `training_step` in the last evaluation of each shard, by its address.
     """
 
     _task: DatasetTask
@@ -46,83 +46,87 @@ class BatchMetrics(SetMetrics):
     ) -> None:
         super().__init__(model, task, objects)
         self._batch_size = batch_size
-        self.of_shards: dict[int, Figures] = {}
+        self.shard_metrics: dict[int, MetricValues] = {}
 
-    def sizes(self, inputs: Tensor) -> tuple[int, int]:
+    def find_chunk_sizes(self, inputs: Tensor) -> tuple[int, int]:
         return len(inputs), len(inputs)
 
-    def alone(self, data: Tensors) -> Figures:
-        task, parts = self._task, list[Part]()
+    def measure_locally(self, data: Tensors) -> MetricValues:
+        task, parts = self._task, list[PartMetrics]()
         if task.training_step is not None:
-            parts = [self._step(number, index) for number, index in self._batches(data[0])]
+            parts = [self._run_step(batch_index, index) for batch_index, index in self._split_batches(data[0])]
         metrics = self._metrics(_join_batches(self._predict(data[0], parts))) if task.predicts else {}
-        return average(parts) | metrics
+        return average_parts(parts) | metrics
 
-    def together(self, data: Tensors) -> Figures:
+    def measure_collectively(self, data: Tensors) -> MetricValues:
         if self._task.predicts:
-            return all_gather_json(self._world, [self.alone(data)] if self._world.rank == 0 else [])[0]
-        batches = self._batches(data[0])
-        parts = [self._step(*batches[number]) for number in self._world.share(len(batches))]
-        return average([Part(*part) for part in all_gather_json(self._world, parts)])
+            return all_gather_json(self._world, [self.measure_locally(data)] if self._world.rank == 0 else [])[0]
+        batches = self._split_batches(data[0])
+        parts = [self._run_step(*batches[batch_index]) for batch_index in self._world.share(len(batches))]
+        return average_parts([PartMetrics(*part) for part in all_gather_json(self._world, parts)])
 
     def objective(self, shard: Tensor, out: Tensor | None = None) -> float:
         """f_i on one shard. Adds its gradient to the row `out`."""
-        means = average([self._step(number, index, out, len(shard)) for number, index in self._batches(shard)])
+        means = average_parts(
+            [self._run_step(batch_index, index, out, len(shard)) for batch_index, index in self._split_batches(shard)]
+        )
         loss = means.pop("loss")
-        self.of_shards[id(shard)] = means
+        self.shard_metrics[id(shard)] = means
         assert loss is not None
         return loss
 
-    def _batches(self, index: Tensor) -> list[tuple[int, Tensor]]:
+    def _split_batches(self, index: Tensor) -> list[tuple[int, Tensor]]:
         assert self._task.batches is not None
         default = self._model.nodes.recipe.batch_size
         return list(enumerate(self._task.batches.split(index.cpu(), self._batch_size, default)))
 
     @contextmanager
-    def _loaded(self, number: int, index: Tensor, *, gradient: bool = False) -> Iterator[Any]:
+    def _load_batch(self, batch_index: int, index: Tensor, *, gradient: bool = False) -> Iterator[Any]:
         """A batch, and a context in which random numbers depend only on it."""
         with seeded(self._model.nodes.recipe.seed, None, f"evaluation from sample {int(index[0])}"), alone():
             batch = self._task.load(index, self._world.device)
-            with self._model.drawing(number), torch.set_grad_enabled(gradient or self._task.needs_grad):
+            with self._model.drawing(batch_index), torch.set_grad_enabled(gradient or self._task.needs_grad):
                 yield batch
 
-    def _step(self, number: int, index: Tensor, out: Tensor | None = None, total: int = 1) -> Part:
+    def _run_step(self, batch_index: int, index: Tensor, out: Tensor | None = None, total: int = 1) -> PartMetrics:
         """The results of one batch. Adds the gradient of its share of `total` samples to `out`."""
-        with self._loaded(number, index, gradient=out is not None) as batch:
+        with self._load_batch(batch_index, index, gradient=out is not None) as batch:
             results = self._task.step(self._model.module, batch)
             self._model.add_gradient(out, [results["loss"]], [torch.full_like(results["loss"], len(index) / total)])
-        return Part(len(index), dict(named_numbers(results)))
+        return PartMetrics(len(index), dict(flatten_metrics(results)))
 
-    def _predict(self, samples: Tensor, losses: list[Part]) -> Iterator[tuple[Any, Any]]:
+    def _predict(self, samples: Tensor, losses: list[PartMetrics]) -> Iterator[tuple[Any, Any]]:
         """(output, target) of each batch. Appends its loss to `losses`, unless a `training_step` defines that."""
-        for number, index in self._batches(samples):
-            with self._loaded(number, index) as batch:
+        for batch_index, index in self._split_batches(samples):
+            with self._load_batch(batch_index, index) as batch:
                 output, target = self._task.predict(self._model.module, batch)
                 if self._task.training_step is None:
-                    losses.append(Part(len(index), {"loss": self._task.loss_fn(output, target).item()}))
+                    losses.append(PartMetrics(len(index), {"loss": self._task.loss_fn(output, target).item()}))
             yield output.detach() if isinstance(output, Tensor) else output, target
 
-    def _values(self, output: Any, targets: Tensor) -> dict[str, Any]:
+    def _compute_values(self, output: Any, targets: Tensor) -> dict[str, Any]:
         return self._task.metrics_fn(output, targets)
 
-    def _count(self, targets: Any) -> int:
+    def _count_samples(self, targets: object) -> int:
         """The number of labels without padding, so that the accuracy is that of all labels; else of samples."""
-        first = next(iter(tensors_of(targets)), None)
+        first = next(iter(list_tensors(targets)), None)
         if first is None:
             return len(targets) if isinstance(targets, list) else 1
         return len(first) if first.is_floating_point() and first.dim() else max(1, int((first != IGNORED).sum()))
 
 
 def _join_batches(batches: Iterator[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:
-    """Concatenates consecutive (output, target) of the same width, up to KEPT_BYTES."""
+    """Concatenates consecutive (output, target) of the same width, up to MAX_OUTPUT_BYTES."""
 
-    def widths(pair: tuple[Any, Any]) -> Any:
-        rows = all(isinstance(part, Tensor) and part.dim() for part in pair) and len(pair[0]) == len(pair[1])
-        return [part.shape[1:] for part in pair] if rows else None
+    def get_widths(pair: tuple[Any, Any]) -> Any:
+        has_rows = all(isinstance(part, Tensor) and part.dim() for part in pair) and len(pair[0]) == len(pair[1])
+        return [part.shape[1:] for part in pair] if has_rows else None
 
-    for shapes, pairs in itertools.groupby(batches, widths):
+    for shapes, pairs in itertools.groupby(batches, get_widths):
         group = iter(pairs)
         for first in group:
-            more = [] if shapes is None else list(itertools.islice(group, KEPT_BYTES // max(1, first[0].nbytes)))
-            outputs, targets = zip(first, *more, strict=True)
-            yield (torch.cat(outputs), torch.cat(targets)) if more else first
+            following = (
+                [] if shapes is None else list(itertools.islice(group, MAX_OUTPUT_BYTES // max(1, first[0].nbytes)))
+            )
+            outputs, targets = zip(first, *following, strict=True)
+            yield (torch.cat(outputs), torch.cat(targets)) if following else first

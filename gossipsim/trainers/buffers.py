@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from gossipsim.engines.node import read_attributes
 from gossipsim.mixing.mix import mean_of
@@ -15,16 +15,16 @@ from gossipsim.nodes import Nodes
 from gossipsim.trainers.checkpoints import gather_state
 from gossipsim.world import World
 
-PREFIX = "beside."
+BUFFER_PREFIX = "beside."
 """Prefix of their names in parameters.npz."""
 
-ATTRIBUTE = "attribute."
+ATTRIBUTE_PREFIX = "attribute."
 """Prefix of numeric attributes of the user's modules in parameters.npz."""
 
-Arrays = dict[str, np.ndarray[Any, Any]]
+Arrays = dict[str, NDArray[Any]]
 
 
-def stored_buffers(nodes: Nodes) -> Arrays:
+def gather_buffer_arrays(nodes: Nodes) -> Arrays:
     """The arrays for parameters.npz, on rank 0; empty on other ranks. Collective.
 
     Shapes are (N, ...), or (1, ...) if all nodes have the same values. Frozen parameters are included only if they
@@ -41,55 +41,66 @@ def stored_buffers(nodes: Nodes) -> Arrays:
         if all(value is not None and value.shape == first.shape for value in values):
             same = all(torch.equal(value, first) for value in values)
             rows = torch.stack(values[:1] if same else values)
-            arrays[f"{PREFIX}{name}"] = (rows.float() if rows.dtype == torch.bfloat16 else rows).numpy()
+            arrays[f"{BUFFER_PREFIX}{name}"] = (rows.float() if rows.dtype == torch.bfloat16 else rows).numpy()
     return arrays
 
 
-def hosted_attributes(nodes: Nodes) -> list[dict[str, float]]:
+def read_hosted_attributes(nodes: Nodes) -> list[dict[str, float]]:
     """The numeric attributes of the hosted nodes' modules. Only the loop runs models that change them."""
     if nodes.recipe.user_code and not nodes.engine.shares_models:
         return [read_attributes(node.model) for node in nodes.engine]
     return [{}] * len(nodes)
 
 
-def attributes_of_node(arrays: Arrays, node: int) -> dict[str, float]:
+def read_node_attributes(arrays: Arrays, node: int) -> dict[str, float]:
     """The numeric attributes of one node's modules that training has changed."""
-    return {name.removeprefix(ATTRIBUTE): arrays[name][node].item() for name in arrays if name.startswith(ATTRIBUTE)}
+    return {
+        name.removeprefix(ATTRIBUTE_PREFIX): arrays[name][node].item()
+        for name in arrays
+        if name.startswith(ATTRIBUTE_PREFIX)
+    }
 
 
-def buffers_of_node(arrays: Mapping[str, np.ndarray[Any, Any]], node: int) -> dict[str, torch.Tensor]:
+def read_node_buffers(arrays: Mapping[str, NDArray[Any]], node: int) -> dict[str, torch.Tensor]:
     """The buffers and frozen parameters of one node, by name."""
-    rows = {name.removeprefix(PREFIX): values for name, values in arrays.items() if name.startswith(PREFIX)}
+    rows = {
+        name.removeprefix(BUFFER_PREFIX): values for name, values in arrays.items() if name.startswith(BUFFER_PREFIX)
+    }
     return {name: torch.from_numpy(values)[node if len(values) > 1 else 0].clone() for name, values in rows.items()}
 
 
-def first_and_mean(world: World, rows: torch.Tensor, of: Mask | None = None) -> tuple[torch.Tensor, torch.Tensor]:
+def compute_first_and_mean(
+    world: World, rows: torch.Tensor, mask: Mask | None = None
+) -> tuple[torch.Tensor, torch.Tensor]:
     """The first row and the mean of all N rows, or of those in a mask, from the hosted ones (n, width).
 
     If all nodes have the same row, the mean is bitwise identical to it.
     """
     only_first = torch.zeros_like(rows)
-    if (node := 0 if of is None else int(of.argmax())) in world.hosted:
+    if (node := 0 if mask is None else int(mask.argmax())) in world.hosted:
         only_first[0] = rows[node - world.hosted.start]
     first = world.sum(only_first)
-    return first, first + mean_of(world, rows - first, of)
+    return first, first + mean_of(world, rows - first, mask)
 
 
-def flatten(values: Mapping[str, torch.Tensor], names: list[str]) -> torch.Tensor:
+def flatten_buffers(values: Mapping[str, torch.Tensor], names: list[str]) -> torch.Tensor:
     """The named tensors as one row of float64."""
-    return torch.cat([_real(values[name]).reshape(-1).double() for name in names])
+    return torch.cat([_view_as_real(values[name]).reshape(-1).double() for name in names])
 
 
-def restore_mean(into: Mapping[str, torch.Tensor], names: list[str], first: torch.Tensor, mean: torch.Tensor) -> None:
-    """Writes rows made by :func:`flatten` back into the tensors: the mean for floats, node 0's value for integers."""
+def restore_mean(
+    buffers: Mapping[str, torch.Tensor], names: list[str], first: torch.Tensor, mean: torch.Tensor
+) -> None:
+    """Writes rows made by :func:`flatten_buffers` back into the tensors: the mean for floats, node 0's value for
+    integers."""
     start = 0
     for name in names:
-        value = _real(into[name])
+        value = _view_as_real(buffers[name])
         end = start + value.numel()
         value.copy_((mean if value.is_floating_point() else first)[start:end].view_as(value))
         start = end
 
 
-def _real(values: torch.Tensor) -> torch.Tensor:
+def _view_as_real(values: torch.Tensor) -> torch.Tensor:
     """A view of complex numbers as pairs of real ones."""
     return torch.view_as_real(values) if values.is_complex() else values

@@ -12,13 +12,13 @@ from torch import Tensor, nn
 
 from gossipsim.nodes import Nodes
 from gossipsim.trainers.evaluation import Evaluator
-from gossipsim.trainers.metrics import all_gather_json, named_numbers
+from gossipsim.trainers.metrics import all_gather_json, flatten_metrics
 from gossipsim.utils.streams import seeded
 from gossipsim.utils.trees import Tree, is_tree
 
 HOOKS = ("on_start", "on_step", "metrics", "on_evaluation")
 
-EMA = "trainer.ema"
+EMA_ROWS = "trainer.ema"
 """Name of the rows with the moving averages of the parameters."""
 
 
@@ -79,19 +79,19 @@ class MovingAverage(Callback):
         self._decay = decay
 
     def on_start(self, run: Training) -> None:
-        run.nodes.rows(EMA).copy_(run.nodes.X)
+        run.nodes.rows(EMA_ROWS).copy_(run.nodes.X)
 
     def on_step(self, run: Training) -> None:
         # not lerp_, whose rounding depends on the number of rows
-        run.nodes.rows(EMA).mul_(self._decay).add_(run.nodes.X * (1 - self._decay))
+        run.nodes.rows(EMA_ROWS).mul_(self._decay).add_(run.nodes.X * (1 - self._decay))
 
     def metrics(self, run: Training) -> Mapping[str, Any]:
-        average = run.evaluator.mean(run.nodes.rows(EMA))
+        average = run.evaluator.mean(run.nodes.rows(EMA_ROWS))
         metrics = {"train_loss": run.evaluator.train_loss(average)[0]} | run.evaluator.held_out_metrics(average)
         return {f"ema_{name}": value for name, value in metrics.items()}
 
 
-class Schedulers(Callback):
+class SchedulerStepper(Callback):
     """Steps the nodes' learning-rate schedulers every `period` steps."""
 
     def __init__(self, period: int) -> None:
@@ -115,13 +115,15 @@ class UserCallback(Callback):
         self._callback = callback = callback() if isinstance(callback, type) else callback
         methods = {name: method for name in HOOKS if callable(method := getattr(callback, name, None))}
         if not methods and not callable(callback):
-            kind = type(callback).__name__
-            raise ValueError(f"callbacks: a {kind} is not a function, and has none of the methods {', '.join(HOOKS)}")
+            class_name = type(callback).__name__
+            raise ValueError(
+                f"callbacks: a {class_name} is not a function, and has none of the methods {', '.join(HOOKS)}"
+            )
         inherited = [getattr(Callback, name) for name in HOOKS]
         hooks = {name: method for name, method in methods.items() if getattr(method, "__func__", None) not in inherited}
         self._hooks = hooks if methods else {"metrics": callback}
 
-    def _call(self, hook: str, run: Training, *arguments: Any) -> Any:
+    def _call(self, hook: str, run: Training, *arguments: object) -> Any:
         if hook not in self._hooks:
             return None
         with seeded(run.nodes.recipe.seed, None, f"{hook} at step {run.step}"):
@@ -139,7 +141,7 @@ class UserCallback(Callback):
         metrics = self._call("metrics", run)
         if not isinstance(metrics, Mapping | None):
             raise ValueError(f"a callback must return a dict of metrics or None, got a {type(metrics).__name__}")
-        return all_gather_json(run.nodes.world, [dict(named_numbers(metrics or {}))])[0]
+        return all_gather_json(run.nodes.world, [dict(flatten_metrics(metrics or {}))])[0]
 
     def on_evaluation(self, run: Training, record: Mapping[str, Any]) -> None:
         self._call("on_evaluation", run, dict(record))

@@ -2,7 +2,7 @@
 
 The saved state is stored by node, not by process, so any number of processes can resume it. All processes know from the
 step whether a checkpoint is due by number of steps. Only rank 0 knows whether one is due by time or a stop was
-requested. The others ask it every few rounds: rarely enough to cost nothing, often enough not to be noticed.
+requested. The others poll it every few rounds: rarely enough to cost nothing, often enough not to be noticed.
 
 The state before the last round is kept after the run has ended, so that a longer run can continue from it.
 """
@@ -10,13 +10,13 @@ The state before the last round is kept after the run has ended, so that a longe
 from __future__ import annotations
 
 import time
-from typing import Any, Protocol
+from typing import Protocol
 
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.results import CannotWrite
 from gossipsim.trainers.checkpoints import (
-    PAUSE,
+    PAUSE_FACTOR,
     Checkpoint,
     Damaged,
     Folder,
@@ -30,17 +30,17 @@ from gossipsim.utils.trees import Packed, Tree, Unsaveable
 from gossipsim.world import PeerLost, now, stop_requested
 from gossipsim.world.launcher import Emit
 
-ASK_SECONDS = 0.2
-"""Approximate time between two questions to rank 0."""
+POLL_SECONDS = 0.2
+"""Approximate time between two polls of rank 0."""
 
-MAX_ASK_ROUNDS = 200
-"""Maximum number of rounds between two questions to rank 0."""
+MAX_POLL_ROUNDS = 200
+"""Maximum number of rounds between two polls of rank 0."""
 
-SMALL = 4 << 20
+SMALL_STATE_BYTES = 4 << 20
 """The state before the last round is always saved if it has at most this many bytes."""
 
-BYTES_PER_SECOND = 100e6
-"""Assumed speed of a disk. A larger state before the last round is saved if that takes at most 1 / PAUSE of the run."""
+DISK_BYTES_PER_SECOND = 100e6
+"""Assumed speed of a disk. A larger last state is saved if that takes at most 1 / PAUSE_FACTOR of the run."""
 
 
 class Resumable(Protocol):
@@ -78,25 +78,25 @@ class Checkpointing:
     def __init__(self, folder: Folder, every: int | str | None, emit: Emit) -> None:
         self._folder, self._emit = folder, emit
         self._frequency = None if every is None else Frequency.of(every)
-        self._asked_round, self._asked_at, self._ask_again_in_round = 0, time.monotonic(), 0
+        self._polled_round, self._polled_at, self._next_poll_round = 0, time.monotonic(), 0
         self._started_at, self._step, self._longest_round, self._nears_end = time.monotonic(), 0, 0, False
 
     def resume(self, run: Resumable) -> bool:
         """Restores the newest checkpoint. Returns False if there is none."""
         world = run.nodes.world
-        found = self._newest(run.recorder) if world.rank == 0 else None
-        if not world.agree(found is not None)[0]:
+        checkpoint = self._load_newest(run.recorder) if world.rank == 0 else None
+        if not world.agree(checkpoint is not None)[0]:
             return False
-        shared = broadcast_state(world, None if found is None else found.shared)
-        run.load_state_dict(shared, scatter_state(world, None if found is None else found.nodes))
-        self._asked_round = self._ask_again_in_round = run.mix.round
+        shared = broadcast_state(world, None if checkpoint is None else checkpoint.shared)
+        run.load_state_dict(shared, scatter_state(world, None if checkpoint is None else checkpoint.nodes))
+        self._polled_round = self._next_poll_round = run.mix.round
         self._step = run.nodes.step
         if self._frequency is not None:
             self._frequency.note(run.nodes.step, 0.0)
         self._notify(run, note=f"resuming from step {run.nodes.step}")
         return True
 
-    def _newest(self, recorder: Recorder) -> Checkpoint | None:
+    def _load_newest(self, recorder: Recorder) -> Checkpoint | None:
         """The newest usable checkpoint. Truncates the recorder's files to it."""
         for name in self._folder.names():
             try:
@@ -115,32 +115,32 @@ class Checkpointing:
         """Saves the run if a checkpoint is due. Returns whether the run stops here, the same on every rank."""
         step, frequency = run.nodes.step, self._frequency
         due, stops = frequency is not None and frequency.due_by_step(step), False
-        last = frequency is not None and self._keeps_last_state(run)
-        if run.mix.round >= self._ask_again_in_round:
-            *answer, rounds = run.nodes.world.agree(*self._ask(run.mix.round))
+        keeps_last = frequency is not None and self._should_keep_last_state(run)
+        if run.mix.round >= self._next_poll_round:
+            *answer, rounds = run.nodes.world.agree(*self._poll(run.mix.round))
             stops, due_by_clock = map(bool, answer)
-            self._ask_again_in_round = run.mix.round + rounds
+            self._next_poll_round = run.mix.round + rounds
             due = due or due_by_clock or stops
         if stops:
             self._emit({"stopping": True})
-        if (due or last) and frequency is not None and step > frequency.saved:
+        if (due or keeps_last) and frequency is not None and step > frequency.saved:
             started = now(run.nodes.world.device)
             self._save(run, frequency, due=due)
             run.evaluated_at += now(run.nodes.world.device) - started
         return stops
 
-    def _ask(self, round_: int) -> tuple[int, int, int]:
-        """Whether to stop, whether a checkpoint is due by time, and the rounds until the next question.
+    def _poll(self, round_: int) -> tuple[int, int, int]:
+        """Whether to stop, whether a checkpoint is due by time, and the rounds until the next poll.
 
         Rank 0's answer counts.
         """
-        at = time.monotonic()
-        rounds_per_second = (round_ - self._asked_round) / max(at - self._asked_at, 1e-9)
-        self._asked_round, self._asked_at = round_, at
+        polled_at = time.monotonic()
+        rounds_per_second = (round_ - self._polled_round) / max(polled_at - self._polled_at, 1e-9)
+        self._polled_round, self._polled_at = round_, polled_at
         due = self._frequency is not None and self._frequency.due_by_clock()
-        return stop_requested(), due, max(1, min(MAX_ASK_ROUNDS, int(rounds_per_second * ASK_SECONDS)))
+        return stop_requested(), due, max(1, min(MAX_POLL_ROUNDS, int(rounds_per_second * POLL_SECONDS)))
 
-    def _keeps_last_state(self, run: Resumable) -> bool:
+    def _should_keep_last_state(self, run: Resumable) -> bool:
         """Whether to save this state for longer runs, because the next round is probably the last one.
 
         True at most once: when a round as long as the longest one so far would end the run.
@@ -151,9 +151,9 @@ class Checkpointing:
             return False
         self._nears_end = True
         size = 3 * nodes.world.nodes * nodes.layout.d * nodes.X.element_size()  # rows, momentum, a row of the strategy
-        if size <= SMALL:
+        if size <= SMALL_STATE_BYTES:
             return True
-        worthwhile = time.monotonic() - self._started_at >= PAUSE * size / BYTES_PER_SECOND
+        worthwhile = time.monotonic() - self._started_at >= PAUSE_FACTOR * size / DISK_BYTES_PER_SECOND
         return bool(nodes.world.agree(int(worthwhile))[0])
 
     def _save(self, run: Resumable, frequency: Frequency, *, due: bool) -> None:
@@ -184,7 +184,7 @@ class Checkpointing:
                 self._notify(run, note=f"no checkpoint at step {nodes.step}: {error}")
         frequency.note(nodes.step, time.monotonic() - started)
 
-    def _notify(self, run: Resumable, **message: Any) -> None:
+    def _notify(self, run: Resumable, **message: object) -> None:
         """Sends a message from rank 0 only."""
         if run.nodes.world.rank == 0:
             self._emit(message)

@@ -31,21 +31,21 @@ from gossipsim.world import World
 # process or the machine dies. A file that does not match its seal is not read. When the run is finished, its newest
 # state moves to the folder `last_states` of the experiment, from where a longer run can continue.
 
-FOLDER = "checkpoint"
+CHECKPOINT_FOLDER = "checkpoint"
 """Folder in the directory of a run."""
 
-LAST = "last_states"
+LAST_STATES_FOLDER = "last_states"
 """Folder in the directory of an experiment, with a subfolder per run, named by its key."""
 
-FORMAT = 1
+FORMAT_VERSION = 1
 """Version of the format. Other versions are not read."""
 
 GENERATIONS = 2
 """Checkpoints that are kept."""
 
-UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0}
+SECONDS_PER_UNIT = {"s": 1.0, "m": 60.0, "h": 3600.0}
 
-PAUSE = 30
+PAUSE_FACTOR = 30
 """Minimum pause before a checkpoint due by time, in multiples of the time that the last one took: 3 % overhead."""
 
 
@@ -88,7 +88,7 @@ class Folder:
     """
 
     def __init__(self, directory: Path, key: str) -> None:
-        self.path, self._key = directory / FOLDER, key
+        self.path, self._key = directory / CHECKPOINT_FOLDER, key
 
     def write(self, checkpoint: Checkpoint, *, durable: bool = True) -> None:
         """Adds a checkpoint and removes all but the two newest.
@@ -100,18 +100,20 @@ class Folder:
             OSError: if it cannot be written. Existing checkpoints remain.
         """
         name = f"step_{checkpoint.step:09d}"
-        content = {"shared": _content(checkpoint.shared), "nodes": _content(checkpoint.nodes)}
+        content = {"shared": _packed_to_dict(checkpoint.shared), "nodes": _packed_to_dict(checkpoint.nodes)}
         with writing(self.path):
             self.path.mkdir(exist_ok=True)
         with replacing(self.path / f"{name}.pt", durable=durable) as file:
-            hashing = _Hashing(file)
+            writer = _HashingWriter(file)
             try:
-                torch.save(content, hashing)  # type: ignore[arg-type]  # a file with these methods is enough
+                torch.save(content, writer)  # type: ignore[arg-type]  # a file with these methods is enough
             except RuntimeError as error:  # torch's error on a full disk
                 raise OSError(str(error).splitlines()[0]) from error
-        seal = Seal(FORMAT, self._key, checkpoint.step, checkpoint.round, hashing.bytes, hashing.sha256.hexdigest())
+        seal = Seal(
+            FORMAT_VERSION, self._key, checkpoint.step, checkpoint.round, writer.bytes, writer.sha256.hexdigest()
+        )
         write_json(self.path / f"{name}.json", asdict(seal), durable=durable)
-        self._remove_all_but([name, *(found for found in self.names() if found != name)][:GENERATIONS])
+        self._remove_all_but([name, *(older for older in self.names() if older != name)][:GENERATIONS])
 
     def names(self) -> list[str]:
         """Names of the checkpoints with a seal, newest first."""
@@ -125,8 +127,8 @@ class Folder:
         """
         try:
             seal = Seal(**read_json(self.path / f"{name}.json"))
-            if seal.format != FORMAT:
-                raise Damaged(f"written in checkpoint format {seal.format}; this version needs format {FORMAT}")
+            if seal.format != FORMAT_VERSION:
+                raise Damaged(f"written in checkpoint format {seal.format}; this version needs format {FORMAT_VERSION}")
             if seal.key != self._key:
                 raise Damaged("it belongs to a run with another configuration")
             with (self.path / f"{name}.pt").open("rb") as file:
@@ -149,7 +151,7 @@ class Folder:
     def of_result(cls, run: Path, key: str) -> Folder:
         """The last checkpoint of a finished run, which longer runs can continue from."""
         folder = cls(run, key)
-        folder.path = experiment_of(run) / LAST / key
+        folder.path = experiment_of(run) / LAST_STATES_FOLDER / key
         return folder
 
     def keep_last(self) -> None:
@@ -171,18 +173,18 @@ class Folder:
     def _remove_all_but(self, names: list[str]) -> None:
         for name in set(self.names()) - set(names):
             self.remove(name)
-        for path in self._leftovers(names):
+        for path in self._find_leftovers(names):
             with suppress(OSError):
                 path.unlink()
 
-    def _leftovers(self, names: list[str]) -> Iterator[Path]:
+    def _find_leftovers(self, names: list[str]) -> Iterator[Path]:
         """Incomplete files of processes that were killed."""
         for path in self.path.iterdir():
             if path.suffix == TEMPORARY or (path.suffix == ".pt" and path.stem not in names):
                 yield path
 
 
-class _Hashing:
+class _HashingWriter:
     """Writes to a file and computes its size and SHA-256."""
 
     def __init__(self, file: IO[bytes]) -> None:
@@ -198,7 +200,7 @@ class _Hashing:
         self._file.flush()
 
 
-def _content(packed: Packed) -> dict[str, object]:
+def _packed_to_dict(packed: Packed) -> dict[str, object]:
     """Only types that torch.load accepts with `weights_only`."""
     return {"skeletons": packed.skeletons, "which": packed.which, "rows": packed.rows}
 
@@ -217,7 +219,7 @@ class Frequency:
     seconds: float = 0.0
     saved: int = 0
     _saved_at: float = field(default_factory=time.monotonic)
-    _took: float = 0.0
+    _save_seconds: float = 0.0
 
     @classmethod
     def of(cls, every: int | str) -> Frequency:
@@ -229,16 +231,16 @@ class Frequency:
         >>> Frequency.of(100).steps, Frequency.of("90s").seconds, Frequency.of("1.5m").seconds
         (100, 90.0, 90.0)
         """
-        wrong = (
+        message = (
             'checkpoint_every must be a number of steps >= 1, a time such as "60s", "5m" or "1h", or null for none, '
             f"got {every!r}"
         )
         if isinstance(every, int) and not isinstance(every, bool) and every >= 1:
             return cls(steps=every)
-        found = re.fullmatch(r"\s*(\d+\.?\d*|\.\d+)\s*([smh])\s*", every) if isinstance(every, str) else None
-        if found is None or float(found[1]) == 0:
-            raise ValueError(wrong)
-        return cls(seconds=float(found[1]) * UNITS[found[2]])
+        match = re.fullmatch(r"\s*(\d+\.?\d*|\.\d+)\s*([smh])\s*", every) if isinstance(every, str) else None
+        if match is None or float(match[1]) == 0:
+            raise ValueError(message)
+        return cls(seconds=float(match[1]) * SECONDS_PER_UNIT[match[2]])
 
     def due_by_step(self, step: int) -> bool:
         """Whether a multiple of `steps` has been reached since the last checkpoint. Identical on every rank."""
@@ -246,12 +248,12 @@ class Frequency:
 
     def due_by_clock(self) -> bool:
         """Whether enough time has passed on this rank."""
-        passed = time.monotonic() - self._saved_at
-        return self.seconds > 0 and passed >= max(self.seconds, PAUSE * self._took)
+        elapsed = time.monotonic() - self._saved_at
+        return self.seconds > 0 and elapsed >= max(self.seconds, PAUSE_FACTOR * self._save_seconds)
 
     def note(self, step: int, seconds: float) -> None:
         """Records that a checkpoint was written at `step`, in `seconds`."""
-        self.saved, self._saved_at, self._took = step, time.monotonic(), seconds
+        self.saved, self._saved_at, self._save_seconds = step, time.monotonic(), seconds
 
 
 def gather_state(world: World, trees: Sequence[Tree]) -> Packed | None:
@@ -266,14 +268,14 @@ def gather_state(world: World, trees: Sequence[Tree]) -> Packed | None:
         packed = Packed.of(trees)
     except Unsaveable as error:
         problem = str(error)
-    said = world.all_gather_text(json.dumps([problem, packed.rows.shape[1], packed.skeletons]))
-    everyone: list[tuple[str, int, list[str]]] = [tuple(json.loads(text)) for text in said]
-    if problems := [problem for problem, _, _ in everyone if problem]:
+    texts = world.all_gather_text(json.dumps([problem, packed.rows.shape[1], packed.skeletons]))
+    headers: list[tuple[str, int, list[str]]] = [tuple(json.loads(text)) for text in texts]
+    if problems := [problem for problem, _, _ in headers if problem]:
         raise Unsaveable(problems[0])
-    skeletons = list(dict.fromkeys(skeleton for _, _, theirs in everyone for skeleton in theirs))
-    width = max(width for _, width, _ in everyone)
-    places = torch.tensor([skeletons.index(skeleton) for skeleton in packed.skeletons], dtype=torch.int64)
-    which = world.gather(places[packed.which])
+    skeletons = list(dict.fromkeys(skeleton for _, _, rank_skeletons in headers for skeleton in rank_skeletons))
+    width = max(width for _, width, _ in headers)
+    indices = torch.tensor([skeletons.index(skeleton) for skeleton in packed.skeletons], dtype=torch.int64)
+    which = world.gather(indices[packed.which])
     rows = packed.rows
     if rows.shape[1] < width:
         rows = torch.nn.functional.pad(rows, (0, width - rows.shape[1]))
@@ -283,8 +285,8 @@ def gather_state(world: World, trees: Sequence[Tree]) -> Packed | None:
 
 def broadcast_state(world: World, packed: Packed | None) -> Tree:
     """Broadcasts the single tree of rank 0. Collective."""
-    told = [] if packed is None else [packed.rows.shape[1], packed.skeletons]
-    width, (skeleton,) = json.loads(world.broadcast_text(json.dumps(told)))
+    header = [] if packed is None else [packed.rows.shape[1], packed.skeletons]
+    width, (skeleton,) = json.loads(world.broadcast_text(json.dumps(header)))
     row = torch.empty(width, dtype=torch.uint8) if packed is None else packed.rows[0]
     world.transport.broadcast(row, 0)
     return unflatten(skeleton, row, world.device)
@@ -292,8 +294,8 @@ def broadcast_state(world: World, packed: Packed | None) -> Tree:
 
 def scatter_state(world: World, packed: Packed | None) -> list[Tree]:
     """Scatters the trees of all N nodes from rank 0. Returns those of the hosted nodes. Collective."""
-    told = [] if packed is None else [packed.rows.shape[1], packed.skeletons]
-    width, skeletons = json.loads(world.broadcast_text(json.dumps(told)))
+    header = [] if packed is None else [packed.rows.shape[1], packed.skeletons]
+    width, skeletons = json.loads(world.broadcast_text(json.dumps(header)))
     which = world.scatter(None if packed is None else packed.which, torch.empty(1, dtype=torch.int64))
     rows = world.scatter(None if packed is None else packed.rows, torch.empty(width, dtype=torch.uint8))
     return Packed(skeletons, which, rows).trees(world.device)

@@ -13,15 +13,15 @@ from gossipsim.results import Modes, mode_of
 from gossipsim.results.metrics import RELATIVE, unknown_mode
 from gossipsim.results.selection import is_reached
 from gossipsim.spec import did_you_mean
-from gossipsim.trainers.buffers import PREFIX
+from gossipsim.trainers.buffers import BUFFER_PREFIX
 from gossipsim.trainers.callbacks import Callback, Training
 from gossipsim.utils.trees import Tree
 
-BEST = "best."
+BEST_PREFIX = "best."
 """Prefix of the arrays of the best model in parameters.npz."""
 
 
-class OnMetric:
+class MetricScheduler:
     """A scheduler such as ReduceLROnPlateau. It steps after each evaluation, with the watched metric."""
 
     def __init__(self, scheduler: Any) -> None:
@@ -37,7 +37,7 @@ class OnMetric:
         restore_scheduler(self.scheduler, state)
 
 
-class Watch(Callback):
+class MetricWatcher(Callback):
     """Passes a metric to the schedulers, and tracks its best evaluation. That of the initial model does not count.
 
     Attributes:
@@ -54,27 +54,27 @@ class Watch(Callback):
         self.stale = 0
 
     def on_evaluation(self, run: Training, record: Mapping[str, Any]) -> None:
-        value, evaluator = self._read(record), run.evaluator
+        value, evaluator = self._read_metric(record), run.evaluator
         if not run.step:
             return
         for scheduler in run.nodes.engine.schedulers:
-            if isinstance(scheduler, OnMetric):
+            if isinstance(scheduler, MetricScheduler):
                 scheduler.scheduler.step(value)
-        if self._improves(run.step, value) and self._keeps_model:
+        if self._update_best(run.step, value) and self._keeps_model:
             self.model = {"params": evaluator.mean(run.nodes.X).to("cpu", copy=True)}
-            self.model |= {f"{PREFIX}{name}": buffer for name, buffer in evaluator.mean_buffers().items()}
+            self.model |= {f"{BUFFER_PREFIX}{name}": buffer for name, buffer in evaluator.mean_buffers().items()}
             self.model |= {name: values[0] for name, values in evaluator.changed_attributes().items()}
         if self.stale == self._patience:
             run.stop()
 
-    def _read(self, record: Mapping[str, Any]) -> float:
+    def _read_metric(self, record: Mapping[str, Any]) -> float:
         """The metric in a record of history.jsonl; NaN if it is undefined. Raises ValueError if it is not recorded."""
         if self.metric not in record:
-            near = did_you_mean(self.metric, record)
-            raise ValueError(f"watch: {self.metric} is not recorded{near}; recorded are {', '.join(record)}")
+            suggestion = did_you_mean(self.metric, record)
+            raise ValueError(f"watch: {self.metric} is not recorded{suggestion}; recorded are {', '.join(record)}")
         return math.nan if record[self.metric] is None else float(record[self.metric])
 
-    def _improves(self, step: int, value: float) -> bool:
+    def _update_best(self, step: int, value: float) -> bool:
         """Notes an evaluation, and returns whether it is the best one so far."""
         better = self._sign * value < (self._sign * self.best["value"] if self.best else math.inf)
         self.best, self.stale = ({"step": step, "value": value}, 0) if better else (self.best, self.stale + 1)
@@ -87,7 +87,7 @@ class Watch(Callback):
         self.best, self.model, self.stale = state["best"], state["model"], state["stale"]
 
 
-class Targets(Callback):
+class TargetStopper(Callback):
     """Completes a run at the first evaluation that reaches all targets.
 
     Args:
@@ -103,10 +103,10 @@ class Targets(Callback):
         self.start: dict[str, Any] = {}
 
     def on_evaluation(self, run: Training, record: Mapping[str, Any]) -> None:
-        if self.reached(record):
+        if self.are_reached(record):
             run.total = run.step  # without a delay: such an evaluation has used all samples
 
-    def reached(self, record: Mapping[str, Any]) -> bool:
+    def are_reached(self, record: Mapping[str, Any]) -> bool:
         """Whether a record of history.jsonl reaches all targets.
 
         Raises:
@@ -115,10 +115,10 @@ class Targets(Callback):
         if not self._until:
             return False
         self.start = self.start or dict(record)
-        reached = [self._reaches(metric, target, record) for metric, target in self._until.items()]
+        reached = [self._is_reached(metric, target, record) for metric, target in self._until.items()]
         return all(reached)  # not lazily, so that the first evaluation rejects any unknown metric
 
-    def _reaches(self, metric: str, target: float, record: Mapping[str, Any]) -> bool:
+    def _is_reached(self, metric: str, target: float, record: Mapping[str, Any]) -> bool:
         base = metric.removeprefix(RELATIVE)
         if metric not in record and base not in record:
             raise ValueError(f"until: {metric} is not recorded; recorded are {', '.join(record)}")

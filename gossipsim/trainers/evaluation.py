@@ -27,27 +27,27 @@ from gossipsim.tasks.dataset import bind_task, loads_batches
 from gossipsim.tasks.metrics import metric_modes, metric_objects
 from gossipsim.tasks.task import Optimum
 from gossipsim.trainers.batch_metrics import BatchMetrics
-from gossipsim.trainers.buffers import ATTRIBUTE, hosted_attributes
+from gossipsim.trainers.buffers import ATTRIBUTE_PREFIX, read_hosted_attributes
 from gossipsim.trainers.metrics import (
-    CHUNK,
+    EVAL_BATCH_SIZE,
     EvaluationModel,
-    Figures,
+    MetricValues,
     Objective,
-    Part,
+    PartMetrics,
     SetMetrics,
     Tensors,
     all_gather_json,
-    average,
+    average_parts,
 )
 from gossipsim.utils.streams import generator
 
-MAX_LOCAL = 32
+MAX_LOCAL_EVAL_NODES = 32
 """With more nodes than this, `local_eval: true` evaluates this many of them, evenly spaced."""
 
 MAX_DIFFERENCES = 1 << 20
 """Maximum size of the differences from the mean that are in memory at a time, in numbers."""
 
-OwnMetrics = dict[str, list[float | None]]
+LocalMetrics = dict[str, list[float | None]]
 """Metrics of nodes' own models by name, a number per evaluated node; None if it is undefined for a node."""
 
 
@@ -59,18 +59,18 @@ def evaluated_nodes(nodes: int, local_eval: bool | int) -> list[int]:
     """
     if local_eval is False or nodes == 1:
         return []
-    count = min(nodes, MAX_LOCAL if local_eval is True else int(local_eval))
+    count = min(nodes, MAX_LOCAL_EVAL_NODES if local_eval is True else int(local_eval))
     return [k * nodes // count for k in range(count)]
 
 
-class NonFinite(NamedTuple):
+class NonFiniteNode(NamedTuple):
     """A non-finite node, and the step since which it is."""
 
     node: int
     step: int
 
 
-def consensus(distances: torch.Tensor) -> float:
+def compute_consensus(distances: torch.Tensor) -> float:
     """(1/N) sum_i ||x_i - mean||^2, from the N distances."""
     return float(np.square(distances.numpy()).mean())
 
@@ -95,7 +95,7 @@ class Evaluator:
         drift: Measures the local steps, if requested.
     """
 
-    drift: Drift | None = None
+    drift: DriftMeter | None = None
 
     def __init__(
         self,
@@ -114,17 +114,17 @@ class Evaluator:
         self.nodes, self.world = nodes, nodes.world
         self._shards, self._held_out = shards, held_out
         self._honest = honest
-        covered = self.covered(torch.arange(self.world.nodes))
-        self._local: list[int] = covered[evaluated_nodes(len(covered), local_eval)].tolist()
+        honest_ids = self.select_honest(torch.arange(self.world.nodes))
+        self._evaluated_ids: list[int] = honest_ids[evaluated_nodes(len(honest_ids), local_eval)].tolist()
         optimizer, _ = nodes.recipe.optimizer(nodes.template)
         sets: list[tuple[torch.Tensor, Any]] = getattr(optimizer, "constraints", list)()
-        self._constraints = [(p, one) for p, one in sets if math.isfinite(one.diameter(p.shape))]
+        self._constraints = [(p, constraint) for p, constraint in sets if math.isfinite(constraint.diameter(p.shape))]
         self._start_moved = float(getattr(optimizer, "start_moved", 0.0))
         self._counts_lmo = hasattr(optimizer, "lmo_calls")
         self._model, self.task = EvaluationModel(nodes, honest), bind_task(nodes.task, nodes.template)
         objects = metric_objects(self.task, metrics or {})
         self.modes = metric_modes(self.task, metrics or {}, objects)
-        self._chunk: int = batch_size or getattr(self.task, "eval_batch_size", None) or CHUNK
+        self._chunk: int = batch_size or getattr(self.task, "eval_batch_size", None) or EVAL_BATCH_SIZE
         self._metrics: SetMetrics
         self._objective: Callable[..., float]
         if loads_batches(self.task):
@@ -134,42 +134,47 @@ class Evaluator:
             self._metrics = SetMetrics(self._model, self.task, objects, self._chunk)
             self._objective = Objective(self._model, self.task, train, self._metrics)
         for inputs, _ in (train, *held_out.values()):
-            self._metrics.sizes(inputs)  # runs the model before it has the state of any node
-        self._own_test = self._own_test_data(test_shards or [])
-        self._optimum = optimum if optimum is not None and self._feasible(optimum.x) else None
+            self._metrics.find_chunk_sizes(inputs)  # runs the model before it has the state of any node
+        self._node_test_sets = self._select_node_test_sets(test_shards or [])
+        self._optimum = optimum if optimum is not None and self._is_feasible(optimum.x) else None
         self._never_logged: list[str] = []
         self._stacks_objectives: bool | None = None  # whether the engine evaluates all objectives at once, same bits
-        self._whole = shards, held_out
-        self._subsets = self._whole if samples is None else self._draw_subsets(samples)
+        self._full_sets = shards, held_out
+        self._subsets = self._full_sets if samples is None else self._draw_subsets(samples)
         self.use_subsets(True)
 
     def _draw_subsets(self, samples: int) -> tuple[list[torch.Tensor], dict[str, Tensors]]:
         """Random parts of the shards and of the held-out sets, with about `samples` samples per set."""
 
-        def drawn(values: torch.Tensor, count: int, node: int | None) -> torch.Tensor:
+        def draw_subset(values: torch.Tensor, count: int, node: int | None) -> torch.Tensor:
             if len(values) <= count:
                 return values
             order = torch.randperm(len(values), generator=generator(self.nodes.recipe.seed, node, "eval_samples"))
             return values[order[:count].sort().values.to(values.device)]
 
-        held_out = {name: (drawn(x, samples, None), drawn(y, samples, None)) for name, (x, y) in self._held_out.items()}
+        held_out = {
+            name: (draw_subset(x, samples, None), draw_subset(y, samples, None))
+            for name, (x, y) in self._held_out.items()
+        }
         for inputs, _ in held_out.values():
-            self._metrics.sizes(inputs)
+            self._metrics.find_chunk_sizes(inputs)
         if self._optimum is not None or self._constraints:  # gaps to the optimum need the exact objective
             return self._shards, held_out
-        each = math.ceil(samples / self.world.nodes)
-        return [drawn(shard, each, node) for shard, node in zip(self._shards, self.nodes.ids, strict=True)], held_out
+        per_node = math.ceil(samples / self.world.nodes)
+        return [
+            draw_subset(shard, per_node, node) for shard, node in zip(self._shards, self.nodes.ids, strict=True)
+        ], held_out
 
     def use_subsets(self, subsets: bool) -> None:
         """Selects the data of further evaluations: the subsets, or all samples."""
-        shards, self._held_out = self._subsets if subsets else self._whole
+        shards, self._held_out = self._subsets if subsets else self._full_sets
         if shards is not self._shards:
             self._shards, self._stacks_objectives = shards, None
 
     def watch_drift(self, mix: Mix, every: int | None, total: int) -> None:
         """Measures :attr:`drift` every `every` steps and at the last one; None disables it."""
         if every is not None:
-            self.drift = Drift(self.nodes, mix, every, total)
+            self.drift = DriftMeter(self.nodes, mix, every, total)
 
     @property
     def warnings(self) -> list[str]:
@@ -179,7 +184,7 @@ class Evaluator:
             warnings.append(
                 f"the initial model was infeasible and was projected: its parameters moved by {moved:.3g} (L2 norm)"
             )
-        if self._metrics.in_parts:
+        if self._metrics.measured_in_parts:
             warnings.append(
                 "the outputs for a held-out set need too much memory: metrics_fn is averaged over parts of the set; "
                 "metrics with update and compute, such as those of torchmetrics, still cover the whole set"
@@ -190,22 +195,29 @@ class Evaluator:
 
     # Records
 
-    def all_metrics(self, mean: torch.Tensor, distances: torch.Tensor, own: OwnMetrics) -> Figures:
+    def all_metrics(self, mean: torch.Tensor, distances: torch.Tensor, local_metrics: LocalMetrics) -> MetricValues:
         """All metrics of a record in history.jsonl, in its order."""
         loss, gradient = self.train_loss(mean, gradient=bool(self._constraints))
-        metrics = {"train_loss": loss} | self._step_metrics() | self.held_out_metrics(mean) | self.over_nodes(own)
-        metrics["consensus"] = consensus(distances)
+        metrics = (
+            {"train_loss": loss}
+            | self._average_step_metrics()
+            | self.held_out_metrics(mean)
+            | self.summarize_local_metrics(local_metrics)
+        )
+        metrics["consensus"] = compute_consensus(distances)
         metrics |= self.optimality(mean, loss)
         if gradient is not None:
-            metrics |= {"fw_gap": self._gap(mean, gradient), "feasibility": self._violation(mean)}
+            metrics |= {"fw_gap": self._compute_fw_gap(mean, gradient), "feasibility": self._compute_violation(mean)}
         return metrics
 
-    def _step_metrics(self) -> Figures:
+    def _average_step_metrics(self) -> MetricValues:
         """The further results of the `training_step` in the last :meth:`train_loss`, as means over the nodes."""
         if not isinstance(self._metrics, BatchMetrics):
             return {}
-        by_node = all_gather_json(self.world, [self._metrics.of_shards[id(shard)] for shard in self._shards])
-        means = average([Part(1, by_node[node]) for node in self.covered(torch.arange(len(by_node))).tolist()])
+        by_node = all_gather_json(self.world, [self._metrics.shard_metrics[id(shard)] for shard in self._shards])
+        means = average_parts(
+            [PartMetrics(1, by_node[node]) for node in self.select_honest(torch.arange(len(by_node))).tolist()]
+        )
         return {f"train_{name}": value for name, value in means.items()}
 
     def mean_buffers(self) -> dict[str, torch.Tensor]:
@@ -221,17 +233,19 @@ class Evaluator:
 
     def changed_attributes(self) -> dict[str, torch.Tensor]:
         """The numeric attributes of modules that training has changed, (N,) each, by their names in parameters.npz."""
-        by_node = all_gather_json(self.world, hosted_attributes(self.nodes)) if self.nodes.recipe.user_code else [{}]
-        columns = {name: [own.get(name, value) for own in by_node] for name, value in by_node[0].items()}
+        by_node = (
+            all_gather_json(self.world, read_hosted_attributes(self.nodes)) if self.nodes.recipe.user_code else [{}]
+        )
+        columns = {name: [attributes.get(name, value) for attributes in by_node] for name, value in by_node[0].items()}
         return {
-            f"{ATTRIBUTE}{name}": torch.from_numpy(np.array(values))
+            f"{ATTRIBUTE_PREFIX}{name}": torch.from_numpy(np.array(values))
             for name, values in columns.items()
             if set(values) != {self._model.initial_attributes.get(name)}
         }
 
-    def selected_metrics(self, names: list[str], mean: torch.Tensor) -> Figures:
+    def selected_metrics(self, names: list[str], mean: torch.Tensor) -> MetricValues:
         """The requested EXTRA_STEP_FIELDS that apply to this run, in the order of `names`."""
-        values: Figures = {}
+        values: MetricValues = {}
         if "train_loss" in names:
             values["train_loss"] = self.train_loss(mean)[0]
         if "grad_norm" in names:
@@ -239,17 +253,17 @@ class Evaluator:
             assert gradient is not None
             values["grad_norm"] = float(torch.linalg.vector_norm(gradient.double()))
         if "fw_gap" in names or "feasibility" in names:
-            values |= self._constrained(mean, names)
+            values |= self._measure_constraints(mean, names)
         if any(name.startswith(("val_", "test_")) for name in names):
             values |= self.held_out_metrics(mean)
         rates = [optimizer.param_groups[0].get("lr") for optimizer in self.nodes.engine.optimizers]
         if rates and rates[0] is not None:
             values["learning_rate"] = float(rates[0])
         self._never_logged = [name for name in names if name not in values and name.partition("_")[0] in self._held_out]
-        drift = {} if self.drift is None or "drift" not in names else self.drift.now()
+        drift = {} if self.drift is None or "drift" not in names else self.drift.current_values()
         return {name: values[name] for name in names if name in values} | drift
 
-    def counts(self) -> dict[str, int]:
+    def count_oracle_calls(self) -> dict[str, int]:
         """`gradient_evals` and, for Frank-Wolfe, `lmo_calls`, summed over all nodes."""
         lmo = [getattr(optimizer, "lmo_calls", None) for optimizer in self.nodes.engine.optimizers]
         counts = torch.tensor([[self.nodes.gradient_evals, sum(c or 0 for c in lmo)]], dtype=torch.float64)
@@ -262,31 +276,31 @@ class Evaluator:
     def train_loss(self, row: torch.Tensor, *, gradient: bool = False) -> tuple[float, torch.Tensor | None]:
         """f(row) = mean over nodes of f_i(row), and on request its gradient (d,)."""
         engine = self.nodes.engine
-        at_once = engine.settled and not gradient and self._shards is self._whole[0]
-        if at_once and (found := engine.objectives(row, self._shards, self._chunk)) is not None:
-            return self._node_mean(found), None
+        at_once = engine.settled and not gradient and self._shards is self._full_sets[0]
+        if at_once and (objectives := engine.objectives(row, self._shards, self._chunk)) is not None:
+            return self._average_over_nodes(objectives), None
         self._model.move_to(row)
         self._model.load_mean_buffers()
         if not gradient:
-            return self._node_mean(self._objectives(row)), None
+            return self._average_over_nodes(self._evaluate_objectives(row)), None
         losses, G = torch.zeros(len(self._shards), dtype=torch.float64), torch.zeros_like(self.nodes.X)
         for k, shard in enumerate(self._shards):
             losses[k] = self._objective(shard, G[k])
-        return self._node_mean(losses), self.mean(G)
+        return self._average_over_nodes(losses), self.mean(G)
 
-    def _objectives(self, row: torch.Tensor) -> torch.Tensor:
+    def _evaluate_objectives(self, row: torch.Tensor) -> torch.Tensor:
         """f_i(row) on the shards of the hosted nodes, (n,) float64. The evaluation model must be at `row`."""
         if self._stacks_objectives is None:
-            whole = self._shards is self._whole[0]  # engines may keep the samples of their shards
+            is_full = self._shards is self._full_sets[0]  # engines may keep the samples of their shards
             self._stacks_objectives = (
-                whole and max(map(len, self._shards), default=0) <= self._chunk and self._can_stack(row)
+                is_full and max(map(len, self._shards), default=0) <= self._chunk and self._can_stack(row)
             )
             self._model.move_to(row)
         if (
             self._stacks_objectives
-            and (found := self.nodes.engine.objectives(row, self._shards, self._chunk)) is not None
+            and (objectives := self.nodes.engine.objectives(row, self._shards, self._chunk)) is not None
         ):
-            return found
+            return objectives
         return torch.tensor([self._objective(shard) for shard in self._shards], dtype=torch.float64)
 
     def _can_stack(self, row: torch.Tensor) -> bool:
@@ -307,11 +321,11 @@ class Evaluator:
         self._model.load_mean_buffers()
         return self._model.module
 
-    def held_out_metrics(self, row: torch.Tensor) -> Figures:
+    def held_out_metrics(self, row: torch.Tensor) -> MetricValues:
         """`val_loss`, `test_accuracy`, ... of the model at `row`."""
         self.model_at(row)
-        found = {split: self._metrics.together(data) for split, data in self._held_out.items()}
-        return {f"{split}_{name}": value for split, each in found.items() for name, value in each.items()}
+        by_split = {split: self._metrics.measure_collectively(data) for split, data in self._held_out.items()}
+        return {f"{split}_{name}": value for split, metrics in by_split.items() for name, value in metrics.items()}
 
     @property
     def knows_optimum(self) -> bool:
@@ -323,10 +337,10 @@ class Evaluator:
         if self._optimum is None:
             return {}
         loss = self.train_loss(mean)[0] if loss is None else loss
-        found = {"suboptimality": loss - self._optimum.value}
+        gaps = {"suboptimality": loss - self._optimum.value}
         if self._optimum.x is not None:
-            found["distance"] = float(torch.linalg.vector_norm(mean.cpu().double() - self._optimum.x))
-        return found
+            gaps["distance"] = float(torch.linalg.vector_norm(mean.cpu().double() - self._optimum.x))
+        return gaps
 
     # The nodes
 
@@ -334,7 +348,7 @@ class Evaluator:
         """The mean of the honest nodes' rows: (n, d) -> (d,)."""
         return mean_of(self.world, X, self._honest)
 
-    def covered(self, values: torch.Tensor) -> torch.Tensor:
+    def select_honest(self, values: torch.Tensor) -> torch.Tensor:
         """The values of the honest nodes, from those of all N nodes. Not collective."""
         return values if self._honest is None else values[torch.from_numpy(self._honest)]
 
@@ -342,92 +356,97 @@ class Evaluator:
         """||x_i - mean|| of all N nodes, (N,) float64; zero for a single node."""
         if self.world.nodes == 1:
             return torch.zeros(1, dtype=torch.float64)
-        most = max(1, MAX_DIFFERENCES // max(len(mean), 1))
-        if len(self.nodes.X) <= most:
-            return self._of_all(torch.linalg.vector_norm(self.nodes.X - mean, dim=1))
-        scratch = mean.new_empty(most, len(mean))  # malloc would not reuse a new one for each part
-        differences = (torch.sub(rows, mean, out=scratch[: len(rows)]) for rows in torch.split(self.nodes.X, most))
-        return self._of_all(torch.cat([torch.linalg.vector_norm(rows, dim=1) for rows in differences]))
+        max_rows = max(1, MAX_DIFFERENCES // max(len(mean), 1))
+        if len(self.nodes.X) <= max_rows:
+            return self._gather_per_node(torch.linalg.vector_norm(self.nodes.X - mean, dim=1))
+        scratch = mean.new_empty(max_rows, len(mean))  # malloc would not reuse a new one for each part
+        differences = (torch.sub(rows, mean, out=scratch[: len(rows)]) for rows in torch.split(self.nodes.X, max_rows))
+        return self._gather_per_node(torch.cat([torch.linalg.vector_norm(rows, dim=1) for rows in differences]))
 
     def batch_loss(self) -> tuple[float, bool]:
         """The mean loss of the nodes' last batches, over nodes that have had one, and whether a node is non-finite."""
         losses = self.nodes.losses()
         if self.world.size > 1:
             losses = self.world.all_gather(losses, self.world.nodes)
-        total, count, non_finite = np.add.reduce(self.covered(losses).numpy()).tolist()
+        total, count, non_finite = np.add.reduce(self.select_honest(losses).numpy()).tolist()
         return total / count if count else 0.0, non_finite > 0
 
-    def first_non_finite(self) -> NonFinite | None:
+    def find_first_non_finite(self) -> NonFiniteNode | None:
         """The node whose loss or row was the first to become non-finite; None if all are finite."""
         earlier = torch.from_numpy(self.nodes.finiteness.since)
         now = torch.where(self.nodes.X.isfinite().all(1).cpu(), 0, self.nodes.step)
-        since = self._of_all(torch.where(earlier > 0, earlier, now)).numpy()
+        since = self._gather_per_node(torch.where(earlier > 0, earlier, now)).numpy()
         first = int(np.where(since > 0, since, np.inf).argmin())
-        return NonFinite(first, int(since[first])) if since[first] > 0 else None
+        return NonFiniteNode(first, int(since[first])) if since[first] > 0 else None
 
-    def own_metrics(self) -> OwnMetrics:
+    def own_metrics(self) -> LocalMetrics:
         """`local_<split>_<metric>` of the evaluated nodes' own models, and `own_test_<metric>` on each node's own test
         data, in the order of their IDs."""
-        if not self._local or not self._held_out:
+        if not self._evaluated_ids or not self._held_out:
             return {}
-        mine: list[Figures] = []
-        attributes = hosted_attributes(self.nodes)
-        buffers = [] if self._model.bare else self.nodes.engine.buffers()
-        for k in (k for k, node in enumerate(self.nodes.ids) if node in self._local):
+        hosted_metrics: list[MetricValues] = []
+        attributes = read_hosted_attributes(self.nodes)
+        buffers = [] if self._model.has_no_buffers else self.nodes.engine.buffers()
+        for k in (k for k, node in enumerate(self.nodes.ids) if node in self._evaluated_ids):
             self._model.move_to(self.nodes.X[k])
             restore_attributes(self._model.module, attributes[k])
             if buffers:
                 self._model.load_buffers(buffers[k])
-            found = {f"local_{split}": self._metrics.alone(data) for split, data in self._held_out.items()}
-            if (own := self._own_test.get(self.nodes.ids[k])) is not None:
-                found["own_test"] = self._metrics.alone(own)
-            mine.append({f"{split}_{name}": value for split, each in found.items() for name, value in each.items()})
-        by_node = all_gather_json(self.world, mine)
-        return {name: [own.get(name) for own in by_node] for name in dict.fromkeys(n for own in by_node for n in own)}
+            by_split = {f"local_{split}": self._metrics.measure_locally(data) for split, data in self._held_out.items()}
+            if (test_set := self._node_test_sets.get(self.nodes.ids[k])) is not None:
+                by_split["own_test"] = self._metrics.measure_locally(test_set)
+            hosted_metrics.append(
+                {f"{split}_{name}": value for split, metrics in by_split.items() for name, value in metrics.items()}
+            )
+        by_node = all_gather_json(self.world, hosted_metrics)
+        return {
+            name: [node_metrics.get(name) for node_metrics in by_node]
+            for name in dict.fromkeys(n for node_metrics in by_node for n in node_metrics)
+        }
 
-    def _own_test_data(self, test_shards: Sequence[torch.Tensor]) -> dict[int, Tensors]:
+    def _select_node_test_sets(self, test_shards: Sequence[torch.Tensor]) -> dict[int, Tensors]:
         """The test data of the hosted nodes that are evaluated and have some."""
         if "test" not in self._held_out:
             return {}
         inputs, targets = self._held_out["test"]
-        found = {}
-        for node in set(self._local) & set(self.nodes.ids):
+        test_sets = {}
+        for node in set(self._evaluated_ids) & set(self.nodes.ids):
             if len(test_shards) and len(test_shards[node]):
-                mine = test_shards[node].to(inputs.device)
-                found[node] = inputs[mine], targets[mine]
-        return found
+                indices = test_shards[node].to(inputs.device)
+                test_sets[node] = inputs[indices], targets[indices]
+        return test_sets
 
-    def over_nodes(self, own: OwnMetrics) -> Figures:
+    def summarize_local_metrics(self, local_metrics: LocalMetrics) -> MetricValues:
         """`..._mean` over the evaluated nodes, and `..._worst` if the metric's direction is known."""
-        metrics: Figures = {}
-        for name, each in own.items():
-            values = torch.tensor([value for value in each if value is not None], dtype=torch.float64)
+        metrics: MetricValues = {}
+        for name, by_node in local_metrics.items():
+            values = torch.tensor([value for value in by_node if value is not None], dtype=torch.float64)
             metrics[f"{name}_mean"] = float(values.mean()) if len(values) else None
             if mode := mode_of(name, self.modes):
                 worst = torch.min if mode == "max" else torch.max
                 metrics[f"{name}_worst"] = float(worst(values)) if len(values) else None
         return metrics
 
-    def by_node(self, own: OwnMetrics) -> dict[str, list[float | None]]:
+    def expand_to_all_nodes(self, local_metrics: LocalMetrics) -> dict[str, list[float | None]]:
         """The metrics of all N nodes; None for those that are not evaluated."""
-        places = {node: k for k, node in enumerate(self._local)}
-        order = [places.get(node) for node in range(self.world.nodes)]
-        return {name: [None if k is None else values[k] for k in order] for name, values in own.items()}
+        positions = {node: k for k, node in enumerate(self._evaluated_ids)}
+        order = [positions.get(node) for node in range(self.world.nodes)]
+        return {name: [None if k is None else values[k] for k in order] for name, values in local_metrics.items()}
 
     # Constraints
 
-    def _constrained(self, row: torch.Tensor, names: list[str]) -> dict[str, float]:
+    def _measure_constraints(self, row: torch.Tensor, names: list[str]) -> dict[str, float]:
         """The requested ones of `fw_gap` and `feasibility` at a row (d,); empty without constraints."""
         if not self._constraints:
             return {}
-        values = {"feasibility": self._violation(row)}
+        values = {"feasibility": self._compute_violation(row)}
         if "fw_gap" in names:
             _, gradient = self.train_loss(row, gradient=True)
             assert gradient is not None
-            values["fw_gap"] = self._gap(row, gradient)
+            values["fw_gap"] = self._compute_fw_gap(row, gradient)
         return values
 
-    def _gap(self, row: torch.Tensor, gradient: torch.Tensor) -> float:
+    def _compute_fw_gap(self, row: torch.Tensor, gradient: torch.Tensor) -> float:
         """The Frank-Wolfe gap <g, x - lmo(g)>, summed over the constrained parameters; NaN if g is not finite."""
         if not gradient.isfinite().all():
             return math.nan
@@ -441,30 +460,30 @@ class Evaluator:
             gap += float(torch.sum(g.double() * (p.detach() - constraint.lmo(g)).double()))
         return gap
 
-    def _violation(self, row: torch.Tensor) -> float:
+    def _compute_violation(self, row: torch.Tensor) -> float:
         """The largest violation of a defining inequality; NaN if the row is not finite."""
         if not row.isfinite().all():
             return math.nan
         self._model.move_to(row)
         return max(float(constraint.violation(p.detach())) for p, constraint in self._constraints)
 
-    def _feasible(self, x: torch.Tensor | None) -> bool:
+    def _is_feasible(self, x: torch.Tensor | None) -> bool:
         """Whether the known optimum is also that of the constrained problem."""
         if x is None:
             return True
         self._model.move_to(x.to(self.nodes.X))
         return all(bool(constraint.contains(p.detach(), tol=1e-9)) for p, constraint in self._constraints)
 
-    def _node_mean(self, values: torch.Tensor) -> float:
+    def _average_over_nodes(self, values: torch.Tensor) -> float:
         """The mean over the honest nodes of one float64 number per hosted node."""
-        return float(self.covered(self._of_all(values)).mean())
+        return float(self.select_honest(self._gather_per_node(values)).mean())
 
-    def _of_all(self, values: torch.Tensor) -> torch.Tensor:
+    def _gather_per_node(self, values: torch.Tensor) -> torch.Tensor:
         """Gathers one number per hosted node, (n,), into one per node, (N,) float64."""
         return self.world.all_gather(values.double().cpu().unsqueeze(1), self.world.nodes).squeeze(1)
 
 
-class State:
+class ConsensusState:
     """The mean of the rows and the distances to it after a step. Their first access is collective."""
 
     def __init__(self, evaluator: Evaluator) -> None:
@@ -479,7 +498,7 @@ class State:
     @cached_property
     def distances(self) -> torch.Tensor:
         """The distances of the honest nodes to the mean."""
-        return self._evaluator.covered(self.all_distances)
+        return self._evaluator.select_honest(self.all_distances)
 
     @cached_property
     def all_distances(self) -> torch.Tensor:
@@ -497,24 +516,24 @@ class State:
 # has several layers or groups of layers, both are also measured for the parameters of each.
 
 
-def groups_of(model: nn.Module) -> dict[str, slice]:
+def find_parameter_groups(model: nn.Module) -> dict[str, slice]:
     """The columns of each group of parameters, named after the first part in which parameter names differ.
 
-    >>> groups_of(nn.ModuleDict({"a": nn.Linear(2, 1), "b": nn.Linear(1, 1, bias=False)}))
+    >>> find_parameter_groups(nn.ModuleDict({"a": nn.Linear(2, 1), "b": nn.Linear(1, 1, bias=False)}))
     {'a': slice(0, 3, None), 'b': slice(3, 4, None)}
     """
     names = [name.split(".") for name, p in model.named_parameters() if p.requires_grad]
     depth = 0
     while all(len(name) > depth + 1 for name in names) and len({name[depth] for name in names}) == 1:
         depth += 1
-    found: dict[str, slice] = {}
+    groups: dict[str, slice] = {}
     for name, columns in zip(names, RowLayout(model).slices, strict=True):
         group = "_".join(name[: depth + 1])
-        found[group] = slice(found.get(group, columns).start, columns.stop)
-    return found
+        groups[group] = slice(groups.get(group, columns).start, columns.stop)
+    return groups
 
 
-class Drift:
+class DriftMeter:
     """Measures the local steps of the hosted nodes.
 
     Args:
@@ -524,23 +543,23 @@ class Drift:
 
     def __init__(self, nodes: Nodes, mix: Mix, every: int, total: int) -> None:
         self._nodes, self._mix = weakref.proxy(nodes), mix  # the nodes hold a reference to this object
-        self._every, self._total, self._groups = every, total, groups_of(nodes.template)
+        self._every, self._total, self._groups = every, total, find_parameter_groups(nodes.template)
         self._round, self._start = -1, nodes.X[:0]
         self._measured: tuple[int, dict[str, float]] = (-1, {})
         self._computing, self._worked = nodes.computing, nodes.worked
-        nodes.computing, nodes.worked = self._begin, self._note
+        nodes.computing, nodes.worked = self._begin_step, self._end_step
 
-    def now(self) -> dict[str, float]:
+    def current_values(self) -> dict[str, float]:
         """The values of the last step; empty if it was not measured."""
         step, values = self._measured
         return values if step == self._nodes.step else {}
 
-    def _begin(self, acting: Mask) -> None:
+    def _begin_step(self, acting: Mask) -> None:
         if self._round != self._mix.round:
             self._round, self._start = self._mix.round, self._nodes.X.clone()
         self._computing(acting)
 
-    def _note(self, acting: Mask) -> None:
+    def _end_step(self, acting: Mask) -> None:
         self._worked(acting)
         step = self._nodes.step + 1
         if step % self._every == 0 or step >= self._total:
@@ -550,18 +569,18 @@ class Drift:
         """The values for the updates U (n, d) of the hosted nodes. Collective."""
         world, columns = self._nodes.world, {"": slice(None)}
         if len(self._groups) > 1:
-            columns |= {f"_{name}": own for name, own in self._groups.items()}
+            columns |= {f"_{name}": span for name, span in self._groups.items()}
         mean = world.mean(U).double()
-        mine = torch.zeros(len(U), 2 * len(columns), dtype=torch.float64)
-        for u, figures in zip(U.double(), mine, strict=True):  # bits must not depend on n
-            for k, own in enumerate(columns.values()):
-                figures[2 * k], figures[2 * k + 1] = (u[own] * u[own]).sum().sqrt(), (u[own] * mean[own]).sum()
-        everyone = world.all_gather(mine, world.nodes)
-        found = {}
-        for k, (name, own) in enumerate(columns.items()):
-            lengths, products = everyone[:, 2 * k], everyone[:, 2 * k + 1]
-            together, moved = float((mean[own] * mean[own]).sum().sqrt()), lengths != 0
-            if together != 0:
-                found[f"drift_cosine{name}"] = float((products[moved] / lengths[moved]).mean()) / together
-                found[f"drift_norm{name}"] = together * world.nodes / float(lengths.sum())
-        return found
+        hosted_stats = torch.zeros(len(U), 2 * len(columns), dtype=torch.float64)
+        for u, stats in zip(U.double(), hosted_stats, strict=True):  # bits must not depend on n
+            for k, span in enumerate(columns.values()):
+                stats[2 * k], stats[2 * k + 1] = (u[span] * u[span]).sum().sqrt(), (u[span] * mean[span]).sum()
+        all_stats = world.all_gather(hosted_stats, world.nodes)
+        drift = {}
+        for k, (name, span) in enumerate(columns.items()):
+            lengths, products = all_stats[:, 2 * k], all_stats[:, 2 * k + 1]
+            mean_norm, moved = float((mean[span] * mean[span]).sum().sqrt()), lengths != 0
+            if mean_norm != 0:
+                drift[f"drift_cosine{name}"] = float((products[moved] / lengths[moved]).mean()) / mean_norm
+                drift[f"drift_norm{name}"] = mean_norm * world.nodes / float(lengths.sum())
+        return drift

@@ -23,22 +23,22 @@ from gossipsim.utils.torch_private import is_batch_norm
 
 COLLECTIVE: Collective = "ring"
 
-SAMPLES, BATCH = 10_000, 250
+MAX_NORM_SAMPLES, NORM_BATCH_SIZE = 10_000, 250
 """Maximum number of samples for the statistics, in total and per batch."""
 
 
 class FinalMerge(Callback):
-    """Calls :func:`merge` after the last step."""
+    """Calls :func:`merge_nodes` after the last step."""
 
     def __init__(self, mix: Mix, inputs: torch.Tensor, shards: Sequence[torch.Tensor]) -> None:
         self._mix, self._inputs, self._shards = mix, inputs, shards
 
     def on_step(self, run: Training) -> None:
         if run.step >= run.total:
-            merge(run.nodes, self._mix, self._inputs, self._shards)
+            merge_nodes(run.nodes, self._mix, self._inputs, self._shards)
 
 
-def merge(nodes: Nodes, mix: Mix, inputs: torch.Tensor, shards: Sequence[torch.Tensor]) -> None:
+def merge_nodes(nodes: Nodes, mix: Mix, inputs: torch.Tensor, shards: Sequence[torch.Tensor]) -> None:
     """Gives all nodes their mean, including absent ones. Collective.
 
     Args:
@@ -47,29 +47,31 @@ def merge(nodes: Nodes, mix: Mix, inputs: torch.Tensor, shards: Sequence[torch.T
     """
     mean = mix.merge(nodes.X, COLLECTIVE)
     nodes.X[:] = mean
-    norms = {name: one for name, one in nodes.template.named_modules() if is_batch_norm(one)}
+    norms = {name: module for name, module in nodes.template.named_modules() if is_batch_norm(module)}
     if not norms:
         return
     samples, model = torch.cat(list(shards)), EvaluationModel(nodes)
-    chosen = samples[torch.randperm(len(samples), generator=generator(nodes.recipe.seed, None, "merge"))[:SAMPLES]]
-    batches = chosen.to(inputs.device).tensor_split(math.ceil(len(chosen) / BATCH))
+    subset = samples[
+        torch.randperm(len(samples), generator=generator(nodes.recipe.seed, None, "merge"))[:MAX_NORM_SAMPLES]
+    ]
+    batches = subset.to(inputs.device).tensor_split(math.ceil(len(subset) / NORM_BATCH_SIZE))
     model.move_to(mean)
     model.load_mean_buffers()
     with model.drawing(0):
         if loads_batches(nodes.task):
             task = bind_task(nodes.task, model.module)
-            loaded = task.batches.split(chosen, None, nodes.recipe.batch_size)
-            update_bn([batch for batch in loaded if len(batch) > 1] or loaded, _Stepping(task, model.module))
+            loaded = task.batches.split(subset, None, nodes.recipe.batch_size)
+            update_bn([batch for batch in loaded if len(batch) > 1] or loaded, _IndexedModel(task, model.module))
             model.module.eval()
         else:
             update_bn((inputs.index_select(0, batch) for batch in batches), model.module)
-    for own in nodes.engine.buffers():
+    for buffers in nodes.engine.buffers():
         for prefix, norm in norms.items():
             for name, value in norm.named_buffers(prefix):
-                own[name].copy_(value)
+                buffers[name].copy_(value)
 
 
-class _Stepping(torch.nn.Module):
+class _IndexedModel(torch.nn.Module):
     """A model that takes the indices of a batch, for tasks that load their batches."""
 
     def __init__(self, task: DatasetTask, model: torch.nn.Module) -> None:

@@ -23,26 +23,26 @@ EXTRA_STEP_FIELDS = (
 )
 """Further fields that `log` can request, besides a task's own metrics such as test_f1."""
 
-SNAPSHOTS = "nodes"
+SNAPSHOTS_KEY = "nodes"
 """The key of `log` for the snapshots in nodes.jsonl."""
 
-MAX_NODES = 256
+MAX_SNAPSHOT_NODES = 256
 """With more nodes than this, snapshots are written only on request."""
 
 MAX_SNAPSHOTS = 100
 """Maximum number of evenly spaced snapshots, and of further ones at evaluations."""
 
 
-def log_frequencies(log_every: int, log: dict[str, int]) -> dict[str, int]:
+def resolve_log_frequencies(log_every: int, log: dict[str, int]) -> dict[str, int]:
     """The steps between records, for each field.
 
     Raises:
         ValueError: A field is unknown, or its number of steps is below 1.
 
-    >>> log_frequencies(10, {"distance": 1})
+    >>> resolve_log_frequencies(10, {"distance": 1})
     {'batch_loss': 10, 'consensus': 10, 'suboptimality': 10, 'distance': 1}
     """
-    known = (*STEP_FIELDS, *EXTRA_STEP_FIELDS, SNAPSHOTS)
+    known = (*STEP_FIELDS, *EXTRA_STEP_FIELDS, SNAPSHOTS_KEY)
     for name, every in log.items():
         if name not in known and not name.startswith(("val_", "test_")):
             raise ValueError(f"log: unknown field {name!r}; known are {', '.join(known)}, and val_... and test_...")
@@ -51,15 +51,15 @@ def log_frequencies(log_every: int, log: dict[str, int]) -> dict[str, int]:
     return dict.fromkeys(STEP_FIELDS, log_every) | log
 
 
-def extra_fields(names: Iterable[str]) -> list[str]:
+def select_extra_fields(names: Iterable[str]) -> list[str]:
     """The names that are not in STEP_FIELDS, in the order of a record.
 
-    >>> extra_fields(["test_f1", "batch_loss", "val_loss", "train_loss"])
+    >>> select_extra_fields(["test_f1", "batch_loss", "val_loss", "train_loss"])
     ['train_loss', 'val_loss', 'test_f1']
     """
-    others = [name for name in names if name not in STEP_FIELDS]
-    return [name for name in EXTRA_STEP_FIELDS if name in others] + [
-        name for name in others if name not in EXTRA_STEP_FIELDS
+    extra = [name for name in names if name not in STEP_FIELDS]
+    return [name for name in EXTRA_STEP_FIELDS if name in extra] + [
+        name for name in extra if name not in EXTRA_STEP_FIELDS
     ]
 
 
@@ -99,7 +99,7 @@ class Snapshots:
         """
         if requested is not None:
             return cls(requested, 0)
-        if not 1 < nodes <= MAX_NODES:
+        if not 1 < nodes <= MAX_SNAPSHOT_NODES:
             return cls(0, 0)
         spacing = _next_power_of_two if doubling else int
         evaluations = 0 if evaluation is None else evaluation * spacing(-(-total // (evaluation * MAX_SNAPSHOTS)))
@@ -115,20 +115,24 @@ class Snapshots:
     def is_subset_of(self, others: Snapshots) -> bool:
         """Whether all these steps are also among the others."""
         pairs = ((self.every, others.every), (self.evaluations, others.evaluations))
-        return all(own == other or (other and own % other == 0) for own, other in pairs)
+        return all(
+            period == other_period or (other_period and period % other_period == 0) for period, other_period in pairs
+        )
 
 
-def _next_power_of_two(least: int) -> int:
-    return 1 << max(0, least - 1).bit_length()
+def _next_power_of_two(minimum: int) -> int:
+    return 1 << max(0, minimum - 1).bit_length()
 
 
-def snapshot(
-    step: int, round_: int, distances: Sequence[float], own: Mapping[str, Sequence[float | None]]
+def make_snapshot(
+    step: int, round_: int, distances: Sequence[float], local_metrics: Mapping[str, Sequence[float | None]]
 ) -> dict[str, Any]:
     """A record of nodes.jsonl, with six digits per number: more than a color or a curve can show."""
-    values: dict[str, Sequence[float | None]] = {"distance": distances, **own}
-    return {"step": step, "round": round_} | {name: [_six_digits(v) for v in each] for name, each in values.items()}
+    values: dict[str, Sequence[float | None]] = {"distance": distances, **local_metrics}
+    return {"step": step, "round": round_} | {
+        name: [_round_to_six_digits(v) for v in by_node] for name, by_node in values.items()
+    }
 
 
-def _six_digits(value: float | None) -> float | None:
+def _round_to_six_digits(value: float | None) -> float | None:
     return None if value is None else float(f"{value:.6g}")

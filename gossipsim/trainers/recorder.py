@@ -18,7 +18,7 @@ from typing import Any
 
 from gossipsim.results import COUNTERS, RECORDS, Changed, Modes, Vanished, mode_of, read_jsonl, writing
 
-FILES = tuple(Path(file).stem for file in RECORDS)
+RECORD_NAMES = tuple(Path(file).stem for file in RECORDS)
 
 _encode = json.JSONEncoder(allow_nan=False).encode
 
@@ -37,7 +37,7 @@ class Recorder:
 
     def __init__(self, directory: Path | None, patience: float = FLUSH_SECONDS) -> None:
         self._directory, self._patience = directory, patience
-        self._files: dict[str, _Lines] = {}
+        self._files: dict[str, _LineFile] = {}
         self._flush_at = 0.0
         self._history: list[dict[str, Any]] = []
 
@@ -49,11 +49,11 @@ class Recorder:
         """
         if self._directory is None:
             return
-        clean = {key: _finite(value) for key, value in record.items()}
+        clean = {key: _non_finite_to_none(value) for key, value in record.items()}
         if name == "history":
             self._history.append(clean)
         if name not in self._files:
-            self._files[name] = _Lines(self._directory / f"{name}.jsonl")
+            self._files[name] = _LineFile(self._directory / f"{name}.jsonl")
         self._files[name].append(_encode(clean) + "\n")
         now = time.monotonic()
         if now >= self._flush_at:
@@ -75,7 +75,7 @@ class Recorder:
         Raises:
             CannotWrite: if a file cannot be written, or has been removed.
         """
-        return {name: file.sealed() for name, file in self._files.items()}
+        return {name: file.seal() for name, file in self._files.items()}
 
     def verify(self) -> None:
         """Writes all buffered records, and checks that the files have not been changed.
@@ -97,22 +97,22 @@ class Recorder:
             with (self._directory / f"{name}.jsonl").open("rb") as file:
                 if hashlib.sha256(file.read(seal["bytes"])).hexdigest() != seal["sha256"]:
                     raise ValueError(f"{name}.jsonl has been changed")
-        self._keep({name: seal["bytes"] for name, seal in state.items()})
+        self._truncate_files({name: seal["bytes"] for name, seal in state.items()})
 
     def clear(self) -> None:
         """Removes all records."""
-        self._keep({})
+        self._truncate_files({})
 
-    def _keep(self, lengths: Mapping[str, int]) -> None:
+    def _truncate_files(self, lengths: Mapping[str, int]) -> None:
         """Truncates files to these lengths and removes the others."""
         assert self._directory is not None, "only rank 0 has files"
         self.close()
         self._files, self._history = {}, []
-        for name in FILES:
+        for name in RECORD_NAMES:
             path = self._directory / f"{name}.jsonl"
             if name in lengths:
                 os.truncate(path, lengths[name])
-                self._files[name] = _Lines(path, old=True)
+                self._files[name] = _LineFile(path, keep_content=True)
                 if name == "history":
                     self._history = read_jsonl(path)
             else:
@@ -133,30 +133,30 @@ class Recorder:
         return best
 
 
-class _Lines:
+class _LineFile:
     """A file to append lines to, with a running SHA-256 of its content.
 
     Args:
-        old: Whether to keep the existing content.
+        keep_content: Whether to keep the existing content.
     """
 
-    def __init__(self, path: Path, *, old: bool = False) -> None:
+    def __init__(self, path: Path, *, keep_content: bool = False) -> None:
         self._path = path
         with writing(path):
-            self._digest = hashlib.sha256(path.read_bytes() if old else b"")
+            self._digest = hashlib.sha256(path.read_bytes() if keep_content else b"")
             self._file = path.open("ab", buffering=0)
-            if not old:
+            if not keep_content:
                 self._file.truncate(0)
             self._length = os.fstat(self._file.fileno()).st_size
-        self._waiting: list[bytes] = []
+        self._pending: list[bytes] = []
 
     def append(self, line: str) -> None:
-        self._waiting.append(line.encode())
+        self._pending.append(line.encode())
 
     def flush(self) -> None:
         """Writes all buffered lines, or none of them."""
-        data = b"".join(self._waiting)
-        self._waiting.clear()
+        data = b"".join(self._pending)
+        self._pending.clear()
         if not data:
             return
         with writing(self._path):
@@ -171,7 +171,7 @@ class _Lines:
         self._digest.update(data)
         self._length += len(data)
 
-    def sealed(self, *, durable: bool = True) -> dict[str, Any]:
+    def seal(self, *, durable: bool = True) -> dict[str, Any]:
         self.flush()
         if durable:
             with writing(self._path):
@@ -181,9 +181,9 @@ class _Lines:
         return {"bytes": self._length, "sha256": self._digest.hexdigest()}
 
     def verify(self) -> None:
-        sealed = self.sealed(durable=False)
+        seal = self.seal(durable=False)
         with writing(self._path), self._path.open("rb") as file:
-            if hashlib.file_digest(file, "sha256").hexdigest() != sealed["sha256"]:
+            if hashlib.file_digest(file, "sha256").hexdigest() != seal["sha256"]:
                 raise Changed(self._path)
 
     def close(self) -> None:
@@ -191,7 +191,7 @@ class _Lines:
             self.flush()
 
 
-def _finite(value: Any) -> Any:
+def _non_finite_to_none(value: object) -> object:
     if isinstance(value, float):
         return value if math.isfinite(value) else None
-    return [_finite(each) for each in value] if isinstance(value, list) else value
+    return [_non_finite_to_none(element) for element in value] if isinstance(value, list) else value

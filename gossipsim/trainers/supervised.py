@@ -32,15 +32,21 @@ from gossipsim.spec import checked
 from gossipsim.spec.ranges import Momentum, PositiveInt, Probability
 from gossipsim.strategies import Strategy
 from gossipsim.tasks.task import Optimum, Task
-from gossipsim.trainers.buffers import stored_buffers
-from gossipsim.trainers.callbacks import Callback, MovingAverage, Schedulers, Training, UserCallback
+from gossipsim.trainers.buffers import gather_buffer_arrays
+from gossipsim.trainers.callbacks import Callback, MovingAverage, SchedulerStepper, Training, UserCallback
 from gossipsim.trainers.checkpointing import Checkpointing
 from gossipsim.trainers.checkpoints import Folder, Frequency
-from gossipsim.trainers.early_stopping import BEST, Targets, Watch
-from gossipsim.trainers.evaluation import Evaluator, OwnMetrics, State, consensus
+from gossipsim.trainers.early_stopping import BEST_PREFIX, MetricWatcher, TargetStopper
+from gossipsim.trainers.evaluation import ConsensusState, Evaluator, LocalMetrics, compute_consensus
 from gossipsim.trainers.merging import FinalMerge
 from gossipsim.trainers.metrics import Tensors
-from gossipsim.trainers.record_schedule import SNAPSHOTS, Snapshots, extra_fields, log_frequencies, snapshot
+from gossipsim.trainers.record_schedule import (
+    SNAPSHOTS_KEY,
+    Snapshots,
+    make_snapshot,
+    resolve_log_frequencies,
+    select_extra_fields,
+)
 from gossipsim.trainers.recorder import FLUSH_SECONDS, Recorder
 from gossipsim.utils.trees import Tree, is_tree
 from gossipsim.world import Transport, World, check_device, chosen_device, give_back_memory, now
@@ -56,7 +62,7 @@ OptimizerState = Literal["local", "mixed"]
 MANY_RANKS = 32
 """With at least this many ranks, each returns the memory freed after start-up: 1 to 3 MB in 1 ms."""
 
-LARGE = 64 << 20
+LARGE_ROWS_BYTES = 64 << 20
 """Rows of at least this many bytes fragment the heap, so the memory is returned when the run ends."""
 
 SECOND_MOMENTS = frozenset({"exp_avg_sq", "max_exp_avg_sq", "exp_inf", "square_avg", "acc_delta", "sum", "variance"})
@@ -171,8 +177,8 @@ class SupervisedTrainer:
         self.label_smoothing, self.eval_samples, self.ema, self.initial = label_smoothing, eval_samples, ema, initial
         self.merge, self.privacy = merge, None if privacy is None else Privacy.of(privacy)
         self.requested, self.until = tuple(log or {}), until
-        self.frequencies = log_frequencies(log_every, log or {})
-        self.snapshots_every = self.frequencies.pop(SNAPSHOTS, None)
+        self.frequencies = resolve_log_frequencies(log_every, log or {})
+        self.snapshots_every = self.frequencies.pop(SNAPSHOTS_KEY, None)
 
     def fit(self, parts: RunParts, transport: Transport, directory: Path, emit: Emit) -> str:
         """Trains this process's share of the nodes to the end; rank 0 writes the run's files.
@@ -192,9 +198,9 @@ class SupervisedTrainer:
             if status != "interrupted":
                 with run.nodes.at_averages():
                     run.write_result(directory, status)
-            large = run.nodes.X.nbytes >= LARGE
+            is_large = run.nodes.X.nbytes >= LARGE_ROWS_BYTES
             del run
-            if large:
+            if is_large:
                 give_back_memory()
         finally:
             recorder.close()
@@ -287,8 +293,8 @@ class _Run:
         self._log_periods = frozenset(trainer.frequencies.values())
         self._evaluation_period = trainer.evaluation_length(self.epoch_length) or 0  # 0: never on the way
         metric, modes = parts.watched, self.evaluator.modes
-        self._targets = Targets(trainer.until, modes)
-        self._watch = Watch(metric, modes, trainer.patience, keeps_model=trainer.keep_best) if metric else None
+        self._targets = TargetStopper(trainer.until, modes)
+        self._watch = MetricWatcher(metric, modes, trainer.patience, keeps_model=trainer.keep_best) if metric else None
         self._callbacks = self._list_callbacks(train[0])
         self._recorded_engine = self.nodes.engine_choice
         self.recorded, self.diverged, self.start_loss = 0, False, math.inf
@@ -299,7 +305,7 @@ class _Run:
         trainer, parts = self.trainer, self.parts
         callbacks = [
             None if trainer.ema is None else MovingAverage(trainer.ema),
-            Schedulers(self.epoch_length if parts.schedule_every == "epoch" else 1),
+            SchedulerStepper(self.epoch_length if parts.schedule_every == "epoch" else 1),
             *trainer.callbacks,
             FinalMerge(self.mix, inputs, parts.shards) if trainer.merge else None,
             self._watch,
@@ -320,7 +326,9 @@ class _Run:
             if not checkpoints.resume(self):
                 self._record_start()
             nodes.between_steps = self._between_steps  # a round can have several local steps
-            nodes.keeps_loss = lambda step: bool(self.trainer.callbacks) or self._logs(step) or self._evaluates(step)
+            nodes.keeps_loss = lambda step: (
+                bool(self.trainer.callbacks) or self._is_log_step(step) or self._is_eval_step(step)
+            )
             if nodes.world.size >= MANY_RANKS:
                 give_back_memory()
             while nodes.step < self.total:
@@ -355,7 +363,7 @@ class _Run:
     def _record_start(self) -> None:
         for callback in self._callbacks:
             callback.on_start(self._training)
-        state = State(self.evaluator)
+        state = ConsensusState(self.evaluator)
         self._log(self._due_fields(0) | {"batch_loss": False}, state)
         self._evaluate(state)
 
@@ -367,12 +375,12 @@ class _Run:
         self.recorded = step
         for callback in self._callbacks:
             callback.on_step(self._training)
-        logs, evaluates, has_snapshot = self._logs(step), self._evaluates(step), self.snapshots.due(step)
+        logs, evaluates, has_snapshot = self._is_log_step(step), self._is_eval_step(step), self.snapshots.due(step)
         if not (logs or evaluates or has_snapshot):
             return
         self.evaluator.use_subsets(step < self.total)
         with self.nodes.at_averages():
-            state = State(self.evaluator)
+            state = ConsensusState(self.evaluator)
             if logs:
                 self.mix.conservation.check()
                 self._log(self._due_fields(step), state)
@@ -381,11 +389,11 @@ class _Run:
             elif has_snapshot:
                 self._write_snapshot(state, {})
 
-    def _logs(self, step: int) -> bool:
+    def _is_log_step(self, step: int) -> bool:
         """Whether a step has a record in steps.jsonl."""
         return step >= self.total or any(step % period == 0 for period in self._log_periods)
 
-    def _evaluates(self, step: int) -> bool:
+    def _is_eval_step(self, step: int) -> bool:
         """Whether a step has a record in history.jsonl."""
         return step >= self.total or (self._evaluation_period > 0 and step % self._evaluation_period == 0)
 
@@ -393,7 +401,7 @@ class _Run:
         """Whether each field is part of a step's record in steps.jsonl."""
         return {name: step >= self.total or step % period == 0 for name, period in self.trainer.frequencies.items()}
 
-    def _log(self, due: Mapping[str, bool], state: State) -> None:
+    def _log(self, due: Mapping[str, bool], state: ConsensusState) -> None:
         """Appends a record to steps.jsonl. Ends the run if the record shows that it has diverged."""
         if not self._write_step(due, state):
             self._report_divergence(state)
@@ -402,22 +410,22 @@ class _Run:
                     self._evaluate(state, last=True)
                 raise _Diverged
 
-    def _write_step(self, due: Mapping[str, bool], state: State) -> bool:
+    def _write_step(self, due: Mapping[str, bool], state: ConsensusState) -> bool:
         """Appends the due fields to steps.jsonl. Returns False if a node or a value is not finite."""
         loss, non_finite = self.evaluator.batch_loss()
         values: dict[str, float | None] = {"batch_loss": loss} if due["batch_loss"] else {}
         if due["consensus"]:
-            values["consensus"] = consensus(state.distances)
+            values["consensus"] = compute_consensus(state.distances)
         if self.evaluator.knows_optimum and (due["suboptimality"] or due["distance"]):
             gaps = self.evaluator.optimality(state.mean)
             values |= {name: gaps[name] for name in ("suboptimality", "distance") if due[name]}
-        if extra := [name for name in extra_fields(due) if due[name]]:
+        if extra := [name for name in select_extra_fields(due) if due[name]]:
             values |= self.evaluator.selected_metrics(extra, state.mean)
         self.recorder.write("steps", {"step": self.nodes.step} | values)
         self.emit({"step": self.nodes.step, "total": self.total, "loss": loss if self.nodes.step else None})
         return not non_finite and all(math.isfinite(value) for value in (loss, *values.values()) if value is not None)
 
-    def _evaluate(self, state: State, *, last: bool = False) -> None:
+    def _evaluate(self, state: ConsensusState, *, last: bool = False) -> None:
         """Appends a record to history.jsonl and timing.jsonl, and a due snapshot to nodes.jsonl.
 
         Args:
@@ -427,15 +435,15 @@ class _Run:
             _Diverged: The run has diverged and is to stop.
         """
         started, step = now(self.nodes.world.device), self.nodes.step
-        logged = self._logs(step)
+        logged = self._is_log_step(step)
         if step:
             self.train_seconds += started - self.evaluated_at
-        own = self.evaluator.own_metrics()
-        record = self._history_record(state, own)
-        if self.trainer.eval_samples is not None and not last and self._targets.reached(record):
+        local_metrics = self.evaluator.own_metrics()
+        record = self._make_history_record(state, local_metrics)
+        if self.trainer.eval_samples is not None and not last and self._targets.are_reached(record):
             self.evaluator.use_subsets(False)  # all samples decide whether the run ends
-            own = self.evaluator.own_metrics()
-            record = self._history_record(state, own)
+            local_metrics = self.evaluator.own_metrics()
+            record = self._make_history_record(state, local_metrics)
         self.recorder.write("history", record)
         if step == 0:
             self.start_loss = record["train_loss"]
@@ -445,7 +453,7 @@ class _Run:
             callback.on_evaluation(self._training, record)
         reached = step >= self.total
         if self.snapshots and (last or stops or reached or self.snapshots.due(step)):
-            self._write_snapshot(state, own)
+            self._write_snapshot(state, local_metrics)
         self.emit({"step": step, "total": self.total, "metrics": record})
         self.evaluated_at = now(self.nodes.world.device)
         self.eval_seconds += self.evaluated_at - started
@@ -461,37 +469,39 @@ class _Run:
         if stops:
             raise _Diverged
 
-    def _history_record(self, state: State, own: OwnMetrics) -> dict[str, Any]:
+    def _make_history_record(self, state: ConsensusState, local_metrics: LocalMetrics) -> dict[str, Any]:
         epoch = self.nodes.step / self.epoch_length
         record: dict[str, Any] = {
             "epoch": int(epoch) if epoch.is_integer() else epoch,
             "step": self.nodes.step,
             "round": self.mix.round,
         }
-        record |= self.evaluator.all_metrics(state.mean, state.distances, own)
+        record |= self.evaluator.all_metrics(state.mean, state.distances, local_metrics)
         for callback in self._callbacks:
             metrics = callback.metrics(self._training)
-            if taken := sorted(metrics.keys() & {*record, *COUNTERS}):
-                raise ValueError(f"a callback returns {', '.join(taken)}, which is already recorded; use another name")
+            if duplicates := sorted(metrics.keys() & {*record, *COUNTERS}):
+                raise ValueError(
+                    f"a callback returns {', '.join(duplicates)}, which is already recorded; use another name"
+                )
             record |= metrics
         if self.trainer.privacy is not None:
             record["epsilon"] = self.nodes.epsilon()
         record |= {"bytes_sent": self.mix.traffic.bytes_sent, "messages": self.mix.traffic.messages}
         if self.mix.clock is not None:
             record["sim_time"] = self.mix.clock.now
-        return record | self.evaluator.counts()
+        return record | self.evaluator.count_oracle_calls()
 
-    def _write_snapshot(self, state: State, own: OwnMetrics) -> None:
+    def _write_snapshot(self, state: ConsensusState, local_metrics: LocalMetrics) -> None:
         """Appends a record to nodes.jsonl."""
         distances = state.all_distances  # collective, so before the check of the rank
         if self.nodes.world.rank == 0:
-            by_node = self.evaluator.by_node(own)
-            self.recorder.write("nodes", snapshot(self.nodes.step, self.mix.round, distances.tolist(), by_node))
+            by_node = self.evaluator.expand_to_all_nodes(local_metrics)
+            self.recorder.write("nodes", make_snapshot(self.nodes.step, self.mix.round, distances.tolist(), by_node))
 
-    def _report_divergence(self, state: State) -> None:
+    def _report_divergence(self, state: ConsensusState) -> None:
         """Reports the first sign of divergence, once."""
         if self.origin is None:
-            self.origin, message = origin_of_divergence(self.evaluator, state, self.nodes.step)
+            self.origin, message = find_divergence_origin(self.evaluator, state, self.nodes.step)
             if self.nodes.world.rank == 0:
                 self.emit({"note": message})
 
@@ -547,7 +557,7 @@ class _Run:
             CannotWrite: Names the file.
         """
         nodes, evaluator = self.nodes, self.evaluator
-        rows, buffers = nodes.world.gather(nodes.X), stored_buffers(nodes)
+        rows, buffers = nodes.world.gather(nodes.X), gather_buffer_arrays(nodes)
         buffers |= {name: values.numpy() for name, values in evaluator.changed_attributes().items()}
         if nodes.world.rank != 0:
             return
@@ -560,7 +570,7 @@ class _Run:
             digest.update(np.ascontiguousarray(row, dtype=row.dtype.newbyteorder("<")).data)
         arrays: dict[str, Any] = {"params": values, **buffers}
         if self._watch is not None:
-            arrays |= {f"{BEST}{name}": value[None].cpu().numpy() for name, value in self._watch.model.items()}
+            arrays |= {f"{BEST_PREFIX}{name}": value[None].cpu().numpy() for name, value in self._watch.model.items()}
         with replacing(directory / "parameters.npz", durable=False) as file:
             np.savez(file, **arrays)
         summary = {
@@ -582,9 +592,9 @@ class _Run:
         model_takes = {"input_shape": nodes.task.input_shape, "num_classes": nodes.task.num_classes}
         if is_tree(model_takes):
             summary["model_takes"] = model_takes
-        about = self.parts.describe()
-        about["warnings"] = [*about["warnings"], *evaluator.warnings]
-        write_json(directory / "summary.json", summary | about, durable=False)
+        description = self.parts.describe()
+        description["warnings"] = [*description["warnings"], *evaluator.warnings]
+        write_json(directory / "summary.json", summary | description, durable=False)
 
 
 def connect(
@@ -633,21 +643,22 @@ def mix_optimizer_state(nodes: Nodes, mix: Mix) -> None:
     Non-Convex Optimization", ICML 2019; Gao and Huang, arXiv 2010.11166.
     """
     members = list(nodes)
-    names = sorted({name for node in members for p in node.parameters for name in _state_like(node, p)})
+    names = sorted({name for node in members for p in node.parameters for name in _get_shaped_state(node, p)})
     for name in names:
         rows = [
-            [_state_like(node, p)[name] for p in node.parameters if name in _state_like(node, p)] for node in members
+            [_get_shaped_state(node, p)[name] for p in node.parameters if name in _get_shaped_state(node, p)]
+            for node in members
         ]
-        own = torch.stack([torch.cat([entry.reshape(-1) for entry in row]) for row in rows])
-        mixed = mix(own)
+        S = torch.stack([torch.cat([entry.reshape(-1) for entry in row]) for row in rows])
+        mixed = mix(S)
         if name in SECOND_MOMENTS:
-            mixed = torch.where((mixed < 0) & (own >= 0), own, mixed)
+            mixed = torch.where((mixed < 0) & (S >= 0), S, mixed)
         for row, values in zip(rows, mixed, strict=True):
             for entry, piece in zip(row, values.split([entry.numel() for entry in row]), strict=True):
                 entry.copy_(piece.view(entry.shape))
 
 
-def _state_like(node: Node, p: torch.Tensor) -> dict[str, torch.Tensor]:
+def _get_shaped_state(node: Node, p: torch.Tensor) -> dict[str, torch.Tensor]:
     """The optimizer state of a parameter that has its shape and type."""
     return {
         name: value
@@ -658,14 +669,14 @@ def _state_like(node: Node, p: torch.Tensor) -> dict[str, torch.Tensor]:
 
 # Divergence
 
-MAX_LOSS = 1e6
+MAX_LOSS_RATIO = 1e6
 """Largest loss of a run that has not diverged, in multiples of the initial loss (at least 1)."""
 
-MAX_DISTANCE = 1e6
+MAX_DISTANCE_RATIO = 1e6
 """Largest distance of the nodes from their mean, in multiples of its norm (at least 1)."""
 
 
-def has_diverged(train_loss: float, batch_loss: float, state: State, start_loss: float) -> bool:
+def has_diverged(train_loss: float, batch_loss: float, state: ConsensusState, start_loss: float) -> bool:
     """Whether a value is not finite, a loss has exploded, or the nodes have drifted apart. Collective.
 
     Parameters can grow long before they overflow, and the nodes' mean can converge while the nodes themselves diverge,
@@ -677,16 +688,18 @@ def has_diverged(train_loss: float, batch_loss: float, state: State, start_loss:
         start_loss: Loss of the initial mean model.
     """
     loss = max(train_loss, batch_loss)
-    distance, norm = math.sqrt(consensus(state.distances)), float(torch.linalg.vector_norm(state.mean.double()))
+    distance, norm = math.sqrt(compute_consensus(state.distances)), float(torch.linalg.vector_norm(state.mean.double()))
     finite = math.isfinite(train_loss) and math.isfinite(distance)
-    return not (finite and loss <= MAX_LOSS * max(1.0, start_loss) and distance <= MAX_DISTANCE * max(1.0, norm))
+    return not (
+        finite and loss <= MAX_LOSS_RATIO * max(1.0, start_loss) and distance <= MAX_DISTANCE_RATIO * max(1.0, norm)
+    )
 
 
-def origin_of_divergence(evaluator: Evaluator, state: State, step: int) -> tuple[dict[str, int | None], str]:
+def find_divergence_origin(evaluator: Evaluator, state: ConsensusState, step: int) -> tuple[dict[str, int | None], str]:
     """The first non-finite "node" (None if it was no single node) and its "step", and a message. Collective."""
-    first = evaluator.first_non_finite()
+    first = evaluator.find_first_non_finite()
     if first is not None:
         return {"node": first.node, "step": first.step}, f"node {first.node} is not finite from step {first.step} on"
-    distance = math.sqrt(consensus(state.distances))
-    apart = f"; nodes are {distance:.1g} from their mean" if distance > 1 else ""
-    return {"node": None, "step": step}, f"losses have exploded by step {step}{apart}"
+    distance = math.sqrt(compute_consensus(state.distances))
+    distance_note = f"; nodes are {distance:.1g} from their mean" if distance > 1 else ""
+    return {"node": None, "step": step}, f"losses have exploded by step {step}{distance_note}"
