@@ -83,7 +83,7 @@ MODELS = {
         ({"test": (X, Y), "metrics": {"top": lambda output, _: output.max() * setting()}}, "first metrics"),
     ],
 )
-def test_hidden_change_trains_again_and_says_why(arguments, reason, capsys):
+def test_hidden_change_retrains_and_reports_the_reason(arguments, reason, capsys):
     first = train(nodes=2, **arguments)
     Path("setting").write_text("2")
     assert train(nodes=2, **arguments).last != first.last

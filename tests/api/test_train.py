@@ -124,7 +124,7 @@ def test_parts_of_gossipsim_are_written_as_class_and_params(part: Any) -> None:
     assert identify(rebuilt) == identify(part)
 
 
-def test_a_table_with_names_of_classes() -> None:
+def test_table_may_have_class_names_as_targets() -> None:
     table = pd.DataFrame(INPUTS.numpy(), columns=list("abcd")).assign(kind=np.array(["x", "y", "z"])[LABELS])
     results = train(train=table, test=table, target="kind", steps=60, lr=0.5)
     assert results.best().last["test_accuracy"] > 0.9
@@ -139,7 +139,7 @@ def test_metrics_are_functions_or_objects() -> None:
     assert 0 <= found["test_f1"] <= 1
 
 
-def test_the_results_are_those_of_class_paths(tmp_path: Path) -> None:
+def test_objects_and_class_paths_give_the_same_results(tmp_path: Path) -> None:
     """The same experiment, once from objects and once as a configuration."""
     model, strategy = gs.models.LogisticRegression, gs.strategies.GradientTracking()
     ours = train(train=gs.tasks.DigitsSupervisedTask(train_size=40), model=model, strategy=strategy)
@@ -147,7 +147,7 @@ def test_the_results_are_those_of_class_paths(tmp_path: Path) -> None:
     assert ours.runs[0].history == theirs.runs[0].history
 
 
-def test_sweeps_cross_and_have_names() -> None:
+def test_sweeps_are_crossed_and_named() -> None:
     results = train(
         strategy=gs.sweep(Slower(gamma=0.5), plain=gs.strategies.LocalThenGossip()),
         lr=gs.sweep(0.1, 0.2),
@@ -159,7 +159,7 @@ def test_sweeps_cross_and_have_names() -> None:
     }
 
 
-def test_the_same_call_takes_the_results_and_an_edit_trains(capsys: pytest.CaptureFixture[str]) -> None:
+def test_same_call_reuses_results_and_an_edit_retrains(capsys: pytest.CaptureFixture[str]) -> None:
     def loss(factor: float) -> Callable[..., Any]:
         return lambda output, target: factor * nn.functional.cross_entropy(output, target)
 
@@ -170,7 +170,7 @@ def test_the_same_call_takes_the_results_and_an_edit_trains(capsys: pytest.Captu
     assert train(loss=loss(1.0), new=True).directory != first.directory
 
 
-def test_what_cannot_be_identified_trains_each_time() -> None:
+def test_unidentifiable_object_trains_each_time() -> None:
     def loss(output: torch.Tensor, target: torch.Tensor, lock: Any = threading.Lock()) -> torch.Tensor:  # noqa: B008
         return nn.functional.cross_entropy(output, target)
 
@@ -197,12 +197,12 @@ def test_what_cannot_be_identified_trains_each_time() -> None:
         ),
     ],
 )
-def test_what_is_wrong_is_said_of_the_argument(changes: dict[str, Any], message: str) -> None:
+def test_errors_name_the_invalid_argument(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         train(**changes)
 
 
-def test_results_as_a_table_a_frame_and_a_figure() -> None:
+def test_results_convert_to_table_frame_and_figure() -> None:
     import matplotlib as mpl
 
     mpl.use("agg")
@@ -233,9 +233,7 @@ def test_results_as_a_table_a_frame_and_a_figure() -> None:
         ({"model": lambda: nn.Linear(4, 3), "optimizer": functools.partial(torch.optim.SGD, lr=0.1)}, None),
     ],
 )
-def test_what_is_probably_a_mistake(
-    changes: dict[str, Any], warning: str | None, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_likely_mistakes_warn(changes: dict[str, Any], warning: str | None, capsys: pytest.CaptureFixture[str]) -> None:
     train(**changes)
     printed = "".join(capsys.readouterr())
     assert ("warning: " in printed) == (warning is not None)
@@ -243,7 +241,7 @@ def test_what_is_probably_a_mistake(
 
 
 @pytest.mark.slow
-def test_laws_take_objects() -> None:
+def test_laws_accept_python_objects() -> None:
     task, model = gs.tasks.DigitsSupervisedTask(train_size=40), lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
     config = {
         "name": "laws",

@@ -81,7 +81,7 @@ def _planned(config: dict[str, Any]) -> Any:
     ],
     ids=lambda value: None if isinstance(value, int) else "",
 )
-def test_rounds_and_bytes_are_those_of_the_run(config: dict[str, Any], rounds: int | None, tmp_path: Path) -> None:
+def test_predicted_rounds_and_bytes_match_the_run(config: dict[str, Any], rounds: int | None, tmp_path: Path) -> None:
     planned = _planned(config)
     (run,) = gossipsim.run(config, workflow=tmp_path).runs
     assert (planned.rounds, planned.bytes_sent) == (run.last["round"], run.last["bytes_sent"])
@@ -94,39 +94,39 @@ def _warnings(config: dict[str, Any]) -> list[str]:
 
 
 @pytest.mark.parametrize("strategy", ["DiLoCo", "FedAvg", "SCAFFOLD", "LocalThenGossip"])
-def test_a_run_without_an_exchange_is_warned_of_with_the_remedy(strategy: str) -> None:
+def test_run_without_an_exchange_warns_with_a_remedy(strategy: str) -> None:
     (said,) = _warnings(_config(40, strategy, local_steps=50))
     assert "exchanges after every 50 local steps, and the run has 40: nodes never average" in said
     assert "set local_steps to 40 or less, or take 50 steps or more" in said
     assert _warnings(_config(40, strategy, local_steps=40)) == []
 
 
-def test_last_steps_without_an_exchange_are_noted() -> None:
+def test_last_steps_without_an_exchange_warn() -> None:
     (said,) = _warnings(_config(40, "FedAvg", local_steps=13))
     assert "the last 1 of 40 steps end in no exchange" in said
     assert "39 or 52 steps end with one" in said
 
 
-def test_rounds_that_grow_are_counted_one_by_one() -> None:
+def test_growing_rounds_are_counted() -> None:
     (said,) = _warnings(_config(12, local_steps=GROWING))
     assert said == "strategy: the last 2 of 12 steps end in no exchange; 10 steps end with one"
     assert _warnings(_config(10, local_steps=GROWING)) == []
 
 
-def test_a_coin_that_never_falls_is_told_with_the_seed() -> None:
+def test_missing_random_exchange_warns_with_the_seed() -> None:
     (said,) = _warnings(_config(3, "Scaffnew", probability=0.01))
     assert "no exchange in the 3 steps of the run with seed 0" in said
     assert _warnings(_config(60, "Scaffnew", probability=0.2)) == []
 
 
-def test_one_node_has_nobody_to_meet() -> None:
+def test_one_node_gets_no_exchange_warning() -> None:
     config = _config(40, "DiLoCo")
     config["network"] = {"nodes": 1}
     assert _warnings(config) == []
 
 
 @pytest.mark.parametrize(("steps", "every", "said"), [(20_000, 1, 1), (20_000, 1000, 0), (20, 1, 0)])
-def test_evaluations_that_take_longer_than_the_training_are_told(steps: int, every: int, said: int) -> None:
+def test_evaluations_slower_than_training_warn(steps: int, every: int, said: int) -> None:
     trainer = {"steps": steps, "batch_size": 1, "eval_every": every}
     told = _warnings(helpers.config(helpers.DIGITS, "gossipsim.models.LogisticRegression", trainer=trainer))
     remedy = "an eval_every of 1000 makes 20"

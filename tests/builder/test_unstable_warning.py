@@ -35,7 +35,9 @@ def _run(folder: Path, topology: str, weights: str, strategy: str = "D2", sgd: d
         ("hypercube", "MetropolisHastings", "EXTRA", True),
     ],
 )
-def test_stability(topology: str, weights: str, strategy: str, stable: bool, tmp_path: Path) -> None:
+def test_unstable_weights_warning_matches_the_outcome(
+    topology: str, weights: str, strategy: str, stable: bool, tmp_path: Path
+) -> None:
     run = _run(tmp_path, topology, weights, strategy)
     warned = [text for text in run.summary["warnings"] if "diverges with small steps" in text]
     assert len(warned) == (0 if stable else 1)
@@ -57,9 +59,7 @@ def test_stability(topology: str, weights: str, strategy: str, stable: bool, tmp
         (2.1, 0.0, "AllReduce", True),
     ],
 )
-def test_a_step_size_that_is_known_to_be_too_large(
-    lr: float, momentum: float, strategy: str, warned: bool, tmp_path: Path
-) -> None:
+def test_unstable_step_size_warns(lr: float, momentum: float, strategy: str, warned: bool, tmp_path: Path) -> None:
     run = _run(tmp_path, "ring", "MetropolisHastings", strategy, {"lr": lr, "momentum": momentum})
     said = [text for text in run.summary["warnings"] if "largest stable step" in text]
     assert len(said) == warned

@@ -37,18 +37,20 @@ def _warned(config: dict[str, Any], folder: Path) -> bool:
         ("MLP, stochastic Frank-Wolfe", "GossipThenLocal", DIRICHLET, True),
     ],
 )
-def test_where_it_is_said(learner: str, strategy: str, partition: Any, expected: bool, tmp_path: Path) -> None:
+def test_tracking_warning_depends_on_optimizer_strategy_and_partition(
+    learner: str, strategy: str, partition: Any, expected: bool, tmp_path: Path
+) -> None:
     config = experiment(learner, strategy, nodes=3, steps=2) | {"partition": partition}
     assert _warned(config, tmp_path) is expected
 
 
-def test_one_node_has_nobody_to_differ_from(tmp_path: Path) -> None:
+def test_one_node_gets_no_tracking_warning(tmp_path: Path) -> None:
     config = experiment(FRANK_WOLFE, nodes=1, topology="complete", steps=2)
     assert not _warned(config, tmp_path)
 
 
 @pytest.mark.parametrize(("centers", "expected"), [([0.0, 0.0, 3.0], True), ([1.0, 1.0, 1.0], False)])
-def test_a_task_with_shards_of_its_own(centers: list[float], expected: bool, tmp_path: Path) -> None:
+def test_tracking_warning_follows_the_shards_of_the_task(centers: list[float], expected: bool, tmp_path: Path) -> None:
     config = experiment(FRANK_WOLFE, nodes=3, steps=2)
     config["tasks"] = [
         {
@@ -61,7 +63,7 @@ def test_a_task_with_shards_of_its_own(centers: list[float], expected: bool, tmp
 
 
 @pytest.mark.slow
-def test_plan_says_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plan_prints_the_tracking_warning_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(Path(__file__).parents[1])
     arguments = ["plan", "configs/experiments/lasso_defw.json"]
     output = CliRunner().invoke(app, arguments).output

@@ -56,7 +56,7 @@ def test_layout_of_choco(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", COMPRESSORS)
-def test_a_compressed_exchange_keeps_the_mean_and_costs_what_the_formula_says(name: str) -> None:
+def test_compressed_exchange_keeps_the_mean_and_has_the_predicted_traffic(name: str) -> None:
     parts = Parts(plan(_compressed(name, nodes=6, dtype="float64")).runs[0])
     world = World(parts.count)
     with one_thread():
@@ -73,7 +73,7 @@ def test_a_compressed_exchange_keeps_the_mean_and_costs_what_the_formula_says(na
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["low rank", "sign"])
-def test_numbers_beside_a_row_go_whole(name: str) -> None:
+def test_push_sum_weight_is_not_compressed(name: str) -> None:
     """Push-sum's weight is no parameter: it is 1 on a doubly stochastic W, and costs one number per edge."""
     config = _compressed(name, "push-sum", nodes=6)
     testing.traffic(config, processes=(1,))
@@ -109,7 +109,7 @@ def test_uncompressed_is_plain_mixing() -> None:
 
 
 @pytest.mark.parametrize("strategy", ["AllReduce", "AD-PSGD", "stale gossip", "CHOCO, top-k", "FedAvg"])
-def test_a_strategy_that_sends_in_its_own_way_refuses(strategy: str) -> None:
+def test_incompressible_strategy_refuses_compression(strategy: str) -> None:
     with pytest.raises(gossipsim.ConfigError, match=r"network.compression: .* does not use the network's compression"):
         gossipsim.run(_compressed("sign", strategy))
 

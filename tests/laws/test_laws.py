@@ -214,18 +214,18 @@ def test_gossip_contracts_as_the_spectrum_predicts(topology: str) -> None:
 
 
 @pytest.mark.parametrize(("topology", "strategy"), _in_turn("ring", "star", "one-peer exponential"))
-def test_light_cone(topology: str, strategy: str) -> None:
+def test_changes_stay_within_the_light_cone(topology: str, strategy: str) -> None:
     testing.light_cone(experiment(QUADRATIC, strategy, topology, nodes=16), node=3, rounds=2)
 
 
 @pytest.mark.parametrize(("learner", "strategy"), _with_learners(QUADRATIC, [], [CNN]))
-def test_relabelling(learner: str, strategy: str) -> None:
+def test_relabelling_nodes_permutes_the_result(learner: str, strategy: str) -> None:
     topology = "star" if strategy in TREES else "Erdos-Renyi"
     testing.relabelling(experiment(learner, strategy, topology, nodes=6, init="independent"))
 
 
 @pytest.mark.parametrize(("topology", "strategy"), _in_turn("star", "one-peer exponential"))
-def test_traffic(topology: str, strategy: str) -> None:
+def test_traffic_matches_the_claims(topology: str, strategy: str) -> None:
     testing.traffic(
         experiment(QUADRATIC, strategy, topology, nodes=4, steps=6), processes=(1,)
     )  # layouts have the same history
@@ -234,23 +234,23 @@ def test_traffic(topology: str, strategy: str) -> None:
 class TestALawCanBreak:
     """Each law notices a strategy or a W that breaks it."""
 
-    def test_layout(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_layout_law_detects_a_violation(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         with pytest.raises(testing.LawBroken, match="layout"):
             testing.layout(self._with(tmp_path, monkeypatch, "DependsOnRank"), processes=(1, 2))
 
-    def test_degenerate(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_degenerate_law_detects_a_violation(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         with pytest.raises(testing.LawBroken, match="degenerate"):
             testing.degenerate(self._with(tmp_path, monkeypatch, "StepsTwiceAsFar"))
 
-    def test_light_cone(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_light_cone_law_detects_a_violation(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         with pytest.raises(testing.LawBroken, match="light cone"):
             testing.light_cone(self._with(tmp_path, monkeypatch, "Telepathy"), rounds=1)
 
-    def test_traffic(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_traffic_law_detects_a_violation(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         with pytest.raises(testing.LawBroken, match="traffic"):
             testing.traffic(self._with(tmp_path, monkeypatch, "SendsTwice"), processes=(1,))
 
-    def test_relabelling(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_relabelling_law_detects_a_violation(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         with pytest.raises(testing.LawBroken, match="relabelling"):
             testing.relabelling(self._with(tmp_path, monkeypatch, "FavoursNodeZero"))
 

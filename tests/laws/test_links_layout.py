@@ -121,7 +121,7 @@ def test_layout_of_a_network_with_dropout_and_mixed_optimizer_state(tmp_path: Pa
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize("strategy", ["3 local steps", "GT-diging", "push-sum", "AllReduce"])
 @pytest.mark.parametrize("kind", ["one-sided drop, kept by the sender", "absences", "churn"])
-def test_other_laws(strategy: str, kind: str, tmp_path: Path) -> None:
+def test_links_obey_relabelling_light_cone_and_traffic_laws(strategy: str, kind: str, tmp_path: Path) -> None:
     """What is lost belongs to the nodes, not to their numbers, reaches no further, and is counted where it is sent."""
     config = experiment("noisy quadratic, SGD with schedule and clipping", strategy, "ring", nodes=N)
     config["network"]["links"] = _model("Links", **_links(tmp_path)[kind])

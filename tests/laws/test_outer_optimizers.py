@@ -22,7 +22,7 @@ def _outside(optimizer: Any, learner: str = CNN, **params: Any) -> dict[str, Any
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("over", ["server", "graph"])
-def test_muon_outside(over: str) -> None:
+def test_laws_hold_with_muon_as_outer_optimizer(over: str) -> None:
     """It sees matrices, the output layer among them, and keeps a momentum that a resumed run has too."""
     config = _outside({"class": "gossipsim.optim.Muon", "params": {"lr": 0.02}}, over=over)
     testing.degenerate(config, steps=5)
@@ -30,7 +30,7 @@ def test_muon_outside(over: str) -> None:
     assert testing.resume(config, hosted=((2, "loop"), (1, "loop"), (1, "loop"))) == 2
 
 
-def test_nodes_that_are_away_keep_their_outer_optimizer() -> None:
+def test_absent_nodes_keep_their_outer_optimizer() -> None:
     config = _outside({"class": "torch.optim.AdamW", "params": {"lr": 0.01}}, over="graph")
     absences = [{"nodes": [1], "leave": 1, "back": 2}]
     config["network"]["links"] = {"class": "gossipsim.network.Links", "params": {"absences": absences}}
@@ -52,7 +52,7 @@ def test_nodes_that_are_away_keep_their_outer_optimizer() -> None:
         ({"class": "torch.optim.LBFGS", "params": {}}, "strategy: LBFGS re-evaluates gradients"),
     ],
 )
-def test_a_mistake_is_told_with_its_place(optimizer: dict[str, Any], message: str) -> None:
+def test_invalid_outer_optimizer_is_reported_with_its_path(optimizer: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError) as told:
         preflight(plan(_outside(optimizer)))
     assert any(message in error for error in told.value.errors), told.value.errors

@@ -32,18 +32,18 @@ def _on_its_graph(strategy: str) -> str:
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
-def test_every_strategy(strategy: str) -> None:
+def test_every_strategy_resumes(strategy: str) -> None:
     assert testing.resume(experiment(QUADRATIC, strategy, _on_its_graph(strategy), nodes=5)) in (2, 3)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", SOME)
-def test_strategies_with_dropout(strategy: str) -> None:
+def test_strategies_resume_with_dropout(strategy: str) -> None:
     assert testing.resume(experiment(CNN, strategy, _on_its_graph(strategy), nodes=5)) in (2, 3)
 
 
 @pytest.mark.parametrize("learner", LEARNERS | OPTIMIZERS | CLOSURES)
-def test_every_optimizer(learner: str) -> None:
+def test_every_optimizer_resumes(learner: str) -> None:
     assert testing.resume(experiment(learner, nodes=4)) == 3
 
 
@@ -54,21 +54,21 @@ PAIRS = [(_NAMES[k % len(_NAMES)], strategy) for k, strategy in enumerate(STRATE
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("learner", "strategy"), PAIRS)
-def test_optimizers_with_strategies(learner: str, strategy: str) -> None:
+def test_optimizers_resume_with_strategies(learner: str, strategy: str) -> None:
     assert testing.resume(experiment(learner, strategy, "star", nodes=3)) in (2, 3)
 
 
 @pytest.mark.sampled(5)
 @pytest.mark.parametrize("hosted", [(LOOP, STACKED, LOOP), (STACKED, LOOP, STACKED)], ids=["loop", "stacked"])
 @pytest.mark.parametrize("learner", STACKABLE)
-def test_an_engine_goes_on_with_what_the_other_has_written(learner: str, hosted: Any) -> None:
+def test_engine_resumes_a_checkpoint_of_another_engine(learner: str, hosted: Any) -> None:
     assert testing.resume(experiment(learner, "GT-atc", nodes=5, local_eval=False), hosted=hosted) == 3
 
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("hosted", [((2, "loop"), LOOP, LOOP), (LOOP, (3, "loop"), (2, "loop"))], ids=["2-1", "1-3"])
 @pytest.mark.parametrize(("learner", "strategy"), [(CNN, "SCAFFOLD"), ("away steps", "AD-PSGD"), ("STORM", "D2")])
-def test_any_number_of_processes(learner: str, strategy: str, hosted: Any) -> None:
+def test_any_number_of_processes_resumes(learner: str, strategy: str, hosted: Any) -> None:
     assert testing.resume(experiment(learner, strategy, nodes=4), hosted=hosted) in (2, 3)
 
 
@@ -95,13 +95,13 @@ def _mlp(optimizer: Any, **changes: Any) -> dict[str, Any]:
 
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("kind", _TORCH)
-def test_optimizers_of_torch_on_both_engines(kind: str) -> None:
+def test_torch_optimizers_resume_on_both_engines(kind: str) -> None:
     optimizer = {"class": f"torch.optim.{kind}", "params": {"lr": 0.01} | _TORCH[kind]}
     for hosted in ((LOOP, STACKED, LOOP), (STACKED, LOOP, LOOP)):
         assert testing.resume(_mlp(optimizer), hosted=hosted) == 3
 
 
-def test_lbfgs_whose_state_has_lists() -> None:
+def test_lbfgs_resumes_with_lists_in_its_state() -> None:
     assert testing.resume(_mlp({"class": "torch.optim.LBFGS", "params": {"lr": 0.1, "history_size": 3}})) == 3
 
 
@@ -125,21 +125,21 @@ _MADE_OF_OTHERS = [
     ],
     ids=lambda spec: spec["class"].rpartition(".")[2],
 )
-def test_schedules(schedule: dict[str, Any]) -> None:
+def test_schedules_resume(schedule: dict[str, Any]) -> None:
     sgd = {"class": "torch.optim.SGD", "params": {"lr": 0.05, "momentum": 0.9}}
     scheduled = sgd | {"schedule": schedule | {"every": "step"}}
     for hosted in ((LOOP, STACKED, LOOP), (STACKED, LOOP, LOOP)):
         assert testing.resume(_mlp(scheduled), hosted=hosted) == 3
 
 
-def test_a_target_relative_to_the_start() -> None:
+def test_relative_target_survives_resume() -> None:
     """It is the first record that counts, not the first after resuming."""
     until = {"relative_distance": 0.5}
     config = helpers.config(trainer=helpers.FULL_BATCHES | {"steps": 60, "eval_every": 2, "until": until})
     assert testing.resume(config) > 1
 
 
-def test_networks_with_a_clock_with_losses_and_with_absences() -> None:
+def test_networks_resume_with_clock_drops_and_absences() -> None:
     durations = {"compute": {"class": "gossipsim.network.durations.LogNormal", "params": {"median": 1.0, "sigma": 0.5}}}
     links = {"drop": 0.2, "churn": {"leave": 0.2, "back": 0.5}, "latency": 0.01}
     config = experiment(CNN, "3 local steps", nodes=4, batch_size=4)
@@ -151,7 +151,7 @@ def test_networks_with_a_clock_with_losses_and_with_absences() -> None:
         assert testing.resume(asynchronous) == 3
 
 
-def test_compressed_messages_and_mixed_optimizer_state() -> None:
+def test_compression_and_mixed_optimizer_state_resume() -> None:
     config = experiment(CNN, nodes=4, optimizer_state="mixed")
     config["network"]["compression"] = {"class": "gossipsim.compression.RandK", "params": {"fraction": 0.5}}
     assert testing.resume(config, hosted=((2, "loop"), LOOP, LOOP)) == 3
@@ -161,23 +161,23 @@ class TestClassesOfOthers:
     """What keeps its state where torch would is resumed; a strategy that hides it is found out."""
 
     @pytest.mark.parametrize("optimizer", ["Counting", "Wrapping", "SpeaksForItself"])
-    def test_optimizers(self, optimizer: str, theirs: None) -> None:
+    def test_user_optimizers_resume(self, optimizer: str, theirs: None) -> None:
         assert testing.resume(_mlp({"class": f"theirs.{optimizer}", "params": {"lr": 0.05}})) == 3
 
-    def test_a_model_with_buffers(self, theirs: None) -> None:
+    def test_model_with_buffers_resumes(self, theirs: None) -> None:
         config = experiment(CNN, nodes=4)
         config["tasks"][0] = config["tasks"][0] | {"models": ["theirs.Normalised"]}
         assert testing.resume(config) == 3
 
-    def test_a_strategy_that_says_what_it_keeps(self, theirs: None) -> None:
+    def test_strategy_with_state_dict_resumes(self, theirs: None) -> None:
         assert testing.resume(experiment(QUADRATIC) | {"strategy": "theirs.SaysSo"}) == 3
 
     @pytest.mark.parametrize("engine", [LOOP, STACKED], ids=["loop", "stacked"])
-    def test_a_strategy_with_a_batch_under_way(self, engine: Any, theirs: None) -> None:
+    def test_strategy_with_a_pending_batch_resumes(self, engine: Any, theirs: None) -> None:
         config = _mlp({"class": "torch.optim.SGD", "params": {"lr": 0.1}}, strategy="theirs.LooksAhead")
         assert testing.resume(config, hosted=(LOOP, engine, engine)) == 3
 
-    def test_a_strategy_that_forgets(self, theirs: None) -> None:
+    def test_unsaved_strategy_state_breaks_the_resume_law(self, theirs: None) -> None:
         with pytest.raises(testing.LawBroken, match=r"resume: history\.jsonl differs if the run is interrupted"):
             testing.resume(experiment(QUADRATIC) | {"strategy": "theirs.Forgets"})
 

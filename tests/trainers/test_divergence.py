@@ -69,7 +69,7 @@ def run_of(
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("engine", ["loop", "stacked", "closed"])
 @pytest.mark.parametrize("processes", [1, 2])
-def test_the_first_node_is_named_not_its_victims(tmp_path: Path, processes: int, engine: str) -> None:
+def test_divergence_names_the_first_non_finite_node(tmp_path: Path, processes: int, engine: str) -> None:
     run = run_of(tmp_path, processes, engine=engine)
     assert run.status == "diverged"
     assert run.summary["diverged"] == {"node": VICTIM, "step": STEP}
@@ -79,7 +79,7 @@ def test_the_first_node_is_named_not_its_victims(tmp_path: Path, processes: int,
     assert run.steps[-1]["batch_loss"] is None
 
 
-def test_without_an_evaluation_on_the_way_a_record_of_the_steps_ends_it(tmp_path: Path) -> None:
+def test_step_record_ends_a_diverged_run_between_evaluations(tmp_path: Path) -> None:
     run = run_of(tmp_path, eval_every=None)
     assert run.status == "diverged"
     assert run.summary["diverged"] == {"node": VICTIM, "step": STEP}
@@ -87,7 +87,7 @@ def test_without_an_evaluation_on_the_way_a_record_of_the_steps_ends_it(tmp_path
 
 
 @pytest.mark.parametrize("processes", [1, 2])
-def test_it_can_go_on_to_the_end(tmp_path: Path, processes: int) -> None:
+def test_diverged_run_can_continue_to_the_last_step(tmp_path: Path, processes: int) -> None:
     run = run_of(tmp_path, processes, on_divergence="record")
     assert run.status == "diverged"
     assert run.summary["diverged"] == {"node": VICTIM, "step": STEP}
@@ -106,7 +106,7 @@ FACTORISING = [
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("optimizer", FACTORISING, ids=["FrankWolfe", "ProjectedSGD"])
 @pytest.mark.parametrize(("engine", "processes"), [("loop", 1), ("stacked", 1), ("loop", 2)])
-def test_oracles_that_cannot_factorise_nan_end_as_diverged(
+def test_oracle_failure_on_nan_counts_as_divergence(
     tmp_path: Path, optimizer: dict[str, Any], engine: str, processes: int
 ) -> None:
     centers = [[[float(i), 1.0], [0.0, 2.0]] for i in range(8)]
@@ -117,14 +117,14 @@ def test_oracles_that_cannot_factorise_nan_end_as_diverged(
     assert run.summary["diverged"] == {"node": VICTIM, "step": STEP}
 
 
-def test_rows_that_change_under_way_are_noticed(tmp_path: Path) -> None:
+def test_changing_rows_during_an_exchange_fails_the_run(tmp_path: Path) -> None:
     run = run_of(tmp_path, strategy="ChangesUnderWay")
     assert run.status == "failed"
     assert "did not preserve the mean" in str(run.error)
 
 
 @pytest.mark.parametrize("processes", [1, 2])
-def test_a_message_that_is_damaged_is_noticed(tmp_path: Path, processes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_damaged_message_is_detected(tmp_path: Path, processes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     combine: Callable[..., None] = kernel.combine
 
     def damaged(plan: Any, X: Tensor, arriving: Any, out: Tensor) -> None:
@@ -138,14 +138,14 @@ def test_a_message_that_is_damaged_is_noticed(tmp_path: Path, processes: int, mo
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_rounding_is_not_taken_for_damage(tmp_path: Path, dtype: torch.dtype) -> None:
+def test_conservation_check_tolerates_rounding(tmp_path: Path, dtype: torch.dtype) -> None:
     name = str(dtype).removeprefix("torch.")
     run = run_of(tmp_path, strategy="LocalThenGossip", dtype=name, steps=400, eval_every=None)
     assert run.status == "complete"
 
 
 @pytest.mark.parametrize("processes", [1, 2])
-def test_nodes_that_fly_apart_have_diverged_though_their_mean_converges(processes: int, tmp_path: Path) -> None:
+def test_nodes_that_drift_apart_diverge_even_if_their_mean_converges(processes: int, tmp_path: Path) -> None:
     """D2 with small steps where lambda_min of W is below -1/3: the differences grow, the mean goes to the optimum."""
     config = helpers.config(
         helpers.with_params(QUADRATIC, condition=1.0),

@@ -31,7 +31,7 @@ def _steps(folder: Path, centers: list[list[float]], strategy: Any, **log: int) 
     return run.steps
 
 
-def test_steps_at_right_angles(tmp_path: Path) -> None:
+def test_drift_of_orthogonal_updates(tmp_path: Path) -> None:
     """Two nodes that go east and north: each at 45 degrees to the mean, which is shorter by as much."""
     strategy = helpers.spec("gossipsim.strategies.FedAvg", local_steps=3)
     records = _steps(tmp_path, [[1.0, 0.0], [0.0, 1.0]], strategy, drift=1)
@@ -42,7 +42,7 @@ def test_steps_at_right_angles(tmp_path: Path) -> None:
     assert all("drift_norm" in record for record in records[1:])
 
 
-def test_steps_that_agree_and_nodes_that_sit_out(tmp_path: Path) -> None:
+def test_drift_is_one_for_equal_updates_and_ignores_idle_nodes(tmp_path: Path) -> None:
     agreeing = _steps(tmp_path / "a", [[1.0, 2.0]] * 3, "gossipsim.strategies.AllReduce", drift=2)
     assert [record["step"] for record in agreeing if "drift_norm" in record] == [2, 4, 6]
     assert agreeing[-1]["drift_cosine"] == pytest.approx(1)
@@ -51,7 +51,7 @@ def test_steps_that_agree_and_nodes_that_sit_out(tmp_path: Path) -> None:
     assert (last["drift_cosine"], last["drift_norm"]) == pytest.approx((1, 1))
 
 
-def test_every_layer_has_its_own_and_nothing_else_changes(tmp_path: Path) -> None:
+def test_drift_is_logged_per_layer_without_changing_the_run(tmp_path: Path) -> None:
     """The same bytes on any number of processes, and after a kill."""
     config = experiment(CNN, "3 local steps", nodes=4, log={"drift": 1})
     testing.layout(config, processes=(1, 3))

@@ -16,7 +16,7 @@ from gossipsim.builder import Parts
 from gossipsim.config import plan
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
-from gossipsim.trainers.evaluation import MAX_LOCAL, Evaluator, evaluated_nodes
+from gossipsim.trainers.evaluation import MAX_LOCAL_EVAL_NODES, Evaluator, evaluated_nodes
 from gossipsim.world import World
 from tests import helpers
 
@@ -96,7 +96,7 @@ def test_metrics_of_the_nodes_own_models(local_eval: bool | int, evaluated: list
 
 
 @pytest.mark.parametrize(("nodes", "local_eval"), [(NODES, False), (1, True)])
-def test_no_local_metrics_where_off_or_where_the_node_is_the_mean(nodes: int, local_eval: bool, tmp_path: Path) -> None:
+def test_no_local_metrics_if_disabled_or_for_one_node(nodes: int, local_eval: bool, tmp_path: Path) -> None:
     config = _digits("gossipsim.models.LogisticRegression", nodes, local_eval=local_eval)
     (run,) = gossipsim.run(config, workflow=tmp_path).runs
     assert not any(name.startswith("local_") for record in run.history for name in record)
@@ -104,7 +104,7 @@ def test_no_local_metrics_where_off_or_where_the_node_is_the_mean(nodes: int, lo
 
 def test_many_nodes_are_subsampled_evenly() -> None:
     found = evaluated_nodes(1000, True)
-    assert len(found) == MAX_LOCAL
+    assert len(found) == MAX_LOCAL_EVAL_NODES
     assert {b - a for a, b in pairwise(found)} <= {31, 32}
 
 
@@ -150,11 +150,11 @@ class TestBuffers:
         loss, accuracy = _test_metrics(parts, model)
         assert metrics == {"test_loss": pytest.approx(loss, rel=1e-5), "test_accuracy": pytest.approx(accuracy)}
         own = [_test_metrics(parts, _fill(node.model, nodes.X[k]))[0] for k, node in enumerate(nodes)]
-        assert evaluator.by_node(evaluator.own_metrics())["local_test_loss"] == pytest.approx(own, rel=1e-5)
-        worst = evaluator.over_nodes(evaluator.own_metrics())["local_test_loss_worst"]
+        assert evaluator.expand_to_all_nodes(evaluator.own_metrics())["local_test_loss"] == pytest.approx(own, rel=1e-5)
+        worst = evaluator.summarize_local_metrics(evaluator.own_metrics())["local_test_loss_worst"]
         assert worst == pytest.approx(max(own), rel=1e-5)
 
-    def test_an_evaluation_leaves_the_nodes_as_they_were(self) -> None:
+    def test_evaluation_leaves_the_nodes_unchanged(self) -> None:
         _, nodes, evaluator = self._played()
         rows, modes = nodes.X.clone(), [node.model.training for node in nodes]
         buffers = [{name: b.clone() for name, b in node.model.named_buffers()} for node in nodes]
@@ -165,7 +165,7 @@ class TestBuffers:
         for node, before in zip(nodes, buffers, strict=True):
             assert all(torch.equal(b, before[name]) for name, b in node.model.named_buffers())
 
-    def test_a_buffer_that_the_first_batch_makes_belongs_to_the_nodes(self) -> None:
+    def test_buffer_created_by_the_first_batch_belongs_to_the_nodes(self) -> None:
         """The mean model is one that has seen no batch, whatever was evaluated before."""
         parts, nodes, evaluator = self._played(f"{__name__}.Lazy")
         mean = nodes.X.mean(0)
@@ -181,5 +181,5 @@ class TestBuffers:
         assert run.summary["parameters"] == d
         assert run.history[-1]["bytes_sent"] == 6 * 2 * NODES * d * 4
 
-    def test_layout(self) -> None:
+    def test_models_with_buffers_obey_the_layout_law(self) -> None:
         testing.layout(self.config, processes=(1, 2))

@@ -90,7 +90,7 @@ def test_batches_are_full_and_cover_every_sample_equally(samples: int, batch_siz
     assert len(drawn) == samples
 
 
-def test_every_pass_has_an_order_of_its_own() -> None:
+def test_batches_are_reshuffled_in_every_pass() -> None:
     stream = Batches([torch.arange(50)], 50, seed=0, keys=[0])
     first, second = stream.next(0), stream.next(0)
     assert not torch.equal(first, second)
@@ -139,7 +139,7 @@ WARM_UP = _schedule("LinearLR", start_factor=0.25, total_iters=3)
     ids=["in a row", "together", "by a rule"],
 )
 @pytest.mark.parametrize("engine", ["loop", "stacked"])
-def test_schedules_are_made_of_others(
+def test_schedules_can_be_composed(
     schedule: dict[str, Any], expected: list[float], engine: str, tmp_path: Path
 ) -> None:
     optimizer = {"class": "torch.optim.SGD", "params": {"lr": 1.0}, "schedule": schedule | {"every": "step"}}
@@ -147,7 +147,7 @@ def test_schedules_are_made_of_others(
     assert [record["learning_rate"] for record in run.steps] == pytest.approx(expected)
 
 
-def test_a_run_that_is_over_keeps_no_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_finished_run_releases_its_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     made: list[weakref.ref[Nodes]] = []
     begin = Nodes.__init__
 
@@ -164,7 +164,7 @@ def test_a_run_that_is_over_keeps_no_rows(tmp_path: Path, monkeypatch: pytest.Mo
         gc.enable()
 
 
-def test_a_schedule_moves_the_rows_as_it_says(tmp_path: Path) -> None:
+def test_updates_follow_the_scheduled_learning_rate(tmp_path: Path) -> None:
     """One node, eta_k = 0.1 / 2^k, against the recursion."""
     schedule = {"class": "torch.optim.lr_scheduler.StepLR", "params": {"step_size": 1, "gamma": 0.5}}
     optimizer = {"class": "torch.optim.SGD", "params": {"lr": 0.1}, "schedule": schedule}
@@ -177,7 +177,7 @@ def test_a_schedule_moves_the_rows_as_it_says(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("engine", ["loop", "stacked"])
-def test_weight_decay_can_spare_what_is_no_matrix(engine: str, tmp_path: Path) -> None:
+def test_weight_decay_can_be_limited_to_matrices(engine: str, tmp_path: Path) -> None:
     """Where gradients do next to nothing, matrices shrink by 1 - lr decay = 0.9 in each step, and the rest stays."""
     sgd = {"class": "torch.optim.SGD", "params": {"lr": 1e-12, "weight_decay": 1e11}, "decay_only": "matrices"}
     mlp = helpers.spec("gossipsim.models.MLP", hidden=[4])
@@ -210,7 +210,7 @@ def test_gradients_in_bf16(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "GradientTracking"])
-def test_the_gradient_of_a_batch_in_parts(strategy: str, tmp_path: Path) -> None:
+def test_accumulated_gradient_equals_that_of_the_batch(strategy: str, tmp_path: Path) -> None:
     """One node is the loop that people write; more are the same as without, but for rounding."""
     trainer = {"steps": 6, "batch_size": 9, "accumulate": 4, "dtype": "float64"}  # parts of 3 samples
     config = helpers.config(helpers.DIGITS, "gossipsim.models.MLP", "torch.optim.AdamW", trainer=trainer)
@@ -223,7 +223,7 @@ def test_the_gradient_of_a_batch_in_parts(strategy: str, tmp_path: Path) -> None
     np.testing.assert_allclose(run.parameters(), _only(config, tmp_path / "whole").parameters(), rtol=0, atol=1e-9)
 
 
-def test_decay_only_is_not_for_optimizers_with_groups_of_their_own() -> None:
+def test_decay_only_is_refused_for_optimizers_with_own_groups() -> None:
     muon = {"class": "gossipsim.optim.Muon", "decay_only": "matrices"}
     config = helpers.config(helpers.DIGITS, "gossipsim.models.MLP", muon)
     with pytest.raises(gossipsim.ConfigError, match=r"decay_only: gossipsim.optim.Muon groups the parameters itself"):
@@ -308,7 +308,7 @@ def test_lbfgs_on_a_ring_has_the_same_bytes_on_two_processes(tmp_path: Path) -> 
     assert runs[0].history == runs[1].history
 
 
-def test_a_corrected_direction_and_a_closure_do_not_go_together() -> None:
+def test_corrected_direction_excludes_a_closure() -> None:
     config = _quadratic(LBFGS) | {"strategy": "gossipsim.strategies.GradientTracking"}
     with pytest.raises(gossipsim.ConfigError, match=r"torch\.optim\.LBFGS re-evaluates the gradient.*GradientTracking"):
         gossipsim.run(config)

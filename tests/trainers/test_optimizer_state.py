@@ -33,7 +33,7 @@ def _config(
 
 @pytest.mark.parametrize("policy", ["local", "mixed"])
 @pytest.mark.parametrize("local_steps", [1, 5])
-def test_momentum_against_a_recursion(policy: str, local_steps: int, tmp_path: Path) -> None:
+def test_mixed_momentum_matches_a_recursion(policy: str, local_steps: int, tmp_path: Path) -> None:
     strategy = {"class": "gossipsim.strategies.LocalThenGossip", "params": {"local_steps": local_steps}}
     (run,) = gossipsim.run(_config(policy, strategy=strategy), workflow=tmp_path).runs
     task = QuadraticTask(dim=DIM, nodes=NODES)
@@ -57,7 +57,7 @@ ADAM = {"class": "torch.optim.Adam", "params": {"lr": 0.05}}
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("optimizer", [None, ADAM], ids=["SGD", "Adam"])
-def test_layout(optimizer: Any) -> None:
+def test_mixed_state_obeys_the_layout_law(optimizer: Any) -> None:
     testing.layout(_config("mixed", optimizer), processes=(1, 2, 5))
 
 
@@ -67,6 +67,6 @@ def test_surplus_ranks_have_no_state_to_mix() -> None:
     testing.layout(config, processes=(1, 4))
 
 
-def test_only_two_policies(tmp_path: Path) -> None:
+def test_unknown_optimizer_state_policy_is_refused(tmp_path: Path) -> None:
     with pytest.raises(gossipsim.ConfigError, match=r"optimizer_state: .*local.*mixed"):
         gossipsim.run(_config("averaged"), workflow=tmp_path)

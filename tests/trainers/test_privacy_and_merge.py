@@ -14,8 +14,8 @@ import gossipsim
 from gossipsim import testing
 from gossipsim.builder.preflight import preflight
 from gossipsim.config import ConfigError, plan
-from gossipsim.engines.loop import PrivateLoopEngine
 from gossipsim.engines.privacy import accountant
+from gossipsim.engines.private_loop import PrivateLoopEngine
 from gossipsim.testing.laws import parts_of
 from gossipsim.utils.streams import generator
 from tests.helpers import DIGITS, FULL_BATCHES, config, spec
@@ -35,7 +35,7 @@ def normalized() -> nn.Module:
 
 
 @pytest.mark.parametrize("disabled", ["_at_once", "_one_by_one"])
-def test_dp_sgd_against_numpy(disabled: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dp_sgd_matches_numpy(disabled: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PrivateLoopEngine, disabled, lambda *_: [])
     parts = parts_of(config(nodes=3, trainer=PRIVATE))
     A, b, x = parts.task.A.numpy(), parts.task.b.numpy(), np.zeros(5)
@@ -86,7 +86,7 @@ def test_epsilon_is_that_of_the_smallest_shard_on_any_layout() -> None:
         (config(trainer={"merge": True, "until": {"train_loss": 1}}), "remove until"),
     ],
 )
-def test_refusals(experiment: dict[str, Any], message: str) -> None:
+def test_invalid_privacy_and_merge_settings_are_refused(experiment: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         preflight(plan(experiment))
 

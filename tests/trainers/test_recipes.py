@@ -84,7 +84,7 @@ def test_schedules_span_the_run(name, factors):
         nodes.step_schedulers()
 
 
-def test_the_initial_file_decides_the_key_and_the_model():
+def test_initial_file_determines_the_key_and_the_model():
     first = base()
     torch.save(first.state_dict(), "w.pt")
     experiment = small(LORA, initial="w.pt")
@@ -100,7 +100,7 @@ def test_the_initial_file_decides_the_key_and_the_model():
         run.model()
 
 
-def test_objects_from_python():
+def test_train_accepts_objects_for_initial_and_augment():
     first, data = base(), (torch.randn(16, 1, 8, 8), torch.arange(16) % 10)
     augment = [gossipsim.data.RandomCrop(1), noise]
     results = gossipsim.train(LoRA(base(), 2), data, nodes=2, steps=1, initial=first, augment=augment, name="objects")
@@ -138,7 +138,7 @@ def test_nodes_and_trials_of_engines_build_one_base_model():
         (config(trainer={"label_smoothing": 0.1}), "needs plain cross-entropy"),
     ],
 )
-def test_errors(experiment, message):
+def test_invalid_training_options_are_refused(experiment, message):
     torch.save(base(9).state_dict(), "wide.pt")
     torch.save(base(), "module.pt")
     with pytest.raises(gossipsim.ConfigError, match=message):
@@ -146,7 +146,7 @@ def test_errors(experiment, message):
 
 
 @pytest.mark.slow
-def test_the_cifar_experiment(tmp_path, monkeypatch):
+def test_cifar_experiment_runs(tmp_path, monkeypatch):
     from torchvision.datasets import CIFAR10
 
     pixels = np.random.default_rng(0).integers(0, 256, (20, 3072), dtype=np.uint8)

@@ -86,7 +86,7 @@ def _gradient(x: Array) -> Array:
     return mean
 
 
-def test_the_norm_of_the_gradient_at_the_mean(tmp_path: Path) -> None:
+def test_grad_norm_is_measured_at_the_mean(tmp_path: Path) -> None:
     run = _only(_quadratic(steps=4, log={"grad_norm": 2}), tmp_path)
     found = [record["grad_norm"] for record in run.steps if "grad_norm" in record]
     norms = [np.linalg.norm(_gradient(X.mean(0))) for X in _states(4, 1)]
@@ -165,7 +165,7 @@ def test_the_first_and_the_last_state_are_always_evaluated(tmp_path: Path) -> No
     assert _column(run.history, "epoch") == [0, 5]
 
 
-def test_fields_have_frequencies_of_their_own(tmp_path: Path) -> None:
+def test_log_sets_the_frequency_per_field(tmp_path: Path) -> None:
     log = {"train_loss": 3, "consensus": 1, "batch_loss": 4, "learning_rate": 5}
     run = _only(_quadratic(steps=8, log_every=2, log=log), tmp_path)
     steps_with = {name: [r["step"] for r in run.steps if name in r] for name in (*log, "suboptimality", "distance")}
@@ -193,13 +193,13 @@ def test_fields_have_frequencies_of_their_own(tmp_path: Path) -> None:
         ({"augment": "gossipsim.data.RandomFlip"}, 'augment must be callable, such as {"class":'),
     ],
 )
-def test_wrong_params_are_refused(params: dict[str, Any], message: str) -> None:
+def test_invalid_trainer_params_are_refused(params: dict[str, Any], message: str) -> None:
     with pytest.raises(gossipsim.ConfigError) as error:
         gossipsim.run(_quadratic(**params))
     assert message in str(error.value)
 
 
-def test_timings_are_cumulative_and_there_for_every_evaluation(tmp_path: Path) -> None:
+def test_every_evaluation_has_cumulative_timings(tmp_path: Path) -> None:
     run = _only(_quadratic(steps=7, eval_every=2), tmp_path)
     first, *others = run.timing
     assert list(first) == ["step", "train_seconds", "eval_seconds", "engine", "device"]
@@ -215,7 +215,7 @@ def test_timings_are_cumulative_and_there_for_every_evaluation(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
-def test_parameters_and_their_digest(dtype: str, tmp_path: Path) -> None:
+def test_parameters_are_stored_with_their_digest(dtype: str, tmp_path: Path) -> None:
     run = _only(_quadratic(steps=3, dtype=dtype), tmp_path)
     rows = run.parameters()
     assert rows.shape == (NODES, DIM) == (run.summary["nodes"], run.summary["parameters"])
@@ -224,7 +224,7 @@ def test_parameters_and_their_digest(dtype: str, tmp_path: Path) -> None:
     assert run.summary["params_sha256"] == hashlib.sha256(little_endian.tobytes()).hexdigest()
 
 
-def test_the_summary_has_the_last_and_the_best(tmp_path: Path) -> None:
+def test_summary_has_the_last_and_best_metrics(tmp_path: Path) -> None:
     run = _only(_logistic(100, 3, epochs=3), tmp_path)
     assert run.summary["last"] == run.history[-1]
     assert run.summary["best"]["train_loss"] == min(_column(run.history, "train_loss"))
@@ -244,7 +244,7 @@ class TestDivergence:
         return config
 
     @pytest.mark.parametrize("processes", [1, 2])
-    def test_files(self, config: dict[str, Any], processes: int, tmp_path: Path) -> None:
+    def test_diverged_run_writes_its_files(self, config: dict[str, Any], processes: int, tmp_path: Path) -> None:
         (run,) = gossipsim.run(config, workflow=tmp_path, processes=processes).runs
         assert run.status == run.summary["status"] == "diverged"
         assert run.error is None
@@ -272,7 +272,7 @@ class TestDivergence:
         assert "1/1" not in capsys.readouterr().out  # a diverged run is not run again
 
 
-def test_initial_states(tmp_path: Path) -> None:
+def test_init_gives_equal_or_independent_weights(tmp_path: Path) -> None:
     """`same`: one seeded draw for all nodes; `independent`: one for each, of which node 0's is the same draw."""
 
     def consensus(init: str, nodes: int) -> float:
@@ -285,7 +285,7 @@ def test_initial_states(tmp_path: Path) -> None:
     assert math.isclose(consensus("independent", 1), 0)
 
 
-def test_no_loss_is_told_before_the_first_step(tmp_path: Path) -> None:
+def test_no_loss_is_reported_before_the_first_step(tmp_path: Path) -> None:
     """Else a progress bar shows a loss of 0."""
     parts = Parts(plan(_quadratic(steps=2)).runs[0])
     told: list[dict[str, Any]] = []

@@ -48,7 +48,7 @@ def on_digits(schedule: Any, every: str | None = None, **trainer: Any) -> dict[s
 
 @pytest.mark.parametrize("in_epochs", [True, False])
 @pytest.mark.parametrize(("every", "halvings"), [("step", [0, 0, 1, 1, 2, 2]), ("epoch", [0] * 10 + [1])])
-def test_a_scheduler_that_wants_the_number_gets_it(
+def test_scheduler_gets_the_epoch_if_its_step_requires_it(
     every: str, halvings: list[int], in_epochs: bool, tmp_path: Path
 ) -> None:
     """The learning rate that each step was taken with, which is on record before it."""
@@ -58,7 +58,7 @@ def test_a_scheduler_that_wants_the_number_gets_it(
     assert [record["learning_rate"] for record in run.steps[:-1]] == [0.05 / 2**count for count in halvings]
 
 
-def test_it_counts_on_after_an_interruption() -> None:
+def test_scheduler_count_continues_after_resume() -> None:
     assert testing.resume(on_digits(spec(f"{__name__}.Halves"), "step", steps=6, log={"learning_rate": 1})) == 3
 
 
@@ -79,9 +79,7 @@ def test_it_counts_on_after_an_interruption() -> None:
         (spec(f"{TORCH}ChainedScheduler", schedulers=[WARMUP, COSINE]), None, {"epochs": 9}, "few for LinearLR"),
     ],
 )  # fmt: skip
-def test_a_schedule_of_another_length_than_the_run_warns(
-    schedule: Any, every: str | None, trainer: Any, said: str | None
-) -> None:
+def test_schedule_length_mismatch_warns(schedule: Any, every: str | None, trainer: Any, said: str | None) -> None:
     _, warnings = make_plan(Options(on_digits(schedule, every, **trainer), 1, {}))
     assert len(warnings) == (said is not None), warnings
     if said is not None:

@@ -58,7 +58,7 @@ def accuracy_and_loss(model: nn.Module) -> tuple[float, float]:
 
 
 @pytest.mark.parametrize("init", ["same", "independent"])
-def test_the_recorded_figures_are_had_again(init: str, tmp_path: Path) -> None:
+def test_loaded_model_reproduces_the_recorded_metrics(init: str, tmp_path: Path) -> None:
     run = trained(tmp_path, f"{__name__}.Everything", init=init)
     last, frame = run.last, run.frames()[-1]
     assert accuracy_and_loss(run.model()) == (last["test_accuracy"], last["test_loss"])
@@ -75,7 +75,7 @@ def test_the_recorded_figures_are_had_again(init: str, tmp_path: Path) -> None:
         assert "beside.body.weight" not in arrays  # it comes with the model
 
 
-def test_neither_the_data_nor_a_result_of_today_is_needed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_loads_without_data_and_from_older_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run = trained(tmp_path, "gossipsim.models.LogisticRegression", dtype="float64")
     monkeypatch.setattr(DigitsSupervisedTask, "__init__", lambda self: pytest.fail("the data was loaded"))
     model = run.model()
@@ -89,7 +89,7 @@ def test_neither_the_data_nor_a_result_of_today_is_needed(tmp_path: Path, monkey
         assert torch.equal(p, q)
 
 
-def test_what_cannot_be_had(tmp_path: Path) -> None:
+def test_model_of_unknown_node_or_missing_parameters_raises(tmp_path: Path) -> None:
     run = trained(tmp_path, "gossipsim.models.LogisticRegression")
     with pytest.raises(ValueError, match="nodes 0 to 2"):
         run.model(3)

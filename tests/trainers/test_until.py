@@ -29,7 +29,7 @@ def test_a_run_ends_with_the_evaluation_that_reaches_its_target(tmp_path: Path) 
         assert ended.frames()[-1]["step"] == 20
 
 
-def test_all_targets_count_and_none_may_be_out_of_reach(tmp_path: Path) -> None:
+def test_run_stops_only_when_all_targets_are_reached(tmp_path: Path) -> None:
     assert run(tmp_path, until={"train_loss": 1e9, "distance": 0.0}).last["step"] == 60
     assert run(tmp_path, until={"train_loss": 1e9}).last["step"] == 0
 
@@ -41,7 +41,7 @@ def test_all_targets_count_and_none_may_be_out_of_reach(tmp_path: Path) -> None:
         ({"bytes_sent": 1}, "until: it is unknown whether"),
     ],
 )
-def test_a_target_that_cannot_be_judged(tmp_path: Path, until: dict[str, float], message: str) -> None:
+def test_invalid_target_fails_the_run(tmp_path: Path, until: dict[str, float], message: str) -> None:
     failed = run(tmp_path, until=until)
     assert failed.status == "failed"
     assert message in failed.error["message"]

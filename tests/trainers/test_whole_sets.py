@@ -106,9 +106,11 @@ def test_metrics_are_those_of_the_whole_set(monkeypatch: pytest.MonkeyPatch) -> 
     assert found.warnings == []
     own = found.own_metrics()
     assert own["local_test_f1"] == pytest.approx([expected["test_f1"]] * 2, rel=1e-6)
-    assert found.over_nodes(own)["local_test_median_margin_worst"] == pytest.approx(expected["test_median_margin"])
+    assert found.summarize_local_metrics(own)["local_test_median_margin_worst"] == pytest.approx(
+        expected["test_median_margin"]
+    )
 
-    monkeypatch.setattr(metrics, "KEPT_BYTES", 12_000)  # 1000 samples: the outputs do not fit any more
+    monkeypatch.setattr(metrics, "MAX_OUTPUT_BYTES", 12_000)  # 1000 samples: the outputs do not fit any more
     _, found, _, _ = evaluator(config("Own", metrics={"auroc": "torchmetrics.classification.MulticlassAUROC"}))
     in_parts = found.held_out_metrics(row)
     assert {name: in_parts[name] for name in exact} == pytest.approx(exact, rel=1e-6)
@@ -120,7 +122,7 @@ def test_metrics_are_those_of_the_whole_set(monkeypatch: pytest.MonkeyPatch) -> 
 def test_the_training_loss_is_that_of_whole_shards_and_so_is_its_gradient() -> None:
     parts, found, model, row = evaluator(config())
     inputs, targets = parts.task.train.tensors
-    assert min(map(len, parts.shards)) > metrics.CHUNK
+    assert min(map(len, parts.shards)) > metrics.EVAL_BATCH_SIZE
     losses = [parts.task.loss_fn(model(inputs[shard]), targets[shard]) for shard in parts.shards]
     gradient = torch.autograd.grad(torch.stack(losses).mean(), list(model.parameters()))
     loss, G = found.train_loss(row, gradient=True)
@@ -132,13 +134,13 @@ def test_the_training_loss_is_that_of_whole_shards_and_so_is_its_gradient() -> N
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("kept", [None, 12_000])
-def test_layout(kept: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_whole_set_metrics_obey_the_layout_law(kept: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
     if kept is not None:
-        monkeypatch.setattr(metrics, "KEPT_BYTES", kept)
+        monkeypatch.setattr(metrics, "MAX_OUTPUT_BYTES", kept)
     testing.layout(config("Own" if kept is None else "Rare"), processes=(1, 2))
 
 
-def test_directions_are_kept_with_the_results(tmp_path: Path) -> None:
+def test_metric_modes_are_stored_with_the_results(tmp_path: Path) -> None:
     (run,) = gossipsim.run(config("Own"), workflow=tmp_path).runs
     assert run.summary["metric_modes"] == {"median_margin": "max", "macro_f1": "max"}
     assert run.mode("test_median_margin") == "max"

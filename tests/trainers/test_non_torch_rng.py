@@ -13,7 +13,7 @@ import gossipsim
 from gossipsim import testing
 from tests.helpers import config, spec
 
-HERE = "tests.trainers.test_draws_elsewhere"
+HERE = "tests.trainers.test_non_torch_rng"
 
 
 class Noisy(torch.utils.data.Dataset[Any]):
@@ -56,7 +56,7 @@ def drawing(**trainer: Any) -> dict[str, Any]:
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("trainer", [{}, {"accumulate": 2}])
-def test_each_process_draws_the_same(trainer: dict[str, Any], tmp_path: Path) -> None:
+def test_non_torch_random_numbers_do_not_depend_on_the_processes(trainer: dict[str, Any], tmp_path: Path) -> None:
     found = []
     for processes in (1, 4):
         np.random.seed(processes)
@@ -69,7 +69,7 @@ def test_each_process_draws_the_same(trainer: dict[str, Any], tmp_path: Path) ->
     assert len(set(losses)) == len(losses)
 
 
-def test_the_global_generators_are_left_as_they_were(tmp_path: Path) -> None:
+def test_run_restores_the_global_generators(tmp_path: Path) -> None:
     np.random.seed(1)
     random.seed(1)
     before = np.random.get_state()[1].tolist(), random.getstate()  # type: ignore[index]
@@ -77,5 +77,5 @@ def test_the_global_generators_are_left_as_they_were(tmp_path: Path) -> None:
     assert (np.random.get_state()[1].tolist(), random.getstate()) == before  # type: ignore[index]
 
 
-def test_resuming_draws_on() -> None:
+def test_resume_continues_non_torch_random_streams() -> None:
     testing.resume(drawing(augment=spec(f"{HERE}.Noisier")))

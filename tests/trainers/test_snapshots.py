@@ -37,7 +37,7 @@ def _only(config: dict[str, Any], folder: Path) -> Run:
     return run
 
 
-def test_a_frame_has_the_distance_of_each_node_to_the_mean(tmp_path: Path) -> None:
+def test_snapshot_has_the_distance_of_each_node_to_the_mean(tmp_path: Path) -> None:
     run = _only(_config("QuadraticTask", steps=6, log_every=100, eval_every=None), tmp_path)
     task = QuadraticTask(dim=DIM, nodes=NODES)
     A, b = task.A.numpy(), task.b.numpy()
@@ -51,7 +51,7 @@ def test_a_frame_has_the_distance_of_each_node_to_the_mean(tmp_path: Path) -> No
         X = W @ (X - ETA * np.einsum("nmd,nm->nd", A, residuals))
 
 
-def test_evaluations_add_what_the_nodes_own_models_reach(tmp_path: Path) -> None:
+def test_evaluations_add_local_metrics_to_snapshots(tmp_path: Path) -> None:
     run = _only(_config("LogisticTask", steps=6, eval_every=3, local_eval=2), tmp_path)
     evaluated = [frame for frame in run.frames() if "local_test_loss" in frame]
     assert [frame["step"] for frame in evaluated] == [0, 3, 6]
@@ -63,7 +63,7 @@ def test_evaluations_add_what_the_nodes_own_models_reach(tmp_path: Path) -> None
             assert mean == pytest.approx(record[f"local_test_{metric}_mean"], rel=1e-5)
 
 
-def test_numbers_have_six_digits(tmp_path: Path) -> None:
+def test_snapshot_numbers_have_six_digits(tmp_path: Path) -> None:
     run = _only(_config("LogisticTask", steps=4), tmp_path)
     values = [v for f in run.frames() for key in ("distance", "local_test_loss") for v in f.get(key, [])]
     assert max(values) > 0
@@ -73,7 +73,7 @@ def test_numbers_have_six_digits(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("total", "evaluation"), [(1, None), (60, 6), (199, 1), (1000, 7), (12_345, 100), (100_000, 1), (300, None)]
 )
-def test_there_are_at_most_about_200(total: int, evaluation: int | None) -> None:
+def test_run_has_at_most_about_200_snapshots(total: int, evaluation: int | None) -> None:
     frames = Snapshots.plan(nodes=8, total=total, evaluation=evaluation, requested=None)
     due = [step for step in range(total + 1) if frames.due(step) or step == total]
     assert min(total + 1, 51) <= len(due) <= 202
@@ -83,7 +83,7 @@ def test_there_are_at_most_about_200(total: int, evaluation: int | None) -> None
 
 
 @pytest.mark.parametrize(("nodes", "asked", "expected"), [(1, None, []), (257, None, []), (1, 3, [0, 3, 6, 7])])
-def test_one_node_and_very_many_have_frames_where_they_are_asked_for(
+def test_one_node_and_large_networks_have_snapshots_only_on_request(
     nodes: int, asked: int | None, expected: list[int], tmp_path: Path
 ) -> None:
     log = {} if asked is None else {"log": {"nodes": asked}}
@@ -94,7 +94,7 @@ def test_one_node_and_very_many_have_frames_where_they_are_asked_for(
     assert run.steps[-1].keys() == {"step", "batch_loss", "consensus", "suboptimality", "distance"}
 
 
-def test_the_last_frame_of_a_run_that_diverges_is_where_it_ended(tmp_path: Path) -> None:
+def test_diverged_run_has_a_snapshot_of_its_last_step(tmp_path: Path) -> None:
     run = _only(_config("QuadraticTask", lr=1e30, steps=2000, eval_every=None, log_every=1), tmp_path)
     assert run.status == "diverged"
     last = run.frames()[-1]
@@ -104,12 +104,12 @@ def test_the_last_frame_of_a_run_that_diverges_is_where_it_ended(tmp_path: Path)
 
 
 @pytest.mark.parametrize("value", [0, -3])
-def test_a_wrong_frequency_is_refused(value: int) -> None:
+def test_invalid_snapshot_frequency_is_refused(value: int) -> None:
     with pytest.raises(gossipsim.ConfigError, match=r"log\.nodes must be a number of steps >= 1"):
         gossipsim.run(_config("QuadraticTask", log={"nodes": value}))
 
 
-def test_running_again_replaces_what_an_earlier_attempt_left(tmp_path: Path) -> None:
+def test_rerun_replaces_the_snapshots_of_an_earlier_attempt(tmp_path: Path) -> None:
     config = _config("QuadraticTask", steps=3)
     run = _only(config, tmp_path)
     before = run.frames()
@@ -121,7 +121,7 @@ def test_running_again_replaces_what_an_earlier_attempt_left(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-def test_frames_do_not_depend_on_the_number_of_processes(tmp_path: Path) -> None:
+def test_snapshots_do_not_depend_on_the_number_of_processes(tmp_path: Path) -> None:
     config = _config("LogisticTask", nodes=4, steps=5)
     fingerprint = testing.fingerprint(_only(config, tmp_path))
     assert fingerprint["nodes.jsonl"].count(b"\n") == 6

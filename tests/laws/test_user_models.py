@@ -204,7 +204,7 @@ def _config(subject: str, optimizer: str = "momentum", **trainer: Any) -> dict[s
 
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("subject", SUBJECTS)
-def test_layout(subject: str) -> None:
+def test_user_models_obey_the_layout_law(subject: str) -> None:
     """The same bytes on 1 and 2 processes, also where every node starts from its own draw."""
     testing.layout(_config(subject, init="independent"), processes=(1, 2))
 
@@ -230,5 +230,5 @@ def test_branches_with_optimizers_that_evaluate_again() -> None:
 
 
 @pytest.mark.parametrize("subject", SUBJECTS)
-def test_resume(subject: str) -> None:
+def test_user_models_resume(subject: str) -> None:
     assert testing.resume(_config(subject, init="independent"), hosted=((1, "auto"), (1, "loop"), (1, "auto"))) == 3
