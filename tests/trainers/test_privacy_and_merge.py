@@ -34,7 +34,7 @@ def normalized() -> nn.Module:
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 10), nn.BatchNorm1d(10))
 
 
-@pytest.mark.parametrize("disabled", ["_at_once", "_one_by_one"])
+@pytest.mark.parametrize("disabled", ["_compute_vectorized", "_compute_sequentially"])
 def test_dp_sgd_matches_numpy(disabled: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PrivateLoopEngine, disabled, lambda *_: [])
     parts = parts_of(config(nodes=3, trainer=PRIVATE))
