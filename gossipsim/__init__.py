@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from gossipsim.execution.launch import run
     from gossipsim.results import Results, load
 
+    __version__: str
+
 __all__ = ["ConfigError", "ExperimentWarning", "Results", "load", "per_node", "run", "sweep", "train"]
 
 _LAZY_EXPORTS = {
@@ -55,6 +57,8 @@ register("scheduler_factory", "gossipsim.objects.optimizers.scheduler_factory")
 
 
 def __getattr__(name: str) -> Any:
+    if name == "__version__":
+        return _import_lazily("importlib.metadata").version("gossipsim")
     if name in _LAZY_EXPORTS:
         return getattr(_import_lazily(_LAZY_EXPORTS[name]), name)
     if name in _SUBPACKAGES:
@@ -72,4 +76,4 @@ def _import_lazily(module: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    return sorted([*globals(), *__all__, *_SUBPACKAGES])
+    return sorted([*globals(), *__all__, *_SUBPACKAGES, "__version__"])

@@ -49,6 +49,7 @@ from gossipsim.execution.progress import (
     split_labels,
     values_of,
 )
+from gossipsim.results.columns import format_column
 from gossipsim.results import Results, mean_table, recorded
 from gossipsim.results.metrics import MEAN_SQUARE_DISTANCE, RELATIVE, Mode, headlines, mode_of
 from gossipsim.spec import did_you_mean
@@ -60,11 +61,6 @@ REFRESH_RATE = 4
 MAX_METRICS = 4
 """Maximum number of metrics in the final table. Fewer are shown if the terminal is too narrow."""
 
-MAX_FIXED_RATIO = 1e3
-"""A column whose largest and smallest means differ by more than this factor uses scientific notation."""
-
-FIXED_RANGE = (1e-3, 1e6)
-"""A column with a nonzero mean outside of this range of magnitudes uses scientific notation."""
 
 HEARTBEAT = 30.0
 """Seconds between lines about the same run, if there are no bars."""
@@ -345,55 +341,6 @@ def _format_cell_heading(swept: Sequence[str], shared_settings: str) -> str:
     """The names of the swept parameters, without those that have the same value in all cells."""
     names = [name for name in short_paths(swept) if f", {name}=" not in f", {shared_settings}"]
     return ", ".join(names) or "cell"
-
-
-def format_column(statistics: Sequence[tuple[float | None, float | None]]) -> list[str]:
-    """Formats pairs of mean and standard deviation as texts of equal length, with aligned decimal points and ± signs.
-
-    >>> format_column([(0.97, 0.0033), (12.5, 0.27), (0.5, None), (None, None)])
-    [' 0.970 ± 0.003', '12.500 ± 0.270', ' 0.500        ', ' -            ']
-    >>> format_column([(0.09478, 0.021), (2.817e-13, 8e-15)])
-    ['9.478e-02 ± 2.1e-02', '2.817e-13 ± 8.0e-15']
-    """
-    means, deviations = [mean for mean, _ in statistics], [std for _, std in statistics]
-    mean_format, std_format = _choose_formats(means, deviations)
-    mean_texts = _align_points(["-" if mean is None else format(mean, mean_format) for mean in means])
-    std_texts = _align_points(["" if std is None else format(std, std_format) for std in deviations])
-    texts = [f"{mean} ± {std}" if std.strip() else mean for mean, std in zip(mean_texts, std_texts, strict=True)]
-    width = max(map(len, texts))
-    return [text.ljust(width) for text in texts]
-
-
-def _choose_formats(means: Sequence[float | None], deviations: Sequence[float | None]) -> tuple[str, str]:
-    """Format specifications for the means and for the standard deviations of a column.
-
-    The largest mean gets at least four significant digits and the smallest three. The largest deviation gets two and
-    the smallest one, but deviations have no more decimals than means.
-    """
-    sizes = [abs(mean) for mean in means if mean and math.isfinite(mean)] or [1.0]
-    smallest, largest = min(sizes), max(sizes)
-    if largest > MAX_FIXED_RATIO * smallest or smallest < FIXED_RANGE[0] or largest >= FIXED_RANGE[1]:
-        return ".3e", ".1e"
-    decimals = max(_count_decimals(largest, digits=4), _count_decimals(smallest, digits=3))
-    spreads = [std for std in deviations if std and math.isfinite(std)]
-    needed = (
-        max(_count_decimals(max(spreads), digits=2), _count_decimals(min(spreads), digits=1)) if spreads else decimals
-    )
-    return f".{decimals}f", f".{min(needed, decimals)}f"
-
-
-def _count_decimals(value: float, *, digits: int) -> int:
-    """The number of decimals that show `digits` significant digits of a positive value."""
-    return max(0, digits - 1 - math.floor(math.log10(value)))
-
-
-def _align_points(numbers: Sequence[str]) -> list[str]:
-    """Pads numbers to equal length, so that their decimal points are in the same position."""
-    parts = [text.partition(".") for text in numbers]
-    left = max(len(integer) for integer, _, _ in parts)
-    texts = [integer.rjust(left) + point + fraction for integer, point, fraction in parts]
-    width = max(map(len, texts))
-    return [text.ljust(width) for text in texts]
 
 
 def _find_best_row(rows: Sequence[Mapping[str, Any]], column: str, mode: Mode | None) -> Mapping[str, Any] | None:

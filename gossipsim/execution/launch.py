@@ -118,7 +118,7 @@ def make_plan(options: Options) -> Planned:
 
     planned = plan(options.config, overrides=options.overrides, seeds=options.seeds, allow=options.allow)
     from gossipsim.builder.preflight import preflight
-    from gossipsim.execution.compiler import defer_compiler
+    from gossipsim.utils.torch_private import defer_compiler
 
     if options.owns_process:
         defer_compiler()
@@ -229,11 +229,12 @@ def _launch_locally(options: Options, plan: Plan, warnings: _WarningReporter, co
     if options.reuse and (finished := _load_finished(plan, console)) is not None:
         return finished
     from gossipsim.execution.local import LocalExecutor
+    from gossipsim.utils.torch_private import import_compiler
 
     executor = LocalExecutor(options.processes, options.jobs)
     # Imported once here, not in every forked rank: by the first optimizer unless that is deferred, and by some engines.
     if not options.owns_process:
-        import_module("torch._dynamo")
+        import_compiler()
     elif len(plan.runs) > 1 or executor.count(plan.runs[0]) > _FEW_RANKS:
         import_module("torch.fx.experimental.symbolic_shapes")
     with _open_experiment(plan, options) as (experiment, pending):

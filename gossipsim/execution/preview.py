@@ -349,7 +349,9 @@ def measure_run(run: RunSpec, seconds: float | None) -> Measurement | None:
     if max_nodes < parts.count:
         measurement = measure_run(replace(run, network=_build_path_network(max_nodes)), seconds)
         return None if measurement is None else measurement.scale_nodes(parts.count / max_nodes)
-    import torch._dynamo  # noqa: F401  the first optimizer imports it, which is not measured
+    from gossipsim.utils.torch_private import import_compiler
+
+    import_compiler()  # the first optimizer imports it, which is not measured
 
     if rounds_within(parts.strategy, LOCAL_STEPS, run.seed) == 0 and hasattr(parts.strategy, "local_steps"):
         parts.strategy.local_steps = LOCAL_STEPS

@@ -128,7 +128,9 @@ class Share:
         allow_only(self.allow)
         use_import_path([str(path) for path in self.search_paths])
         self._check_code_unchanged()
-        import torch._dynamo  # noqa: F401  once here, not in every forked rank
+        from gossipsim.utils.torch_private import import_compiler
+
+        import_compiler()  # once here, not in every forked rank
 
         with (
             _requeue_at_time_limit(self._read_progress),

@@ -89,7 +89,8 @@ class Native:
             machine = Machine.here()
             file = CodeFile(name, [*self._sources, machine.name, str(machine.vector_bytes)])
             code = file.read() or self._compile_once(dtype, name, machine, file)
-        except (ImportError, OSError):
+        except (ImportError, OSError) as error:
+            _warn_no_compiler(f"{type(error).__name__}: {error}".splitlines()[0])
             return None
         except Exception as error:  # e.g. an incompatible version of numba
             reason = f"{type(error).__name__}: {str(error).splitlines()[0] if str(error) else ''}"
@@ -118,6 +119,12 @@ def _collect_sources(function: Any) -> list[str]:
         referenced = [namespace.get(name) for name in caller.__code__.co_names]
         called += [callee for callee in referenced if isinstance(callee, FunctionType) and callee not in called]
     return list(modules.values())
+
+
+@cache
+def _warn_no_compiler(reason: str) -> None:
+    """Warns once, not for every function."""
+    warnings.warn(f"numba cannot be imported, so gossipsim runs without machine code, which is slower: {reason}", stacklevel=3)
 
 
 def native(*, contracts: bool = False) -> Callable[[Callable[..., None]], Native]:

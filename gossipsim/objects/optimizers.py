@@ -15,8 +15,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_map_only
 
+from gossipsim.utils.torch_private import pytree
 from gossipsim.objects.replicas import copy_for_model, counterparts
 from gossipsim.spec.identity import identify
 
@@ -51,7 +51,7 @@ def scheduler_factory(original: Any) -> Callable[..., Any]:
 
     def for_model(model: nn.Module, optimizer: Optimizer) -> Any:
         for group, old in zip(optimizer.param_groups, original.optimizer.param_groups, strict=True):
-            group.update(tree_map_only(Tensor, torch.clone, {key: old[key] for key in old if key != "params"}))
+            group.update(pytree.tree_map_only(Tensor, torch.clone, {key: old[key] for key in old if key != "params"}))
         if "step" not in vars(optimizer) and "step" in vars(original.optimizer):  # torch's scheduler has wrapped it
             vars(optimizer)["step"] = copy_for_model(
                 original.optimizer.step, model, {id(original.optimizer): optimizer}

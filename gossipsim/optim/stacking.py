@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import adadelta, adagrad, adam, adamax, adamw, asgd, nadam, radam, rmsprop, rprop, sgd
 
+from gossipsim.utils.torch_private import get_step_hooks
 from gossipsim.optim import constraints as sets
 from gossipsim.optim.adagrad_frank_wolfe import AdaGradSFW
 from gossipsim.optim.constrained import ConstrainedOptimizer
@@ -131,7 +132,7 @@ def stacking_obstacle(optimizer: torch.optim.Optimizer, *, exact: bool = True) -
         "evaluates the objective of a node within its step": getattr(optimizer, "needs_closure", False),
         "may depend on a parameter as a whole": not is_stackable,
         "has hooks, which may depend on a parameter as a whole": is_stackable
-        and (optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks),
+        and get_step_hooks(optimizer),
         "is fused, which does not support views of several rows": any(
             group.get("fused") for group in optimizer.param_groups
         ),

@@ -18,7 +18,7 @@ from gossipsim.results.files import LABELS, doubts, find_experiments, read_json,
 from gossipsim.results.long_format import Records, iter_long_rows
 from gossipsim.results.metrics import COUNTERS, Modes, headlines, merged, mode_of
 from gossipsim.results.selection import Selection, reached, select_candidates, target_columns
-from gossipsim.results.statistics import format_mean_std
+from gossipsim.results.columns import format_column
 from gossipsim.spec.own_code import class_paths
 from gossipsim.utils.hooks import hook
 
@@ -188,9 +188,9 @@ class Results:
         labels = [name for name in LABELS if len({cell.labels[name] for cell in self.cells}) > 1] or ["optimizer"]
         metrics = headlines(recorded(self.cells), self.cells[0].modes if self.cells else None)[:4]
         rows = [[*labels, *metrics, "seeds"]]
-        for cell in self.cells:
+        columns = [format_column([cell.statistics(metric) for cell in self.cells]) for metric in metrics]
+        for cell, *values in zip(self.cells, *columns, strict=True):
             failed = [run.error["message"] for run in cell.runs if run.error]
-            values = [format_mean_std(*cell.statistics(metric)) for metric in metrics]
             rows.append([*(cell.labels[name] for name in labels), *values, f"{len(cell.complete)}", *failed[:1]])
         return rows
 

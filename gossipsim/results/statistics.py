@@ -64,15 +64,6 @@ class Sample(Protocol):
         ...
 
 
-def format_mean_std(mean: float | None, std: float | None) -> str:
-    """Mean ± standard deviation for a table; "-" without a mean.
-
-    >>> format_mean_std(0.91234, 0.00456), format_mean_std(0.5, None), format_mean_std(None, None)
-    ('0.9123 ± 0.0046', '0.5', '-')
-    """
-    return "-" if mean is None else f"{mean:.4g}" + ("" if std is None else f" ± {std:.2g}")
-
-
 def summarize(values: Iterable[float]) -> Summary | None:
     """Mean, standard deviation and interval; None without values. NaN and infinities propagate to the mean.
 

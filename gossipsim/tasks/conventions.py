@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from gossipsim.utils.torch_private import may_be_modified
 from gossipsim.tasks.outputs import IGNORED, class_dims, logits_of, move_classes_last, reshape_as_target, select_labeled
 from gossipsim.utils.streams import seeded
 
@@ -57,7 +58,7 @@ def find_call(function: Function, output: object, target: object, *, boolean: bo
     for logits, as_boolean in itertools.product([False] if needs_no_conversion else [False, True], [boolean, False]):
         call, copy = Call(function, logits, as_boolean), target.clone()
         if _try_call(call, output, copy) is not None:
-            return replace(call, copies=copy._version > 0, reshaped=_is_broadcasting(call, output, target))
+            return replace(call, copies=may_be_modified(copy), reshaped=_is_broadcasting(call, output, target))
     return Call(function, logits=_try_call(lambda value, _: logits_of(value), output, target) is not None)
 
 

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import Dataset, TensorDataset
 
+from gossipsim.utils.torch_private import get_forward_hooks, convert_tensors, may_be_modified
 from gossipsim.data.in_memory import Randomness, Samples, convert_tensors, find_randomness, in_memory
 from gossipsim.data.rows import Entries, Rows
 from gossipsim.data.sources import Sources
@@ -142,7 +143,7 @@ class DatasetTask:
         if not self.classifies:
             return ClosedForm("least_squares", scale=2) if loss is None and outputs == 1 else None
         is_cross_entropy = loss is None or loss is functional.cross_entropy
-        if type(loss) is nn.CrossEntropyLoss and loss.weight is None and not loss._forward_hooks:
+        if type(loss) is nn.CrossEntropyLoss and loss.weight is None and not get_forward_hooks(loss):
             is_cross_entropy = (loss.reduction, loss.label_smoothing, loss.ignore_index) == ("mean", 0, IGNORED)
         return ClosedForm("softmax") if is_cross_entropy and outputs > 1 else None
 
@@ -206,7 +207,7 @@ class DatasetTask:
             with torch.no_grad():
                 in_training = model(inputs)
                 task._find_conventions(model.eval()(inputs), samples[1], in_training)
-            task._copies_inputs = type(inputs) is Tensor and inputs._version > 0
+            task._copies_inputs = type(inputs) is Tensor and may_be_modified(inputs)
             return task
         errors: list[Exception] = []
         dtype = next(p.dtype for p in model.parameters() if p.requires_grad)

@@ -21,8 +21,8 @@ from typing import Any, NamedTuple, get_args
 import torch
 from torch import Tensor
 from torch.nn import functional
-from torch.utils import _pytree as pytree
 
+from gossipsim.utils.torch_private import pytree
 from gossipsim.results import Mode, Modes
 from gossipsim.results.metrics import merged
 from gossipsim.spec import build_with_inner, is_spec

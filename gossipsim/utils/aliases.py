@@ -29,6 +29,7 @@ ALIASES = {
     "config.topologies": "spec.topologies",
     "continuation": "execution.continuation",
     "environment": "execution.environment",
+    "execution.compiler": "utils.torch_private",
     "experiment": "execution.experiment",
     "faults": "execution.faults",
     "gates": "verification",

@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import lru_cache
 from typing import Any
 
+from gossipsim.utils.torch_private import is_bad_cuda_fork
 import torch
 
 NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
@@ -34,7 +35,7 @@ def can_fork(device: str) -> bool:
         return False
 
     def try_backward() -> int:
-        if is_gpu(device) and torch.cuda._is_in_bad_fork():
+        if is_gpu(device) and is_bad_cuda_fork():
             return False
         torch.autograd.backward(torch.ones((), requires_grad=True))
         return True
@@ -52,7 +53,7 @@ def count_gpus() -> int:
 def _counted_elsewhere(visible: str | None) -> int | None:
     if torch.version.cuda is None and torch.version.hip is None:
         return 0
-    return _call_in_fork(lambda: None if torch.cuda._is_in_bad_fork() else torch.cuda.device_count())
+    return _call_in_fork(lambda: None if is_bad_cuda_fork() else torch.cuda.device_count())
 
 
 def _call_in_fork(function: Callable[[], int | None]) -> int | None:

@@ -16,7 +16,8 @@ from typer.testing import CliRunner
 
 from gossipsim.cli import app
 from gossipsim.config import plan
-from gossipsim.execution.display import HEARTBEAT, Display, format_column, print_header, print_summary
+from gossipsim.execution.display import HEARTBEAT, Display, print_header, print_summary
+from gossipsim.results.columns import format_column
 from gossipsim.execution.experiment import Entry, Experiment
 from gossipsim.execution.progress import Estimate, Line, Overall, Pace, UnderWay, Work, draw
 from gossipsim.results import load, mean_table

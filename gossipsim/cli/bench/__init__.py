@@ -55,7 +55,9 @@ def run_benchmarks(
             Each suite has `figures` ({name: value, unit, goal, holds}), its duration in `seconds`, and the number of
             cores used by `others`.
     """
-    import torch._dynamo  # noqa: F401  imported by the first optimizer, which is not measured
+    from gossipsim.utils.torch_private import import_compiler
+
+    import_compiler()  # imported by the first optimizer, which is not measured
 
     measured: dict[str, Any] = {"machine": {}, "caution": None, "repeats": repeats, "suites": {}}
     with one_thread():

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from gossipsim.utils.torch_private import has_native_bf16
 from gossipsim.builder import Parts
 from gossipsim.cli.bench.jobs import CNN, MLP, images, job, make_no_gossip_spec, time_cpu
 from gossipsim.cli.bench.measuring import Figure, Figures, Interleaved
@@ -54,7 +55,7 @@ CASES = (
 def measure_networks(repeats: int, cases: Sequence[Case] = CASES) -> Figures:
     """MLPs, CNNs and ResNets: CPU time of a node's step without gossip, compared with a plain float32 loop."""
     figures: Figures = {}
-    has_bf16 = torch.cpu._is_avx512_bf16_supported()  # emulated, a step takes minutes
+    has_bf16 = has_native_bf16()  # emulated, a step takes minutes
     for case in cases:
         data = images(min(case.nodes * case.batch * case.steps, 60_000), shape=list(case.shape))
         build_run = partial(

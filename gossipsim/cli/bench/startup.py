@@ -118,7 +118,9 @@ def _read_pss_megabytes() -> float:
 
 
 if __name__ == "__main__":
-    import torch._dynamo  # noqa: F401  imported by the first optimizer; once here, not in every rank
+    from gossipsim.utils.torch_private import import_compiler
+
+    import_compiler()  # imported by the first optimizer; once here, not in every rank
 
     with one_thread():
         print(json.dumps(time_start(int(sys.argv[1]))))

@@ -104,7 +104,7 @@ def table(
         if columns is None and rows is not None:
             raise ValueError("--rows requires --columns")
         if columns is None:
-            grid = table_of_cells(cells, metric_names)
+            grid = table_of_cells(cells, metric_names or None)
         elif len(metric_names) > 1:
             raise ValueError(f"--metrics {metrics}: with --columns, give a single metric")
         else:

@@ -126,23 +126,18 @@ def build_frame(
     handle_groups = build_legend_handles(cells, facets, dashes=dashes) if handles is None else [handles]
     blocks = [_LegendBlock(entries, width) for entries in handle_groups if entries]
     if guide:
-        blocks.append(
-            _LegendBlock([Line2D([], [], color=MUTED, linestyle=GUIDE_DASH, linewidth=0.9, label=guide)], width)
-        )
+        guide_handle = Line2D([], [], color=MUTED, linestyle=GUIDE_DASH, linewidth=0.9, label=guide)
+        blocks.append(_LegendBlock([guide_handle], width))
     lines = textwrap.wrap(" ".join(notes), int(_NOTE_LETTERS * width / WIDTH))
     legend = sum(block.height + 0.04 for block in blocks)
     below = _BOTTOM + legend + _NOTE * len(lines) + 0.08
     names = list(dict.fromkeys(facets.get_title(cell) for cell in cells))
     max_curves = max(sum(facets.get_title(cell) == name for cell in cells) for name in names)
-    columns = (
-        1 if max_columns == 1 or len(names) == 1 or (len(names) == 2 and max_curves > _MAX_HALF_PANEL_CURVES) else 2
-    )
+    needs_full_width = len(names) == 1 or (len(names) == 2 and max_curves > _MAX_HALF_PANEL_CURVES)
+    columns = 1 if max_columns == 1 or needs_full_width else 2
     rows = -(-len(names) // columns)
-    plot_height = (
-        _PLOT_HEIGHT
-        if len(names) == 1
-        else (_WIDE_ROW_HEIGHT if columns == 1 else _ROW_HEIGHT if rows > 1 else _WIDE_ROW_HEIGHT)
-    )
+    row_height = _ROW_HEIGHT if columns > 1 and rows > 1 else _WIDE_ROW_HEIGHT
+    plot_height = _PLOT_HEIGHT if len(names) == 1 else row_height
     above = _PANEL_TITLE if len(names) > 1 else 0.0
     panels_height = rows * (plot_height + above)
     height = (_TOP if title else _UNTITLED) + panels_height + below
@@ -152,10 +147,8 @@ def build_frame(
     titles = shorten_names(names, int(panel_width / _CHARACTER))
     for index, name in enumerate(names):
         row, column = divmod(index, columns)
-        left, bottom = (
-            _LEFT + column * (panel_width + _COLUMN_GAP),
-            below + panels_height - (row + 1) * (plot_height + above),
-        )
+        left = _LEFT + column * (panel_width + _COLUMN_GAP)
+        bottom = below + panels_height - (row + 1) * (plot_height + above)
         axes = figure.add_axes((left / width, bottom / height, panel_width / width, plot_height / height))
         axes.grid(visible=True, which="major")
         for axis in (axes.xaxis, axes.yaxis):
