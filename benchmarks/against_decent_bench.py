@@ -17,8 +17,8 @@ from typing import Any
 import numpy as np
 
 from gossipsim.builder import Parts
-from gossipsim.cli.bench.jobs import LR, VECTOR, job, step_cost
-from gossipsim.world import Alone, one_thread
+from gossipsim.cli.bench.jobs import LR, VECTOR, build_parts, step_cost
+from gossipsim.world import SingleProcessTransport, single_thread_mode
 
 PEER = Path(__file__).with_name("peers") / "decent_bench_dgd.py"
 TOLERANCE, GOAL = 1e-8, 25.0
@@ -32,7 +32,7 @@ def main() -> int:
     parser.add_argument("--iterations", type=int, default=1000)
     parser.add_argument("--repeats", type=int, default=5)
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as name, one_thread():
+    with tempfile.TemporaryDirectory() as name, single_thread_mode():
         folder = Path(name)
         problem = _problem(folder, options.nodes, options.dim)
         parts = _ours(problem, options.nodes, options.iterations)
@@ -64,12 +64,12 @@ def _ours(problem: Path, nodes: int, iterations: int) -> Parts:
     task = {"class": "gossipsim.tasks.QuadraticTask", "params": {"path": str(problem)}}
     settings: dict[str, Any] = {"batch_size": None, "dtype": "float64", "log_every": iterations // 2}
     strategy = {"class": "gossipsim.strategies.LocalAndGossip"}
-    return job(task, VECTOR, iterations, nodes, "ring", strategy, **settings)
+    return build_parts(task, VECTOR, iterations, nodes, "ring", strategy, **settings)
 
 
 def _iterates(parts: Parts, folder: Path) -> np.ndarray[Any, Any]:
     """The rows (nodes, dim) after the last iteration."""
-    parts.trainer.fit(parts, Alone(), folder, lambda message: None)
+    parts.trainer.fit(parts, SingleProcessTransport(), folder, lambda message: None)
     rows: np.ndarray[Any, Any] = np.load(folder / "parameters.npz")["params"]
     return rows
 

@@ -69,10 +69,12 @@ def pages() -> dict[str, str]:
 
 def markdown(text: str) -> str:
     """A docstring as Markdown: indented formulas are code already, roles become code, "Source:" stands out."""
-    from gossipsim.config.schema import plain
+    from gossipsim.config.schema import strip_markup
 
     text = re.sub(r":\w+:`~?(?:[\w.]+\.)?(\w+)`", r"`\1`", text)
-    text = re.split(r"^(?:Args|Raises|Returns|Attributes|Notes|Example|Examples):$", plain(text), flags=re.MULTILINE)[0]
+    text = re.split(
+        r"^(?:Args|Raises|Returns|Attributes|Notes|Example|Examples):$", strip_markup(text), flags=re.MULTILINE
+    )[0]
     text = re.sub(r"\n>>> .*", "", text, flags=re.DOTALL)
     text = re.sub(r"^(Sources?): ", r"**\1.** ", text, flags=re.MULTILINE)
     lines = []
@@ -163,9 +165,9 @@ def methods() -> str:
 
 
 def _choice() -> Iterator[str]:
-    from gossipsim.config.schema import shipped
+    from gossipsim.config.schema import list_builtin_parts
 
-    parts = {part.name: part for part in shipped("strategy") if part.ours}
+    parts = {part.name: part for part in list_builtin_parts("strategy") if part.ours}
     if differ := parts.keys() ^ {name for group in CHOICE.values() for name in group}:
         raise ValueError(f"CHOICE and the strategies differ in {', '.join(sorted(differ))}")
     yield "| method | use it for | exact | exact with Muon, Scion, Frank-Wolfe | needs | sends per round |"
@@ -219,11 +221,11 @@ def _default_claims(part: Any, **params: Any) -> Any:
 
 def algorithms() -> str:
     """The introduction of docs/algorithms.head.md, then a section per strategy, from its module."""
-    from gossipsim.config.schema import shipped
+    from gossipsim.config.schema import list_builtin_parts
 
     head = (ROOT / "docs" / "algorithms.head.md").read_text()
     sections = [head]
-    for part in (part for part in shipped("strategy") if part.ours):
+    for part in (part for part in list_builtin_parts("strategy") if part.ours):
         sections.append(f"## {part.name}\n\n{markdown(part.module_text)}\n\n{_claims(part)}")
     for title, modules in _MORE.items():
         sections.append(f"## {title}")
@@ -282,7 +284,7 @@ def _claims(part: Any) -> str:
 
 def parts() -> str:
     """A section per kind, a heading per class."""
-    from gossipsim.config.schema import shipped
+    from gossipsim.config.schema import list_builtin_parts
 
     lines = [
         "# Parts",
@@ -293,7 +295,7 @@ def parts() -> str:
     ]
     for kind, title in KINDS.items():
         lines += [f"## {title}", ""]
-        for part in shipped(kind):
+        for part in list_builtin_parts(kind):
             if part.path.startswith("gossipsim."):
                 text = markdown(part.text or part.module_text).split("\n\n")[0]
                 more = f" [Formula and source](../algorithms.md#{part.name.lower()})" if kind == "strategy" else ""
@@ -303,9 +305,9 @@ def parts() -> str:
 
 
 def _params(part: Any) -> Iterator[str]:
-    from gossipsim.config.schema import params_schema
+    from gossipsim.config.schema import build_params_schema
 
-    schema = params_schema(part)
+    schema = build_params_schema(part)
     if not part.ours or schema is None or not schema["properties"]:
         return
     required = schema.get("required", [])
@@ -347,9 +349,9 @@ def _type(schema: Schema) -> str:  # noqa: PLR0911
     if schema.get("type") == "object":
         inside = _type(schema["additionalProperties"]) if isinstance(schema.get("additionalProperties"), dict) else ""
         return f"object of {_plural(inside)}" if inside else "object"
-    from gossipsim.spec.annotations import range_of
+    from gossipsim.spec.annotations import format_range
 
-    return f"{schema.get('type', '')}{range_of(schema)}"
+    return f"{schema.get('type', '')}{format_range(schema)}"
 
 
 def _value(kind: str) -> str:
@@ -407,10 +409,10 @@ def _requirements() -> str:
 
 def _strategy_support() -> str:
     from gossipsim.builder.compatibility import REQUIREMENTS
-    from gossipsim.config.schema import shipped
+    from gossipsim.config.schema import list_builtin_parts
 
     settings, rows = list(dict.fromkeys(row.setting for row in REQUIREMENTS)), []
-    for part in (part for part in shipped("strategy") if part.ours):
+    for part in (part for part in list_builtin_parts("strategy") if part.ours):
         claims = _default_claims(part)
         unmet = {
             row.setting: "no" if row.is_fatal else "ignored" for row in REQUIREMENTS[::-1] if not row.is_met(claims)

@@ -15,7 +15,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from gossipsim.utils.aliases import DeprecatedModules
-from gossipsim.utils.hooks import register
+from gossipsim.utils.hooks import register_hook
 
 if TYPE_CHECKING:
     from gossipsim.api import sweep, train
@@ -48,12 +48,12 @@ os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
 
 sys.meta_path.append(DeprecatedModules())  # last, so only imports that would fail reach it
 
-register("Run.model", "gossipsim.builder.trained.model_of")
-register("Results.plot", "gossipsim.report.figures.draw.plot")
-register("replicate", "gossipsim.objects.replicas.replicate")
-register("describe_optimizer", "gossipsim.objects.optimizers.describe_optimizer")
-register("optimizer_factory", "gossipsim.objects.optimizers.optimizer_factory")
-register("scheduler_factory", "gossipsim.objects.optimizers.scheduler_factory")
+register_hook("Run.model", "gossipsim.builder.trained.load_trained_model")
+register_hook("Results.plot", "gossipsim.report.figures.draw.plot")
+register_hook("replicate", "gossipsim.objects.replicas.replicate_model")
+register_hook("describe_optimizer", "gossipsim.objects.optimizers.describe_optimizer")
+register_hook("optimizer_factory", "gossipsim.objects.optimizers.optimizer_factory")
+register_hook("scheduler_factory", "gossipsim.objects.optimizers.scheduler_factory")
 
 
 def __getattr__(name: str) -> Any:

@@ -6,7 +6,7 @@ import functools
 import inspect
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from os import PathLike, fspath
@@ -15,11 +15,11 @@ from typing import Any, NamedTuple
 
 from gossipsim.caller import preserve_process, warn_caller
 from gossipsim.config import ConfigError
-from gossipsim.config.names import display
+from gossipsim.config.names import format_spec
 from gossipsim.execution.launch import launch, share_weights
 from gossipsim.execution.options import Options
-from gossipsim.execution.terminal import is_main_process, print_error, terminal
-from gossipsim.given import constant, is_instance, is_scheduler, spec_of
+from gossipsim.execution.terminal import is_main_process, make_console, print_error
+from gossipsim.given import constant_to_spec, find_object_paths, is_instance, is_scheduler, object_to_spec
 from gossipsim.results import Results
 from gossipsim.spec import BuildError, build, is_spec
 
@@ -142,10 +142,9 @@ def train(
     """
     if isinstance(seeds, int):
         raise ConfigError([f"seeds={seeds}: use range({seeds}) for the seeds 0 to {seeds - 1}, or [{seeds}]"])
-    if epochs is None and steps is None:
-        epochs = 10
-    if nodes is None:
-        nodes = _count_nodes(train, partition, topology)
+    train, test, val = _create_data(train=train, test=test, val=val)
+    epochs = 10 if epochs is None and steps is None else epochs
+    nodes = _count_nodes(train, partition, topology) if nodes is None else nodes
     _refuse_inner_sweeps(model=model, optimizer=optimizer, schedule=schedule, strategy=strategy, partition=partition)
     if is_instance(model, "torch.nn.parallel", "DistributedDataParallel"):  # gossip replaces its all-reduce
         model = model.module
@@ -167,16 +166,12 @@ def train(
         for scheduler in _expand_sweep(schedule)
     ]
     task = _make_task_spec(train, {"test": test, "val": val, "target": target} | functions)
-    network = {
-        "nodes": grid.register("network.nodes", nodes),
-        "topology": grid.register("network.topology", topology, _convert_topology),
-    }
+    network = _make_network_spec(grid, nodes, topology, byzantine)
     config: dict[str, Any] = {
         "name": name or _get_script_name(),
         "tasks": [{"task": task, "models": specs, "optimizers": optimizers}],
         "trainer": {"class": "gossipsim.trainers.SupervisedTrainer", "params": params},
-        "network": network
-        | ({} if byzantine is None else {"byzantine": grid.register("network.byzantine", byzantine)}),
+        "network": network,
         "strategy": grid.register("strategy", strategy),
         "partition": grid.register("partition", partition, _convert_partition),
         "seeds": list(seeds),
@@ -187,20 +182,21 @@ def train(
         config["network"]["weights"] = grid.register("network.weights", mixing, _convert_weights)
     if grid.swept:
         config["grid"] = grid.swept
-    _warn_same_weights(models, config["seeds"])
+    _warn_about_arguments(models, config["seeds"], epochs, steps)
     changes = dict(overrides or {})
     return _launch_experiment(
         Options(config, processes, changes, new=new, reuse=not new, report=False, reword=_reword_for_train)
     )
 
 
-def _warn_same_weights(models: list[Any], seeds: list[int]) -> None:
-    if (
-        is_main_process()
-        and len(seeds) > 1
-        and any(is_instance(_split_name(model)[0], "torch.nn", "Module") for model in models)
-    ):
-        message = "all seeds start from the weights of this model; a class or function varies them"
+def _warn_about_arguments(models: list[Any], seeds: list[int], epochs: object, steps: object) -> None:
+    has_module = any(is_instance(_split_name(model)[0], "torch.nn", "Module") for model in models)
+    warnings = {
+        "all seeds start from the weights of this model; a class or function varies them": has_module
+        and len(seeds) > 1,
+        "epochs has no effect, because steps is set": epochs is not None and steps is not None,
+    }
+    for message in (message for message, applies in warnings.items() if applies and is_main_process()):
         print_error(f"warning: {message}", "yellow")
         warn_caller([message], show=False)
 
@@ -208,7 +204,7 @@ def _warn_same_weights(models: list[Any], seeds: list[int]) -> None:
 def _launch_experiment(options: Options) -> Results:
     """Runs the experiment. Errors name the arguments of :func:`train`."""
     try:
-        return launch(options, terminal(quiet=not is_main_process()))
+        return launch(options, make_console(quiet=not is_main_process()))
     except ConfigError as error:
         raise ConfigError([_reword_for_train(line) for line in error.errors]) from None
 
@@ -264,7 +260,7 @@ def _to_spec(value: Any) -> Any:
     if isinstance(value, NamedValue):
         spec = _to_spec(value.value)
         return {"class": spec, "name": value.name} if isinstance(spec, str) else {**spec, "name": value.name}
-    return value if isinstance(value, str | Mapping) else spec_of(value)
+    return value if isinstance(value, str | Mapping) else object_to_spec(value)
 
 
 def _as_factory(value: Any) -> Any:
@@ -339,19 +335,21 @@ def _optimizer_to_partial(optimizer: Any, models: list[Any], users: list[Any]) -
     """An optimizer of torch as its class and settings, if that is known to be the same. All engines can use these."""
     from torch import nn
 
-    from gossipsim.objects.optimizers import constructor_arguments, equals_its_settings
-    from gossipsim.objects.replicas import reachable
+    from gossipsim.objects.optimizers import can_rebuild_from_settings, infer_constructor_args
+    from gossipsim.objects.replicas import find_reachable
     from gossipsim.utils.streams import seeded
 
-    settings = constructor_arguments(optimizer)
+    settings = infer_constructor_args(optimizer)
     is_plain = all(isinstance(value, int | float | str | tuple | None) for value in settings.values())
-    if not (is_plain and type(optimizer).__module__.startswith("torch.optim.")) or id(optimizer) in reachable(users):
+    if not (is_plain and type(optimizer).__module__.startswith("torch.optim.")) or id(optimizer) in find_reachable(
+        users
+    ):
         return None
     for spec in models:
         model = getattr(spec["class"], "value", None) if isinstance(spec, Mapping) else None
         with suppress(BuildError, ValueError), seeded(0, None, "trial"):  # it may need the sizes of the task
             model = model if isinstance(model, nn.Module) else build(spec)
-        if not equals_its_settings(optimizer, model if isinstance(model, nn.Module) else None):
+        if not can_rebuild_from_settings(optimizer, model if isinstance(model, nn.Module) else None):
             return None
     cls: Any = type(optimizer)
     return functools.partial(cls, **settings)
@@ -407,13 +405,29 @@ def _wrap_model_factory(make: Callable[..., Any]) -> Any:
     return optimizer
 
 
+def _make_network_spec(grid: _Grid, nodes: Any, topology: Any, byzantine: Any) -> dict[str, Any]:
+    network = {
+        "nodes": grid.register("network.nodes", nodes),
+        "topology": grid.register("network.topology", topology, _convert_topology),
+    }
+    return network | ({} if byzantine is None else {"byzantine": grid.register("network.byzantine", byzantine)})
+
+
+def _instantiate_partial(value: Any) -> Any:
+    """The instance for a partial of a class that a spec cannot express. It would be called like a function."""
+    is_of_class = isinstance(value, functools.partial) and isinstance(value.func, type)
+    return value() if is_of_class and find_object_paths(_to_spec(value)["class"]) else value
+
+
 def _convert_topology(value: object) -> object:
     return f"gossipsim.network.{value}" if isinstance(value, str) and "." not in value else value
 
 
 def _convert_weights(value: Any) -> Any:
     """Converts a matrix to a function of the graph."""
-    return (lambda graph: value) if hasattr(value, "__array__") or hasattr(value, "tocsr") else value
+    return (
+        (lambda graph: value) if hasattr(value, "__array__") or hasattr(value, "tocsr") else _instantiate_partial(value)
+    )
 
 
 def _convert_partition(value: Any) -> Any:
@@ -424,7 +438,26 @@ def _convert_partition(value: Any) -> Any:
             raise ValueError(f"expected indices of samples from 0 to {len(labels) - 1}")
         return list(value)
 
-    return indices if isinstance(value, list | tuple) else value
+    return indices if isinstance(value, list | tuple) else _instantiate_partial(value)
+
+
+def _create_data(**arguments: Any) -> Iterator[Any]:
+    """The data arguments. Classes, partials and functions that create data are called once, with a fixed seed."""
+    from gossipsim.utils.streams import seeded
+
+    for role, data in arguments.items():
+        is_factory = isinstance(data, type | functools.partial) or inspect.isroutine(data)
+        if not is_factory or hasattr(getattr(data, "func", data), "loss_fn"):  # the configuration builds a task
+            yield data
+            continue
+        try:
+            inspect.signature(data).bind()
+        except TypeError as error:
+            remedy = "pass the data itself, or gossipsim.per_node(function) for a function of the node"
+            raise ConfigError([f"{role} cannot be called without arguments ({error}); {remedy}"]) from None
+        with seeded(0, None, f"creating {role}"):
+            created = data()
+        yield created
 
 
 def _make_task_spec(train: Any, arguments: dict[str, Any]) -> Any:
@@ -442,7 +475,7 @@ def _make_task_spec(train: Any, arguments: dict[str, Any]) -> Any:
         return _make_dataset_spec(train, arguments)
     if arguments.keys() & {"loss", "training_step"}:  # the task provides only its samples
         spec = _to_full_spec(task)
-        return {"class": _DATASET_TASK, "params": {"train": spec, **arguments}, "name": display(spec)}
+        return {"class": _DATASET_TASK, "params": {"train": spec, **arguments}, "name": format_spec(spec)}
     if arguments:
         remedy = "pass loss or training_step as well, to use only its samples"
         raise ConfigError(
@@ -467,7 +500,9 @@ def _make_dataset_spec(train: Any, arguments: dict[str, Any]) -> dict[str, Any]:
             sets = to_datasets(sets, arguments.pop("target", None) if any(map(is_frame, sets.values())) else None)
         except ValueError as error:
             raise ConfigError([str(error)]) from None
-    params = {role: data if isinstance(data, str) or is_spec(data) else constant(data) for role, data in sets.items()}
+    params = {
+        role: data if isinstance(data, str) or is_spec(data) else constant_to_spec(data) for role, data in sets.items()
+    }
     source = train.dataset if is_instance(train, "torch.utils.data", "DataLoader") else train
     name = "data" if isinstance(source, tuple | list | dict) or _is_per_node(source) else type(source).__name__
     return {"class": _DATASET_TASK, "params": params | arguments, "name": name}

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, redirect_stderr
 
 from gossipsim.spec.imports import import_scope
-from gossipsim.spec.trust import allow_only, allowed
+from gossipsim.spec.trust import allow_only, get_allowed_prefixes
 
 _ENVIRONMENT_VARIABLES = (
     "CUBLAS_WORKSPACE_CONFIG",
@@ -52,7 +52,7 @@ def preserve_process() -> Iterator[None]:
     import resource
 
     with undo_import_effects(), import_scope(), ExitStack() as restore:
-        restore.callback(allow_only, allowed())
+        restore.callback(allow_only, get_allowed_prefixes())
         restore.callback(resource.setrlimit, resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE))
         restore.callback(_release_parts)
         yield

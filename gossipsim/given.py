@@ -20,8 +20,8 @@ import weakref
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from gossipsim.spec.identity import identify
-from gossipsim.utils.hooks import hook
+from gossipsim.spec.identity import identify_object
+from gossipsim.utils.hooks import get_hook
 
 _DIGEST_DIGITS = 12
 _MISSING = object()
@@ -55,14 +55,14 @@ _definitions: dict[str, types.FunctionType] = {}
 """Lambdas without a closure, which hold no data, for the same purpose."""
 
 
-def spec_of(value: Any, *, inside: bool = False) -> str | dict[str, Any]:
+def object_to_spec(value: Any, *, inside: bool = False) -> str | dict[str, Any]:
     """The spec of an object, for a configuration.
 
     Args:
         inside: Whether the object is a param, which is passed on unchanged. Otherwise a class or function builds the
             part.
 
-    >>> spec_of(functools.partial(functools.reduce, initial=0))["params"]
+    >>> object_to_spec(functools.partial(functools.reduce, initial=0))["params"]
     {'initial': 0}
     """
     if not inside and (spec := _factory_to_spec(value)) is not None:
@@ -72,7 +72,7 @@ def spec_of(value: Any, *, inside: bool = False) -> str | dict[str, Any]:
     )
 
 
-def constant(value: Any) -> dict[str, Any]:
+def constant_to_spec(value: Any) -> dict[str, Any]:
     """The spec of a param that stays the same object, even if it is a list, an array or a module."""
 
     def factory() -> Any:
@@ -81,10 +81,14 @@ def constant(value: Any) -> dict[str, Any]:
     return _register_object(value, _format_name(value), factory)
 
 
-def objects_in(value: object) -> list[ObjectPath]:
+def find_object_paths(value: object) -> list[ObjectPath]:
     """The paths of the Python objects in specs that exist in this process."""
     if isinstance(value, Mapping | list):
-        return [path for item in (value.values() if isinstance(value, Mapping) else value) for path in objects_in(item)]
+        return [
+            path
+            for item in (value.values() if isinstance(value, Mapping) else value)
+            for path in find_object_paths(item)
+        ]
     if isinstance(value, str) and value.startswith(f"{__name__}."):
         return [value] if isinstance(value, ObjectPath) else [path for path in _paths.values() if path == value][-1:]
     return []
@@ -107,9 +111,9 @@ def _factory_to_spec(value: Any) -> str | dict[str, Any] | None:
     if inspect.isclass(value) or inspect.isroutine(value):
         return _find_import_path(value) or _register_object(value, _format_name(value), value)
     if is_instance(value, "torch.optim", "Optimizer"):
-        return _register_object(value, hook("describe_optimizer")(value), hook("optimizer_factory")(value))
+        return _register_object(value, get_hook("describe_optimizer")(value), get_hook("optimizer_factory")(value))
     if is_scheduler(value):
-        return _register_object(value, type(value).__name__, hook("scheduler_factory")(value))
+        return _register_object(value, type(value).__name__, get_hook("scheduler_factory")(value))
     return None
 
 
@@ -118,7 +122,9 @@ def _partial_to_spec(partial: functools.partial[Any]) -> dict[str, Any]:
     path = None if partial.args else _find_import_path(partial.func)
     if path is not None:
         arrays = [name for name, value in partial.keywords.items() if getattr(value, "ndim", 0)]
-        objects = {} if path.startswith("gossipsim.") else {name: constant(partial.keywords[name]) for name in arrays}
+        objects = (
+            {} if path.startswith("gossipsim.") else {name: constant_to_spec(partial.keywords[name]) for name in arrays}
+        )
         return {"class": path, "params": partial.keywords | objects}
     arguments = [("", value) for value in partial.args] + [(f"{k}=", value) for k, value in partial.keywords.items()]
     labels = [f"{key}{value}" for key, value in arguments if isinstance(value, int | float | str)]
@@ -158,7 +164,7 @@ def _instance_to_spec(value: Any) -> dict[str, Any] | None:
     if any(hasattr(param, "tolist") for param in params.values()):  # arrays do not belong in a configuration
         return None
     try:
-        is_equal = identify(cls(**copy.deepcopy(params))) == identify(value)
+        is_equal = identify_object(cls(**copy.deepcopy(params))) == identify_object(value)
     except Exception:  # the class has changed its arguments
         return None
     return {"class": path, "params": params} if is_equal else None
@@ -187,11 +193,11 @@ def _register_object(value: Any, name: str, factory: Any) -> dict[str, Any]:
 
     An object that cannot be identified gets a new path each time, so its results are never reused.
     """
-    digest, unknown = identify(value)
+    digest, unknown = identify_object(value)
     if unknown:
         warnings.warn(f"{name} cannot be identified because of {unknown[0]}: it trains each time", stacklevel=2)
         job = [os.environ.get(variable) for variable in ("TORCHELASTIC_RUN_ID", "MASTER_PORT")]  # the same on all ranks
-        digest = identify([digest, job if any(job) else secrets.token_hex()]).digest
+        digest = identify_object([digest, job if any(job) else secrets.token_hex()]).digest
     stem = name.partition("(")[0]
     identifier = f"{stem if stem.isidentifier() else 'object'}_{digest[:_DIGEST_DIGITS]}"
     path = ObjectPath(f"{__name__}.{identifier}")
@@ -210,7 +216,7 @@ def _make_factory(value: Any, *, copies: bool) -> Callable[[], Any]:
 
     def given(_: type | None = None) -> Any:
         if copies and is_instance(value, "torch.nn", "Module"):
-            return hook("replicate")(value)
+            return get_hook("replicate")(value)
         return copy.deepcopy(value) if copies else value
 
     try:
@@ -231,7 +237,7 @@ def _is_shared(value: object) -> bool:
 def __getattr__(name: str) -> Any:
     if name.startswith("__"):
         raise AttributeError(name)
-    if paths := objects_in(f"{__name__}.{name}"):
+    if paths := find_object_paths(f"{__name__}.{name}"):
         return paths[0].factory
     if (model := _models.get(name, _definitions.get(name))) is not None:
         return _make_factory(model, copies=True) if is_instance(model, "torch.nn", "Module") else model

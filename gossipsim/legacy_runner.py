@@ -19,7 +19,7 @@ from gossipsim.cli.commands.checks import check_gates, run_check
 from gossipsim.cli.commands.experiments import preview_runs, run_experiment
 from gossipsim.execution.options import Options, parse_processes, parse_seeds
 from gossipsim.execution.terminal import BAD_CONFIGURATION, INTERRUPTED, run_app
-from gossipsim.results import experiment_in, load
+from gossipsim.results import load, resolve_experiment
 
 Mode = Literal["single", "matrix", "checks"]
 
@@ -95,7 +95,7 @@ def legacy_command(
     ]
     code = max(_run_mode(mode, run_options, dry_run=dry_run) for run_options in options)
     if not dry_run and code not in (BAD_CONFIGURATION, INTERRUPTED):
-        folders = [experiment_in(workflow / config["name"]) for config in configs]
+        folders = [resolve_experiment(workflow / config["name"]) for config in configs]
         for folder in folders:
             typer.echo(f"to run it with an experiment file: gossipsim run {folder / 'config.json'}")
         if animate:
@@ -366,9 +366,9 @@ def make_topology_spec(name: str) -> Spec:
     Raises:
         ValueError: for an unknown name.
     """
-    from gossipsim.spec.topologies import path_of
+    from gossipsim.spec.topologies import get_topology_path
 
-    return {"class": path_of(name), "name": name}
+    return {"class": get_topology_path(name), "name": name}
 
 
 def make_strategy_spec(name: str) -> Spec:

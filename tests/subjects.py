@@ -5,7 +5,7 @@ from __future__ import annotations
 from copy import deepcopy
 from typing import Any
 
-from gossipsim.verification.theory import shipped
+from gossipsim.verification.theory import list_builtin_strategies
 
 Config = dict[str, Any]
 
@@ -73,7 +73,9 @@ STRATEGIES: dict[str, Any] = {
     },
 }
 _NAMED = {spec if isinstance(spec, str) else spec["class"] for spec in STRATEGIES.values()}
-STRATEGIES |= {spec.rpartition(".")[2]: spec for spec in shipped() if isinstance(spec, str) and spec not in _NAMED}
+STRATEGIES |= {
+    spec.rpartition(".")[2]: spec for spec in list_builtin_strategies() if isinstance(spec, str) and spec not in _NAMED
+}
 """Strategies that have no row above are subjects with their defaults."""
 
 SOME = list(STRATEGIES)[::3]

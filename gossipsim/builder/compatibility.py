@@ -20,7 +20,7 @@ import torch
 from gossipsim.builder.errors import seeded_build
 from gossipsim.builder.interface import BuiltParts
 from gossipsim.config import ConfigError
-from gossipsim.config.runs import class_attribute
+from gossipsim.config.runs import get_class_attribute
 from gossipsim.data.augment import Augmentation
 from gossipsim.data.in_memory import Held
 from gossipsim.nodes import needs_closure
@@ -269,7 +269,9 @@ def find_single_node_reason(parts: BuiltParts) -> str | None:
         f"{strategy} asks for gradients on whole shards": parts.claims.sarah is not None,
         "network.links lose messages or nodes, which then miss steps": LOSSY_LINKS.is_used(parts),
         'optimizer_state is "mixed"': MIXED_STATE.is_used(parts),
-        "each node has a copy of the optimizer": any(class_attribute(spec, "is_copied") for spec in optimizer_specs),
+        "each node has a copy of the optimizer": any(
+            get_class_attribute(spec, "is_copied") for spec in optimizer_specs
+        ),
     }
     return next((reason for reason, applies in reasons.items() if applies), None)
 
@@ -281,6 +283,7 @@ def find_plain_loop_reason(parts: BuiltParts) -> str | None:
         "batches are collated from the data set": loads_batches(parts.task),
         "a DataLoader defines the batches": parts.loader_order is not None,
         "the data set has random transforms": RANDOM_TRANSFORMS.is_used(parts),
+        "the model has TorchScript modules": parts.traits.is_scripted,
         "the loss refers to the model": parts.tried.binds_loss,
     }
     return next((reason for reason, applies in reasons.items() if applies), None)

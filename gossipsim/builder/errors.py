@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Protocol
 
 from gossipsim.config import ConfigError, RunSpec
-from gossipsim.spec import BuildError, in_one_line
+from gossipsim.spec import BuildError, format_error_line
 from gossipsim.utils.streams import seeded
 
 
@@ -33,7 +33,7 @@ def config_errors_at(parts: HasRun, path: str) -> Iterator[None]:
         raise config_error(parts, f"{path}.{error.path}" if error.path else path, error.message) from error
     except (Exception, SystemExit) as error:
         prefix = "" if isinstance(error, ValueError) else f"{type(error).__name__}: "
-        raise config_error(parts, path, f"{prefix}{in_one_line(error)}") from error
+        raise config_error(parts, path, f"{prefix}{format_error_line(error)}") from error
 
 
 @contextmanager
@@ -50,7 +50,7 @@ def network_errors(parts: HasRun) -> Iterator[None]:
         try:
             yield
         except ValueError as error:
-            raise ConfigError([locate_network_error(parts, in_one_line(error))]) from error
+            raise ConfigError([locate_network_error(parts, format_error_line(error))]) from error
 
 
 def locate_network_error(parts: HasRun, message: str) -> str:

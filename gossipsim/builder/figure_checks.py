@@ -10,8 +10,8 @@ from typing import Any
 from gossipsim.builder import Parts
 from gossipsim.builder.metric_checks import find_target_error
 from gossipsim.config import NETWORK, Figure, Plan
-from gossipsim.results import COUNTERS, LABELS, Run, is_number, matches, target_columns
-from gossipsim.results.metrics import RELATIVE, TABLE, is_cost, metric_of
+from gossipsim.results import COUNTERS, LABELS, Run, is_number, run_matches, target_columns
+from gossipsim.results.metrics import KNOWN_METRICS, RELATIVE, get_base_metric, is_cost
 from gossipsim.spec import did_you_mean
 
 
@@ -67,10 +67,10 @@ def _find_metric_error(plan: Plan, figure: Figure, over_counter: bool) -> str | 
         known += [f"{NETWORK}exact_after"]
         return None if metric in known else f"networks have no {metric!r}{did_you_mean(metric, known)}"
     name = metric.removeprefix(RELATIVE)
-    if name in TABLE or name in plan.metrics or metric_of(name) != name:
+    if name in KNOWN_METRICS or name in plan.metrics or get_base_metric(name) != name:
         return None
     names = [
-        *TABLE,
+        *KNOWN_METRICS,
         *columns,
         *(f"{split}_{quantity}" for split in ("train", "val", "test") for quantity in ("loss", "accuracy")),
     ]
@@ -78,7 +78,7 @@ def _find_metric_error(plan: Plan, figure: Figure, over_counter: bool) -> str | 
 
 
 def _select_runs(runs: Sequence[Run], where: Mapping[str, Any]) -> list[Run]:
-    return [run for run in runs if all(matches(run, key, value) for key, value in where.items())]
+    return [run for run in runs if all(run_matches(run, key, value) for key, value in where.items())]
 
 
 def _count_overlapping_cells(runs: Sequence[Run], figure: Figure) -> int:

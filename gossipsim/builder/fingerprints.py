@@ -28,22 +28,22 @@ from torch import Tensor, nn
 from gossipsim.builder.inspection import CPU, has_user_code
 from gossipsim.builder.parts import Parts
 from gossipsim.config import Plan, RunSpec
-from gossipsim.data.in_memory import BATCH, OnDemand
+from gossipsim.data.in_memory import READ_BATCH_SIZE, OnDemand
 from gossipsim.data.rows import Entries
 from gossipsim.data.sparse import SparseRows
 from gossipsim.engines.node import read_attributes, restore_attributes
-from gossipsim.given import objects_in
+from gossipsim.given import find_object_paths
 from gossipsim.nodes import Nodes, OutOfSteps
-from gossipsim.objects.replicas import reachable
-from gossipsim.spec import in_one_line
-from gossipsim.spec.identity import closure_of, identify, is_library_code, loaded_globals
+from gossipsim.objects.replicas import find_reachable
+from gossipsim.spec import format_error_line
+from gossipsim.spec.identity import identify_object, is_library_code, read_closure, read_globals
 from gossipsim.tasks.dataset import DatasetTask, loads_batches
-from gossipsim.tasks.outputs import logits_of
+from gossipsim.tasks.outputs import get_logits
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.metrics import MetricValues, list_tensors
 from gossipsim.trainers.supervised import SupervisedTrainer, connect, run_round
 from gossipsim.utils.streams import seeded
-from gossipsim.world import World, one_thread
+from gossipsim.world import World, single_thread_mode
 from gossipsim.world.isolation import call_isolated
 
 Fingerprint = dict[str, Any]
@@ -100,7 +100,7 @@ def find_mismatch(run: RunSpec, current: Fingerprint | None, stored: Fingerprint
 
     Runs of configuration files that were stored without a fingerprint count as unchanged.
     """
-    if current is None or (stored is None and not objects_in(run.deciding)):
+    if current is None or (stored is None and not find_object_paths(run.deciding)):
         return None
     if stored is None:
         return "it has no fingerprint to verify it by"
@@ -132,10 +132,10 @@ def _are_close(current: Sequence[float], stored: Sequence[float]) -> bool:
 def _take_fingerprint(run: RunSpec, task_digests: dict[str, str]) -> Fingerprint:
     """The fingerprint of a run. `task_digests` caches the digests of tasks."""
     try:
-        with one_thread():
+        with single_thread_mode():
             return _describe_run(Parts(run), task_digests)
     except (Exception, SystemExit) as error:
-        return {"error": f"{type(error).__name__}: {in_one_line(error)}"}
+        return {"error": f"{type(error).__name__}: {format_error_line(error)}"}
 
 
 def _describe_run(parts: Parts, task_digests: dict[str, str]) -> Fingerprint:
@@ -183,7 +183,7 @@ def _read_samples(task: Any) -> Iterator[object]:
     for source in task.batches.sources if loads_batches(task) else ():
         for indices in _spread_indices(len(source), MAX_READ_SAMPLES):
             with seeded(0, None, "data set"):
-                identity = identify(source.samples(indices))
+                identity = identify_object(source.samples(indices))
             if identity.unknown:
                 raise ValueError(f"the samples contain {identity.unknown[0]}")
             yield identity.digest
@@ -191,7 +191,10 @@ def _read_samples(task: Any) -> Iterator[object]:
     for tensor in (tensor for data in sets for tensor in data.tensors):
         for values in tensor.entries.values() if isinstance(tensor, Entries) else [tensor]:
             if isinstance(values, OnDemand):
-                yield [_compute_digest(values[list(indices)]) for indices in _spread_indices(len(values), 4 * BATCH)]
+                yield [
+                    _compute_digest(values[list(indices)])
+                    for indices in _spread_indices(len(values), 4 * READ_BATCH_SIZE)
+                ]
             elif isinstance(values, SparseRows):
                 yield values.matrix.data, values.matrix.indices, values.matrix.indptr
             else:
@@ -201,7 +204,7 @@ def _read_samples(task: Any) -> Iterator[object]:
 def _spread_indices(length: int, max_count: int) -> Iterator[range]:
     """At most `max_count` evenly spaced indices, in batches."""
     indices = range(0, length, -(-length // max_count))
-    return (indices[start : start + BATCH] for start in range(0, len(indices), BATCH))
+    return (indices[start : start + READ_BATCH_SIZE] for start in range(0, len(indices), READ_BATCH_SIZE))
 
 
 def _describe_model(model: nn.Module) -> dict[str, str]:
@@ -222,7 +225,7 @@ def _probe_outputs(model: nn.Module, input_shape: Any) -> list[float]:
     parameters = [p for p in model.parameters() if p.requires_grad]
     values, outputs = [tensor.data for tensor in (*parameters, *buffers)], []
     attributes = read_attributes(model)
-    with one_thread(), seeded(0, None, "fingerprint"):
+    with single_thread_mode(), seeded(0, None, "fingerprint"):
         for p in parameters:
             p.data = torch.randn(p.shape, dtype=p.dtype) / math.sqrt(max(1, math.prod(p.shape[1:])))
         for buffer in buffers:
@@ -231,7 +234,7 @@ def _probe_outputs(model: nn.Module, input_shape: Any) -> list[float]:
             with suppress(Exception):
                 output = model.eval()((2 * torch.rand(2, *input_shape)).to(dtype))
                 with suppress(ValueError):
-                    output = logits_of(output)
+                    output = get_logits(output)
                 outputs = list_tensors(output)[0].flatten()[:16].double().tolist()
                 break
     for tensor, value in zip((*parameters, *buffers), values, strict=True):
@@ -248,7 +251,7 @@ def _take_first_steps(parts: Parts) -> Nodes:
     recipe = replace(parts.recipe(), engine="loop")
     if recipe.plain_loop is None:  # loaders and training steps may rely on their batch size
         recipe = replace(recipe, batch_size=min(recipe.batch_size or TRIAL_SAMPLES, TRIAL_SAMPLES))
-    from_script = bool(objects_in(parts.run.deciding)) and has_user_code([parts.run.strategy, parts.run.network])
+    from_script = bool(find_object_paths(parts.run.deciding)) and has_user_code([parts.run.strategy, parts.run.network])
     uses_all_nodes = from_script and parts.count <= MAX_TRIAL_NODES
     uses_all_nodes = uses_all_nodes and parts.count * parts.costs()["parameters"] <= MAX_TRIAL_ENTRIES
     shards = parts.shards if uses_all_nodes else parts.shards[:1]
@@ -281,13 +284,15 @@ def _evaluate_trial_samples(parts: Parts, nodes: Nodes) -> MetricValues | None:
 def _read_shared_numbers(run: RunSpec) -> dict[str, str]:
     """The numbers in the variables of the user's functions, and in the attributes of a loss: all nodes share them."""
     functions = [run.task["params"].get(name) for name in ("loss", "training_step")]
-    values = [path.value for path in objects_in([*functions, run.model, run.optimizer])]
+    values = [path.value for path in find_object_paths([*functions, run.model, run.optimizer])]
     variables = {
-        name: value for path in objects_in(functions) for name, value in getattr(path.value, "__dict__", {}).items()
+        name: value
+        for path in find_object_paths(functions)
+        for name, value in getattr(path.value, "__dict__", {}).items()
     }
-    for function in reachable(values).values():
+    for function in find_reachable(values).values():
         if inspect.isfunction(function) and not is_library_code(function.__code__.co_filename):
-            variables |= closure_of(function) | loaded_globals(function)
+            variables |= read_closure(function) | read_globals(function)
     return {name: repr(value) for name, value in variables.items() if isinstance(value, int | float)}
 
 
@@ -308,7 +313,7 @@ def _find_changed_tensors(initial: nn.Module, trained: nn.Module) -> list[str]:
 
 
 def _compute_digest(*values: object) -> str:
-    return identify(values).digest[:16]
+    return identify_object(values).digest[:16]
 
 
 @cache

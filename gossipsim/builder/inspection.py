@@ -12,9 +12,9 @@ from torch import Tensor, nn
 
 from gossipsim.builder.models import abbreviate_names, cast_samples, pick_trial_samples
 from gossipsim.data.in_memory import Held, convert_tensors, scale_bytes
-from gossipsim.objects.replicas import counterparts, reachable
-from gossipsim.spec.own_code import class_paths
-from gossipsim.tasks.batches import step_results
+from gossipsim.objects.replicas import find_counterparts, find_reachable
+from gossipsim.spec.own_code import iter_class_paths
+from gossipsim.tasks.batches import parse_step_results
 from gossipsim.tasks.dataset import BroadcastLoss, DatasetTask, loads_batches
 from gossipsim.tasks.sets import ROLES
 
@@ -24,7 +24,7 @@ CPU = torch.device("cpu")
 def has_user_code(specs: object) -> bool:
     """Whether specs name a Python object, or anything else outside of gossipsim, torch and networkx."""
     built_in = ("gossipsim.", "torch.nn.", "torch.optim.", "networkx.")
-    return any(path.startswith("gossipsim.given.") or not path.startswith(built_in) for path in class_paths(specs))
+    return any(path.startswith("gossipsim.given.") or not path.startswith(built_in) for path in iter_class_paths(specs))
 
 
 class ModelTraits(NamedTuple):
@@ -35,12 +35,14 @@ class ModelTraits(NamedTuple):
         dtypes: The types of its trainable parameters.
         mode_warning: The assumption about its training mode, if there was a choice.
         is_lazy: Whether layers take their sizes from the first batch.
+        is_scripted: Whether it has TorchScript modules, whose code cannot be inspected.
     """
 
     is_shared: bool = False
     dtypes: frozenset[torch.dtype] = frozenset()
     mode_warning: str | None = None
     is_lazy: bool = False
+    is_scripted: bool = False
 
 
 def inspect_model(build: Callable[[], Any]) -> ModelTraits:
@@ -49,8 +51,10 @@ def inspect_model(build: Callable[[], Any]) -> ModelTraits:
     if not isinstance(model, nn.Module):
         return ModelTraits()
     dtypes = frozenset(p.dtype for p in model.parameters() if p.requires_grad)
-    traits = ModelTraits(False, dtypes, _warn_modes(model), any(map(nn.parameter.is_lazy, model.parameters())))
-    if counterparts(model):
+    is_lazy = any(map(nn.parameter.is_lazy, model.parameters()))
+    is_scripted = any(isinstance(module, torch.jit.ScriptModule) for module in model.modules())
+    traits = ModelTraits(False, dtypes, _warn_modes(model), is_lazy, is_scripted)
+    if find_counterparts(model):
         return traits
     first_parts = weakref.WeakValueDictionary({id(part): part for part in _list_model_parts(model)})
     del model
@@ -166,7 +170,9 @@ def check_loss(task: DatasetTask, model: nn.Module, samples: tuple[Tensor, Tenso
             if loads_batches(task)
             else bound_task.loss_fn(model(samples[0]), samples[1])
         )
-        leaves = {id(leaf): leaf for leaf in _find_leaves(step_results(loss)["loss"]) if isinstance(leaf, nn.Parameter)}
+        leaves = {
+            id(leaf): leaf for leaf in _find_leaves(parse_step_results(loss)["loss"]) if isinstance(leaf, nn.Parameter)
+        }
     param_ids = {id(p) for p in model.parameters()}
     if any(p.grad is not None for p in model.parameters()):
         raise ValueError("it calls backward(); only return the loss, and leave the backward pass and the step out")
@@ -175,7 +181,7 @@ def check_loss(task: DatasetTask, model: nn.Module, samples: tuple[Tensor, Tenso
         raise ValueError(f"the loss does not depend on the parameters of the node's model; {remedy}")
     foreign_ids = leaves.keys() - param_ids
     shapes = [p.shape for p in model.parameters()]
-    for module in reachable(task.own_loss).values() if foreign_ids else ():
+    for module in find_reachable(task.own_loss).values() if foreign_ids else ():
         is_twin = type(module) is type(model) and [p.shape for p in module.parameters()] == shapes
         if is_twin and any(id(p) in foreign_ids for p in module.parameters()):
             raise ValueError(

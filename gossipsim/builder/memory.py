@@ -8,20 +8,20 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from gossipsim.world.processes import container_limit
+from gossipsim.world.processes import read_container_limit
 
-SHARE_OF_MEMORY = 75
+MAX_MEMORY_PERCENT = 75
 """Percentage of the free memory that a check may use."""
 
 
 @contextmanager
-def within_memory() -> Iterator[None]:
+def limit_memory() -> Iterator[None]:
     """In this context, allocating too much memory raises a MemoryError. Otherwise, Linux would kill the process."""
     free, used = _read_kilobytes("/proc/meminfo", "MemAvailable"), _read_kilobytes("/proc/self/status", "VmData")
     soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
     if free and used and soft_limit == resource.RLIM_INFINITY:
-        free = min([free, *(size // 1024 for size in container_limit("memory.max"))])
-        resource.setrlimit(resource.RLIMIT_DATA, (1024 * used + SHARE_OF_MEMORY * free // 100 * 1024, hard_limit))
+        free = min([free, *(size // 1024 for size in read_container_limit("memory.max"))])
+        resource.setrlimit(resource.RLIMIT_DATA, (1024 * used + MAX_MEMORY_PERCENT * free // 100 * 1024, hard_limit))
     try:
         yield
     finally:

@@ -12,13 +12,13 @@ from gossipsim.builder.errors import config_errors_at
 from gossipsim.builder.models import cast_samples
 from gossipsim.config import ConfigError, Plan
 from gossipsim.results import mode_of, target_columns
-from gossipsim.results.metrics import RELATIVE, TABLE, is_cost, unknown_mode
-from gossipsim.spec import did_you_mean, in_one_line
+from gossipsim.results.metrics import KNOWN_METRICS, RELATIVE, format_unknown_mode, is_cost
+from gossipsim.spec import did_you_mean, format_error_line
 from gossipsim.tasks.dataset import loads_batches
-from gossipsim.tasks.metrics import Adapted, metric_modes, metric_objects
+from gossipsim.tasks.metrics import Adapted, build_metrics, resolve_metric_modes
 from gossipsim.trainers.metrics import flatten_metrics
 from gossipsim.utils.streams import seeded
-from gossipsim.world import alone
+from gossipsim.world import hide_process_group
 
 
 def check_metrics(plan: Plan, parts: Parts, done: set[str]) -> None:
@@ -34,8 +34,8 @@ def check_metrics(plan: Plan, parts: Parts, done: set[str]) -> None:
         return
     done.add(key)
     with config_errors_at(parts, "metrics"):
-        objects = metric_objects(parts.task, parts.run.metrics)
-        modes = metric_modes(parts.task, parts.run.metrics, objects)
+        objects = build_metrics(parts.task, parts.run.metrics)
+        modes = resolve_metric_modes(parts.task, parts.run.metrics, objects)
     _try_metrics(parts, objects)
     metric_by_path = {f'targets["{metric}"]': metric.removeprefix(RELATIVE) for metric in plan.targets}
     if metric := plan.selection.get("metric"):
@@ -45,9 +45,12 @@ def check_metrics(plan: Plan, parts: Parts, done: set[str]) -> None:
         raise ConfigError([f"{origin_of('selection.metric')}: {error}"])
     unknown = {path: name for path, name in metric_by_path.items() if mode_of(name, modes) is None}
     if unknown:
-        names = [*TABLE, *(f"{split}_{name}" for split in ("val", "test") for name in ("accuracy", "loss"))]
+        names = [*KNOWN_METRICS, *(f"{split}_{name}" for split in ("val", "test") for name in ("accuracy", "loss"))]
         raise ConfigError(
-            [f"{origin_of(path)}: {unknown_mode(name, did_you_mean(name, names))}" for path, name in unknown.items()]
+            [
+                f"{origin_of(path)}: {format_unknown_mode(name, did_you_mean(name, names))}"
+                for path, name in unknown.items()
+            ]
         )
 
 
@@ -67,7 +70,7 @@ def _try_metrics(parts: Parts, objects: Mapping[str, Any]) -> None:
         tuple(tensor[samples] for tensor in held_out.tensors), torch.device("cpu"), parts.dtype
     )
     errors = []
-    with alone(), seeded(parts.run.seed, 0, "init"), torch.no_grad():
+    with hide_process_group(), seeded(parts.run.seed, 0, "init"), torch.no_grad():
         output = parts.model().eval()(inputs)
         for name, metric in objects.items():
             try:
@@ -77,7 +80,7 @@ def _try_metrics(parts: Parts, objects: Mapping[str, Any]) -> None:
             except Exception as error:
                 origin = parts.run.origins.of(f'metrics["{name}"]' if name in parts.run.metrics else "task")
                 prefix = "" if name in parts.run.metrics else f"the metric {name}: "
-                errors.append(f"{origin}: {prefix}{in_one_line(error)}")
+                errors.append(f"{origin}: {prefix}{format_error_line(error)}")
     if errors:
         raise ConfigError(errors)
 

@@ -13,17 +13,17 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from gossipsim.data.in_memory import BATCH, OnDemand, placed
-from gossipsim.data.partition import classes_among
+from gossipsim.data.in_memory import READ_BATCH_SIZE, OnDemand, move_to_device
+from gossipsim.data.partition import targets_to_classes
 from gossipsim.data.rows import Entries, Rows
-from gossipsim.files.paths import existing_file
+from gossipsim.files.paths import require_file
 from gossipsim.models.lora import LoRA
 from gossipsim.nodes import RowLayout
-from gossipsim.objects.optimizers import parameters_of
-from gossipsim.spec import BuildError, build_optimizer, in_one_line, locate
+from gossipsim.objects.optimizers import list_parameters
+from gossipsim.spec import BuildError, build_optimizer, format_error_line, locate
 from gossipsim.spec.build import Spec
 from gossipsim.tasks.dataset import loads_batches
-from gossipsim.tasks.outputs import IGNORED, class_dims
+from gossipsim.tasks.outputs import IGNORE_INDEX, find_class_dims
 from gossipsim.tasks.task import Task
 from gossipsim.utils.torch_private import convert_tensors
 
@@ -51,7 +51,7 @@ def _check_parameters(optimizer: Any, model: nn.Module) -> None:
     if not hasattr(optimizer, "param_groups"):
         raise ValueError(f"expected a function that returns one optimizer, got a {type(optimizer).__name__}")
     param_ids = set(map(id, model.parameters()))
-    foreign = [p for p in parameters_of(optimizer) if id(p) not in param_ids and p.requires_grad]
+    foreign = [p for p in list_parameters(optimizer) if id(p) not in param_ids and p.requires_grad]
     if foreign:
         raise ValueError(
             f"{type(optimizer).__name__} has parameters that are not part of the node's model, of the shapes "
@@ -138,7 +138,7 @@ def _cast_tensor(tensor: torch.Tensor, device: torch.device, dtype: torch.dtype)
     """Moves a tensor to a device, and converts floating-point numbers to `dtype`."""
     if isinstance(tensor, Entries):
         return tensor.each(lambda entry: _cast_tensor(entry, device, dtype))
-    return placed(tensor, device, dtype if tensor.is_floating_point() else tensor.dtype)
+    return move_to_device(tensor, device, dtype if tensor.is_floating_point() else tensor.dtype)
 
 
 class ModelProbe(NamedTuple):
@@ -201,7 +201,7 @@ def try_model(
                     class_dim = _guess_class_dim(model, task, inputs[samples], output, targets[samples])
         except Exception as error:
             set_note = "" if name == "train" else f" of the {name} set"
-            reason = f"{type(error).__name__}: {in_one_line(error).rstrip('.')}"
+            reason = f"{type(error).__name__}: {format_error_line(error).rstrip('.')}"
             hint = _format_numbering_hint(targets, task.num_classes or 0)
             raise ValueError(f"with inputs {tuple(inputs[samples].shape)}{set_note}: {reason}{hint}") from error
         if name == "train" and isinstance(output, Tensor) and output.dim() == 2:
@@ -227,7 +227,7 @@ def _guess_class_dim(model: nn.Module, task: object, inputs: Tensor, output: Any
         ValueError: if the classes are in the other dimension.
     """
     unsettled = getattr(task, "class_dim", -1) is None and isinstance(output, Tensor) and output.dim() > 2
-    if not unsettled or not _is_integer_tensor(targets) or len(dims := class_dims(output, targets)) < 2:
+    if not unsettled or not _is_integer_tensor(targets) or len(dims := find_class_dims(output, targets)) < 2:
         return None
     if (detected_dim := _detect_class_dim(model, inputs, output)) == dims[1]:
         raise ValueError(
@@ -314,7 +314,7 @@ def find_loss_path(task: object) -> str:
 
 
 def _has_class_targets(task: Task, classes: int) -> bool:
-    return classes_among(task.train.tensors[1], classes) is not None
+    return targets_to_classes(task.train.tensors[1], classes) is not None
 
 
 def _pick_probe_indices(inputs: Tensor, targets: Tensor, samples: Tensor) -> Tensor:
@@ -325,7 +325,7 @@ def _pick_probe_indices(inputs: Tensor, targets: Tensor, samples: Tensor) -> Ten
     indices = samples[:2].tolist()
     for values in (*(inputs.entries.values() if isinstance(inputs, Entries) else [inputs]), targets):
         if _is_integer_tensor(values):
-            scanned = samples[:: math.ceil(len(samples) / BATCH)] if isinstance(values, OnDemand) else samples
+            scanned = samples[:: math.ceil(len(samples) / READ_BATCH_SIZE)] if isinstance(values, OnDemand) else samples
             rows = values[scanned].reshape(len(scanned), -1)
             indices += [int(scanned[rows.amin(1).argmin()]), int(scanned[rows.amax(1).argmax()])]
     return torch.tensor(sorted(set(indices)))
@@ -339,7 +339,7 @@ def _format_numbering_hint(targets: Tensor, classes: int) -> str:
     """Hint for classes that are not numbered 0, 1, ...; empty if they are."""
     if isinstance(targets, Rows) or not _is_integer_tensor(targets) or classes < 2:
         return ""
-    labels = targets[targets != IGNORED]
+    labels = targets[targets != IGNORE_INDEX]
     if not len(labels):
         return ""
     low, high = int(labels.min()), int(labels.max())
@@ -420,7 +420,7 @@ def read_weights(path: str) -> Mapping[str, Any]:
     """
     from safetensors.torch import load_file
 
-    file = existing_file(path)
+    file = require_file(path)
     problem = f"{path} is not a file of weights; write it with torch.save(model.state_dict(), ...) or safetensors"
     try:
         if file.suffix.lower() == ".safetensors":

@@ -11,7 +11,7 @@ from gossipsim.network import Byzantine, Links, Network, Schedule
 from gossipsim.network.network import check_growth
 from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.spec import build, build_callable
-from gossipsim.spec.kinds import NODE_COUNTS
+from gossipsim.spec.kinds import NODE_COUNT_PARAMS
 
 
 def build_network(parts: HasRun) -> Network:
@@ -19,7 +19,7 @@ def build_network(parts: HasRun) -> Network:
     spec, nodes = parts.run.network, parts.run.network["nodes"]
     with seeded_build(parts, "network.topology"):
         check_growth(spec["topology"]["class"], spec["topology"]["params"], nodes)
-        topology = build(spec["topology"], seed=0, **dict.fromkeys(NODE_COUNTS, nodes))
+        topology = build(spec["topology"], seed=0, **dict.fromkeys(NODE_COUNT_PARAMS, nodes))
     with seeded_build(parts, "network.weights"):
         weights = build_callable(spec["weights"])
     with network_errors(parts):

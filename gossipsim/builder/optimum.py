@@ -12,7 +12,7 @@ from torch import nn
 
 from gossipsim.builder.errors import config_errors_at
 from gossipsim.builder.interface import BuiltParts
-from gossipsim.nodes import RowLayout, trainable
+from gossipsim.nodes import RowLayout, list_trainable_parameters
 from gossipsim.tasks.least_squares import LeastSquares
 from gossipsim.tasks.task import Optimum, Project
 from gossipsim.utils.streams import seeded
@@ -40,7 +40,7 @@ def _build_projection(parts: BuiltParts, model: nn.Module) -> Project | None:
     constraints = {id(p): constraint for p, constraint in getattr(optimizer, "constraints", list)()}
     if not constraints:
         return None
-    layout, parameters = RowLayout(model), trainable(model)
+    layout, parameters = RowLayout(model), list_trainable_parameters(model)
 
     def project(x: torch.Tensor) -> torch.Tensor:
         nearest = x.clone()

@@ -53,17 +53,23 @@ from gossipsim.compression import Compressor
 from gossipsim.config import ConfigError, RunSpec
 from gossipsim.data.augment import Augmentation
 from gossipsim.data.batches import Batches
-from gossipsim.data.partition import seen_inputs
+from gossipsim.data.partition import transform_inputs
 from gossipsim.data.sources import LoaderOrder
 from gossipsim.given import is_scheduler
 from gossipsim.network import Byzantine, Links, Network, Schedule
 from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.nodes import NodeConfig
-from gossipsim.objects.optimizers import parameters_of
-from gossipsim.objects.replicas import replicate
-from gossipsim.spec import build, build_callable, build_schedule, dotted
+from gossipsim.objects.optimizers import list_parameters
+from gossipsim.objects.replicas import replicate_model
+from gossipsim.spec import build, build_callable, build_schedule, format_dotted_path
 from gossipsim.spec.build import Spec
-from gossipsim.spec.formulas import has_formulas, is_about_rounds, variables, with_length, with_rounds
+from gossipsim.spec.formulas import (
+    eval_length_formulas,
+    find_variables,
+    has_formulas,
+    substitute_constants,
+    uses_rounds,
+)
 from gossipsim.strategies import Claims, claims_of
 from gossipsim.tasks.classification import SoftCrossEntropy
 from gossipsim.tasks.dataset import DatasetTask
@@ -72,7 +78,7 @@ from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.interface import TrainerConfig
 from gossipsim.utils.aliases import forward_members
 from gossipsim.utils.streams import generator, seeded
-from gossipsim.world import give_back_memory
+from gossipsim.world import release_freed_memory
 
 
 def tasks_in_memory() -> frozenset[str]:
@@ -99,7 +105,7 @@ class Parts:
         self.schedule_every: str = (run.optimizer.get("schedule") or {}).get("every", "epoch")
         if has_formulas(run.optimizer):
             self.run = replace(run, optimizer=self._resolve_length())
-        if is_about_rounds(run.strategy, run.cell) or variables(run.network["topology"]):
+        if uses_rounds(run.strategy, run.cell) or find_variables(run.network["topology"]):
             network = run.network | {"topology": self._resolve_rounds("network.topology", run.network["topology"])}
             self.run = replace(self.run, strategy=self._resolve_rounds("strategy", run.strategy), network=network)
 
@@ -111,7 +117,9 @@ class Parts:
     def _resolve_rounds(self, path: str, spec: Spec) -> Any:
         """A spec whose formulas depend on the round only. The length of the run thus becomes part of its key."""
         with config_errors_at(self, path):
-            return with_rounds(spec, self.run.cell | ({"rounds": self.rounds} if "rounds" in variables(spec) else {}))
+            return substitute_constants(
+                spec, self.run.cell | ({"rounds": self.rounds} if "rounds" in find_variables(spec) else {})
+            )
 
     @cached_property
     def rounds(self) -> int | None:
@@ -129,10 +137,12 @@ class Parts:
         """The spec of the optimizer, with formulas of the length of the run evaluated."""
         length = {} if self.steps is None else {"steps": self.steps, "epochs": self.steps // self.epoch_length}
         spec: Spec
-        spec, problems = with_length(self.run.optimizer, self.run.cell, length)
+        spec, problems = eval_length_formulas(self.run.optimizer, self.run.cell, length)
         if problems:
             origin_of = self.run.origins.of
-            raise ConfigError([f"{origin_of(dotted(('optimizer', *path)))}: {message}" for path, message in problems])
+            raise ConfigError(
+                [f"{origin_of(format_dotted_path(('optimizer', *path)))}: {message}" for path, message in problems]
+            )
         return spec
 
     @cached_property
@@ -360,9 +370,9 @@ class Parts:
     def _build_model_for(self, task: Task) -> nn.Module:
         is_shared = self.traits.is_shared
         if self._model_bytes > 32 * MIB:
-            give_back_memory()  # malloc does not reuse all memory of the last model
+            release_freed_memory()  # malloc does not reuse all memory of the last model
         with config_errors_at(self, "model"), default_dtype(self.dtype):
-            model = replicate(self._build_raw_model()) if is_shared else self._build_raw_model()
+            model = replicate_model(self._build_raw_model()) if is_shared else self._build_raw_model()
             if not isinstance(model, nn.Module):
                 raise ValueError(f"{self.run.model['class']} gave a {type(model).__name__}, not a torch.nn.Module")
             self._model_bytes = sum(p.numel() * p.itemsize for p in model.parameters() if type(p) is nn.Parameter)
@@ -409,7 +419,7 @@ class Parts:
         with config_errors_at(self, "optimizer.schedule"):
             spec = {key: value for key, value in schedule.items() if key != "every"}
             scheduler = build_schedule(spec, optimizer, model)
-            if is_scheduler(scheduler) and not {*parameters_of(scheduler.optimizer)} & {*parameters_of(optimizer)}:
+            if is_scheduler(scheduler) and not {*list_parameters(scheduler.optimizer)} & {*list_parameters(optimizer)}:
                 raise ValueError("the scheduler belongs to another optimizer; a function must use its argument")
             return optimizer, wrap_scheduler(schedule["class"], scheduler)
 
@@ -489,7 +499,7 @@ class Parts:
         inputs, targets = self.task.train.tensors
         with config_errors_at(self, "partition"):
             stream = generator(self.run.seed, None, "feature shift")
-            inputs = seen_inputs(self.partition, inputs, self.shards, stream)
+            inputs = transform_inputs(self.partition, inputs, self.shards, stream)
         return cast_samples((inputs, targets), device, dtype), held_out
 
     def optimum(self) -> Optimum | None:

@@ -16,24 +16,24 @@ from gossipsim.builder import Parts, clear_caches
 from gossipsim.builder.compatibility import PRIVACY, check_compatibility
 from gossipsim.builder.errors import config_errors_at, locate_network_error, network_errors, seeded_build
 from gossipsim.builder.figure_checks import find_figure_errors
-from gossipsim.builder.memory import within_memory
+from gossipsim.builder.memory import limit_memory
 from gossipsim.builder.metric_checks import check_metrics
 from gossipsim.config import ConfigError, Plan
 from gossipsim.data.augment import Augmentation
 from gossipsim.engines.base import compute_loss, read_batch
-from gossipsim.engines.node import MORE_SAMPLES, needs_more_samples
-from gossipsim.engines.privacy import accountant
-from gossipsim.engines.selection import compiled_engine, refusal, stacked_obstacle
-from gossipsim.nodes import RowOptimizer, trainable
+from gossipsim.engines.node import MORE_SAMPLES_HINT, needs_more_samples
+from gossipsim.engines.privacy import import_accountant
+from gossipsim.engines.selection import find_unstackable_reason, format_refusal, plan_compiled_engine
+from gossipsim.nodes import RowOptimizer, list_trainable_parameters
 from gossipsim.results import mode_of
-from gossipsim.results.metrics import unknown_mode
-from gossipsim.spec.formulas import share_in
+from gossipsim.results.metrics import format_unknown_mode
+from gossipsim.spec.formulas import eval_fraction
 from gossipsim.strategies import CHOCO, MoTEF
 from gossipsim.tasks.classification import SoftCrossEntropy
 from gossipsim.tasks.dataset import loads_batches
-from gossipsim.tasks.metrics import metric_modes, metric_objects
+from gossipsim.tasks.metrics import build_metrics, resolve_metric_modes
 from gossipsim.utils.streams import seeded
-from gossipsim.world import gpus_for, is_gpu, one_thread
+from gossipsim.world import is_gpu, list_gpus, single_thread_mode
 
 Check = Callable[[Parts], object]
 
@@ -53,12 +53,12 @@ def preflight(plan: Plan) -> list[str]:
     warnings: dict[str, None] = {}
     if plan.selection and not any(run.tuned for run in plan.runs):
         warnings[f"{plan.runs[0].origins.of('selection')}: no optimizer has 'tune', so nothing is selected"] = None
-    with one_thread(), within_memory():
+    with single_thread_mode(), limit_memory():
         for i, run in enumerate(plan.runs):
             try:
                 parts = Parts(run).with_implied_settings()
                 plan.runs[i] = parts.run
-                check(parts, done)
+                check_run(parts, done)
                 check_metrics(plan, parts, done)
                 if not problems:  # otherwise they are not shown, and would build failed parts again
                     warnings |= dict.fromkeys(parts.warnings())
@@ -75,7 +75,7 @@ def _error_sort_key(error: str) -> tuple[str, int]:
     return (match[1], int(match[2])) if match else ("\uffff", 0)
 
 
-def check(parts: Parts, done: set[str]) -> None:
+def check_run(parts: Parts, done: set[str]) -> None:
     """Checks a single run.
 
     Args:
@@ -167,14 +167,14 @@ def _check_rounds(parts: Parts) -> None:
     if isinstance(parts.strategy, CHOCO | MoTEF) and gamma is not None:
         with config_errors_at(parts, "strategy.params.gamma"):
             for t in range(rounds or 1):
-                share_in(gamma, t, "gamma")
+                eval_fraction(gamma, t, "gamma")
 
 
 def _check_accountant(parts: Parts) -> None:
     """Checks that the accountant of a private run is installed."""
     if PRIVACY.is_used(parts):
         with seeded_build(parts, "trainer.params.privacy"):
-            accountant()
+            import_accountant()
 
 
 def _check_compression(parts: Parts) -> None:
@@ -198,9 +198,9 @@ def _check_watched_metric(parts: Parts) -> None:
             )
         if split in ("val", "test") and getattr(parts.task, split, None) is None:
             raise ValueError(f"{metric} is watched, but there is no {split} set; pass one, or set watch")
-        modes = metric_modes(parts.task, parts.run.metrics, metric_objects(parts.task, parts.run.metrics))
+        modes = resolve_metric_modes(parts.task, parts.run.metrics, build_metrics(parts.task, parts.run.metrics))
         if (mode := mode_of(metric, modes)) is None:
-            raise ValueError(unknown_mode(metric))
+            raise ValueError(format_unknown_mode(metric))
         if expected not in (None, mode):
             raise ValueError(f'{metric} is watched, which needs a scheduler with mode="{mode}", not "{expected}"')
 
@@ -260,7 +260,7 @@ def _check_model_size(parts: Parts) -> None:
     if known_optimum is None:
         return
     with seeded(run.seed, 0, "init"):
-        size = sum(p.numel() for p in trainable(parts.model()))
+        size = sum(p.numel() for p in list_trainable_parameters(parts.model()))
     if known_optimum.x is not None and size != known_optimum.x.numel():
         raise ConfigError(
             [
@@ -290,7 +290,7 @@ def _check_single_samples(parts: Parts) -> None:
             origin = parts.run.origins.of("trainer.params.batch_size" if batch_size == 1 else shards_path)
             problem = f"node {node} trains on one sample at a time, and {name} normalizes over a batch"
             remedy = "" if order.sizes[node] == 1 else "that is the last batch of a pass; set drop_last=True"
-            raise ConfigError([f"{origin}: {problem}: {remedy or MORE_SAMPLES}"]) from error
+            raise ConfigError([f"{origin}: {problem}: {remedy or MORE_SAMPLES_HINT}"]) from error
 
 
 def _check_optimizer(parts: Parts) -> None:
@@ -313,11 +313,11 @@ def _check_engine(parts: Parts) -> None:
     requested, reason = parts.config.engine, None
     on_gpu = is_gpu(parts.config.device)
     if requested == "stacked":
-        reason = stacked_obstacle(parts.recipe(), on_gpu=on_gpu, task=parts.task)
+        reason = find_unstackable_reason(parts.recipe(), on_gpu=on_gpu, task=parts.task)
     elif requested == "closed" and on_gpu:
         reason = "it runs only on CPUs"
-    elif requested in ("closed", "fast") and not on_gpu and not gpus_for("cuda"):  # see gossipsim.world.gpus
-        engine = compiled_engine(parts.recipe(), parts.task, parts.tensors(torch.device("cpu"), parts.dtype)[0])
+    elif requested in ("closed", "fast") and not on_gpu and not list_gpus("cuda"):  # see gossipsim.world.gpus
+        engine = plan_compiled_engine(parts.recipe(), parts.task, parts.tensors(torch.device("cpu"), parts.dtype)[0])
         reason = engine if isinstance(engine, str) else None
     if reason is not None:
-        raise ConfigError([f"{parts.run.origins.of('trainer.params.engine')}: {refusal(reason, requested)}"])
+        raise ConfigError([f"{parts.run.origins.of('trainer.params.engine')}: {format_refusal(reason, requested)}"])

@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 from torch.optim import Optimizer
 
 from gossipsim.config import RunSpec
-from gossipsim.engines.node import restore_scheduler, scheduler_tree
-from gossipsim.spec import build, in_one_line
-from gossipsim.spec.formulas import is_about_rounds, variables, with_rounds
+from gossipsim.engines.node import restore_scheduler, scheduler_to_tree
+from gossipsim.spec import build, format_error_line
+from gossipsim.spec.formulas import find_variables, substitute_constants, uses_rounds
 from gossipsim.strategies import rounds_within
 from gossipsim.trainers.early_stopping import MetricScheduler
 
@@ -52,7 +52,7 @@ class CountingScheduler:
             self.scheduler.step_update(self.count)
 
     def state_dict(self) -> dict[str, Any]:
-        return {"number": self.count, "scheduler": scheduler_tree(self.scheduler)}
+        return {"number": self.count, "scheduler": scheduler_to_tree(self.scheduler)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.count = state["number"]
@@ -113,7 +113,9 @@ def simulate_schedule(optimizer: Optimizer, scheduler: Any, steps: int) -> Sched
             try:
                 scheduler.step()
             except Exception as error:
-                reason = f"the run steps the schedule {steps} times, and it fails after {step}: {in_one_line(error)}"
+                reason = (
+                    f"the run steps the schedule {steps} times, and it fails after {step}: {format_error_line(error)}"
+                )
                 remedy = 'make it as long as the run; in its params, "=steps" and "=epochs" are that length'
                 raise ValueError(f"{reason.rstrip('.')}; {remedy}") from error
             trace.rates.append(sum(float(group.get("lr") or 0) for group in optimizer.param_groups))
@@ -167,8 +169,8 @@ def count_rounds(run: RunSpec, steps: int) -> int:
 
     def count_for(rounds: int) -> int:
         spec = run.strategy
-        if is_about_rounds(spec, run.cell):
-            spec = with_rounds(spec, {**run.cell, "rounds": rounds})
+        if uses_rounds(spec, run.cell):
+            spec = substitute_constants(spec, {**run.cell, "rounds": rounds})
         completed = rounds_within(build(spec), steps, run.seed)
         return steps if completed is None else completed
 
@@ -178,6 +180,6 @@ def count_rounds(run: RunSpec, steps: int) -> int:
         except ValueError:  # the formula may be undefined beyond the last round
             return False
 
-    if "rounds" not in variables(run.strategy):
+    if "rounds" not in find_variables(run.strategy):
         return max(1, count_for(steps))
     return bisect_left(range(steps), True, lo=1, key=is_enough)

@@ -8,10 +8,10 @@ from typing import Any
 
 import torch
 
-from gossipsim.data.groups import Groups, dealt_alike
-from gossipsim.data.in_memory import in_memory
-from gossipsim.data.partition import classes_among, shards_of
-from gossipsim.spec.kinds import TASK_PARTS
+from gossipsim.data.groups import Groups, split_like_train_set
+from gossipsim.data.in_memory import to_tensor_dataset
+from gossipsim.data.partition import run_partition, targets_to_classes
+from gossipsim.spec.kinds import TASK_ATTRIBUTES
 from gossipsim.tasks.dataset import DatasetTask, loads_batches
 from gossipsim.tasks.task import Task
 
@@ -43,10 +43,10 @@ def partition_train_set(partition: Any, task: Task, nodes: int, generator: torch
         raise ValueError("it needs the inputs as one tensor, which training_step and collate rule out; use per_node")
     selected = task.selected if isinstance(task, DatasetTask) else None
     if selected is None or len(selected) == len(labels):
-        return shards_of(partition, labels, inputs, nodes, generator, groups)
+        return run_partition(partition, labels, inputs, nodes, generator, groups)
     groups = groups and Groups(groups.index[selected], groups.names)
     inputs = inputs[selected] if "inputs" in inspect.signature(partition).parameters else inputs
-    return [selected[shard] for shard in shards_of(partition, labels[selected], inputs, nodes, generator, groups)]
+    return [selected[shard] for shard in run_partition(partition, labels[selected], inputs, nodes, generator, groups)]
 
 
 def partition_test_set(
@@ -64,11 +64,11 @@ def partition_test_set(
     assert task.test is not None
     groups, test_groups = get_groups(task), get_groups(task, "test_groups")
     if needs_groups(partition) and groups is not None and test_groups is not None:
-        return dealt_alike(groups.index, shards, test_groups.among(groups.names), generator)
-    classes, test_classes = (classes_among(data.tensors[1], task.num_classes) for data in (task.train, task.test))
+        return split_like_train_set(groups.index, shards, test_groups.among(groups.names), generator)
+    classes, test_classes = (targets_to_classes(data.tensors[1], task.num_classes) for data in (task.train, task.test))
     if classes is None or test_classes is None:
         return None
-    return dealt_alike(classes.cpu(), shards, test_classes.cpu(), generator)
+    return split_like_train_set(classes.cpu(), shards, test_classes.cpu(), generator)
 
 
 def check_task(task: Any) -> None:
@@ -77,7 +77,7 @@ def check_task(task: Any) -> None:
     Raises:
         ValueError: if a part is missing or invalid.
     """
-    missing = [name for name in TASK_PARTS if not hasattr(task, name)]
+    missing = [name for name in TASK_ATTRIBUTES if not hasattr(task, name)]
     if missing:
         raise ValueError(f"{type(task).__name__} is not a task: it lacks {', '.join(missing)}")
     for name in ("train", "val", "test"):
@@ -92,7 +92,7 @@ def _hold_in_memory(task: Any, name: str) -> None:
     if data is None and name != "train":
         return
     try:
-        loaded = in_memory(data)
+        loaded = to_tensor_dataset(data)
         if loaded is not data and (classes := getattr(loaded, "classes", ())):  # each set would number its own
             raise ValueError(f"has texts as targets, such as {classes[0]!r}: number them, or use DatasetTask")
     except ValueError as error:

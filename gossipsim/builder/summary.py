@@ -9,7 +9,7 @@ import torch
 
 from gossipsim.compression import Compressor
 from gossipsim.data.groups import Groups
-from gossipsim.data.partition import class_histogram, classes_among, total_variation
+from gossipsim.data.partition import class_histogram, targets_to_classes, total_variation
 from gossipsim.network import Network
 from gossipsim.strategies import Claims
 from gossipsim.tasks.dataset import DatasetTask
@@ -40,7 +40,7 @@ def describe_data(task: Task, shards: Sequence[torch.Tensor], groups: Groups | N
     if requested is not None and requested != sizes:
         description["requested_split"] = requested
     description["shard_sizes"] = [len(shard) for shard in shards]
-    if (classes := classes_among(task.train.tensors[1], task.num_classes)) is not None:
+    if (classes := targets_to_classes(task.train.tensors[1], task.num_classes)) is not None:
         histogram = class_histogram(classes, list(shards), task.num_classes)
         description["class_histogram"] = _to_lists(histogram)
         description["total_variation"] = _to_lists(total_variation(histogram))
@@ -98,7 +98,7 @@ def compute_costs(
     }
 
 
-def bytes_sent(messages: Sequence[int], claims: Claims, network: Network, rounds: int, *, begun: bool) -> int:
+def count_bytes_sent(messages: Sequence[int], claims: Claims, network: Network, rounds: int, *, begun: bool) -> int:
     """Bytes sent by all nodes in the first `rounds` rounds, with message sizes from `messages_in_turn`.
 
     Args:

@@ -16,13 +16,13 @@ from gossipsim.caller import undo_import_effects
 from gossipsim.config import ConfigError, Origins, RunSpec
 from gossipsim.config.json_source import Source
 from gossipsim.config.origins import Anchor
-from gossipsim.config.runs import digest_of
+from gossipsim.config.runs import hash_file
 from gossipsim.engines.layout import restore_buffers
 from gossipsim.engines.node import restore_attributes
-from gossipsim.given import objects_in
+from gossipsim.given import find_object_paths
 from gossipsim.nodes import NodeConfig, RowLayout
 from gossipsim.objects.replicas import forget_original
-from gossipsim.results import Run, experiment_of, read_json
+from gossipsim.results import Run, read_json, run_to_experiment
 from gossipsim.spec import importing_from
 from gossipsim.trainers.buffers import (
     Arrays,
@@ -38,7 +38,7 @@ from gossipsim.world import World
 SECTIONS = ("task", "model", "optimizer", "trainer", "strategy", "partition", "network", "seed")
 
 
-def model_of(run: Run, node: int | None, best: bool = False) -> nn.Module:
+def load_trained_model(run: Run, node: int | None, best: bool = False) -> nn.Module:
     """See :meth:`gossipsim.results.Run.model`."""
     rows = torch.from_numpy(run.parameters())
     if node is not None and not 0 <= node < len(rows):
@@ -52,7 +52,7 @@ def model_of(run: Run, node: int | None, best: bool = False) -> nn.Module:
         if node is not None or not arrays:
             raise ValueError("best=True needs a run with keep_best or patience, and gives only the mean model")
         rows, node = torch.from_numpy(arrays["params"]), 0
-    environment = experiment_of(run.directory) / "env.json"
+    environment = run_to_experiment(run.directory) / "env.json"
     folders = read_json(environment).get("import_path", []) if environment.exists() else []
     try:
         with undo_import_effects(), importing_from(folders, read_json(run.directory / "run.json").get("code", ())):
@@ -120,7 +120,7 @@ def _restore_node_buffers(model: nn.Module, layout: RowLayout, node_buffers: lis
 
 def _check_unchanged(run: Run, initial: object) -> None:
     """Raises ValueError if the file with the frozen parameters is not the one that the run has read."""
-    if isinstance(initial, str) and digest_of(initial) != read_json(run.directory / "run.json")["files"].get(initial):
+    if isinstance(initial, str) and hash_file(initial) != read_json(run.directory / "run.json")["files"].get(initial):
         raise ValueError(f"{initial} is missing or has changed since the run; restore it: it has the frozen parameters")
 
 
@@ -136,7 +136,7 @@ def _rebuild_parts(run: Run, without: tuple[str, ...]) -> Parts:
         parts.data = parts.task = SimpleNamespace(
             **{name: _list_to_tuple(value) for name, value in task_fields.items()}
         )
-        if parts.traits.is_lazy and objects_in(run.spec["task"]):  # batches can be more than the shape tells
+        if parts.traits.is_lazy and find_object_paths(run.spec["task"]):  # batches can be more than the shape tells
             del parts.data, parts.task
     parts.requires_grad = run.summary.get("requires_grad", {})
     return parts

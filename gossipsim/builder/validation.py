@@ -21,7 +21,7 @@ from gossipsim.builder.models import (
 )
 from gossipsim.config import ConfigError
 from gossipsim.tasks.dataset import DatasetTask, bind_task, loads_batches
-from gossipsim.utils.streams import seeded, seeded_elsewhere
+from gossipsim.utils.streams import seed_non_torch_rngs, seeded
 
 
 def validate_model(parts: BuiltParts, independent: bool) -> ModelProbe:
@@ -31,7 +31,7 @@ def validate_model(parts: BuiltParts, independent: bool) -> ModelProbe:
         model = parts.new_model()
         unused = parts.load_initial_weights(model)
         try:
-            with seeded_elsewhere(0) as other_rngs:
+            with seed_non_torch_rngs(0) as other_rngs:
                 sets = {} if loads_batches(parts.task) else {"train": train} | held_out
                 outputs = try_model(model, bind_task(parts.task, model), sets, torch.cat(parts.shards))
                 uses_non_torch_rng = other_rngs.drawn()

@@ -19,7 +19,7 @@ from gossipsim.builder.schedules import ScheduleTrace
 from gossipsim.config import RunSpec
 from gossipsim.data.in_memory import Held
 from gossipsim.network import Network
-from gossipsim.objects.optimizers import parameters_of
+from gossipsim.objects.optimizers import list_parameters
 from gossipsim.spec import locate
 from gossipsim.strategies import (
     Claims,
@@ -31,7 +31,7 @@ from gossipsim.strategies import (
 )
 from gossipsim.strategies.named import COMPANIONS
 from gossipsim.tasks.dataset import DatasetTask, loads_batches
-from gossipsim.trainers.evaluation import evaluated_nodes
+from gossipsim.trainers.evaluation import select_evaluated_nodes
 from gossipsim.utils.streams import seeded
 
 MAX_SPECTRUM_NODES = 500
@@ -84,6 +84,12 @@ def _warn_for_all_seeds(parts: BuiltParts) -> Iterator[tuple[str, str]]:
         for text in parts.links.cautions(parts.network.certificate(), claims.needs, claims.over):
             yield "network.links", text
     yield from warn_ignored_settings(parts)
+    weights, is_swept = (
+        run.origins.anchor(("network", "weights")),
+        any(path.startswith("strategy") for path in run.cell),
+    )
+    if claims.over != "graph" and weights.find_existing_path() == weights.path and not is_swept:
+        yield "network.weights", f"has no effect: {name} does not exchange over the graph"
     yield from _warn_optimizer(parts)
     yield from _warn_objects(parts)
     if choices := getattr(parts.task, "choices", ""):
@@ -119,6 +125,9 @@ def _warn_optimizer(parts: BuiltParts) -> Iterator[tuple[str, str]]:
 def _warn_objects(parts: BuiltParts) -> Iterator[tuple[str, str]]:
     """Warnings about the user's data and model, and about the watched metric."""
     yield from warn_data(parts.task, parts.run)
+    task = parts.task
+    if isinstance(task, DatasetTask) and task.metric_names and task.val is None and task.test is None:
+        yield "task.params.metrics", "they are computed on held-out data, but there is none; pass test or val"
     if parts.traits.mode_warning:
         yield "model", parts.traits.mode_warning
     if other_dtypes := sorted(map(str, parts.traits.dtypes - {torch.float32, parts.dtype})):
@@ -149,7 +158,7 @@ def warn_frequent_evaluations(trainer: Any, steps: int | None, samples: int, nod
     """Evaluations that take much longer than the training, except in small runs."""
     if steps is None or trainer.steps is None or not (every := trainer.eval_every) or not (batch := trainer.batch_size):
         return
-    evaluated_samples = steps // every * samples * (1 + len(evaluated_nodes(nodes, trainer.local_eval)))
+    evaluated_samples = steps // every * samples * (1 + len(select_evaluated_nodes(nodes, trainer.local_eval)))
     if evaluated_samples > max(
         SLOW_EVALUATION_SAMPLES, 10 * 3 * steps * nodes * batch
     ):  # a step costs three times an evaluation
@@ -212,7 +221,7 @@ def warn_unstable_rate(
     is_plain_sgd = (
         optimizer["class"] == "torch.optim.SGD" and not params.get("momentum") and "schedule" not in optimizer
     )
-    eigenvalues = known_eigenvalues(claims, network)
+    eigenvalues = find_stability_eigenvalues(claims, network)
     if not is_plain_sgd or eigenvalues is None or not hasattr(task, "curvature"):
         return
     lr = params.get("lr", torch.optim.SGD([torch.zeros(1)]).defaults["lr"])
@@ -225,7 +234,7 @@ def warn_unstable_rate(
         )
 
 
-def known_eigenvalues(claims: Claims, network: Network) -> list[float] | None:
+def find_stability_eigenvalues(claims: Claims, network: Network) -> list[float] | None:
     """The eigenvalues of W that determine the stable step sizes; None if there is no theory."""
     if claims.characteristic is None or network.period != 1 or network.nodes > MAX_SPECTRUM_NODES:
         return None
@@ -249,7 +258,7 @@ def warn_missing_tracking(name: str, claims: Claims, optimizer: str, data: objec
 
 def warn_unoptimized(optimizer: torch.optim.Optimizer, model: torch.nn.Module) -> Iterator[str]:
     """Trainable parameters that the optimizer does not have."""
-    optimized = set(map(id, parameters_of(optimizer)))
+    optimized = set(map(id, list_parameters(optimizer)))
     if names := [name for name, p in model.named_parameters() if p.requires_grad and id(p) not in optimized]:
         yield (
             f"it does not train {abbreviate_names(names)}, which are still exchanged; "

@@ -12,13 +12,13 @@ import numpy as np
 from pydantic import TypeAdapter
 
 from gossipsim.config.faults import FAULTS_VARIABLE, Fault, parse_faults
-from gossipsim.config.json_source import Source, parse, plain, read_json
+from gossipsim.config.json_source import Source, parse_json, read_json, to_json
 from gossipsim.config.models import MODELS_ADAPTER, OPTIMIZERS_ADAPTER, SPEC_ADAPTER, Figure, find_shape_errors
 from gossipsim.config.origins import Anchor, ConfigError, ErrorCollector, Origins
-from gossipsim.config.shipped import experiment_file, is_name, shipped, suggest_experiments
-from gossipsim.files.paths import FileError, existing_file, stored_path, suggest_path
+from gossipsim.config.shipped import find_experiment_file, is_name, list_builtin_experiments, suggest_experiments
+from gossipsim.files.paths import FileError, require_file, resolve_spelling, suggest_path
 from gossipsim.files.text_table import read_text_table
-from gossipsim.spec import Path, did_you_mean, show
+from gossipsim.spec import Path, describe_value, did_you_mean
 
 
 @dataclass
@@ -59,24 +59,24 @@ def load_document(config: str | os.PathLike[str] | Mapping[str, Any], errors: Er
     if isinstance(config, Mapping):
         source, file, folder = _dict_to_source(config), None, os.getcwd()
     elif isinstance(config, str | os.PathLike):
-        path = experiment_file(os.fspath(config))
+        path = find_experiment_file(os.fspath(config))
         source = _read_experiment_file(path)
         file = FilePath(os.path.abspath(path))
         folder = str(file.parent)
     else:
-        raise ConfigError([f"<config>: expected a path or a dict, got {show(config)}"])
+        raise ConfigError([f"<config>: expected a path or a dict, got {describe_value(config)}"])
     errors.add_source(source)
     if not source.readable:
         errors.raise_if_any()
     if not isinstance(source.value, dict):
-        errors.add(Anchor(source), f"an experiment is a JSON object, got {show(source.value)}")
+        errors.add(Anchor(source), f"an experiment is a JSON object, got {describe_value(source.value)}")
         errors.raise_if_any()
     return Document(source.value, source.value, Origins({(): Anchor(source)}), folder, file)
 
 
 def _dict_to_source(config: Mapping[str, Any]) -> Source:
     problems: list[tuple[Path, str]] = []
-    source = Source("<config>", plain(config, (), problems))
+    source = Source("<config>", to_json(config, (), problems))
     source.problems = [(None, path, message) for path, message in problems]
     source.broken = {path for path, _ in problems}
     return source
@@ -84,7 +84,7 @@ def _dict_to_source(config: Mapping[str, Any]) -> Source:
 
 def _read_experiment_file(path: str) -> Source:
     if "\0" in path:
-        raise ConfigError([f"{show(path)}: no such file"])
+        raise ConfigError([f"{describe_value(path)}: no such file"])
     if os.path.isdir(path):
         raise ConfigError([f"{format_path(path)}: is a directory; give the experiment's JSON file"])
     if not os.path.exists(path):
@@ -92,7 +92,7 @@ def _read_experiment_file(path: str) -> Source:
             raise ConfigError(
                 [f"{path}: neither a file nor a built-in experiment; closest names: {suggest_experiments(path)}"]
             )
-        hint = suggest_path(path) or did_you_mean(FilePath(path).stem, shipped())
+        hint = suggest_path(path) or did_you_mean(FilePath(path).stem, list_builtin_experiments())
         raise ConfigError([f"{format_path(path)}: no such file: looked for {os.path.abspath(path)}{hint}"])
     return read_json(path, format_path(path))
 
@@ -106,7 +106,7 @@ def read_task_entries(document: Document, errors: ErrorCollector) -> list[TaskEn
         anchor = document.origins.anchor(("task_dirs", i))
         if not isinstance(folder, str):
             continue
-        path = stored_path(os.path.join(document.folder, os.path.expanduser(folder)))
+        path = resolve_spelling(os.path.join(document.folder, os.path.expanduser(folder)))
         if not folder or "\0" in folder or not os.path.isdir(path):
             hint = "" if "\0" in folder else f": looked for {os.path.abspath(path)}{suggest_path(path)}"
             errors.add(anchor, f"no such directory{hint}")
@@ -177,7 +177,7 @@ def read_environment_faults(errors: ErrorCollector) -> Source:
     text = os.environ.get(FAULTS_VARIABLE, "").strip()
     source = Source(f"environment variable {FAULTS_VARIABLE}", [])
     if text.startswith(("[", "{")):
-        parsed = parse(text, source.label)
+        parsed = parse_json(text, source.label)
         source.value = parsed.value if isinstance(parsed.value, list) else [parsed.value]
         source.problems = [(None, path, message) for _, path, message in parsed.problems]  # it has one line
     else:
@@ -220,7 +220,7 @@ def load_published_points(document: Document, figures: list[Figure], errors: Err
 
 def _read_points(path: str) -> dict[str, list[list[float]]]:
     """Name -> points for each column except the first, which is the horizontal axis. Skips blank cells."""
-    table = read_text_table(path, existing_file(path).read_bytes())
+    table = read_text_table(path, require_file(path).read_bytes())
     if len(table.values) < 2 or not all(table.names[1:]):
         raise FileError(f"{path}: expected a column with a heading for each line; {table.describe_columns()}")
     text_columns = [

@@ -15,10 +15,10 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from gossipsim.config.documents import AnchoredSpec, TaskEntry
-from gossipsim.config.names import candidate_name, display, distinct
+from gossipsim.config.names import format_candidate_name, format_spec, number_duplicates
 from gossipsim.config.origins import Anchor, ErrorCollector, Origins
-from gossipsim.config.runs import Spec, canonical, final_spec
-from gossipsim.config.sweep import set_at, split_document_path
+from gossipsim.config.runs import Spec, finalize_spec, to_canonical_json
+from gossipsim.config.sweep import set_at_path, split_document_path
 from gossipsim.spec import Path
 
 MAX_CANDIDATES = 10_000
@@ -104,7 +104,7 @@ def _build_component(
     root = {kind: copy.deepcopy(spec)}
     written: list[tuple[Path, Anchor]] = [((kind,), anchor)]
     for assignment in assignments:
-        error = set_at(root, assignment.parts, assignment.value)
+        error = set_at_path(root, assignment.parts, assignment.value)
         if error:
             errors.add(assignment.anchor, error)
         else:
@@ -193,7 +193,7 @@ def _build_candidate(part: Component, choice: Mapping[str, tuple[int, Any]], err
     root, written = {"optimizer": copy.deepcopy(part.spec)}, list(part.written)
     for key, (i, value) in choice.items():
         anchor = part.origins.anchor(("optimizer", "tune", key, i))
-        error = set_at(root, _get_tuned_path(key), value)
+        error = set_at_path(root, _get_tuned_path(key), value)
         if error:
             errors.add(anchor, error)
         written.append((_get_tuned_path(key), anchor))
@@ -220,7 +220,7 @@ def _is_tunable(part: Component, key: str, values: list[Any], errors: ErrorColle
         return False
     seen: dict[str, int] = {}
     for i, value in enumerate(values):
-        first = seen.setdefault(canonical(value), i)
+        first = seen.setdefault(to_canonical_json(value), i)
         if first != i:
             errors.add(origins.anchor(("optimizer", "tune", key, i)), f"the same value as entry {first}; remove one")
             return False
@@ -240,16 +240,16 @@ class Combination:
 def list_combinations(groups: list[TaskGroup]) -> list[Combination]:
     """All combinations of task, model and optimizer, in order. The entries must be free of errors."""
     combinations = []
-    task_names = distinct([display(group.tasks[0].display_spec) for group in groups])
+    task_names = number_duplicates([format_spec(group.tasks[0].display_spec) for group in groups])
     for group, task_name in zip(groups, task_names, strict=True):
-        model_names = distinct([display(part.display_spec) for part in group.models])
+        model_names = number_duplicates([format_spec(part.display_spec) for part in group.models])
         families, names = _name_optimizers(group.optimizers)
         for model, model_name in zip(group.models, model_names, strict=True):
             for optimizer, family, name in zip(group.optimizers, families, names, strict=True):
                 parts = [group.tasks[0], model, optimizer]
                 combinations.append(
                     Combination(
-                        {part.kind: final_spec(part.spec) for part in parts},
+                        {part.kind: finalize_spec(part.spec) for part in parts},
                         {"task": task_name, "model": model_name, "optimizer": name},
                         [origin for part in parts for origin in part.written],
                         {"optimizer": family, "params": optimizer.tuned} if optimizer.tuned else None,
@@ -261,11 +261,11 @@ def list_combinations(groups: list[TaskGroup]) -> list[Combination]:
 def _name_optimizers(parts: list[Component]) -> tuple[list[str], list[str]]:
     """The name of each optimizer, without and with its tuned values."""
     family_keys = [
-        canonical([part.display_spec, part.written[0][1].path]) if part.tuned else str(i)
+        to_canonical_json([part.display_spec, part.written[0][1].path]) if part.tuned else str(i)
         for i, part in enumerate(parts)
     ]
-    display_names = {key: display(part.display_spec) for key, part in zip(family_keys, parts, strict=True)}
-    family_names = dict(zip(display_names, distinct(list(display_names.values())), strict=True))
+    display_names = {key: format_spec(part.display_spec) for key, part in zip(family_keys, parts, strict=True)}
+    family_names = dict(zip(display_names, number_duplicates(list(display_names.values())), strict=True))
     families = [family_names[key] for key in family_keys]
-    names = [candidate_name(name, part.tuned) for name, part in zip(families, parts, strict=True)]
-    return families, distinct(names)
+    names = [format_candidate_name(name, part.tuned) for name, part in zip(families, parts, strict=True)]
+    return families, number_duplicates(names)

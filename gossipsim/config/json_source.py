@@ -18,9 +18,9 @@ from numbers import Real
 from os import PathLike, fspath
 from typing import Any
 
-from gossipsim.files.cells import marked_encoding
-from gossipsim.given import ObjectPath, constant, spec_of
-from gossipsim.spec import Path, show
+from gossipsim.files.cells import detect_encoding
+from gossipsim.given import ObjectPath, constant_to_spec, object_to_spec
+from gossipsim.spec import Path, describe_value
 
 MAX_BYTES = 4 * 2**20
 MAX_DEPTH = 64
@@ -55,10 +55,10 @@ class _UnreadableError(Exception):
     """Parsing cannot continue. The error is already recorded."""
 
 
-def parse(text: str, label: str) -> Source:
+def parse_json(text: str, label: str) -> Source:
     """Reads a JSON text.
 
-    >>> source = parse('{"lr": 1,\\n "lr": 2}', "a.json")
+    >>> source = parse_json('{"lr": 1,\\n "lr": 2}', "a.json")
     >>> source.value, source.problems
     ({'lr': 1}, [(2, ('lr',), 'duplicate key; the first is on line 1')])
     """
@@ -256,15 +256,15 @@ def read_json(path: str | PathLike[str], label: str) -> Source:
         source.problems.append((1, (), f"the file is larger than {MAX_BYTES // 2**20} MiB; is it a configuration?"))
         return source
     try:
-        text = content.decode(marked_encoding(content) or "utf-8").removeprefix("\ufeff")
+        text = content.decode(detect_encoding(content) or "utf-8").removeprefix("\ufeff")
     except UnicodeDecodeError as error:
         line = content[: error.start].count(b"\n") + 1
         source.problems.append((line, (), f"not UTF-8 text: {error.reason}; save the file as UTF-8"))
         return source
-    return parse(text, label)
+    return parse_json(text, label)
 
 
-def plain(value: Any, path: Path, problems: list[tuple[Path, str]]) -> Any:  # noqa: PLR0911  a case for each kind
+def to_json(value: Any, path: Path, problems: list[tuple[Path, str]]) -> Any:  # noqa: PLR0911  a case for each kind
     """A copy of a Python value as JSON. Records values that a configuration cannot contain.
 
     Tuples, ranges and arrays become lists, numpy's numbers plain ones, and paths strings. Other objects become specs,
@@ -276,22 +276,22 @@ def plain(value: Any, path: Path, problems: list[tuple[Path, str]]) -> Any:  # n
     if isinstance(value, ObjectPath):
         return value
     if path[-2:-1] == ("params",) and path[-1] in _PYTHON_OBJECT_PARAMS and _has_objects(value):
-        return constant(value)
+        return constant_to_spec(value)
     if isinstance(value, Mapping):
         if callable(value.get("class")):
             value = _replace_class_by_path(value)
         for key in value:
             if not isinstance(key, str) or _has_surrogate(key):
-                problems.append((path, f"keys are strings, got {show(key)}"))
-        return {key: plain(item, (*path, key), problems) for key, item in value.items() if isinstance(key, str)}
+                problems.append((path, f"keys are strings, got {describe_value(key)}"))
+        return {key: to_json(item, (*path, key), problems) for key, item in value.items() if isinstance(key, str)}
     if not isinstance(value, type) and callable(as_list := getattr(value, "tolist", None)):
-        return plain(as_list(), path, problems)
+        return to_json(as_list(), path, problems)
     if isinstance(value, list | tuple | range):
-        return [plain(item, (*path, i), problems) for i, item in enumerate(value)]
+        return [to_json(item, (*path, i), problems) for i, item in enumerate(value)]
     if isinstance(value, PathLike):
         value = fspath(value)
     if (getattr(value, "__module__", None) or type(value).__module__) != "builtins":
-        return plain(spec_of(value, inside=any("params" in str(part) for part in path)), path, problems)
+        return to_json(object_to_spec(value, inside=any("params" in str(part) for part in path)), path, problems)
     problem = _find_json_problem(value)
     if problem:
         problems.append((path, problem))
@@ -310,7 +310,7 @@ def _has_objects(value: object) -> bool:
 
 def _replace_class_by_path(spec: Mapping[str, Any]) -> dict[str, Any]:
     """A spec whose "class" is a Python object, with the class path of that."""
-    inner = spec_of(spec["class"])
+    inner = object_to_spec(spec["class"])
     if isinstance(inner, str):
         return {**spec, "class": inner}
     params = inner["params"] | spec["params"] if isinstance(spec.get("params"), dict) else inner["params"]

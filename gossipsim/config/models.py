@@ -26,7 +26,7 @@ from pydantic import (
 from pydantic_core import CoreSchema, PydanticCustomError
 
 from gossipsim.config.faults import Fault
-from gossipsim.spec import Path, did_you_mean, is_text, show
+from gossipsim.spec import Path, describe_value, did_you_mean, is_text
 from gossipsim.spec.formulas import is_single_formula, wrap_formula
 
 DEFAULT_TRAINER = "gossipsim.trainers.SupervisedTrainer"
@@ -508,13 +508,13 @@ SPEC_ADAPTER: TypeAdapter[Any] = TypeAdapter(Spec)
 MODELS_ADAPTER: TypeAdapter[Any] = TypeAdapter(Annotated[list[Spec], Field(min_length=1)])
 OPTIMIZERS_ADAPTER: TypeAdapter[Any] = TypeAdapter(Annotated[list[OptimizerSpec], Field(min_length=1)])
 EXPERIMENT_ADAPTER: TypeAdapter[Any] = TypeAdapter(Experiment)
-SECTIONS: dict[str, TypeAdapter[Any]] = {
+SECTION_ADAPTERS: dict[str, TypeAdapter[Any]] = {
     "trainer": SPEC_ADAPTER,
     "network": TypeAdapter(NetworkConfig),
     "strategy": SPEC_ADAPTER,
     "partition": SPEC_ADAPTER,
 }
-CROSSED: dict[str, TypeAdapter[Any]] = {
+COMPONENT_ADAPTERS: dict[str, TypeAdapter[Any]] = {
     "task": SPEC_ADAPTER,
     "model": SPEC_ADAPTER,
     "optimizer": TypeAdapter(OptimizerSpec),
@@ -551,22 +551,22 @@ def _reword_error(adapter: TypeAdapter[Any], path: Path, details: Any) -> tuple[
         keys = _list_allowed_keys(adapter, path[:-1])
         return path, f"unknown key{did_you_mean(str(path[-1]), keys)}; allowed: {', '.join(keys)}"
     if error_type in _EXPECTED_TYPES:
-        return path, f"expected {_EXPECTED_TYPES[error_type]}, got {show(value)}"
+        return path, f"expected {_EXPECTED_TYPES[error_type]}, got {describe_value(value)}"
     bounds = {"greater_than_equal": ("ge", ">="), "greater_than": ("gt", ">"), "less_than_equal": ("le", "<=")}
     if error_type in bounds:
         name, sign = bounds[error_type]
         noun = "a number" if sign == ">" or isinstance(context[name], float) else "an integer"
-        return path, f"expected {noun} {sign} {context[name]:,.15g}, got {show(value)}"
+        return path, f"expected {noun} {sign} {context[name]:,.15g}, got {describe_value(value)}"
     if error_type == "too_short":
         return path, f"expected at least one entry, got an empty {'list' if isinstance(value, list) else 'object'}"
     if error_type in ("string_too_short", "string_too_long"):
-        return path, f"expected 1 to {context.get('max_length', 100)} characters, got {show(value)}"
+        return path, f"expected 1 to {context.get('max_length', 100)} characters, got {describe_value(value)}"
     if error_type == "literal_error":
-        return path, f"expected {context['expected']}, got {show(value)}"
+        return path, f"expected {context['expected']}, got {describe_value(value)}"
     suffix = (
         ""
         if error_type in ("zip", "seeds", "gate", "claim", "figure", "selection", "fault")
-        else f", got {show(value)}"
+        else f", got {describe_value(value)}"
     )
     return path, f"{details['msg']}{suffix}"
 

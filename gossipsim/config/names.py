@@ -6,23 +6,23 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from gossipsim.config.runs import canonical, strip_names
-from gossipsim.spec import is_spec, printable
+from gossipsim.config.runs import strip_names, to_canonical_json
+from gossipsim.spec import is_spec, make_printable
 
 _MAX_NAME_LENGTH = 60
 _MAX_VALUE_LENGTH = 24
 
 
-def display(spec: str | Mapping[str, Any]) -> str:
+def format_spec(spec: str | Mapping[str, Any]) -> str:
     """The name of a spec: the given one, or the last part of its class path with its params.
 
-    >>> display({"class": "torch.optim.SGD", "params": {"lr": 0.1}})
+    >>> format_spec({"class": "torch.optim.SGD", "params": {"lr": 0.1}})
     'SGD(lr=0.1)'
     """
     if isinstance(spec, str):
         return spec.rpartition(".")[2]
     if spec.get("name"):
-        return printable(str(spec["name"]))
+        return make_printable(str(spec["name"]))
     params = spec.get("params")
     arguments = dict(params) if isinstance(params, Mapping) else {}
     arguments |= {key: value for key, value in spec.items() if key not in ("class", "params", "name")}
@@ -42,15 +42,15 @@ def display(spec: str | Mapping[str, Any]) -> str:
 
 def _format_value(value: Any) -> str:
     if is_spec(value):
-        return display(value)
-    text = printable(value) if isinstance(value, str) else json.dumps(value, separators=(",", ":"))
+        return format_spec(value)
+    text = make_printable(value) if isinstance(value, str) else json.dumps(value, separators=(",", ":"))
     return text if len(text) <= _MAX_VALUE_LENGTH else f"{text[:_MAX_VALUE_LENGTH]}..."
 
 
-def distinct(names: Sequence[str]) -> list[str]:
+def number_duplicates(names: Sequence[str]) -> list[str]:
     """Numbers repeated names, in a reproducible way.
 
-    >>> distinct(["SGD", "Adam", "SGD"])
+    >>> number_duplicates(["SGD", "Adam", "SGD"])
     ['SGD', 'Adam', 'SGD #2']
     """
     originals, used = set(names), set[str]()
@@ -66,46 +66,49 @@ def distinct(names: Sequence[str]) -> list[str]:
     return unique_names
 
 
-def named_apart(values: Sequence[Any]) -> list[Any]:
+def disambiguate_specs(values: Sequence[Any]) -> list[Any]:
     """Gives different specs among swept values different names. Other values are unchanged.
 
-    >>> named_apart(["mine.SGD", "torch.optim.SGD", "mine.SGD"])
+    >>> disambiguate_specs(["mine.SGD", "torch.optim.SGD", "mine.SGD"])
     ['mine.SGD', {'class': 'torch.optim.SGD', 'name': 'SGD #2'}, 'mine.SGD']
     """
-    keys = [(display(value), identity(value)) if is_spec(value) or isinstance(value, str) else None for value in values]
+    keys = [
+        (format_spec(value), canonicalize_spec(value)) if is_spec(value) or isinstance(value, str) else None
+        for value in values
+    ]
     unique_keys = [key for key in dict.fromkeys(keys) if key is not None]
-    names = dict(zip(unique_keys, distinct([name for name, _ in unique_keys]), strict=True))
+    names = dict(zip(unique_keys, number_duplicates([name for name, _ in unique_keys]), strict=True))
     return [
         value if key is None or names[key] == key[0] else {**_spec_to_dict(value), "name": names[key]}
         for value, key in zip(values, keys, strict=True)
     ]
 
 
-def identity(spec: str | Mapping[str, Any]) -> str:
+def canonicalize_spec(spec: str | Mapping[str, Any]) -> str:
     """A canonical text for a spec, without its display name."""
-    return canonical(strip_names({"params": {}, **_spec_to_dict(spec)}))
+    return to_canonical_json(strip_names({"params": {}, **_spec_to_dict(spec)}))
 
 
 def _spec_to_dict(spec: str | Mapping[str, Any]) -> dict[str, Any]:
     return {"class": spec} if isinstance(spec, str) else dict(spec)
 
 
-def candidate_name(family: str, tuned: Mapping[str, Any]) -> str:
+def format_candidate_name(family: str, tuned: Mapping[str, Any]) -> str:
     """The name of an optimizer with its tuned values.
 
-    >>> candidate_name("SGD", {"lr": 0.1}), candidate_name("SGD(momentum=0.9)", {"lr": 0.1})
+    >>> format_candidate_name("SGD", {"lr": 0.1}), format_candidate_name("SGD(momentum=0.9)", {"lr": 0.1})
     ('SGD(lr=0.1)', 'SGD(momentum=0.9, lr=0.1)')
     """
     if not tuned:
         return family
-    values = cell_label(short_paths(list(tuned)), list(tuned.values()), [False] * len(tuned))
+    values = format_cell_label(shorten_paths(list(tuned)), list(tuned.values()), [False] * len(tuned))
     return f"{family[:-1]}, {values})" if family.endswith(")") else f"{family}({values})"
 
 
-def short_paths(paths: Sequence[str]) -> list[str]:
+def shorten_paths(paths: Sequence[str]) -> list[str]:
     """The shortest distinct ending of each dotted path.
 
-    >>> short_paths(["network.nodes", "strategy.params.steps", "trainer.params.steps"])
+    >>> shorten_paths(["network.nodes", "strategy.params.steps", "trainer.params.steps"])
     ['nodes', 'strategy.steps', 'trainer.steps']
     """
     parts = [[part for part in path.split(".") if part != "params"] or [path] for path in paths]
@@ -118,19 +121,19 @@ def short_paths(paths: Sequence[str]) -> list[str]:
     return endings
 
 
-def cell_label(paths: Sequence[str], values: Sequence[Any], spec_valued: Sequence[bool]) -> str:
+def format_cell_label(paths: Sequence[str], values: Sequence[Any], spec_valued: Sequence[bool]) -> str:
     """``nodes=8, topology=ring``; "default" if nothing is swept."""
     texts = [
-        display(value) if is_class_path and isinstance(value, str) else _format_value(value)
+        format_spec(value) if is_class_path and isinstance(value, str) else _format_value(value)
         for value, is_class_path in zip(values, spec_valued, strict=True)
     ]
     return ", ".join(f"{path}={value}" for path, value in zip(paths, texts, strict=True)) or "default"
 
 
-def phases_text(phases: Sequence[Mapping[str, Any]]) -> str:
+def format_phases(phases: Sequence[Mapping[str, Any]]) -> str:
     """The `phases` among the properties of a network, in one line.
 
-    >>> phases_text([{"round": 0, "name": "gossipsim.network.ring"}, {"round": 5, "name": "no communication"}])
+    >>> format_phases([{"round": 0, "name": "gossipsim.network.ring"}, {"round": 5, "name": "no communication"}])
     'ring from round 0, no communication from round 5'
     """
     return ", ".join(f"{phase['name'].rpartition('.')[2]} from round {phase['round']}" for phase in phases)

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from gossipsim.config.json_source import Source
-from gossipsim.spec import Path, dotted, printable
+from gossipsim.spec import Path, format_dotted_path, make_printable
 
 _TOKEN = re.compile(r"\[(\d+)\]|\[\"((?:[^\"\\]|\\.)*)\"\]|([^.\[\]]+)")
 
@@ -16,7 +16,7 @@ class ConfigError(Exception):
     """An invalid configuration. `errors` has one line per error: ``file:line: path: message``."""
 
     def __init__(self, errors: Sequence[str]) -> None:
-        self.errors = [printable(line) for line in errors]
+        self.errors = [make_printable(line) for line in errors]
         super().__init__("\n".join(self.errors))
 
     def __reduce__(self) -> tuple[type[ConfigError], tuple[list[str]]]:
@@ -59,7 +59,7 @@ class Anchor:
     def format_location(self, path: Path) -> str:
         line = self.find_line()
         location = self.source.label if line is None else f"{self.source.label}:{line}"
-        return location if self.is_atomic or not path else f"{location}: {dotted(path)}"
+        return location if self.is_atomic or not path else f"{location}: {format_dotted_path(path)}"
 
 
 class Origins:
@@ -119,7 +119,7 @@ class ErrorCollector:
         if anchor.path in anchor.source.broken:
             return
         path = anchor.path[:-1] if anchor.is_bare_spec() else anchor.path
-        location = f"{anchor.format_location(())}: {dotted(path)}" if path else anchor.format_location(())
+        location = f"{anchor.format_location(())}: {format_dotted_path(path)}" if path else anchor.format_location(())
         self.add_line(anchor.source.label, anchor.find_line() or 0, f"{location}: {message}", anchor.is_atomic)
 
     def add_line(self, label: str, line: int, text: str, last: bool = False) -> None:
@@ -129,7 +129,7 @@ class ErrorCollector:
         """Adds the syntax errors of a source."""
         for line, path, message in source.problems:
             location = source.label if line is None else f"{source.label}:{line}"
-            text = f"{location}: {dotted(path)}: {message}" if path else f"{location}: {message}"
+            text = f"{location}: {format_dotted_path(path)}: {message}" if path else f"{location}: {message}"
             self.add_line(source.label, line or 0, text)
 
     def raise_if_any(self) -> None:

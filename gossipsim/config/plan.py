@@ -31,11 +31,17 @@ from gossipsim.config.expansion import (
     list_combinations,
 )
 from gossipsim.config.faults import Fault
-from gossipsim.config.json_source import Source, plain
-from gossipsim.config.models import CROSSED, EXPERIMENT_ADAPTER, SECTIONS, Experiment, find_shape_errors
-from gossipsim.config.names import cell_label, display, distinct, named_apart, short_paths
+from gossipsim.config.json_source import Source, to_json
+from gossipsim.config.models import (
+    COMPONENT_ADAPTERS,
+    EXPERIMENT_ADAPTER,
+    SECTION_ADAPTERS,
+    Experiment,
+    find_shape_errors,
+)
+from gossipsim.config.names import disambiguate_specs, format_cell_label, format_spec, number_duplicates, shorten_paths
 from gossipsim.config.origins import Anchor, ErrorCollector, Origins
-from gossipsim.config.runs import Plan, RunSpec, canonical, finalize_sections, input_files, strip_names
+from gossipsim.config.runs import Plan, RunSpec, finalize_sections, hash_input_files, strip_names, to_canonical_json
 from gossipsim.config.sweep import (
     ATTACKS,
     NETWORK_SPECS,
@@ -44,29 +50,31 @@ from gossipsim.config.sweep import (
     find_path_problem,
     is_spec_path,
     iter_cells,
-    set_at,
+    set_at_path,
     split_document_path,
     use_topology_weights,
 )
-from gossipsim.files.paths import stored_path
+from gossipsim.files.paths import resolve_spelling
 from gossipsim.spec import (
     LocateError,
     Path,
     allow_only,
     did_you_mean,
-    dotted,
+    expand_class_paths,
+    find_signature_problems,
+    format_dotted_path,
     locate,
-    signature_problems,
     use_import_path,
-    with_objects,
 )
 from gossipsim.spec.build import forwards_arguments
 from gossipsim.spec.formulas import broadcast_formulas, eval_cell_formulas, stub_formulas, wrap_formula
 from gossipsim.spec.kinds import KINDS, Kind
-from gossipsim.spec.own_code import OwnCode, class_paths, own_folders
+from gossipsim.spec.own_code import OwnCode, iter_class_paths, list_own_folders
 
 MAX_RUNS = 100_000
-_OTHER_KEYS = tuple(field.alias or name for name, field in Experiment.model_fields.items() if name not in SECTIONS)
+_OTHER_KEYS = tuple(
+    field.alias or name for name, field in Experiment.model_fields.items() if name not in SECTION_ADAPTERS
+)
 
 
 def plan(
@@ -152,7 +160,7 @@ class _Planner:
         overrides = dict(self.overrides) | ({} if self.seeds is None else {"seeds": self.seeds})
         return Plan(
             name=name,
-            workflow=stored_path(document.value.get("workflow") or f"workflow/{name}"),
+            workflow=resolve_spelling(document.value.get("workflow") or f"workflow/{name}"),
             source=document.file,
             document=copy.deepcopy(document.original),
             overrides=overrides,
@@ -183,7 +191,7 @@ class _Planner:
         fill_defaults(document.value, network_is_used=document.value.get("network") is not None)
         for path, raw in sorted(overrides.items(), key=lambda item: str(item[0]).count(".")):
             problems: list[tuple[Path, str]] = []
-            value = plain(raw, (), problems)
+            value = to_json(raw, (), problems)
             anchor = Anchor(Source(labels[path], value), is_atomic=True)
             error = find_path_problem(str(path), _OTHER_KEYS)
             for _, message in problems:
@@ -201,11 +209,11 @@ class _Planner:
             if isinstance(document.value.get(kind), dict):
                 document.value[kind] = {key: values for key, values in document.value[kind].items() if key != path}
         below_a_sweep = any(path.startswith(f"{swept}.") for swept in self.list_swept_paths())
-        if below_a_sweep or split_document_path(path)[0] in CROSSED:
+        if below_a_sweep or split_document_path(path)[0] in COMPONENT_ADAPTERS:
             self.inner_overrides.append(Assignment(path, value, anchor, swept=False))
             return
         parts = split_document_path(path)
-        error = set_at(document.value, parts, value)
+        error = set_at_path(document.value, parts, value)
         if error:
             self.errors.add(anchor, error)
             return
@@ -241,7 +249,9 @@ class _Planner:
             untuned = apply_assignments(self.task_entries, assignments, self.errors)
             for part in (part for group in untuned for part in group.parts if len(part.written) > 1):
                 self.record_problems(
-                    part.origins, (part.kind,), self.find_shape_problems(part.kind, CROSSED[part.kind], part.spec)
+                    part.origins,
+                    (part.kind,),
+                    self.find_shape_problems(part.kind, COMPONENT_ADAPTERS[part.kind], part.spec),
                 )
             groups = expand_tuning(untuned, self.errors)
             self.reject_duplicates([task for group in groups for task in group.tasks])
@@ -261,11 +271,11 @@ class _Planner:
             if not is_checkable(part.spec):
                 continue
             full = {"params": {}, **({"class": part.spec} if isinstance(part.spec, str) else part.spec)}
-            key = canonical([display(part.spec), strip_names(full)])
+            key = to_canonical_json([format_spec(part.spec), strip_names(full)])
             anchor = part.written[0][1]
             if key in seen:
                 first = seen[key]
-                overridden = [dotted(path) for path, _ in part.written[1:]]
+                overridden = [format_dotted_path(path) for path, _ in part.written[1:]]
                 reason = f" but for {', '.join(overridden)}, which is set for both" if overridden else ""
                 self.errors.add(
                     anchor, f"the same as {first.format_location(first.path)}{reason}; remove one or change it"
@@ -287,7 +297,7 @@ class _Planner:
                 if error:
                     self.errors.add(anchor, error)
                 elif isinstance(values, list) and values:
-                    valid_sweep[path] = named_apart(values) if is_spec_path(path) else values
+                    valid_sweep[path] = disambiguate_specs(values) if is_spec_path(path) else values
                     if kind == "grid":
                         self.check_grid_values(path, values)
         paired = broadcast_formulas(sweeps["zip"])
@@ -298,7 +308,7 @@ class _Planner:
     def check_grid_values(self, path: str, values: list[Any]) -> None:
         seen: dict[str, int] = {}
         for i, value in enumerate(values):
-            key = canonical({"class": value} if is_spec_path(path) and isinstance(value, str) else value)
+            key = to_canonical_json({"class": value} if is_spec_path(path) and isinstance(value, str) else value)
             if key in seen:
                 anchor = self.document.origins.anchor(("grid", path, i))
                 self.errors.add(anchor, f"the same value as entry {seen[key]}; remove one")
@@ -322,16 +332,16 @@ class _Planner:
                 [*assignments, *self.inner_overrides], key=lambda assignment: assignment.path.count(".")
             )
             sections, origins = self.build_sections(
-                [assignment for assignment in assignments if assignment.parts[0] in SECTIONS]
+                [assignment for assignment in assignments if assignment.parts[0] in SECTION_ADAPTERS]
             )
             self.check_sections(sections, origins)
             cache_key = tuple(
-                (*location, canonical(value))
+                (*location, to_canonical_json(value))
                 for location, value in choice.items()
-                if split_document_path(str(location[1]))[0] in CROSSED
+                if split_document_path(str(location[1]))[0] in COMPONENT_ADAPTERS
             )
             groups = self.build_groups(
-                [assignment for assignment in assignments if assignment.parts[0] in CROSSED], cache_key
+                [assignment for assignment in assignments if assignment.parts[0] in COMPONENT_ADAPTERS], cache_key
             )
             built_cells.append(
                 _Cell({str(location[1]): value for location, value in choice.items()}, sections, origins, groups)
@@ -352,9 +362,9 @@ class _Planner:
     def build_sections(self, assignments: list[Assignment]) -> tuple[dict[str, Any], Origins]:
         """The sections of the document with the values of a cell, outer paths first."""
         origins = self.document.origins
-        sections = copy.deepcopy({key: self.document.value[key] for key in SECTIONS})
+        sections = copy.deepcopy({key: self.document.value[key] for key in SECTION_ADAPTERS})
         for assignment in assignments:
-            error = set_at(sections, assignment.parts, assignment.value)
+            error = set_at_path(sections, assignment.parts, assignment.value)
             if error:
                 self.errors.add(assignment.anchor, error)
             else:
@@ -365,7 +375,7 @@ class _Planner:
         return sections, origins
 
     def check_sections(self, sections: dict[str, Any], origins: Origins) -> None:
-        for section, adapter in SECTIONS.items():
+        for section, adapter in SECTION_ADAPTERS.items():
             value = sections[section]
             problems = self.find_shape_problems(section, adapter, value)
             self.record_problems(origins, (section,), problems)
@@ -394,13 +404,13 @@ class _Planner:
         self.check_spec("attack", byzantine["attack"], origins, path)
 
     def check_spec(self, kind: str, spec: object, origins: Origins, path: Path) -> None:
-        key = (kind, canonical(spec))
+        key = (kind, to_canonical_json(spec))
         if key not in self.problem_cache:
             self.problem_cache[key] = find_spec_problems(kind, spec)
         self.record_problems(origins, path, self.problem_cache[key])
 
     def find_shape_problems(self, kind: str, adapter: TypeAdapter[Any], value: object) -> list[tuple[Path, str]]:
-        key = (f"shape of {kind}", canonical(value))
+        key = (f"shape of {kind}", to_canonical_json(value))
         if key not in self.problem_cache:
             self.problem_cache[key] = find_shape_errors(adapter, value)
         return self.problem_cache[key]
@@ -420,7 +430,7 @@ class _Planner:
             shared = finalize_sections(cell.sections)
             for combination in combinations[id(cell.groups)]:
                 files, code = (
-                    input_files([combination.specs, shared]),
+                    hash_input_files([combination.specs, shared]),
                     self.hash_own_code([combination.specs, shared, metrics]),
                 )
                 origins = cell.origins
@@ -445,9 +455,9 @@ class _Planner:
 
     def hash_own_code(self, specs: object) -> dict[str, str]:
         """The parts of the user's own modules that some specs need."""
-        paths = frozenset(class_paths(specs))
+        paths = frozenset(iter_class_paths(specs))
         if paths not in self.own_code:
-            self.own_code[paths] = OwnCode(paths, own_folders())
+            self.own_code[paths] = OwnCode(paths, list_own_folders())
         return self.own_code[paths].digests
 
 
@@ -455,10 +465,10 @@ def _label_cells(all_cells: list[_Cell], combinations: list[list[Combination]], 
     """``lr=0.1, topology=ring``. A whole task, model or optimizer has a label of its own and appears here only if
     that is not enough to tell all runs apart.
     """
-    for paths in ([path for path in swept if path not in CROSSED], swept):
+    for paths in ([path for path in swept if path not in COMPONENT_ADAPTERS], swept):
         spec_valued = [is_spec_path(path) for path in paths]
-        short = short_paths(paths)
-        labels = [cell_label(short, [cell.swept[path] for path in paths], spec_valued) for cell in all_cells]
+        short = shorten_paths(paths)
+        labels = [format_cell_label(short, [cell.swept[path] for path in paths], spec_valued) for cell in all_cells]
         run_labels = [
             (label, *combination.names.values())
             for label, cell_combinations in zip(labels, combinations, strict=True)
@@ -466,7 +476,7 @@ def _label_cells(all_cells: list[_Cell], combinations: list[list[Combination]], 
         ]
         if len(set(run_labels)) == len(run_labels):
             return labels
-    return distinct(labels)
+    return number_duplicates(labels)
 
 
 def _is_written(origins: Origins, path: Path) -> bool:
@@ -503,7 +513,7 @@ def find_spec_problems(kind_name: str, spec: Any) -> list[tuple[Path, str]]:
         spec = {"class": spec}
     if not is_checkable(spec):
         return []
-    spec = with_objects(spec)
+    spec = expand_class_paths(spec)
     try:
         target = locate(spec["class"])
     except LocateError:
@@ -513,7 +523,7 @@ def find_spec_problems(kind_name: str, spec: Any) -> list[tuple[Path, str]]:
         return [(("class",), f"'{spec['class']}' cannot be {kind.noun}: it {problem}")]
     leading = kind.count_leading_args(target)
     inside = kind.offered if forwards_arguments(target) else kind.inside
-    problems = signature_problems(spec, offered=kind.offered, leading=leading, inside=inside)
+    problems = find_signature_problems(spec, offered=kind.offered, leading=leading, inside=inside)
     if spec.get("schedule") is not None:
         inner = find_spec_problems("schedule", spec["schedule"])
         problems += [(("schedule", *path), message) for path, message in inner]

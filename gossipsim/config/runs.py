@@ -18,7 +18,7 @@ from gossipsim.config.origins import Origins
 from gossipsim.config.sweep import NETWORK_SPECS
 from gossipsim.files.idx import AS_PUBLISHED
 from gossipsim.files.paths import resolve_input_path
-from gossipsim.spec import LocateError, is_spec, locate, normalise, with_objects
+from gossipsim.spec import LocateError, expand_class_paths, is_spec, locate, normalize_spec
 
 Spec = dict[str, Any]
 
@@ -64,7 +64,7 @@ class RunSpec:
         sets, too. Empty if these keys are the same."""
         if not self.code and all(sha256 == AS_PUBLISHED for sha256 in self.files.values()):
             return ()
-        named = named_files(self.resolved())
+        named = hash_named_files(self.resolved())
         forms = tuple(
             replace(self, code={}, files=files) for files in (named | collect_declared_files(self.task), named)
         )
@@ -73,13 +73,13 @@ class RunSpec:
     @cached_property
     def deciding(self) -> dict[str, Any]:
         """The contents of :attr:`key`."""
-        return deciding(self.resolved(), self.files, self.code)
+        return select_key_fields(self.resolved(), self.files, self.code)
 
     @cached_property
     def key(self) -> str:
         """SHA-256 of the canonical JSON of :meth:`resolved`, :attr:`files` and :attr:`code`, without settings that
         do not affect the result."""
-        return digest(self.deciding)
+        return hash_json(self.deciding)
 
 
 @dataclass(frozen=True, eq=False)
@@ -105,7 +105,7 @@ class Plan:
     fingerprints: dict[str, dict[str, Any]] = field(default_factory=dict)  # see gossipsim.builder.fingerprints
 
 
-def deciding(resolved: Mapping[str, Any], files: Mapping[str, str], code: Mapping[str, str]) -> dict[str, Any]:
+def select_key_fields(resolved: Mapping[str, Any], files: Mapping[str, str], code: Mapping[str, str]) -> dict[str, Any]:
     """The contents of a run's key, from a :class:`RunSpec` or from `spec`, `files` and `code` of a run.json. Shares
     their objects."""
     trainer = resolved["trainer"]
@@ -115,12 +115,12 @@ def deciding(resolved: Mapping[str, Any], files: Mapping[str, str], code: Mappin
     return {**resolved, "trainer": {**trainer, "params": params}, **inputs}
 
 
-def digest(value: object) -> str:
+def hash_json(value: object) -> str:
     """SHA-256 of the canonical JSON."""
-    return hashlib.sha256(canonical(value).encode()).hexdigest()
+    return hashlib.sha256(to_canonical_json(value).encode()).hexdigest()
 
 
-def canonical(value: object) -> str:
+def to_canonical_json(value: object) -> str:
     """A text that is equal for equal JSON values, regardless of the order of keys."""
     return json.dumps(value, sort_keys=True, separators=(",", ":"), allow_nan=False)
 
@@ -135,12 +135,12 @@ def strip_names(value: Any) -> Any:
     return value if isinstance(value, str | int | float | None) else copy.deepcopy(value)
 
 
-def final_spec(spec: str | Mapping[str, Any]) -> Spec:
+def finalize_spec(spec: str | Mapping[str, Any]) -> Spec:
     """A normalized spec, with defaults for the further keys of an optimizer."""
-    final = normalise(with_objects(normalise(spec)))
+    final = normalize_spec(expand_class_paths(normalize_spec(spec)))
     if final.get("schedule") is not None:
-        schedule = final["schedule"] = {"every": "epoch", **normalise(final["schedule"])}
-        if class_attribute(schedule, "spans_run") and schedule["params"].get("length") is None:
+        schedule = final["schedule"] = {"every": "epoch", **normalize_spec(final["schedule"])}
+        if get_class_attribute(schedule, "spans_run") and schedule["params"].get("length") is None:
             schedule["params"]["length"] = f"={schedule['every']}s"
     return {key: value for key, value in final.items() if value is not None}
 
@@ -150,13 +150,13 @@ def finalize_sections(sections: dict[str, Any]) -> dict[str, Any]:
     network = sections["network"]
     byzantine = network.get("byzantine")
     return {
-        "trainer": final_spec(sections["trainer"]),
-        "strategy": final_spec(sections["strategy"]),
-        "partition": final_spec(sections["partition"]),
+        "trainer": finalize_spec(sections["trainer"]),
+        "strategy": finalize_spec(sections["strategy"]),
+        "partition": finalize_spec(sections["partition"]),
         "network": {
             "nodes": network["nodes"],
-            **{part: final_spec(network[part]) for part in NETWORK_SPECS if network.get(part) is not None},
-            **({"byzantine": byzantine | {"attack": final_spec(byzantine["attack"])}} if byzantine else {}),
+            **{part: finalize_spec(network[part]) for part in NETWORK_SPECS if network.get(part) is not None},
+            **({"byzantine": byzantine | {"attack": finalize_spec(byzantine["attack"])}} if byzantine else {}),
         },
     }
 
@@ -168,14 +168,14 @@ def finalize_sections(sections: dict[str, Any]) -> dict[str, Any]:
 # class.
 
 
-def input_files(value: object) -> dict[str, str]:
+def hash_input_files(value: object) -> dict[str, str]:
     """The files that decide the parts built from specs: every param that is an existing file, and declared data."""
     return _hash_files(
         text for spec in _iter_specs(value) for text in _iter_strings(spec.get("params", {}))
     ) | collect_declared_files(value)
 
 
-def named_files(value: object) -> dict[str, str]:
+def hash_named_files(value: object) -> dict[str, str]:
     """The files in keys of format 1."""
     return _hash_files(_iter_file_params(value))
 
@@ -184,12 +184,12 @@ def collect_declared_files(value: object) -> dict[str, str]:
     """The data that classes declare by ``inputs(**params)``."""
     digests: dict[str, str] = {}
     for spec in _iter_specs(value):
-        if callable(inputs := class_attribute(spec, "inputs")):
+        if callable(inputs := get_class_attribute(spec, "inputs")):
             digests |= inputs(**spec.get("params", {}))
     return digests
 
 
-def class_attribute(spec: Mapping[str, Any], name: str) -> Any:
+def get_class_attribute(spec: Mapping[str, Any], name: str) -> Any:
     """An attribute of the class that a spec names; None without one."""
     try:
         return getattr(locate(spec["class"]), name, None)
@@ -198,7 +198,7 @@ def class_attribute(spec: Mapping[str, Any], name: str) -> Any:
 
 
 def _hash_files(paths: Iterator[str]) -> dict[str, str]:
-    return {path: sha256 for path in sorted(set(paths)) if (sha256 := digest_of(path)) is not None}
+    return {path: sha256 for path in sorted(set(paths)) if (sha256 := hash_file(path)) is not None}
 
 
 def _iter_strings(value: object) -> Iterator[str]:
@@ -212,7 +212,7 @@ def _iter_strings(value: object) -> Iterator[str]:
 
 def _iter_file_params(value: object) -> Iterator[str]:
     for spec in _iter_specs(value):
-        file_params = class_attribute(spec, "file_params") or ()
+        file_params = get_class_attribute(spec, "file_params") or ()
         for name, param in spec.get("params", {}).items():
             if isinstance(param, str) and (name.rpartition("_")[2] in ("path", "file") or name in file_params):
                 yield param
@@ -226,7 +226,7 @@ def _iter_specs(value: Any) -> Iterator[Mapping[str, Any]]:
         yield from _iter_specs(item)
 
 
-def digest_of(path: str) -> str | None:
+def hash_file(path: str) -> str | None:
     """The SHA-256 of a file; None if it cannot be read, which its reader will report."""
     file = resolve_input_path(path)
     try:

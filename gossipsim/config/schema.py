@@ -18,9 +18,9 @@ from typing import Any, get_args, get_origin
 
 from gossipsim.config import experiment_schema
 from gossipsim.spec import locate
-from gossipsim.spec.annotations import Schema, schema_of
+from gossipsim.spec.annotations import Schema, annotation_to_schema
 from gossipsim.spec.kinds import KINDS
-from gossipsim.spec.signature import accepted_by
+from gossipsim.spec.signature import read_accepted_params
 from gossipsim.spec.topologies import TOPOLOGIES
 
 # The schema of each configuration file: the keys of the pydantic models, with suggestions of built-in parts.
@@ -29,20 +29,20 @@ DOCUMENTS = ("experiment", "task", "models", "optimizers")
 """Files with a schema: an experiment, and the three files of a task directory."""
 
 KIND_NAMES = tuple(kind for kind in KINDS if kind != "metric")
-"""The kinds that :func:`shipped` lists."""
+"""The kinds that :func:`list_builtin_parts` lists."""
 
 _KIND_OF_KEY = {"models": "model", "optimizers": "optimizer"} | {kind: kind for kind in KIND_NAMES}
 _BASE_OF_KIND = {"optimizer": "OptimizerSpec", "schedule": "ScheduleSpec"}
 _SWEPT_SPEC_PATHS = ("strategy", "partition", "trainer", "network.topology", "network.weights", "network.compression")
 
 
-def document_schema(document: str) -> Schema:
+def build_document_schema(document: str) -> Schema:
     """The JSON Schema of one of the :data:`DOCUMENTS`.
 
-    >>> document_schema("experiment")["required"]
+    >>> build_document_schema("experiment")["required"]
     ['name']
     """
-    parts = {kind: shipped(kind) for kind in KIND_NAMES}
+    parts = {kind: list_builtin_parts(kind) for kind in KIND_NAMES}
     experiment = experiment_schema()
     bases = experiment.pop("$defs")
     definitions = copy.deepcopy(bases)
@@ -64,7 +64,7 @@ def _build_root_schema(document: str) -> Schema:
     return {"type": "array", "minItems": 1, "items": {"$ref": f"#/$defs/{kind}"}}
 
 
-def _build_kind_schemas(kind: str, base: Schema, parts: list[Shipped]) -> dict[str, Schema]:
+def _build_kind_schemas(kind: str, base: Schema, parts: list[BuiltinPart]) -> dict[str, Schema]:
     """Schemas for specs of one kind: a class path or an object, and the object alone for nested specs."""
     text, fields = copy.deepcopy(base["anyOf"])
     bare = [part for part in parts if not has_required_params(part)]
@@ -77,15 +77,15 @@ def _build_kind_schemas(kind: str, base: Schema, parts: list[Shipped]) -> dict[s
     }
 
 
-def _suggest_class_paths(parts: list[Shipped]) -> list[Schema]:
+def _suggest_class_paths(parts: list[BuiltinPart]) -> list[Schema]:
     return [{"const": part.path, "description": summarize_part(part)} for part in parts]
 
 
-def _build_param_conditions(parts: list[Shipped]) -> Schema:
+def _build_param_conditions(parts: list[BuiltinPart]) -> Schema:
     """Conditions for the params of each class."""
     rules: list[Schema] = []
     for part in parts:
-        params = params_schema(part)
+        params = build_params_schema(part)
         if params is None:
             continue
         then: Schema = {"properties": {"params": {"$ref": f"#/$defs/{_name_params_definition(part)}"}}}
@@ -95,8 +95,8 @@ def _build_param_conditions(parts: list[Shipped]) -> Schema:
     return {"allOf": rules} if rules else {}
 
 
-def _build_params_definitions(parts: Mapping[str, list[Shipped]]) -> dict[str, Schema]:
-    schemas = {_name_params_definition(part): params_schema(part) for group in parts.values() for part in group}
+def _build_params_definitions(parts: Mapping[str, list[BuiltinPart]]) -> dict[str, Schema]:
+    schemas = {_name_params_definition(part): build_params_schema(part) for group in parts.values() for part in group}
     for part in (*parts["optimizer"], *parts["schedule"]):
         if (schema := schemas[_name_params_definition(part)]) is not None:
             schema["properties"] = {name: _allow_formulas(param) for name, param in schema["properties"].items()}
@@ -114,7 +114,7 @@ def _allow_formulas(schema: Schema) -> Schema:
     return schema | {"items": _allow_formulas(schema["items"])} if "items" in schema else schema
 
 
-def _name_params_definition(part: Shipped) -> str:
+def _name_params_definition(part: BuiltinPart) -> str:
     return f"params-{part.path}"
 
 
@@ -213,12 +213,12 @@ _KIND_OF_CLASS = {name: kind for kind, definition in KINDS.items() for name in d
 _ARGUMENT_LINE = re.compile(r"^(?: {4})?(\w+(?:, \w+)*): (.*)$")
 
 
-def params_schema(part: Shipped) -> Schema | None:
+def build_params_schema(part: BuiltinPart) -> Schema | None:
     """The schema of the object "params"; None if the signature cannot be read.
 
     Classes of gossipsim reject unknown params, so a typo is an error. Others accept any.
     """
-    accepted = accepted_by(part.target, part.leading)
+    accepted = read_accepted_params(part.target, part.leading)
     if accepted is None:
         return None
     descriptions = _parse_args_section(part.text, accepted.hints)
@@ -236,15 +236,15 @@ def params_schema(part: Shipped) -> Schema | None:
     return schema | ({"required": required} if required else {})
 
 
-def has_required_params(part: Shipped) -> bool:
+def has_required_params(part: BuiltinPart) -> bool:
     """Whether the part has required params, so a bare class path is not enough."""
-    return bool((params_schema(part) or {}).get("required"))
+    return bool((build_params_schema(part) or {}).get("required"))
 
 
 def _build_param_schema(hint: Any, default: Any) -> Schema:
     """The schema of a parameter; empty if its type is unknown."""
     kinds = sorted(_find_part_kinds(hint) | _find_default_kinds(default))
-    json_schema = _to_json_schema(schema_of(hint))
+    json_schema = _to_json_schema(annotation_to_schema(hint))
     if not kinds:
         if default is None and json_schema and "null" not in json.dumps(json_schema):
             return {"anyOf": [json_schema, {"type": "null"}]}
@@ -254,7 +254,9 @@ def _build_param_schema(hint: Any, default: Any) -> Schema:
     if (get_origin(hint) or hint) in _MAPPING_TYPES:
         return {"type": "object", "additionalProperties": spec}
     # Numbers, lists and strings are allowed; an object is a spec. Editors complete the schema under "then".
-    others = [_to_json_schema(schema_of(member)) for member in get_args(hint) if not _find_part_kinds(member)]
+    others = [
+        _to_json_schema(annotation_to_schema(member)) for member in get_args(hint) if not _find_part_kinds(member)
+    ]
     otherwise = {"else": {"anyOf": others}} if others and all("type" in other for other in others) else {}
     return {"if": {"type": "object"}, "then": spec} | otherwise
 
@@ -312,21 +314,23 @@ def _parse_args_section(text: str, names: Collection[str]) -> dict[str, str]:
     descriptions: dict[str, str] = {}
     for described, value in entries:
         first, *others = re.split(rf"(?<=[.;]) ({'|'.join(names)}): ", value)
-        descriptions |= dict.fromkeys(described.split(", "), plain(first))
-        descriptions |= {name: plain(description) for name, description in zip(others[::2], others[1::2], strict=True)}
+        descriptions |= dict.fromkeys(described.split(", "), strip_markup(first))
+        descriptions |= {
+            name: strip_markup(description) for name, description in zip(others[::2], others[1::2], strict=True)
+        }
     return descriptions
 
 
-def plain(text: str) -> str:
+def strip_markup(text: str) -> str:
     """Removes the markup of reStructuredText."""
     text = re.sub(r":\w+:`~?(?:[\w.]+\.)?(\w+)`", r"\1", text)
     return re.sub(r"``([^`]*)``", r"`\1`", text)
 
 
-def summarize_part(part: Shipped) -> str:
+def summarize_part(part: BuiltinPart) -> str:
     """The first sentence of the docstring of a part, or of its module."""
     text = part.text or part.module_text
-    return plain(" ".join(text.partition("\n\n")[0].split()))
+    return strip_markup(" ".join(text.partition("\n\n")[0].split()))
 
 
 # Lists the built-in parts by kind, from the public names of their packages.
@@ -336,7 +340,7 @@ def summarize_part(part: Shipped) -> str:
 
 
 @dataclass(frozen=True)
-class Shipped:
+class BuiltinPart:
     """A built-in part, or a common one of another package.
 
     Attributes:
@@ -416,10 +420,10 @@ def _list_topologies() -> list[tuple[str, Any]]:
     return [(f"gossipsim.network.{target.__name__}", target) for target in listed]
 
 
-def shipped(kind: str) -> list[Shipped]:
+def list_builtin_parts(kind: str) -> list[BuiltinPart]:
     """The parts of a kind by name, those of gossipsim first.
 
-    >>> [part.name for part in shipped("trainer")]
+    >>> [part.name for part in list_builtin_parts("trainer")]
     ['SupervisedTrainer']
     """
     package, definition = f"gossipsim.{KINDS[kind].package}", KINDS[kind]
@@ -431,8 +435,8 @@ def shipped(kind: str) -> list[Shipped]:
             if inspect.isclass(target) and not _is_base_class(target)
             if definition.problem(target) is None and definition.belongs(target)
         ]
-    parts = [Shipped(path, target, kind) for path, target in sorted(members, key=lambda member: member[0].lower())]
-    return parts + [Shipped(path, locate(path), kind) for path in _THIRD_PARTY_PARTS.get(kind, ())]
+    parts = [BuiltinPart(path, target, kind) for path, target in sorted(members, key=lambda member: member[0].lower())]
+    return parts + [BuiltinPart(path, locate(path), kind) for path in _THIRD_PARTY_PARTS.get(kind, ())]
 
 
 def _is_base_class(target: type) -> bool:

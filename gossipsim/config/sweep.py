@@ -9,16 +9,16 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from gossipsim.config.models import (
-    CROSSED,
+    COMPONENT_ADAPTERS,
     DEFAULT_PARTITION,
     DEFAULT_STRATEGY,
     DEFAULT_TOPOLOGY,
     DEFAULT_TRAINER,
     DEFAULT_WEIGHTS,
     ONE_NODE_TOPOLOGY,
-    SECTIONS,
+    SECTION_ADAPTERS,
 )
-from gossipsim.spec import Path, did_you_mean, locate, show
+from gossipsim.spec import Path, describe_value, did_you_mean, locate
 
 Cell = dict[str, Any]
 
@@ -86,7 +86,7 @@ def find_path_problem(dotted: str, other_keys: tuple[str, ...] = ()) -> str | No
     """Error message for an invalid path, with the allowed keys; `other_keys` are only for overrides."""
     parts = split_document_path(dotted)
     first, rest = parts[0], parts[1:]
-    allowed = (*SECTIONS, *CROSSED, *other_keys)
+    allowed = (*SECTION_ADAPTERS, *COMPONENT_ADAPTERS, *other_keys)
     if first not in allowed:
         if first in ("seed", "seeds"):
             return f"'{first}' cannot be swept; seeds are always crossed: list them in 'seeds'"
@@ -138,10 +138,10 @@ def _find_spec_key_problem(spec: str, rest: tuple[str, ...]) -> str | None:
 def is_spec_path(dotted: str) -> bool:
     """Whether a bare string at this path is a class path."""
     nested_paths = (*(f"network.{part}" for part in NETWORK_SPECS), "network.byzantine.attack", "optimizer.schedule")
-    return dotted in nested_paths or (dotted in (*SECTIONS, *CROSSED) and dotted != "network")
+    return dotted in nested_paths or (dotted in (*SECTION_ADAPTERS, *COMPONENT_ADAPTERS) and dotted != "network")
 
 
-def set_at(document: Any, path: Path, value: Any) -> str | None:
+def set_at_path(document: Any, path: Path, value: Any) -> str | None:
     """Sets a value in place, creating missing objects and turning bare strings into specs. Returns an error message."""
     container = document
     for depth, part in enumerate(path):
@@ -152,7 +152,7 @@ def set_at(document: Any, path: Path, value: Any) -> str | None:
                 return f"'{_join_path(path[:depth])}' is a list of {len(container)} and has no '{part}'"
             index = int(part)
         elif not isinstance(container, dict):
-            return f"'{_join_path(path[:depth])}' is {show(container)} and has no '{part}'"
+            return f"'{_join_path(path[:depth])}' is {describe_value(container)} and has no '{part}'"
         if is_last:
             container[index] = copy.deepcopy(value)
             return None

@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from gossipsim.data.partition import Ints, sort_shards
-from gossipsim.files.numbers import TEXTS, load_numpy, read_numbers
-from gossipsim.files.paths import FileError, content_of, existing_file
+from gossipsim.files.numbers import TEXT_SUFFIXES, load_numpy, read_numbers
+from gossipsim.files.paths import FileError, read_input_file, require_file
 from gossipsim.files.text_table import read_text_table
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import NonNegativeInt
@@ -98,7 +98,7 @@ class FromFile:
 
     def __call__(self, labels: Tensor, nodes: int, generator: torch.Generator) -> list[Tensor]:
         try:
-            file = existing_file(self.path)
+            file = require_file(self.path)
             stored = _READERS[file.suffix.lower()](file, len(labels))
         except FileError as error:
             raise ValueError(f"path: {error}") from error
@@ -121,7 +121,7 @@ def _read_text(file: Path, samples: int) -> Ints:
     owner = table.ravel()
     invalid = np.flatnonzero((owner != np.floor(owner)) | (owner < 0))
     if len(invalid):
-        location = read_text_table(str(file), content_of(str(file)), matrix=True).place(int(invalid[0]))
+        location = read_text_table(str(file), read_input_file(str(file)), matrix=True).locate_row(int(invalid[0]))
         raise FileError(f"{location}: expected the number of a node, got {owner[invalid[0]]:g}")
     if len(owner) == samples + 1 and owner[0] == 0:
         remedy = "if its first line is a heading, as pandas writes 0 for a column without a name, remove it"
@@ -152,7 +152,7 @@ def _read_npz(file: Path, samples: int) -> list[Ints]:
 
 
 _READERS: dict[str, Callable[[Path, int], Ints | list[Ints]]] = {
-    **dict.fromkeys(TEXTS, _read_text),
+    **dict.fromkeys(TEXT_SUFFIXES, _read_text),
     ".npy": _read_npy,
     ".json": _read_json,
     ".npz": _read_npz,

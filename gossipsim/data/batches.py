@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from gossipsim.utils.streams import orders, stream_key
+from gossipsim.utils.streams import draw_permutations, stream_key
 
 
 class Batches:
@@ -113,7 +113,7 @@ class Batches:
         for m in np.unique(self._lengths[nodes]).tolist():
             same_length = nodes[self._lengths[nodes] == m]
             starts = self._starts[same_length]
-            permutations = torch.from_numpy(orders(keys[same_length], self.passes[same_length], m))
+            permutations = torch.from_numpy(draw_permutations(keys[same_length], self.passes[same_length], m))
             shuffled = self._samples[permutations.add_(torch.from_numpy(starts).unsqueeze(1))]
             self._order[_build_index_ranges(starts, m)] = shuffled
         self.passes[nodes] += 1

@@ -19,7 +19,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from gossipsim.data.partition import IID, shards_of
+from gossipsim.data.partition import IID, run_partition
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import NonNegative
 
@@ -78,7 +78,7 @@ class FeatureShift:
             raise ValueError(
                 f'kind "rotation" turns images (channels, height, width), this task has inputs {shape}: use "noise"'
             )
-        shards = shards_of(self.base, labels, inputs, nodes, generator, groups)
+        shards = run_partition(self.base, labels, inputs, nodes, generator, groups)
         owners = torch.bincount(torch.cat(shards), minlength=len(labels))
         if int(owners.max()) > 1:
             raise ValueError(

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset, StackDataset, Subset, TensorDataset
 
-from gossipsim.data.sparse import SparseRows, dataset
+from gossipsim.data.sparse import SparseRows, build_dataset
 from gossipsim.spec import did_you_mean
 from gossipsim.utils.streams import generator
 
@@ -103,7 +103,7 @@ def split_rows(samples: int, shares: Mapping[str, float]) -> dict[str, Any]:
     return {"train": np.sort(order)} | sets
 
 
-def held_out_shares(held_out: Mapping[str, Any]) -> dict[str, float]:
+def select_held_out_shares(held_out: Mapping[str, Any]) -> dict[str, float]:
     """The held-out sets that are fractions of the training data."""
     shares = {role: share for role, share in held_out.items() if isinstance(share, int | float)}
     for role, share in shares.items():
@@ -114,7 +114,7 @@ def held_out_shares(held_out: Mapping[str, Any]) -> dict[str, float]:
     return shares
 
 
-def hold_out(data: Any, shares: Mapping[str, float]) -> dict[str, Any]:
+def split_held_out(data: Any, shares: Mapping[str, float]) -> dict[str, Any]:
     """Splits a data set into "train" and the held-out shares."""
     if isinstance(data, DataLoader):
         raise ValueError(
@@ -191,7 +191,7 @@ def _arrays_to_dataset(name: str, arrays: Sequence[Any]) -> TensorDataset:
     if len({tensor.shape[:1] for tensor in tensors}) > 1 or not tensors[0].dim():
         shapes = " and ".join(str(tuple(tensor.shape)) for tensor in tensors)
         raise ValueError(f"{name} has arrays of the shapes {shapes}; all need one row per sample")
-    return dataset(*tensors) if len(tensors) == 2 else TensorDataset(*tensors)
+    return build_dataset(*tensors) if len(tensors) == 2 else TensorDataset(*tensors)
 
 
 def _to_tensor(name: str, values: Any) -> Tensor:

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gossipsim.data.partition import Ints, numpy_generator, sort_shards
+from gossipsim.data.partition import Ints, make_numpy_generator, sort_shards
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Probability
 
@@ -82,7 +82,7 @@ class ByGroup:
         return self.skew == 0
 
     def __call__(self, labels: Tensor, nodes: int, generator: torch.Generator, groups: Groups) -> list[Tensor]:
-        rng = numpy_generator(generator)
+        rng = make_numpy_generator(generator)
         order, group = rng.permutation(len(labels)), groups.index.numpy()
         mixed, grouped = np.split(order, [round((1 - self.skew) * len(labels))])
         members = [grouped[group[grouped] == k] for k in range(len(groups.names))]
@@ -111,7 +111,7 @@ def _assign_groups(groups: list[Ints], nodes: int, rng: np.random.Generator) -> 
     return [np.concatenate(shard) for shard in shards]
 
 
-def dealt_alike(
+def split_like_train_set(
     labels: Tensor, shards: Sequence[Tensor], held_out_labels: Tensor, generator: torch.Generator
 ) -> list[Tensor]:
     """Splits held-out samples like the training set: a node gets the same fraction of each class or group.
@@ -125,10 +125,10 @@ def dealt_alike(
         held_out_labels: (held-out samples,) their class or group; -1 if the training set lacks it.
 
     >>> labels, shards = torch.tensor([0, 0, 1, 1]), [torch.tensor([0, 1]), torch.tensor([2, 3])]
-    >>> dealt_alike(labels, shards, torch.tensor([1, 0, 1]), torch.Generator())
+    >>> split_like_train_set(labels, shards, torch.tensor([1, 0, 1]), torch.Generator())
     [tensor([1]), tensor([0, 2])]
     """
-    rng, width = numpy_generator(generator), int(max(labels.max(), held_out_labels.max())) + 1
+    rng, width = make_numpy_generator(generator), int(max(labels.max(), held_out_labels.max())) + 1
     counts = np.stack([np.bincount(labels[shard].numpy(), minlength=width) for shard in shards], axis=1)
     shard_sizes = np.array([len(shard) for shard in shards])
     pieces: list[list[Ints]] = [[] for _ in shards]

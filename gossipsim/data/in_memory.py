@@ -19,13 +19,13 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset, default_colla
 
 from gossipsim.data.rows import Entries, Rows
 from gossipsim.data.sparse import join_rows
-from gossipsim.spec.identity import identify
+from gossipsim.spec.identity import identify_object
 from gossipsim.utils.streams import has_drawn, seeded
 
-SHARE = 0.25
+MAX_MEMORY_SHARE = 0.25
 """Fraction of the machine's memory that the inputs of a data set may take; larger ones are read on demand."""
 
-ALWAYS_FITS = 1 << 28
+SAFE_GPU_BYTES = 1 << 28
 """Size of samples, in bytes, that fits on any GPU."""
 
 
@@ -68,7 +68,7 @@ class Held(TensorDataset):
 
 
 def convert_tensors(data: Any, convert: Callable[[Tensor, Tensor], Pair]) -> TensorDataset:
-    """Applies a function of (inputs, targets) to a result of :func:`in_memory`, and to its later draws."""
+    """Applies a function of (inputs, targets) to a result of :func:`to_tensor_dataset`, and to its later draws."""
     if isinstance(data, Held):
         return Held(convert(*data.tensors), data.samples, data.classes, (*data.conversions, convert))
     return TensorDataset(*convert(*data.tensors))
@@ -81,12 +81,12 @@ def scale_bytes(inputs: Tensor, targets: Tensor) -> Pair:
     if isinstance(inputs, Entries):
         name, values = next(iter(inputs.entries.items()))
         return Entries({**inputs.entries, name: scale_bytes(values, targets)[0]}), targets
-    if isinstance(inputs, OnDemand) or 4 * inputs.nbytes > max(SHARE * _get_memory_bytes(), ALWAYS_FITS):
+    if isinstance(inputs, OnDemand) or 4 * inputs.nbytes > max(MAX_MEMORY_SHARE * _get_memory_bytes(), SAFE_GPU_BYTES):
         return OnDemand(lambda rows: inputs[rows].float() / 255, inputs.shape, torch.float32, inputs.device), targets
     return inputs.float() / 255, targets
 
 
-def in_memory(data: Any, names: Names = (None, None), entries: Sequence[str] = ()) -> Any:
+def to_tensor_dataset(data: Any, names: Names = (None, None), entries: Sequence[str] = ()) -> Any:
     """Returns a TensorDataset itself, and the samples of any other data set as a TensorDataset.
 
     Subsets and concatenations of TensorDatasets select rows of the tensors. Any other data set is read, with the same
@@ -101,7 +101,7 @@ def in_memory(data: Any, names: Names = (None, None), entries: Sequence[str] = (
         ValueError: if the data set has no two tensors, or no length.
 
     >>> x = torch.arange(4.0)
-    >>> in_memory(Subset(Subset(TensorDataset(x, 2 * x), [3, 1, 0]), [0, 2])).tensors
+    >>> to_tensor_dataset(Subset(Subset(TensorDataset(x, 2 * x), [3, 1, 0]), [0, 2])).tensors
     (tensor([3., 0.]), tensor([6., 0.]))
     """
     if (tensors := _extract_tensors(data)) is None:
@@ -143,7 +143,7 @@ def _load_columns(samples: Samples) -> Sequence[Any]:
     """(inputs, targets, further entries ...) of all samples, in memory or read on demand."""
     with seeded(0, None, "data set"):
         first = samples.read([0])
-    large = [column.nbytes * len(samples) > SHARE * _get_memory_bytes() for column in first]
+    large = [column.nbytes * len(samples) > MAX_MEMORY_SHARE * _get_memory_bytes() for column in first]
     if not any(large):
         return _read_all_samples(samples)
     has_vector_targets = isinstance(first[1], Tensor) and first[1].numel() > 1
@@ -173,8 +173,8 @@ def _read_all_samples(samples: Samples, parts: slice = slice(None)) -> list[Colu
     """(inputs, targets, further entries ...) of all samples, or a slice of these parts."""
     batches = []
     with seeded(0, None, "data set"):
-        for start in range(0, len(samples), BATCH):
-            batches.append(samples.read(range(start, min(start + BATCH, len(samples))))[parts])
+        for start in range(0, len(samples), READ_BATCH_SIZE):
+            batches.append(samples.read(range(start, min(start + READ_BATCH_SIZE, len(samples))))[parts])
         samples.has_drawn = has_drawn(0, None, "data set")
     return [_join_batches(columns) for columns in zip(*batches, strict=True)]
 
@@ -223,11 +223,11 @@ class OnDemand(Rows):
         return f"OnDemand(shape={tuple(self.shape)}, dtype={self.kind})"
 
 
-def placed(values: Tensor, device: torch.device, dtype: torch.dtype) -> Tensor:
+def move_to_device(values: Tensor, device: torch.device, dtype: torch.dtype) -> Tensor:
     """Samples on a device. If they would take more than SHARE of a GPU's memory, only batches are copied there."""
     size = values.numel() * dtype.itemsize
-    large = device.type == "cuda" and type(values) is Tensor and values.dim() > 1 and size > ALWAYS_FITS
-    if large and size > SHARE * torch.cuda.mem_get_info(device)[1]:
+    large = device.type == "cuda" and type(values) is Tensor and values.dim() > 1 and size > SAFE_GPU_BYTES
+    if large and size > MAX_MEMORY_SHARE * torch.cuda.mem_get_info(device)[1]:
         return OnDemand(lambda places: values[places], values.shape, dtype, device)
     return values.to(device, dtype)
 
@@ -264,11 +264,11 @@ OnDemand.rules = {
 # Reads samples of any map-style data set: (input, target) or dicts, of tensors, arrays or images; in batches if the
 # data set supports it.
 
-INPUTS = ("input", "inputs", "image", "images", "img", "pixel_values", "features", "x", "data", "input_ids")
-TARGETS = ("target", "targets", "label", "labels", "class", "fine_label", "y")
+INPUT_NAMES = ("input", "inputs", "image", "images", "img", "pixel_values", "features", "x", "data", "input_ids")
+TARGET_NAMES = ("target", "targets", "label", "labels", "class", "fine_label", "y")
 """Usual names of inputs and targets in samples that are dicts."""
 
-BATCH = 256
+READ_BATCH_SIZE = 256
 """Number of samples per read when a whole data set is read."""
 
 Names = tuple[str | None, str | None]
@@ -287,10 +287,10 @@ Randomness = Literal["global", "own"]
 
 def find_randomness(read: Callable[[Sequence[int]], Any], length: int) -> Randomness | None:
     """Reads up to BATCH evenly spaced samples twice with the same random numbers. None if they are fixed."""
-    indices, digests = range(0, length, -(-length // BATCH)), set()
+    indices, digests = range(0, length, -(-length // READ_BATCH_SIZE)), set()
     for _ in range(2):
         with seeded(0, None, "data set"):
-            digests.add(identify(read(indices)).digest)
+            digests.add(identify_object(read(indices)).digest)
             used_global_rng = has_drawn(0, None, "data set")
     return "own" if len(digests) > 1 else "global" if used_global_rng else None
 
@@ -379,7 +379,7 @@ class Samples:
             subset = torch.as_tensor(data.indices, dtype=torch.int64)
             data, indices = data.dataset, subset if indices is None else subset[indices]
         if names := getattr(data, "column_names", None):
-            name = self._names[1] or next((key for key in TARGETS if key in names), None)
+            name = self._names[1] or next((key for key in TARGET_NAMES if key in names), None)
             stored = None if name is None or data.format["type"] == "custom" else data[name][:]
         else:
             stored = next((getattr(data, key) for key in ("targets", "labels") if hasattr(data, key)), None)
@@ -389,7 +389,7 @@ class Samples:
             stored if isinstance(stored, Tensor) else self._stack_column("targets", list(map(_convert_target, stored)))
         )
         targets = all_targets if indices is None else all_targets[indices]
-        probes = list(range(0, len(self), -(-len(self) // BATCH)))
+        probes = list(range(0, len(self), -(-len(self) // READ_BATCH_SIZE)))
         is_unchanged = len(targets) == len(self) and np.array_equal(targets[probes], self.drawn(probes)[1])
         return targets if is_unchanged else None  # `__getitem__` may convert them
 
@@ -412,7 +412,7 @@ class Samples:
     def _extract_entries(self, sample: Mapping[str, Any]) -> tuple[Any, ...]:
         if not self._keys:
             self._keys = tuple(
-                self._find_key(sample, *names) for names in zip(self._names, (INPUTS, TARGETS), strict=True)
+                self._find_key(sample, *names) for names in zip(self._names, (INPUT_NAMES, TARGET_NAMES), strict=True)
             )
             self.entries = self._keys[0], *(str(name) for name in sample if name not in self._keys)
         try:
@@ -423,7 +423,7 @@ class Samples:
     def _find_key(self, sample: Mapping[str, Any], requested: str | None, usual: Sequence[str]) -> str:
         name = requested or next((key for key in usual if key in sample), None)
         if name is None or name not in sample:
-            role = "input" if usual is INPUTS else "target"
+            role = "input" if usual is INPUT_NAMES else "target"
             raise ValueError(
                 f"is of {self._kind}, whose samples have {', '.join(map(str, sample))}: say which is the {role}"
             )

@@ -43,7 +43,7 @@ class Partition(Protocol):
         """Returns a non-empty index tensor into `labels` (samples,) for each node."""
 
 
-def shards_of(
+def run_partition(
     partition: Callable[..., list[Tensor]],
     labels: Tensor,
     inputs: Tensor,
@@ -57,7 +57,7 @@ def shards_of(
     return partition(labels, nodes, generator, **extras)
 
 
-def seen_inputs(partition: object, inputs: Tensor, shards: Sequence[Tensor], generator: torch.Generator) -> Tensor:
+def transform_inputs(partition: object, inputs: Tensor, shards: Sequence[Tensor], generator: torch.Generator) -> Tensor:
     """The training inputs after the ``transform`` of `partition`, if it has one.
 
     Raises:
@@ -74,7 +74,7 @@ def seen_inputs(partition: object, inputs: Tensor, shards: Sequence[Tensor], gen
     return transformed
 
 
-def numpy_generator(generator: torch.Generator) -> np.random.Generator:
+def make_numpy_generator(generator: torch.Generator) -> np.random.Generator:
     """A numpy generator seeded with 256 bits drawn from `generator`, which advances."""
     words = torch.randint(0, 2**32, (8,), generator=generator, dtype=torch.int64)
     return np.random.default_rng(words.tolist())
@@ -95,7 +95,7 @@ def flatten_targets(targets: Tensor) -> Tensor | None:
     return None
 
 
-def classes_among(targets: Tensor, num_classes: int) -> Tensor | None:
+def targets_to_classes(targets: Tensor, num_classes: int) -> Tensor | None:
     """The class of each sample, (samples,), from 0 to num_classes - 1; None if the targets are not classes.
 
     A single output means two classes.
@@ -167,7 +167,7 @@ class IID:
     homogeneous: ClassVar[bool] = True
 
     def __call__(self, labels: Tensor, nodes: int, generator: torch.Generator) -> list[Tensor]:
-        shards = np.array_split(numpy_generator(generator).permutation(len(labels)), nodes)
+        shards = np.array_split(make_numpy_generator(generator).permutation(len(labels)), nodes)
         return sort_shards(shards, self, len(labels), "use fewer nodes or a larger train_size")
 
 

@@ -12,7 +12,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from gossipsim.data.partition import Ints, index_classes, numpy_generator, require_single_targets, sort_shards
+from gossipsim.data.partition import Ints, index_classes, make_numpy_generator, require_single_targets, sort_shards
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Positive, PositiveInt
 
@@ -39,7 +39,7 @@ class Shards:
     shards_per_node: PositiveInt = 2
 
     def __call__(self, labels: Tensor, nodes: int, generator: torch.Generator) -> list[Tensor]:
-        rng = numpy_generator(generator)
+        rng = make_numpy_generator(generator)
         by_label = np.argsort(require_single_targets(labels, self), kind="stable")
         pieces = np.array_split(by_label, nodes * self.shards_per_node)
         assignment = rng.permutation(len(pieces)).reshape(nodes, self.shards_per_node)
@@ -90,7 +90,7 @@ class Dirichlet:
     min_samples: PositiveInt | None = None
 
     def __call__(self, labels: Tensor, nodes: int, generator: torch.Generator) -> list[Tensor]:
-        rng = numpy_generator(generator)
+        rng = make_numpy_generator(generator)
         classes, label = index_classes(labels, self)
         members = [rng.permutation(np.flatnonzero(label == c)) for c in range(len(classes))]
         counts = self._draw_counts(np.array([len(m) for m in members]), nodes, rng)
@@ -137,7 +137,7 @@ class QuantitySkew:
     homogeneous: ClassVar[bool] = True
 
     def __call__(self, labels: Tensor, nodes: int, generator: torch.Generator) -> list[Tensor]:
-        rng = numpy_generator(generator)
+        rng = make_numpy_generator(generator)
         order, supply = rng.permutation(len(labels)), np.array([len(labels)])
 
         def draw() -> Ints:
@@ -171,7 +171,7 @@ class ClassesPerNode:
     classes_per_node: PositiveInt = 2
 
     def __call__(self, labels: Tensor, nodes: int, generator: torch.Generator) -> list[Tensor]:
-        rng = numpy_generator(generator)
+        rng = make_numpy_generator(generator)
         classes, label = index_classes(labels, self)
         owners = [[0]] * len(classes) if nodes == 1 else self._draw_owners(len(classes), nodes, rng)
         shares: list[list[Ints]] = [[] for _ in range(nodes)]

@@ -79,7 +79,7 @@ class SparseDataset(TensorDataset):
         return self.tensors[1]
 
 
-def dataset(inputs: Tensor, targets: Tensor) -> TensorDataset:
+def build_dataset(inputs: Tensor, targets: Tensor) -> TensorDataset:
     """A data set of these tensors, sparse or dense."""
     return SparseDataset(inputs.matrix, targets) if isinstance(inputs, SparseRows) else TensorDataset(inputs, targets)
 
@@ -92,7 +92,7 @@ def join_rows(parts: Sequence[Tensor]) -> Tensor:
     return SparseRows(csr_array(vstack(matrices)))
 
 
-def stored(batch: Batch | None) -> Any:
+def serialize_batch(batch: Batch | None) -> Any:
     """Converts a batch to plain tensors for a checkpoint."""
     if batch is None or not isinstance(batch[0], Rows):
         return batch
@@ -104,8 +104,8 @@ def stored(batch: Batch | None) -> Any:
     return parts, batch[1]
 
 
-def restored(batch: Any) -> Batch | None:
-    """Restores a batch returned by :func:`stored`."""
+def deserialize_batch(batch: Any) -> Batch | None:
+    """Restores a batch returned by :func:`serialize_batch`."""
     if batch is None or isinstance(batch[0], Tensor):
         dense_batch: Batch | None = batch
         return dense_batch

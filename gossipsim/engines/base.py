@@ -24,7 +24,7 @@ from gossipsim.engines.layout import RowLayout
 from gossipsim.engines.node import Node, NodeConfig, Streams
 from gossipsim.tasks.dataset import loads_batches
 from gossipsim.tasks.task import Task
-from gossipsim.utils.streams import everywhere
+from gossipsim.utils.streams import redirect_all_rngs
 from gossipsim.utils.trees import Tree
 
 
@@ -35,8 +35,8 @@ class Engine(ABC):
 
     Attributes:
         name: "loop", "stacked", "closed" or "fast".
-        settled: Whether every process uses this engine and results for a node depend on that node alone. Then
-            :meth:`objectives` need not be compared with those of one node after the other.
+        is_layout_invariant: Whether every process uses this engine and results for a node depend on that node alone.
+            Then :meth:`compute_objectives` need not be compared with those of one node after the other.
         shares_models: Whether several nodes share a model and an optimizer, so there are no individual nodes.
         autograd_reason: Why a compiled engine has used autograd for a hosted node, or None.
         gradient_evals: Gradients evaluated so far, over the hosted nodes.
@@ -45,7 +45,7 @@ class Engine(ABC):
     """
 
     name: str
-    settled: bool = False
+    is_layout_invariant: bool = False
     shares_models: bool = False
     autograd_reason: str | None = None
     gradient_evals: int
@@ -84,7 +84,9 @@ class Engine(ABC):
         """Writes the current learning rate of every entry of the rows into `out`; 0 if there is none."""
 
     @abstractmethod
-    def objectives(self, row: torch.Tensor, shards: Sequence[torch.Tensor], max_samples: int) -> torch.Tensor | None:
+    def compute_objectives(
+        self, row: torch.Tensor, shards: Sequence[torch.Tensor], max_samples: int
+    ) -> torch.Tensor | None:
         """The nodes' objectives on their shards, all at one row (d,): (n,).
 
         None if the engine cannot evaluate them at once.
@@ -186,7 +188,7 @@ class EngineContext:
         """The augmented batch of the k-th node with these samples."""
         inputs, targets = read_batch(self.task, self.train, index, lambda: self.streams.of("samples", k))
         if self.augment.steps:
-            with everywhere(self.streams.of("global augment", k)) if self.augment.custom else nullcontext():
+            with redirect_all_rngs(self.streams.of("global augment", k)) if self.augment.custom else nullcontext():
                 return self.augment(inputs, targets, self.task.num_classes, self.streams.of("augment", k))
         return inputs, targets
 
@@ -203,7 +205,7 @@ def read_batch(
     if loads_batches(task):
         return index.cpu(), torch.randint(2**62, index.shape, generator=stream())
     if isinstance(data := getattr(task, "train", None), Held) and data.samples.randomness:
-        with everywhere(stream()):
+        with redirect_all_rngs(stream()):
             inputs, targets = map(_cast_like, data.draw(index), train)
         return inputs, targets
     index = index.to(train[0].device, non_blocking=True)

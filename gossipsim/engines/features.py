@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from gossipsim.data.augment import Augmentation
-from gossipsim.engines.layout import trainable
-from gossipsim.engines.node import NodeConfig, averages
+from gossipsim.engines.layout import list_trainable_parameters
+from gossipsim.engines.node import NodeConfig, has_train_eval_modes
 from gossipsim.engines.python_code import CodeReport, is_built_in
 from gossipsim.engines.structure import (
     ModelWatch,
@@ -20,7 +20,7 @@ from gossipsim.engines.structure import (
     list_forward_hooks,
 )
 from gossipsim.engines.support import Feature, Support
-from gossipsim.optim.stacking import elementwise, stacking_obstacle
+from gossipsim.optim.stacking import find_stacking_obstacle, is_elementwise
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator, global_stream
 from gossipsim.utils.torch_private import (
@@ -102,7 +102,7 @@ class RunProfile:
         initial_state = stream.get_state()
         with global_stream(stream):
             optimizer, scheduler = recipe.optimizer(model)
-        self.elementwise = elementwise(optimizer)
+        self.elementwise = is_elementwise(optimizer)
         self._add_features(_describe_modules(model.modules()))
         if watch.has_changed():
             self.features[Feature.OPTIMIZER_CHANGES_MODEL] = "creating the optimizer changes the model"
@@ -111,7 +111,7 @@ class RunProfile:
             self.features.setdefault(Feature.OPTIMIZER_PER_NODE, "creating the optimizer draws random numbers")
         if (reason := _find_unshareable_reason(recipe, optimizer, scheduler)) is not None:
             self.features.setdefault(Feature.OPTIMIZER_PER_NODE, reason)
-        elif (reason := stacking_obstacle(optimizer)) is not None:
+        elif (reason := find_stacking_obstacle(optimizer)) is not None:
             self.features[Feature.INEXACT_OPTIMIZER] = reason
 
 
@@ -222,22 +222,22 @@ def _describe_optimizer(optimizer: torch.optim.Optimizer, model: nn.Module) -> D
 def _find_unshareable_reason(recipe: NodeConfig, optimizer: torch.optim.Optimizer, scheduler: Any) -> str | None:
     """Why nodes cannot share an optimizer and a scheduler like these, or None."""
     name = type(optimizer).__name__
-    if averages(optimizer):
+    if has_train_eval_modes(optimizer):
         return f"{name} trains and evaluates at different points"
-    if recipe.init == "independent" and (not elementwise(optimizer) or _depends_on_node(recipe, optimizer)):
+    if recipe.init == "independent" and (not is_elementwise(optimizer) or _depends_on_node(recipe, optimizer)):
         return f"{name} may depend on the initial parameters of a node"
     if scheduler is not None:
         code = CodeReport([scheduler.step, getattr(scheduler, "get_lr", None)])
         holds_model = any(isinstance(value, nn.Module | nn.Parameter) for value in code.objects.values())
         if holds_model or code.custom_names & {"params", "state", "add_param_group"}:
             return f"{type(scheduler).__name__} uses the parameters or the optimizer state of a node"
-    return stacking_obstacle(optimizer, exact=False)
+    return find_stacking_obstacle(optimizer, exact=False)
 
 
 def _depends_on_node(recipe: NodeConfig, optimizer: torch.optim.Optimizer) -> bool:
     """Whether the optimizer of another node has other settings or state, or creating it changes the parameters."""
     model = recipe.initial_model(1)
-    initial_values = [(p, p.detach().clone()) for p in trainable(model)]
+    initial_values = [(p, p.detach().clone()) for p in list_trainable_parameters(model)]
     with global_stream(generator(0, None, "features")):
         other_optimizer, _ = recipe.optimizer(model)
     first, second = (

@@ -60,7 +60,7 @@ class RowLayout:
         torch.cat([t.reshape(-1) for t in tensors], out=out)
 
 
-def trainable(model: nn.Module) -> list[nn.Parameter]:
+def list_trainable_parameters(model: nn.Module) -> list[nn.Parameter]:
     """The parameters that are part of a row."""
     return [p for p in model.parameters() if p.requires_grad]
 
@@ -73,7 +73,9 @@ def restore_buffers(model: nn.Module, values: Mapping[str, torch.Tensor | None])
         module = model.get_submodule(path)
         current = getattr(module, attribute)
         if current is not None and value is not None and current.shape == value.shape:
-            if not (isinstance(current, nn.Parameter) and same_values(current, value)):  # writing would end the sharing
+            if not (
+                isinstance(current, nn.Parameter) and have_same_values(current, value)
+            ):  # writing would end the sharing
                 current.copy_(value)
         else:  # a buffer that was empty at first, or grows
             setattr(module, attribute, None if value is None else value.clone())
@@ -81,10 +83,10 @@ def restore_buffers(model: nn.Module, values: Mapping[str, torch.Tensor | None])
 
 def allocate_zero_rows(n: int, d: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
     """Zeros (n, d) with contiguous, aligned rows."""
-    return padded((n, d), torch.empty(0, dtype=dtype, device=device)).zero_()
+    return allocate_padded((n, d), torch.empty(0, dtype=dtype, device=device)).zero_()
 
 
-def padded(shape: Sequence[int], like: torch.Tensor, *, gap: bool = False) -> torch.Tensor:
+def allocate_padded(shape: Sequence[int], like: torch.Tensor, *, gap: bool = False) -> torch.Tensor:
     """An uninitialized tensor of `shape` (n, ...), with the dtype and device of `like` and n aligned parts.
 
     Args:
@@ -102,7 +104,7 @@ def aligned(X: torch.Tensor) -> torch.Tensor:
     """X (n, ...) if each of its n parts is contiguous and aligned, otherwise a copy with such parts."""
     if is_aligned(X):
         return X
-    out = padded(X.shape, X)
+    out = allocate_padded(X.shape, X)
     out.copy_(X)
     return out
 
@@ -154,12 +156,12 @@ class FrozenBase:
             )
         model = build().to(device)
         for name, p in _get_frozen_parameters(model).items():
-            if name in base and p is not base[name] and same_values(p, base[name]):
+            if name in base and p is not base[name] and have_same_values(p, base[name]):
                 p.data = _clone_on_write(base[name])
         return model
 
 
-def same_values(a: Tensor, b: Tensor) -> bool:
+def have_same_values(a: Tensor, b: Tensor) -> bool:
     """`torch.equal`, without reading tensors that share their memory."""
     if (
         type(a) in _PLAIN_TENSOR_TYPES

@@ -23,12 +23,19 @@ from gossipsim.engines.base import (
     mask_non_finite,
     needs_finite_gradients,
 )
-from gossipsim.engines.layout import aligned, allocate_zero_rows, same_values
-from gossipsim.engines.node import BUILT_IN_PACKAGES, AttachNodeId, Node, averages, needs_closure, read_attributes
+from gossipsim.engines.layout import aligned, allocate_zero_rows, have_same_values
+from gossipsim.engines.node import (
+    BUILT_IN_PACKAGES,
+    AttachNodeId,
+    Node,
+    has_train_eval_modes,
+    needs_closure,
+    read_attributes,
+)
 from gossipsim.engines.python_code import CodeReport
-from gossipsim.objects.optimizers import parameters_of
+from gossipsim.objects.optimizers import list_parameters
 from gossipsim.tasks.dataset import bind_task
-from gossipsim.utils.streams import everywhere, global_stream
+from gossipsim.utils.streams import global_stream, redirect_all_rngs
 from gossipsim.utils.trees import Tree
 
 
@@ -52,10 +59,10 @@ class LoopEngine(Engine):
                 _disable_rnn_flattening(node.model)
                 node.optimizer, node.scheduler = context.recipe.optimizer(node.model)
                 node.needs_closure = needs_closure(node.optimizer)
-                if averages(node.optimizer):
+                if has_train_eval_modes(node.optimizer):
                     node.optimizer.train()  # type: ignore[attr-defined]
                 self._rebind_to_row(node)
-                node.frozen = [p for p in parameters_of(node.optimizer) if not p.requires_grad]
+                node.frozen = [p for p in list_parameters(node.optimizer) if not p.requires_grad]
                 if context.recipe.user_code:
                     node.initial_attributes = read_attributes(node.model, of_layers=True)
                 self._nodes.append(node)
@@ -154,7 +161,7 @@ class LoopEngine(Engine):
         for k, node in enumerate(self._nodes):
             fill_learning_rates(node.optimizer, node.parameters, self._context.layout.views(out[k]))
 
-    def objectives(self, row: torch.Tensor, shards: Sequence[torch.Tensor], max_samples: int) -> None:
+    def compute_objectives(self, row: torch.Tensor, shards: Sequence[torch.Tensor], max_samples: int) -> None:
         return None
 
     def buffers(self) -> list[dict[str, torch.Tensor]]:
@@ -211,7 +218,9 @@ class LoopEngine(Engine):
     def _call_as_node(self, k: int, function: Callable[..., Any], *arguments: Any) -> Any:
         """Calls a function with the node's random stream, in the requested precision."""
         recipe, stream = self._context.recipe, self._context.streams.of("model", k)
-        late_draws = everywhere(self._context.streams.of("late draws", k)) if self._may_draw_later else nullcontext()
+        late_draws = (
+            redirect_all_rngs(self._context.streams.of("late draws", k)) if self._may_draw_later else nullcontext()
+        )
         with late_draws, recipe.drawing(stream), recipe.casting(self._context.X.device):
             return function(*arguments)
 
@@ -320,7 +329,7 @@ class LoopEngine(Engine):
         node, streams = self._nodes[k], self._context.streams
         built_in = type(node.optimizer).__module__.partition(".")[0] in BUILT_IN_PACKAGES
         with (
-            nullcontext() if built_in and not node.needs_closure else everywhere(streams.of("step", k)),
+            nullcontext() if built_in and not node.needs_closure else redirect_all_rngs(streams.of("step", k)),
             nullcontext() if node.needs_closure else global_stream(streams.of("model", k)),
         ):
             yield
@@ -367,6 +376,6 @@ def _select_checkpoint_buffers(
     for key, node_buffers in zip(context.keys, buffers, strict=True):
         if initial_key is None or recipe.init == "independent":
             initial, initial_key = context.layout.buffers_of(recipe.initial_model(key, context.X.device)), key
-        changed = {name for name in frozen if not same_values(node_buffers[name], initial[name])}
+        changed = {name for name in frozen if not have_same_values(node_buffers[name], initial[name])}
         selected.append({name: value for name, value in node_buffers.items() if name not in frozen or name in changed})
     return selected

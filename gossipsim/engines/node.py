@@ -13,12 +13,12 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.data.batches import Batches
-from gossipsim.data.sparse import restored, stored
-from gossipsim.engines.layout import FrozenBase, RowLayout, restore_buffers, trainable
+from gossipsim.data.sparse import deserialize_batch, serialize_batch
+from gossipsim.engines.layout import FrozenBase, RowLayout, list_trainable_parameters, restore_buffers
 from gossipsim.engines.privacy import Privacy
-from gossipsim.optim.stacking import entry_of_row, entry_of_rows
+from gossipsim.optim.stacking import stack_entries, unstack_entry
 from gossipsim.utils.aliases import forward_members
-from gossipsim.utils.streams import everywhere, generator, global_stream, seeded
+from gossipsim.utils.streams import generator, global_stream, redirect_all_rngs, seeded
 from gossipsim.utils.trees import Tree, is_tree
 
 MakeOptimizer = Callable[[nn.Module], torch.optim.Optimizer]
@@ -84,7 +84,7 @@ class NodeConfig:
 
     def drawing(self, stream: torch.Generator) -> AbstractContextManager[Any]:
         """A context in which the model and its loss draw random numbers from `stream`."""
-        return everywhere(stream) if self.uses_non_torch_rng else global_stream(stream)
+        return redirect_all_rngs(stream) if self.uses_non_torch_rng else global_stream(stream)
 
     def initial_model(self, key: int, device: torch.device | None = None) -> nn.Module:
         """The initial model of the node with this key."""
@@ -138,7 +138,7 @@ class Node:
         self.id = ident
         self.model = model
         self.loss: float | None = None
-        self.parameters = trainable(model)
+        self.parameters = list_trainable_parameters(model)
         self.gradients: list[torch.Tensor] | None = None
         self.unused: list[int] = []
         self.views: list[Tensor]
@@ -154,10 +154,10 @@ class Node:
         """State between steps: optimizer, scheduler and current batch. Parameters and buffers are stored separately."""
         return {
             "optimizer": optimizer_to_tree(self.optimizer),
-            "scheduler": scheduler_tree(self.scheduler),
+            "scheduler": scheduler_to_tree(self.scheduler),
             "unused": self.unused,
             "loss": self.loss,
-            "batch": stored(self.batch),
+            "batch": serialize_batch(self.batch),
             **({"attributes": attributes} if (attributes := self._read_changed_attributes()) else {}),
         }
 
@@ -171,7 +171,7 @@ class Node:
         restore_scheduler(self.scheduler, state["scheduler"])
         restore_buffers(self.model, state["buffers"])
         restore_attributes(self.model, state.get("attributes", {}))
-        self.loss, self.batch, self.unused = state["loss"], restored(state["batch"]), state.get("unused", [])
+        self.loss, self.batch, self.unused = state["loss"], deserialize_batch(state["batch"]), state.get("unused", [])
 
 
 def read_attributes(model: nn.Module, *, of_layers: bool = False) -> dict[str, float]:
@@ -208,14 +208,14 @@ class RowOptimizer:
     """
 
     def __init__(self, model: nn.Module, make: MakeOptimizer) -> None:
-        self._slices, self._parameters = RowLayout(model).slices, trainable(model)
+        self._slices, self._parameters = RowLayout(model).slices, list_trainable_parameters(model)
         self.optimizer = make(model)
         for p in model.parameters():
             if not p.requires_grad and not hasattr(self.optimizer, "constraints"):
                 p.data = p.new_zeros(()).expand_as(p)  # never read, and possibly most of the model
         if needs_closure(self.optimizer):
             raise ValueError(f"{type(self.optimizer).__name__} re-evaluates gradients, which is not supported here")
-        if averages(self.optimizer):
+        if has_train_eval_modes(self.optimizer):
             raise ValueError(
                 f"{type(self.optimizer).__name__} trains and evaluates at different points, which is supported only "
                 "for the nodes' own optimizers; use e.g. torch.optim.SGD here"
@@ -254,13 +254,13 @@ def needs_closure(optimizer: torch.optim.Optimizer) -> bool:
     return closure is not None and closure.default is inspect.Parameter.empty
 
 
-def averages(optimizer: torch.optim.Optimizer) -> bool:
+def has_train_eval_modes(optimizer: torch.optim.Optimizer) -> bool:
     """Whether it trains and evaluates at different points and switches with `train()` and `eval()`, like those of the
     package schedulefree."""
     return all(callable(getattr(optimizer, name, None)) for name in ("train", "eval"))
 
 
-MORE_SAMPLES = (
+MORE_SAMPLES_HINT = (
     "give every node at least two samples (min_samples of the partition, or fewer nodes), set batch_size to 2 or more, "
     "or use GroupNorm, which normalizes each sample by itself"
 )
@@ -285,7 +285,7 @@ class AttachNodeId:
         if isinstance(error, Exception):
             error.node = self._id  # type: ignore[attr-defined]
             if needs_more_samples(error):
-                error.args = (f"{error}: {MORE_SAMPLES}",)
+                error.args = (f"{error}: {MORE_SAMPLES_HINT}",)
 
 
 # The state of a node's optimizer and lr_scheduler for checkpoints, in the same format for all engines.
@@ -336,7 +336,7 @@ def restore_optimizer(optimizer: torch.optim.Optimizer, trees: Sequence[Tree], *
         restore_optimizer(wrapped, [trees[0]["inner"][name]])
 
 
-def scheduler_tree(scheduler: Any) -> Tree:
+def scheduler_to_tree(scheduler: Any) -> Tree:
     """The `state_dict()` or the attributes of an lr_scheduler, without objects; None if there is no scheduler."""
     if scheduler is None:
         return None
@@ -344,7 +344,7 @@ def scheduler_tree(scheduler: Any) -> Tree:
 
 
 def restore_scheduler(scheduler: Any, tree: Tree) -> None:
-    """Restores a state returned by :func:`scheduler_tree`."""
+    """Restores a state returned by :func:`scheduler_to_tree`."""
     if hasattr(scheduler, "load_state_dict"):
         scheduler.load_state_dict(tree)
     elif scheduler is not None:
@@ -352,11 +352,11 @@ def restore_scheduler(scheduler: Any, tree: Tree) -> None:
 
 
 def _extract_row_state(entries: dict[str, Any], p: Tensor, row: int) -> dict[str, Any]:
-    return {name: entry_of_row(name, value, p, row) for name, value in entries.items()}
+    return {name: unstack_entry(name, value, p, row) for name, value in entries.items()}
 
 
 def _stack_row_states(entries: Sequence[dict[str, Any]], p: Tensor) -> dict[str, Any]:
-    return {name: entry_of_rows(name, [row_state[name] for row_state in entries], p) for name in entries[0]}
+    return {name: stack_entries(name, [row_state[name] for row_state in entries], p) for name in entries[0]}
 
 
 def _has_own_state_dict(optimizer: torch.optim.Optimizer) -> bool:

@@ -54,7 +54,9 @@ class Privacy:
                 max_count, divergences = count, count * _compute_divergences(rate, self.noise_multiplier)
                 with warnings.catch_warnings():
                     warnings.filterwarnings("ignore", "Optimal order")
-                    epsilon, _ = accountant().get_privacy_spent(orders=_RENYI_ORDERS, rdp=divergences, delta=self.delta)
+                    epsilon, _ = import_accountant().get_privacy_spent(
+                        orders=_RENYI_ORDERS, rdp=divergences, delta=self.delta
+                    )
                 max_epsilon = max(max_epsilon, float(epsilon))
         return max_epsilon
 
@@ -62,10 +64,10 @@ class Privacy:
 @cache
 def _compute_divergences(rate: float, noise_multiplier: float) -> Any:
     """The Renyi divergences of one gradient."""
-    return accountant().compute_rdp(q=rate, noise_multiplier=noise_multiplier, steps=1, orders=_RENYI_ORDERS)
+    return import_accountant().compute_rdp(q=rate, noise_multiplier=noise_multiplier, steps=1, orders=_RENYI_ORDERS)
 
 
-def accountant() -> Any:
+def import_accountant() -> Any:
     """The module of Opacus. Raises ValueError if it is not installed."""
     logging.root.addHandler(handler := logging.NullHandler())  # or the import configures the root logger
     try:

@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from gossipsim.spec.identity import closure_of
+from gossipsim.spec.identity import read_closure
 
 CONSTANT_TYPES = (type(None), int, float, complex, str, bytes, torch.dtype, torch.device, np.generic)
 CONTAINER_TYPES = (list, dict, set, deque)
@@ -178,7 +178,7 @@ class CodeReport:
         yield getattr(function, "__wrapped__", None)
         if package == "gossipsim":
             self._names.update(function.__code__.co_names)
-            yield from filter(callable, closure_of(function).values())
+            yield from filter(callable, read_closure(function).values())
         elif package not in PURE_PACKAGES:
             self._function_count += 1
             if package in sys.stdlib_module_names or self._function_count > MAX_FUNCTIONS:
@@ -196,7 +196,7 @@ class CodeReport:
         if instruction.opname == "LOAD_GLOBAL":
             value = self._watch_variable(name, partial(function.__globals__.get, name, vars(builtins).get(name)))
         elif instruction.opname == "LOAD_DEREF" and name in function.__code__.co_freevars:
-            value = self._watch_variable(name, lambda: closure_of(function).get(name))
+            value = self._watch_variable(name, lambda: read_closure(function).get(name))
         else:
             return None
         if isinstance(value, FunctionType) and value.__module__ == "torch.utils.checkpoint":

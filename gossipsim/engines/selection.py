@@ -125,12 +125,12 @@ def select_engine(context: EngineContext, shards: list[torch.Tensor], world: Wor
         if isinstance(choice, Choice):
             return choice
         if requested != "auto":
-            raise ValueError(refusal(choice, requested))
+            raise ValueError(format_refusal(choice, requested))
         uncompiled_reason = choice
     choice = _build_stacked(context, profile, shards, requested=requested == "stacked")
     if isinstance(choice, str):
         if requested == "stacked":
-            raise ValueError(refusal(choice))
+            raise ValueError(format_refusal(choice))
         choice = Choice(LoopEngine(context), f"loop: {choice}")
     if uncompiled_reason in choice.reason:
         return choice
@@ -142,27 +142,27 @@ def get_requested_engine(context: EngineContext) -> str:
     return "auto" if context.recipe.engine == "fast" and context.X.is_cuda else context.recipe.engine
 
 
-def refusal(obstacle: str, engine: str = "stacked") -> str:
+def format_refusal(obstacle: str, engine: str = "stacked") -> str:
     """Error message for a requested engine that does not support this run."""
     return f'"{engine}" does not support this run: {obstacle}; set it to "auto" or "loop"'
 
 
-def compiled_engine(recipe: NodeConfig, task: Task, train: Data) -> CompiledPlan | str:
+def plan_compiled_engine(recipe: NodeConfig, task: Task, train: Data) -> CompiledPlan | str:
     """How "closed" or "fast" runs the recipe, or why neither does; the same on every process."""
     return _plan_compiled(RunProfile(recipe, task), task, train)
 
 
-def closed_problem(recipe: NodeConfig, task: Task, train: Data) -> LinearProblem | str:
+def find_closed_problem(recipe: NodeConfig, task: Task, train: Data) -> LinearProblem | str:
     """The problem that the closed engine solves, or why it does not support the run; the same on every process."""
     return _find_problem(RunProfile(recipe, task), task, train)
 
 
-def fast_network(recipe: NodeConfig, task: Task, train: Data) -> CompiledModel | str:
+def find_fast_network(recipe: NodeConfig, task: Task, train: Data) -> CompiledModel | str:
     """The compiled network of a run, or why there is none; the same on every process."""
     return _find_network(RunProfile(recipe, task), task, train)
 
 
-def stacked_obstacle(
+def find_unstackable_reason(
     recipe: NodeConfig,
     keys: Sequence[int] = (0, 1),
     *,

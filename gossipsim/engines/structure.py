@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from gossipsim.engines.python_code import CONSTANT_TYPES, IGNORED_ATTRIBUTES
-from gossipsim.spec.identity import closure_of
+from gossipsim.spec.identity import read_closure
 from gossipsim.utils.torch_private import get_backward_hooks, get_forward_hooks, get_gradient_hooks, get_parameter_slots
 
 _NON_SETTING_ATTRIBUTES = IGNORED_ATTRIBUTES | (vars(nn.Module()).keys() - {"training"})
@@ -51,7 +51,7 @@ def describe_value(value: object, depth: int = MAX_DEPTH) -> Hashable:
         return value.shape, _compute_checksum(value)
     label: Hashable = type(value).__qualname__
     if isinstance(value, FunctionType):
-        label, parts = value.__code__, [*(value.__defaults__ or ()), *closure_of(value).values()]
+        label, parts = value.__code__, [*(value.__defaults__ or ()), *read_closure(value).values()]
     elif isinstance(value, MethodType):
         parts = [value.__func__, value.__self__]
     elif isinstance(value, partial):

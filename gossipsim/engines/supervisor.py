@@ -13,7 +13,7 @@ import torch
 from gossipsim.engines.base import Engine, EngineContext
 from gossipsim.engines.features import GLOBAL_HOOKS_REASON
 from gossipsim.engines.loop import LoopEngine
-from gossipsim.engines.selection import Choice, refusal
+from gossipsim.engines.selection import Choice, format_refusal
 from gossipsim.engines.stacked.engine import UNEQUAL_BATCHES
 from gossipsim.engines.stacked.tensor import Unstackable
 from gossipsim.utils.torch_private import may_have_global_hooks, pytree
@@ -54,7 +54,7 @@ class EngineSupervisor:
             return
         except Unstackable as error:
             if self._requested != "auto":
-                error.args = (f"trainer.params.engine: {refusal(str(error), self._requested)}",)
+                error.args = (f"trainer.params.engine: {format_refusal(str(error), self._requested)}",)
                 raise
             reason, pending = str(error), rows[error.completed_nodes :]
         self._switch_to_loop(reason)
@@ -89,7 +89,7 @@ class EngineSupervisor:
                 self._use_loop(switch)
             elif self._selected_name in ("closed", "fast") and not shared.get(self._selected_name, False):
                 self._use_choice(self._select(compiled=False))
-            if not self.engine.settled and not self.engine.can_load(trees):
+            if not self.engine.is_layout_invariant and not self.engine.can_load(trees):
                 self._use_loop("the nodes differ in their buffers or step counts")
         self.engine.gradient_evals = shared["gradient_evals"] if self._world.rank == 0 else 0
 
@@ -124,7 +124,7 @@ class EngineSupervisor:
             ValueError: Another engine was requested.
         """
         if self._requested != "auto":
-            raise ValueError(f"trainer.params.engine: {refusal(reason, self._requested)}")
+            raise ValueError(f"trainer.params.engine: {format_refusal(reason, self._requested)}")
         X, previous = self._context.X, self.engine
         rows = X.clone()
         self._use_loop(f"{reason} (from step {self._context.finiteness.step})")

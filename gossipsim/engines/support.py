@@ -19,7 +19,9 @@ class Feature(Enum):
 
     # settings
     PRIVACY = "differential privacy"
-    PLAIN_LOOP = "DataLoaders, random transforms, `collate`, `training_step`, or a loss that refers to the model"
+    PLAIN_LOOP = (
+        "DataLoaders, random transforms, `collate`, `training_step`, TorchScript, or a loss that refers to the model"
+    )
     SINGLE_NODES = "nodes that miss steps, mixed optimizer state, `sarah`, or an optimizer that is copied for each node"
     UNSTACKED_TASK = "a task that cannot be stacked, such as a sparse table"
     BF16 = '`precision: "bf16"`'

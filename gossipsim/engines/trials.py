@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from gossipsim.data.augment import Augmentation
 from gossipsim.data.batches import Batches
 from gossipsim.engines.base import Engine, EngineContext, Finiteness
-from gossipsim.engines.layout import RowLayout, allocate_zero_rows, trainable
+from gossipsim.engines.layout import RowLayout, allocate_zero_rows, list_trainable_parameters
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig, Streams
 from gossipsim.engines.stacked.engine import StackedEngine
@@ -22,7 +22,7 @@ from gossipsim.engines.stacked.tensor import Unstackable
 from gossipsim.engines.structure import describe_structure
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator, seeded
-from gossipsim.world import now
+from gossipsim.world import read_synced_clock
 
 TRIAL_SAMPLES = 6
 """Number of training samples in the comparison."""
@@ -71,7 +71,7 @@ def agrees_with_autograd(
 ) -> bool:
     """Whether `gradient(row, inputs, targets)` equals PyTorch's at the parameters of the model, up to rounding."""
     inputs, targets = (values[:TRIAL_SAMPLES] for values in train)
-    parameters, regularizer = trainable(model), getattr(task, "regularizer", None)
+    parameters, regularizer = list_trainable_parameters(model), getattr(task, "regularizer", None)
     try:
         loss = (loss_fn or task.loss_fn)(model(inputs), targets)
         gradients = torch.autograd.grad(loss if regularizer is None else loss + regularizer(model), parameters)
@@ -191,8 +191,8 @@ def _time_step(engine: Engine, count: int, device: torch.device) -> float:
     """Seconds per node and step, the best of three."""
     rows, times = range(count), []
     for _ in range(3):
-        started = now(device)
+        started = read_synced_clock(device)
         engine.forget_batches(rows)
         engine.descend(rows, False)
-        times.append(now(device) - started)
+        times.append(read_synced_clock(device) - started)
     return min(times) / count

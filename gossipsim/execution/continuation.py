@@ -18,13 +18,13 @@ from typing import Any
 from gossipsim.builder import Parts
 from gossipsim.builder.fingerprints import Fingerprint, find_mismatch
 from gossipsim.config import RunSpec
-from gossipsim.config.runs import digest
-from gossipsim.results import RESULTS, read_json, replacing
-from gossipsim.results.existing import Stored
-from gossipsim.trainers.checkpoints import Checkpoint, Damaged, Folder
+from gossipsim.config.runs import hash_json
+from gossipsim.results import RESULT_STATES, read_json, replace_atomically
+from gossipsim.results.existing import StoredRun
+from gossipsim.trainers.checkpoints import Checkpoint, CheckpointFolder, DamagedCheckpoint
 from gossipsim.trainers.record_schedule import Snapshots
 from gossipsim.trainers.supervised import SupervisedTrainer
-from gossipsim.utils.trees import Packed
+from gossipsim.utils.trees import PackedTrees
 
 LENGTH_PARAMS = ("steps", "epochs")
 """Parameters of a trainer that set the length of a run. If both are given, the first one counts."""
@@ -37,7 +37,7 @@ class ShorterRuns:
         refused: Reason -> number of runs that start from step 0 although a shorter one exists.
     """
 
-    def __init__(self, stored: Sequence[Stored]) -> None:
+    def __init__(self, stored: Sequence[StoredRun]) -> None:
         self.refused = Counter[str]()
         self._stored = stored
 
@@ -55,7 +55,7 @@ class ShorterRuns:
         saved = {
             stored.directory: names[0]
             for stored in candidates
-            if (names := Folder.of_result(stored.directory, stored.key).names())
+            if (names := CheckpointFolder.of_result(stored.directory, stored.key).names())
         }
         if candidates and not saved:
             self.refused["the shorter runs have no checkpoint"] += 1
@@ -77,20 +77,20 @@ class ShorterRuns:
         started = (
             stored
             for stored in self._stored
-            if stored.status in RESULTS or Folder(stored.directory, stored.key).names()
+            if stored.status in RESULT_STATES or CheckpointFolder(stored.directory, stored.key).names()
         )
         return {stored.key for stored in started}
 
     @cached_property
-    def _results_by_trajectory(self) -> dict[str, list[Stored]]:
+    def _results_by_trajectory(self) -> dict[str, list[StoredRun]]:
         """Results by :func:`trajectory`."""
-        by_trajectory: dict[str, list[Stored]] = {}
+        by_trajectory: dict[str, list[StoredRun]] = {}
         for stored in self._stored:
-            for schedule in (True, False) if stored.status in RESULTS else ():
+            for schedule in (True, False) if stored.status in RESULT_STATES else ():
                 by_trajectory.setdefault(trajectory(stored.deciding, schedule=schedule), []).append(stored)
         return by_trajectory
 
-    def _find_shorter(self, key_fields: Mapping[str, Any], *, schedule: bool) -> list[Stored]:
+    def _find_shorter(self, key_fields: Mapping[str, Any], *, schedule: bool) -> list[StoredRun]:
         _, length = _get_length(key_fields)
         candidates = self._results_by_trajectory.get(trajectory(key_fields, schedule=schedule), [])
         return [stored for stored in candidates if length is None or (_get_length(stored.deciding)[1] or 0) < length]
@@ -106,7 +106,7 @@ def trajectory(key_fields: Mapping[str, Any], *, schedule: bool) -> str:
     trainer = key_fields["trainer"]
     params = {name: value for name, value in trainer["params"].items() if name not in LENGTH_PARAMS}
     optimizer = {name: value for name, value in key_fields["optimizer"].items() if schedule or name != "schedule"}
-    return digest(
+    return hash_json(
         {**key_fields, "optimizer": optimizer, "trainer": [trainer["class"], params, _get_length(key_fields)[0]]}
     )
 
@@ -135,7 +135,7 @@ def continue_from(shorter: Sequence[Path], parts: Parts, directory: Path) -> Non
     length = parts.epoch_length
     total, snapshots = trainer.total(length), trainer.snapshots(nodes, length)
     for source in shorter:
-        folder = Folder.of_result(source, read_json(source / "run.json")["key"])
+        folder = CheckpointFolder.of_result(source, read_json(source / "run.json")["key"])
         for name in folder.names():
             try:
                 checkpoint = folder.read(name)
@@ -143,14 +143,14 @@ def continue_from(shorter: Sequence[Path], parts: Parts, directory: Path) -> Non
                 if checkpoint.step >= total or not snapshots.is_subset_of(Snapshots(*shared["frames"])):
                     continue
                 records = _read_records(source, shared["recorder"], snapshots)
-            except (Damaged, OSError, ValueError, KeyError):
+            except (DamagedCheckpoint, OSError, ValueError, KeyError):
                 continue
             for file, content in records.items():
-                with replacing(directory / f"{file}.jsonl") as out:
+                with replace_atomically(directory / f"{file}.jsonl") as out:
                     out.write(content)
             shared |= {"frames": (snapshots.every, snapshots.evaluations), "recorder": _compute_seals(records)}
-            state = Checkpoint(checkpoint.step, checkpoint.round, Packed.of([shared]), checkpoint.nodes)
-            Folder(directory, parts.run.key).write(state)
+            state = Checkpoint(checkpoint.step, checkpoint.round, PackedTrees.of([shared]), checkpoint.nodes)
+            CheckpointFolder(directory, parts.run.key).write(state)
             return
 
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import bdb
 import builtins
-import math
 import os
 import sys
 import threading
@@ -27,7 +26,7 @@ from rich.measure import Measurement
 from rich.table import Table
 from rich.text import Text
 
-from gossipsim.config.names import short_paths
+from gossipsim.config.names import shorten_paths
 from gossipsim.execution.executor import NullObserver
 from gossipsim.execution.experiment import Entry, Experiment
 from gossipsim.execution.progress import (
@@ -39,19 +38,19 @@ from gossipsim.execution.progress import (
     Pace,
     UnderWay,
     Work,
-    clock,
-    draw,
     find_varying,
+    format_duration,
+    format_main_metric,
     format_shared,
-    headline,
-    per_second,
-    short_title,
+    format_speed,
+    format_title,
+    render_progress,
     split_labels,
-    values_of,
+    strip_swept_names,
 )
+from gossipsim.results import Results, list_recorded_metrics, mean_table
 from gossipsim.results.columns import format_column
-from gossipsim.results import Results, mean_table, recorded
-from gossipsim.results.metrics import MEAN_SQUARE_DISTANCE, RELATIVE, Mode, headlines, mode_of
+from gossipsim.results.metrics import MEAN_SQUARE_DISTANCE, RELATIVE, Mode, mode_of, select_headline_metrics
 from gossipsim.spec import did_you_mean
 from gossipsim.world import Failure
 
@@ -97,7 +96,7 @@ class _ActiveRun:
             step=None if self.total is None else self.pace.step,
             total=self.total,
             loss=self.loss,
-            metric=headline(self.metrics),
+            metric=format_main_metric(self.metrics),
             speed=self.speed,
             remaining=self.remaining(now),
         )
@@ -192,7 +191,7 @@ class Display:
         if self._bar is not None and status == "complete":
             self._update_bar()
             return
-        figures = f"{headline(run.metrics)} {seconds:.1f} s".strip()
+        figures = f"{format_main_metric(run.metrics)} {seconds:.1f} s".strip()
         counter = f"{position:>{len(str(self._total))}}/{self._total}"
         title = self._format_title(entry, len(f"{counter} {status}  {figures}"))
         self.console.print(
@@ -209,14 +208,14 @@ class Display:
     def _format_title(self, entry: Entry, reserved: int) -> str:
         """The title of a run, shortened on a terminal to leave room for `reserved` characters."""
         width = max(20, self.console.width - reserved) if self.console.is_terminal else sys.maxsize
-        return short_title(entry.run.labels, entry.run.seed, self._varying, width)
+        return format_title(entry.run.labels, entry.run.seed, self._varying, width)
 
     def _print_heartbeat(self, entry: Entry, line: Line) -> None:
         share = f" ({line.step / line.total:.0%})" if line.total and line.step is not None else ""
         loss = "" if line.loss is None else f", loss {line.loss:.4g}"
         figures = (
-            f": step {line.step}/{line.total}{share}{loss}, {per_second(line.speed)} node-steps/s, "
-            f"ETA {clock(line.remaining)}"
+            f": step {line.step}/{line.total}{share}{loss}, {format_speed(line.speed)} node-steps/s, "
+            f"ETA {format_duration(line.remaining)}"
         )
         _print_plain(self.console, f"running {self._format_title(entry, len('running ' + figures))}{figures}")
 
@@ -226,7 +225,7 @@ class Display:
 
     def _render(self) -> RenderableType:
         lines, overall = self._read_state()
-        return draw(lines, overall, self._varying)
+        return render_progress(lines, overall, self._varying)
 
     def _read_state(self) -> tuple[list[Line], Overall]:
         """The running runs, and the whole experiment."""
@@ -296,7 +295,7 @@ def print_warnings(console: Console, warnings: list[str]) -> None:
 def print_summary(console: Console, results: Results) -> None:
     """Prints the final table (mean and standard deviation over seeds), failures, and the path of the report."""
     rows = mean_table(results)
-    metrics = headlines(recorded(results.cells), results.cells[0].modes)[:MAX_METRICS]
+    metrics = select_headline_metrics(list_recorded_metrics(results.cells), results.cells[0].modes)[:MAX_METRICS]
     table = _build_table(results, rows, metrics)
     unlimited = console.options.update_width(sys.maxsize)
     while len(metrics) > 1 and Measurement.get(console, unlimited, table).maximum > console.width:
@@ -321,7 +320,9 @@ def _build_table(results: Results, rows: Sequence[Mapping[str, Any]], metrics: S
         table.add_column(
             Text(_format_cell_heading(results.swept, shared[0].get("cell", "")) if name == "cell" else name)
         )
-        columns.append([Text(values_of(labels[name]) if name == "cell" else labels[name]) for labels in distinct])
+        columns.append(
+            [Text(strip_swept_names(labels[name]) if name == "cell" else labels[name]) for labels in distinct]
+        )
     for metric in metrics:
         heading = metric.replace("_", " ")
         values = format_column([(row.get(f"{metric}_mean"), row.get(f"{metric}_std")) for row in rows])
@@ -339,7 +340,7 @@ def _build_table(results: Results, rows: Sequence[Mapping[str, Any]], metrics: S
 
 def _format_cell_heading(swept: Sequence[str], shared_settings: str) -> str:
     """The names of the swept parameters, without those that have the same value in all cells."""
-    names = [name for name in short_paths(swept) if f", {name}=" not in f", {shared_settings}"]
+    names = [name for name in shorten_paths(swept) if f", {name}=" not in f", {shared_settings}"]
     return ", ".join(names) or "cell"
 
 
@@ -355,7 +356,7 @@ def _print_plain(console: Console, text: str) -> None:
     console.print(text, markup=False, highlight=False, soft_wrap=True)
 
 
-def valueless(results: Results) -> list[str]:
+def warn_undefined_metrics(results: Results) -> list[str]:
     """Warnings about targets and selections whose metric has no value in any run."""
     recorded = [*results.metrics, *([MEAN_SQUARE_DISTANCE] if "distance" in results.metrics else [])]
     undefined = {name for run in results.runs for record in run.history for name in record}.difference(recorded)

@@ -51,16 +51,16 @@ def describe_environment(command: Sequence[str] | None = None, import_path: Sequ
 
 def describe_resources() -> dict[str, str]:
     """Versions, cores, GPUs and folders of this machine, for `gossipsim doctor`."""
-    from gossipsim.files.idx import data_root
-    from gossipsim.world.processes import cores
+    from gossipsim.files.idx import get_data_root
+    from gossipsim.world.processes import count_cores
 
-    machine_info, root = describe_machine(), data_root(None)
+    machine_info, root = describe_machine(), get_data_root(None)
     backends = torch.distributed.is_gloo_available(), torch.distributed.is_nccl_available()
     return {
         **{name: machine_info[name] for name in ("python", "platform", "processor")},
         **machine_info["packages"],
         "torchvision": _get_version("torchvision"),
-        "cores": f"{cores()} usable of {machine_info['cores']}",
+        "cores": f"{count_cores()} usable of {machine_info['cores']}",
         "CPU capability": machine_info["cpu_capability"],
         "GPUs": str(torch.cuda.device_count()),
         "gloo, nccl": ", ".join("yes" if available else "no" for available in backends),

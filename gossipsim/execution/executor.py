@@ -11,9 +11,9 @@ from gossipsim.builder import Parts
 from gossipsim.config import RunSpec
 from gossipsim.execution.continuation import continue_from
 from gossipsim.execution.experiment import Entry
-from gossipsim.execution.faults import inject
-from gossipsim.results import RESULTS, CannotWrite
-from gossipsim.trainers.checkpoints import Folder
+from gossipsim.execution.faults import inject_faults
+from gossipsim.results import RESULT_STATES, CannotWrite
+from gossipsim.trainers.checkpoints import CheckpointFolder
 from gossipsim.world import Failure, Transport, blocks, deterministic_mode
 from gossipsim.world.launcher import Emit
 
@@ -36,7 +36,10 @@ class Executor(Protocol):
 def simulate_run(run: RunSpec, directory: Path, transport: Transport, emit: Emit) -> str:
     """Builds the parts of a run and trains. Returns "complete", "diverged" or "interrupted"."""
     parts = Parts(run)
-    with deterministic_mode(transport.device), inject(run.faults, parts.strategy, directory, emit) as parts.strategy:
+    with (
+        deterministic_mode(transport.device),
+        inject_faults(run.faults, parts.strategy, directory, emit) as parts.strategy,
+    ):
         status: str = parts.trainer.fit(parts, transport, directory, emit)
     return status
 
@@ -48,7 +51,7 @@ def begin_run(entry: Entry) -> None:
         CannotWrite: naming the file or directory.
     """
     entry.begin()
-    if entry.shorter and not Folder(entry.directory, entry.run.key).names():
+    if entry.shorter and not CheckpointFolder(entry.directory, entry.run.key).names():
         continue_from(entry.shorter, Parts(entry.run), entry.directory)
 
 
@@ -65,8 +68,8 @@ def end_run(entry: Entry, observer: Observer, status: str, failure: Failure | No
         if failure is None:
             end_run(entry, observer, "failed", Failure.of(error))
             return
-    if status in RESULTS:
-        Folder(entry.directory, entry.run.key).keep_last()
+    if status in RESULT_STATES:
+        CheckpointFolder(entry.directory, entry.run.key).keep_last()
     if status != "interrupted":
         observer.ended(entry, status, failure)
 

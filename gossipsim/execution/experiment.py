@@ -19,54 +19,54 @@ from typing import Any
 
 from gossipsim.builder.fingerprints import Fingerprint, find_mismatch, take_fingerprints, warn_about_trials
 from gossipsim.config import ConfigError, Plan, RunSpec
-from gossipsim.config.runs import canonical
+from gossipsim.config.runs import to_canonical_json
 from gossipsim.execution.continuation import ShorterRuns
 from gossipsim.execution.environment import describe_environment
 from gossipsim.results import (
-    FOLLOWING,
     LABELS,
     MANIFEST,
-    OUTCOME,
-    RECORDS,
-    RESULTS,
+    NEXT_STATES,
+    OUTCOME_FILES,
+    RECORD_FILES,
+    RESULT_STATES,
     CannotWrite,
-    Occupied,
+    ExperimentLocked,
     Process,
     Results,
     Vanished,
-    doubts,
-    experiment_of,
+    create_next_experiment,
+    find_changed_files,
     find_experiments,
+    get_run_state,
+    has_manifest,
     is_brief,
-    is_sealed,
     load,
-    next_experiment,
-    occupied,
+    lock_experiment,
     read_json,
     remove_temporaries,
-    seal,
-    state_of,
+    run_to_experiment,
+    wrap_write_errors,
     write_json,
+    write_manifest,
     write_tables,
-    writing,
 )
 from gossipsim.results.existing import (
-    Gathered,
-    Stored,
-    as_recorded,
-    changed_inputs,
-    configurations,
-    description,
-    gather,
-    in_package,
-    keep_code,
-    keep_configuration,
-    listing,
-    origin,
-    stored_runs,
+    RunAssignment,
+    StoredRun,
+    archive_code,
+    archive_configuration,
+    assign_runs,
+    build_listing,
+    digest_plan_metadata,
+    find_changed_inputs,
+    merge_environment,
+    module_to_path,
+    read_configurations,
+    read_stored_runs,
+    use_recorded_keys,
 )
-from gossipsim.results.files import ASIDE, set_aside
-from gossipsim.trainers.checkpoints import Folder
+from gossipsim.results.files import SET_ASIDE_FOLDER, set_aside
+from gossipsim.trainers.checkpoints import CheckpointFolder
 from gossipsim.world import Failure
 
 UNFINISHED = ".unfinished"
@@ -110,17 +110,17 @@ class Entry:
     def status(self) -> str:
         """The status in run.json. "missing" if there is none, or it belongs to another run."""
         status = str(self._read_record().get("status"))
-        return status if status in FOLLOWING else "missing"
+        return status if status in NEXT_STATES else "missing"
 
     def state(self) -> str:
         """The status, but "interrupted" if the process that started the run is dead."""
-        return state_of({"status": "missing"} | self._read_record())
+        return get_run_state({"status": "missing"} | self._read_record())
 
     def doubts(self) -> list[str] | None:
         """How a result differs from its manifest, or from what the code builds now. None if there is no result."""
-        if (status := self.status()) not in RESULTS:
+        if (status := self.status()) not in RESULT_STATES:
             return None
-        return [*doubts(self.directory, self.run.key, status), *filter(None, [self.mismatch()])]
+        return [*find_changed_files(self.directory, self.run.key, status), *filter(None, [self.mismatch()])]
 
     def mismatch(self) -> str | None:
         """Why the result or the checkpoints do not belong to what the user's code builds now; None if they do."""
@@ -135,7 +135,9 @@ class Entry:
 
     def _has_progress(self) -> bool:
         status = self.status()
-        return status in RESULTS or (status != "missing" and bool(Folder(self.directory, self.run.key).names()))
+        return status in RESULT_STATES or (
+            status != "missing" and bool(CheckpointFolder(self.directory, self.run.key).names())
+        )
 
     def has_result(self) -> bool:
         """Whether the run has a result with unchanged files."""
@@ -152,24 +154,24 @@ class Entry:
             CannotWrite: naming the file or directory.
         """
         status = self.status()
-        resumes = status not in ("missing", *RESULTS)
+        resumes = status not in ("missing", *RESULT_STATES)
         if resumes and self.mismatch():  # before run.json gets the new fingerprint
-            Folder(self.directory, self.run.key).clear()
-        changed = bool(self.doubts()) or (status == "missing" and is_sealed(self.directory))
-        with writing(self.directory):
-            if not experiment_of(self.directory).is_dir():
-                raise Vanished(experiment_of(self.directory))
+            CheckpointFolder(self.directory, self.run.key).clear()
+        changed = bool(self.doubts()) or (status == "missing" and has_manifest(self.directory))
+        with wrap_write_errors(self.directory):
+            if not run_to_experiment(self.directory).is_dir():
+                raise Vanished(run_to_experiment(self.directory))
             self.directory.mkdir(parents=True, exist_ok=True)
             if changed:
                 set_aside(self.directory)
         self.mark("running")
-        with writing(self.directory):
+        with wrap_write_errors(self.directory):
             self._clear(keep_checkpoint=resumes)
 
     def _clear(self, *, keep_checkpoint: bool) -> None:
-        checkpoints = Folder(self.directory, self.run.key)
+        checkpoints = CheckpointFolder(self.directory, self.run.key)
         keeps_records = keep_checkpoint and bool(checkpoints.names())
-        for name in (MANIFEST, *OUTCOME, *(() if keeps_records else RECORDS)):
+        for name in (MANIFEST, *OUTCOME_FILES, *(() if keeps_records else RECORD_FILES)):
             (self.directory / name).unlink(missing_ok=True)
         remove_temporaries(self.directory)
         if not keeps_records:
@@ -192,12 +194,12 @@ class Entry:
         Raises:
             CannotWrite: if it cannot be written, or the run was removed in the meantime.
         """
-        if status not in FOLLOWING[self.status()] or not self.directory.is_dir():
+        if status not in NEXT_STATES[self.status()] or not self.directory.is_dir():
             raise Vanished(self.directory / "run.json")
         durable = total_steps is None and (self.directory / "run.json").exists()  # a new run has nothing to lose
-        if status in RESULTS:
+        if status in RESULT_STATES:
             durable = not is_brief(self.directory)
-            seal(self.directory, self.run.key, status, durable=durable)
+            write_manifest(self.directory, self.run.key, status, durable=durable)
         error = None
         if failure is not None:
             error = {name: getattr(failure, name) for name in ("message", "node", "rank", "traceback")}
@@ -226,7 +228,7 @@ class Experiment:
     """An experiment directory with the runs of a plan. It can also hold runs of earlier plans."""
 
     def __init__(self, plan: Plan, directory: Path) -> None:
-        self.plan, self.directory = as_recorded(plan, directory), directory
+        self.plan, self.directory = use_recorded_keys(plan, directory), directory
 
     @cached_property
     def entries(self) -> list[Entry]:
@@ -238,12 +240,12 @@ class Experiment:
         ]
 
     @cached_property
-    def _stored(self) -> list[Stored]:
-        return stored_runs(self.directory)
+    def _stored(self) -> list[StoredRun]:
+        return read_stored_runs(self.directory)
 
     @cached_property
-    def _gathered(self) -> Gathered:
-        return gather(self.plan, self.directory, self._stored)
+    def _gathered(self) -> RunAssignment:
+        return assign_runs(self.plan, self.directory, self._stored)
 
     @cached_property
     def _shorter_runs(self) -> ShorterRuns:
@@ -256,12 +258,12 @@ class Experiment:
         Raises:
             ConfigError: if `exp_id` does not exist, or no directory can be created.
         """
-        with _as_config_error(), writing(Path(plan.workflow)):
+        with _as_config_error(), wrap_write_errors(Path(plan.workflow)):
             directory = cls.choose(plan, exp_id=exp_id, new=new)
             if directory is not None:
                 return cls(plan, directory)
             earlier = None if new else cls._find_with_other_code(plan)
-            created = cls(plan, next_experiment(Path(plan.workflow)))
+            created = cls(plan, create_next_experiment(Path(plan.workflow)))
             if earlier is not None:
                 created._link_results(earlier)
             return cls(plan, created.directory)
@@ -273,13 +275,15 @@ class Experiment:
         user_runs = [run for run in plan.runs if run.code]
         if newest is None or not user_runs:
             return None
-        stored = stored_runs(newest)
-        unfinished = (newest / UNFINISHED).exists() or any(stored_run.status not in RESULTS for stored_run in stored)
-        return newest if unfinished and any(changed_inputs(run, stored) for run in user_runs) else None
+        stored = read_stored_runs(newest)
+        unfinished = (newest / UNFINISHED).exists() or any(
+            stored_run.status not in RESULT_STATES for stored_run in stored
+        )
+        return newest if unfinished and any(find_changed_inputs(run, stored) for run in user_runs) else None
 
     def _link_results(self, earlier: Path) -> None:
         """Links the results of runs that do not use the edited code."""
-        by_key = {run.key: run for run in stored_runs(earlier) if run.status in RESULTS}
+        by_key = {run.key: run for run in read_stored_runs(earlier) if run.status in RESULT_STATES}
         for entry in self.entries:
             stored = by_key.get(entry.run.key)
             if stored is not None and not find_mismatch(entry.run, entry.fingerprint, stored.fingerprint):
@@ -307,13 +311,13 @@ class Experiment:
             return directory
         plan_key, newest = _compute_plan_key(plan), True
         for directory in reversed([] if new else existing):
-            known, experiment = configurations(directory), cls(plan, directory)
+            known, experiment = read_configurations(directory), cls(plan, directory)
             key = plan_key if experiment.plan is plan else experiment.key
             if key not in known or experiment.mismatch():
                 continue
             if (directory / UNFINISHED).exists() or experiment.pending():
                 return directory
-            if newest and known[key] != description(experiment.plan, key):
+            if newest and known[key] != digest_plan_metadata(experiment.plan, key):
                 return directory
             newest = False
         return None
@@ -326,7 +330,7 @@ class Experiment:
             (
                 directory
                 for directory in reversed(find_experiments(Path(plan.workflow)))
-                if key in configurations(directory) and not cls(plan, directory).pending()
+                if key in read_configurations(directory) and not cls(plan, directory).pending()
             ),
             None,
         )
@@ -350,7 +354,7 @@ class Experiment:
         """The newest earlier experiment with the same configuration, or None."""
         earlier = [directory for directory in find_experiments(self.directory.parent) if directory < self.directory]
         return next(
-            (Experiment(self.plan, path) for path in reversed(earlier) if self.key in configurations(path)), None
+            (Experiment(self.plan, path) for path in reversed(earlier) if self.key in read_configurations(path)), None
         )
 
     def repeats(self) -> Path | None:
@@ -361,13 +365,13 @@ class Experiment:
         """Names what has changed since the same runs were last executed: files, modules, or what these build."""
         if pending and self._previous is not None and (reason := self._previous.mismatch()):
             return f"training again instead of using {self._previous.directory}: {reason}; its results are kept"
-        runs = {canonical([entry.run.files, entry.run.code]): entry.run for entry in reversed(pending)}
+        runs = {to_canonical_json([entry.run.files, entry.run.code]): entry.run for entry in reversed(pending)}
         with_inputs = [run for run in runs.values() if run.files or run.code]
         earlier = [path for path in find_experiments(self.directory.parent) if path < self.directory]
         for directory in (self.directory, *reversed(earlier[-MAX_SEARCHED_EXPERIMENTS:])) if with_inputs else ():
-            stored = self._stored if directory == self.directory else stored_runs(directory)
-            if names := {name: None for run in with_inputs for name in changed_inputs(run, stored)}:
-                files = {name: str(in_package(name, file)) for name, file in self.plan.own_files.items()}
+            stored = self._stored if directory == self.directory else read_stored_runs(directory)
+            if names := {name: None for run in with_inputs for name in find_changed_inputs(run, stored)}:
+                files = {name: str(module_to_path(name, file)) for name, file in self.plan.own_files.items()}
                 changed = ", ".join(files.get(name, name) for name in names)
                 return f"changed since {directory}: {changed}; its results are kept"
         return None
@@ -378,16 +382,19 @@ class Experiment:
         changed = [
             f"{entry.directory}: {', '.join(differences)}" for entry, differences in results.items() if differences
         ]
-        lines = [f"{text}; the run will be repeated, and its files moved to {ASIDE}" for text in changed[:MAX_LISTED]]
+        lines = [
+            f"{text}; the run will be repeated, and its files moved to {SET_ASIDE_FOLDER}"
+            for text in changed[:MAX_LISTED]
+        ]
         if len(changed) > MAX_LISTED:
             lines.append(f"{len(changed) - MAX_LISTED} more results have changed files")
-        if unsealed := sum(not is_sealed(entry.directory) for entry in results):
+        if unsealed := sum(not has_manifest(entry.directory) for entry in results):
             lines.append(f"{unsealed} of {len(results)} results have no {MANIFEST} and could not be verified")
         return lines + self._fingerprint_warnings() + self._shorter_runs.warnings()
 
     def _fingerprint_warnings(self) -> list[str]:
         entries = [entry for entry in self.entries if entry.fingerprint]
-        reasons = {entry.directory: entry.mismatch() for entry in entries if entry.status() not in RESULTS}
+        reasons = {entry.directory: entry.mismatch() for entry in entries if entry.status() not in RESULT_STATES}
         lines = [f"{path}: {reason}; it starts from step 0" for path, reason in reasons.items() if reason][:MAX_LISTED]
         if unverified := sum(entry.is_unverified() for entry in entries):
             lines.append(
@@ -400,7 +407,7 @@ class Experiment:
         """Removes all checkpoints and returns all runs, to start them from step 0."""
         self.entries = [replace(entry, shorter=()) for entry in self.entries]
         for entry in self.entries:
-            Folder(entry.directory, entry.run.key).clear()
+            CheckpointFolder(entry.directory, entry.run.key).clear()
         return self.entries
 
     def describe(self, command: Sequence[str] | None = None) -> None:
@@ -409,7 +416,7 @@ class Experiment:
         Raises:
             ConfigError: if they cannot be written.
         """
-        with _as_config_error(), writing(self.directory):
+        with _as_config_error(), wrap_write_errors(self.directory):
             self._remove_leftovers()
             self._write_description(command)
 
@@ -417,16 +424,18 @@ class Experiment:
         remove_temporaries(self.directory)
         for entry in self.entries:
             if entry.has_result():
-                Folder(entry.directory, entry.run.key).keep_last()
+                CheckpointFolder(entry.directory, entry.run.key).keep_last()
 
     def _write_description(self, command: Sequence[str] | None) -> None:
         stored_directories = [run.directory for run in self._stored]
-        listed = listing(self.plan, self.key, self._gathered, self.directory, stored_directories)
+        listed = build_listing(self.plan, self.key, self._gathered, self.directory, stored_directories)
         adds, pending = bool(self._gathered.others), bool(self.pending())
-        env = origin(self.directory, describe_environment(command, self.plan.search_paths), pending=pending, adds=adds)
+        env = merge_environment(
+            self.directory, describe_environment(command, self.plan.search_paths), pending=pending, adds=adds
+        )
         if adds:
-            keep_configuration(self.directory, self.plan.document)
-        keep_code(self.directory, self.plan.own_files)
+            archive_configuration(self.directory, self.plan.document)
+        archive_code(self.directory, self.plan.own_files)
         write_json(self.directory / "config.json", self.plan.document)
         write_json(self.directory / "resolved.json", listed)
         write_json(self.directory / "env.json", env)
@@ -441,11 +450,11 @@ class Experiment:
         """
         with ExitStack() as stack:
             with _as_config_error():
-                stack.enter_context(occupied(self.directory))
-                with writing(self.directory):
+                stack.enter_context(lock_experiment(self.directory))
+                with wrap_write_errors(self.directory):
                     (self.directory / UNFINISHED).touch()
             yield
-            with writing(self.directory):
+            with wrap_write_errors(self.directory):
                 (self.directory / UNFINISHED).unlink(missing_ok=True)
 
     def finish(self, failures: Mapping[Path, Failure]) -> Results:
@@ -483,7 +492,7 @@ def _as_config_error() -> Iterator[None]:
     """Turns errors of locking and writing into a ConfigError: the user can choose another directory."""
     try:
         yield
-    except Occupied as error:
+    except ExperimentLocked as error:
         raise ConfigError([str(error)]) from error
     except CannotWrite as error:
         raise ConfigError([f"{error} (choose another directory with --workflow DIR)"]) from error

@@ -58,7 +58,7 @@ class _Nodes(Protocol):
 
 
 @contextmanager
-def inject(
+def inject_faults(
     faults: Sequence[Fault], strategy: Any, directory: Path, emit: Callable[[dict[str, Any]], None]
 ) -> Iterator[Any]:
     """The strategy with these faults in this process; `strategy` itself if there are none.

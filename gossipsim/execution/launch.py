@@ -24,7 +24,7 @@ from gossipsim.caller import preserve_process, warn_caller
 from gossipsim.execution.options import Options, parse_allow
 from gossipsim.execution.terminal import format_command, is_main_process, is_under_torchrun
 from gossipsim.given import is_instance
-from gossipsim.spec import in_one_line, in_the_way
+from gossipsim.spec import explain_shadowing, format_error_line
 from gossipsim.spec.own_code import describe_edited_modules
 
 if TYPE_CHECKING:
@@ -85,15 +85,15 @@ def share_weights(argument: Any) -> None:
     """Under torchrun, gives the modules and optimizers among Python objects the weights that they have on rank 0."""
     if not is_under_torchrun():
         return
-    from gossipsim.world import from_first_rank
+    from gossipsim.world import copy_from_first_rank
 
     if isinstance(argument, Mapping | list | tuple):
         for element in argument.values() if isinstance(argument, Mapping) else argument:
             share_weights(element)
     elif is_instance(argument, "torch.nn", "Module"):
-        from_first_rank([*argument.parameters(), *argument.buffers()])
+        copy_from_first_rank([*argument.parameters(), *argument.buffers()])
     elif is_instance(argument, "torch.optim", "Optimizer"):
-        from_first_rank([p for group in argument.param_groups for p in group["params"]])
+        copy_from_first_rank([p for group in argument.param_groups for p in group["params"]])
 
 
 @contextmanager
@@ -167,11 +167,11 @@ class _WarningReporter:
 
     def add_from_results(self, results: Results) -> None:
         """Prints the new warnings of runs, targets and selections."""
-        from gossipsim.execution.display import valueless
-        from gossipsim.results.selection import edge_warnings
+        from gossipsim.execution.display import warn_undefined_metrics
+        from gossipsim.results.selection import format_edge_warnings
 
         self.add([message for run in results.runs for message in run.summary.get("warnings", ())])
-        self.add(valueless(results) + edge_warnings(results.selections))
+        self.add(warn_undefined_metrics(results) + format_edge_warnings(results.selections))
 
     def issue(self) -> None:
         """Issues the Python warnings. Filters can turn them into errors, so no other rank may be waiting."""
@@ -395,7 +395,7 @@ def _make_report(results: Results, console: Console, *, full: bool, plots: bool)
         write_readme(results)
         return build(results, figures=plots) if full else None
     except Exception as error:
-        reason = f"{type(error).__name__}: {in_one_line(error)}{in_the_way(error)}"
+        reason = f"{type(error).__name__}: {format_error_line(error)}{explain_shadowing(error)}"
         warning = f"warning: the report failed ({reason}); try again with `gossipsim report {results.directory}`"
         console.print(warning, style="yellow", markup=False, soft_wrap=True)
         return None

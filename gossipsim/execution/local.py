@@ -24,24 +24,24 @@ from gossipsim.execution.executor import (
 from gossipsim.execution.experiment import Entry
 from gossipsim.mixing import compile_kernels
 from gossipsim.world import (
-    Alone,
     Failure,
     Ranks,
-    Request,
+    SingleProcessTransport,
+    StopRequest,
     can_fork,
-    chosen_device,
-    deferred,
-    environment_problems,
-    gpus_for,
+    defer_signals,
+    find_environment_problems,
     is_gpu,
-    one_thread,
-    raising_exits,
+    list_gpus,
+    raise_on_exit,
     require_gpus,
-    stoppable,
-    watch,
+    resolve_device,
+    single_thread_mode,
+    stop_on_interrupt,
+    wait_for_ranks,
 )
 from gossipsim.world.launcher import Emit
-from gossipsim.world.processes import cores
+from gossipsim.world.processes import count_cores
 from gossipsim.world.transport import Transport
 
 
@@ -86,7 +86,7 @@ class LocalExecutor:
 
     def device_problems(self, runs: list[RunSpec]) -> list[str]:
         """Errors about missing GPUs, and about environment variables that set the transport."""
-        problems: dict[str, None] = dict.fromkeys(environment_problems())
+        problems: dict[str, None] = dict.fromkeys(find_environment_problems())
         for run in runs:
             try:
                 require_gpus(_choose_device(run), self.count(run))
@@ -123,9 +123,9 @@ class LocalExecutor:
             KeyboardInterrupt: after marking the running runs as interrupted.
         """
         queue = deque(self.together(entries))
-        if gpus_for("cuda"):  # after a run in this process, it cannot fork
+        if list_gpus("cuda"):  # after a run in this process, it cannot fork
             queue = deque(sorted(queue, key=lambda entry: self._runs_in_process(entry.run)))
-        with one_thread(), stoppable() as request, _RankPool(list(queue), observer, request) as pool:
+        with single_thread_mode(), stop_on_interrupt() as request, _RankPool(list(queue), observer, request) as pool:
             while (queue and not request.made) or pool.active:
                 while queue and not request.made and self._has_capacity(pool, queue[0].run):
                     entry = queue.popleft()
@@ -152,20 +152,20 @@ class LocalExecutor:
 
 
 def _choose_device(run: RunSpec) -> str:
-    return chosen_device(str(run.trainer["params"].get("device", "cpu")))
+    return resolve_device(str(run.trainer["params"].get("device", "cpu")))
 
 
 def count_required_gpus(run: RunSpec, processes: int | str) -> int:
     """The least number of GPUs on which a run can start."""
     device = str(run.trainer["params"].get("device", "cpu"))
     if device != "cuda":
-        return gpus_for(device)[0] + 1 if is_gpu(device) else 0
+        return list_gpus(device)[0] + 1 if is_gpu(device) else 0
     return 1 if processes == "auto" else LocalExecutor(processes).count(run)
 
 
 def _count_processors(run: RunSpec) -> int:
     """Number of cores or GPUs available for the ranks of a run."""
-    return len(gpus_for(_choose_device(run))) if is_gpu(_choose_device(run)) else cores()
+    return len(list_gpus(_choose_device(run))) if is_gpu(_choose_device(run)) else count_cores()
 
 
 @dataclass(eq=False)
@@ -200,7 +200,7 @@ class _RankPool:
     other data, they are replaced by new ranks, so that data is loaded once and not once per rank.
     """
 
-    def __init__(self, entries: list[Entry], observer: Observer, request: Request) -> None:
+    def __init__(self, entries: list[Entry], observer: Observer, request: StopRequest) -> None:
         self.active: list[_RankGroup] = []
         self._idle: list[_RankGroup] = []
         self._entries, self._observer, self._request = entries, observer, request
@@ -210,7 +210,7 @@ class _RankPool:
         return self
 
     def __exit__(self, *_: object) -> None:
-        with deferred():
+        with defer_signals():
             for group in self.active:
                 group.ranks.stop()
                 mark_interrupted(group.entry)
@@ -223,7 +223,7 @@ class _RankPool:
             begin_run(entry)
             parts = Parts(entry.run)
             parts.task  # noqa: B018  loaded here once, shared by the ranks
-            with deferred():
+            with defer_signals():
                 group = self._acquire_group(entry, size, parts.task_key)
                 group.ranks.begin(self._indices[id(entry)])
                 self.active.append(group)
@@ -244,11 +244,11 @@ class _RankPool:
 
     def poll(self) -> None:
         """Waits up to 0.1 s for messages and forwards them. Finishes runs that have ended."""
-        watch([group.ranks for group in self.active], timeout=0.1)
+        wait_for_ranks([group.ranks for group in self.active], timeout=0.1)
         for group in list(self.active):
             if group.forward_messages(self._observer):
                 continue
-            with deferred():
+            with defer_signals():
                 failure = group.ranks.failure and locate_failure(group.ranks.failure, group.entry.run, group.ranks.size)
                 self.active.remove(group)
                 if failure is None:
@@ -270,7 +270,7 @@ class _RankPool:
             idle.ranks.stop()
         compile_kernels(entry.run.trainer.get("params", {}).get("dtype"))
         gpu_load = Counter(gpu for group in self.active for gpu in group.gpus)
-        gpus = sorted(gpus_for(device), key=lambda gpu: gpu_load[gpu])[:size]
+        gpus = sorted(list_gpus(device), key=lambda gpu: gpu_load[gpu])[:size]
         return _RankGroup(
             Ranks(size, self._execute_on_rank, device=device, gpus=gpus), device, gpus, tasks_in_memory(), entry
         )
@@ -283,7 +283,7 @@ class _RankPool:
             emit({"status": status})
 
 
-def _run_in_process(entry: Entry, observer: Observer, request: Request) -> None:
+def _run_in_process(entry: Entry, observer: Observer, request: StopRequest) -> None:
     """Executes a run in this process, which hosts all nodes."""
 
     def handle_message(message: dict[str, Any]) -> None:
@@ -296,8 +296,10 @@ def _run_in_process(entry: Entry, observer: Observer, request: Request) -> None:
     try:
         observer.started(entry)
         begin_run(entry)
-        with raising_exits():
-            status = simulate_run(entry.run, entry.directory, Alone(_choose_device(entry.run)), handle_message)
+        with raise_on_exit():
+            status = simulate_run(
+                entry.run, entry.directory, SingleProcessTransport(_choose_device(entry.run)), handle_message
+            )
     except (Exception, SystemExit) as error:
         status, failure = "failed", locate_failure(Failure.of(error, rank=0), entry.run, 1)
     except BaseException:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from gossipsim.spec import dotted
+from gossipsim.spec import format_dotted_path
 
 
 @dataclass(frozen=True)
@@ -71,14 +71,14 @@ def parse_overrides(values: list[str]) -> dict[str, Any]:
 
 def _parse_value(path: str, text: str) -> Any:
     """Parses JSON as strictly as in a file. Text that does not start like JSON is a string."""
-    from gossipsim.config.json_source import parse
+    from gossipsim.config.json_source import parse_json
 
-    source = parse(text, "--set")
+    source = parse_json(text, "--set")
     if not source.problems:
         return source.value
     if source.readable or text.lstrip()[:1] in ("{", "[", '"'):
         _, location, message = source.problems[0]
-        raise ValueError(": ".join(filter(None, (f"--set {path}", dotted(location), message))))
+        raise ValueError(": ".join(filter(None, (f"--set {path}", format_dotted_path(location), message))))
     return text
 
 

@@ -18,11 +18,11 @@ from rich.markup import escape
 from rich.table import Table
 
 from gossipsim.builder import Parts
-from gossipsim.builder.summary import bytes_sent
-from gossipsim.builder.warnings import known_eigenvalues
+from gossipsim.builder.summary import count_bytes_sent
+from gossipsim.builder.warnings import find_stability_eigenvalues
 from gossipsim.config import Plan, RunSpec
-from gossipsim.config.names import display, phases_text
-from gossipsim.config.runs import final_spec
+from gossipsim.config.names import format_phases, format_spec
+from gossipsim.config.runs import finalize_spec
 from gossipsim.execution.experiment import Entry, Experiment
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.options import Options
@@ -31,12 +31,12 @@ from gossipsim.nodes import Nodes
 from gossipsim.results import LABELS
 from gossipsim.strategies import rounds_within, stability_limit, steps_after_rounds
 from gossipsim.trainers import SupervisedTrainer
-from gossipsim.trainers.evaluation import Evaluator, evaluated_nodes
+from gossipsim.trainers.evaluation import Evaluator, select_evaluated_nodes
 from gossipsim.trainers.merging import COLLECTIVE
 from gossipsim.trainers.metrics import Tensors
 from gossipsim.trainers.supervised import connect, run_round
-from gossipsim.world import Alone, World, now, one_thread, take_gpu
-from gossipsim.world.processes import cores
+from gossipsim.world import SingleProcessTransport, World, read_synced_clock, select_gpu, single_thread_mode
+from gossipsim.world.processes import count_cores
 
 
 def find_pending_runs(plan: Plan, options: Options) -> tuple[Experiment, list[Entry]]:
@@ -165,7 +165,7 @@ def print_cells(console: Console, experiment: Experiment, survey: dict[str, Any]
     console.print(table)
     _print_claims(console, experiment)
     _print_engines(console, rows, labels)
-    for text in dict.fromkeys(phases_text(row["phases"]) for row in rows if "phases" in row):
+    for text in dict.fromkeys(format_phases(row["phases"]) for row in rows if "phases" in row):
         _print_plain(console, f"phases: {text}")
     if any(count > 1 for count in survey["candidates"].values()):
         candidates = ", ".join(f"{name} {count}" for name, count in survey["candidates"].items())
@@ -237,13 +237,13 @@ def _describe_claims(parts: Parts) -> str:
     if claims.collective is not None:
         route = f"through a {claims.collective}"
     words.append(f"sends {claims.sends} {'compressed ' if claims.compressor else ''}{row}{numbers} {route} per round")
-    return f"{display(parts.run.strategy)}: {'; '.join(words)}"
+    return f"{format_spec(parts.run.strategy)}: {'; '.join(words)}"
 
 
 def _describe_stability_limits(parts: Parts) -> list[str]:
     """The largest stable product of step size and curvature on this graph, if it is known."""
     claims, network = parts.claims, parts.network
-    eigenvalues = known_eigenvalues(claims, network) if claims.over == "graph" else None
+    eigenvalues = find_stability_eigenvalues(claims, network) if claims.over == "graph" else None
     if eigenvalues is None or claims.characteristic is None:
         return []
     limit = stability_limit(claims.characteristic, eigenvalues)
@@ -333,7 +333,7 @@ def _mask_numbers(value: object) -> object:
 def _build_path_network(nodes: int) -> dict[str, Any]:
     """A network that works with most strategies."""
     parts = {"topology": "gossipsim.network.path", "weights": "gossipsim.network.MetropolisHastings"}
-    return {"nodes": nodes, **{name: final_spec(spec) for name, spec in parts.items()}}
+    return {"nodes": nodes, **{name: finalize_spec(spec) for name, spec in parts.items()}}
 
 
 def measure_run(run: RunSpec, seconds: float | None) -> Measurement | None:
@@ -355,8 +355,8 @@ def measure_run(run: RunSpec, seconds: float | None) -> Measurement | None:
 
     if rounds_within(parts.strategy, LOCAL_STEPS, run.seed) == 0 and hasattr(parts.strategy, "local_steps"):
         parts.strategy.local_steps = LOCAL_STEPS
-    clock = time.process_time if trainer.device == "cpu" else partial(now, take_gpu(trainer.device))
-    with one_thread():
+    clock = time.process_time if trainer.device == "cpu" else partial(read_synced_clock, select_gpu(trainer.device))
+    with single_thread_mode():
         started = clock()
         nodes, train, held_out = _build_nodes(parts)
         mix = connect(nodes, parts.network, parts.links, parts.compressor, parts.byzantine)
@@ -382,7 +382,7 @@ def measure_run(run: RunSpec, seconds: float | None) -> Measurement | None:
 
 
 def _build_nodes(parts: Parts) -> tuple[Nodes, Tensors, dict[str, Tensors]]:
-    world = World(parts.count, Alone(parts.trainer.device))
+    world = World(parts.count, SingleProcessTransport(parts.trainer.device))
     train, held_out = parts.tensors(world.device, parts.trainer.dtype)
     shards = [shard.to(world.device) for shard in parts.shards]
     return Nodes(world, parts.task, parts.recipe(), shards, train), train, held_out
@@ -396,7 +396,7 @@ def _time_evaluations(
     shards = [shard[:per_shard].to(nodes.world.device) for shard in parts.shards]
     subsets = {name: (x[:EVALUATED_SAMPLES], y[:EVALUATED_SAMPLES]) for name, (x, y) in held_out.items()}
     evaluator = Evaluator(nodes, shards, train, subsets, parts.optimum(), parts.trainer.local_eval)
-    models = 1 + len(evaluated_nodes(parts.count, parts.trainer.local_eval))
+    models = 1 + len(select_evaluated_nodes(parts.count, parts.trainer.local_eval))
     timed_samples, samples = sum(map(len, shards)), sum(map(len, parts.shards))
     optimality_seconds = (
         _measure_seconds(lambda: evaluator.optimality(nodes.world.mean(nodes.X)), clock) * samples / timed_samples
@@ -407,7 +407,7 @@ def _time_evaluations(
 
     def evaluate() -> None:
         mean = nodes.world.mean(nodes.X)
-        evaluator.all_metrics(mean, evaluator.distances(mean), evaluator.own_metrics())
+        evaluator.all_metrics(mean, evaluator.distances(mean), evaluator.local_metrics())
 
     return record, _measure_seconds(evaluate, clock) * samples / timed_samples
 
@@ -473,7 +473,7 @@ class Estimator:
             work = self._estimate_seconds(trainer, measurement, steps, length) * hosted / parts.count
             seconds = measurement.setup + work * self._estimate_slowdown(processes)
         begun = steps_after_rounds(parts.strategy, steps) > 0
-        sent = bytes_sent(costs["messages_in_turn"], parts.claims, parts.network, rounds, begun=begun)
+        sent = count_bytes_sent(costs["messages_in_turn"], parts.claims, parts.network, rounds, begun=begun)
         sent += rows_sent(COLLECTIVE, parts.count) * row if trainer.merge else 0
         return Cost(steps, rounds, sent, memory, seconds)
 
@@ -490,7 +490,7 @@ class Estimator:
 
     def _estimate_slowdown(self, processes: int) -> float:
         """Slowdown if there are more processes than cores."""
-        return max(1.0, count_concurrent_runs(self._jobs, processes) * processes / cores())
+        return max(1.0, count_concurrent_runs(self._jobs, processes) * processes / count_cores())
 
     def _measure(self, run: RunSpec) -> Measurement | None:
         key = compute_cost_key(run)
@@ -509,4 +509,4 @@ class Estimator:
 
 def count_concurrent_runs(jobs: int | str, processes: int) -> int:
     """Number of concurrent runs. "auto": as many as there are cores for their processes."""
-    return int(jobs) if jobs != "auto" else max(1, cores() // processes)
+    return int(jobs) if jobs != "auto" else max(1, count_cores() // processes)

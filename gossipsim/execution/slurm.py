@@ -29,10 +29,10 @@ from gossipsim.execution.display import Display, print_shared_labels
 from gossipsim.execution.experiment import Entry, Experiment
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.terminal import open_tolerant_stdout
-from gossipsim.results import RESULTS, occupied, read_json, write_json
+from gossipsim.results import RESULT_STATES, lock_experiment, read_json, write_json
 from gossipsim.spec import allow_only, use_import_path
-from gossipsim.spec.own_code import OwnCode, class_paths, own_folders
-from gossipsim.trainers.checkpoints import Folder
+from gossipsim.spec.own_code import OwnCode, iter_class_paths, list_own_folders
+from gossipsim.trainers.checkpoints import CheckpointFolder
 from gossipsim.utils.allocator import keep_freed_memory
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ def check_cluster(executor: str) -> None:
         raise ConfigError(["--executor slurm: srun was not found on this machine; --executor local needs no cluster"])
 
 
-def submit(
+def submit_runs(
     experiment: Experiment,
     executor: LocalExecutor,
     cluster: Cluster,
@@ -134,7 +134,7 @@ class Share:
 
         with (
             _requeue_at_time_limit(self._read_progress),
-            occupied(self.directory, shared=True, patience=SECONDS_TO_SUBMIT),
+            lock_experiment(self.directory, shared=True, patience=SECONDS_TO_SUBMIT),
         ):
             pending = [entry for entry in self.entries if not entry.has_result()]
             console = Console(width=160, file=open_tolerant_stdout())
@@ -150,7 +150,7 @@ class Share:
             RuntimeError: naming the changed modules.
         """
         for run in (entry.run for entry in self.entries if entry.run.code):
-            digests = OwnCode(class_paths([run.resolved(), run.metrics]), own_folders()).digests
+            digests = OwnCode(iter_class_paths([run.resolved(), run.metrics]), list_own_folders()).digests
             if changed := [name for name in sorted({*digests, *run.code}) if digests.get(name) != run.code.get(name)]:
                 raise RuntimeError(f"changed since this job was submitted: {', '.join(changed)}; submit it again")
 
@@ -162,7 +162,10 @@ class Share:
 
     def _read_progress(self) -> list[bool | list[str]]:
         """The progress of all runs on disk: a result, or names of checkpoints."""
-        return [entry.status() in RESULTS or Folder(entry.directory, entry.run.key).names() for entry in self.entries]
+        return [
+            entry.status() in RESULT_STATES or CheckpointFolder(entry.directory, entry.run.key).names()
+            for entry in self.entries
+        ]
 
 
 @contextmanager

@@ -17,7 +17,7 @@ from typing import Any, TextIO, cast
 import typer
 from rich.console import Console
 
-from gossipsim.spec.locate import UNIX
+from gossipsim.spec.locate import UNIX_MODULES
 from gossipsim.utils.allocator import keep_freed_memory
 
 OK, FAILED, BAD_CONFIGURATION, INTERRUPTED = 0, 1, 2, 130
@@ -86,7 +86,7 @@ def format_command(command: Sequence[str]) -> str:
     return f"{modules.get(name, name)} {shlex.join(arguments)}".rstrip()
 
 
-def terminal(*, quiet: bool = False, lasting: bool = False) -> Console:
+def make_console(*, quiet: bool = False, lasting: bool = False) -> Console:
     """A console with the width of the terminal, or `FILE_WIDTH` for files and pipes.
 
     Args:
@@ -109,7 +109,7 @@ def exit_on_known_errors() -> Iterator[None]:
     try:
         yield
     except ModuleNotFoundError as error:
-        if error.name not in UNIX:
+        if error.name not in UNIX_MODULES:
             raise
         typer.echo(NEEDS_UNIX, err=True)
         raise SystemExit(BAD_CONFIGURATION) from error

@@ -27,14 +27,14 @@ from gossipsim.results import CannotWrite
 from gossipsim.world import (
     Failure,
     PeerLost,
-    Request,
+    StopRequest,
     World,
-    end_stuck,
     handle_signals,
-    has_told_torchrun,
-    listening,
-    one_thread,
-    tell_torchrun,
+    has_reported_to_torchrun,
+    kill_stuck_process,
+    listen_for_stop,
+    report_to_torchrun,
+    single_thread_mode,
 )
 from gossipsim.world.launcher import Emit
 from gossipsim.world.transport import Transport
@@ -60,7 +60,7 @@ class TorchrunExecutor:
         Raises:
             KeyboardInterrupt: after a signal has stopped a run, which has been saved and marked as interrupted.
         """
-        with one_thread():
+        with single_thread_mode():
             for entry in entries:
                 if self.rank == 0:
                     observer.started(entry)
@@ -79,7 +79,7 @@ class TorchrunExecutor:
                 if status == "interrupted":
                     raise KeyboardInterrupt
 
-    def _make_forwarder(self, observer: Observer, entry: Entry, request: Request) -> Emit:
+    def _make_forwarder(self, observer: Observer, entry: Entry, request: StopRequest) -> Emit:
         """Forwards messages of a run to the observer, on rank 0 only."""
 
         def forward(message: dict[str, Any]) -> None:
@@ -91,7 +91,7 @@ class TorchrunExecutor:
         return forward
 
     @contextmanager
-    def _stop_on_signal(self, entry: Entry) -> Iterator[Request]:
+    def _stop_on_signal(self, entry: Entry) -> Iterator[StopRequest]:
         """In this context, the first SIGTERM or SIGINT requests a stop. A second one, or a timeout, ends this rank.
 
         torchrun sends these signals to all ranks, after Ctrl-C and after the death of a rank. The run's status is
@@ -114,14 +114,14 @@ class TorchrunExecutor:
                     entry.mark("failed", Failure(message))
             os._exit(128 + received[0])
 
-        request = Request(give_up)
-        with handle_signals((signal.SIGTERM, signal.SIGINT), handle_signal), listening(lambda: request.made):
+        request = StopRequest(give_up)
+        with handle_signals((signal.SIGTERM, signal.SIGINT), handle_signal), listen_for_stop(lambda: request.made):
             try:
                 yield request
             finally:
                 request.grant()
 
-    def _fail_job(self, entry: Entry, observer: Observer, error: BaseException, request: Request) -> NoReturn:
+    def _fail_job(self, entry: Entry, observer: Observer, error: BaseException, request: StopRequest) -> NoReturn:
         """Records a failure and ends the job. Ranks that failed only because of another rank let that one report first.
 
         If the rank that failed first cannot report, a rank that has noticed its death does so, or rank 0.
@@ -131,7 +131,7 @@ class TorchrunExecutor:
         if failure.peer is not None:
             failure = replace(failure, rank=failure.peer, node=find_only_node(entry.run, size, failure.peer))
         if lost is None:
-            tell_torchrun(error)  # before writing files, which may fail on a full disk
+            report_to_torchrun(error)  # before writing files, which may fail on a full disk
             end_run(entry, observer, "failed", locate_failure(failure, entry.run, size))
         else:
             request.wait(0 if lost.hopeless else self.SECONDS_FOR_FIRST_REPORT)
@@ -139,8 +139,8 @@ class TorchrunExecutor:
             if self._must_report(lost) and entry.status() == "running":
                 end_run(entry, observer, "failed", locate_failure(failure, entry.run, size))
                 if lost.process:
-                    end_stuck(lost.process)  # torchrun would give it 30 s
-            tell_torchrun(error)
+                    kill_stuck_process(lost.process)  # torchrun would give it 30 s
+            report_to_torchrun(error)
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(1)
@@ -149,4 +149,4 @@ class TorchrunExecutor:
         """Whether this rank has to report the death of another, which may have reported its error itself."""
         if lost.peer is None:
             return self.rank == 0
-        return not (lost.process and has_told_torchrun(lost.peer))
+        return not (lost.process and has_reported_to_torchrun(lost.peer))

@@ -32,17 +32,18 @@ _MISSING = re.compile(
 
 _INVISIBLE = "\ufeff\u200b\x1a"  # byte-order marks of joined files, and the end of DOS files
 _REPLACED_LEAD_BYTES = (0x1A, 0xCC, 0xCD, 0xE1, 0xE2, 0xE3, 0xEF)
-"""First bytes, in UTF-8, of the characters that :func:`text_of` replaces. Long files without them are decoded only."""
+"""First bytes, in UTF-8, of the characters that :func:`decode_text` replaces. Long files without them are decoded
+only."""
 
 
-def marked_encoding(data: bytes) -> str | None:
+def detect_encoding(data: bytes) -> str | None:
     """The Unicode encoding shown by a byte-order mark, or by a zero byte next to the first letter."""
     if b"\0" in data[:2] and not data.startswith(codecs.BOM_UTF32_BE):
         return "utf-16-be" if data[:1] == b"\0" else "utf-16-le"
     return next((name for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), None)
 
 
-def text_of(data: bytes, encoding: str | None = None) -> str:
+def decode_text(data: bytes, encoding: str | None = None) -> str:
     """Decodes a file, with ``\\n`` as line end and composed characters (NFC).
 
     Args:
@@ -54,7 +55,7 @@ def text_of(data: bytes, encoding: str | None = None) -> str:
     for start, description in _NON_TEXT_SIGNATURES.items():
         if data.startswith(start):
             raise ValueError(f"is {description}")
-    encoding = encoding or marked_encoding(data)
+    encoding = encoding or detect_encoding(data)
     try:
         text, is_utf8 = data.decode(encoding or "utf-8"), encoding in (None, "utf-8")
     except UnicodeDecodeError:
@@ -86,7 +87,7 @@ def to_utf8(data: bytes, encoding: str | None = None) -> bytes:
     is_plain = is_plain and not any(byte in data for byte in (0, *_REPLACED_LEAD_BYTES))
     if is_plain and (b"\r" not in data or data.count(b"\r") == data.count(b"\r\n")):
         return data
-    return text_of(data, encoding or marked_encoding(data) or "utf-8").encode()
+    return decode_text(data, encoding or detect_encoding(data) or "utf-8").encode()
 
 
 def is_missing(cell: str) -> bool:
@@ -99,10 +100,10 @@ def is_missing(cell: str) -> bool:
 
 
 @lru_cache(maxsize=1 << 12)
-def number_in(cell: str) -> float | None:
+def parse_number(cell: str) -> float | None:
     """The finite number in a cell. ``1_1`` is a name, although Python reads it as 11.
 
-    >>> number_in("1e3"), number_in("1_1")
+    >>> parse_number("1e3"), parse_number("1_1")
     (1000.0, None)
     """
     try:

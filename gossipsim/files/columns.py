@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from gossipsim.files.cells import is_missing, number_in
+from gossipsim.files.cells import is_missing, parse_number
 from gossipsim.files.paths import FileError
 from gossipsim.spec import did_you_mean
 
@@ -37,7 +37,7 @@ class Columns:
     Attributes:
         path: path of the file. names: names of the columns, "" for those without one.
         values: the columns.
-        place: returns the position of a row in the file, for messages: ``data.csv:7``.
+        locate_row: returns the position of a row in the file, for messages: ``data.csv:7``.
         has_header: whether the file has names of columns.
         choice: the reader's guess, as text.
         normalize_cell: converts a cell to Python's notation of numbers.
@@ -48,7 +48,7 @@ class Columns:
     path: str
     names: list[str]
     values: list[Column]
-    place: Callable[[int], str]
+    locate_row: Callable[[int], str]
     has_header: bool = True
     choice: str = ""
     normalize_cell: Callable[[str], str] = str
@@ -127,7 +127,7 @@ def build_text_column(codes: Any, texts: Iterable[Any]) -> Column:
     return pd.Categorical.from_codes(new_codes, pd.Index(list(code_by_name), dtype=object))
 
 
-def column_of(values: Any) -> Column:
+def to_column(values: Any) -> Column:
     """A pandas Series or a numpy vector as numbers or texts, depending on its type."""
     import pandas as pd
 
@@ -172,16 +172,16 @@ def _parse_numbers(cells: list[str]) -> NDArray[np.float64] | None:
     except (ValueError, TypeError):
         present = {cell for cell in cells if not is_missing(cell)}
     is_boolean = bool(present) and {cell.lower() for cell in present} <= {"true", "false"}
-    values = {cell: float(cell.lower() == "true") if is_boolean else number_in(cell) for cell in present}
+    values = {cell: float(cell.lower() == "true") if is_boolean else parse_number(cell) for cell in present}
     if None in values.values():
         return None
     return np.array([values.get(cell, np.nan) for cell in cells], dtype=np.float64)
 
 
-def counts_from(labels: Sequence[str]) -> int | None:
+def find_count_start(labels: Sequence[str]) -> int | None:
     """0 or 1 if the labels count up from there one by one, else None.
 
-    >>> counts_from(["1", "2", "3"]), counts_from(["0", "2"])
+    >>> find_count_start(["1", "2", "3"]), find_count_start(["0", "2"])
     (1, None)
     """
     return next((first for first in (0, 1) if all(label == str(i) for i, label in enumerate(labels, first))), None)
@@ -201,21 +201,21 @@ def to_text_column(values: Column) -> Column:
     )
 
 
-def names_in(values: Column) -> tuple[tuple[str, ...], NDArray[np.int64]]:
+def encode_labels(values: Column) -> tuple[tuple[str, ...], NDArray[np.int64]]:
     """The different texts of a column, and for each row its index among them.
 
     They stay as they are written: ``1.10`` is not ``1.1``. Only if all are whole numbers, a `3.0` is a 3, as pandas and
     numpy write it beside missing values. Numbers are in ascending order, other texts in alphabetical order.
 
-    >>> names_in(build_text_column([0, 1, 0], ["10", "9.0"]))
+    >>> encode_labels(build_text_column([0, 1, 0], ["10", "9.0"]))
     (('9', '10'), array([1, 0, 1]))
     """
     values = to_text_column(values).remove_unused_categories()
     texts = values.categories.tolist()
-    integers = [whole_number(text) for text in texts]
+    integers = [normalize_integer(text) for text in texts]
     if None not in integers:
         texts = [str(text) for text in integers]
-    numbers = {text: number_in(text) for text in texts}
+    numbers = {text: parse_number(text) for text in texts}
     if None in numbers.values():
         names = sorted(numbers)
     else:
@@ -224,10 +224,10 @@ def names_in(values: Column) -> tuple[tuple[str, ...], NDArray[np.int64]]:
     return tuple(names), np.array([code_by_name[text] for text in texts], dtype=np.int64)[values.codes]
 
 
-def whole_number(text: str) -> str | None:
+def normalize_integer(text: str) -> str | None:
     """A whole number without its decimals, None for anything else; 10e2 is a name, as it has lost its digits.
 
-    >>> whole_number("3.000e+00"), whole_number("-1"), whole_number("007"), whole_number("1.5"), whole_number("0_1")
+    >>> tuple(map(normalize_integer, ["3.000e+00", "-1", "007", "1.5", "0_1"]))
     ('3', '-1', '007', None, None)
     """
     from decimal import Decimal

@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from gossipsim.files.paths import FileError, list_folder, stored_path, unpacked
+from gossipsim.files.paths import FileError, list_folder, read_decompressed, resolve_spelling
 
 AS_PUBLISHED = "as published"
 """Used instead of the SHA-256 of a published data set."""
@@ -47,15 +47,15 @@ _DTYPES = {8: ">u1", 9: ">i1", 11: ">i2", 12: ">i4", 13: ">f4", 14: ">f8"}
 """By the third byte of a file."""
 
 
-def data_root(root: str | Path | None) -> Path:
+def get_data_root(root: str | Path | None) -> Path:
     """`root`, else the environment's GOSSIPSIM_DATA, else a cache folder; not created here."""
     folder = root or os.environ.get("GOSSIPSIM_DATA")
     if folder:
-        return Path(stored_path(str(folder)))
+        return Path(resolve_spelling(str(folder)))
     return Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "gossipsim"
 
 
-def idx_files(name: str, root: Path, only: str | None = None) -> dict[str, Path] | None:
+def find_idx_files(name: str, root: Path, only: str | None = None) -> dict[str, Path] | None:
     """The files of a data set by :data:`IDX_PARTS`; None if some are missing.
 
     Args:
@@ -138,10 +138,10 @@ def read_idx(path: Path, content: bytes) -> NDArray[np.generic]:
     return np.frombuffer(content, dtype=data_type, offset=begin).reshape(shape)
 
 
-def content_of(name: str, root: str | Path | None) -> str:
+def hash_dataset(name: str, root: str | Path | None) -> str:
     """The SHA-256 of a data set, or :data:`AS_PUBLISHED`, which is downloaded if there are no files."""
     try:
-        files = idx_files(name, data_root(root))
+        files = find_idx_files(name, get_data_root(root))
         if files is None:
             return AS_PUBLISHED
         statuses = [(path, path.stat()) for path in (files[part] for part in IDX_PARTS)]
@@ -154,7 +154,7 @@ def content_of(name: str, root: str | Path | None) -> str:
 
 @lru_cache(maxsize=64)
 def _hash_dataset_cached(name: str, *files: tuple[str, int, int]) -> str:
-    contents = [unpacked(Path(path)) for path, _, _ in files]
+    contents = [read_decompressed(Path(path)) for path, _, _ in files]
     if all(is_published(name, part, content) for part, content in zip(IDX_PARTS, contents, strict=True)):
         return AS_PUBLISHED
     return hashlib.sha256(b"".join(hashlib.sha256(content).digest() for content in contents)).hexdigest()

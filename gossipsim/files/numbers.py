@@ -11,14 +11,14 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from gossipsim.files.cells import is_missing, number_in
-from gossipsim.files.columns import Column, Columns, counts_from, is_text, to_text_column
-from gossipsim.files.paths import FileError, content_of, existing_file
+from gossipsim.files.cells import is_missing, parse_number
+from gossipsim.files.columns import Column, Columns, find_count_start, is_text, to_text_column
+from gossipsim.files.paths import FileError, read_input_file, require_file
 from gossipsim.files.text_table import read_text_table
 
 Numbers = NDArray[np.float64]
 
-TEXTS = (".csv", ".txt", ".tsv", ".tab", ".dat")
+TEXT_SUFFIXES = (".csv", ".txt", ".tsv", ".tab", ".dat")
 """Suffixes of text tables, in any letter case."""
 
 _NUMBERED_LABEL = re.compile(r"(\D*)(\d+)")
@@ -33,12 +33,12 @@ def read_numbers(path: str, *, square: bool = False) -> Numbers:
         FileError: if the file does not exist or has no such matrix.
     """
     suffix = Path(path).suffix.lower()
-    if suffix not in (*TEXTS, ".npy"):
+    if suffix not in (*TEXT_SUFFIXES, ".npy"):
         remedy = "; save the sheet as CSV" if suffix in (".xls", ".xlsx", ".ods", ".numbers") else ""
-        raise FileError(f"{path}: the name must end in .npy or {', '.join(TEXTS)}{remedy}")
+        raise FileError(f"{path}: the name must end in .npy or {', '.join(TEXT_SUFFIXES)}{remedy}")
     if suffix == ".npy":
         return read_array(path)
-    table = read_text_table(path, content_of(path), matrix=True, square=square)
+    table = read_text_table(path, read_input_file(path), matrix=True, square=square)
     return _table_to_matrix(table, square)
 
 
@@ -67,7 +67,7 @@ def load_numpy(path: str | Path) -> Any:
     Raises:
         FileError: if the file does not exist or has anything else.
     """
-    file = existing_file(str(path))
+    file = require_file(str(path))
     with file.open("rb") as stream:
         start = stream.read(6)
     if not start.startswith((b"\x93NUMPY", b"PK")):
@@ -91,13 +91,15 @@ def _table_to_matrix(table: Columns, square: bool) -> Numbers:
         row, column_index = min(invalid_cells)
         cell = table.cells(row)[column_index]
         content = f"{table.normalize_cell(cell)!r}" if cell else "missing"
-        raise FileError(f"{table.place(row)}: cell {column_index + 1} is {content}; a finite number is needed in each")
+        raise FileError(
+            f"{table.locate_row(row)}: cell {column_index + 1} is {content}; a finite number is needed in each"
+        )
     if square and len(values) != len(values[0]):
         shape = f"{len(values[0])} rows of {len(values)}"
         raise FileError(f"{table.path}: a square table is needed, a row and a column for each node, got {shape}")
-    _check_order(table.names[index:], "columns", lambda _: table.place(-1))
+    _check_order(table.names[index:], "columns", lambda _: table.locate_row(-1))
     if index:
-        _check_order(to_text_column(table.values[0]).tolist(), "rows", table.place)
+        _check_order(to_text_column(table.values[0]).tolist(), "rows", table.locate_row)
     return np.stack(values, axis=1)
 
 
@@ -106,7 +108,7 @@ def _find_invalid_row(column: Column, normalize_cell: Callable[[str], str]) -> i
     if not is_text(column):
         invalid_rows = np.flatnonzero(~np.isfinite(column))
         return int(invalid_rows[0]) if len(invalid_rows) else None
-    return next(row for row, cell in enumerate(column) if number_in(normalize_cell(cell)) is None)
+    return next(row for row, cell in enumerate(column) if parse_number(normalize_cell(cell)) is None)
 
 
 def _has_index(table: Columns, square: bool) -> bool:
@@ -116,10 +118,10 @@ def _has_index(table: Columns, square: bool) -> bool:
     if table.has_header and table.names[0].lower() in ("", "index", "unnamed: 0"):
         return True
     labels = to_text_column(first).tolist()
-    if all(number_in(label) is None and not is_missing(label) for label in labels):
+    if all(parse_number(label) is None and not is_missing(label) for label in labels):
         return True
-    counted = (square and len(table.values) == rows + 1) or counts_from(table.names[1:]) is not None
-    return counted and counts_from(labels) is not None
+    counted = (square and len(table.values) == rows + 1) or find_count_start(table.names[1:]) is not None
+    return counted and find_count_start(labels) is not None
 
 
 def _check_order(labels: Sequence[str], axis: str, locate: Callable[[int], str]) -> None:

@@ -10,7 +10,7 @@ import unicodedata
 import zlib
 from pathlib import Path
 
-from gossipsim.spec import did_you_mean, import_path
+from gossipsim.spec import did_you_mean, get_import_path
 
 _DECOMPRESSORS = {b"\x1f\x8b": gzip.decompress, b"BZh": bz2.decompress, b"\xfd7zXZ\0": lzma.decompress}
 """Functions that decompress a file, by its first bytes."""
@@ -20,10 +20,10 @@ class FileError(ValueError):
     """A file that does not exist or cannot be read; the message names it."""
 
 
-def stored_path(path: str) -> str:
+def resolve_spelling(path: str) -> str:
     """`path` as spelled on disk, with ``~`` expanded. A path that does not exist keeps its spelling.
 
-    >>> stored_path("no/such/folder")
+    >>> resolve_spelling("no/such/folder")
     'no/such/folder'
     """
     expanded = os.path.expanduser(path)
@@ -41,14 +41,14 @@ def stored_path(path: str) -> str:
 
 def resolve_input_path(path: str) -> str:
     """`path` as spelled on disk, in the working directory or else next to the experiment file."""
-    resolved = stored_path(path)
+    resolved = resolve_spelling(path)
     if "\0" in path or os.path.isabs(resolved) or os.path.exists(resolved):
         return resolved
-    candidates = [stored_path(os.path.join(folder, path)) for folder in import_path()]
+    candidates = [resolve_spelling(os.path.join(folder, path)) for folder in get_import_path()]
     return next((candidate for candidate in candidates if os.path.isfile(candidate)), resolved)
 
 
-def existing_file(path: str) -> Path:
+def require_file(path: str) -> Path:
     """Finds a file; relative paths start in the working directory, or else next to the experiment file.
 
     Raises:
@@ -84,7 +84,7 @@ def _to_nfc(name: str) -> str:
     return unicodedata.normalize("NFC", name)
 
 
-def unpacked(path: Path) -> bytes:
+def read_decompressed(path: Path) -> bytes:
     """The content of a file, decompressed if necessary.
 
     Raises:
@@ -98,13 +98,13 @@ def unpacked(path: Path) -> bytes:
         raise FileError(f"{path} cannot be read ({error})") from None
 
 
-def content_of(path: str) -> bytes:
+def read_input_file(path: str) -> bytes:
     """Finds a file and returns its content, decompressed if necessary.
 
     Raises:
         FileError: if the file does not exist or cannot be read; the message begins with `path`.
     """
     try:
-        return unpacked(existing_file(path))
+        return read_decompressed(require_file(path))
     except FileError as error:
         raise FileError(f"{path}: {error}") from None

@@ -14,10 +14,10 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import csr_array
 
-from gossipsim.files.cells import marked_encoding, number_in, text_of
-from gossipsim.files.columns import Column, Columns, column_of, infer_column_type, is_text, mask_present, to_text_column
+from gossipsim.files.cells import decode_text, detect_encoding, parse_number
+from gossipsim.files.columns import Column, Columns, infer_column_type, is_text, mask_present, to_column, to_text_column
 from gossipsim.files.numbers import load_numpy
-from gossipsim.files.paths import FileError, existing_file, unpacked
+from gossipsim.files.paths import FileError, read_decompressed, require_file
 from gossipsim.files.text_table import read_text_table
 
 QUERY_ID = "qid"
@@ -59,7 +59,7 @@ def read_tables(
     contents: dict[str, bytes] = {}
     for role, path in files.items():
         with _prefix_errors(role):
-            contents[role] = unpacked(existing_file(path))
+            contents[role] = read_decompressed(require_file(path))
     sparse = [is_svmlight(content) for content in contents.values()]
     if any(sparse):
         if not all(sparse):
@@ -118,7 +118,7 @@ def _read_parquet(path: str, content: bytes) -> Columns:
 def _series_to_column(series: Any) -> Column:
     """Numbers or texts; integers that float64 cannot represent are texts."""
     is_long = series.dtype.kind in "iu" and (series.abs() > 1 << 53).any()
-    return column_of(series.astype(object) if is_long else series)
+    return to_column(series.astype(object) if is_long else series)
 
 
 def _read_numpy_columns(path: str) -> Columns:
@@ -145,7 +145,7 @@ def _read_numpy_columns(path: str) -> Columns:
             raise FileError(f"{path}: {name or 'it'} is an array of {array.dtype}, numbers or texts are needed")
         flat = array.astype(str if array.dtype.kind in "SU" else np.float64).reshape(len(array), -1)
         names += [name] if flat.shape[1] == 1 else [f"{name}{index}" if name else "" for index in range(flat.shape[1])]
-        values += map(column_of, flat.T)
+        values += map(to_column, flat.T)
     return Columns(path, names, values, _build_row_locator(path))
 
 
@@ -182,7 +182,7 @@ def is_svmlight(content: bytes) -> bool:
     if b":" not in content[:_HEAD_BYTES]:
         return False
     try:
-        lines = text_of(content[:_HEAD_BYTES]).split("\n")
+        lines = decode_text(content[:_HEAD_BYTES]).split("\n")
     except ValueError:
         return False
     complete_lines = lines if len(content) <= _HEAD_BYTES else lines[:-1]
@@ -218,12 +218,12 @@ def read_svmlight(files: Sequence[tuple[str, bytes]]) -> list[tuple[Any, Any, An
 
 
 def _svmlight_to_utf8(content: bytes) -> bytes:
-    return text_of(content).encode() if marked_encoding(content) or b"\r" in content[:_HEAD_BYTES] else content
+    return decode_text(content).encode() if detect_encoding(content) or b"\r" in content[:_HEAD_BYTES] else content
 
 
 def _check_svmlight_lines(path: str, content: bytes) -> None:
     """Raises FileError for the first invalid line."""
-    for line_number, line in enumerate(text_of(content).split("\n"), 1):
+    for line_number, line in enumerate(decode_text(content).split("\n"), 1):
         if not line.strip() or line.lstrip().startswith("#"):
             continue
         location = f"{path}:{line_number}"
@@ -294,7 +294,7 @@ class Table:
     labels: Column
     groups: Column | None
     names: list[str]
-    place: Callable[[int], str]
+    locate_row: Callable[[int], str]
     choices: str = ""
 
 
@@ -361,7 +361,9 @@ class ColumnRoles:
         rows = slice(None) if len(used_rows) == len(labels) else rows
         names, features = self._build_features(columns, feature_columns, rows)
         groups = to_text_column(table.values[group_columns[0]])[rows] if group_columns else None
-        locate_row = table.place if len(used_rows) == len(labels) else lambda row: table.place(int(used_rows[row]))
+        locate_row = (
+            table.locate_row if len(used_rows) == len(labels) else lambda row: table.locate_row(int(used_rows[row]))
+        )
         return Table(features, targets[rows], labels[rows], groups, names, locate_row, self._describe_guesses(table))
 
     def _select_features(self, table: Columns) -> dict[int, list[str] | None]:
@@ -394,7 +396,7 @@ class ColumnRoles:
         if not is_text(values):
             return None
         counts = Counter({text: count for text, count in values.value_counts().items() if text and count})
-        numbers = [text for text in counts if number_in(text) is not None]
+        numbers = [text for text in counts if parse_number(text) is not None]
         stray = numbers and (len(counts) > _MAX_MIXED_CATEGORIES or 1 in counts.values())
         if stray and 2 * sum(counts[text] for text in numbers) > counts.total():
             raise _build_stray_text_error(table, column)
@@ -402,7 +404,7 @@ class ColumnRoles:
             row = next(row for row, text in enumerate(values) if text)
             problem = f"{table.describe_column(column)} has texts, such as {values[row]!r}, and numbers are needed"
             remedy = "name it in leave_out, or write a column of 0 and 1 for each text, as pandas.get_dummies does"
-            raise FileError(f"{table.place(row)}: {problem}; {remedy}")
+            raise FileError(f"{table.locate_row(row)}: {problem}; {remedy}")
         return sorted(counts)
 
     def _mask_complete_rows(self, table: Columns, columns: dict[int, Column], required: set[int]) -> NDArray[np.bool_]:
@@ -421,9 +423,8 @@ class ColumnRoles:
                 suffix = f", nor in {len(missing_rows) - 1} more rows" if len(missing_rows) > 1 else ""
                 noun = "value" if column in required or is_text(values) else "finite number"
                 remedy = "" if column in required else ' or "mean"'
-                problem = (
-                    f"{table.place(int(missing_rows[0]))}: {table.describe_column(column)} has no {noun} here{suffix}"
-                )
+                location = table.locate_row(int(missing_rows[0]))
+                problem = f"{location}: {table.describe_column(column)} has no {noun} here{suffix}"
                 raise FileError(f'{problem}; fill it in, or set missing to "drop"{remedy}')
             rows &= present
         if not rows.any():
@@ -485,9 +486,9 @@ def _build_stray_text_error(table: Columns, column: int) -> FileError:
     """The error about the first text in a column of numbers."""
     values = table.values[column]
     cells = [table.normalize_cell(text) for text in values]
-    row = next(row for row, text in enumerate(cells) if text and number_in(text) is None)
+    row = next(row for row, text in enumerate(cells) if text and parse_number(text) is None)
     return FileError(
-        f"{table.place(row)}: {table.describe_column(column)} has {cells[row]!r} among its numbers; correct it"
+        f"{table.locate_row(row)}: {table.describe_column(column)} has {cells[row]!r} among its numbers; correct it"
     )
 
 
@@ -496,4 +497,4 @@ def _check_last_row(table: Columns) -> None:
     for values in table.values:
         last = values[len(values) - 1] if is_text(values) and len(values) > 2 else ""
         if last.lower().rstrip(":") in _TOTAL_ROW_LABELS and (values == last).sum() == 1:
-            raise FileError(f"{table.place(len(values) - 1)}: the row {last!r} is not a sample; remove it")
+            raise FileError(f"{table.locate_row(len(values) - 1)}: the row {last!r} is not a sample; remove it")

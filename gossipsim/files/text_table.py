@@ -17,8 +17,16 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any, NamedTuple
 
-from gossipsim.files.cells import SPREADSHEET_ERROR, is_missing, marked_encoding, number_in, to_utf8
-from gossipsim.files.columns import Column, Columns, column_of, counts_from, infer_column_type, is_text, mask_present
+from gossipsim.files.cells import SPREADSHEET_ERROR, detect_encoding, is_missing, parse_number, to_utf8
+from gossipsim.files.columns import (
+    Column,
+    Columns,
+    find_count_start,
+    infer_column_type,
+    is_text,
+    mask_present,
+    to_column,
+)
 from gossipsim.files.paths import FileError
 
 Row = Sequence[str]
@@ -76,7 +84,7 @@ def read_text_table(
         lines = Lines(path, to_utf8(content, encoding), delimiter, comments=matrix)
         return lines.read_table(find_header(lines, header, matrix=matrix, square=square), classify)
     except UnicodeDecodeError as error:
-        if encoding or marked_encoding(content):
+        if encoding or detect_encoding(content):
             raise FileError(f"{path}: {error}") from None
         options: Any = {"header": header, "classify": classify, "matrix": matrix, "square": square}
         table = read_text_table(path, content, "latin-1", delimiter, **options)
@@ -96,7 +104,7 @@ def _check_encoding(table: Columns) -> None:
     for values in table.values:
         row = next((i for i, text in enumerate(values) if not text.isascii()), None) if is_text(values) else None
         if row is not None:
-            problem = f"{table.place(row)}: {values[row]!r} may be misread, as the file is not UTF-8"
+            problem = f"{table.locate_row(row)}: {values[row]!r} may be misread, as the file is not UTF-8"
             raise FileError(f"encoding: {problem}; say what it is, such as cp1252 or gbk")
 
 
@@ -208,7 +216,7 @@ class Lines:
             return self._read_columns(start, below, {*texts, *late}, decimal)
         if table[(numbers or [0])[0]].isna().any() and (empty := table.isna().all(axis=1)).any():
             table = table[~empty]
-        return [column_of(table[i]) for i in table], decimal
+        return [to_column(table[i]) for i in table], decimal
 
     def _read_frame(self, start: int, decimal: str, types: dict[int, Any]) -> Any:
         """The rows after line `start`, as pandas reads them."""
@@ -374,12 +382,14 @@ def _has_names(row: Row, below: Sequence[Row], matrix: bool, square: bool) -> bo
         raise ValueError("there are no rows below the names of the columns")
     index, *_ = columns = list(zip(*below, strict=True))
     columns = columns[max(len(columns) - len(row), 0) :]
-    labels = not numbers or counts_from(numbers) == 0 or _are_numeric_names(row, columns)
-    numbered = counts_from(sorted(index, key=lambda label: (len(label), label))) is not None
+    labels = not numbers or find_count_start(numbers) == 0 or _are_numeric_names(row, columns)
+    numbered = find_count_start(sorted(index, key=lambda label: (len(label), label))) is not None
     if _has_unnamed_index(row, below) and labels and (numbered or all(map(_is_word, index))):
         return True
     if not words:
-        return len(numbers) > 1 and counts_from(row) is not None and _is_counting_header(row, below, matrix, square)
+        return (
+            len(numbers) > 1 and find_count_start(row) is not None and _is_counting_header(row, below, matrix, square)
+        )
     above = [cell for cell, column in zip(row, columns, strict=False) if _is_word(cell) and _is_mostly_numeric(column)]
     recurs = any(cell and cell in column for cell, column in zip(row, columns, strict=False))
     if numbers and above and not _are_numeric_names(row, columns):
@@ -407,7 +417,7 @@ def _are_numeric_names(row: Row, columns: Sequence[Row]) -> bool:
     labels = [cell for cell, _ in numbered]
     if len(numbered) < 2 or not all(map(str.isdecimal, labels)):
         return False
-    if counts_from(labels) == 0 and not all(cell.isdecimal() for _, column in numbered for cell in column):
+    if find_count_start(labels) == 0 and not all(cell.isdecimal() for _, column in numbered for cell in column):
         return True
     values = [[value for cell in column if (value := _parse_comma_number(cell)) is not None] for _, column in numbered]
     out_of_range = all(
@@ -420,7 +430,7 @@ def _is_counting_header(row: Row, below: Sequence[Row], matrix: bool, square: bo
     """Whether 0, 1, 2, ... are names, as pandas writes them for columns without any."""
     if square:
         return len(below) == len(row)
-    first, all_integers = counts_from(row), all(cell.isdecimal() for other in below for cell in other)
+    first, all_integers = find_count_start(row), all(cell.isdecimal() for other in below for cell in other)
     if first == 0 and len(row) > 2 and not all_integers:
         return True
     if first == 0 or (matrix and len(row) > 2 and not all_integers):
@@ -443,11 +453,11 @@ def _is_second_header(row: Row) -> bool:
 
 
 def _looks_numeric(cell: str) -> bool:
-    return bool(_COMMA_NUMBER.fullmatch(cell)) or number_in(cell) is not None or is_missing(cell)
+    return bool(_COMMA_NUMBER.fullmatch(cell)) or parse_number(cell) is not None or is_missing(cell)
 
 
 def _parse_comma_number(cell: str) -> float | None:
-    return number_in(cell.replace(",", "."))
+    return parse_number(cell.replace(",", "."))
 
 
 def _is_number(cell: str) -> bool:

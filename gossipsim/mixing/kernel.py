@@ -17,7 +17,7 @@ import torch
 
 from gossipsim.mixing.plan import MixingPlan, Term, get_address
 from gossipsim.native import LANES, Floats, Integers, native, registers
-from gossipsim.world import Arriving
+from gossipsim.world import IncomingRows
 from gossipsim.world.world import add_rows
 
 CACHE_BYTES = 3 << 18
@@ -35,7 +35,7 @@ _NO_ADDRESSES = np.zeros(1, dtype=np.int64)
 _NO_ADDRESSES_PTR = get_address(_NO_ADDRESSES)
 
 
-def combine(plan: MixingPlan, X: torch.Tensor, arriving: Arriving | None, out: torch.Tensor) -> None:
+def combine_rows(plan: MixingPlan, X: torch.Tensor, arriving: IncomingRows | None, out: torch.Tensor) -> None:
     """Writes the sums of `plan` over the rows of X (n, d) and the received rows to `out` (n, d), which may be X.
 
     Args:

@@ -13,7 +13,7 @@ import scipy.sparse as sp
 import torch
 from numpy.typing import NDArray
 
-from gossipsim.mixing.kernel import combine
+from gossipsim.mixing.kernel import combine_rows
 from gossipsim.mixing.neighborhoods import NodewiseCombiner, Rule
 from gossipsim.mixing.plan import MixingPlan, build_mixing_plan
 from gossipsim.network import (
@@ -31,7 +31,7 @@ from gossipsim.network import (
 )
 from gossipsim.network.clock import Seconds
 from gossipsim.utils.streams import draws
-from gossipsim.world import Arriving, World
+from gossipsim.world import IncomingRows, World
 
 Weights = NDArray[np.float64]
 """A weight for each of all N nodes, (N,)."""
@@ -73,7 +73,7 @@ def row_bytes(X: torch.Tensor) -> int:
     return X.shape[-1] * X.element_size()
 
 
-def mean_of(world: World, X: torch.Tensor, mask: Mask | None) -> torch.Tensor:
+def average_masked(world: World, X: torch.Tensor, mask: Mask | None) -> torch.Tensor:
     """The mean (d,) of the rows of the nodes in a mask (N,), or of all nodes; zero without any. Collective."""
     if mask is None or mask.all():
         return world.mean(X)
@@ -95,7 +95,7 @@ class Exchange:
 
     plan: MixingPlan
     rows: torch.Tensor
-    arriving: Arriving | None
+    arriving: IncomingRows | None
     onto: torch.Tensor | None
     count: Callable[[], None]
     watch: Callable[[torch.Tensor], None] | None = None
@@ -106,7 +106,7 @@ class Exchange:
         self.count()
         mixed = torch.empty_like(self.rows) if out is None or not self._can_write_to(out) else out
         if not self.plan.identity:
-            (self.by_node or combine)(self.plan, self.rows, self.arriving, mixed)
+            (self.by_node or combine_rows)(self.plan, self.rows, self.arriving, mixed)
         elif mixed is not self.rows:
             mixed.copy_(self.rows)
         if self.onto is not None:
@@ -352,7 +352,7 @@ class Mix:
             hosted = self.world.hosted
             weighted = X * shares[hosted.start : hosted.stop, None]
             return self.world.sum(torch.where(self.world.hosting(of), weighted, torch.zeros_like(X)))
-        return mean_of(self.world, X, of)
+        return average_masked(self.world, X, of)
 
     def _send(
         self,

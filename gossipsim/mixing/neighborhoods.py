@@ -14,7 +14,7 @@ import torch
 
 from gossipsim.mixing.plan import MixingPlan
 from gossipsim.network import Byzantine, Matrix, Neighborhood
-from gossipsim.world import Arriving
+from gossipsim.world import IncomingRows
 
 Rule = Callable[[Neighborhood], torch.Tensor]
 """The new row (d,) of a node."""
@@ -30,7 +30,7 @@ def weighted_sum(rows: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
 
 @dataclass(frozen=True)
 class NodewiseCombiner:
-    """Replaces :func:`gossipsim.mixing.kernel.combine` in one exchange.
+    """Replaces :func:`gossipsim.mixing.kernel.combine_rows` in one exchange.
 
     Attributes:
         rule: None: the weighted sum.
@@ -43,7 +43,7 @@ class NodewiseCombiner:
     rule: Rule | None
     random: Callable[[int], np.random.Generator]
 
-    def __call__(self, plan: MixingPlan, X: torch.Tensor, arriving: Arriving | None, out: torch.Tensor) -> None:
+    def __call__(self, plan: MixingPlan, X: torch.Tensor, arriving: IncomingRows | None, out: torch.Tensor) -> None:
         available = X.clone() if arriving is None else torch.cat([X, arriving.wait()])  # `out` may be X
         sources, weights = (
             torch.from_numpy(plan.positions).to(X.device),

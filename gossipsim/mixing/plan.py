@@ -11,7 +11,7 @@ import numpy.typing as npt
 import torch
 
 from gossipsim.network import Matrix
-from gossipsim.world import Chosen, World
+from gossipsim.world import RowSelection, World
 
 Integers = npt.NDArray[np.int64]
 
@@ -103,7 +103,7 @@ class MixingPlan:
     starts: Integers
     positions: Integers
     weights: npt.NDArray[np.float64]
-    sends: list[tuple[int, Chosen]]
+    sends: list[tuple[int, RowSelection]]
     receives: list[tuple[int, int]]
     identity: bool
     device: torch.device = field(default_factory=lambda: torch.device("cpu"))
@@ -193,7 +193,7 @@ def build_mixing_plan(W: Matrix, world: World) -> MixingPlan:
 
 def _plan_sends(
     W: Matrix, hosted: range, hosted_entries: slice, stops: Integers, device: torch.device
-) -> list[tuple[int, Chosen]]:
+) -> list[tuple[int, RowSelection]]:
     """(peer, hosted rows that it needs), for each peer that needs any. `hosted_entries` are the entries of the hosted
     rows."""
     needed = (W.indices >= hosted.start) & (W.indices < hosted.stop)
@@ -206,7 +206,7 @@ def _plan_sends(
     return [(int(group[0, 0]), _select_rows(group[:, 1], device)) for group in np.split(pairs, bounds) if len(group)]
 
 
-def _select_rows(rows: Integers, device: torch.device) -> Chosen:
+def _select_rows(rows: Integers, device: torch.device) -> RowSelection:
     """A selection of rows. A single one is a slice, which is ten times as fast as an index."""
     return (
         slice(int(rows[0]), int(rows[0]) + 1)

@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 
 from gossipsim.files.numbers import read_numbers
-from gossipsim.files.paths import stored_path
+from gossipsim.files.paths import resolve_spelling
 from gossipsim.network.clock import EdgeModel, Ids, Mask, NodeModel, Seconds
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegative, Positive, Probability
@@ -270,7 +270,7 @@ def _check_number(name: str, value: float) -> float:
 
 
 def _read_table(path: str, *, square: bool) -> Seconds:
-    file = Path(stored_path(path))
+    file = Path(resolve_spelling(path))
     stat = file.stat() if file.is_file() else None
     state = () if stat is None else (stat.st_ino, stat.st_size, stat.st_mtime_ns)
     try:

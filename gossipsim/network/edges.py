@@ -16,9 +16,9 @@ from dataclasses import dataclass, replace
 
 import networkx as nx
 
-from gossipsim.files.cells import is_missing, number_in, text_of
-from gossipsim.files.columns import counts_from, whole_number
-from gossipsim.files.paths import FileError, content_of, existing_file
+from gossipsim.files.cells import decode_text, is_missing, parse_number
+from gossipsim.files.columns import find_count_start, normalize_integer
+from gossipsim.files.paths import FileError, read_input_file, require_file
 from gossipsim.files.text_table import Lines
 from gossipsim.network.topologies import Graph
 
@@ -93,7 +93,7 @@ def check_node_count(path: str, nodes: int) -> None:
     """
     count = 0
     with suppress(ValueError):  # errors are reported when the whole file is read
-        if existing_file(path).stat().st_size > 4 * _PREVIEW_BYTES:
+        if require_file(path).stat().st_size > 4 * _PREVIEW_BYTES:
             count = len(read_edges(path, _PREVIEW_BYTES).nodes)
     if count > nodes:
         raise ValueError(
@@ -113,16 +113,16 @@ def read_edges(path: str, max_bytes: int | None = None) -> Edges:
         ValueError: If there is no such file, or a line is neither an edge nor a node; with file and line.
     """
     if max_bytes is None:
-        content = content_of(path)
+        content = read_input_file(path)
     else:
-        with existing_file(path).open("rb") as file:
+        with require_file(path).open("rb") as file:
             content = file.read(max_bytes).rpartition(b"\n")[0]
     if file_format := detect_format(content):
         if max_bytes is not None:
             raise FileError(f"{path}: cannot read only the beginning of a file in the format {file_format}")
         return read_graph(path, content, file_format)
     try:
-        text = text_of(content)
+        text = decode_text(content)
     except ValueError as error:
         raise FileError(f"{path}: {error}") from None
     return _read_edge_list(path, text)
@@ -183,7 +183,7 @@ def _normalize_number(name: str) -> str | None:
     ('3', '3', '1.5', None)
     """
     with_point = name.replace(",", ".")
-    return whole_number(with_point) or (name if number_in(with_point) is not None else None)
+    return normalize_integer(with_point) or (name if parse_number(with_point) is not None else None)
 
 
 def _read_endpoints(cells: _Cells, row: int, columns: _Columns) -> list[str]:
@@ -249,7 +249,7 @@ def _count_heading_rows(rows: Sequence[Sequence[str]]) -> int:
         is_pair = len(cells) == 2 and _is_heading_pair(words) and not is_edge
         if is_pair and not any(cell in other for other in below for cell in cells):
             return row + 1
-        if below and not cells[0] and len(cells) > 2 and counts_from([other[0] for other in below]) is not None:
+        if below and not cells[0] and len(cells) > 2 and find_count_start([other[0] for other in below]) is not None:
             return row + 1  # pandas' index column
         if below and _has_only(cells, numbers=False) and all(_has_only(other, numbers=True) for other in below):
             return row + 1
@@ -277,7 +277,7 @@ def _has_weights(edges: Sequence[Sequence[str]]) -> bool:
 
     Other integers could be an adjacency list, or edges after an index column.
     """
-    values = [number_in(row[2].replace(",", ".")) if len(row) == 3 else None for row in edges]
+    values = [parse_number(row[2].replace(",", ".")) if len(row) == 3 else None for row in edges]
     ones = all(value == 1 for value in values) and any("1" in row[:2] for row in edges)
     return None not in values and (ones or any(value is not None and value % 1 for value in values))
 
@@ -321,7 +321,7 @@ def detect_format(content: bytes) -> str | None:
     """
     try:
         text = (
-            text_of(content[:_DETECTION_BYTES])
+            decode_text(content[:_DETECTION_BYTES])
             if not content.startswith(b"%%MatrixMarket")
             else content[:_DETECTION_BYTES].decode("latin-1")
         )
@@ -354,7 +354,7 @@ def read_graph(path: str, content: bytes, file_format: str) -> Edges:
 
 def _parse_gml(content: bytes) -> Graph:
     """Reads every file as a multigraph: networkx rejects parallel links unless the file declares them."""
-    text = re.sub(r"(?m)^(\s*graph\s*\[)", r"\1 multigraph 1 ", text_of(content), count=1)
+    text = re.sub(r"(?m)^(\s*graph\s*\[)", r"\1 multigraph 1 ", decode_text(content), count=1)
     return nx.parse_gml(text, label="id")
 
 
@@ -376,7 +376,7 @@ def _parse_json(content: bytes) -> Graph:
 
 
 def _parse_adjacency_list(content: bytes) -> Graph:
-    lines = text_of(content).split("\n")
+    lines = decode_text(content).split("\n")
     multiline = any(re.fullmatch(r"\S+ \{.*\}", line) for line in lines)
     return nx.parse_multiline_adjlist(iter(lines)) if multiline else nx.parse_adjlist(lines)
 
@@ -390,7 +390,7 @@ def _parse_metis(content: bytes) -> Graph:
 
 
 def _split_metis_rows(content: bytes) -> list[str]:
-    return [line for line in text_of(content).rstrip("\n").split("\n") if not line.startswith("%")]
+    return [line for line in decode_text(content).rstrip("\n").split("\n") if not line.startswith("%")]
 
 
 def _is_metis(content: bytes) -> bool:
@@ -410,7 +410,7 @@ _READERS: dict[str, Callable[[bytes], Graph]] = {
     "Matrix Market": _parse_matrix_market,
     "GraphML": lambda content: nx.parse_graphml(content.decode()),
     "GML": _parse_gml,
-    "Pajek": lambda content: nx.parse_pajek(text_of(content)),
+    "Pajek": lambda content: nx.parse_pajek(decode_text(content)),
     "JSON": _parse_json,
     "adjacency list": _parse_adjacency_list,
     "METIS": _parse_metis,

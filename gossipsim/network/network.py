@@ -44,7 +44,7 @@ from gossipsim.network.spectrum import (
 )
 from gossipsim.network.topologies import Graph, number_nodes
 from gossipsim.network.weights import MetropolisHastings, Own, Weights, graph_to_adjacency
-from gossipsim.spec.topologies import PACKAGE, family_of
+from gossipsim.spec.topologies import PACKAGE, find_topology_family
 
 NEEDS = frozenset(
     {"connected", "doubly_stochastic", "row_stochastic", "column_stochastic", "symmetric", "static", "tree"}
@@ -482,14 +482,14 @@ def check_growth(path: str, params: Mapping[str, object], nodes: int) -> None:
     if module.partition(".")[0] != "networkx" or name not in _EXPONENTIAL_GENERATORS:
         return
     if isinstance(n, int) and n > _LARGEST_EXPONENT:
-        suggested = family_of(path)
+        suggested = find_topology_family(path)
         use = f"; use {PACKAGE}{suggested.in_package}" if suggested else ""
         raise ValueError(f"{path}(n) has at least 2^n nodes, here n is {n}{use}")
 
 
 def _suggest_topology(generator: str, graph: Graph, nodes: int) -> str | None:
     """The function of this package to suggest if a networkx `generator` returned a graph of another size."""
-    suggested = family_of(generator)
+    suggested = find_topology_family(generator)
     return suggested.in_package if suggested and generator != suggested.in_package else _recognize_shape(graph, nodes)
 
 

@@ -25,9 +25,9 @@ from gossipsim.network.spectrum import find_extreme_eigenvalues
 from gossipsim.network.topologies import Graph, build_undirected, number_nodes
 from gossipsim.network.weights import MaxDegree, graph_to_adjacency
 from gossipsim.spec import BuildError, build, checked
-from gossipsim.spec.kinds import NODE_COUNTS
+from gossipsim.spec.kinds import NODE_COUNT_PARAMS
 from gossipsim.spec.ranges import PositiveInt
-from gossipsim.spec.topologies import path_of
+from gossipsim.spec.topologies import get_topology_path
 
 
 @checked
@@ -125,10 +125,10 @@ def build_base_graph(family: str, graph: str | Graph, n: int) -> Graph:
     """
     topology: Any = graph
     if isinstance(graph, str):
-        path = graph if "." in graph else path_of(graph)
+        path = graph if "." in graph else get_topology_path(graph)
         check_growth(path, {}, n)
         try:
-            topology = build(path, seed=0, **dict.fromkeys(NODE_COUNTS, n))
+            topology = build(path, seed=0, **dict.fromkeys(NODE_COUNT_PARAMS, n))
         except BuildError as error:
             raise ValueError(f"{family}: graph: {error}") from error
     problem = None

@@ -24,10 +24,10 @@ from gossipsim.network.spectrum import Matrix, Properties, as_matrix
 from gossipsim.network.topologies import Graph
 from gossipsim.network.weights import Own, Weights
 from gossipsim.spec import build, build_callable, checked
-from gossipsim.spec.formulas import ByRound, eval_formula, is_formula, share_in
-from gossipsim.spec.kinds import NODE_COUNTS
+from gossipsim.spec.formulas import ByRound, eval_formula, eval_fraction, is_formula
+from gossipsim.spec.kinds import NODE_COUNT_PARAMS
 from gossipsim.spec.ranges import Formula, Probability
-from gossipsim.spec.topologies import PACKAGE, path_of
+from gossipsim.spec.topologies import PACKAGE, get_topology_path
 
 SILENT_PHASE_NAME = "no communication"
 
@@ -125,7 +125,7 @@ class ScheduledNetwork(Network):
 
     def _locate_round(self, round: int) -> tuple[Network, int, float]:  # noqa: A002
         """The network of a round, the round within its phase, and gamma."""
-        k, gamma = bisect_right(self._starts, round) - 1, share_in(self._gamma, round, "gamma")
+        k, gamma = bisect_right(self._starts, round) - 1, eval_fraction(self._gamma, round, "gamma")
         return self._phases[k] if gamma else self._silence, round - self._starts[k], gamma
 
     def graph(self, round: int) -> Graph:  # noqa: A002
@@ -225,7 +225,11 @@ class GraphByRound:
 def _build_topology(topology: Any, nodes: int, seed: int) -> Any:
     """A topology from its name, its class path, or a function of the number of nodes."""
     if isinstance(topology, str):
-        return build(topology if "." in topology else path_of(topology), seed=seed, **dict.fromkeys(NODE_COUNTS, nodes))
+        return build(
+            topology if "." in topology else get_topology_path(topology),
+            seed=seed,
+            **dict.fromkeys(NODE_COUNT_PARAMS, nodes),
+        )
     return topology(nodes) if callable(topology) else topology
 
 

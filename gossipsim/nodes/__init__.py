@@ -3,7 +3,7 @@
 An engine of :mod:`gossipsim.engines` computes for them.
 """
 
-from gossipsim.engines.layout import RowLayout, trainable
+from gossipsim.engines.layout import RowLayout, list_trainable_parameters
 from gossipsim.engines.node import MakeOptimizer, Node, NodeConfig, RowOptimizer, needs_closure
 from gossipsim.nodes.nodes import Nodes, OutOfSteps
 from gossipsim.utils.aliases import forward_names
@@ -16,8 +16,8 @@ __all__ = [
     "OutOfSteps",
     "RowLayout",
     "RowOptimizer",
+    "list_trainable_parameters",
     "needs_closure",
-    "trainable",
 ]
 
 forward_names(__name__)

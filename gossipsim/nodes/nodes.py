@@ -21,7 +21,7 @@ from gossipsim.compression import Compressor, Shapes, compress
 from gossipsim.engines.base import Engine, EngineContext, Finiteness
 from gossipsim.engines.fast import CompiledModel
 from gossipsim.engines.layout import RowLayout, aligned, allocate_zero_rows
-from gossipsim.engines.node import COMMON, MakeOptimizer, Node, NodeConfig, RowOptimizer, Streams, averages
+from gossipsim.engines.node import COMMON, MakeOptimizer, Node, NodeConfig, RowOptimizer, Streams, has_train_eval_modes
 from gossipsim.engines.selection import Choice, get_requested_engine, select_engine
 from gossipsim.engines.supervisor import EngineSupervisor
 from gossipsim.mixing import Compressed, row_bytes
@@ -257,7 +257,7 @@ class Nodes:
 
         They differ from the training points for optimizers with `train()` and `eval()`, which average their iterates.
         """
-        averaging = [optimizer for optimizer in self.engine.optimizers if averages(optimizer)]
+        averaging = [optimizer for optimizer in self.engine.optimizers if has_train_eval_modes(optimizer)]
         if not averaging:
             yield
             return

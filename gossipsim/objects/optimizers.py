@@ -16,9 +16,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from gossipsim.objects.replicas import copy_for_model, find_counterparts
+from gossipsim.spec.identity import identify_object
 from gossipsim.utils.torch_private import pytree
-from gossipsim.objects.replicas import copy_for_model, counterparts
-from gossipsim.spec.identity import identify
 
 _REMEDY = "pass the module that it was created for, or a function: optimizer=lambda model: ..."
 
@@ -30,8 +30,8 @@ def optimizer_factory(original: Optimizer) -> Callable[..., Any]:
     """A stand-in for an optimizer class, whose `for_model(model, **settings)` gives the optimizer of a node."""
 
     def for_model(model: nn.Module, **settings: Any) -> Optimizer:
-        copies = counterparts(model)
-        if any(id(p) in copies for p in parameters_of(original)):
+        copies = find_counterparts(model)
+        if any(id(p) in copies for p in list_parameters(original)):
             optimizer = copy_for_model(original, model)
             _move_state(optimizer)
         else:
@@ -65,15 +65,15 @@ def scheduler_factory(original: Any) -> Callable[..., Any]:
     return factory
 
 
-def parameters_of(optimizer: Optimizer) -> list[Tensor]:
+def list_parameters(optimizer: Optimizer) -> list[Tensor]:
     """The parameters of all groups."""
     return [p for group in optimizer.param_groups for p in group["params"]]
 
 
-def constructor_arguments(optimizer: Optimizer) -> dict[str, Any]:
+def infer_constructor_args(optimizer: Optimizer) -> dict[str, Any]:
     """The arguments that differ from the defaults of its class, as far as an optimizer keeps them.
 
-    >>> constructor_arguments(torch.optim.SGD([torch.zeros(1)], lr=0.1))
+    >>> infer_constructor_args(torch.optim.SGD([torch.zeros(1)], lr=0.1))
     {'lr': 0.1}
     """
     values = dict(optimizer.defaults)
@@ -88,21 +88,21 @@ def constructor_arguments(optimizer: Optimizer) -> dict[str, Any]:
 
 def describe_optimizer(optimizer: Optimizer) -> str:
     """The display name: class and settings, with the learning rate of each group if they differ."""
-    settings = constructor_arguments(optimizer)
+    settings = infer_constructor_args(optimizer)
     rates = dict.fromkeys(str(group.get("initial_lr", group.get("lr"))) for group in optimizer.param_groups)
     settings |= {"lr": "/".join(rates)} if len(rates) > 1 else {}
     arguments = [f"{name}={value}" for name, value in settings.items() if isinstance(value, int | float | str | tuple)]
     return f"{type(optimizer).__name__}({', '.join(arguments)})" if arguments else type(optimizer).__name__
 
 
-def equals_its_settings(optimizer: Optimizer, model: nn.Module | None) -> bool:
-    """Whether its class with :func:`constructor_arguments`, for all parameters of a model, can take its place.
+def can_rebuild_from_settings(optimizer: Optimizer, model: nn.Module | None) -> bool:
+    """Whether its class with :func:`infer_constructor_args`, for all parameters of a model, can take its place.
 
     For an unknown model, that is certain only if its parameters are placeholders.
     """
     if model is None:
-        return not any(p.requires_grad for p in parameters_of(optimizer)) and _has_only_settings(optimizer)
-    params, trained = parameters_of(optimizer), [id(p) for p in model.parameters() if p.requires_grad]
+        return not any(p.requires_grad for p in list_parameters(optimizer)) and _has_only_settings(optimizer)
+    params, trained = list_parameters(optimizer), [id(p) for p in model.parameters() if p.requires_grad]
     if not set(trained) & set(map(id, params)):
         return _has_only_settings(optimizer) and not _is_for_submodule(optimizer, model)
     unused = not optimizer.state and "initial_lr" not in optimizer.param_groups[0]
@@ -119,7 +119,7 @@ def _recreate_optimizer(original: Optimizer, model: nn.Module) -> Optimizer:
         )
     if _is_for_submodule(original, model):
         raise ValueError(f"{cls.__name__} has only some parameters of another model; {_REMEDY}")
-    settings = constructor_arguments(original)
+    settings = infer_constructor_args(original)
     optimizer: Optimizer = (
         cls.for_model(model, **settings) if hasattr(cls, "for_model") else cls(model.parameters(), **settings)
     )
@@ -128,7 +128,7 @@ def _recreate_optimizer(original: Optimizer, model: nn.Module) -> Optimizer:
 
 def _is_for_submodule(optimizer: Optimizer, model: nn.Module) -> bool:
     """Whether the shapes of its parameters are those of some layers of a model. A lone zero is a placeholder."""
-    params = [p for p in parameters_of(optimizer) if p.requires_grad]
+    params = [p for p in list_parameters(optimizer) if p.requires_grad]
     if any(map(nn.parameter.is_lazy, (*params, *model.parameters()))) or all(p.numel() == 1 and not p for p in params):
         return False
     return Counter(p.shape for p in params) < Counter(p.shape for p in model.parameters() if p.requires_grad)
@@ -137,7 +137,7 @@ def _is_for_submodule(optimizer: Optimizer, model: nn.Module) -> bool:
 def _has_only_settings(optimizer: Optimizer) -> bool:
     """Whether its constructor gives an equal optimizer, apart from the state and the effects of a scheduler."""
     try:
-        rebuilt = type(optimizer)(copy.deepcopy(parameters_of(optimizer)), **constructor_arguments(optimizer))
+        rebuilt = type(optimizer)(copy.deepcopy(list_parameters(optimizer)), **infer_constructor_args(optimizer))
     except Exception:  # the constructor needs more than the optimizer keeps
         return False
     scheduled = "initial_lr" in optimizer.param_groups[0]
@@ -153,7 +153,7 @@ def _has_only_settings(optimizer: Optimizer) -> bool:
         groups = [{name: group[name] for name in group if name not in ignored} for group in instance.param_groups]
         return [sorted(attributes.items()), groups]
 
-    return identify(list_settings(rebuilt)) == identify(list_settings(optimizer))
+    return identify_object(list_settings(rebuilt)) == identify_object(list_settings(optimizer))
 
 
 def _equals_default(value: object, default: object) -> bool:
@@ -162,7 +162,7 @@ def _equals_default(value: object, default: object) -> bool:
 
 def _move_state(optimizer: Optimizer) -> None:
     """Gives the state the dtype and the device of its parameter. Step counters stay as they are."""
-    for p in parameters_of(optimizer):
+    for p in list_parameters(optimizer):
         for name, value in optimizer.state.get(p, {}).items():
             if isinstance(value, Tensor) and name != "step" and value.shape == p.shape:
                 optimizer.state[p][name] = value.to(p.device, p.dtype if value.is_floating_point() else value.dtype)

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from gossipsim.spec.identity import closure_of, is_library_code, loaded_globals
+from gossipsim.spec.identity import is_library_code, read_closure, read_globals
 
 T = TypeVar("T")
 Memo = dict[int, Any]
@@ -55,12 +55,12 @@ class Replica:
         return Replica(self.original, ((old, memo[id(new)]) for old, new in self.pairs if id(new) in memo))
 
 
-def replicate(model: nn.Module) -> nn.Module:
+def replicate_model(model: nn.Module) -> nn.Module:
     """A copy of a model whose hooks refer to the copy.
 
     >>> model = nn.Linear(2, 1)
-    >>> other = replicate(model)
-    >>> rebind(lambda original=model: original.weight, other)() is other.weight
+    >>> other = replicate_model(model)
+    >>> rebind_to_model(lambda original=model: original.weight, other)() is other.weight
     True
     """
     with torch.no_grad():
@@ -78,19 +78,19 @@ def copy_for_model(value: T, model: nn.Module, known: Mapping[int, Any] | None =
     Args:
         known: Further copies by the address of their originals.
     """
-    result, pairs = _copy_referrers(value, counterparts(model) | dict(known or {}), owned=True)
+    result, pairs = _copy_referrers(value, find_counterparts(model) | dict(known or {}), owned=True)
     if (replica := vars(model).get(REPLICA_ATTRIBUTE)) is not None:
         replica.pairs += pairs
     return result
 
 
-def rebind(function: T, model: nn.Module) -> T:
+def rebind_to_model(function: T, model: nn.Module) -> T:
     """A function or callable that refers to `model` instead of its original; itself if it does not refer to that."""
-    memo = counterparts(model)
+    memo = find_counterparts(model)
     return _copy_referrers(function, memo, owned=False)[0] if memo else function
 
 
-def counterparts(model: nn.Module) -> Memo:
+def find_counterparts(model: nn.Module) -> Memo:
     """The parts of a model by the address of their originals; empty if it is not a copy."""
     memo: Memo = {}
     for module in model.modules():  # wrappers such as LoRA contain a copy
@@ -107,7 +107,7 @@ def forget_original(model: nn.Module) -> None:
         vars(module).pop(REPLICA_ATTRIBUTE, None)
 
 
-def reachable(value: object) -> Mapping[int, Any]:
+def find_reachable(value: object) -> Mapping[int, Any]:
     """The objects that a value refers to, at any depth, by address."""
     return _ReferenceGraph(value, ()).objects
 
@@ -162,7 +162,7 @@ def _list_referents(value: Any) -> list[Any]:
         direct += [*value, *value.values()] if isinstance(value, dict) else value
     elif isinstance(value, types.FunctionType):
         direct += [
-            *closure_of(value).values(),
+            *read_closure(value).values(),
             *_read_user_globals(value).values(),
             value.__defaults__,
             value.__kwdefaults__,
@@ -179,7 +179,7 @@ def _list_referents(value: Any) -> list[Any]:
 
 
 def _read_user_globals(function: types.FunctionType) -> dict[str, Any]:
-    return {} if is_library_code(function.__code__.co_filename) else loaded_globals(function)
+    return {} if is_library_code(function.__code__.co_filename) else read_globals(function)
 
 
 def _copy_referrers(root: T, known: Memo, *, owned: bool) -> tuple[T, list[tuple[Any, Any]]]:
@@ -247,7 +247,7 @@ def _is_copied(value: object, memo: Memo) -> bool:
 
 def _create_function_shell(function: types.FunctionType, memo: Memo) -> types.FunctionType:
     """A function with the same code. It has its own variables for copied objects, and shares the others."""
-    variables = zip(function.__closure__ or (), closure_of(function).values(), strict=True)
+    variables = zip(function.__closure__ or (), read_closure(function).values(), strict=True)
     cells = tuple(types.CellType() if _is_copied(value, memo) else cell for cell, value in variables)
     scope = function.__globals__
     if any(_is_copied(value, memo) for value in _read_user_globals(function).values()):
@@ -258,7 +258,7 @@ def _create_function_shell(function: types.FunctionType, memo: Memo) -> types.Fu
 def _fill_function(function: types.FunctionType, memo: Memo) -> None:
     new = memo[id(function)]
     new.__defaults__, new.__kwdefaults__ = copy.deepcopy((function.__defaults__, function.__kwdefaults__), memo)
-    for cell, value in zip(new.__closure__ or (), closure_of(function).values(), strict=True):
+    for cell, value in zip(new.__closure__ or (), read_closure(function).values(), strict=True):
         if _is_copied(value, memo):
             cell.cell_contents = copy.deepcopy(value, memo)
     for name, value in _read_user_globals(function).items():

@@ -7,7 +7,7 @@ Any ``torch.optim.Optimizer`` works. It can offer more:
     lmo_calls                     number of calls of the linear minimization oracle so far
     lmo_based = True              the direction of a step comes from a linear minimization oracle
     elementwise = True            every entry's update depends only on its own gradient and state, so one optimizer can
-                                  update many nodes at once; see :func:`~gossipsim.optim.stacking.elementwise`
+                                  update many nodes at once; see :func:`~gossipsim.optim.stacking.is_elementwise`
 """
 
 from torch.optim import Adam

@@ -7,7 +7,7 @@ from typing import Any, get_type_hints
 
 from torch import Tensor
 
-from gossipsim.spec.annotations import Schema, checked_argument, is_limited, schema_of
+from gossipsim.spec.annotations import Schema, annotation_to_schema, checked_argument, is_limited
 
 
 def check_ranges(cls: type, group: dict[str, Any], prefix: str = "", **hints: str) -> None:
@@ -34,4 +34,4 @@ def check_ranges(cls: type, group: dict[str, Any], prefix: str = "", **hints: st
 @cache
 def _read_ranges(cls: type) -> dict[str, Schema]:
     hints = get_type_hints(vars(cls)["__init__"], include_extras=True)
-    return {name: schema for name, hint in hints.items() if is_limited(schema := schema_of(hint))}
+    return {name: schema for name, hint in hints.items() if is_limited(schema := annotation_to_schema(hint))}

@@ -17,7 +17,6 @@ import torch
 from torch import Tensor, nn
 from torch.optim import adadelta, adagrad, adam, adamax, adamw, asgd, nadam, radam, rmsprop, rprop, sgd
 
-from gossipsim.utils.torch_private import get_step_hooks
 from gossipsim.optim import constraints as sets
 from gossipsim.optim.adagrad_frank_wolfe import AdaGradSFW
 from gossipsim.optim.constrained import ConstrainedOptimizer
@@ -27,6 +26,7 @@ from gossipsim.optim.muon import Muon
 from gossipsim.optim.projected_sgd import ProjectedSGD
 from gossipsim.optim.scion import Scion, UnconstrainedScion
 from gossipsim.optim.stochastic_frank_wolfe import StochasticFrankWolfe
+from gossipsim.utils.torch_private import get_step_hooks
 
 ELEMENTWISE_OPTIMIZERS: tuple[type[torch.optim.Optimizer], ...] = (
     adadelta.Adadelta,
@@ -79,7 +79,7 @@ EXACT_SETS: tuple[type[ConstraintSet], ...] = (
 )
 """Sets whose oracles return the same bits for one row and for many, at any memory address."""
 
-COUNTERS = ("step", "mu_product", "eta", "mu")
+SHARED_COUNTERS = ("step", "mu_product", "eta", "mu")
 """State entries of torch's optimizers that depend only on the number of steps, and are shared by all rows."""
 
 SUMMED_COUNTER = "lmo_calls"
@@ -88,7 +88,7 @@ SUMMED_COUNTER = "lmo_calls"
 EXACT_DTYPES = (torch.float32, torch.float64)
 
 
-def elementwise(optimizer: torch.optim.Optimizer) -> bool:
+def is_elementwise(optimizer: torch.optim.Optimizer) -> bool:
     """Whether the update of every entry depends only on its own gradient and state.
 
     With a single parameter group, a matrix of all rows can then be one parameter. True for the elementwise optimizers
@@ -119,7 +119,7 @@ def _list_other_options(cls: type, options: frozenset[str]) -> tuple[str, ...]:
     return tuple(inspect.signature(cls).parameters.keys() - options - {"params", "foreach"})
 
 
-def stacking_obstacle(optimizer: torch.optim.Optimizer, *, exact: bool = True) -> str | None:
+def find_stacking_obstacle(optimizer: torch.optim.Optimizer, *, exact: bool = True) -> str | None:
     """Why an optimizer cannot update stacked parameters, or None if it can.
 
     Args:
@@ -127,12 +127,11 @@ def stacking_obstacle(optimizer: torch.optim.Optimizer, *, exact: bool = True) -
         exact: Whether every row must get the same bits as by itself.
     """
     class_name = type(optimizer).__name__
-    is_stackable = elementwise(optimizer) or type(optimizer) in ROW_WISE_OPTIMIZERS
+    is_stackable = is_elementwise(optimizer) or type(optimizer) in ROW_WISE_OPTIMIZERS
     obstacles = {
         "evaluates the objective of a node within its step": getattr(optimizer, "needs_closure", False),
         "may depend on a parameter as a whole": not is_stackable,
-        "has hooks, which may depend on a parameter as a whole": is_stackable
-        and get_step_hooks(optimizer),
+        "has hooks, which may depend on a parameter as a whole": is_stackable and get_step_hooks(optimizer),
         "is fused, which does not support views of several rows": any(
             group.get("fused") for group in optimizer.param_groups
         ),
@@ -157,7 +156,7 @@ def stack_parameters(optimizer: torch.optim.Optimizer, parameters: list[nn.Param
     "auto*V", apply to all rows.
 
     Args:
-        optimizer: Optimizer for the model of one node, without a :func:`stacking_obstacle`.
+        optimizer: Optimizer for the model of one node, without a :func:`find_stacking_obstacle`.
         parameters: Stacked parameters (rows, *shape), in the order of `param_groups`. Can be views of a matrix with one
             row per node.
 
@@ -179,14 +178,14 @@ def stack_parameters(optimizer: torch.optim.Optimizer, parameters: list[nn.Param
         optimizer.stacked = True
 
 
-def entry_of_row(name: str, value: Any, p: Tensor, row: int) -> Any:
+def unstack_entry(name: str, value: Any, p: Tensor, row: int) -> Any:
     """The state entry of one row of a stacked parameter p (rows, *shape)."""
     if name == SUMMED_COUNTER:
         return value // len(p)
     return value[row] if _has_parameter_shape(name, value, p.shape) else value
 
 
-def entry_of_rows(name: str, values: Sequence[Any], p: Tensor) -> Any:
+def stack_entries(name: str, values: Sequence[Any], p: Tensor) -> Any:
     """The state entry of a stacked parameter p, from those of its rows."""
     if name == SUMMED_COUNTER:
         return sum(values)
@@ -200,7 +199,7 @@ def _repeat_entry(name: str, value: Any, p: Tensor, rows: int) -> Any:
 
 def _has_parameter_shape(name: str, value: object, shape: torch.Size) -> bool:
     """Whether a state entry has the shape of its parameter."""
-    return isinstance(value, Tensor) and value.shape == shape and name not in COUNTERS
+    return isinstance(value, Tensor) and value.shape == shape and name not in SHARED_COUNTERS
 
 
 def _list_sets(optimizer: torch.optim.Optimizer) -> list[ConstraintSet]:

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from gossipsim.results import Cell, Run, is_finite
 from gossipsim.results.metrics import COST_AXES
-from gossipsim.results.selection import measured
+from gossipsim.results.selection import read_metric
 
 MAX_POINTS = 1000  # more than a column-width figure can show
 
@@ -116,5 +116,5 @@ def _index_by_step(records: Sequence[dict[str, Any]], x: str, y: str) -> dict[in
     return {
         record["step"]: (float(record[x]), float(value))
         for record in records
-        if is_finite(record.get(x)) and is_finite(value := measured(y, record, records[0]))
+        if is_finite(record.get(x)) and is_finite(value := read_metric(y, record, records[0]))
     }

@@ -45,8 +45,8 @@ class Drawing:
 
     @classmethod
     def from_graph(cls, graph: Any, positions: Points | None = None) -> Drawing:
-        """The drawing of a graph with nodes 0..n-1, by default at its :func:`places`."""
-        positions = places(graph) if positions is None else positions
+        """The drawing of a graph with nodes 0..n-1, by default at its :func:`lay_out_graph`."""
+        positions = lay_out_graph(graph) if positions is None else positions
         pairs = [(u, v) for u in graph for v in graph[u] if u < v or not graph.has_edge(v, u)]
         detailed = len(pairs) <= MAX_EDGES
         bends = np.array([_BEND * (detailed and _crosses_node(positions, u, v)) for u, v in pairs])
@@ -104,7 +104,7 @@ def _crosses_node(positions: Points, u: int, v: int) -> bool:
     return bool(between.any())
 
 
-def places(graph: Any) -> Points:
+def lay_out_graph(graph: Any) -> Points:
     """Positions of the nodes 0..n-1 of a graph, (n, 2)."""
     n = len(graph)
     if n < 3 or _is_circulant(graph):

@@ -6,7 +6,7 @@ import math
 import re
 from collections.abc import Collection, Iterable, Sequence
 
-from gossipsim.results import Cell, recorded
+from gossipsim.results import Cell, list_recorded_metrics
 from gossipsim.results.metrics import (
     COLUMN_METRICS,
     CURVE_METRICS,
@@ -15,23 +15,23 @@ from gossipsim.results.metrics import (
     Modes,
     format_label,
     is_never_negative,
-    primary,
+    select_primary_metric,
 )
 
 __all__ = [
     "MAX_MAIN_METRICS",
     "clamp_rounding_error",
     "format_label",
+    "format_number",
     "format_power_of_ten",
+    "format_with_spread",
     "is_never_negative",
-    "number",
-    "primary",
     "rank_cells",
     "select_column_metrics",
     "select_curve_metrics",
     "select_main_metrics",
+    "select_primary_metric",
     "select_ranking_metric",
-    "with_spread",
 ]
 
 MAX_MAIN_METRICS = 4
@@ -42,12 +42,12 @@ _SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 
 def select_ranking_metric(cells: Sequence[Cell]) -> str | None:
     """The metric that ranks the cells of one task, of those recorded."""
-    return primary(recorded(cells), cells[0].modes) if cells else None
+    return select_primary_metric(list_recorded_metrics(cells), cells[0].modes) if cells else None
 
 
 def select_column_metrics(cells: Sequence[Cell]) -> list[str]:
     """The metrics in the report's table: the known ones, and a task's own held-out metrics."""
-    metrics = recorded(cells)
+    metrics = list_recorded_metrics(cells)
     task_metrics = [name for name in metrics if name.startswith(("test_", "val_")) and name not in PRIMARY_METRICS]
     return [
         *(name for name in PRIMARY_METRICS if name in metrics),
@@ -61,7 +61,7 @@ def select_curve_metrics(
 ) -> list[str]:
     """The metrics with a plot: the one that ranks, the known ones, its statistics over nodes, then the user's own."""
     names = list(metrics)
-    ranking = primary(names, modes)
+    ranking = select_primary_metric(names, modes)
     known = [name for name in dict.fromkeys((ranking, *CURVE_METRICS)) if name in names and name is not None]
     local = [name for name in names if (match := _NODE_STATISTIC.match(name)) and match[1] == ranking]
     other = [name for name in names if name not in {*known, *counters} and not _NODE_STATISTIC.match(name)]
@@ -74,7 +74,7 @@ def select_main_metrics(metrics: Sequence[str], modes: Modes | None = None) -> l
     >>> select_main_metrics(["consensus", "test_accuracy", "test_loss", "train_loss"])
     ['test_accuracy', 'train_loss', 'consensus']
     """
-    ranking = primary(metrics, modes)
+    ranking = select_primary_metric(metrics, modes)
     return list(dict.fromkeys(name for name in (ranking, *MAIN_METRICS) if name in metrics and name is not None))[
         :MAX_MAIN_METRICS
     ]
@@ -88,11 +88,13 @@ def format_power_of_ten(exponent: int) -> str:
     return "10" + str(exponent).translate(_SUPERSCRIPTS)
 
 
-def number(value: float | None, metric: str = "") -> str:
+def format_number(value: float | None, metric: str = "") -> str:
     """A number as text: four digits, bytes with a unit.
 
-    >>> number(0.98765432), number(1.5e-9), number(20480, "bytes_sent"), number(float("nan")), number(None)
-    ('0.9877', '1.500e-09', '20.48 kB', 'nan', '')
+    >>> format_number(20480, "bytes_sent"), *map(format_number, [float("nan"), None])
+    ('20.48 kB', 'nan', '')
+    >>> format_number(0.98765432), format_number(1.5e-9)
+    ('0.9877', '1.500e-09')
     """
     if value is None:
         return ""
@@ -105,16 +107,16 @@ def number(value: float | None, metric: str = "") -> str:
     return f"{value:.4f}" if 1e-2 <= abs(value) < 10 else f"{value:#.4g}"
 
 
-def with_spread(mean: float | None, std: float | None, metric: str = "") -> str:
+def format_with_spread(mean: float | None, std: float | None, metric: str = "") -> str:
     """``mean ± std``; the std with two digits.
 
-    >>> with_spread(0.91234, 0.00456), with_spread(0.5, None), with_spread(3e-8, 1.23e-9)
+    >>> format_with_spread(0.91234, 0.00456), format_with_spread(0.5, None), format_with_spread(3e-8, 1.23e-9)
     ('0.9123 ± 0.0046', '0.5000', '3.000e-08 ± 1.2e-09')
     """
     if std is None or mean is None or metric == "bytes_sent":
-        return number(mean, metric)
+        return format_number(mean, metric)
     std_text = f"{std:.4f}" if 1e-3 <= std < 10 else f"{std:.2g}"
-    return f"{number(mean, metric)} ± {std_text}"
+    return f"{format_number(mean, metric)} ± {std_text}"
 
 
 def _format_bytes(value: float) -> str:

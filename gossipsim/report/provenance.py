@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from gossipsim.results import Results, load, read_json, write_text
-from gossipsim.spec import as_markdown
+from gossipsim.spec import escape_markdown
 
 _README = """\
 # {title}
@@ -86,9 +86,9 @@ def count_states(results: Results) -> dict[str, int]:
     return dict(Counter(run.status for run in results.runs).most_common())
 
 
-def plural(count: int, noun: str) -> str:
+def format_count(count: int, noun: str) -> str:
     """
-    >>> plural(1, "run"), plural(2, "run")
+    >>> format_count(1, "run"), format_count(2, "run")
     ('1 run', '2 runs')
     """
     return f"{count} {noun}{'' if count == 1 else 's'}"
@@ -99,8 +99,8 @@ def write_readme(source: Path | str | Results) -> Path:
     results = source if isinstance(source, Results) else load(source)
     provenance = Provenance.of(results)
     text = _README.format(
-        title=as_markdown(results.name) or results.directory.name,
-        count=plural(len(results.runs), "run"),
+        title=escape_markdown(results.name) or results.directory.name,
+        count=format_count(len(results.runs), "run"),
         states=", ".join(f"{count} {status}" for status, count in count_states(results).items()) or "none planned",
         command=" ".join(provenance.command.splitlines()),
         version=provenance.version,

@@ -15,10 +15,10 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
-from gossipsim.config.names import cell_label, display, short_paths
+from gossipsim.config.names import format_cell_label, format_spec, shorten_paths
 from gossipsim.config.sweep import is_spec_path
 from gossipsim.results import Results, Run
-from gossipsim.spec.topologies import TOPOLOGIES, family_of
+from gossipsim.spec.topologies import TOPOLOGIES, find_topology_family
 
 PALETTE = (
     *("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000", "#8C6D31", "#7F7F7F"),
@@ -229,8 +229,8 @@ class Composition:
             swept.setdefault(cell, {path: value for path, value in run.swept.items() if _is_rest(path)})
             topology, spec = _get_topology_spec(run), run.spec.get("optimizer")
             if topology and not topologies.get(cell):
-                topologies[cell] = display(topology)
-                families.setdefault(display(topology), _get_family(topology))
+                topologies[cell] = format_spec(topology)
+                families.setdefault(format_spec(topology), _get_family(topology))
             optimizer = run.labels["optimizer"]
             if run.tuned:
                 groups[optimizer] = run.tuned["optimizer"]
@@ -290,18 +290,18 @@ def _get_topology_spec(run: Run) -> Any:
 
 def _get_family(spec: Any) -> str:
     path = str(spec if isinstance(spec, str) else spec.get("class", ""))
-    topology = family_of(path)
+    topology = find_topology_family(path)
     return path.rpartition(".")[2] if topology is None else topology.name
 
 
 def _format_value(path: str, value: object) -> str:
-    return cell_label([path], [value], [is_spec_path(path)])
+    return format_cell_label([path], [value], [is_spec_path(path)])
 
 
 def _format_values(paths: list[str], values: Mapping[str, Any]) -> str:
     present = [path for path in paths if path in values]
     if not present:
         return ""
-    return cell_label(
-        short_paths(present), [values[path] for path in present], [is_spec_path(path) for path in present]
+    return format_cell_label(
+        shorten_paths(present), [values[path] for path in present], [is_spec_path(path) for path in present]
     )

@@ -12,10 +12,10 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from gossipsim.config.names import short_paths
+from gossipsim.config.names import shorten_paths
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.labels import split_shared_labels
-from gossipsim.results import COUNTERS, LABELS, Cell, Mode, Summary, compare, recorded, summarize
+from gossipsim.results import COUNTERS, LABELS, Cell, Mode, Summary, compare, list_recorded_metrics, summarize
 from gossipsim.results.long_format import display_swept_value
 
 TRAIN_SECONDS = "train_seconds"
@@ -95,7 +95,7 @@ class Table:
         return " ".join(filter(None, parts))
 
 
-def table_of_cells(
+def build_cell_table(
     cells: Sequence[Cell],
     metrics: Sequence[str] | None = None,
     *,
@@ -112,7 +112,7 @@ def table_of_cells(
     Raises:
         ValueError: for a metric that no complete run has recorded.
     """
-    recorded_metrics = recorded(cells)
+    recorded_metrics = list_recorded_metrics(cells)
     column_metrics = (
         list(metrics)
         if metrics is not None
@@ -141,12 +141,14 @@ def table_of_cells(
 def build_report_table(cells: Sequence[Cell]) -> Table:
     """The cells of one task and model with all their metrics, ranked by the main one."""
     metrics = [*report_metrics.select_column_metrics(cells), TRAIN_SECONDS]
-    return table_of_cells(
+    return build_cell_table(
         cells, metrics, heads=("optimizer", "cell"), rank_by=report_metrics.select_ranking_metric(cells) or ""
     )
 
 
-def pivot(cells: Sequence[Cell], swept: Sequence[str], rows: Sequence[str], columns: str, metric: str | None) -> Table:
+def build_pivot_table(
+    cells: Sequence[Cell], swept: Sequence[str], rows: Sequence[str], columns: str, metric: str | None
+) -> Table:
     """One metric, with a row per value of `rows` and a column per value of `columns`.
 
     The values of the last axis in `rows` are compared with each other, in each column. The other axes form row groups,
@@ -156,7 +158,7 @@ def pivot(cells: Sequence[Cell], swept: Sequence[str], rows: Sequence[str], colu
     Raises:
         ValueError: for an axis or a metric that does not exist, or if several cells share one entry.
     """
-    recorded_metrics = recorded(cells)
+    recorded_metrics = list_recorded_metrics(cells)
     metric = metric or report_metrics.select_ranking_metric(cells)
     if metric is None:
         raise ValueError("no complete run has recorded a metric to rank by; give --metrics")
@@ -224,7 +226,7 @@ class Axes:
     def short(self, axis: str) -> str:
         if axis not in self.swept:
             return axis
-        short = dict(zip(self.swept, short_paths(self.swept), strict=True))[axis]
+        short = dict(zip(self.swept, shorten_paths(self.swept), strict=True))[axis]
         return axis if short in LABELS else short
 
     def value(self, cell: Cell, axis: str) -> str:

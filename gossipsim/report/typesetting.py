@@ -15,10 +15,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
-from gossipsim.report.tables import Entry, Row, Table, get_ranking_mode, table_of_cells
+from gossipsim.report.tables import Entry, Row, Table, build_cell_table, get_ranking_mode
 from gossipsim.results import Mode, Results, Summary, write_text
 from gossipsim.results.tables import format_csv
-from gossipsim.spec import as_markdown
+from gossipsim.spec import escape_markdown
 
 Spread = Literal["std", "ci95"]
 
@@ -39,16 +39,16 @@ def write_paper_tables(results: Results) -> list[Path]:
         _, task, model, *_ = cell.runs[0].directory.relative_to(results.directory).parts
         groups.setdefault(results.directory / "tables" / task / model, []).append(index)
     for path, indices in groups.items():
-        table = table_of_cells([results.selected_cells[index] for index in indices]).drop_shared_labels()
+        table = build_cell_table([results.selected_cells[index] for index in indices]).drop_shared_labels()
         origin = f"{results.name}, experiment key {results.key[:12]}"
         path.parent.mkdir(parents=True, exist_ok=True)
-        for suffix, text in ((".tex", latex(table, origin=origin)), (".md", markdown(table))):
+        for suffix, text in ((".tex", format_latex(table, origin=origin)), (".md", format_markdown(table))):
             written.append(path.with_name(path.name + suffix))  # with_suffix would take part of a name with a dot
             write_text(written[-1], text)
     return written
 
 
-def latex(table: Table, *, spread: Spread = "std", origin: str = "") -> str:
+def format_latex(table: Table, *, spread: Spread = "std", origin: str = "") -> str:
     """A booktabs ``tabular``; best in bold, ties underlined."""
     note = table.note(best="bold", tie="underlined", spread=SPREADS[spread])
     heads = [
@@ -85,30 +85,30 @@ def latex(table: Table, *, spread: Spread = "std", origin: str = "") -> str:
     return "\n".join([*lines, r"\bottomrule", r"\end{tabular}", ""])
 
 
-def markdown(table: Table, *, spread: Spread = "std") -> str:
+def format_markdown(table: Table, *, spread: Spread = "std") -> str:
     """A pipe table with a note; best values in bold, ties underlined."""
     heads = [
         *table.heads,
         *(f"{title}{_format_arrow(get_ranking_mode(table.cells, metric))}" for title, metric in _list_titles(table)),
     ]
     rows = [heads, ["---"] * len(table.heads) + ["--:"] * len(table.columns)]
-    rows[0] = [as_markdown(head) for head in heads]
+    rows[0] = [escape_markdown(head) for head in heads]
     for line, texts in zip(table.rows, _format_entries(table, spread), strict=True):
         entries = [_format_markdown_entry(text, entry) for text, entry in zip(texts, line.numbers, strict=True)]
-        rows.append([*map(as_markdown, line.labels), *entries])
+        rows.append([*map(escape_markdown, line.labels), *entries])
     title = (
         f"{table.metrics[0].replace('_', ' ')}{_format_arrow(get_ranking_mode(table.cells, table.metrics[0]))}"
         if _has_one_metric(table)
         else ""
     )
-    note = replace(table, shared=as_markdown(table.shared)).note(
+    note = replace(table, shared=escape_markdown(table.shared)).note(
         best="**bold**", tie="<u>underlined</u>", spread=SPREADS[spread]
     )
     pipes = "\n".join(f"| {' | '.join(row)} |" for row in rows)
     return "\n\n".join(filter(None, (title, pipes, note))) + "\n"
 
 
-def comma_separated(table: Table) -> str:
+def table_to_csv(table: Table) -> str:
     """One line per row: labels, then mean, std, ci95, n and mark of each column, unrounded."""
     rows = []
     for line in table.rows:

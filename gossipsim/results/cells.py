@@ -15,11 +15,11 @@ from typing import Any, TypeGuard
 import numpy as np
 from numpy.typing import NDArray
 
-from gossipsim.given import objects_in
+from gossipsim.given import find_object_paths
 from gossipsim.results.files import LABELS, read_jsonl
 from gossipsim.results.metrics import COUNTERS, Mode, Modes, mode_of
 from gossipsim.results.statistics import Summary, summarize
-from gossipsim.utils.hooks import hook
+from gossipsim.utils.hooks import get_hook
 from gossipsim.utils.processes import Process
 
 
@@ -60,7 +60,7 @@ class Run:
     modes: Modes = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        vars(self)["_objects"] = objects_in(self.spec)  # keeps them alive for `model()` and `Results.config()`
+        vars(self)["_objects"] = find_object_paths(self.spec)  # keeps them alive for `model()` and `Results.config()`
 
     def mode(self, metric: str) -> Mode | None:
         """ "max" if higher is better, "min" if lower is; None if unknown."""
@@ -91,7 +91,7 @@ class Run:
             FileNotFoundError: if the run has no result.
             ValueError: for a node that does not exist, or if the model cannot be built here or has changed.
         """
-        return hook("Run.model")(self, node, best)
+        return get_hook("Run.model")(self, node, best)
 
     def frames(self) -> list[dict[str, Any]]:
         """The snapshots of single nodes in nodes.jsonl; [] without the file."""
@@ -158,12 +158,12 @@ class Cell:
         return (None, None) if summary is None else (summary.mean, summary.std)
 
 
-def recorded(cells: Iterable[Cell]) -> list[str]:
+def list_recorded_metrics(cells: Iterable[Cell]) -> list[str]:
     """Names of the numbers that complete runs end with, in the order in which they were recorded."""
     return list(dict.fromkeys(name for cell in cells for run in cell.complete for name in run.last))
 
 
-def matches(run: Run, key: str, wanted: str | float) -> bool:
+def run_matches(run: Run, key: str, wanted: str | float) -> bool:
     """Whether a run's `key` (a label, "seed", or a dotted path into its configuration) is what is wanted.
 
     A spec is named by its display name, its class path, or the last part of that.
@@ -200,19 +200,19 @@ def _list_aliases(value: object) -> list[Any]:
 #
 # A launcher that is killed leaves "running" behind. If it is known to be dead, that counts as interrupted.
 
-RESULTS = ("complete", "diverged")
+RESULT_STATES = ("complete", "diverged")
 """States that are results: skipped when the experiment is started again."""
 
-ENDED = (*RESULTS, "failed")
+FINAL_STATES = (*RESULT_STATES, "failed")
 """Final states, unless the run is repeated."""
 
-FOLLOWING = {"running": ("running", *ENDED, "interrupted")} | dict.fromkeys(
-    ("missing", *ENDED, "interrupted"), ("running",)
+NEXT_STATES = {"running": ("running", *FINAL_STATES, "interrupted")} | dict.fromkeys(
+    ("missing", *FINAL_STATES, "interrupted"), ("running",)
 )
 """State -> the states that may follow."""
 
 
-def state_of(record: Mapping[str, Any]) -> str:
+def get_run_state(record: Mapping[str, Any]) -> str:
     """The state of a run, from the contents of its run.json."""
     state = str(record.get("status"))
     launcher = Process.of(record.get("launcher")) if state == "running" else None

@@ -59,5 +59,3 @@ def _align_points(numbers: Sequence[str]) -> list[str]:
     texts = [integer.rjust(left) + point + fraction for integer, point, fraction in parts]
     width = max(map(len, texts))
     return [text.ljust(width) for text in texts]
-
-

@@ -25,7 +25,7 @@ _IGNORED_ENV_KEYS = ("command", "import_path")  # keys of env.json that depend o
 
 
 @dataclass(frozen=True)
-class Pair:
+class CellPair:
     """One cell in both experiments.
 
     Attributes:
@@ -56,11 +56,11 @@ class Pair:
 
 
 @dataclass(frozen=True)
-class Compared:
+class ExperimentComparison:
     """``configuration`` and ``environment`` map a dotted path to its values in A and B."""
 
     metric: str
-    pairs: list[Pair]
+    pairs: list[CellPair]
     only_a: list[Labels]
     only_b: list[Labels]
     configuration: dict[str, tuple[Any, Any]]
@@ -81,10 +81,10 @@ class Compared:
         return sanitized
 
 
-def compare_experiments(a: Results, b: Results, metric: str) -> Compared:
+def compare_experiments(a: Results, b: Results, metric: str) -> ExperimentComparison:
     """Matches all cells of both."""
     cells_a, cells_b = _index_cells(a), _index_cells(b)
-    return Compared(
+    return ExperimentComparison(
         metric,
         pairs=[
             _compare_cells(labels, cells_a[labels], cells_b[labels], metric) for labels in cells_a if labels in cells_b
@@ -100,7 +100,7 @@ def _index_cells(results: Results) -> dict[Labels, Cell]:
     return {tuple(cell.labels[label] for label in LABELS): cell for cell in results.cells}
 
 
-def _compare_cells(labels: Labels, a: Cell, b: Cell, metric: str) -> Pair:
+def _compare_cells(labels: Labels, a: Cell, b: Cell, metric: str) -> CellPair:
     hashes = [{run.seed: run.summary.get("params_sha256") for run in cell.runs} for cell in (a, b)]
     shared = [seed for seed, sha256 in hashes[0].items() if sha256 and hashes[1].get(seed)]
     identical = sum(hashes[0][seed] == hashes[1][seed] for seed in shared)
@@ -108,7 +108,7 @@ def _compare_cells(labels: Labels, a: Cell, b: Cell, metric: str) -> Pair:
     incomplete = [run.seed for run in a.complete if statuses_b.get(run.seed, "complete") != "complete"]
     change, mode = compare(b, a, metric), b.mode(metric) or a.mode(metric)
     summaries = a.summary(metric), b.summary(metric)
-    return Pair(labels, *summaries, change, identical, len(shared), incomplete, mode, _diff_classes(a, b))
+    return CellPair(labels, *summaries, change, identical, len(shared), incomplete, mode, _diff_classes(a, b))
 
 
 def _diff_classes(a: Cell, b: Cell) -> dict[str, tuple[str, str]]:

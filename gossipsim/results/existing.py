@@ -3,11 +3,11 @@
 A run is identified by its key, wherever it is stored; a cell by everything that determines its results except the seed.
 A directory that holds a run is never given to another one.
 
-1. :func:`stored_runs` reads the runs that exist; :func:`gather` assigns a directory to each run of a plan.
+1. :func:`read_stored_runs` reads the runs that exist; :func:`assign_runs` assigns a directory to each run of a plan.
 2. :func:`name_cells` labels the cells of several configurations so that all of them differ. A configuration names what
    it sweeps; cells of two configurations may also differ in what neither sweeps, such as ``trainer.params.epochs``.
    Such paths count as swept by the experiment.
-3. :func:`listing` and the functions below it write resolved.json, env.json, config_1.json, ... and code/.
+3. :func:`build_listing` and the functions below it write resolved.json, env.json, config_1.json, ... and code/.
 """
 
 from __future__ import annotations
@@ -19,11 +19,18 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from gossipsim.config.models import CROSSED, SECTIONS
-from gossipsim.config.names import candidate_name, cell_label, distinct, identity, named_apart, short_paths
-from gossipsim.config.runs import Plan, RunSpec, canonical, deciding, digest
-from gossipsim.config.sweep import is_spec_path, set_at
-from gossipsim.results.cells import RESULTS, state_of
+from gossipsim.config.models import COMPONENT_ADAPTERS, SECTION_ADAPTERS
+from gossipsim.config.names import (
+    canonicalize_spec,
+    disambiguate_specs,
+    format_candidate_name,
+    format_cell_label,
+    number_duplicates,
+    shorten_paths,
+)
+from gossipsim.config.runs import Plan, RunSpec, hash_json, select_key_fields, to_canonical_json
+from gossipsim.config.sweep import is_spec_path, set_at_path
+from gossipsim.results.cells import RESULT_STATES, get_run_state
 from gossipsim.results.files import LABELS, read_json, run_directory, unique_names, write_bytes, write_json
 
 _INPUTS = ("files", "code")
@@ -31,7 +38,7 @@ _INPUTS = ("files", "code")
 
 
 @dataclass(frozen=True, eq=False)
-class Stored:
+class StoredRun:
     """A run that an experiment has, according to resolved.json and its run.json.
 
     Attributes:
@@ -61,17 +68,17 @@ class Stored:
         """Its cell."""
         return NamedCell(self.labels, self.swept, self.deciding, self.tuned)
 
-    def with_cell_labels(self, cell: NamedCell) -> Stored:
+    def with_cell_labels(self, cell: NamedCell) -> StoredRun:
         """The same run with the labels and swept values of this cell."""
         return replace(self, labels=dict(cell.labels), swept=dict(cell.swept), tuned=cell.tuned)
 
 
 def digest_cell(key_fields: Mapping[str, Any]) -> str:
     """Digest of what determines runs that differ only in their seed."""
-    return digest({name: value for name, value in key_fields.items() if name != "seed"})
+    return hash_json({name: value for name, value in key_fields.items() if name != "seed"})
 
 
-def stored_runs(experiment: Path) -> list[Stored]:
+def read_stored_runs(experiment: Path) -> list[StoredRun]:
     """The runs listed in resolved.json, then those found on disk that are not listed."""
     try:
         listed = {experiment / entry["directory"]: entry for entry in read_json(experiment / "resolved.json")["runs"]}
@@ -86,17 +93,20 @@ def stored_runs(experiment: Path) -> list[Stored]:
     ]
 
 
-def _read_stored_run(directory: Path, listed: Mapping[str, Any] | None) -> Stored | None:
+def _read_stored_run(directory: Path, listed: Mapping[str, Any] | None) -> StoredRun | None:
     """None if neither file identifies the run."""
     try:
         record = read_json(directory / "run.json")
         entry = listed if listed is not None and listed["key"] == record["key"] else record
-        state, key_fields = state_of(record), deciding(record["spec"], record.get("files", {}), record.get("code", {}))
+        state, key_fields = (
+            get_run_state(record),
+            select_key_fields(record["spec"], record.get("files", {}), record.get("code", {})),
+        )
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         entry, state, key_fields, record = listed or {}, "missing", {}, {}
     try:
         labels = {label: entry[label] for label in LABELS}
-        return Stored(
+        return StoredRun(
             directory,
             entry["key"],
             entry["seed"],
@@ -112,7 +122,7 @@ def _read_stored_run(directory: Path, listed: Mapping[str, Any] | None) -> Store
         return None
 
 
-def as_recorded(plan: Plan, experiment: Path) -> Plan:
+def use_recorded_keys(plan: Plan, experiment: Path) -> Plan:
     """The plan with the keys that its runs have in an experiment written by an earlier version.
 
     Earlier versions left the user's own code out of the key, and the earliest also the data sets.
@@ -132,11 +142,11 @@ def _read_run_keys(experiment: Path) -> set[str]:
     try:
         return {row["key"] for row in read_json(experiment / "resolved.json")["runs"]}
     except (OSError, ValueError, KeyError, TypeError):
-        return {run.key for run in stored_runs(experiment)}
+        return {run.key for run in read_stored_runs(experiment)}
 
 
 @dataclass(frozen=True)
-class Gathered:
+class RunAssignment:
     """The runs of a plan in an experiment that may have others.
 
     Attributes:
@@ -148,31 +158,31 @@ class Gathered:
 
     runs: list[RunSpec]
     places: list[Path]
-    others: list[Stored]
+    others: list[StoredRun]
     swept: list[str]
 
 
-def gather(plan: Plan, experiment: Path, stored: Sequence[Stored]) -> Gathered:
+def assign_runs(plan: Plan, experiment: Path, stored: Sequence[StoredRun]) -> RunAssignment:
     """Finds or assigns a directory for each run of a plan."""
     keys = {run.key for run in plan.runs} if stored else set()
     others = [
         stored_run
         for stored_run in stored
-        if stored_run.key not in keys and (stored_run.listed or stored_run.status in RESULTS)
+        if stored_run.key not in keys and (stored_run.listed or stored_run.status in RESULT_STATES)
     ]
     runs, swept = plan.runs, plan.swept
     if others:
         runs, others, swept = _relabel_runs(plan, others, stored)
     directories = _assign_directories(runs, _build_default_directories(runs, experiment), stored)
     taken = set(directories)
-    return Gathered(
+    return RunAssignment(
         runs, directories, [stored_run for stored_run in others if stored_run.directory not in taken], swept
     )
 
 
 def _relabel_runs(
-    plan: Plan, others: Sequence[Stored], stored: Sequence[Stored]
-) -> tuple[list[RunSpec], list[Stored], list[str]]:
+    plan: Plan, others: Sequence[StoredRun], stored: Sequence[StoredRun]
+) -> tuple[list[RunSpec], list[StoredRun], list[str]]:
     """The runs of a plan and the others, with labels that differ if their cells do. Stored cells come first."""
     cells: dict[str, NamedCell] = {}  # by the labels of the plan, or by what decides them
     names: dict[str, str] = {}
@@ -199,7 +209,7 @@ def _relabel_runs(
 
 
 def _serialize_labels(labels: Mapping[str, str]) -> str:
-    return canonical([labels[label] for label in LABELS])
+    return to_canonical_json([labels[label] for label in LABELS])
 
 
 def _relabel_run(run: RunSpec, cell: NamedCell) -> RunSpec:
@@ -220,7 +230,7 @@ def _build_default_directories(runs: Sequence[RunSpec], experiment: Path) -> lis
     ]
 
 
-def _assign_directories(runs: Sequence[RunSpec], defaults: Sequence[Path], stored: Sequence[Stored]) -> list[Path]:
+def _assign_directories(runs: Sequence[RunSpec], defaults: Sequence[Path], stored: Sequence[StoredRun]) -> list[Path]:
     """The directory of each run: where its key is stored, else next to the other seeds of its cell, else at home."""
     if not stored:
         return list(defaults)
@@ -246,7 +256,7 @@ class _DirectoryAllocator:
         taken: directories of runs of the plan.
     """
 
-    def __init__(self, stored: Sequence[Stored], taken: Iterable[Path]) -> None:
+    def __init__(self, stored: Sequence[StoredRun], taken: Iterable[Path]) -> None:
         self._taken = set(taken)
         self._directories_by_key: dict[str, list[Path]] = {}
         self._cells_by_folder: dict[Path, set[str]] = {}  # by folder
@@ -278,7 +288,7 @@ class _DirectoryAllocator:
         return folder / default.name
 
 
-def changed_inputs(run: RunSpec, stored: Iterable[Stored]) -> list[str]:
+def find_changed_inputs(run: RunSpec, stored: Iterable[StoredRun]) -> list[str]:
     """The user's files and modules that have changed since the same run was stored, for any seed.
 
     Inputs that the stored run did not record are left out.
@@ -329,7 +339,7 @@ class NamedCell:
             return self
         if not self.tuned or part != "optimizer":
             return replace(self, labels={**self.labels, part: name})
-        labels = {**self.labels, part: candidate_name(name, self.tuned["params"])}
+        labels = {**self.labels, part: format_candidate_name(name, self.tuned["params"])}
         return replace(self, labels=labels, tuned={**self.tuned, "optimizer": name})
 
 
@@ -343,23 +353,23 @@ def name_cells(cells: Sequence[NamedCell], swept: Sequence[str]) -> tuple[list[N
         swept: the paths that the configurations sweep.
     """
     methods = _extract_methods(cells)
-    for part in CROSSED:
+    for part in COMPONENT_ADAPTERS:
         cells = _disambiguate_part_names(cells, methods, part)
     paths = [*swept]
     for path in _find_spec_differences(cells, methods):
         if not any(f"{path}.".startswith(f"{parent}.") for parent in paths):
             paths.append(path)
-    short = dict(zip(paths, short_paths(paths), strict=True))
+    short = dict(zip(paths, shorten_paths(paths), strict=True))
     columns = {path: _collect_swept_values(path, cells) for path in paths}
     named, taken, numbers = [], set[tuple[str, ...]](), dict[tuple[str, ...], dict[str, int]]()
     for index, (cell, method) in enumerate(zip(cells, methods, strict=True)):
         values = {path: column[index] for path, column in columns.items() if column[index] != _ABSENT}
-        label_paths = [path for path in values if path not in CROSSED]
-        label = cell_label(
+        label_paths = [path for path in values if path not in COMPONENT_ADAPTERS]
+        label = format_cell_label(
             [short[p] for p in label_paths], [values[p] for p in label_paths], [is_spec_path(p) for p in label_paths]
         )
-        method_numbers = numbers.setdefault((*(cell.name(part) for part in CROSSED), label), {})
-        number = method_numbers.setdefault(canonical(method), len(method_numbers) + 1) if method else 1
+        method_numbers = numbers.setdefault((*(cell.name(part) for part in COMPONENT_ADAPTERS), label), {})
+        number = method_numbers.setdefault(to_canonical_json(method), len(method_numbers) + 1) if method else 1
         labels = _number_duplicate_label({**cell.labels, "cell": label}, number, taken)
         taken.add(tuple(labels.values()))
         named.append(replace(cell, labels=labels, swept=values))
@@ -376,7 +386,7 @@ def _extract_methods(cells: Sequence[NamedCell]) -> list[dict[str, Any]]:
     for cell in cells:
         method = copy.deepcopy({name: value for name, value in cell.specs.items() if name != "seed"})
         for key in tuned[cell.name("optimizer")] if cell.tuned and method else ():
-            set_at(method, ("optimizer", "params", *key.split(".")), None)
+            set_at_path(method, ("optimizer", "params", *key.split(".")), None)
         methods.append(method)
     return methods
 
@@ -385,7 +395,7 @@ def _disambiguate_part_names(
     cells: Sequence[NamedCell], methods: Sequence[Mapping[str, Any]], part: str
 ) -> list[NamedCell]:
     """Names of tasks, models or optimizers that differ if their classes do, and are equal for equal specs."""
-    specs = [canonical(method[part]) if method else "" for method in methods]
+    specs = [to_canonical_json(method[part]) if method else "" for method in methods]
     planned = {spec: cell.name(part) for cell, spec in zip(cells, specs, strict=True) if cell.planned}
     names = [
         cell.name(part) if cell.planned else planned.get(spec, cell.name(part))
@@ -393,7 +403,7 @@ def _disambiguate_part_names(
     ]
     classes = [str(method[part]["class"]) if method else "" for method in methods]
     named_classes = [pair for pair in dict.fromkeys(zip(names, classes, strict=True)) if pair[1]]
-    unique = dict(zip(named_classes, distinct([name for name, _ in named_classes]), strict=True))
+    unique = dict(zip(named_classes, number_duplicates([name for name, _ in named_classes]), strict=True))
     return [
         cell.with_name(part, unique.get((name, class_path), name))
         for cell, name, class_path in zip(cells, names, classes, strict=True)
@@ -405,11 +415,11 @@ def _collect_swept_values(path: str, cells: Sequence[NamedCell]) -> list[Any]:
     values = [cell.swept.get(path, _get_spec_value(cell.specs, path)) for cell in cells]
     if not is_spec_path(path):
         return values
-    identities = ["" if value in (None, _ABSENT) else identity(value) for value in values]
+    identities = ["" if value in (None, _ABSENT) else canonicalize_spec(value) for value in values]
     planned = {
         spec: value for cell, spec, value in zip(cells, identities, values, strict=True) if cell.planned and spec
     }
-    return named_apart(
+    return disambiguate_specs(
         [
             value if cell.planned else planned.get(spec, value)
             for cell, spec, value in zip(cells, identities, values, strict=True)
@@ -429,9 +439,9 @@ def _number_duplicate_label(labels: dict[str, str], number: int, taken: set[tupl
 def _find_spec_differences(cells: Sequence[NamedCell], methods: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     """Dotted paths at which specs differ; for tasks, models and optimizers, among cells of the same name."""
     specified = [(cell, method) for cell, method in zip(cells, methods, strict=True) if method]
-    for section in SECTIONS:
+    for section in SECTION_ADAPTERS:
         yield from _find_differing_paths(section, [method[section] for _, method in specified])
-    for part in CROSSED:
+    for part in COMPONENT_ADAPTERS:
         groups: dict[str, list[Any]] = {}
         for cell, method in specified:
             groups.setdefault(cell.name(part), []).append(method[part])
@@ -440,7 +450,7 @@ def _find_spec_differences(cells: Sequence[NamedCell], methods: Sequence[Mapping
 
 
 def _find_differing_paths(path: str, values: Sequence[Any]) -> Iterator[str]:
-    if len({canonical(value) for value in values}) < 2:
+    if len({to_canonical_json(value) for value in values}) < 2:
         return
     if all(isinstance(value, dict) for value in values) and len({value.get("class") for value in values}) == 1:
         for key in dict.fromkeys(key for value in values for key in value):
@@ -466,7 +476,9 @@ _COMMAND_SEPARATOR = " && "
 """Separates the commands that produced an experiment."""
 
 
-def listing(plan: Plan, key: str, assignment: Gathered, experiment: Path, before: Sequence[Path]) -> dict[str, Any]:
+def build_listing(
+    plan: Plan, key: str, assignment: RunAssignment, experiment: Path, before: Sequence[Path]
+) -> dict[str, Any]:
     """The contents of resolved.json.
 
     Args:
@@ -482,13 +494,13 @@ def listing(plan: Plan, key: str, assignment: Gathered, experiment: Path, before
     rows = _sort_rows(
         [*rows, *(_stored_run_to_row(stored_run, experiment) for stored_run in assignment.others)], experiment, before
     )
-    keys = digest([row["key"] for row in rows])
-    digests = configurations(experiment) | {key: description(plan, key)}
+    keys = hash_json([row["key"] for row in rows])
+    digests = read_configurations(experiment) | {key: digest_plan_metadata(plan, key)}
     return _build_resolved_json(plan, keys, assignment.swept, rows) | {"configurations": digests}
 
 
-def configurations(experiment: Path) -> dict[str, str]:
-    """The keys of the configurations that have run in an experiment, with their :func:`description`."""
+def read_configurations(experiment: Path) -> dict[str, str]:
+    """The keys of the configurations that have run in an experiment, with their :func:`digest_plan_metadata`."""
     try:
         listed = read_json(experiment / "resolved.json")
         digests: dict[str, str] | None = listed.get("configurations")
@@ -497,7 +509,7 @@ def configurations(experiment: Path) -> dict[str, str]:
         return {}
 
 
-def description(plan: Plan, key: str) -> str:
+def digest_plan_metadata(plan: Plan, key: str) -> str:
     """Digest of what a configuration says about its results without determining them: names, targets, gates, ..."""
     rows = [_run_to_row(run, Path(), Path()) for run in plan.runs]
     return _digest_metadata(_build_resolved_json(plan, key, plan.swept, rows), plan.document)
@@ -506,10 +518,10 @@ def description(plan: Plan, key: str) -> str:
 def _digest_metadata(listed: Mapping[str, Any], document: Mapping[str, Any]) -> str:
     runs = [{name: value for name, value in row.items() if name != "directory"} for row in listed["runs"]]
     metadata = {name: value for name, value in listed.items() if name != "runs"}
-    return digest([metadata, runs, document.get("gates"), document.get("metrics")])
+    return hash_json([metadata, runs, document.get("gates"), document.get("metrics")])
 
 
-def keep_configuration(experiment: Path, document: Mapping[str, Any]) -> None:
+def archive_configuration(experiment: Path, document: Mapping[str, Any]) -> None:
     """Copies the config.json of an earlier configuration to config_1.json, config_2.json, ... before it is replaced."""
     archived = [read_json(path) for path in sorted(experiment.glob("config_*.json"))]
     previous = read_json(experiment / "config.json") if (experiment / "config.json").is_file() else document
@@ -517,14 +529,14 @@ def keep_configuration(experiment: Path, document: Mapping[str, Any]) -> None:
         write_json(experiment / f"config_{len(archived) + 1}.json", previous)
 
 
-def keep_code(experiment: Path, modules: Mapping[str, Path]) -> None:
+def archive_code(experiment: Path, modules: Mapping[str, Path]) -> None:
     """Copies the user's own modules to code/. If one has changed, the earlier copies move to code_1/, code_2/, ...
 
     Args:
         modules: dotted name -> file.
     """
     folder = experiment / "code"
-    texts = {folder / in_package(name, file): file.read_bytes() for name, file in modules.items()}
+    texts = {folder / module_to_path(name, file): file.read_bytes() for name, file in modules.items()}
     if any(target.is_file() and target.read_bytes() != text for target, text in texts.items()):
         folder.rename(experiment / f"code_{1 + len(list(experiment.glob('code_*')))}")
     for target, text in texts.items():
@@ -533,13 +545,13 @@ def keep_code(experiment: Path, modules: Mapping[str, Path]) -> None:
             write_bytes(target, text)
 
 
-def in_package(module: str, file: Path) -> Path:
+def module_to_path(module: str, file: Path) -> Path:
     """Path of a module relative to the folder of its top-level package."""
     packages = module.split(".")
     return Path(*(packages if file.stem == "__init__" else packages[:-1]), file.name)
 
 
-def origin(experiment: Path, now: Mapping[str, Any], *, pending: bool, adds: bool) -> dict[str, Any]:
+def merge_environment(experiment: Path, now: Mapping[str, Any], *, pending: bool, adds: bool) -> dict[str, Any]:
     """The contents of env.json: the environment of the results, and the commands that reproduce them.
 
     Args:
@@ -577,7 +589,7 @@ def _run_to_row(run: RunSpec, directory: Path, experiment: Path) -> Row:
     return row | ({"tuned": run.tuned} if run.tuned else {})
 
 
-def _stored_run_to_row(run: Stored, experiment: Path) -> Row:
+def _stored_run_to_row(run: StoredRun, experiment: Path) -> Row:
     directory = run.directory.relative_to(experiment).as_posix()
     row = {"directory": directory, "key": run.key, **run.labels, "swept": run.swept, "seed": run.seed}
     return row | ({"tuned": run.tuned} if run.tuned else {})

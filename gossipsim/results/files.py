@@ -14,11 +14,11 @@ from functools import lru_cache
 from pathlib import Path
 from typing import IO, Any
 
-from gossipsim.utils.write_errors import writing
+from gossipsim.utils.write_errors import wrap_write_errors
 
 LABELS = ("task", "model", "optimizer", "cell")
 
-TEMPORARY = ".tmp"
+TEMPORARY_SUFFIX = ".tmp"
 """Suffix of files that are being written."""
 
 _MAX_RECORD_BYTES = 1 << 24  # bytes; no record is longer
@@ -76,7 +76,7 @@ def unique_names(displays: Sequence[str]) -> list[str]:
 
 
 @contextmanager
-def replacing(path: Path, *, durable: bool = True) -> Iterator[IO[bytes]]:
+def replace_atomically(path: Path, *, durable: bool = True) -> Iterator[IO[bytes]]:
     """A file that replaces `path` when the block ends. After an error, `path` is unchanged.
 
     Writes a temporary file next to it, then fsync, rename, fsync of the folder. Does not create folders: a folder that
@@ -88,8 +88,8 @@ def replacing(path: Path, *, durable: bool = True) -> Iterator[IO[bytes]]:
     Raises:
         CannotWrite: naming `path`.
     """
-    with writing(path):
-        handle, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}."[:80], suffix=TEMPORARY)
+    with wrap_write_errors(path):
+        handle, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}."[:80], suffix=TEMPORARY_SUFFIX)
         try:
             with os.fdopen(handle, "wb") as file:
                 os.chmod(temporary, 0o644)  # mkstemp creates private files
@@ -119,21 +119,21 @@ def _sync_folder(folder: Path) -> None:
 
 def remove_temporaries(folder: Path) -> None:
     """Removes temporary files that killed processes have left. Call it only if nothing is writing to the folder."""
-    for path in folder.glob(f".*{TEMPORARY}"):
+    for path in folder.glob(f".*{TEMPORARY_SUFFIX}"):
         path.unlink(missing_ok=True)
 
 
 def write_bytes(path: Path, content: bytes) -> None:
     """Writes a file atomically, and creates missing folders."""
-    with writing(path):
+    with wrap_write_errors(path):
         path.parent.mkdir(parents=True, exist_ok=True)
-    with replacing(path) as file:
+    with replace_atomically(path) as file:
         file.write(content)
 
 
 def write_text(path: Path, text: str, *, durable: bool = True) -> None:
     """Writes UTF-8 text atomically; lone surrogates are escaped. Does not create folders."""
-    with replacing(path, durable=durable) as file:
+    with replace_atomically(path, durable=durable) as file:
         file.write(text.encode(errors="backslashreplace"))
 
 
@@ -193,7 +193,7 @@ def run_directory(experiment: Path, labels: Mapping[str, str], seed: int) -> Pat
     return experiment.joinpath("runs", *(safe_name(labels[label]) for label in LABELS), f"seed_{seed}")
 
 
-def experiment_of(run: Path) -> Path:
+def run_to_experiment(run: Path) -> Path:
     """The experiment directory of a :func:`run_directory`."""
     return run.parents[len(LABELS) + 1]
 
@@ -206,7 +206,7 @@ def find_experiments(workflow: Path) -> list[Path]:
     return [path for path in sorted(matches, key=lambda path: int(matches[path][1])) if path.is_dir()]
 
 
-def next_experiment(workflow: Path) -> Path:
+def create_next_experiment(workflow: Path) -> Path:
     """Creates the next ``exp_XXXX``. Two processes that call it at the same time get different ones."""
     workflow.mkdir(parents=True, exist_ok=True)
     existing = find_experiments(workflow)
@@ -228,13 +228,13 @@ def next_experiment(workflow: Path) -> Path:
 
 MANIFEST = "manifest.json"
 
-RECORDS = ("history.jsonl", "steps.jsonl", "nodes.jsonl", "timing.jsonl")
+RECORD_FILES = ("history.jsonl", "steps.jsonl", "nodes.jsonl", "timing.jsonl")
 """Files that grow during a run."""
 
-OUTCOME = ("parameters.npz", "summary.json")
+OUTCOME_FILES = ("parameters.npz", "summary.json")
 """Files written at the end of a run."""
 
-SEALED = (*RECORDS, *OUTCOME)
+RESULT_FILES = (*RECORD_FILES, *OUTCOME_FILES)
 """The files of a result. Some are optional."""
 
 TEXT_SUFFIXES = (".json", ".jsonl")
@@ -244,7 +244,7 @@ BRIEF_SECONDS = 1.0
 shows which are damaged, and the run is repeated.
 """
 
-ASIDE = "set_aside"
+SET_ASIDE_FOLDER = "set_aside"
 """Folder of an experiment for results whose files have changed, named as in runs, with a number."""
 
 
@@ -257,7 +257,7 @@ def is_brief(directory: Path) -> bool:
         return False
 
 
-def seal(directory: Path, key: str, status: str, *, durable: bool = True) -> None:
+def write_manifest(directory: Path, key: str, status: str, *, durable: bool = True) -> None:
     """Writes the manifest of a run.
 
     Args:
@@ -267,8 +267,8 @@ def seal(directory: Path, key: str, status: str, *, durable: bool = True) -> Non
         CannotWrite: naming the file.
     """
     files = {}
-    for path in (directory / name for name in SEALED):
-        with writing(path):
+    for path in (directory / name for name in RESULT_FILES):
+        with wrap_write_errors(path):
             if path.exists():
                 if durable:
                     _sync_file(path)
@@ -277,11 +277,11 @@ def seal(directory: Path, key: str, status: str, *, durable: bool = True) -> Non
     write_json(directory / MANIFEST, {"key": key, "status": status, "files": files})
 
 
-def is_sealed(directory: Path) -> bool:
+def has_manifest(directory: Path) -> bool:
     return (directory / MANIFEST).exists()
 
 
-def doubts(directory: Path, key: str, status: str) -> list[str]:
+def find_changed_files(directory: Path, key: str, status: str) -> list[str]:
     """How the files of a result differ from the manifest, one text per file."""
     try:
         manifest = read_json(directory / MANIFEST)
@@ -341,13 +341,13 @@ def _sync_file(path: Path) -> None:
 
 def set_aside(directory: Path) -> Path:
     """Moves a result whose files have changed to `ASIDE`. It is kept, as it may be the only copy."""
-    experiment = experiment_of(directory)
-    target = experiment / ASIDE / directory.relative_to(experiment / "runs")
+    experiment = run_to_experiment(directory)
+    target = experiment / SET_ASIDE_FOLDER / directory.relative_to(experiment / "runs")
     suffix = 1
     while (folder := target.with_name(f"{target.name}_{suffix}")).exists():
         suffix += 1
     folder.mkdir(parents=True)
-    for name in (*SEALED, MANIFEST, "run.json"):
+    for name in (*RESULT_FILES, MANIFEST, "run.json"):
         if (directory / name).exists():
             (directory / name).rename(folder / name)
     return folder

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import IO
 
 from gossipsim.utils.processes import Process
-from gossipsim.utils.write_errors import writing
+from gossipsim.utils.write_errors import wrap_write_errors
 
 LOCK_FILE = ".lock"
 
@@ -28,12 +28,12 @@ _MAX_NAMED_HOLDERS = 3
 _NO_LOCK_ERRNOS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
 
 
-class Occupied(Exception):
+class ExperimentLocked(Exception):
     """The lock is held by another process, or the file system has no locks. The text is one line for the user."""
 
 
 @dataclass(frozen=True)
-class Holder:
+class LockHolder:
     """The process that holds a lock, and since when."""
 
     process: Process
@@ -43,7 +43,7 @@ class Holder:
         return f"{self.process}, since {self.since}"
 
 
-def holders(directory: Path) -> list[Holder]:
+def read_lock_holders(directory: Path) -> list[LockHolder]:
     """The holders of an experiment's lock, without processes known to be dead."""
     alive = []
     with suppress(OSError):
@@ -52,12 +52,12 @@ def holders(directory: Path) -> list[Holder]:
                 record = json.loads(line)
                 process = Process.of(record)
                 if process is not None and process.lives() is not False:
-                    alive.append(Holder(process, str(record.get("since"))))
+                    alive.append(LockHolder(process, str(record.get("since"))))
     return alive
 
 
 @contextmanager
-def occupied(directory: Path, *, shared: bool = False, patience: float = 0.0) -> Iterator[None]:
+def lock_experiment(directory: Path, *, shared: bool = False, patience: float = 0.0) -> Iterator[None]:
     """Holds an experiment directory exclusively, or shared with jobs that have other runs.
 
     Raises:
@@ -65,12 +65,12 @@ def occupied(directory: Path, *, shared: bool = False, patience: float = 0.0) ->
         CannotWrite: if the directory is not writable.
     """
     path = directory / LOCK_FILE
-    with writing(path):
+    with wrap_write_errors(path):
         file = path.open("a+b", buffering=0)  # NFSv4 shares a lock only of a file that is open for reading
     with file:
         _acquire_lock(file, directory, shared=shared, patience=patience)
         try:
-            with writing(path):
+            with wrap_write_errors(path):
                 if not shared:
                     file.truncate(0)
                 since = f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S} UTC"
@@ -88,21 +88,21 @@ def _acquire_lock(file: IO[bytes], directory: Path, *, shared: bool, patience: f
         try:
             fcntl.flock(file, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
         except BlockingIOError:
-            lock_holders = holders(directory)
+            lock_holders = read_lock_holders(directory)
             if time.monotonic() - start > (patience if lock_holders else max(patience, DEAD_HOLDER_SECONDS)):
-                raise Occupied(_format_lock_error(directory, lock_holders)) from None
+                raise ExperimentLocked(_format_lock_error(directory, lock_holders)) from None
             time.sleep(0.1)
         except OSError as error:
             if error.errno not in _NO_LOCK_ERRNOS:
                 raise
             reason = f"its file system cannot lock files ({os.strerror(error.errno)})"
             advice = "so two launchers could write to it at the same time; write elsewhere"
-            raise Occupied(f"{directory}: {reason}, {advice}") from error
+            raise ExperimentLocked(f"{directory}: {reason}, {advice}") from error
         else:
             return
 
 
-def _format_lock_error(directory: Path, lock_holders: list[Holder]) -> str:
+def _format_lock_error(directory: Path, lock_holders: list[LockHolder]) -> str:
     names = "; ".join(map(str, lock_holders[:_MAX_NAMED_HOLDERS])) + (
         "; ..." if len(lock_holders) > _MAX_NAMED_HOLDERS else ""
     )

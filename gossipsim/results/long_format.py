@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any, Literal, get_args
 
-from gossipsim.config.names import display
+from gossipsim.config.names import format_spec
 from gossipsim.config.sweep import is_spec_path
 from gossipsim.results.cells import Run, is_number
 from gossipsim.results.files import LABELS
@@ -33,7 +33,7 @@ def display_swept_value(path: str, value: Any) -> Any:
     >>> display_swept_value("network.topology", "networkx.cycle_graph"), display_swept_value("network.nodes", 8)
     ('cycle_graph', 8)
     """
-    return display(value) if is_spec(value) or (isinstance(value, str) and is_spec_path(path)) else value
+    return format_spec(value) if is_spec(value) or (isinstance(value, str) and is_spec_path(path)) else value
 
 
 def iter_long_rows(runs: Iterable[Run], table: Iterable[Row], swept: list[str], records: Records) -> Iterator[Row]:

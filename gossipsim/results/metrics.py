@@ -31,7 +31,7 @@ class MetricInfo(NamedTuple):
     kind: Kind
 
 
-TABLE: dict[str, MetricInfo] = {
+KNOWN_METRICS: dict[str, MetricInfo] = {
     "accuracy": MetricInfo("accuracy", "max", "score"),
     "suboptimality": MetricInfo("suboptimality", "min", "error"),
     "distance": MetricInfo("distance", "min", "error"),
@@ -57,7 +57,7 @@ TABLE: dict[str, MetricInfo] = {
     "train_seconds": MetricInfo("train time (s)", "min", "setting"),
 }
 
-COUNTERS = tuple(name for name, known in TABLE.items() if known.kind == "counter")
+COUNTERS = tuple(name for name, known in KNOWN_METRICS.items() if known.kind == "counter")
 
 PRIMARY_METRICS = ("test_accuracy", "val_accuracy", "suboptimality", "distance", "test_loss", "val_loss", "train_loss")
 """The first of these that was recorded ranks a table; other scores of the held-out sets come before the errors."""
@@ -144,12 +144,12 @@ _CHUNKS = re.compile(r"[^\W_]+")
 _WORDS = re.compile(r"[A-Z]+(?![a-z])\d*|[A-Z]?[a-z]+\d*|\d+")  # of RocAuc
 
 
-def metric_of(recorded: str) -> str:
+def get_base_metric(recorded: str) -> str:
     """The metric without data set and statistic.
 
-    >>> metric_of("test_acc"), metric_of("local_val_loss_worst"), metric_of("consensus")
+    >>> get_base_metric("test_acc"), get_base_metric("local_val_loss_worst"), get_base_metric("consensus")
     ('acc', 'loss', 'consensus')
-    >>> metric_of("ema_test_f1")
+    >>> get_base_metric("ema_test_f1")
     'f1'
     """
     match = _DATASET_METRIC.fullmatch(recorded)
@@ -169,11 +169,11 @@ def mode_of(recorded: str, said: Modes | None = None) -> Mode | None:
     """
     if is_cost(recorded):
         return "min"
-    metric = metric_of(recorded)
+    metric = get_base_metric(recorded)
     for name in (recorded, metric):
         if said and name in said:
             return said[name]
-    return TABLE[metric].mode if metric in TABLE else _infer_mode(metric)
+    return KNOWN_METRICS[metric].mode if metric in KNOWN_METRICS else _infer_mode(metric)
 
 
 def is_cost(recorded: str) -> bool:
@@ -185,13 +185,13 @@ def is_cost(recorded: str) -> bool:
     return _COST_NAME.fullmatch(recorded) is not None
 
 
-def merged(*declared: Modes) -> dict[str, Mode]:
+def merge_modes(*declared: Modes) -> dict[str, Mode]:
     """Merges directions by metric; later ones take precedence.
 
-    >>> merged({"acc": "max"}, {"test_acc": "min"})
+    >>> merge_modes({"acc": "max"}, {"test_acc": "min"})
     {'acc': 'min'}
     """
-    return {metric_of(name): mode for modes in declared for name, mode in modes.items()}
+    return {get_base_metric(name): mode for modes in declared for name, mode in modes.items()}
 
 
 def higher_is_better(metric: str, said: Modes | None = None) -> bool:
@@ -203,9 +203,9 @@ def higher_is_better(metric: str, said: Modes | None = None) -> bool:
     return mode_of(metric, said) == "max"
 
 
-def unknown_mode(recorded: str, hint: str = "") -> str:
+def format_unknown_mode(recorded: str, hint: str = "") -> str:
     """Error message for a metric of unknown direction that is used for ranking, selection or a target."""
-    name = metric_of(recorded)
+    name = get_base_metric(recorded)
     example = f'{{"{name}": "max"}}'
     return (
         f"it is unknown whether higher or lower {recorded}{hint} is better; write "
@@ -224,7 +224,11 @@ def format_label(recorded: str) -> str:
             statistic = "worst node" if match[1] == "worst" else "mean of nodes"
             data_note = ", own data" if prefix == "own" else ""
             return f"{format_label(inner[: match.start()])}{data_note}, {statistic}"
-    return TABLE[recorded].label if recorded in TABLE else recorded.removeprefix("network.").replace("_", " ")
+    return (
+        KNOWN_METRICS[recorded].label
+        if recorded in KNOWN_METRICS
+        else recorded.removeprefix("network.").replace("_", " ")
+    )
 
 
 def prefers_log_scale(recorded: str) -> bool:
@@ -235,10 +239,10 @@ def prefers_log_scale(recorded: str) -> bool:
 def is_never_negative(recorded: str) -> bool:
     """Whether values below zero are rounding errors, which a log axis may leave out."""
     metric = recorded.removeprefix(RELATIVE)
-    return metric in TABLE and TABLE[metric].kind == "error"
+    return metric in KNOWN_METRICS and KNOWN_METRICS[metric].kind == "error"
 
 
-def primary(recorded: Iterable[str], modes: Modes | None = None) -> str | None:
+def select_primary_metric(recorded: Iterable[str], modes: Modes | None = None) -> str | None:
     """The metric that ranks a table: accuracy first, then a task's other scores, then errors."""
     names = list(recorded)
     return next(
@@ -247,12 +251,12 @@ def primary(recorded: Iterable[str], modes: Modes | None = None) -> str | None:
     )
 
 
-def headlines(recorded: Iterable[str], modes: Modes | None = None) -> list[str]:
+def select_headline_metrics(recorded: Iterable[str], modes: Modes | None = None) -> list[str]:
     """The metrics that summarize a run in one line, most important first.
 
-    >>> headlines(["train_loss", "test_loss", "test_top1", "consensus"])
+    >>> select_headline_metrics(["train_loss", "test_loss", "test_top1", "consensus"])
     ['test_top1', 'train_loss', 'consensus']
-    >>> headlines(["train_loss", "val_loss", "test_loss", "test_perplexity"])
+    >>> select_headline_metrics(["train_loss", "val_loss", "test_loss", "test_perplexity"])
     ['test_loss', 'train_loss']
     """
     names = list(recorded)
@@ -262,7 +266,7 @@ def headlines(recorded: Iterable[str], modes: Modes | None = None) -> list[str]:
 
 def _select_scores(names: Sequence[str], modes: Modes | None) -> list[str]:
     """Accuracies, then other held-out metrics that are better when higher."""
-    accuracies = [name for name in PRIMARY_METRICS if name in names and metric_of(name) == "accuracy"]
+    accuracies = [name for name in PRIMARY_METRICS if name in names and get_base_metric(name) == "accuracy"]
     others = [
         name for split in ("test_", "val_") for name in names if name.startswith(split) and name not in accuracies
     ]

@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import Any
 
 from gossipsim.config import Figure
-from gossipsim.results.cells import RESULTS, Cell, Run, is_number, recorded, state_of
-from gossipsim.results.files import LABELS, doubts, find_experiments, read_json, read_jsonl
-from gossipsim.results.long_format import Records, iter_long_rows
-from gossipsim.results.metrics import COUNTERS, Modes, headlines, merged, mode_of
-from gossipsim.results.selection import Selection, reached, select_candidates, target_columns
+from gossipsim.results.cells import RESULT_STATES, Cell, Run, get_run_state, is_number, list_recorded_metrics
 from gossipsim.results.columns import format_column
-from gossipsim.spec.own_code import class_paths
-from gossipsim.utils.hooks import hook
+from gossipsim.results.files import LABELS, find_changed_files, find_experiments, read_json, read_jsonl
+from gossipsim.results.long_format import Records, iter_long_rows
+from gossipsim.results.metrics import COUNTERS, Modes, merge_modes, mode_of, select_headline_metrics
+from gossipsim.results.selection import Selection, get_target_costs, select_candidates, target_columns
+from gossipsim.spec.own_code import iter_class_paths
+from gossipsim.utils.hooks import get_hook
 
 
 class ChangedResult(UserWarning):
@@ -106,7 +106,7 @@ class Results:
             row: dict[str, Any] = {**run.labels, "seed": run.seed, "status": run.status, "key": run.key}
             row |= {path: run.swept[path] for path in self.paths if path in run.swept}
             row |= {} if run.tuned is None else {"selected": int(run.directory in selected)}
-            row |= dict.fromkeys(target_columns(self.targets)) | reached(run, self.targets)
+            row |= dict.fromkeys(target_columns(self.targets)) | get_target_costs(run, self.targets)
             row |= {f"last_{name}": value for name, value in run.last.items()}
             row |= {f"best_{name}": value for name, value in run.best.items()}
             rows.append(row)
@@ -123,7 +123,7 @@ class Results:
         Raises:
             ValueError: for a metric that no run has recorded.
         """
-        return hook("Results.plot")(self, metric, x, ax)
+        return get_hook("Results.plot")(self, metric, x, ax)
 
     def to_pandas(self) -> Any:
         """A ``pandas.DataFrame`` with one row per evaluation: labels, swept values, seed and everything recorded."""
@@ -166,7 +166,7 @@ class Results:
     def config(self) -> dict[str, Any]:
         """The configuration. A warning lists Python objects that have no class path."""
         document: dict[str, Any] = read_json(self.directory / "config.json")
-        objects = sorted({path for path in class_paths(document) if path.startswith("gossipsim.given.")})
+        objects = sorted({path for path in iter_class_paths(document) if path.startswith("gossipsim.given.")})
         if objects:
             text = f"Python objects without a class path: {', '.join(objects)}; define them in a module"
             warnings.warn(text, stacklevel=2)
@@ -186,7 +186,9 @@ class Results:
     def overview(self) -> list[list[str]]:
         """Headings, then one row per cell: the main metrics as mean and standard deviation over its seeds."""
         labels = [name for name in LABELS if len({cell.labels[name] for cell in self.cells}) > 1] or ["optimizer"]
-        metrics = headlines(recorded(self.cells), self.cells[0].modes if self.cells else None)[:4]
+        metrics = select_headline_metrics(
+            list_recorded_metrics(self.cells), self.cells[0].modes if self.cells else None
+        )[:4]
         rows = [[*labels, *metrics, "seeds"]]
         columns = [format_column([cell.statistics(metric) for cell in self.cells]) for metric in metrics]
         for cell, *values in zip(self.cells, *columns, strict=True):
@@ -222,7 +224,7 @@ def load(directory: Path | str) -> Results:
         FileNotFoundError: if `directory` is neither.
         ValueError: if resolved.json is damaged.
     """
-    path = experiment_in(directory)
+    path = resolve_experiment(directory)
     plan = read_json(path / "resolved.json")
     declared_modes: Modes = plan.get("metrics", {})
     runs = [_read_run(path, entry, declared_modes) for entry in plan["runs"]]
@@ -241,7 +243,7 @@ def load(directory: Path | str) -> Results:
     )
 
 
-def experiment_in(directory: Path | str) -> Path:
+def resolve_experiment(directory: Path | str) -> Path:
     """The experiment in `directory`: itself, or the newest one if it is a workflow.
 
     Raises:
@@ -270,12 +272,12 @@ def _read_run(experiment: Path, entry: Mapping[str, Any], declared_modes: Modes)
     files = _RunFileReader(directory)
     record: dict[str, Any] = files.json("run.json")
     started = "status" in record
-    status = state_of(record) if started else "missing"
+    status = get_run_state(record) if started else "missing"
     key = record.get("key", entry["key"])
-    changed = doubts(directory, key, status) if status in RESULTS else []
+    changed = find_changed_files(directory, key, status) if status in RESULT_STATES else []
     summary: dict[str, Any] = files.json("summary.json") if started else {}
     recorded_modes = summary.get("metric_modes", {})
-    modes = merged(recorded_modes, declared_modes)
+    modes = merge_modes(recorded_modes, declared_modes)
     return Run(
         directory=directory,
         key=key,

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from gossipsim.config import NETWORK
-from gossipsim.results.cells import Cell, Run, is_finite, is_number, recorded
+from gossipsim.results.cells import Cell, Run, is_finite, is_number, list_recorded_metrics
 from gossipsim.results.metrics import COST_COUNTERS, MEAN_SQUARE_DISTANCE, RELATIVE, SELECTION_METRICS, Mode, is_cost
 from gossipsim.results.statistics import Summary, summarize
 
@@ -74,7 +74,7 @@ class Selection:
         return edges
 
 
-def edge_warnings(selections: Sequence[Selection]) -> list[str]:
+def format_edge_warnings(selections: Sequence[Selection]) -> list[str]:
     """One sentence for each best value at the edge of the values tried, with the cells concerned."""
     groups: dict[tuple[str, str, Any, str], list[Selection]] = {}
     for selection in selections:
@@ -141,13 +141,13 @@ def _build_selection(
 
 def _choose_default_metric(cells: Sequence[Cell]) -> str | None:
     """The first of SELECTION that was recorded; a task's own scores come after accuracy."""
-    metrics = recorded(cells)
+    metrics = list_recorded_metrics(cells)
     scores = [name for name in metrics if name.startswith("val_") and cells[0].mode(name) == "max"]
     return next((name for name in (SELECTION_METRICS[0], *scores, *SELECTION_METRICS[1:]) if name in metrics), None)
 
 
 def _build_candidate(cell: Cell, metric: str | None, targets: Targets) -> Candidate:
-    seed_values = [value_of(run, metric, targets) for run in cell.complete] if metric is not None else []
+    seed_values = [get_metric_value(run, metric, targets) for run in cell.complete] if metric is not None else []
     values = [value for value in seed_values if value is not None]
     counted = values if metric is not None and is_cost(metric) else cell.complete
     return Candidate(
@@ -198,7 +198,7 @@ def target_columns(targets: Targets) -> list[str]:
     ]
 
 
-def reached(run: Run, targets: Targets) -> dict[str, float]:
+def get_target_costs(run: Run, targets: Targets) -> dict[str, float]:
     """The cost of each target that a run has reached, by column.
 
     Targets not reached and counters not recorded are absent.
@@ -224,20 +224,20 @@ def is_reached(
         start: the first record of the run, by which a relative metric is divided.
         mode: direction of the metric; None if unknown, and then nothing is reached.
     """
-    value = measured(metric, record, start)
+    value = read_metric(metric, record, start)
     if mode is None or not is_number(value):
         return False
     return value >= target if mode == "max" else value <= target
 
 
-def measured(metric: str, record: Mapping[str, Any], start: Mapping[str, Any]) -> Any:
+def read_metric(metric: str, record: Mapping[str, Any], start: Mapping[str, Any]) -> Any:
     """The value of a metric in a record, divided by its initial value for a relative one; None if there is none."""
     base = metric.removeprefix(RELATIVE)
     if metric == MEAN_SQUARE_DISTANCE and {"consensus", "distance"} <= record.keys():
         return record["consensus"] + record["distance"] ** 2
     if base == metric or metric in record:
         return record.get(metric)
-    value, first = (measured(base, source, start) for source in (record, start))
+    value, first = (read_metric(base, source, start) for source in (record, start))
     return value / first if is_number(value) and is_number(first) and first else None
 
 
@@ -245,7 +245,7 @@ def _name_cost_column(cost: str, metric: str, value: float) -> str:
     return f"{cost}_to_{metric}_{value:g}"
 
 
-def value_of(run: Run, metric: str, targets: Targets, which: Literal["last", "best"] = "last") -> float | None:
+def get_metric_value(run: Run, metric: str, targets: Targets, which: Literal["last", "best"] = "last") -> float | None:
     """The value of a metric for gates, claims and figures.
 
     A metric is a recorded one; the cost of a target, such as ``rounds_to_test_accuracy_0.9``, None if never reached; or
@@ -255,11 +255,11 @@ def value_of(run: Run, metric: str, targets: Targets, which: Literal["last", "be
         network_value = (run.summary.get("network") or {}).get(metric.removeprefix(NETWORK))
         return network_value if is_number(network_value) else None
     if is_cost(metric):
-        return reached(run, targets).get(metric)
+        return get_target_costs(run, targets).get(metric)
     start = run.history[0] if run.history else {}
     if which == "last":
-        value = measured(metric, run.last, start)
+        value = read_metric(metric, run.last, start)
         return value if is_number(value) else None
-    values = [value for record in run.history if is_finite(value := measured(metric, record, start))]
+    values = [value for record in run.history if is_finite(value := read_metric(metric, record, start))]
     mode = run.mode(metric.removeprefix(RELATIVE))
     return None if mode is None or not values else max(values) if mode == "max" else min(values)

@@ -15,7 +15,7 @@ from gossipsim.results.cells import Run, is_number
 from gossipsim.results.files import LABELS, write_bytes, write_json, write_text
 from gossipsim.results.long_format import Records, Row, list_long_columns
 from gossipsim.results.reading import Results, load
-from gossipsim.results.selection import reached, target_columns
+from gossipsim.results.selection import get_target_costs, target_columns
 from gossipsim.results.statistics import Summary, summarize
 
 
@@ -54,7 +54,7 @@ def mean_table(results: Results) -> list[dict[str, Any]]:
         row |= {} if cell.tuned is None else {"selected": int(id(cell) in selected)}
         for metric in results.metrics:
             row |= _summary_to_columns(metric, cell.summary(metric))
-        run_costs = [reached(run, results.targets) for run in cell.complete]
+        run_costs = [get_target_costs(run, results.targets) for run in cell.complete]
         for column in target_columns(results.targets):
             values = [costs[column] for costs in run_costs if column in costs]
             row |= _summary_to_columns(column, summarize(values)) | {f"{column}_n": len(values)}

@@ -23,7 +23,7 @@ from numbers import Real
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 from gossipsim.spec.ranges import Formula
-from gossipsim.spec.text import did_you_mean, show
+from gossipsim.spec.text import describe_value, did_you_mean
 
 Schema = dict[str, Any]
 
@@ -55,32 +55,32 @@ _MAPPING_TYPES = (dict, collections.abc.Mapping, collections.abc.MutableMapping)
 _BOUND_KEYWORDS = {"ge": "minimum", "gt": "exclusiveMinimum", "le": "maximum", "lt": "exclusiveMaximum"}
 
 
-def schema_of(annotation: Any) -> Schema:  # noqa: PLR0911  one case after the other
+def annotation_to_schema(annotation: Any) -> Schema:  # noqa: PLR0911  one case after the other
     """The JSON Schema of an annotation; empty if anything fits.
 
-    >>> schema_of(list[int])
+    >>> annotation_to_schema(list[int])
     {'type': 'array', 'items': {'type': 'integer'}}
     """
     if annotation == Formula:
         return {"type": "string", "pattern": "^="}
     if get_origin(annotation) is Annotated:
         inner, *metadata = get_args(annotation)
-        return _add_bounds(schema_of(inner), _read_bounds(metadata))
+        return _add_bounds(annotation_to_schema(inner), _read_bounds(metadata))
     if hasattr(annotation, "__supertype__"):
-        return schema_of(annotation.__supertype__)
+        return annotation_to_schema(annotation.__supertype__)
     if type(annotation).__name__ == "TypeAliasType":
-        return schema_of(annotation.__value__)
+        return annotation_to_schema(annotation.__value__)
     origin, arguments = get_origin(annotation) or annotation, get_args(annotation)
     if annotation is None:
         return {"type": "null"}
     if origin is Literal:
         return {"enum": list(arguments)}
     if origin in (Union, types.UnionType):
-        return {"anyOf": [schema_of(member) for member in arguments]}
+        return {"anyOf": [annotation_to_schema(member) for member in arguments]}
     if origin in _LIST_TYPES or origin in _ABSTRACT_LIST_TYPES:
         return _build_list_schema(origin, arguments)
     if origin in _MAPPING_TYPES:
-        values = schema_of(arguments[1]) if len(arguments) == 2 else {}
+        values = annotation_to_schema(arguments[1]) if len(arguments) == 2 else {}
         return {"type": "object", "additionalProperties": values} if values else {"type": "object"}
     if isinstance(origin, type) and origin in _SCALAR_TYPES:
         return {"type": _SCALAR_TYPES[origin]}
@@ -91,8 +91,8 @@ def schema_of(annotation: Any) -> Schema:  # noqa: PLR0911  one case after the o
 
 def _build_list_schema(origin: Any, arguments: tuple[Any, ...]) -> Schema:
     if origin is tuple and arguments and arguments[-1] is not Ellipsis:
-        return {"type": "array", "prefixItems": [schema_of(argument) for argument in arguments]}
-    items = schema_of(arguments[0]) if arguments else {}
+        return {"type": "array", "prefixItems": [annotation_to_schema(argument) for argument in arguments]}
+    items = annotation_to_schema(arguments[0]) if arguments else {}
     schema: Schema = {"type": "array", "items": items} if items else {"type": "array"}
     return schema | ({"text": True} if origin in _ABSTRACT_LIST_TYPES and _match_schema("", items) is not False else {})
 
@@ -116,18 +116,18 @@ def _add_bounds(schema: Schema, bounds: Schema) -> Schema:
     return schema | bounds if schema.get("type") in ("integer", "number") else schema
 
 
-def mismatch(value: object, annotation: object) -> str | None:
+def describe_mismatch(value: object, annotation: object) -> str | None:
     """An error message for a JSON value; None if it fits, or if only building the object can show that.
 
-    >>> mismatch("8", int)
+    >>> describe_mismatch("8", int)
     'expected an integer, got "8" (a string)'
-    >>> mismatch(True, int | None)
+    >>> describe_mismatch(True, int | None)
     'expected an integer or null, got true'
     >>> from annotated_types import Interval
-    >>> mismatch(1.5, Annotated[float, Interval(ge=0, lt=1)])
+    >>> describe_mismatch(1.5, Annotated[float, Interval(ge=0, lt=1)])
     'expected a number in [0, 1), got 1.5'
     """
-    schema = schema_of(annotation)
+    schema = annotation_to_schema(annotation)
     return _format_mismatch(value, schema) if _match_schema(value, schema) is False else None
 
 
@@ -137,7 +137,7 @@ def checked_argument(value: Any, schema: Schema) -> Any:
     Numbers count by their value, and are converted if only their type is wrong. Infinity is a count without limit.
 
     Raises:
-        ValueError: if it does not fit, with the message of :func:`mismatch`.
+        ValueError: if it does not fit, with the message of :func:`describe_mismatch`.
 
     >>> [checked_argument(value, {"type": "integer", "minimum": 0}) for value in (1e3, False, math.inf)]
     [1000, 0, inf]
@@ -194,7 +194,7 @@ def is_count(annotation: object) -> bool:
     >>> is_count(int | None), is_count(float)
     (True, False)
     """
-    return _is_count(schema_of(annotation))
+    return _is_count(annotation_to_schema(annotation))
 
 
 def _is_count(schema: Schema) -> bool:
@@ -205,7 +205,8 @@ def _is_count(schema: Schema) -> bool:
 def expects_object(schema: Schema) -> bool:
     """Whether a parameter takes Python objects, and no text.
 
-    >>> [expects_object(schema_of(each)) for each in (Callable[[int], int], str | Callable[[int], int], Any, type[int])]
+    >>> annotations = Callable[[int], int], str | Callable[[int], int], Any, type[int]
+    >>> [expects_object(annotation_to_schema(annotation)) for annotation in annotations]
     [True, False, False, False]
     """
     members = schema.get("anyOf", [schema])
@@ -217,7 +218,7 @@ def expects_object(schema: Schema) -> bool:
 def get_item_schema(schema: Schema) -> Schema:
     """The schema of the items of a list; empty if anything fits.
 
-    >>> get_item_schema(schema_of(list[int] | None))
+    >>> get_item_schema(annotation_to_schema(list[int] | None))
     {'type': 'integer'}
     """
     item_schemas: Iterable[Schema] = (member["items"] for member in schema.get("anyOf", [schema]) if "items" in member)
@@ -277,7 +278,7 @@ def _format_mismatch(value: object, schema: Schema) -> str:
     members = schema.get("anyOf", [schema])
     choices = [choice for member in members for choice in member.get("enum", []) if isinstance(choice, str)]
     hint = did_you_mean(value, choices) if isinstance(value, str) and choices else ""
-    return f"expected {_describe_schema(schema)}, got {show(value)}{hint}"
+    return f"expected {_describe_schema(schema)}, got {describe_value(value)}{hint}"
 
 
 def _describe_schema(schema: Schema) -> str:  # noqa: PLR0911
@@ -285,7 +286,7 @@ def _describe_schema(schema: Schema) -> str:  # noqa: PLR0911
         members = [member for member in schema["anyOf"] if not _is_tensor(member.get("instance"))]
         return " or ".join(dict.fromkeys(map(_describe_schema, members)))
     if "enum" in schema:
-        return f"one of {', '.join(show(choice).removesuffix(' (a string)') for choice in schema['enum'])}"
+        return f"one of {', '.join(describe_value(choice).removesuffix(' (a string)') for choice in schema['enum'])}"
     if "instance" in schema:
         return typing.cast(str, getattr(schema["instance"], "__name__", str(schema["instance"])))
     if "pattern" in schema:
@@ -299,13 +300,13 @@ def _describe_schema(schema: Schema) -> str:  # noqa: PLR0911
         return f"{noun}, each {_describe_schema(schema['items'])}"
     if "additionalProperties" in schema:
         return f"{noun}, each value {_describe_schema(schema['additionalProperties'])}"
-    return f"{noun}{range_of(schema)}"
+    return f"{noun}{format_range(schema)}"
 
 
-def range_of(schema: Schema) -> str:
+def format_range(schema: Schema) -> str:
     """The range of a number in a schema, with a space before it; empty if there is none.
 
-    >>> range_of({"minimum": 0, "exclusiveMaximum": 1}), range_of({"minimum": 1})
+    >>> format_range({"minimum": 0, "exclusiveMaximum": 1}), format_range({"minimum": 1})
     (' in [0, 1)', ' >= 1')
     """
     low, high = schema.get("minimum"), schema.get("maximum")

@@ -10,7 +10,7 @@ from typing import Any
 
 from gossipsim.spec.locate import LocateError, locate
 from gossipsim.spec.signature import find_shape_problems, get_parameters, is_batch_function, is_optimizer_path
-from gossipsim.spec.text import Path, dotted, in_one_line, show
+from gossipsim.spec.text import Path, describe_value, format_dotted_path, format_error_line
 
 Spec = dict[str, Any]
 
@@ -34,23 +34,23 @@ def is_spec(value: object) -> bool:
     return isinstance(value, Mapping) and "class" in value
 
 
-def normalise(value: str | Mapping[str, Any]) -> Spec:
+def normalize_spec(value: str | Mapping[str, Any]) -> Spec:
     """A deep copy of a spec as ``{"class", "params", "name"}`` plus its further keys, also for nested specs.
 
     Raises:
         ValueError: for anything else.
 
-    >>> normalise("torch.optim.SGD")
+    >>> normalize_spec("torch.optim.SGD")
     {'class': 'torch.optim.SGD', 'params': {}, 'name': 'SGD'}
     """
     if isinstance(value, str):
         value = {"class": value}
     if not is_spec(value):
-        raise ValueError(f"a spec is a class path or an object with a 'class', got {show(value)}")
+        raise ValueError(f"a spec is a class path or an object with a 'class', got {describe_value(value)}")
     problems = find_shape_problems(value, tuple(map(str, {**value, "params": 0, "name": 0})))
     if problems:
         path, message = problems[0]
-        raise ValueError(f"{dotted(path)}: {message}")
+        raise ValueError(f"{format_dotted_path(path)}: {message}")
     spec: Spec = {
         "class": value["class"],
         "params": {key: _normalize_nested(item) for key, item in value.get("params", {}).items()},
@@ -62,7 +62,7 @@ def normalise(value: str | Mapping[str, Any]) -> Spec:
 
 def _normalize_nested(value: Any) -> Any:
     if is_spec(value):
-        return normalise(value)
+        return normalize_spec(value)
     if isinstance(value, Mapping):
         return {key: _normalize_nested(item) for key, item in value.items()}
     return [_normalize_nested(item) for item in value] if isinstance(value, list | tuple) else value
@@ -80,7 +80,7 @@ def build(spec: str | Mapping[str, Any], **offered: Any) -> Any:
     >>> build({"class": "fractions.Fraction", "params": {"numerator": 1}}, denominator=3, colour="red")
     Fraction(1, 3)
     """
-    return _build_spec(normalise(spec), (), offered)
+    return _build_spec(normalize_spec(spec), (), offered)
 
 
 def forwards_arguments(target: object) -> bool:
@@ -94,7 +94,7 @@ def build_with_inner(spec: str | Mapping[str, Any], **offered: Any) -> Any:
     Raises:
         BuildError: as :func:`build`.
     """
-    return _build_spec(normalise(spec), (), offered, offered)
+    return _build_spec(normalize_spec(spec), (), offered, offered)
 
 
 def build_callable(spec: str | Mapping[str, Any]) -> Any:
@@ -106,7 +106,7 @@ def build_callable(spec: str | Mapping[str, Any]) -> Any:
     >>> build_callable({"class": "math.prod", "params": {"start": 2}})([3, 4])
     24
     """
-    spec = normalise(spec)
+    spec = normalize_spec(spec)
     target = _locate_target(spec, ())
     if inspect.isclass(target):
         return _build_spec(spec, (), {})
@@ -121,14 +121,16 @@ def build_optimizer(spec: str | Mapping[str, Any], model: Any, groups: Any = Non
     Raises:
         BuildError: as :func:`build`.
     """
-    spec = normalise(spec)
+    spec = normalize_spec(spec)
     target = _locate_target(spec, path)
     hook = getattr(target, "for_model", None)
     params = _build_params(spec, path)
     if hook is None:
         return _call_target(spec, path, target, (model.parameters() if groups is None else groups,), params)
     if groups is not None:
-        raise BuildError(dotted((*path, "decay_only")), f"{spec['class']} groups the parameters itself; leave this out")
+        raise BuildError(
+            format_dotted_path((*path, "decay_only")), f"{spec['class']} groups the parameters itself; leave this out"
+        )
     return _call_target(spec, path, hook, (model,), params)
 
 
@@ -140,7 +142,7 @@ def build_schedule(spec: str | Mapping[str, Any], optimizer: Any, model: Any = N
     Raises:
         BuildError: as :func:`build`.
     """
-    spec = normalise(spec)
+    spec = normalize_spec(spec)
     if getattr(target := _locate_target(spec, ()), "is_copied", False):
         return _call_target(spec, (), target.for_model, (model, optimizer), {})
     return build_with_inner(spec, optimizer=optimizer)
@@ -186,7 +188,7 @@ def _locate_target(spec: Spec, path: Path) -> Any:
     try:
         return locate(spec["class"])
     except LocateError as error:
-        raise BuildError(dotted((*path, "class")), str(error)) from error
+        raise BuildError(format_dotted_path((*path, "class")), str(error)) from error
 
 
 def _call_target(spec: Spec, path: Path, target: Any, positional: tuple[Any, ...], params: Mapping[str, Any]) -> Any:
@@ -195,10 +197,10 @@ def _call_target(spec: Spec, path: Path, target: Any, positional: tuple[Any, ...
     except BuildError:  # from a nested spec, already with its path
         raise
     except (Exception, SystemExit) as error:  # the target may be the user's code
-        reason = in_one_line(error)
+        reason = format_error_line(error)
         type_prefix = "" if isinstance(error, ValueError) and reason else f"{type(error).__name__}: "
         param_path = _find_blamed_param(reason, spec) if not type_prefix else ()
-        raise BuildError(dotted((*path, *param_path)), f"{spec['class']}: {type_prefix}{reason}") from error
+        raise BuildError(format_dotted_path((*path, *param_path)), f"{spec['class']}: {type_prefix}{reason}") from error
 
 
 def _find_blamed_param(reason: str, spec: Spec) -> Path:

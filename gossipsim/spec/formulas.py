@@ -17,7 +17,7 @@ from functools import lru_cache
 from numbers import Real
 from typing import Any, Protocol, get_args
 
-from gossipsim.spec import LocateError, Path, accepted_by, is_count, locate
+from gossipsim.spec import LocateError, Path, is_count, locate, read_accepted_params
 
 FUNCTIONS: dict[str, Callable[..., float]] = {
     "sqrt": math.sqrt,
@@ -135,7 +135,7 @@ def eval_cell_formulas(
         if path.partition(".")[0] == "optimizer" and _uses_length(value, swept):
             evaluated[location] = value  # evaluated when the length of the run is known
             continue
-        if path.partition(".")[0] in ("strategy", "network") and is_about_rounds(value, swept):
+        if path.partition(".")[0] in ("strategy", "network") and uses_rounds(value, swept):
             evaluated[location] = value  # evaluated when the number of rounds is known
             continue
         value_problems: list[Problem] = []
@@ -144,7 +144,7 @@ def eval_cell_formulas(
     return evaluated, problems
 
 
-def with_length(optimizer: Any, cell: Swept, length: Mapping[str, int]) -> tuple[Any, list[Problem]]:
+def eval_length_formulas(optimizer: Any, cell: Swept, length: Mapping[str, int]) -> tuple[Any, list[Problem]]:
     """The spec of an optimizer with the formulas in its params and schedule evaluated, and their errors.
 
     Args:
@@ -162,13 +162,13 @@ class ByRound(Protocol):
     def __call__(self, round: int, /) -> float: ...  # noqa: A002
 
 
-def share_in(value: float | str | ByRound, round_: int, name: str) -> float:
+def eval_fraction(value: float | str | ByRound, round_: int, name: str) -> float:
     """The value in [0, 1] that a number, a formula or a function has in a round.
 
     Raises:
         ValueError: with the parameter's `name`, for any other value.
 
-    >>> share_in("=1/(1+round)", 3, "gamma")
+    >>> eval_fraction("=1/(1+round)", 3, "gamma")
     0.25
     """
     fraction: Any = value(round_) if callable(value) else value
@@ -178,31 +178,31 @@ def share_in(value: float | str | ByRound, round_: int, name: str) -> float:
     return float(fraction)
 
 
-def variables(value: Any) -> set[str]:
+def find_variables(value: Any) -> set[str]:
     """The names in the formulas of a value, at any depth, without those of functions."""
     if isinstance(value, Mapping | list):
-        return set().union(*map(variables, value.values() if isinstance(value, Mapping) else value))
+        return set().union(*map(find_variables, value.values() if isinstance(value, Mapping) else value))
     return set(_VARIABLE.findall(value)) if is_formula(value) else set()
 
 
-def is_about_rounds(value: object, swept: Swept) -> bool:
+def uses_rounds(value: object, swept: Swept) -> bool:
     """Whether a value has a formula that uses the round or the number of rounds."""
-    return any(not _is_swept(name, swept) for name in variables(value) & {"round", "rounds"})
+    return any(not _is_swept(name, swept) for name in find_variables(value) & {"round", "rounds"})
 
 
-def with_rounds(value: Any, known: Swept) -> Any:
+def substitute_constants(value: Any, known: Swept) -> Any:
     """A copy whose formulas have numbers instead of all names but `round`.
 
     Raises:
         ValueError: for an unknown name.
 
-    >>> with_rounds({"gamma": "=1-round/rounds"}, {"rounds": 50})
+    >>> substitute_constants({"gamma": "=1-round/rounds"}, {"rounds": 50})
     {'gamma': '=1-round/(50.0)'}
     """
     if isinstance(value, Mapping):
-        return {name: with_rounds(child, known) for name, child in value.items()}
+        return {name: substitute_constants(child, known) for name, child in value.items()}
     if isinstance(value, list):
-        return [with_rounds(child, known) for child in value]
+        return [substitute_constants(child, known) for child in value]
     if not is_formula(value):
         return value
     return _VARIABLE.sub(
@@ -281,7 +281,7 @@ def _find_annotation(path: str, swept: Swept, sections: Mapping[str, Any]) -> An
 
 def _read_hints(path: Any) -> Mapping[str, Any]:
     try:
-        accepted = accepted_by(locate(path)) if isinstance(path, str) else None
+        accepted = read_accepted_params(locate(path)) if isinstance(path, str) else None
     except LocateError:
         accepted = None
     return accepted.hints if accepted else {}

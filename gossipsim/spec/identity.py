@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from gossipsim.spec.imports import is_library
-from gossipsim.spec.own_code import OwnCode, own_folders
+from gossipsim.spec.own_code import OwnCode, list_own_folders
 from gossipsim.utils.aliases import find_stored_path
 
 _IGNORED_CLASS_ATTRIBUTES = {
@@ -49,10 +49,11 @@ class Identity(NamedTuple):
     unknown: tuple[str, ...]
 
 
-def identify(value: object) -> Identity:
+def identify_object(value: object) -> Identity:
     """The identity of any object.
 
-    >>> identify(lambda x: x + 1) == identify(lambda x: (x + 1)), identify(lambda x: x + 1) == identify(lambda x: x + 2)
+    >>> identity = identify_object(lambda x: x + 1)
+    >>> identity == identify_object(lambda x: (x + 1)), identity == identify_object(lambda x: x + 2)
     (True, False)
     """
     hasher = _ObjectHasher()
@@ -147,7 +148,7 @@ class _ObjectHasher:
         if function is None:
             return [name.encode()]
         parts = [self.digest(part, path) for part in (value.__code__, value.__defaults__, value.__kwdefaults__)]
-        closure, used = closure_of(function), loaded_globals(function)
+        closure, used = read_closure(function), read_globals(function)
         used |= _read_settings(function, [*closure.values(), *used.values()])
         return [*parts, *(self._hash_variables(variables, path) for variables in (closure, used, vars(value)))]
 
@@ -163,7 +164,7 @@ class _ObjectHasher:
 
     def _hash_own_code(self, paths: Iterable[str]) -> list[bytes]:
         """The parts of the user's own modules that definitions need; empty for installed packages."""
-        code = OwnCode(paths, own_folders())
+        code = OwnCode(paths, list_own_folders())
         return [f"{name} {sha256}".encode() for name, sha256 in code.digests.items()]
 
     def _hash_state(self, value: object, path: str) -> Iterable[bytes]:
@@ -220,7 +221,7 @@ def _hash_content(value: Any) -> Iterable[bytes] | None:
     if torch is not None and isinstance(value, torch.Tensor) and type(value) in (torch.Tensor, torch.nn.Parameter):
         if value.layout != torch.strided:
             sparse = value.detach().to_sparse_coo().coalesce()
-            return [identify([sparse.indices(), sparse.values(), tuple(sparse.shape)]).digest.encode()]
+            return [identify_object([sparse.indices(), sparse.values(), tuple(sparse.shape)]).digest.encode()]
         flat = value.detach().cpu().contiguous().reshape(-1)
         return [
             str((value.dtype, tuple(value.shape))).encode(),
@@ -262,13 +263,13 @@ def _find_used_constants(code: types.CodeType) -> set[int]:
     }
 
 
-def closure_of(function: types.FunctionType) -> dict[str, Any]:
+def read_closure(function: types.FunctionType) -> dict[str, Any]:
     """The variables of enclosing functions that a function uses; None for those without a value yet."""
     cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
     return {name: cell.cell_contents if _is_filled(cell) else None for name, cell in cells}
 
 
-def loaded_globals(function: types.FunctionType) -> dict[str, Any]:
+def read_globals(function: types.FunctionType) -> dict[str, Any]:
     """The global variables that a function and its inner functions read."""
     scope = function.__globals__
     return {name: scope[name] for name in _list_global_names(function.__code__) if name in scope}

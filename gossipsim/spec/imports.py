@@ -225,15 +225,15 @@ def importing_from(folders: Sequence[str | Path], modules: Iterable[str] = ()) -
         yield
 
 
-def import_path() -> Sequence[str]:
+def get_import_path() -> Sequence[str]:
     """The folders of :func:`use_import_path`: that of the experiment's file, and the working directory."""
     path = _current.get()
     return () if path is None else path.folders
 
 
-def own_folders() -> list[str]:
+def list_own_folders() -> list[str]:
     """The folders of own modules: of the experiment's file, the working directory, and of the script."""
-    return _add_script_folder(import_path() or [os.getcwd()])
+    return _add_script_folder(get_import_path() or [os.getcwd()])
 
 
 def get_locate_cache() -> dict[Any, Any]:

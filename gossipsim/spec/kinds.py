@@ -7,10 +7,10 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 
-NODE_COUNTS = ("n", "nodes", "num_nodes", "n_nodes")
+NODE_COUNT_PARAMS = ("n", "nodes", "num_nodes", "n_nodes")
 """Names under which a topology takes the number of nodes."""
 
-TASK_PARTS = ("input_shape", "num_classes", "train", "loss_fn", "metrics_fn")
+TASK_ATTRIBUTES = ("input_shape", "num_classes", "train", "loss_fn", "metrics_fn")
 """The required attributes of a task."""
 
 Check = Callable[[type], str | None]
@@ -44,9 +44,9 @@ def _check_task(target: type) -> str | None:
     """A class is a task if it has, or its methods mention, any of the parts of a task."""
     methods = [inspect.unwrap(method) for base in target.__mro__ for method in vars(base).values() if callable(method)]
     mentioned = {name for method in methods for name in getattr(getattr(method, "__code__", None), "co_names", ())}
-    if hasattr(target, "__getattr__") or any(hasattr(target, part) or part in mentioned for part in TASK_PARTS):
+    if hasattr(target, "__getattr__") or any(hasattr(target, part) or part in mentioned for part in TASK_ATTRIBUTES):
         return None
-    return f"has no {', '.join(TASK_PARTS[:-1])} and {TASK_PARTS[-1]}"
+    return f"has no {', '.join(TASK_ATTRIBUTES[:-1])} and {TASK_ATTRIBUTES[-1]}"
 
 
 def _check_topology(target: type) -> str | None:
@@ -106,7 +106,7 @@ KINDS = {
         "a rule of local steps", "strategies", _require_methods("__call__"), annotations=("LocalSteps",), called_with=1
     ),
     "partition": Kind("a partition", "data", _require_methods("__call__"), _has_labels, called_with=3),
-    "topology": Kind("a topology", "network", _check_topology, offered=(*NODE_COUNTS, "seed")),
+    "topology": Kind("a topology", "network", _check_topology, offered=(*NODE_COUNT_PARAMS, "seed")),
     "weights": Kind(
         "mixing weights",
         "network",

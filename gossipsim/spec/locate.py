@@ -11,12 +11,12 @@ from collections.abc import Iterator
 from types import ModuleType
 from typing import Any
 
-from gossipsim.spec.imports import get_locate_cache, import_path
+from gossipsim.spec.imports import get_import_path, get_locate_cache
 from gossipsim.spec.kinds import PACKAGES
 from gossipsim.spec.text import did_you_mean
-from gossipsim.spec.trust import allowed, find_object_refusal, find_path_refusal
+from gossipsim.spec.trust import find_object_refusal, find_path_refusal, get_allowed_prefixes
 
-UNIX = ("fcntl", "resource")
+UNIX_MODULES = ("fcntl", "resource")
 """Modules of the standard library that gossipsim needs, and that Windows does not have."""
 
 _MAX_LISTED_NAMES = 12
@@ -41,7 +41,7 @@ def locate(path: str) -> Any:
     """
     if path.startswith("gossipsim.given."):  # a cache would keep the caller's objects alive
         return _resolve_path(path)
-    cache, key = get_locate_cache(), (path, allowed())
+    cache, key = get_locate_cache(), (path, get_allowed_prefixes())
     if key not in cache:
         cache[key] = _resolve_path(path)
     return cache[key]
@@ -79,7 +79,7 @@ def _get_member(parent: object, owner: str, name: str) -> Any:
     try:
         member = getattr(parent, name, None)
     except Exception as error:  # a lazy module or a descriptor may raise anything
-        if isinstance(error, ModuleNotFoundError) and error.name in UNIX:
+        if isinstance(error, ModuleNotFoundError) and error.name in UNIX_MODULES:
             raise
         raise LocateError(f"reading '{owner}.{name}' failed: {_describe_error(error)}") from error
     if member is None and isinstance(parent, ModuleType) and hasattr(parent, "__path__"):
@@ -94,7 +94,7 @@ def _import_module(module: str) -> ModuleType | None:
     except ModuleNotFoundError as error:
         if error.name == module:
             return None
-        if error.name in UNIX:
+        if error.name in UNIX_MODULES:
             raise
         raise LocateError(f"importing '{module}' failed: {_describe_error(error)}") from error
     except (Exception, SystemExit) as error:  # the user's module may raise anything
@@ -102,16 +102,16 @@ def _import_module(module: str) -> ModuleType | None:
 
 
 def _describe_error(error: BaseException) -> str:
-    return " ".join(f"{type(error).__name__}: {error}".split()) + in_the_way(error)
+    return " ".join(f"{type(error).__name__}: {error}".split()) + explain_shadowing(error)
 
 
-def in_the_way(error: BaseException) -> str:
+def explain_shadowing(error: BaseException) -> str:
     """Hint for an error caused by a module of the user that hides another one, such as Python's html."""
-    others = [folder for folder in sys.path if str(pathlib.Path(folder).absolute()) not in import_path()]
+    others = [folder for folder in sys.path if str(pathlib.Path(folder).absolute()) not in get_import_path()]
     hidden = set(sys.stdlib_module_names) | {module.name for module in pkgutil.iter_modules(others)}
     files = [
         file
-        for folder in import_path()
+        for folder in get_import_path()
         for module in pkgutil.iter_modules([folder])
         if module.name in hidden and re.search(rf"\b{module.name}\b", str(error))
         for file in [pathlib.Path(folder, module.name if module.ispkg else f"{module.name}.py")]

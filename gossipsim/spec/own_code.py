@@ -27,10 +27,10 @@ from types import ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from gossipsim.spec.imports import is_known_current, is_user_file, own_folders
+from gossipsim.spec.imports import is_known_current, is_user_file, list_own_folders
 from gossipsim.spec.loaded_code import find_differences
 
-__all__ = ["OwnCode", "class_paths", "describe_edited_modules", "own_folders"]
+__all__ = ["OwnCode", "describe_edited_modules", "iter_class_paths", "list_own_folders"]
 
 _DYNAMIC_NAMES = {"globals", "vars", "eval", "exec", "__import__", "import_module", "modules"}
 """Names through which code can use any definition of its module."""
@@ -38,16 +38,16 @@ _DYNAMIC_NAMES = {"globals", "vars", "eval", "exec", "__import__", "import_modul
 Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
 
 
-def class_paths(value: object) -> Iterator[str]:
+def iter_class_paths(value: object) -> Iterator[str]:
     """The class paths of all specs in a value, at any depth."""
     if isinstance(value, Mapping):
         if isinstance(value.get("class"), str):
             yield value["class"]
         for item in value.values():
-            yield from class_paths(item)
+            yield from iter_class_paths(item)
     elif isinstance(value, list):
         for item in value:
-            yield from class_paths(item)
+            yield from iter_class_paths(item)
 
 
 class OwnCode:
@@ -285,7 +285,7 @@ def _find_running_source(name: str, file: Path) -> _ModuleSource:
 
 def describe_edited_modules() -> list[str]:
     """Warnings about own modules whose imported code is not the code in their files."""
-    folders = [Path(folder) for folder in own_folders()]
+    folders = [Path(folder) for folder in list_own_folders()]
     return [
         f"{file} differs from the module that this process has imported, and the imported code is used; "
         f"to use the file, call importlib.reload({module.__name__}) or restart Python"

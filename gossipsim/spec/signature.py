@@ -14,15 +14,15 @@ from typing import Any, TypeVar, cast
 
 from gossipsim.spec.annotations import (
     Schema,
+    annotation_to_schema,
     checked_argument,
+    describe_mismatch,
     expects_object,
     get_item_schema,
     is_limited,
-    mismatch,
-    schema_of,
 )
 from gossipsim.spec.locate import LocateError, locate
-from gossipsim.spec.text import Path, did_you_mean, show
+from gossipsim.spec.text import Path, describe_value, did_you_mean
 from gossipsim.spec.trust import has_prefix, iter_defining_paths
 
 Problem = tuple[Path, str]
@@ -47,7 +47,7 @@ class AcceptedParams:
     anything: bool = False
 
 
-def signature_problems(
+def find_signature_problems(
     spec: Mapping[str, Any], *, offered: Collection[str] = (), leading: int = 0, inside: Collection[str] = ()
 ) -> list[Problem]:
     """The errors in a spec and its nested specs, as (path inside the spec, message).
@@ -56,7 +56,7 @@ def signature_problems(
     positional arguments that it fills in. Neither are reported as missing, and a leading one cannot be given. `inside`
     are offered to nested specs.
 
-    >>> signature_problems({"class": "fractions.Fraction", "params": {"numerater": 1}})
+    >>> find_signature_problems({"class": "fractions.Fraction", "params": {"numerater": 1}})
     [(('params', 'numerater'), "fractions.Fraction takes no 'numerater' (did you mean 'numerator'?)")]
     """
     path, params = spec["class"], spec.get("params", {})
@@ -71,7 +71,7 @@ def signature_problems(
     if inspect.isclass(target) and inspect.isabstract(target):
         missing = ", ".join(sorted(getattr(target, "__abstractmethods__", ())))
         problems.append((("class",), f"'{path}' is abstract (it lacks {missing}); name one that is complete"))
-    accepted = accepted_by(target, leading)
+    accepted = read_accepted_params(target, leading)
     if accepted is not None:
         problems += _find_call_problems(path, params, accepted, offered)
     if params.get("allow_pickle") and any(has_prefix(home, ["numpy"]) for home in iter_defining_paths(target)):
@@ -100,11 +100,11 @@ def is_batch_function(spec: Mapping[str, Any], path: Path) -> bool:
         target = locate(spec["class"])
     except LocateError:
         return False
-    accepted = accepted_by(target) if inspect.isfunction(target) else None
+    accepted = read_accepted_params(target) if inspect.isfunction(target) else None
     return accepted is not None and any(name not in spec.get("params", {}) for name in accepted.required[:1])
 
 
-def accepted_by(target: Any, leading: int = 0) -> AcceptedParams | None:
+def read_accepted_params(target: Any, leading: int = 0) -> AcceptedParams | None:
     """The parameters of a class or function; for an optimizer with a method ``for_model``, those of the method.
 
     None if the signature cannot be read.
@@ -125,14 +125,14 @@ def accepted_by(target: Any, leading: int = 0) -> AcceptedParams | None:
     )
 
 
-def with_objects(value: Any, expected: Schema | None = None) -> Any:
+def expand_class_paths(value: Any, expected: Schema | None = None) -> Any:
     """A copy of a JSON value that replaces bare class paths by specs if the parameter expects an object.
 
     Args:
         expected: the schema of the value. None: anything fits.
 
     >>> lazy = {"class": "gossipsim.network.Lazy", "params": {"base": "gossipsim.network.Uniform"}}
-    >>> with_objects(lazy)["params"]
+    >>> expand_class_paths(lazy)["params"]
     {'base': {'class': 'gossipsim.network.Uniform'}}
     """
     expected = expected or {}
@@ -140,14 +140,17 @@ def with_objects(value: Any, expected: Schema | None = None) -> Any:
         is_path = _CLASS_PATH.fullmatch(value) and expects_object(expected) and _is_factory_path(value)
         return {"class": value} if is_path else value
     if isinstance(value, list | tuple):
-        return [with_objects(item, get_item_schema(expected)) for item in value]
+        return [expand_class_paths(item, get_item_schema(expected)) for item in value]
     if not isinstance(value, Mapping):
         return value
     if isinstance(value.get("class"), str) and isinstance(value.get("params"), Mapping):
         hints = _read_hints(value["class"]) if any(map(_has_class_path, value["params"].values())) else {}
-        params = {name: with_objects(item, schema_of(hints.get(name, Any))) for name, item in value["params"].items()}
-        return {key: with_objects(item) for key, item in value.items()} | {"params": params}
-    return {key: with_objects(item) for key, item in value.items()}
+        params = {
+            name: expand_class_paths(item, annotation_to_schema(hints.get(name, Any)))
+            for name, item in value["params"].items()
+        }
+        return {key: expand_class_paths(item) for key, item in value.items()} | {"params": params}
+    return {key: expand_class_paths(item) for key, item in value.items()}
 
 
 def _has_class_path(value: object) -> bool:
@@ -170,7 +173,7 @@ def _read_hints(path: str) -> Mapping[str, Any]:
         target = locate(path)
     except LocateError:
         return {}
-    accepted = accepted_by(target, int(is_optimizer_path(path))) if callable(target) else None
+    accepted = read_accepted_params(target, int(is_optimizer_path(path))) if callable(target) else None
     return {} if accepted is None else accepted.hints
 
 
@@ -245,7 +248,7 @@ def _find_call_problems(
         if name in accepted.hints:
             if value is None and accepted.defaults.get(name, ...) is None:
                 continue
-            problem = mismatch(value, accepted.hints[name])
+            problem = describe_mismatch(value, accepted.hints[name])
             if problem:
                 problems.append((param_path, problem))
         elif not accepted.anything:
@@ -261,7 +264,7 @@ def _find_call_problems(
 
 
 def _describe_expected(hint: object) -> str:
-    message = mismatch({}, hint) or mismatch("", hint)
+    message = describe_mismatch({}, hint) or describe_mismatch("", hint)
     return f" ({message.removeprefix('expected ').rpartition(', got ')[0]})" if message else ""
 
 
@@ -282,7 +285,7 @@ def _find_nested_problems(value: object, path: Path, inside: Collection[str]) ->
     if "class" in value:
         shape_errors = find_shape_problems(value)
         leading = 0 if shape_errors else _count_leading_args(value, path)
-        problems = shape_errors or signature_problems(value, offered=inside, leading=leading, inside=inside)
+        problems = shape_errors or find_signature_problems(value, offered=inside, leading=leading, inside=inside)
         return [((*path, *inner), message) for inner, message in problems]
     return [problem for key, item in value.items() for problem in _find_nested_problems(item, (*path, key), inside)]
 
@@ -302,11 +305,11 @@ def find_shape_problems(value: Mapping[str, Any], keys: Collection[str] = SPEC_K
         if key not in keys
     ]
     if not isinstance(value["class"], str):
-        problems.append((("class",), f"expected a dotted path (a string), got {show(value['class'])}"))
+        problems.append((("class",), f"expected a dotted path (a string), got {describe_value(value['class'])}"))
     if not isinstance(value.get("params", {}), Mapping):
-        problems.append((("params",), f"expected an object, got {show(value['params'])}"))
+        problems.append((("params",), f"expected an object, got {describe_value(value['params'])}"))
     if not isinstance(value.get("name"), str | None):
-        problems.append((("name",), f"expected a string, got {show(value['name'])}"))
+        problems.append((("name",), f"expected a string, got {describe_value(value['name'])}"))
     return problems
 
 
@@ -332,7 +335,8 @@ def checked(target: F) -> F:
     def limits() -> tuple[list[str], dict[str, Schema]]:
         """The names of the positional parameters, and the schemas of all parameters to check."""
         all_schemas = {
-            name: schema_of(hint) for name, hint in (_read_signature(target, 0) or AcceptedParams()).hints.items()
+            name: annotation_to_schema(hint)
+            for name, hint in (_read_signature(target, 0) or AcceptedParams()).hints.items()
         }
         names = [
             name for name, param in inspect.signature(target).parameters.items() if param.kind < param.VAR_POSITIONAL

@@ -16,12 +16,12 @@ _JOINERS = "\u200c\u200d"
 _TYPE_NOUNS: dict[type, str] = {str: "a string", list: "a list", dict: "an object"}
 
 
-def dotted(path: Path) -> str:
+def format_dotted_path(path: Path) -> str:
     """A path inside a JSON document in dotted form.
 
-    >>> dotted(("optimizers", 0, "params", "lr"))
+    >>> format_dotted_path(("optimizers", 0, "params", "lr"))
     'optimizers[0].params.lr'
-    >>> dotted(("grid", "network.nodes", 1))
+    >>> format_dotted_path(("grid", "network.nodes", 1))
     'grid["network.nodes"][1]'
     """
     text = ""
@@ -35,16 +35,16 @@ def dotted(path: Path) -> str:
     return text
 
 
-def in_one_line(error: BaseException) -> str:
+def format_error_line(error: BaseException) -> str:
     """The message of an error, without line breaks."""
     message = " ".join(str(error).split())
     return message or ("needs more memory than is free" if isinstance(error, MemoryError) else "")
 
 
-def printable(text: str) -> str:
+def make_printable(text: str) -> str:
     r"""One line of limited length, without control characters.
 
-    >>> printable("two\nlines and \x1b[31m colours")
+    >>> make_printable("two\nlines and \x1b[31m colours")
     'two lines and \\x1b[31m colours'
     """
     line = "".join(
@@ -70,20 +70,20 @@ def is_text(line: str) -> bool:
     )
 
 
-def as_markdown(text: str) -> str:
+def escape_markdown(text: str) -> str:
     r"""Escapes a name for a cell of a Markdown table.
 
-    >>> as_markdown("a|b <script>")
+    >>> escape_markdown("a|b <script>")
     'a\\|b &lt;script&gt;'
     """
     escaped = re.sub(r"([\\|*_`\[\]])", r"\\\1", " ".join(text.split()))
     return escaped.replace("<", "&lt;").replace(">", "&gt;")  # not every reader of Markdown knows \<
 
 
-def show(value: object) -> str:
+def describe_value(value: object) -> str:
     """A value as shortened JSON, with its type.
 
-    >>> show("8")
+    >>> describe_value("8")
     '"8" (a string)'
     """
     if value is None:

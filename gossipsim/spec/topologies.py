@@ -84,19 +84,19 @@ _BY_LAST_PART = {
 }
 
 
-def family_of(path: str) -> Topology | None:
+def find_topology_family(path: str) -> Topology | None:
     """The row for a class path of this package or of networkx, judged by its last part; None if there is none.
 
-    >>> family_of("networkx.cycle_graph").name
+    >>> find_topology_family("networkx.cycle_graph").name
     'ring'
     """
     return _BY_LAST_PART.get(path.rpartition(".")[2])
 
 
-def path_of(name: str) -> str:
+def get_topology_path(name: str) -> str:
     """The class path of a topology with a short name.
 
-    >>> path_of("matcha")
+    >>> get_topology_path("matcha")
     'gossipsim.network.Matcha'
 
     Raises:
@@ -116,7 +116,7 @@ def resolve(name: str) -> Callable[..., Any]:
     'ring'
 
     Raises:
-        ValueError: as :func:`path_of`.
+        ValueError: as :func:`get_topology_path`.
     """
-    factory: Callable[..., Any] = locate(path_of(name))
+    factory: Callable[..., Any] = locate(get_topology_path(name))
     return factory

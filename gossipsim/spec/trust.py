@@ -82,7 +82,7 @@ def allow_only(prefixes: Sequence[str]) -> None:
     _prefixes.set(tuple(prefixes))
 
 
-def allowed() -> tuple[str, ...]:
+def get_allowed_prefixes() -> tuple[str, ...]:
     """The prefixes of the last :func:`allow_only`."""
     return _prefixes.get()
 
@@ -173,9 +173,9 @@ def _explain_refusal(path: str, defining_path: str) -> str | None:
         reason = "it can run, load, fetch or write anything"
     if reason:
         return f"{subject} is refused: {reason}; if you need it, call it in a function of your own"
-    if not allowed() or has_prefix(defining_path, allowed()):
+    if not get_allowed_prefixes() or has_prefix(defining_path, get_allowed_prefixes()):
         return None
-    return f"{subject} is outside of what --allow names: {', '.join(allowed())}"
+    return f"{subject} is outside of what --allow names: {', '.join(get_allowed_prefixes())}"
 
 
 def has_prefix(path: str, prefixes: Sequence[str]) -> bool:

@@ -58,7 +58,7 @@ class ADPSGD:
         nodes.rows("read")[:] = nodes.X
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
-        for group in batches(draw_events(nodes, mix), nodes.world.nodes):
+        for group in group_events(draw_events(nodes, mix), nodes.world.nodes):
             self._finish(group, nodes, mix)
 
     def _finish(self, group: list[Event], nodes: Nodes, mix: Mix) -> None:
@@ -93,10 +93,10 @@ def draw_events(nodes: Nodes, mix: Mix) -> Iterator[Event]:
         yield i, j
 
 
-def batches(events: Iterator[Event], nodes: int) -> list[list[Event]]:
+def group_events(events: Iterator[Event], nodes: int) -> list[list[Event]]:
     """Groups events of different nodes; each comes after all earlier events that share a node with it.
 
-    >>> batches(iter([(0, 1), (2, 3), (1, 2), (4, 4), (0, 1)]), 5)
+    >>> group_events(iter([(0, 1), (2, 3), (1, 2), (4, 4), (0, 1)]), 5)
     [[(0, 1), (2, 3), (4, 4)], [(1, 2)], [(0, 1)]]
     """
     groups: list[list[Event]] = []

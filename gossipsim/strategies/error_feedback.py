@@ -7,7 +7,7 @@ import torch
 from gossipsim.compression import Compressor
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
-from gossipsim.spec.formulas import ByRound, share_in
+from gossipsim.spec.formulas import ByRound, eval_fraction
 from gossipsim.spec.ranges import Formula, Fraction
 
 Gamma = Fraction | Formula | ByRound | None
@@ -45,6 +45,6 @@ class ErrorFeedback:
 
     def pull(self, nodes: Nodes, mix: Mix, X: torch.Tensor, prefix: str = "") -> None:
         """X += gamma (W - I) Xhat, without communication."""
-        gamma = self._default if self._gamma is None else share_in(self._gamma, mix.round, "gamma")
+        gamma = self._default if self._gamma is None else eval_fraction(self._gamma, mix.round, "gamma")
         known, around = nodes.rows(f"{prefix}known"), nodes.rows(f"{prefix}around")
         X -= gamma * (known - around)  # in this order exactly X for one node, -0.0 included

@@ -24,7 +24,7 @@ from gossipsim.spec.formulas import is_formula
 from gossipsim.strategies.local_steps import Steps, rounds_of
 from gossipsim.utils.aliases import find_stored_fields, forward_members, translate_keywords
 
-Alone = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]
+SingleNodeUpdate = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]
 Characteristic = Callable[[float, float], Sequence[float]]
 
 
@@ -107,7 +107,7 @@ class Claims:
     collective: Collective | None = None
     messages: Callable[[int, float], float] | None = None
     random_traffic: bool = False
-    single_node_update: Alone | None = None
+    single_node_update: SingleNodeUpdate | None = None
     outer: Outer | OuterOfTorch | None = None
     characteristic: Characteristic | None = None
     closure: bool = False

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence
 
-from gossipsim.data.in_memory import BATCH, INPUTS, TARGETS
+from gossipsim.data.in_memory import INPUT_NAMES, READ_BATCH_SIZE, TARGET_NAMES
 from gossipsim.data.sources import Source
 from gossipsim.utils.streams import seeded
 
@@ -25,7 +25,7 @@ _REMEDY = "pass training_step=f(model, batch), which returns the loss"
 def is_nested(sample: object) -> bool:
     """Whether a sample has several inputs or targets, which a DataLoader would collate one by one."""
     if isinstance(sample, Mapping):
-        return any(isinstance(sample.get(name), Mapping) for name in (*INPUTS, *TARGETS))
+        return any(isinstance(sample.get(name), Mapping) for name in (*INPUT_NAMES, *TARGET_NAMES))
     if not isinstance(sample, tuple | list):
         return False
     lists = [part for part in sample if isinstance(part, tuple | list) and part]
@@ -41,11 +41,12 @@ def read_labels(sources: Sequence[Source], key: Key) -> Tensor:
     labels = []
     with seeded(0, None, "data set"):
         for source in sources:
-            for start in range(0, len(source), BATCH):
+            for start in range(0, len(source), READ_BATCH_SIZE):
                 labels += [
-                    _extract_label(sample, key) for sample in source.samples(range(len(source))[start : start + BATCH])
+                    _extract_label(sample, key)
+                    for sample in source.samples(range(len(source))[start : start + READ_BATCH_SIZE])
                 ]
-                if None in labels[-BATCH:]:
+                if None in labels[-READ_BATCH_SIZE:]:
                     return torch.zeros(sum(map(len, sources)), 0)
     values = np.array(labels)
     values = np.unique(values, return_inverse=True)[1] if values.dtype.kind == "U" else values
@@ -57,7 +58,7 @@ def _extract_label(sample: object, key: Key) -> float | str | None:
     if isinstance(sample, tuple | list) and not isinstance(key, str):
         candidates = list(sample[::-1]) if key is None else [sample[key]]
     else:
-        candidates = [_get_entry(sample, name) for name in (TARGETS if key is None else [str(key)])]
+        candidates = [_get_entry(sample, name) for name in (TARGET_NAMES if key is None else [str(key)])]
         if key is not None and candidates[0] is None:
             raise ValueError(f"target={key!r}: the samples have no such entry")
     scalars = [value.item() if np.prod(getattr(value, "shape", 0)) == 1 else value for value in candidates]
@@ -115,7 +116,7 @@ class Unpacking:
                     f"the last of the {len(batch)} parts of a batch is taken as the target; target=-1 confirms it"
                 )
         elif target is None:
-            self._target = next((name for name in TARGETS if _get_entry(batch, name) is not None), None)
+            self._target = next((name for name in TARGET_NAMES if _get_entry(batch, name) is not None), None)
         if self._target is None or (isinstance(self._target, str) and _get_entry(batch, self._target) is None):
             keys_text = f" with {', '.join(map(str, batch))}" if isinstance(batch, Mapping) else ""
             raise ValueError(
@@ -132,7 +133,7 @@ class Unpacking:
         if not isinstance(batch, Mapping):
             return model(batch), getattr(batch, self._target)
         entries = {name: batch[name] for name in batch if name != self._target or self.passes_labels}
-        input_name = self._input or next((name for name in INPUTS if name in entries), None)
+        input_name = self._input or next((name for name in INPUT_NAMES if name in entries), None)
         kwargs = {name: value for name, value in entries.items() if self._takes_any or name in self._parameters}
         if not self._parameters or self._parameters[0] in entries or input_name in self._parameters:
             return model(**kwargs), batch[self._target]
@@ -146,7 +147,7 @@ class Unpacking:
         return model(*(parts[0] if spreads else parts))
 
 
-def step_results(returned: object) -> dict[str, Any]:
+def parse_step_results(returned: object) -> dict[str, Any]:
     """The loss and the further metrics that a `training_step` has returned. Entries of several numbers are dropped.
 
     Raises:

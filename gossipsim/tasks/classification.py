@@ -12,7 +12,7 @@ from gossipsim.data.digits import digits
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
 from gossipsim.tasks.closed_form import ClosedForm
-from gossipsim.tasks.outputs import logits_of, select_labeled
+from gossipsim.tasks.outputs import get_logits, select_labeled
 from gossipsim.tasks.task import InMemory
 from gossipsim.utils.streams import generator
 
@@ -101,7 +101,7 @@ class SoftCrossEntropy:
 
     def __call__(self, output: object, target: Tensor) -> Tensor:
         if target.is_floating_point():
-            logits = logits_of(output)
+            logits = get_logits(output)
             target = functional.pad(target, (0, logits.shape[1] - target.shape[1]))  # outputs that are not a class
         else:
             logits, target = select_labeled(output, target, self.class_dim)

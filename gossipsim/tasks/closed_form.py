@@ -29,7 +29,7 @@ class ClosedForm:
     l2: float = 0.0
 
 
-def closed_form(task: Any, outputs: int) -> ClosedForm | None:
+def get_closed_form(task: Any, outputs: int) -> ClosedForm | None:
     """The closed form that a task provides for models with this number of outputs per sample.
 
     None if it provides none, or if a subclass or the object overrides the loss but not `closed_form`.

@@ -13,9 +13,16 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from gossipsim.utils.torch_private import may_be_modified
-from gossipsim.tasks.outputs import IGNORED, class_dims, logits_of, move_classes_last, reshape_as_target, select_labeled
+from gossipsim.tasks.outputs import (
+    IGNORE_INDEX,
+    find_class_dims,
+    get_logits,
+    move_classes_last,
+    reshape_as_target,
+    select_labeled,
+)
 from gossipsim.utils.streams import seeded
+from gossipsim.utils.torch_private import may_be_modified
 
 Function = Callable[[Any, Any], Any]
 """A loss or a metric: (output, target) -> number."""
@@ -41,7 +48,7 @@ class Call:
     copies: bool = False
 
     def __call__(self, output: Any, target: Any) -> Any:
-        output = logits_of(output) if self.logits else output
+        output = get_logits(output) if self.logits else output
         target = target.bool() if self.boolean else target.clone() if self.copies else target
         return self.function(output.reshape(target.shape) if self.reshaped else output, target)
 
@@ -59,12 +66,12 @@ def find_call(function: Function, output: object, target: object, *, boolean: bo
         call, copy = Call(function, logits, as_boolean), target.clone()
         if _try_call(call, output, copy) is not None:
             return replace(call, copies=may_be_modified(copy), reshaped=_is_broadcasting(call, output, target))
-    return Call(function, logits=_try_call(lambda value, _: logits_of(value), output, target) is not None)
+    return Call(function, logits=_try_call(lambda value, _: get_logits(value), output, target) is not None)
 
 
 def _is_broadcasting(call: Call, output: object, target: Tensor) -> bool:
     """Whether a function gives one value for both ways of matching the shapes, and another without matching them."""
-    output = logits_of(output) if call.logits else output
+    output = get_logits(output) if call.logits else output
     if not isinstance(output, Tensor) or output.shape == target.shape or output.numel() != target.numel():
         return False
     if not output.is_floating_point() or output.squeeze().shape != target.squeeze().shape:
@@ -80,7 +87,7 @@ def _is_broadcasting(call: Call, output: object, target: Tensor) -> bool:
 
 def find_default_metric(loss: Call, output: object, target: object, class_dim: int | None) -> DefaultMetric | None:
     """The metric whose meaning is certain for the user's loss: the loss is lower for outputs that it calls better."""
-    scores = _try_call(lambda value, _: logits_of(value), output, target)
+    scores = _try_call(lambda value, _: get_logits(value), output, target)
     if scores is None or not isinstance(target, Tensor) or not scores.is_floating_point():
         return None
 
@@ -96,7 +103,7 @@ def find_default_metric(loss: Call, output: object, target: object, class_dim: i
         fits = _try_call(reshape_as_target, scores, target) is not None
         exact_is_best = not any(loss_at(values) < loss_at(exact) for values in (exact + 0.1, exact - 0.1, 1.5 * exact))
         return "rmse" if fits and exact_is_best and target.is_floating_point() else None
-    if target.is_floating_point() or not class_dims(scores, target):
+    if target.is_floating_point() or not find_class_dims(scores, target):
         return None
     correct, incorrect = torch.empty_like(scores), torch.empty_like(scores)
     for shift, values in enumerate((correct, incorrect)):
@@ -126,7 +133,7 @@ def compute_default_metric(
         logits, labels = select_labeled(output, target, class_dim)
         correct = logits.argmax(-1) == labels
     else:
-        correct = ((reshape_as_target(output, target) > 0) == (target > 0))[target != IGNORED]
+        correct = ((reshape_as_target(output, target) > 0) == (target > 0))[target != IGNORE_INDEX]
     return {"accuracy": float(correct.double().mean())} if len(correct) else {}
 
 

@@ -18,18 +18,18 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import Dataset, TensorDataset
 
-from gossipsim.utils.torch_private import get_forward_hooks, convert_tensors, may_be_modified
-from gossipsim.data.in_memory import Randomness, Samples, convert_tensors, find_randomness, in_memory
+from gossipsim.data.in_memory import Randomness, Samples, convert_tensors, find_randomness, to_tensor_dataset
 from gossipsim.data.rows import Entries, Rows
 from gossipsim.data.sources import Sources
-from gossipsim.objects.replicas import rebind
+from gossipsim.objects.replicas import rebind_to_model
 from gossipsim.spec import keeps_arguments
-from gossipsim.tasks.batches import Unpacking, convert_batch, list_forward_parameters, read_labels, step_results
+from gossipsim.tasks.batches import Unpacking, convert_batch, list_forward_parameters, parse_step_results, read_labels
 from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.tasks.conventions import Call, DefaultMetric, compute_default_metric, find_call, find_default_metric
-from gossipsim.tasks.outputs import IGNORED, logits_of, move_classes_last, reshape_as_target
+from gossipsim.tasks.outputs import IGNORE_INDEX, get_logits, move_classes_last, reshape_as_target
 from gossipsim.tasks.sets import ROLES, Sets
-from gossipsim.utils.streams import seeded, seeded_elsewhere
+from gossipsim.utils.streams import seed_non_torch_rngs, seeded
+from gossipsim.utils.torch_private import get_forward_hooks, may_be_modified
 
 MAX_SURE_CLASSES = 20
 """Number of distinct string targets that are always accepted as classes; more must occur repeatedly."""
@@ -106,11 +106,11 @@ class DatasetTask:
             raise ValueError(f"class_dim must be 1, -1 or None, got {class_dim}")
         if loss is not None and training_step is not None:
             raise ValueError("loss has no effect with training_step, which computes the loss; remove one of them")
-        loss = loss() if isinstance(loss, type) else loss
+        loss, metrics = _instantiate(loss), {name: _instantiate(metric) for name, metric in (metrics or {}).items()}
         self.own_loss, self.training_step, self.class_dim, self._groups = loss, training_step, class_dim, groups
         self._loss = None if loss is None else Call(loss)
-        self.metrics = {name: metric for name, metric in (metrics or {}).items() if hasattr(metric, "update")}
-        self._functions = {name: Call(metric) for name, metric in (metrics or {}).items() if name not in self.metrics}
+        self.metrics = {name: metric for name, metric in metrics.items() if hasattr(metric, "update")}
+        self._functions = {name: Call(metric) for name, metric in metrics.items() if name not in self.metrics}
         base: Any = train if hasattr(train, "loss_fn") else None
         data = {"train": train if base is None else None, "val": val, "test": test}
         data = {role: getattr(base, role, None) if value is None else value for role, value in data.items()}
@@ -123,6 +123,11 @@ class DatasetTask:
 
     # Losses and metrics
 
+    @property
+    def metric_names(self) -> list[str]:
+        """The names of the user's `metrics`."""
+        return [*self.metrics, *self._functions]
+
     def loss_fn(self, output: Any, target: Tensor) -> Tensor:
         """The loss of a batch: `loss`, or the default. Without any labels, cross-entropy is 0."""
         if self._loss is not None or self._uses_model_loss:
@@ -131,7 +136,7 @@ class DatasetTask:
         if not self.classifies:
             return functional.mse_loss(reshape_as_target(output, target), target)
         logits = move_classes_last(output, target, self.class_dim)
-        if self._ignores and not (target != IGNORED).any():
+        if self._ignores and not (target != IGNORE_INDEX).any():
             return logits.sum() * 0
         return functional.cross_entropy(logits.reshape(-1, logits.shape[-1]), target.reshape(-1))
 
@@ -144,7 +149,7 @@ class DatasetTask:
             return ClosedForm("least_squares", scale=2) if loss is None and outputs == 1 else None
         is_cross_entropy = loss is None or loss is functional.cross_entropy
         if type(loss) is nn.CrossEntropyLoss and loss.weight is None and not get_forward_hooks(loss):
-            is_cross_entropy = (loss.reduction, loss.label_smoothing, loss.ignore_index) == ("mean", 0, IGNORED)
+            is_cross_entropy = (loss.reduction, loss.label_smoothing, loss.ignore_index) == ("mean", 0, IGNORE_INDEX)
         return ClosedForm("softmax") if is_cross_entropy and outputs > 1 else None
 
     def metrics_fn(self, output: object, target: Tensor) -> dict[str, float]:
@@ -174,13 +179,13 @@ class DatasetTask:
     def step(self, model: nn.Module, batch: Any) -> dict[str, Any]:
         """The "loss" of a batch, and the further results of the `training_step`."""
         step = self.training_step
-        return step_results(self.loss_fn(*self.predict(model, batch)) if step is None else step(model, batch))
+        return parse_step_results(self.loss_fn(*self.predict(model, batch)) if step is None else step(model, batch))
 
     def batch_loss(self, model: nn.Module, index: Tensor, seed: int) -> Tensor:
         """The training loss of some samples. The seed determines their transforms, and all draws outside of torch."""
         with seeded(seed, None, "samples"):
             batch = self.load(index, next(model.parameters()).device)
-        with seeded_elsewhere(seed):
+        with seed_non_torch_rngs(seed):
             loss: Tensor = self.step(model, batch)["loss"]
         return loss
 
@@ -249,7 +254,7 @@ class DatasetTask:
             self._loss = find(self._loss.function, output=richest)
             if self._loss.reshaped:
                 raise BroadcastLoss(
-                    f"the model returns {tuple(logits_of(output).shape)} for targets {tuple(target.shape)}, and the "
+                    f"the model returns {tuple(get_logits(output).shape)} for targets {tuple(target.shape)}, and the "
                     "loss broadcasts them against each other; use output.view_as(target) in the loss"
                 )
             self._default_metric = find_default_metric(self._loss, output, target, self.class_dim)
@@ -264,7 +269,7 @@ class DatasetTask:
     def bound_to(self, model: nn.Module) -> DatasetTask:
         """The task whose functions refer to a node's model where they refer to its original; itself if none does."""
         functions = self.training_step, self._loss, self._functions
-        if (bound := rebind(functions, model)) is functions:
+        if (bound := rebind_to_model(functions, model)) is functions:
             return self
         task = copy.copy(self)
         task.training_step, task._loss, task._functions = bound
@@ -342,7 +347,7 @@ class DatasetTask:
         if self.batches is not None:  # the labels may be identifiers
             return count if 0 < count <= max(MAX_SURE_CLASSES, len(self.train)) else 1
         if count < 1:
-            raise ValueError(f"all targets are negative; classes are numbered from 0, and {IGNORED} is ignored")
+            raise ValueError(f"all targets are negative; classes are numbered from 0, and {IGNORE_INDEX} is ignored")
         return count
 
     def _load_into_memory(self, entries: Sequence[str]) -> None:
@@ -351,7 +356,7 @@ class DatasetTask:
         for role in ROLES:
             data = self._sets.dataset(role) if role in self._sets.sources else None
             try:
-                datasets[role] = None if data is None else in_memory(data, self._names, entries)
+                datasets[role] = None if data is None else to_tensor_dataset(data, self._names, entries)
             except ValueError as error:
                 raise ValueError(f"{role} {error}") from error
         self._input_name: str | None
@@ -370,7 +375,12 @@ class DatasetTask:
         self._ignores = self.classifies and any(_may_ignore(data.tensors[1]) for data in sets)
         self.loop_only = getattr(inputs, "loop_only", None)
         if self.loop_only is None and self._ignores:
-            self.loop_only = f"labels of {IGNORED} are ignored, and their number can differ between nodes"
+            self.loop_only = f"labels of {IGNORE_INDEX} are ignored, and their number can differ between nodes"
+
+
+def _instantiate(function: Any) -> Any:
+    """A loss or a metric. A class, or a partial of one, is called without arguments."""
+    return function() if isinstance(getattr(function, "func", function), type) else function
 
 
 def loads_batches(task: object) -> bool:
@@ -414,7 +424,7 @@ def _index_targets(data: Any, classes: Sequence[str]) -> Any:
 
 def _may_ignore(targets: Tensor) -> bool:
     """Whether there may be ignored labels."""
-    return isinstance(targets, Rows) or bool((targets == IGNORED).any())
+    return isinstance(targets, Rows) or bool((targets == IGNORE_INDEX).any())
 
 
 def _copy_inputs(_: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
@@ -432,4 +442,4 @@ def _unpacked(by_name: bool, _: nn.Module, inputs: tuple[Any, ...], options: dic
 
 
 def _logits_alone(_: nn.Module, inputs: object, output: object) -> Tensor:
-    return logits_of(output)
+    return get_logits(output)

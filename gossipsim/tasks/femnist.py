@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from gossipsim.files.idx import data_root
+from gossipsim.files.idx import get_data_root
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
 from gossipsim.tasks.images import Arrays, ImageTask, MissingDataError
@@ -46,7 +46,7 @@ class FEMNISTSupervisedTask(ImageTask):
         val_size: NonNegativeInt = 0,
         test_size: NonNegativeInt | None = None,
     ) -> None:
-        folder = _find_folder(data_root(root))
+        folder = _find_folder(get_data_root(root))
         (training, writers), (held_out, test_writers) = (_read_leaf_files(folder / name) for name in ("train", "test"))
         sizes = {
             "train_size": len(writers) if train_size is None else train_size,

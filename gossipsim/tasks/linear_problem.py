@@ -33,7 +33,7 @@ class Readout(NamedTuple):
     intercept: bool
 
 
-def readout(model: nn.Module, input_shape: tuple[int, ...]) -> Readout | None:
+def detect_readout(model: nn.Module, input_shape: tuple[int, ...]) -> Readout | None:
     """The structure of a linear model, determined with random parameters and inputs; None for other models."""
     stream = generator(0, None, "linear model")
     params = {name: p for name, p in model.named_parameters() if p.requires_grad}

@@ -17,7 +17,7 @@ from annotated_types import Ge
 from numpy.typing import NDArray
 from torch.utils.data import TensorDataset
 
-from gossipsim.data.partition import numpy_generator
+from gossipsim.data.partition import make_numpy_generator
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegativeInt, Positive, PositiveInt, Probability
 from gossipsim.tasks.task import Optimum
@@ -63,10 +63,10 @@ class MarkovTextTask(LanguageModeling):
         nodes: int = 1,
     ) -> None:
         self.num_classes, self.input_shape, self.homogeneous = states, (context,), heterogeneity == 0
-        common_chain = _draw_chain(states, concentration, numpy_generator(generator(seed, None, "common chain")))
+        common_chain = _draw_chain(states, concentration, make_numpy_generator(generator(seed, None, "common chain")))
         sequences, rates = [], []
         for node in range(nodes):
-            rng = numpy_generator(generator(seed, node, "chain"))
+            rng = make_numpy_generator(generator(seed, node, "chain"))
             local_chain = (1 - heterogeneity) * common_chain + heterogeneity * _draw_chain(states, concentration, rng)
             start = _solve_stationary(local_chain)
             rates.append(_entropy_rate(local_chain, start))

@@ -22,11 +22,11 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from gossipsim.utils.torch_private import pytree
 from gossipsim.results import Mode, Modes
-from gossipsim.results.metrics import merged
+from gossipsim.results.metrics import merge_modes
 from gossipsim.spec import build_with_inner, is_spec
-from gossipsim.tasks.outputs import IGNORED, logits_of, move_classes_last
+from gossipsim.tasks.outputs import IGNORE_INDEX, get_logits, move_classes_last
+from gossipsim.utils.torch_private import pytree
 
 Specs = Mapping[str, Mapping[str, Any]]
 """Name -> "class" (or None), "params" and "mode" of a metric, from the configuration of an experiment."""
@@ -60,7 +60,7 @@ _SCALAR_SUMMARIES = {"ROC": "AUROC", "PrecisionRecallCurve": "AveragePrecision",
 """Metrics that are curves or tables, and the number that summarizes each."""
 
 
-def metric_objects(task: Any, specs: Specs) -> dict[str, Any]:
+def build_metrics(task: Any, specs: Specs) -> dict[str, Any]:
     """The metrics of a task and of the experiment by name. Those of the experiment take precedence.
 
     Raises:
@@ -90,7 +90,7 @@ def _build_metric(spec: str | Mapping[str, Any], outputs: int) -> Any:
     return build_with_inner(spec, num_classes=max(outputs, 2) if path.startswith("torchmetrics.") else outputs)
 
 
-def metric_modes(task: object, specs: Specs, objects: Mapping[str, object]) -> Modes:
+def resolve_metric_modes(task: object, specs: Specs, objects: Mapping[str, object]) -> Modes:
     """The direction of metrics, "max" or "min", from their classes, the task and the experiment, in rising precedence.
 
     Raises:
@@ -104,10 +104,10 @@ def metric_modes(task: object, specs: Specs, objects: Mapping[str, object]) -> M
     for name, mode in task_modes.items():
         if mode not in get_args(Mode):
             raise ValueError(f'{type(task).__name__}.metric_modes: {name} must be "max" or "min", got {mode!r}')
-    return merged(class_modes, task_modes, {name: spec["mode"] for name, spec in specs.items() if spec["mode"]})
+    return merge_modes(class_modes, task_modes, {name: spec["mode"] for name, spec in specs.items() if spec["mode"]})
 
 
-def update(metric: Any, output: object, target: Tensor) -> None:
+def update_metric(metric: Any, output: object, target: Tensor) -> None:
     """Updates a metric with further outputs."""
     metric.update(output if isinstance(metric, Adapted) else _squeeze_output(output, target), target)
 
@@ -190,7 +190,7 @@ class Adapted:
         for member, parts in self._members:
             arguments = _squeeze_output(output, target), target
             if parts:
-                arguments = self._convert_arguments(parts[0].kind, logits_of(output), target)
+                arguments = self._convert_arguments(parts[0].kind, get_logits(output), target)
                 arguments = arguments[0], _mask_ignored_labels(arguments[1], [part.metric for part in parts])
             member.to(target.device).update(*arguments)
 
@@ -366,12 +366,12 @@ def _try_loss(task: Any, output: Tensor, target: Tensor) -> float:
 
 def _mask_ignored_labels(labels: Tensor, metrics: Sequence[Any]) -> Tensor:
     """Makes metrics ignore the labels that the loss ignores."""
-    ignored = labels == IGNORED
+    ignored = labels == IGNORE_INDEX
     if not ignored.any():
         return labels
     for metric in metrics:
         if metric.ignore_index is None:
-            metric.ignore_index = IGNORED
+            metric.ignore_index = IGNORE_INDEX
     return labels.where(~ignored, metrics[0].ignore_index)
 
 

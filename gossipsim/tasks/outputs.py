@@ -6,11 +6,11 @@ from collections.abc import Mapping
 
 from torch import Tensor
 
-IGNORED = -100
+IGNORE_INDEX = -100
 """The label of ignored positions, as in ``torch.nn.functional.cross_entropy``."""
 
 
-def logits_of(output: object) -> Tensor:
+def get_logits(output: object) -> Tensor:
     """The logits of a model's output: the tensor itself, or the entry `logits`, as in the models of transformers.
 
     Raises:
@@ -28,15 +28,16 @@ def logits_of(output: object) -> Tensor:
     )
 
 
-def class_dims(output: Tensor, target: Tensor) -> list[int]:
+def find_class_dims(output: Tensor, target: Tensor) -> list[int]:
     """The dimensions of `output` that can contain the classes of `target`: -1, 1, both or none.
 
     The usual one comes first: the last of 3 dimensions (sequences), and the second of more (images).
 
     >>> import torch
-    >>> class_dims(torch.zeros(8, 3, 4), torch.zeros(8, 3)), class_dims(torch.zeros(8, 4, 3), torch.zeros(8, 3))
+    >>> target = torch.zeros(8, 3)
+    >>> find_class_dims(torch.zeros(8, 3, 4), target), find_class_dims(torch.zeros(8, 4, 3), target)
     ([-1], [1])
-    >>> class_dims(torch.zeros(8, 4, 4), torch.zeros(8, 4))
+    >>> find_class_dims(torch.zeros(8, 4, 4), torch.zeros(8, 4))
     [-1, 1]
     """
     if output.dim() == 2 and len(output) in (len(target), target.numel()):
@@ -56,7 +57,7 @@ def move_classes_last(output: object, target: Tensor, class_dim: int | None = No
         output: An output with the classes in the last dimension, as in transformers, or in the second one, as in U-Nets
             and ``torch.nn.functional.cross_entropy``.
         target: Class indices.
-        class_dim: Dimension of the classes, -1 or 1. Default: the first one of :func:`class_dims`.
+        class_dim: Dimension of the classes, -1 or 1. Default: the first one of :func:`find_class_dims`.
 
     Raises:
         ValueError: The output does not match the target.
@@ -65,8 +66,8 @@ def move_classes_last(output: object, target: Tensor, class_dim: int | None = No
     >>> move_classes_last(torch.zeros(8, 10, 32, 32), torch.zeros(8, 32, 32)).shape
     torch.Size([8, 32, 32, 10])
     """
-    logits = logits_of(output)
-    dims = class_dims(logits, target)
+    logits = get_logits(output)
+    dims = find_class_dims(logits, target)
     if class_dim is not None:
         dims = [dim for dim in dims if dim % logits.dim() == class_dim % logits.dim()]
     if not dims:
@@ -93,7 +94,7 @@ def reshape_as_target(output: object, target: Tensor) -> Tensor:
     >>> reshape_as_target(torch.zeros(8, 1), torch.zeros(8)).shape
     torch.Size([8])
     """
-    prediction = logits_of(output)
+    prediction = get_logits(output)
     if prediction.shape == target.shape:
         return prediction
     sizes = [[size for size in tensor.shape[1:] if size > 1] for tensor in (prediction, target)]
@@ -107,7 +108,8 @@ def reshape_as_target(output: object, target: Tensor) -> Tensor:
 
 
 def select_labeled(output: object, target: Tensor, class_dim: int | None = None) -> tuple[Tensor, Tensor]:
-    """The logits (labels, classes) and class indices (labels,) of all positions whose label is not :data:`IGNORED`.
+    """The logits (labels, classes) and class indices (labels,) of all positions whose label is not
+    :data:`IGNORE_INDEX`.
 
     Args:
         output: See :func:`move_classes_last`.
@@ -120,5 +122,5 @@ def select_labeled(output: object, target: Tensor, class_dim: int | None = None)
     """
     logits = move_classes_last(output, target, class_dim)
     logits, target = logits.reshape(-1, logits.shape[-1]), target.reshape(-1)
-    has_label = target != IGNORED
+    has_label = target != IGNORE_INDEX
     return (logits, target) if has_label.all() else (logits[has_label], target[has_label])

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from numpy.typing import ArrayLike, NDArray
 
-from gossipsim.files.idx import data_root
+from gossipsim.files.idx import get_data_root
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
 from gossipsim.tasks.images import Arrays, ImageTask, MissingDataError, ensure_dataset
@@ -46,7 +46,7 @@ class CIFAR10SupervisedTask(ImageTask):
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
         files = [*(f"data_batch_{k}" for k in range(1, 6)), "test_batch", "batches.meta"]
-        training, held_out = _load_cifar("CIFAR10", "cifar-10-batches-py", files, data_root(root))
+        training, held_out = _load_cifar("CIFAR10", "cifar-10-batches-py", files, get_data_root(root))
         super().__init__("CIFAR10", training, held_out, sizes, (0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616))
 
 
@@ -75,7 +75,7 @@ class CIFAR100SupervisedTask(ImageTask):
         test_size: NonNegativeInt = 1_000,
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
-        training, held_out = _load_cifar("CIFAR100", "cifar-100-python", ["train", "test", "meta"], data_root(root))
+        training, held_out = _load_cifar("CIFAR100", "cifar-100-python", ["train", "test", "meta"], get_data_root(root))
         super().__init__("CIFAR100", training, held_out, sizes)
 
 
@@ -104,7 +104,7 @@ class SVHNSupervisedTask(ImageTask):
         test_size: NonNegativeInt = 10_000,
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
-        super().__init__("SVHN", *_load_svhn(data_root(root)), sizes)
+        super().__init__("SVHN", *_load_svhn(get_data_root(root)), sizes)
 
 
 def _load_cifar(name: str, folder: str, files: list[str], root: Path) -> tuple[Arrays, Arrays]:

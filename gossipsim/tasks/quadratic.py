@@ -13,7 +13,7 @@ from annotated_types import Ge
 from torch import Tensor
 
 from gossipsim.files.numbers import load_numpy
-from gossipsim.files.paths import FileError, existing_file
+from gossipsim.files.paths import FileError, require_file
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegative, PositiveInt
 from gossipsim.tasks.least_squares import LeastSquares
@@ -151,7 +151,7 @@ def _centers_to_quadratics(centers: Sequence[Any], nodes: int | None) -> tuple[T
 
 def _read_quadratics(path: str, nodes: int | None) -> tuple[Tensor, Tensor]:
     try:
-        file = existing_file(path)
+        file = require_file(path)
         with load_numpy(file) as arrays:
             A, b = (np.asarray(arrays[name], dtype=np.float64) for name in ("A", "b"))
     except FileError as error:

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset
 
-from gossipsim.data.forms import PerNode, held_out_shares, hold_out, is_frame, to_datasets
+from gossipsim.data.forms import PerNode, is_frame, select_held_out_shares, split_held_out, to_datasets
 from gossipsim.data.sources import Collate, LoaderOrder, Source
 from gossipsim.tasks.batches import Key, is_nested
 from gossipsim.tasks.table import read_pairs
@@ -35,7 +35,7 @@ class Sets:
     """
 
     def __init__(self, data: Mapping[str, Any], target: Key, collate: Collate | None, nodes: int | None) -> None:
-        shares = held_out_shares({role: data.get(role) for role in ("test", "val")})
+        shares = select_held_out_shares({role: data.get(role) for role in ("test", "val")})
         self.per_node = {role for role in data if isinstance(data["train" if role in shares else role], PerNode)}
         entries = {role: _name_entries(role, data[role], nodes) for role in data if role not in shares}
         named = {name: entry for by_name in entries.values() for name, entry in by_name.items()}
@@ -44,7 +44,7 @@ class Sets:
         datasets = to_datasets(_read_files(named, target), target)
         by_role = {role: [datasets[name] for name in names] for role, names in entries.items()}
         if shares:
-            parts = [hold_out(dataset, shares) for dataset in by_role["train"]]
+            parts = [split_held_out(dataset, shares) for dataset in by_role["train"]]
             by_role |= {role: [part[role] for part in parts] for role in parts[0]}
         self.sources = {
             role: [Source(dataset, collate, shared=role not in self.per_node) for dataset in by_role[role]]

@@ -22,11 +22,11 @@ from numpy.typing import NDArray
 from scipy.sparse import csr_array, diags_array
 from torch import Tensor, nn
 
-from gossipsim.data.forms import held_out_shares, split_rows
+from gossipsim.data.forms import select_held_out_shares, split_rows
 from gossipsim.data.groups import Groups
 from gossipsim.data.sparse import SparseRows
-from gossipsim.files.cells import number_in
-from gossipsim.files.columns import column_of, names_in
+from gossipsim.files.cells import parse_number
+from gossipsim.files.columns import encode_labels, to_column
 from gossipsim.files.paths import FileError
 from gossipsim.files.tables import Categories, Missing, Table, read_tables
 from gossipsim.spec import checked, keeps_arguments
@@ -36,10 +36,10 @@ from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.tasks.linear_problem import (
     Problem,
     Readout,
+    detect_readout,
     find_constrained_optimum,
     find_hinge_optimum,
     find_optimum,
-    readout,
 )
 from gossipsim.tasks.objectives import CLASSIFICATION_LOSSES, Name, Objective
 from gossipsim.tasks.task import InMemory, Optimum, Project
@@ -117,7 +117,7 @@ class TableTask(InMemory):
         header: bool | None = None,
     ) -> None:
         held_out = {"test": test, "val": val}
-        shares = held_out_shares(held_out)
+        shares = select_held_out_shares(held_out)
         files = {"path": path} | {role: file for role, file in held_out.items() if isinstance(file, str)}
         leave_out = [leave_out] if isinstance(leave_out, str | int) else leave_out
         column_options = {"leave_out": leave_out, "missing": missing, "categories": categories}
@@ -174,7 +174,7 @@ class TableTask(InMemory):
         hinge loss has no l2, or a set that excludes its free minimum, since gradients do not lead to its corners.
         """
         inputs, targets = self.train.tensors
-        structure = readout(model, self.input_shape)
+        structure = detect_readout(model, self.input_shape)
         if structure is None:
             return None
         weights = torch.zeros(len(inputs), dtype=torch.float64)
@@ -207,7 +207,7 @@ def read_pairs(files: Mapping[str, str], target: str | int | None) -> dict[str, 
     tables = read_tables(files, target)
 
     def join_columns(name: str) -> Any:
-        return column_of(np.concatenate([np.asarray(getattr(table, name)) for table in tables.values()]))
+        return to_column(np.concatenate([np.asarray(getattr(table, name)) for table in tables.values()]))
 
     targets = Targets.of(
         replace(next(iter(tables.values())), targets=join_columns("targets"), labels=join_columns("labels")), None
@@ -269,7 +269,7 @@ def _select_groups(samples: Table, rows: Any = ...) -> Groups | None:
     """The groups of these samples."""
     if samples.groups is None or rows is None:
         return None
-    names, index = names_in(samples.groups)
+    names, index = encode_labels(samples.groups)
     return Groups(torch.from_numpy(index[rows]), names)
 
 
@@ -339,7 +339,7 @@ class Targets:
         values = samples.targets
         if not self.classes:
             if values.dtype.kind == "O":
-                raise FileError(f"{samples.place(0)}: the target is {values[0]!r}, not a number")
+                raise FileError(f"{samples.locate_row(0)}: the target is {values[0]!r}, not a number")
             return torch.from_numpy(values)
         labels, index = _index_labels(samples)
         class_indices = {_normalize_label(label): k for k, label in enumerate(self.classes)}
@@ -351,7 +351,8 @@ class Targets:
             row = int(unknown[0])
             known = _format_labels(self.classes)
             raise FileError(
-                f"{samples.place(row)}: the label {labels[index[row]]} does not occur in the training set, which has "
+                f"{samples.locate_row(row)}: the label {labels[index[row]]} does not occur in the training set, "
+                "which has "
                 f"{known}"
             )
         return torch.from_numpy(classes)
@@ -359,9 +360,9 @@ class Targets:
 
 def _index_labels(samples: Table) -> tuple[tuple[str, ...], Any]:
     """The distinct labels, and the index of each sample's label. Booleans are 0 and 1."""
-    indexed = names_in(samples.labels)
-    is_boolean = samples.targets.dtype.kind == "f" and any(number_in(label) is None for label in indexed[0])
-    return names_in(samples.targets) if is_boolean else indexed
+    indexed = encode_labels(samples.labels)
+    is_boolean = samples.targets.dtype.kind == "f" and any(parse_number(label) is None for label in indexed[0])
+    return encode_labels(samples.targets) if is_boolean else indexed
 
 
 def _infer_objective(values: NDArray[Any]) -> Name:
@@ -399,10 +400,10 @@ def _normalize_label(label: str) -> str:
 
 def _check_mixture(samples: Table) -> None:
     """Raises FileError for a few strings among numbers, which may be missing values."""
-    text_rows = [row for row, label in enumerate(samples.targets.tolist()) if number_in(label) is None]
+    text_rows = [row for row, label in enumerate(samples.targets.tolist()) if parse_number(label) is None]
     if 0 < len(text_rows) < len(samples.targets) / 2:
         row = text_rows[0]
-        problem = f"{samples.place(row)}: the label {samples.targets[row]!r} is a string among numbers"
+        problem = f"{samples.locate_row(row)}: the label {samples.targets[row]!r} is a string among numbers"
         raise FileError(f"target: {problem}; remove such rows, or use strings for all labels")
 
 

@@ -36,7 +36,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler, TensorDataset
 
-from gossipsim.data.sparse import dataset
+from gossipsim.data.sparse import build_dataset
 
 Loader = DataLoader[tuple[Tensor, ...]]
 
@@ -140,9 +140,9 @@ class InMemory:
         test: tuple[Tensor, Tensor] | None,
         num_classes: int,
     ) -> None:
-        self.train = dataset(*train)
-        self.val = None if val is None or len(val[0]) == 0 else dataset(*val)
-        self.test = None if test is None or len(test[0]) == 0 else dataset(*test)
+        self.train = build_dataset(*train)
+        self.val = None if val is None or len(val[0]) == 0 else build_dataset(*val)
+        self.test = None if test is None or len(test[0]) == 0 else build_dataset(*test)
         self.num_classes = num_classes
         self.loop_only: str | None = getattr(train[0], "loop_only", None)
         self.input_shape = tuple(train[0].shape[1:])

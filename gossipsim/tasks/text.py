@@ -19,12 +19,12 @@ from torch.nn import functional
 from torch.utils.data import TensorDataset
 
 from gossipsim.data.groups import Groups
-from gossipsim.data.in_memory import in_memory
-from gossipsim.files.cells import marked_encoding
-from gossipsim.files.paths import FileError, stored_path, unpacked
+from gossipsim.data.in_memory import to_tensor_dataset
+from gossipsim.files.cells import detect_encoding
+from gossipsim.files.paths import FileError, read_decompressed, resolve_spelling
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import PositiveInt, ProperFraction
-from gossipsim.tasks.outputs import logits_of
+from gossipsim.tasks.outputs import get_logits
 
 Tokens = NDArray[Any]
 
@@ -41,7 +41,7 @@ class LanguageModeling:
 
     def loss_fn(self, output: object, target: Tensor) -> Tensor:
         """The mean cross-entropy, in nats per token."""
-        return functional.cross_entropy(logits_of(output).flatten(0, -2), target.flatten())
+        return functional.cross_entropy(get_logits(output).flatten(0, -2), target.flatten())
 
     def metrics_fn(self, output: object, target: Tensor) -> dict[str, float]:
         """`perplexity`, and `bits_per_byte` for tokens of text."""
@@ -107,8 +107,8 @@ class TextTask(LanguageModeling):
     @staticmethod
     def inputs(path: str | None = None, **_: object) -> dict[str, str]:
         """The SHA-256 of the texts of a folder, or of the help topics."""
-        is_named = path is not None and not Path(stored_path(path)).is_dir()
-        digest = None if is_named else digest_of_texts(path)
+        is_named = path is not None and not Path(resolve_spelling(path)).is_dir()
+        digest = None if is_named else hash_texts(path)
         return {} if digest is None else {path or HELP_TOPICS: digest}
 
 
@@ -137,7 +137,7 @@ def _build_dataset(
     parts: dict[str, Tokens], selection: Sequence[tuple[str, Tokens]], context: int
 ) -> TensorDataset | None:
     pieces = _Pieces(parts, selection, context)
-    dataset: TensorDataset | None = in_memory(pieces) if len(pieces) else None
+    dataset: TensorDataset | None = to_tensor_dataset(pieces) if len(pieces) else None
     return dataset
 
 
@@ -184,13 +184,13 @@ def _tokenize_texts(texts: dict[str, str], tokens: str) -> tuple[dict[str, Token
         code_points = np.array([ord(character) for character in alphabet])
         codes = {name: np.frombuffer(text.encode("utf-32-le"), dtype=np.uint32) for name, text in texts.items()}
         return {name: np.searchsorted(code_points, code) for name, code in codes.items()}, len(alphabet)
-    if not Path(stored_path(tokens)).is_file():
+    if not Path(resolve_spelling(tokens)).is_file():
         raise ValueError(f'tokens must be "bytes", "characters" or the JSON file of a tokenizer, got {tokens!r}')
     try:
         from tokenizers import Tokenizer  # type: ignore[import-not-found, unused-ignore]
     except ImportError:
         raise ValueError("tokens: a tokenizer's file needs the package tokenizers: pip install tokenizers") from None
-    stored = json.loads(Path(stored_path(tokens)).read_text(encoding="utf-8"))
+    stored = json.loads(Path(resolve_spelling(tokens)).read_text(encoding="utf-8"))
     stored |= {"truncation": None, "padding": None}  # settings for the lengths of a specific model
     tokenizer = Tokenizer.from_str(json.dumps(stored))
     if hasattr(tokenizer, "compile"):  # tokenizers 1.0
@@ -200,7 +200,7 @@ def _tokenize_texts(texts: dict[str, str], tokens: str) -> tuple[dict[str, Token
 
 def _map_token_file(path: str) -> Tokens:
     """Tokens from a file, memory-mapped."""
-    file = Path(stored_path(path))
+    file = Path(resolve_spelling(path))
     if not file.is_file():
         raise FileError(f"{file.absolute()} does not exist")
     if file.suffix.lower() == ".npy":
@@ -268,7 +268,7 @@ def read_texts(path: str | None) -> dict[str, bytes]:
         from pydoc_data import topics
 
         return {name: text.encode() for name, text in sorted(topics.topics.items())}
-    root = Path(stored_path(path))
+    root = Path(resolve_spelling(path))
     if not root.exists():
         raise FileError(f"there is no file or folder {root.absolute()}")
     files = [root] if root.is_file() else sorted(file for file in root.rglob("*") if _is_visible_file(file, root))
@@ -286,8 +286,8 @@ def _read_text(file: Path, root: Path) -> bytes:
     Raises:
         FileError: if the file cannot be read, or was named explicitly and is not text.
     """
-    content = unpacked(file)
-    encoding = marked_encoding(content)
+    content = read_decompressed(file)
+    encoding = detect_encoding(content)
     if encoding and encoding != "utf-8":
         with suppress(UnicodeDecodeError):
             content = content.decode(encoding).removeprefix("\ufeff").encode()
@@ -303,9 +303,9 @@ def _is_visible_file(file: Path, folder: Path) -> bool:
     return file.is_file() and not any(part.startswith(".") for part in file.relative_to(folder).parts)
 
 
-def digest_of_texts(path: str | None) -> str | None:
+def hash_texts(path: str | None) -> str | None:
     """The SHA-256 of names and contents; None if they cannot be read, which :func:`read_texts` reports."""
-    files = [] if path is None else [root := Path(stored_path(path)), *sorted(root.rglob("*"))]
+    files = [] if path is None else [root := Path(resolve_spelling(path)), *sorted(root.rglob("*"))]
     stamp = tuple((str(file), file.stat().st_size, file.stat().st_mtime_ns) for file in files if file.is_file())
     return _hash_texts_cached(path, stamp)
 

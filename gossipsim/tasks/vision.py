@@ -10,8 +10,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from gossipsim.files.idx import content_of, data_root, idx_files, is_published, read_idx
-from gossipsim.files.paths import FileError, unpacked
+from gossipsim.files.idx import find_idx_files, get_data_root, hash_dataset, is_published, read_idx
+from gossipsim.files.paths import FileError, read_decompressed
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
 from gossipsim.tasks.images import MIN_CLASSES, Arrays, ImageTask, MissingDataError, ensure_dataset
@@ -45,13 +45,13 @@ class MNISTSupervisedTask(ImageTask):
         verify: bool = True,
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
-        training, held_out = _idx_arrays("MNIST", data_root(root), verify=verify)
+        training, held_out = _load_idx_arrays("MNIST", get_data_root(root), verify=verify)
         super().__init__("MNIST", training, held_out, sizes, (0.1307,), (0.3081,))
 
     @staticmethod
     def inputs(root: str | None = None, **_: object) -> dict[str, str]:
         """The SHA-256 of the images, if they differ from the published ones."""
-        return {"MNIST": content_of("MNIST", root)}
+        return {"MNIST": hash_dataset("MNIST", root)}
 
 
 @keeps_arguments
@@ -82,13 +82,13 @@ class FashionMNISTSupervisedTask(ImageTask):
         verify: bool = True,
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
-        training, held_out = _idx_arrays("FashionMNIST", data_root(root), verify=verify)
+        training, held_out = _load_idx_arrays("FashionMNIST", get_data_root(root), verify=verify)
         super().__init__("FashionMNIST", training, held_out, sizes, (0.2860,), (0.3530,))
 
     @staticmethod
     def inputs(root: str | None = None, **_: object) -> dict[str, str]:
         """The SHA-256 of the images, if they differ from the published ones."""
-        return {"FashionMNIST": content_of("FashionMNIST", root)}
+        return {"FashionMNIST": hash_dataset("FashionMNIST", root)}
 
 
 @keeps_arguments
@@ -119,7 +119,7 @@ class EMNISTSupervisedTask(ImageTask):
         val_size: NonNegativeInt = 10_000,
         test_size: NonNegativeInt = 1_000,
     ) -> None:
-        arrays = _idx_arrays("EMNIST", data_root(root), verify=False, split=split)
+        arrays = _load_idx_arrays("EMNIST", get_data_root(root), verify=False, split=split)
         training, held_out = (
             (images.transpose(2, 3), labels) for images, labels in arrays
         )  # they are stored transposed
@@ -128,7 +128,7 @@ class EMNISTSupervisedTask(ImageTask):
         super().__init__("EMNIST", training, held_out, sizes)
 
 
-def _idx_arrays(name: str, root: Path, *, verify: bool, split: str | None = None) -> tuple[Arrays, Arrays]:
+def _load_idx_arrays(name: str, root: Path, *, verify: bool, split: str | None = None) -> tuple[Arrays, Arrays]:
     """The (images, labels) of the training and the held-out file.
 
     torchvision, whose import takes several seconds, is used only for downloads.
@@ -149,10 +149,12 @@ def _idx_arrays(name: str, root: Path, *, verify: bool, split: str | None = None
         "FashionMNIST": "http://fashion-mnist.s3-website.eu-central-1.amazonaws.com/",
     }
     try:
-        ensure_dataset(name, root, lambda folder: idx_files(name, folder, prefix) is not None, fetch, servers[name])
-        files = idx_files(name, root, prefix)
+        ensure_dataset(
+            name, root, lambda folder: find_idx_files(name, folder, prefix) is not None, fetch, servers[name]
+        )
+        files = find_idx_files(name, root, prefix)
         assert files is not None
-        contents = {part: unpacked(path) for part, path in files.items()}
+        contents = {part: read_decompressed(path) for part, path in files.items()}
         if verify:
             _check_integrity(name, files, contents)
         arrays = {part: read_idx(path, contents[part]) for part, path in files.items()}

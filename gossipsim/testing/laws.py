@@ -18,22 +18,22 @@ from numpy.typing import NDArray
 from gossipsim.builder import Parts
 from gossipsim.caller import ExperimentWarning, preserve_process
 from gossipsim.config import RunSpec, plan
-from gossipsim.engines.selection import compiled_engine
+from gossipsim.engines.selection import plan_compiled_engine
 from gossipsim.execution.launch import run
 from gossipsim.mixing import Mix
 from gossipsim.network import Network, spectrum
-from gossipsim.nodes import trainable
-from gossipsim.results import RECORDS, SEALED, Run
+from gossipsim.nodes import list_trainable_parameters
+from gossipsim.results import RECORD_FILES, RESULT_FILES, Run
 from gossipsim.testing.reference_loop import plain_loop
 from gossipsim.testing.rounds import states, trace_exchanges, trajectory
 from gossipsim.utils.streams import generator, seeded
-from gossipsim.world import Alone, Ranks, Transport, World, one_thread, watch
+from gossipsim.world import Ranks, SingleProcessTransport, Transport, World, single_thread_mode, wait_for_ranks
 from gossipsim.world.launcher import Emit
 
 
 @preserve_process()
 def layout(config: Config, processes: Sequence[int] = (1, 2, 4)) -> None:
-    """Law 1: history, steps, snapshots and final parameters are byte-identical for every number of processes."""
+    """History, steps, snapshots and final parameters are byte-identical for every number of processes."""
     with tempfile.TemporaryDirectory(prefix="gossipsim-law-") as folder:
         fingerprints = {
             count: fingerprint(execute_first_run(config, count, Path(folder) / str(count))) for count in processes
@@ -49,13 +49,13 @@ def layout(config: Config, processes: Sequence[int] = (1, 2, 4)) -> None:
 
 @preserve_process()
 def degenerate(config: Config, steps: int = 12) -> None:
-    """Law 2: a single node is bitwise identical to a hand-written PyTorch loop."""
+    """A single node is bitwise identical to a hand-written PyTorch loop."""
     overrides = {"network": {"nodes": 1, "topology": "gossipsim.network.complete"}, "trainer.params.steps": steps}
     if getattr(parts_of(config).trainer, "engine", None) in ("closed", "fast"):  # which is equal only up to rounding
         overrides["trainer.params.engine"] = "auto"
     with tempfile.TemporaryDirectory(prefix="gossipsim-law-") as folder:
         actual = execute_first_run(config, 1, Path(folder), overrides).parameters()[0]
-    with one_thread():
+    with single_thread_mode():
         expected = plain_loop(parts_of(config, overrides), steps)
     difference = float(np.abs(actual - expected).max())
     assert_law(
@@ -65,7 +65,7 @@ def degenerate(config: Config, steps: int = 12) -> None:
 
 @preserve_process()
 def mean_preservation(config: Config, rounds: int = 20, tolerance: float = 1e-12) -> None:
-    """Law 3: mixing with a doubly stochastic W preserves the mean of the rows (float64)."""
+    """Mixing with a doubly stochastic W preserves the mean of the rows (float64)."""
     parts = parts_of(config)
     mix, X = Mix(World(parts.count), parts.network), _draw_random_rows(parts.count)
     if not parts.network.certificate()["doubly_stochastic"]:
@@ -80,7 +80,7 @@ def mean_preservation(config: Config, rounds: int = 20, tolerance: float = 1e-12
 
 @preserve_process()
 def contraction(config: Config, tolerance: float = 1e-8) -> None:
-    """Law 4: gossip contracts the distance to consensus by a factor of ||W - J||_2 or less, as `spectrum` predicts.
+    """Gossip contracts the distance to consensus by a factor of ||W - J||_2 or less, as `spectrum` predicts.
 
     The worst direction is found by power iteration with the simulator's own mix, not by an eigensolver.
     """
@@ -105,7 +105,7 @@ def contraction(config: Config, tolerance: float = 1e-8) -> None:
 
 @preserve_process()
 def light_cone(config: Config, node: int = 0, rounds: int = 3) -> None:
-    """Law 5: after k exchanges, a change at one node has reached exactly nodes within k hops."""
+    """After k exchanges, a change at one node has reached exactly nodes within k hops."""
     parts = parts_of(config)
     _check_mixing_cone(parts, node, rounds)
     changed = trace_exchanges(parts, rounds, change=node)
@@ -122,7 +122,7 @@ def light_cone(config: Config, node: int = 0, rounds: int = 3) -> None:
 
 @preserve_process()
 def relabelling(config: Config, rounds: int = 5, tolerance: float = 1e-9) -> None:
-    """Law 6: permuting the nodes, with their streams and shards, permutes the results (up to rounding, in float64)."""
+    """Permuting the nodes, with their streams and shards, permutes the results (up to rounding, in float64)."""
     parts = parts_of(config, {"trainer.params.dtype": "float64"})
     order = np.random.default_rng(0).permutation(parts.count)
     actual = trajectory(parts, rounds, permutation=order)[-1]
@@ -132,7 +132,7 @@ def relabelling(config: Config, rounds: int = 5, tolerance: float = 1e-9) -> Non
 
 
 def streams(seeds: int = 10, nodes: int = 200, purposes: Sequence[str] = ("data", "init", "model")) -> None:
-    """Law 8: streams are keyed by (seed, node, purpose), and no two keys collide."""
+    """Streams are keyed by (seed, node, purpose), and no two keys collide."""
     seen: dict[bytes, tuple[int, int, str]] = {}
     for seed in range(seeds):
         for node in range(nodes):
@@ -145,7 +145,7 @@ def streams(seeds: int = 10, nodes: int = 200, purposes: Sequence[str] = ("data"
 
 @preserve_process()
 def traffic(config: Config, processes: Sequence[int] = (1, 2), rounds: int = 4) -> None:
-    """Law 9: the recorded bytes equal the traffic claimed by the strategy, for every number of processes.
+    """The recorded bytes equal the traffic claimed by the strategy, for every number of processes.
 
     If the traffic is random (`claims.random_traffic`), it only has to be the same for every number of processes.
     """
@@ -170,7 +170,7 @@ def _compute_claimed_bytes(parts: Parts, round_: int, row: NDArray[np.floating[A
     """The bytes that all nodes send in a round, according to the strategy's claims."""
     claims, compressor = parts.claims, parts.claims.compressor or parts.compressor
     with seeded(0, 0, "init"):
-        shapes = [p.shape for p in trainable(parts.model())]
+        shapes = [p.shape for p in list_trainable_parameters(parts.model())]
     fragments = claims.parts(shapes)
     fragment = fragments[round_ % len(fragments)]
     numbers = sum(shape.numel() for shape in fragment)
@@ -214,11 +214,11 @@ def _draw_random_rows(nodes: int) -> torch.Tensor:
     return torch.randn(nodes, 4, dtype=torch.float64, generator=generator(0, None, "law"))
 
 
-# Law 7, resume: an interrupted and resumed run writes the same files as an uninterrupted one.
+# Resume: an interrupted and resumed run writes the same files as an uninterrupted one.
 #
 # The interruption simulates a kill: nothing is finished, and the last lines of files are incomplete.
 
-COMPARED_FILES = tuple(name for name in SEALED if name != "timing.jsonl")
+COMPARED_FILES = tuple(name for name in RESULT_FILES if name != "timing.jsonl")
 
 Hosting = tuple[int, str]
 """Number of processes and engine of a run."""
@@ -226,7 +226,7 @@ Hosting = tuple[int, str]
 
 @preserve_process()
 def resume(config: Config, after: int | None = None, hosted: Sequence[Hosting] | None = None) -> int:
-    """Law 7: a run that is interrupted, and resumed by other processes or another engine, writes identical bytes.
+    """A run that is interrupted, and resumed by other processes or another engine, writes identical bytes.
 
     Args:
         config: The experiment, whose first run is tested.
@@ -241,7 +241,7 @@ def resume(config: Config, after: int | None = None, hosted: Sequence[Hosting] |
     run = plan(config).runs[0]
     first, other = _choose_engines(Parts(run))
     until_cut, resumed, uninterrupted = hosted or ((1, first), (1, other), (1, other))
-    with tempfile.TemporaryDirectory(prefix="gossipsim-law-") as folder, one_thread():
+    with tempfile.TemporaryDirectory(prefix="gossipsim-law-") as folder, single_thread_mode():
         whole_dir, cut_dir = Path(folder) / "whole", Path(folder) / "cut"
         total = _Attempt(run, whole_dir).train(*uninterrupted)[-1]["step"]
         middle = total // 2 if after is None else after
@@ -267,7 +267,7 @@ def _choose_engines(parts: Parts) -> tuple[str, str]:
         return recipe.engine, recipe.engine
     train, _ = parts.tensors(torch.device(parts.trainer.device), parts.dtype)
     compiled = parts.count > 1 and not isinstance(
-        compiled_engine(replace(recipe, engine="auto"), parts.task, train), str
+        plan_compiled_engine(replace(recipe, engine="auto"), parts.task, train), str
     )
     return "auto", "auto" if compiled else "loop"
 
@@ -307,13 +307,13 @@ class _Attempt:
 
         if processes == 1:
             with suppress(_Interrupted):
-                fit(Alone(), messages.append)
+                fit(SingleProcessTransport(), messages.append)
             return messages
         ranks = Ranks(processes, fit)
         try:
             ranks.begin(None)
             while ranks.busy:
-                watch([ranks], timeout=0.1)
+                wait_for_ranks([ranks], timeout=0.1)
                 messages += ranks.poll()
         finally:
             ranks.stop()
@@ -324,7 +324,7 @@ class _Attempt:
 
 def _append_torn_lines(directory: Path) -> None:
     """Appends an incomplete line to every file of records."""
-    for path in (directory / name for name in RECORDS):
+    for path in (directory / name for name in RECORD_FILES):
         if path.exists():
             path.write_bytes(path.read_bytes() + b'{"step": 1')
 

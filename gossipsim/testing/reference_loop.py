@@ -16,12 +16,12 @@ from gossipsim.builder import Parts, Tensors
 from gossipsim.data.augment import Augmentation
 from gossipsim.engines.accumulation import is_mean_over_samples
 from gossipsim.engines.base import compute_loss, read_batch
-from gossipsim.engines.node import averages
-from gossipsim.nodes import needs_closure, trainable
+from gossipsim.engines.node import has_train_eval_modes
+from gossipsim.nodes import list_trainable_parameters, needs_closure
 from gossipsim.strategies.local_steps import steps_of
-from gossipsim.strategies.strategy import Alone, Claims, Fragments
+from gossipsim.strategies.strategy import Claims, Fragments, SingleNodeUpdate
 from gossipsim.tasks.dataset import bind_task
-from gossipsim.utils.streams import everywhere, generator, global_stream, seeded
+from gossipsim.utils.streams import generator, global_stream, redirect_all_rngs, seeded
 
 
 def plain_loop(parts: Parts, steps: int) -> NDArray[np.floating[Any]]:
@@ -31,12 +31,15 @@ def plain_loop(parts: Parts, steps: int) -> NDArray[np.floating[Any]]:
     with seeded(seed, 0, "init"):
         model = parts.model()
     optimizer, scheduler = parts.optimizer(model)
-    if averages(optimizer):
+    if has_train_eval_modes(optimizer):
         optimizer.train()  # type: ignore[attr-defined]
     batches = parts.recipe(tried=False).order(parts.shards[:1], trainer.batch_size, seed, [0])
     epoch = parts.epoch_length if parts.count == 1 else trainer.epoch_length(len(parts.shards[0]), 1)
     transforms = generator(seed, 0, "samples")
-    direction_rule, states = parts.claims.single_node_update, [torch.zeros_like(p) for p in trainable(model)]
+    direction_rule, states = (
+        parts.claims.single_node_update,
+        [torch.zeros_like(p) for p in list_trainable_parameters(model)],
+    )
     outer = None if parts.claims.outer is None else _OuterOptimizer(parts.claims, model)
     sarah = None if parts.claims.sarah is None else _SarahEstimator(parts, model)
     augment = Augmentation.of(trainer.augment)
@@ -46,7 +49,7 @@ def plain_loop(parts: Parts, steps: int) -> NDArray[np.floating[Any]]:
             full_batch = sarah is not None and (step - 1) % sarah.every == 0
             batch = parts.shards[0] if full_batch else batches.next(0)
             samples = read_batch(parts.task, train, batch, lambda: transforms)
-            with everywhere(global_augment) if augment.custom else nullcontext():
+            with redirect_all_rngs(global_augment) if augment.custom else nullcontext():
                 samples = augment(*samples, parts.task.num_classes, stream)
             backward = partial(_backpropagate_batch, parts, model, samples)
             backward()
@@ -63,17 +66,17 @@ def plain_loop(parts: Parts, steps: int) -> NDArray[np.floating[Any]]:
                 outer.after_step(step)
             if scheduler is not None and (parts.schedule_every == "step" or step % epoch == 0):
                 scheduler.step()
-    if averages(optimizer):
+    if has_train_eval_modes(optimizer):
         optimizer.eval()  # type: ignore[attr-defined]
-    return torch.cat([p.detach().reshape(-1) for p in trainable(model)]).numpy()
+    return torch.cat([p.detach().reshape(-1) for p in list_trainable_parameters(model)]).numpy()
 
 
-def _replace_gradients(model: torch.nn.Module, direction_rule: Alone, states: list[torch.Tensor]) -> None:
+def _replace_gradients(model: torch.nn.Module, direction_rule: SingleNodeUpdate, states: list[torch.Tensor]) -> None:
     """Replaces gradients by the strategy's direction for a single node, and updates its state.
 
     A missing gradient counts as zero. It stays missing if the direction is zero too.
     """
-    for k, p in enumerate(trainable(model)):
+    for k, p in enumerate(list_trainable_parameters(model)):
         direction, states[k] = direction_rule(states[k], torch.zeros_like(p) if p.grad is None else p.grad)
         if p.grad is not None or direction.any():
             p.grad = direction.clone()  # clipping must not change the state
@@ -92,7 +95,7 @@ class _OuterOptimizer:
 
     def __init__(self, claims: Claims, model: torch.nn.Module) -> None:
         before = copy.deepcopy(model)
-        self.parameters, self.x = trainable(model), trainable(before)
+        self.parameters, self.x = list_trainable_parameters(model), list_trainable_parameters(before)
         self.outer, self.fragments = claims.outer, claims.fragments or Fragments(1, 0, 0.0)
         assert self.outer is not None
         self.optimizer = None if callable(self.outer) else self.outer.make(before)
@@ -132,12 +135,14 @@ class _SarahEstimator:
     def __init__(self, parts: Parts, model: torch.nn.Module) -> None:
         self.parts, self.every = parts, parts.claims.sarah or 1
         self.model, self.before = model, copy.deepcopy(model)
-        self.sums = [torch.zeros_like(p) for p in trainable(model)]
+        self.sums = [torch.zeros_like(p) for p in list_trainable_parameters(model)]
 
     def replace_gradients(self, batch: Tensors, *, full_batch: bool) -> None:
         if not full_batch:
             _backpropagate_batch(self.parts, self.before, batch)
-        for k, (p, old) in enumerate(zip(trainable(self.model), trainable(self.before), strict=True)):
+        for k, (p, old) in enumerate(
+            zip(list_trainable_parameters(self.model), list_trainable_parameters(self.before), strict=True)
+        ):
             unused, total = p.grad is None, _get_gradient(p)
             if not full_batch:
                 total = total - _get_gradient(old) + self.sums[k]

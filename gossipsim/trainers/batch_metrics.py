@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from gossipsim.tasks.dataset import DatasetTask
-from gossipsim.tasks.outputs import IGNORED
+from gossipsim.tasks.outputs import IGNORE_INDEX
 from gossipsim.trainers.metrics import (
     MAX_OUTPUT_BYTES,
     EvaluationModel,
@@ -29,7 +29,7 @@ from gossipsim.trainers.metrics import (
     list_tensors,
 )
 from gossipsim.utils.streams import seeded
-from gossipsim.world import alone
+from gossipsim.world import hide_process_group
 
 
 class BatchMetrics(SetMetrics):
@@ -83,7 +83,10 @@ class BatchMetrics(SetMetrics):
     @contextmanager
     def _load_batch(self, batch_index: int, index: Tensor, *, gradient: bool = False) -> Iterator[Any]:
         """A batch, and a context in which random numbers depend only on it."""
-        with seeded(self._model.nodes.recipe.seed, None, f"evaluation from sample {int(index[0])}"), alone():
+        with (
+            seeded(self._model.nodes.recipe.seed, None, f"evaluation from sample {int(index[0])}"),
+            hide_process_group(),
+        ):
             batch = self._task.load(index, self._world.device)
             with self._model.drawing(batch_index), torch.set_grad_enabled(gradient or self._task.needs_grad):
                 yield batch
@@ -112,7 +115,7 @@ class BatchMetrics(SetMetrics):
         first = next(iter(list_tensors(targets)), None)
         if first is None:
             return len(targets) if isinstance(targets, list) else 1
-        return len(first) if first.is_floating_point() and first.dim() else max(1, int((first != IGNORED).sum()))
+        return len(first) if first.is_floating_point() and first.dim() else max(1, int((first != IGNORE_INDEX).sum()))
 
 
 def _join_batches(batches: Iterator[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:

@@ -9,7 +9,7 @@ import torch
 from numpy.typing import NDArray
 
 from gossipsim.engines.node import read_attributes
-from gossipsim.mixing.mix import mean_of
+from gossipsim.mixing.mix import average_masked
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes
 from gossipsim.trainers.checkpoints import gather_state
@@ -80,7 +80,7 @@ def compute_first_and_mean(
     if (node := 0 if mask is None else int(mask.argmax())) in world.hosted:
         only_first[0] = rows[node - world.hosted.start]
     first = world.sum(only_first)
-    return first, first + mean_of(world, rows - first, mask)
+    return first, first + average_masked(world, rows - first, mask)
 
 
 def flatten_buffers(values: Mapping[str, torch.Tensor], names: list[str]) -> torch.Tensor:

@@ -18,16 +18,16 @@ from gossipsim.results import CannotWrite
 from gossipsim.trainers.checkpoints import (
     PAUSE_FACTOR,
     Checkpoint,
-    Damaged,
-    Folder,
-    Frequency,
+    CheckpointFolder,
+    CheckpointFrequency,
+    DamagedCheckpoint,
     broadcast_state,
     gather_state,
     scatter_state,
 )
 from gossipsim.trainers.recorder import Recorder
-from gossipsim.utils.trees import Packed, Tree, Unsaveable
-from gossipsim.world import PeerLost, now, stop_requested
+from gossipsim.utils.trees import PackedTrees, Tree, Unsaveable
+from gossipsim.world import PeerLost, is_stop_requested, read_synced_clock
 from gossipsim.world.launcher import Emit
 
 POLL_SECONDS = 0.2
@@ -75,9 +75,9 @@ class Checkpointing:
         emit: Receives messages for the process that started the run.
     """
 
-    def __init__(self, folder: Folder, every: int | str | None, emit: Emit) -> None:
+    def __init__(self, folder: CheckpointFolder, every: int | str | None, emit: Emit) -> None:
         self._folder, self._emit = folder, emit
-        self._frequency = None if every is None else Frequency.of(every)
+        self._frequency = None if every is None else CheckpointFrequency.of(every)
         self._polled_round, self._polled_at, self._next_poll_round = 0, time.monotonic(), 0
         self._started_at, self._step, self._longest_round, self._nears_end = time.monotonic(), 0, 0, False
 
@@ -92,7 +92,7 @@ class Checkpointing:
         self._polled_round = self._next_poll_round = run.mix.round
         self._step = run.nodes.step
         if self._frequency is not None:
-            self._frequency.note(run.nodes.step, 0.0)
+            self._frequency.record_save(run.nodes.step, 0.0)
         self._notify(run, note=f"resuming from step {run.nodes.step}")
         return True
 
@@ -103,7 +103,7 @@ class Checkpointing:
                 checkpoint = self._folder.read(name)
                 (shared,) = checkpoint.shared.trees()
                 recorder.load_state_dict(shared["recorder"])
-            except (Damaged, OSError, ValueError) as error:
+            except (DamagedCheckpoint, OSError, ValueError) as error:
                 self._folder.remove(name)
                 self._emit({"note": f"checkpoint {name} is unusable: {error}"})
             else:
@@ -114,7 +114,7 @@ class Checkpointing:
     def after_round(self, run: Resumable) -> bool:
         """Saves the run if a checkpoint is due. Returns whether the run stops here, the same on every rank."""
         step, frequency = run.nodes.step, self._frequency
-        due, stops = frequency is not None and frequency.due_by_step(step), False
+        due, stops = frequency is not None and frequency.is_due_by_step(step), False
         keeps_last = frequency is not None and self._should_keep_last_state(run)
         if run.mix.round >= self._next_poll_round:
             *answer, rounds = run.nodes.world.agree(*self._poll(run.mix.round))
@@ -124,9 +124,9 @@ class Checkpointing:
         if stops:
             self._emit({"stopping": True})
         if (due or keeps_last) and frequency is not None and step > frequency.saved:
-            started = now(run.nodes.world.device)
+            started = read_synced_clock(run.nodes.world.device)
             self._save(run, frequency, due=due)
-            run.evaluated_at += now(run.nodes.world.device) - started
+            run.evaluated_at += read_synced_clock(run.nodes.world.device) - started
         return stops
 
     def _poll(self, round_: int) -> tuple[int, int, int]:
@@ -137,8 +137,8 @@ class Checkpointing:
         polled_at = time.monotonic()
         rounds_per_second = (round_ - self._polled_round) / max(polled_at - self._polled_at, 1e-9)
         self._polled_round, self._polled_at = round_, polled_at
-        due = self._frequency is not None and self._frequency.due_by_clock()
-        return stop_requested(), due, max(1, min(MAX_POLL_ROUNDS, int(rounds_per_second * POLL_SECONDS)))
+        due = self._frequency is not None and self._frequency.is_due_by_clock()
+        return is_stop_requested(), due, max(1, min(MAX_POLL_ROUNDS, int(rounds_per_second * POLL_SECONDS)))
 
     def _should_keep_last_state(self, run: Resumable) -> bool:
         """Whether to save this state for longer runs, because the next round is probably the last one.
@@ -156,7 +156,7 @@ class Checkpointing:
         worthwhile = time.monotonic() - self._started_at >= PAUSE_FACTOR * size / DISK_BYTES_PER_SECOND
         return bool(nodes.world.agree(int(worthwhile))[0])
 
-    def _save(self, run: Resumable, frequency: Frequency, *, due: bool) -> None:
+    def _save(self, run: Resumable, frequency: CheckpointFrequency, *, due: bool) -> None:
         """Writes a checkpoint.
 
         Args:
@@ -164,7 +164,7 @@ class Checkpointing:
         """
         started, nodes = time.monotonic(), run.nodes
         try:
-            shared = Packed.of([run.state_dict()])
+            shared = PackedTrees.of([run.state_dict()])
             rows = gather_state(nodes.world, nodes.node_states())
         except Unsaveable as error:
             if due:
@@ -182,7 +182,7 @@ class Checkpointing:
                 self._folder.write(Checkpoint(nodes.step, run.mix.round, shared, rows), durable=due)
             except OSError as error:
                 self._notify(run, note=f"no checkpoint at step {nodes.step}: {error}")
-        frequency.note(nodes.step, time.monotonic() - started)
+        frequency.record_save(nodes.step, time.monotonic() - started)
 
     def _notify(self, run: Resumable, **message: object) -> None:
         """Sends a message from rank 0 only."""

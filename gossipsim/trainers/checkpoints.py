@@ -18,8 +18,15 @@ from typing import IO
 
 import torch
 
-from gossipsim.results import TEMPORARY, experiment_of, read_json, replacing, write_json, writing
-from gossipsim.utils.trees import Packed, Tree, Unsaveable, unflatten
+from gossipsim.results import (
+    TEMPORARY_SUFFIX,
+    read_json,
+    replace_atomically,
+    run_to_experiment,
+    wrap_write_errors,
+    write_json,
+)
+from gossipsim.utils.trees import PackedTrees, Tree, Unsaveable, unflatten_tree
 from gossipsim.world import World
 
 # Checkpoints of a run: the folder `checkpoint` with its two newest states, and when the next one is due.
@@ -49,7 +56,7 @@ PAUSE_FACTOR = 30
 """Minimum pause before a checkpoint due by time, in multiples of the time that the last one took: 3 % overhead."""
 
 
-class Damaged(ValueError):
+class DamagedCheckpoint(ValueError):
     """A checkpoint that cannot be used."""
 
 
@@ -75,11 +82,11 @@ class Checkpoint:
 
     step: int
     round: int
-    shared: Packed
-    nodes: Packed
+    shared: PackedTrees
+    nodes: PackedTrees
 
 
-class Folder:
+class CheckpointFolder:
     """The checkpoints of a run.
 
     Args:
@@ -101,9 +108,9 @@ class Folder:
         """
         name = f"step_{checkpoint.step:09d}"
         content = {"shared": _packed_to_dict(checkpoint.shared), "nodes": _packed_to_dict(checkpoint.nodes)}
-        with writing(self.path):
+        with wrap_write_errors(self.path):
             self.path.mkdir(exist_ok=True)
-        with replacing(self.path / f"{name}.pt", durable=durable) as file:
+        with replace_atomically(self.path / f"{name}.pt", durable=durable) as file:
             writer = _HashingWriter(file)
             try:
                 torch.save(content, writer)  # type: ignore[arg-type]  # a file with these methods is enough
@@ -128,19 +135,21 @@ class Folder:
         try:
             seal = Seal(**read_json(self.path / f"{name}.json"))
             if seal.format != FORMAT_VERSION:
-                raise Damaged(f"written in checkpoint format {seal.format}; this version needs format {FORMAT_VERSION}")
+                raise DamagedCheckpoint(
+                    f"written in checkpoint format {seal.format}; this version needs format {FORMAT_VERSION}"
+                )
             if seal.key != self._key:
-                raise Damaged("it belongs to a run with another configuration")
+                raise DamagedCheckpoint("it belongs to a run with another configuration")
             with (self.path / f"{name}.pt").open("rb") as file:
                 if hashlib.file_digest(file, "sha256").hexdigest() != seal.sha256:
-                    raise Damaged("checksum mismatch")
+                    raise DamagedCheckpoint("checksum mismatch")
                 file.seek(0)
                 content = torch.load(file, weights_only=True)
-            return Checkpoint(seal.step, seal.round, Packed(**content["shared"]), Packed(**content["nodes"]))
-        except Damaged:
+            return Checkpoint(seal.step, seal.round, PackedTrees(**content["shared"]), PackedTrees(**content["nodes"]))
+        except DamagedCheckpoint:
             raise
         except Exception as error:  # a damaged file can raise anything
-            raise Damaged(f"{type(error).__name__}: {str(error).partition(chr(10))[0]}") from error
+            raise DamagedCheckpoint(f"{type(error).__name__}: {str(error).partition(chr(10))[0]}") from error
 
     def remove(self, name: str) -> None:
         """Removes a checkpoint, its seal first."""
@@ -148,17 +157,17 @@ class Folder:
             (self.path / f"{name}{suffix}").unlink(missing_ok=True)
 
     @classmethod
-    def of_result(cls, run: Path, key: str) -> Folder:
+    def of_result(cls, run: Path, key: str) -> CheckpointFolder:
         """The last checkpoint of a finished run, which longer runs can continue from."""
         folder = cls(run, key)
-        folder.path = experiment_of(run) / LAST_STATES_FOLDER / key
+        folder.path = run_to_experiment(run) / LAST_STATES_FOLDER / key
         return folder
 
     def keep_last(self) -> None:
         """After the end of the run: moves the newest checkpoint to `last_states` and removes the folder."""
         names = self.names()
         if names:
-            last = Folder.of_result(self.path.parent, self._key)
+            last = CheckpointFolder.of_result(self.path.parent, self._key)
             with suppress(OSError):  # without it, a longer run starts from step 0
                 self._remove_all_but(names[:1])
                 last.clear()
@@ -180,7 +189,7 @@ class Folder:
     def _find_leftovers(self, names: list[str]) -> Iterator[Path]:
         """Incomplete files of processes that were killed."""
         for path in self.path.iterdir():
-            if path.suffix == TEMPORARY or (path.suffix == ".pt" and path.stem not in names):
+            if path.suffix == TEMPORARY_SUFFIX or (path.suffix == ".pt" and path.stem not in names):
                 yield path
 
 
@@ -200,13 +209,13 @@ class _HashingWriter:
         self._file.flush()
 
 
-def _packed_to_dict(packed: Packed) -> dict[str, object]:
+def _packed_to_dict(packed: PackedTrees) -> dict[str, object]:
     """Only types that torch.load accepts with `weights_only`."""
     return {"skeletons": packed.skeletons, "which": packed.which, "rows": packed.rows}
 
 
 @dataclass
-class Frequency:
+class CheckpointFrequency:
     """Decides when the next checkpoint is due: by steps, or by the clock of rank 0.
 
     Attributes:
@@ -222,13 +231,13 @@ class Frequency:
     _save_seconds: float = 0.0
 
     @classmethod
-    def of(cls, every: int | str) -> Frequency:
+    def of(cls, every: int | str) -> CheckpointFrequency:
         """Parses `checkpoint_every`.
 
         Raises:
             ValueError: if it is neither a number of steps nor a time.
 
-        >>> Frequency.of(100).steps, Frequency.of("90s").seconds, Frequency.of("1.5m").seconds
+        >>> CheckpointFrequency.of(100).steps, Frequency.of("90s").seconds, Frequency.of("1.5m").seconds
         (100, 90.0, 90.0)
         """
         message = (
@@ -242,30 +251,30 @@ class Frequency:
             raise ValueError(message)
         return cls(seconds=float(match[1]) * SECONDS_PER_UNIT[match[2]])
 
-    def due_by_step(self, step: int) -> bool:
+    def is_due_by_step(self, step: int) -> bool:
         """Whether a multiple of `steps` has been reached since the last checkpoint. Identical on every rank."""
         return self.steps > 0 and step // self.steps > self.saved // self.steps
 
-    def due_by_clock(self) -> bool:
+    def is_due_by_clock(self) -> bool:
         """Whether enough time has passed on this rank."""
         elapsed = time.monotonic() - self._saved_at
         return self.seconds > 0 and elapsed >= max(self.seconds, PAUSE_FACTOR * self._save_seconds)
 
-    def note(self, step: int, seconds: float) -> None:
+    def record_save(self, step: int, seconds: float) -> None:
         """Records that a checkpoint was written at `step`, in `seconds`."""
         self.saved, self._saved_at, self._save_seconds = step, time.monotonic(), seconds
 
 
-def gather_state(world: World, trees: Sequence[Tree]) -> Packed | None:
+def gather_state(world: World, trees: Sequence[Tree]) -> PackedTrees | None:
     """Gathers the trees of all N nodes on rank 0, from those of the hosted nodes. Returns None on other ranks.
     Collective.
 
     Raises:
         Unsaveable: on every rank, if a tree of any rank cannot be stored.
     """
-    problem, packed = "", Packed([], torch.empty(0, 1, dtype=torch.int64), torch.empty(0, 0, dtype=torch.uint8))
+    problem, packed = "", PackedTrees([], torch.empty(0, 1, dtype=torch.int64), torch.empty(0, 0, dtype=torch.uint8))
     try:
-        packed = Packed.of(trees)
+        packed = PackedTrees.of(trees)
     except Unsaveable as error:
         problem = str(error)
     texts = world.all_gather_text(json.dumps([problem, packed.rows.shape[1], packed.skeletons]))
@@ -280,22 +289,22 @@ def gather_state(world: World, trees: Sequence[Tree]) -> Packed | None:
     if rows.shape[1] < width:
         rows = torch.nn.functional.pad(rows, (0, width - rows.shape[1]))
     collected = world.gather(rows)
-    return None if which is None or collected is None else Packed(skeletons, which, collected)
+    return None if which is None or collected is None else PackedTrees(skeletons, which, collected)
 
 
-def broadcast_state(world: World, packed: Packed | None) -> Tree:
+def broadcast_state(world: World, packed: PackedTrees | None) -> Tree:
     """Broadcasts the single tree of rank 0. Collective."""
     header = [] if packed is None else [packed.rows.shape[1], packed.skeletons]
     width, (skeleton,) = json.loads(world.broadcast_text(json.dumps(header)))
     row = torch.empty(width, dtype=torch.uint8) if packed is None else packed.rows[0]
     world.transport.broadcast(row, 0)
-    return unflatten(skeleton, row, world.device)
+    return unflatten_tree(skeleton, row, world.device)
 
 
-def scatter_state(world: World, packed: Packed | None) -> list[Tree]:
+def scatter_state(world: World, packed: PackedTrees | None) -> list[Tree]:
     """Scatters the trees of all N nodes from rank 0. Returns those of the hosted nodes. Collective."""
     header = [] if packed is None else [packed.rows.shape[1], packed.skeletons]
     width, skeletons = json.loads(world.broadcast_text(json.dumps(header)))
     which = world.scatter(None if packed is None else packed.which, torch.empty(1, dtype=torch.int64))
     rows = world.scatter(None if packed is None else packed.rows, torch.empty(width, dtype=torch.uint8))
-    return Packed(skeletons, which, rows).trees(world.device)
+    return PackedTrees(skeletons, which, rows).trees(world.device)

@@ -8,9 +8,9 @@ from typing import Any
 
 from torch import Tensor
 
-from gossipsim.engines.node import restore_scheduler, scheduler_tree
+from gossipsim.engines.node import restore_scheduler, scheduler_to_tree
 from gossipsim.results import Modes, mode_of
-from gossipsim.results.metrics import RELATIVE, unknown_mode
+from gossipsim.results.metrics import RELATIVE, format_unknown_mode
 from gossipsim.results.selection import is_reached
 from gossipsim.spec import did_you_mean
 from gossipsim.trainers.buffers import BUFFER_PREFIX
@@ -31,7 +31,7 @@ class MetricScheduler:
         """Steps and epochs have no effect."""
 
     def state_dict(self) -> Tree:
-        return scheduler_tree(self.scheduler)
+        return scheduler_to_tree(self.scheduler)
 
     def load_state_dict(self, state: Tree) -> None:
         restore_scheduler(self.scheduler, state)
@@ -124,5 +124,5 @@ class TargetStopper(Callback):
             raise ValueError(f"until: {metric} is not recorded; recorded are {', '.join(record)}")
         mode = mode_of(base, self._modes)
         if mode is None:
-            raise ValueError(f"until: {unknown_mode(base)}")
+            raise ValueError(f"until: {format_unknown_mode(base)}")
         return is_reached(metric, target, record, self.start, mode)

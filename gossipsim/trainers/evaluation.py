@@ -16,15 +16,15 @@ import numpy as np
 import torch
 from torch import nn
 
-from gossipsim.engines.layout import same_values
+from gossipsim.engines.layout import have_same_values
 from gossipsim.engines.node import restore_attributes
 from gossipsim.mixing import Mix
-from gossipsim.mixing.mix import mean_of
+from gossipsim.mixing.mix import average_masked
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes, RowLayout
 from gossipsim.results import mode_of
 from gossipsim.tasks.dataset import bind_task, loads_batches
-from gossipsim.tasks.metrics import metric_modes, metric_objects
+from gossipsim.tasks.metrics import build_metrics, resolve_metric_modes
 from gossipsim.tasks.task import Optimum
 from gossipsim.trainers.batch_metrics import BatchMetrics
 from gossipsim.trainers.buffers import ATTRIBUTE_PREFIX, read_hosted_attributes
@@ -51,10 +51,10 @@ LocalMetrics = dict[str, list[float | None]]
 """Metrics of nodes' own models by name, a number per evaluated node; None if it is undefined for a node."""
 
 
-def evaluated_nodes(nodes: int, local_eval: bool | int) -> list[int]:
+def select_evaluated_nodes(nodes: int, local_eval: bool | int) -> list[int]:
     """IDs of the nodes whose own models are evaluated; none for a single node, whose model is the mean model.
 
-    >>> evaluated_nodes(100, 4), evaluated_nodes(3, True), evaluated_nodes(3, False)
+    >>> select_evaluated_nodes(100, 4), select_evaluated_nodes(3, True), select_evaluated_nodes(3, False)
     ([0, 25, 50, 75], [0, 1, 2], [])
     """
     if local_eval is False or nodes == 1:
@@ -83,7 +83,7 @@ class Evaluator:
         train: (inputs, targets) of the training set.
         held_out: The "val" and "test" sets of the task, if it has them.
         optimum: Optimum of the mean objective, if known.
-        local_eval: Which nodes' own models to evaluate; see :func:`evaluated_nodes`.
+        local_eval: Which nodes' own models to evaluate; see :func:`select_evaluated_nodes`.
         metrics: Settings of the experiment's metrics: name -> "class", "params" and "mode".
         test_shards: Index tensors into the test set for all nodes, if they have test data of their own.
         samples: Size of the subsets of the data; see :meth:`use_subsets`.
@@ -115,15 +115,15 @@ class Evaluator:
         self._shards, self._held_out = shards, held_out
         self._honest = honest
         honest_ids = self.select_honest(torch.arange(self.world.nodes))
-        self._evaluated_ids: list[int] = honest_ids[evaluated_nodes(len(honest_ids), local_eval)].tolist()
+        self._evaluated_ids: list[int] = honest_ids[select_evaluated_nodes(len(honest_ids), local_eval)].tolist()
         optimizer, _ = nodes.recipe.optimizer(nodes.template)
         sets: list[tuple[torch.Tensor, Any]] = getattr(optimizer, "constraints", list)()
         self._constraints = [(p, constraint) for p, constraint in sets if math.isfinite(constraint.diameter(p.shape))]
         self._start_moved = float(getattr(optimizer, "start_moved", 0.0))
         self._counts_lmo = hasattr(optimizer, "lmo_calls")
         self._model, self.task = EvaluationModel(nodes, honest), bind_task(nodes.task, nodes.template)
-        objects = metric_objects(self.task, metrics or {})
-        self.modes = metric_modes(self.task, metrics or {}, objects)
+        objects = build_metrics(self.task, metrics or {})
+        self.modes = resolve_metric_modes(self.task, metrics or {}, objects)
         self._chunk: int = batch_size or getattr(self.task, "eval_batch_size", None) or EVAL_BATCH_SIZE
         self._metrics: SetMetrics
         self._objective: Callable[..., float]
@@ -228,7 +228,7 @@ class Evaluator:
         return {
             name: value.to("cpu", copy=True)
             for name, value in layout.buffers_of(self._model.module).items()
-            if name not in layout.frozen or not same_values(value, initial[name])
+            if name not in layout.frozen or not have_same_values(value, initial[name])
         }
 
     def changed_attributes(self) -> dict[str, torch.Tensor]:
@@ -276,8 +276,8 @@ class Evaluator:
     def train_loss(self, row: torch.Tensor, *, gradient: bool = False) -> tuple[float, torch.Tensor | None]:
         """f(row) = mean over nodes of f_i(row), and on request its gradient (d,)."""
         engine = self.nodes.engine
-        at_once = engine.settled and not gradient and self._shards is self._full_sets[0]
-        if at_once and (objectives := engine.objectives(row, self._shards, self._chunk)) is not None:
+        at_once = engine.is_layout_invariant and not gradient and self._shards is self._full_sets[0]
+        if at_once and (objectives := engine.compute_objectives(row, self._shards, self._chunk)) is not None:
             return self._average_over_nodes(objectives), None
         self._model.move_to(row)
         self._model.load_mean_buffers()
@@ -298,7 +298,7 @@ class Evaluator:
             self._model.move_to(row)
         if (
             self._stacks_objectives
-            and (objectives := self.nodes.engine.objectives(row, self._shards, self._chunk)) is not None
+            and (objectives := self.nodes.engine.compute_objectives(row, self._shards, self._chunk)) is not None
         ):
             return objectives
         return torch.tensor([self._objective(shard) for shard in self._shards], dtype=torch.float64)
@@ -309,7 +309,7 @@ class Evaluator:
         Compares them at a random point, because special ones such as zero give equal bits by any method.
         """
         nearby = row + torch.randn(row.shape, generator=torch.Generator().manual_seed(0)).to(row)
-        stacked = self.nodes.engine.objectives(nearby, self._shards, self._chunk)
+        stacked = self.nodes.engine.compute_objectives(nearby, self._shards, self._chunk)
         if stacked is None:
             return False
         self._model.move_to(nearby)
@@ -346,7 +346,7 @@ class Evaluator:
 
     def mean(self, X: torch.Tensor) -> torch.Tensor:
         """The mean of the honest nodes' rows: (n, d) -> (d,)."""
-        return mean_of(self.world, X, self._honest)
+        return average_masked(self.world, X, self._honest)
 
     def select_honest(self, values: torch.Tensor) -> torch.Tensor:
         """The values of the honest nodes, from those of all N nodes. Not collective."""
@@ -379,7 +379,7 @@ class Evaluator:
         first = int(np.where(since > 0, since, np.inf).argmin())
         return NonFiniteNode(first, int(since[first])) if since[first] > 0 else None
 
-    def own_metrics(self) -> LocalMetrics:
+    def local_metrics(self) -> LocalMetrics:
         """`local_<split>_<metric>` of the evaluated nodes' own models, and `own_test_<metric>` on each node's own test
         data, in the order of their IDs."""
         if not self._evaluated_ids or not self._held_out:

@@ -21,16 +21,16 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from gossipsim.engines.layout import restore_buffers, same_values
+from gossipsim.engines.layout import have_same_values, restore_buffers
 from gossipsim.engines.node import read_attributes, restore_attributes
 from gossipsim.network import Mask
-from gossipsim.nodes import Nodes, trainable
-from gossipsim.tasks.metrics import update
+from gossipsim.nodes import Nodes, list_trainable_parameters
+from gossipsim.tasks.metrics import update_metric
 from gossipsim.tasks.task import Task
 from gossipsim.trainers.buffers import compute_first_and_mean, flatten_buffers, read_hosted_attributes, restore_mean
 from gossipsim.utils.streams import generator
 from gossipsim.utils.torch_private import get_buffer_slots, pytree
-from gossipsim.world import World, alone
+from gossipsim.world import World, hide_process_group
 
 EVAL_BATCH_SIZE = 1000
 """Maximum number of samples per forward pass."""
@@ -134,21 +134,21 @@ class SetMetrics:
     def _metrics(self, parts: Iterable[tuple[Any, torch.Tensor]]) -> MetricValues:
         """The metrics of a set, from the (output, targets) of its parts."""
         measured, finite = [], True
-        with alone(), self._model.drawing(METRIC_OBJECT_STREAM):
+        with hide_process_group(), self._model.drawing(METRIC_OBJECT_STREAM):
             for metric in self._objects.values():
                 metric.reset()
             for output, targets in parts:
                 measured.append(self._measure_part(output, targets))
                 finite = finite and (not self._objects or is_finite(output))
                 for metric in self._objects.values():
-                    update(metric, output, targets)
+                    update_metric(metric, output, targets)
             computed = {name: metric.compute() for name, metric in self._objects.items()}
         return average_parts(measured) | nan_to_none(computed, lambda: finite)
 
     @torch.no_grad()
     def _measure_part(self, output: Any, targets: torch.Tensor) -> PartMetrics:
         """The loss and the results of `metrics_fn`."""
-        with alone(), self._model.drawing(LOSS_STREAM):
+        with hide_process_group(), self._model.drawing(LOSS_STREAM):
             values = self._compute_values(output, targets)
         return PartMetrics(self._count_samples(targets), nan_to_none(values, lambda: is_finite(output)))
 
@@ -237,7 +237,7 @@ class EvaluationModel:
     def __init__(self, nodes: Nodes, honest: Mask | None = None) -> None:
         self.nodes, self.world, self._honest = nodes, nodes.world, honest
         self.module = nodes.template.eval()
-        self.parameters = trainable(self.module)
+        self.parameters = list_trainable_parameters(self.module)
         self._row: torch.Tensor | None = None
         self.initial_attributes = read_attributes(self.module)
         self._node_specific: set[str] = set()  # buffers that may differ from those on other ranks
@@ -281,7 +281,7 @@ class EvaluationModel:
         """Takes the buffers and frozen parameters of a node."""
         current = self.nodes.layout.buffers_of(self.module)
         self._node_specific |= {
-            name for name in current.keys() & buffers if not same_values(current[name], buffers[name])
+            name for name in current.keys() & buffers if not have_same_values(current[name], buffers[name])
         }
         restore_buffers(self.module, buffers)
 
@@ -321,7 +321,7 @@ class EvaluationModel:
         unequal = {
             name
             for name, value in buffers.items()
-            if any(not same_values(node_buffers[name], value) for node_buffers in by_node)
+            if any(not have_same_values(node_buffers[name], value) for node_buffers in by_node)
         }
         flags, self._node_specific = (
             [[float(name in unequal or name in self._node_specific) for name in buffers]],

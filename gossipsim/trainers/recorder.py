@@ -16,9 +16,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from gossipsim.results import COUNTERS, RECORDS, Changed, Modes, Vanished, mode_of, read_jsonl, writing
+from gossipsim.results import COUNTERS, RECORD_FILES, Changed, Modes, Vanished, mode_of, read_jsonl, wrap_write_errors
 
-RECORD_NAMES = tuple(Path(file).stem for file in RECORDS)
+RECORD_NAMES = tuple(Path(file).stem for file in RECORD_FILES)
 
 _encode = json.JSONEncoder(allow_nan=False).encode
 
@@ -142,7 +142,7 @@ class _LineFile:
 
     def __init__(self, path: Path, *, keep_content: bool = False) -> None:
         self._path = path
-        with writing(path):
+        with wrap_write_errors(path):
             self._digest = hashlib.sha256(path.read_bytes() if keep_content else b"")
             self._file = path.open("ab", buffering=0)
             if not keep_content:
@@ -159,7 +159,7 @@ class _LineFile:
         self._pending.clear()
         if not data:
             return
-        with writing(self._path):
+        with wrap_write_errors(self._path):
             try:
                 written = 0
                 while written < len(data):
@@ -174,7 +174,7 @@ class _LineFile:
     def seal(self, *, durable: bool = True) -> dict[str, Any]:
         self.flush()
         if durable:
-            with writing(self._path):
+            with wrap_write_errors(self._path):
                 os.fsync(self._file.fileno())
         if not (self._path.exists() and os.path.samestat(self._path.stat(), os.fstat(self._file.fileno()))):
             raise Vanished(self._path)
@@ -182,7 +182,7 @@ class _LineFile:
 
     def verify(self) -> None:
         seal = self.seal(durable=False)
-        with writing(self._path), self._path.open("rb") as file:
+        with wrap_write_errors(self._path), self._path.open("rb") as file:
             if hashlib.file_digest(file, "sha256").hexdigest() != seal["sha256"]:
                 raise Changed(self._path)
 

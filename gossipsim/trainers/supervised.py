@@ -27,7 +27,7 @@ from gossipsim.engines.privacy import Privacy
 from gossipsim.mixing import Mix
 from gossipsim.network import Byzantine, Links, Network
 from gossipsim.nodes import Node, NodeConfig, Nodes, OutOfSteps
-from gossipsim.results import COUNTERS, replacing, write_json
+from gossipsim.results import COUNTERS, replace_atomically, write_json
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Momentum, PositiveInt, Probability
 from gossipsim.strategies import Strategy
@@ -35,7 +35,7 @@ from gossipsim.tasks.task import Optimum, Task
 from gossipsim.trainers.buffers import gather_buffer_arrays
 from gossipsim.trainers.callbacks import Callback, MovingAverage, SchedulerStepper, Training, UserCallback
 from gossipsim.trainers.checkpointing import Checkpointing
-from gossipsim.trainers.checkpoints import Folder, Frequency
+from gossipsim.trainers.checkpoints import CheckpointFolder, CheckpointFrequency
 from gossipsim.trainers.early_stopping import BEST_PREFIX, MetricWatcher, TargetStopper
 from gossipsim.trainers.evaluation import ConsensusState, Evaluator, LocalMetrics, compute_consensus
 from gossipsim.trainers.merging import FinalMerge
@@ -49,7 +49,7 @@ from gossipsim.trainers.record_schedule import (
 )
 from gossipsim.trainers.recorder import FLUSH_SECONDS, Recorder
 from gossipsim.utils.trees import Tree, is_tree
-from gossipsim.world import Transport, World, check_device, chosen_device, give_back_memory, now
+from gossipsim.world import Transport, World, check_device, read_synced_clock, release_freed_memory, resolve_device
 from gossipsim.world.launcher import Emit
 
 Dtype = Literal["float32", "float64"]
@@ -167,10 +167,10 @@ class SupervisedTrainer:
         check_device(device)
         augment = augment if Augmentation.of(augment).steps else None
         if checkpoint_every is not None:
-            Frequency.of(checkpoint_every)
+            CheckpointFrequency.of(checkpoint_every)
         self.epochs, self.batch_size, self.steps, self.eval_every = epochs, batch_size, steps, eval_every
         self.dtype: torch.dtype = getattr(torch, dtype)
-        self.device, self.init, self.augment, self.local_eval = chosen_device(device), init, augment, local_eval
+        self.device, self.init, self.augment, self.local_eval = resolve_device(device), init, augment, local_eval
         self.engine, self.on_divergence, self.precision = engine, on_divergence, precision
         self.mixes_state = optimizer_state == "mixed"
         self.checkpoint_every, self.accumulate = checkpoint_every, accumulate
@@ -191,7 +191,7 @@ class SupervisedTrainer:
         world = World(parts.network.nodes, transport)
         patience = 0.0 if parts.run.faults else FLUSH_SECONDS  # injected faults expect earlier records on disk
         recorder = Recorder(directory if world.rank == 0 else None, patience)
-        checkpoints = Checkpointing(Folder(directory, parts.run.key), self.checkpoint_every, emit)
+        checkpoints = Checkpointing(CheckpointFolder(directory, parts.run.key), self.checkpoint_every, emit)
         try:
             run = _Run(self, parts, world, recorder, emit)
             status = run.train(checkpoints)
@@ -201,7 +201,7 @@ class SupervisedTrainer:
             is_large = run.nodes.X.nbytes >= LARGE_ROWS_BYTES
             del run
             if is_large:
-                give_back_memory()
+                release_freed_memory()
         finally:
             recorder.close()
         return status
@@ -330,7 +330,7 @@ class _Run:
                 bool(self.trainer.callbacks) or self._is_log_step(step) or self._is_eval_step(step)
             )
             if nodes.world.size >= MANY_RANKS:
-                give_back_memory()
+                release_freed_memory()
             while nodes.step < self.total:
                 first_step = nodes.step
                 try:
@@ -434,15 +434,15 @@ class _Run:
         Raises:
             _Diverged: The run has diverged and is to stop.
         """
-        started, step = now(self.nodes.world.device), self.nodes.step
+        started, step = read_synced_clock(self.nodes.world.device), self.nodes.step
         logged = self._is_log_step(step)
         if step:
             self.train_seconds += started - self.evaluated_at
-        local_metrics = self.evaluator.own_metrics()
+        local_metrics = self.evaluator.local_metrics()
         record = self._make_history_record(state, local_metrics)
         if self.trainer.eval_samples is not None and not last and self._targets.are_reached(record):
             self.evaluator.use_subsets(False)  # all samples decide whether the run ends
-            local_metrics = self.evaluator.own_metrics()
+            local_metrics = self.evaluator.local_metrics()
             record = self._make_history_record(state, local_metrics)
         self.recorder.write("history", record)
         if step == 0:
@@ -455,7 +455,7 @@ class _Run:
         if self.snapshots and (last or stops or reached or self.snapshots.due(step)):
             self._write_snapshot(state, local_metrics)
         self.emit({"step": step, "total": self.total, "metrics": record})
-        self.evaluated_at = now(self.nodes.world.device)
+        self.evaluated_at = read_synced_clock(self.nodes.world.device)
         self.eval_seconds += self.evaluated_at - started
         timing: dict[str, Any] = {"step": step, "train_seconds": self.train_seconds, "eval_seconds": self.eval_seconds}
         if step == 0 or self.nodes.engine_choice != self._recorded_engine:
@@ -520,7 +520,7 @@ class _Run:
             "start": self._targets.start,
             **({} if self._watch is None else {"watch": self._watch.state_dict()}),
             **({"callbacks": self._callback_state()} if self.trainer.callbacks else {}),
-            "train_seconds": self.train_seconds + now(self.nodes.world.device) - self.evaluated_at,
+            "train_seconds": self.train_seconds + read_synced_clock(self.nodes.world.device) - self.evaluated_at,
             "eval_seconds": self.eval_seconds,
         }
 
@@ -548,7 +548,7 @@ class _Run:
         self.recorded, self.origin = shared["recorded"], shared["diverged"]
         self.start_loss, self._targets.start = shared.get("start_loss", math.inf), shared.get("start", {})
         self.train_seconds, self.eval_seconds = shared["train_seconds"], shared["eval_seconds"]
-        self.evaluated_at = now(self.nodes.world.device)
+        self.evaluated_at = read_synced_clock(self.nodes.world.device)
 
     def write_result(self, directory: Path, status: str) -> None:
         """Writes parameters.npz and summary.json on rank 0. They are synced to disk when the result is sealed.
@@ -563,7 +563,7 @@ class _Run:
             return
         assert rows is not None
         self.recorder.verify()
-        give_back_memory()
+        release_freed_memory()
         values = rows.cpu().numpy()
         digest = hashlib.sha256()
         for row in values:  # rows have gaps between them, so all at once would need a copy
@@ -571,7 +571,7 @@ class _Run:
         arrays: dict[str, Any] = {"params": values, **buffers}
         if self._watch is not None:
             arrays |= {f"{BEST_PREFIX}{name}": value[None].cpu().numpy() for name, value in self._watch.model.items()}
-        with replacing(directory / "parameters.npz", durable=False) as file:
+        with replace_atomically(directory / "parameters.npz", durable=False) as file:
             np.savez(file, **arrays)
         summary = {
             "status": status,

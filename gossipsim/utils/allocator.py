@@ -32,7 +32,7 @@ def keep_freed_memory() -> None:
         mallopt(m_trim_threshold, max_kept_bytes)
 
 
-def give_back_memory() -> None:
+def release_freed_memory() -> None:
     """Returns freed memory to the system, in 0.5 ms.
 
     That is 1 to 3 MB per rank after creating and evaluating a model with 100,000 parameters.

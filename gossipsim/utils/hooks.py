@@ -12,12 +12,12 @@ from typing import Any
 _PATHS: dict[str, str] = {}
 
 
-def register(name: str, path: str) -> None:
+def register_hook(name: str, path: str) -> None:
     """Registers the function with this dotted path, which is imported when it is first called."""
     _PATHS[name] = path
 
 
-def hook(name: str) -> Callable[..., Any]:
+def get_hook(name: str) -> Callable[..., Any]:
     """The function registered under a name."""
     module, _, function = _PATHS[name].rpartition(".")
     target: Callable[..., Any] = getattr(import_module(module), function)

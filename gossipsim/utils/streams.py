@@ -26,7 +26,7 @@ _MT_WORDS = 624
 _STATE_OFFSET = 24  # bytes before the words in torch's CPU generator state: seed, left, seeded, next
 
 
-def seed_sequence(seed: int, node: int | None, purpose: str) -> np.random.SeedSequence:
+def derive_seed_sequence(seed: int, node: int | None, purpose: str) -> np.random.SeedSequence:
     """The entropy of one stream; ``node=None`` is the stream that all nodes share.
 
     Raises:
@@ -55,7 +55,7 @@ def generator(seed: int, node: int | None, purpose: str, device: torch.device | 
 
 @lru_cache(maxsize=256, typed=True)  # every node builds its model from the same stream
 def _build_initial_state(seed: int, node: int | None, purpose: str) -> torch.Tensor:
-    words = seed_sequence(seed, node, purpose).generate_state(_MT_WORDS, np.uint32)
+    words = derive_seed_sequence(seed, node, purpose).generate_state(_MT_WORDS, np.uint32)
     words[0] = 1 << 31  # as numpy's MT19937 does: not all bits are zero
     state = torch.Generator().manual_seed(0).get_state()
     state[_STATE_OFFSET : _STATE_OFFSET + 8 * _MT_WORDS].view(torch.int64)[:] = torch.from_numpy(words.astype(np.int64))
@@ -79,11 +79,11 @@ Integers = NDArray[np.uint64]
 @lru_cache(maxsize=256, typed=True)
 def stream_key(seed: int, node: int | None, purpose: str) -> tuple[int, int]:
     """Two integers of 64 bits for one (seed, node, purpose)."""
-    first, second = seed_sequence(seed, node, purpose).generate_state(2, np.uint64)
+    first, second = derive_seed_sequence(seed, node, purpose).generate_state(2, np.uint64)
     return int(first), int(second)
 
 
-def orders(keys: Integers, passes: NDArray[np.integer[Any]], m: int) -> NDArray[np.int64]:
+def draw_permutations(keys: Integers, passes: NDArray[np.integer[Any]], m: int) -> NDArray[np.int64]:
     """A random order of m things for each of n streams, (n, m): a function of the stream's key, the pass and m.
 
     Sorts m numbers of the stream's own SplitMix64 generator, of which the pass sets the start.
@@ -128,7 +128,7 @@ class global_stream:  # noqa: N801  used as a function, and entered for every gr
         self._default.set_state(self._outside)
 
 
-class seeded_elsewhere:  # noqa: N801  as global_stream
+class seed_non_torch_rngs:  # noqa: N801  as global_stream
     """Seeds the global generators of numpy.random and random, and leaves them as they were.
 
     This takes ten times as long as :class:`global_stream`.
@@ -137,7 +137,7 @@ class seeded_elsewhere:  # noqa: N801  as global_stream
     def __init__(self, seed: int) -> None:
         self._seed = seed
 
-    def __enter__(self) -> seeded_elsewhere:
+    def __enter__(self) -> seed_non_torch_rngs:
         self._numpy, self._python = get_bit_generator(), random.getstate()
         set_bit_generator(np.random.MT19937(self._seed))
         random.seed(self._seed)
@@ -157,10 +157,10 @@ class seeded_elsewhere:  # noqa: N801  as global_stream
 
 
 @contextmanager
-def everywhere(stream: torch.Generator) -> Iterator[None]:
+def redirect_all_rngs(stream: torch.Generator) -> Iterator[None]:
     """As :class:`global_stream`, also for numpy.random and random, which are seeded by a number from the stream."""
     seed = int(torch.randint(2**63 - 1, (), generator=stream, device=stream.device))
-    with seeded_elsewhere(seed), global_stream(stream):
+    with seed_non_torch_rngs(seed), global_stream(stream):
         yield
 
 
@@ -175,11 +175,11 @@ def seeded(seed: int, node: int | None, purpose: str) -> Iterator[None]:
     True
     """
     entropy = stream_key(seed, node, f"{purpose}, elsewhere")[0]
-    with seeded_elsewhere(entropy), global_stream(generator(seed, node, purpose)):
+    with seed_non_torch_rngs(entropy), global_stream(generator(seed, node, purpose)):
         yield
 
 
 def has_drawn(seed: int, node: int | None, purpose: str) -> bool:
     """Within :func:`seeded` with the same arguments: whether anything has been drawn."""
-    non_torch_rngs = seeded_elsewhere(stream_key(seed, node, f"{purpose}, elsewhere")[0])
+    non_torch_rngs = seed_non_torch_rngs(stream_key(seed, node, f"{purpose}, elsewhere")[0])
     return non_torch_rngs.drawn() or not torch.equal(torch.get_rng_state(), generator(seed, node, purpose).get_state())

@@ -53,7 +53,7 @@ def flatten_tree(tree: Tree) -> tuple[str, list[torch.Tensor]]:
     return json.dumps(_build_skeleton(tree, numbers, ()), separators=(",", ":")), numbers
 
 
-def unflatten(skeleton: str, row: torch.Tensor, device: torch.device) -> Tree:
+def unflatten_tree(skeleton: str, row: torch.Tensor, device: torch.device) -> Tree:
     """Rebuilds a tree from its skeleton and bytes. The tensors are copies.
 
     Args:
@@ -126,7 +126,7 @@ def _build_skeleton(tree: Tree, numbers: list[torch.Tensor], path: tuple[int | s
 
 
 @dataclass(frozen=True)
-class Packed:
+class PackedTrees:
     """Several trees, stored as rows.
 
     Attributes:
@@ -140,7 +140,7 @@ class Packed:
     rows: torch.Tensor
 
     @classmethod
-    def of(cls, trees: Sequence[Tree]) -> Packed:
+    def of(cls, trees: Sequence[Tree]) -> PackedTrees:
         """Packs trees.
 
         Raises:
@@ -159,7 +159,7 @@ class Packed:
     def trees(self, device: torch.device = CPU) -> list[Tree]:
         """Rebuilds the trees. Tensors that were on an accelerator are on `device`."""
         return [
-            unflatten(self.skeletons[index], row, device)
+            unflatten_tree(self.skeletons[index], row, device)
             for index, row in zip(self.which.flatten().tolist(), self.rows, strict=True)
         ]
 

@@ -56,7 +56,7 @@ class Changed(CannotWrite):
 
 
 @contextmanager
-def writing(path: Path) -> Iterator[None]:
+def wrap_write_errors(path: Path) -> Iterator[None]:
     """Turns errors of file operations in the block into :class:`CannotWrite` for `path`."""
     try:
         yield

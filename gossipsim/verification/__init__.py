@@ -8,7 +8,22 @@ papers       runs the experiments of papers, for `gossipsim reproduce`, and draw
 
 from __future__ import annotations
 
-from gossipsim.verification.theory import check_theory, named, shipped
-from gossipsim.verification.thresholds import Verdict, judge, markdown, plain, table
+from gossipsim.verification.theory import check_theory, list_builtin_strategies, parse_strategy
+from gossipsim.verification.thresholds import (
+    Verdict,
+    evaluate_gates,
+    verdicts_to_json,
+    verdicts_to_markdown,
+    verdicts_to_table,
+)
 
-__all__ = ["Verdict", "check_theory", "judge", "markdown", "named", "plain", "shipped", "table"]
+__all__ = [
+    "Verdict",
+    "check_theory",
+    "evaluate_gates",
+    "list_builtin_strategies",
+    "parse_strategy",
+    "verdicts_to_json",
+    "verdicts_to_markdown",
+    "verdicts_to_table",
+]

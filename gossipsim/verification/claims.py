@@ -17,8 +17,8 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from gossipsim.config import Claim
-from gossipsim.results import RESULTS, Results, Run, compare, is_number, matches, summarize, value_of
-from gossipsim.results.selection import measured
+from gossipsim.results import RESULT_STATES, Results, Run, compare, get_metric_value, is_number, run_matches, summarize
+from gossipsim.results.selection import read_metric
 from gossipsim.verification.thresholds import explain_missing_value
 
 Verdict = Literal["PASS", "within its uncertainty", "FAIL"]
@@ -175,7 +175,7 @@ def _iter_run_points(results: Results, run: Run, claim: Claim) -> Iterator[tuple
         yield float(x), _read_run_value(results, run, claim)
         return
     for record in run.history:
-        value = measured(claim.metric, record, run.history[0])
+        value = read_metric(claim.metric, record, run.history[0])
         if is_number(record.get(over)) and is_number(value):
             yield float(record[over]), float(value)
 
@@ -193,16 +193,16 @@ def _select_cell(results: Results, claim: Claim, where: Mapping[str, Any]) -> _S
 
 def _select_runs(results: Results, claim: Claim, where: Mapping[str, Any]) -> list[Run]:
     selection = claim.where | dict(where)
-    runs = [run for run in results.runs if all(matches(run, key, value) for key, value in selection.items())]
+    runs = [run for run in results.runs if all(run_matches(run, key, value) for key, value in selection.items())]
     if not runs:
         raise MissingMeasurement(f"no run matches {_format_selection(selection)}")
     return runs
 
 
 def _read_run_value(results: Results, run: Run, claim: Claim) -> float:
-    if claim.metric == DIVERGED and run.status in RESULTS:
+    if claim.metric == DIVERGED and run.status in RESULT_STATES:
         return float(run.status == "diverged")
-    value = value_of(run, claim.metric, results.targets, claim.value)
+    value = get_metric_value(run, claim.metric, results.targets, claim.value)
     if run.status != "complete" or value is None:
         raise MissingMeasurement(explain_missing_value(run, claim.metric))
     return value

@@ -16,14 +16,14 @@ from gossipsim.builder import Parts
 from gossipsim.config import NETWORK, Claim, ConfigError, Figure, Plan, RunSpec
 from gossipsim.config import plan as read
 from gossipsim.config.models import Axis, Line, Reference
-from gossipsim.config.shipped import shipped
+from gossipsim.config.shipped import list_builtin_experiments
 from gossipsim.execution.launch import launch, make_plan
 from gossipsim.execution.options import Options
 from gossipsim.network import exact_after
-from gossipsim.report.figures.frame import shorten
-from gossipsim.report.figures.lines import LONGEST
+from gossipsim.report.figures.frame import shorten_name
+from gossipsim.report.figures.lines import MAX_LEGEND_LENGTH
 from gossipsim.results import Results, Run, is_number
-from gossipsim.spec import as_markdown
+from gossipsim.spec import escape_markdown
 from gossipsim.verification.claims import FAIL, PASS, Estimate, Finding, evaluate_claims
 
 PAPERS_FOLDER = "papers"
@@ -40,14 +40,14 @@ class Reproduction:
     figures: Sequence[Path] = ()
 
 
-def papers() -> dict[str, Path]:
+def list_papers() -> dict[str, Path]:
     """Name -> experiment file of each built-in paper."""
-    return {name: file for name, file in shipped().items() if file.parent.name == PAPERS_FOLDER}
+    return {name: file for name, file in list_builtin_experiments().items() if file.parent.name == PAPERS_FOLDER}
 
 
-def quick_papers() -> list[str]:
+def list_quick_papers() -> list[str]:
     """Names of the built-in papers with at least one claim that is not slow."""
-    return [name for name, file in papers().items() if not all(claim.slow for claim in read(file).claims)]
+    return [name for name, file in list_papers().items() if not all(claim.slow for claim in read(file).claims)]
 
 
 def reproduce(name: str, overrides: dict[str, Any] | None = None, *, quick: bool = False) -> Reproduction:
@@ -63,12 +63,12 @@ def reproduce(name: str, overrides: dict[str, Any] | None = None, *, quick: bool
             e.g. because a solver is not installed, all claims fail instead.
     """
     started = time.perf_counter()
-    file = papers().get(name, name)
+    file = list_papers().get(name, name)
     options = Options(file, processes=1, jobs="auto", overrides=overrides or {}, new=True, report=False)
     try:
         plan, warnings = make_plan(options)
     except ConfigError as error:
-        if name not in papers():
+        if name not in list_papers():
             raise
         findings = [Finding(claim, FAIL, reason=f"cannot run here: {error.errors[0]}") for claim in read(file).claims]
         return Reproduction(name, findings, Results(Path(), []), time.perf_counter() - started)
@@ -116,7 +116,7 @@ def _measure_network(run: RunSpec, metrics: Iterable[str]) -> dict[str, Any]:
     return {f"{NETWORK}{name}": value for name, value in properties.items()}
 
 
-BELOW = "<!-- What follows is written by `gossipsim reproduce --output`. -->"
+GENERATED_MARKER = "<!-- What follows is written by `gossipsim reproduce --output`. -->"
 """Marker line of a page. The command keeps the text above it."""
 
 COLUMNS = ("paper", "claim", "published", "measured", "verdict")
@@ -124,7 +124,7 @@ COLUMNS = ("paper", "claim", "published", "measured", "verdict")
 _STYLES = {PASS: "green", FAIL: "red"}
 
 
-def comparison(reproductions: Sequence[Reproduction]) -> Table:
+def build_comparison_table(reproductions: Sequence[Reproduction]) -> Table:
     """A table for the terminal, with a row per claim and the paths of the figures below."""
     figures = "\n".join(escape(f"figure: {file}") for reproduction in reproductions for file in reproduction.figures)
     table = Table(*COLUMNS, caption=figures or None, caption_justify="left")
@@ -137,7 +137,7 @@ def comparison(reproductions: Sequence[Reproduction]) -> Table:
     return table
 
 
-def as_json(reproductions: Sequence[Reproduction]) -> list[dict[str, Any]]:
+def reproductions_to_json(reproductions: Sequence[Reproduction]) -> list[dict[str, Any]]:
     """One JSON object per claim. `interval` is the 95% confidence interval of `measured`."""
     return [
         _finding_to_json(reproduction.name, finding)
@@ -146,7 +146,7 @@ def as_json(reproductions: Sequence[Reproduction]) -> list[dict[str, Any]]:
     ]
 
 
-def page(
+def render_page(
     reproductions: Sequence[Reproduction],
     command: str,
     machine: Mapping[str, Any],
@@ -161,12 +161,12 @@ def page(
     """
     seconds = sum(reproduction.seconds for reproduction in reproductions)
     hardware = f"{machine['processor']}, {machine['cores']} cores, torch {machine['packages']['torch']}"
-    lines = [f"{above}{BELOW}", "", f"`{command}` made this table in {seconds:.0f} s on {hardware}.", ""]
+    lines = [f"{above}{GENERATED_MARKER}", "", f"`{command}` made this table in {seconds:.0f} s on {hardware}.", ""]
     lines += [f"| {' | '.join(COLUMNS)} |", f"|{' --- |' * len(COLUMNS)}"]
     notes: list[str] = []
     for reproduction in reproductions:
         for finding, is_first in _mark_first_findings(reproduction):
-            paper, *cells = map(as_markdown, _format_row(finding))
+            paper, *cells = map(escape_markdown, _format_row(finding))
             claim, source = finding.claim, finding.claim.source
             assert source is not None
             lines.append(f"| {_link_paper(paper, claim) if is_first else ''} | {' | '.join(cells)} |")
@@ -214,7 +214,7 @@ def _format_images(reproduction: Reproduction, files: Sequence[str]) -> list[str
     """Markdown for the figures of a paper, with its title."""
     if not files:
         return []
-    title = as_markdown(_format_row(reproduction.findings[0])[0])
+    title = escape_markdown(_format_row(reproduction.findings[0])[0])
     return [f"**{title}**\n", *(f"![{reproduction.name}: measured and published]({file})\n" for file in files)]
 
 
@@ -248,7 +248,7 @@ def _format_estimate(estimate: Estimate) -> str:
 # Draws the figures of a reproduced paper: those of its configuration, or else measured and published values.
 
 
-def draw(reproduction: Reproduction, folder: Path) -> list[str]:
+def draw_figures(reproduction: Reproduction, folder: Path) -> list[str]:
     """Writes each figure as an SVG file; returns the names of the files."""
     figures = reproduction.results.figures or list(_build_claim_figures(reproduction))
     return write_figures(reproduction.name, reproduction.results, figures, folder)
@@ -274,7 +274,7 @@ def _build_slope_figure(name: str, findings: Sequence[Finding]) -> Figure:
     ]
     names = {id(claim): _format_line_label(claim, "") for claim in similar}
     return Figure(
-        name=shorten(name),
+        name=shorten_name(name),
         metric=first.metric,
         over=first.over or "",
         lines=[Line(where=claim.where, name=names[id(claim)]) for claim in similar],
@@ -298,7 +298,7 @@ def _build_value_figures(name: str, findings: Sequence[Finding]) -> Iterator[Fig
     lines = {line: group for line, group in lines.items() if len(group) > 1}
     if lines:
         yield Figure(
-            name=shorten(name),
+            name=shorten_name(name),
             metric=first.claim.metric,
             over=over,
             lines=[
@@ -318,7 +318,9 @@ def _format_slope_label(claim: Claim) -> str:
 
 def _format_line_label(claim: Claim, over: str) -> str:
     """Label of a line: the selection of the claim, without the number on the x axis."""
-    return shorten(", ".join(str(value) for path, value in claim.where.items() if path != over) or "measured", LONGEST)
+    return shorten_name(
+        ", ".join(str(value) for path, value in claim.where.items() if path != over) or "measured", MAX_LEGEND_LENGTH
+    )
 
 
 def _find_swept_number(finding: Finding) -> str | None:

@@ -24,14 +24,14 @@ from rich.console import Console
 from gossipsim import strategies, testing
 from gossipsim.builder import Parts
 from gossipsim.config import plan
-from gossipsim.config.names import display
+from gossipsim.config.names import format_spec
 from gossipsim.mixing import Mix
 from gossipsim.network import BaseGraph, Network, OnePeerExponential, Own, Weights, hypercube, path, ring, star, torus
-from gossipsim.spec import normalise
+from gossipsim.spec import normalize_spec
 from gossipsim.strategies import Claims, convergence_rate, stability_limit
 from gossipsim.utils.streams import generator
-from gossipsim.world import World, one_thread
-from gossipsim.world.processes import cores
+from gossipsim.world import World, single_thread_mode
+from gossipsim.world.processes import count_cores
 
 Spec = str | Mapping[str, Any]
 Array = NDArray[np.float64]
@@ -71,20 +71,20 @@ def check_theory(console: Console, strategies: Sequence[Spec], *, shared: bool, 
         ConfigError: if a strategy cannot be built.
     """
     started, outcomes = time.perf_counter(), list[Outcome]()
-    subjects = [subject_of(spec) for spec in strategies]
+    subjects = [build_subject(spec) for spec in strategies]
     _print_line(console, "    ", "strategy", "gate", "wanted", "found")
     if shared:
-        outcomes += _print_outcomes(console, "(pure gossip)", of_networks())
+        outcomes += _print_outcomes(console, "(pure gossip)", check_networks())
     if with_laws:
         for subject in subjects:
-            name = display(normalise(subject.spec))
-            outcomes += _print_outcomes(console, name, of_strategy(subject)) + _print_outcomes(
+            name = format_spec(normalize_spec(subject.spec))
+            outcomes += _print_outcomes(console, name, check_strategy(subject)) + _print_outcomes(
                 console, name, check_laws(subject)
             )
     else:
         outcomes += _print_in_parallel(console, strategies)
     if shared:  # last, as a process should not fork after a backward pass
-        outcomes += _print_outcomes(console, "(oracles)", of_oracles())
+        outcomes += _print_outcomes(console, "(oracles)", check_oracles())
     judged = [outcome for outcome in outcomes if outcome.passed is not None]
     failed = sum(not outcome.passed for outcome in judged)
     seconds = time.perf_counter() - started
@@ -95,7 +95,7 @@ def check_theory(console: Console, strategies: Sequence[Spec], *, shared: bool, 
 def _print_in_parallel(console: Console, strategies: Sequence[Spec]) -> list[Outcome]:
     """Measures on all cores, in forked processes, so that torch is not imported again."""
     printed: list[Outcome] = []
-    workers = min(cores(), len(strategies))
+    workers = min(count_cores(), len(strategies))
     context = get_context("fork")
     pipes = [context.Pipe(duplex=False) for _ in range(workers)]
     processes = [
@@ -108,7 +108,9 @@ def _print_in_parallel(console: Console, strategies: Sequence[Spec]) -> list[Out
         child_end.close()
     for index, spec in enumerate(strategies):
         outcomes = json.loads(pipes[index % workers][0].recv_bytes())
-        printed += _print_outcomes(console, display(normalise(spec)), [Outcome(**fields) for fields in outcomes])
+        printed += _print_outcomes(
+            console, format_spec(normalize_spec(spec)), [Outcome(**fields) for fields in outcomes]
+        )
     for process in processes:
         process.join()
     return printed
@@ -117,7 +119,7 @@ def _print_in_parallel(console: Console, strategies: Sequence[Spec]) -> list[Out
 def _send_outcomes(strategies: Sequence[Spec], pipe: Connection[Any, Any]) -> None:
     """The outcomes of each strategy, as JSON."""
     for spec in strategies:
-        pipe.send_bytes(json.dumps([asdict(outcome) for outcome in of_strategy(subject_of(spec))]).encode())
+        pipe.send_bytes(json.dumps([asdict(outcome) for outcome in check_strategy(build_subject(spec))]).encode())
 
 
 def _print_outcomes(console: Console, name: str, outcomes: Iterable[Outcome]) -> list[Outcome]:
@@ -135,10 +137,10 @@ def _print_line(console: Console, mark: str, *cells: str) -> None:
     console.print(f"{text} {last_cell}", markup=False, highlight=False, soft_wrap=True)
 
 
-def named(text: str) -> Spec:
+def parse_strategy(text: str) -> Spec:
     """The spec of a strategy given as a class path, the name of a built-in one, or JSON.
 
-    >>> named("GradientTracking")
+    >>> parse_strategy("GradientTracking")
     'gossipsim.strategies.GradientTracking'
 
     Raises:
@@ -155,7 +157,7 @@ def named(text: str) -> Spec:
     return {**spec, "class": full} if isinstance(spec, dict) else full
 
 
-def shipped() -> list[Spec]:
+def list_builtin_strategies() -> list[Spec]:
     """All built-in strategies, with the parameters in `strategies.json` or else their defaults."""
     settings = json.loads((Path(__file__).parent / "strategies.json").read_text("utf-8"))
     parts = {name: getattr(strategies, name) for name in strategies.__all__ if name != "Strategy"}
@@ -176,7 +178,7 @@ class Subject:
     claims: Claims
 
 
-def subject_of(spec: Spec) -> Subject:
+def build_subject(spec: Spec) -> Subject:
     """Builds a strategy and chooses its graph.
 
     Raises:
@@ -188,7 +190,7 @@ def subject_of(spec: Spec) -> Subject:
     return Subject(spec, topology, claims)
 
 
-def of_networks() -> Iterator[Outcome]:
+def check_networks() -> Iterator[Outcome]:
     """Compares the contraction of pure gossip with closed forms, and checks that finite-time graphs reach consensus."""
     n = 16
     closed_forms: list[tuple[str, object, float]] = [
@@ -213,7 +215,7 @@ def of_networks() -> Iterator[Outcome]:
         yield Outcome(residual < 1e-14, f"exact consensus: {name}({n})", expectation, f"{residual:.1e}")
 
 
-def of_oracles() -> Iterator[Outcome]:
+def check_oracles() -> Iterator[Outcome]:
     """Muon on the complete graph, for (x - c_i)^2/2 with c = 0, 0, 0, 4: converges to the median 0, or with gradient
     tracking to the mean 1.
     """
@@ -227,7 +229,7 @@ def of_oracles() -> Iterator[Outcome]:
         yield Outcome(abs(measured - predicted) <= 0.1, gate, f"{predicted:g} +- 0.1", f"{measured:.3f}")
 
 
-def of_strategy(subject: Subject) -> Iterator[Outcome]:
+def check_strategy(subject: Subject) -> Iterator[Outcome]:
     """Checks the `Claims` of a strategy."""
     for gate in (_check_one_node, _check_rate, _check_stability, _check_bias, _check_oracle_bias):
         yield from gate(subject)
@@ -339,7 +341,7 @@ def _measure_contraction(network: Network) -> float:
     """The contraction factor of pure gossip, by power iteration with :class:`~gossipsim.mixing.Mix`."""
     mix, ratio = Mix(World(network.nodes), network), 0.0
     X = torch.randn(network.nodes, 1, dtype=torch.float64, generator=generator(0, None, "theory"))
-    with one_thread():
+    with single_thread_mode():
         for _ in range(600):
             X = X - X.mean(0)
             X = mix(X / X.norm())

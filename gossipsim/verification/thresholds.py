@@ -13,8 +13,8 @@ from rich.markup import escape
 from rich.table import Table
 
 from gossipsim.config import Gate
-from gossipsim.results import Results, Run, matches, value_of
-from gossipsim.spec import as_markdown
+from gossipsim.results import Results, Run, get_metric_value, run_matches
+from gossipsim.spec import escape_markdown
 
 _COMPARISONS: dict[str, Callable[[float, Any], bool]] = {
     "<": operator.lt,
@@ -58,18 +58,18 @@ class Verdict:
         return f"{over}{best}{gate.metric} {gate.comparison} {gate.threshold:g}"
 
 
-def judge(results: Results, gates: Sequence[Gate]) -> list[Verdict]:
+def evaluate_gates(results: Results, gates: Sequence[Gate]) -> list[Verdict]:
     """Evaluates each gate. A gate fails if no run matches, or a matching run has no result."""
     return [_evaluate_gate(results, gate) for gate in gates]
 
 
 def _evaluate_gate(results: Results, gate: Gate) -> Verdict:
-    runs = [run for run in results.runs if all(matches(run, key, value) for key, value in gate.where.items())]
+    runs = [run for run in results.runs if all(run_matches(run, key, value) for key, value in gate.where.items())]
     if not runs:
         return Verdict(gate, 0, None, False, "no run matches")
     values = []
     for run in runs:
-        value = value_of(run, gate.metric, results.targets, gate.value)
+        value = get_metric_value(run, gate.metric, results.targets, gate.value)
         if run.status != "complete" or value is None:
             return Verdict(gate, len(runs), None, False, explain_missing_value(run, gate.metric))
         values.append(value)
@@ -96,7 +96,7 @@ def _find_worst_value(values: Sequence[float], gate: Gate) -> float:
 _COLUMNS = ("", "gate", "wanted", "found", "runs")
 
 
-def table(verdicts: Sequence[Verdict]) -> Table:
+def verdicts_to_table(verdicts: Sequence[Verdict]) -> Table:
     """A table for the terminal, with PASS or FAIL per gate."""
     grid = Table(*_COLUMNS)
     for verdict in verdicts:
@@ -106,15 +106,15 @@ def table(verdicts: Sequence[Verdict]) -> Table:
     return grid
 
 
-def markdown(title: str, verdicts: Sequence[Verdict]) -> str:
+def verdicts_to_markdown(title: str, verdicts: Sequence[Verdict]) -> str:
     """A page of Markdown, with the same table."""
     passed = sum(verdict.passed for verdict in verdicts)
     rows = [_COLUMNS, tuple("---" for _ in _COLUMNS), *map(_format_cells, verdicts)]
-    lines = [f"| {' | '.join(map(as_markdown, row))} |" for row in rows]
-    return "\n".join([f"# {as_markdown(title)}", "", f"{passed} of {len(verdicts)} gates passed.", "", *lines, ""])
+    lines = [f"| {' | '.join(map(escape_markdown, row))} |" for row in rows]
+    return "\n".join([f"# {escape_markdown(title)}", "", f"{passed} of {len(verdicts)} gates passed.", "", *lines, ""])
 
 
-def plain(verdicts: Sequence[Verdict]) -> list[dict[str, Any]]:
+def verdicts_to_json(verdicts: Sequence[Verdict]) -> list[dict[str, Any]]:
     """The verdicts as JSON values. `found` is null if there is no finite value."""
     return [
         {

@@ -1,70 +1,78 @@
 """Which rows this process hosts, and the only way to bring a row from elsewhere."""
 
 from gossipsim.utils.aliases import forward_names
-from gossipsim.utils.allocator import give_back_memory
+from gossipsim.utils.allocator import release_freed_memory
 from gossipsim.world.gpus import (
     can_fork,
     check_device,
-    chosen_device,
     deterministic_mode,
-    gpus_for,
     is_gpu,
-    now,
+    list_gpus,
+    read_synced_clock,
     require_gpus,
-    take_gpu,
+    resolve_device,
+    select_gpu,
     uses_cuda,
 )
-from gossipsim.world.launcher import Failure, Ranks, watch
-from gossipsim.world.process_group import ProcessGroup, alone, has_told_torchrun, tell_torchrun
-from gossipsim.world.processes import end_stuck, one_thread, raising_exits, reopen_files
-from gossipsim.world.rendezvous import from_first_rank, join_torchrun, joined_by_torchrun
-from gossipsim.world.stopping import PATIENCE, Request, deferred, handle_signals, listening, stop_requested, stoppable
-from gossipsim.world.transport import Alone, PeerLost, Transfer, Transport, environment_problems
-from gossipsim.world.world import Addresses, Arriving, Chosen, World, blocks
+from gossipsim.world.launcher import Failure, Ranks, wait_for_ranks
+from gossipsim.world.process_group import ProcessGroup, has_reported_to_torchrun, hide_process_group, report_to_torchrun
+from gossipsim.world.processes import kill_stuck_process, raise_on_exit, reopen_files, single_thread_mode
+from gossipsim.world.rendezvous import connect_torchrun, copy_from_first_rank, join_torchrun
+from gossipsim.world.stopping import (
+    STOP_TIMEOUT,
+    StopRequest,
+    defer_signals,
+    handle_signals,
+    is_stop_requested,
+    listen_for_stop,
+    stop_on_interrupt,
+)
+from gossipsim.world.transport import PeerLost, SingleProcessTransport, Transfer, Transport, find_environment_problems
+from gossipsim.world.world import Addresses, IncomingRows, RowSelection, World, blocks
 
 __all__ = [
-    "PATIENCE",
+    "STOP_TIMEOUT",
     "Addresses",
-    "Alone",
-    "Arriving",
-    "Chosen",
     "Failure",
+    "IncomingRows",
     "PeerLost",
     "ProcessGroup",
     "Ranks",
-    "Request",
+    "RowSelection",
+    "SingleProcessTransport",
+    "StopRequest",
     "Transfer",
     "Transport",
     "World",
-    "alone",
     "blocks",
     "can_fork",
     "check_device",
-    "chosen_device",
-    "deferred",
+    "connect_torchrun",
+    "copy_from_first_rank",
+    "defer_signals",
     "deterministic_mode",
-    "end_stuck",
-    "environment_problems",
-    "from_first_rank",
-    "give_back_memory",
-    "gpus_for",
+    "find_environment_problems",
     "handle_signals",
-    "has_told_torchrun",
+    "has_reported_to_torchrun",
+    "hide_process_group",
     "is_gpu",
+    "is_stop_requested",
     "join_torchrun",
-    "joined_by_torchrun",
-    "listening",
-    "now",
-    "one_thread",
-    "raising_exits",
+    "kill_stuck_process",
+    "list_gpus",
+    "listen_for_stop",
+    "raise_on_exit",
+    "read_synced_clock",
+    "release_freed_memory",
     "reopen_files",
+    "report_to_torchrun",
     "require_gpus",
-    "stop_requested",
-    "stoppable",
-    "take_gpu",
-    "tell_torchrun",
+    "resolve_device",
+    "select_gpu",
+    "single_thread_mode",
+    "stop_on_interrupt",
     "uses_cuda",
-    "watch",
+    "wait_for_ranks",
 ]
 
 forward_names(__name__)

@@ -14,8 +14,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import lru_cache
 from typing import Any
 
-from gossipsim.utils.torch_private import is_bad_cuda_fork
 import torch
+
+from gossipsim.utils.torch_private import is_bad_cuda_fork
 
 NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 """The environment variable that `import gossipsim` sets, so that scripts can ask for CUDA before ranks are forked."""
@@ -45,12 +46,12 @@ def can_fork(device: str) -> bool:
 
 def count_gpus() -> int:
     """The number of GPUs that this process can use. Does not initialize CUDA unless something else has begun to."""
-    count = None if uses_cuda() else _counted_elsewhere(os.environ.get("CUDA_VISIBLE_DEVICES"))
+    count = None if uses_cuda() else _count_gpus_in_fork(os.environ.get("CUDA_VISIBLE_DEVICES"))
     return torch.cuda.device_count() if count is None else count
 
 
 @lru_cache(maxsize=8)
-def _counted_elsewhere(visible: str | None) -> int | None:
+def _count_gpus_in_fork(visible: str | None) -> int | None:
     if torch.version.cuda is None and torch.version.hip is None:
         return 0
     return _call_in_fork(lambda: None if is_bad_cuda_fork() else torch.cuda.device_count())
@@ -81,7 +82,7 @@ def check_device(device: str) -> None:
         raise ValueError(f'device must be "cpu" or "cuda", a GPU such as "cuda:1", or "auto", got {device!r}')
 
 
-def chosen_device(device: str) -> str:
+def resolve_device(device: str) -> str:
     """The device that "auto" stands for on this machine; any other one unchanged."""
     return ("cuda" if count_gpus() else "cpu") if device == "auto" else device
 
@@ -91,7 +92,7 @@ def is_gpu(device: str) -> bool:
     return device.startswith("cuda")
 
 
-def gpus_for(device: str) -> list[int]:
+def list_gpus(device: str) -> list[int]:
     """The indices of the GPUs that a device such as "cuda" or "cuda:1" refers to."""
     if not is_gpu(device):
         return []
@@ -107,7 +108,7 @@ def require_gpus(device: str, processes: int) -> None:
     """
     if not is_gpu(device):
         return
-    available, requested = count_gpus(), gpus_for(device)
+    available, requested = count_gpus(), list_gpus(device)
     if available == 0:
         raise ValueError("device: no GPU found on this machine; use --device cpu")
     if max(requested) >= available:
@@ -120,7 +121,7 @@ def require_gpus(device: str, processes: int) -> None:
         )
 
 
-def take_gpu(device: str, rank: int = 0) -> torch.device:
+def select_gpu(device: str, rank: int = 0) -> torch.device:
     """The GPU of a rank, which torch's own calls take from here on as well."""
     selected = torch.device(device)
     if selected.type == "cuda":
@@ -174,7 +175,7 @@ def _list_fp32_settings() -> list[tuple[object, str, object]]:
     return settings
 
 
-def now(device: torch.device) -> float:
+def read_synced_clock(device: torch.device) -> float:
     """`time.perf_counter()` after a GPU has finished its work."""
     if device.type == "cuda":
         torch.cuda.synchronize(device)

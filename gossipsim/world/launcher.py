@@ -31,7 +31,7 @@ from gossipsim.world import processes
 from gossipsim.world.gpus import require_gpus
 from gossipsim.world.processes import CrashTraces, request_trace
 from gossipsim.world.rendezvous import Rendezvous
-from gossipsim.world.stopping import listening
+from gossipsim.world.stopping import listen_for_stop
 from gossipsim.world.transport import STOPPED_MESSAGE, PeerLost, Transport
 
 REPORT_SECONDS = 0.5
@@ -265,7 +265,7 @@ class Ranks:
         self._failures.append(Failure(f"rank {rank} {cause} before the run had finished", rank=rank, traceback=trace))
 
 
-def watch(groups: list[Ranks], timeout: float) -> None:
+def wait_for_ranks(groups: list[Ranks], timeout: float) -> None:
     """Waits until any rank of any group sends a message or dies, at most `timeout` seconds."""
     wait([handle for ranks in groups for handle in ranks.handles()], timeout)
 
@@ -297,7 +297,7 @@ def _run_rank(
         transport = rendezvous.transport(rank)
         while True:
             job = _wait_for_job(pipe, parent)
-            with listening(_StopRequested(pipe)):
+            with listen_for_stop(_StopRequested(pipe)):
                 target(transport, emit, job)
             sys.stdout.flush()
             sys.stderr.flush()

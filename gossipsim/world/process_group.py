@@ -22,7 +22,7 @@ from torch.distributed.distributed_c10d import ProcessGroup as TorchGroup
 from torch.distributed.distributed_c10d import Store
 from torch.distributed.rendezvous import rendezvous
 
-from gossipsim.world.gpus import take_gpu
+from gossipsim.world.gpus import select_gpu
 from gossipsim.world.transport import Messages, PeerLost, Transfer, Transport, read_remote_timeout
 
 T = TypeVar("T")
@@ -35,7 +35,7 @@ _groups_joined = itertools.count()
 
 
 @contextmanager
-def alone() -> Iterator[None]:
+def hide_process_group() -> Iterator[None]:
     """A context that hides the process group from other libraries: torchmetrics would wait for all ranks."""
     original = dist.is_initialized
     dist.is_initialized = lambda: False
@@ -81,7 +81,7 @@ class ProcessGroup:
 
     def __init__(self, rank: int, size: int, init_method: str, *, device: str = "cpu", local_rank: int = 0) -> None:
         self.rank, self.size = rank, size
-        self.device = take_gpu(device, local_rank)
+        self.device = select_gpu(device, local_rank)
         backend, gpu = ("cpu:gloo,cuda:nccl", self.device) if self.device.type == "cuda" else ("gloo", None)
         patience = timedelta(seconds=read_remote_timeout())
         startup = max(patience, timedelta(seconds=STARTUP_SECONDS))
@@ -173,14 +173,14 @@ def _to_peer_lost(error: RuntimeError, peer: int | None = None) -> PeerLost:
     return PeerLost(reason.partition(". ")[0], peer, hopeless=bool(re.search("im(ed|ing) out", reason)))
 
 
-def tell_torchrun(error: BaseException) -> None:
+def report_to_torchrun(error: BaseException) -> None:
     """Reports an exception to the torchrun agent as the cause of a failure."""
     from torch.distributed.elastic.multiprocessing.errors import get_error_handler
 
     get_error_handler().record_exception(error)
 
 
-def has_told_torchrun(rank: int) -> bool:
+def has_reported_to_torchrun(rank: int) -> bool:
     """Whether another rank of this machine has reported an exception other than the loss of a peer."""
     error_file = Path(os.environ.get("TORCHELASTIC_ERROR_FILE", "missing/0/error.json"))  # .../<local rank>/error.json
     local_rank = rank - int(os.environ["RANK"]) + int(os.environ["LOCAL_RANK"])
@@ -238,7 +238,7 @@ def _admit_ranks(store: Store, attempt: int, missing: set[int], patience: timede
 # Its processes must be connected by gloo.
 
 
-def parameter_exchange(shapes: list[torch.Size], transport: Transport) -> Callable[[], None]:
+def build_parameter_exchange(shapes: list[torch.Size], transport: Transport) -> Callable[[], None]:
     """A round on a ring: every parameter is sent to both neighbors, and replaced by the mean of three."""
     params = [torch.ones(shape) for shape in shapes]
     peers = [(transport.rank - 1) % transport.size, (transport.rank + 1) % transport.size]

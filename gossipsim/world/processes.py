@@ -20,7 +20,7 @@ from typing import NoReturn
 import torch
 from threadpoolctl import ThreadpoolController
 
-from gossipsim.utils.allocator import give_back_memory, warm_up_allocator
+from gossipsim.utils.allocator import release_freed_memory, warm_up_allocator
 from gossipsim.utils.processes import read_process_state
 
 CHECK_SECONDS = 0.5
@@ -34,14 +34,14 @@ CGROUP = Path("/sys/fs/cgroup")
 VMSTAT = Path("/proc/vmstat")
 
 
-def cores() -> int:
+def count_cores() -> int:
     """The number of cores that this process may use, by its affinity and the quota of its container."""
     count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    quota = container_limit("cpu.max")
+    quota = read_container_limit("cpu.max")
     return min(count, math.ceil(quota[0] / quota[1])) if quota else count
 
 
-def container_limit(name: str) -> list[int]:
+def read_container_limit(name: str) -> list[int]:
     """The numbers of a limit of the container (cgroup v2); empty without one."""
     try:
         return [int(word) for word in (CGROUP / name).read_text().split()]
@@ -150,7 +150,7 @@ def reopen_files() -> None:
 
 
 @contextmanager
-def raising_exits() -> Iterator[None]:
+def raise_on_exit() -> Iterator[None]:
     """A context in which `os._exit` raises SystemExit in this process, but not in forked ones.
 
     Otherwise an exit in the middle of a run would go unnoticed, and code 0 would even signal success.
@@ -196,7 +196,7 @@ def describe_exit(code: int, oom_kills_before: int | None) -> str:
 
 
 @contextmanager
-def one_thread() -> Iterator[None]:
+def single_thread_mode() -> Iterator[None]:
     """A context in which torch and numpy's linear algebra use one thread in this process.
 
     The number of threads changes bits. On a busy machine, several threads also wait for each other a hundred times as
@@ -207,12 +207,12 @@ def one_thread() -> Iterator[None]:
         with limit_threads(ThreadpoolController()):
             yield
     finally:
-        give_back_memory()
+        release_freed_memory()
 
 
 @contextmanager
 def limit_threads(pools: ThreadpoolController) -> Iterator[None]:
-    """The thread limit of :func:`one_thread` for frequent use. Finding the `pools` takes milliseconds."""
+    """The thread limit of :func:`single_thread_mode` for frequent use. Finding the `pools` takes milliseconds."""
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
@@ -244,7 +244,7 @@ def request_trace(process: int) -> None:
         time.sleep(MIN_TRACE_SECONDS / 10)
 
 
-def end_stuck(process: int) -> None:
+def kill_stuck_process(process: int) -> None:
     """Kills a process on this machine, after requesting its stack trace."""
     if not has_ended(process):
         request_trace(process)

@@ -19,16 +19,23 @@ import torch
 from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
 
 from gossipsim.utils.processes import BOOT_ID_FILE
-from gossipsim.world.gpus import chosen_device, require_gpus, take_gpu, uses_cuda
+from gossipsim.world.gpus import require_gpus, resolve_device, select_gpu, uses_cuda
 from gossipsim.world.process_group import ProcessGroup
 from gossipsim.world.processes import supervised_by_parent
 from gossipsim.world.shared_memory import SharedMemory, SharedMemoryTransport
-from gossipsim.world.transport import Alone, Loan, Messages, Transfer, Transport, read_requested_transport
+from gossipsim.world.transport import (
+    Loan,
+    Messages,
+    SingleProcessTransport,
+    Transfer,
+    Transport,
+    read_requested_transport,
+)
 
 _open = os.open
 
 
-def joined_by_torchrun(device: str = "cpu") -> tuple[Transport, int] | None:
+def connect_torchrun(device: str = "cpu") -> tuple[Transport, int] | None:
     """The transport of a torchrun job, and the number of its attempt, from 1; None without torchrun.
 
     Raises:
@@ -43,7 +50,7 @@ def joined_by_torchrun(device: str = "cpu") -> tuple[Transport, int] | None:
 
 @contextmanager
 def join_torchrun(device: str = "cpu") -> Iterator[tuple[Transport, int]]:
-    """:func:`joined_by_torchrun` as a context, whose end disconnects the ranks and restores the process. Collective."""
+    """:func:`connect_torchrun` as a context, whose end disconnects the ranks and restores the process. Collective."""
     with supervised_by_parent(), ExitStack() as restore:  # otherwise ranks would outlive torchrun
         if uses_cuda():
             restore.callback(torch.cuda.set_device, torch.cuda.current_device())
@@ -60,7 +67,7 @@ def join_torchrun(device: str = "cpu") -> Iterator[tuple[Transport, int]]:
 
 
 def _join_group(device: str) -> ProcessGroup:
-    device = chosen_device(device)
+    device = resolve_device(device)
     require_gpus(device, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
     return ProcessGroup(
         int(os.environ["RANK"]),
@@ -71,7 +78,7 @@ def _join_group(device: str) -> ProcessGroup:
     )
 
 
-def from_first_rank(tensors: Iterable[torch.Tensor]) -> None:
+def copy_from_first_rank(tensors: Iterable[torch.Tensor]) -> None:
     """Copies tensors from the first rank of a torchrun job to all others, in place."""
     if "TORCHELASTIC_RUN_ID" not in os.environ:
         return
@@ -223,7 +230,7 @@ class Rendezvous:
         if self._memory is not None:
             return SharedMemoryTransport(self._memory, rank)
         if self._store is None:
-            return Alone(take_gpu(self._device, self._gpus[rank]))
+            return SingleProcessTransport(select_gpu(self._device, self._gpus[rank]))
         if Path("/sys/class/net/lo").exists():
             os.environ["GLOO_SOCKET_IFNAME"] = os.environ["NCCL_SOCKET_IFNAME"] = "lo"
         return ProcessGroup(rank, self._size, self._store.url, device=self._device, local_rank=self._gpus[rank])

@@ -11,20 +11,20 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-PATIENCE = 5.0
+STOP_TIMEOUT = 5.0
 """Seconds after a request until the run is aborted, unless it has announced that it will stop."""
 
 _sources: list[Callable[[], bool]] = []
 
 
-def stop_requested() -> bool:
+def is_stop_requested() -> bool:
     """Whether this process has been requested to stop."""
     return any(source() for source in _sources)
 
 
 @contextmanager
-def listening(source: Callable[[], bool]) -> Iterator[None]:
-    """A context in which :func:`stop_requested` also checks `source`."""
+def listen_for_stop(source: Callable[[], bool]) -> Iterator[None]:
+    """A context in which :func:`is_stop_requested` also checks `source`."""
     _sources.append(source)
     try:
         yield
@@ -32,15 +32,15 @@ def listening(source: Callable[[], bool]) -> Iterator[None]:
         _sources.remove(source)
 
 
-class Request:
+class StopRequest:
     """A request to stop, with a timeout.
 
     Args:
-        give_up: Called from a thread :data:`PATIENCE` seconds after the request, unless it is granted.
+        give_up: Called from a thread :data:`STOP_TIMEOUT` seconds after the request, unless it is granted.
     """
 
     def __init__(self, give_up: Callable[[], None]) -> None:
-        self._timer = threading.Timer(PATIENCE, give_up)
+        self._timer = threading.Timer(STOP_TIMEOUT, give_up)
         self._timer.daemon = True
         self._made = threading.Event()
 
@@ -65,14 +65,14 @@ class Request:
 
 
 @contextmanager
-def stoppable() -> Iterator[Request]:
+def stop_on_interrupt() -> Iterator[StopRequest]:
     """A context in which the first Ctrl-C requests a stop, and a second one raises KeyboardInterrupt.
 
     SIGTERM counts like Ctrl-C if the program handles it. KeyboardInterrupt is also raised if the run does not stop in
     time. Outside the main thread, which alone receives signals, the context does nothing.
     """
     main, received = threading.main_thread(), [signal.SIGINT]
-    request = Request(lambda: signal.pthread_kill(main.ident or 0, received[-1]))
+    request = StopRequest(lambda: signal.pthread_kill(main.ident or 0, received[-1]))
     if threading.current_thread() is not main:
         yield request
         return
@@ -86,7 +86,7 @@ def stoppable() -> Iterator[Request]:
     signums = [signum for signum in (signal.SIGINT, signal.SIGTERM) if callable(signal.getsignal(signum))]
     handlers = {signum: signal.signal(signum, react) for signum in signums}
     try:
-        with listening(lambda: request.made):
+        with listen_for_stop(lambda: request.made):
             yield request
     finally:
         request.grant()
@@ -125,7 +125,7 @@ def handle_signals(signals: tuple[signal.Signals, ...], react: Callable[[signal.
 
 
 @contextmanager
-def deferred() -> Iterator[None]:
+def defer_signals() -> Iterator[None]:
     """A context that defers Ctrl-C and SIGTERM to its end, for code that starts or ends processes or writes results.
 
     Outside the main thread, which alone receives signals, it does nothing.

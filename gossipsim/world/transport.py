@@ -12,7 +12,8 @@ from typing import Protocol
 
 import torch
 
-from gossipsim.world.gpus import take_gpu
+from gossipsim.utils.aliases import forward_names
+from gossipsim.world.gpus import select_gpu
 
 DEFAULT_TIMEOUT = 120.0
 """Timeout of an exchange in seconds (torch's default: 30 minutes). GOSSIPSIM_TIMEOUT overrides it."""
@@ -70,7 +71,7 @@ def read_requested_transport() -> str | None:
     return setting
 
 
-def environment_problems() -> list[str]:
+def find_environment_problems() -> list[str]:
     """Error messages for the environment variables of transports."""
     problems = []
     for read in (read_timeout, read_requested_transport):
@@ -165,14 +166,14 @@ class FinishedTransfer:
         pass
 
 
-class Alone:
+class SingleProcessTransport:
     """The transport of a single process, without peers."""
 
     rank = 0
     size = 1
 
     def __init__(self, device: torch.device | str = "cpu") -> None:
-        self.device = take_gpu(str(device))
+        self.device = select_gpu(str(device))
 
     def begin(self, sends: Messages, receives: Messages) -> Transfer:
         assert not sends, "one process has no peers"
@@ -190,3 +191,6 @@ class Alone:
 
     def close(self) -> None:
         pass
+
+
+forward_names(__name__)

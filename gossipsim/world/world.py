@@ -15,11 +15,11 @@ import torch
 from numpy.typing import NDArray
 
 from gossipsim.native import Floats, native
-from gossipsim.world.transport import Alone, Loan, Messages, Transfer, Transport
+from gossipsim.world.transport import Loan, Messages, SingleProcessTransport, Transfer, Transport
 
 Addresses = NDArray[np.int64]
 
-Chosen = torch.Tensor | slice
+RowSelection = torch.Tensor | slice
 """A selection of hosted rows: their indices, or a slice of one row."""
 
 MAX_MESSAGE_BYTES = 1 << 24
@@ -37,7 +37,7 @@ def blocks(items: int, size: int) -> list[range]:
     return [range(a, b) for a, b in itertools.pairwise(starts)]
 
 
-class Arriving:
+class IncomingRows:
     """Rows in transit from other processes."""
 
     def __init__(self, transport: Transport, X: torch.Tensor, sends: Messages, receives: Sequence[tuple[int, int]]):
@@ -57,9 +57,9 @@ class Arriving:
                 self._transfer = transport.begin(sends, expected)
 
     @classmethod
-    def there(cls, halo: torch.Tensor) -> Arriving:
+    def there(cls, halo: torch.Tensor) -> IncomingRows:
         """Rows (h, d) that have already arrived."""
-        arrived = cls(Alone(), halo, [], [])
+        arrived = cls(SingleProcessTransport(), halo, [], [])
         arrived._halo = halo
         return arrived
 
@@ -105,7 +105,7 @@ class World:
 
     def __init__(self, nodes: int, transport: Transport | None = None) -> None:
         self.nodes = nodes
-        self.transport = transport if transport is not None else Alone()
+        self.transport = transport if transport is not None else SingleProcessTransport()
         self.rank, self.size = self.transport.rank, self.transport.size
         self.device = self.transport.device
         self.blocks = blocks(nodes, self.size)
@@ -121,8 +121,8 @@ class World:
         )
 
     def begin(
-        self, X: torch.Tensor, sends: Sequence[tuple[int, Chosen]], receives: Sequence[tuple[int, int]]
-    ) -> Arriving:
+        self, X: torch.Tensor, sends: Sequence[tuple[int, RowSelection]], receives: Sequence[tuple[int, int]]
+    ) -> IncomingRows:
         """Starts an exchange of rows with other processes. `X` must not change until it has finished.
 
         Args:
@@ -132,10 +132,10 @@ class World:
         """
         outgoing = [(peer, X[rows]) for peer, rows in sends]
         self.exchanged_bytes += sum([part.nbytes for _, part in outgoing])
-        return Arriving(self.transport, X, outgoing, receives)
+        return IncomingRows(self.transport, X, outgoing, receives)
 
     def exchange(
-        self, X: torch.Tensor, sends: Sequence[tuple[int, Chosen]], receives: Sequence[tuple[int, int]]
+        self, X: torch.Tensor, sends: Sequence[tuple[int, RowSelection]], receives: Sequence[tuple[int, int]]
     ) -> torch.Tensor:
         """Exchanges rows with other processes; for the arguments see :meth:`begin`.
 

@@ -322,3 +322,53 @@ def test_objects_live_as_long_as_the_results():
     del run
     gc.collect()
     assert [reference() for reference in references] == [None, None]
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+@pytest.mark.parametrize(
+    "convert", [torch.jit.script, lambda model: torch.jit.trace(model, X)], ids=["script", "trace"]
+)
+def test_torchscript_model_equals_the_plain_loop(convert):
+    model = net()
+    run = train(convert(copy.deepcopy(model)), gs.per_node([(X, Y)] * 4), nodes=4, batch_size=None)
+    assert_equals_loop(run, model)
+
+
+@pytest.mark.parametrize("create", [lambda: (X, Y), partial(torch.utils.data.TensorDataset, X, Y)])
+def test_data_can_come_from_a_function_or_a_partial(create):
+    model = net()
+    assert_equals_loop(train(model, create, batch_size=None), model)
+
+
+def test_function_of_the_node_as_data_names_per_node():
+    with pytest.raises(gs.ConfigError, match=r"train cannot be called without arguments .* gossipsim\.per_node"):
+        train(net, lambda node: (X, Y))
+
+
+def test_loss_and_metrics_can_be_classes_or_partials_of_them():
+    run = train(
+        test=(X, Y), loss=partial(nn.CrossEntropyLoss, label_smoothing=0.5), metrics={"ce": nn.CrossEntropyLoss}
+    )
+    output = run.model()(X)
+    expected = [functional.cross_entropy(output, Y, label_smoothing=weight).item() for weight in (0.5, 0)]
+    assert [run.last["test_loss"], run.last["test_ce"]] == pytest.approx(expected)
+
+
+def test_partition_can_be_a_partial_with_positional_arguments():
+    partitions = partial(gs.data.Dirichlet, 0.5, min_samples=1), gs.data.Dirichlet(0.5, min_samples=1)
+    first, second = (train(nodes=3, partition=partition).parameters() for partition in partitions)
+    np.testing.assert_array_equal(first, second)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "warning"),
+    [
+        ({"steps": 2}, "epochs has no effect, because steps is set"),
+        ({"metrics": {"mean": lambda output, target: output.mean()}}, "metrics: they are computed on held-out data"),
+        ({"nodes": 2, "strategy": gs.strategies.AllReduce, "mixing": np.full((2, 2), 0.5)}, "mixing: has no effect"),
+    ],
+    ids=["epochs", "metrics", "mixing"],
+)
+def test_argument_without_effect_warns(arguments, warning):
+    with pytest.warns(gs.ExperimentWarning, match=warning):
+        train(**arguments)

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 import gossipsim as gs
-from gossipsim.spec.identity import identify
+from gossipsim.spec.identity import identify_object
 from tests.api.small import X, Y, cross_entropy, net, train
 
 
@@ -146,7 +146,9 @@ def test_state_outside_of_buffers_is_reported(capsys):
 
 def test_identity_covers_order_hooks_settings_and_shadowed_builtins(monkeypatch):
     layers = [("a", nn.ReLU()), ("b", nn.Tanh())]
-    assert identify(nn.Sequential(OrderedDict(layers))) != identify(nn.Sequential(OrderedDict(layers[::-1])))
+    assert identify_object(nn.Sequential(OrderedDict(layers))) != identify_object(
+        nn.Sequential(OrderedDict(layers[::-1]))
+    )
     settings, weight = types.ModuleType("settings"), nn.Parameter(torch.ones(1))
     settings.__file__, settings.WIDTH = "settings.py", 1
 
@@ -160,4 +162,4 @@ def test_identity_covers_order_hooks_settings_and_shadowed_builtins(monkeypatch)
         lambda: monkeypatch.setattr(sys.modules[__name__], "filter", 3, raising=False),
         lambda: weight.register_hook(torch.sign),
     ]
-    assert len({(change(), identify(function))[1] for change in changes}) == len(changes)
+    assert len({(change(), identify_object(function))[1] for change in changes}) == len(changes)

@@ -24,9 +24,9 @@ from torch.utils.data import Subset, TensorDataset
 
 import gossipsim as gs
 from gossipsim import ConfigError
-from gossipsim.config.json_source import plain
+from gossipsim.config.json_source import to_json
 from gossipsim.spec import build
-from gossipsim.spec.identity import identify
+from gossipsim.spec.identity import identify_object
 
 LABELS = torch.arange(60) % 3
 INPUTS = torch.nn.functional.one_hot(LABELS, 4).float() + torch.arange(240).reshape(60, 4) % 7 / 10
@@ -118,10 +118,10 @@ def test_every_argument_takes_all_its_forms(argument: str, form: int) -> None:
     ids=lambda part: type(part).__name__,
 )
 def test_parts_of_gossipsim_are_written_as_class_and_params(part: Any) -> None:
-    written = json.dumps(plain(part, (), []))
+    written = json.dumps(to_json(part, (), []))
     assert "gossipsim.given" not in written
     rebuilt = build(json.loads(written))
-    assert identify(rebuilt) == identify(part)
+    assert identify_object(rebuilt) == identify_object(part)
 
 
 def test_table_may_have_class_names_as_targets() -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from gossipsim.cli.bench import SUITES, build_table, describe_suite, measuring, run_benchmarks
 from gossipsim.cli.bench.measuring import BackgroundLoad, Figure, Interleaved, warn_background_load
-from gossipsim.report.figures.benchmarks import draw
+from gossipsim.report.figures.benchmarks import draw_benchmarks
 
 
 def test_ratios_are_medians_over_the_turns() -> None:
@@ -100,7 +100,7 @@ def test_results_are_written_and_drawn(tmp_path: Path, monkeypatch: pytest.Monke
     assert figures["N=4: cost"]["holds"] is None
     assert build_table(measured).row_count == 2
     for suffix in (".png", ".svg"):
-        draw(measured, tmp_path / f"plot{suffix}")
+        draw_benchmarks(measured, tmp_path / f"plot{suffix}")
     assert "times better than the goal" in (tmp_path / "plot.svg").read_text()
 
 

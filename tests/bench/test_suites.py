@@ -11,11 +11,11 @@ import torch
 from torch import nn
 
 from gossipsim.cli.bench import exchange, many_nodes, networks, one_node, startup
-from gossipsim.cli.bench.jobs import LOGISTIC, MLP, Workers, images, job
+from gossipsim.cli.bench.jobs import LOGISTIC, MLP, Workers, build_parts, make_images_spec
 from gossipsim.cli.bench.many_nodes import Case, NaiveLoop
 from gossipsim.cli.bench.measuring import Figures
 from gossipsim.nodes import Nodes
-from gossipsim.world import World, one_thread
+from gossipsim.world import World, single_thread_mode
 from gossipsim.world.transport import Transport
 
 TINY_GPT = {"class": "gossipsim.models.GPT", "params": {"width": 8, "layers": 1, "heads": 2}}
@@ -41,7 +41,7 @@ SMALL: dict[str, tuple[Callable[[], Figures], int]] = {
 
 @pytest.fixture(autouse=True)
 def _single_thread() -> Iterator[None]:
-    with one_thread():
+    with single_thread_mode():
         yield
 
 
@@ -61,7 +61,7 @@ def _bias(model: nn.Module) -> torch.Tensor:
 
 def test_naive_loop_matches_the_simulator_step() -> None:
     """One round of the baseline moves models as D-SGD does: a step each, then the mean of three."""
-    parts = job(images(40), LOGISTIC, 10, 4)
+    parts = build_parts(make_images_spec(40), LOGISTIC, 10, 4)
     naive = NaiveLoop(parts)
     for shard_number, shard in enumerate(naive.shards):
         naive.shards[shard_number] = shard[:1].repeat(32)  # whatever is drawn is the same sample
@@ -81,7 +81,7 @@ def test_naive_loop_matches_the_simulator_step() -> None:
 @pytest.mark.parametrize(("model", "engine"), [(LOGISTIC, "closed"), (MLP, "fast")])
 def test_auto_selects_the_expected_engine(model: dict[str, Any], engine: str) -> None:
     """What `many_nodes` measures is this engine, or its goals mean nothing."""
-    parts = job(images(640), model, 10, 64)
+    parts = build_parts(make_images_spec(640), model, 10, 64)
     train, _ = parts.tensors(torch.device("cpu"), torch.float32)
     nodes = Nodes(World(64), parts.task, parts.recipe(), parts.shards, train)
     assert nodes.engine.name == engine, nodes.engine_choice

@@ -15,15 +15,15 @@ import warnings
 import numpy as np
 import torch
 
-from gossipsim.spec import import_path
-from gossipsim.spec.trust import allowed
+from gossipsim.spec import get_import_path
+from gossipsim.spec.trust import get_allowed_prefixes
 
 
 def read_state():
     return {
         "path": list(sys.path),
         "environment": dict(os.environ),
-        "settings": (import_path(), allowed()),
+        "settings": (get_import_path(), get_allowed_prefixes()),
         "torch": (torch.get_num_threads(), torch.get_default_dtype(), torch.is_grad_enabled()),
         "generators": hash(pickle.dumps([random.getstate(), np.random.get_state(), torch.get_rng_state().tolist()])),
         "signals": [signal.getsignal(number) for number in signal.Signals],

@@ -12,25 +12,27 @@ import pytest
 import torch
 
 from gossipsim.results import CannotWrite
-from gossipsim.trainers.checkpoints import Checkpoint, Damaged, Folder
-from gossipsim.utils.trees import Packed
+from gossipsim.trainers.checkpoints import Checkpoint, CheckpointFolder, DamagedCheckpoint
+from gossipsim.utils.trees import PackedTrees
 
 KEY = "a key"
 
 
 def checkpoint(step: int) -> Checkpoint:
-    return Checkpoint(step, step // 2, Packed.of([{"step": step}]), Packed.of([{"x": torch.full((50,), float(step))}]))
+    return Checkpoint(
+        step, step // 2, PackedTrees.of([{"step": step}]), PackedTrees.of([{"x": torch.full((50,), float(step))}])
+    )
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Folder:
-    folder = Folder(tmp_path, KEY)
+def folder(tmp_path: Path) -> CheckpointFolder:
+    folder = CheckpointFolder(tmp_path, KEY)
     for step in (90, 100, 1000):
         folder.write(checkpoint(step))
     return folder
 
 
-def test_folder_keeps_the_two_newest_checkpoints(folder: Folder) -> None:
+def test_folder_keeps_the_two_newest_checkpoints(folder: CheckpointFolder) -> None:
     assert folder.names() == ["step_000001000", "step_000000100"]
     assert len(list(folder.path.iterdir())) == 4
     found = folder.read("step_000001000")
@@ -39,24 +41,24 @@ def test_folder_keeps_the_two_newest_checkpoints(folder: Folder) -> None:
     assert (found.nodes.trees()[0]["x"] == 1000.0).all()
 
 
-def test_rewriting_a_step_replaces_its_checkpoint(folder: Folder) -> None:
+def test_rewriting_a_step_replaces_its_checkpoint(folder: CheckpointFolder) -> None:
     folder.write(checkpoint(1000))
     assert folder.names() == ["step_000001000", "step_000000100"]
     folder.read("step_000001000")
 
 
-def test_any_changed_byte_is_detected(folder: Folder) -> None:
+def test_any_changed_byte_is_detected(folder: CheckpointFolder) -> None:
     path = folder.path / "step_000001000.pt"
     content = path.read_bytes()
     for place in range(0, len(content), 97):
         path.write_bytes(content[:place] + bytes([content[place] ^ 1]) + content[place + 1 :])
-        with pytest.raises(Damaged, match="checksum"):
+        with pytest.raises(DamagedCheckpoint, match="checksum"):
             folder.read("step_000001000")
     path.write_bytes(content[:-1])
-    with pytest.raises(Damaged, match="checksum"):
+    with pytest.raises(DamagedCheckpoint, match="checksum"):
         folder.read("step_000001000")
     path.unlink()
-    with pytest.raises(Damaged, match="FileNotFoundError"):
+    with pytest.raises(DamagedCheckpoint, match="FileNotFoundError"):
         folder.read("step_000001000")
 
 
@@ -69,27 +71,29 @@ def test_any_changed_byte_is_detected(folder: Folder) -> None:
         ({"more": 1}, "TypeError"),
     ],
 )
-def test_invalid_seal_marks_checkpoint_damaged(change: dict[str, object], message: str, folder: Folder) -> None:
+def test_invalid_seal_marks_checkpoint_damaged(
+    change: dict[str, object], message: str, folder: CheckpointFolder
+) -> None:
     path = folder.path / "step_000001000.json"
     path.write_text(json.dumps(json.loads(path.read_text()) | change))
-    with pytest.raises(Damaged, match=message):
+    with pytest.raises(DamagedCheckpoint, match=message):
         folder.read("step_000001000")
     path.write_text("{")
-    with pytest.raises(Damaged, match="not valid JSON"):
+    with pytest.raises(DamagedCheckpoint, match="not valid JSON"):
         folder.read("step_000001000")
 
 
-def test_reading_never_executes_pickles(folder: Folder) -> None:
+def test_reading_never_executes_pickles(folder: CheckpointFolder) -> None:
     path = folder.path / "step_000001000.pt"
     torch.save({"shared": threading.Thread}, path)
     seal = folder.path / "step_000001000.json"
     digest = hashlib.sha256(path.read_bytes()).hexdigest()
     seal.write_text(json.dumps(json.loads(seal.read_text()) | {"sha256": digest}))
-    with pytest.raises(Damaged):
+    with pytest.raises(DamagedCheckpoint):
         folder.read("step_000001000")
 
 
-def test_leftovers_of_a_killed_process_are_removed(folder: Folder) -> None:
+def test_leftovers_of_a_killed_process_are_removed(folder: CheckpointFolder) -> None:
     (folder.path / ".step_000001100.pt.x.tmp").write_bytes(b"half")
     (folder.path / "step_000001100.pt").write_bytes(b"no seal")
     assert folder.names()[0] == "step_000001000"
@@ -103,11 +107,11 @@ def test_leftovers_of_a_killed_process_are_removed(folder: Folder) -> None:
 
 def test_checkpoint_does_not_recreate_a_removed_run(tmp_path: Path) -> None:
     with pytest.raises(CannotWrite, match="its directory was removed"):
-        Folder(tmp_path / "removed", KEY).write(checkpoint(1))
+        CheckpointFolder(tmp_path / "removed", KEY).write(checkpoint(1))
     assert list(tmp_path.iterdir()) == []
 
 
-def test_full_disk_keeps_existing_checkpoints(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_keeps_existing_checkpoints(folder: CheckpointFolder, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(descriptor: int) -> None:
         raise OSError(28, "No space left on device")
 

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossipsim.trainers.checkpoints import broadcast_state, gather_state, scatter_state
-from gossipsim.utils.trees import Packed, Tree, Unsaveable
+from gossipsim.utils.trees import PackedTrees, Tree, Unsaveable
 from gossipsim.world import World
 from gossipsim.world.transport import Transport
 from tests.world.test_world import on_ranks
@@ -45,21 +45,21 @@ def same(a: Tree, b: Tree) -> bool:
 
 @given(st.lists(TREES, max_size=4))
 def test_trees_round_trip(trees: list[Tree]) -> None:
-    assert same(Packed.of(trees).trees(), trees)
+    assert same(PackedTrees.of(trees).trees(), trees)
 
 
 def test_unpacked_tensors_are_copies() -> None:
     dtypes = (torch.float32, torch.float64, torch.bfloat16, torch.int64, torch.uint8, torch.bool, torch.complex64)
     tensors = [torch.ones(3, 2, dtype=dtype).t() for dtype in dtypes]
     tree = {"x": [*tensors, torch.tensor(3.0), torch.empty(0, 4)], "n": np.arange(4.0), "c": Counter({3: 1, 7: 2})}
-    (found,) = Packed.of([tree]).trees()
+    (found,) = PackedTrees.of([tree]).trees()
     assert same(found, tree)
     found["x"][0].zero_()
     assert tensors[0].all()
 
 
 def test_equal_structures_share_a_skeleton() -> None:
-    packed = Packed.of([{"lr": 0.1 * k, "momentum": torch.full((3,), float(k))} for k in range(NODES)])
+    packed = PackedTrees.of([{"lr": 0.1 * k, "momentum": torch.full((3,), float(k))} for k in range(NODES)])
     assert len(packed.skeletons) == 1
     assert packed.rows.shape == (NODES, 8 + 12)
 
@@ -74,7 +74,7 @@ def test_equal_structures_share_a_skeleton() -> None:
 )
 def test_unsaveable_error_names_the_object(tree: Tree, message: str) -> None:
     with pytest.raises(Unsaveable, match=message):
-        Packed.of([tree])
+        PackedTrees.of([tree])
 
 
 def _tree_of(node: int) -> Tree:
@@ -93,12 +93,12 @@ def test_trees_are_readable_by_any_number_of_processes(write: int, read: int, wa
         return packed and [packed.skeletons, packed.which.tolist(), packed.rows.tolist()]
 
     skeletons, which, rows = on_ranks(write, writes)[0]
-    packed = Packed(skeletons, torch.tensor(which), torch.tensor(rows, dtype=torch.uint8))
+    packed = PackedTrees(skeletons, torch.tensor(which), torch.tensor(rows, dtype=torch.uint8))
     assert same(packed.trees(), [_tree_of(node) for node in range(NODES)])
 
     def reads(transport: Transport) -> Any:
         world = World(NODES, transport)
-        shared = broadcast_state(world, Packed.of([{"step": torch.ones(3)}]) if world.rank == 0 else None)
+        shared = broadcast_state(world, PackedTrees.of([{"step": torch.ones(3)}]) if world.rank == 0 else None)
         trees = scatter_state(world, packed if world.rank == 0 else None)
         return same(trees, [_tree_of(node) for node in world.hosted]) and same(shared, {"step": torch.ones(3)})
 

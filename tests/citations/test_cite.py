@@ -13,7 +13,7 @@ import pytest
 from typer.testing import CliRunner
 
 from gossipsim.cli import app
-from gossipsim.config.schema import Shipped, shipped
+from gossipsim.config.schema import BuiltinPart, list_builtin_parts
 from gossipsim.report.citations import _ignores_graph, _read_data, cite, find_sources, read_entries
 from gossipsim.strategies import claims_of
 
@@ -54,8 +54,8 @@ FOLKLORE = {
 """What nobody has to be cited for."""
 
 
-def ours(kind: str) -> list[Shipped]:
-    return [part for part in shipped(kind) if part.path.startswith("gossipsim.")]
+def ours(kind: str) -> list[BuiltinPart]:
+    return [part for part in list_builtin_parts(kind) if part.path.startswith("gossipsim.")]
 
 
 @pytest.mark.parametrize("kind", FOLKLORE)
@@ -79,12 +79,12 @@ def test_strategies_without_a_graph_are_those_that_claim_so() -> None:
 
 def test_every_rule_names_entries_params_and_classes_that_exist() -> None:
     from gossipsim.spec import locate
-    from gossipsim.spec.signature import accepted_by
+    from gossipsim.spec.signature import read_accepted_params
 
     cited: set[str] = {"gossipsim", "paszke2019pytorch", "hagberg2008networkx"}
     for path, rules in _read_data("sources.json").items():
         target = locate(path.replace("optim.Backtracking", "optim.step_sizes.Backtracking"))
-        accepted = accepted_by(target, 1 if ".optim." in path else 0)
+        accepted = read_accepted_params(target, 1 if ".optim." in path else 0)
         for rule in rules:
             keys = [rule] if isinstance(rule, str) else rule["cite"]
             cited |= set(keys)

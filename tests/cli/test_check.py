@@ -10,7 +10,7 @@ import pytest
 
 import gossipsim
 from gossipsim.config import Gate, plan
-from gossipsim.verification import judge
+from gossipsim.verification import evaluate_gates
 from tests.cli.conftest import Workplace
 from tests.helpers import config
 
@@ -107,7 +107,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> gossipsim.Results:
     ],
 )
 def test_gate_where_selects_runs(results: gossipsim.Results, where: dict[str, Any], count: int) -> None:
-    (verdict,) = judge(results, [Gate(metric="train_loss", threshold=1e9, where=where)])
+    (verdict,) = evaluate_gates(results, [Gate(metric="train_loss", threshold=1e9, where=where)])
     assert verdict.runs == count
     assert verdict.passed == (count > 0)
 
@@ -117,7 +117,7 @@ def test_gate_values_and_aggregates(results: gossipsim.Results) -> None:
     best = [run.best["distance"] for run in results.runs]
 
     def verdict(**gate: Any) -> Any:
-        return judge(results, [Gate(metric="distance", **gate)])[0]
+        return evaluate_gates(results, [Gate(metric="distance", **gate)])[0]
 
     assert verdict(threshold=max(last)).passed
     assert not verdict(threshold=max(last) * 0.999).passed
@@ -127,7 +127,7 @@ def test_gate_values_and_aggregates(results: gossipsim.Results) -> None:
     assert verdict(threshold=0, value="best").value == max(best)
     assert verdict(threshold=[min(last), max(last)], comparison="between").passed
     assert not verdict(threshold=[min(last) * 1.001, max(last)], comparison="between").passed
-    (without,) = judge(results, [Gate(metric="nothing", threshold=0)])
+    (without,) = evaluate_gates(results, [Gate(metric="nothing", threshold=0)])
     assert not without.passed
     assert without.reason.endswith("has no nothing")
 

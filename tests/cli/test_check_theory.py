@@ -7,10 +7,17 @@ from typing import Any
 import pytest
 
 import gossipsim
-from gossipsim.config.names import display
-from gossipsim.spec import normalise
-from gossipsim.verification import shipped
-from gossipsim.verification.theory import Outcome, named, of_networks, of_oracles, of_strategy, subject_of
+from gossipsim.config.names import format_spec
+from gossipsim.spec import normalize_spec
+from gossipsim.verification import list_builtin_strategies
+from gossipsim.verification.theory import (
+    Outcome,
+    build_subject,
+    check_networks,
+    check_oracles,
+    check_strategy,
+    parse_strategy,
+)
 from tests.cli.conftest import Workplace
 
 OWN = """
@@ -42,20 +49,20 @@ def _gates(outcomes: list[Outcome]) -> dict[str, bool | None]:
 
 
 def test_graphs_match_their_spectra_and_oracles_need_tracking() -> None:
-    gates = _gates([*of_networks(), *of_oracles()])
+    gates = _gates([*check_networks(), *check_oracles()])
     assert len(gates) >= 9
     assert all(gates.values())
 
 
 @pytest.mark.parametrize("name", ["RelaySGD"])
 def test_builtin_strategies_pass(name: str) -> None:
-    gates = _gates(list(of_strategy(subject_of(named(name)))))
+    gates = _gates(list(check_strategy(build_subject(parse_strategy(name)))))
     assert len(gates) >= 4
     assert all(gates.values())
 
 
 def test_every_builtin_strategy_is_checked() -> None:
-    checked = {normalise(spec)["class"] for spec in shipped()}
+    checked = {normalize_spec(spec)["class"] for spec in list_builtin_strategies()}
     ours = {f"gossipsim.strategies.{name}" for name in gossipsim.strategies.__all__ if _is_strategy(name)}
     assert ours - checked == {"gossipsim.strategies.CECA"}  # it has a graph of its own
     assert len(checked) >= 20
@@ -68,7 +75,9 @@ def _is_strategy(name: str) -> bool:
 def test_user_strategy_is_checked_against_its_claims(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     place.write("own.py", OWN)
     monkeypatch.chdir(place.folder)
-    found = {name: _gates(list(of_strategy(subject_of(f"own.{name}")))) for name in ("Plain", "Boasting", "WrongRate")}
+    found = {
+        name: _gates(list(check_strategy(build_subject(f"own.{name}")))) for name in ("Plain", "Boasting", "WrongRate")
+    }
     assert all(found["Plain"].values())
     assert [gate for gate, passed in found["Boasting"].items() if passed is False] == ["distance from the optimum, SGD"]
     broken = [gate for gate, passed in found["WrongRate"].items() if passed is False]
@@ -108,7 +117,7 @@ def test_check_refuses_bad_usage(arguments: list[str], message: str, place: Work
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("spec", shipped(), ids=lambda spec: display(normalise(spec)))
+@pytest.mark.parametrize("spec", list_builtin_strategies(), ids=lambda spec: format_spec(normalize_spec(spec)))
 def test_all_builtin_strategies_pass(spec: Any) -> None:
-    outcomes = list(of_strategy(subject_of(spec)))
+    outcomes = list(check_strategy(build_subject(spec)))
     assert [outcome for outcome in outcomes if outcome.passed is False] == []

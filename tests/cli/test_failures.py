@@ -156,7 +156,7 @@ def test_report_failure_keeps_the_results(place: Workplace, monkeypatch: pytest.
 def test_interrupt_is_recorded_and_leaves_no_process(
     number: int, processes: int, place: Workplace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossipsim.world.stopping.PATIENCE", 0.5)
+    monkeypatch.setattr("gossipsim.world.stopping.STOP_TIMEOUT", 0.5)
     place.write("c.json", breaking("hang"))
     command = [sys.executable, "-m", "gossipsim", "run", "c.json", "--processes", str(processes)]
     launcher = warm.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import gossipsim
-from gossipsim.results import occupied
+from gossipsim.results import lock_experiment
 from tests.cli.conftest import Workplace
 from tests.helpers import config
 
@@ -114,7 +114,7 @@ def test_a_failed_run_is_retried_by_the_same_command(place: Workplace) -> None:
 
 def test_a_second_launcher_is_refused(place: Workplace) -> None:
     place.run(config())
-    with occupied(Path("wf/exp_0001")):
+    with lock_experiment(Path("wf/exp_0001")):
         (line,) = place.refused(config(), "--exp-id", "1", "--no-skip-existing")
     who = f"pid {os.getpid()} on {platform.node()}, since {datetime.now(UTC):%Y-%m-%d}"
     assert line.startswith(f"wf/exp_0001: another launcher is using this experiment ({who}")

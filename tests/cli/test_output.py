@@ -12,7 +12,7 @@ from typing import TextIO, cast
 import pytest
 
 from gossipsim.cli import main
-from gossipsim.results import CannotWrite, writing
+from gossipsim.results import CannotWrite, wrap_write_errors
 from tests.cli.conftest import Workplace
 from tests.helpers import config
 
@@ -135,5 +135,5 @@ def test_unencodable_output_is_escaped(place: Workplace) -> None:
 
 def test_unencodable_file_name_is_reported() -> None:
     refusal = pytest.raises(CannotWrite, match=r"wf: cannot be written \(file names on this system cannot contain 'λ'")
-    with refusal, writing(Path("wf")):
+    with refusal, wrap_write_errors(Path("wf")):
         "λ".encode("ascii")

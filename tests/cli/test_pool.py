@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from gossipsim.execution.display import Display
-from gossipsim.world import Ranks, deferred
+from gossipsim.world import Ranks, defer_signals
 from tests.cli.conftest import Workplace
 from tests.helpers import config
 
@@ -121,7 +121,7 @@ def test_signals_wait_for_the_end_of_a_block() -> None:
     done = []
 
     def work() -> None:
-        with deferred():
+        with defer_signals():
             signal.raise_signal(signal.SIGINT)
             done.append("the rest of the block")
         done.append("what follows")

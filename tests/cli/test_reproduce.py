@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from gossipsim.config import plan
-from gossipsim.spec import as_markdown
-from gossipsim.verification.papers import papers
+from gossipsim.spec import escape_markdown
+from gossipsim.verification.papers import list_papers
 from tests.cli.conftest import Workplace
 
 ROOT = Path(__file__).parents[2]
@@ -36,7 +36,7 @@ def _processor_seconds() -> float:
 
 def extra(strategy: str) -> dict[str, Any]:
     """The shipped experiment about EXTRA with another strategy in its place."""
-    experiment = json.loads(papers()["extra"].read_text())
+    experiment = json.loads(list_papers()["extra"].read_text())
     experiment["grid"] = {"strategy": [{"class": strategy, "name": "EXTRA"}]}
     claim = experiment["claims"][0]
     del experiment["figures"]
@@ -91,9 +91,9 @@ def test_a_paper_that_cannot_run_here_does_not_stop_the_others(
 
 
 def test_reproduce_lists_all_papers(place: Workplace) -> None:
-    assert len(place.call("reproduce", "--list").out.splitlines()) == len(papers())
+    assert len(place.call("reproduce", "--list").out.splitlines()) == len(list_papers())
     listed = json.loads(place.call("reproduce", "--list", "--json").out)
-    assert {each["name"] for each in listed} == set(papers())
+    assert {each["name"] for each in listed} == set(list_papers())
 
 
 def test_reproduce_refuses_unknown_papers_and_configs_without_claims(place: Workplace) -> None:
@@ -105,13 +105,13 @@ def test_reproduce_refuses_unknown_papers_and_configs_without_claims(place: Work
     assert "'claims'" in outcome.err
 
 
-@pytest.mark.parametrize("name", papers())
+@pytest.mark.parametrize("name", list_papers())
 def test_every_claim_names_its_source_and_is_on_the_page(name: str) -> None:
-    claims = plan(papers()[name]).claims
+    claims = plan(list_papers()[name]).claims
     assert claims
     assert all(claim.source for claim in claims)
     page = (ROOT / "docs" / "papers.md").read_text()
-    assert [claim.statement for claim in claims if f"| {as_markdown(claim.statement)} |" not in page] == []
+    assert [claim.statement for claim in claims if f"| {escape_markdown(claim.statement)} |" not in page] == []
 
 
 @pytest.mark.slow
@@ -127,5 +127,5 @@ def test_papers_reproduce_within_three_minutes(place: Workplace) -> None:
     page = (ROOT / "docs" / "papers.md").read_text()
     assert len({row["paper"] for row in rows}) >= 15
     for row in rows:
-        (line,) = [line for line in page.splitlines() if f"| {as_markdown(row['claim'])} |" in line]
+        (line,) = [line for line in page.splitlines() if f"| {escape_markdown(row['claim'])} |" in line]
         assert line.endswith(f"| {row['verdict']} |"), row

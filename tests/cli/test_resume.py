@@ -271,7 +271,7 @@ class TestStopping:
     def test_endless_round_stops_after_timeout(
         self, processes: int, place: Workplace, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(stopping, "PATIENCE", 0.5)
+        monkeypatch.setattr(stopping, "STOP_TIMEOUT", 0.5)
         with self._command(processes, pause=30.0) as process:
             time.sleep(0.2)
             os.kill(process.pid, signal.SIGINT)

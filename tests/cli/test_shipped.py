@@ -11,7 +11,7 @@ import typer
 
 from gossipsim.cli import app
 from gossipsim.config import plan
-from gossipsim.config.shipped import shipped
+from gossipsim.config.shipped import list_builtin_experiments
 from tests.cli.conftest import Workplace
 from tests.helpers import config
 
@@ -20,7 +20,7 @@ ROOT = Path(__file__).parents[2]
 
 def test_every_experiment_of_the_checkout_has_a_name() -> None:
     files = list(ROOT.glob("configs/*/*.json"))
-    assert sorted(shipped().values()) == sorted(files), "two of them share a name"
+    assert sorted(list_builtin_experiments().values()) == sorted(files), "two of them share a name"
 
 
 def test_local_file_takes_precedence_over_builtin_name(place: Workplace) -> None:

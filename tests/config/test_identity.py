@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 import torch
 
-from gossipsim.spec.identity import identify
+from gossipsim.spec.identity import identify_object
 
 FACTOR = 2.0
 
@@ -54,7 +54,7 @@ it = Net
 )
 def test_code_is_identified_by_its_behavior(old: str, new: str, same: bool) -> None:
     assert old in ORIGINAL
-    assert (identify(_made(ORIGINAL)) == identify(_made(ORIGINAL.replace(old, new)))) is same
+    assert (identify_object(_made(ORIGINAL)) == identify_object(_made(ORIGINAL.replace(old, new)))) is same
 
 
 @pytest.mark.parametrize(
@@ -73,29 +73,29 @@ def test_code_is_identified_by_its_behavior(old: str, new: str, same: bool) -> N
     ],
 )
 def test_values_are_identified_by_content(one: Any, other: Any, same: bool) -> None:
-    assert (identify(one) == identify(other)) is same
+    assert (identify_object(one) == identify_object(other)) is same
 
 
 def test_model_is_identified_by_its_weights() -> None:
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.ReLU())
-    before = identify(model)
+    before = identify_object(model)
     model(torch.ones(1, 2)).sum().backward()
-    assert identify(model) == before, "gradients do not count"
+    assert identify_object(model) == before, "gradients do not count"
     with torch.no_grad():
         model[0].bias += 1
-    assert identify(model) != before
+    assert identify_object(model) != before
 
 
 def test_identity_lists_unidentifiable_parts() -> None:
-    found = identify({"model": [threading.Lock()]})
+    found = identify_object({"model": [threading.Lock()]})
     assert found.unknown == ("['model'][0].lock",)
 
 
 def test_identity_handles_reference_cycles() -> None:
     ring: list[Any] = [1]
     ring.append(ring)
-    assert identify(ring) == identify(ring)
+    assert identify_object(ring) == identify_object(ring)
 
 
 def test_identity_is_equal_across_processes(tmp_path: Path) -> None:

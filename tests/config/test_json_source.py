@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossipsim.config.json_source import MAX_BYTES, parse, plain, read_json
+from gossipsim.config.json_source import MAX_BYTES, parse_json, read_json, to_json
 
 values = st.recursive(
     st.none()
@@ -25,7 +25,7 @@ values = st.recursive(
 
 @given(values, st.sampled_from([None, 0, 3]))
 def test_parser_reads_json_dumps_output(value: object, indent: int | None) -> None:
-    source = parse(json.dumps(value, indent=indent), "x.json")
+    source = parse_json(json.dumps(value, indent=indent), "x.json")
     assert source.problems == []
     assert source.value == value
     assert type(source.value) is type(value)
@@ -33,7 +33,7 @@ def test_parser_reads_json_dumps_output(value: object, indent: int | None) -> No
 
 @given(st.text(alphabet='{}[]",:0123456789.eE+-truefalsn \n\\/#', max_size=40))
 def test_parser_never_raises_or_accepts_invalid_json(text: str) -> None:
-    source = parse(text, "x.json")
+    source = parse_json(text, "x.json")
     try:
         expected = json.loads(text)
     except ValueError:
@@ -71,18 +71,18 @@ def test_parser_never_raises_or_accepts_invalid_json(text: str) -> None:
     ],
 )
 def test_syntax_errors_have_line_numbers(text: str, line: int, message: str) -> None:
-    problems = parse(text, "x.json").problems
+    problems = parse_json(text, "x.json").problems
     assert any(at == line and message in said for at, _, said in problems), problems
 
 
 def test_parser_continues_after_an_error() -> None:
-    source = parse('{"a": [1, 2,],\n "a": NaN,\n "b": 1e999 "c": True}', "x.json")
+    source = parse_json('{"a": [1, 2,],\n "a": NaN,\n "b": 1e999 "c": True}', "x.json")
     assert [line for line, _, _ in source.problems] == [1, 2, 2, 3, 3, 3]
     assert source.readable
 
 
 def test_parser_records_lines_of_keys_and_items() -> None:
-    source = parse('{\n "a": [\n  1,\n  {"b":\n 2}]}', "x.json")
+    source = parse_json('{\n "a": [\n  1,\n  {"b":\n 2}]}', "x.json")
     assert source.lines == {(): 1, ("a",): 2, ("a", 0): 3, ("a", 1): 4, ("a", 1, "b"): 4}
 
 
@@ -107,6 +107,6 @@ def test_every_unicode_encoding_is_read(encoding: str, tmp_path: Path) -> None:
 
 def test_to_json_converts_or_reports_python_values() -> None:
     problems: list[object] = []
-    value = plain({"a": (1, Path("b")), 3: 1, "c": float("nan"), "d": int, "e": 2**70}, (), problems)  # type: ignore[arg-type]
+    value = to_json({"a": (1, Path("b")), 3: 1, "c": float("nan"), "d": int, "e": 2**70}, (), problems)  # type: ignore[arg-type]
     assert value["a"] == [1, "b"]
     assert [path for path, _ in problems] == [(), ("c",), ("d",), ("e",)]  # type: ignore[misc,has-type]

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from gossipsim.spec import use_import_path
-from gossipsim.spec.own_code import OwnCode, class_paths
+from gossipsim.spec.own_code import OwnCode, iter_class_paths
 
 PARTS = '''
 import math
@@ -130,7 +130,7 @@ def test_digest_ignores_installed_packages_and_gossipsim(folder: Path) -> None:
 
 def test_class_paths_are_found_at_any_depth() -> None:
     inner = {"class": "b.B", "params": {"x": [{"class": "c.C"}], "name": "d.D"}}
-    assert sorted(class_paths([{"class": "a.A", "params": {"inner": inner}}, "e.E"])) == ["a.A", "b.B", "c.C"]
+    assert sorted(iter_class_paths([{"class": "a.A", "params": {"inner": inner}}, "e.E"])) == ["a.A", "b.B", "c.C"]
 
 
 def test_edited_modules_are_imported_again(folder: Path) -> None:

@@ -16,8 +16,8 @@ from pydantic import Field, TypeAdapter
 from gossipsim import network
 from gossipsim.models import MLP, Vector
 from gossipsim.optim import Muon
-from gossipsim.spec import accepted_by, build, checked, mismatch, signature_problems
-from gossipsim.spec.annotations import range_of, schema_of
+from gossipsim.spec import build, checked, describe_mismatch, find_signature_problems, read_accepted_params
+from gossipsim.spec.annotations import annotation_to_schema, format_range
 from gossipsim.spec.ranges import Fraction, Momentum, NonNegative, NonNegativeInt, Positive, PositiveInt
 from gossipsim.strategies import FedAvg, GradientTracking
 from gossipsim.trainers import SupervisedTrainer
@@ -35,16 +35,16 @@ RANGES: dict[str, tuple[Any, list[Any], list[Any], str]] = {
 
 @pytest.mark.parametrize(("annotation", "inside", "outside", "text"), RANGES.values(), ids=RANGES)
 def test_ranges_accept_only_values_inside(annotation: Any, inside: list[Any], outside: list[Any], text: str) -> None:
-    assert [value for value in inside if mismatch(value, annotation)] == []
-    assert [value for value in outside if not mismatch(value, annotation)] == []
-    assert range_of(schema_of(annotation)) == text
+    assert [value for value in inside if describe_mismatch(value, annotation)] == []
+    assert [value for value in outside if not describe_mismatch(value, annotation)] == []
+    assert format_range(annotation_to_schema(annotation)) == text
     for outer in (annotation, annotation | None, list[annotation], dict[str, annotation]):
-        assert schema_of(outer) == TypeAdapter(outer).json_schema()
+        assert annotation_to_schema(outer) == TypeAdapter(outer).json_schema()
 
 
 def test_a_number_out_of_range_does_not_fit_another_member_that_only_takes_objects() -> None:
-    assert mismatch(0, PositiveInt | Part) == "expected an integer >= 1 or Part, got 0"
-    assert mismatch(5, Fraction | PositiveInt) is None
+    assert describe_mismatch(0, PositiveInt | Part) == "expected an integer >= 1 or Part, got 0"
+    assert describe_mismatch(5, Fraction | PositiveInt) is None
 
 
 @checked
@@ -100,7 +100,7 @@ def test_trainer_accepts_steps_without_epochs() -> None:
 
 
 def test_functions_are_checked_like_classes() -> None:
-    problems = signature_problems({"class": "gossipsim.network.erdos_renyi", "params": {"n": 4, "p": 1.5}})
+    problems = find_signature_problems({"class": "gossipsim.network.erdos_renyi", "params": {"n": 4, "p": 1.5}})
     assert problems == [(("params", "p"), "expected a number in [0, 1] or null, got 1.5")]
     with pytest.raises(TypeError, match="takes 1 positional argument but 2 were given"):
         network.ring(4, 5)
@@ -118,7 +118,7 @@ def test_further_positional_arguments_are_not_taken_for_keywords() -> None:
 
 def test_topologies_take_sizes_from_numpy_and_reject_zero() -> None:
     parts = filter(callable, (getattr(network, name) for name in network.__all__))
-    sized = [part for part in parts if (found := accepted_by(part)) and found.required == ["n"]]
+    sized = [part for part in parts if (found := read_accepted_params(part)) and found.required == ["n"]]
     assert len(sized) > 30
     for make in sized:
         graphs = [made if isinstance(made, nx.Graph) else made.graph(0) for made in (make(16), make(np.int64(16)))]
@@ -129,7 +129,7 @@ def test_topologies_take_sizes_from_numpy_and_reject_zero() -> None:
 
 def test_config_reports_the_same_range_errors_before_building() -> None:
     path = f"{__name__}.Part"
-    problems = signature_problems({"class": path, "params": {"weight": 1.5}})
+    problems = find_signature_problems({"class": path, "params": {"weight": 1.5}})
     assert problems == [(("params", "weight"), "expected a number in (0, 1], got 1.5")]
     assert build({"class": path, "params": {"weight": 1}}).weight == 1
 

@@ -13,11 +13,11 @@ from gossipsim.spec import (
     LocateError,
     build,
     build_optimizer,
+    expand_class_paths,
+    find_signature_problems,
     locate,
-    normalise,
-    signature_problems,
+    normalize_spec,
     use_import_path,
-    with_objects,
 )
 from tests.config.conftest import errors_of, experiment, spec
 
@@ -29,17 +29,17 @@ def _parts(workplace: Path) -> None:
 
 def test_normalize_spec_copies_and_fills_defaults() -> None:
     given = {"class": "a.B", "params": {"x": {"class": "c.D"}, "y": [1]}, "clip": 1}
-    assert normalise(given) == {
+    assert normalize_spec(given) == {
         "class": "a.B",
         "params": {"x": {"class": "c.D", "params": {}, "name": "D"}, "y": [1]},
         "name": "B",
         "clip": 1,
     }
-    assert normalise(normalise(given)) == normalise(given)
+    assert normalize_spec(normalize_spec(given)) == normalize_spec(given)
     with pytest.raises(ValueError, match="got 3"):
-        normalise(3)  # type: ignore[arg-type]
+        normalize_spec(3)  # type: ignore[arg-type]
     with pytest.raises(ValueError, match=r"params: expected an object"):
-        normalise({"class": "a.B", "params": 3})
+        normalize_spec({"class": "a.B", "params": 3})
 
 
 @pytest.mark.parametrize(
@@ -108,28 +108,28 @@ def test_locate_explains_invalid_paths(path: str, message: str, workplace: Path)
 def test_signature_check_reports_invalid_params(
     given: dict[str, Any], path: tuple[str | int, ...], message: str
 ) -> None:
-    problems = signature_problems(given)
+    problems = find_signature_problems(given)
     assert [at for at, _ in problems] == [path]
     assert message in problems[0][1]
 
 
 def test_offered_and_leading_arguments_are_not_reported_missing() -> None:
-    assert signature_problems(spec("parts.model"), offered=("input_shape", "num_classes")) == []
-    assert signature_problems(spec("parts.optimizer", lr=1), leading=1) == []
-    problems = signature_problems(spec("parts.optimizer", lr=1, params=[], mode="exat"), leading=1)
+    assert find_signature_problems(spec("parts.model"), offered=("input_shape", "num_classes")) == []
+    assert find_signature_problems(spec("parts.optimizer", lr=1), leading=1) == []
+    problems = find_signature_problems(spec("parts.optimizer", lr=1, params=[], mode="exat"), leading=1)
     assert "takes no 'params'" in problems[0][1]
     assert """one of "exact", "linear", got "exat" (a string) (did you mean 'exact'?)""" in problems[1][1]
 
 
 def test_optimizer_is_checked_against_its_for_model_hook() -> None:
-    assert signature_problems(spec("parts.HookedOptimizer", radius="auto*2", step=1), leading=1) == []
-    problems = signature_problems(spec("parts.HookedOptimizer", stpe=1), leading=1)
+    assert find_signature_problems(spec("parts.HookedOptimizer", radius="auto*2", step=1), leading=1) == []
+    problems = find_signature_problems(spec("parts.HookedOptimizer", stpe=1), leading=1)
     assert [path for path, _ in problems] == [("params", "stpe"), ("params", "radius")]
 
 
 def test_networkx_functions_show_their_signature() -> None:
     for name in ("cycle_graph", "erdos_renyi_graph", "watts_strogatz_graph", "karate_club_graph"):
-        problems = signature_problems(spec(f"networkx.{name}", nonsense=1), offered=("n", "p", "k", "seed"))
+        problems = find_signature_problems(spec(f"networkx.{name}", nonsense=1), offered=("n", "p", "k", "seed"))
         assert [path for path, _ in problems] == [("params", "nonsense")]
 
 
@@ -196,13 +196,13 @@ def test_bare_class_path_becomes_a_spec_if_an_object_is_expected() -> None:
 
     schedule = {"class": "torch.optim.lr_scheduler.ChainedScheduler"}
     schedule["params"] = {"schedulers": ["torch.optim.lr_scheduler.ConstantLR"]}
-    assert with_objects(schedule)["params"]["schedulers"] == [{"class": "torch.optim.lr_scheduler.ConstantLR"}]
+    assert expand_class_paths(schedule)["params"]["schedulers"] == [{"class": "torch.optim.lr_scheduler.ConstantLR"}]
 
 
 @pytest.mark.parametrize("value", ["harmonic", "a.b c", "1.5"])
 def test_other_strings_do_not_become_specs(value: str) -> None:
     given = {"class": "gossipsim.optim.FrankWolfe", "params": {"constraint": value, "step_size": "a.b"}}
-    assert with_objects(given) == given
+    assert expand_class_paths(given) == given
 
 
 def test_invalid_bare_class_path_is_reported() -> None:

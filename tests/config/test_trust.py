@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from gossipsim.config import ConfigError, plan
-from gossipsim.spec import LocateError, allow_only, build, locate, signature_problems, use_import_path
+from gossipsim.spec import LocateError, allow_only, build, find_signature_problems, locate, use_import_path
 from tests.config.conftest import errors_of, experiment, spec
 
 MINE = """
@@ -154,8 +154,8 @@ def test_class_that_is_not_a_task_is_not_instantiated(path: str) -> None:
 
 
 def test_allow_pickle_is_rejected() -> None:
-    assert signature_problems(spec("numpy.load", file="w.npy")) == []
-    ((at, why),) = signature_problems(spec("numpy.load", file="w.npy", allow_pickle=True))
+    assert find_signature_problems(spec("numpy.load", file="w.npy")) == []
+    ((at, why),) = find_signature_problems(spec("numpy.load", file="w.npy", allow_pickle=True))
     assert at == ("params", "allow_pickle")
     assert "a pickle can run anything" in why
 

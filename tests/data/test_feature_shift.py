@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from scipy import ndimage
 
 from gossipsim.data import IID, ByColumn, Dirichlet, FeatureShift, Sorted
-from gossipsim.data.partition import seen_inputs, shards_of
+from gossipsim.data.partition import run_partition, transform_inputs
 from gossipsim.utils.streams import generator
 
 
@@ -20,8 +20,8 @@ def pictures(count=6, channels=2, height=7, width=7, dtype=torch.float64):
 def see(partition, inputs, nodes, seed=0):
     """(shards, inputs as the nodes see them), with labels 0, 1, 2, 0, 1, 2, ..."""
     labels = torch.arange(len(inputs)) % 3
-    shards = shards_of(partition, labels, inputs, nodes, generator(seed, None, "partition"))
-    return shards, seen_inputs(partition, inputs, shards, generator(seed, None, "feature shift"))
+    shards = run_partition(partition, labels, inputs, nodes, generator(seed, None, "partition"))
+    return shards, transform_inputs(partition, inputs, shards, generator(seed, None, "feature shift"))
 
 
 @pytest.mark.parametrize(("height", "width"), [(7, 7), (8, 8), (5, 9), (6, 1)])

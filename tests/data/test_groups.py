@@ -12,8 +12,8 @@ import torch
 import gossipsim
 from gossipsim.config import ConfigError
 from gossipsim.data import IID, ByGroup, Groups
-from gossipsim.data.groups import dealt_alike
-from gossipsim.report.figures.partition import placements
+from gossipsim.data.groups import split_like_train_set
+from gossipsim.report.figures.partition import collect_placements
 from gossipsim.tasks import DigitsSupervisedTask
 from tests import helpers
 
@@ -63,7 +63,7 @@ def test_skew_interpolates_between_iid_and_whole_groups() -> None:
 def test_held_out_samples_are_split_like_the_training_set() -> None:
     kinds, others = torch.tensor([0] * 30 + [1] * 10), torch.tensor([0] * 300 + [1] * 100 + [-1] * 80)
     shards = [torch.arange(10), torch.arange(10, 40)]
-    mine, theirs = dealt_alike(kinds, shards, others, torch.Generator().manual_seed(0))
+    mine, theirs = split_like_train_set(kinds, shards, others, torch.Generator().manual_seed(0))
     assert torch.bincount(others[mine] + 1).tolist() == [20, 100]
     assert torch.bincount(others[theirs] + 1).tolist() == [60, 200, 100]
 
@@ -98,7 +98,7 @@ def test_node_models_are_evaluated_on_their_own_test_data(tmp_path: Path) -> Non
         accuracies.append(float(found.double().mean()))
     assert run.last["own_test_accuracy_mean"] == pytest.approx(sum(accuracies) / 3)
     assert run.last["own_test_accuracy_worst"] == pytest.approx(min(accuracies))
-    assert [placement.kind for placement in placements(runs[0])] == ["group"]
+    assert [placement.kind for placement in collect_placements(runs[0])] == ["group"]
 
 
 def test_a_task_without_groups_is_refused() -> None:

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from gossipsim import testing
-from gossipsim.utils.streams import generator, global_stream, seed_sequence
+from gossipsim.utils.streams import derive_seed_sequence, generator, global_stream
 
 
 @pytest.mark.slow
@@ -18,7 +18,7 @@ def test_no_two_keys_collide() -> None:
 def test_stream_matches_numpy_mersenne_twister() -> None:
     """torch keeps 32 bits of a seed only; ours are filled in from 128 bits, and must be the same twister."""
     stream = generator(3, 5, "data")
-    twister = np.random.MT19937(seed_sequence(3, 5, "data"))
+    twister = np.random.MT19937(derive_seed_sequence(3, 5, "data"))
     state = twister.state
     state["state"]["pos"] = 624  # the beginning of the next block: where torch starts
     twister.state = state

@@ -15,7 +15,7 @@ import gossipsim
 from gossipsim.builder import Parts
 from gossipsim.builder.shards import check_task
 from gossipsim.config import plan
-from gossipsim.data.in_memory import in_memory
+from gossipsim.data.in_memory import to_tensor_dataset
 from gossipsim.data.partition import class_histogram
 from gossipsim.tasks import DigitsSupervisedTask
 from tests import helpers
@@ -39,23 +39,23 @@ class Stream(IterableDataset[int]):
 def test_subsets_take_their_part_of_the_tensors() -> None:
     x = torch.arange(10.0)
     whole = TensorDataset(x, -x)
-    assert in_memory(whole) is whole
+    assert to_tensor_dataset(whole) is whole
     part, rest = random_split(whole, [7, 3], generator=torch.Generator().manual_seed(0))
     inner, _ = random_split(part, [4, 3], generator=torch.Generator().manual_seed(1))
     for subset in (part, rest, inner):
-        inputs, targets = in_memory(subset).tensors
+        inputs, targets = to_tensor_dataset(subset).tensors
         assert inputs.tolist() == [float(subset[k][0]) for k in range(len(subset))]
         assert torch.equal(targets, -inputs)
 
 
 def test_other_sets_are_read_once() -> None:
-    inputs, targets = in_memory(Squares()).tensors
+    inputs, targets = to_tensor_dataset(Squares()).tensors
     assert targets.tolist() == [0, 1, 4, 9, 16, 25]
     assert torch.equal(inputs.floor(), torch.arange(6.0)[:, None].expand(6, 2))
-    assert torch.equal(in_memory(Squares()).tensors[0], inputs)  # what a transform draws is drawn alike
-    assert in_memory(Subset(Squares(), [5, 2])).tensors[1].tolist() == [25, 4]
-    assert in_memory(ConcatDataset([Squares(), Squares()])).tensors[1].tolist() == [0, 1, 4, 9, 16, 25] * 2
-    assert in_memory([(torch.zeros(3), 1.5), (torch.ones(3), 2.5)]).tensors[1].tolist() == [1.5, 2.5]
+    assert torch.equal(to_tensor_dataset(Squares()).tensors[0], inputs)  # what a transform draws is drawn alike
+    assert to_tensor_dataset(Subset(Squares(), [5, 2])).tensors[1].tolist() == [25, 4]
+    assert to_tensor_dataset(ConcatDataset([Squares(), Squares()])).tensors[1].tolist() == [0, 1, 4, 9, 16, 25] * 2
+    assert to_tensor_dataset([(torch.zeros(3), 1.5), (torch.ones(3), 2.5)]).tensors[1].tolist() == [1.5, 2.5]
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ def test_other_sets_are_read_once() -> None:
 )
 def test_sets_without_inputs_and_targets_are_rejected(data: Any, message: str) -> None:
     with pytest.raises(ValueError, match=message):
-        in_memory(data)
+        to_tensor_dataset(data)
 
 
 def test_custom_task_with_string_targets_is_rejected() -> None:

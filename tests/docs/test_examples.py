@@ -21,7 +21,7 @@ from typer.testing import CliRunner
 
 from gossipsim.cli import app
 from gossipsim.config import plan
-from gossipsim.config.schema import document_schema
+from gossipsim.config.schema import build_document_schema
 from tests.docs.blocks import Block, blocks
 from tests.docs.conftest import ROOT
 
@@ -79,7 +79,7 @@ def as_experiment(text: str) -> dict[str, Any]:
 
 @cache
 def validator() -> Any:
-    return jsonschema.Draft202012Validator(document_schema("experiment"))
+    return jsonschema.Draft202012Validator(build_document_schema("experiment"))
 
 
 @pytest.mark.parametrize("block", list_blocks("json"))

@@ -13,7 +13,7 @@ from types import ModuleType
 import pytest
 
 from gossipsim.config import experiment_schema
-from gossipsim.config.schema import shipped
+from gossipsim.config.schema import list_builtin_parts
 from tests.docs.conftest import ROOT
 
 
@@ -71,13 +71,13 @@ def test_generated_pages_are_up_to_date(generate: ModuleType) -> None:
 def test_parts_reference_lists_every_part(site: Path) -> None:
     text = (site / "reference" / "parts" / "index.html").read_text()
     for kind in ("strategy", "optimizer", "topology", "weights", "partition", "task", "compression", "constraint"):
-        for part in shipped(kind):
+        for part in list_builtin_parts(kind):
             assert not part.path.startswith("gossipsim.") or part.path in text, part.path
 
 
 def test_algorithms_page_has_every_strategy_and_its_source(site: Path) -> None:
     text = (site / "algorithms" / "index.html").read_text()
-    for part in shipped("strategy"):
+    for part in list_builtin_parts("strategy"):
         assert f'id="{part.name.lower()}"' in text, part.path
     assert text.count("<strong>Source") >= 20
 
@@ -85,7 +85,7 @@ def test_algorithms_page_has_every_strategy_and_its_source(site: Path) -> None:
 def test_methods_page_names_every_builtin_part() -> None:
     text = (ROOT / "docs" / "methods.md").read_text()
     for kind in ("strategy", "optimizer", "constraint", "topology", "weights", "partition", "task", "model"):
-        missing = [part.name for part in shipped(kind) if part.ours and f"`{part.name}" not in text]
+        missing = [part.name for part in list_builtin_parts(kind) if part.ours and f"`{part.name}" not in text]
         assert missing == [], kind
 
 

@@ -18,7 +18,7 @@ from gossipsim.builder import Parts
 from gossipsim.config import plan
 from gossipsim.data.sparse import SparseDataset, SparseRows
 from gossipsim.engines.closed import LinearProblem
-from gossipsim.engines.selection import closed_problem
+from gossipsim.engines.selection import find_closed_problem
 from gossipsim.models import Vector
 from gossipsim.nodes import Nodes
 from gossipsim.tasks import QuadraticTask
@@ -229,10 +229,10 @@ def test_closed_rejects_invalid_class_labels() -> None:
     inputs, targets = parts.task.train.tensors
     inputs, targets = inputs.double(), targets.clone()
     recipe = parts.recipe()
-    assert isinstance(closed_problem(recipe, parts.task, (inputs, targets)), LinearProblem)
+    assert isinstance(find_closed_problem(recipe, parts.task, (inputs, targets)), LinearProblem)
     recipe.findings.clear()
     targets[150] = -100
-    assert "no closed form" in str(closed_problem(recipe, parts.task, (inputs, targets)))
+    assert "no closed form" in str(find_closed_problem(recipe, parts.task, (inputs, targets)))
 
 
 @pytest.mark.parametrize(

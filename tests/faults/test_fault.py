@@ -11,7 +11,7 @@ import pytest
 import gossipsim
 from gossipsim.config import ConfigError, plan
 from gossipsim.config.faults import FAULTS_VARIABLE, Fault, parse_faults
-from gossipsim.config.schema import document_schema
+from gossipsim.config.schema import build_document_schema
 from gossipsim.execution.faults import LEDGER
 from tests.cli.conftest import Workplace
 from tests.faults.conftest import RANKS, experiment, files
@@ -82,7 +82,7 @@ def test_short_notation_round_trips(text: str) -> None:
 def test_schema_validates_faults() -> None:
     import jsonschema
 
-    validator = jsonschema.Draft202012Validator(document_schema("experiment"))
+    validator = jsonschema.Draft202012Validator(build_document_schema("experiment"))
     assert validator.is_valid(experiment(RAISE))
     assert not validator.is_valid(experiment({"fault": "fall", "rank": 0}))
     assert not validator.is_valid(experiment({"fault": "kill", "rnk": 0}))
@@ -151,10 +151,10 @@ def test_externally_changed_records_are_not_a_result(
 
 
 def test_nothing_is_injected_without_faults() -> None:
-    from gossipsim.execution.faults import inject
+    from gossipsim.execution.faults import inject_faults
 
     strategy = object()
-    with inject((), strategy, Path("nowhere"), print) as same:
+    with inject_faults((), strategy, Path("nowhere"), print) as same:
         assert same is strategy
 
 

@@ -3,7 +3,7 @@
 import numpy as np
 
 from gossipsim.files.tables import read_tables
-from gossipsim.tasks.text import digest_of_texts
+from gossipsim.tasks.text import hash_texts
 
 
 def test_features_stay_with_their_rows(tmp_path):
@@ -18,6 +18,6 @@ def test_features_stay_with_their_rows(tmp_path):
 def test_the_digest_of_a_file_follows_its_text(tmp_path):
     path = tmp_path / "corpus.txt"
     path.write_text("one")
-    before = digest_of_texts(str(path))
+    before = hash_texts(str(path))
     path.write_text("another")
-    assert digest_of_texts(str(path)) != before
+    assert hash_texts(str(path)) != before

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from gossipsim.config import plan
-from gossipsim.files.paths import FileError, existing_file
+from gossipsim.files.paths import FileError, require_file
 from gossipsim.spec import use_import_path
 from tests.helpers import config
 
@@ -23,11 +23,11 @@ def test_input_file_is_found_next_to_the_experiment(tmp_path: Path, monkeypatch:
     (there / "functions.npz").write_bytes(b"")
     use_import_path([there, here])
     try:
-        assert existing_file("functions.npz") == there / "functions.npz"
+        assert require_file("functions.npz") == there / "functions.npz"
         (here / "functions.npz").write_bytes(b"")
-        assert existing_file("functions.npz").resolve() == here / "functions.npz"
+        assert require_file("functions.npz").resolve() == here / "functions.npz"
         with pytest.raises(FileError, match="there is no file"):
-            existing_file("others.npz")
+            require_file("others.npz")
     finally:
         use_import_path([])
 

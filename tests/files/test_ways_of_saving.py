@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from gossipsim import data, network
-from gossipsim.config.runs import digest_of
+from gossipsim.config.runs import hash_file
 
 
 def _owners(path):
@@ -202,7 +202,7 @@ def test_paths_with_tilde_and_accents_are_resolved(kind, clean, tmp_path, monkey
     monkeypatch.setenv("HOME", str(tmp_path))
     for path in ("~/données/é.csv", unicodedata.normalize("NFD", str(stored)), str(stored)):
         assert read(path) == clean[kind]
-        assert digest_of(path) == digest_of(str(stored)) is not None
+        assert hash_file(path) == hash_file(str(stored)) is not None
     with pytest.raises(ValueError, match=f"there is no file '{tmp_path}/donnees/e.csv'"):
         read("~/donnees/e.csv")
     with pytest.raises(ValueError, match=r"did you mean 'é.csv'"):

@@ -7,8 +7,8 @@ import random
 import types
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
-from gossipsim.config.schema import Shipped, shipped
-from gossipsim.spec.signature import accepted_by
+from gossipsim.config.schema import BuiltinPart, list_builtin_parts
+from gossipsim.spec.signature import read_accepted_params
 from tests.fuzz.pieces import NUMBERS, STRINGS
 
 _INNER = {"constraint": "constraint", "step_size": "step_size", "compressor": "compression", "weights": "weights"}
@@ -18,15 +18,15 @@ _OFFERED = ("n", "nodes", "num_nodes", "n_nodes", "input_shape", "num_classes", 
 
 
 @functools.cache
-def _parts(kind: str) -> list[Shipped]:
-    return shipped(kind)
+def _parts(kind: str) -> list[BuiltinPart]:
+    return list_builtin_parts(kind)
 
 
 def spec(kind: str, draw: random.Random, path: str | None = None, depth: int = 0) -> dict[str, Any]:
     """Of any part of a kind, or of the one with this class path."""
     named = [each for each in _parts(kind) if each.path == path]
     chosen = draw.choice(named or _parts(kind))
-    accepted = accepted_by(chosen.target, chosen.leading)
+    accepted = read_accepted_params(chosen.target, chosen.leading)
     if accepted is None:
         return {"class": chosen.path}
     optional = [name for name in accepted.hints if name not in (*accepted.required, *_OFFERED)]

@@ -19,7 +19,7 @@ import pytest
 from gossipsim.config import ConfigError, Plan
 from gossipsim.execution.launch import make_plan
 from gossipsim.execution.options import Options, parse_overrides, parse_processes, parse_seeds
-from gossipsim.spec import is_text, printable, use_import_path
+from gossipsim.spec import is_text, make_printable, use_import_path
 from gossipsim.tasks import vision
 from gossipsim.world.gpus import count_gpus
 from tests.fuzz.mutants import Corpus, Mutant, mutant
@@ -76,7 +76,7 @@ def corpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Corpus]:
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     monkeypatch.setattr("gossipsim.builder.preflight.clear_caches", lambda: None)
     monkeypatch.setattr("gossipsim.tasks.images._check_server", _out_of_reach)
-    monkeypatch.setattr(vision, "_idx_arrays", functools.cache(vision._idx_arrays))
+    monkeypatch.setattr(vision, "_load_idx_arrays", functools.cache(vision._load_idx_arrays))
     limits = resource.getrlimit(resource.RLIMIT_DATA)
     held = re.search(r"VmData:\s+(\d+) kB", Path("/proc/self/status").read_text())
     assert held is not None
@@ -102,7 +102,7 @@ def outcome(experiment: str, made: Mutant) -> Plan | list[str]:
             seeds=None if made.seeds is None else parse_seeds(made.seeds),
         )
     except ValueError as error:
-        return [printable(str(error))]
+        return [make_printable(str(error))]
     try:
         return make_plan(options)[0]
     except ConfigError as error:

@@ -234,7 +234,7 @@ def gpus(count: int) -> Iterator[Driver]:
         patch.setattr(clip_grad, "_group_tensors_by_device_and_dtype", _one_group)
         patch.setattr(torch, "Generator", Generator)
         patch.setattr(torch.distributed, "init_process_group", join)
-        ours._counted_elsewhere.cache_clear()
+        ours._count_gpus_in_fork.cache_clear()
         with Pretended():
             yield driver
-    ours._counted_elsewhere.cache_clear()
+    ours._count_gpus_in_fork.cache_clear()

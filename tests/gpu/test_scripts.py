@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 import gossipsim
 from gossipsim.cli import app
 from gossipsim.cli.bench import gpu as bench
-from gossipsim.cli.bench.jobs import MLP, images
+from gossipsim.cli.bench.jobs import MLP, make_images_spec
 from gossipsim.data import in_memory
 from gossipsim.world import processes
 from tests import helpers, warm
@@ -130,13 +130,13 @@ def test_second_job_runs_on_the_second_pair_of_gpus():
 
 def test_samples_that_do_not_fit_stay_on_the_host(monkeypatch):
     made = []
-    monkeypatch.setattr(in_memory, "ALWAYS_FITS", 0)
+    monkeypatch.setattr(in_memory, "SAFE_GPU_BYTES", 0)
     monkeypatch.setattr(in_memory, "OnDemand", lambda read, *_: made.append(read))  # wrappers need a real driver
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (0, 1000))
     values = torch.arange(100.0).view(50, 2)
     with pretended.gpus(1):
-        assert in_memory.placed(values[:30], torch.device("cuda"), torch.float32).is_cuda
-        in_memory.placed(values, torch.device("cuda"), torch.float32)
+        assert in_memory.move_to_device(values[:30], torch.device("cuda"), torch.float32).is_cuda
+        in_memory.move_to_device(values, torch.device("cuda"), torch.float32)
     assert [read([3]).tolist() for read in made] == [[[6, 7]]]
 
 
@@ -144,7 +144,7 @@ def test_samples_that_do_not_fit_stay_on_the_host(monkeypatch):
 def test_slurm_jobs_ask_for_their_gpus(options, gpus, monkeypatch):
     asked = []
     monkeypatch.setattr("gossipsim.execution.slurm.Cluster", lambda *arguments: asked.append(arguments[2]))
-    monkeypatch.setattr("gossipsim.execution.slurm.submit", lambda *_, **__: [])
+    monkeypatch.setattr("gossipsim.execution.slurm.submit_runs", lambda *_, **__: [])
     Path("c.json").write_text(json.dumps(config()))
     CliRunner().invoke(app, ["slurm", "c.json", "--executor", "local", *options.split()])
     assert [each.get("gpus_per_node") for each in asked] == [gpus]
@@ -166,12 +166,12 @@ def test_core_count_follows_the_container_quota(quota, cores, monkeypatch, tmp_p
     monkeypatch.setattr(processes, "CGROUP", tmp_path)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(64), raising=False)
     Path("cpu.max").write_text(quota)
-    assert processes.cores() == cores
+    assert processes.count_cores() == cores
 
 
 @pytest.mark.slow
 def test_gpu_benchmark_reports_positive_figures(driver):
-    figures = bench.gpu(1, [("MLP", images(64), MLP)], [4], steps=1, d=10)
+    figures = bench.measure_gpu(1, [("MLP", make_images_spec(64), MLP)], [4], steps=1, d=10)
     assert [figure.value > 0 for figure in figures.values()] == [True] * 3
 
 

@@ -6,15 +6,15 @@ import pytest
 import torch
 from torch import nn
 
-from gossipsim.cli.bench.jobs import images, job
+from gossipsim.cli.bench.jobs import build_parts, make_images_spec
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.optim.orthogonalize import orthogonalize, orthogonalize_all
-from gossipsim.world import Alone, World, deterministic_mode
+from gossipsim.world import SingleProcessTransport, World, deterministic_mode
 from tests.gpu import pretended
 from tests.helpers import spec
 
-IMAGES = images(64, shape=[3, 8, 8])
+IMAGES = make_images_spec(64, shape=[3, 8, 8])
 TEXT = spec("gossipsim.tasks.MarkovTextTask", context=8)
 RESNET = spec("gossipsim.models.ResNet20", width=2)
 BATCH_NORM = spec("gossipsim.models.ResNet20", width=2, groups=None)
@@ -34,8 +34,8 @@ def driver():
 
 
 def start(task, model, count=4, device="cuda", **settings):
-    parts = job(task, model, 9, count, momentum=0.9, batch_size=4, device=device, **settings)
-    world = World(count, Alone(device))
+    parts = build_parts(task, model, 9, count, momentum=0.9, batch_size=4, device=device, **settings)
+    world = World(count, SingleProcessTransport(device))
     nodes = Nodes(world, parts.task, parts.recipe(), parts.shards, parts.tensors(world.device, parts.dtype)[0])
     return nodes, Mix(world, parts.network)
 
@@ -105,10 +105,10 @@ def test_kernels_of_resnet_20_do_not_grow_with_the_nodes(driver):
 
 @pytest.mark.parametrize("topology", ["ring", "star", "complete"])
 def test_an_exchange_reaches_only_neighbors(topology):
-    network, X = job(IMAGES, CNN, 1, 6, topology).network, torch.randn(6, 5)
+    network, X = build_parts(IMAGES, CNN, 1, 6, topology).network, torch.randn(6, 5)
     X[2, 0] = math.nan
     rows = torch.zeros(6, 16, device="cuda")[:, :5].copy_(X)
-    Mix(World(6, Alone("cuda")), network).update(rows)
+    Mix(World(6, SingleProcessTransport("cuda")), network).update(rows)
     torch.testing.assert_close(rows.cpu(), Mix(World(6), network)(X), equal_nan=True)
 
 

@@ -15,7 +15,7 @@ from gossipsim.builder import Parts
 from gossipsim.config import plan
 from gossipsim.nodes import Nodes
 from gossipsim.trainers.supervised import connect
-from gossipsim.world import World, one_thread
+from gossipsim.world import World, single_thread_mode
 from tests.laws.grids import check_layout
 from tests.subjects import experiment
 
@@ -59,7 +59,7 @@ def test_layout_of_choco(tmp_path: Path) -> None:
 def test_compressed_exchange_keeps_the_mean_and_has_the_predicted_traffic(name: str) -> None:
     parts = Parts(plan(_compressed(name, nodes=6, dtype="float64")).runs[0])
     world = World(parts.count)
-    with one_thread():
+    with single_thread_mode():
         nodes = Nodes(world, parts.task, parts.recipe(), parts.shards, parts.tensors(world.device, torch.float64)[0])
         mix = connect(nodes, parts.network, parts.links, parts.compressor)
         X = nodes.X + torch.from_numpy(np.random.default_rng(0).normal(size=nodes.X.shape))
@@ -86,7 +86,7 @@ def test_push_sum_weight_is_not_compressed(name: str) -> None:
 def test_common_entries_are_averaged_and_the_others_stay() -> None:
     """Other ones in each exchange."""
     parts = Parts(plan(_compressed("common rand-k", nodes=6, dtype="float64")).runs[0])
-    with one_thread():
+    with single_thread_mode():
         train, _ = parts.tensors(torch.device("cpu"), torch.float64)
         nodes = Nodes(World(parts.count), parts.task, parts.recipe(), parts.shards, train)
         mix = connect(nodes, parts.network, parts.links, parts.compressor)

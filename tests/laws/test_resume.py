@@ -1,4 +1,4 @@
-"""Subjects crossed with law 7: cut off and resumed, by other processes or another engine, the bytes are the same."""
+"""The resume law: a run that other processes or another engine resume writes the same bytes."""
 
 from __future__ import annotations
 

@@ -10,10 +10,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossipsim.mixing import Exchange, Mix, kernel
-from gossipsim.mixing.kernel import combine, combine_with_torch, sums
+from gossipsim.mixing.kernel import combine_rows, combine_with_torch, sums
 from gossipsim.mixing.plan import MixingPlan, build_mixing_plan
 from gossipsim.network import Network, complete, ring
-from gossipsim.world import Arriving, World
+from gossipsim.world import IncomingRows, World
 from tests.mixing.definition import bits, by_definition
 
 ODD = np.array([-0.0, 0.0, np.inf, -np.inf, np.nan, 1e-45, 3e38, 1.0])
@@ -72,14 +72,14 @@ def test_kernel_matches_the_definition_bitwise(
     found = parts(W, X, n if size == "n" else int(size))
     new = [torch.full_like(hosted, 7) for _, hosted, _ in found]
     for (plan, hosted, received), out in zip(found, new, strict=True):
-        combine(plan, hosted, Arriving.there(received), out)
+        combine_rows(plan, hosted, IncomingRows.there(received), out)
     assert bits(torch.cat(new)) == expected
     in_torch = [
         combine_with_torch(torch.cat([hosted, received]), plan.terms, len(hosted)) for plan, hosted, received in found
     ]
     assert bits(torch.cat(in_torch)) == expected
     for plan, hosted, received in found:
-        combine(plan, hosted, Arriving.there(received), hosted)
+        combine_rows(plan, hosted, IncomingRows.there(received), hosted)
     assert bits(torch.cat([hosted for _, hosted, _ in found])) == expected
 
 
@@ -96,7 +96,7 @@ def test_blocks_of_columns_do_not_change_the_bits(
     expected = bits(by_definition(W, X.numpy()))
     [(plan, hosted, received)] = parts(W, X, 1)
     out = hosted if in_place else torch.empty_like(hosted)
-    combine(plan, hosted, Arriving.there(received), out)
+    combine_rows(plan, hosted, IncomingRows.there(received), out)
     assert bits(out) == expected
 
 

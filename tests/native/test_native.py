@@ -57,7 +57,9 @@ def test_code_is_compiled_once(folder: Path, monkeypatch: pytest.MonkeyPatch) ->
     expected = added(torch.float64, Native(_add))
     (kept,) = folder.glob("*.o")
     monkeypatch.setitem(sys.modules, "gossipsim.native.numba_frontend", None)
-    assert Native(_add).of(torch.float32) is None, "there is no compiler now"
+    function._warn_no_compiler.cache_clear()
+    with pytest.warns(UserWarning, match="numba cannot be imported"):
+        assert Native(_add).of(torch.float32) is None
     assert torch.equal(added(torch.float64, Native(_add)).nan_to_num(7.0), expected.nan_to_num(7.0))
     kept.write_bytes(kept.read_bytes()[:-9] + b"\0" * 9)
     assert Native(_add).of(torch.float64) is None, "a damaged file was loaded"

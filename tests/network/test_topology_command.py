@@ -11,8 +11,8 @@ from typer.testing import CliRunner
 from gossipsim import network
 from gossipsim.cli import app
 from gossipsim.network import MetropolisHastings, effective_neighbours, mixing_time
-from gossipsim.report.figures.topology import caption
-from gossipsim.report.graphs import places
+from gossipsim.report.figures.topology import format_caption
+from gossipsim.report.graphs import lay_out_graph
 
 PNG, PDF = b"\x89PNG\r\n\x1a\n", b"%PDF-"
 
@@ -115,7 +115,7 @@ def test_plot_writes_an_image(arguments, wide, tmp_path):
 
 @pytest.mark.slow
 def test_oversized_graph_reports_memory_error(monkeypatch):
-    monkeypatch.setattr("gossipsim.builder.memory.SHARE_OF_MEMORY", 1)
+    monkeypatch.setattr("gossipsim.builder.memory.MAX_MEMORY_PERCENT", 1)
     outcome = call("complete", "-n", 7000)
     assert outcome.exit_code == 2
     assert "MemoryError: needs more memory than is free" in outcome.output
@@ -185,7 +185,7 @@ def distances(at):
 @pytest.mark.parametrize("n", [1, 2, 3, 16, 40])
 @pytest.mark.parametrize("make", [network.ring, network.directed_ring, network.exponential, network.complete])
 def test_vertex_transitive_graphs_are_drawn_on_a_circle(make, n):
-    at = places(make(n))
+    at = lay_out_graph(make(n))
     assert at.shape == (n, 2)
     np.testing.assert_allclose(np.hypot(*at.T), 1 if n > 1 else 0)
     if n > 2:
@@ -195,14 +195,14 @@ def test_vertex_transitive_graphs_are_drawn_on_a_circle(make, n):
 
 
 def test_star_has_its_hub_in_the_middle():
-    at = places(network.star(9))
+    at = lay_out_graph(network.star(9))
     np.testing.assert_allclose(at[0], 0)
     np.testing.assert_allclose(np.hypot(*at[1:].T), 1)
 
 
 @pytest.mark.parametrize(("make", "n", "rows"), [(network.grid, 12, 3), (network.torus, 16, 4), (network.torus, 12, 3)])
 def test_grids_are_drawn_as_grids(make, n, rows):
-    at = places(make(n))
+    at = lay_out_graph(make(n))
     assert len(set(at[:, 1])) == rows
     assert {tuple(place) for place in at} == {(x, -y) for x in range(n // rows) for y in range(rows)}
     lengths = [abs(at[u] - at[v]).sum() for u, v in make(n).edges]
@@ -211,7 +211,7 @@ def test_grids_are_drawn_as_grids(make, n, rows):
 
 def test_trees_are_rooted_at_their_center():
     tree = network.binary_tree(15)
-    at = places(tree)
+    at = lay_out_graph(tree)
     assert np.argmax(at[:, 1]) == 0
     for node in range(7):
         assert at[node, 0] == pytest.approx((at[2 * node + 1, 0] + at[2 * node + 2, 0]) / 2)
@@ -220,14 +220,14 @@ def test_trees_are_rooted_at_their_center():
 
 @pytest.mark.parametrize("n", [3, 10, 20, 21, 60])
 def test_path_is_drawn_as_a_line_that_wraps_if_long(n):
-    at = places(network.path(n))
+    at = lay_out_graph(network.path(n))
     np.testing.assert_allclose(np.abs(np.diff(at, axis=0)).sum(axis=1), 1)
     assert (len(set(at[:, 1])) == 1) == (n <= 20)
 
 
 def test_hypercube_has_parallel_edges():
     for n in (8, 16, 128):
-        at = places(network.hypercube(n))
+        at = lay_out_graph(network.hypercube(n))
         directions = {tuple(np.round(at[v] - at[u], 9)) for u, v in network.hypercube(n).edges}
         assert len(directions) == n.bit_length() - 1
 
@@ -249,24 +249,27 @@ def test_hypercube_has_parallel_edges():
 )
 @pytest.mark.parametrize("n", [4, 8, 16, 32])
 def test_no_two_nodes_share_a_position(name, n):
-    apart = distances(places(network.resolve(name)(n))) + 9 * np.eye(n)
+    apart = distances(lay_out_graph(network.resolve(name)(n))) + 9 * np.eye(n)
     assert apart.min() > 1e-3
 
 
 def test_disconnected_graphs_are_drawn(tmp_path):
-    assert places(nx.empty_graph(5)).shape == (5, 2)
-    assert places(nx.Graph([(0, 1), (2, 3), (3, 4)])).shape == (5, 2)
+    assert lay_out_graph(nx.empty_graph(5)).shape == (5, 2)
+    assert lay_out_graph(nx.Graph([(0, 1), (2, 3), (3, 4)])).shape == (5, 2)
 
 
 def test_caption_summarizes_the_certificate():
     ring = {"name": "ring", "nodes": 4, "edges": 4, "directed": False, "time_varying": False, "slem": 1 / 3}
-    assert caption(ring, shown=1) == "ring · n = 4 · 4 edges\nslem 0.3333 · spectral gap 0.6667"
+    assert format_caption(ring, rounds_shown=1) == "ring · n = 4 · 4 edges\nslem 0.3333 · spectral gap 0.6667"
     arc = {"name": "x", "nodes": 2, "edges": 1, "directed": True, "time_varying": False, "slem": 4e-16}
-    assert caption(arc, shown=1) == "x · n = 2 · 1 arc\nslem 0 · spectral gap 1"
+    assert format_caption(arc, rounds_shown=1) == "x · n = 2 · 1 arc\nslem 0 · spectral gap 1"
     base = ring | {"time_varying": True, "period": 9, "exact_after": 9}
-    assert caption(base, shown=8).splitlines()[2] == "period of 9 rounds · exact mean after 9 · the first 8 shown"
+    assert (
+        format_caption(base, rounds_shown=8).splitlines()[2]
+        == "period of 9 rounds · exact mean after 9 · the first 8 shown"
+    )
     pairs = ring | {"time_varying": True, "period": None, "exact_after": None, "expected_slem": 0.5}
-    assert caption(pairs, shown=4).splitlines()[1:] == [
+    assert format_caption(pairs, rounds_shown=4).splitlines()[1:] == [
         "expected slem 0.5 · spectral gap 0.5",
         "never repeats · the first 4 shown",
     ]

@@ -8,8 +8,8 @@ from collections.abc import Callable
 import torch
 from torch import Tensor, nn
 
-from gossipsim.engines.layout import padded
-from gossipsim.optim.stacking import stack_parameters, stacking_obstacle
+from gossipsim.engines.layout import allocate_padded
+from gossipsim.optim.stacking import find_stacking_obstacle, stack_parameters
 
 Make = Callable[[list[nn.Parameter]], torch.optim.Optimizer]
 Layout = Callable[[Tensor], Tensor]
@@ -35,7 +35,7 @@ def stacked(make: Make, X: Tensor, shapes: Shapes) -> tuple[torch.optim.Optimize
     """An optimizer for all rows of X, and its parameters."""
     own = [nn.Parameter(each[0].clone()) for each in views(X, shapes)]
     optimizer = make(own)
-    assert stacking_obstacle(optimizer) is None
+    assert find_stacking_obstacle(optimizer) is None
     parameters = dict(zip(map(id, own), map(nn.Parameter, views(X, shapes)), strict=True))
     groups = optimizer.param_groups
     stack_parameters(optimizer, [parameters[id(p)] for group in groups for p in group["params"]])
@@ -60,7 +60,7 @@ def columns_first(g: Tensor) -> Tensor:
 def check(make: Make, shapes: Shapes, rows: int, dtype: torch.dtype, layout: Layout = in_rows) -> None:
     """Checks that all parameters are bitwise equal after each of 10 steps."""
     d = sum(map(math.prod, shapes))
-    X = padded((rows, d), torch.empty(0, dtype=dtype)).copy_(
+    X = allocate_padded((rows, d), torch.empty(0, dtype=dtype)).copy_(
         torch.randn(rows, d, generator=torch.Generator().manual_seed(0), dtype=dtype)
     )
     alone = [[nn.Parameter(each[i].clone()) for each in views(X, shapes)] for i in range(rows)]

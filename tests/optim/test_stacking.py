@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import gossipsim.optim
-from gossipsim.engines.layout import padded
+from gossipsim.engines.layout import allocate_padded
 from gossipsim.optim import (
     AdaGradSFW,
     FrankWolfe,
@@ -50,7 +50,7 @@ from gossipsim.optim.stacking import (
     ELEMENTWISE_OPTIMIZERS,
     EXACT_SETS,
     ROW_WISE_OPTIMIZERS,
-    elementwise,
+    is_elementwise,
 )
 from gossipsim.optim.step_sizes import ShortStep
 from tests.optim.rows import Layout, Make, Shapes, check, columns_first, gradients, in_rows, stacked, views
@@ -183,8 +183,8 @@ def test_row_oracles_match_single_oracles(one):
 
 @pytest.mark.parametrize("make", [TORCHS[name] for name in ("SGD", "Adam", "Nesterov")])
 def test_a_whole_matrix_may_be_one_parameter_of_an_elementwise_optimizer(make):
-    assert elementwise(make([nn.Parameter(torch.zeros(1))]))
-    X = padded((7, 33), torch.empty(0)).fill_(1.0)
+    assert is_elementwise(make([nn.Parameter(torch.zeros(1))]))
+    X = allocate_padded((7, 33), torch.empty(0)).fill_(1.0)
     apart, parameters = stacked(make, X.clone(), ((3, 4), (21,)))
     whole = make([nn.Parameter(X)])
     for G in gradients(7, 33, torch.float32):

@@ -10,7 +10,7 @@ from torch import nn, optim
 
 from gossipsim.optim import FrankWolfe, ProjectedSGD, Scion, StochasticFrankWolfe
 from gossipsim.optim.constraints import L1, L2, ConstraintSet, Linf
-from gossipsim.optim.stacking import elementwise, stack_parameters, stacking_obstacle
+from gossipsim.optim.stacking import find_stacking_obstacle, is_elementwise, stack_parameters
 from gossipsim.optim.step_sizes import Backtracking, ShortStep
 from tests.optim.rows import check, stacked
 
@@ -93,23 +93,23 @@ INEXACT = {
 @pytest.mark.parametrize(("why", "make"), [(why, make) for why, makes in REFUSED.items() for make in makes])
 def test_stacking_obstacle_gives_the_reason(why, make):
     for exact in (True, False):
-        assert why in stacking_obstacle(make(), exact=exact)
+        assert why in find_stacking_obstacle(make(), exact=exact)
 
 
 @pytest.mark.parametrize(("why", "make"), INEXACT.items(), ids=INEXACT)
 def test_exact_stacking_rejects_unverified_dtypes_and_sets(why, make):
-    assert why in stacking_obstacle(make())
-    assert stacking_obstacle(make(), exact=False) is None
+    assert why in find_stacking_obstacle(make())
+    assert find_stacking_obstacle(make(), exact=False) is None
 
 
 def test_optimizer_hooks_prevent_stacking():
     optimizer = bound(optim.SGD)
     optimizer.register_step_pre_hook(lambda *_: None)
-    assert "hooks" in stacking_obstacle(optimizer)
+    assert "hooks" in find_stacking_obstacle(optimizer)
 
 
 def test_stacking_of_custom_optimizers_and_sets():
-    assert elementwise(bound(Descent))
+    assert is_elementwise(bound(Descent))
     check(Descent, ((3, 4), (3,)), 3, torch.float32)
     own = [nn.Parameter(torch.ones(3))]
     optimizer = Scion(own, OwnSet(), lr=0.5)

@@ -230,7 +230,7 @@ def test_events_that_do_not_wait_for_each_other_commute(parts: Parts, monkeypatc
     """One by one they give the same bits."""
     links = Links(drop=0.3, absences=[{"nodes": [2], "leave": 3, "back": 9}])
     together, mix = _rounds(parts, ADPSGD(), 30, links=links)
-    monkeypatch.setattr(ad_psgd, "batches", lambda events, _: [[event] for event in events])
+    monkeypatch.setattr(ad_psgd, "group_events", lambda events, _: [[event] for event in events])
     one_by_one, serial = _rounds(parts, ADPSGD(), 30, links=links)
     assert torch.equal(together.X, one_by_one.X)
     assert torch.equal(together.rows("read"), one_by_one.rows("read"))

@@ -17,10 +17,10 @@ from typer.testing import CliRunner
 from gossipsim.cli import app
 from gossipsim.config import plan
 from gossipsim.execution.display import HEARTBEAT, Display, print_header, print_summary
-from gossipsim.results.columns import format_column
 from gossipsim.execution.experiment import Entry, Experiment
-from gossipsim.execution.progress import Estimate, Line, Overall, Pace, UnderWay, Work, draw
+from gossipsim.execution.progress import Estimate, Line, Overall, Pace, UnderWay, Work, render_progress
 from gossipsim.results import load, mean_table
+from gossipsim.results.columns import format_column
 from tests.helpers import config
 from tests.results import fake_experiment
 
@@ -86,7 +86,9 @@ def test_bars_fit_the_terminal(width: int) -> None:
     labels = {"task": "digits", "model": "MLP" * 9, "optimizer": "SGD(lr=0.1, momentum=0.9)", "cell": "topology=ring"}
     screen, file = console(width, terminal=True)
     line = Line(labels, 3, step=12345, total=100000, loss=0.1234567, metric="test_accuracy 0.9123", speed=1e5)
-    screen.print(draw([line, Line(labels, 4)], Overall(72, 11, {"complete": 11}, 2, 5.0, 500.0), {"model", "seed"}))
+    screen.print(
+        render_progress([line, Line(labels, 4)], Overall(72, 11, {"complete": 11}, 2, 5.0, 500.0), {"model", "seed"})
+    )
     text = file.getvalue().splitlines()
     assert max(map(len, text)) <= width
     assert [words in file.getvalue() for words in ("12345/100000", "0.1235", "100k", "starting", "8:20")] == [True] * 5
@@ -198,7 +200,7 @@ def test_shared_labels_are_printed_once(
 def test_bars_omit_shared_labels() -> None:
     labels = {"task": "digits", "model": "MLP", "optimizer": "SGD", "cell": "nodes=4, topology=ring"}
     screen, file = console(200, terminal=True)
-    screen.print(draw([Line(labels, 0)], Overall(4, 0), {"cell", "topology=ring", "topology=star", "seed"}))
+    screen.print(render_progress([Line(labels, 0)], Overall(4, 0), {"cell", "topology=ring", "topology=star", "seed"}))
     assert file.getvalue().splitlines()[1].startswith("topology=ring / seed 0 ")
 
 

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 import gossipsim
 from gossipsim.cli import app
-from gossipsim.report.figures.animation import Look, animate, build_film, build_stage
+from gossipsim.report.figures.animation import AnimationOptions, animate, build_film, build_stage
 from gossipsim.results import Results
 from tests import helpers
 
@@ -37,7 +37,7 @@ def call(*arguments: object) -> tuple[int, str, str]:
 
 
 def test_animation_frames_change_at_nodes_and_points(results: Results, tmp_path: Path) -> None:
-    path = animate(results, results.runs[0], tmp_path / "out.gif", Look(most=4, fps=10))
+    path = animate(results, results.runs[0], tmp_path / "out.gif", AnimationOptions(most=4, fps=10))
     assert path.stat().st_size < 200_000
     with Image.open(path) as gif:
         assert (gif.n_frames, gif.info["loop"]) == (4, 0)
@@ -96,7 +96,7 @@ def test_animate_accepts_a_run_directory(results: Results, tmp_path: Path) -> No
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("ffmpeg") is None, reason="ffmpeg is not installed")
 def test_animate_writes_mp4(results: Results, tmp_path: Path) -> None:
-    path = animate(results, results.runs[0], tmp_path / "out.mp4", Look(most=2))
+    path = animate(results, results.runs[0], tmp_path / "out.mp4", AnimationOptions(most=2))
     assert b"ftyp" in path.read_bytes()[:16]
 
 
@@ -130,6 +130,9 @@ def test_a_run_without_frames_is_refused(tmp_path: Path) -> None:
 
 
 def test_the_same_run_gives_the_same_bytes(results: Results, tmp_path: Path) -> None:
-    files = [animate(results, results.runs[0], tmp_path / f"{k}.gif", Look(most=2)).read_bytes() for k in range(2)]
+    files = [
+        animate(results, results.runs[0], tmp_path / f"{k}.gif", AnimationOptions(most=2)).read_bytes()
+        for k in range(2)
+    ]
     assert files[0] == files[1]
     assert Image.open(io.BytesIO(files[0])).size == (880, 450)

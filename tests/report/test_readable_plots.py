@@ -86,7 +86,7 @@ def test_no_tick_label_touches_another(sweep: str, tmp_path: Path, monkeypatch: 
     for module in (draw, final_values):
         monkeypatch.setattr(module, "save_plot", look)
     monkeypatch.setattr(draw, "draw_networks", lambda *_: [])
-    monkeypatch.setattr(draw, "placements", lambda _: [])
+    monkeypatch.setattr(draw, "collect_placements", lambda _: [])
     report.plots(fake_experiment.experiment(tmp_path / "exp_0001", models=("M",), cells=SWEEPS[sweep], seeds=(0,)))
     assert max(panels) > 1
 

@@ -14,7 +14,7 @@ from gossipsim import report
 from gossipsim.report import typesetting
 from gossipsim.report.page import render as pages
 from gossipsim.report.provenance import Provenance
-from gossipsim.report.tables import table_of_cells
+from gossipsim.report.tables import build_cell_table
 from gossipsim.results import Results, load, read_json, write_json
 from tests.results import fake_experiment
 
@@ -125,10 +125,10 @@ def test_readme_escapes_hostile_names(hostile: Results) -> None:
 
 
 def test_tables_escape_hostile_names(hostile: Results) -> None:
-    grid = table_of_cells(hostile.selected_cells)
-    for line in typesetting.markdown(grid).splitlines():
+    grid = build_cell_table(hostile.selected_cells)
+    for line in typesetting.format_markdown(grid).splitlines():
         assert re.search(r"(?<!\\)<(?!/?u>)", line) is None
-    latex = typesetting.latex(grid, origin=f"{hostile.name}\n\\input{{/etc/passwd}}")
+    latex = typesetting.format_latex(grid, origin=f"{hostile.name}\n\\input{{/etc/passwd}}")
     assert all(line.startswith("%") for line in latex.splitlines() if "passwd" in line)
     commands = set(re.findall(r"\\([a-z]+)", "\n".join(line for line in latex.splitlines() if line[:1] != "%")))
     known = "begin end toprule midrule bottomrule mathbf underline pm times infty mathrm uparrow downarrow"

@@ -15,8 +15,8 @@ from gossipsim.report.figures.partition import (
     MAX_NODES,
     MAX_PARTITIONS,
     Placement,
+    collect_placements,
     draw_heat_map,
-    placements,
     select_drawable,
 )
 from gossipsim.results import load
@@ -63,7 +63,7 @@ def test_a_figure_per_partition_and_not_per_optimizer_model_or_seed(directory: P
     # the topology changes nothing: cells with as many nodes have the same partition
     cells = ["partition_nodes=4,_cycle_graph", "partition_nodes=8,_cycle_graph"]
     assert names == [f"{cell}.{kind}" for cell in cells for kind in ("pdf", "png")]
-    found = placements(load(directory))
+    found = collect_placements(load(directory))
     assert [one.cells for one in found] == [
         [f"nodes={nodes}, {graph}" for graph in ("cycle_graph", "complete_graph")] for nodes in (4, 8)
     ]
@@ -81,7 +81,7 @@ def test_partition_shared_by_all_cells_has_no_cell_name(tmp_path: Path) -> None:
         "partition.pdf",
         "partition.png",
     ]
-    (found,) = placements(load(folder))
+    (found,) = collect_placements(load(folder))
     assert found.title == "digits (seed 0)"
 
 
@@ -90,7 +90,7 @@ def test_page_shows_the_partition_with_its_statistics(directory: Path) -> None:
     section = page.split('id="data"')[1].split("</section>")[0]
     assert section.count('<img src="data:image/png;base64,') == 2
     assert "digits: nodes=8 (seed 0)" in section  # what its cells share
-    for found in placements(load(directory)):
+    for found in collect_placements(load(directory)):
         for name, value in found.facts().items():
             assert f"<dt>{name}</dt><dd>{value}</dd>" in section
 

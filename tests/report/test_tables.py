@@ -14,8 +14,15 @@ import pytest
 from scipy import stats
 
 from gossipsim.report.page.sections import build_headline
-from gossipsim.report.tables import Axes, Entry, Row, Table, build_report_table, pivot, table_of_cells
-from gossipsim.report.typesetting import SPREADS, comma_separated, escape_latex, latex, markdown, write_paper_tables
+from gossipsim.report.tables import Axes, Entry, Row, Table, build_cell_table, build_pivot_table, build_report_table
+from gossipsim.report.typesetting import (
+    SPREADS,
+    escape_latex,
+    format_latex,
+    format_markdown,
+    table_to_csv,
+    write_paper_tables,
+)
 from gossipsim.results import Results, load, summarize
 from tests.results import fake_experiment
 
@@ -43,7 +50,7 @@ def ends(results: Results, metric: str, **labels: str) -> list[float]:
 
 @pytest.mark.parametrize("spread", ["std", "ci95"])
 def test_numbers_follow_from_the_raw_files(results: Results, spread: Any) -> None:
-    text = markdown(table_of_cells(results.selected_cells, ["test_accuracy", "train_loss"]), spread=spread)
+    text = format_markdown(build_cell_table(results.selected_cells, ["test_accuracy", "train_loss"]), spread=spread)
     table = [line for line in text.splitlines() if line.startswith("|")]
     assert len(table) == 2 + 12
     for name in NAMES:
@@ -65,7 +72,7 @@ def test_latex_has_the_spread_that_its_note_names(results: Results, spread: Any)
     values = ends(results, "test_accuracy", optimizer=NAMES[0], cell=cell)
     std = float(np.std(values, ddof=1))
     wanted = {"std": std, "ci95": stats.t.ppf(0.975, 2) * std / np.sqrt(3)}[spread]
-    text = latex(table_of_cells(results.selected_cells, ["test_accuracy"]), spread=spread)
+    text = format_latex(build_cell_table(results.selected_cells, ["test_accuracy"]), spread=spread)
     (line,) = [
         line for line in text.splitlines() if line.startswith(f"{escape_latex(NAMES[0])} & {escape_latex(cell)} &")
     ]
@@ -101,8 +108,8 @@ def test_where_can_exclude_a_value(results: Results) -> None:
 
 
 def test_csv_is_not_rounded(results: Results) -> None:
-    grid = pivot(results.selected_cells, results.swept, ["nodes", "optimizer"], "topology", "test_loss")
-    rows = list(csv.DictReader(io.StringIO(comma_separated(grid))))
+    grid = build_pivot_table(results.selected_cells, results.swept, ["nodes", "optimizer"], "topology", "test_loss")
+    rows = list(csv.DictReader(io.StringIO(table_to_csv(grid))))
     assert [(row["nodes"], row["optimizer"]) for row in rows] == [(n, name) for n in "48" for name in NAMES]
     for row in rows:
         for topology in ("cycle_graph", "complete_graph"):
@@ -113,7 +120,7 @@ def test_csv_is_not_rounded(results: Results) -> None:
 
 
 def test_a_pivot_compares_within_columns_and_blocks(results: Results) -> None:
-    grid = pivot(results.selected_cells, results.swept, ["nodes", "optimizer"], "topology", "test_accuracy")
+    grid = build_pivot_table(results.selected_cells, results.swept, ["nodes", "optimizer"], "topology", "test_accuracy")
     assert grid.columns == ["cycle_graph", "complete_graph"]
     for column in range(2):
         for nodes in "48":
@@ -128,11 +135,11 @@ def test_a_pivot_compares_within_columns_and_blocks(results: Results) -> None:
 
 def test_pivot_rejects_ambiguous_entries_with_a_hint(results: Results) -> None:
     with pytest.raises(ValueError, match=r"they differ in network\.nodes; add it to --rows, or .*--where 'nodes=4'"):
-        pivot(results.selected_cells, results.swept, ["optimizer"], "topology", None)
+        build_pivot_table(results.selected_cells, results.swept, ["optimizer"], "topology", None)
     with pytest.raises(ValueError, match=r"'colour' is not an axis.*topology"):
-        pivot(results.selected_cells, results.swept, ["optimizer"], "colour", None)
+        build_pivot_table(results.selected_cells, results.swept, ["optimizer"], "colour", None)
     with pytest.raises(ValueError, match="recorded 'f1'; there are epoch"):
-        table_of_cells(results.selected_cells, ["f1"])
+        build_cell_table(results.selected_cells, ["f1"])
     axes = Axes(results.swept)
     assert len(axes.where(results.selected_cells, ["nodes=8", f"optimizer={NAMES[0]}"])) == 2
     with pytest.raises(ValueError, match="nodes is one of 4, 8"):
@@ -141,7 +148,7 @@ def test_pivot_rejects_ambiguous_entries_with_a_hint(results: Results) -> None:
 
 def test_one_seed_shows_no_spread(tmp_path: Path) -> None:
     single = load(fake_experiment.experiment(tmp_path / "exp_0001", models=("M",), seeds=(0,)))
-    text = markdown(table_of_cells(single.selected_cells))
+    text = format_markdown(build_cell_table(single.selected_cells))
     assert "One seed per cell" in text
     assert "±" not in text
     assert "<u>" not in text
@@ -163,7 +170,7 @@ def test_number_of_digits_follows_the_spread(values: list[float], shown: str) ->
     summary = summarize(values)
     assert summary is not None
     grid = Table(["optimizer", "n"], ["loss"], ["loss"], [Row(["SGD", "2"], [Entry(summary)], ())], [])
-    assert f"SGD & 2 & {shown} " in latex(grid)
+    assert f"SGD & 2 & {shown} " in format_latex(grid)
 
 
 def test_names_are_escaped() -> None:
@@ -175,7 +182,8 @@ def test_names_are_escaped() -> None:
 
 def test_latex_table_names_the_engine_it_needs() -> None:
     told = [
-        latex(Table(["optimizer"], ["a"], ["loss"], [Row([name], [None], ())], [])) for name in ("Zürich α", "中文")
+        format_latex(Table(["optimizer"], ["a"], ["loss"], [Row([name], [None], ())], []))
+        for name in ("Zürich α", "中文")
     ]
     assert ["% Needs XeLaTeX" in text for text in told] == [False, True]
 
@@ -195,10 +203,10 @@ def test_paper_tables_are_written_as_latex_and_markdown(results: Results) -> Non
 @pytest.mark.skipif(shutil.which("pdflatex") is None, reason="needs pdflatex")
 def test_latex_compiles(results: Results, tmp_path: Path) -> None:
     grids = [
-        table_of_cells(results.selected_cells),
-        pivot(results.selected_cells, results.swept, ["nodes", "optimizer"], "topology", None),
+        build_cell_table(results.selected_cells),
+        build_pivot_table(results.selected_cells, results.swept, ["nodes", "optimizer"], "topology", None),
     ]
-    tables = "\n\n".join(latex(grid, origin="50% of \\x") for grid in grids)
+    tables = "\n\n".join(format_latex(grid, origin="50% of \\x") for grid in grids)
     document = r"\documentclass{article}\usepackage{booktabs}\begin{document}\tiny " + tables + r"\end{document}"
     (tmp_path / "table.tex").write_text(document)
     command = ["pdflatex", "-interaction=nonstopmode", "-halt-on-error", "table.tex"]
@@ -210,6 +218,6 @@ def test_latex_compiles(results: Results, tmp_path: Path) -> None:
 def test_latex_does_not_take_the_first_cell_of_a_row_for_an_argument() -> None:
     """Of the line break, or of a rule: \\\\ [16, 8] would be a length."""
     lines = [Row([label], [None], ()) for label in ("[16, 8]", "*ours*", "Frank–Wolfe", "Zu\u0308rich")]
-    text = latex(Table(["hidden"], ["a"], ["test_accuracy"], lines, []))
+    text = format_latex(Table(["hidden"], ["a"], ["test_accuracy"], lines, []))
     rows = text.partition("\\midrule\n")[2].splitlines()
     assert [row.partition(" & ")[0] for row in rows[:4]] == ["{[16, 8]}", "{*ours*}", "Frank--Wolfe", "Zürich"]

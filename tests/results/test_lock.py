@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from gossipsim.results import Occupied, Process, holders, lock, occupied
+from gossipsim.results import ExperimentLocked, Process, lock, lock_experiment, read_lock_holders
 from gossipsim.results.lock import LOCK_FILE
 
 FORK = multiprocessing.get_context("fork")
@@ -42,7 +42,7 @@ def held(directory: Path, *, shared: bool = False) -> Iterator[Any]:
     ours, theirs = FORK.Pipe()
 
     def hold() -> None:
-        with occupied(directory, shared=shared, patience=5):
+        with lock_experiment(directory, shared=shared, patience=5):
             theirs.send("held")
             theirs.recv()
 
@@ -61,16 +61,16 @@ def held(directory: Path, *, shared: bool = False) -> Iterator[Any]:
 def test_lock_error_names_the_holder_and_start_time(tmp_path: Path) -> None:
     with held(tmp_path) as process:
         began = time.monotonic()
-        with pytest.raises(Occupied) as refusal, occupied(tmp_path):
+        with pytest.raises(ExperimentLocked) as refusal, lock_experiment(tmp_path):
             pass
         assert time.monotonic() - began < 0.5
-        (holder,) = holders(tmp_path)
+        (holder,) = read_lock_holders(tmp_path)
         assert holder.process.pid == process.pid
         who = f"pid {process.pid} on {platform.node()}, since {holder.since}"
         remedy = "wait for it, or start a new experiment with --new"
         expected = f"{tmp_path}: another launcher is using this experiment ({who}); {remedy}"
         assert str(refusal.value) == expected
-    assert holders(tmp_path) == []
+    assert read_lock_holders(tmp_path) == []
 
 
 def test_lock_is_released_when_its_holder_is_killed(tmp_path: Path) -> None:
@@ -78,9 +78,9 @@ def test_lock_is_released_when_its_holder_is_killed(tmp_path: Path) -> None:
         process.kill()
         process.join()
         assert (tmp_path / LOCK_FILE).read_bytes(), "its name stays"
-        assert holders(tmp_path) == [], "but is not believed"
-        with occupied(tmp_path):
-            (holder,) = holders(tmp_path)
+        assert read_lock_holders(tmp_path) == [], "but is not believed"
+        with lock_experiment(tmp_path):
+            (holder,) = read_lock_holders(tmp_path)
             assert holder.process.pid == os.getpid()
 
 
@@ -90,7 +90,7 @@ def test_lock_waits_for_the_children_of_a_killed_holder(tmp_path: Path, monkeypa
     ours, theirs = FORK.Pipe()
 
     def hold() -> None:
-        with occupied(tmp_path):
+        with lock_experiment(tmp_path):
             child = FORK.Process(target=time.sleep, args=(0.7,))
             child.start()
             theirs.send("held")
@@ -101,22 +101,22 @@ def test_lock_waits_for_the_children_of_a_killed_holder(tmp_path: Path, monkeypa
     assert ours.recv() == "held"
     process.kill()
     process.join()
-    with occupied(tmp_path):
+    with lock_experiment(tmp_path):
         pass
     monkeypatch.setattr(lock, "DEAD_HOLDER_SECONDS", 0.1)
     with (tmp_path / LOCK_FILE).open("ab") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
-        with pytest.raises(Occupied, match="an unknown process holds its lock"), occupied(tmp_path):
+        with pytest.raises(ExperimentLocked, match="an unknown process holds its lock"), lock_experiment(tmp_path):
             pass
 
 
 def test_lock_is_released_even_if_a_child_outlives_the_holder(tmp_path: Path) -> None:
     """The child has inherited the open file, and with it the lock."""
-    with occupied(tmp_path):
+    with lock_experiment(tmp_path):
         child = FORK.Process(target=time.sleep, args=(60,))
         child.start()
     try:
-        with occupied(tmp_path):
+        with lock_experiment(tmp_path):
             pass
     finally:
         child.kill()
@@ -125,14 +125,14 @@ def test_lock_is_released_even_if_a_child_outlives_the_holder(tmp_path: Path) ->
 
 def test_shared_lock_has_several_holders(tmp_path: Path) -> None:
     with held(tmp_path, shared=True) as first, held(tmp_path, shared=True) as second:
-        with pytest.raises(Occupied) as refusal, occupied(tmp_path):
+        with pytest.raises(ExperimentLocked) as refusal, lock_experiment(tmp_path):
             pass
         assert f"pid {first.pid} on" in str(refusal.value)
         assert f"pid {second.pid} on" in str(refusal.value)
-        with occupied(tmp_path, shared=True):
-            assert len(holders(tmp_path)) == 3
-    assert holders(tmp_path) == []
-    with occupied(tmp_path):
+        with lock_experiment(tmp_path, shared=True):
+            assert len(read_lock_holders(tmp_path)) == 3
+    assert read_lock_holders(tmp_path) == []
+    with lock_experiment(tmp_path):
         pass
 
 
@@ -141,10 +141,10 @@ def test_lock_waits_as_long_as_its_patience(patience: float, tmp_path: Path) -> 
     with held(tmp_path, shared=True):
         began = time.monotonic()
         if patience:
-            with occupied(tmp_path, shared=True, patience=patience):
+            with lock_experiment(tmp_path, shared=True, patience=patience):
                 pass
         else:
-            with pytest.raises(Occupied), occupied(tmp_path, patience=0.5):
+            with pytest.raises(ExperimentLocked), lock_experiment(tmp_path, patience=0.5):
                 pass
             assert time.monotonic() - began > 0.5
 
@@ -154,7 +154,10 @@ def test_lock_reports_a_file_system_without_locks(tmp_path: Path, monkeypatch: p
         raise OSError(37, "No locks available")
 
     monkeypatch.setattr(fcntl, "flock", refuse)
-    with pytest.raises(Occupied, match=r"its file system cannot lock files \(No locks available\)"), occupied(tmp_path):
+    with (
+        pytest.raises(ExperimentLocked, match=r"its file system cannot lock files \(No locks available\)"),
+        lock_experiment(tmp_path),
+    ):
         pass
 
 

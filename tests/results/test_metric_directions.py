@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from gossipsim.cli import app
 from gossipsim.report import tables, typesetting
 from gossipsim.results import load, mode_of, write_json
-from gossipsim.results.metrics import TABLE, format_label, primary
+from gossipsim.results.metrics import KNOWN_METRICS, format_label, select_primary_metric
 from tests.results import fake_experiment
 
 BETTER_HIGH = (
@@ -39,13 +39,13 @@ def test_declared_direction_overrides_the_name() -> None:
 
 def test_a_score_of_the_task_ranks_before_losses() -> None:
     recorded = ["train_loss", "test_loss", "test_margin", "test_top1", "consensus"]
-    assert primary(recorded) == "test_top1"
-    assert primary(recorded, {"margin": "max"}) == "test_margin"
-    assert primary([*recorded, "test_accuracy"]) == "test_accuracy"
+    assert select_primary_metric(recorded) == "test_top1"
+    assert select_primary_metric(recorded, {"margin": "max"}) == "test_margin"
+    assert select_primary_metric([*recorded, "test_accuracy"]) == "test_accuracy"
 
 
 def test_metric_table_covers_all_recorded_metrics() -> None:
-    assert all(known.label and known.kind for known in TABLE.values())
+    assert all(known.label and known.kind for known in KNOWN_METRICS.values())
     assert format_label("own_test_accuracy_worst") == "test accuracy, own data, worst node"
 
 
@@ -73,16 +73,16 @@ def test_reports_and_tables_know_the_direction_from_files(experiments: list[Path
     path = experiments[0]
     before = load(path)
     assert "test_margin" not in before.runs[0].best
-    assert "↑" not in typesetting.markdown(tables.table_of_cells(before.cells, ["test_margin"]))
+    assert "↑" not in typesetting.format_markdown(tables.build_cell_table(before.cells, ["test_margin"]))
     say(path, {"margin": "max"})
     after = load(path)
     history = [record["test_margin"] for record in after.runs[0].history]
     assert after.runs[0].best["test_margin"] == max(history)
-    shown = tables.table_of_cells(after.cells)
+    shown = tables.build_cell_table(after.cells)
     assert shown.metrics[0] == "test_margin"
     first = [line.numbers[0].summary.mean for line in shown.rows if line.numbers[0]]
     assert first == sorted(first, reverse=True)
-    assert "**" in (text := typesetting.markdown(shown))
+    assert "**" in (text := typesetting.format_markdown(shown))
     assert "test margin ↑" in text
 
 

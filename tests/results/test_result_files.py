@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from gossipsim.results import (
     CannotWrite,
+    create_next_experiment,
     find_experiments,
-    next_experiment,
     read_json,
     read_jsonl,
     run_directory,
@@ -128,18 +128,18 @@ def test_read_jsonl_refuses_damage_before_the_last_line(tmp_path: Path) -> None:
 def test_next_experiment_increments_the_number(tmp_path: Path) -> None:
     workflow = tmp_path / "workflow"
     assert find_experiments(workflow) == []
-    assert next_experiment(workflow).name == "exp_0001"
+    assert create_next_experiment(workflow).name == "exp_0001"
     (workflow / "exp_0012").mkdir()
     (workflow / "exp_12345").mkdir()
     (workflow / "exp_0099").write_text("a file, not an experiment")
     (workflow / "exp_backup").mkdir()
     assert [path.name for path in find_experiments(workflow)] == ["exp_0001", "exp_0012", "exp_12345"]
-    assert next_experiment(workflow).name == "exp_12346"
+    assert create_next_experiment(workflow).name == "exp_12346"
 
 
 def test_two_launchers_never_get_the_same_experiment(tmp_path: Path) -> None:
     got: list[Path] = []
-    threads = [threading.Thread(target=lambda: got.append(next_experiment(tmp_path))) for _ in range(16)]
+    threads = [threading.Thread(target=lambda: got.append(create_next_experiment(tmp_path))) for _ in range(16)]
     for thread in threads:
         thread.start()
     for thread in threads:

@@ -8,8 +8,18 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gossipsim.results import Cell, Results, Run, load, mean_table, reached, value_of, write_json, write_tables
-from gossipsim.results.selection import edge_warnings, select_candidates
+from gossipsim.results import (
+    Cell,
+    Results,
+    Run,
+    get_metric_value,
+    get_target_costs,
+    load,
+    mean_table,
+    write_json,
+    write_tables,
+)
+from gossipsim.results.selection import format_edge_warnings, select_candidates
 from tests.results import fake_experiment
 
 TARGETS = {"test_accuracy": [0.69, 0.999], "train_loss": [1.0]}
@@ -25,7 +35,7 @@ def test_a_target_is_reached_by_the_first_record_that_is_good_enough() -> None:
         {"epoch": k, "round": 10 * k, "bytes_sent": 100 * k, "sim_time": k / 2, "test_accuracy": a, "train_loss": 1 - a}
         for k, a in enumerate([0.1, 0.7, 0.5, 0.9])
     ]
-    found = reached(run(history), {"test_accuracy": [0.7, 0.71, 0.95], "train_loss": [0.9, 0.1]})
+    found = get_target_costs(run(history), {"test_accuracy": [0.7, 0.71, 0.95], "train_loss": [0.9, 0.1]})
     assert found["rounds_to_test_accuracy_0.7"] == 10  # equality is enough, what comes later does not matter
     assert found["epochs_to_test_accuracy_0.71"] == 3
     assert found["bytes_to_train_loss_0.9"] == 0  # at the start already
@@ -35,15 +45,17 @@ def test_a_target_is_reached_by_the_first_record_that_is_good_enough() -> None:
 
 def test_non_numbers_reach_no_target() -> None:
     history = [{"epoch": 0, "train_loss": float("nan")}, {"epoch": 1, "train_loss": None}, {"epoch": 2}]
-    assert reached(run(history), {"train_loss": [1.0]}) == {}
-    assert reached(run([{"epoch": 1, "train_loss": 0.5}]), {"train_loss": [1.0]}) == {"epochs_to_train_loss_1": 1}
+    assert get_target_costs(run(history), {"train_loss": [1.0]}) == {}
+    assert get_target_costs(run([{"epoch": 1, "train_loss": 0.5}]), {"train_loss": [1.0]}) == {
+        "epochs_to_train_loss_1": 1
+    }
 
 
 def test_relative_target_refers_to_the_initial_value() -> None:
     history = [{"round": k, "distance": 8.0 / 2**k, "test_accuracy": 0.1 * (k + 1)} for k in range(4)]
-    found = reached(run(history), {"relative_distance": [0.25, 0.01], "relative_test_accuracy": [2]})
+    found = get_target_costs(run(history), {"relative_distance": [0.25, 0.01], "relative_test_accuracy": [2]})
     assert found == {"rounds_to_relative_distance_0.25": 2, "rounds_to_relative_test_accuracy_2": 1}
-    assert reached(run([{"round": 0, "distance": 0.0}]), {"relative_distance": [1]}) == {}
+    assert get_target_costs(run([{"round": 0, "distance": 0.0}]), {"relative_distance": [1]}) == {}
 
 
 @pytest.fixture(scope="module")
@@ -165,7 +177,7 @@ def test_best_value_at_the_edge_of_its_range_warns(losses: dict[Any, float], tol
     cells = [tuned(0.1, {"val_loss": loss}) for loss in losses.values()]
     for cell, value in zip(cells, losses, strict=True):
         cell.runs[0].tuned.update(params={"lr": value})  # type: ignore[union-attr]
-    assert edge_warnings(select_candidates(cells)) == ([f"tune: {told}"] if told else [])
+    assert format_edge_warnings(select_candidates(cells)) == ([f"tune: {told}"] if told else [])
 
 
 def test_selection_uses_the_named_metric_and_breaks_ties_by_order() -> None:
@@ -217,7 +229,7 @@ def test_mean_square_distance_is_derived_from_recorded_metrics() -> None:
     start = {"round": 0, "consensus": 0.0, "distance": 10.0}
     wanted = np.square(rows - optimum).sum(1).mean()
     one = run([start, record, start])
-    assert value_of(one, "mean_square_distance", {}) == 100
-    assert value_of(one, "mean_square_distance", {}, "best") == pytest.approx(wanted)
-    assert value_of(one, "relative_mean_square_distance", {}, "best") == pytest.approx(wanted / 100)
-    assert reached(one, {"mean_square_distance": [50.0]}) == {"rounds_to_mean_square_distance_50": 3}
+    assert get_metric_value(one, "mean_square_distance", {}) == 100
+    assert get_metric_value(one, "mean_square_distance", {}, "best") == pytest.approx(wanted)
+    assert get_metric_value(one, "relative_mean_square_distance", {}, "best") == pytest.approx(wanted / 100)
+    assert get_target_costs(one, {"mean_square_distance": [50.0]}) == {"rounds_to_mean_square_distance_50": 3}

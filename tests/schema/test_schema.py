@@ -13,8 +13,14 @@ import pytest
 from typer.testing import CliRunner
 
 from gossipsim.cli import app
-from gossipsim.config.schema import DOCUMENTS, KIND_NAMES, document_schema, params_schema, shipped
-from gossipsim.spec.signature import accepted_by
+from gossipsim.config.schema import (
+    DOCUMENTS,
+    KIND_NAMES,
+    build_document_schema,
+    build_params_schema,
+    list_builtin_parts,
+)
+from gossipsim.spec.signature import read_accepted_params
 
 ROOT = Path(__file__).parents[2]
 EXPERIMENTS = sorted(
@@ -25,7 +31,7 @@ TASK_FILES = sorted(ROOT.glob("configs/tasks/*/*.json"))
 
 @functools.cache
 def validator(document: str) -> Any:
-    schema = document_schema(document)
+    schema = build_document_schema(document)
     jsonschema.Draft202012Validator.check_schema(schema)
     return jsonschema.Draft202012Validator(schema)
 
@@ -123,7 +129,7 @@ def test_class_paths_are_suggested_with_descriptions() -> None:
             each["const"]: each["description"]
             for each in definitions[f"{kind}_object"]["properties"]["class"]["anyOf"][:-1]
         }
-        assert {part.path for part in shipped(kind)} == set(offered)
+        assert {part.path for part in list_builtin_parts(kind)} == set(offered)
         assert all(offered.values()), [path for path, text in offered.items() if not text]
     strategies = [each["const"] for each in definitions["strategy"]["anyOf"][0]["anyOf"][:-1]]
     assert "gossipsim.strategies.EXTRA" in strategies
@@ -132,8 +138,8 @@ def test_class_paths_are_suggested_with_descriptions() -> None:
 
 @pytest.mark.parametrize("kind", KIND_NAMES)
 def test_params_are_those_of_the_signatures(kind: str) -> None:
-    for part in shipped(kind):
-        schema, accepted = params_schema(part), accepted_by(part.target, part.leading)
+    for part in list_builtin_parts(kind):
+        schema, accepted = build_params_schema(part), read_accepted_params(part.target, part.leading)
         if accepted is None:
             continue
         assert schema is not None
@@ -146,8 +152,8 @@ def test_params_are_those_of_the_signatures(kind: str) -> None:
 
 
 def test_the_args_of_a_docstring_describe_its_params() -> None:
-    choco = next(part for part in shipped("strategy") if part.name == "CHOCO")
-    schema = params_schema(choco)
+    choco = next(part for part in list_builtin_parts("strategy") if part.name == "CHOCO")
+    schema = build_params_schema(choco)
     assert schema is not None
     assert all(each.get("description") for each in schema["properties"].values())
 

@@ -123,7 +123,7 @@ def test_results_do_not_depend_on_processes_or_lazy_loading(
     models = {"masked": f"{__name__}.Masked"}
     config, found = _config(sets[kind](), models.get(kind, "gossipsim.models.LogisticRegression")), []
     for share, processes in ((1, 1), (0, 1), (0, 4 if kind == "own" else 2)):
-        monkeypatch.setattr(in_memory, "SHARE", share)
+        monkeypatch.setattr(in_memory, "MAX_MEMORY_SHARE", share)
         (run,) = gossipsim.run(config, processes=processes, workflow=tmp_path / f"{share} {processes}").runs
         assert run.status == "complete", run.error
         found.append((run.directory / "history.jsonl").read_bytes())

@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.nn import functional
 from torchmetrics import classification, regression, wrappers
 
-from gossipsim.tasks.metrics import metric_objects, update
+from gossipsim.tasks.metrics import build_metrics, update_metric
 
 Loss = Callable[[Tensor, Tensor], Tensor]
 
@@ -49,9 +49,9 @@ def squares(output: Tensor, target: Tensor) -> Tensor:
 def value(metric: Any, task: Some, output: Tensor, target: Tensor) -> Any:
     """What a run records of a metric, or its class path, for a whole set."""
     task.metrics = {"m": metric}
-    found = metric_objects(task, {})["m"]
+    found = build_metrics(task, {})["m"]
     found.reset()
-    update(found, output, target)
+    update_metric(found, output, target)
     return found.compute()
 
 

@@ -11,7 +11,7 @@ from sklearn.datasets import dump_svmlight_file
 
 import gossipsim
 from gossipsim import testing
-from gossipsim.config.runs import input_files
+from gossipsim.config.runs import hash_input_files
 from gossipsim.data import ByGroup
 from gossipsim.data.sparse import SparseDataset
 from gossipsim.models import MLP, LogisticRegression, Vector
@@ -97,7 +97,7 @@ def test_held_out_sets_come_from_shares_or_files(table):
         ValueError, match=r"^test: .*other.csv:3: the label 5 does not occur in the training set, which has 0, 1"
     ):
         TableTask(path, test=table([1, 5], "other.csv"))
-    assert input_files(spec("gossipsim.tasks.TableTask", path=path, test=other, val=0.2)).keys() == {other, path}
+    assert hash_input_files(spec("gossipsim.tasks.TableTask", path=path, test=other, val=0.2)).keys() == {other, path}
 
 
 def test_a_column_that_is_constant_up_to_rounding_becomes_ones(table):

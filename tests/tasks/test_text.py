@@ -60,7 +60,7 @@ def test_token_files_are_memory_mapped(name: str, tmp_path: Path, monkeypatch: p
     stored = np.arange(1000, dtype=np.uint16) % 300
     np.save(tmp_path / name, stored) if name.endswith("npy") else stored.tofile(tmp_path / name)
     held = TextTask(str(tmp_path / name), context=10)
-    monkeypatch.setattr("gossipsim.data.in_memory.SHARE", 0)
+    monkeypatch.setattr("gossipsim.data.in_memory.MAX_MEMORY_SHARE", 0)
     task = TextTask(str(tmp_path / name), context=10)
     assert {type(part) for part in task.train.tensors} == {in_memory.OnDemand}
     assert (task.num_classes, len(task.train)) == (300, 89)

@@ -125,13 +125,13 @@ def test_changing_rows_during_an_exchange_fails_the_run(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("processes", [1, 2])
 def test_damaged_message_is_detected(tmp_path: Path, processes: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    combine: Callable[..., None] = kernel.combine
+    combine: Callable[..., None] = kernel.combine_rows
 
     def damaged(plan: Any, X: Tensor, arriving: Any, out: Tensor) -> None:
         combine(plan, X, arriving, out)
         out[0, 0] += 1e-3
 
-    monkeypatch.setattr("gossipsim.mixing.mix.combine", damaged)
+    monkeypatch.setattr("gossipsim.mixing.mix.combine_rows", damaged)
     run = run_of(tmp_path, processes, strategy="LocalThenGossip")
     assert run.status == "failed"
     assert "did not preserve the mean" in str(run.error)

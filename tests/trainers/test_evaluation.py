@@ -16,7 +16,7 @@ from gossipsim.builder import Parts
 from gossipsim.config import plan
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
-from gossipsim.trainers.evaluation import MAX_LOCAL_EVAL_NODES, Evaluator, evaluated_nodes
+from gossipsim.trainers.evaluation import MAX_LOCAL_EVAL_NODES, Evaluator, select_evaluated_nodes
 from gossipsim.world import World
 from tests import helpers
 
@@ -103,7 +103,7 @@ def test_no_local_metrics_if_disabled_or_for_one_node(nodes: int, local_eval: bo
 
 
 def test_many_nodes_are_subsampled_evenly() -> None:
-    found = evaluated_nodes(1000, True)
+    found = select_evaluated_nodes(1000, True)
     assert len(found) == MAX_LOCAL_EVAL_NODES
     assert {b - a for a, b in pairwise(found)} <= {31, 32}
 
@@ -150,8 +150,10 @@ class TestBuffers:
         loss, accuracy = _test_metrics(parts, model)
         assert metrics == {"test_loss": pytest.approx(loss, rel=1e-5), "test_accuracy": pytest.approx(accuracy)}
         own = [_test_metrics(parts, _fill(node.model, nodes.X[k]))[0] for k, node in enumerate(nodes)]
-        assert evaluator.expand_to_all_nodes(evaluator.own_metrics())["local_test_loss"] == pytest.approx(own, rel=1e-5)
-        worst = evaluator.summarize_local_metrics(evaluator.own_metrics())["local_test_loss_worst"]
+        assert evaluator.expand_to_all_nodes(evaluator.local_metrics())["local_test_loss"] == pytest.approx(
+            own, rel=1e-5
+        )
+        worst = evaluator.summarize_local_metrics(evaluator.local_metrics())["local_test_loss_worst"]
         assert worst == pytest.approx(max(own), rel=1e-5)
 
     def test_evaluation_leaves_the_nodes_unchanged(self) -> None:
@@ -159,7 +161,7 @@ class TestBuffers:
         rows, modes = nodes.X.clone(), [node.model.training for node in nodes]
         buffers = [{name: b.clone() for name, b in node.model.named_buffers()} for node in nodes]
         mean = nodes.X.mean(0)
-        evaluator.all_metrics(mean, evaluator.distances(mean), evaluator.own_metrics())
+        evaluator.all_metrics(mean, evaluator.distances(mean), evaluator.local_metrics())
         assert torch.equal(nodes.X, rows)
         assert [node.model.training for node in nodes] == modes == [True] * NODES
         for node, before in zip(nodes, buffers, strict=True):
@@ -170,7 +172,7 @@ class TestBuffers:
         parts, nodes, evaluator = self._played(f"{__name__}.Lazy")
         mean = nodes.X.mean(0)
         first = evaluator.held_out_metrics(mean)
-        own = evaluator.own_metrics()["local_test_loss"]
+        own = evaluator.local_metrics()["local_test_loss"]
         assert evaluator.held_out_metrics(mean) == first
         expected = [_test_metrics(parts, node.model.eval())[0] for node in nodes]
         assert own == pytest.approx(expected, rel=1e-6)

@@ -14,7 +14,7 @@ import gossipsim
 from gossipsim import testing
 from gossipsim.builder.preflight import preflight
 from gossipsim.config import ConfigError, plan
-from gossipsim.engines.privacy import accountant
+from gossipsim.engines.privacy import import_accountant
 from gossipsim.engines.private_loop import PrivateLoopEngine
 from gossipsim.testing.laws import parts_of
 from gossipsim.utils.streams import generator
@@ -57,7 +57,7 @@ def test_dp_sgd_matches_numpy(disabled: str, monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_epsilon_is_that_of_the_smallest_shard_on_any_layout() -> None:
-    accountant()
+    import_accountant()
     from opacus.accountants import RDPAccountant
 
     model = spec("gossipsim.models.CNN", channels=[2, 2], hidden=4, dropout=0.2)

@@ -112,7 +112,9 @@ def test_train_accepts_objects_for_initial_and_augment():
 def test_frozen_parameters_stay_shared(model):
     parts, nodes = nodes_of(small(model))
     nodes.descend()
-    Evaluator(nodes, parts.shards, parts.task.train.tensors, {"val": parts.task.val.tensors}, None, True).own_metrics()
+    Evaluator(
+        nodes, parts.shards, parts.task.train.tensors, {"val": parts.task.val.tensors}, None, True
+    ).local_metrics()
     nodes.load_state_dict(nodes.state_dict(), nodes.node_states())
     models = [nodes.template, *(node.model for node in nodes)]
     places = {torch._C._data_address(p) for one in models for p in one.parameters() if not p.requires_grad}

@@ -17,7 +17,7 @@ from gossipsim.config import plan
 from gossipsim.results import Run
 from gossipsim.tasks import QuadraticTask
 from gossipsim.trainers import SupervisedTrainer
-from gossipsim.world import Alone
+from gossipsim.world import SingleProcessTransport
 from tests import helpers
 
 NODES, DIM, ETA = 5, 4, 0.1
@@ -289,7 +289,7 @@ def test_no_loss_is_reported_before_the_first_step(tmp_path: Path) -> None:
     """Else a progress bar shows a loss of 0."""
     parts = Parts(plan(_quadratic(steps=2)).runs[0])
     told: list[dict[str, Any]] = []
-    parts.trainer.fit(parts, Alone(), tmp_path, told.append)
+    parts.trainer.fit(parts, SingleProcessTransport(), tmp_path, told.append)
     losses = [message["loss"] for message in told if "loss" in message]
     assert losses[0] is None
     assert all(loss > 0 for loss in losses[1:])

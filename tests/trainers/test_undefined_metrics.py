@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import gossipsim
-from gossipsim.execution.display import valueless
+from gossipsim.execution.display import warn_undefined_metrics
 from tests.helpers import config, spec
 
 
@@ -67,4 +67,4 @@ def test_means_are_over_the_nodes_that_define_a_metric(tmp_path: Path) -> None:
         defined = [value for value in nodes[f"own_test_{name}"] if value is not None]
         assert last[f"own_test_{name}_mean"] == pytest.approx(sum(defined) / len(defined), rel=1e-4)
         assert last[f"own_test_{name}_worst"] == pytest.approx(min(defined), rel=1e-4)
-    assert valueless(results) == ["targets: 'own_test_nothing_mean' is undefined in all runs"]
+    assert warn_undefined_metrics(results) == ["targets: 'own_test_nothing_mean' is undefined in all runs"]

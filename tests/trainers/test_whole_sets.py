@@ -104,7 +104,7 @@ def test_metrics_are_those_of_the_whole_set(monkeypatch: pytest.MonkeyPatch) -> 
     }
     assert found.held_out_metrics(row) == pytest.approx(expected, rel=1e-6)
     assert found.warnings == []
-    own = found.own_metrics()
+    own = found.local_metrics()
     assert own["local_test_f1"] == pytest.approx([expected["test_f1"]] * 2, rel=1e-6)
     assert found.summarize_local_metrics(own)["local_test_median_margin_worst"] == pytest.approx(
         expected["test_median_margin"]

@@ -10,7 +10,7 @@ import pytest
 
 from gossipsim.builder import Parts
 from gossipsim.config import ConfigError, plan
-from gossipsim.spec.identity import identify
+from gossipsim.spec.identity import identify_object
 from gossipsim.strategies import Claims, claims_of
 from gossipsim.utils import streams
 from gossipsim.utils.aliases import ALIASES
@@ -79,4 +79,4 @@ def test_method_that_became_a_function_forwards():
 )
 def test_digest_is_that_of_the_release(value, digest):
     """The digests are those that commit 212389e computes."""
-    assert identify(value).digest[:12] == digest
+    assert identify_object(value).digest[:12] == digest

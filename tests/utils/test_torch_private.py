@@ -12,7 +12,8 @@ from gossipsim.utils import torch_private
 from tests.helpers import config, spec
 
 PRIVATE = re.compile(
-    r"\btorch(\.\w+)*\._[A-Za-z]|from torch\S* import .*(?<![\w])_[A-Za-z]|(?<!self)\._(buffers|parameters|version|apply)\b"
+    r"\btorch(\.\w+)*\._[A-Za-z]|from torch\S* import .*(?<![\w])_[A-Za-z]"
+    r"|(?<!self)\._(buffers|parameters|version|apply)\b"
     r"|\._\w*(forward|backward|step|grad)\w*_hooks\b"
 )
 

@@ -13,10 +13,10 @@ import pytest
 import gossipsim
 from gossipsim.compression import TopK
 from gossipsim.config import plan
-from gossipsim.given import spec_of
+from gossipsim.given import object_to_spec
 from gossipsim.strategies import ClippedGossip, MoTEF, RobustGossip, Teleportation
 from gossipsim.verification.claims import FAIL, evaluate_claims
-from gossipsim.verification.papers import papers
+from gossipsim.verification.papers import list_papers
 
 
 def broken(name: str) -> Any:
@@ -47,11 +47,11 @@ def broken(name: str) -> Any:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["BEER", "MoTEF", "ClippedGossip", "Krum", "Teleportation"])
 def test_broken_method_fails_the_first_claim_of_its_paper(name: str, tmp_path: Path) -> None:
-    file = papers()[name.lower().replace("gossip", "_gossip")]
+    file = list_papers()[name.lower().replace("gossip", "_gossip")]
     experiment, claim = json.loads(file.read_text()), plan(file).claims[0]
     grid = experiment["grid"] | {path: [value] for path, value in claim.where.items()}
     baseline = next(one for one in grid["strategy"] if claim.cells[1]["strategy"] in str(one))
-    grid["strategy"] = [spec_of(broken(name)) | {"name": name}, baseline]
+    grid["strategy"] = [object_to_spec(broken(name)) | {"name": name}, baseline]
     results = gossipsim.run(experiment | {"grid": grid, "seeds": [0]}, processes=1, workflow=tmp_path, report=False)
     (finding,) = evaluate_claims(results, [claim])
     assert (finding.verdict, finding.reason) == (FAIL, "")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch.distributed as dist
 
-from gossipsim.world import PeerLost, has_told_torchrun, tell_torchrun
+from gossipsim.world import PeerLost, has_reported_to_torchrun, report_to_torchrun
 from gossipsim.world.process_group import join_attempt
 
 RANKS = 5
@@ -57,7 +57,7 @@ def test_only_the_culprit_counts_as_reported_to_torchrun(
     for name, value in (("RANK", "4"), ("LOCAL_RANK", "0")):
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", str(tmp_path / "1" / "error.json"))
-    tell_torchrun(error)
+    report_to_torchrun(error)
     monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", str(tmp_path / "0" / "error.json"))
-    assert has_told_torchrun(5) is expected
-    assert not has_told_torchrun(4)
+    assert has_reported_to_torchrun(5) is expected
+    assert not has_reported_to_torchrun(4)

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import torch
 
-from gossipsim.world import Failure, PeerLost, Ranks, World, watch
+from gossipsim.world import Failure, PeerLost, Ranks, World, wait_for_ranks
 from gossipsim.world.launcher import Emit, Target
 from gossipsim.world.transport import Transport
 from tests import warm
@@ -27,7 +27,7 @@ def _finish(ranks: Ranks) -> list[dict[str, Any]]:
     """The messages of the job under way, after which the ranks are still there, or gone for good."""
     messages: list[dict[str, Any]] = []
     while ranks.busy:
-        watch([ranks], 0.1)
+        wait_for_ranks([ranks], 0.1)
         messages += ranks.poll()
     assert ranks.alive() == (ranks.failure is None)
     if not ranks.alive():

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from gossipsim.world import Ranks, watch
+from gossipsim.world import Ranks, wait_for_ranks
 
 
 @pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="needs /proc")
@@ -24,7 +24,7 @@ def test_ranks_have_their_own_read_offsets(tmp_path, temporary):
         try:
             ranks.begin(None)
             while ranks.busy and time.monotonic() < deadline:
-                watch([ranks], timeout=0.1)
+                wait_for_ranks([ranks], timeout=0.1)
                 ranks.poll()
         finally:
             ranks.stop()

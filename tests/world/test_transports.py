@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import torch
 
-from gossipsim.world import Addresses, Arriving, Ranks, World, environment_problems, rendezvous, watch
+from gossipsim.world import Addresses, IncomingRows, Ranks, World, find_environment_problems, rendezvous, wait_for_ranks
 from gossipsim.world.launcher import Emit
 from gossipsim.world.process_group import ProcessGroup
 from gossipsim.world.shared_memory import MAX_IN_FLIGHT, SharedMemory, SharedMemoryTransport
@@ -82,7 +82,7 @@ def test_rows_are_read_where_they_were_written_until_they_are_released() -> None
         world, here = World(6, transport), torch.tensor([0, 2])
         other = 1 - world.rank
 
-        def begin(turn: int) -> Arriving:
+        def begin(turn: int) -> IncomingRows:
             rows = torch.arange(12.0).view(3, 4) + 100 * world.rank + 10 * turn
             return world.begin(rows, [(other, here)], [(other, 2)])
 
@@ -182,7 +182,7 @@ def test_a_stopped_rank_is_named_by_those_who_wait_for_it(monkeypatch: pytest.Mo
     ranks.begin(None)
     started = time.monotonic()
     while ranks.busy:
-        watch([ranks], 0.1)
+        wait_for_ranks([ranks], 0.1)
         ranks.poll()
     assert time.monotonic() - started < 10  # far below the default timeout
     assert ranks.failure is not None
@@ -249,7 +249,7 @@ def test_invalid_environment_variables_are_reported(
     monkeypatch.setenv(name, value)
     with pytest.raises(ValueError, match=f"environment variable {name} is '{value}'"):
         read()
-    assert environment_problems()[0].startswith(f"environment variable {name} is ")
+    assert find_environment_problems()[0].startswith(f"environment variable {name} is ")
 
 
 def test_shared_memory_leaves_no_files() -> None:

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from gossipsim.mixing import Mix
 from gossipsim.network import Network, exponential, ring, star
-from gossipsim.world import Ranks, World, blocks, watch
+from gossipsim.world import Ranks, World, blocks, wait_for_ranks
 from gossipsim.world import world as rows_of_world
 from gossipsim.world.transport import Transport
 
@@ -32,7 +32,7 @@ def results_of(ranks: Ranks) -> list[Any]:
     ranks.begin(None)
     messages: list[dict[str, Any]] = []
     while ranks.busy:
-        watch([ranks], 0.1)
+        wait_for_ranks([ranks], 0.1)
         messages += ranks.poll()
     ranks.stop()
     assert ranks.failure is None, ranks.failure

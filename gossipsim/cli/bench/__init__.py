@@ -13,7 +13,7 @@ from rich.table import Table
 
 from gossipsim.cli.bench import exchange, gpu, many_nodes, networks, one_node, optimizers, startup
 from gossipsim.cli.bench.measuring import BackgroundLoad, Figures, describe_bench_machine, warn_background_load
-from gossipsim.world import one_thread
+from gossipsim.world import single_thread_mode
 
 SUITES: dict[str, Callable[[int], Figures]] = {
     "one_node": one_node.measure_one_node,
@@ -33,7 +33,7 @@ SUITES: dict[str, Callable[[int], Figures]] = {
     "frank_wolfe_step": optimizers.measure_frank_wolfe_step,
     "nuclear_lmo": optimizers.measure_nuclear_lmo,
     "polar_factor": optimizers.measure_polar_factor,
-    "gpu": gpu.gpu,
+    "gpu": gpu.measure_gpu,
 }
 
 
@@ -60,7 +60,7 @@ def run_benchmarks(
     import_compiler()  # imported by the first optimizer, which is not measured
 
     measured: dict[str, Any] = {"machine": {}, "caution": None, "repeats": repeats, "suites": {}}
-    with one_thread():
+    with single_thread_mode():
         measured["machine"] = describe_bench_machine()
         for name in suites or [name for name in SUITES if name != "gpu"]:
             on_start(name)

@@ -10,11 +10,20 @@ import torch
 from torch import nn
 
 from gossipsim.builder import Parts
-from gossipsim.cli.bench.jobs import LR, MLP, Work, Workers, images, job, make_no_gossip_spec, time_wall_on_ranks
+from gossipsim.cli.bench.jobs import (
+    LR,
+    MLP,
+    Work,
+    Workers,
+    build_parts,
+    make_images_spec,
+    make_no_gossip_spec,
+    time_wall_on_ranks,
+)
 from gossipsim.cli.bench.measuring import Figure, Figures, Interleaved, time_wall
 from gossipsim.mixing import Mix
 from gossipsim.world import World
-from gossipsim.world.process_group import parameter_exchange
+from gossipsim.world.process_group import build_parameter_exchange
 from gossipsim.world.transport import Transport
 
 RANKS = 16
@@ -22,12 +31,12 @@ RANKS = 16
 
 def measure_exchange(repeats: int, size: int = RANKS, rounds: int = 40) -> Figures:
     """CPU time of an exchange on a ring, for an MLP with 101,770 parameters."""
-    parts = job(images(), MLP, 1, size)
+    parts = build_parts(make_images_spec(), MLP, 1, size)
     parts.network.matrix(0)
     shapes = [p.shape for p in parts.model().parameters()]
     work: dict[str, Work] = {
         "ours": lambda transport: _measure_cpu_seconds(_build_exchange(parts, transport), transport, rounds),
-        "naive": lambda transport: _measure_cpu_seconds(parameter_exchange(shapes, transport), transport, rounds),
+        "naive": lambda transport: _measure_cpu_seconds(build_parameter_exchange(shapes, transport), transport, rounds),
     }
     with Workers(size, work, "gloo") as gloo, Workers(size, work) as default:
         timings = Interleaved(
@@ -50,8 +59,10 @@ def measure_exchange(repeats: int, size: int = RANKS, rounds: int = 40) -> Figur
 def measure_ring_step(repeats: int, size: int = RANKS, steps: int = 120) -> Figures:
     """A training step of an MLP with an exchange, compared with a step without one."""
     runs = {
-        "ring": job(images(), MLP, steps, size, log_every=steps // 2),
-        "alone": job(images(), MLP, steps, size, log_every=steps // 2, strategy=make_no_gossip_spec()),
+        "ring": build_parts(make_images_spec(), MLP, steps, size, log_every=steps // 2),
+        "alone": build_parts(
+            make_images_spec(), MLP, steps, size, log_every=steps // 2, strategy=make_no_gossip_spec()
+        ),
     }
     with Workers(size, {name: time_wall_on_ranks(parts) for name, parts in runs.items()}) as workers:
         timings = Interleaved({name: workers.max_over_ranks(name) for name in runs}, repeats)
@@ -65,10 +76,15 @@ def measure_ring_step(repeats: int, size: int = RANKS, steps: int = 120) -> Figu
 def measure_ddp(repeats: int, size: int = RANKS, steps: int = 60) -> Figures:
     """AllReduce and gossip on a complete graph, compared with PyTorch's DistributedDataParallel over gloo."""
     runs = {
-        "all_reduce": job(
-            images(), MLP, steps, size, log_every=steps // 2, strategy={"class": "gossipsim.strategies.AllReduce"}
+        "all_reduce": build_parts(
+            make_images_spec(),
+            MLP,
+            steps,
+            size,
+            log_every=steps // 2,
+            strategy={"class": "gossipsim.strategies.AllReduce"},
         ),
-        "complete": job(images(), MLP, steps, size, "complete", log_every=steps // 2),
+        "complete": build_parts(make_images_spec(), MLP, steps, size, "complete", log_every=steps // 2),
     }
     gossipsim_work = {name: time_wall_on_ranks(parts) for name, parts in runs.items()}
     ddp_work = partial(time_ddp_step, runs["complete"], max(steps // 4, 2))
@@ -135,7 +151,7 @@ def measure_mixing(repeats: int, shapes: tuple[tuple[int, int], ...] = SHAPES) -
         out = torch.empty_like(X)
         actions = {"copy": time_wall(partial(out.copy_, X))}
         for topology in GOALS:
-            mix = Mix(World(nodes), job(images(), MLP, 1, nodes, topology).network)
+            mix = Mix(World(nodes), build_parts(make_images_spec(), MLP, 1, nodes, topology).network)
             actions[topology] = time_wall(partial(mix, X, out))
         timings = Interleaved(actions, max(repeats, 7))
         figures[f"{nodes} x {d:,}: copy"] = Figure(2 * X.nbytes / timings.median("copy") / 1e9, "GB/s")

@@ -13,30 +13,30 @@ from typing import Any
 import torch
 
 from gossipsim.builder import Parts
-from gossipsim.cli.bench.jobs import CNN, Work, Workers, images, job, make_no_gossip_spec, step_cost
+from gossipsim.cli.bench.jobs import CNN, Work, Workers, build_parts, make_images_spec, make_no_gossip_spec, step_cost
 from gossipsim.cli.bench.measuring import Figure, Figures, Interleaved
 from gossipsim.cli.bench.networks import CIFAR, RESNET20, PlainLoop
 from gossipsim.cli.bench.one_node import CONTEXT, GPT, MOMENTUM
 from gossipsim.mixing import Mix
-from gossipsim.world import Transport, World, deterministic_mode, gpus_for, now
+from gossipsim.world import Transport, World, deterministic_mode, list_gpus, read_synced_clock
 
 Case = tuple[str, dict[str, Any], dict[str, Any]]
 """A name, a task and a model."""
 
 CASES: Sequence[Case] = (
-    ("CNN", images(8192), CNN),
+    ("CNN", make_images_spec(8192), CNN),
     ("GPT", {"class": "gossipsim.tasks.TextTask", "params": {"context": CONTEXT}}, GPT),
-    ("ResNet-20", images(8192, shape=list(CIFAR)), RESNET20),
+    ("ResNet-20", make_images_spec(8192, shape=list(CIFAR)), RESNET20),
 )
 
 
-def gpu(
+def measure_gpu(
     repeats: int, cases: Sequence[Case] = CASES, sizes: Sequence[int] = (16, 64), steps: int = 10, d: int = 11_000_000
 ) -> Figures:
     """16 and 64 nodes on a GPU compared with a plain loop, an exchange with a copy, and several GPUs with one."""
 
     def build_run(case: Case, nodes: int, **trainer_params: Any) -> Parts:
-        return job(
+        return build_parts(
             *case[1:],
             2 * steps,
             nodes,
@@ -70,7 +70,7 @@ def _time_on_one_gpu(work: dict[str, Work], repeats: int) -> Interleaved:
 
 
 def _measure_several_gpus(parts: Parts, name: str, repeats: int) -> Figures:
-    if not (counts := [count for count in (2, 4) if count <= len(gpus_for("cuda"))]):
+    if not (counts := [count for count in (2, 4) if count <= len(list_gpus("cuda"))]):
         return {}
     with ExitStack() as stack:
         groups = {
@@ -88,7 +88,7 @@ def _time_step(parts: Parts, transport: Transport) -> float:
 
 def _time_plain_loop(parts: Parts, steps: int) -> Work:
     loop = cache(partial(PlainLoop, parts))
-    return lambda transport: loop(transport.device).step_seconds(steps, partial(now, transport.device))
+    return lambda transport: loop(transport.device).step_seconds(steps, partial(read_synced_clock, transport.device))
 
 
 def _time_exchange(parts: Parts, d: int, copies: bool, transport: Transport) -> float:
@@ -96,7 +96,7 @@ def _time_exchange(parts: Parts, d: int, copies: bool, transport: Transport) -> 
     X, mix = torch.ones(parts.count, d, device=transport.device), Mix(World(parts.count, transport), parts.network)
     action: Callable[[torch.Tensor], object] = torch.clone if copies else mix.update
     action(X)
-    started = now(transport.device)
+    started = read_synced_clock(transport.device)
     for _ in range(10):
         action(X)
-    return now(transport.device) - started
+    return read_synced_clock(transport.device) - started

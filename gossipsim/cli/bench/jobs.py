@@ -26,7 +26,7 @@ from gossipsim.config import plan
 from gossipsim.data.sparse import SparseDataset
 from gossipsim.mixing import compile_kernels
 from gossipsim.tasks.closed_form import ClosedForm
-from gossipsim.world import Alone, Ranks, watch
+from gossipsim.world import Ranks, SingleProcessTransport, wait_for_ranks
 from gossipsim.world.launcher import Emit
 from gossipsim.world.transport import Transport
 
@@ -100,7 +100,7 @@ CNN = {"class": "gossipsim.models.CNN"}
 VECTOR = {"class": "gossipsim.models.Vector"}
 
 
-def images(samples: int = 20_000, **params: Any) -> dict[str, Any]:
+def make_images_spec(samples: int = 20_000, **params: Any) -> dict[str, Any]:
     """The spec of :class:`RandomImages`."""
     return {"class": f"{__name__}.RandomImages", "params": {"samples": samples, **params}}
 
@@ -115,7 +115,7 @@ def make_sparse_spec(samples: int, dim: int, filled: int) -> dict[str, Any]:
     return {"class": f"{__name__}.SparseVectors", "params": {"samples": samples, "dim": dim, "filled": filled}}
 
 
-def job(
+def build_parts(
     task: dict[str, Any],
     model: dict[str, Any],
     steps: int,
@@ -178,7 +178,7 @@ def train_with_clocks(
     """Trains like an ordinary run, including its files. `on_step` is called with each recorded step."""
     clocks = _Clocks(on_step)
     with tempfile.TemporaryDirectory(prefix="gossipsim-bench-") as folder:
-        parts.trainer.fit(parts, transport or Alone(), Path(folder), clocks)
+        parts.trainer.fit(parts, transport or SingleProcessTransport(), Path(folder), clocks)
     return clocks
 
 
@@ -231,7 +231,7 @@ class Workers:
         by_rank: dict[int, float] = {}
         self._ranks.begin(name)
         while self._ranks.busy:
-            watch([self._ranks], timeout=1.0)
+            wait_for_ranks([self._ranks], timeout=1.0)
             by_rank |= {message["rank"]: message["value"] for message in self._ranks.poll()}
         if self._ranks.failure is not None:
             raise RuntimeError(f"bench: {self._ranks.size} ranks failed: {self._ranks.failure}")

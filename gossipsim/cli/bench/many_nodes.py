@@ -19,8 +19,8 @@ from gossipsim.cli.bench.jobs import (
     MLP,
     VECTOR,
     Workers,
-    images,
-    job,
+    build_parts,
+    make_images_spec,
     make_sparse_spec,
     make_vectors_spec,
     time_cpu,
@@ -52,7 +52,7 @@ def measure_many_nodes(repeats: int, cases: tuple[Case, ...] = CASES) -> Figures
     """Two processes that share the nodes, compared with one that loops over them and copies state dicts."""
     figures: Figures = {}
     for case in cases:
-        parts = job(images(), case.model, case.steps, case.nodes)
+        parts = build_parts(make_images_spec(), case.model, case.steps, case.nodes)
         rounds = max(case.steps // 4, 1)
         naive = NaiveLoop(parts)
         with Workers(PROCESSES, {"ours": time_wall_on_ranks(parts)}) as workers:
@@ -109,7 +109,10 @@ def measure_engines(
     """The engines `auto` and `stacked`, compared with `loop`: CPU time of one process."""
     figures: Figures = {}
     for name, model, nodes, steps, engine_names in cases:
-        runs = {engine: job(images(), model, steps, nodes, engine=engine) for engine in ("loop", *engine_names)}
+        runs = {
+            engine: build_parts(make_images_spec(), model, steps, nodes, engine=engine)
+            for engine in ("loop", *engine_names)
+        }
         timings = Interleaved({engine: time_cpu(parts) for engine, parts in runs.items()}, repeats)
         goals = {"auto": AUTO_ENGINE_GOAL, "stacked": 1.3}
         for engine in engine_names:
@@ -120,7 +123,7 @@ def measure_engines(
 
 def measure_thousand_nodes(repeats: int, nodes: int = 1000, steps: int = 110) -> Figures:
     """A thousand nodes in one process, with a logistic model of 57 parameters."""
-    parts = job(make_vectors_spec(50 * nodes), VECTOR, steps, nodes)
+    parts = build_parts(make_vectors_spec(50 * nodes), VECTOR, steps, nodes)
     timings = Interleaved({"ours": time_cpu(parts)}, repeats)
     rate = Figure(nodes / timings.median("ours"), "1/s", at_least=200_000)
     return {f"logistic N={nodes} d=57: node-steps per CPU-second": rate}
@@ -131,7 +134,7 @@ SIZES = (64, 256, 1024, 4096)
 
 def measure_scaling(repeats: int, sizes: tuple[int, ...] = SIZES, work: int = 1 << 17) -> Figures:
     """Cost of a node-step in one process, for increasing numbers of nodes (d = 57)."""
-    runs = {n: job(make_vectors_spec(50 * n), VECTOR, max(work // n // 10, 3) * 10, n) for n in sizes}
+    runs = {n: build_parts(make_vectors_spec(50 * n), VECTOR, max(work // n // 10, 3) * 10, n) for n in sizes}
     timings = Interleaved({str(n): time_cpu(parts) for n, parts in runs.items()}, repeats)
     figures = {f"N={n}: CPU time of a node-step": Figure(timings.median(str(n)) / n * 1e6, "us") for n in sizes}
     first, last = sizes[0], sizes[-1]
@@ -184,7 +187,7 @@ def _measure_sparse(repeats: int, steps: int) -> Figures:
 def _build_sparse_parts(steps: int, samples: int, dim: int, filled: int, batch_size: int | None) -> Parts:
     task = make_sparse_spec(samples, dim, filled)
     strategy = {"class": "gossipsim.strategies.LocalAndGossip"}
-    return job(task, VECTOR, steps, 20, strategy=strategy, dtype="float64", batch_size=batch_size)
+    return build_parts(task, VECTOR, steps, 20, strategy=strategy, dtype="float64", batch_size=batch_size)
 
 
 def _time_product(parts: Parts, times: int = 20) -> Action:
@@ -206,12 +209,12 @@ def _build_quadratic_parts(nodes: int, dim: int, strategy: str, steps: int, **tr
     """Runs with full gradients in float64, and a record every tenth round."""
     task = {"class": "gossipsim.tasks.QuadraticTask", "params": {"dim": dim}}
     spec = {"class": f"gossipsim.strategies.{strategy}"}
-    return job(task, VECTOR, steps, nodes, "ring", spec, batch_size=None, dtype="float64", **trainer)
+    return build_parts(task, VECTOR, steps, nodes, "ring", spec, batch_size=None, dtype="float64", **trainer)
 
 
 def _compare_with_naive(repeats: int, nodes: int, steps: int) -> Figure:
     """CPU time of one process with a naive loop, divided by that of the slower of two ranks that share the nodes."""
-    parts = job(images(), LOGISTIC, steps, nodes)
+    parts = build_parts(make_images_spec(), LOGISTIC, steps, nodes)
     naive, rounds = NaiveLoop(parts), max(steps // 10, 1)
 
     def loop() -> float:

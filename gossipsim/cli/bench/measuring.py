@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from gossipsim.execution.environment import describe_resources
-from gossipsim.world.processes import cores
+from gossipsim.world.processes import count_cores
 
 
 @dataclass(frozen=True)
@@ -84,7 +84,7 @@ def time_wall(action: Callable[[], object]) -> Action:
 
 def describe_bench_machine() -> dict[str, Any]:
     """Versions, processor and cores of this machine."""
-    return describe_resources() | {"cores": cores(), "threads per process": torch.get_num_threads()}
+    return describe_resources() | {"cores": count_cores(), "threads per process": torch.get_num_threads()}
 
 
 class BackgroundLoad:

@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 
 import torch
 
-from gossipsim.utils.torch_private import has_native_bf16
 from gossipsim.builder import Parts
-from gossipsim.cli.bench.jobs import CNN, MLP, images, job, make_no_gossip_spec, time_cpu
+from gossipsim.cli.bench.jobs import CNN, MLP, build_parts, make_images_spec, make_no_gossip_spec, time_cpu
 from gossipsim.cli.bench.measuring import Figure, Figures, Interleaved
 from gossipsim.cli.bench.one_node import MOMENTUM, Training
+from gossipsim.utils.torch_private import has_native_bf16
 
 MNIST, CIFAR = (1, 28, 28), (3, 32, 32)
 RESNET20, RESNET18, VGG11 = ({"class": f"gossipsim.models.{name}"} for name in ("ResNet20", "ResNet18", "VGG11"))
@@ -57,9 +57,9 @@ def measure_networks(repeats: int, cases: Sequence[Case] = CASES) -> Figures:
     figures: Figures = {}
     has_bf16 = has_native_bf16()  # emulated, a step takes minutes
     for case in cases:
-        data = images(min(case.nodes * case.batch * case.steps, 60_000), shape=list(case.shape))
+        data = make_images_spec(min(case.nodes * case.batch * case.steps, 60_000), shape=list(case.shape))
         build_run = partial(
-            job,
+            build_parts,
             data,
             case.model,
             2 * case.steps,

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from torch.utils.data import DataLoader, Dataset
 
 from gossipsim.builder import Parts
-from gossipsim.cli.bench.jobs import CNN, MLP, images, job, time_cpu
+from gossipsim.cli.bench.jobs import CNN, MLP, build_parts, make_images_spec, time_cpu
 from gossipsim.cli.bench.measuring import Figure, Figures, Interleaved
 from gossipsim.spec import locate
 
@@ -26,7 +26,7 @@ def measure_one_node(repeats: int, cases: tuple[tuple[str, dict[str, Any], int],
     """An MLP and a CNN on images of MNIST's shape, batch 64: CPU time of a step, one thread each."""
     figures: Figures = {}
     for name, model, steps in cases:
-        parts = job(images(), model, steps, momentum=MOMENTUM, batch_size=BATCH)
+        parts = build_parts(make_images_spec(), model, steps, momentum=MOMENTUM, batch_size=BATCH)
         loader_steps = max(steps // 4, 2)
         bare, loader = BareLoop(parts), _LoaderLoop(parts)
         timings = Interleaved(
@@ -138,7 +138,7 @@ def measure_language_model(repeats: int, steps: int = 48, nodes: int = 8, model:
     """A GPT with AdamW on Python's help, batches of 16 x 64 bytes: CPU time of a step, one thread each."""
     text = {"class": "gossipsim.tasks.TextTask", "params": {"context": CONTEXT}}
     one_node_parts, many_node_parts = (
-        job(text, model, run_steps, count, optimizer=ADAMW, batch_size=SEQUENCES, log_every=1)
+        build_parts(text, model, run_steps, count, optimizer=ADAMW, batch_size=SEQUENCES, log_every=1)
         for count, run_steps in ((1, steps), (nodes, max(steps // 4, 4)))
     )
     bare = BareLoop(one_node_parts)

@@ -16,12 +16,12 @@ from pathlib import Path
 from statistics import median
 
 from gossipsim.builder import Parts
-from gossipsim.builder.preflight import check
-from gossipsim.cli.bench.jobs import MLP, images, job, train_with_clocks
+from gossipsim.builder.preflight import check_run
+from gossipsim.cli.bench.jobs import MLP, build_parts, make_images_spec, train_with_clocks
 from gossipsim.cli.bench.measuring import Figure, Figures
 from gossipsim.config import RunSpec
 from gossipsim.mixing import compile_kernels
-from gossipsim.world import Ranks, one_thread, watch
+from gossipsim.world import Ranks, single_thread_mode, wait_for_ranks
 from gossipsim.world.launcher import Emit
 from gossipsim.world.transport import Transport
 
@@ -45,8 +45,8 @@ def measure_many_ranks(repeats: int, size: int = 256, steps: int = 20) -> Figure
     """Time of a whole run of a quadratic, with one rank per node on a ring. Measured once."""
     compile_kernels()
     task = {"class": "gossipsim.tasks.QuadraticTask", "params": {"nodes": size}}
-    parts = job(task, {"class": "gossipsim.models.Vector"}, steps, size)
-    check(parts, set())  # as before any run, so that the ranks share the loaded data and modules
+    parts = build_parts(task, {"class": "gossipsim.models.Vector"}, steps, size)
+    check_run(parts, set())  # as before any run, so that the ranks share the loaded data and modules
     started = time.perf_counter()
     ranks = _fork_ranks(parts.run, size)
     try:
@@ -68,8 +68,8 @@ def _time_start_in_subprocess(size: int) -> tuple[float, float, float]:
 def time_start(size: int) -> tuple[float, float, float]:
     """Seconds to the first step of a first and a second run on the same ranks, and MB per rank."""
     compile_kernels()
-    parts = job(images(32 * size), MLP, 1, size, log_every=1)
-    check(parts, set())  # as before any run, so that the ranks share the loaded data and modules
+    parts = build_parts(make_images_spec(32 * size), MLP, 1, size, log_every=1)
+    check_run(parts, set())  # as before any run, so that the ranks share the loaded data and modules
     started = time.perf_counter()
     ranks = _fork_ranks(parts.run, size)
     try:
@@ -100,7 +100,7 @@ def _collect_messages(ranks: Ranks, command: str, since: float) -> list[tuple[fl
     ranks.begin(command)
     received: list[tuple[float, float]] = []
     while ranks.busy:
-        watch([ranks], timeout=1.0)
+        wait_for_ranks([ranks], timeout=1.0)
         messages = ranks.poll()
         received += [(time.perf_counter() - since, message["value"]) for message in messages]
     if ranks.failure is not None or len(received) != ranks.size:
@@ -122,5 +122,5 @@ if __name__ == "__main__":
 
     import_compiler()  # imported by the first optimizer; once here, not in every rank
 
-    with one_thread():
+    with single_thread_mode():
         print(json.dumps(time_start(int(sys.argv[1]))))

@@ -10,7 +10,7 @@ from typing import Annotated, NoReturn
 import typer
 
 from gossipsim.execution.terminal import BAD_CONFIGURATION, is_main_process
-from gossipsim.spec import printable
+from gossipsim.spec import make_printable
 
 CONFIG_HELP = "Experiment file, or name of a built-in experiment. `gossipsim run` lists them."
 
@@ -69,7 +69,7 @@ def report_errors(errors: Iterable[str]) -> int:
     """Prints one line per error, on one rank only. Returns the exit code for bad usage."""
     if is_main_process():
         for line in errors:
-            typer.echo(printable(line), err=True)
+            typer.echo(make_printable(line), err=True)
     else:
         time.sleep(EXIT_DELAY)  # torchrun ends rank 0 as soon as another rank exits
     return BAD_CONFIGURATION

@@ -14,7 +14,7 @@ from rich.console import Console
 
 from gossipsim.cli.commands.arguments import Allow, Processes, Seeds, Set, Workflow, exit_with_error
 from gossipsim.execution.options import Options, parse_allow, parse_overrides, parse_processes, parse_seeds
-from gossipsim.execution.terminal import FAILED, INTERRUPTED, OK, format_command, terminal
+from gossipsim.execution.terminal import FAILED, INTERRUPTED, OK, format_command, make_console
 
 
 def check(
@@ -77,18 +77,18 @@ def run_check(passes: Callable[[], bool]) -> int:
 
 def _check_against_theory(strategy: str | None) -> bool:
     """Compares one strategy with theory and checks its laws, or compares all built-in strategies and graphs."""
-    from gossipsim.verification import check_theory, named, shipped
+    from gossipsim.verification import check_theory, list_builtin_strategies, parse_strategy
 
     if strategy is not None:
-        return check_theory(terminal(), [named(strategy)], shared=False, with_laws=True)
-    return check_theory(terminal(), shipped(), shared=True, with_laws=False)
+        return check_theory(make_console(), [parse_strategy(strategy)], shared=False, with_laws=True)
+    return check_theory(make_console(), list_builtin_strategies(), shared=True, with_laws=False)
 
 
 def check_gates(options: Options, *, as_json: bool = False) -> bool:
     """Runs an experiment and evaluates its gates. Writes check.md and prints a table, or only JSON."""
     from gossipsim.execution.launch import launch, make_plan
     from gossipsim.results import write_text
-    from gossipsim.verification import judge, markdown, plain, table
+    from gossipsim.verification import evaluate_gates, verdicts_to_json, verdicts_to_markdown, verdicts_to_table
 
     plan, warnings = make_plan(options)
     if not plan.gates:
@@ -96,16 +96,16 @@ def check_gates(options: Options, *, as_json: bool = False) -> bool:
             f'{options.config}: no gates to check; add "gates", e.g. '
             '[{"metric": "train_loss", "comparison": "<=", "threshold": 0.1}]'
         )
-    console = terminal(quiet=as_json, lasting=not as_json)
+    console = make_console(quiet=as_json, lasting=not as_json)
     results = launch(options, console, (plan, warnings))
-    verdicts = judge(results, plan.gates)
-    write_text(results.directory / "check.md", markdown(plan.name, verdicts))
-    console.print(table(verdicts))
+    verdicts = evaluate_gates(results, plan.gates)
+    write_text(results.directory / "check.md", verdicts_to_markdown(plan.name, verdicts))
+    console.print(verdicts_to_table(verdicts))
     console.print(f"check: {results.directory / 'check.md'}", markup=False, highlight=False, soft_wrap=True)
     passed = all(verdict.passed for verdict in verdicts) and not results.failed
     if as_json:
         summary = {"passed": passed, "directory": str(results.directory), "failed_runs": len(results.failed)}
-        typer.echo(json.dumps(summary | {"gates": plain(verdicts)}, indent=2))
+        typer.echo(json.dumps(summary | {"gates": verdicts_to_json(verdicts)}, indent=2))
     return passed
 
 
@@ -131,22 +131,22 @@ def reproduce(
     no part of it does. Exit codes: 0 no claim fails except known failures, 1 a claim or a run failed, 2 bad usage or
     configuration, 130 interrupted.
     """
-    from gossipsim.verification.papers import papers, quick_papers
+    from gossipsim.verification.papers import list_papers, list_quick_papers
 
     if list_:
         if names or quick or output or workflow:
             exit_with_error("reproduce: --list can only be combined with --json")
         raise typer.Exit(run_check(lambda: _list_papers(as_json=json_)))
-    selected = names or (quick_papers() if quick else list(papers()))
+    selected = names or (list_quick_papers() if quick else list(list_papers()))
     raise typer.Exit(run_check(lambda: _reproduce_papers(selected, quick, json_, output, workflow)))
 
 
 def _list_papers(*, as_json: bool) -> bool:
     """Prints the claims of all built-in papers."""
     from gossipsim.config import plan
-    from gossipsim.verification.papers import papers
+    from gossipsim.verification.papers import list_papers
 
-    claims = {name: plan(file).claims for name, file in papers().items()}
+    claims = {name: plan(file).claims for name, file in list_papers().items()}
     if as_json:
         listed = [
             {"name": name, "claim": claim.statement, "source": claim.source and claim.source.model_dump()}
@@ -165,14 +165,14 @@ def _list_papers(*, as_json: bool) -> bool:
 def _reproduce_papers(names: list[str], quick: bool, as_json: bool, output: Path | None, workflow: Path | None) -> bool:
     """Reproduces papers one after the other and prints the comparison. Returns whether no claim failed."""
     from gossipsim.execution.environment import describe_machine
-    from gossipsim.report.provenance import plural
+    from gossipsim.report.provenance import format_count
     from gossipsim.results.files import write_bytes
     from gossipsim.verification import papers
     from gossipsim.verification.claims import FAIL
-    from gossipsim.verification.papers import draw
+    from gossipsim.verification.papers import draw_figures
     from gossipsim.verification.papers import reproduce as run_paper
 
-    console = terminal(quiet=as_json)
+    console = make_console(quiet=as_json)
     overrides = {} if workflow is None else {"workflow": str(workflow)}
     reproductions = []
     with console.status("") as status:
@@ -181,15 +181,20 @@ def _reproduce_papers(names: list[str], quick: bool, as_json: bool, output: Path
             reproductions.append(run_paper(name, overrides, quick=quick))
     if output is not None:
         folder = output.parent / output.stem
-        figures = {paper.name: [f"{output.stem}/{file}" for file in draw(paper, folder)] for paper in reproductions}
-        text = papers.page(reproductions, format_command(sys.argv), describe_machine(), _read_preamble(output), figures)
+        figures = {
+            paper.name: [f"{output.stem}/{file}" for file in draw_figures(paper, folder)] for paper in reproductions
+        }
+        text = papers.render_page(
+            reproductions, format_command(sys.argv), describe_machine(), _read_preamble(output), figures
+        )
         write_bytes(output, text.encode())
     if as_json:
-        typer.echo(json.dumps(papers.as_json(reproductions), indent=2))
-    console.print(papers.comparison(reproductions))
+        typer.echo(json.dumps(papers.reproductions_to_json(reproductions), indent=2))
+    console.print(papers.build_comparison_table(reproductions))
     seconds = sum(paper.seconds for paper in reproductions)
     console.print(
-        f"{plural(sum(len(paper.findings) for paper in reproductions), 'claim')} in {seconds:.0f} s", highlight=False
+        f"{format_count(sum(len(paper.findings) for paper in reproductions), 'claim')} in {seconds:.0f} s",
+        highlight=False,
     )
     failed = [finding for paper in reproductions for finding in paper.findings if finding.verdict == FAIL]
     return all(finding.claim.known_failure and not finding.reason for finding in failed)
@@ -197,9 +202,9 @@ def _reproduce_papers(names: list[str], quick: bool, as_json: bool, output: Path
 
 def _read_preamble(page: Path) -> str:
     """The handwritten part of a page, above the table of an earlier call."""
-    from gossipsim.verification.papers import BELOW
+    from gossipsim.verification.papers import GENERATED_MARKER
 
-    return page.read_text("utf-8").partition(BELOW)[0] if page.is_file() else ""
+    return page.read_text("utf-8").partition(GENERATED_MARKER)[0] if page.is_file() else ""
 
 
 def bench(
@@ -235,9 +240,9 @@ def bench(
 
     measured = run_benchmarks(repeats, suites, lambda name: stderr.print(f"measuring {name} ..."), save_results)
     if plot is not None:
-        from gossipsim.report.figures.benchmarks import draw
+        from gossipsim.report.figures.benchmarks import draw_benchmarks
 
-        draw(measured, plot)
+        draw_benchmarks(measured, plot)
     if as_json:
         typer.echo(json.dumps(measured, indent=2))
     else:
@@ -246,21 +251,21 @@ def bench(
 
 def _select_devices(suites: list[str]) -> None:
     """Hides the GPUs from benchmarks of CPUs, which could otherwise not fork ranks after a backward pass."""
-    from gossipsim.world import gpus_for
+    from gossipsim.world import list_gpus
 
     if "gpu" not in suites:
-        if gpus_for("cuda"):
+        if list_gpus("cuda"):
             os.environ["CUDA_VISIBLE_DEVICES"] = ""
     elif len(suites) > 1:
         exit_with_error("the benchmark gpu needs a command of its own: gossipsim bench gpu")
-    elif not gpus_for("cuda"):
+    elif not list_gpus("cuda"):
         exit_with_error("the benchmark gpu needs a GPU, and this machine has none")
 
 
 def _print_benchmarks(measured: dict[str, Any]) -> None:
     from gossipsim.cli.bench import build_table
 
-    console = terminal()
+    console = make_console()
     console.print(build_table(measured))
     machine = measured["machine"]
     names = ("processor", "cores", "threads per process", "python", "torch", "numpy", "gossipsim")

@@ -46,8 +46,8 @@ from gossipsim.execution.terminal import (
     OK,
     is_main_process,
     is_under_torchrun,
+    make_console,
     print_error,
-    terminal,
 )
 
 if TYPE_CHECKING:
@@ -94,10 +94,11 @@ def run(
     """
     try:
         if (config is None) == (config_option is None):
-            from gossipsim.config.shipped import shipped
+            from gossipsim.config.shipped import list_builtin_experiments
 
             raise ValueError(
-                f"expected an experiment file or the name of a built-in experiment: {', '.join(shipped())}"
+                "expected an experiment file or the name of a built-in experiment: "
+                + ", ".join(list_builtin_experiments())
             )
         if as_json and not dry_run:
             raise ValueError("--json requires --dry-run; for results, use `gossipsim export`")
@@ -127,7 +128,7 @@ def run_experiment(options: Options) -> int:
     from gossipsim.config import ConfigError
     from gossipsim.results import CannotWrite
 
-    console = terminal(quiet=not is_main_process(), lasting=True)
+    console = make_console(quiet=not is_main_process(), lasting=True)
     try:
         with nullcontext() if is_under_torchrun() else _sigterm_as_ctrl_c():
             results = launch(options, console, everywhere=False)
@@ -174,7 +175,7 @@ def preview_runs(options: Options, form: Literal["text", "json"]) -> int:
         experiment, pending = find_pending_runs(plan, options)
     except ConfigError as error:
         return report_errors(error.errors)
-    console = terminal(quiet=not is_main_process())
+    console = make_console(quiet=not is_main_process())
     warnings += experiment.warnings()
     if form == "json":
         console.print_json(data=survey_runs(experiment, pending) | {"warnings": warnings})
@@ -230,7 +231,7 @@ def plan(
         return
     from gossipsim.execution.display import print_warnings
 
-    console = terminal()
+    console = make_console()
     print_warnings(console, warnings)
     print_cells(console, experiment, overview)
 
@@ -252,11 +253,11 @@ def watch(
     the output is not a terminal, a line is printed whenever a run ends.
     """
     from gossipsim.execution.progress import read_snapshot
-    from gossipsim.results import experiment_in
+    from gossipsim.results import resolve_experiment
 
-    console = terminal()
+    console = make_console()
     try:
-        snapshot = read_snapshot(experiment_in(directory))
+        snapshot = read_snapshot(resolve_experiment(directory))
         if as_json:
             snapshot = _print_json(snapshot, once, interval)
         elif once:
@@ -310,14 +311,14 @@ def _render_snapshot(snapshot: Snapshot) -> RenderableType:
     from rich.console import Group
     from rich.text import Text
 
-    from gossipsim.execution.progress import draw, format_shared
+    from gossipsim.execution.progress import format_shared, render_progress
 
     head = Text(f"{snapshot.name}  ", style="bold").append(str(snapshot.directory), style="dim not bold")
     parts: list[RenderableType] = [head]
     varying = snapshot.varying
     if snapshot.runs and (shared := format_shared(snapshot.runs[0].labels, snapshot.runs[0].seed, varying)):
         parts.append(Text(shared))
-    parts.append(draw([run.line() for run in snapshot.under_way], snapshot.overall(), varying))
+    parts.append(render_progress([run.line() for run in snapshot.under_way], snapshot.overall(), varying))
     if snapshot.abandoned:
         parts.append(Text(ABANDONED_MESSAGE, style="dim"))
     return Group(*parts)
@@ -371,18 +372,18 @@ def slurm(
     from gossipsim.execution.display import print_warnings
     from gossipsim.execution.experiment import Experiment
     from gossipsim.execution.local import LocalExecutor, count_required_gpus
-    from gossipsim.execution.slurm import Cluster, check_cluster, submit
+    from gossipsim.execution.slurm import Cluster, check_cluster, submit_runs
 
     try:
         check_cluster(executor)
         planned = plan(config, overrides=overrides, seeds=seed_list, allow=allowed)
         warnings = preflight(planned)
         experiment = Experiment.open(planned, exp_id=exp_id, new=new)
-        print_warnings(terminal(), warnings + experiment.warnings())
+        print_warnings(make_console(), warnings + experiment.warnings())
         if needed := gpus or max(count_required_gpus(run, ranks) for run in planned.runs):
             parameters["gpus_per_node"] = needed
         cluster = Cluster(experiment.directory, executor, parameters)
-        submitted = submit(
+        submitted = submit_runs(
             experiment,
             LocalExecutor(ranks, concurrent_runs, in_process=False),
             cluster,
@@ -419,7 +420,7 @@ def _finish_experiment(experiment: Experiment) -> int:
 
     results = experiment.finish({})
     write_readme(results)
-    console = terminal()
+    console = make_console()
     print_shared_labels(console, experiment.entries)
     print_summary(console, replace(results, report=build(results)))
     return FAILED if results.failed or experiment.pending() else OK

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from gossipsim.cli.commands.arguments import Directory, exit_with_error
-from gossipsim.execution.terminal import FAILED, terminal
+from gossipsim.execution.terminal import FAILED, make_console
 
 if TYPE_CHECKING:
     from gossipsim.results import Results, Run
-    from gossipsim.results.comparison import Compared, Pair
+    from gossipsim.results.comparison import CellPair, ExperimentComparison
 
 
 def report(
@@ -93,8 +93,8 @@ def table(
     per optimizer (or per value of --rows) and a column per value of the column axis. An axis is task, model, optimizer,
     cell or a swept parameter. Values are mean ± spread over seeds; the best one and its ties are marked.
     """
-    from gossipsim.report.tables import Axes, pivot, table_of_cells
-    from gossipsim.report.typesetting import comma_separated, latex, markdown
+    from gossipsim.report.tables import Axes, build_cell_table, build_pivot_table
+    from gossipsim.report.typesetting import format_latex, format_markdown, table_to_csv
     from gossipsim.results import load
 
     metric_names = metrics.split(",") if metrics else []
@@ -104,11 +104,11 @@ def table(
         if columns is None and rows is not None:
             raise ValueError("--rows requires --columns")
         if columns is None:
-            grid = table_of_cells(cells, metric_names or None)
+            grid = build_cell_table(cells, metric_names or None)
         elif len(metric_names) > 1:
             raise ValueError(f"--metrics {metrics}: with --columns, give a single metric")
         else:
-            grid = pivot(
+            grid = build_pivot_table(
                 cells,
                 results.swept,
                 (rows or "optimizer").split(","),
@@ -118,9 +118,9 @@ def table(
     except (FileNotFoundError, ValueError) as error:
         exit_with_error(str(error))
     if format_ is Format.CSV:
-        typer.echo(comma_separated(grid), nl=False)
+        typer.echo(table_to_csv(grid), nl=False)
     else:
-        typeset = latex if format_ is Format.LATEX else markdown
+        typeset = format_latex if format_ is Format.LATEX else format_markdown
         typer.echo(typeset(grid, spread=spread.value), nl=False)
 
 
@@ -184,7 +184,7 @@ def compare(
     """
     from gossipsim.results import load
     from gossipsim.results.comparison import compare_experiments
-    from gossipsim.results.metrics import unknown_mode
+    from gossipsim.results.metrics import format_unknown_mode
 
     try:
         first, second = load(a), load(b)
@@ -192,7 +192,7 @@ def compare(
     except (FileNotFoundError, ValueError) as error:
         exit_with_error(str(error))
     if fail_on_regression and any(pair.mode is None for pair in compared.pairs):
-        exit_with_error(f"--fail-on-regression: {unknown_mode(compared.metric)}")
+        exit_with_error(f"--fail-on-regression: {format_unknown_mode(compared.metric)}")
     if not compared.pairs:
         exit_with_error(f"{a} and {b} have no common cell (same task, model, optimizer and swept values)")
     if json_:
@@ -209,10 +209,10 @@ def _choose_metric(a: Results, b: Results, metric: str | None) -> str:
     Raises:
         ValueError: naming the available metrics, if `metric` is not one of both experiments.
     """
-    from gossipsim.report.metrics import primary
+    from gossipsim.report.metrics import select_primary_metric
 
     common = [name for name in a.metrics if name in b.metrics]
-    selected = metric or primary(common, b.cells[0].modes)
+    selected = metric or select_primary_metric(common, b.cells[0].modes)
     if selected is None or selected not in common:
         raise ValueError(
             f"--metric {metric}: not recorded in both experiments; available: {', '.join(common) or 'none'}"
@@ -220,11 +220,11 @@ def _choose_metric(a: Results, b: Results, metric: str | None) -> str:
     return selected
 
 
-def _print_comparison(compared: Compared, tolerance: float) -> None:
+def _print_comparison(compared: ExperimentComparison, tolerance: float) -> None:
     from rich.markup import escape
     from rich.table import Table
 
-    console = terminal()
+    console = make_console()
     table = Table("cell", "A", "B", "B - A", "95% interval", "p", "identical", "")
     for pair in compared.pairs:
         table.add_row(*map(escape, _format_row(pair, compared.metric, tolerance)))
@@ -249,11 +249,11 @@ def _print_comparison(compared: Compared, tolerance: float) -> None:
     print_line(f"{len(compared.pairs)} cells in both: {same} bitwise identical, {worse} worse in B")
 
 
-def _format_row(pair: Pair, metric: str, tolerance: float) -> list[str]:
-    from gossipsim.report.metrics import number, with_spread
+def _format_row(pair: CellPair, metric: str, tolerance: float) -> list[str]:
+    from gossipsim.report.metrics import format_number, format_with_spread
 
     change, labels = pair.change, " · ".join(pair.labels)
-    means = [with_spread(summary.mean, summary.std, metric) if summary else "" for summary in (pair.a, pair.b)]
+    means = [format_with_spread(summary.mean, summary.std, metric) if summary else "" for summary in (pair.a, pair.b)]
     interval = p = ""
     if change is not None and change.low is not None and change.high is not None and change.p is not None:
         interval, p = f"[{change.low:+.3g}, {change.high:+.3g}]", f"{change.p:.2g}"
@@ -261,7 +261,7 @@ def _format_row(pair: Pair, metric: str, tolerance: float) -> list[str]:
         interval = "one seed only"
     missing = f", {len(pair.incomplete)} seeds incomplete" if pair.incomplete else ""
     verdict = f"worse{missing}" if pair.worse(metric, tolerance) else ""
-    difference = "" if change is None else f"{'+' if change.difference > 0 else ''}{number(change.difference)}"
+    difference = "" if change is None else f"{'+' if change.difference > 0 else ''}{format_number(change.difference)}"
     return [labels, *means, difference, interval, p, f"{pair.same_bits}/{pair.shared}", verdict]
 
 
@@ -277,15 +277,15 @@ def cite(
     as far as the run used them. Only files are read.
     """
     from gossipsim.config import ConfigError
-    from gossipsim.report.citations import cite, specs_of
-    from gossipsim.spec import in_one_line
+    from gossipsim.report.citations import cite, read_run_specs
+    from gossipsim.spec import format_error_line
 
     try:
-        citations, unknown = cite(*specs_of(path))
+        citations, unknown = cite(*read_run_specs(path))
     except ConfigError as error:
         exit_with_error("\n".join(error.errors))
     except (OSError, ValueError) as error:
-        exit_with_error(in_one_line(error))
+        exit_with_error(format_error_line(error))
     if as_json:
         typer.echo(
             json.dumps({"citations": [asdict(citation) for citation in citations], "unknown": unknown}, indent=2)
@@ -328,11 +328,11 @@ def animate(
     The animation shows the graph, with nodes colored by their distance to the mean, next to the curves. For an
     experiment, it shows the first complete run that matches --run. Writing .mp4 requires ffmpeg.
     """
-    from gossipsim.report.figures.animation import Look, animate
+    from gossipsim.report.figures.animation import AnimationOptions, animate
 
     try:
         results, selected = _select_run(directory, run)
-        written = animate(results, selected, output, Look(metric, value, frames, fps))
+        written = animate(results, selected, output, AnimationOptions(metric, value, frames, fps))
     except (OSError, ValueError) as error:
         exit_with_error(str(error))
     typer.echo(f"run: {selected.directory}")

@@ -69,16 +69,16 @@ def topology(
     ] = None,
 ) -> None:
     """Show the properties of a graph and its mixing matrix: gossipsim topology ring -n 16 --plot ring.png"""
-    from gossipsim.builder.memory import within_memory
-    from gossipsim.spec import BuildError, LocateError, in_one_line
+    from gossipsim.builder.memory import limit_memory
+    from gossipsim.spec import BuildError, LocateError, format_error_line
 
     try:
-        with within_memory():
+        with limit_memory():
             properties = _describe_topology(name, n, weights, plot)
     except (BuildError, LocateError, ValueError) as error:
-        exit_with_error(in_one_line(error))
+        exit_with_error(format_error_line(error))
     except MemoryError as error:  # while computing the properties; one of the graph itself is a BuildError
-        exit_with_error(f"MemoryError: {in_one_line(error)}")
+        exit_with_error(f"MemoryError: {format_error_line(error)}")
     if as_json:
         typer.echo(json.dumps(properties, indent=2))
         return
@@ -93,25 +93,25 @@ def _describe_topology(name: str, n: int | None, weights: str | None, plot: Path
     """Properties of the graph, by default with 16 nodes if it has no fixed size. Draws it if `plot` is given."""
     from gossipsim.network import Network
     from gossipsim.spec import build, build_callable, locate
-    from gossipsim.spec.kinds import NODE_COUNTS
-    from gossipsim.spec.topologies import path_of
+    from gossipsim.spec.kinds import NODE_COUNT_PARAMS
+    from gossipsim.spec.topologies import get_topology_path
 
     if plot is not None:
-        from gossipsim.report.figures.topology import MOST_ROUNDS, UNENDING_ROUNDS, check_format, draw_topology
+        from gossipsim.report.figures.topology import APERIODIC_ROUNDS, MAX_ROUNDS, check_format, draw_topology
 
         check_format(plot)
-    path = name if "." in name else path_of(name)
-    sized = bool(set(NODE_COUNTS) & set(inspect.signature(locate(path)).parameters))
+    path = name if "." in name else get_topology_path(name)
+    sized = bool(set(NODE_COUNT_PARAMS) & set(inspect.signature(locate(path)).parameters))
     if n is not None and not sized:
         raise ValueError(f"{name} has a fixed number of nodes; omit -n")
     size = n or 16
-    topology = build(path, seed=0, **dict.fromkeys(NODE_COUNTS, size))
+    topology = build(path, seed=0, **dict.fromkeys(NODE_COUNT_PARAMS, size))
     weight_rule = None if weights is None else build_callable(weights)
     first_graph = topology.graph(0) if callable(getattr(topology, "graph", None)) else topology
     network = Network(size if sized else len(first_graph), topology, weight_rule, name=name)
     properties = network.certificate() | _measure_mixing_speed(network)
     if plot is not None:
-        rounds = UNENDING_ROUNDS if network.period is None else min(network.period, MOST_ROUNDS)
+        rounds = APERIODIC_ROUNDS if network.period is None else min(network.period, MAX_ROUNDS)
         draw_topology(plot, [network.graph(t) for t in range(rounds)], properties)
     return properties
 
@@ -139,9 +139,9 @@ def schema(
     ] = "experiment",
 ) -> None:
     """Print the JSON Schema of a config file, for completion in editors: gossipsim schema > experiment.schema.json"""
-    from gossipsim.config.schema import document_schema
+    from gossipsim.config.schema import build_document_schema
 
-    typer.echo(json.dumps(document_schema(of), indent=2))
+    typer.echo(json.dumps(build_document_schema(of), indent=2))
 
 
 def doctor() -> None:

@@ -20,15 +20,15 @@ from gossipsim.engines.base import EngineContext, build_template
 from gossipsim.engines.closed import dense
 from gossipsim.engines.closed.losses import LOSSES
 from gossipsim.engines.closed.sparse import CHUNK_OUTPUTS, sparse
-from gossipsim.engines.layout import trainable
+from gossipsim.engines.layout import list_trainable_parameters
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.stacked.engine import BLOCK_BYTES, Block, StackedEngine, split_into_blocks
 from gossipsim.engines.trials import TRIAL_SAMPLES, agrees_with_autograd
 from gossipsim.models import LogisticRegression, Matrix, Vector
 from gossipsim.native import Code, Native
 from gossipsim.optim.stacking import uses_only_options
-from gossipsim.tasks.closed_form import ClosedForm, closed_form
-from gossipsim.tasks.linear_problem import Readout, readout
+from gossipsim.tasks.closed_form import ClosedForm, get_closed_form
+from gossipsim.tasks.linear_problem import Readout, detect_readout
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator
 from gossipsim.utils.trees import Tree
@@ -41,7 +41,7 @@ class ClosedFormEngine(StackedEngine):
     """Results for a node depend only on its own row and samples."""
 
     name = "closed"
-    settled = True
+    is_layout_invariant = True
 
     def __init__(self, context: EngineContext, problem: LinearProblem) -> None:
         count, row_bytes = len(context.ids), context.X[:1].nbytes
@@ -90,7 +90,7 @@ class ClosedFormEngine(StackedEngine):
             self._run_kernel(block.rows.start, X, G, keep_losses)
             self._step_block(block, G)
 
-    def objectives(self, row: torch.Tensor, shards: Sequence[torch.Tensor], max_samples: int) -> torch.Tensor:
+    def compute_objectives(self, row: torch.Tensor, shards: Sequence[torch.Tensor], max_samples: int) -> torch.Tensor:
         if self._shards is None:
             self._shards = _counts_to_offsets(map(len, shards)), torch.cat(list(shards))
         values = torch.empty_like(self._loss_buffer)
@@ -252,7 +252,7 @@ def find_linear_kernel(recipe: NodeConfig, task: Task, train: Data) -> LinearKer
         return "it runs on CPUs only"
     if not inputs.is_floating_point() or (structure := _find_readout(model, inputs)) is None:
         return f"{name} is not a linear model of the inputs"
-    if (form := closed_form(task, structure.outputs)) is None or not are_valid_targets(
+    if (form := get_closed_form(task, structure.outputs)) is None or not are_valid_targets(
         train[1], form, len(inputs), structure.outputs
     ):
         return f"{type(task).__name__} has no closed form for {name} and these targets"
@@ -294,17 +294,17 @@ def _find_readout(model: nn.Module, inputs: torch.Tensor) -> Readout | None:
     """The structure of a linear model; None for other models, and for those with subclassed modules."""
     if any(type(module) not in LINEAR_MODULES for module in model.modules()):
         return None
-    return readout(model, tuple(inputs.shape[1:]))
+    return detect_readout(model, tuple(inputs.shape[1:]))
 
 
 def _matches_autograd(problem: LinearProblem, model: nn.Module, task: Task, train: Data) -> bool:
     """Whether the gradient equals PyTorch's at random parameters that give outputs around 1."""
     stream = generator(0, None, "closed form")
     with torch.no_grad():
-        for p in trainable(model):
+        for p in list_trainable_parameters(model):
             p.copy_(torch.randn(p.shape, generator=stream, dtype=torch.float64))
         max_output = float(model(train[0][:TRIAL_SAMPLES]).abs().max())
-        for p in trainable(model):
+        for p in list_trainable_parameters(model):
             p.mul_(1.5 / max(max_output, 1e-6))  # on both sides of the kinks of losses
 
     def gradient(row: torch.Tensor, inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:

@@ -19,7 +19,7 @@ from torch.overrides import TorchFunctionMode
 from gossipsim.engines.fast.group_norm import group_norm
 from gossipsim.engines.fast.layers import to_pair
 from gossipsim.engines.fast.winograd import can_use_winograd, winograd_convolution
-from gossipsim.engines.layout import trainable
+from gossipsim.engines.layout import list_trainable_parameters
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.trials import RELU_TOLERANCE, build_trial_batch, build_trial_model, format_trial_error
@@ -146,7 +146,7 @@ def find_unsupported_kernel_reason(recipe: NodeConfig, task: Task, train: tuple[
         with seeded(0, None, "trial"):
             with context:
                 loss = (recipe.loss or task.loss_fn)(model(inputs), targets)
-            gradients = torch.autograd.grad(loss, trainable(model), materialize_grads=True)
+            gradients = torch.autograd.grad(loss, list_trainable_parameters(model), materialize_grads=True)
         return loss.detach(), torch.cat([gradient.to_dense().reshape(-1) for gradient in gradients])
 
     kernels = FasterKernels()

@@ -15,7 +15,7 @@ from gossipsim.engines.accumulation import LossTerm
 from gossipsim.engines.base import EngineContext, is_finite
 from gossipsim.engines.fast.network import MAX_COMPILED_BATCH, CompiledModel, make_rows_contiguous
 from gossipsim.engines.fast.tape import GRADIENT, ROW, Call, calls_to_program
-from gossipsim.engines.layout import RowLayout, allocate_zero_rows, padded
+from gossipsim.engines.layout import RowLayout, allocate_padded, allocate_zero_rows
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import AttachNodeId
 from gossipsim.engines.stacked.engine import (
@@ -38,7 +38,7 @@ class CompiledEngine(StackedEngine):
     """One call of machine code computes the gradients of a block's nodes, and takes their steps if it can."""
 
     name = "fast"
-    settled = True
+    is_layout_invariant = True
 
     def __init__(self, context: EngineContext, network: CompiledModel) -> None:
         node_bytes = context.X[:1].nbytes + int(context.batches.sizes.max()) * context.train[0][:1].nbytes
@@ -76,12 +76,12 @@ class CompiledEngine(StackedEngine):
             if step is not None and self._context.noise is None:
                 self._backpropagate(block, step.begin() | {"gradient": self._gradient}, keep_losses, step.calls)
             else:
-                G = padded((len(block.rows), len(self._gradient)), self._gradient)
+                G = allocate_padded((len(block.rows), len(self._gradient)), self._gradient)
                 self._write_gradients(block, None, G, keep_losses)
                 self._step_block(step, G) if step else self._clip_and_step(block, self._split_gradients(block, G))
             self._forget_batch(block)
 
-    def objectives(self, row: Tensor, shards: Sequence[Tensor], max_samples: int) -> Tensor | None:
+    def compute_objectives(self, row: Tensor, shards: Sequence[Tensor], max_samples: int) -> Tensor | None:
         if (form := self._network.form) is None:
             return None
         lengths, totals = np.array([len(shard) for shard in shards]), torch.zeros(len(shards), dtype=torch.float64)

@@ -20,7 +20,7 @@ from gossipsim.engines.layout import RowLayout
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.trials import agrees_with_autograd, build_trial_batch, build_trial_model, format_trial_error
 from gossipsim.native import Address, NotCompiled, Program, vector_width
-from gossipsim.tasks.closed_form import ClosedForm, closed_form
+from gossipsim.tasks.closed_form import ClosedForm, get_closed_form
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator, global_stream, seeded
 
@@ -234,7 +234,7 @@ def _compile_and_check(
     if any(isinstance(layer, Dropout) for layer in evaluation.layers):
         raise Unsupported("it applies dropout in evaluations")
     outputs = model(trial_inputs.clone()).numel() // len(trial_inputs)
-    form, loss_fn = None if recipe.loss else closed_form(task, outputs), recipe.loss or task.loss_fn
+    form, loss_fn = None if recipe.loss else get_closed_form(task, outputs), recipe.loss or task.loss_fn
     if form is not None and not all(
         are_valid_targets(labels, form, len(labels), outputs) for labels in (targets, trial_targets)
     ):

@@ -12,9 +12,9 @@ from torch.overrides import TorchFunctionMode
 
 from gossipsim.engines.fast import kernels, layers
 from gossipsim.engines.fast.layers import Layer, Unsupported, to_pair
-from gossipsim.engines.layout import RowLayout, trainable
+from gossipsim.engines.layout import RowLayout, list_trainable_parameters
 from gossipsim.engines.python_code import list_instructions
-from gossipsim.spec.identity import closure_of
+from gossipsim.spec.identity import read_closure
 
 Size = int | Sequence[int]
 """An argument of a layer: one number for height and width, or one for each."""
@@ -85,7 +85,9 @@ class _Tracer(TorchFunctionMode):
     """
 
     def __init__(self, model: nn.Module, inputs: Tensor) -> None:
-        self.unused_columns = {id(p): s.start for p, s in zip(trainable(model), RowLayout(model).slices, strict=True)}
+        self.unused_columns = {
+            id(p): s.start for p, s in zip(list_trainable_parameters(model), RowLayout(model).slices, strict=True)
+        }
         self.layers: list[Layer] = []
         self.last_output, self.log_softmax = inputs, False
 
@@ -218,7 +220,7 @@ def _require_pure(module: nn.Module) -> None:
 
 def _list_read_attributes(function: FunctionType) -> set[str]:
     """The names of the attributes that a function reads. Raises if it has effects, or uses more than PyTorch."""
-    variables, attributes = function.__globals__ | closure_of(function), set()
+    variables, attributes = function.__globals__ | read_closure(function), set()
     for instruction in list_instructions(function.__code__):
         name = instruction.argval
         if instruction.opname in SIDE_EFFECT_OPCODES:

@@ -29,11 +29,11 @@ from gossipsim.engines.base import (
     mask_non_finite,
     needs_finite_gradients,
 )
-from gossipsim.engines.layout import ALIGNMENT, aligned, padded, restore_buffers, trainable
-from gossipsim.engines.node import Node, optimizer_to_tree, restore_optimizer, restore_scheduler, scheduler_tree
+from gossipsim.engines.layout import ALIGNMENT, aligned, allocate_padded, list_trainable_parameters, restore_buffers
+from gossipsim.engines.node import Node, optimizer_to_tree, restore_optimizer, restore_scheduler, scheduler_to_tree
 from gossipsim.engines.stacked.tensor import NodeStreamContext, Stacked, Unstackable, stack_exactly, unwrap_stacked
 from gossipsim.engines.structure import describe_structure, describe_value
-from gossipsim.optim.stacking import COUNTERS, stack_parameters
+from gossipsim.optim.stacking import SHARED_COUNTERS, stack_parameters
 from gossipsim.utils.streams import generator, global_stream
 from gossipsim.utils.torch_private import get_buffer_slots, get_parameter_slots
 from gossipsim.utils.trees import Tree
@@ -117,7 +117,7 @@ class StackedEngine(Engine):
     def step(self, rows: Sequence[int], G: torch.Tensor) -> None:
         self._require_all_nodes(rows)
         for block in self.blocks:
-            G_copy = padded((len(block.rows), G.shape[1]), G)  # an optimizer may modify its gradients
+            G_copy = allocate_padded((len(block.rows), G.shape[1]), G)  # an optimizer may modify its gradients
             self._clip_and_step(block, self._split_gradients(block, G_copy.copy_(G[block.slice])))
 
     def descend(self, rows: Sequence[int], keep_losses: bool) -> None:
@@ -140,7 +140,9 @@ class StackedEngine(Engine):
             fill_learning_rates(block.optimizer, block.parameters, self._context.layout.stacked_views(out[block.slice]))
 
     @torch.no_grad()
-    def objectives(self, row: torch.Tensor, shards: Sequence[torch.Tensor], max_samples: int) -> torch.Tensor | None:
+    def compute_objectives(
+        self, row: torch.Tensor, shards: Sequence[torch.Tensor], max_samples: int
+    ) -> torch.Tensor | None:
         if not (self.exact_losses and self._has_no_buffers) or row.is_cuda:
             return None
         try:
@@ -223,7 +225,9 @@ class StackedEngine(Engine):
             model = context.recipe.initial_model(key)
             if describe_structure(model) != structure:
                 raise Unstackable(UNEQUAL_MODELS)
-            context.layout.flatten([p.detach().to(context.X.device) for p in trainable(model)], context.X[k])
+            context.layout.flatten(
+                [p.detach().to(context.X.device) for p in list_trainable_parameters(model)], context.X[k]
+            )
 
     @contextmanager
     def _attempt_pass(self, block: Block) -> Iterator[NodeStreamContext | None]:
@@ -286,7 +290,7 @@ class StackedEngine(Engine):
         context = self._context
         if block.batch is None and (block.node_batches or context.recipe.augment is not None):
             batches = self.draw_batches(block)
-            if context.augment.custom and not self.settled:
+            if context.augment.custom and not self.is_layout_invariant:
                 self._require_stackable(block, batches)
             inputs, targets = (aligned(torch.stack(values)) for values in zip(*batches, strict=True))
             block.batch, block.node_batches = (inputs, targets), []
@@ -441,7 +445,7 @@ class Block:
 
     def __init__(self, context: EngineContext, rows: range, model: nn.Module) -> None:
         self.rows = rows
-        model_parameters = trainable(model)
+        model_parameters = list_trainable_parameters(model)
         self.optimizer, self.scheduler = context.recipe.optimizer(model)
         self.start = torch.cat([p.detach().reshape(-1) for p in model_parameters])  # an optimizer may have projected it
         views = context.layout.stacked_views(context.X[rows.start : rows.stop])
@@ -477,7 +481,7 @@ class Block:
         batch = None if self.batch is None else tuple(values[row] for values in self.batch)
         return {
             "optimizer": optimizer_to_tree(self.optimizer, row),
-            "scheduler": scheduler_tree(self.scheduler),
+            "scheduler": scheduler_to_tree(self.scheduler),
             "unused": self.unused,
             "batch": self.node_batches[row] if self.node_batches else batch,
         }
@@ -497,7 +501,7 @@ class _ModelWithParameters:
 
     def __init__(self, model: nn.Module) -> None:
         self.model = model
-        indices = {id(p): index for index, p in enumerate(trainable(model))}
+        indices = {id(p): index for index, p in enumerate(list_trainable_parameters(model))}
         self._slots = [  # tied parameters occur more than once
             (module, name, indices[id(p)])
             for module in model.modules()
@@ -525,7 +529,7 @@ def _describe_shared_state(tree: Tree, on_gpu: bool) -> Hashable:
     """The part of a node's state that a block stores only once."""
     buffers = [value for value in tree["buffers"].values() if not (on_gpu and value.is_floating_point())]
     states = tree["optimizer"].get("state", {})
-    counters = [[key, *(entries.get(name) for name in COUNTERS)] for key, entries in states.items()]
+    counters = [[key, *(entries.get(name) for name in SHARED_COUNTERS)] for key, entries in states.items()]
     groups = tree["optimizer"].get("groups")
     return describe_value([buffers, counters, groups, tree.get("unused"), tree["batch"] is None])
 

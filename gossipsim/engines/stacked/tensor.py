@@ -21,7 +21,7 @@ from torch.autograd.function import once_differentiable
 from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from gossipsim.engines.layout import aligned, padded
+from gossipsim.engines.layout import aligned, allocate_padded
 from gossipsim.utils.torch_private import disable_subclass_dispatch, pytree
 
 # `Stacked`: the tensors of n nodes, which look like a tensor of one node to the code of models and losses.
@@ -567,7 +567,7 @@ class CopyWithGaps(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, X: Tensor) -> Tensor:
-        out = padded(X.shape, X, gap=True)
+        out = allocate_padded(X.shape, X, gap=True)
         out.copy_(X)
         return out
 
@@ -644,7 +644,7 @@ def multiply_vectors(A: Tensor, x: Tensor) -> Tensor:
 
 def _multiply_batched(A: Tensor, B: Tensor, bias: Tensor | None) -> Tensor:
     n, r, k, c = *A.shape, B.shape[2]
-    out = padded((n, r, c), A, gap=True)
+    out = allocate_padded((n, r, c), A, gap=True)
     if r * k * c < MIN_BMM_PRODUCTS or n == 1:
         for i in range(n):
             if bias is None:

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from gossipsim.execution.progress.table import Line, Overall, clock, find_varying, headline
-from gossipsim.results import ENDED, LABELS, holders, read_json, state_of
+from gossipsim.execution.progress.table import Line, Overall, find_varying, format_duration, format_main_metric
+from gossipsim.results import FINAL_STATES, LABELS, get_run_state, read_json, read_lock_holders
 
 SILENCE_SECONDS = 300.0
 """Seconds without a new record after which the process of a running run may be dead."""
@@ -56,7 +56,7 @@ class RunState:
             step=self.step,
             total=self.total_steps,
             loss=self.loss,
-            metric=headline(self.metrics),
+            metric=format_main_metric(self.metrics),
             speed=self.speed,
             remaining=self.remaining,
             silent=self.silent,
@@ -100,7 +100,7 @@ class Snapshot:
 
     @property
     def ended(self) -> bool:
-        return all(run.status in ENDED for run in self.runs)
+        return all(run.status in FINAL_STATES for run in self.runs)
 
     @property
     def abandoned(self) -> bool:
@@ -120,9 +120,9 @@ class Snapshot:
         """Estimated seconds until all runs have ended, with as many concurrent runs as now."""
         estimate, waiting = Estimate(), []
         for run in self.runs:
-            if run.status in ENDED and run.seconds:
+            if run.status in FINAL_STATES and run.seconds:
                 estimate.learn(run.work, run.seconds)
-            elif run.status not in (*ENDED, "running"):
+            elif run.status not in (*FINAL_STATES, "running"):
                 waiting.append(run.work)
         active = [UnderWay(run.work, run.elapsed, run.remaining) for run in self.under_way]
         return estimate.remaining(waiting, active, len(active)) if active else None
@@ -131,7 +131,7 @@ class Snapshot:
         statuses = {status: n for status, n in self.statuses.items() if status not in ("running", "missing")}
         return Overall(
             total=len(self.runs),
-            ended=sum(run.status in ENDED for run in self.runs),
+            ended=sum(run.status in FINAL_STATES for run in self.runs),
             statuses=statuses,
             under_way=len(self.under_way),
             elapsed=self.elapsed if self.under_way else None,
@@ -142,7 +142,7 @@ class Snapshot:
         """One line of plain text, e.g. `12/72 runs: 11 complete, 1 failed, 2 running, ETA 3:20`."""
         overall = self.overall()
         counts = ", ".join(text for text, _ in overall.counts())
-        eta = f", ETA {clock(overall.remaining)}" if overall.remaining is not None else ""
+        eta = f", ETA {format_duration(overall.remaining)}" if overall.remaining is not None else ""
         return f"{overall.ended}/{overall.total} runs{': ' if counts else ''}{counts}{eta}"
 
     def as_json(self) -> dict[str, Any]:
@@ -177,7 +177,7 @@ def read_snapshot(directory: Path, before: Snapshot | None = None) -> Snapshot:
 
 def _has_launcher(directory: Path) -> bool:
     """Whether a process holds the lock, or cluster jobs have been submitted."""
-    return bool(holders(directory)) or (directory / "slurm" / "jobs.json").exists()
+    return bool(read_lock_holders(directory)) or (directory / "slurm" / "jobs.json").exists()
 
 
 def _read_run(experiment: Path, entry: Mapping[str, Any], known: RunState | None, now: float) -> RunState:
@@ -191,8 +191,8 @@ def _read_run(experiment: Path, entry: Mapping[str, Any], known: RunState | None
         record = read_json(directory / "run.json")
     except (OSError, ValueError):
         return RunState(**state)
-    status = state_of(record)
-    if known is not None and known.status == status and status in ENDED:
+    status = get_run_state(record)
+    if known is not None and known.status == status and status in FINAL_STATES:
         return known
     step_record, evaluation = (
         _read_last_record(directory / "steps.jsonl"),

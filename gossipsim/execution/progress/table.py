@@ -17,7 +17,7 @@ from rich.table import Table
 from rich.text import Text
 
 from gossipsim.results import LABELS, is_finite
-from gossipsim.results.metrics import headlines
+from gossipsim.results.metrics import select_headline_metrics
 
 STATUS_STYLES = {
     "complete": "green",
@@ -66,7 +66,7 @@ class Overall:
         return [*named, *([(f"{self.under_way} running", "cyan")] if self.under_way else [])]
 
 
-def draw(lines: Sequence[Line], overall: Overall, varying: Collection[str]) -> RenderableType:
+def render_progress(lines: Sequence[Line], overall: Overall, varying: Collection[str]) -> RenderableType:
     """Renders as many runs as fit the height of the terminal, and a line for the experiment."""
     return _ProgressView(lines, overall, varying)
 
@@ -106,7 +106,7 @@ def _render_runs(lines: Sequence[Line], varying: Collection[str], width: int) ->
     for line, step, values in zip(lines, steps, figures, strict=True):
         known = line.step is not None and line.total
         progress = ProgressBar(total=line.total or 1, completed=line.step or 0, width=bar_width) if known else ""
-        name = Text(short_title(line.labels, line.seed, varying, title_width))
+        name = Text(format_title(line.labels, line.seed, varying, title_width))
         table.add_row(name, *([progress] if bar_width else []), step, *[Text(value) for value in values])
     return table
 
@@ -119,8 +119,8 @@ def _format_steps(line: Line) -> str:
 
 def _format_figures(line: Line, show_metric: bool) -> list[str]:
     loss = "-" if line.loss is None else f"{line.loss:.4g}"
-    eta = clock(line.remaining) if line.silent is None else f"silent {clock(line.silent)}"
-    return [loss, *([line.metric] if show_metric else []), per_second(line.speed), eta]
+    eta = format_duration(line.remaining) if line.silent is None else f"silent {format_duration(line.silent)}"
+    return [loss, *([line.metric] if show_metric else []), format_speed(line.speed), eta]
 
 
 def _render_overall(overall: Overall, width: int) -> Table:
@@ -129,9 +129,9 @@ def _render_overall(overall: Overall, width: int) -> Table:
         counts.append(", " if counts else "").append(text, style=style)
     times = []
     if overall.elapsed is not None:
-        times.append(f"elapsed {clock(overall.elapsed)}")
+        times.append(f"elapsed {format_duration(overall.elapsed)}")
     if overall.ended < overall.total:
-        times.append(f"ETA {clock(overall.remaining)}")
+        times.append(f"ETA {format_duration(overall.remaining)}")
     table = Table.grid(padding=(0, 1, 0, 0), collapse_padding=True, expand=True)
     table.add_column(no_wrap=True)
     table.add_column(width=24 if width >= WIDE_TERMINAL else 10)
@@ -147,25 +147,25 @@ _SEPARATOR = " / "
 _SWEPT_NAME = re.compile(r"(^|, )[^,=(]+=(?![^(]*\))")  # not a param, inside parentheses
 
 
-def values_of(cell: str) -> str:
+def strip_swept_names(cell: str) -> str:
     """The label of a cell without the names of the swept parameters.
 
-    >>> values_of("topology=ring, partition=Dirichlet(alpha=0.1, min_samples=1)")
+    >>> strip_swept_names("topology=ring, partition=Dirichlet(alpha=0.1, min_samples=1)")
     'ring, Dirichlet(alpha=0.1, min_samples=1)'
     """
     return _SWEPT_NAME.sub(r"\1", cell)
 
 
-def headline(metrics: Mapping[str, Any]) -> str:
+def format_main_metric(metrics: Mapping[str, Any]) -> str:
     """The main metric of a record, e.g. `test_accuracy 0.94`."""
-    name = next(iter(headlines(name for name, value in metrics.items() if is_finite(value))), None)
+    name = next(iter(select_headline_metrics(name for name, value in metrics.items() if is_finite(value))), None)
     return "" if name is None else f"{name} {metrics[name]:.4g}"
 
 
-def clock(seconds: float | None) -> str:
+def format_duration(seconds: float | None) -> str:
     """A duration as text.
 
-    >>> clock(7.4), clock(3723), clock(200000), clock(None)
+    >>> format_duration(7.4), format_duration(3723), format_duration(200000), format_duration(None)
     ('0:07', '1:02:03', '2 d 7 h', '-')
     """
     if seconds is None or not math.isfinite(seconds):
@@ -177,10 +177,10 @@ def clock(seconds: float | None) -> str:
     return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"
 
 
-def per_second(speed: float | None) -> str:
+def format_speed(speed: float | None) -> str:
     """A speed with three digits.
 
-    >>> per_second(0.01234), per_second(12.34), per_second(45678.0), per_second(None)
+    >>> format_speed(0.01234), format_speed(12.34), format_speed(45678.0), format_speed(None)
     ('0.0123', '12.3', '45.7k', '-')
     """
     if speed is None:
@@ -251,7 +251,7 @@ def format_shared(labels: Mapping[str, str], seed: int, varying: Collection[str]
     return f"{'all runs' if varying else 'run'}: {_SEPARATOR.join(parts)}" if parts else ""
 
 
-def short_title(labels: Mapping[str, str], seed: int, varying: Collection[str], width: int = sys.maxsize) -> str:
+def format_title(labels: Mapping[str, str], seed: int, varying: Collection[str], width: int = sys.maxsize) -> str:
     """Title of a run in at most `width` characters, without the labels that all runs share.
 
     Args:
@@ -259,7 +259,7 @@ def short_title(labels: Mapping[str, str], seed: int, varying: Collection[str], 
 
     >>> labels = {"task": "digits", "model": "MLP", "optimizer": "SGD", "cell": "topology=ring, partition=IID"}
     >>> for width in (60, 30, 20, 16):
-    ...     print(short_title(labels, 0, {"optimizer", "cell", "seed"}, width))
+    ...     print(format_title(labels, 0, {"optimizer", "cell", "seed"}, width))
     SGD / topology=ring, partition=IID / seed 0
     SGD / ring, IID / seed 0
     SGD / ring, IID / 0
@@ -281,7 +281,7 @@ def _generate_titles(labels: Mapping[str, str], seed: int, varying: Collection[s
     seeds = [f"seed {seed}"] if "seed" in varying or not distinct else []
     yield [*distinct.values(), *seeds]
     if "cell" in distinct:
-        distinct["cell"] = values_of(distinct["cell"])
+        distinct["cell"] = strip_swept_names(distinct["cell"])
     yield [*distinct.values(), *seeds]
     yield [*distinct.values(), *([str(seed)] if seeds else [])]
 
@@ -309,7 +309,11 @@ class NotebookBar:
         begun = sum(line.step / line.total for line in lines if line.step and line.total)
         share = (overall.ended + begun) / max(1, overall.total)
         counts = ", ".join(text for text, _ in overall.counts())
-        time_text = f"ETA {clock(overall.remaining)}" if overall.ended < overall.total else clock(overall.elapsed)
+        time_text = (
+            f"ETA {format_duration(overall.remaining)}"
+            if overall.ended < overall.total
+            else format_duration(overall.elapsed)
+        )
         figures = [line.metric for line in lines[:1] if line.metric]
         text = (
             f"{overall.ended}/{overall.total} runs: {', '.join([*([counts] if counts else []), *figures, time_text])}"

@@ -15,7 +15,7 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
-from gossipsim.config.shipped import experiment_file
+from gossipsim.config.shipped import find_experiment_file
 from gossipsim.results import find_experiments, read_json
 
 # Finds the citations for the components of runs: strategies, optimizers, models, tasks, ..., software.
@@ -158,14 +158,14 @@ def _iter_nested_specs(value: object) -> Iterator[Spec]:
             yield from _iter_nested_specs(child)
 
 
-def specs_of(path: Path) -> tuple[list[dict[str, Any]], dict[str, str]]:
+def read_run_specs(path: Path) -> tuple[list[dict[str, Any]], dict[str, str]]:
     """The runs of a run directory, experiment, workflow or experiment file, and the package versions they used.
 
     Raises:
         FileNotFoundError: if the path is none of these.
         ValueError: for a damaged file, or an experiment without a started run.
     """
-    configuration = path if path.exists() else Path(experiment_file(str(path)))
+    configuration = path if path.exists() else Path(find_experiment_file(str(path)))
     if configuration.is_file():
         from gossipsim.config import plan
 

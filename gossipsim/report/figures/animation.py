@@ -52,7 +52,7 @@ Numbers = NDArray[np.float64]
 
 
 @dataclass(frozen=True)
-class Look:
+class AnimationOptions:
     """Options of an animation.
 
     Attributes:
@@ -68,14 +68,14 @@ class Look:
     fps: float = 12.0
 
 
-def animate(results: Results, run: Run, path: Path | None = None, options: Look | None = None) -> Path:
+def animate(results: Results, run: Run, path: Path | None = None, options: AnimationOptions | None = None) -> Path:
     """Writes the animation of a run and returns its path, by default `animations/*.gif` in the experiment.
 
     Raises:
         ValueError: for an unknown format, a run without snapshots, a metric that was not recorded, or an .mp4 without
             ffmpeg.
     """
-    options = options or Look()
+    options = options or AnimationOptions()
     path = path or build_default_path(results, run)
     _check_format(path)
     film = build_film(results, run, options.metric, options.value, options.most)
@@ -204,7 +204,7 @@ def build_film(results: Results, run: Run, metric: str | None, value: str, max_f
             f"{run.directory}: no frames in nodes.jsonl (status {run.status}); runs of 2 to 256 nodes leave them, "
             'others with `trainer.params.log: {"nodes": 10}`'
         )
-    metric = metric or report_metrics.primary(run.last, run.modes) or "train_loss"
+    metric = metric or report_metrics.select_primary_metric(run.last, run.modes) or "train_loss"
     curve = [(r["round"], r[metric]) for r in run.history if is_finite(r.get(metric))]
     if not curve:
         raise ValueError(f"--metric {metric}: not recorded; known here are {', '.join(_list_metrics(run))}")

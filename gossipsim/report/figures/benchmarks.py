@@ -18,7 +18,7 @@ from matplotlib.ticker import LogLocator, NullFormatter, StrMethodFormatter
 REACHED_COLOR, MISSED_COLOR = "#1b7f79", "#c44e52"
 
 
-def draw(measured: dict[str, Any], path: Path) -> None:
+def draw_benchmarks(measured: dict[str, Any], path: Path) -> None:
     """Writes the picture; the format is that of the suffix of `path`.
 
     Args:

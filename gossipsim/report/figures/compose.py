@@ -40,7 +40,7 @@ from gossipsim.report.figures.settings import Plot, configure_matplotlib, save_p
 from gossipsim.report.provenance import Provenance
 from gossipsim.report.scales import spans_decades
 from gossipsim.report.style import MARKERS, TOPOLOGY, Composition, Style, Styles
-from gossipsim.results import COUNTERS, Cell, Results, matches, unique_names
+from gossipsim.results import COUNTERS, Cell, Results, run_matches, unique_names
 
 MAX_BANDS = 12  # curves in a panel; more bands than that hide each other
 _DASHED = (0, (4, 2))
@@ -330,7 +330,7 @@ def _select_cells(results: Results, figure: Figure) -> list[Cell]:
         cell
         for cell in results.selected_cells
         if cell.complete
-        and any(all(matches(cell.runs[0], key, value) for key, value in where.items()) for where in conditions)
+        and any(all(run_matches(cell.runs[0], key, value) for key, value in where.items()) for where in conditions)
     ]
 
 

@@ -20,7 +20,7 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 
 from gossipsim.config import Figure
 from gossipsim.config.models import Axis
-from gossipsim.config.names import short_paths
+from gossipsim.config.names import shorten_paths
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.curves import Curve, build_curve, choose_x_axis, list_extra_axes
 from gossipsim.report.figures.axes import scale_horizontally, scale_vertically
@@ -38,13 +38,13 @@ from gossipsim.report.figures.lines import (
     measure_seeds,
     position_cells,
 )
-from gossipsim.report.figures.partition import draw_heat_map, placements, select_drawable
+from gossipsim.report.figures.partition import collect_placements, draw_heat_map, select_drawable
 from gossipsim.report.figures.settings import Plot, configure_matplotlib, save_plot
 from gossipsim.report.figures.theory import GUIDE_LABEL, build_guides
 from gossipsim.report.figures.topology import draw_networks
-from gossipsim.report.provenance import Provenance, plural
+from gossipsim.report.provenance import Provenance, format_count
 from gossipsim.report.style import Composition, Styles, make_distinct
-from gossipsim.results import COUNTERS, LABELS, Cell, Results, is_number, recorded, safe_name
+from gossipsim.results import COUNTERS, LABELS, Cell, Results, is_number, list_recorded_metrics, safe_name
 from gossipsim.spec import did_you_mean
 
 MAX_METRICS = 14  # per task and model
@@ -82,7 +82,7 @@ def _iter_plots(results: Results, styles: Styles, parts: Composition, provenance
         yield from _draw_group(group, provenance)
         yield from draw_finals(group.directory, group.cells, styles, parts, results.swept, provenance)
         yield from draw_costs(group.directory, group.cells, styles, parts, results.swept, results.targets, provenance)
-    for placement in select_drawable(placements(results)):
+    for placement in select_drawable(collect_placements(results)):
         plot = Plot(placement.task, "", "data", "samples of each class at each node", "", placement.png)
         save_plot(draw_heat_map(placement), plot, provenance)
         yield plot
@@ -108,9 +108,9 @@ def _build_group(directory: Path, members: list[Cell], styles: Styles, parts: Co
     if any(cell.tuned for cell in members):
         notes.append("Tuned optimizers: the candidate selected by validation.")
     if diverged := sum(cell.diverged for cell in members):
-        notes.append(f"{plural(diverged, 'diverged run')} left out.")
+        notes.append(f"{format_count(diverged, 'diverged run')} left out.")
     if absent := sum(len(cell.runs) - len(cell.complete) - cell.diverged for cell in members):
-        notes.append(f"{plural(absent, 'run')} without a result.")
+        notes.append(f"{format_count(absent, 'run')} without a result.")
     complete = [cell for cell in members if cell.complete]
     layout = choose_facets(complete, styles, parts)
     groups, not_shown = limit_lines(group_lines(complete, AxisPositions.for_curves(complete), layout))
@@ -157,7 +157,7 @@ def _draw_group(group: _CellGroup, provenance: Provenance) -> Iterator[Plot]:
 def _plan_figures(cells: Sequence[Cell]) -> Iterator[tuple[str, str, str, str]]:
     """(section, metric, horizontal axis, kind of records) of each figure."""
     runs = [run for cell in cells for run in cell.complete]
-    metrics = report_metrics.select_curve_metrics(recorded(cells), COUNTERS, MAX_METRICS, cells[0].modes)
+    metrics = report_metrics.select_curve_metrics(list_recorded_metrics(cells), COUNTERS, MAX_METRICS, cells[0].modes)
     main_axis = choose_x_axis(runs)
     for metric in metrics:
         yield "curves", metric, main_axis, "history"
@@ -224,7 +224,7 @@ def draw_costs(
     """A figure for each target and each swept number with enough values for a slope."""
     labels, log = cells[0].labels, Axis(scale="log")
     for target in (f"{metric}_{value:g}" for metric, values in targets.items() for value in values):
-        for path, short in zip(swept, short_paths(swept), strict=True):
+        for path, short in zip(swept, shorten_paths(swept), strict=True):
             title = f"rounds to {target.replace('_', ' ')} against {short}"
             figure = Figure(name=title[:48], metric=f"rounds_to_{target}", over=path, fit=True, x=log, y=log)
             measure = build_measure(figure, targets)

@@ -19,7 +19,7 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.ticker import NullLocator
 from numpy.typing import NDArray
 
-from gossipsim.config.names import short_paths
+from gossipsim.config.names import shorten_paths
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.curves import Curve
 from gossipsim.report.figures.axes import OVERHANG, estimate_label_widths, measure_width, scale_vertically
@@ -82,7 +82,7 @@ def draw_finals(
     with_values = [cell for cell in cells if cell.summary(metric) is not None]
     labels = cells[0].labels
     title = f"{labels['task']} · {labels['model']}"
-    for path, short in zip(swept, short_paths(swept), strict=True):
+    for path, short in zip(swept, shorten_paths(swept), strict=True):
         positions = position_cells(with_values, path, parts)
         if not len(set(positions.words)) >= 2 or (not positions.numeric and len(set(positions.words)) > MAX_CATEGORIES):
             continue

@@ -17,7 +17,7 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.text import Text
 
-from gossipsim.config.names import distinct
+from gossipsim.config.names import number_duplicates
 from gossipsim.report.style import TOPOLOGY, Composition, Style, Styles
 from gossipsim.results import Cell
 
@@ -165,7 +165,7 @@ def build_frame(
         0.09 / width, (below + (panels_height - above) / 2) / height, "", fontsize=8, rotation=90, ha="center"
     )
     y_label.set_verticalalignment("center")
-    heading = shorten(title, int(MAX_NAME_LENGTH * width / WIDTH))
+    heading = shorten_name(title, int(MAX_NAME_LENGTH * width / WIDTH))
     figure.text(_LEFT / width, 1 - 0.14 / height, heading, color=NEUTRAL, va="center_baseline")
     top = below - _BOTTOM
     for block in blocks:
@@ -298,10 +298,10 @@ _WORD = re.compile(r"[^\s,;:=(/_-]*[\s,;:=(/_-]+|[^\s,;:=(/_-]+")
 _SEPARATORS = " ,;"  # what may go beside an ellipsis
 
 
-def shorten(text: str, max_length: int = MAX_NAME_LENGTH) -> str:
+def shorten_name(text: str, max_length: int = MAX_NAME_LENGTH) -> str:
     """One line of at most `max_length` characters, with the middle left out.
 
-    >>> shorten("a name that is long", 12)
+    >>> shorten_name("a name that is long", 12)
     'a name…long'
     """
     text = " ".join(text.split())
@@ -316,12 +316,12 @@ def shorten_names(names: Iterable[str], max_length: int = MAX_NAME_LENGTH) -> di
     >>> list(shorten_names(names, 24).values())
     ['momentum SGD, lr=0.1…', 'momentum SGD, lr=0.2…']
     """
-    short_names = {name: shorten(name, max_length) for name in names}
+    short_names = {name: shorten_name(name, max_length) for name in names}
     for group in _find_collisions(short_names):
         short_names |= dict(zip(group, _keep_differences(group, max_length), strict=True))
     for group in _find_collisions(short_names):  # they differ in more than there is room for
-        short_names |= {name: shorten(name, max_length - _SUFFIX_LENGTH) for name in group}
-    return dict(zip(short_names, distinct(list(short_names.values())), strict=True))
+        short_names |= {name: shorten_name(name, max_length - _SUFFIX_LENGTH) for name in group}
+    return dict(zip(short_names, number_duplicates(list(short_names.values())), strict=True))
 
 
 def shorten_compound_names(rows: Sequence[Sequence[str]], max_length: int = MAX_NAME_LENGTH) -> list[str]:
@@ -359,7 +359,7 @@ def _keep_differences(names: Sequence[str], max_length: int) -> list[str]:
     kept_columns |= {column - 1 for column in sorted(kept_columns) if column and fits(column - 1)}
     for column in itertools.takewhile(fits, columns):
         kept_columns.add(column)
-    return [shorten(_join_with_ellipses(row, kept_columns), max_length) for row in rows]
+    return [shorten_name(_join_with_ellipses(row, kept_columns), max_length) for row in rows]
 
 
 def _align_words(rows: list[list[str]]) -> list[list[str]]:

@@ -16,13 +16,13 @@ from numpy.typing import NDArray
 
 from gossipsim.config import Figure
 from gossipsim.report.curves import Curve, build_curve
-from gossipsim.report.figures.frame import MAX_LINES, Facets, shorten, shorten_compound_names
-from gossipsim.report.provenance import plural
+from gossipsim.report.figures.frame import MAX_LINES, Facets, shorten_compound_names, shorten_name
+from gossipsim.report.provenance import format_count
 from gossipsim.report.style import PALETTE, TOPOLOGY, Composition, Style
-from gossipsim.results import Cell, Run, is_number, matches, summarize, value_of
+from gossipsim.results import Cell, Run, get_metric_value, is_number, run_matches, summarize
 from gossipsim.results.selection import Targets
 
-LONGEST = 39  # characters of a name in the legend, before its slope
+MAX_LEGEND_LENGTH = 39  # characters of a name in the legend, before its slope
 MIN_SAMPLES = 3  # points for a slope, seeds for an interval
 MAX_LISTED = 40  # names in a note
 
@@ -137,12 +137,12 @@ def group_lines(cells: Sequence[Cell], positions: AxisPositions, layout: Facets)
     for panel, *parts in lines:
         panels.setdefault(panel, []).append(tuple(parts))
     differing = [k for k in range(5) if any(len({part[k] for part in parts}) > 1 for parts in panels.values())]
-    names = shorten_compound_names([[parts[k] for k in differing] for _, *parts in lines], LONGEST)
+    names = shorten_compound_names([[parts[k] for k in differing] for _, *parts in lines], MAX_LEGEND_LENGTH)
     groups = []
     for name, (panel, *_), members in zip(names, lines, lines.values(), strict=True):
         first = members[0][1].labels
         style = layout.styles(first["optimizer"], first["cell"])
-        groups.append(LineGroup(name or shorten(first["optimizer"], LONGEST), panel, style, members))
+        groups.append(LineGroup(name or shorten_name(first["optimizer"], MAX_LEGEND_LENGTH), panel, style, members))
     return groups
 
 
@@ -161,7 +161,7 @@ def limit_lines(groups: Sequence[LineGroup]) -> tuple[list[LineGroup], list[str]
     more = f"; and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else ""
     listed = "; ".join(names[:MAX_LISTED])
     return visible, [
-        f"Not shown: the last {plural(len(names), 'line')} in the order of the configuration ({listed}{more})."
+        f"Not shown: the last {format_count(len(names), 'line')} in the order of the configuration ({listed}{more})."
     ]
 
 
@@ -171,10 +171,10 @@ def group_custom_lines(
     """The lines defined in the configuration, in each panel that has their cells; each has its own color."""
     free = [color for color in PALETTE if color not in {line.colour for line in figure.lines}]
     for line in figure.lines:
-        name = line.name or shorten(", ".join(map(str, line.where.values())), LONGEST)
+        name = line.name or shorten_name(", ".join(map(str, line.where.values())), MAX_LEGEND_LENGTH)
         panels: dict[str, list[tuple[float, Cell]]] = {}
         for position, cell in zip(positions.values, cells, strict=True):
-            if all(matches(cell.runs[0], key, value) for key, value in line.where.items()):
+            if all(run_matches(cell.runs[0], key, value) for key, value in line.where.items()):
                 panels.setdefault(layout.get_title(cell), []).append((position, cell))
         color = line.colour
         for panel, members in panels.items():
@@ -217,12 +217,12 @@ def measure_seeds(cell: Cell, measure: Callable[[Run], float | None]) -> list[fl
 
 def build_measure(figure: Figure, targets: Targets) -> Callable[[Run], float | None]:
     """The value of a run that a figure shows."""
-    return lambda run: value_of(run, figure.metric, targets, figure.value)
+    return lambda run: get_metric_value(run, figure.metric, targets, figure.value)
 
 
 def format_missing_note(cells: int) -> list[str]:
     """The note about cells that a figure cannot show."""
-    return [f"{plural(cells, 'cell')} left out: not every seed has a value."] if cells else []
+    return [f"{format_count(cells, 'cell')} left out: not every seed has a value."] if cells else []
 
 
 def format_notes(figure: Figure, lines: Sequence[Line], cells: Sequence[Cell], left_out: int) -> list[str]:

@@ -22,8 +22,8 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import FixedLocator
 from numpy.typing import NDArray
 
-from gossipsim.report.figures.frame import shorten
-from gossipsim.report.provenance import plural
+from gossipsim.report.figures.frame import shorten_name
+from gossipsim.report.provenance import format_count
 from gossipsim.report.style import PALETTE
 from gossipsim.results import Results
 
@@ -86,7 +86,7 @@ class Placement:
         return facts
 
 
-def placements(results: Results) -> list[Placement]:
+def collect_placements(results: Results) -> list[Placement]:
     """One entry per distinct partition, in the order of the runs."""
     paths_by_partition: dict[str, dict[str, Path]] = {}
     seen: set[tuple[str, str]] = set()
@@ -155,7 +155,7 @@ def draw_heat_map(placement: Placement) -> Figure:
     distances = placement.distances or []
     _draw_side(panel(first + _SIDE + _GAP, _SIDE, below, plot_height), distances, "TV", 1)
     _draw_scale(panel(_LEFT, map_width, below - _AXIS - _BAR, _BAR), int(counts.max()))
-    title = shorten(_format_common_label(placement.cells) or placement.task)
+    title = shorten_name(_format_common_label(placement.cells) or placement.task)
     figure.text(0.02, 1 - 0.14 / height, title, color="#444444", va="center_baseline")
     figure.text(0.02, 0.05 / height, "\n".join(lines), fontsize=6, color="#666666", va="bottom")
     return figure
@@ -171,7 +171,7 @@ def _format_common_label(cells: list[str]) -> str:
 def _format_caption(placement: Placement) -> str:
     facts = placement.facts()
     return (
-        f"{placement.task}, seed {placement.seed}: {plural(len(placement.sizes), 'node')} with "
+        f"{placement.task}, seed {placement.seed}: {format_count(len(placement.sizes), 'node')} with "
         f"{facts['samples of a node']} samples. TV: total-variation distance between a node's {placement.kind} "
         f"proportions and those of all, {facts['total-variation distance']}. Lines: means."
     )

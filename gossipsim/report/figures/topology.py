@@ -25,7 +25,7 @@ from matplotlib.colors import Normalize, to_rgba_array
 from matplotlib.figure import Figure
 from matplotlib.path import Path as Outline
 
-from gossipsim.config.names import phases_text
+from gossipsim.config.names import format_phases
 from gossipsim.report.figures.settings import Plot, configure_matplotlib, save_plot
 from gossipsim.report.graphs import Drawing, lay_out_circle, summary_to_graph
 from gossipsim.report.provenance import Provenance
@@ -33,8 +33,8 @@ from gossipsim.report.style import PALETTE, Styles
 from gossipsim.results import Results, Run, is_finite, safe_name, unique_names
 
 FORMATS = (".png", ".pdf", ".svg")
-MOST_ROUNDS = 8
-UNENDING_ROUNDS = 4  # shown of a topology that never repeats
+MAX_ROUNDS = 8
+APERIODIC_ROUNDS = 4  # shown of a topology that never repeats
 _MAX_LABELED_NODES = 40  # largest graph with numbered nodes
 _MIN_LABELED_RADIUS = 3.5  # smallest radius of a numbered node, in points
 _MAX_LAYOUT_NODES = 1000  # larger graphs are shown as an adjacency matrix
@@ -67,7 +67,7 @@ def draw_topology(path: Path, graphs: Sequence[Any], properties: Mapping[str, An
         ValueError: for an unsupported format, or if the file cannot be written.
     """
     check_format(path)
-    text = caption(properties, shown=len(graphs))
+    text = format_caption(properties, rounds_shown=len(graphs))
     with mpl.rc_context():
         configure_matplotlib([text], **{"svg.hashsalt": "gossipsim"})
         figure = _draw_rounds(graphs, text)
@@ -90,7 +90,8 @@ class NodeColors:
 def draw_network(graph: Any, properties: Mapping[str, Any], colors: NodeColors, *, name: str) -> Figure:
     """One graph of column width, with a color bar for its nodes and its properties below."""
     lines = (
-        textwrap.wrap(colors.source, _CAPTION_LETTERS) + caption({**properties, "name": name}, shown=None).splitlines()
+        textwrap.wrap(colors.source, _CAPTION_LETTERS)
+        + format_caption({**properties, "name": name}, rounds_shown=None).splitlines()
     )
     drawing = Drawing.from_graph(graph)
     plot = float(np.clip(_COLUMN / _compute_aspect(drawing), 1.0, 2.9))
@@ -116,7 +117,7 @@ def draw_network(graph: Any, properties: Mapping[str, Any], colors: NodeColors, 
     return figure
 
 
-def caption(properties: Mapping[str, Any], shown: int | None) -> str:
+def format_caption(properties: Mapping[str, Any], rounds_shown: int | None) -> str:
     """Name and size, mixing speed, and for time-varying topologies which rounds are shown (None: all), a line each."""
     edges = properties["edges"]
     noun = ("arc" if properties["directed"] else "edge") + ("" if edges == 1 else "s")
@@ -127,13 +128,15 @@ def caption(properties: Mapping[str, Any], shown: int | None) -> str:
         f"{'expected ' if expected else ''}slem {slem:.4g} · spectral gap {1 - slem:.4g}",
     ]
     if "phases" in properties:
-        lines += textwrap.wrap(phases_text(properties["phases"]), _CAPTION_LETTERS, max_lines=3)
+        lines += textwrap.wrap(format_phases(properties["phases"]), _CAPTION_LETTERS, max_lines=3)
     elif properties["time_varying"]:
         period = properties["period"]
         rounds = "never repeats" if period is None else f"period of {period} rounds"
         if properties.get("exact_after") is not None:
             rounds += f" · exact mean after {properties['exact_after']}"
-        lines.append(rounds if shown is None or shown == period else f"{rounds} · the first {shown} shown")
+        lines.append(
+            rounds if rounds_shown is None or rounds_shown == period else f"{rounds} · the first {rounds_shown} shown"
+        )
     return "\n".join(lines)
 
 

@@ -14,14 +14,14 @@ from typing import Any
 
 from markupsafe import Markup
 
-from gossipsim.config.names import display, short_paths
+from gossipsim.config.names import format_spec, shorten_paths
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.curves import Curve, build_curve, choose_x_axis
 from gossipsim.report.figures.frame import MAX_LINES
 from gossipsim.report.page import svg
 from gossipsim.report.scales import compute_limits, shows_start, spans_decades
 from gossipsim.report.style import Style, Styles
-from gossipsim.results import COUNTERS, LABELS, Cell, is_finite, is_number, recorded
+from gossipsim.results import COUNTERS, LABELS, Cell, is_finite, is_number, list_recorded_metrics
 from gossipsim.results.metrics import CURVE_AXES
 from gossipsim.spec import is_spec
 
@@ -146,7 +146,7 @@ def round_values(values: Iterable[float], digits: int = 5) -> list[float | None]
 
 def name_dimensions(swept: Sequence[str]) -> dict[str, str]:
     """The swept paths with their short names, without whole tasks, models and optimizers, which have labels."""
-    return {path: short for path, short in zip(swept, short_paths(swept), strict=True) if path not in LABELS}
+    return {path: short for path, short in zip(swept, shorten_paths(swept), strict=True) if path not in LABELS}
 
 
 def format_swept_value(value: Any) -> str:
@@ -158,7 +158,7 @@ def format_swept_value(value: Any) -> str:
     'B(k=1)'
     """
     if is_spec(value) or (isinstance(value, str) and _CLASS_PATH.match(value)):
-        return display(value)
+        return format_spec(value)
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
@@ -182,12 +182,14 @@ def _iter_metrics(cells: Sequence[Cell]) -> Iterator[tuple[str, str]]:
     """(kind of records, metric), most important first."""
     runs = [run for cell in cells for run in cell.complete]
     plotted = report_metrics.select_curve_metrics(
-        recorded(cells), COUNTERS, MAX_METRICS, cells[0].modes if cells else None
+        list_recorded_metrics(cells), COUNTERS, MAX_METRICS, cells[0].modes if cells else None
     )
     yield from (("history", name) for name in plotted)
     logged = dict.fromkeys(name for run in runs for record in run.steps for name in record if is_number(record[name]))
     yield from (("steps", name) for name in logged if name not in COUNTERS)
-    local = [name for name in recorded(cells) if name.startswith(("local_", "own_")) and name not in plotted]
+    local = [
+        name for name in list_recorded_metrics(cells) if name.startswith(("local_", "own_")) and name not in plotted
+    ]
     yield from (("history", name) for name in local)
 
 

@@ -16,19 +16,19 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from markupsafe import Markup
 
 from gossipsim.report import metrics as report_metrics
-from gossipsim.report.figures.partition import placements
+from gossipsim.report.figures.partition import collect_placements
 from gossipsim.report.figures.settings import Plot
 from gossipsim.report.labels import join_labels, split_shared_labels
 from gossipsim.report.page import sections, svg
 from gossipsim.report.page.explorer import MAX_NUMBERS, Explorer, build_explorer
 from gossipsim.report.page.player import build_player
 from gossipsim.report.page.sections import Headline, build_headline
-from gossipsim.report.provenance import Provenance, count_states, plural
+from gossipsim.report.provenance import Provenance, count_states, format_count
 from gossipsim.report.style import Styles
 from gossipsim.report.tables import TRAIN_SECONDS, Entry, Table, build_report_table, format_seeds
 from gossipsim.results import Results, Summary, read_json
 from gossipsim.results.metrics import COST_AXES
-from gossipsim.results.selection import edge_warnings
+from gossipsim.results.selection import format_edge_warnings
 
 # These keep the page below 8 MB, whatever the experiment; what is beyond them is linked, or in the CSV files.
 MAX_EMBEDDED_BYTES = 2_400_000  # bytes of images
@@ -99,7 +99,7 @@ def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance)
             candidate_labels=candidate_labels,
             shared_by_candidates=shared_by_candidates,
             budget=sections.describe_budget(results.selections),
-            edges=edge_warnings(results.selections),
+            edges=format_edge_warnings(results.selections),
             networks=sections.build_networks(results.runs),
             asked_pictures=[pictures[plot.png] for plot in plots if plot.section == "asked"],
             network_pictures=[pictures[plot.png] for plot in plots if plot.section == "network"],
@@ -111,7 +111,9 @@ def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance)
             runs=results.runs[:MAX_RUNS],
             run_names=[join_labels(labels.values()) for labels in run_labels],
             shared_by_runs=shared_by_runs,
-            primary=report_metrics.primary(results.metrics, results.cells[0].modes if results.cells else None),
+            primary=report_metrics.select_primary_metric(
+                results.metrics, results.cells[0].modes if results.cells else None
+            ),
             scripts=build_scripts(with_plotly=film is not None or any(part.explorer for part in parts)),
         )
     )
@@ -126,8 +128,8 @@ def _build_environment() -> Environment:
         lstrip_blocks=True,
     )
     environment.filters |= {
-        "number": report_metrics.number,
-        "plural": plural,
+        "number": report_metrics.format_number,
+        "plural": format_count,
         "label": report_metrics.format_label,
         "ink": svg.to_css_color,
         "spread": _format_summary,
@@ -138,7 +140,7 @@ def _build_environment() -> Environment:
 
 
 def _format_summary(summary: Summary | None, metric: str | None) -> str:
-    return report_metrics.with_spread(summary.mean, summary.std, metric or "") if summary else ""
+    return report_metrics.format_with_spread(summary.mean, summary.std, metric or "") if summary else ""
 
 
 def _format_entry(entry: Entry | None, metric: str) -> str:
@@ -195,7 +197,7 @@ def _build_shards(results: Results, pictures: Mapping[Path, Picture]) -> list[Sh
             sections.build_heat_map(placement),
             pictures.get(placement.png),
         )
-        for placement in placements(results)
+        for placement in collect_placements(results)
     ]
 
 

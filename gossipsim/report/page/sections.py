@@ -10,15 +10,15 @@ from typing import Any
 
 from markupsafe import Markup
 
-from gossipsim.config.names import phases_text
+from gossipsim.config.names import format_phases
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.figures.partition import Placement
 from gossipsim.report.labels import join_labels, split_shared_labels
 from gossipsim.report.page import svg
 from gossipsim.report.page.explorer import format_swept_value, name_dimensions
-from gossipsim.report.provenance import plural
+from gossipsim.report.provenance import format_count
 from gossipsim.report.tables import Entry, Row, Table
-from gossipsim.results import Cell, Results, Run, Selection, reached, summarize, target_columns
+from gossipsim.results import Cell, Results, Run, Selection, get_target_costs, summarize, target_columns
 
 MAX_DRAWINGS = 16
 MAX_FAILURES = 100
@@ -139,7 +139,7 @@ def build_networks(runs: Sequence[Run]) -> list[NetworkSection]:
 
 def _build_network(properties: dict[str, Any], graph: Any, cells: list[str], *, with_drawing: bool) -> NetworkSection:
     if "phases" in properties:
-        properties = properties | {"phases": phases_text(properties["phases"])}
+        properties = properties | {"phases": format_phases(properties["phases"])}
     drawing = None
     if graph and with_drawing:
         drawing = svg.draw_topology(int(properties["nodes"]), graph["edges"], directed=graph["directed"])
@@ -183,7 +183,7 @@ def build_heat_map(placement: Placement) -> HeatMap | None:
 
 def build_cost_table(cells: Sequence[Cell], targets: Mapping[str, Sequence[float]]) -> Table | None:
     """The cost of each target, with a row per cell in the order given; None if no target is set or reached."""
-    cell_costs = [[reached(run, targets) for run in cell.complete] for cell in cells]
+    cell_costs = [[get_target_costs(run, targets) for run in cell.complete] for cell in cells]
     columns = [
         name for name in target_columns(targets) if any(name in run_costs for runs in cell_costs for run_costs in runs)
     ]
@@ -214,7 +214,8 @@ def describe_budget(selections: Sequence[Selection]) -> str:
     """
     budgets = dict.fromkeys((len(selection.candidates), selection.candidates[0].seeds) for selection in selections)
     text = "; ".join(
-        f"{plural(candidates, 'candidate')} with {plural(seeds, 'seed')} each" for candidates, seeds in budgets
+        f"{format_count(candidates, 'candidate')} with {format_count(seeds, 'seed')} each"
+        for candidates, seeds in budgets
     )
     return text and f"{'Equal budget' if len(budgets) == 1 else 'Budgets differ'}: {text}."
 
@@ -307,9 +308,11 @@ def build_headline(cells: Sequence[Cell], table: Table) -> Headline:
     best = ranked[0]
     summary = best.summary(metric)
     assert summary is not None
-    value, _, spread = report_metrics.with_spread(summary.mean, summary.std, metric).partition(" ± ")
+    value, _, spread = report_metrics.format_with_spread(summary.mean, summary.std, metric).partition(" ± ")
     half = summary.ci95
-    ends = [] if half is None else [report_metrics.number(summary.mean + sign * half, metric) for sign in (-1, 1)]
+    ends = (
+        [] if half is None else [report_metrics.format_number(summary.mean + sign * half, metric) for sign in (-1, 1)]
+    )
     column = table.metrics.index(metric)
     shared, distinct = split_shared_labels([{key: cell.labels[key] for key in ("optimizer", "cell")} for cell in cells])
     cell_names = {id(cell): join_labels(labels.values()) for cell, labels in zip(cells, distinct, strict=True)}

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from gossipsim.engines.layout import aligned, is_aligned, padded
+from gossipsim.engines.layout import aligned, allocate_padded, is_aligned
 from gossipsim.engines.stacked.tensor import (
     Stacked,
     Unstackable,
@@ -31,7 +31,7 @@ Loss = Callable[[Tensor, Tensor], Tensor]
 def _random(*shape: int, dtype: torch.dtype, gap: int = 0) -> Tensor:
     """(n, ...) of which each begins aligned, or `gap` entries behind that."""
     size = torch.Size(shape[1:]).numel()
-    store = padded((shape[0], size + gap), torch.empty(0, dtype=dtype))
+    store = allocate_padded((shape[0], size + gap), torch.empty(0, dtype=dtype))
     found = store[:, gap:].view(shape) if len(shape) > 1 else store.view(shape)
     return found.copy_(torch.randn(shape, generator=torch.Generator().manual_seed(7), dtype=dtype))
 
@@ -60,7 +60,7 @@ def test_stacked_products_equal_single_products_bitwise(dtype: torch.dtype, n: i
 def test_rows_of_any_length_are_aligned() -> None:
     for shape in ((3, 5), (4, 16), (2, 7, 3), (1, 1)):
         for gap in (False, True):
-            X = padded(shape, torch.empty(0), gap=gap)
+            X = allocate_padded(shape, torch.empty(0), gap=gap)
             assert is_aligned(X)
             assert X.shape == shape
     unaligned = torch.randn(3, 5)
