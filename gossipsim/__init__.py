@@ -46,7 +46,7 @@ _SUBPACKAGES = ("compression", "data", "models", "network", "optim", "strategies
 # Lets `torch.cuda.is_available()` answer without initializing CUDA, after which no ranks could be forked.
 os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
 
-sys.meta_path.append(DeprecatedModules())  # last, so only imports that would fail reach it
+sys.meta_path.insert(0, DeprecatedModules())  # first: a leftover __pycache__ would import as an empty package
 
 register_hook("Run.model", "gossipsim.builder.trained.load_trained_model")
 register_hook("Results.plot", "gossipsim.report.figures.draw.plot")

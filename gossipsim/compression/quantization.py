@@ -122,7 +122,7 @@ def count_packed_bytes(count: int, width: int) -> int:
 
 
 def pack_bits(codes: Tensor, width: int) -> Tensor:
-    """Integers in [0, 2^width) (n,) as bytes: uint8 (packed_bytes(n, width),).
+    """Integers in [0, 2^width) (n,) as bytes: uint8 (ceil(n width / 8),).
 
     >>> pack_bits(torch.tensor([1, 0, 3, 2]), 2)
     tensor([177], dtype=torch.uint8)

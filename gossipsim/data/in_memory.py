@@ -224,7 +224,7 @@ class OnDemand(Rows):
 
 
 def move_to_device(values: Tensor, device: torch.device, dtype: torch.dtype) -> Tensor:
-    """Samples on a device. If they would take more than SHARE of a GPU's memory, only batches are copied there."""
+    """Samples on a device. If they would take too much of a GPU's memory, only batches are copied there."""
     size = values.numel() * dtype.itemsize
     large = device.type == "cuda" and type(values) is Tensor and values.dim() > 1 and size > SAFE_GPU_BYTES
     if large and size > MAX_MEMORY_SHARE * torch.cuda.mem_get_info(device)[1]:

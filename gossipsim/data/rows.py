@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar
 
-import torch
 from torch import Tensor
+
+from gossipsim.utils.torch_private import disable_subclass_dispatch
 
 
 class Rows(Tensor):
@@ -36,7 +37,7 @@ class Rows(Tensor):
             name = getattr(getattr(func, "__self__", None), "__name__", "")
         if (rule := cls.rules.get(name)) is not None:
             return rule(*args, **(kwargs or {}))
-        with torch._C.DisableTorchFunctionSubclass():
+        with disable_subclass_dispatch():
             return func(*args, **(kwargs or {}))
 
     @classmethod

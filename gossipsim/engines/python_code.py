@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.spec.identity import read_closure
+from gossipsim.utils.torch_private import get_buffer_slots
 
 CONSTANT_TYPES = (type(None), int, float, complex, str, bytes, torch.dtype, torch.device, np.generic)
 CONTAINER_TYPES = (list, dict, set, deque)
@@ -154,7 +155,7 @@ class CodeReport:
             yield type(value)
             if isinstance(value, nn.Module):
                 yield from value.children()
-                yield from (buffer for name, buffer in value._buffers.items() if name not in self._buffers)
+                yield from (buffer for name, buffer in get_buffer_slots(value).items() if name not in self._buffers)
             if package == "torch":
                 yield from _list_callbacks(value)
         elif package not in PURE_PACKAGES and package != "builtins":

@@ -340,7 +340,7 @@ def _sync_file(path: Path) -> None:
 
 
 def set_aside(directory: Path) -> Path:
-    """Moves a result whose files have changed to `ASIDE`. It is kept, as it may be the only copy."""
+    """Moves a result whose files have changed to `SET_ASIDE_FOLDER`. It is kept, as it may be the only copy."""
     experiment = run_to_experiment(directory)
     target = experiment / SET_ASIDE_FOLDER / directory.relative_to(experiment / "runs")
     suffix = 1

@@ -140,7 +140,7 @@ def _build_selection(
 
 
 def _choose_default_metric(cells: Sequence[Cell]) -> str | None:
-    """The first of SELECTION that was recorded; a task's own scores come after accuracy."""
+    """The first of SELECTION_METRICS that was recorded; a task's own scores come after accuracy."""
     metrics = list_recorded_metrics(cells)
     scores = [name for name in metrics if name.startswith("val_") and cells[0].mode(name) == "max"]
     return next((name for name in (SELECTION_METRICS[0], *scores, *SELECTION_METRICS[1:]) if name in metrics), None)

@@ -192,7 +192,7 @@ _MAX_WORK = 2e11
 """Maximum number of multiplications, about a minute. Larger or worse conditioned problems are not solved."""
 
 _MIN_PRODUCTS = 300
-"""Minimum number of products with the data. If _WORK does not allow them, the problem is not started."""
+"""Minimum number of products with the data. If _MAX_WORK does not allow them, the problem is not started."""
 
 _STEP_PRECISION = 0.1
 """Relative precision of a Newton step."""
@@ -322,7 +322,7 @@ def _measure_gradient(g: Tensor, preconditioner: _Preconditioner) -> float:
 def _newton_step(
     problem: Problem, preconditioner: _Preconditioner, z: Tensor, g: Tensor, budget: int
 ) -> tuple[Tensor, int]:
-    """H^-1 g to a relative precision of _PRECISION, and the remaining number of products with H."""
+    """H^-1 g to a relative precision of _STEP_PRECISION, and the remaining number of products with H."""
     hessian, weights = problem.objective.hessian(z, problem.targets), problem.weights.unsqueeze(1)
     step, residual, p = torch.zeros_like(g), g.clone(), preconditioner(g)
     size = start_size = float((residual * p).sum())

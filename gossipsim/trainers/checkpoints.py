@@ -130,7 +130,7 @@ class CheckpointFolder:
         """Reads a checkpoint.
 
         Raises:
-            Damaged: if it is incomplete, changed, of another run or of another format version.
+            DamagedCheckpoint: if it is incomplete, changed, of another run or of another format version.
         """
         try:
             seal = Seal(**read_json(self.path / f"{name}.json"))
@@ -237,7 +237,8 @@ class CheckpointFrequency:
         Raises:
             ValueError: if it is neither a number of steps nor a time.
 
-        >>> CheckpointFrequency.of(100).steps, Frequency.of("90s").seconds, Frequency.of("1.5m").seconds
+        >>> parse = CheckpointFrequency.of
+        >>> parse(100).steps, parse("90s").seconds, parse("1.5m").seconds
         (100, 90.0, 90.0)
         """
         message = (

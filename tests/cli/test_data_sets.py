@@ -34,7 +34,7 @@ def test_changed_data_changes_run_keys(place: Workplace) -> None:
 def test_results_without_data_in_keys_are_reused(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     save("data")
     with monkeypatch.context() as then:
-        then.setitem(_Planner.build_runs.__globals__, "input_files", hash_named_files)
+        then.setitem(_Planner.build_runs.__globals__, "hash_input_files", hash_named_files)
         assert place.run(mnist(0, 1)).code == 0
     before = place.records()
     next(iter(Path("wf").rglob("run.json"))).unlink()
@@ -69,7 +69,7 @@ def test_results_without_all_files_in_keys_are_reused(place: Workplace, monkeypa
     place.write("curve", "1.0")
     given = config(strategy={"class": "mine.Breaks", "params": {"how": "curve"}}, seeds=[0, 1])
     with monkeypatch.context() as then:
-        then.setitem(_Planner.build_runs.__globals__, "input_files", hash_named_files)
+        then.setitem(_Planner.build_runs.__globals__, "hash_input_files", hash_named_files)
         then.setattr(_Planner, "hash_own_code", lambda self, specs: {})
         assert place.run(given).code == 0
     next(iter(Path("wf").rglob("run.json"))).unlink()

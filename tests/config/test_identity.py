@@ -101,8 +101,8 @@ def test_identity_handles_reference_cycles() -> None:
 def test_identity_is_equal_across_processes(tmp_path: Path) -> None:
     """Whatever its hash seed is."""
     script = tmp_path / "script.py"
-    shown = "print(identify((it, {'a', 'b', 'c'})).digest)"
-    script.write_text(f"{ORIGINAL}from gossipsim.spec.identity import identify\n{shown}\n")
+    shown = "print(identify_object((it, {'a', 'b', 'c'})).digest)"
+    script.write_text(f"{ORIGINAL}from gossipsim.spec.identity import identify_object\n{shown}\n")
     commands = [["env", f"PYTHONHASHSEED={seed}", sys.executable, str(script)] for seed in (1, 2)]
     found = {subprocess.run(command, check=True, capture_output=True, text=True).stdout for command in commands}
     assert len(found) == 1

@@ -150,9 +150,9 @@ def _is_told(scene: Scene, outcome: Outcome, expected: str, node: int, *, alone:
 
 def _tells_where_it_hangs(scene: Scene, outcome: Outcome, mode: str) -> None:
     assert 'faults.py", line' in outcome.out
-    assert "in _hang" in outcome.out
+    assert "in _hang_process" in outcome.out
     if mode == "forked":
-        assert "in _hang" in scene.record()["error"]["traceback"]
+        assert "in _hang_process" in scene.record()["error"]["traceback"]
 
 
 @pytest.mark.slow

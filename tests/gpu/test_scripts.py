@@ -89,11 +89,11 @@ def test_model_file_may_use_cuda_on_import(driver):
 def test_deterministic_mode_restores_precision_settings(line):
     script = f"""
 import torch
-from gossipsim.world import repeatable
+from gossipsim.world import deterministic_mode
 {line}
 read = lambda: [each.fp32_precision for each in (torch.backends.cuda.matmul, torch.backends.cudnn.conv)]
 before = read()
-with repeatable(torch.device("cuda")):
+with deterministic_mode(torch.device("cuda")):
     assert read() == ["ieee", "ieee"] and not torch.backends.cuda.matmul.allow_tf32
 assert read() == before
 """

@@ -165,7 +165,7 @@ def test_expected_traffic_of_random_participation(probability: float) -> None:
     strategy = gossipsim.strategies.RandomParticipation(probability)
     expected = strategy.claims.messages_per_exchange(N, 2 * GRAPHS["ring"].number_of_edges())
     found = [_edges("ring", awake_in(t, probability, everyone(t))) for t in range(4000)]
-    assert strategy.claims.chance
+    assert strategy.claims.random_traffic
     assert abs(np.mean(found) - expected) <= 4 * np.std(found) / np.sqrt(len(found))
 
 

@@ -176,7 +176,7 @@ def test_waiting_processes_do_not_retry_a_failed_download(tmp_path):
         "images._check_server = lambda server: None\n"
         "print('ready', flush=True); sys.stdin.readline()\n"
         "try:\n"
-        "    images.ensure('Set', Path(sys.argv[1]), lambda f: False, lambda f: fetch(f), '')\n"
+        "    images.ensure_dataset('Set', Path(sys.argv[1]), lambda f: False, lambda f: fetch(f), '')\n"
         "except images.MissingDataError as error:\n"
         "    print(error)\n"
     ).replace("print('tried')", "(Path(sys.argv[1]) / 'tries').open('a').write('x')")

@@ -161,10 +161,8 @@ def build_frame(
     # Labels at fixed places: to find places, matplotlib measures every tick label again.
     middle = (_LEFT + width - _RIGHT) / 2 / width
     x_label = figure.text(middle, (below - 0.29) / height, "", fontsize=8, ha="center", va="center_baseline")
-    y_label = figure.text(
-        0.09 / width, (below + (panels_height - above) / 2) / height, "", fontsize=8, rotation=90, ha="center"
-    )
-    y_label.set_verticalalignment("center")
+    center = (below + (panels_height - above) / 2) / height
+    y_label = figure.text(0.09 / width, center, "", fontsize=8, rotation=90, ha="center", va="center")
     heading = shorten_name(title, int(MAX_NAME_LENGTH * width / WIDTH))
     figure.text(_LEFT / width, 1 - 0.14 / height, heading, color=NEUTRAL, va="center_baseline")
     top = below - _BOTTOM
