@@ -140,6 +140,7 @@ class Mix:
         seed: Random seed of the links.
         compress: Compresses the rows of every exchange, (n, d) -> :class:`Compressed`. None: no compression.
         byzantine: Nodes that forge their messages over the graph. None: all are honest.
+        defers: Whether rows that no node needs yet may stay out of date until :meth:`catch_up`.
 
     Attributes:
         traffic: Messages and bytes sent so far.
@@ -160,6 +161,7 @@ class Mix:
     exchanges: int = 0
     averaged: bool = False
     byzantine: Byzantine | None = None
+    defers: bool = False
     clock: Clock | None = field(init=False)
     conservation: Conservation = field(init=False, repr=False)
     _rounds: dict[int, _RoundState] = field(default_factory=dict, repr=False)
@@ -203,6 +205,10 @@ class Mix:
         """Whether all nodes are online in this round."""
         online = self._get_round_state().present
         return online is None or bool(online.all())
+
+    def catch_up(self) -> None:
+        """Brings the rows of idle nodes, and a server's state, to all processes. Call it before you read them outside
+        of a round's own code. Collective."""
 
     def __call__(self, X: torch.Tensor | Compressed, out: torch.Tensor | None = None) -> torch.Tensor:
         """W_t X for the hosted rows: (n, d) -> (n, d), written to `out` if given. `out` may be X.

@@ -23,7 +23,7 @@ from torch.distributed.distributed_c10d import Store
 from torch.distributed.rendezvous import rendezvous
 
 from gossipsim.world.gpus import select_gpu
-from gossipsim.world.transport import Messages, PeerLost, Transfer, Transport, read_remote_timeout
+from gossipsim.world.transport import Begin, Messages, Meter, PeerLost, Transfer, Transport, read_remote_timeout
 
 T = TypeVar("T")
 
@@ -80,7 +80,7 @@ class ProcessGroup:
     """
 
     def __init__(self, rank: int, size: int, init_method: str, *, device: str = "cpu", local_rank: int = 0) -> None:
-        self.rank, self.size = rank, size
+        self.rank, self.size, self.meter, self.uses_network = rank, size, Meter(), size > 1
         self.device = select_gpu(device, local_rank)
         backend, gpu = ("cpu:gloo,cuda:nccl", self.device) if self.device.type == "cuda" else ("gloo", None)
         patience = timedelta(seconds=read_remote_timeout())
@@ -109,17 +109,30 @@ class ProcessGroup:
         Avoids the wrappers `dist.isend` and `dist.irecv`, which cost as much as sending a small row. Only NCCL needs
         them, to combine all operations.
         """
+        self.meter.add(sum(tensor.nbytes for _, tensor in sends), over_network=True)
         if any(tensor.is_cuda for _, tensor in (*sends, *receives)):
             operations = [dist.P2POp(dist.irecv, tensor, peer, self._group) for peer, tensor in receives]
             operations += [dist.P2POp(dist.isend, tensor, peer, self._group) for peer, tensor in sends]
             return _PendingTransfer(
                 [(work, None) for work in _run_collective(lambda: dist.batch_isend_irecv(operations))]
             )
+        return self._post_messages(sends, receives, tag=0)
+
+    @property
+    def side_channel(self) -> Begin | None:
+        """Messages with another tag. NCCL has no tags."""
+        return self._begin_aside if self.device.type == "cpu" else None
+
+    def _begin_aside(self, sends: Messages, receives: Messages) -> Transfer:
+        self.meter.add(sum(tensor.nbytes for _, tensor in sends), over_network=True, account="algorithm")
+        return self._post_messages(sends, receives, tag=1)
+
+    def _post_messages(self, sends: Messages, receives: Messages, tag: int) -> Transfer:
         works: list[tuple[dist.Work, int | None]] = []
         for post, messages in ((self._group.recv, receives), (self._group.send, sends)):
             for peer, tensor in messages:
                 try:
-                    works.append((post([tensor], peer, 0), peer))
+                    works.append((post([tensor], peer, tag), peer))
                 except RuntimeError as error:
                     raise _to_peer_lost(error, peer) from error
         return _PendingTransfer(works)
@@ -129,6 +142,7 @@ class ProcessGroup:
 
     def broadcast(self, tensor: torch.Tensor, source: int) -> None:
         if tensor.is_cuda:
+            self.meter.add(tensor.nbytes * (self.size - 1) * (self.rank == source), over_network=True)
             _run_collective(lambda: dist.broadcast(tensor, source, group=self._group))
             return
         # a tree like in gloo, but with single messages, so that errors can name the lost rank
@@ -142,6 +156,7 @@ class ProcessGroup:
     def gather(self, tensor: torch.Tensor) -> torch.Tensor:
         gathered, local = tensor.new_empty(self.size, *tensor.shape), tensor.contiguous()
         if tensor.is_cuda:
+            self.meter.add(tensor.nbytes * (self.size - 1), over_network=True)
             _run_collective(lambda: dist.all_gather(list(gathered), local, group=self._group))
             return gathered
         gathered[self.rank] = local

@@ -174,6 +174,8 @@ class HybridTransport:
         self._group, self._shared = group, SharedMemoryTransport(memory, local.index(group.rank), local)
         self._local_indices = {rank: index for index, rank in enumerate(local)}
         self._collective: Transport = self._shared if alone else group
+        self.meter = self._shared.meter = group.meter
+        self.uses_network, self.side_channel = not alone, None if alone else group.side_channel
 
     def begin(self, sends: Messages, receives: Messages) -> Transfer:
         remote = [

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 import torch
 
 from gossipsim.world.processes import StoppedProcesses, has_ended
-from gossipsim.world.transport import STOPPED_MESSAGE, Loan, Messages, PeerLost, Transfer, read_timeout
+from gossipsim.world.transport import STOPPED_MESSAGE, Loan, Messages, Meter, PeerLost, Transfer, read_timeout
 
 PAGE_BYTES = 1 << 16
 """Alignment of mapped memory: a multiple of every page size in use."""
@@ -246,9 +246,12 @@ class SharedMemoryTransport:
         names: Ranks of the processes in error messages. Default: their indices.
     """
 
+    uses_network = False
+    side_channel = None
+
     def __init__(self, memory: SharedMemory, index: int, names: Sequence[int] | None = None) -> None:
         self.rank, self.size = index, memory.size
-        self.device = torch.device("cpu")
+        self.device, self.meter = torch.device("cpu"), Meter()
         self._memory, self._semaphores = memory, memory.semaphores
         self._names = range(memory.size) if names is None else names
         self._patience, self._stopped = read_timeout(), StoppedProcesses()
@@ -279,7 +282,8 @@ class SharedMemoryTransport:
             key = (tensor.data_ptr(), tensor.nbytes)
             if key not in written:
                 written[key] = self._write_message(tensor)
-            self._post_message(written[key], tensor.nbytes, peer)
+            self._post_message(written[key], key[1], peer)
+            self.meter.add(key[1], over_network=False)
 
     def finish(self, transfer: _CopyTransfer) -> None:
         """Finishes a transfer, after all earlier ones."""

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Sequence
-from typing import Protocol
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Literal, Protocol
 
 import torch
 
@@ -126,12 +127,49 @@ class Loan(Protocol):
         """Allows the senders to overwrite the messages. Tensors sent by this process may then be overwritten."""
 
 
+Begin = Callable[[Messages, Messages], Transfer]
+"""The signature of :meth:`Transport.begin`."""
+
+Account = Literal["algorithm", "monitoring"]
+
+
+class Meter:
+    """The bytes that one process has handed to its transport, without the headers of messages.
+
+    Attributes:
+        sent: Bytes to other processes, by account.
+        over_network: The part of them that went through a process group instead of shared memory.
+        account: The account of the next messages.
+    """
+
+    def __init__(self) -> None:
+        self.sent: Counter[Account] = Counter()
+        self.over_network: Counter[Account] = Counter()
+        self.account: Account = "monitoring"
+
+    def add(self, nbytes: int, *, over_network: bool, account: Account | None = None) -> None:
+        """Counts sent bytes, by default on the current account."""
+        self.sent[account or self.account] += nbytes
+        if over_network:
+            self.over_network[account or self.account] += nbytes
+
+
 class Transport(Protocol):
-    """Moves tensors between `size` processes."""
+    """Moves tensors between `size` processes.
+
+    Attributes:
+        uses_network: Whether any two processes are connected by a process group. The same on all ranks.
+        side_channel: Like :meth:`begin`, for one further thread whose messages do not mix with the others; or None.
+    """
 
     rank: int
     size: int
     device: torch.device
+    meter: Meter
+    uses_network: bool
+
+    @property
+    def side_channel(self) -> Begin | None: ...
 
     def begin(self, sends: Messages, receives: Messages) -> Transfer:
         """Starts to send and receive all messages, and returns without waiting.
@@ -171,9 +209,11 @@ class SingleProcessTransport:
 
     rank = 0
     size = 1
+    uses_network = False
+    side_channel = None
 
     def __init__(self, device: torch.device | str = "cpu") -> None:
-        self.device = select_gpu(str(device))
+        self.device, self.meter = select_gpu(str(device)), Meter()
 
     def begin(self, sends: Messages, receives: Messages) -> Transfer:
         assert not sends, "one process has no peers"
