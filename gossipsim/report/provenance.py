@@ -46,7 +46,7 @@ _README = """\
 | `... run.json` | configuration, key, status and error |
 | `... history.jsonl`, `steps.jsonl` | one record per evaluation, and per logged step |
 | `... nodes.jsonl` | snapshots of the nodes: distance to the mean and, at evaluations, their own metrics |
-| `... timing.jsonl` | cumulative seconds; kept apart, since all other files are reproducible |
+| `... timing.jsonl` | cumulative seconds and real bytes; kept apart, since all other files are reproducible |
 | `... parameters.npz` | `params`: final parameters, one row per node |
 | `... manifest.json` | size and SHA-256 of each file; a run whose files have changed is repeated |
 | `... summary.json` | last and best metrics, `params_sha256`, split, classes per node, network |

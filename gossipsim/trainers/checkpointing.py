@@ -36,6 +36,9 @@ POLL_SECONDS = 0.2
 MAX_POLL_ROUNDS = 200
 """Maximum number of rounds between two polls of rank 0."""
 
+LIGHT_POLL_ROUNDS, LIGHT_POLL_SECONDS = 25, 4.0
+"""With light monitoring, polls are at least this many rounds apart, unless these take longer than this time."""
+
 SMALL_STATE_BYTES = 4 << 20
 """The state before the last round is always saved if it has at most this many bytes."""
 
@@ -73,10 +76,11 @@ class Checkpointing:
         folder: The folder of the checkpoints, which only rank 0 accesses.
         every: The trainer's `checkpoint_every`; None disables checkpoints.
         emit: Receives messages for the process that started the run.
+        light: Send as little as possible: poll rarely, and do not save the state before the last round.
     """
 
-    def __init__(self, folder: CheckpointFolder, every: int | str | None, emit: Emit) -> None:
-        self._folder, self._emit = folder, emit
+    def __init__(self, folder: CheckpointFolder, every: int | str | None, emit: Emit, *, light: bool = False) -> None:
+        self._folder, self._emit, self._light = folder, emit, light
         self._frequency = None if every is None else CheckpointFrequency.of(every)
         self._polled_round, self._polled_at, self._next_poll_round = 0, time.monotonic(), 0
         self._started_at, self._step, self._longest_round, self._nears_end = time.monotonic(), 0, 0, False
@@ -115,7 +119,7 @@ class Checkpointing:
         """Saves the run if a checkpoint is due. Returns whether the run stops here, the same on every rank."""
         step, frequency = run.nodes.step, self._frequency
         due, stops = frequency is not None and frequency.is_due_by_step(step), False
-        keeps_last = frequency is not None and self._should_keep_last_state(run)
+        keeps_last = frequency is not None and not self._light and self._should_keep_last_state(run)
         if run.mix.round >= self._next_poll_round:
             *answer, rounds = run.nodes.world.agree(*self._poll(run.mix.round))
             stops, due_by_clock = map(bool, answer)
@@ -138,7 +142,10 @@ class Checkpointing:
         rounds_per_second = (round_ - self._polled_round) / max(polled_at - self._polled_at, 1e-9)
         self._polled_round, self._polled_at = round_, polled_at
         due = self._frequency is not None and self._frequency.is_due_by_clock()
-        return is_stop_requested(), due, max(1, min(MAX_POLL_ROUNDS, int(rounds_per_second * POLL_SECONDS)))
+        rounds = min(MAX_POLL_ROUNDS, rounds_per_second * POLL_SECONDS)
+        if self._light:
+            rounds = max(rounds, min(LIGHT_POLL_ROUNDS, rounds_per_second * LIGHT_POLL_SECONDS))
+        return is_stop_requested(), due, max(1, int(rounds))
 
     def _should_keep_last_state(self, run: Resumable) -> bool:
         """Whether to save this state for longer runs, because the next round is probably the last one.

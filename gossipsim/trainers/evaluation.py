@@ -243,19 +243,19 @@ class Evaluator:
             if set(values) != {self._model.initial_attributes.get(name)}
         }
 
-    def selected_metrics(self, names: list[str], mean: torch.Tensor) -> MetricValues:
+    def selected_metrics(self, names: list[str], state: ConsensusState) -> MetricValues:
         """The requested EXTRA_STEP_FIELDS that apply to this run, in the order of `names`."""
         values: MetricValues = {}
         if "train_loss" in names:
-            values["train_loss"] = self.train_loss(mean)[0]
+            values["train_loss"] = self.train_loss(state.mean)[0]
         if "grad_norm" in names:
-            _, gradient = self.train_loss(mean, gradient=True)
+            _, gradient = self.train_loss(state.mean, gradient=True)
             assert gradient is not None
             values["grad_norm"] = float(torch.linalg.vector_norm(gradient.double()))
         if "fw_gap" in names or "feasibility" in names:
-            values |= self._measure_constraints(mean, names)
+            values |= self._measure_constraints(state.mean, names)
         if any(name.startswith(("val_", "test_")) for name in names):
-            values |= self.held_out_metrics(mean)
+            values |= self.held_out_metrics(state.mean)
         rates = [optimizer.param_groups[0].get("lr") for optimizer in self.nodes.engine.optimizers]
         if rates and rates[0] is not None:
             values["learning_rate"] = float(rates[0])
@@ -563,7 +563,10 @@ class DriftMeter:
         self._worked(acting)
         step = self._nodes.step + 1
         if step % self._every == 0 or step >= self._total:
+            meter = self._nodes.world.transport.meter
+            account, meter.account = meter.account, "monitoring"
             self._measured = step, self._measure(self._nodes.X - self._start)
+            meter.account = account
 
     def _measure(self, U: torch.Tensor) -> dict[str, float]:
         """The values for the updates U (n, d) of the hosted nodes. Collective."""

@@ -23,6 +23,12 @@ EXTRA_STEP_FIELDS = (
 )
 """Further fields that `log` can request, besides a task's own metrics such as test_f1."""
 
+SCALAR_FIELDS = frozenset({"batch_loss", "learning_rate"})
+"""The fields that do not need the nodes' rows."""
+
+DEFAULT_LOG_EVERY = 10
+"""Default number of steps between records in steps.jsonl."""
+
 SNAPSHOTS_KEY = "nodes"
 """The key of `log` for the snapshots in nodes.jsonl."""
 
@@ -31,6 +37,9 @@ MAX_SNAPSHOT_NODES = 256
 
 MAX_SNAPSHOTS = 100
 """Maximum number of evenly spaced snapshots, and of further ones at evaluations."""
+
+ONLY_AT_ENDS = 1 << 62
+"""Steps between snapshots if only the first and the last step have one: a power of two that no run reaches."""
 
 
 def resolve_log_frequencies(log_every: int, log: dict[str, int]) -> dict[str, int]:
@@ -63,6 +72,18 @@ def select_extra_fields(names: Iterable[str]) -> list[str]:
     ]
 
 
+def is_recording_off(frequencies: Mapping[str, int], evaluation: int | None, total: int) -> bool:
+    """Whether the settings leave no record and no evaluation between the first and the last step.
+
+    A run that is merely shorter than the default `log_every` does not count.
+
+    >>> is_recording_off({"batch_loss": 500}, None, 500), is_recording_off({"batch_loss": 10}, None, 8)
+    (True, False)
+    """
+    period = min(frequencies.values())
+    return period >= total and period > DEFAULT_LOG_EVERY and (evaluation is None or evaluation >= total)
+
+
 @dataclass(frozen=True)
 class Snapshots:
     """The steps with a snapshot: each node's distance to the mean, and at evaluations its own metrics.
@@ -80,7 +101,14 @@ class Snapshots:
 
     @classmethod
     def plan(
-        cls, *, nodes: int, total: int, evaluation: int | None, requested: int | None, doubling: bool = True
+        cls,
+        *,
+        nodes: int,
+        total: int,
+        evaluation: int | None,
+        requested: int | None,
+        doubling: bool = True,
+        between_evaluations: bool = True,
     ) -> Snapshots:
         """Chooses the steps for a run.
 
@@ -91,6 +119,7 @@ class Snapshots:
             requested: Steps between snapshots as set in `log`, if they are.
             doubling: Round distances up to powers of two. False restores the steps of runs whose checkpoints do not
                 contain them.
+            between_evaluations: Whether steps without an evaluation have snapshots, even if none are requested.
 
         >>> Snapshots.plan(nodes=8, total=1000, evaluation=300, requested=None)
         Snapshots(every=16, evaluations=300)
@@ -103,7 +132,7 @@ class Snapshots:
             return cls(0, 0)
         spacing = _next_power_of_two if doubling else int
         evaluations = 0 if evaluation is None else evaluation * spacing(-(-total // (evaluation * MAX_SNAPSHOTS)))
-        return cls(spacing(-(-total // MAX_SNAPSHOTS)), evaluations)
+        return cls(spacing(-(-total // MAX_SNAPSHOTS)) if between_evaluations else ONLY_AT_ENDS, evaluations)
 
     def __bool__(self) -> bool:
         return self.every > 0

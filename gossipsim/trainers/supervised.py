@@ -40,9 +40,13 @@ from gossipsim.trainers.early_stopping import BEST_PREFIX, MetricWatcher, Target
 from gossipsim.trainers.evaluation import ConsensusState, Evaluator, LocalMetrics, compute_consensus
 from gossipsim.trainers.merging import FinalMerge
 from gossipsim.trainers.metrics import Tensors
+from gossipsim.trainers.real_traffic import FIELDS, MIN_ROUNDS, LastExchange, RealTraffic
 from gossipsim.trainers.record_schedule import (
+    DEFAULT_LOG_EVERY,
+    SCALAR_FIELDS,
     SNAPSHOTS_KEY,
     Snapshots,
+    is_recording_off,
     make_snapshot,
     resolve_log_frequencies,
     select_extra_fields,
@@ -58,6 +62,7 @@ Engine = Literal["auto", "loop", "stacked", "closed", "fast"]
 OnDivergence = Literal["stop", "record"]
 Precision = Literal["full", "bf16"]
 OptimizerState = Literal["local", "mixed"]
+Monitor = Literal["full", "light"]
 
 MANY_RANKS = 32
 """With at least this many ranks, each returns the memory freed after start-up: 1 to 3 MB in 1 ms."""
@@ -121,6 +126,8 @@ class SupervisedTrainer:
             validation set; `val_accuracy` for a scheduler with the mode "max".
         callbacks: Functions of the run that return further metrics for each evaluation, or objects with methods of
             `gossipsim.trainers.Callback`.
+        monitor: "full" computes the mean model for every record and snapshot. "light" does so only at evaluations and
+            for the fields in `log`, so that records send only scalars in between. Training does not change.
     """
 
     def __init__(
@@ -130,7 +137,7 @@ class SupervisedTrainer:
         steps: PositiveInt | None = None,
         dtype: Dtype = "float32",
         device: str = "cpu",
-        log_every: PositiveInt = 10,
+        log_every: PositiveInt = DEFAULT_LOG_EVERY,
         log: dict[str, int] | None = None,
         eval_every: PositiveInt | None = 1,
         init: Init = "same",
@@ -154,6 +161,7 @@ class SupervisedTrainer:
         keep_best: bool | None = None,
         watch: str | None = None,
         callbacks: list[Callback | Callable[..., Any]] | None = None,
+        monitor: Monitor = "full",
     ) -> None:
         if epochs is None and steps is None:
             raise ValueError("epochs or steps must be given")
@@ -176,7 +184,7 @@ class SupervisedTrainer:
         self.checkpoint_every, self.accumulate = checkpoint_every, accumulate
         self.label_smoothing, self.eval_samples, self.ema, self.initial = label_smoothing, eval_samples, ema, initial
         self.merge, self.privacy = merge, None if privacy is None else Privacy.of(privacy)
-        self.requested, self.until = tuple(log or {}), until
+        self.requested, self.until, self.is_light = tuple(log or {}), until, monitor == "light"
         self.frequencies = resolve_log_frequencies(log_every, log or {})
         self.snapshots_every = self.frequencies.pop(SNAPSHOTS_KEY, None)
 
@@ -191,11 +199,13 @@ class SupervisedTrainer:
         world = World(parts.network.nodes, transport)
         patience = 0.0 if parts.run.faults else FLUSH_SECONDS  # injected faults expect earlier records on disk
         recorder = Recorder(directory if world.rank == 0 else None, patience)
-        checkpoints = Checkpointing(CheckpointFolder(directory, parts.run.key), self.checkpoint_every, emit)
+        folder = CheckpointFolder(directory, parts.run.key)
+        checkpoints = Checkpointing(folder, self.checkpoint_every, emit, light=self.is_light and world.size > 1)
         try:
             run = _Run(self, parts, world, recorder, emit)
             status = run.train(checkpoints)
             if status != "interrupted":
+                run.mix.catch_up()
                 with run.nodes.at_averages():
                     run.write_result(directory, status)
             is_large = run.nodes.X.nbytes >= LARGE_ROWS_BYTES
@@ -222,9 +232,19 @@ class SupervisedTrainer:
     def snapshots(self, nodes: int, epoch_length: int, *, doubling: bool = True) -> Snapshots:
         """The steps with a snapshot in nodes.jsonl; for `doubling` see :meth:`Snapshots.plan`."""
         total, every = self.total(epoch_length), self.evaluation_length(epoch_length)
+        is_quiet = self.is_light or (doubling and is_recording_off(self.frequencies, every, total))
         return Snapshots.plan(
-            nodes=nodes, total=total, evaluation=every, requested=self.snapshots_every, doubling=doubling
+            nodes=nodes,
+            total=total,
+            evaluation=every,
+            requested=self.snapshots_every,
+            doubling=doubling,
+            between_evaluations=not is_quiet,
         )
+
+    def list_evaluation_fields(self) -> frozenset[str]:
+        """The fields of steps.jsonl that are written only at steps with an evaluation."""
+        return frozenset(self.frequencies.keys() - SCALAR_FIELDS - {*self.requested} if self.is_light else ())
 
 
 class RunParts(Protocol):
@@ -256,6 +276,8 @@ class _Diverged(Exception):
 class _Run:
     """One run in progress. All processes call its methods together.
 
+    Bytes count as monitoring, except while the strategy or the final merge runs.
+
     Attributes:
         recorded: The last step that was recorded.
         diverged: Whether the last evaluation showed divergence.
@@ -268,6 +290,7 @@ class _Run:
         self, trainer: SupervisedTrainer, parts: RunParts, world: World, recorder: Recorder, emit: Emit
     ) -> None:
         self.trainer, self.parts, self.recorder, self.emit = trainer, parts, recorder, emit
+        self._meter, self._traffic = world.transport.meter, RealTraffic(world, advises=not trainer.is_light)
         train, held_out = parts.tensors(world.device, trainer.dtype)
         shards = [parts.shards[i].to(world.device) for i in world.hosted]
         self.nodes = Nodes(world, parts.task, parts.recipe(), shards, train)
@@ -285,12 +308,16 @@ class _Run:
             trainer.eval_batch_size,
         )
         self.mix = connect(self.nodes, parts.network, parts.links, parts.compressor, parts.byzantine)
+        # mixed state, drift and injected faults use the rows without a call to `catch_up`
+        self.mix.defers = not (trainer.mixes_state or "drift" in trainer.frequencies or parts.run.faults)
+        self._callbacks_read_rows = trainer.ema is not None or bool(trainer.callbacks)
         self.epoch_length = parts.count_epoch_steps(trainer)
         stop_delay = int(trainer.merge or trainer.eval_samples is not None)  # these must know the last step in advance
         self._training = Training(self.nodes, self.evaluator, trainer.total(self.epoch_length), stop_delay)
         self.snapshots = trainer.snapshots(world.nodes, self.epoch_length)
         self.evaluator.watch_drift(self.mix, trainer.frequencies.get("drift"), self.total)
-        self._log_periods = frozenset(trainer.frequencies.values())
+        self._evaluation_fields = trainer.list_evaluation_fields()
+        self._log_periods = {trainer.frequencies[name] for name in trainer.frequencies.keys() - self._evaluation_fields}
         self._evaluation_period = trainer.evaluation_length(self.epoch_length) or 0  # 0: never on the way
         metric, modes = parts.watched, self.evaluator.modes
         self._targets = TargetStopper(trainer.until, modes)
@@ -307,7 +334,7 @@ class _Run:
             None if trainer.ema is None else MovingAverage(trainer.ema),
             SchedulerStepper(self.epoch_length if parts.schedule_every == "epoch" else 1),
             *trainer.callbacks,
-            FinalMerge(self.mix, inputs, parts.shards) if trainer.merge else None,
+            LastExchange(FinalMerge(self.mix, inputs, parts.shards), self.mix) if trainer.merge else None,
             self._watch,
             self._targets,
         ]
@@ -320,9 +347,11 @@ class _Run:
 
     def train(self, checkpoints: Checkpointing) -> str:
         """Trains from the start, or from the newest checkpoint, to the end. Returns the run's status."""
-        strategy, nodes, idle_rounds = self.parts.strategy, self.nodes, 0
+        strategy, nodes, meter, idle_rounds = self.parts.strategy, self.nodes, self._meter, 0
         try:
+            meter.account = "algorithm"
             strategy.init(nodes, self.mix)
+            meter.account = "monitoring"
             if not checkpoints.resume(self):
                 self._record_start()
             nodes.between_steps = self._between_steps  # a round can have several local steps
@@ -332,7 +361,7 @@ class _Run:
             if nodes.world.size >= MANY_RANKS:
                 release_freed_memory()
             while nodes.step < self.total:
-                first_step = nodes.step
+                first_step, meter.account = nodes.step, "algorithm"
                 try:
                     run_round(strategy, nodes, self.mix, mixes_state=self.trainer.mixes_state)
                 except OutOfSteps:
@@ -350,44 +379,60 @@ class _Run:
             return "diverged" if self.diverged else "complete"
         except _Diverged:
             return "diverged"
-        finally:  # breaks the reference cycle, which would keep all rows in memory
-            del nodes.between_steps, nodes.keeps_loss
+        finally:
+            meter.account = "monitoring"
+            del nodes.between_steps, nodes.keeps_loss  # the reference cycle would keep all rows in memory
 
     def _between_steps(self) -> None:
         """Runs before the next local step of a round."""
         if not (self.trainer.merge and self.nodes.step >= self.total):  # absent nodes would undo a merge in a round
             self.record()
+            self._meter.account = "algorithm"
         if self.nodes.step >= self.total:
             raise OutOfSteps
 
     def _record_start(self) -> None:
+        self.mix.catch_up()
         for callback in self._callbacks:
             callback.on_start(self._training)
         state = ConsensusState(self.evaluator)
-        self._log(self._due_fields(0) | {"batch_loss": False}, state)
+        if not self._write_step(self._due_fields(0) | {"batch_loss": False}, state):
+            self._handle_non_finite(state)
         self._evaluate(state)
 
     def record(self) -> None:
-        """Runs the callbacks and writes what is due after the last local step, once per step."""
-        step = self.nodes.step
+        """Runs the callbacks and writes what is due after the last local step, once per step.
+
+        Switches the meter to monitoring.
+        """
+        step, self._meter.account = self.nodes.step, "monitoring"
         if step == self.recorded:
             return
         self.recorded = step
+        if self._callbacks_read_rows:
+            self.mix.catch_up()
         for callback in self._callbacks:
             callback.on_step(self._training)
         logs, evaluates, has_snapshot = self._is_log_step(step), self._is_eval_step(step), self.snapshots.due(step)
         if not (logs or evaluates or has_snapshot):
             return
         self.evaluator.use_subsets(step < self.total)
+        state, due = ConsensusState(self.evaluator), self._due_fields(step) if logs else {}
+        if logs:
+            self.mix.conservation.check()
+        is_scalar = not (evaluates or has_snapshot or any(due[name] for name in due if name not in SCALAR_FIELDS))
+        if is_scalar and self._write_step(due, state):
+            return
+        sent_before = self._meter.over_network["monitoring"]
+        self.mix.catch_up()
         with self.nodes.at_averages():
-            state = ConsensusState(self.evaluator)
-            if logs:
-                self.mix.conservation.check()
-                self._log(self._due_fields(step), state)
+            if is_scalar or (logs and not self._write_step(due, state)):
+                self._handle_non_finite(state)
             if evaluates:
                 self._evaluate(state, last=step >= self.total)
             elif has_snapshot:
                 self._write_snapshot(state, {})
+        self._traffic.record_bytes += self._meter.over_network["monitoring"] - sent_before
 
     def _is_log_step(self, step: int) -> bool:
         """Whether a step has a record in steps.jsonl."""
@@ -399,16 +444,18 @@ class _Run:
 
     def _due_fields(self, step: int) -> dict[str, bool]:
         """Whether each field is part of a step's record in steps.jsonl."""
-        return {name: step >= self.total or step % period == 0 for name, period in self.trainer.frequencies.items()}
+        due = {name: step >= self.total or step % period == 0 for name, period in self.trainer.frequencies.items()}
+        if self._evaluation_fields and step and not self._is_eval_step(step):
+            due |= dict.fromkeys(self._evaluation_fields, False)
+        return due
 
-    def _log(self, due: Mapping[str, bool], state: ConsensusState) -> None:
-        """Appends a record to steps.jsonl. Ends the run if the record shows that it has diverged."""
-        if not self._write_step(due, state):
-            self._report_divergence(state)
-            if self.trainer.on_divergence == "stop":
-                if self.nodes.step:
-                    self._evaluate(state, last=True)
-                raise _Diverged
+    def _handle_non_finite(self, state: ConsensusState) -> None:
+        """Reports that a record of steps.jsonl is not finite, and ends the run unless it is to continue."""
+        self._report_divergence(state)
+        if self.trainer.on_divergence == "stop":
+            if self.nodes.step:
+                self._evaluate(state, last=True)
+            raise _Diverged
 
     def _write_step(self, due: Mapping[str, bool], state: ConsensusState) -> bool:
         """Appends the due fields to steps.jsonl. Returns False if a node or a value is not finite."""
@@ -420,7 +467,7 @@ class _Run:
             gaps = self.evaluator.optimality(state.mean)
             values |= {name: gaps[name] for name in ("suboptimality", "distance") if due[name]}
         if extra := [name for name in select_extra_fields(due) if due[name]]:
-            values |= self.evaluator.selected_metrics(extra, state.mean)
+            values |= self.evaluator.selected_metrics(extra, state)
         self.recorder.write("steps", {"step": self.nodes.step} | values)
         self.emit({"step": self.nodes.step, "total": self.total, "loss": loss if self.nodes.step else None})
         return not non_finite and all(math.isfinite(value) for value in (loss, *values.values()) if value is not None)
@@ -455,19 +502,30 @@ class _Run:
         if self.snapshots and (last or stops or reached or self.snapshots.due(step)):
             self._write_snapshot(state, local_metrics)
         self.emit({"step": step, "total": self.total, "metrics": record})
-        self.evaluated_at = read_synced_clock(self.nodes.world.device)
-        self.eval_seconds += self.evaluated_at - started
-        timing: dict[str, Any] = {"step": step, "train_seconds": self.train_seconds, "eval_seconds": self.eval_seconds}
-        if step == 0 or self.nodes.engine_choice != self._recorded_engine:
-            timing["engine"] = self._recorded_engine = self.nodes.engine_choice
-            timing["device"] = str(self.nodes.world.device)
-        self.recorder.write("timing", timing)
+        self._write_timing(started, record.get("sim_time"))
         if self.diverged:
             self._report_divergence(state)
         if (stops or reached) and not logged:  # the last step always has a record
             self._write_step(dict.fromkeys(self.trainer.frequencies, True), state)
         if stops:
             raise _Diverged
+
+    def _write_timing(self, started: float, sim_time: float | None) -> None:
+        """Appends a record to timing.jsonl for the evaluation that began at the time `started`."""
+        step, world, totals = self.nodes.step, self.nodes.world, self._traffic.sum_over_ranks()
+        self.evaluated_at = read_synced_clock(world.device)
+        self.eval_seconds += self.evaluated_at - started
+        timing: dict[str, Any] = {"step": step, "train_seconds": self.train_seconds, "eval_seconds": self.eval_seconds}
+        if sim_time is not None:
+            timing["sim_time"] = sim_time
+        timing |= {name: totals[name] for name in FIELDS if name in totals}
+        if step == 0 or self.nodes.engine_choice != self._recorded_engine:
+            timing["engine"] = self._recorded_engine = self.nodes.engine_choice
+            timing["device"] = str(world.device)
+        self.recorder.write("timing", timing)
+        is_representative = self.mix.round >= MIN_ROUNDS or step >= self.total
+        if world.rank == 0 and is_representative and (advice := self._traffic.advise(totals)):
+            self.emit({"note": advice})
 
     def _make_history_record(self, state: ConsensusState, local_metrics: LocalMetrics) -> dict[str, Any]:
         epoch = self.nodes.step / self.epoch_length
@@ -507,8 +565,10 @@ class _Run:
 
     def state_dict(self) -> Tree:
         """The state between two rounds that is identical on every process, and the recorder's files on rank 0."""
+        self.mix.catch_up()
         strategy_state = getattr(self.parts.strategy, "state_dict", dict)
         return {
+            "real_traffic": self._traffic.sum_over_ranks(),
             "nodes": self.nodes.state_dict(),
             "mix": self.mix.state_dict(),
             "recorder": self.recorder.state_dict(),
@@ -547,6 +607,7 @@ class _Run:
             self.snapshots = self.trainer.snapshots(self.nodes.world.nodes, self.epoch_length, doubling=False)
         self.recorded, self.origin = shared["recorded"], shared["diverged"]
         self.start_loss, self._targets.start = shared.get("start_loss", math.inf), shared.get("start", {})
+        self._traffic.resume(shared.get("real_traffic", {}))
         self.train_seconds, self.eval_seconds = shared["train_seconds"], shared["eval_seconds"]
         self.evaluated_at = read_synced_clock(self.nodes.world.device)
 

@@ -38,7 +38,7 @@ def _only(config: dict[str, Any], folder: Path) -> Run:
 
 
 def test_snapshot_has_the_distance_of_each_node_to_the_mean(tmp_path: Path) -> None:
-    run = _only(_config("QuadraticTask", steps=6, log_every=100, eval_every=None), tmp_path)
+    run = _only(_config("QuadraticTask", steps=6, log_every=5, eval_every=None), tmp_path)
     task = QuadraticTask(dim=DIM, nodes=NODES)
     A, b = task.A.numpy(), task.b.numpy()
     W = (np.eye(NODES) + np.roll(np.eye(NODES), 1, 1) + np.roll(np.eye(NODES), -1, 1)) / 3

@@ -56,6 +56,7 @@ class Section:
     explorer: Explorer | None
     table: Table
     costs: Table | None
+    traffic: Table | None
     colors: list[str]
     pictures: list[Picture]
 
@@ -180,6 +181,7 @@ def _build_sections(results: Results, plots: Sequence[Plot], pictures: Mapping[P
                 explorer=build_explorer(cells, styles, results.swept, max_numbers=MAX_NUMBERS // len(groups)),
                 table=table.drop_shared_labels(),
                 costs=sections.build_cost_table(cells, results.targets),
+                traffic=sections.build_traffic_table(cells),
                 colors=[style.color for style in row_styles],
                 pictures=[pictures[plot.png] for plot in plots if (plot.task, plot.model) == (task, model)],
             )

@@ -17,7 +17,7 @@ from gossipsim.report.labels import join_labels, split_shared_labels
 from gossipsim.report.page import svg
 from gossipsim.report.page.explorer import format_swept_value, name_dimensions
 from gossipsim.report.provenance import format_count
-from gossipsim.report.tables import Entry, Row, Table
+from gossipsim.report.tables import TRAIN_SECONDS, Entry, Row, Table
 from gossipsim.results import Cell, Results, Run, Selection, get_target_costs, summarize, target_columns
 
 MAX_DRAWINGS = 16
@@ -204,6 +204,48 @@ def _build_cost_entry(runs: Sequence[Mapping[str, float]], column: str) -> Entry
     if summary is None:
         return None
     return Entry(summary, seeds="" if summary.n == len(runs) else f"{summary.n} of {len(runs)}")
+
+
+_TRAFFIC_COLUMNS = {  # title -> unit, and the fields that add up to it
+    "bytes sent by nodes": ("bytes_sent", ["bytes_sent"]),
+    "real: algorithm": ("bytes_sent", ["algorithm_bytes"]),
+    "real: monitoring": ("bytes_sent", ["monitoring_bytes"]),
+    "real: over the network": ("bytes_sent", ["network_algorithm_bytes", "network_monitoring_bytes"]),
+    "simulated time (s)": (TRAIN_SECONDS, ["sim_time"]),
+    "train time (s)": (TRAIN_SECONDS, ["train_seconds"]),
+    "evaluation time (s)": (TRAIN_SECONDS, ["eval_seconds"]),
+}
+
+
+def build_traffic_table(cells: Sequence[Cell]) -> Table | None:
+    """Real bytes and seconds next to simulated ones, for runs on several processes; None without such runs."""
+    measured = [(cell, runs) for cell in cells if (runs := _list_traffic_totals(cell))]
+    columns = {
+        title: unit
+        for title, (unit, _) in _TRAFFIC_COLUMNS.items()
+        if any(title in totals for _, runs in measured for totals in runs)
+    }
+    if not columns:
+        return None
+    rows = [
+        Row([cell.labels["optimizer"], cell.labels["cell"]], [_build_cost_entry(runs, title) for title in columns])
+        for cell, runs in measured
+    ]
+    table = Table(["optimizer", "cell"], list(columns), list(columns.values()), rows, [cell for cell, _ in measured])
+    return table.drop_shared_labels()
+
+
+def _list_traffic_totals(cell: Cell) -> list[dict[str, float]]:
+    """The values of _TRAFFIC_COLUMNS for each complete run that had several processes."""
+    records = [run.last | run.timing[-1] for run in cell.complete if run.timing and "algorithm_bytes" in run.timing[-1]]
+    return [
+        {
+            title: sum(record[name] for name in fields)
+            for title, (_, fields) in _TRAFFIC_COLUMNS.items()
+            if all(record.get(name) is not None for name in fields)
+        }
+        for record in records
+    ]
 
 
 def describe_budget(selections: Sequence[Selection]) -> str:
