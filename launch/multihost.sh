@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Several machines: start this on each of them, with the same HEAD (a machine that all can reach), HOSTS and CONFIG.
-# They need the same installation and a file system that all of them see; rank 0 writes the results.
+# They need the same installation and input files, but no shared file system; rank 0 writes the results on its disk.
 #   HEAD=10.0.0.1 HOSTS=2 PROCESSES=4 launch/multihost.sh configs/experiments/quickstart.json
 # Jobs that run at the same time with the same HEAD need different values of PORT.
 set -euo pipefail

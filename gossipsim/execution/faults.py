@@ -42,6 +42,8 @@ _Action = Callable[[Fault, "_Nodes"], object]
 
 class _World(Protocol):
     rank: int
+    size: int
+    nodes: int
     transport: Any
 
 
@@ -78,7 +80,7 @@ def inject_faults(
         yield faulty
     if faulty.rank == 0:
         for fault in faults:
-            if not ledger.count(fault):
+            if not (ledger.count(fault) or faulty.was_due_elsewhere(fault)):
                 emit({"note": f"the fault {fault} did not happen"})
 
 
@@ -88,6 +90,7 @@ class _FaultyStrategy:
     def __init__(self, strategy: Any, faults: Sequence[Fault], directory: Path, ledger: _Ledger) -> None:
         self.rank: int | None = None
         self.hooks: list[_Hook] = []
+        self._nodes: _Nodes | None = None
         self._strategy, self._directory, self._ledger = strategy, directory, ledger
         self._pending = [fault for fault in faults if ledger.count(fault) < fault.attempts]
 
@@ -100,7 +103,16 @@ class _FaultyStrategy:
         self._inject_due(nodes)
         self._strategy.round(nodes, mix)
 
+    def was_due_elsewhere(self, fault: Fault) -> bool:
+        """Whether another rank has passed the step of its fault. Its ledger may be on another disk."""
+        nodes = self._nodes
+        if nodes is None or _is_local_fault(fault, nodes) or fault.fault in ("tear", "corrupt"):
+            return False
+        exists = (fault.rank or 0) < nodes.world.size if fault.node is None else fault.node < nodes.world.nodes
+        return exists and fault.step < nodes.step
+
     def _attach(self, nodes: _Nodes) -> None:
+        self._nodes = nodes
         self.rank, original = nodes.world.rank, nodes.between_steps
         self._pending = [fault for fault in self._pending if _is_local_fault(fault, nodes)]
 
@@ -124,6 +136,8 @@ class _FaultyStrategy:
         if fault.fault == "corrupt" and file is None:
             return  # no such file yet
         self._pending.remove(fault)
+        if self.rank:  # without a shared file system, only rank 0 has the directory
+            self._directory.mkdir(parents=True, exist_ok=True)
         self._ledger.note(fault)
         if file is not None:
             _corrupt_file(file)

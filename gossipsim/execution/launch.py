@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from gossipsim.config import Plan, RunSpec
     from gossipsim.execution.executor import Executor
     from gossipsim.execution.experiment import Entry, Experiment
+    from gossipsim.execution.torchrun import TorchrunExecutor
     from gossipsim.results import Results
-    from gossipsim.world import Transport
 
 _FEW_RANKS = 4
 """Up to this many ranks of a single run import sympy themselves, if their engine needs it."""
@@ -259,59 +259,64 @@ def _launch_with_torchrun(
     """Joins the other ranks of a torchrun job for all runs."""
     from gossipsim.builder.fingerprints import take_fingerprints
     from gossipsim.config import ConfigError
+    from gossipsim.execution.agreement import require_same_runs
+    from gossipsim.execution.result_copies import share_results
     from gossipsim.execution.torchrun import TorchrunExecutor
-    from gossipsim.results import load
     from gossipsim.world import join_torchrun
 
     take_fingerprints(plan)  # before a GPU is taken, and on all ranks, which would otherwise time out waiting for one
 
     with ExitStack() as stack:
         try:
-            transport, attempt = stack.enter_context(join_torchrun(plan.runs[0].trainer["params"].get("device", "cpu")))
+            job = stack.enter_context(join_torchrun(plan.runs[0].trainer["params"].get("device", "cpu")))
         except ValueError as error:
             raise ConfigError([str(error)]) from error
-        results = None
-        if transport.rank == 0:
-            results = _launch_rank_0(options, plan, warnings, transport, console, first=attempt == 1)
+        executor, results = TorchrunExecutor(job), None
+        require_same_runs(executor.world, plan.runs)
+        if executor.rank == 0:
+            results = _launch_rank_0(options, plan, warnings, executor, console, first=job.attempt == 1)
         else:
-            _follow_rank_0(plan, transport)
-        if everywhere:
-            directory = TorchrunExecutor(transport).agree(None if results is None else str(results.directory.resolve()))
-            results = load(directory) if results is None else results
-        return results
+            _follow_rank_0(plan, executor)
+        return share_results(executor.world, results) if everywhere else results
 
 
 def _launch_rank_0(
-    options: Options, plan: Plan, warnings: _WarningReporter, transport: Transport, console: Console, *, first: bool
+    options: Options,
+    plan: Plan,
+    warnings: _WarningReporter,
+    executor: TorchrunExecutor,
+    console: Console,
+    *,
+    first: bool,
 ) -> Results:
     """Tells the other ranks which runs to execute, executes them and writes all files of the experiment.
 
     Args:
         first: False if torchrun has restarted the job after the death of a rank; the experiment is then continued.
     """
-    from gossipsim.execution.torchrun import TorchrunExecutor
-
-    executor = TorchrunExecutor(transport)
     with ExitStack() as stack:
         try:
-            continued = options if first else replace(options, new=False, skip_existing=True)
-            experiment, pending = stack.enter_context(_open_experiment(plan, continued))
+            finished = _load_finished(plan, console) if options.reuse else None
+            if finished is None:
+                continued = options if first else replace(options, new=False, skip_existing=True)
+                experiment, pending = stack.enter_context(_open_experiment(plan, continued))
         except BaseException:
             executor.agree(None)
             raise
+        if finished is not None:
+            executor.agree([])
+            return finished
         indices = {id(entry): index for index, entry in enumerate(experiment.entries)}
         executor.agree([[indices[id(entry)], entry.run.key, str(entry.directory.resolve())] for entry in pending])
         return _execute_pending(experiment, pending, warnings, executor, options, console)
 
 
-def _follow_rank_0(plan: Plan, transport: Transport) -> None:
+def _follow_rank_0(plan: Plan, executor: TorchrunExecutor) -> None:
     """Executes the runs that rank 0 names."""
     from gossipsim.config import ConfigError
     from gossipsim.execution.display import FailurePrinter
     from gossipsim.execution.experiment import Entry
-    from gossipsim.execution.torchrun import TorchrunExecutor
 
-    executor = TorchrunExecutor(transport)
     answer = executor.agree(None)
     if answer is None:
         raise ConfigError([])
@@ -320,10 +325,10 @@ def _follow_rank_0(plan: Plan, transport: Transport) -> None:
 
 
 def _select_by_key(run: RunSpec, key: str) -> RunSpec:
-    """The run with the key that rank 0 has sent.
+    """The form of a run with the key that rank 0 has sent, which may be that of a stored experiment.
 
     Raises:
-        ConfigError: if this rank has read a different configuration, data or code.
+        ConfigError: if this rank has no such form.
     """
     from gossipsim.config import ConfigError
 

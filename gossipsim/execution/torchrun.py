@@ -37,22 +37,23 @@ from gossipsim.world import (
     single_thread_mode,
 )
 from gossipsim.world.launcher import Emit
-from gossipsim.world.transport import Transport
+from gossipsim.world.process_group import shares_torchrun_agent
+from gossipsim.world.rendezvous import TorchrunJob
 
 
 class TorchrunExecutor:
     """Executes runs as one rank of a torchrun job. All ranks execute the same runs, rank 0 writes the files."""
 
     SECONDS_FOR_FIRST_REPORT = 5.0
+    SECONDS_FOR_OTHER_REPORTS = 1.0
 
-    def __init__(self, transport: Transport) -> None:
-        self.transport = transport
-        self.rank = transport.rank
-        self._world = World(transport.size, transport)
+    def __init__(self, job: TorchrunJob) -> None:
+        self.transport, self.rank, self._failures = job.transport, job.transport.rank, job.failures
+        self.world = World(job.transport.size, job.transport)
 
     def agree(self, value: Any) -> Any:
         """Broadcasts a JSON value from rank 0. Collective."""
-        return json.loads(self._world.broadcast_text(json.dumps(value)))
+        return json.loads(self.world.broadcast_text(json.dumps(value)))
 
     def execute(self, entries: list[Entry], observer: Observer) -> None:
         """Executes runs on all ranks together. An error ends the job; the rank where it occurred reports it.
@@ -71,7 +72,7 @@ class TorchrunExecutor:
                         self.agree(None)  # from here on, the run's directory exists
                         emit = self._make_forwarder(observer, entry, request)
                         status = simulate_run(entry.run, entry.directory, self.transport, emit)
-                        self._world.all_gather_text("finished")  # torchrun takes a rank that exits early for successful
+                        self.world.all_gather_text("finished")  # torchrun takes a rank that exits early for successful
                     except (Exception, SystemExit) as error:
                         self._fail_job(entry, observer, error, request)
                 if self.rank == 0:
@@ -106,12 +107,10 @@ class TorchrunExecutor:
             request.make()
 
         def give_up() -> None:
-            if self.rank == 0 and received[0] != signal.SIGTERM:
+            if received[0] == signal.SIGTERM:
+                self._record_termination(entry)
+            elif self.rank == 0:
                 mark_interrupted(entry)
-            elif self.rank == 0 and entry.status() == "running":
-                message = "torchrun ended the job because a rank died; its report names the rank"
-                with suppress(CannotWrite):
-                    entry.mark("failed", Failure(message))
             os._exit(128 + received[0])
 
         request = StopRequest(give_up)
@@ -121,29 +120,58 @@ class TorchrunExecutor:
             finally:
                 request.grant()
 
-    def _fail_job(self, entry: Entry, observer: Observer, error: BaseException, request: StopRequest) -> NoReturn:
-        """Records a failure and ends the job. Ranks that failed only because of another rank let that one report first.
+    def _record_termination(self, entry: Entry) -> None:
+        """Tells the other ranks that torchrun is ending this one. Rank 0 records the cause, if a rank has posted it."""
+        message = "torchrun ended the job because a rank died; its report names the rank"
+        own = Failure(message, rank=self.rank, secondary=True)
+        self._failures.post(own)
+        if self.rank == 0 and entry.status() == "running":
+            cause = self._failures.find_cause(own)
+            with suppress(CannotWrite):
+                entry.mark("failed", Failure(message) if cause is own else self._locate_cause(cause, entry))
 
-        If the rank that failed first cannot report, a rank that has noticed its death does so, or rank 0.
-        """
-        size, failure = self.transport.size, Failure.of(error, self.rank)
-        lost = error if isinstance(error, PeerLost) else None
-        if failure.peer is not None:
-            failure = replace(failure, rank=failure.peer, node=find_only_node(entry.run, size, failure.peer))
-        if lost is None:
-            report_to_torchrun(error)  # before writing files, which may fail on a full disk
-            end_run(entry, observer, "failed", locate_failure(failure, entry.run, size))
+    def _fail_job(self, entry: Entry, observer: Observer, error: BaseException, request: StopRequest) -> NoReturn:
+        """Records a failure and ends the job."""
+        failure = Failure.of(error, self.rank)
+        if isinstance(error, PeerLost):
+            self._failures.post(failure)
+            self._report_loss(entry, observer, error, request)
         else:
-            request.wait(0 if lost.hopeless else self.SECONDS_FOR_FIRST_REPORT)
-            time.sleep(0.1 * min(self.rank, 10))  # not all ranks at the same time
-            if self._must_report(lost) and entry.status() == "running":
-                end_run(entry, observer, "failed", locate_failure(failure, entry.run, size))
-                if lost.process:
-                    kill_stuck_process(lost.process)  # torchrun would give it 30 s
-            report_to_torchrun(error)
+            report_to_torchrun(error)  # before writing files, which may fail on a full disk
+            end_run(entry, observer, "failed", self._locate_cause(failure, entry))
+            self._failures.post(failure)
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(1)
+
+    def _report_loss(self, entry: Entry, observer: Observer, lost: PeerLost, request: StopRequest) -> None:
+        """Reports the failure that has led to the loss of a peer. The rank that failed first gets to report first.
+
+        If it is dead or does not see the run's directory, a rank that has noticed the loss records it, or rank 0.
+        """
+        is_remote = lost.peer is not None and not shares_torchrun_agent(lost.peer)
+        request.wait(0 if lost.hopeless or is_remote else self.SECONDS_FOR_FIRST_REPORT)
+        time.sleep(0.1 * min(self.rank, 10))  # not all ranks at the same time
+        patience = 0 if lost.process else self.SECONDS_FOR_OTHER_REPORTS
+        cause = self._locate_cause(self._failures.find_cause(Failure.of(lost, self.rank), patience), entry)
+        if (self.rank == 0 or self._must_report(lost)) and entry.status() == "running":
+            end_run(entry, observer, "failed", cause)
+            if lost.process and cause.peer == lost.peer:
+                kill_stuck_process(lost.process)  # torchrun would give it 30 s
+        if cause.secondary and cause.peer == lost.peer:
+            report_to_torchrun(lost)
+            return
+        try:  # torchrun shows the exception that is being handled
+            raise PeerLost("it failed first" if cause.secondary else cause.message, cause.rank) from None
+        except PeerLost as first:
+            report_to_torchrun(first)
+
+    def _locate_cause(self, failure: Failure, entry: Entry) -> Failure:
+        """A failure with the rank and node that caused it: for the loss of a peer, those of the peer."""
+        size = self.transport.size
+        if failure.peer is not None:
+            return replace(failure, rank=failure.peer, node=find_only_node(entry.run, size, failure.peer))
+        return locate_failure(failure, entry.run, size)
 
     def _must_report(self, lost: PeerLost) -> bool:
         """Whether this rank has to report the death of another, which may have reported its error itself."""

@@ -18,21 +18,20 @@ import resource
 import signal
 import sys
 import time
-import traceback
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from multiprocessing.connection import Connection, wait
 from typing import Any
 
 from gossipsim.utils.allocator import keep_freed_memory
-from gossipsim.utils.write_errors import CannotWrite
 from gossipsim.world import processes
+from gossipsim.world.failure import Failure
 from gossipsim.world.gpus import require_gpus
 from gossipsim.world.processes import CrashTraces, request_trace
 from gossipsim.world.rendezvous import Rendezvous
 from gossipsim.world.stopping import listen_for_stop
-from gossipsim.world.transport import STOPPED_MESSAGE, PeerLost, Transport
+from gossipsim.world.transport import STOPPED_MESSAGE, Transport
 
 REPORT_SECONDS = 0.5
 """Seconds from the first sign of a failure to the end of the job, in which the rank that caused it can report."""
@@ -49,56 +48,6 @@ STOP_MESSAGE = {"stop": True}
 Emit = Callable[[dict[str, Any]], None]
 Target = Callable[[Transport, Emit, Any], None]
 """The function that ranks run for each job: (transport, emit, job), where the job is a JSON value."""
-
-
-@dataclass(frozen=True)
-class Failure:
-    """The cause of a failed run.
-
-    Attributes:
-        message: The error in one line.
-        rank: The rank that failed.
-        node: The node whose computation raised the error, if it can be attributed to one.
-        traceback: The traceback, if it helps.
-        secondary: Whether the failure is the loss of a peer, which is the consequence of another failure.
-        peer: The lost rank, if known.
-    """
-
-    message: str
-    rank: int | None = None
-    node: int | None = None
-    traceback: str | None = None
-    secondary: bool = False
-    peer: int | None = None
-
-    @classmethod
-    def of(cls, error: BaseException, rank: int | None = None) -> Failure:
-        """Describes an exception. Errors in the computation of one node have the attribute `node`.
-
-        Failed writes have no traceback: they are not programming errors, and the message suffices.
-        """
-        is_disk_error = isinstance(error, CannotWrite)
-        return cls(
-            message=str(error) if is_disk_error else f"{type(error).__name__}: {_get_first_line(error)}".rstrip(": "),
-            rank=rank,
-            node=getattr(error, "node", None),
-            traceback=None if is_disk_error else "".join(traceback.format_exception(error)),
-            secondary=isinstance(error, PeerLost),
-            peer=getattr(error, "peer", None),
-        )
-
-    def where(self) -> str:
-        """The location, such as `node 3, rank 1`."""
-        parts = [f"{noun} {index}" for noun, index in (("node", self.node), ("rank", self.rank)) if index is not None]
-        return ", ".join(parts)
-
-
-def _get_first_line(error: BaseException) -> str:
-    try:
-        text = str(error)
-    except Exception as problem:  # from a custom exception class
-        return f"no error message ({type(problem).__name__} in __str__)"
-    return next((line for line in text.splitlines() if line.strip()), "")
 
 
 class Ranks:

@@ -22,6 +22,7 @@ from torch.distributed.distributed_c10d import ProcessGroup as TorchGroup
 from torch.distributed.distributed_c10d import Store
 from torch.distributed.rendezvous import rendezvous
 
+from gossipsim.world.failure_board import FailureBoard
 from gossipsim.world.gpus import select_gpu
 from gossipsim.world.transport import Begin, Messages, Meter, PeerLost, Transfer, Transport, read_remote_timeout
 
@@ -77,6 +78,7 @@ class ProcessGroup:
 
     Attributes:
         attempt: Which start of the ranks by torchrun this is, from 1. It restarts all ranks if one fails.
+        failures: The failures that the ranks of this group have posted.
     """
 
     def __init__(self, rank: int, size: int, init_method: str, *, device: str = "cpu", local_rank: int = 0) -> None:
@@ -90,6 +92,7 @@ class ProcessGroup:
         if init_method == "env://":
             store, attempt = join_attempt(store, rank, size, startup)
             self.attempt = attempt - next(_groups_joined)
+        self.failures = FailureBoard(store, size)
         if init_method == "env://" and dist.is_initialized():
             if (dist.get_rank(), dist.get_world_size()) != (rank, size):
                 raise ValueError("the script's process group must have the ranks of torchrun: RANK and WORLD_SIZE")
@@ -193,6 +196,12 @@ def report_to_torchrun(error: BaseException) -> None:
     from torch.distributed.elastic.multiprocessing.errors import get_error_handler
 
     get_error_handler().record_exception(error)
+
+
+def shares_torchrun_agent(rank: int) -> bool:
+    """Whether a rank was started by the same torchrun as this one, which ends all its ranks if one fails."""
+    first = int(os.environ["RANK"]) - int(os.environ["LOCAL_RANK"])
+    return first <= rank < first + int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
 
 
 def has_reported_to_torchrun(rank: int) -> bool:

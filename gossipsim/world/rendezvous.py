@@ -6,6 +6,7 @@ join_torchrun        for ranks started by torchrun, on one machine or several
 
 from __future__ import annotations
 
+import hashlib
 import os
 import secrets
 import shutil
@@ -14,11 +15,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
 
 from gossipsim.utils.processes import BOOT_ID_FILE
+from gossipsim.world.failure_board import FailureBoard
 from gossipsim.world.gpus import require_gpus, resolve_device, select_gpu, uses_cuda
 from gossipsim.world.process_group import ProcessGroup
 from gossipsim.world.processes import supervised_by_parent
@@ -48,8 +51,16 @@ def connect_torchrun(device: str = "cpu") -> tuple[Transport, int] | None:
     return select_transport(group), group.attempt
 
 
+class TorchrunJob(NamedTuple):
+    """A rank's connection to its job, with the number of the attempt, from 1."""
+
+    transport: Transport
+    attempt: int
+    failures: FailureBoard
+
+
 @contextmanager
-def join_torchrun(device: str = "cpu") -> Iterator[tuple[Transport, int]]:
+def join_torchrun(device: str = "cpu") -> Iterator[TorchrunJob]:
     """:func:`connect_torchrun` as a context, whose end disconnects the ranks and restores the process. Collective."""
     with supervised_by_parent(), ExitStack() as restore:  # otherwise ranks would outlive torchrun
         if uses_cuda():
@@ -59,7 +70,7 @@ def join_torchrun(device: str = "cpu") -> Iterator[tuple[Transport, int]]:
             transport = select_transport(group)
             if isinstance(transport, HybridTransport):
                 restore.callback(transport.memory.close)
-            yield transport, group.attempt
+            yield TorchrunJob(transport, group.attempt, group.failures)
         except BaseException:
             group.leave()
             raise
@@ -79,16 +90,21 @@ def _join_group(device: str) -> ProcessGroup:
 
 
 def copy_from_first_rank(tensors: Iterable[torch.Tensor]) -> None:
-    """Copies tensors from the first rank of a torchrun job to all others, in place."""
+    """Copies tensors from the first rank of a torchrun job to all others, in place.
+
+    Nothing is copied if their shapes or types differ between ranks, which the comparison of the ranks' runs reports.
+    """
     if "TORCHELASTIC_RUN_ID" not in os.environ:
         return
-    with join_torchrun() as (transport, _):
-        for tensor in tensors:
-            is_lazy = isinstance(tensor, UninitializedParameter | UninitializedBuffer)
-            if not is_lazy and tensor.numel() and tensor.layout == torch.strided:
-                values = tensor.detach().cpu().contiguous()
-                transport.broadcast(values.reshape(-1).view(torch.uint8), 0)
-                tensor.detach().copy_(values)
+    initialized = [tensor for tensor in tensors if not isinstance(tensor, UninitializedParameter | UninitializedBuffer)]
+    dense = [tensor for tensor in initialized if tensor.numel() and tensor.layout == torch.strided]
+    layout = hashlib.sha256(repr([(tensor.shape, tensor.dtype) for tensor in dense]).encode()).digest()
+    with join_torchrun() as job:
+        layouts = job.transport.gather(torch.tensor(list(layout), dtype=torch.uint8))
+        for tensor in dense if (layouts == layouts[0]).all() else ():
+            values = tensor.detach().cpu().contiguous()
+            job.transport.broadcast(values.reshape(-1).view(torch.uint8), 0)
+            tensor.detach().copy_(values)
 
 
 def select_transport(group: ProcessGroup) -> Transport:

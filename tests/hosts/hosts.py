@@ -1,24 +1,38 @@
-"""Two hosts on this machine: network namespaces with a cable between them, and a torchrun in each."""
+"""Hosts on this machine: network namespaces on one bridge, without a route to anywhere else."""
 
 from __future__ import annotations
 
+import ctypes
+import itertools
+import json
 import os
 import shutil
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from tests import warm
 
 SUBNET = "10.77.83"
-PORT = 29_700
+CARD = "card"
+"""The network interface of every host."""
+
 RANKS = 2
-"""Per host."""
+"""Default number of ranks per host in a torchrun job."""
+
+RUNNER = ("-m", "gossipsim.runner", "--config", "c.json")
+
+Job = subprocess.Popen[str]
+
+_CLONE_NEWNS = 0x20000
+_ports = itertools.count(29_700)
+_functions: list[Callable[[], Any]] = []
+"""Functions of :meth:`Hosts.call`, which forked ranks inherit."""
 
 
 def obstacle() -> str | None:
@@ -36,97 +50,143 @@ def obstacle() -> str | None:
     return None
 
 
-@dataclass
 class Hosts:
-    """Two namespaces, `a` and `b`, with one cable."""
+    """A context with `count` hosts, each linked to a switch without a limit. Host k has the address SUBNET.k+1."""
 
-    names: tuple[str, str] = field(default_factory=lambda: (f"gossipsim-{os.getpid()}-a", f"gossipsim-{os.getpid()}-b"))
-    cards: tuple[str, str] = field(default_factory=lambda: (f"gs{os.getpid()}a", f"gs{os.getpid()}b"))
+    def __init__(self, count: int = 2) -> None:
+        prefix = f"gossipsim-{os.getpid()}-{next(_ports)}"
+        self.names = [f"{prefix}-{host}" for host in range(count)]
+        self._switch = f"{prefix}-switch"
 
-    def connect(self) -> None:
-        for name in self.names:
-            _ip("netns", "add", name)
-        first, second = self.cards
-        _ip("link", "add", first, "type", "veth", "peer", "name", second)
-        for number, (name, card) in enumerate(zip(self.names, self.cards, strict=True), start=1):
-            _ip("link", "set", card, "netns", name)
-            _ip("-n", name, "addr", "add", f"{SUBNET}.{number}/24", "dev", card)
-            for device in (card, "lo"):
-                _ip("-n", name, "link", "set", device, "up")
+    def __enter__(self) -> Hosts:
+        try:
+            self._connect()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
 
-    def remove(self) -> None:
-        for name in self.names:
+    def __exit__(self, *_: object) -> None:
+        for name in (*self.names, self._switch):
             subprocess.run(["ip", "netns", "del", name], capture_output=True, check=False)
 
+    def _connect(self) -> None:
+        for name in (self._switch, *self.names):
+            _ip("netns", "add", name)
+        _ip("-n", self._switch, "link", "add", "switch", "up", "type", "bridge")
+        counters = "".join(
+            f"add rule ip sent leaving ip daddr {SUBNET}.{k + 1} counter;" for k in range(len(self.names))
+        )
+        for host, name in enumerate(self.names):
+            _ip("-n", self._switch, "link", "add", f"port{host}", "type", "veth", "peer", "name", CARD, "netns", name)
+            _ip("-n", self._switch, "link", "set", f"port{host}", "master", "switch")
+            _ip("-n", name, "addr", "add", f"{SUBNET}.{host + 1}/24", "dev", CARD)
+            for place, device in ((self._switch, f"port{host}"), (name, CARD), (name, "lo")):
+                _ip("-n", place, "link", "set", device, "mtu", "9000", "up")
+            _in(name, "nft", "add table ip sent; add chain ip sent leaving { type filter hook output priority 0; }")
+            _in(name, "nft", counters)
+
+    def disable_loss_probes(self) -> None:
+        """Keeps TCP from sending data twice if an acknowledgment is late, as it is on busy cores."""
+        for name in self.names:
+            _in(name, "sh", "-c", "echo 0 > /proc/sys/net/ipv4/tcp_early_retrans")
+
     def cable(self, state: str) -> None:
-        """ "up" or "down"."""
-        _ip("-n", self.names[0], "link", "set", self.cards[0], state)
+        """Sets all links "up" or "down"."""
+        for host in range(len(self.names)):
+            _ip("-n", self._switch, "link", "set", f"port{host}", state)
 
     def lose(self, percent: int) -> None:
-        """So many packets that arrive at either host are dropped, at random."""
+        """Drops this share of the packets that arrive at any host, at random."""
         rules = (
             "add table inet loss; add chain inet loss arriving { type filter hook input priority 0; };"
-            f'add rule inet loss arriving iifname "gs*" numgen random mod 100 < {percent} drop'
+            f'add rule inet loss arriving iifname "{CARD}" numgen random mod 100 < {percent} drop'
         )
         for name in self.names:
             _in(name, "nft", rules)
 
-    def limit(self, rate: str) -> None:
-        """What leaves either host, e.g. "20mbit"."""
-        for name, card in zip(self.names, self.cards, strict=True):
-            _in(
-                name,
-                "tc",
-                "qdisc",
-                "add",
-                "dev",
-                card,
-                "root",
-                "tbf",
-                "rate",
-                rate,
-                "burst",
-                "32kbit",
-                "latency",
-                "400ms",
-            )
+    def limit(self, bandwidth: float, burst: int = 32_768) -> None:
+        """Limits each direction of every link to `bandwidth` bytes per second, including the headers of packets.
+
+        Args:
+            burst: Bytes that pass at once after a pause; more than a packet of 9,000.
+        """
+        bucket = ["root", "tbf", "rate", f"{8 * bandwidth:.0f}bit", "burst", str(burst), "limit", "64mb"]
+        for host, name in enumerate(self.names):
+            for place, device in ((self._switch, f"port{host}"), (name, CARD)):
+                _in(place, "tc", "qdisc", "replace", "dev", device, *bucket)
+
+    def call(self, function: Callable[[], Any], folder: Path, seconds: float) -> list[Any]:
+        """Calls a function in one forked rank per host, with the variables of torchrun. Returns their JSON values."""
+        size, port = len(self.names), next(_ports)
+        meeting = {"MASTER_ADDR": f"{SUBNET}.1", "MASTER_PORT": str(port), "WORLD_SIZE": str(size)}
+        meeting |= {"TORCHELASTIC_RUN_ID": "hosts", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
+        code = f"from {__name__} import _answer_call; _answer_call()"
+        logs = [folder / f"rank{rank}.log" for rank in range(size)]
+        jobs: list[Job] = []
+        with _ending(jobs):
+            _functions.append(function)
+            for rank, log in enumerate(logs):
+                with log.open("w") as output:
+                    jobs.append(self._start(rank, ["-c", code], folder, meeting | {"RANK": str(rank)}, output))
+            _functions.pop()
+            deadline = time.monotonic() + seconds
+            while None in (codes := [job.poll() for job in jobs]) and not any(codes) and time.monotonic() < deadline:
+                time.sleep(0.02)
+        if codes != [0] * size:
+            raise RuntimeError("\n".join([f"exit codes {codes}", *(log.read_text()[-3000:] for log in logs)]))
+        return [json.loads((folder / f"rank{rank}.json").read_text()) for rank in range(size)]
 
     @contextmanager
-    def running(self, folder: Path, timeout: float, restarts: int = 0) -> Iterator[list[subprocess.Popen[str]]]:
-        """A job with the configuration c.json of a folder; ended when the block is left."""
-        jobs = [self._start(place, folder, timeout, restarts) for place in range(2)]
-        try:
-            yield jobs
-        finally:
-            for job in jobs:
-                if job.poll() is None:
-                    os.killpg(job.pid, signal.SIGKILL)
-                    job.wait()
+    def running(
+        self,
+        folder: Path,
+        timeout: float,
+        restarts: int = 0,
+        *,
+        program: Sequence[str] = RUNNER,
+        ranks: int = RANKS,
+        own_disks: bool = False,
+    ) -> Iterator[list[Job]]:
+        """A job with a torchrun on each host, which ends with the context.
 
-    def _start(self, place: int, folder: Path, timeout: float, restarts: int) -> subprocess.Popen[str]:
-        torchrun = [sys.executable, "-m", "torch.distributed.run", "--nnodes=2", f"--nproc_per_node={RANKS}"]
-        meeting = [f"--node_rank={place}", f"--master_addr={SUBNET}.1", f"--master_port={PORT}"]
-        if restarts:
-            torchrun += [f"--max-restarts={restarts}", f"--local-addr={SUBNET}.{place + 1}"]
-            torchrun += [f"--rdzv-conf=is_host={int(place == 0)}"]  # it does not know its own address here
-            meeting = ["--rdzv-backend=c10d", f"--rdzv-endpoint={SUBNET}.1:{PORT}", "--rdzv-id=gossipsim"]
-        command = [*torchrun, *meeting, "-m", "gossipsim.runner", "--config", "c.json"]
-        settings = {
-            warm.NAMESPACE: self.names[place],
-            "GLOO_SOCKET_IFNAME": self.cards[place],
-            "GOSSIPSIM_TRANSPORT": "gloo",  # both hosts are this machine, and its ranks could share memory
-            "GOSSIPSIM_TIMEOUT": str(timeout),
+        Args:
+            folder: The working directory.
+            own_disks: Whether host k sees its subfolder `disk<k>` in place of `folder`.
+        """
+        jobs: list[Job] = []
+        port = next(_ports)
+        with _ending(jobs):
+            for host in range(len(self.names)):
+                code = f"from {__name__} import _run_torchrun; _run_torchrun({f'disk{host}' if own_disks else None!r})"
+                options = [f"--nnodes={len(self.names)}", f"--nproc_per_node={ranks}", *_meet(host, port, restarts)]
+                settings = {"GOSSIPSIM_TIMEOUT": str(timeout)}
+                jobs.append(self._start(host, ["-c", code, *options, *program], folder, settings, subprocess.PIPE))
+            yield jobs
+
+    def _start(self, host: int, arguments: list[str], folder: Path, settings: Mapping[str, str], output: Any) -> Job:
+        environment = {
+            warm.NAMESPACE: self.names[host],
+            "GLOO_SOCKET_IFNAME": CARD,
+            "GOSSIPSIM_TRANSPORT": "gloo",  # all hosts are this machine, and its ranks could share memory
             "OMP_NUM_THREADS": "1",
         }
         return warm.Popen(
-            command,
+            [sys.executable, *arguments],
             cwd=folder,
-            stdout=subprocess.PIPE,
+            stdout=output,
             stderr=subprocess.STDOUT,
             text=True,
-            env=os.environ | settings,
+            env=os.environ | environment | settings,
             start_new_session=True,
         )
+
+
+def read_sent_bytes() -> list[int]:
+    """On a host: the bytes that its kernel has sent to each host, with the headers of IP and TCP."""
+    listing = subprocess.run(["nft", "-j", "list", "chain", "ip", "sent", "leaving"], check=True, capture_output=True)
+    rules = [item["rule"] for item in json.loads(listing.stdout)["nftables"] if "rule" in item]
+    return [rule["expr"][-1]["counter"]["bytes"] for rule in rules]
 
 
 def wait_for_lines(folder: Path, pattern: str, lines: int, seconds: float) -> None:
@@ -137,6 +197,46 @@ def wait_for_lines(folder: Path, pattern: str, lines: int, seconds: float) -> No
             return
         time.sleep(0.05)
     raise AssertionError(f"{pattern} has not had {lines} lines within {seconds:g} s")
+
+
+def _meet(host: int, port: int, restarts: int) -> list[str]:
+    """The options with which a host's torchrun finds the others."""
+    if not restarts:
+        return [f"--node_rank={host}", f"--master_addr={SUBNET}.1", f"--master_port={port}"]
+    return [
+        *(f"--max-restarts={restarts}", f"--local-addr={SUBNET}.{host + 1}"),
+        f"--rdzv-conf=is_host={int(host == 0)}",  # it does not know its own address here
+        *("--rdzv-backend=c10d", f"--rdzv-endpoint={SUBNET}.1:{port}", "--rdzv-id=gossipsim"),
+    ]
+
+
+@contextmanager
+def _ending(jobs: list[Job]) -> Iterator[None]:
+    try:
+        yield
+    finally:
+        for job in jobs:
+            if job.poll() is None:
+                os.killpg(job.pid, signal.SIGKILL)
+                job.wait()
+
+
+def _answer_call() -> None:
+    Path(f"rank{os.environ['RANK']}.json").write_text(json.dumps(_functions[-1]()))
+
+
+def _run_torchrun(disk: str | None) -> None:
+    """Runs torchrun, after mounting a subfolder over the working directory for this process and its children."""
+    from torch.distributed.run import main
+
+    if disk is not None:
+        folder = os.getcwd()
+        if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNS):
+            raise OSError(ctypes.get_errno(), "cannot create a mount namespace")
+        subprocess.run(["mount", "--make-rprivate", "/"], check=True)
+        subprocess.run(["mount", "--bind", disk, folder], check=True)
+        os.chdir(folder)
+    main(sys.argv[1:])
 
 
 def _ip(*arguments: str) -> None:

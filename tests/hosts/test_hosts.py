@@ -36,12 +36,8 @@ PACED = CONFIG | {"faults": [{"fault": "slow", "rank": 0, "seconds": 0.005}]}
 
 @pytest.fixture
 def hosts() -> Iterator[Hosts]:
-    hosts = Hosts()
-    try:
-        hosts.connect()
-        yield hosts
-    finally:
-        hosts.remove()
+    with Hosts() as connected:
+        yield connected
 
 
 @pytest.fixture(scope="module")
@@ -100,7 +96,7 @@ def test_lost_packets_and_a_slow_line_only_take_longer(hosts: Hosts, tmp_path: P
     config = CONFIG | {"trainer": trainer}
     (tmp_path / "c.json").write_text(json.dumps(config))
     hosts.lose(percent=5)
-    hosts.limit("200mbit")
+    hosts.limit(25e6)
     with hosts.running(tmp_path, timeout=60) as jobs:
         said = ends(jobs, START + 3 * END)
     assert [job.returncode for job in jobs] == [0, 0], said

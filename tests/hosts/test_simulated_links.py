@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import numpy as np
 import pytest
 
 from gossipsim.network import Clock, Collective, Links, MetropolisHastings, ring
-from tests.hosts.hosts import obstacle
-from tests.hosts.switch import Switch
+from tests.hosts.hosts import SUBNET, Hosts, obstacle
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(obstacle() is not None, reason=str(obstacle()))]
 
@@ -18,13 +20,27 @@ TOLERANCE = 0.15
 
 
 @pytest.fixture(scope="module")
-def switch() -> Iterator[Switch]:
-    switch = Switch(NODES, WIDTH)
+def hosts() -> Iterator[Hosts]:
+    with Hosts(NODES) as connected:
+        connected.limit(WIDTH)
+        yield connected
+
+
+def time_round(hosts: Hosts, pattern: str) -> float:
+    """Seconds of a round in which the hosts exchange rows; see `exchange.py`."""
+    program = [sys.executable, "-S", str(Path(__file__).with_name("exchange.py")), SUBNET]
+    settings = [str(NODES), pattern, str(BYTES), str(ROUNDS)]
+    jobs = [
+        subprocess.Popen(["ip", "netns", "exec", name, *program, str(node), *settings], stdout=subprocess.PIPE)
+        for node, name in enumerate(hosts.names)
+    ]
     try:
-        switch.connect()
-        yield switch
+        return max(float(job.communicate(timeout=120)[0]) for job in jobs)
     finally:
-        switch.remove()
+        for job in jobs:
+            if job.poll() is None:
+                job.kill()
+                job.wait()
 
 
 def clock(nodes: int) -> Clock:
@@ -47,7 +63,7 @@ def average(collective: Collective | None) -> float:
 
 
 @pytest.mark.parametrize("pattern", ["gossip", "all to all", "ring", "tree", "server"])
-def test_a_round_takes_as_long_as_simulated(switch: Switch, pattern: str) -> None:
+def test_a_round_takes_as_long_as_simulated(hosts: Hosts, pattern: str) -> None:
     simulated = {
         "gossip": gossip,
         "all to all": lambda: average(None),
@@ -56,7 +72,7 @@ def test_a_round_takes_as_long_as_simulated(switch: Switch, pattern: str) -> Non
         "server": lambda: average("server"),
     }[pattern]()
     for _ in range(4):  # other work on the machine only delays
-        real = switch.seconds(pattern, BYTES, ROUNDS)
+        real = time_round(hosts, pattern)
         if real <= (1 + TOLERANCE) * simulated:
             break
     print(f"{pattern}: {simulated:.2f} s simulated, {real:.2f} s real")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -66,10 +67,11 @@ def exit_with_error(message: str) -> NoReturn:
 
 
 def report_errors(errors: Iterable[str]) -> int:
-    """Prints one line per error, on one rank only. Returns the exit code for bad usage."""
-    if is_main_process():
+    """Prints one line per error, on one rank per machine. Returns the exit code for bad usage."""
+    if is_main_process() or os.environ.get("LOCAL_RANK") == "0":  # a file can be missing on one machine only
+        prefix = "" if is_main_process() else f"rank {os.environ['RANK']}: "
         for line in errors:
-            typer.echo(make_printable(line), err=True)
+            typer.echo(prefix + make_printable(line), err=True)
     else:
         time.sleep(EXIT_DELAY)  # torchrun ends rank 0 as soon as another rank exits
     return BAD_CONFIGURATION
