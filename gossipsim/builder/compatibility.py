@@ -140,10 +140,14 @@ _INCOMPARABLE = "eval_samples makes the last evaluation incomparable for patienc
 REQUIREMENTS = (
     Requirement(
         COMPRESSION,
-        '`over` is "graph", without `incompressible` or a `compressor` of its own',
-        lambda claims: claims.over == "graph" and not claims.incompressible and claims.compressor is None,
-        "{strategy} does not use the network's compression; remove it, or use a strategy that mixes parameters over "
-        "the graph",
+        '`over` is "graph" or `compresses_uplink`, without `incompressible` or a `compressor` of its own',
+        lambda claims: (
+            (claims.over == "graph" or claims.compresses_uplink)
+            and not claims.incompressible
+            and claims.compressor is None
+        ),
+        "{strategy} does not use the network's compression; remove it, or use a strategy that does, such as "
+        "LocalThenGossip or FedAvg",
     ),
     Requirement(
         LOSSY_LINKS,
@@ -248,6 +252,13 @@ def check_compatibility(parts: BuiltParts) -> None:
 
 def warn_ignored_settings(parts: BuiltParts) -> Iterator[tuple[str, str]]:
     """Settings that have no effect with the strategy, as (path, warning)."""
+    if parts.compressor is None and parts.claims.compresses_uplink and getattr(parts.strategy, "error_feedback", False):
+        yield "strategy.params.error_feedback", "has no effect without network.compression"
+    if parts.compressor is not None and parts.claims.with_compression() is not parts.claims:
+        yield (
+            "strategy.params.collective",
+            "has no effect: compressed messages cannot be added, so each goes to all nodes",
+        )
     for row in REQUIREMENTS:
         if not row.is_fatal and not row.is_met(parts.claims) and row.setting.is_used(parts):
             yield row.setting.path, _format_message(parts, row)

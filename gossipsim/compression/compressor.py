@@ -37,6 +37,8 @@ class Compressor(Protocol):
     Attributes:
         unbiased: Whether E Q(x) = x.
         common: Optional. Whether `encode` gets a stream with the same random numbers on all nodes.
+        fixed_payload: Optional. Whether the tensors of the payload have the same shapes and types for every row, and
+            `decode` needs nothing else of it. Only then does the payload travel between machines, not the decoded row.
     """
 
     unbiased: bool
@@ -67,6 +69,7 @@ class Identity(Compressor):
     """The row itself: delta = 1, omega = 0."""
 
     unbiased = True
+    fixed_payload = True
 
     def encode(self, row: Tensor, shapes: Shapes, stream: torch.Generator) -> tuple[Tensor, ...]:
         return (row.clone(),)

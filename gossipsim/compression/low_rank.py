@@ -41,6 +41,7 @@ class LowRank(Compressor):
     """
 
     unbiased = False
+    fixed_payload = True
 
     def __init__(self, rank: PositiveInt, iterations: PositiveInt = 1) -> None:
         self.rank, self.iterations = rank, iterations

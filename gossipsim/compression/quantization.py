@@ -35,6 +35,7 @@ class Sign(Compressor):
     """
 
     unbiased = False
+    fixed_payload = True
 
     def encode(self, row: Tensor, shapes: Shapes, stream: torch.Generator) -> tuple[Tensor, ...]:
         scale = row.abs().sum(dtype=torch.float64) / len(row)
@@ -65,6 +66,8 @@ class QSGD(Compressor):
         block: Number of entries that share a norm. Small blocks have a small omega. Default: the whole row.
         unbiased: If false, the result is divided by 1 + omega, which always makes it a contraction.
     """
+
+    fixed_payload = True
 
     def __init__(self, levels: Levels, block: PositiveInt | None = None, *, unbiased: bool = True) -> None:
         self.levels, self.block, self.unbiased = levels, block, unbiased

@@ -66,6 +66,7 @@ class TopK(Compressor):
     """
 
     unbiased = False
+    fixed_payload = True
 
     def __init__(self, fraction: Fraction | None = None, k: PositiveInt | None = None) -> None:
         self._share = _Share(fraction, k)
@@ -100,6 +101,8 @@ class RandK(Compressor):
             above 0 only for k > d/2. Otherwise delta = k/d.
         common: Send the same entries from all nodes, which are then averaged as without compression.
     """
+
+    fixed_payload = True
 
     def __init__(
         self,

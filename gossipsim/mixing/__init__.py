@@ -9,7 +9,9 @@ hosted. A dense matmul, `add_(x, alpha=w)` or a sum that starts from zeros would
 W = [[1]] and keeps its row exactly.
 """
 
+from gossipsim.mixing.averaging import Weights
 from gossipsim.mixing.kernel import compile_kernels
-from gossipsim.mixing.mix import Compressed, Exchange, Mix, Traffic, Weights, row_bytes
+from gossipsim.mixing.messages import Compressed, row_bytes
+from gossipsim.mixing.mix import Exchange, Mix, Traffic
 
 __all__ = ["Compressed", "Exchange", "Mix", "Traffic", "Weights", "compile_kernels", "row_bytes"]

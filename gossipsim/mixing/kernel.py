@@ -18,7 +18,7 @@ import torch
 from gossipsim.mixing.plan import MixingPlan, Term, get_address
 from gossipsim.native import LANES, Floats, Integers, native, registers
 from gossipsim.world import IncomingRows
-from gossipsim.world.world import add_rows
+from gossipsim.world.collectives import add_rows
 
 CACHE_BYTES = 3 << 18
 """Maximum size of a block of copied rows: most of a core's L2 cache."""

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any
 
 import numpy as np
 import scipy.sparse as sp
 import torch
-from numpy.typing import NDArray
 
+from gossipsim.mixing.averaging import Answer, Average, Weights
+from gossipsim.mixing.averaging import average_masked  # noqa: F401
+from gossipsim.mixing.conservation import Conservation
 from gossipsim.mixing.kernel import combine_rows
+from gossipsim.mixing.messages import Compressed, DecodedRows, row_bytes
 from gossipsim.mixing.neighborhoods import NodewiseCombiner, Rule
 from gossipsim.mixing.plan import MixingPlan, build_mixing_plan
 from gossipsim.network import (
@@ -33,9 +35,6 @@ from gossipsim.network.clock import Seconds
 from gossipsim.utils.streams import draws
 from gossipsim.world import IncomingRows, World
 
-Weights = NDArray[np.float64]
-"""A weight for each of all N nodes, (N,)."""
-
 
 @dataclass
 class Traffic:
@@ -53,31 +52,6 @@ class Traffic:
         """Counts a message of `nbytes` over each of `edges` directed edges."""
         self.messages += edges
         self.bytes_sent += edges * nbytes
-
-
-@dataclass(frozen=True)
-class Compressed:
-    """Compressed messages.
-
-    Attributes:
-        rows: Decompressed rows (n, d), as the receivers see them.
-        nbytes: Size of one compressed message.
-    """
-
-    rows: torch.Tensor
-    nbytes: int
-
-
-def row_bytes(X: torch.Tensor) -> int:
-    """The size of one row of X (n, d) in bytes."""
-    return X.shape[-1] * X.element_size()
-
-
-def average_masked(world: World, X: torch.Tensor, mask: Mask | None) -> torch.Tensor:
-    """The mean (d,) of the rows of the nodes in a mask (N,), or of all nodes; zero without any. Collective."""
-    if mask is None or mask.all():
-        return world.mean(X)
-    return world.sum(torch.where(world.hosting(mask), X, torch.zeros_like(X))) / max(int(mask.sum()), 1)
 
 
 @dataclass(slots=True)
@@ -165,6 +139,10 @@ class Mix:
     clock: Clock | None = field(init=False)
     conservation: Conservation = field(init=False, repr=False)
     _rounds: dict[int, _RoundState] = field(default_factory=dict, repr=False)
+    _deferred: Callable[[], None] | None = field(default=None, init=False, repr=False)
+    _update_from_server: Callable[[], None] | None = field(default=None, init=False, repr=False)
+    _server_rank: int | None = field(default=None, init=False, repr=False)  # None: all ranks have the server's state
+    _working: Mask | None = field(default=None, init=False, repr=False)  # the nodes between from_server and to_server
     _cached: tuple[int, _RoundState] | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
@@ -209,6 +187,25 @@ class Mix:
     def catch_up(self) -> None:
         """Brings the rows of idle nodes, and a server's state, to all processes. Call it before you read them outside
         of a round's own code. Collective."""
+        update, self._deferred = self._deferred, None
+        if update is not None:
+            update()
+
+    def defer(self, update: Callable[[], None]) -> None:
+        """Runs a collective update that only observers need: now, or at :meth:`catch_up` unless another replaces it."""
+        self._deferred = update
+        if not self._can_defer:
+            self.catch_up()
+
+    @property
+    def _can_defer(self) -> bool:
+        """Absent nodes keep their rows, so those must never be out of date."""
+        return self.defers and self.world.transport.uses_network and not (self.links is not None and self.links.loses)
+
+    @property
+    def compresses(self) -> bool:
+        """Whether the network compresses messages. A single node has none to compress."""
+        return self.compress is not None and self.world.nodes > 1
 
     def __call__(self, X: torch.Tensor | Compressed, out: torch.Tensor | None = None) -> torch.Tensor:
         """W_t X for the hosted rows: (n, d) -> (n, d), written to `out` if given. `out` may be X.
@@ -227,15 +224,15 @@ class Mix:
         watched = self.byzantine is None and self.conservation.is_due(self.round, state.delivery.W)
         if isinstance(X, Compressed):
             count = partial(self._record_exchange, X.nbytes, departures)
-            return self._send(state.delivery.W, state.plan, X.rows, count, watched=X.rows if watched else None)
-        if self.compress is not None and self.world.nodes > 1:
+            return self._send(state.delivery.W, state.plan, X, count, watched=X.rows if watched else None)
+        if self.compress is not None and self.compresses:
             Q = self.compress(X)
             if state.differences is None:
                 D = as_matrix(state.delivery.W - sp.eye_array(self.world.nodes))
                 state.differences = D, build_mixing_plan(D, self.world)
             return self._send(
                 *state.differences,
-                Q.rows,
+                Q,
                 partial(self._record_exchange, Q.nbytes, departures),
                 X,
                 X if watched else None,
@@ -285,94 +282,142 @@ class Mix:
         return self._send(M, build_mixing_plan(M, self.world), X, count).finish()
 
     def average(
-        self, G: torch.Tensor, weights: Weights | None = None, collective: Collective | None = None
+        self, G: torch.Tensor | Compressed, weights: Weights | None = None, collective: Collective | None = None
     ) -> torch.Tensor:
         """The mean of the rows of all online nodes, for every hosted node: (n, d) -> (n, d).
 
         Args:
             weights: See :meth:`to_server`.
             collective: The all-reduce algorithm, for traffic and time. Default: every node sends its row to all others.
+                Compressed rows cannot be added on their way, so "ring" and "tree" then mean the default.
         """
-        return self._all_reduce(G, self.present, weights, collective).expand_as(G)
+        if isinstance(G, Compressed) and collective == "server":
+            mean = self.from_server(self.to_server(G, self.present, weights), self.present)
+        else:
+            mean = self._all_reduce(G, self.present, weights, None if isinstance(G, Compressed) else collective)
+        return mean.expand(len(self.world.hosted), -1)
 
     def merge(self, X: torch.Tensor, collective: Collective) -> torch.Tensor:
         """The mean (d,) of all nodes, online or not, with the traffic and time of an all-reduce."""
         return self._all_reduce(X, np.ones(self.world.nodes, dtype=bool), None, collective)
 
     def _all_reduce(
-        self, X: torch.Tensor, mask: Mask, weights: Weights | None, collective: Collective | None
+        self, X: torch.Tensor | Compressed, mask: Mask, weights: Weights | None, collective: Collective | None
     ) -> torch.Tensor:
-        self.traffic.count(rows_sent(collective, int(mask.sum())), row_bytes(X))
+        self.traffic.count(rows_sent(collective, int(mask.sum())), _count_bytes(X))
         if self.clock is not None:
-            self.clock.meet(mask, row_bytes(X), collective)
-        return self.mean(X, mask, weights)
+            self.clock.meet(mask, _count_bytes(X), collective)
+        return self._prepare_average(X, mask, weights).among_all(self.world.collectives)
 
     def from_server(self, x: torch.Tensor, taking_part: Mask) -> torch.Tensor:
-        """Sends `x` (d,) from a server to the nodes in the mask `taking_part` (N,)."""
-        self.traffic.count(int((taking_part & self.present).sum()), row_bytes(x))
+        """Sends `x` (d,) from a server to the nodes in the mask `taking_part` (N,), and returns it."""
+        self._working = taking_part = taking_part & self.present
+        self.traffic.count(int(taking_part.sum()), row_bytes(x))
         if self.clock is not None:
-            self.clock.from_server(taking_part & self.present, row_bytes(x))
+            self.clock.from_server(taking_part, row_bytes(x))
+        if self._server_rank is not None:
+            receivers = np.flatnonzero(self.world.count_by_rank(taking_part)).tolist()
+            self.world.collectives.send_to(x, self._server_rank, receivers)
         return x
 
-    def to_server(self, X: torch.Tensor, taking_part: Mask, weights: Weights | None = None) -> torch.Tensor:
+    def to_server(
+        self, X: torch.Tensor | Compressed, taking_part: Mask, weights: Weights | None = None
+    ) -> torch.Tensor:
         """Sends rows to a server, and returns their mean: (n, d) -> (d,); zero without any rows.
 
         Args:
             taking_part: Mask (N,) of the nodes that send their rows.
             weights: Positive weight of each node in the mean, (N,). Default: equal weights.
         """
-        taking_part = taking_part & self.present
-        self.traffic.count(int(taking_part.sum()), row_bytes(X))
+        taking_part, self._working = taking_part & self.present, None
+        self.traffic.count(int(taking_part.sum()), _count_bytes(X))
         if self.clock is not None:
-            self.clock.to_server(taking_part, row_bytes(X))
-        return self.mean(X, taking_part, weights)
+            self.clock.to_server(taking_part, _count_bytes(X))
+        average = self._prepare_average(X, taking_part, weights)
+        if self._update_from_server is None or not self._can_defer:
+            return average.through_server(self.world.collectives)
+        self._server_rank, self._deferred = average.server, self._update_from_server
+        return average.at_server(self.world.collectives)
+
+    def serve_participants_only(self, X: torch.Tensor, x: torch.Tensor, *state: torch.Tensor) -> None:
+        """Allows a server's state to reach only the processes that need it, until :meth:`catch_up`.
+
+        The mean of :meth:`to_server` is then valid on one process, and :meth:`from_server` really sends. The strategy
+        must pass all of the server's state through it in every round.
+
+        Args:
+            X: The hosted rows, which hold `x` unless their nodes are working.
+            x: The server's model (d,).
+            state: Its further vectors.
+        """
+
+        def update() -> None:
+            assert self._server_rank is not None
+            for vector in (x, *state):
+                self.world.collectives.broadcast(vector, self._server_rank)
+            X[:] = x if self._working is None else torch.where(self.world.hosting(self._working), X, x)
+            self._server_rank = None
+
+        self._update_from_server = update
 
     def through_server(self, X: torch.Tensor, taking_part: Mask) -> torch.Tensor:
         """:meth:`to_server` and back to the same nodes: (n, d) -> the mean (d,)."""
         return self.begin_through_server(X, taking_part)()
 
     def begin_through_server(
-        self, X: torch.Tensor | Compressed, taking_part: Mask, weights: Weights | None = None
+        self,
+        X: torch.Tensor | Compressed,
+        taking_part: Mask,
+        weights: Weights | None = None,
+        answer: Answer | None = None,
     ) -> Callable[[], torch.Tensor]:
         """Starts :meth:`through_server`. The returned function waits for the mean.
 
         Computation in between overlaps with both messages, also in simulated time if the clock supports it.
+
+        Args:
+            answer: Compresses the mean for its way back, which counts as many bytes as the way there.
         """
-        rows, nbytes = (X.rows, X.nbytes) if isinstance(X, Compressed) else (X, row_bytes(X))
         departures, taking_part = None if self.clock is None else self.clock.departures(), taking_part & self.present
-        mean = self.mean(rows, taking_part, weights)
+        average = self._prepare_average(X.clone(), taking_part, weights)
+        wait = self.world.begin_collective(
+            average.among_all if answer is None else partial(average.through_server, answer=answer)
+        )
 
         def finish() -> torch.Tensor:
-            self.traffic.count(2 * int(taking_part.sum()), nbytes)
+            self.traffic.count(2 * int(taking_part.sum()), _count_bytes(X))
             if self.clock is not None:
-                self.clock.through_server(taking_part, nbytes, departures)
-            return mean
+                self.clock.through_server(taking_part, _count_bytes(X), departures)
+            return wait()
 
         return finish
 
     def mean(self, X: torch.Tensor, of: Mask, weights: Weights | None = None) -> torch.Tensor:
         """The mean (d,) of the rows of the nodes in a mask (N,). Counts neither traffic nor time."""
+        return self._prepare_average(X, of, weights).among_all(self.world.collectives)
+
+    def _prepare_average(self, X: torch.Tensor | Compressed, mask: Mask, weights: Weights | None) -> Average:
         self.averaged = True
-        if weights is not None and len(np.unique(weights[of])) > 1:
-            shares = torch.from_numpy(np.where(of, weights, 0) / weights[of].sum()).to(X)
-            hosted = self.world.hosted
-            weighted = X * shares[hosted.start : hosted.stop, None]
-            return self.world.sum(torch.where(self.world.hosting(of), weighted, torch.zeros_like(X)))
-        return average_masked(self.world, X, of)
+        return Average(self.world, X, mask, weights)
 
     def _send(
         self,
         W: Matrix,
         plan: MixingPlan,
-        X: torch.Tensor,
+        message: torch.Tensor | Compressed,
         count: Callable[[], None],
         onto: torch.Tensor | None = None,
         watched: torch.Tensor | None = None,
         rule: Rule | None = None,
     ) -> Exchange:
+        X, payloads = (message.rows, message.payloads) if isinstance(message, Compressed) else (message, None)
         watch = None if watched is None else self.conservation.watch(watched, X)
         X = X if X.stride(1) == 1 else X.contiguous()
-        arriving = self.world.begin(X, plan.sends, plan.receives) if plan.sends or plan.receives else None
+        arriving = None
+        if (plan.sends or plan.receives) and payloads is None:
+            arriving = self.world.begin(X, plan.sends, plan.receives)
+        elif payloads is not None:
+            arriving = DecodedRows(self.world.begin(payloads.data, plan.sends, plan.receives), payloads.decode, X)
         by_node = None
         if rule is not None or self.byzantine is not None:
             random = partial(draws, self.seed, f"attack {self.exchanges}")
@@ -419,101 +464,6 @@ class Mix:
         return _RoundState(delivery, present, build_mixing_plan(delivery.W, self.world))
 
 
-# A check in every simulation: if the columns of W sum to one, an exchange preserves the mean of all rows.
-#
-# The check sums r^T x_i over the nodes before and after an exchange, for a fixed vector r of random signs, which
-# detects errors as well as checking all columns. If the sums differ by more than rounding, messages were corrupted or
-# rows were changed during the exchange, and plausible results would be wrong.
-#
-# A sum of k terms has a rounding error of about sqrt(k) times the precision and the size of the terms. Nodes with equal
-# neighbors, as in a complete graph, make equal errors, so the errors of all nodes are added.
-
-CHECK_EVERY = 50
-"""Rounds between checks, each of which reads the rows a few times."""
-
-MAX_ERROR_MULTIPLE = 32
-"""Allowed multiple of the expected rounding error. The largest observed was 4.5, for 1,000 equal nodes."""
-
-_CHUNK_ELEMENTS = {"cpu": 1 << 16, "cuda": 1 << 24}
-"""Numbers that are converted to double precision at a time."""
-
-
-class MeanMoved(RuntimeError):
-    """An exchange has not preserved the mean of all rows."""
-
-
-class Conservation:
-    """Samples one exchange every `CHECK_EVERY` rounds; the next :meth:`check` reports violations."""
-
-    def __init__(self, world: World) -> None:
-        self._world = world
-        self._round = -1
-        self._matrix: Matrix | None = None
-        self._weights: torch.Tensor | None = None
-        self._sample: torch.Tensor | None = None
-
-    def is_due(self, round_: int, W: Matrix) -> bool:
-        """Whether to sample the next exchange: the first of its round, with a W whose columns sum to one."""
-        if round_ % CHECK_EVERY or round_ == self._round or self._world.nodes == 1:
-            return False
-        self._round = round_
-        if W is not self._matrix:
-            self._matrix, self._weights = W, self._compute_error_weights(W)
-        return self._weights is not None
-
-    def _compute_error_weights(self, W: Matrix) -> torch.Tensor | None:
-        """The weight of each hosted row's rounding error, (n,); None if W does not preserve the mean."""
-        if np.abs(np.asarray(W.sum(axis=0)) - 1.0).max() > 1e-9:
-            return None
-        terms = np.sqrt(np.diff(W.indptr))
-        weights = (abs(W).T @ terms)[self._world.hosted.start : self._world.hosted.stop]
-        return torch.from_numpy(weights).to(self._world.device, non_blocking=True)
-
-    def watch(self, X: torch.Tensor, sent: torch.Tensor) -> Callable[[torch.Tensor], None]:
-        """Samples the hosted rows X (n, d) before an exchange. Call the returned function with the mixed rows.
-
-        Args:
-            sent: The rows that are sent, which differ from X if they are compressed.
-        """
-        assert self._weights is not None, "the exchange is not due"
-        before, rounding = _project_on_signs(X), torch.finfo(X.dtype).eps
-        added = [X] if sent is X else [X, sent]
-        sizes = sum(torch.linalg.vector_norm(rows, dim=1).double() for rows in added) * self._weights
-
-        def compare(mixed: torch.Tensor) -> None:
-            self._sample = torch.stack([_project_on_signs(mixed) - before, sizes * rounding], dim=1)
-
-        return compare
-
-    def check(self) -> None:
-        """Checks the last sampled exchange. Collective.
-
-        Raises:
-            MeanMoved: The mean was not preserved.
-        """
-        if self._sample is None:
-            return
-        table, self._sample = self._world.all_gather(self._sample.cpu(), self._world.nodes), None
-        moved, expected = table.sum(0).tolist()
-        if math.isfinite(moved) and abs(moved) > MAX_ERROR_MULTIPLE * expected:
-            raise MeanMoved(
-                f"round {self._round}: gossip did not preserve the mean (error {abs(moved) / expected:.2g} times "
-                "rounding error); messages were corrupted, or the strategy changed X during the exchange"
-            )
-
-
-def _project_on_signs(X: torch.Tensor) -> torch.Tensor:
-    """r^T x_i for the rows of X (n, d): (n,) float64."""
-    projections = torch.zeros(len(X), dtype=torch.float64, device=X.device)
-    signs, chunk_size = _draw_signs(X.shape[1]).to(X.device, non_blocking=True), _CHUNK_ELEMENTS[X.device.type]
-    for columns, r in zip(torch.split(X, chunk_size, dim=1), torch.split(signs, chunk_size), strict=True):
-        height = max(1, chunk_size // max(len(r), 1))
-        for block, sums in zip(torch.split(columns, height), torch.split(projections, height), strict=True):
-            sums.add_(block.double() @ r.double())
-    return projections
-
-
-@lru_cache(maxsize=4)
-def _draw_signs(d: int) -> torch.Tensor:
-    stream = torch.Generator().manual_seed(0)
-    return torch.randint(0, 2, (d,), generator=stream, dtype=torch.int8).mul_(2).sub_(1)
+def _count_bytes(X: torch.Tensor | Compressed) -> int:
+    """The size of one node's message."""
+    return X.nbytes if isinstance(X, Compressed) else row_bytes(X)

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from gossipsim.compression import Compressor, Shapes, compress
+from gossipsim.compression import Compressor, Shapes
 from gossipsim.engines.base import Engine, EngineContext, Finiteness
 from gossipsim.engines.fast import CompiledModel
 from gossipsim.engines.layout import RowLayout, aligned, allocate_zero_rows
@@ -25,6 +25,7 @@ from gossipsim.engines.node import COMMON, MakeOptimizer, Node, NodeConfig, RowO
 from gossipsim.engines.selection import Choice, get_requested_engine, select_engine
 from gossipsim.engines.supervisor import EngineSupervisor
 from gossipsim.mixing import Compressed, row_bytes
+from gossipsim.mixing.messages import Encoder
 from gossipsim.network import Mask
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import draws
@@ -47,6 +48,7 @@ class Nodes:
         template: A model that belongs to no node.
         batches: The nodes' data order.
         streams: The nodes' random streams.
+        encoder: Compresses messages.
         finiteness: The first non-finite step of each node.
         acting: Mask (N,) of the nodes that take part at present, on all processes; see :meth:`only`.
         keeps_loss: Hook: whether the loss of the given step will be read.
@@ -70,7 +72,7 @@ class Nodes:
         self.world, self.task, self.recipe, self.ids = world, task, recipe, world.hosted
         self.template = recipe.initial_model(0, world.device)
         self.layout = RowLayout(self.template)
-        self.step = 0
+        self.step, self.encoder = 0, Encoder(world)
         self.between_steps: Callable[[], None] = lambda: None
         self.computing: Callable[[Mask], None] = lambda _: None
         self.worked: Callable[[Mask], None] = lambda _: None
@@ -210,11 +212,10 @@ class Nodes:
         if shapes is None and X.shape[1] != self.layout.d:
             return Compressed(X, row_bytes(X))
         shapes = self.layout.shapes if shapes is None else shapes
-        rows, X = torch.empty_like(X), aligned(X)
         purpose = COMMON if getattr(compressor, "common", False) else "compression"
-        for k in range(len(self)):
-            rows[k] = compress(X[k], compressor, shapes, self.streams.of(purpose, k))
-        return Compressed(rows, compressor.nbytes(X.shape[1], X.element_size(), shapes))
+        return self.encoder.encode(
+            aligned(X), compressor, shapes, [self.streams.of(purpose, k) for k in range(len(self))]
+        )
 
     @contextmanager
     def only(self, chosen: Mask, *, events: bool = False) -> Iterator[None]:

@@ -8,6 +8,9 @@ also the baseline for federated methods with such weights. One node: the plain o
 
 `collective` is the algorithm of the all-reduce. It affects traffic and simulated time, not the result. By default each
 node sends its row to all others, N (N - 1) messages per step; papers compare with a ring, a tree or a parameter server.
+
+With `network.compression` the nodes average Q(G_j), as in QSGD, or with error feedback as in EF-SGD. Compressed
+gradients cannot be added on their way, so each goes to all other nodes, or to the server, which answers uncompressed.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from gossipsim.nodes import Nodes
 from gossipsim.spec import checked
 from gossipsim.strategies.fedavg import ClientWeights, get_client_weights
 from gossipsim.strategies.strategy import Claims
+from gossipsim.strategies.uplink import compress_uplink
 
 
 @checked
@@ -32,13 +36,28 @@ class AllReduce:
         collective: All-reduce algorithm. "ring" sends 2 (N - 1)/N rows per node in 2 (N - 1) steps, "tree" the same in
             2 ceil(log2 N) steps, "server" one row per node to a server and one back. Default: every node sends its row
             to all others.
+        error_feedback: With `network.compression`, each node adds what compression has left out to its next message.
     """
 
+    error_feedback = False
     claims = Claims(
-        exact=True, exact_lmo=True, needs=frozenset(), characteristic=lambda w, a: (1, -(1 - a)), over="complete"
+        exact=True,
+        exact_lmo=True,
+        needs=frozenset(),
+        characteristic=lambda w, a: (1, -(1 - a)),
+        over="complete",
+        compresses_uplink=True,
     )
 
-    def __init__(self, client_weights: ClientWeights = "equal", collective: Collective | None = None) -> None:
+    def __init__(
+        self,
+        client_weights: ClientWeights = "equal",
+        collective: Collective | None = None,
+        *,
+        error_feedback: bool = False,
+    ) -> None:
+        if error_feedback:  # otherwise the attribute stays out of the keys of subclasses' runs
+            self.error_feedback = True
         self.client_weights, self.collective = client_weights, collective
         self.claims = replace(self.claims, collective=collective)
         if client_weights == "samples":
@@ -48,4 +67,8 @@ class AllReduce:
         self._weights = get_client_weights(nodes, self.client_weights)
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
-        nodes.apply(mix.average(nodes.grad(), self._weights, self.collective))
+        G = nodes.grad()
+        message = (
+            compress_uplink(nodes, mix, G, mix.present, error_feedback=self.error_feedback) if mix.compresses else G
+        )
+        nodes.apply(mix.average(message, self._weights, self.collective))

@@ -10,7 +10,7 @@ keeps a copy of them, at the same traffic.) With outer_lr = 1 and no outer momen
 point it always has. Stable for equal curvature h,
 s = 1 - (1 - eta h)^local_steps, iff outer_lr s < 2 (1 + outer_momentum)/(1 + 2 outer_momentum) with Nesterov, and
 iff outer_lr s < 2 (1 + outer_momentum) without. The mean is over the online nodes, and may weight them by their samples
-as in FedAvg.
+as in FedAvg. With `network.compression` each node sends Q(x_i - x), and the server answers uncompressed.
 
 With `over="graph"` there is no server. Each node keeps its own x_i and m_i, and averages with its neighbors:
 
@@ -75,7 +75,11 @@ class DiLoCo:
         over: "server" averages all nodes, "graph" averages with the neighbors.
         outer_optimizer: Replaces SGD with the three parameters above. Any optimizer that needs no closure, such as
             ``{"class": "torch.optim.AdamW", "params": {"lr": 0.001}}``.
+        error_feedback: With `network.compression` and a server, each node adds what compression has left out to its
+            next message.
     """
+
+    error_feedback = False
 
     def __init__(
         self,
@@ -87,8 +91,13 @@ class DiLoCo:
         client_weights: ClientWeights = "equal",
         over: Over = "server",
         outer_optimizer: MakeOptimizer | None = None,
+        error_feedback: bool = False,
     ) -> None:
         check_over(over, client_weights)
+        if error_feedback and over == "graph":
+            raise ValueError('error_feedback needs over="server"; over a graph, CHOCO has error feedback')
+        if error_feedback:  # otherwise the attribute stays out of the keys of subclasses' runs
+            self.error_feedback = True
         self.local_steps, self.client_weights, self.over = local_steps, client_weights, over
         self._outer = build_outer_optimizer(local_steps, outer_lr, outer_momentum, nesterov, outer_optimizer)
         self.claims = self._build_claims(
@@ -116,6 +125,7 @@ class DiLoCo:
             outer=self._outer,
             characteristic=None if polynomial is None else lambda w, a: polynomial(a, 1.0),
             closure=True,
+            compresses_uplink=True,
         )
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
@@ -129,7 +139,9 @@ class DiLoCo:
             self._round_on_graph(nodes, mix)
             return
         x = nodes.server("x")
-        mean = train_clients(nodes, mix, self.local_steps, mix.present, self._weights)
+        mean = train_clients(
+            nodes, mix, self.local_steps, mix.present, self._weights, error_feedback=self.error_feedback
+        )
         if mix.present.any():
             self._outer.step(nodes, x, mean)
         nodes.X[:] = x

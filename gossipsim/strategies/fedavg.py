@@ -11,6 +11,8 @@ counted for all N nodes. S is drawn from the nodes that are online. The first x 
 The paper weights clients by their n_i samples, so x approaches the optimum over all samples. By default all nodes have
 equal weight, as in the reported objective f, the mean over the nodes.
 
+With `network.compression` each node sends Q(x_i - x), as in FedPAQ, and the server answers uncompressed.
+
 With everyone, :class:`LocalThenGossip` on the complete graph: biased under heterogeneous data unless local_steps = 1.
 With partial participation x keeps moving, since the mean depends on S. One node: the plain optimizer.
 
@@ -32,6 +34,7 @@ from gossipsim.spec import checked
 from gossipsim.spec.ranges import Fraction
 from gossipsim.strategies.local_steps import Steps, steps_of
 from gossipsim.strategies.strategy import Claims
+from gossipsim.strategies.uplink import compress_uplink
 
 ClientWeights = Literal["equal", "samples"]
 
@@ -61,14 +64,23 @@ def init_server(nodes: Nodes) -> None:
 
 
 def train_clients(
-    nodes: Nodes, mix: Mix, local_steps: Steps, participants: Mask, weights: Weights | None = None
+    nodes: Nodes,
+    mix: Mix,
+    local_steps: Steps,
+    participants: Mask,
+    weights: Weights | None = None,
+    *,
+    error_feedback: bool = False,
 ) -> torch.Tensor:
     """Local steps of the chosen nodes from the server's model; returns the mean (d,) of their models."""
-    nodes.X[:] = mix.from_server(nodes.server("x"), participants)
+    nodes.X[:] = x = mix.from_server(nodes.server("x"), participants)
     with nodes.only(participants):
         for _ in range(steps_of(local_steps, mix.round)):
             nodes.descend()
-    return mix.to_server(nodes.X, participants, weights)
+    if not mix.compresses:
+        return mix.to_server(nodes.X, participants, weights)
+    updates = compress_uplink(nodes, mix, nodes.X - x, participants, error_feedback=error_feedback)
+    return x + mix.to_server(updates, participants, weights)
 
 
 @checked
@@ -79,11 +91,21 @@ class FedAvg:
         local_steps: Optimizer steps between two exchanges with the server, or a rule such as `GrowingSteps`.
         participation: Fraction of the nodes that take part in a round.
         client_weights: "equal" takes the plain mean of the nodes, "samples" weights each node by its number of samples.
+        error_feedback: With `network.compression`, each node adds what compression has left out to its next message.
     """
 
+    error_feedback = False
+
     def __init__(
-        self, local_steps: Steps = 1, participation: Fraction = 1.0, client_weights: ClientWeights = "equal"
+        self,
+        local_steps: Steps = 1,
+        participation: Fraction = 1.0,
+        client_weights: ClientWeights = "equal",
+        *,
+        error_feedback: bool = False,
     ) -> None:
+        if error_feedback:  # otherwise the attribute stays out of the keys of subclasses' runs
+            self.error_feedback = True
         self.local_steps, self.participation, self.client_weights = local_steps, participation, client_weights
         exact, by_samples = local_steps == 1 and participation == 1, client_weights == "samples"
         self.claims = Claims(
@@ -98,15 +120,20 @@ class FedAvg:
             else None,
             full_participation=participation == 1,
             closure=True,
+            compresses_uplink=True,
         )
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
         init_server(nodes)
+        if self.participation < 1:
+            mix.serve_participants_only(nodes.X, nodes.server("x"))
         self._weights = get_client_weights(nodes, self.client_weights)
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         x, participants = nodes.server("x"), sample_clients(nodes, mix, self.participation)
-        mean = train_clients(nodes, mix, self.local_steps, participants, self._weights)
+        mean = train_clients(
+            nodes, mix, self.local_steps, participants, self._weights, error_feedback=self.error_feedback
+        )
         if participants.any():
             x[:] = mean
         nodes.X[:] = x

@@ -14,6 +14,9 @@ mean takes the steps of :class:`AllReduce`. Each node of S receives x and c and 
 With `client_weights="samples"` all means are weighted by the n_i samples, and |S|/N is the fraction of the samples in
 S. The method is then exact for the mean over all samples.
 
+With `network.compression` a node sends Q(y_i - x) and Q(D_i - c), and adds the latter to c_i, so c stays their mean.
+That corrects its own errors if Q is a contraction. `error_feedback` applies to the first message.
+
 S, and the nodes outside it, are as in :class:`FedAvg`. One node: c_i = c, and this is the plain optimizer
 (followed by an outer step if server_lr is not 1).
 
@@ -39,6 +42,7 @@ from gossipsim.strategies.fedavg import (
 from gossipsim.strategies.local_steps import Steps, steps_of
 from gossipsim.strategies.outer import OuterSGD
 from gossipsim.strategies.strategy import Claims
+from gossipsim.strategies.uplink import compress_uplink
 
 
 def take_corrected_steps(nodes: Nodes, steps: int, correction: torch.Tensor) -> torch.Tensor:
@@ -61,7 +65,10 @@ class SCAFFOLD:
         server_lr: Step size of the server. 1 takes the mean of the nodes.
         participation: Fraction of the nodes that take part in a round.
         client_weights: "equal" takes plain means of the nodes, "samples" weights each node by its number of samples.
+        error_feedback: With `network.compression`, each node adds what compression has left out to its next message.
     """
+
+    error_feedback = False
 
     def __init__(
         self,
@@ -69,7 +76,11 @@ class SCAFFOLD:
         server_lr: Positive = 1.0,
         participation: Fraction = 1.0,
         client_weights: ClientWeights = "equal",
+        *,
+        error_feedback: bool = False,
     ) -> None:
+        if error_feedback:  # otherwise the attribute stays out of the keys of subclasses' runs
+            self.error_feedback = True
         self.local_steps, self.participation, self.client_weights = local_steps, participation, client_weights
         by_samples, known = client_weights == "samples", participation == 1 and isinstance(local_steps, int)
         self._outer = OuterSGD(local_steps, server_lr)
@@ -84,21 +95,33 @@ class SCAFFOLD:
             outer=self._outer,
             full_participation=participation == 1,
             characteristic=(lambda w, a: self._outer.characteristic(a)) if known else None,
+            compresses_uplink=True,
         )
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
         init_server(nodes)
+        if self.participation < 1:
+            mix.serve_participants_only(nodes.X, nodes.server("x"), nodes.server("c"))
         self._weights = get_client_weights(nodes, self.client_weights)
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         x, c, c_i = nodes.server("x"), nodes.server("c"), nodes.rows("c_i")
         participants = sample_clients(nodes, mix, self.participation)
-        mix.from_server(torch.cat([x, c]), participants)
+        x[:], c[:] = mix.from_server(torch.cat([x, c]), participants).chunk(2)
         nodes.X[:] = x
         with nodes.only(participants):
             D = take_corrected_steps(nodes, steps_of(self.local_steps, mix.round), c - c_i)
-        c_i[:] = torch.where(nodes.world.hosting(participants), (c_i - c) + D, c_i)
-        mean, mean_D = mix.to_server(torch.cat([nodes.X, D], dim=1), participants, self._weights).chunk(2)
+        if mix.compresses:
+            updates = compress_uplink(nodes, mix, nodes.X - x, participants, error_feedback=self.error_feedback)
+            changes = compress_uplink(nodes, mix, D - c, participants, error_feedback=False)
+            new_c_i, means = (
+                c_i + changes.rows,
+                torch.cat([x, c]) + mix.to_server(updates.join(changes), participants, self._weights),
+            )
+        else:
+            new_c_i, means = (c_i - c) + D, mix.to_server(torch.cat([nodes.X, D], dim=1), participants, self._weights)
+        c_i[:] = torch.where(nodes.world.hosting(participants), new_c_i, c_i)
+        mean, mean_D = means.chunk(2)
         if participants.any():
             share = float(
                 participants.mean()

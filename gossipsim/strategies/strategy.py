@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import groupby, pairwise
 from typing import Any, Protocol
 
@@ -70,8 +70,8 @@ class Claims:
         compressor: Compressor that the strategy itself applies to its messages. None: uncompressed.
         by_samples: Whether nodes are weighted by their number of samples. `exact` refers to the mean over the nodes, so
             it is None if the method is exact for the mean over all samples.
-        incompressible: Whether messages cannot be compressed, so `network.compression` is rejected. Implied if `over`
-            is not the graph, and if the strategy has a compressor.
+        incompressible: Whether messages cannot be compressed, so `network.compression` is rejected. Implied if
+            the strategy has a compressor, or if `over` is not the graph and `compresses_uplink` is false.
         full_participation: Whether all nodes take every step. Mixing the states of their optimizers requires that.
         over: "graph"; "complete" for methods that ignore the topology and reach all nodes; "server" for methods in
             which nodes exchange rows with a server.
@@ -91,6 +91,7 @@ class Claims:
         fragments: Fragments of the model that are sent in turn. None: every exchange sends all parameters.
         sarah: Steps between gradients on whole shards, between which differences on batches are added up. None: every
             gradient is that of a batch.
+        compresses_uplink: Whether it applies `network.compression` to its messages to a server, or to its all-reduce.
     """
 
     exact: bool | None = None
@@ -114,15 +115,34 @@ class Claims:
     citation: str = ""
     fragments: Fragments | None = None
     sarah: int | None = None
+    compresses_uplink: bool = False
 
-    def __getstate__(self) -> dict[str, Any]:
-        """The fields by their first names, since this state is part of the keys of runs with a user's strategy."""
+    def __key_state__(self) -> dict[str, Any]:
+        """The fields that enter the keys of runs with a user's strategy: those of format 1, by their first names."""
         stored_names = find_stored_fields(self)
-        return {stored_names.get(name, name): value for name, value in vars(self).items()}
+        return {
+            stored_names.get(name, name): value for name, value in vars(self).items() if name != "compresses_uplink"
+        }
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        current_names = {stored: current for current, stored in find_stored_fields(self).items()}
-        vars(self).update({current_names.get(name, name): value for name, value in state.items()})
+    def count_message_bytes(
+        self, shapes: Sequence[Size], itemsize: int, compressor: Compressor | None
+    ) -> tuple[int, int]:
+        """The size of a node's message with these parameters, and that of a server's answer.
+
+        Args:
+            compressor: That of the network. The strategy's own takes precedence.
+        """
+        numbers, compressor = sum(shape.numel() for shape in shapes), self.compressor or compressor
+        dense = numbers * itemsize
+        payload = dense if compressor is None else compressor.nbytes(numbers, itemsize, shapes)
+        answer = dense if self.compresses_uplink and "server" in (self.over, self.collective) else payload
+        return self.sends * payload + self.numbers * itemsize, self.sends * answer + self.numbers * itemsize
+
+    def with_compression(self) -> Claims:
+        """The claims if the network compresses messages, which a ring or a tree then cannot add on their way."""
+        return (
+            replace(self, collective=None) if self.compresses_uplink and self.collective in ("ring", "tree") else self
+        )
 
     def messages_per_exchange(self, nodes: int, edges: float) -> float:
         """Number of messages per exchange on a graph with `edges` directed edges."""

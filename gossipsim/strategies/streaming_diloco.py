@@ -31,8 +31,8 @@ from typing import Annotated
 import torch
 from annotated_types import Interval
 
-from gossipsim.compression import Compressor, Shapes, compress
-from gossipsim.mixing import Mix
+from gossipsim.compression import Compressor, Shapes
+from gossipsim.mixing import Compressed, Mix
 from gossipsim.nodes import MakeOptimizer, Nodes
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import Momentum, NonNegativeInt, Positive, PositiveInt
@@ -138,12 +138,12 @@ class StreamingDiLoCo:
         self, nodes: Nodes, mix: Mix, x: torch.Tensor, fragment: torch.Tensor, shapes: Shapes, Q: Compressor
     ) -> Callable[[], torch.Tensor]:
         """Sends the compressed difference to x. Returns a function that waits for x - D (width,)."""
-        arriving = mix.begin_through_server(nodes.compress(x - fragment, Q, shapes), mix.present, self._weights)
+        stream = generator(nodes.recipe.seed, None, f"answer {mix.round}")
 
-        def answer() -> torch.Tensor:
-            D = arriving()
-            if getattr(Q, "common", False):
-                return x - D  # every node has sent the same entries, so D is as small as a message
-            return x - compress(D, Q, shapes, generator(nodes.recipe.seed, None, f"answer {mix.round}"))
+        def compress_answer(D: torch.Tensor) -> Compressed:
+            return nodes.encoder.encode(D[None], Q, shapes, [stream])
 
-        return answer
+        # with common entries, D is already as small as a message
+        answer = None if getattr(Q, "common", False) else compress_answer
+        arriving = mix.begin_through_server(nodes.compress(x - fragment, Q, shapes), mix.present, self._weights, answer)
+        return lambda: x - arriving()

@@ -72,8 +72,12 @@ class Teleportation:
         with nodes.only(active):
             nodes.descend()
         W = self._small.matrix(mix.round).tocoo()
-        Z = _send_rows(mix, nodes.X, W.data, now[W.row], now[W.col])
-        nodes.X[:] = torch.where(nodes.world.hosting(active), Z, mix.mean(Z, active))
+        nodes.X[:] = _send_rows(mix, nodes.X, W.data, now[W.row], now[W.col])
+
+        def fill_inactive_rows() -> None:
+            nodes.X[:] = torch.where(nodes.world.hosting(active), nodes.X, mix.mean(nodes.X, active))
+
+        mix.defer(fill_inactive_rows)
 
 
 def _send_rows(mix: Mix, X: torch.Tensor, weights: Any, receivers: Any, senders: Any) -> torch.Tensor:

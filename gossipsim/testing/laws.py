@@ -168,20 +168,18 @@ def traffic(config: Config, processes: Sequence[int] = (1, 2), rounds: int = 4) 
 
 def _compute_claimed_bytes(parts: Parts, round_: int, row: NDArray[np.floating[Any]]) -> float:
     """The bytes that all nodes send in a round, according to the strategy's claims."""
-    claims, compressor = parts.claims, parts.claims.compressor or parts.compressor
+    claims = parts.claims if parts.compressor is None else parts.claims.with_compression()
     with seeded(0, 0, "init"):
         shapes = [p.shape for p in list_trainable_parameters(parts.model())]
     fragments = claims.parts(shapes)
     fragment = fragments[round_ % len(fragments)]
-    numbers = sum(shape.numel() for shape in fragment)
-    message = numbers * row.itemsize if compressor is None else compressor.nbytes(numbers, row.itemsize, fragment)
     online, sent = parts.count, parts.network.messages(round_)
     if parts.links is not None and parts.links.loses:
         present = parts.links.present(round_, parts.count, parts.run.seed)
         online = parts.count if present is None else int(present.sum())
         sent = parts.links.deliver(parts.network.matrix(round_), round_, parts.run.seed).messages
     edges = claims.messages_per_exchange(online, sent)
-    return edges * (claims.sends * message + claims.numbers * row.itemsize)
+    return edges * sum(claims.count_message_bytes(fragment, row.itemsize, parts.compressor)) / 2
 
 
 def _check_mixing_cone(parts: Parts, node: int, exchanges: int) -> None:

@@ -125,6 +125,11 @@ def may_be_modified(tensor: Tensor) -> bool:
     return bool(getattr(tensor, "_version", 1))
 
 
+def get_version(tensor: Tensor) -> object:
+    """A value that changes with every in-place operation on a tensor; a constant as the fallback."""
+    return getattr(tensor, "_version", None)
+
+
 # Devices
 
 

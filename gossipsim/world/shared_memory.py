@@ -33,7 +33,7 @@ CACHE_LINE_BYTES = 64
 OUTBOX_BYTES = 1 << 36
 """Address space of one outbox in the file. Only written parts take up memory."""
 
-MAX_IN_FLIGHT = 8
+MAX_IN_FLIGHT = 24
 """Maximum number of uncopied messages from one process to another."""
 
 SEMAPHORE_BYTES = 32

@@ -8,14 +8,18 @@ from __future__ import annotations
 
 import ctypes
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from gossipsim.native import Floats, native
+from gossipsim.world.collectives import BackgroundExchange, Collectives, blocks, sum_in_order
 from gossipsim.world.transport import Loan, Messages, SingleProcessTransport, Transfer, Transport
+
+T = TypeVar("T")
 
 Addresses = NDArray[np.int64]
 
@@ -24,17 +28,6 @@ RowSelection = torch.Tensor | slice
 
 MAX_MESSAGE_BYTES = 1 << 24
 """Maximum bytes per message when a process sends all its rows, since the transport keeps a copy."""
-
-
-def blocks(items: int, size: int) -> list[range]:
-    """Splits `items` into `size` contiguous blocks whose lengths differ by at most one; surplus blocks are empty.
-
-    >>> blocks(5, 2), blocks(1, 3)
-    ([range(0, 3), range(3, 5)], [range(0, 1), range(1, 1), range(1, 1)])
-    """
-    share, extra = divmod(items, size)
-    starts = [rank * share + min(rank, extra) for rank in range(size + 1)]
-    return [range(a, b) for a, b in itertools.pairwise(starts)]
 
 
 class IncomingRows:
@@ -111,6 +104,7 @@ class World:
         self.blocks = blocks(nodes, self.size)
         self.hosted = self.blocks[self.rank]
         self.exchanged_bytes = 0
+        self._background: BackgroundExchange[Any] | None = None
 
     def hosting(self, chosen: NDArray[np.bool_]) -> torch.Tensor:
         """The part of a mask (N,) for the hosted nodes, as (n, 1) to broadcast over rows."""
@@ -144,24 +138,37 @@ class World:
         """
         return self.begin(X, sends, receives).wait()
 
-    def sum(self, X: torch.Tensor) -> torch.Tensor:
-        """The sum of all N rows, added in node order wherever they are hosted: (n, d) -> (d,) on every process.
+    @property
+    def collectives(self) -> Collectives:
+        """Sums and transfers among the ranks."""
+        return Collectives(self.transport)
 
-        A partial sum passes from block to block, so the bits do not depend on the number of processes.
+    def begin_collective(self, exchange: Callable[[Collectives], T]) -> Callable[[], T]:
+        """Starts an exchange of several phases, and returns a function that waits for its result.
+
+        Over gloo, a thread drives it in the meantime. With shared memory or NCCL it takes place when its result is
+        needed. In neither case does the caller wait for slower ranks before that.
         """
-        last = min(self.nodes, self.size) - 1  # last rank that hosts a node
-        total = X.new_empty(X.shape[1])
-        if self.hosted:
-            if self.rank > 0:
-                self.transport.begin([], [(self.rank - 1, total)]).wait()
-                _add_rows(total, X)
-            else:
-                total.copy_(X[0])
-                _add_rows(total, X[1:])
-            if self.rank < last:
-                self.transport.begin([(self.rank + 1, total)], []).wait()
-        self.transport.broadcast(total, last)
-        return total
+        if (channel := self.transport.side_channel) is None or self.size == 1:
+            return partial(exchange, self.collectives)
+        self._finish_background()
+        self._background = background = BackgroundExchange(partial(exchange, Collectives(self.transport, channel)))
+        return background.wait
+
+    def _finish_background(self) -> None:
+        background, self._background = self._background, None
+        if background is not None:
+            background.wait()
+
+    def count_by_rank(self, chosen: NDArray[np.bool_]) -> list[int]:
+        """The number of chosen nodes (N,) that each rank hosts."""
+        return [int(np.count_nonzero(chosen[block.start : block.stop])) for block in self.blocks]
+
+    def sum(self, X: torch.Tensor) -> torch.Tensor:
+        """The sum of all N rows, added in node order wherever they are hosted: (n, d) -> (d,) on every process."""
+        return (
+            sum_in_order(X) if self.size == 1 else self.collectives.sum_rows(X, [len(block) for block in self.blocks])
+        )
 
     def mean(self, X: torch.Tensor) -> torch.Tensor:
         """The mean of all N rows: (n, d) -> (d,) on every process."""
@@ -185,6 +192,7 @@ class World:
         """All rows (N, d) on rank 0, None elsewhere."""
         if self.size == 1:
             return X
+        self._finish_background()  # a run can end in the middle of a round
         rows = X.new_empty(self.nodes, X.shape[1]) if self.rank == 0 else None
         if rows is not None:
             rows[: len(X)] = X
@@ -248,31 +256,3 @@ class World:
             data = torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8) if text else data
         self.transport.broadcast(data, 0)
         return bytes(data.tolist()).decode()
-
-
-def _add_rows(total: torch.Tensor, X: torch.Tensor) -> None:
-    """Adds the rows of X (n, d) to `total` (d,) in order, or on a GPU in one reduction."""
-    if X.is_cuda:
-        total += X.sum(0)
-        return
-    code = add_rows.of(X.dtype) if X.device.type == "cpu" and X.stride(1) == 1 else None
-    if code is not None:
-        code(len(X), X.shape[1], X.data_ptr(), X.stride(0), total.data_ptr())
-        return
-    for row in X:
-        total += row
-
-
-SUM_COLUMNS = 1024
-"""Number of columns that are summed at a time, so that the sum stays in the L1 cache."""
-
-
-@native()
-def add_rows(count: int, columns: int, rows: Floats, stride: int, total: Floats) -> None:
-    """Adds `count` rows to `total` (columns,). Rows start `stride` numbers apart."""
-    for begin in range(0, columns, SUM_COLUMNS):
-        end = min(begin + SUM_COLUMNS, columns)
-        for i in range(count):
-            row = i * stride
-            for c in range(begin, end):
-                total[c] += rows[row + c]

@@ -46,6 +46,41 @@ def test_layout_of_compressed_exchanges(tmp_path: Path) -> None:
     assert len(check_layout(config, 3, tmp_path)) == len(COMPRESSORS)
 
 
+def _strategy(name: str, **params: Any) -> dict[str, Any]:
+    return {"class": f"gossipsim.strategies.{name}", "params": params}
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("processes", [3, 5])
+def test_payloads_over_gloo_keep_the_bits(processes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
+    config = experiment(LEARNER, "GT-atc", nodes=5, steps=4)
+    config["grid"] = {"network.compression": list(COMPRESSORS.values())}
+    assert len(check_layout(config, processes, tmp_path)) == len(COMPRESSORS)
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.filterwarnings("ignore::gossipsim.ExperimentWarning")
+@pytest.mark.parametrize("compressor", [None, "low rank", "common rand-k"])
+@pytest.mark.parametrize("processes", [3, 5])
+def test_servers_over_gloo_keep_the_bits(
+    processes: int, compressor: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With light records, a server's state reaches only the participants, and evaluations fall within rounds."""
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
+    config = experiment(LEARNER, nodes=5, steps=11, eval_every=5, monitor="light")
+    partial = {"local_steps": 2, "participation": 0.4, "client_weights": "samples"}
+    strategies = [_strategy("FedAvg", **partial), _strategy("SCAFFOLD", **partial), _strategy("DiLoCo", local_steps=2)]
+    strategies += [_strategy("AllReduce"), _strategy("AllReduce", collective="server", error_feedback=True)]
+    own = [_strategy("StreamingDiLoCo", local_steps=3, delay=2, compressor=COMPRESSORS.get(compressor))]
+    own += [_strategy("Teleportation", active=2)] if compressor is None else []
+    config["zip"] = {
+        "strategy": strategies + own,
+        "network.compression": [COMPRESSORS.get(compressor)] * len(strategies) + [None] * len(own),
+    }
+    check_layout(config, processes, tmp_path)
+
+
 @pytest.mark.slow
 def test_layout_of_choco(tmp_path: Path) -> None:
     config = experiment(LEARNER, nodes=5, steps=4)
@@ -108,7 +143,7 @@ def test_uncompressed_is_plain_mixing() -> None:
     assert np.abs(found[0] - found[1]).max() <= 1e-13
 
 
-@pytest.mark.parametrize("strategy", ["AllReduce", "AD-PSGD", "stale gossip", "CHOCO, top-k", "FedAvg"])
+@pytest.mark.parametrize("strategy", ["AD-PSGD", "stale gossip", "CHOCO, top-k"])
 def test_incompressible_strategy_refuses_compression(strategy: str) -> None:
     with pytest.raises(gossipsim.ConfigError, match=r"network.compression: .* does not use the network's compression"):
         gossipsim.run(_compressed("sign", strategy))

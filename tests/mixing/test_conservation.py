@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from gossipsim.mixing import Mix
-from gossipsim.mixing.mix import MeanMoved
+from gossipsim.mixing.conservation import MeanMoved
 from gossipsim.network import NAMES, Network
 from gossipsim.world import World
 

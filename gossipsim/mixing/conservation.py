@@ -1,0 +1,111 @@
+"""A check in every simulation: if the columns of W sum to one, an exchange preserves the mean of all rows.
+
+The check sums r^T x_i over the nodes before and after an exchange, for a fixed vector r of random signs, which
+detects errors as well as checking all columns. If the sums differ by more than rounding, messages were corrupted or
+rows were changed during the exchange, and plausible results would be wrong.
+
+A sum of k terms has a rounding error of about sqrt(k) times the precision and the size of the terms. Nodes with equal
+neighbors, as in a complete graph, make equal errors, so the errors of all nodes are added.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import lru_cache
+
+import numpy as np
+import torch
+
+from gossipsim.network import Matrix
+from gossipsim.world import World
+
+CHECK_EVERY = 50
+"""Rounds between checks, each of which reads the rows a few times."""
+
+MAX_ERROR_MULTIPLE = 32
+"""Allowed multiple of the expected rounding error. The largest observed was 4.5, for 1,000 equal nodes."""
+
+_CHUNK_ELEMENTS = {"cpu": 1 << 16, "cuda": 1 << 24}
+"""Numbers that are converted to double precision at a time."""
+
+
+class MeanMoved(RuntimeError):
+    """An exchange has not preserved the mean of all rows."""
+
+
+class Conservation:
+    """Samples one exchange every `CHECK_EVERY` rounds; the next :meth:`check` reports violations."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._round = -1
+        self._matrix: Matrix | None = None
+        self._weights: torch.Tensor | None = None
+        self._sample: torch.Tensor | None = None
+
+    def is_due(self, round_: int, W: Matrix) -> bool:
+        """Whether to sample the next exchange: the first of its round, with a W whose columns sum to one."""
+        if round_ % CHECK_EVERY or round_ == self._round or self._world.nodes == 1:
+            return False
+        self._round = round_
+        if W is not self._matrix:
+            self._matrix, self._weights = W, self._compute_error_weights(W)
+        return self._weights is not None
+
+    def _compute_error_weights(self, W: Matrix) -> torch.Tensor | None:
+        """The weight of each hosted row's rounding error, (n,); None if W does not preserve the mean."""
+        if np.abs(np.asarray(W.sum(axis=0)) - 1.0).max() > 1e-9:
+            return None
+        terms = np.sqrt(np.diff(W.indptr))
+        weights = (abs(W).T @ terms)[self._world.hosted.start : self._world.hosted.stop]
+        return torch.from_numpy(weights).to(self._world.device, non_blocking=True)
+
+    def watch(self, X: torch.Tensor, sent: torch.Tensor) -> Callable[[torch.Tensor], None]:
+        """Samples the hosted rows X (n, d) before an exchange. Call the returned function with the mixed rows.
+
+        Args:
+            sent: The rows that are sent, which differ from X if they are compressed.
+        """
+        assert self._weights is not None, "the exchange is not due"
+        before, rounding = _project_on_signs(X), torch.finfo(X.dtype).eps
+        added = [X] if sent is X else [X, sent]
+        sizes = sum(torch.linalg.vector_norm(rows, dim=1).double() for rows in added) * self._weights
+
+        def compare(mixed: torch.Tensor) -> None:
+            self._sample = torch.stack([_project_on_signs(mixed) - before, sizes * rounding], dim=1)
+
+        return compare
+
+    def check(self) -> None:
+        """Checks the last sampled exchange. Collective.
+
+        Raises:
+            MeanMoved: The mean was not preserved.
+        """
+        if self._sample is None:
+            return
+        table, self._sample = self._world.all_gather(self._sample.cpu(), self._world.nodes), None
+        moved, expected = table.sum(0).tolist()
+        if math.isfinite(moved) and abs(moved) > MAX_ERROR_MULTIPLE * expected:
+            raise MeanMoved(
+                f"round {self._round}: gossip did not preserve the mean (error {abs(moved) / expected:.2g} times "
+                "rounding error); messages were corrupted, or the strategy changed X during the exchange"
+            )
+
+
+def _project_on_signs(X: torch.Tensor) -> torch.Tensor:
+    """r^T x_i for the rows of X (n, d): (n,) float64."""
+    projections = torch.zeros(len(X), dtype=torch.float64, device=X.device)
+    signs, chunk_size = _draw_signs(X.shape[1]).to(X.device, non_blocking=True), _CHUNK_ELEMENTS[X.device.type]
+    for columns, r in zip(torch.split(X, chunk_size, dim=1), torch.split(signs, chunk_size), strict=True):
+        height = max(1, chunk_size // max(len(r), 1))
+        for block, sums in zip(torch.split(columns, height), torch.split(projections, height), strict=True):
+            sums.add_(block.double() @ r.double())
+    return projections
+
+
+@lru_cache(maxsize=4)
+def _draw_signs(d: int) -> torch.Tensor:
+    stream = torch.Generator().manual_seed(0)
+    return torch.randint(0, 2, (d,), generator=stream, dtype=torch.int8).mul_(2).sub_(1)

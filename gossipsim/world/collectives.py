@@ -1,0 +1,235 @@
+"""Sums and transfers among many ranks, built from single messages.
+
+A sum adds its rows in node order, so its bits do not depend on where they are hosted. Both algorithms send 2 (P - 1)
+rows in total for P ranks, the minimum for an all-reduce:
+
+    by columns    For one row per rank. Rank k adds block k of all rows, and sends the result to the others. Every rank
+                  sends 2 (P - 1)/P rows, as in a ring all-reduce.
+    as a chain    For any number of rows per rank. A partial sum passes from rank to rank, and the result goes around
+                  once more. Both travel in chunks, so all links work at the same time. A rank sends at most 2 rows.
+"""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from collections.abc import Callable, Sequence
+from typing import Generic, TypeVar
+
+import torch
+from torch import Tensor
+
+from gossipsim.native import Floats, native
+from gossipsim.world.transport import Begin, Transport
+
+T = TypeVar("T")
+
+MIN_BLOCK_BYTES = 1 << 11
+"""With smaller blocks of columns, the P (P - 1) messages of each phase cost more than the chain."""
+
+MIN_CHUNK_BYTES = 1 << 13
+
+MAX_CHUNKS = 16
+"""Fewer than the unread messages that shared memory allows between two ranks."""
+
+
+def blocks(items: int, size: int) -> list[range]:
+    """Splits `items` into `size` contiguous blocks whose lengths differ by at most one; surplus blocks are empty.
+
+    >>> blocks(5, 2), blocks(1, 3)
+    ([range(0, 3), range(3, 5)], [range(0, 1), range(1, 1), range(1, 1)])
+    """
+    share, extra = divmod(items, size)
+    starts = [rank * share + min(rank, extra) for rank in range(size + 1)]
+    return [range(a, b) for a, b in itertools.pairwise(starts)]
+
+
+class Collectives:
+    """Operations that all ranks of a transport call together.
+
+    Args:
+        begin: Starts the messages. Default: the transport's own method.
+    """
+
+    def __init__(self, transport: Transport, begin: Begin | None = None) -> None:
+        self._transport, self._begin = transport, begin or transport.begin
+        self._rank, self._size, self._is_aside = transport.rank, transport.size, begin is not None
+
+    def sum_rows(self, X: Tensor, counts: Sequence[int], *, everywhere: bool = True) -> Tensor:
+        """The sum (d,) of the rows X (n, d) of all ranks.
+
+        Args:
+            counts: The number of rows of each rank. At least one has a row.
+            everywhere: False leaves the result on the last rank with a row. It is zero on the others.
+        """
+        senders = [rank for rank, count in enumerate(counts) if count]
+        row_bytes = X.shape[1] * X.element_size()
+        by_columns = max(counts) == 1 and len(senders) > 1 and row_bytes >= MIN_BLOCK_BYTES * len(senders)
+        if everywhere and by_columns and self._transport.uses_network:
+            return self._sum_by_columns(X, senders)
+        return self._sum_as_chain(X, senders, everywhere=everywhere)
+
+    def gather_rows(self, X: Tensor, counts: Sequence[int], receivers: Sequence[int]) -> Tensor:
+        """The rows X (n, d) of all ranks in order, on the receivers. Other ranks get no rows."""
+        gathered = X.new_empty(sum(counts) if self._rank in receivers else 0, X.shape[1])
+        receives = []
+        if self._rank in receivers:
+            parts = torch.split(gathered, list(counts))
+            parts[self._rank].copy_(X)
+            receives = [(rank, part) for rank, part in enumerate(parts) if rank != self._rank and len(part)]
+        outgoing = X.contiguous()
+        self._transfer([(rank, outgoing) for rank in receivers if rank != self._rank and len(X)], receives)
+        return gathered
+
+    def send_to(self, tensor: Tensor, source: int, receivers: Sequence[int]) -> None:
+        """Copies a contiguous tensor from one rank to some others, in place."""
+        if self._rank == source:
+            self._transfer([(rank, tensor) for rank in receivers if rank != source], [])
+        elif self._rank in receivers:
+            self._transfer([], [(source, tensor)])
+
+    def broadcast(self, vector: Tensor, source: int) -> None:
+        """Copies a contiguous vector from one rank to all others, in place."""
+        chunks = self._split_columns(vector)
+        if len(chunks) == 1 and not self._is_aside:
+            self._transport.broadcast(vector, source)
+            return
+        previous, following = self._find_ring_neighbors(source)
+        self._relay([vector[chunk] for chunk in chunks], previous, lambda _: following)
+
+    def _sum_by_columns(self, X: Tensor, senders: Sequence[int]) -> Tensor:
+        total, rank = X.new_empty(X.shape[1]), self._rank
+        column_blocks = (slice(block.start, block.stop) for block in blocks(len(total), len(senders)))
+        columns = dict(zip(senders, column_blocks, strict=True))
+        results = [(sender, total[block]) for sender, block in columns.items() if sender != rank]
+        if rank not in columns:
+            self._transfer([], results)
+            return total
+        row, block_sum = X[0].contiguous(), total[columns[rank]]
+        terms = row[columns[rank]].repeat(len(senders), 1)
+        scattering = self._begin(
+            [(sender, row[block]) for sender, block in columns.items() if sender != rank],
+            [(sender, term) for sender, term in zip(senders, terms, strict=True) if sender != rank],
+        )
+        # gloo sends only to a rank that has announced its receive, and a later announcement would queue behind data
+        announced = None if X.is_cuda else self._begin([], results)
+        scattering.wait()
+        _add_rows(block_sum.copy_(terms[0]), terms[1:])
+        sends = [(other, block_sum) for other in range(self._size) if other != rank]
+        gathering = self._begin(sends, results if announced is None else [])
+        if announced is not None:
+            announced.wait()
+        gathering.wait()
+        return total
+
+    def _sum_as_chain(self, X: Tensor, senders: Sequence[int], *, everywhere: bool) -> Tensor:
+        total = X.new_empty(X.shape[1]) if len(X) or everywhere else X.new_zeros(X.shape[1])
+        chunks, last = self._split_columns(total), senders[-1]
+        pipelined = everywhere and (len(chunks) > 1 or self._is_aside)
+        if len(X):
+            position = senders.index(self._rank)
+            previous = senders[position - 1] if position else None
+            after_last = self._find_ring_neighbors(last)[1] if pipelined else None
+            following = after_last if self._rank == last else senders[position + 1]
+
+            def add_chunk(index: int) -> int | None:
+                rows, partial_sum = X[:, chunks[index]], total[chunks[index]]
+                if previous is None:
+                    _add_rows(partial_sum.copy_(rows[0]), rows[1:])
+                else:
+                    _add_rows(partial_sum, rows)
+                return following
+
+            self._relay([total[chunk] for chunk in chunks], previous, add_chunk)
+        if everywhere and not (pipelined and self._rank == last):  # which has sent each chunk as soon as it had it
+            self.broadcast(total, last)
+        if not everywhere and self._rank != last:
+            total.zero_()
+        return total
+
+    def _relay(self, chunks: Sequence[Tensor], source: int | None, process: Callable[[int], int | None]) -> None:
+        """Receives each chunk from `source`, and sends it to the rank that `process` returns for its index."""
+        arrivals = [] if source is None else [self._begin([], [(source, chunk)]) for chunk in chunks]
+        departures = []
+        for index, chunk in enumerate(chunks):
+            if arrivals:
+                arrivals[index].wait()
+            if (receiver := process(index)) is not None:
+                departures.append(self._begin([(receiver, chunk)], []))
+        for departure in departures:
+            departure.wait()
+
+    def _find_ring_neighbors(self, source: int) -> tuple[int | None, int | None]:
+        """The ranks before and after this one on the way from `source` around all ranks."""
+        following = (self._rank + 1) % self._size
+        return None if self._rank == source else (
+            self._rank - 1
+        ) % self._size, None if following == source else following
+
+    def _split_columns(self, vector: Tensor) -> list[slice]:
+        """The chunks of a vector. Shared memory and NCCL gain nothing from more than one."""
+        is_pipelined = self._transport.uses_network and not vector.is_cuda
+        count = max(1, min(MAX_CHUNKS, vector.nbytes // MIN_CHUNK_BYTES)) if is_pipelined else 1
+        return [slice(block.start, block.stop) for block in blocks(len(vector), count)]
+
+    def _transfer(self, sends: Sequence[tuple[int, Tensor]], receives: Sequence[tuple[int, Tensor]]) -> None:
+        if sends or receives:
+            self._begin(sends, receives).wait()
+
+
+class BackgroundExchange(Generic[T]):
+    """An exchange of several phases, which a thread drives while the caller computes."""
+
+    def __init__(self, exchange: Callable[[], T]) -> None:
+        self._result: T
+        self._error: BaseException | None = None
+        self._thread = threading.Thread(target=self._run, args=(exchange,), daemon=True)
+        self._thread.start()
+
+    def _run(self, exchange: Callable[[], T]) -> None:
+        try:
+            self._result = exchange()
+        except BaseException as error:
+            self._error = error
+
+    def wait(self) -> T:
+        """Waits for the result, or raises the error of the exchange."""
+        self._thread.join()
+        if self._error is not None:
+            raise self._error
+        return self._result
+
+
+def sum_in_order(X: Tensor) -> Tensor:
+    """The sum (d,) of at least one row (n, d), started from the first."""
+    total = X[0].clone(memory_format=torch.contiguous_format)
+    _add_rows(total, X[1:])
+    return total
+
+
+def _add_rows(total: torch.Tensor, X: torch.Tensor) -> None:
+    """Adds the rows of X (n, d) to `total` (d,) in order, or on a GPU in one reduction."""
+    if X.is_cuda:
+        total += X.sum(0)
+        return
+    code = add_rows.of(X.dtype) if X.device.type == "cpu" and X.stride(1) == 1 else None
+    if code is not None:
+        code(len(X), X.shape[1], X.data_ptr(), X.stride(0), total.data_ptr())
+        return
+    for row in X:
+        total += row
+
+
+SUM_COLUMNS = 1024
+"""Number of columns that are summed at a time, so that the sum stays in the L1 cache."""
+
+
+@native()
+def add_rows(count: int, columns: int, rows: Floats, stride: int, total: Floats) -> None:
+    """Adds `count` rows to `total` (columns,). Rows start `stride` numbers apart."""
+    for begin in range(0, columns, SUM_COLUMNS):
+        end = min(begin + SUM_COLUMNS, columns)
+        for i in range(count):
+            row = i * stride
+            for c in range(begin, end):
+                total[c] += rows[row + c]

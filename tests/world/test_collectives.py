@@ -1,0 +1,85 @@
+"""Sums over a network have the bits of a loop over the rows, and send the minimum of bytes."""
+
+import time
+
+import numpy as np
+import pytest
+import torch
+
+from gossipsim.mixing import Mix
+from gossipsim.network import Network, ring
+from gossipsim.world import World
+from tests.world.test_transports import NAMES, _job
+from tests.world.test_world import on_ranks
+
+D, RANKS = 40_003, 4
+ROW_BYTES = 4 * D
+PARTICIPANTS = {
+    "one row per rank": [1, 1, 1, 1],
+    "a surplus rank": [1, 1, 1],
+    "two of four": [0, 1, 0, 1],
+    "one of four": [1, 0, 0, 0],
+    "three rows per rank": [1] * 12,
+    "unequal ranks": [1] * 6,
+    "some of many": [0, 0, 0, 1, 1, 0, 0, 0, 0, 1, 0, 0],
+}
+
+
+def make_rows(nodes):
+    X = torch.randn(nodes, D, generator=torch.Generator().manual_seed(0)) * 10.0 ** (torch.arange(nodes)[:, None] % 5)
+    X[:, 0] = -0.0
+    return X
+
+
+def compare_means(transport):
+    """For each case: whether both kinds of exchange give the bits of a loop, and the rows that one of them sends."""
+    results = {}
+    for name, flags in PARTICIPANTS.items():
+        world, mask, X = World(len(flags), transport), np.array(flags, dtype=bool), make_rows(len(flags))
+        total, *terms = torch.where(torch.from_numpy(mask)[:, None], X, 0.0)
+        for term in terms:
+            total = total + term
+        mix, hosted = Mix(world, Network(len(flags), ring(len(flags)))), X[world.hosted.start : world.hosted.stop]
+        before = transport.meter.sent.total()
+        means = [mix.mean(hosted, mask)]
+        sent = (transport.meter.sent.total() - before) / ROW_BYTES
+        wait = mix.begin_through_server(hosted, mask)
+        world.all_gather_text("other messages in between")
+        expected = (total / mask.sum()).view(torch.int32)
+        results[name] = all(torch.equal(mean.view(torch.int32), expected) for mean in [*means, wait()]), sent
+    return results
+
+
+def test_all_reduce_over_gloo_is_exact_and_sends_the_minimum(monkeypatch):
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
+    by_rank = on_ranks(RANKS, compare_means)
+    for name, flags in PARTICIPANTS.items():
+        exact, sent = zip(*(results[name] for results in by_rank), strict=True)
+        senders = sum(map(any, np.array_split(flags, RANKS)))
+        assert all(exact), name
+        assert sum(sent) == pytest.approx((senders - 1) + (RANKS - 1)), name
+        assert max(sent) <= 2 or senders < RANKS, name
+    assert [results["one row per rank"][1] for results in by_rank] == pytest.approx([1.5] * RANKS, abs=1e-3)
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("machines", ["two machines", "ranks by turns", "one machine"])
+def test_all_reduce_is_exact_with_shared_memory_on_each_machine(machines, tmp_path):
+    by_rank = _job(RANKS, compare_means, NAMES[machines], tmp_path)
+    assert all(exact for results in by_rank for exact, _ in results.values())
+
+
+def test_exchange_with_a_server_completes_while_the_caller_computes(monkeypatch):
+    """Rank 0 does not wait for its result until rank 1 has confirmed its own, which needs both phases of rank 0."""
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
+
+    def work(transport):
+        world, X = World(2, transport), make_rows(2)
+        time.sleep(0.2 * world.rank)
+        wait = Mix(world, Network(2, ring(2))).begin_through_server(X[world.rank, None], np.ones(2, dtype=bool))
+        if world.rank == 1:
+            wait()
+        world.all_gather_text("rank 1 has its result")
+        return torch.equal(wait(), (X[0] + X[1]) / 2)
+
+    assert on_ranks(2, work) == [True, True]
