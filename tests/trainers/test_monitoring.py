@@ -89,7 +89,9 @@ def test_timing_has_the_bytes_between_processes_by_account(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_light_records_depend_neither_on_processes_nor_on_a_resume() -> None:
-    config = _config(monitor="light")
+@pytest.mark.parametrize("settings", [{}, {"ema": 0.9}, {"merge": True}, {"log": {"drift": 5}}])
+def test_light_records_depend_neither_on_processes_nor_on_a_resume(settings: dict[str, Any]) -> None:
+    config = _config(monitor="light", **settings)
+    config["strategy"] = helpers.spec("gossipsim.strategies.FedAvg", participation=0.5, local_steps=2)
     testing.layout(config, processes=(1, 3))
     assert testing.resume(config) > 0

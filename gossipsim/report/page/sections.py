@@ -207,13 +207,13 @@ def _build_cost_entry(runs: Sequence[Mapping[str, float]], column: str) -> Entry
 
 
 _TRAFFIC_COLUMNS = {  # title -> unit, and the fields that add up to it
-    "bytes sent by nodes": ("bytes_sent", ["bytes_sent"]),
-    "real: algorithm": ("bytes_sent", ["algorithm_bytes"]),
-    "real: monitoring": ("bytes_sent", ["monitoring_bytes"]),
-    "real: over the network": ("bytes_sent", ["network_algorithm_bytes", "network_monitoring_bytes"]),
-    "simulated time (s)": (TRAIN_SECONDS, ["sim_time"]),
-    "train time (s)": (TRAIN_SECONDS, ["train_seconds"]),
-    "evaluation time (s)": (TRAIN_SECONDS, ["eval_seconds"]),
+    "bytes sent": ("bytes_sent", ["bytes_sent"]),
+    "algorithm": ("bytes_sent", ["algorithm_bytes"]),
+    "monitoring": ("bytes_sent", ["monitoring_bytes"]),
+    "over network": ("bytes_sent", ["network_algorithm_bytes", "network_monitoring_bytes"]),
+    "simulated (s)": (TRAIN_SECONDS, ["sim_time"]),
+    "training (s)": (TRAIN_SECONDS, ["train_seconds"]),
+    "evaluation (s)": (TRAIN_SECONDS, ["eval_seconds"]),
 }
 
 
