@@ -1,0 +1,173 @@
+"""The kernel's byte counters against `bytes_sent`, for every strategy and compressor, with one node per host.
+
+Each case runs with two lengths. Their difference has only rounds and the records of light monitoring, without the first
+and last evaluation and the transfer of the result.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import pytest
+
+import gossipsim
+from gossipsim import compression, strategies
+from gossipsim.builder import Parts
+from gossipsim.config import RunSpec, plan
+from gossipsim.execution.executor import simulate_run
+from gossipsim.results import read_jsonl
+from gossipsim.verification.theory import list_builtin_strategies
+from gossipsim.world import join_torchrun, single_thread_mode
+from tests.helpers import config, spec
+from tests.hosts.hosts import Hosts, obstacle, read_sent_bytes
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(obstacle() is not None, reason=str(obstacle()))]
+
+HOSTS, LENGTHS = 4, (4, 12)
+
+MESSAGE_OVERHEAD = 600
+"""Bytes per reported message: gloo's header and its two notifications, each in a TCP packet with an acknowledgment."""
+
+COMPRESSORS = {
+    "Identity": spec("gossipsim.compression.Identity"),
+    "TopK": spec("gossipsim.compression.TopK", fraction=0.05),
+    "RandK": spec("gossipsim.compression.RandK", fraction=0.1),
+    "Sign": spec("gossipsim.compression.Sign"),
+    "QSGD": spec("gossipsim.compression.QSGD", levels=7, block=64, unbiased=False),
+    "LowRank": spec("gossipsim.compression.LowRank", rank=2),
+}
+
+TOPOLOGIES = {"RelaySGD": "networkx.path_graph", "CECA": "gossipsim.network.CECA"}
+"""The graphs of strategies that do not run on a ring."""
+
+
+class Case(NamedTuple):
+    strategy: dict[str, Any]
+    compression: dict[str, Any] | None = None
+
+
+def make_strategy(name: str, **params: Any) -> dict[str, Any]:
+    return spec(f"gossipsim.strategies.{name}", **params)
+
+
+def list_strategies() -> list[dict[str, Any]]:
+    """Every built-in strategy, with rounds that are short enough for LENGTHS."""
+    builtin = [spec(strategy) if isinstance(strategy, str) else strategy for strategy in list_builtin_strategies()]
+    shortened = {"KGT", "LTADMM", "MuLoCo", "NoLoCo", "StreamingDiLoCo"}
+    return [
+        *(strategy for strategy in builtin if strategy["class"].rpartition(".")[2] not in shortened),
+        *(make_strategy(name, local_steps=2) for name in sorted(shortened - {"StreamingDiLoCo"})),
+        *(
+            make_strategy(name, local_steps=2, participation=participation)
+            for name in ("FedAvg", "SCAFFOLD")
+            for participation in (0.25, 0.5)
+        ),
+        *(
+            make_strategy("StreamingDiLoCo", local_steps=2, fragments=2, **params)
+            for params in ({}, {"over": "graph"}, {"compressor": COMPRESSORS["QSGD"]})
+        ),
+        make_strategy("AllReduce", collective="ring"),
+        make_strategy("CECA"),
+        make_strategy("Teleportation", active=2),
+    ]
+
+
+def name_strategy(strategy: dict[str, Any]) -> str:
+    values = {key: value["class"] if isinstance(value, dict) else value for key, value in strategy["params"].items()}
+    words = [strategy["class"], *(f"{key}={value}" for key, value in values.items())]
+    return " ".join(words).replace("gossipsim.strategies.", "").replace("gossipsim.compression.", "")
+
+
+def list_cases() -> dict[str, Case]:
+    cases = {name_strategy(strategy): Case(strategy) for strategy in list_strategies()}
+    compressing = [make_strategy(name, local_steps=2) for name in ("FedAvg", "SCAFFOLD", "DiLoCo")]
+    compressing += [make_strategy("LocalThenGossip"), make_strategy("AllReduce")]
+    for name, compressor in COMPRESSORS.items():
+        cases[f"CHOCO with {name}"] = Case(make_strategy("CHOCO", compressor=compressor))
+        cases |= {f"{name_strategy(strategy)} with {name}": Case(strategy, compressor) for strategy in compressing}
+    return cases
+
+
+CASES = list_cases()
+
+
+def make_config(case: Case, steps: int) -> dict[str, Any]:
+    name = case.strategy["class"].rpartition(".")[2]
+    constraint = spec("gossipsim.optim.constraints.L2", radius=50.0)
+    optimizer = spec("torch.optim.SGD", lr=0.01)
+    content = config(
+        spec("gossipsim.tasks.DigitsSupervisedTask", train_size=32, val_size=0, test_size=8),
+        spec("gossipsim.models.MLP", hidden=[512]),
+        spec("gossipsim.optim.FrankWolfe", constraint=constraint) if name == "DeFW" else optimizer,
+        nodes=HOSTS,
+        topology=TOPOLOGIES.get(name, "gossipsim.network.ring"),
+        trainer={"steps": steps, "batch_size": 2, "eval_every": None, "monitor": "light", "engine": "loop"},
+        strategy=case.strategy,
+    )
+    content["trainer"]["params"] |= {"local_eval": False, "on_divergence": "record"}
+    content["network"] |= {"compression": case.compression} if case.compression else {}
+    return content
+
+
+def measure_runs(runs: list[RunSpec]) -> list[list[int]]:
+    """On a rank: the bytes that it sends to each host, for each run."""
+    with join_torchrun() as job, single_thread_mode():
+        counters = [read_sent_bytes()]
+        for run in runs:
+            Path(run.key).mkdir(exist_ok=True)
+            simulate_run(run, Path(run.key), job.transport, lambda message: None)
+            counters.append(read_sent_bytes())
+    return np.diff(counters, axis=0).tolist()
+
+
+class Rounds(NamedTuple):
+    """The rounds that the longer run adds. `kernel` (hosts, hosts) has the bytes from each host to each."""
+
+    run: RunSpec
+    kernel: np.ndarray
+    bytes_sent: int
+    messages: int
+
+
+@pytest.fixture(scope="module")
+def measured(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Rounds]:
+    folder = tmp_path_factory.mktemp("wire")
+    pairs = {name: [plan(make_config(case, steps)).runs[0] for steps in LENGTHS] for name, case in CASES.items()}
+    runs = {run.key: run for pair in pairs.values() for run in pair}
+    gossipsim.run(make_config(CASES["LocalThenGossip"], 1), workflow=folder)  # imports and compiles before ranks fork
+    with Hosts(HOSTS) as hosts:
+        hosts.disable_loss_probes()
+        by_host = np.array(hosts.call(partial(measure_runs, list(runs.values())), folder, 400))
+    kernel = dict(zip(runs, by_host.swapaxes(0, 1), strict=True))
+    rounds = {}
+    for name, (short, long) in pairs.items():
+        before, after = (read_jsonl(folder / run.key / "history.jsonl")[-1] for run in (short, long))
+        reported = [after[field] - before[field] for field in ("bytes_sent", "messages")]
+        rounds[name] = Rounds(long, kernel[long.key] - kernel[short.key], *reported)
+    return rounds
+
+
+def test_cases_cover_every_strategy_and_compressor() -> None:
+    covered = {case.strategy["class"].rpartition(".")[2] for case in CASES.values()}
+    assert covered >= {name for name in strategies.__all__ if hasattr(getattr(strategies, name), "round")} - {
+        "Strategy"
+    }
+    builtin = {name for name in compression.__all__ if "encode" in getattr(getattr(compression, name), "__dict__", ())}
+    assert set(COMPRESSORS) == builtin - {"Compressor"}
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_rounds_send_the_reported_bytes_to_neighbors(name: str, measured: dict[str, Rounds]) -> None:
+    run, kernel, bytes_sent, messages = measured[name]
+    total = kernel.sum()
+    print(f"{name}: {total} bytes for {bytes_sent} in {messages} messages, {total / bytes_sent:.3f}")
+    assert total <= 1.1 * bytes_sent + MESSAGE_OVERHEAD * messages
+    assert total > 0.2 * bytes_sent  # a server is hosted by the ranks, so some of its messages stay on a host
+    if Parts(run).claims.over == "graph":
+        assert total >= bytes_sent
+        distances = np.abs(np.subtract.outer(range(HOSTS), range(HOSTS)))
+        are_strangers = np.isin(distances, {"RelaySGD": [2, 3], "CECA": []}.get(name, [2]))  # CECA links all pairs
+        assert kernel[are_strangers].sum() < 0.01 * total
