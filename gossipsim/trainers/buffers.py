@@ -9,7 +9,7 @@ import torch
 from numpy.typing import NDArray
 
 from gossipsim.engines.node import read_attributes
-from gossipsim.mixing.mix import average_masked
+from gossipsim.mixing.averaging import average_masked
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes
 from gossipsim.trainers.checkpoints import gather_state

@@ -19,7 +19,7 @@ from torch import nn
 from gossipsim.engines.layout import have_same_values
 from gossipsim.engines.node import restore_attributes
 from gossipsim.mixing import Mix
-from gossipsim.mixing.mix import average_masked
+from gossipsim.mixing.averaging import average_masked
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes, RowLayout
 from gossipsim.results import mode_of
