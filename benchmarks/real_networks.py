@@ -133,7 +133,7 @@ def measure_methods(bandwidth: float, pause: float, repeats: int, folder: Path) 
     measured: dict[str, list[list[float]]] = {method.name: [] for method in (ALONE, *METHODS)}
     with Hosts(HOSTS) as hosts:
         hosts.limit(bandwidth, BURST_BYTES)
-        hosts.disable_loss_probes()
+        hosts.use_plain_tcp()
         for _ in range(repeats):
             for method in (ALONE, *METHODS):
                 seconds, sent = zip(*hosts.call(partial(measure_rank, method, pause), folder, 120), strict=True)

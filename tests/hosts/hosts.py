@@ -86,10 +86,14 @@ class Hosts:
             _in(name, "nft", "add table ip sent; add chain ip sent leaving { type filter hook output priority 0; }")
             _in(name, "nft", counters)
 
-    def disable_loss_probes(self) -> None:
-        """Keeps TCP from sending data twice if an acknowledgment is late, as it is on busy cores."""
+    def use_plain_tcp(self) -> None:
+        """Makes TCP independent of this machine's settings and load.
+
+        Loss probes send data twice if an acknowledgment is late, and BBR paces by its own estimate of the bandwidth.
+        """
         for name in self.names:
             _in(name, "sh", "-c", "echo 0 > /proc/sys/net/ipv4/tcp_early_retrans")
+            _in(name, "sh", "-c", "echo reno > /proc/sys/net/ipv4/tcp_congestion_control")
 
     def cable(self, state: str) -> None:
         """Sets all links "up" or "down"."""

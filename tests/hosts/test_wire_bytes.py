@@ -139,7 +139,7 @@ def measured(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Rounds]:
     runs = {run.key: run for pair in pairs.values() for run in pair}
     gossipsim.run(make_config(CASES["LocalThenGossip"], 1), workflow=folder)  # imports and compiles before ranks fork
     with Hosts(HOSTS) as hosts:
-        hosts.disable_loss_probes()
+        hosts.use_plain_tcp()
         by_host = np.array(hosts.call(partial(measure_runs, list(runs.values())), folder, 400))
     kernel = dict(zip(runs, by_host.swapaxes(0, 1), strict=True))
     rounds = {}
