@@ -500,12 +500,15 @@ def _make_dataset_spec(train: Any, arguments: dict[str, Any]) -> dict[str, Any]:
             sets = to_datasets(sets, arguments.pop("target", None) if any(map(is_frame, sets.values())) else None)
         except ValueError as error:
             raise ConfigError([str(error)]) from None
-    params = {
-        role: data if isinstance(data, str) or is_spec(data) else constant_to_spec(data) for role, data in sets.items()
-    }
+    params = {role: data if _names_class(data) else constant_to_spec(data) for role, data in sets.items()}
     source = train.dataset if is_instance(train, "torch.utils.data", "DataLoader") else train
     name = "data" if isinstance(source, tuple | list | dict) or _is_per_node(source) else type(source).__name__
     return {"class": _DATASET_TASK, "params": params | arguments, "name": name}
+
+
+def _names_class(data: object) -> bool:
+    """Whether data is a spec or a class path, as opposed to an object or a file such as "test.csv"."""
+    return is_spec(data) or (isinstance(data, str) and not Path(data).is_file())
 
 
 def _is_per_node(data: object) -> bool:

@@ -13,6 +13,7 @@ from gossipsim.builder.models import ModelProbe
 from gossipsim.builder.schedules import ScheduleTrace
 from gossipsim.network import Network
 from gossipsim.tasks.task import Optimum, Task
+from gossipsim.world.hosting import Hosting
 
 T = TypeVar("T")
 
@@ -94,6 +95,9 @@ def _estimate_task_bytes(task: Task) -> int:
 
 SHARED_CACHE = BuildCache()
 """The cache of this process, which forked ranks inherit."""
+
+HOSTINGS: dict[str, Hosting] = {}
+"""What the ranks have exchanged about each task, by its key. Results of earlier experiments still need it."""
 
 
 def clear_caches() -> None:

@@ -28,17 +28,19 @@ from torch import Tensor, nn
 from gossipsim.builder.inspection import CPU, has_user_code
 from gossipsim.builder.parts import Parts
 from gossipsim.config import Plan, RunSpec
-from gossipsim.data.in_memory import READ_BATCH_SIZE, OnDemand
+from gossipsim.data.in_memory import READ_BATCH_SIZE, Held, OnDemand, find_randomness
 from gossipsim.data.rows import Entries
+from gossipsim.data.sources import Source
 from gossipsim.data.sparse import SparseRows
 from gossipsim.engines.node import read_attributes, restore_attributes
 from gossipsim.given import find_object_paths
 from gossipsim.nodes import Nodes, OutOfSteps
 from gossipsim.objects.replicas import find_reachable
 from gossipsim.spec import format_error_line
-from gossipsim.spec.identity import identify_object, is_library_code, read_closure, read_globals
+from gossipsim.spec.identity import Identity, identify_object, is_library_code, read_closure, read_globals
 from gossipsim.tasks.dataset import DatasetTask, loads_batches
 from gossipsim.tasks.outputs import get_logits
+from gossipsim.tasks.sets import ROLES
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.metrics import MetricValues, list_tensors
 from gossipsim.trainers.supervised import SupervisedTrainer, connect, run_round
@@ -141,7 +143,8 @@ def _take_fingerprint(run: RunSpec, task_digests: dict[str, str]) -> Fingerprint
 def _describe_run(parts: Parts, task_digests: dict[str, str]) -> Fingerprint:
     task, run = parts.task, parts.run
     if (key := f"{parts.task_key} {run.model}") not in task_digests:
-        task_digests[key] = _compute_digest(list(_read_samples(task)))
+        of_other_ranks = [] if parts.hosting.rows is None else [sets for _, sets in parts.hosting.answers["digests"]]
+        task_digests[key] = _compute_digest([*_read_samples(task), *of_other_ranks])
     model = parts.recipe().initial_model(0)
     digests = {
         "samples": task_digests[key],
@@ -180,15 +183,42 @@ def _describe_run(parts: Parts, task_digests: dict[str, str]) -> Fingerprint:
 
 def _read_samples(task: Any) -> Iterator[object]:
     """The samples of all sets, or digests of some at a time."""
-    for source in task.batches.sources if loads_batches(task) else ():
-        for indices in _spread_indices(len(source), MAX_READ_SAMPLES):
+    for identity in _identify_samples(task.batches.sources if loads_batches(task) else ()):
+        if identity.unknown:
+            raise ValueError(f"the samples contain {identity.unknown[0]}")
+        yield identity.digest
+    for role in ROLES:
+        yield from _read_tensors(getattr(getattr(task, role, None), "tensors", ()))
+
+
+def digest_sets(task: Any) -> dict[str, tuple[int, str]]:
+    """The size and the digest of each set. Samples with a random generator of their own count only by their number."""
+    digests = {}
+    for role in ROLES:
+        if (data := getattr(task, role, None)) is None:
+            continue
+        is_erratic = isinstance(data, Held) and data.samples.randomness == "own"
+        contents = [] if is_erratic else list(_read_tensors(data.tensors))
+        for source in task.sources[role] if loads_batches(task) else ():
+            if not source.is_remote and find_randomness(source.samples, len(source)) != "own":
+                contents += [identity.digest for identity in _identify_samples([source])]
+        if role == "train" and isinstance(task, DatasetTask) and task.order is not None:
+            contents += [source.selected for source in task.order.sources.sources]
+        digests[role] = len(data.tensors[0]), _compute_digest(contents)
+    return digests
+
+
+def _identify_samples(sources: Sequence[Source]) -> Iterator[Identity]:
+    """The identities of the samples that this rank has, some at a time."""
+    for source in sources:
+        for indices in () if source.is_remote else _spread_indices(len(source), MAX_READ_SAMPLES):
             with seeded(0, None, "data set"):
                 identity = identify_object(source.samples(indices))
-            if identity.unknown:
-                raise ValueError(f"the samples contain {identity.unknown[0]}")
-            yield identity.digest
-    sets = [data for role in ("train", "val", "test") if (data := getattr(task, role, None)) is not None]
-    for tensor in (tensor for data in sets for tensor in data.tensors):
+            yield identity
+
+
+def _read_tensors(tensors: Sequence[Tensor]) -> Iterator[object]:
+    for tensor in tensors:
         for values in tensor.entries.values() if isinstance(tensor, Entries) else [tensor]:
             if isinstance(values, OnDemand):
                 yield [
@@ -254,7 +284,8 @@ def _take_first_steps(parts: Parts) -> Nodes:
     from_script = bool(find_object_paths(parts.run.deciding)) and has_user_code([parts.run.strategy, parts.run.network])
     uses_all_nodes = from_script and parts.count <= MAX_TRIAL_NODES
     uses_all_nodes = uses_all_nodes and parts.count * parts.costs()["parameters"] <= MAX_TRIAL_ENTRIES
-    shards = parts.shards if uses_all_nodes else parts.shards[:1]
+    loaded = parts.loaded_nodes  # the first of them stands in for the others
+    shards = [parts.shards[i if i in loaded else loaded[0]] for i in range(parts.count if uses_all_nodes else 1)]
     nodes = Nodes(World(len(shards)), parts.task, recipe, shards, parts.tensors(CPU, parts.dtype)[0])
 
     def stop_in_time() -> None:

@@ -19,6 +19,7 @@ from gossipsim.nodes import NodeConfig
 from gossipsim.strategies import Claims
 from gossipsim.tasks.task import Task
 from gossipsim.trainers.interface import TrainerConfig
+from gossipsim.world.hosting import Hosting
 
 
 class BuiltParts(Protocol):
@@ -30,6 +31,8 @@ class BuiltParts(Protocol):
 
     @property
     def task_key(self) -> str: ...
+    @property
+    def hosting(self) -> Hosting: ...
     @property
     def data(self) -> Task: ...
     @property

@@ -122,7 +122,8 @@ def pick_trial_samples(task: Any, dtype: torch.dtype, batch_size: int | None) ->
     """A few rows of the training tensors, with different targets. If the task loads its batches: the first batch."""
     inputs, targets = task.train.tensors
     if loads_batches(task):
-        index = task.batches.split(task.batches.sources[0].selected, None, batch_size)[0]
+        k, source = next((k, source) for k, source in enumerate(task.batches.sources) if not source.is_remote)
+        index = task.batches.split(task.batches.starts[k] + source.selected, None, batch_size)[0]
     else:
         spread = torch.arange(0, len(inputs), math.ceil(len(inputs) / 5))
         index = torch.unique(torch.cat([spread, _pick_probe_indices(targets, targets, torch.arange(len(inputs)))]))

@@ -6,6 +6,7 @@ anything is written.
 
 from __future__ import annotations
 
+import gc
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
@@ -14,7 +15,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from gossipsim.builder.cache import MIB, SHARED_CACHE, BuildCache, cache_key
+from gossipsim.builder.cache import HOSTINGS, MIB, SHARED_CACHE, BuildCache, cache_key
 from gossipsim.builder.compatibility import find_plain_loop_reason, find_single_node_reason
 from gossipsim.builder.errors import config_errors_at, network_errors, seeded_build
 from gossipsim.builder.inspection import (
@@ -47,6 +48,7 @@ from gossipsim.builder.shards import (
     partition_train_set,
 )
 from gossipsim.builder.summary import compute_costs, describe_data, describe_network
+from gossipsim.builder.trimming import can_trim, trim_task
 from gossipsim.builder.validation import validate_model
 from gossipsim.builder.warnings import collect_warnings
 from gossipsim.compression import Compressor
@@ -55,6 +57,7 @@ from gossipsim.data.augment import Augmentation
 from gossipsim.data.batches import Batches
 from gossipsim.data.partition import transform_inputs
 from gossipsim.data.sources import LoaderOrder
+from gossipsim.data.stand_ins import pad_rows
 from gossipsim.given import is_scheduler
 from gossipsim.network import Byzantine, Links, Network, Schedule
 from gossipsim.network.schedule import ScheduledNetwork
@@ -79,6 +82,7 @@ from gossipsim.trainers.interface import TrainerConfig
 from gossipsim.utils.aliases import forward_members
 from gossipsim.utils.streams import generator, seeded
 from gossipsim.world import release_freed_memory
+from gossipsim.world.hosting import Hosting
 
 
 def tasks_in_memory() -> frozenset[str]:
@@ -99,7 +103,7 @@ class Parts:
     """
 
     def __init__(self, run: RunSpec, cache: BuildCache = SHARED_CACHE) -> None:
-        self.cache, self._model_bytes = cache, 0
+        self.cache, self._model_bytes, self._is_trimmed = cache, 0, False
         self.run = self._unresolved_run = run
         self.count: int = run.network["nodes"]
         self.schedule_every: str = (run.optimizer.get("schedule") or {}).get("every", "epoch")
@@ -169,6 +173,16 @@ class Parts:
         """A text that is equal for runs on the same data."""
         return cache_key([self.run.task, self.count])
 
+    @property
+    def hosting(self) -> Hosting:
+        """The nodes of this rank, and what the ranks have exchanged about the task."""
+        return HOSTINGS.setdefault(self.task_key, Hosting(self.count))
+
+    @property
+    def loaded_nodes(self) -> range:
+        """The nodes whose samples this process has loaded. The shards of the others index stand-ins."""
+        return range(self.count) if self.hosting.rows is None else self.hosting.hosted
+
     @cached_property
     def data(self) -> Task:
         """The task as its spec builds it, which is the same for all models."""
@@ -220,6 +234,14 @@ class Parts:
             replace(self._unresolved_run, trainer=trainer | {"params": implied | trainer["params"]}), self.cache
         )
 
+    def with_node_files(self) -> Parts:
+        """The parts with the digests of the nodes' own files in the key of the run."""
+        if "{node}" not in self.task_key:
+            return self
+        with suppress(ConfigError):  # the checks report it
+            _ = self.data
+        return Parts(replace(self._unresolved_run, files=self.run.files | self.hosting.files), self.cache)
+
     @property
     def loader_order(self) -> LoaderOrder | None:
         """The data order if DataLoaders define it."""
@@ -252,7 +274,7 @@ class Parts:
         return build_compressor(self)
 
     def _build_task(self) -> Task:
-        with seeded_build(self, "task"):
+        with seeded_build(self, "task"), self.hosting.activate():
             task: Task = build(self.run.task, nodes=self.count)
             check_task(task)
             return task
@@ -496,11 +518,30 @@ class Parts:
             for name, data in splits.items()
             if data is not None and len(data.tensors[0])
         }
-        inputs, targets = self.task.train.tensors
+        inputs, targets = self._transform_inputs(), self.task.train.tensors[1]
+        if (rows := self.hosting.rows) is not None and type(inputs) is torch.Tensor and inputs.is_floating_point():
+            # Converting the stand-ins would allocate them.
+            inputs = inputs if inputs.dtype == dtype else pad_rows(inputs[rows].to(dtype), rows.start, len(inputs))
+        return cast_samples((inputs, targets), device, dtype), held_out
+
+    def _transform_inputs(self) -> torch.Tensor:
+        """The training inputs after the transform of the partition."""
+        inputs = self.task.train.tensors[0]
         with config_errors_at(self, "partition"):
             stream = generator(self.run.seed, None, "feature shift")
-            inputs = transform_inputs(self.partition, inputs, self.shards, stream)
-        return cast_samples((inputs, targets), device, dtype), held_out
+            return inputs if self._is_trimmed else transform_inputs(self.partition, inputs, self.shards, stream)
+
+    def release_other_shards(self) -> None:
+        """Under torchrun, frees the training samples of other ranks, after computing all that depends on them."""
+        if not can_trim(self):
+            return
+        _ = self.recipe(), self.optimum(), self.warnings(), self.test_shards, self._data_description
+        self.task, self.shards = trim_task(self.task, self._transform_inputs(), self.shards, self.hosting.hosted)
+        self.data, self._is_trimmed = self.task, True
+        self.cache.tasks.clear()
+        self.cache.fitted_tasks.clear()
+        gc.collect()
+        release_freed_memory()
 
     def optimum(self) -> Optimum | None:
         """x* and f* of the mean objective over the optimizer's feasible set; None if the task does not define them.
@@ -520,13 +561,16 @@ class Parts:
 
     def describe(self) -> dict[str, Any]:
         """The parts in a run's summary.json: split, shards, network, warnings."""
-        groups = get_groups(self.task) if needs_groups(self.partition) else None
-        description = describe_data(self.task, self.shards, groups) | describe_network(self.network)
+        description = self._data_description | describe_network(self.network)
         return (
             description
             | ({"requires_grad": self.requires_grad} if self.requires_grad else {})
             | {"warnings": self.warnings()}
         )
+
+    @cached_property
+    def _data_description(self) -> dict[str, Any]:
+        return describe_data(self.task, self.shards, get_groups(self.task) if needs_groups(self.partition) else None)
 
     def costs(self) -> dict[str, Any]:
         """See :func:`gossipsim.builder.summary.compute_costs`."""

@@ -18,6 +18,7 @@ from gossipsim.builder.errors import config_errors_at, locate_network_error, net
 from gossipsim.builder.figure_checks import find_figure_errors
 from gossipsim.builder.memory import limit_memory
 from gossipsim.builder.metric_checks import check_metrics
+from gossipsim.builder.placement import TaskLoader, check_placement
 from gossipsim.config import ConfigError, Plan
 from gossipsim.data.augment import Augmentation
 from gossipsim.engines.base import compute_loss, read_batch
@@ -51,12 +52,15 @@ def preflight(plan: Plan) -> list[str]:
     done: set[str] = set()
     problems = find_figure_errors(plan)
     warnings: dict[str, None] = {}
+    loader = TaskLoader(plan.runs)
     if plan.selection and not any(run.tuned for run in plan.runs):
         warnings[f"{plan.runs[0].origins.of('selection')}: no optimizer has 'tune', so nothing is selected"] = None
     with single_thread_mode(), limit_memory():
         for i, run in enumerate(plan.runs):
             try:
-                parts = Parts(run).with_implied_settings()
+                if not loader.load_task(run):
+                    continue
+                parts = Parts(run).with_node_files().with_implied_settings()
                 plan.runs[i] = parts.run
                 check_run(parts, done)
                 check_metrics(plan, parts, done)
@@ -98,6 +102,7 @@ def check_run(parts: Parts, done: set[str]) -> None:
         (_check_shards, (run.task, run.partition, parts.count, run.seed)),
         (_check_watched_metric, (run.task, run.trainer, run.optimizer)),
         (_check_model, (run.task, run.model, run.trainer, parts.count)),
+        (check_placement, (run.task, run.model, run.trainer, parts.count)),
         (_check_training_batch, (run.task, run.model, run.trainer, parts.count)),
         (_check_single_samples, (run.task, run.model, run.trainer, run.partition, run.strategy, parts.count, run.seed)),
         (_check_compression, (run.task, run.model, run.trainer, run.network, run.strategy)),
@@ -219,7 +224,8 @@ def _check_training_batch(parts: Parts) -> None:
         return
     _ = parts.tried  # reports a model that does not fit
     train, _held_out = parts.tensors(torch.device("cpu"), parts.dtype)
-    inputs, targets = (values.index_select(0, parts.shards[0][: parts.config.batch_size]) for values in train)
+    index = parts.shards[parts.loaded_nodes[0]][: parts.config.batch_size]
+    inputs, targets = (values.index_select(0, index) for values in train)
     with seeded_build(parts, "trainer.params.augment"):
         one_class = targets.dim() == 1 and not (targets < 0).any()
         if augment.mixes_targets and not (inputs.is_floating_point() and (targets.is_floating_point() or one_class)):
@@ -274,7 +280,7 @@ def _check_single_samples(parts: Parts) -> None:
     """Checks that no node trains on single samples if the model needs more, as with batch norm."""
     batch_size, name = parts.config.batch_size, parts.run.model["class"]
     order = parts.recipe(tried=False).order(parts.shards, batch_size, parts.run.seed, range(parts.count))
-    node = next((k for k in range(parts.count) if order.smallest(k) == 1), None)
+    node = next((k for k in parts.loaded_nodes if order.smallest(k) == 1), None)
     if node is None or not parts.claims.full_participation:
         return
     train, _ = parts.tensors(torch.device("cpu"), parts.dtype)

@@ -125,6 +125,7 @@ def _warn_optimizer(parts: BuiltParts) -> Iterator[tuple[str, str]]:
 def _warn_objects(parts: BuiltParts) -> Iterator[tuple[str, str]]:
     """Warnings about the user's data and model, and about the watched metric."""
     yield from warn_data(parts.task, parts.run)
+    yield from (("task", note) for note in parts.hosting.notes)
     task = parts.task
     if isinstance(task, DatasetTask) and task.metric_names and task.val is None and task.test is None:
         yield "task.params.metrics", "they are computed on held-out data, but there is none; pass test or val"

@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, StackDataset,
 from gossipsim.data.sparse import SparseRows, build_dataset
 from gossipsim.spec import did_you_mean
 from gossipsim.utils.streams import generator
+from gossipsim.world.hosting import Hosting
 
 
 @dataclass(frozen=True)
@@ -45,7 +46,8 @@ def per_node(data: Iterable[Any] | Callable[[int], Any]) -> PerNode:
 
     Args:
         data: The data of the nodes 0, 1, ..., or a function of the node's ID. Entries are anything that
-            :func:`gossipsim.train` accepts. A node's own DataLoader keeps its order and its batch size.
+            :func:`gossipsim.train` accepts. A node's own DataLoader keeps its order and its batch size. Under
+            torchrun, a rank calls the function of the training data only for the nodes that it hosts.
 
     >>> per_node(lambda node: f"clinic_{node}.csv").entries(2)
     ['clinic_0.csv', 'clinic_1.csv']
@@ -70,18 +72,20 @@ def is_arrays(data: Any) -> bool:
     return is_sequence and len(data) > 0 and hasattr(data[0], "shape") and not hasattr(data[0], "column_names")
 
 
-def to_datasets(sets: Mapping[str, Any], target: str | int | None) -> dict[str, Any]:
+def to_datasets(sets: Mapping[str, Any], target: str | int | None, hosting: Hosting | None = None) -> dict[str, Any]:
     """Converts arrays and tables to data sets.
 
     Args:
         sets: The data by its name in messages, the training data first.
         target: The target column of tables.
+        hosting: If other ranks have further sets. The call is then collective.
 
     Raises:
         ValueError: Names the set, and the column at fault.
     """
     sets = {name: _split_table(name, data, target) if is_frame(data) else data for name, data in sets.items()}
-    arrays = _number_classes(_align_columns({name: list(data) for name, data in sets.items() if is_arrays(data)}))
+    hosting, arrays = hosting or Hosting(1), {name: list(data) for name, data in sets.items() if is_arrays(data)}
+    arrays = _number_classes(_align_columns(arrays, hosting), hosting)
     datasets: dict[str, Any] = {name: _arrays_to_dataset(name, columns) for name, columns in arrays.items()}
     for name, data in sets.items():
         if isinstance(data, Mapping) and data and all(hasattr(values, "__array__") for values in data.values()):
@@ -149,9 +153,14 @@ def _split_table(name: str, table: Any, target: str | int | None) -> tuple[Any, 
     return features.astype(numeric), table[target]
 
 
-def _align_columns(sets: dict[str, list[Any]]) -> dict[str, list[Any]]:
+def _align_columns(sets: dict[str, list[Any]], hosting: Hosting) -> dict[str, list[Any]]:
     """Gives all DataFrames the columns of the first one, in its order."""
     expected: dict[int, Any] = {}
+    if hosting.size > 1:
+        frames = {k: frame for k, frame in enumerate(next(iter(sets.values()), [])) if is_frame(frame)}
+        labels = [[k, [c if isinstance(c, int) else str(c) for c in frame.columns]] for k, frame in frames.items()]
+        for k, names in hosting.gather_ranks("columns", labels)[0]:
+            expected |= {k: frames[k].iloc[:0].reindex(columns=names).columns} if k in frames else {}
     for name, arrays in sets.items():
         for position, frame in enumerate(arrays):
             if is_frame(frame) and not (columns := expected.setdefault(position, frame.columns)).equals(frame.columns):
@@ -161,7 +170,7 @@ def _align_columns(sets: dict[str, list[Any]]) -> dict[str, list[Any]]:
     return sets
 
 
-def _number_classes(sets: dict[str, list[Any]]) -> dict[str, list[Any]]:
+def _number_classes(sets: dict[str, list[Any]], hosting: Hosting) -> dict[str, list[Any]]:
     """Replaces targets that are strings by their position in alphabetical order over all sets."""
     texts = {}
     for name, arrays in sets.items():
@@ -173,6 +182,7 @@ def _number_classes(sets: dict[str, list[Any]]) -> dict[str, list[Any]]:
     if texts and (numeric := [name for name in sets if name not in texts]):
         raise ValueError(f"the targets of {next(iter(texts))} are strings, but those of {numeric[0]} are numbers")
     classes = sorted({label for labels in texts.values() for label in np.unique(labels).tolist()})
+    classes = sorted(set().union(*hosting.gather_ranks("labels of arrays", classes)))
     for name, labels in texts.items():
         sets[name][-1] = np.searchsorted(classes, labels)
     return sets

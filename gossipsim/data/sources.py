@@ -41,7 +41,10 @@ class Source:
         batch_size: That of the loader; None without a loader, or if its sampler defines the batches.
         has_own_batches: Whether the sampler defines the batches, and not only the order.
         is_plain: Whether batches are stacked samples.
+        is_remote: Whether only another rank has the samples.
     """
+
+    is_remote = False
 
     def __init__(self, data: Any, collate: Collate | None = None, *, shared: bool = True) -> None:
         self.loader: DataLoader[Any] | None = data if isinstance(data, DataLoader) else None
@@ -135,6 +138,31 @@ class Source:
             return len(self.first_pass)
         steps = len(self.first_pass[0]) / (nodes * batch_size)
         return max(1, math.floor(steps)) if self.drop_last else math.ceil(steps)
+
+
+class RemoteSource(Source):
+    """The sizes of a source on another rank, from its :meth:`summarize`."""
+
+    is_remote = True
+
+    def __init__(self, summary: dict[str, Any]) -> None:
+        dataset: Any = range(summary["samples"])
+        super().__init__(DataLoader(dataset) if summary["has_loader"] else dataset)
+        vars(self).update(summary["settings"])
+        self.selected = torch.arange(summary["selected"])
+        self.first_pass = [[0] * length for length in summary["first_pass"]]
+
+    @staticmethod
+    def summarize(source: Source) -> dict[str, Any]:
+        """What other ranks need to know about a source, as JSON."""
+        settings = ("batch_size", "drop_last", "has_own_batches", "_unbatched", "is_plain")
+        return {
+            "samples": len(source),
+            "has_loader": source.loader is not None,
+            "settings": {name: getattr(source, name) for name in settings},
+            "selected": len(source.selected),
+            "first_pass": list(map(len, source.first_pass)),
+        }
 
 
 class Sources:

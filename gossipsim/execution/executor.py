@@ -36,6 +36,7 @@ class Executor(Protocol):
 def simulate_run(run: RunSpec, directory: Path, transport: Transport, emit: Emit) -> str:
     """Builds the parts of a run and trains. Returns "complete", "diverged" or "interrupted"."""
     parts = Parts(run)
+    parts.release_other_shards()
     with (
         deterministic_mode(transport.device),
         inject_faults(run.faults, parts.strategy, directory, emit) as parts.strategy,

@@ -287,6 +287,7 @@ class Table:
         names: names of the features, "" for those without one.
         place: returns file and line of a sample, for messages.
         choices: the reader's guesses, in one line.
+        categories: the categories of the columns of texts, by their names.
     """
 
     features: Any
@@ -296,6 +297,7 @@ class Table:
     names: list[str]
     locate_row: Callable[[int], str]
     choices: str = ""
+    categories: Mapping[str, list[str]] = field(default_factory=dict)
 
 
 @dataclass
@@ -307,6 +309,7 @@ class ColumnRoles:
         leave_out: columns that are not features, in addition to an index. []: keep the index, too.
         missing: "error"; "drop": omit samples with missing cells; "mean": keep NaN, for the mean of the column.
         categories: "one-hot": a column of 0 and 1 for each category; "error".
+        known_categories: categories by the name of their column, instead of those in the training set.
     """
 
     target: str | int | None = None
@@ -314,6 +317,7 @@ class ColumnRoles:
     leave_out: Sequence[str | int] | None = None
     missing: Missing = "error"
     categories: Categories = "one-hot"
+    known_categories: Mapping[str, list[str]] = field(default_factory=dict)
     _train_table: Columns | None = None
     _features: dict[int, list[str] | None] = field(default_factory=dict)  # index: its categories, None for numbers
 
@@ -364,7 +368,9 @@ class ColumnRoles:
         locate_row = (
             table.locate_row if len(used_rows) == len(labels) else lambda row: table.locate_row(int(used_rows[row]))
         )
-        return Table(features, targets[rows], labels[rows], groups, names, locate_row, self._describe_guesses(table))
+        categories = {self._train_table.describe_column(k): texts for k, texts in self._features.items() if texts}
+        guesses = self._describe_guesses(table)
+        return Table(features, targets[rows], labels[rows], groups, names, locate_row, guesses, categories)
 
     def _select_features(self, table: Columns) -> dict[int, list[str] | None]:
         """The features of a training set."""
@@ -395,6 +401,8 @@ class ColumnRoles:
         values = table.values[column]
         if not is_text(values):
             return None
+        if (known := self.known_categories.get(table.describe_column(column))) is not None:
+            return known
         counts = Counter({text: count for text, count in values.value_counts().items() if text and count})
         numbers = [text for text in counts if parse_number(text) is not None]
         stray = numbers and (len(counts) > _MAX_MIXED_CATEGORIES or 1 in counts.values())

@@ -15,6 +15,7 @@ from torch.nn.utils.rnn import PackedSequence
 from gossipsim.data.in_memory import INPUT_NAMES, READ_BATCH_SIZE, TARGET_NAMES
 from gossipsim.data.sources import Source
 from gossipsim.utils.streams import seeded
+from gossipsim.world.hosting import Hosting
 
 Key = str | int | None
 """The name or position of a part of a sample. None: the usual one."""
@@ -33,11 +34,23 @@ def is_nested(sample: object) -> bool:
     return has_tensors or any(isinstance(part, Mapping) for part in sample)
 
 
-def read_labels(sources: Sequence[Source], key: Key) -> Tensor:
+def read_labels(sources: Sequence[Source], key: Key, hosting: Hosting | None = None) -> Tensor:
     """The label of each sample, for partitions: (samples,). (samples, 0) if samples have no single one.
 
-    Strings become numbers in alphabetical order.
+    Strings become numbers in alphabetical order, over all ranks of `hosting`.
     """
+    values = np.array(_list_labels(sources, key))
+    is_text, gather = values.dtype.kind == "U", (hosting or Hosting(1)).gather_ranks
+    kinds = gather("kind of labels", values.dtype.kind if len(values) else None)
+    if None in kinds:
+        return torch.zeros(sum(map(len, sources)), 0)
+    names = sorted(set().union(*gather("names of labels", np.unique(values).tolist() if is_text else [])))
+    values = np.searchsorted(names, values) if is_text else values
+    return torch.from_numpy(values.astype(np.float64 if "f" in kinds else np.int64))
+
+
+def _list_labels(sources: Sequence[Source], key: Key) -> list[Any]:
+    """The label of each sample; empty if a sample has none."""
     labels = []
     with seeded(0, None, "data set"):
         for source in sources:
@@ -47,10 +60,8 @@ def read_labels(sources: Sequence[Source], key: Key) -> Tensor:
                     for sample in source.samples(range(len(source))[start : start + READ_BATCH_SIZE])
                 ]
                 if None in labels[-READ_BATCH_SIZE:]:
-                    return torch.zeros(sum(map(len, sources)), 0)
-    values = np.array(labels)
-    values = np.unique(values, return_inverse=True)[1] if values.dtype.kind == "U" else values
-    return torch.from_numpy(values if values.dtype.kind == "f" else values.astype(np.int64))
+                    return []
+    return labels
 
 
 def _extract_label(sample: object, key: Key) -> float | str | None:

@@ -18,9 +18,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import Dataset, TensorDataset
 
-from gossipsim.data.in_memory import Randomness, Samples, convert_tensors, find_randomness, to_tensor_dataset
+from gossipsim.data.in_memory import Held, Randomness, Samples, convert_tensors, find_randomness, to_tensor_dataset
 from gossipsim.data.rows import Entries, Rows
-from gossipsim.data.sources import Sources
+from gossipsim.data.sources import Source, Sources
+from gossipsim.data.stand_ins import pad_dataset, pad_targets
 from gossipsim.objects.replicas import rebind_to_model
 from gossipsim.spec import keeps_arguments
 from gossipsim.tasks.batches import Unpacking, convert_batch, list_forward_parameters, parse_step_results, read_labels
@@ -30,6 +31,7 @@ from gossipsim.tasks.outputs import IGNORE_INDEX, get_logits, move_classes_last,
 from gossipsim.tasks.sets import ROLES, Sets
 from gossipsim.utils.streams import seed_non_torch_rngs, seeded
 from gossipsim.utils.torch_private import get_forward_hooks, may_be_modified
+from gossipsim.world.hosting import Hosting, RankFailed
 
 MAX_SURE_CLASSES = 20
 """Number of distinct string targets that are always accepted as classes; more must occur repeatedly."""
@@ -189,10 +191,15 @@ class DatasetTask:
             loss: Tensor = self.step(model, batch)["loss"]
         return loss
 
+    @property
+    def sources(self) -> Mapping[str, Sequence[Source]]:
+        """The data sets and loaders of each role."""
+        return self._sets.sources
+
     @cached_property
     def randomness(self) -> Randomness | None:
         """Why the training samples that :meth:`load` reads differ between accesses; None if they do not."""
-        causes = {find_randomness(source.samples, len(source)) for source in self._sets.sources["train"]}
+        causes = {find_randomness(s.samples, len(s)) for s in self.sources["train"] if not s.is_remote}
         return "own" if "own" in causes else "global" if "global" in causes else None
 
     # Variants for a model
@@ -304,16 +311,17 @@ class DatasetTask:
 
     def _read_sets(self) -> None:
         sets = self._sets
-        if self.training_step is None and not isinstance(sets.target, int) and sets.can_be_stacked():
+        is_simple = self.training_step is None and not isinstance(sets.target, int)
+        if is_simple and all(sets.hosting.gather_ranks("stacking", sets.can_be_stacked())):
             try:
                 self._load_into_memory(())
                 return
-            except ValueError:  # samples of different shapes are valid if they never share a batch
-                if not sets.per_node and all(source.loader is None for source in sets.all):
+            except ValueError as error:  # samples of different shapes are valid if they never share a batch
+                if isinstance(error, RankFailed) or (not sets.per_node and all(s.loader is None for s in sets.all)):
                     raise
         if empty := [role for role, sources in sets.sources.items() if not all(map(len, sources))]:
             raise ValueError(f"{empty[0]} has a data set without samples")
-        self.batches, labels = Sources(sets.all), read_labels(sets.all, sets.target)
+        self.batches, labels = Sources(sets.all), self._read_labels()
         self.train = self.val = self.test = None
         starts = iter(self.batches.starts)
         for role, sources in sets.sources.items():
@@ -322,9 +330,20 @@ class DatasetTask:
             )
             setattr(self, role, TensorDataset(index, labels[index]))
         with seeded(0, None, "data set"):
-            sample = sets.all[0].samples([0])[0]
+            sample = sets.local[0].samples([0])[0]
         self.input_shape = tuple(getattr(sample[0] if isinstance(sample, tuple | list) else sample, "shape", ()))
+        if sets.hosting.size > 1:
+            self.input_shape = tuple(sets.hosting.gather_ranks("input shape", self.input_shape)[0])
         self.classifies, self._ignores = not labels.is_floating_point(), True
+
+    def _read_labels(self) -> Tensor:
+        """The labels of the samples of all sources."""
+        sets = self._sets
+        labels, rows = read_labels(sets.local, sets.target, sets.hosting), sets.hosting.rows
+        if rows is None:
+            return labels
+        count = rows.stop - rows.start
+        return torch.cat([pad_targets(labels[:count], *sets.locate_hosted()), labels[count:]])
 
     def _read_layout(self, base: object, uses_base_test_set: bool) -> None:
         """Sets the attributes that assign samples to nodes and batches."""
@@ -337,7 +356,7 @@ class DatasetTask:
             if getattr(base, name, None) is not None:
                 setattr(self, name, getattr(base, name))
         for role, name in {"train": "groups", "test": "test_groups"}.items():
-            if self._groups is not None and role in sets.sources:
+            if self._groups is not None and role in sets.sources and sets.hosting.rows is None:
                 setattr(self, name, Samples(sets.dataset(role), self._names).column(self._groups))
 
     def _count_outputs(self) -> int:
@@ -350,25 +369,41 @@ class DatasetTask:
             raise ValueError(f"all targets are negative; classes are numbered from 0, and {IGNORE_INDEX} is ignored")
         return count
 
-    def _load_into_memory(self, entries: Sequence[str]) -> None:
-        """Reads the data sets into tensors."""
+    def _read_tensors(self, entries: Sequence[str]) -> dict[str, Any]:
+        """The local samples of each role as tensors. Raises ValueError on all ranks if they cannot be stacked."""
         datasets: dict[str, Any] = {}
+        hosting = self._sets.hosting
         for role in ROLES:
             data = self._sets.dataset(role) if role in self._sets.sources else None
             try:
                 datasets[role] = None if data is None else to_tensor_dataset(data, self._names, entries)
             except ValueError as error:
+                hosting.gather_ranks("shapes", None)
                 raise ValueError(f"{role} {error}") from error
+        train = datasets["train"]
+        forms = [isinstance(train, Held), *(f"{tensor.dtype} {tuple(tensor.shape[1:])}" for tensor in train.tensors)]
+        by_rank = hosting.gather_ranks("shapes", forms)
+        if None in by_rank or len({tuple(form.partition(" ")[2] for form in other[1:]) for other in by_rank}) > 1:
+            raise ValueError("train has samples of different shapes on different ranks")
+        if (rank := next((rank for rank, other in enumerate(by_rank) if other != by_rank[0]), None)) is not None:
+            raise RankFailed(f"train differs in its type between ranks 0 and {rank}; use the same class and dtypes")
+        return datasets
+
+    def _load_into_memory(self, entries: Sequence[str]) -> None:
+        """Reads the data sets into tensors."""
+        datasets, hosting = self._read_tensors(entries), self._sets.hosting
         self._input_name: str | None
         self._input_name, *others = getattr(datasets["train"], "entries", ()) or (None,)
         if self._input_name is None and self._names[1] is not None:
             raise ValueError(f"target={self._names[1]!r} has no effect: the samples have no named entries; remove it")
         self._has_booleans = datasets["train"].tensors[1].dtype == torch.bool
         self.entries = tuple(name for name in others if name not in (self._groups, *entries))
-        self.classes = _collect_classes(datasets)
+        self.classes = _collect_classes(datasets, sum(map(len, self.sources["train"])), hosting)
         self.train, self.val, self.test = (
             None if data is None else _index_targets(data, self.classes) for data in datasets.values()
         )
+        if hosting.rows is not None:
+            self.train = pad_dataset(self.train, *self._sets.locate_hosted())
         inputs, targets = self.train.tensors
         self.input_shape, self.classifies = tuple(inputs.shape[1:]), not targets.is_floating_point()
         sets = [data for data in (self.train, self.val, self.test) if data is not None]
@@ -393,8 +428,8 @@ def bind_task(task: Any, model: nn.Module) -> Any:
     return task.bound_to(model) if isinstance(task, DatasetTask) else task
 
 
-def _collect_classes(datasets: Mapping[str, Any]) -> tuple[str, ...]:
-    """The sorted labels of all sets, if they are strings."""
+def _collect_classes(datasets: Mapping[str, Any], samples: int, hosting: Hosting) -> tuple[str, ...]:
+    """The sorted labels of all sets on all ranks, if they are strings. `samples` is the size of the training set."""
     names = {role: getattr(data, "classes", ()) for role, data in datasets.items() if data is not None}
     classes = sorted(set().union(*names.values()))
     if classes and not all(names.values()):
@@ -404,9 +439,10 @@ def _collect_classes(datasets: Mapping[str, Any]) -> tuple[str, ...]:
         raise ValueError(
             f"the targets of {string_role} are strings, such as {classes[0]!r}, but those of {number_role} are numbers"
         )
-    if len(classes) > max(MAX_SURE_CLASSES, len(datasets["train"]) / 2):
+    classes = sorted(set().union(*hosting.gather_ranks("labels", classes)))
+    if len(classes) > max(MAX_SURE_CLASSES, samples / 2):
         raise ValueError(
-            f"train has {len(datasets['train'])} samples, and its targets are {len(classes)} distinct strings, such as "
+            f"train has {samples} samples, and its targets are {len(classes)} distinct strings, such as "
             f"{classes[0][:40]!r}, too many for classes; choose another entry as target"
         )
     return tuple(classes)

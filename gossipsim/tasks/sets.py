@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import itertools
+import random
 from collections.abc import Mapping, Sequence
 from os import PathLike, fspath
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset
 
 from gossipsim.data.forms import PerNode, is_frame, select_held_out_shares, split_held_out, to_datasets
-from gossipsim.data.sources import Collate, LoaderOrder, Source
+from gossipsim.data.sources import Collate, LoaderOrder, RemoteSource, Source
 from gossipsim.tasks.batches import Key, is_nested
 from gossipsim.tasks.table import read_pairs
 from gossipsim.utils.streams import seeded
+from gossipsim.world.hosting import Hosting, get_hosting
 
 ROLES = ("train", "val", "test")
 
@@ -29,6 +33,7 @@ class Sets:
     Attributes:
         per_node: The roles with data for each node.
         target: The key of the target in samples; None if it was a column of tables.
+        hosting: The nodes whose training data is loaded. The sources of the others are remote.
 
     Raises:
         ValueError: Names the data at fault.
@@ -37,11 +42,16 @@ class Sets:
     def __init__(self, data: Mapping[str, Any], target: Key, collate: Collate | None, nodes: int | None) -> None:
         shares = select_held_out_shares({role: data.get(role) for role in ("test", "val")})
         self.per_node = {role for role in data if isinstance(data["train" if role in shares else role], PerNode)}
-        entries = {role: _name_entries(role, data[role], nodes) for role in data if role not in shares}
+        self.hosting = hosting = _choose_hosting(data, shares, nodes)
+        entries = {
+            role: _name_entries(role, data[role], nodes, hosting if role == "train" else Hosting(1))
+            for role in data
+            if role not in shares
+        }
         named = {name: entry for by_name in entries.values() for name, entry in by_name.items()}
         has_columns = any(is_frame(entry) or isinstance(entry, str | PathLike) for entry in named.values())
         self.target = None if has_columns else target
-        datasets = to_datasets(_read_files(named, target), target)
+        datasets = to_datasets(_read_files(named, target, hosting), target, hosting)
         by_role = {role: [datasets[name] for name in names] for role, names in entries.items()}
         if shares:
             parts = [split_held_out(dataset, shares) for dataset in by_role["train"]]
@@ -51,6 +61,31 @@ class Sets:
             for role in ROLES
             if role in by_role
         }
+        if hosting.size > 1:
+            self._add_remote_sources()
+
+    def _add_remote_sources(self) -> None:
+        hosting, local = self.hosting, self.sources["train"]
+        if not all(map(len, local)):
+            raise ValueError("train has a data set without samples")
+        summaries = hosting.gather_nodes("sources", list(map(RemoteSource.summarize, local)))
+        sources: list[Source] = list(map(RemoteSource, summaries))
+        sources[hosting.hosted.start : hosting.hosted.stop] = local
+        start = sum(map(len, sources[: hosting.hosted.start]))
+        self.sources["train"], hosting.rows = sources, slice(start, start + sum(map(len, local)))
+
+    @property
+    def local(self) -> list[Source]:
+        """The sources of all roles that this rank can read."""
+        return [source for source in self.all if not source.is_remote]
+
+    def locate_hosted(self) -> tuple[list[Tensor], list[int], Hosting]:
+        """The arguments of :func:`~gossipsim.data.stand_ins.pad_targets` for the training set."""
+        shards, rows = self.shards("train"), self.hosting.rows
+        assert shards is not None
+        assert rows is not None
+        hosted = [shards[node] - rows.start for node in self.hosting.hosted]
+        return hosted, list(map(len, self.sources["train"])), self.hosting
 
     @property
     def all(self) -> list[Source]:
@@ -61,17 +96,18 @@ class Sets:
         """Whether batches are (inputs, targets) or flat dicts of stacked samples, judging by the first samples."""
         if not all(source.is_plain for source in self.all):
             return False
-        readable = [s for s in self.all if hasattr(s.dataset, "__getitem__") and not isinstance(s.dataset, Mapping)]
+        readable = [s for s in self.local if hasattr(s.dataset, "__getitem__") and not isinstance(s.dataset, Mapping)]
         with seeded(0, None, "data set"):
             return not any(len(source) and is_nested(_read_first_sample(source)) for source in readable)
 
     def dataset(self, role: str) -> Any:
-        """The samples of a role as one data set. Held-out sets have those that their loaders yield."""
+        """The local samples of a role as one data set. Held-out sets have those that their loaders yield."""
         datasets = [
             source.dataset
             if role == "train" or source.loader is None
             else _take_subset(source.dataset, source.evaluated)
             for source in self.sources[role]
+            if not source.is_remote
         ]
         return datasets[0] if len(datasets) == 1 else ConcatDataset(datasets)
 
@@ -92,7 +128,58 @@ class Sets:
         return LoaderOrder(sources, shared="train" not in self.per_node) if has_loader else None
 
 
-def _name_entries(role: str, data: Any, nodes: int | None) -> dict[str, Any]:
+def _choose_hosting(data: Mapping[str, Any], shares: Mapping[str, float], nodes: int | None) -> Hosting:
+    """That of this rank if it can load the training data of its nodes alone, otherwise that of a single process."""
+    hosting, train = get_hosting(nodes), data["train"]
+    if not (isinstance(train, PerNode) and callable(train.data)) or hosting.size == 1:
+        if hosting.rows is not None and any(shares.values()):
+            raise ValueError("a held-out share needs the samples of all nodes; pass a set that all ranks have")
+        return Hosting(nodes or 1)
+    if any(shares.values()):
+        reason = "a held-out set is a share of it, and every rank evaluates on all of that; pass a separate set"
+    elif hosting.size > hosting.nodes:
+        reason = "some ranks host no node"
+    else:
+        return hosting
+    hosting.notes[f"every rank loads the data of all nodes, because {reason}"] = None
+    return Hosting(hosting.nodes)
+
+
+def _call_for_hosted_nodes(data: PerNode, hosting: Hosting) -> list[Any]:
+    """The data of the hosted nodes. Collective.
+
+    One process calls the function for one node after the other, with the same global generators. If the function draws
+    from them, a rank repeats its calls from the state in which the rank before it has ended.
+    """
+    assert callable(data.data)
+    start, entries = _read_random_state(), [data.data(node) for node in hosting.hosted]
+    for attempt in itertools.count():
+        states = hosting.gather_ranks(f"generators {attempt}", [start, _read_random_state()])
+        if all(before[1] == after[0] for before, after in itertools.pairwise(states)):
+            break
+        if hosting.rank and start != states[hosting.rank - 1][1]:
+            _restore_random_state(start := states[hosting.rank - 1][1])
+            entries = [data.data(node) for node in hosting.hosted]
+    _restore_random_state(states[-1][1])
+    return entries
+
+
+def _read_random_state() -> list[Any]:
+    """The states of the global generators of torch, numpy and Python, as JSON."""
+    of_numpy: Any = np.random.get_state()
+    version, words, gauss = random.getstate()
+    of_torch = torch.get_rng_state().numpy().tobytes().hex()
+    return [of_torch, [of_numpy[0], of_numpy[1].tolist(), *of_numpy[2:]], [version, list(words), gauss]]
+
+
+def _restore_random_state(state: list[Any]) -> None:
+    of_torch, of_numpy, (version, words, gauss) = state
+    torch.set_rng_state(torch.frombuffer(bytearray.fromhex(of_torch), dtype=torch.uint8))
+    np.random.set_state(tuple(of_numpy))
+    random.setstate((version, tuple(words), gauss))
+
+
+def _name_entries(role: str, data: Any, nodes: int | None, hosting: Hosting) -> dict[str, Any]:
     """The data of a role by its names in messages. A task stands for its set of that role."""
     if not isinstance(data, PerNode):
         if isinstance(data, list) and len(data) == nodes != 1 and all(map(_is_pair_of_arrays, data)):
@@ -102,11 +189,18 @@ def _name_entries(role: str, data: Any, nodes: int | None) -> dict[str, Any]:
             )
         return {role: data}
     try:
-        entries = data.entries(nodes)
+        entries = data.entries(nodes) if hosting.size == 1 else _call_for_hosted_nodes(data, hosting)
     except ValueError as error:
         raise ValueError(f"{role} {error}") from error
+    except OSError as error:
+        if get_hosting(nodes).size == hosting.size:
+            raise
+        raise ValueError(
+            f"{role} is loaded for all nodes on every rank, and that failed ({error}); each rank needs a node and the "
+            "whole held-out sets, so pass test and val as data that all ranks have, not per node or as a share"
+        ) from error
     sets = [getattr(entry, role) if hasattr(entry, "loss_fn") else entry for entry in entries]
-    return {f"{role} of node {node}": entry for node, entry in enumerate(sets)}
+    return {f"{role} of node {node}": entry for node, entry in enumerate(sets, hosting.hosted.start)}
 
 
 def _is_pair_of_arrays(sample: object) -> bool:
@@ -116,12 +210,12 @@ def _is_pair_of_arrays(sample: object) -> bool:
     return len(inputs) > 1 and inputs[:1] == targets[:1] and inputs[0] > 1
 
 
-def _read_files(named: dict[str, Any], target: Key) -> dict[str, Any]:
+def _read_files(named: dict[str, Any], target: Key, hosting: Hosting) -> dict[str, Any]:
     """Replaces paths of tables by (inputs, targets)."""
     files = {name: fspath(entry) for name, entry in named.items() if isinstance(entry, str | PathLike)}
     if files and len(files) < len(named):
         raise ValueError(f"{next(iter(files))} is a path, but other data is not; use files for all sets, or for none")
-    return read_pairs(files, target) if files else named
+    return read_pairs(files, target, hosting) if files else named
 
 
 def _read_first_sample(source: Source) -> object:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
@@ -21,12 +21,14 @@ import torch
 from numpy.typing import NDArray
 from scipy.sparse import csr_array, diags_array
 from torch import Tensor, nn
+from torch.utils.data import TensorDataset
 
 from gossipsim.data.forms import select_held_out_shares, split_rows
 from gossipsim.data.groups import Groups
 from gossipsim.data.sparse import SparseRows
+from gossipsim.data.stand_ins import join_node_datasets, number_shards
 from gossipsim.files.cells import parse_number
-from gossipsim.files.columns import encode_labels, to_column
+from gossipsim.files.columns import build_text_column, encode_labels, infer_column_type, to_column
 from gossipsim.files.paths import FileError
 from gossipsim.files.tables import Categories, Missing, Table, read_tables
 from gossipsim.spec import checked, keeps_arguments
@@ -41,8 +43,16 @@ from gossipsim.tasks.linear_problem import (
     find_hinge_optimum,
     find_optimum,
 )
+from gossipsim.tasks.node_files import (
+    check_held_out,
+    is_per_node_path,
+    list_node_paths,
+    read_node_tables,
+    sum_over_nodes,
+)
 from gossipsim.tasks.objectives import CLASSIFICATION_LOSSES, Name, Objective
 from gossipsim.tasks.task import InMemory, Optimum, Project
+from gossipsim.world.hosting import Hosting, get_hosting
 
 MAX_DENSE_CELLS = 1 << 20
 """Cells up to which a sparse table is held as a dense one, which is then faster."""
@@ -61,7 +71,8 @@ class TableTask(InMemory):
     both.
 
     Args:
-        path: Training set. A relative path starts in the working directory.
+        path: Training set. A relative path starts in the working directory. With `{node}` in it, each node has its own
+            file, which only its rank opens; the optimum is then unknown.
         target: Name or index (from 0) of the column to predict. Default: the column called target, label, y or class.
         objective: Loss. Default: "logistic" for two labels, "softmax" for names and for up to 20 recurring integers,
             otherwise "least_squares".
@@ -82,6 +93,7 @@ class TableTask(InMemory):
             mean of the column over the training set.
         categories: Treatment of text columns. "one-hot" encodes them, "error" rejects them.
         header: Whether the first row has the names of the columns. Default: detected.
+        nodes: Number of nodes, for `{node}` in the path.
 
     Attributes:
         objective: The selected loss.
@@ -96,6 +108,9 @@ class TableTask(InMemory):
 
     file_params = ("test", "val")
     """Params besides `path` that may name a file."""
+
+    shards: list[Tensor] | None = None
+    test_shards: list[Tensor] | None = None
 
     def __init__(
         self,
@@ -115,20 +130,44 @@ class TableTask(InMemory):
         missing: Missing = "error",
         categories: Categories = "one-hot",
         header: bool | None = None,
+        nodes: int | None = None,
     ) -> None:
-        held_out = {"test": test, "val": val}
+        held_out, hosting = {"test": test, "val": val}, get_hosting(nodes)
         shares = select_held_out_shares(held_out)
-        files = {"path": path} | {role: file for role, file in held_out.items() if isinstance(file, str)}
+        check_held_out(path, held_out, hosting)
+        files = {role: file for role, file in held_out.items() if isinstance(file, str)}
         leave_out = [leave_out] if isinstance(leave_out, str | int) else leave_out
-        column_options = {"leave_out": leave_out, "missing": missing, "categories": categories}
-        tables = read_tables(files, target, groups, encoding, delimiter, header=header, **column_options)
+        options: dict[str, Any] = {"target": target, "groups": groups, "encoding": encoding, "delimiter": delimiter}
+        options |= {"header": header, "leave_out": leave_out, "missing": missing, "categories": categories}
+        if is_per_node_path(path):
+            table, targets = self._load_node_tables(path, files, shares, objective, standardize, options, hosting)
+        else:
+            table, targets = self._load_table(path, files, shares, objective, standardize, options)
+        self.objective, self.l2, self.delta = targets.objective, l2, delta
+        self._losses = Objective(targets.objective, delta)
+        self.classes, self.columns = targets.classes, table.names
+        self.choices = table.choices
+        self.regularizer = self._penalty if l2 else None
+        self._optima: dict[tuple[str, Readout], Optimum | None] = {}
+
+    def _load_table(
+        self,
+        path: str,
+        files: dict[str, str],
+        shares: dict[str, float],
+        objective: Name | None,
+        standardize: bool,
+        options: dict[str, Any],
+    ) -> tuple[Table, Targets]:
+        """Reads the sets from one training file and the held-out `files`."""
+        tables = read_tables({"path": path} | files, **options)
         table = tables.pop("path")
         targets = Targets.of(table, objective)
         rows = split_rows(len(table.targets), shares)
         sets = {role: (table.features[index], targets.tensor(table)[index]) for role, index in rows.items()}
         for role, samples in tables.items():
             sets[role] = samples.features, _convert_targets(role, targets, samples)
-        if missing == "mean":
+        if options["missing"] == "mean":
             sets = _impute_means(sets)
         if standardize:
             sets = _standardize_sets(sets)
@@ -136,18 +175,53 @@ class TableTask(InMemory):
             SparseRows if isinstance(table.features, csr_array) and _is_sparse(table.features) else _to_dense_tensor
         )
         tensors = {role: (to_tensor(features), labels) for role, (features, labels) in sets.items()}
-        outputs = len(targets.classes) if targets.objective != "hinge" else 1
-        super().__init__(tensors["train"], tensors.get("val"), tensors.get("test"), max(outputs, 1))
-        self.objective, self.l2, self.delta = targets.objective, l2, delta
-        self._losses = Objective(targets.objective, delta)
-        self.classes, self.columns = targets.classes, table.names
-        self.choices = table.choices
+        super().__init__(tensors["train"], tensors.get("val"), tensors.get("test"), targets.outputs)
         self.groups = _select_groups(table, rows["train"])
         self.test_groups = (
             _select_groups(tables["test"]) if "test" in tables else _select_groups(table, rows.get("test"))
         )
-        self.regularizer = self._penalty if l2 else None
-        self._optima: dict[tuple[str, Readout], Optimum | None] = {}
+        return table, targets
+
+    def _load_node_tables(
+        self,
+        pattern: str,
+        files: dict[str, str],
+        shares: dict[str, float],
+        objective: Name | None,
+        standardize: bool,
+        options: dict[str, Any],
+        hosting: Hosting,
+    ) -> tuple[Table, Targets]:
+        """Like :meth:`_load_table`, with a training file for each hosted node. Collective."""
+        if options["groups"] is not None:
+            raise ValueError("groups has no effect, because each node has its own file; remove it")
+        paths = {f"path of node {k}": p for k, p in enumerate(list_node_paths(pattern, hosting), hosting.hosted.start)}
+        tables = read_node_tables(paths, files, hosting, unite=True, **options)
+        targets = Targets.of_nodes([tables[name] for name in paths], objective, hosting)
+        pieces: dict[str, list[tuple[Any, Tensor]]] = {}
+        for name, table in tables.items():
+            labels = _convert_targets(name, targets, table)
+            by_role = split_rows(len(labels), shares) if name in paths else {name: np.arange(len(labels))}
+            for role, index in by_role.items():
+                pieces.setdefault(role, []).append((table.features[index], labels[index]))
+        sizes = {role: [len(labels) for _, labels in parts] for role, parts in pieces.items()}
+        sets = {
+            role: (np.concatenate([features for features, _ in parts]), torch.cat([labels for _, labels in parts]))
+            for role, parts in pieces.items()
+        }
+
+        def add_rows(subject: str, values: Any) -> Any:
+            return sum_over_nodes(subject, np.split(values, np.cumsum(sizes["train"])[:-1]), hosting)
+
+        sets = _impute_means(sets, add_rows) if options["missing"] == "mean" else sets
+        sets = _standardize_sets(sets, add_rows) if standardize else sets
+        tensors = {role: (_to_dense_tensor(features), labels) for role, (features, labels) in sets.items()}
+        train, self.shards = join_node_datasets(TensorDataset(*tensors["train"]), sizes["train"], hosting)
+        super().__init__(train.tensors, tensors.get("val"), tensors.get("test"), targets.outputs)
+        self.groups = self.test_groups = None
+        if shares.get("test"):
+            self.test_shards = number_shards(sizes["test"])
+        return tables[next(iter(paths))], targets
 
     def loss_fn(self, output: Tensor, target: Tensor) -> Tensor:
         """The mean loss of a batch, without the penalty."""
@@ -172,10 +246,11 @@ class TableTask(InMemory):
 
         None in three cases: the model is not linear; the classes are separable and l2 is 0, so f has no minimum; the
         hinge loss has no l2, or a set that excludes its free minimum, since gradients do not lead to its corners.
+        It is also None for a file per node, since no rank has all samples.
         """
         inputs, targets = self.train.tensors
         structure = detect_readout(model, self.input_shape)
-        if structure is None:
+        if structure is None or self.shards is not None:
             return None
         weights = torch.zeros(len(inputs), dtype=torch.float64)
         for shard in shards:
@@ -190,6 +265,8 @@ class TableTask(InMemory):
     @cached_property
     def curvature(self) -> float:
         """The largest eigenvalue of the Hessian of f, with samples weighted equally; only a parabola has one."""
+        if self.shards is not None:
+            raise AttributeError("curvature")
         inputs, targets = self.train.tensors
         weights = torch.full((len(inputs),), 1 / len(inputs), dtype=torch.float64)
         problem = Problem(self._losses, inputs, targets, weights, self.l2)
@@ -202,16 +279,26 @@ class TableTask(InMemory):
         return self.l2 / 2 * torch.stack([p.square().sum() for p in model.parameters()]).sum()
 
 
-def read_pairs(files: Mapping[str, str], target: str | int | None) -> dict[str, tuple[Tensor, Tensor]]:
-    """(inputs, targets) of several tables with the same columns. Classes are numbered over all of them."""
-    tables = read_tables(files, target)
+def read_pairs(
+    files: Mapping[str, str], target: str | int | None, hosting: Hosting | None = None
+) -> dict[str, tuple[Tensor, Tensor]]:
+    """(inputs, targets) of several tables with the same columns. Classes are numbered over all of them.
+
+    If `hosting` has several ranks, the first files are those of the hosted nodes, and the call is collective.
+    """
 
     def join_columns(name: str) -> Any:
         return to_column(np.concatenate([np.asarray(getattr(table, name)) for table in tables.values()]))
 
-    targets = Targets.of(
-        replace(next(iter(tables.values())), targets=join_columns("targets"), labels=join_columns("labels")), None
-    )
+    if hosting is None or hosting.size == 1:
+        tables = read_tables(files, target)
+        joined = replace(next(iter(tables.values())), targets=join_columns("targets"), labels=join_columns("labels"))
+        targets = Targets.of(joined, None)
+    else:
+        paths, count = list(files.items()), len(hosting.hosted)
+        tables = read_node_tables(dict(paths[:count]), dict(paths[count:]), hosting, unite=False, target=target)
+        counted = list(tables.values())[: count if hosting.rank else None]  # held-out sets count once
+        targets = Targets.of_nodes(counted, None, hosting)
     return {
         name: (_to_dense_tensor(table.features), _convert_targets(name, targets, table))
         for name, table in tables.items()
@@ -225,27 +312,36 @@ def _convert_targets(role: str, targets: Targets, samples: Table) -> Tensor:
         raise FileError(f"{role}: {error}") from error
 
 
-def _impute_means(sets: dict[str, Any]) -> dict[str, Any]:
+AddRows = Callable[[str, Any], Any]
+"""(subject, values of the local training samples) -> their column sums over the samples of all nodes."""
+
+
+def _impute_means(sets: dict[str, Any], add_rows: AddRows = lambda _, values: values.sum(axis=0)) -> dict[str, Any]:
     """All sets with the means of the training set instead of missing values."""
     features = sets["train"][0]
     if isinstance(features, csr_array):
         return sets
     present = np.isfinite(features)
-    if not present.any(axis=0).all():
+    if not (counts := add_rows("present cells", present)).all():
         raise FileError("missing: a column has no value in the training set; name it in leave_out")
-    mean = np.where(present, features, 0).sum(axis=0) / present.sum(axis=0)
+    mean = add_rows("sums of present cells", np.where(present, features, 0)) / counts
     return {role: (np.where(np.isfinite(values), values, mean), labels) for role, (values, labels) in sets.items()}
 
 
-def _standardize_sets(sets: dict[str, Any]) -> dict[str, Any]:
+def _standardize_sets(sets: dict[str, Any], add_rows: AddRows | None = None) -> dict[str, Any]:
     """All sets with the shifts and scales of the training set; sparse ones are not shifted."""
     features = sets["train"][0]
     if isinstance(features, csr_array):
         size = np.sqrt(np.asarray(features.power(2).mean(axis=0)).ravel())
         scale = diags_array(1 / np.where(size > 0, size, 1))
         return {role: (csr_array(values @ scale), labels) for role, (values, labels) in sets.items()}
-    mean, deviation, first = features.mean(axis=0), features.std(axis=0), features[0]
-    rounding = len(features) * np.finfo(features.dtype).eps * np.abs(mean)  # what a sum of equal numbers can be off by
+    if add_rows is None:
+        count, mean, deviation, first = len(features), features.mean(axis=0), features.std(axis=0), features[0]
+    else:
+        count = add_rows("samples", np.ones(len(features)))
+        mean = first = add_rows("sums", features) / count
+        deviation = np.sqrt(add_rows("squares", np.square(features - mean)) / count)
+    rounding = count * np.finfo(features.dtype).eps * np.abs(mean)  # what a sum of equal numbers can be off by
     constant = deviation <= rounding
     shift, size = np.where(constant, 0, mean), np.where(constant, first, deviation)
     size = np.where(size == 0, 1, size)
@@ -330,6 +426,26 @@ class Targets:
             _check_mixture(samples)
         return cls(objective, classes)
 
+    @classmethod
+    def of_nodes(cls, tables: Sequence[Table], requested: Name | None, hosting: Hosting) -> Targets:
+        """Like :meth:`of` for the tables on all ranks, which exchange the counts of their classes. Collective."""
+        is_regression = requested is not None and requested not in CLASSIFICATION_LOSSES
+        has_quantities = requested is None and any(_has_quantities(table.targets) for table in tables)
+        if is_regression or any(hosting.gather_ranks("quantities", has_quantities)):
+            return cls(requested or "least_squares")
+        counted = [(names, np.bincount(index).tolist()) for names, index in map(_index_labels, tables)]
+        by_table = hosting.gather_nodes("counts of labels", counted)
+        names = [name for of_table, _ in by_table for name in of_table]
+        codes = np.repeat(np.arange(len(names)), [count for _, counts in by_table for count in counts])
+        labels = build_text_column(codes, names)
+        pooled = replace(tables[0], targets=infer_column_type(labels), labels=labels)
+        return cls.of(replace(pooled, locate_row=lambda _: "a node's file"), requested)
+
+    @property
+    def outputs(self) -> int:
+        """Number of outputs of a model."""
+        return 1 if self.objective == "hinge" else max(len(self.classes), 1)
+
     def tensor(self, samples: Table) -> Tensor:
         """The targets for the loss: class indices, or float64.
 
@@ -363,6 +479,13 @@ def _index_labels(samples: Table) -> tuple[tuple[str, ...], Any]:
     indexed = encode_labels(samples.labels)
     is_boolean = samples.targets.dtype.kind == "f" and any(parse_number(label) is None for label in indexed[0])
     return encode_labels(samples.targets) if is_boolean else indexed
+
+
+def _has_quantities(values: NDArray[Any]) -> bool:
+    """Whether the targets of one node cannot be classes, whatever those of the others are."""
+    if values.dtype.kind == "O":
+        return False
+    return len(np.unique(values)) > (2 if (values % 1).any() else MAX_INTEGER_CLASSES)
 
 
 def _infer_objective(values: NDArray[Any]) -> Name:

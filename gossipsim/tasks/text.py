@@ -16,15 +16,19 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional
-from torch.utils.data import TensorDataset
+from torch.utils.data import ConcatDataset, TensorDataset
 
+from gossipsim.config.runs import hash_file
 from gossipsim.data.groups import Groups
 from gossipsim.data.in_memory import to_tensor_dataset
+from gossipsim.data.stand_ins import join_node_datasets, number_shards
 from gossipsim.files.cells import detect_encoding
 from gossipsim.files.paths import FileError, read_decompressed, resolve_spelling
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import PositiveInt, ProperFraction
+from gossipsim.tasks.node_files import check_held_out, is_per_node_path, list_node_paths
 from gossipsim.tasks.outputs import get_logits
+from gossipsim.world.hosting import Hosting, get_hosting
 
 Tokens = NDArray[Any]
 
@@ -64,52 +68,84 @@ class TextTask(LanguageModeling):
 
     Args:
         path: A text file, a folder of them, or a file of tokens: ``.npy``, or ``.bin`` with 16-bit tokens or the header
-            of llm.c. Default: Python's help topics, 465,000 characters.
+            of llm.c. Default: Python's help topics, 465,000 characters. With `{node}` in it, each node has its own
+            text, which only its rank opens.
         context: Context length in tokens.
         tokens: "bytes", "characters", or the JSON file of a tokenizer of Hugging Face's `tokenizers`.
-        test: Fraction of the text for the test set.
-        val: Fraction of the text for the validation set.
+        test: Fraction of the text for the test set, or the path of another text. Default: 0.1, or 0 with `{node}`.
+        val: Validation set, in the same form as `test`.
         groups: Group of each sequence, for :class:`gossipsim.data.ByGroup`: "file" for the files of a folder (or help
             topics), or a string that separates the groups in a file, such as "<|endoftext|>".
         num_tokens: Vocabulary size of a file of tokens. Default: determined from all tokens.
+        nodes: Number of nodes, for `{node}` in the path.
 
     Raises:
         ValueError: A value is out of range, or the text is too short.
     """
+
+    shards: list[Tensor] | None = None
+    test_shards: list[Tensor] | None = None
 
     def __init__(
         self,
         path: str | None = None,
         context: PositiveInt = 64,
         tokens: str = "bytes",
-        test: ProperFraction = 0.1,
-        val: ProperFraction = 0.0,
+        test: ProperFraction | str | None = None,
+        val: ProperFraction | str = 0.0,
         groups: Literal["file"] | str | None = "file",
         num_tokens: int | None = None,
+        nodes: int | None = None,
     ) -> None:
+        is_per_node = is_per_node_path(path)
+        hosting = get_hosting(nodes) if is_per_node else Hosting(1)
+        held_out = {"val": val, "test": (0.0 if is_per_node else 0.1) if test is None else test}
+        check_held_out(path, held_out, hosting)
+        val, test = (0.0 if isinstance(value, str) else value for value in held_out.values())
         if test + val >= 1:
             raise ValueError(f"test and val must be fractions with a sum below 1, got {test} and {val}")
-        parts, self.num_classes, self.bytes_per_token = _load_tokens(path, tokens, groups, num_tokens)
+        paths: list[Any] = list_node_paths(path, hosting, _hash_text_source) if path and is_per_node else [path]
+        files = {role: value for role, value in held_out.items() if isinstance(value, str)}
+        corpora, self.num_classes, self.bytes_per_token = _load_tokens(
+            paths, list(files.values()), tokens, groups, num_tokens, hosting
+        )
         self.input_shape = (context,)
-        starts_by_part = {name: _list_sequence_starts(len(part), context) for name, part in parts.items()}
-        if not any(map(len, starts_by_part.values())):
-            raise ValueError(f"context is {context}, but no part of the text is longer; reduce it")
-        roles: dict[str, list[tuple[str, Tokens]]] = {"train": [], "val": [], "test": []}
-        for name, starts in starts_by_part.items():
-            ends = [len(starts) - round(share * len(starts)) for share in (test + val, test)]
-            for role, selection in zip(roles, np.split(starts, ends), strict=True):
-                roles[role].append((name, selection))
-        self.train, self.val, self.test = (_build_dataset(parts, selection, context) for selection in roles.values())
-        if self.train is None:
+        splits = [_split_sequences(parts, context, test, val) for parts in corpora[: len(paths)]]
+        pieces = {role: [split[role] for split in splits] for role in ("train", "val", "test")}
+        for role, parts in zip(files, corpora[len(paths) :], strict=True):
+            pieces[role] = [_split_sequences(parts, context, 0, 0)["train"]]
+        if not all(map(len, pieces["train"])):
             raise ValueError("test and val leave no text for training; reduce them")
-        self.groups, _, self.test_groups = (_build_groups(selection) for selection in roles.values())
+        self.train, self.val, self.test = map(_build_dataset, pieces.values())
+        self.groups, self.test_groups = (None if is_per_node else pieces[role][0].groups for role in ("train", "test"))
+        if is_per_node:
+            self.train, self.shards = join_node_datasets(self.train, list(map(len, pieces["train"])), hosting)
+        if is_per_node and test:
+            self.test_shards = number_shards(list(map(len, pieces["test"])))
 
     @staticmethod
-    def inputs(path: str | None = None, **_: object) -> dict[str, str]:
-        """The SHA-256 of the texts of a folder, or of the help topics."""
-        is_named = path is not None and not Path(resolve_spelling(path)).is_dir()
-        digest = None if is_named else hash_texts(path)
-        return {} if digest is None else {path or HELP_TOPICS: digest}
+    def inputs(path: str | None = None, test: object = None, val: object = None, **_: object) -> dict[str, str]:
+        """The SHA-256 of the texts of folders, or of the help topics."""
+        sources = [path, *(value for value in (test, val) if isinstance(value, str))]
+        unnamed = [source for source in sources if source is None or Path(resolve_spelling(source)).is_dir()]
+        return {source or HELP_TOPICS: digest for source in unnamed if (digest := hash_texts(source)) is not None}
+
+
+def _hash_text_source(path: str) -> str | None:
+    return hash_file(path) or hash_texts(path)
+
+
+def _split_sequences(parts: dict[str, Tokens], context: int, test: float, val: float) -> dict[str, _Pieces]:
+    """The sequences of a text by role. The last ones of each part are held out."""
+    starts_by_part = {name: _list_sequence_starts(len(part), context) for name, part in parts.items()}
+    if not any(map(len, starts_by_part.values())):
+        raise ValueError(f"context is {context}, but no part of the text is longer; reduce it")
+    roles: dict[str, list[tuple[str, Tokens]]] = {"train": [], "val": [], "test": []}
+    for name, starts in starts_by_part.items():
+        ends = [len(starts) - round(share * len(starts)) for share in (test + val, test)]
+        for role, selection in zip(roles, np.split(starts, ends), strict=True):
+            roles[role].append((name, selection))
+    return {role: _Pieces(parts, selection, context) for role, selection in roles.items()}
 
 
 def _list_sequence_starts(tokens: int, context: int) -> NDArray[np.int64]:
@@ -122,7 +158,7 @@ class _Pieces:
 
     def __init__(self, parts: dict[str, Tokens], selection: Sequence[tuple[str, Tokens]], context: int) -> None:
         self._places = [(parts[name], int(start)) for name, starts in selection for start in starts]
-        self._context = context
+        self._context, self.groups = context, _build_groups(selection)
 
     def __len__(self) -> int:
         return len(self._places)
@@ -133,11 +169,11 @@ class _Pieces:
         return piece[:-1], piece[1:]
 
 
-def _build_dataset(
-    parts: dict[str, Tokens], selection: Sequence[tuple[str, Tokens]], context: int
-) -> TensorDataset | None:
-    pieces = _Pieces(parts, selection, context)
-    dataset: TensorDataset | None = to_tensor_dataset(pieces) if len(pieces) else None
+def _build_dataset(texts: Sequence[Any]) -> TensorDataset | None:
+    """The sequences of several texts as one data set."""
+    if not sum(map(len, texts)):
+        return None
+    dataset: TensorDataset = to_tensor_dataset(texts[0] if len(texts) == 1 else ConcatDataset(texts))
     return dataset
 
 
@@ -147,26 +183,42 @@ def _build_groups(selection: Sequence[tuple[str, Tokens]]) -> Groups:
 
 
 def _load_tokens(
-    path: str | None, tokens: str, groups: str | None, num_tokens: int | None
-) -> tuple[dict[str, Tokens], int, float | None]:
-    """The tokens of each group, the vocabulary size, and the average number of bytes per token."""
-    if path is not None and Path(path).suffix.lower() in (".bin", ".npy"):
-        stored = _map_token_file(path)
-        return {Path(path).name: stored}, num_tokens or 1 + int(stored.max()), None
-    texts = read_texts(path)
-    if groups not in (None, "file"):
-        assert groups is not None
-        texts = {
-            f"{name} {index}": part
-            for name, text in texts.items()
-            for index, part in enumerate(filter(None, text.split(groups.encode())))
-        }
-    elif groups is None:
-        texts = {"text": b"\n".join(texts.values())}
+    paths: Sequence[Any], held_out: list[str], tokens: str, groups: str | None, num_tokens: int | None, hosting: Hosting
+) -> tuple[list[dict[str, Tokens]], int, float | None]:
+    """The tokens of each group of each text, the vocabulary size, and the average number of bytes per token.
+
+    Args:
+        paths: The training texts of this rank.
+        held_out: The texts that follow them in the result.
+    """
+    sources = [*paths, *held_out]
+    if any(are_tokens := [path is not None and Path(path).suffix.lower() in (".bin", ".npy") for path in sources]):
+        if not all(are_tokens):
+            raise ValueError("path, test and val must all be texts, or all be files of tokens")
+        stored = [{Path(path).name: _map_token_file(path)} for path in sources]
+        vocab_size = num_tokens or 1 + max(int(values.max()) for parts in stored for values in parts.values())
+        return stored, max(hosting.gather_ranks("vocabulary", vocab_size)), None
+    corpora = [_group_texts(read_texts(path), groups) for path in sources]
     if tokens == "bytes":
-        return {name: np.frombuffer(text, dtype=np.uint8) for name, text in texts.items()}, 256, 1.0
-    encoded, vocab_size = _tokenize_texts({name: _decode_utf8(name, text) for name, text in texts.items()}, tokens)
-    return encoded, vocab_size, sum(map(len, texts.values())) / max(sum(map(len, encoded.values())), 1)
+        return [{name: np.frombuffer(text, np.uint8) for name, text in texts.items()} for texts in corpora], 256, 1.0
+    decoded = {(k, name): _decode_utf8(name, text) for k, texts in enumerate(corpora) for name, text in texts.items()}
+    codes, vocab_size = _tokenize_texts(decoded, tokens, hosting)
+    encoded = [{name: codes[k, name] for name in texts} for k, texts in enumerate(corpora)]
+    lengths = [sum(len(part) for parts in form[: len(paths)] for part in parts.values()) for form in (corpora, encoded)]
+    total_bytes, total_tokens = map(sum, zip(*hosting.gather_ranks("lengths", lengths), strict=True))
+    return encoded, vocab_size, total_bytes / max(total_tokens, 1)
+
+
+def _group_texts(texts: dict[str, bytes], groups: str | None) -> dict[str, bytes]:
+    if groups is None:
+        return {"text": b"\n".join(texts.values())}
+    if groups == "file":
+        return texts
+    return {
+        f"{name} {index}": part
+        for name, text in texts.items()
+        for index, part in enumerate(filter(None, text.split(groups.encode())))
+    }
 
 
 def _decode_utf8(name: str, text: bytes) -> str:
@@ -178,9 +230,9 @@ def _decode_utf8(name: str, text: bytes) -> str:
         ) from None
 
 
-def _tokenize_texts(texts: dict[str, str], tokens: str) -> tuple[dict[str, Tokens], int]:
+def _tokenize_texts(texts: dict[Any, str], tokens: str, hosting: Hosting) -> tuple[dict[Any, Tokens], int]:
     if tokens == "characters":
-        alphabet = sorted(set().union(*texts.values()))
+        alphabet = sorted(set().union(*hosting.gather_ranks("alphabet", sorted(set().union(*texts.values())))))
         code_points = np.array([ord(character) for character in alphabet])
         codes = {name: np.frombuffer(text.encode("utf-32-le"), dtype=np.uint32) for name, text in texts.items()}
         return {name: np.searchsorted(code_points, code) for name, code in codes.items()}, len(alphabet)

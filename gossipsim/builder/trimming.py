@@ -1,0 +1,63 @@
+"""Reduces a partitioned training set to the shards of one rank."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from collections.abc import Sequence
+from types import MethodType
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from gossipsim.builder.interface import BuiltParts
+from gossipsim.data.in_memory import Held
+from gossipsim.engines.fast.network import MAX_COMPILED_BATCH
+from gossipsim.given import find_object_paths
+from gossipsim.trainers import SupervisedTrainer
+from gossipsim.utils.torch_private import is_batch_norm
+
+MIN_TRIMMED_BYTES = 1 << 24
+"""Smaller training sets stay whole, since the next run has to load a trimmed one again."""
+
+
+def can_trim(parts: BuiltParts) -> bool:
+    """Whether a rank saves memory without the shards of other ranks, and is known not to need them."""
+    task, trainer = parts.task, parts.trainer
+    if parts.hosting.size == 1 or parts.partition is None or parts.loader_order is not None:
+        return False
+    if type(trainer) is not SupervisedTrainer or not type(task).__module__.startswith("gossipsim."):
+        return False  # the user's code may read any sample
+    if any(type(values) is not Tensor for values in task.train.tensors):
+        return False
+    if task.train.tensors[0].nbytes < MIN_TRIMMED_BYTES or getattr(task, "batches", None) is not None:
+        return False
+    is_held_elsewhere = bool(find_object_paths(parts.run.task["params"].get("train", parts.run.task)))
+    if task.train.samples.randomness if isinstance(task.train, Held) else is_held_elsewhere:
+        return False
+    return not (trainer.merge and any(map(is_batch_norm, parts.model().modules())))
+
+
+def trim_task(task: Any, inputs: Tensor, shards: Sequence[Tensor], hosted: range) -> tuple[Any, list[Tensor]]:
+    """A copy of a task with the training samples of some nodes, and all shards. Those of others keep only their size.
+
+    The samples that decide on an engine stay, too: the first ones, and those with the extreme targets.
+
+    Args:
+        inputs: The training inputs, after any transform of the partition.
+    """
+    targets = task.train.tensors[1]
+    is_kept = torch.arange(len(inputs)) < MAX_COMPILED_BATCH
+    if not targets.is_floating_point():
+        rows = targets.reshape(len(targets), -1).long()
+        is_kept[rows.amin(1).argmin()] = is_kept[rows.amax(1).argmax()] = True
+    for node in hosted:
+        is_kept[shards[node]] = True
+    trimmed, positions = copy.copy(task), is_kept.cumsum(0) - 1
+    trimmed.train = copy.copy(task.train)
+    trimmed.train.tensors = inputs[is_kept], targets[is_kept]
+    for name, value in vars(task).items():
+        if inspect.ismethod(value) and value.__self__ is task:  # it would keep the whole set alive
+            setattr(trimmed, name, MethodType(value.__func__, trimmed))
+    return trimmed, [positions[shard] if node in hosted else shard for node, shard in enumerate(shards)]
