@@ -49,6 +49,7 @@ class Rows(Tensor):
 class Entries(Rows):
     """Inputs with several entries, which the model gets by name. Shape and dtype are those of the first.
 
+    >>> import torch
     >>> inputs = Entries({"input_ids": torch.tensor([[5, 6], [7, 0]]), "mask": torch.tensor([[1, 1], [1, 0]])})
     >>> inputs.shape, inputs[1:].entries["mask"]
     (torch.Size([2, 2]), tensor([[1, 0]]))
