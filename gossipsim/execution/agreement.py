@@ -59,7 +59,7 @@ def _compare_values(path: tuple[str, ...], expected: Any, actual: Any) -> Iterat
         for name in expected | actual:
             yield from _compare_values((*path, name), expected.get(name), actual.get(name))
     elif _OBJECT_PREFIX in json.dumps([expected, actual]):
-        remedy = "; for data that differs by machine, use gossipsim.per_node(function)" if path[0] == "task" else ""
+        remedy = "; for data that differs by machine, use gossipsim.per_node(function)" if path[-1] == "train" else ""
         yield f"{'.'.join(path)}: this Python object must have the same code and values on all ranks{remedy}"
     else:
         yield f"{'.'.join(path)}: {_format_value(actual)} instead of {_format_value(expected)}"

@@ -122,6 +122,8 @@ def make_plan(options: Options) -> Planned:
 
     if options.owns_process:
         defer_compiler()
+    if is_under_torchrun() and (problems := _check_process_count(planned, options)):
+        raise ConfigError(problems)  # before the ranks connect to load their data
     problems = []
     try:
         warnings = preflight(planned)

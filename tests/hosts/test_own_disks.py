@@ -79,9 +79,9 @@ def test_every_rank_gets_the_results_and_a_finished_call_is_not_repeated(
 @pytest.mark.parametrize(
     ("change", "named"),
     [
-        ({"steps": 13}, "trainer.params.steps: 13 instead of 12"),
-        ({"shift": 1}, "task.params.train"),
-        ({"width": 3}, "model"),
+        ({"steps": 13}, "rank 2 differs from rank 0 in trainer.params.steps: 13 instead of 12"),
+        ({"shift": 1}, "the ranks differ in their training data"),
+        ({"width": 3}, "rank 2 differs from rank 0 in model"),
     ],
 )
 def test_rank_0_names_the_rank_and_the_part_that_differs(
@@ -91,7 +91,7 @@ def test_rank_0_names_the_rank_and_the_part_that_differs(
     write_on_disks(tmp_path, "settings.json", [{}, {}, change, {}])
     codes, outputs = run_job(hosts, tmp_path, ["job.py"])
     assert codes == [1] * HOSTS
-    assert f"rank 2 differs from rank 0 in {named}" in outputs[0]
+    assert named in outputs[0]
     assert not (tmp_path / "disk0" / "workflow").exists()
 
 
