@@ -70,7 +70,7 @@ def compute_costs(
     """Number of parameters, bytes per message and per round, bytes of one copy of all rows, and the SLEM of W.
 
     If rounds differ, bytes per round and SLEM are means over all rounds; see :class:`Network`. If messages differ, the
-    list `messages_in_turn` has their sizes by round.
+    list `messages_in_turn` has their sizes by round, each with the size of a server's answer.
 
     Args:
         shapes: Shapes of the trainable parameters.
@@ -79,26 +79,24 @@ def compute_costs(
     """
     parameters = sum(shape.numel() for shape in shapes)
     row_bytes = parameters * itemsize
-    compressor = claims.compressor or compressor
-    messages = []
-    for part in claims.parts(shapes):
-        numbers = sum(shape.numel() for shape in part)
-        payload_bytes = numbers * itemsize if compressor is None else compressor.nbytes(numbers, itemsize, part)
-        messages.append(claims.sends * payload_bytes + claims.numbers * itemsize)
-    message = sum(messages) / len(messages)
+    claims = claims if compressor is None else claims.with_compression()
+    sizes = [claims.count_message_bytes(part, itemsize, compressor) for part in claims.parts(shapes)]
+    message = sum(map(sum, sizes)) / (2 * len(sizes))
     on_graph = claims.over == "graph"
     edges = network.mean_messages if on_graph else 0
     return {
         "parameters": parameters,
         "message_bytes": round(message),
-        "messages_in_turn": messages,
+        "messages_in_turn": sizes,
         "bytes_per_round": round(claims.messages_per_exchange(network.nodes, edges) * message),
         "row_bytes": network.nodes * row_bytes,
         "slem": network.mean_slem if on_graph else None,
     }
 
 
-def count_bytes_sent(messages: Sequence[int], claims: Claims, network: Network, rounds: int, *, begun: bool) -> int:
+def count_bytes_sent(
+    messages: Sequence[tuple[int, int]], claims: Claims, network: Network, rounds: int, *, begun: bool
+) -> int:
     """Bytes sent by all nodes in the first `rounds` rounds, with message sizes from `messages_in_turn`.
 
     Args:
@@ -108,7 +106,8 @@ def count_bytes_sent(messages: Sequence[int], claims: Claims, network: Network, 
     messages_per_round = claims.messages_per_exchange(network.nodes, edges)
     cycles, rest = divmod(rounds, len(messages))
     begun = begun and claims.over == "server" and claims.fragments is None
-    return round((cycles * sum(messages) + sum(messages[:rest]) + begun * messages[0] / 2) * messages_per_round)
+    both_ways = [sum(sizes) for sizes in messages]
+    return round((cycles * sum(both_ways) + sum(both_ways[:rest]) + begun * messages[0][1]) * messages_per_round / 2)
 
 
 def _to_lists(values: Any) -> Any:

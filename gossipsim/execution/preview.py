@@ -473,7 +473,8 @@ class Estimator:
             work = self._estimate_seconds(trainer, measurement, steps, length) * hosted / parts.count
             seconds = measurement.setup + work * self._estimate_slowdown(processes)
         begun = steps_after_rounds(parts.strategy, steps) > 0
-        sent = count_bytes_sent(costs["messages_in_turn"], parts.claims, parts.network, rounds, begun=begun)
+        claims = parts.claims if parts.compressor is None else parts.claims.with_compression()
+        sent = count_bytes_sent(costs["messages_in_turn"], claims, parts.network, rounds, begun=begun)
         sent += rows_sent(COLLECTIVE, parts.count) * row if trainer.merge else 0
         return Cost(steps, rounds, sent, memory, seconds)
 

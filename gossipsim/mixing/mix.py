@@ -12,7 +12,6 @@ import scipy.sparse as sp
 import torch
 
 from gossipsim.mixing.averaging import Answer, Average, Weights
-from gossipsim.mixing.averaging import average_masked  # noqa: F401
 from gossipsim.mixing.conservation import Conservation
 from gossipsim.mixing.kernel import combine_rows
 from gossipsim.mixing.messages import Compressed, DecodedRows, row_bytes

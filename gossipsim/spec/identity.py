@@ -202,6 +202,8 @@ def _reduce_object(value: Any) -> tuple[Any, ...]:
         return (reduced,)
     function, arguments, *rest = reduced
     state, items, pairs = (*rest, None, None, None)[:3]
+    if hasattr(type(value), "__key_state__"):  # a class of gossipsim whose fields have changed since format 1
+        state = value.__key_state__()
     return function, arguments, state, None if items is None else list(items), None if pairs is None else list(pairs)
 
 

@@ -309,7 +309,8 @@ class _Run:
         )
         self.mix = connect(self.nodes, parts.network, parts.links, parts.compressor, parts.byzantine)
         # mixed state, drift and injected faults use the rows without a call to `catch_up`
-        self.mix.defers = not (trainer.mixes_state or "drift" in trainer.frequencies or parts.run.faults)
+        reads_rows = trainer.mixes_state or "drift" in trainer.frequencies or parts.run.faults
+        self.mix.defers = trainer.is_light and not reads_rows
         self._callbacks_read_rows = trainer.ema is not None or bool(trainer.callbacks)
         self.epoch_length = parts.count_epoch_steps(trainer)
         stop_delay = int(trainer.merge or trainer.eval_samples is not None)  # these must know the last step in advance

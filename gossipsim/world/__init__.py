@@ -2,6 +2,8 @@
 
 from gossipsim.utils.aliases import forward_names
 from gossipsim.utils.allocator import release_freed_memory
+from gossipsim.world.collectives import blocks
+from gossipsim.world.failure import Failure
 from gossipsim.world.gpus import (
     can_fork,
     check_device,
@@ -14,7 +16,7 @@ from gossipsim.world.gpus import (
     select_gpu,
     uses_cuda,
 )
-from gossipsim.world.launcher import Failure, Ranks, wait_for_ranks
+from gossipsim.world.launcher import Ranks, wait_for_ranks
 from gossipsim.world.process_group import ProcessGroup, has_reported_to_torchrun, hide_process_group, report_to_torchrun
 from gossipsim.world.processes import kill_stuck_process, raise_on_exit, reopen_files, single_thread_mode
 from gossipsim.world.rendezvous import connect_torchrun, copy_from_first_rank, join_torchrun
@@ -28,7 +30,7 @@ from gossipsim.world.stopping import (
     stop_on_interrupt,
 )
 from gossipsim.world.transport import PeerLost, SingleProcessTransport, Transfer, Transport, find_environment_problems
-from gossipsim.world.world import Addresses, IncomingRows, RowSelection, World, blocks
+from gossipsim.world.world import Addresses, IncomingRows, RowSelection, World
 
 __all__ = [
     "STOP_TIMEOUT",
