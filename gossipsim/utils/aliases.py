@@ -209,13 +209,23 @@ def forward_names(module: str) -> None:
         if current_module == module or (name.startswith("__") and name != "__all__"):
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
         namespace = vars(import_module(current_module))
-        if name == "__all__" and name not in namespace:
-            return [public for public in namespace if not public.startswith("_")]
+        if name == "__all__":
+            public_names = namespace.get(name) or [public for public in namespace if not public.startswith("_")]
+            return [*public_names, *_list_names(module)]
         if name not in namespace:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
         return namespace[name]
 
-    vars(sys.modules[module])["__getattr__"] = get_attribute
+    own_names = vars(sys.modules[module])
+    own_names["__getattr__"] = get_attribute
+    if "__all__" in own_names:  # for `import *`
+        own_names["__all__"] += _list_names(module)
+
+
+def _list_names(module: str) -> list[str]:
+    """The deprecated names of a module."""
+    entries = (path.partition(":") for path in ALIASES)
+    return [name for owner, _, name in entries if _PREFIX + owner == module and name.isidentifier()]
 
 
 def forward_members(cls: type[T]) -> type[T]:

@@ -28,13 +28,20 @@ def test_deprecated_module_forwards_its_names(path):
     assert any(f"gossipsim.{path} is deprecated" in str(warning.message) for warning in caught)
     current = importlib.import_module(f"gossipsim.{ALIASES[path]}")
     for name in deprecated.__all__:
-        assert f"{path}:{name}" in ALIASES or getattr(deprecated, name) is getattr(current, name)
+        assert f"{path}:{name}" in ALIASES or getattr(deprecated, name) is vars(current)[name]
 
 
 @pytest.mark.parametrize("path", NAMES)
 def test_deprecated_name_is_the_current_object(path):
     with pytest.deprecated_call(match=f"use gossipsim.{ALIASES[path].replace(':', '.')}$"):
         assert pkgutil.resolve_name(f"gossipsim.{path}") is pkgutil.resolve_name(f"gossipsim.{ALIASES[path]}")
+
+
+def test_star_import_has_the_deprecated_names():
+    namespace = {}
+    with pytest.deprecated_call():
+        exec("from gossipsim.results import *\nfrom gossipsim.gates import *", namespace)
+    assert {"state_of", "get_run_state", "judge", "evaluate_gates"} <= namespace.keys()
 
 
 def test_warning_points_at_the_import():
