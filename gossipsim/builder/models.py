@@ -138,7 +138,7 @@ def cast_samples(tensors: tuple[torch.Tensor, ...], device: torch.device, dtype:
 def _cast_tensor(tensor: torch.Tensor, device: torch.device, dtype: torch.dtype) -> torch.Tensor:
     """Moves a tensor to a device, and converts floating-point numbers to `dtype`."""
     if isinstance(tensor, Entries):
-        return tensor.each(lambda entry: _cast_tensor(entry, device, dtype))
+        return tensor.map_entries(lambda entry: _cast_tensor(entry, device, dtype))
     return move_to_device(tensor, device, dtype if tensor.is_floating_point() else tensor.dtype)
 
 
@@ -259,7 +259,7 @@ def _resize_dim(inputs: Tensor, dim: int, length: int) -> Tensor:
     """Changes the size of a dimension by repetition or truncation."""
     if isinstance(inputs, Entries):
         size = inputs.shape[dim]
-        return inputs.each(
+        return inputs.map_entries(
             lambda entry: _resize_dim(entry, dim, length) if entry.shape[dim : dim + 1] == (size,) else entry
         )
     return torch.cat([inputs, inputs], dim).narrow(dim, 0, length)

@@ -22,15 +22,15 @@ def find_optimum(parts: BuiltParts, optimum: Callable[..., Optimum | None]) -> O
     """Calls the task's `optimum` with the arguments that it names."""
     with config_errors_at(parts, "task"), seeded(parts.run.seed, 0, "init"):
         model = parts.model().double()
-        offered = {"model": model, "shards": parts.shards, "project": _build_projection(parts, model)}
+        arguments = {"model": model, "shards": parts.shards, "project": _build_projection(parts, model)}
         if parts.byzantine is not None:
             task, honest = parts.task, np.flatnonzero(parts.byzantine.honest).tolist()
-            offered["shards"] = [parts.shards[i] for i in honest]
+            arguments["shards"] = [parts.shards[i] for i in honest]
             if isinstance(task, LeastSquares) and type(task).optimum is LeastSquares.optimum:
                 optimum = LeastSquares(task.A[honest], task.b[honest]).optimum
             elif "shards" not in inspect.signature(optimum).parameters:
                 return None
-        result: Optimum | None = call_with_accepted(optimum, offered)
+        result: Optimum | None = call_with_accepted(optimum, arguments)
         return result
 
 

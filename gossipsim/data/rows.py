@@ -66,7 +66,7 @@ class Entries(Rows):
         inputs.entries = entries
         return inputs
 
-    def each(self, function: Callable[[Tensor], Tensor]) -> Entries:
+    def map_entries(self, function: Callable[[Tensor], Tensor]) -> Entries:
         """Applies `function` to every entry."""
         return Entries({name: function(values) for name, values in self.entries.items()})
 
@@ -75,7 +75,7 @@ class Entries(Rows):
 
 
 def _make_entrywise_rule(method: str) -> Callable[..., Entries]:
-    return lambda inputs, *args, **kwargs: inputs.each(lambda values: getattr(values, method)(*args, **kwargs))
+    return lambda inputs, *args, **kwargs: inputs.map_entries(lambda values: getattr(values, method)(*args, **kwargs))
 
 
 def _chunk_entries(inputs: Entries, chunks: int, dim: int = 0) -> tuple[Entries, ...]:

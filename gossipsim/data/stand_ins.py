@@ -35,7 +35,7 @@ def pad_rows(values: Tensor, start: int, total: int) -> Tensor:
     """
     count = len(values)
     if isinstance(values, Entries):
-        return values.each(lambda entry: pad_rows(entry, start, total))
+        return values.map_entries(lambda entry: pad_rows(entry, start, total))
     if isinstance(values, OnDemand):
         read, shape = values.read, (total, *values.shape[1:])
         return OnDemand(lambda rows: read([(i - start) % count for i in rows]), shape, values.dtype, values.device)

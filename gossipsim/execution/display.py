@@ -28,7 +28,7 @@ from rich.text import Text
 
 from gossipsim.config.names import shorten_paths
 from gossipsim.execution.executor import NullObserver
-from gossipsim.execution.experiment import Entry, Experiment
+from gossipsim.execution.experiment import Experiment, RunEntry
 from gossipsim.execution.progress import (
     STATUS_STYLES,
     Estimate,
@@ -69,7 +69,7 @@ HEARTBEAT = 30.0
 class _ActiveRun:
     """A running run and its latest progress."""
 
-    entry: Entry
+    entry: RunEntry
     began: float
     pace: Pace = field(default_factory=Pace)
     total: int | None = None
@@ -115,14 +115,14 @@ class Display:
         pending: The runs to be executed.
     """
 
-    def __init__(self, console: Console, entries: Sequence[Entry], pending: Sequence[Entry]) -> None:
+    def __init__(self, console: Console, entries: Sequence[RunEntry], pending: Sequence[RunEntry]) -> None:
         self.console = console
         self.statuses: dict[str, int] = {}
         self._total, self._existing = len(entries), len(entries) - len(pending)
         self._jobs = 1  # maximum number of concurrent runs so far
         self._varying = _find_varying_labels(entries)
         self._waiting = {entry: _estimate_work(entry) for entry in pending}
-        self._active: dict[Entry, _ActiveRun] = {}
+        self._active: dict[RunEntry, _ActiveRun] = {}
         self._estimate = Estimate()
         self._began = time.monotonic()
         self._lock = threading.Lock()  # a separate thread draws the bars
@@ -155,7 +155,7 @@ class Display:
         if live is not None:
             live.stop()
 
-    def started(self, entry: Entry) -> None:
+    def started(self, entry: RunEntry) -> None:
         now = time.monotonic()
         with self._lock:
             self._waiting.pop(entry, None)
@@ -163,7 +163,7 @@ class Display:
             self._jobs = max(self._jobs, len(self._active))
         self._update_bar()
 
-    def progressed(self, entry: Entry, message: dict[str, Any]) -> None:
+    def progressed(self, entry: RunEntry, message: dict[str, Any]) -> None:
         now = time.monotonic()
         run = self._active[entry]
         with self._lock:
@@ -177,10 +177,10 @@ class Display:
             run.printed = now
             self._print_heartbeat(entry, run.line(now))
 
-    def noted(self, entry: Entry, text: str) -> None:
+    def noted(self, entry: RunEntry, text: str) -> None:
         _print_plain(self.console, f"{self._format_title(entry, len(text) + 2)}: {text}")
 
-    def ended(self, entry: Entry, status: str, failure: Failure | None) -> None:
+    def ended(self, entry: RunEntry, status: str, failure: Failure | None) -> None:
         with self._lock:
             run = self._active.pop(entry)
             self.statuses[status] = self.statuses.get(status, 0) + 1
@@ -205,12 +205,12 @@ class Display:
         if failure is not None:
             print_failure(self.console, failure)
 
-    def _format_title(self, entry: Entry, reserved: int) -> str:
+    def _format_title(self, entry: RunEntry, reserved: int) -> str:
         """The title of a run, shortened on a terminal to leave room for `reserved` characters."""
         width = max(20, self.console.width - reserved) if self.console.is_terminal else sys.maxsize
         return format_title(entry.run.labels, entry.run.seed, self._varying, width)
 
-    def _print_heartbeat(self, entry: Entry, line: Line) -> None:
+    def _print_heartbeat(self, entry: RunEntry, line: Line) -> None:
         share = f" ({line.step / line.total:.0%})" if line.total and line.step is not None else ""
         loss = "" if line.loss is None else f", loss {line.loss:.4g}"
         figures = (
@@ -250,7 +250,7 @@ class FailurePrinter(NullObserver):
     def __init__(self, console: Console) -> None:
         self.console = console
 
-    def ended(self, entry: Entry, status: str, failure: Failure | None) -> None:
+    def ended(self, entry: RunEntry, status: str, failure: Failure | None) -> None:
         if failure is not None:
             print_failure(self.console, failure)
 
@@ -263,7 +263,7 @@ def print_failure(console: Console, failure: Failure) -> None:
     console.print(f"failed{location}: {failure.message}", markup=False, style="red", soft_wrap=True)
 
 
-def print_header(console: Console, experiment: Experiment, pending: Sequence[Entry], *, new: bool = False) -> None:
+def print_header(console: Console, experiment: Experiment, pending: Sequence[RunEntry], *, new: bool = False) -> None:
     """Prints the number of runs, the experiment directory, and the labels that all runs share.
 
     Args:
@@ -274,14 +274,14 @@ def print_header(console: Console, experiment: Experiment, pending: Sequence[Ent
     runs = f"{len(experiment.entries)} run{'s' if len(experiment.entries) > 1 else ''}"
     _print_plain(console, f"{experiment.plan.name}: {runs}{note} -> {experiment.directory}")
     print_shared_labels(console, experiment.entries)
-    if not (existing or new) and (earlier := experiment.repeats()) is not None:
+    if not (existing or new) and (earlier := experiment.find_identical_experiment()) is not None:
         exp_id = int(earlier.name.rpartition("_")[2])
         _print_plain(console, f"{earlier} already has results of all these runs; to use them, add --exp-id {exp_id}")
-    if (changes := experiment.changes(pending)) is not None:
+    if (changes := experiment.describe_changes(pending)) is not None:
         _print_plain(console, changes)
 
 
-def print_shared_labels(console: Console, entries: Sequence[Entry]) -> None:
+def print_shared_labels(console: Console, entries: Sequence[RunEntry]) -> None:
     """Prints the labels that all runs share, which progress lines and the final table leave out."""
     if entries and (line := format_shared(entries[0].run.labels, entries[0].run.seed, _find_varying_labels(entries))):
         _print_plain(console, line)
@@ -372,11 +372,11 @@ def warn_undefined_metrics(results: Results) -> list[str]:
     return warnings
 
 
-def _estimate_work(entry: Entry) -> Work:
+def _estimate_work(entry: RunEntry) -> Work:
     return Work.of(entry.run.labels, {"trainer": entry.run.trainer, "network": entry.run.network})
 
 
-def _find_varying_labels(entries: Sequence[Entry]) -> set[str]:
+def _find_varying_labels(entries: Sequence[RunEntry]) -> set[str]:
     return find_varying([(entry.run.labels, entry.run.seed) for entry in entries])
 
 

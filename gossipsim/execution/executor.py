@@ -10,7 +10,7 @@ from typing import Any, Protocol
 from gossipsim.builder import Parts
 from gossipsim.config import RunSpec
 from gossipsim.execution.continuation import continue_from
-from gossipsim.execution.experiment import Entry
+from gossipsim.execution.experiment import RunEntry
 from gossipsim.execution.faults import inject_faults
 from gossipsim.results import RESULT_STATES, CannotWrite
 from gossipsim.trainers.checkpoints import CheckpointFolder
@@ -21,16 +21,16 @@ from gossipsim.world.launcher import Emit
 class Observer(Protocol):
     """Is notified of the progress of runs."""
 
-    def started(self, entry: Entry) -> None: ...
-    def progressed(self, entry: Entry, message: dict[str, Any]) -> None: ...
-    def noted(self, entry: Entry, text: str) -> None: ...
-    def ended(self, entry: Entry, status: str, failure: Failure | None) -> None: ...
+    def started(self, entry: RunEntry) -> None: ...
+    def progressed(self, entry: RunEntry, message: dict[str, Any]) -> None: ...
+    def noted(self, entry: RunEntry, text: str) -> None: ...
+    def ended(self, entry: RunEntry, status: str, failure: Failure | None) -> None: ...
 
 
 class Executor(Protocol):
     """:class:`gossipsim.execution.local.LocalExecutor` or :class:`gossipsim.execution.torchrun.TorchrunExecutor`."""
 
-    def execute(self, entries: list[Entry], observer: Observer) -> None: ...
+    def execute(self, entries: list[RunEntry], observer: Observer) -> None: ...
 
 
 def simulate_run(run: RunSpec, directory: Path, transport: Transport, emit: Emit) -> str:
@@ -45,7 +45,7 @@ def simulate_run(run: RunSpec, directory: Path, transport: Transport, emit: Emit
     return status
 
 
-def begin_run(entry: Entry) -> None:
+def begin_run(entry: RunEntry) -> None:
     """Marks a run as running. If it continues a shorter run, copies that run's last checkpoint.
 
     Raises:
@@ -56,7 +56,7 @@ def begin_run(entry: Entry) -> None:
         continue_from(entry.shorter, Parts(entry.run), entry.directory)
 
 
-def end_run(entry: Entry, observer: Observer, status: str, failure: Failure | None = None) -> None:
+def end_run(entry: RunEntry, observer: Observer, status: str, failure: Failure | None = None) -> None:
     """Writes the final status of a run, keeps its last checkpoint for longer runs, and notifies the observer.
 
     If the status of a result cannot be written, the run has failed. If not even that can be written, run.json keeps the
@@ -75,14 +75,14 @@ def end_run(entry: Entry, observer: Observer, status: str, failure: Failure | No
         observer.ended(entry, status, failure)
 
 
-def mark_interrupted(entry: Entry) -> None:
+def mark_interrupted(entry: RunEntry) -> None:
     """Marks a running run as interrupted. If that cannot be written, readers infer it from the dead process."""
     with suppress(CannotWrite):
         if entry.status() == "running":
             entry.mark("interrupted")
 
 
-def forward_message(observer: Observer, entry: Entry, message: dict[str, Any]) -> None:
+def forward_message(observer: Observer, entry: RunEntry, message: dict[str, Any]) -> None:
     """Forwards a message of a run to the observer."""
     if "note" in message:
         observer.noted(entry, message["note"])
@@ -113,19 +113,19 @@ class ObserverGroup:
     def __init__(self, *observers: Observer) -> None:
         self._observers = observers
 
-    def started(self, entry: Entry) -> None:
+    def started(self, entry: RunEntry) -> None:
         for observer in self._observers:
             observer.started(entry)
 
-    def progressed(self, entry: Entry, message: dict[str, Any]) -> None:
+    def progressed(self, entry: RunEntry, message: dict[str, Any]) -> None:
         for observer in self._observers:
             observer.progressed(entry, message)
 
-    def noted(self, entry: Entry, text: str) -> None:
+    def noted(self, entry: RunEntry, text: str) -> None:
         for observer in self._observers:
             observer.noted(entry, text)
 
-    def ended(self, entry: Entry, status: str, failure: Failure | None) -> None:
+    def ended(self, entry: RunEntry, status: str, failure: Failure | None) -> None:
         for observer in self._observers:
             observer.ended(entry, status, failure)
 
@@ -133,16 +133,16 @@ class ObserverGroup:
 class NullObserver:
     """An observer that does nothing; a base class for others."""
 
-    def started(self, entry: Entry) -> None:
+    def started(self, entry: RunEntry) -> None:
         pass
 
-    def progressed(self, entry: Entry, message: dict[str, Any]) -> None:
+    def progressed(self, entry: RunEntry, message: dict[str, Any]) -> None:
         pass
 
-    def noted(self, entry: Entry, text: str) -> None:
+    def noted(self, entry: RunEntry, text: str) -> None:
         pass
 
-    def ended(self, entry: Entry, status: str, failure: Failure | None) -> None:
+    def ended(self, entry: RunEntry, status: str, failure: Failure | None) -> None:
         pass
 
 
@@ -152,7 +152,7 @@ class FailureCollector(NullObserver):
     def __init__(self) -> None:
         self.by_directory: dict[Path, Failure] = {}
 
-    def ended(self, entry: Entry, status: str, failure: Failure | None) -> None:
+    def ended(self, entry: RunEntry, status: str, failure: Failure | None) -> None:
         if failure is not None:
             self.by_directory[entry.directory] = failure
 
@@ -164,13 +164,13 @@ class TotalStepsWriter(NullObserver):
     """
 
     def __init__(self) -> None:
-        self._written: set[Entry] = set()
+        self._written: set[RunEntry] = set()
 
-    def progressed(self, entry: Entry, message: dict[str, Any]) -> None:
+    def progressed(self, entry: RunEntry, message: dict[str, Any]) -> None:
         if entry not in self._written:
             self._written.add(entry)
             with suppress(CannotWrite):
                 entry.mark("running", total_steps=message["total"])
 
-    def ended(self, entry: Entry, status: str, failure: Failure | None) -> None:
+    def ended(self, entry: RunEntry, status: str, failure: Failure | None) -> None:
         self._written.discard(entry)

@@ -84,7 +84,7 @@ MAX_SEARCHED_EXPERIMENTS = 5
 
 
 @dataclass(frozen=True)
-class Entry:
+class RunEntry:
     """A run and its directory.
 
     Attributes:
@@ -103,7 +103,7 @@ class Entry:
         parts = [self.run.labels[name] for name in LABELS if self.run.labels[name] != "default"]
         return " / ".join([*parts, f"seed {self.run.seed}"])
 
-    def resolved(self) -> Entry:
+    def resolved(self) -> RunEntry:
         """The entry with absolute paths."""
         return replace(self, directory=self.directory.resolve(), shorter=tuple(path.resolve() for path in self.shorter))
 
@@ -116,13 +116,13 @@ class Entry:
         """The status, but "interrupted" if the process that started the run is dead."""
         return get_run_state({"status": "missing"} | self._read_record())
 
-    def doubts(self) -> list[str] | None:
+    def list_differences(self) -> list[str] | None:
         """How a result differs from its manifest, or from what the code builds now. None if there is no result."""
         if (status := self.status()) not in RESULT_STATES:
             return None
-        return [*find_changed_files(self.directory, self.run.key, status), *filter(None, [self.mismatch()])]
+        return [*find_changed_files(self.directory, self.run.key, status), *filter(None, [self.explain_mismatch()])]
 
-    def mismatch(self) -> str | None:
+    def explain_mismatch(self) -> str | None:
         """Why the result or the checkpoints do not belong to what the user's code builds now; None if they do."""
         if self.fingerprint is None or not self._has_progress():
             return None
@@ -131,7 +131,7 @@ class Entry:
     def is_unverified(self) -> bool:
         """Whether a result or a checkpoint of the user's code is used, although it has no fingerprint."""
         unknown = self.fingerprint is not None and "fingerprint" not in self._read_record()
-        return unknown and self._has_progress() and not self.mismatch()
+        return unknown and self._has_progress() and not self.explain_mismatch()
 
     def _has_progress(self) -> bool:
         status = self.status()
@@ -141,7 +141,7 @@ class Entry:
 
     def has_result(self) -> bool:
         """Whether the run has a result with unchanged files."""
-        return self.doubts() == []
+        return self.list_differences() == []
 
     def begin(self) -> None:
         """Marks the run as running and removes the files of earlier attempts, except those needed to resume.
@@ -155,9 +155,9 @@ class Entry:
         """
         status = self.status()
         resumes = status not in ("missing", *RESULT_STATES)
-        if resumes and self.mismatch():  # before run.json gets the new fingerprint
+        if resumes and self.explain_mismatch():  # before run.json gets the new fingerprint
             CheckpointFolder(self.directory, self.run.key).clear()
-        changed = bool(self.doubts()) or (status == "missing" and has_manifest(self.directory))
+        changed = bool(self.list_differences()) or (status == "missing" and has_manifest(self.directory))
         with wrap_write_errors(self.directory):
             if not run_to_experiment(self.directory).is_dir():
                 raise Vanished(run_to_experiment(self.directory))
@@ -166,9 +166,9 @@ class Entry:
                 set_aside(self.directory)
         self.mark("running")
         with wrap_write_errors(self.directory):
-            self._clear(keep_checkpoint=resumes)
+            self._remove_outputs(keep_checkpoint=resumes)
 
-    def _clear(self, *, keep_checkpoint: bool) -> None:
+    def _remove_outputs(self, *, keep_checkpoint: bool) -> None:
         checkpoints = CheckpointFolder(self.directory, self.run.key)
         keeps_records = keep_checkpoint and bool(checkpoints.names())
         for name in (MANIFEST, *OUTCOME_FILES, *(() if keeps_records else RECORD_FILES)):
@@ -231,35 +231,35 @@ class Experiment:
         self.plan, self.directory = use_recorded_keys(plan, directory), directory
 
     @cached_property
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[RunEntry]:
         """The runs of the plan, each with its existing directory or a new one."""
         fingerprints = take_fingerprints(self.plan)
         return [
-            Entry(run, directory, self._shorter_runs.of(run, fingerprints.get(run.key)), fingerprints.get(run.key))
-            for run, directory in zip(self._gathered.runs, self._gathered.places, strict=True)
+            RunEntry(run, directory, self._shorter_runs.of(run, fingerprints.get(run.key)), fingerprints.get(run.key))
+            for run, directory in zip(self._assignment.runs, self._assignment.places, strict=True)
         ]
 
     @cached_property
-    def _stored(self) -> list[StoredRun]:
+    def _stored_runs(self) -> list[StoredRun]:
         return read_stored_runs(self.directory)
 
     @cached_property
-    def _gathered(self) -> RunAssignment:
-        return assign_runs(self.plan, self.directory, self._stored)
+    def _assignment(self) -> RunAssignment:
+        return assign_runs(self.plan, self.directory, self._stored_runs)
 
     @cached_property
     def _shorter_runs(self) -> ShorterRuns:
-        return ShorterRuns(self._stored)
+        return ShorterRuns(self._stored_runs)
 
     @classmethod
     def open(cls, plan: Plan, *, exp_id: int | None = None, new: bool = False) -> Experiment:
-        """Opens the experiment chosen by :meth:`choose`, or creates a new one.
+        """Opens the experiment chosen by :meth:`choose_directory`, or creates a new one.
 
         Raises:
             ConfigError: if `exp_id` does not exist, or no directory can be created.
         """
         with _as_config_error(), wrap_write_errors(Path(plan.workflow)):
-            directory = cls.choose(plan, exp_id=exp_id, new=new)
+            directory = cls.choose_directory(plan, exp_id=exp_id, new=new)
             if directory is not None:
                 return cls(plan, directory)
             earlier = None if new else cls._find_with_other_code(plan)
@@ -290,7 +290,7 @@ class Experiment:
                 shutil.copytree(stored.directory, entry.directory, copy_function=_link_or_copy)
 
     @classmethod
-    def choose(cls, plan: Plan, *, exp_id: int | None = None, new: bool = False) -> Path | None:
+    def choose_directory(cls, plan: Plan, *, exp_id: int | None = None, new: bool = False) -> Path | None:
         """The directory of the experiment to continue, or None to start a new one.
 
         That is `exp_id`, or the newest unfinished experiment with the same configuration, or the newest finished one if
@@ -311,19 +311,19 @@ class Experiment:
             return directory
         plan_key, newest = _compute_plan_key(plan), True
         for directory in reversed([] if new else existing):
-            known, experiment = read_configurations(directory), cls(plan, directory)
+            configurations, experiment = read_configurations(directory), cls(plan, directory)
             key = plan_key if experiment.plan is plan else experiment.key
-            if key not in known or experiment.mismatch():
+            if key not in configurations or experiment.explain_mismatch():
                 continue
             if (directory / UNFINISHED).exists() or experiment.pending():
                 return directory
-            if newest and known[key] != digest_plan_metadata(experiment.plan, key):
+            if newest and configurations[key] != digest_plan_metadata(experiment.plan, key):
                 return directory
             newest = False
         return None
 
     @classmethod
-    def finished(cls, plan: Plan) -> Path | None:
+    def find_finished(cls, plan: Plan) -> Path | None:
         """The newest experiment that has all results of a plan, or None."""
         key = _compute_plan_key(plan)
         return next(
@@ -340,36 +340,46 @@ class Experiment:
         """SHA-256 of the keys of all runs. It identifies the configuration."""
         return _compute_plan_key(self.plan)
 
-    def pending(self) -> list[Entry]:
+    def pending(self) -> list[RunEntry]:
         """The runs without a result, or with one whose files were changed."""
         return [entry for entry in self.entries if not entry.has_result()]
 
-    def mismatch(self) -> str | None:
+    def explain_mismatch(self) -> str | None:
         """Why a stored run does not belong to what the user's code builds now; None if all do."""
         entries = self.entries if take_fingerprints(self.plan) else []
-        return next(filter(None, (entry.mismatch() for entry in entries)), None)
+        return next(filter(None, (entry.explain_mismatch() for entry in entries)), None)
 
     @cached_property
-    def _previous(self) -> Experiment | None:
+    def _previous_experiment(self) -> Experiment | None:
         """The newest earlier experiment with the same configuration, or None."""
         earlier = [directory for directory in find_experiments(self.directory.parent) if directory < self.directory]
         return next(
             (Experiment(self.plan, path) for path in reversed(earlier) if self.key in read_configurations(path)), None
         )
 
-    def repeats(self) -> Path | None:
+    def find_identical_experiment(self) -> Path | None:
         """The newest earlier experiment with the same runs, or None."""
-        return None if self._previous is None or self._previous.mismatch() else self._previous.directory
+        return (
+            None
+            if self._previous_experiment is None or self._previous_experiment.explain_mismatch()
+            else self._previous_experiment.directory
+        )
 
-    def changes(self, pending: Sequence[Entry]) -> str | None:
+    def describe_changes(self, pending: Sequence[RunEntry]) -> str | None:
         """Names what has changed since the same runs were last executed: files, modules, or what these build."""
-        if pending and self._previous is not None and (reason := self._previous.mismatch()):
-            return f"training again instead of using {self._previous.directory}: {reason}; its results are kept"
+        if (
+            pending
+            and self._previous_experiment is not None
+            and (reason := self._previous_experiment.explain_mismatch())
+        ):
+            return (
+                f"training again instead of using {self._previous_experiment.directory}: {reason}; its results are kept"
+            )
         runs = {to_canonical_json([entry.run.files, entry.run.code]): entry.run for entry in reversed(pending)}
         with_inputs = [run for run in runs.values() if run.files or run.code]
         earlier = [path for path in find_experiments(self.directory.parent) if path < self.directory]
         for directory in (self.directory, *reversed(earlier[-MAX_SEARCHED_EXPERIMENTS:])) if with_inputs else ():
-            stored = self._stored if directory == self.directory else read_stored_runs(directory)
+            stored = self._stored_runs if directory == self.directory else read_stored_runs(directory)
             if names := {name: None for run in with_inputs for name in find_changed_inputs(run, stored)}:
                 files = {name: str(module_to_path(name, file)) for name, file in self.plan.own_files.items()}
                 changed = ", ".join(files.get(name, name) for name in names)
@@ -378,7 +388,9 @@ class Experiment:
 
     def warnings(self) -> list[str]:
         """Warnings about results with changed files or without a manifest, and about runs that cannot be continued."""
-        results = {entry: differences for entry in self.entries if (differences := entry.doubts()) is not None}
+        results = {
+            entry: differences for entry in self.entries if (differences := entry.list_differences()) is not None
+        }
         changed = [
             f"{entry.directory}: {', '.join(differences)}" for entry, differences in results.items() if differences
         ]
@@ -394,7 +406,9 @@ class Experiment:
 
     def _fingerprint_warnings(self) -> list[str]:
         entries = [entry for entry in self.entries if entry.fingerprint]
-        reasons = {entry.directory: entry.mismatch() for entry in entries if entry.status() not in RESULT_STATES}
+        reasons = {
+            entry.directory: entry.explain_mismatch() for entry in entries if entry.status() not in RESULT_STATES
+        }
         lines = [f"{path}: {reason}; it starts from step 0" for path, reason in reasons.items() if reason][:MAX_LISTED]
         if unverified := sum(entry.is_unverified() for entry in entries):
             lines.append(
@@ -403,14 +417,14 @@ class Experiment:
             )
         return lines + warn_about_trials(self.plan.fingerprints.values())
 
-    def restart(self) -> list[Entry]:
+    def restart(self) -> list[RunEntry]:
         """Removes all checkpoints and returns all runs, to start them from step 0."""
         self.entries = [replace(entry, shorter=()) for entry in self.entries]
         for entry in self.entries:
             CheckpointFolder(entry.directory, entry.run.key).clear()
         return self.entries
 
-    def describe(self, command: Sequence[str] | None = None) -> None:
+    def write_description(self, command: Sequence[str] | None = None) -> None:
         """Writes config.json, resolved.json and env.json, and removes temporary files of killed processes.
 
         Raises:
@@ -427,21 +441,21 @@ class Experiment:
                 CheckpointFolder(entry.directory, entry.run.key).keep_last()
 
     def _write_description(self, command: Sequence[str] | None) -> None:
-        stored_directories = [run.directory for run in self._stored]
-        listed = build_listing(self.plan, self.key, self._gathered, self.directory, stored_directories)
-        adds, pending = bool(self._gathered.others), bool(self.pending())
+        stored_directories = [run.directory for run in self._stored_runs]
+        listing = build_listing(self.plan, self.key, self._assignment, self.directory, stored_directories)
+        has_other_runs, pending = bool(self._assignment.others), bool(self.pending())
         env = merge_environment(
-            self.directory, describe_environment(command, self.plan.search_paths), pending=pending, adds=adds
+            self.directory, describe_environment(command, self.plan.search_paths), pending=pending, adds=has_other_runs
         )
-        if adds:
+        if has_other_runs:
             archive_configuration(self.directory, self.plan.document)
         archive_code(self.directory, self.plan.own_files)
         write_json(self.directory / "config.json", self.plan.document)
-        write_json(self.directory / "resolved.json", listed)
+        write_json(self.directory / "resolved.json", listing)
         write_json(self.directory / "env.json", env)
 
     @contextmanager
-    def locked(self) -> Iterator[None]:
+    def hold_lock(self) -> Iterator[None]:
         """Locks the directory against other launchers and cluster jobs, and marks it as unfinished until the block
         ends.
 

@@ -30,7 +30,7 @@ from gossipsim.spec.own_code import describe_edited_modules
 if TYPE_CHECKING:
     from gossipsim.config import Plan, RunSpec
     from gossipsim.execution.executor import Executor
-    from gossipsim.execution.experiment import Entry, Experiment
+    from gossipsim.execution.experiment import Experiment, RunEntry
     from gossipsim.execution.torchrun import TorchrunExecutor
     from gossipsim.results import Results
 
@@ -248,7 +248,7 @@ def _load_finished(plan: Plan, console: Console) -> Results | None:
     from gossipsim.execution.experiment import Experiment
     from gossipsim.results import load
 
-    directory = Experiment.finished(plan) if Experiment.choose(plan) is None else None
+    directory = Experiment.find_finished(plan) if Experiment.choose_directory(plan) is None else None
     if directory is None:
         return None
     console.print(f"results of {directory}; new=True trains again", markup=False, highlight=False, soft_wrap=True)
@@ -317,12 +317,12 @@ def _follow_rank_0(plan: Plan, executor: TorchrunExecutor) -> None:
     """Executes the runs that rank 0 names."""
     from gossipsim.config import ConfigError
     from gossipsim.execution.display import FailurePrinter
-    from gossipsim.execution.experiment import Entry
+    from gossipsim.execution.experiment import RunEntry
 
     answer = executor.agree(None)
     if answer is None:
         raise ConfigError([])
-    pending = [Entry(_select_by_key(plan.runs[i], key), Path(directory)) for i, key, directory in answer]
+    pending = [RunEntry(_select_by_key(plan.runs[i], key), Path(directory)) for i, key, directory in answer]
     executor.execute(pending, FailurePrinter(Console(stderr=True)))
 
 
@@ -341,19 +341,19 @@ def _select_by_key(run: RunSpec, key: str) -> RunSpec:
 
 
 @contextmanager
-def _open_experiment(plan: Plan, options: Options) -> Iterator[tuple[Experiment, list[Entry]]]:
+def _open_experiment(plan: Plan, options: Options) -> Iterator[tuple[Experiment, list[RunEntry]]]:
     """Locks the experiment that the options choose. Yields it with the runs to execute."""
     from gossipsim.execution.experiment import Experiment
 
     experiment = Experiment.open(plan, exp_id=options.exp_id, new=options.new)
-    with experiment.locked():
-        experiment.describe()
+    with experiment.hold_lock():
+        experiment.write_description()
         yield experiment, experiment.pending() if options.skip_existing else experiment.restart()
 
 
 def _execute_pending(
     experiment: Experiment,
-    pending: list[Entry],
+    pending: list[RunEntry],
     warnings: _WarningReporter,
     executor: Executor,
     options: Options,

@@ -21,7 +21,7 @@ from gossipsim.execution.executor import (
     mark_interrupted,
     simulate_run,
 )
-from gossipsim.execution.experiment import Entry
+from gossipsim.execution.experiment import RunEntry
 from gossipsim.mixing import compile_kernels
 from gossipsim.world import (
     Failure,
@@ -105,15 +105,15 @@ class LocalExecutor:
             return self.jobs in (1, "auto") and self.count(run) == 1
         return self.in_process and self.jobs == 1 and self.count(run) == 1 and not is_gpu(_choose_device(run))
 
-    def together(self, entries: list[Entry]) -> list[Entry]:
+    def together(self, entries: list[RunEntry]) -> list[RunEntry]:
         """Sorts runs so that those that can share ranks, and those with the same data, follow each other."""
-        groups: dict[tuple[int, str], dict[str, list[Entry]]] = {}
+        groups: dict[tuple[int, str], dict[str, list[RunEntry]]] = {}
         for entry in entries:
             same_ranks = groups.setdefault((self.count(entry.run), _choose_device(entry.run)), {})
             same_ranks.setdefault(Parts(entry.run).task_key, []).append(entry)
         return [entry for same_ranks in groups.values() for same_data in same_ranks.values() for entry in same_data]
 
-    def execute(self, entries: list[Entry], observer: Observer) -> None:
+    def execute(self, entries: list[RunEntry], observer: Observer) -> None:
         """Executes runs. A failed run is recorded, and the others continue.
 
         After Ctrl-C, running runs save a checkpoint and stop after a round that their ranks agree on. A second Ctrl-C,
@@ -176,7 +176,7 @@ class _RankGroup:
     device: str
     gpus: list[int]
     data: frozenset[str]
-    entry: Entry
+    entry: RunEntry
     status: str = ""
     asked_to_stop: bool = False
     stopping: bool = False
@@ -200,7 +200,7 @@ class _RankPool:
     other data, they are replaced by new ranks, so that data is loaded once and not once per rank.
     """
 
-    def __init__(self, entries: list[Entry], observer: Observer, request: StopRequest) -> None:
+    def __init__(self, entries: list[RunEntry], observer: Observer, request: StopRequest) -> None:
         self.active: list[_RankGroup] = []
         self._idle: list[_RankGroup] = []
         self._entries, self._observer, self._request = entries, observer, request
@@ -216,7 +216,7 @@ class _RankPool:
                 mark_interrupted(group.entry)
             self.stop_idle()
 
-    def begin(self, entry: Entry, size: int) -> None:
+    def begin(self, entry: RunEntry, size: int) -> None:
         """Starts a run on idle ranks or new ones. A run that cannot be started has failed."""
         try:
             self._observer.started(entry)
@@ -260,7 +260,7 @@ class _RankPool:
         while self._idle:
             self._idle.pop().ranks.stop()
 
-    def _acquire_group(self, entry: Entry, size: int, task_key: str) -> _RankGroup:
+    def _acquire_group(self, entry: RunEntry, size: int, task_key: str) -> _RankGroup:
         """Returns ranks for a run. Idle ranks that do not fit are ended: runs that could use them follow each other."""
         device = _choose_device(entry.run)
         while self._idle:
@@ -283,7 +283,7 @@ class _RankPool:
             emit({"status": status})
 
 
-def _run_in_process(entry: Entry, observer: Observer, request: StopRequest) -> None:
+def _run_in_process(entry: RunEntry, observer: Observer, request: StopRequest) -> None:
     """Executes a run in this process, which hosts all nodes."""
 
     def handle_message(message: dict[str, Any]) -> None:

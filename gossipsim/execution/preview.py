@@ -23,7 +23,7 @@ from gossipsim.builder.warnings import find_stability_eigenvalues
 from gossipsim.config import Plan, RunSpec
 from gossipsim.config.names import format_phases, format_spec
 from gossipsim.config.runs import finalize_spec
-from gossipsim.execution.experiment import Entry, Experiment
+from gossipsim.execution.experiment import Experiment, RunEntry
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.options import Options
 from gossipsim.network import rows_sent
@@ -39,14 +39,14 @@ from gossipsim.world import SingleProcessTransport, World, read_synced_clock, se
 from gossipsim.world.processes import count_cores
 
 
-def find_pending_runs(plan: Plan, options: Options) -> tuple[Experiment, list[Entry]]:
+def find_pending_runs(plan: Plan, options: Options) -> tuple[Experiment, list[RunEntry]]:
     """The experiment that would be continued or created, and the runs that would be executed."""
-    directory = Experiment.choose(plan, exp_id=options.exp_id, new=options.new)
+    directory = Experiment.choose_directory(plan, exp_id=options.exp_id, new=options.new)
     experiment = Experiment(plan, directory or Path(plan.workflow) / "exp_new")
     return experiment, experiment.pending() if options.skip_existing else experiment.entries
 
 
-def survey_runs(experiment: Experiment, pending: list[Entry]) -> dict[str, Any]:
+def survey_runs(experiment: Experiment, pending: list[RunEntry]) -> dict[str, Any]:
     """All runs as JSON values, with `to_do` for those that would be executed."""
     to_do = set(pending)
     runs = [
@@ -63,7 +63,7 @@ def survey_runs(experiment: Experiment, pending: list[Entry]) -> dict[str, Any]:
     return {"name": experiment.plan.name, "directory": str(experiment.directory), "to_do": len(pending), "runs": runs}
 
 
-def print_runs(console: Console, experiment: Experiment, pending: list[Entry]) -> None:
+def print_runs(console: Console, experiment: Experiment, pending: list[RunEntry]) -> None:
     """Prints a line per run: "run", or "skip" if it has a result."""
     to_do = set(pending)
     lines = [f"{'run ' if entry in to_do else 'skip'}  {entry.title}" for entry in experiment.entries]
@@ -71,9 +71,9 @@ def print_runs(console: Console, experiment: Experiment, pending: list[Entry]) -
     _print_pending(console, len(pending), len(experiment.entries))
 
 
-def survey_cells(experiment: Experiment, pending: list[Entry], options: Options, *, timed: bool) -> dict[str, Any]:
+def survey_cells(experiment: Experiment, pending: list[RunEntry], options: Options, *, timed: bool) -> dict[str, Any]:
     """All cells as JSON values, with their finished runs and estimated costs."""
-    cells: dict[Path, list[Entry]] = {}
+    cells: dict[Path, list[RunEntry]] = {}
     for entry in experiment.entries:
         cells.setdefault(entry.directory.parent, []).append(entry)
     cost_keys = {compute_cost_key(entries[0].run) for entries in cells.values()}
@@ -97,7 +97,7 @@ def survey_cells(experiment: Experiment, pending: list[Entry], options: Options,
 
 
 def _survey_cell(
-    entries: list[Entry], to_do: set[Entry], estimator: Estimator, executor: LocalExecutor
+    entries: list[RunEntry], to_do: set[RunEntry], estimator: Estimator, executor: LocalExecutor
 ) -> dict[str, Any]:
     run = entries[0].run
     parts = Parts(run)

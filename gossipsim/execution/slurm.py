@@ -26,7 +26,7 @@ from rich.console import Console
 
 from gossipsim.config import ConfigError
 from gossipsim.execution.display import Display, print_shared_labels
-from gossipsim.execution.experiment import Entry, Experiment
+from gossipsim.execution.experiment import Experiment, RunEntry
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.terminal import open_tolerant_stdout
 from gossipsim.results import RESULT_STATES, lock_experiment, read_json, write_json
@@ -85,11 +85,11 @@ def submit_runs(
     Raises:
         ConfigError: if jobs of an earlier submission are queued or running, or another process uses the experiment.
     """
-    with experiment.locked():
-        if busy := cluster.active():
-            message = f"jobs {', '.join(busy)} are still queued or running; wait for them, or add --new"
+    with experiment.hold_lock():
+        if active_jobs := cluster.list_active_jobs():
+            message = f"jobs {', '.join(active_jobs)} are still queued or running; wait for them, or add --new"
             raise ConfigError([f"{experiment.directory}: {message}"])
-        experiment.describe()
+        experiment.write_description()
         pending = executor.together(experiment.pending())
         directory = experiment.directory.resolve()
         paths = [Path(path).resolve() for path in experiment.plan.search_paths]
@@ -97,13 +97,13 @@ def submit_runs(
         resolved_parts = [[entry.resolved() for entry in part] for part in parts]
         allow = experiment.plan.allow
         return (
-            cluster.submit([Share(directory, part, paths, allow, executor) for part in resolved_parts])
+            cluster.submit([SlurmJob(directory, part, paths, allow, executor) for part in resolved_parts])
             if resolved_parts
             else []
         )
 
 
-def split_runs(entries: Sequence[Entry], *, job_count: int | None, runs_per_job: int | None) -> list[list[Entry]]:
+def split_runs(entries: Sequence[RunEntry], *, job_count: int | None, runs_per_job: int | None) -> list[list[RunEntry]]:
     """Splits runs evenly into consecutive parts, one per job."""
     if not entries:
         return []
@@ -113,11 +113,11 @@ def split_runs(entries: Sequence[Entry], *, job_count: int | None, runs_per_job:
 
 
 @dataclass(frozen=True)
-class Share:
+class SlurmJob:
     """The work of one job. It contains the runs, so editing the configuration has no effect on queued jobs."""
 
     directory: Path
-    entries: list[Entry]
+    entries: list[RunEntry]
     search_paths: list[Path]
     allow: tuple[str, ...]
     executor: LocalExecutor
@@ -220,11 +220,11 @@ class Cluster:
         import submitit
 
         self.folder, self.kind = directory / "slurm", kind
-        always = {f"{kind}_max_num_timeout": sys.maxsize}  # a job without progress ends itself
-        self._executor = submitit.AutoExecutor(folder=self.folder, cluster=kind, **always)
+        fixed_options = {f"{kind}_max_num_timeout": sys.maxsize}  # a job without progress ends itself
+        self._executor = submitit.AutoExecutor(folder=self.folder, cluster=kind, **fixed_options)
         self._executor.update_parameters(**(SLURM_PARAMETERS if kind == "slurm" else {}), **parameters)
 
-    def active(self) -> list[str]:
+    def list_active_jobs(self) -> list[str]:
         """IDs of jobs of an earlier submission that are still queued or running.
 
         They are looked up in the queue, as not every cluster has accounting. Local processes lock the experiment
@@ -240,25 +240,25 @@ class Cluster:
         waiting = set(record["jobs"] if queue is None else queue.split())
         return [job for job in record["jobs"] if job in waiting]
 
-    def submit(self, work: Sequence[Share]) -> list[Job[dict[str, int]]]:
+    def submit(self, slurm_jobs: Sequence[SlurmJob]) -> list[Job[dict[str, int]]]:
         """Submits one job per share, in arrays of the maximum length that Slurm allows. Returns submitit's jobs.
 
         Raises:
             ConfigError: if Slurm rejects them.
         """
         jobs: list[Job[dict[str, int]]] = []
-        max_size = _read_max_array_size() if self.kind == "slurm" else len(work)
-        for first in range(0, len(work), max_size):
-            jobs += self._submit(work[first : first + max_size])
+        max_size = _read_max_array_size() if self.kind == "slurm" else len(slurm_jobs)
+        for first in range(0, len(slurm_jobs), max_size):
+            jobs += self._submit(slurm_jobs[first : first + max_size])
             write_json(self.folder / "jobs.json", {"executor": self.kind, "jobs": [job.job_id for job in jobs]})
         return jobs
 
-    def _submit(self, work: Sequence[Share]) -> list[Job[dict[str, int]]]:
+    def _submit(self, slurm_jobs: Sequence[SlurmJob]) -> list[Job[dict[str, int]]]:
         from submitit.core.utils import FailedJobError
 
         try:
             with redirect_stderr(io.StringIO()), self._executor.batch():  # submitit prints the error, too
-                return [self._executor.submit(share) for share in work]
+                return [self._executor.submit(job) for job in slurm_jobs]
         except FailedJobError as error:
             message = str(error).splitlines() or ["no reason given"]
             reason = re.sub(r"^sbatch: \w+: (Batch job submission failed: )?", "", message[-1])
@@ -267,7 +267,7 @@ class Cluster:
 
     def wait_for_failures(self, jobs: Sequence[Job[dict[str, int]]]) -> Iterator[str]:
         """Waits until all jobs have ended. Yields a line for each job that failed."""
-        while self.active():
+        while self.list_active_jobs():
             time.sleep(POLL_SECONDS)
         for job in jobs:
             if self.kind == "local":

@@ -22,7 +22,7 @@ from gossipsim.execution.executor import (
     mark_interrupted,
     simulate_run,
 )
-from gossipsim.execution.experiment import Entry
+from gossipsim.execution.experiment import RunEntry
 from gossipsim.results import CannotWrite
 from gossipsim.world import (
     Failure,
@@ -55,7 +55,7 @@ class TorchrunExecutor:
         """Broadcasts a JSON value from rank 0. Collective."""
         return json.loads(self.world.broadcast_text(json.dumps(value)))
 
-    def execute(self, entries: list[Entry], observer: Observer) -> None:
+    def execute(self, entries: list[RunEntry], observer: Observer) -> None:
         """Executes runs on all ranks together. An error ends the job; the rank where it occurred reports it.
 
         Raises:
@@ -80,7 +80,7 @@ class TorchrunExecutor:
                 if status == "interrupted":
                     raise KeyboardInterrupt
 
-    def _make_forwarder(self, observer: Observer, entry: Entry, request: StopRequest) -> Emit:
+    def _make_forwarder(self, observer: Observer, entry: RunEntry, request: StopRequest) -> Emit:
         """Forwards messages of a run to the observer, on rank 0 only."""
 
         def forward(message: dict[str, Any]) -> None:
@@ -92,7 +92,7 @@ class TorchrunExecutor:
         return forward
 
     @contextmanager
-    def _stop_on_signal(self, entry: Entry) -> Iterator[StopRequest]:
+    def _stop_on_signal(self, entry: RunEntry) -> Iterator[StopRequest]:
         """In this context, the first SIGTERM or SIGINT requests a stop. A second one, or a timeout, ends this rank.
 
         torchrun sends these signals to all ranks, after Ctrl-C and after the death of a rank. The run's status is
@@ -120,7 +120,7 @@ class TorchrunExecutor:
             finally:
                 request.grant()
 
-    def _record_termination(self, entry: Entry) -> None:
+    def _record_termination(self, entry: RunEntry) -> None:
         """Tells the other ranks that torchrun is ending this one. Rank 0 records the cause, if a rank has posted it."""
         message = "torchrun ended the job because a rank died; its report names the rank"
         own = Failure(message, rank=self.rank, secondary=True)
@@ -130,7 +130,7 @@ class TorchrunExecutor:
             with suppress(CannotWrite):
                 entry.mark("failed", Failure(message) if cause is own else self._locate_cause(cause, entry))
 
-    def _fail_job(self, entry: Entry, observer: Observer, error: BaseException, request: StopRequest) -> NoReturn:
+    def _fail_job(self, entry: RunEntry, observer: Observer, error: BaseException, request: StopRequest) -> NoReturn:
         """Records a failure and ends the job."""
         failure = Failure.of(error, self.rank)
         if isinstance(error, PeerLost):
@@ -144,7 +144,7 @@ class TorchrunExecutor:
         sys.stderr.flush()
         os._exit(1)
 
-    def _report_loss(self, entry: Entry, observer: Observer, lost: PeerLost, request: StopRequest) -> None:
+    def _report_loss(self, entry: RunEntry, observer: Observer, lost: PeerLost, request: StopRequest) -> None:
         """Reports the failure that has led to the loss of a peer. The rank that failed first gets to report first.
 
         If it is dead or does not see the run's directory, a rank that has noticed the loss records it, or rank 0.
@@ -166,7 +166,7 @@ class TorchrunExecutor:
         except PeerLost as first:
             report_to_torchrun(first)
 
-    def _locate_cause(self, failure: Failure, entry: Entry) -> Failure:
+    def _locate_cause(self, failure: Failure, entry: RunEntry) -> Failure:
         """A failure with the rank and node that caused it: for the loss of a peer, those of the peer."""
         size = self.transport.size
         if failure.peer is not None:

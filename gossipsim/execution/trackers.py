@@ -22,7 +22,7 @@ from typing import IO, TYPE_CHECKING, Any, ClassVar, Protocol
 from gossipsim.results import LABELS, is_finite, safe_name
 
 if TYPE_CHECKING:
-    from gossipsim.execution.experiment import Entry
+    from gossipsim.execution.experiment import RunEntry
     from gossipsim.world import Failure
 
 
@@ -98,7 +98,7 @@ class Log(Protocol):
 class Tracker(Protocol):
     """A tool that logs runs."""
 
-    def start(self, entry: Entry) -> Log: ...
+    def start(self, entry: RunEntry) -> Log: ...
 
 
 class Tracking:
@@ -114,7 +114,7 @@ class Tracking:
     def __init__(self, trackers: Mapping[str, Tracker], warn: Callable[[str], None]) -> None:
         self._trackers = dict(trackers)
         self._warn = warn
-        self._runs: dict[Entry, _TrackedRun] = {}
+        self._runs: dict[RunEntry, _TrackedRun] = {}
 
     def __enter__(self) -> Tracking:
         return self
@@ -125,19 +125,19 @@ class Tracking:
         for entry in list(self._runs):
             self.ended(entry, "interrupted", None)
 
-    def started(self, entry: Entry) -> None:
+    def started(self, entry: RunEntry) -> None:
         tracked = self._runs[entry] = _TrackedRun(GrowingRecords(entry.directory), {})
         for name, tracker in list(self._trackers.items()):
             with self._disable_on_error(name):
                 tracked.logs[name] = tracker.start(entry)
 
-    def progressed(self, entry: Entry, message: dict[str, Any]) -> None:
+    def progressed(self, entry: RunEntry, message: dict[str, Any]) -> None:
         self._forward(self._runs[entry], message["step"])
 
-    def noted(self, entry: Entry, text: str) -> None:
+    def noted(self, entry: RunEntry, text: str) -> None:
         pass
 
-    def ended(self, entry: Entry, status: str, failure: Failure | None) -> None:
+    def ended(self, entry: RunEntry, status: str, failure: Failure | None) -> None:
         tracked = self._runs.pop(entry)
         self._forward(tracked, None)
         tracked.records.close()
@@ -219,7 +219,7 @@ class TensorBoard:
     def __init__(self, experiment: Path) -> None:
         self.experiment = experiment
 
-    def start(self, entry: Entry) -> TensorBoardRun:
+    def start(self, entry: RunEntry) -> TensorBoardRun:
         from torch.utils.tensorboard import SummaryWriter
 
         folder = self.experiment / "tensorboard" / entry.directory.relative_to(self.experiment / "runs")
@@ -261,7 +261,7 @@ class WandbLike:
         self.experiment = experiment.resolve()
         self.project = safe_name(project)
 
-    def start(self, entry: Entry) -> WandbLikeRun:
+    def start(self, entry: RunEntry) -> WandbLikeRun:
         self.prepare()
         module = importlib.import_module(self.library)
         labels = entry.run.labels

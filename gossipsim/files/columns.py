@@ -89,7 +89,7 @@ class Columns:
         hint = "" if matches else did_you_mean(column, self.names)
         raise FileError(f"{param}: {column!r} {problem} {self.path}{hint}; {self.describe_columns()}")
 
-    def target(self) -> int:
+    def find_target(self) -> int:
         """The index of the column called target, label, y or class.
 
         Raises:

@@ -324,7 +324,7 @@ class ColumnRoles:
     def find_text_columns(self, table: Columns) -> list[int]:
         """The columns of target and groups, which are read as text; a later table may lack the groups."""
         train = self._train_table or table
-        target_column = train.target() if self.target is None else train.find(self.target, "target")
+        target_column = train.find_target() if self.target is None else train.find(self.target, "target")
         group_column = None if self.groups is None else train.find(self.groups, "groups")
         if target_column == group_column:
             raise FileError(

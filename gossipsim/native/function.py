@@ -86,7 +86,7 @@ class Native:
         try:
             from gossipsim.native.llvm_backend import Machine
 
-            machine = Machine.here()
+            machine = Machine.detect()
             file = CodeFile(name, [*self._sources, machine.name, str(machine.vector_bytes)])
             code = file.read() or self._compile_once(dtype, name, machine, file)
         except (ImportError, OSError) as error:
@@ -136,7 +136,7 @@ def vector_width(dtype: torch.dtype) -> int:
     """:data:`~gossipsim.native.intrinsics.WIDTH` for a type on this machine, which must support machine code."""
     from gossipsim.native.llvm_backend import Machine
 
-    return Machine.here().vector_bytes // dtype.itemsize
+    return Machine.detect().vector_bytes // dtype.itemsize
 
 
 LOCK_SECONDS = 60

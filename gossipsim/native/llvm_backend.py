@@ -30,7 +30,7 @@ class Machine:
 
     @classmethod
     @cache
-    def here(cls) -> Machine:
+    def detect(cls) -> Machine:
         """The single instance, which keeps loaded code alive."""
         return cls()
 

@@ -78,7 +78,7 @@ class _Vector(types.Type):  # type: ignore[misc]
     """The numba type of a vector."""
 
     def __init__(self, number: Any) -> None:
-        self.number, self.width = number, 8 * Machine.here().vector_bytes // number.bitwidth
+        self.number, self.width = number, 8 * Machine.detect().vector_bytes // number.bitwidth
         self.llvm = ir.VectorType(ir.FloatType() if number.bitwidth == 32 else ir.DoubleType(), self.width)
         super().__init__(f"v{self.width}f{number.bitwidth}")
 

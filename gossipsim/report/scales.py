@@ -21,7 +21,7 @@ _MIN_TRAINED_FRACTION = 0.5  # a linear axis leaves out the untrained model if a
 _MIN_RANGE_FRACTION = 0.1  # but it shows at least this part of the whole range
 
 
-def compute_limits(line: Curve, *, start: bool) -> list[float | None]:
+def compute_limits(curve: Curve, *, start: bool) -> list[float | None]:
     """Limits of the vertical axis for one curve; a chart of several takes the lowest and the highest.
 
     Args:
@@ -31,14 +31,14 @@ def compute_limits(line: Curve, *, start: bool) -> list[float | None]:
         Low and high without and with a band of one standard deviation, for a linear axis, then for a log axis; None if
         no value is positive.
     """
-    std = 0.0 if line.std is None else line.std
+    std = 0.0 if curve.std is None else curve.std
     bounds: list[float | None] = []
-    for spread in (0.0 * line.mean, 0.0 * line.mean + std):
-        visible = (line.x > 0) | start if (line.x > 0).any() else line.x >= line.x[0]
-        bounds += add_margin(float((line.mean - spread)[visible].min()), float((line.mean + spread)[visible].max()))
-    for spread in (0.0 * line.mean, 0.0 * line.mean + std):
-        values = np.concatenate([line.mean, line.mean - spread, line.mean + spread])
-        span = _find_positive_span(line.mean, values, [line])
+    for spread in (0.0 * curve.mean, 0.0 * curve.mean + std):
+        visible = (curve.x > 0) | start if (curve.x > 0).any() else curve.x >= curve.x[0]
+        bounds += add_margin(float((curve.mean - spread)[visible].min()), float((curve.mean + spread)[visible].max()))
+    for spread in (0.0 * curve.mean, 0.0 * curve.mean + std):
+        values = np.concatenate([curve.mean, curve.mean - spread, curve.mean + spread])
+        span = _find_positive_span(curve.mean, values, [curve])
         bounds += [None, None] if span is None else [span[1] / _LOG_MARGIN, float(values.max()) * _LOG_MARGIN]
     return bounds
 
@@ -65,22 +65,22 @@ def trim_untrained_range(
     curves: Sequence[Curve], low: float, high: float, *, bands: bool, hidden: bool
 ) -> tuple[float, float]:
     """The range without the untrained model, if that takes most of it or is `hidden` (a log axis has no zero)."""
-    later = []
+    trained_values = []
     for line in curves:
         trained = line.x > 0
         spread = line.std[trained] if bands and line.std is not None else 0.0
-        later += [line.mean[trained] - spread, line.mean[trained] + spread]
-    values = np.concatenate(later)
+        trained_values += [line.mean[trained] - spread, line.mean[trained] + spread]
+    values = np.concatenate(trained_values)
     if not values.size or (np.ptp(values) >= _MIN_TRAINED_FRACTION * (high - low) and not hidden):
         return low, high
     padding = max(0.0, _MIN_RANGE_FRACTION * (high - low) - float(np.ptp(values))) / 2
     return max(low, float(values.min()) - padding), min(high, float(values.max()) + padding)
 
 
-def _estimate_noise(line: Curve) -> float:
+def _estimate_noise(curve: Curve) -> float:
     """The largest value of a curve after it has first returned to zero or below: rounding errors."""
-    below = np.flatnonzero(np.maximum.accumulate(line.mean > 0) & (line.mean <= 0))
-    return max(0.0, float(line.mean[below[0] :].max())) if len(below) else 0.0
+    below = np.flatnonzero(np.maximum.accumulate(curve.mean > 0) & (curve.mean <= 0))
+    return max(0.0, float(curve.mean[below[0] :].max())) if len(below) else 0.0
 
 
 def spans_decades(curves: Sequence[Curve], metric: str) -> bool:
@@ -132,8 +132,8 @@ def compute_distance_limits(distances: NDArray[np.float64]) -> tuple[float, floa
 
     The first frame is ignored: nodes that start together differ only by rounding errors.
     """
-    later = distances[1:]
-    positive = later[np.isfinite(later) & (later > 0)]
+    after_start = distances[1:]
+    positive = after_start[np.isfinite(after_start) & (after_start > 0)]
     if not positive.size:
         return 0.1, 1.0
     high = float(positive.max())

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from gossipsim.native import Floats, native
-from gossipsim.world.transport import Begin, Transport
+from gossipsim.world.transport import Begin, Messages, Transfer, Transport
 
 T = TypeVar("T")
 
@@ -101,26 +101,42 @@ class Collectives:
         total, rank = X.new_empty(X.shape[1]), self._rank
         column_blocks = (slice(block.start, block.stop) for block in blocks(len(total), len(senders)))
         columns = dict(zip(senders, column_blocks, strict=True))
-        results = [(sender, total[block]) for sender, block in columns.items() if sender != rank]
         if rank not in columns:
-            self._transfer([], results)
+            self._transfer([], [(sender, total[block]) for sender, block in columns.items()])
             return total
         row, block_sum = X[0].contiguous(), total[columns[rank]]
         terms = row[columns[rank]].repeat(len(senders), 1)
-        scattering = self._begin(
-            [(sender, row[block]) for sender, block in columns.items() if sender != rank],
-            [(sender, term) for sender, term in zip(senders, terms, strict=True) if sender != rank],
-        )
-        # gloo sends only to a rank that has announced its receive, and a later announcement would queue behind data
-        announced = None if X.is_cuda else self._begin([], results)
-        scattering.wait()
+        position, term_of = senders.index(rank), dict(zip(senders, terms, strict=True))
+        targets = [*senders[position + 1 :], *senders[:position]]
+        scatter = self._announce([(source, term_of[source]) for source in reversed(targets)])
+        gather = self._announce([(source, total[columns[source]]) for source in reversed(targets)])
+        departures = scatter([(target, row[columns[target]]) for target in targets])
         _add_rows(block_sum.copy_(terms[0]), terms[1:])
-        sends = [(other, block_sum) for other in range(self._size) if other != rank]
-        gathering = self._begin(sends, results if announced is None else [])
-        if announced is not None:
-            announced.wait()
-        gathering.wait()
+        departures += gather([(target, block_sum) for target in targets])
+        for departure in departures:  # only now: shared memory finishes transfers in the order of their start
+            departure.wait()
+        self._transfer([(other, block_sum) for other in range(self._size) if other not in columns], [])
         return total
+
+    def _announce(self, receives: Messages) -> Callable[[Messages], list[Transfer]]:
+        """Starts receives, and returns a function that completes them in turns with as many sends.
+
+        gloo sends only to a rank that has announced its receive, and a later announcement would queue behind data. In
+        each turn a link carries one message. Simultaneous ones queue at the receiver, which took 20 % longer.
+        """
+        arrivals = [] if receives[0][1].is_cuda else [self._begin([], [message]) for message in receives]
+
+        def send_in_turns(sends: Messages) -> list[Transfer]:
+            if not arrivals:  # NCCL needs one batch, which it schedules itself
+                self._transfer(sends, receives)
+                return []
+            departures = []
+            for message, arrival in zip(sends, arrivals, strict=True):
+                departures.append(self._begin([message], []))
+                arrival.wait()
+            return departures
+
+        return send_in_turns
 
     def _sum_as_chain(self, X: Tensor, senders: Sequence[int], *, everywhere: bool) -> Tensor:
         total = X.new_empty(X.shape[1]) if len(X) or everywhere else X.new_zeros(X.shape[1])
@@ -172,7 +188,7 @@ class Collectives:
         count = max(1, min(MAX_CHUNKS, vector.nbytes // MIN_CHUNK_BYTES)) if is_pipelined else 1
         return [slice(block.start, block.stop) for block in blocks(len(vector), count)]
 
-    def _transfer(self, sends: Sequence[tuple[int, Tensor]], receives: Sequence[tuple[int, Tensor]]) -> None:
+    def _transfer(self, sends: Messages, receives: Messages) -> None:
         if sends or receives:
             self._begin(sends, receives).wait()
 

@@ -261,7 +261,7 @@ def test_compiled_gradients_hold_for_other_vector_widths():
 import torch
 from gossipsim.native.llvm_backend import Machine
 from {MODULE} import LAYERS, _compare_gradients
-Machine.here().vector_bytes = 96 - Machine.here().vector_bytes
+Machine.detect().vector_bytes = 96 - Machine.detect().vector_bytes
 for name in LAYERS:
     _compare_gradients(name, torch.float32)
 """

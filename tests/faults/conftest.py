@@ -150,7 +150,7 @@ class Scene:
             return os.readlink(f"/proc/{process}/cwd") == str(self.folder)
         return False
 
-    def locked(self) -> bool:
+    def is_locked(self) -> bool:
         """Whether the experiment is locked. A dying process still holds the lock, but has no environment."""
         with (self.folder / "wf/exp_0001/.lock").open("a") as file:
             try:

@@ -128,10 +128,10 @@ def test_each_fault_has_the_expected_outcome_in_each_mode(
 def _nothing_is_left(scene: Scene) -> None:
     """No processes, locks, shared memory or temporary files remain."""
     deadline = time.monotonic() + DEATH
-    while (scene.survivors() or scene.locked()) and time.monotonic() < deadline:
+    while (scene.survivors() or scene.is_locked()) and time.monotonic() < deadline:
         time.sleep(0.01)
     assert scene.survivors() == []
-    assert not scene.locked()
+    assert not scene.is_locked()
     assert scene.leftovers() == []
 
 

@@ -8,8 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
 import gossipsim
+import gossipsim.report
 from tests.helpers import FULL_BATCHES, config
 from tests.hosts.hosts import RUNNER, Hosts, obstacle
 
@@ -123,3 +125,31 @@ def test_restarted_job_resumes_from_the_disk_of_rank_0(hosts: Hosts, tmp_path: P
     (alone,) = gossipsim.run(config(trainer=QUIET), workflow=tmp_path / "alone").runs
     (resumed,) = gossipsim.load(tmp_path / "disk0" / "wf").runs
     assert resumed.summary["params_sha256"] == alone.summary["params_sha256"]
+
+
+QUARTER_SCRIPT = """
+import torch
+import gossipsim as gs
+
+def load_quarter(node):
+    return torch.load(f"quarter_{node}.pt")
+
+gs.train(gs.models.LogisticRegression, gs.per_node(load_quarter), test=torch.load("test.pt"), nodes=4, steps=150,
+         eval_every=None, name="mnist", overrides={"trainer.params.monitor": "light"})
+"""
+
+
+def test_hosts_train_on_their_own_quarters_of_mnist(hosts: Hosts, data_root: Path, tmp_path: Path) -> None:
+    task = gossipsim.tasks.MNISTSupervisedTask(root=str(data_root), val_size=0, test_size=1000)
+    write_on_disks(tmp_path, "job.py", [QUARTER_SCRIPT] * HOSTS)
+    for host in range(HOSTS):
+        quarter = tuple(values.chunk(HOSTS)[host].clone() for values in task.train.tensors)
+        torch.save(quarter, tmp_path / f"disk{host}" / f"quarter_{host}.pt")
+        torch.save(tuple(values.clone() for values in task.test.tensors), tmp_path / f"disk{host}" / "test.pt")
+    codes, outputs = run_job(hosts, tmp_path, ["job.py"])
+    assert codes == [0] * HOSTS, outputs
+    assert [path.parent.name for path in tmp_path.glob("disk*/workflow")] == ["disk0"]
+    results = gossipsim.load(tmp_path / "disk0/workflow/mnist")
+    assert results.runs[0].summary["shard_sizes"] == [15_000] * HOSTS
+    assert results.runs[0].last["test_accuracy"] > 0.85
+    assert "Real traffic and time" in gossipsim.report.build(results, figures=False).read_text()

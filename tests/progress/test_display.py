@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 from gossipsim.cli import app
 from gossipsim.config import plan
 from gossipsim.execution.display import HEARTBEAT, Display, print_header, print_summary
-from gossipsim.execution.experiment import Entry, Experiment
+from gossipsim.execution.experiment import Experiment, RunEntry
 from gossipsim.execution.progress import Estimate, Line, Overall, Pace, UnderWay, Work, render_progress
 from gossipsim.results import load, mean_table
 from gossipsim.results.columns import format_column
@@ -26,7 +26,7 @@ from tests.results import fake_experiment
 
 
 @pytest.fixture
-def entries() -> list[Entry]:
+def entries() -> list[RunEntry]:
     return Experiment(plan(config(seeds=[0, 1, 2])), Path("exp_0001")).entries
 
 
@@ -100,7 +100,7 @@ def message(step: int, **more: Any) -> dict[str, Any]:
     return {"step": step, "total": 100, "loss": 0.5, **more}
 
 
-def test_display_prints_lines_without_a_terminal(entries: list[Entry], now: list[float]) -> None:
+def test_display_prints_lines_without_a_terminal(entries: list[RunEntry], now: list[float]) -> None:
     screen, file = console(200, terminal=False)
     with Display(screen, entries, entries[1:]) as display:
         display.started(entries[1])
@@ -117,7 +117,7 @@ def test_display_prints_lines_without_a_terminal(entries: list[Entry], now: list
 
 @pytest.mark.parametrize("prompt", ["debugger", "input"])
 def test_bars_on_a_terminal_go_away_before_a_prompt(
-    entries: list[Entry], prompt: str, monkeypatch: pytest.MonkeyPatch
+    entries: list[RunEntry], prompt: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.StringIO("yes\n"))
     screen, file = console(80, terminal=True)
@@ -136,7 +136,7 @@ def test_bars_on_a_terminal_go_away_before_a_prompt(
     assert file.getvalue().splitlines()[-1].split("\x1b[2K")[-1].startswith("1/3 complete")
 
 
-def test_a_fork_prints_past_the_bars(entries: list[Entry]) -> None:
+def test_a_fork_prints_past_the_bars(entries: list[RunEntry]) -> None:
     screen, _ = console(80, terminal=True)
     before = sys.stdout
     with Display(screen, entries, entries):

@@ -35,7 +35,7 @@ _LOCAL_PREFIX = "local_"
 
 
 @dataclass(frozen=True)
-class Film:
+class PlayableRun:
     """A run that can be played; ``number`` is its position in the data."""
 
     number: int
@@ -47,14 +47,14 @@ class Film:
 class Player:
     """``metrics`` are what nodes can be colored by; ``recorded`` counts the cells that have frames."""
 
-    films: list[Film]
+    films: list[PlayableRun]
     metrics: list[str]
     recorded: int
     data: Markup
 
     @property
-    def groups(self) -> dict[str, list[Film]]:
-        groups: dict[str, list[Film]] = {}
+    def groups(self) -> dict[str, list[PlayableRun]]:
+        groups: dict[str, list[PlayableRun]] = {}
         for film in self.films:
             groups.setdefault(film.group, []).append(film)
         return groups
@@ -62,7 +62,7 @@ class Player:
 
 def build_player(results: Results) -> Player | None:
     """For each cell the first seed with snapshots, as far as space allows; None if there are none."""
-    films: list[Film] = []
+    films: list[PlayableRun] = []
     data: list[dict[str, Any]] = []
     graphs: dict[str, int] = {}
     drawings: list[str] = []
@@ -70,25 +70,25 @@ def build_player(results: Results) -> Player | None:
     bytes_left, runs = MAX_BYTES, _find_playable_runs(results)
     for run in runs:
         frames = run.frames()
-        film = _encode_film(run, _thin_frames(frames), metrics)
-        bytes_left -= len(format_script_json(film=film))
+        encoded = _encode_run(run, _thin_frames(frames), metrics)
+        bytes_left -= len(format_script_json(film=encoded))
         if bytes_left < 0:
             break
         nodes = len(frames[0]["distance"])
         graph = run.summary.get("graph") or {"edges": [], "directed": False}
-        identity = f"{nodes} {graph}"
-        if identity not in graphs:
-            graphs[identity] = len(drawings)
+        graph_key = f"{nodes} {graph}"
+        if graph_key not in graphs:
+            graphs[graph_key] = len(drawings)
             drawings.append(svg.draw_graph(nodes, graph["edges"], directed=graph["directed"]))
-        data.append({"graph": graphs[identity], **film})
+        data.append({"graph": graphs[graph_key], **encoded})
         labels = run.labels
         group = " · ".join((labels["task"], labels["model"], labels["optimizer"]))
-        films.append(Film(len(films), group, " · ".join(filter(None, (labels["cell"], f"seed {run.seed}")))))
+        films.append(PlayableRun(len(films), group, " · ".join(filter(None, (labels["cell"], f"seed {run.seed}")))))
     if not films:
         return None
     shades = [to_hex(shade) for shade in SHADES(np.linspace(0, 1, 10))]
-    numbers = format_script_json(graphs=drawings, films=data, shades=shades)
-    return Player(films, [_format_local_label(name) for name in metrics], len(runs), numbers)
+    script_json = format_script_json(graphs=drawings, films=data, shades=shades)
+    return Player(films, [_format_local_label(name) for name in metrics], len(runs), script_json)
 
 
 def _find_playable_runs(results: Results) -> list[Run]:
@@ -113,7 +113,7 @@ def _thin_frames(frames: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
     return thinned
 
 
-def _encode_film(run: Run, frames: Sequence[Mapping[str, Any]], metrics: list[str]) -> dict[str, Any]:
+def _encode_run(run: Run, frames: Sequence[Mapping[str, Any]], metrics: list[str]) -> dict[str, Any]:
     """The data of a run; appends new metrics to `metrics`."""
     distances = np.array([[_none_to_nan(value) for value in frame["distance"]] for frame in frames])
     low, high, levels = quantize_distances(distances)
