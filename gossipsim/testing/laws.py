@@ -241,7 +241,7 @@ def resume(config: Config, after: int | None = None, hosted: Sequence[Hosting] |
     until_cut, resumed, uninterrupted = hosted or ((1, first), (1, other), (1, other))
     with tempfile.TemporaryDirectory(prefix="gossipsim-law-") as folder, single_thread_mode():
         whole_dir, cut_dir = Path(folder) / "whole", Path(folder) / "cut"
-        total = _Attempt(run, whole_dir).train(*uninterrupted)[-1]["step"]
+        total = max(message.get("step", 0) for message in _Attempt(run, whole_dir).train(*uninterrupted))
         middle = total // 2 if after is None else after
         _Attempt(run, cut_dir, saves=True, until=middle).train(*until_cut)
         assert_law(not (cut_dir / "summary.json").exists(), f"resume: a run of {total} steps ended after {middle}")

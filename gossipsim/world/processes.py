@@ -51,8 +51,8 @@ def read_container_limit(name: str) -> list[int]:
 
 def has_ended(process: int) -> bool:
     """Whether a process has ended, even as a zombie. False if the system does not report it."""
-    if not hasattr(os, "pidfd_open"):
-        return False
+    if not hasattr(os, "pidfd_open"):  # as in conda's Python
+        return bool(read_process_state(os.getpid())) and read_process_state(process) in ("", "Z", "X")
     try:
         handle = os.pidfd_open(process)
     except ProcessLookupError:

@@ -33,6 +33,9 @@ CACHE_LINE_BYTES = 64
 OUTBOX_BYTES = 1 << 36
 """Address space of one outbox in the file. Only written parts take up memory."""
 
+_CLOSE_ON_EXEC = 1
+"""MFD_CLOEXEC."""
+
 MAX_IN_FLIGHT = 24
 """Maximum number of uncopied messages from one process to another."""
 
@@ -80,9 +83,10 @@ class SharedMemory:
             ctypes.memmove(self._address + CACHE_LINE_BYTES, fresh, len(fresh))
 
     def _create_file(self) -> int:
-        if not hasattr(os, "memfd_create"):
+        create = getattr(ctypes.CDLL(None), "memfd_create", None)  # conda's Python has no os.memfd_create
+        file: int = -1 if create is None else create(b"gossipsim", _CLOSE_ON_EXEC)
+        if file < 0:
             raise OSError("this system does not support anonymous files in memory")
-        file = os.memfd_create("gossipsim")
         try:
             os.truncate(file, self._outboxes + self.size * OUTBOX_BYTES)
         except OSError:

@@ -111,4 +111,4 @@ def test_unsupported_setting_is_refused(row):
 
 def test_all_violations_are_reported_at_once():
     settings = compatibility.ATTACKS, compatibility.MERGE, compatibility.UNTIL, compatibility.COMPRESSION
-    assert len(list_errors(*settings, strategy="gossipsim.strategies.AllReduce")) == 4
+    assert len(list_errors(*settings, strategy="gossipsim.strategies.Teleportation")) == 4

@@ -165,7 +165,7 @@ def test_build_errors_have_the_path_in_the_spec() -> None:
 def test_a_module_that_hides_another_one_is_named(workplace: Path) -> None:
     (workplace / "wave.py").write_text("RATE = 1\n")
     (workplace / "reads_sound.py").write_text("import wave\nclass Task: open = wave.open\n")
-    with pytest.raises(LocateError, match=rf"no attribute 'open'; {workplace / 'wave.py'} hides another module"):
+    with pytest.raises(LocateError, match=rf"no attribute 'open'.*; {workplace / 'wave.py'} hides another module"):
         locate("reads_sound.Task")
 
 

@@ -161,7 +161,7 @@ def test_wrong_size_and_too_many_messages_are_detected() -> None:
         other.begin([], [(0, torch.ones(2))]).wait()
     for _ in range(MAX_IN_FLIGHT - 1):
         one.begin([(1, torch.ones(3))], [])
-    with pytest.raises(AssertionError, match="more than 8 unread messages to rank 1"):
+    with pytest.raises(AssertionError, match="more than 24 unread messages to rank 1"):
         one.begin([(1, torch.ones(3))], [])
     memory.close()
 
