@@ -7,7 +7,7 @@ The server's answer is not compressed. Without error feedback Q should be unbias
 A node keeps its error while it does not take part. One node: nothing is compressed.
 
 Source: Reisizadeh, Mokhtari, Hassani, Jadbabaie and Pedarsani, "FedPAQ", AISTATS 2020; Karimireddy, Rebjock, Stich and
-Jaggi, "Error Feedback Fixes SignSGD and other Gradient Compression Schemes", ICML 2019, algorithm 2.
+Jaggi, "Error Feedback Fixes SignSGD and other Gradient Compression Schemes", ICML 2019.
 """
 
 from __future__ import annotations

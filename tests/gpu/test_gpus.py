@@ -178,3 +178,16 @@ def test_fake_gpu_raises_the_errors_of_cuda() -> None:
             with pytest.raises(Refused):
                 wrong()
         assert (there * 2)[here.long()].cpu().tolist() == [2, 2]
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::gossipsim.ExperimentWarning")
+@pytest.mark.parametrize("strategy", ["LocalThenGossip", "AllReduce", "FedAvg"])
+@pytest.mark.usefixtures("four")
+def test_payloads_and_sums_travel_between_gpus(strategy: str, tmp_path: Path) -> None:
+    config = experiment(MLP, nodes=4, monitor="light") | {"strategy": _part("strategies", strategy)}
+    config["grid"] = {"network.compression": [None, *COMPRESSORS]}
+    alone, spread = (_run(config, tmp_path / str(processes), processes=processes).runs for processes in (1, 4))
+    for expected, run in zip(alone, spread, strict=True):
+        assert np.allclose(run.parameters(), expected.parameters(), rtol=1e-3, atol=1e-4)
+        assert 0.4 * run.last["bytes_sent"] < run.timing[-1]["network_algorithm_bytes"] < 1.1 * run.last["bytes_sent"]
