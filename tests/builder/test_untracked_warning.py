@@ -64,7 +64,7 @@ def test_tracking_warning_follows_the_shards_of_the_task(centers: list[float], e
 
 @pytest.mark.slow
 def test_plan_prints_the_tracking_warning_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(Path(__file__).parents[1])
+    monkeypatch.chdir(Path(__file__).parents[2])
     arguments = ["plan", "configs/experiments/lasso_defw.json"]
     output = CliRunner().invoke(app, arguments).output
     assert output.count("converges to the wrong point") == 1

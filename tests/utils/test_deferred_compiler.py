@@ -8,7 +8,7 @@ import pytest
 PROGRAM = """
 import sys
 import torch
-from gossipsim.execution.compiler import defer_compiler
+from gossipsim.utils.torch_private import defer_compiler
 from gossipsim.execution.terminal import run_app
 
 def trained(kind):

@@ -27,7 +27,7 @@ def broken(name: str) -> Any:
             nodes.rows("V around")[:] = nodes.rows("V known")
 
     class Farthest(RobustGossip):
-        def _krum(self, seen: Any) -> Any:
+        def _aggregate_krum(self, seen: Any) -> Any:
             return seen.rows[(seen.rows - seen.own).norm(dim=1).argmax()]
 
     class SameNodes(Teleportation):
