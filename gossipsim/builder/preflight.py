@@ -7,7 +7,8 @@ import inspect
 import json
 import re
 from collections.abc import Callable
-from typing import Any
+from functools import partial
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -25,7 +26,9 @@ from gossipsim.engines.base import compute_loss, read_batch
 from gossipsim.engines.node import MORE_SAMPLES_HINT, needs_more_samples
 from gossipsim.engines.privacy import import_accountant
 from gossipsim.engines.selection import find_unstackable_reason, format_refusal, plan_compiled_engine
-from gossipsim.nodes import RowOptimizer, list_trainable_parameters
+from gossipsim.engines.stacked.engine import StackedEngine
+from gossipsim.engines.stacked.tensor import Unstackable
+from gossipsim.nodes import Nodes, RowOptimizer, list_trainable_parameters
 from gossipsim.results import mode_of
 from gossipsim.results.metrics import format_unknown_mode
 from gossipsim.spec.formulas import eval_fraction
@@ -34,7 +37,7 @@ from gossipsim.tasks.classification import SoftCrossEntropy
 from gossipsim.tasks.dataset import loads_batches
 from gossipsim.tasks.metrics import build_metrics, resolve_metric_modes
 from gossipsim.utils.streams import seeded
-from gossipsim.world import is_gpu, list_gpus, single_thread_mode
+from gossipsim.world import World, is_gpu, list_gpus, single_thread_mode
 
 Check = Callable[[Parts], object]
 
@@ -320,6 +323,8 @@ def _check_engine(parts: Parts) -> None:
     on_gpu = is_gpu(parts.config.device)
     if requested == "stacked":
         reason = find_unstackable_reason(parts.recipe(), on_gpu=on_gpu, task=parts.task)
+        if reason is None and not on_gpu and not list_gpus("cuda"):
+            reason = _find_unstackable_operation(parts)
     elif requested == "closed" and on_gpu:
         reason = "it runs only on CPUs"
     elif requested in ("closed", "fast") and not on_gpu and not list_gpus("cuda"):  # see gossipsim.world.gpus
@@ -327,3 +332,20 @@ def _check_engine(parts: Parts) -> None:
         reason = engine if isinstance(engine, str) else None
     if reason is not None:
         raise ConfigError([f"{parts.run.origins.of('trainer.params.engine')}: {format_refusal(reason, requested)}"])
+
+
+def _find_unstackable_operation(parts: Parts) -> str | None:
+    """Why the forward pass of a node cannot be stacked, or None."""
+    if Augmentation.of(parts.config.augment).custom:  # it may have a state
+        return None
+    shard, train = parts.shards[parts.loaded_nodes[0]], parts.tensors(torch.device("cpu"), parts.dtype)[0]
+    recipe = parts.recipe()
+    try:
+        with seeded(parts.run.seed, 0, "init"):
+            nodes = Nodes(World(1), parts.task, recipe, [shard], train, engine=partial(StackedEngine, bitwise=False))
+            cast(StackedEngine, nodes.engine).try_forward_pass()
+    except Unstackable as error:
+        return str(error)
+    except Exception:  # other errors are reported by the run
+        return None
+    return None

@@ -156,6 +156,22 @@ def test_requested_stacked_engine_is_refused_with_a_reason(optimizer: Any, reaso
     assert not list(tmp_path.iterdir())
 
 
+class _Recurrent(torch.nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.lstm = torch.nn.LSTM(8, 10, batch_first=True)
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        return self.lstm(inputs.reshape(-1, 8, 8))[0][:, -1]
+
+
+def test_unstackable_operation_is_refused_before_training(tmp_path: Path) -> None:
+    config = _config(model=f"{__name__}._Recurrent", engine="stacked")
+    with pytest.raises(gossipsim.ConfigError, match=r"trainer.params.engine: .*is not supported for stacked nodes"):
+        gossipsim.run(config, workflow=tmp_path)
+    assert not list(tmp_path.iterdir())
+
+
 def test_stacked_convolutions_stay_near_the_loop(tmp_path: Path) -> None:
     rows = {}
     for engine in ("loop", "stacked"):

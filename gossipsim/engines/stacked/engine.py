@@ -213,6 +213,16 @@ class StackedEngine(Engine):
             ]
         return block.node_batches
 
+    def try_forward_pass(self) -> None:
+        """Evaluates the loss of the first block on its current batches, without a backward pass.
+
+        Raises:
+            Unstackable: The model or its loss uses an operation that cannot be stacked.
+        """
+        block = self.blocks[0]
+        with self._attempt_pass(block) as use_node_stream:
+            self._forward(block, block.parameters, self._get_batch(block), use_node_stream)
+
     def _initialize_rows(self) -> None:
         context = self._context
         for block in self.blocks if context.X.is_cuda and not self._has_no_buffers else ():
@@ -324,17 +334,10 @@ class StackedEngine(Engine):
             leaves = [nn.Parameter(view) for view in context.layout.stacked_views(points[block.slice])]
         inputs, targets = self._get_batch(block)
         with self._attempt_pass(block) as use_node_stream:
-            with self._forbid_random_draws(), stack_exactly(self._bitwise, use_node_stream) as exactness:
-                block.shell.set_parameters([Stacked(p) for p in leaves])
-                output = block.shell.model(Stacked(inputs))
-                loss = context.loss_fn(output, Stacked(targets))
-                if context.regularizer is not None:
-                    loss = loss + context.regularizer(block.shell.model)
-            if not (self._has_no_buffers or context.X.is_cuda):
-                self._list_node_buffers(block)
+            output, loss, has_exact_losses = self._forward(block, leaves, (inputs, targets), use_node_stream)
             recorded_losses = losses = unwrap_stacked(loss)
             gradients: Gradients = torch.autograd.grad(losses, leaves, torch.ones_like(losses), allow_unused=True)
-            if keep_losses and not (losses.is_cuda or (self.exact_losses and exactness.losses)):
+            if keep_losses and not (losses.is_cuda or (self.exact_losses and has_exact_losses)):
                 recorded_losses = self._compute_node_losses(block, leaves, unwrap_stacked(output), targets)
         block.unused = [index for index, gradient in enumerate(gradients) if gradient is None]
         self.gradient_evals += len(block.rows)
@@ -344,6 +347,21 @@ class StackedEngine(Engine):
             self._losses[block.slice, 0] = recorded_losses.detach().to("cpu", torch.float64)
             self._losses[block.slice, 1] = 1.0
         return gradients
+
+    def _forward(
+        self, block: Block, leaves: Sequence[torch.Tensor], batch: Batch, use_node_stream: NodeStreamContext | None
+    ) -> tuple[torch.Tensor, torch.Tensor, bool]:
+        """The stacked output and loss of a block, and whether the loss has the bits of a node by itself."""
+        context, (inputs, targets) = self._context, batch
+        with self._forbid_random_draws(), stack_exactly(self._bitwise, use_node_stream) as exactness:
+            block.shell.set_parameters([Stacked(p) for p in leaves])
+            output = block.shell.model(Stacked(inputs))
+            loss = context.loss_fn(output, Stacked(targets))
+            if context.regularizer is not None:
+                loss = loss + context.regularizer(block.shell.model)
+        if not (self._has_no_buffers or context.X.is_cuda):
+            self._list_node_buffers(block)
+        return output, loss, exactness.losses
 
     @torch.no_grad()
     def _compute_node_losses(
