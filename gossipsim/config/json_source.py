@@ -166,7 +166,7 @@ class _JsonParser:
             reason = f"{error.msg[0].lower()}{error.msg[1:]}".removesuffix(" at")
             raise self.record_fatal(error.pos, path, f"not valid JSON: {reason}{_suggest_escape(reason)}") from None
         if _has_surrogate(text):
-            self.record_problem(position, path, "the string holds half of a surrogate pair, which is no character")
+            self.record_problem(position, path, "the string contains an unpaired surrogate")
             text = text.encode("utf-8", "replace").decode()
         return text, end
 

@@ -124,7 +124,7 @@ def _collect_sources(function: Any) -> list[str]:
 @cache
 def _warn_no_compiler(reason: str) -> None:
     """Warns once, not for every function."""
-    warnings.warn(f"numba cannot be imported, so there is no machine code, which is slower: {reason}", stacklevel=3)
+    warnings.warn(f"numba cannot be imported, so slower, uncompiled code runs: {reason}", stacklevel=3)
 
 
 def native(*, contracts: bool = False) -> Callable[[Callable[..., None]], Native]:

@@ -46,7 +46,7 @@ class Finding:
 
     Attributes:
         measured: The measured value, ratio or slope. For an ordering, the mean of each cell.
-        reason: Why there is no measured number.
+        reason: Why the value was not measured.
     """
 
     claim: Claim

@@ -75,7 +75,7 @@ class FailureBoard:
 
 
 def select_cause(failures: Sequence[Failure]) -> Failure:
-    """The first failure that is no consequence of another; else the first loss of a silent rank; else the first one.
+    """The root cause: the first independent failure, else the first silent rank, else the first failure.
 
     >>> losses = [Failure("", rank=0, secondary=True, peer=1), Failure("", rank=1, secondary=True, peer=2)]
     >>> select_cause(losses).peer
