@@ -24,6 +24,7 @@ from gossipsim.nodes import NodeConfig, Nodes
 from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.world import World
 from tests import helpers
+from tests.engines.tasks import Softmax
 
 MODULE = "tests.engines.test_fast"
 SGD = {"class": "torch.optim.SGD", "params": {"lr": 0.05, "momentum": 0.9, "weight_decay": 0.01}}
@@ -182,16 +183,6 @@ class OwnLoss:
 
     def loss_fn(self, output, target):
         return functional.multi_margin_loss(output, target, p=2)
-
-
-class Softmax:
-    num_classes = 3
-
-    def loss_fn(self, output, target):
-        return functional.cross_entropy(output, target)
-
-    def closed_form(self, outputs):
-        return ClosedForm("softmax")
 
 
 class Ridge:

@@ -20,9 +20,9 @@ from gossipsim import testing
 from gossipsim.engines.fast.engine import CompiledStep
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.nodes import NodeConfig, Nodes
-from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.world import World
 from tests import helpers
+from tests.engines.tasks import Softmax
 
 IMAGE = (1, 28, 28)
 RATE = 0.0
@@ -31,16 +31,6 @@ RATE = 0.0
 @pytest.fixture(autouse=True)
 def _stacking_is_faster(monkeypatch):
     monkeypatch.setattr("gossipsim.engines.trials._time_step", lambda engine, *_: 1 + (engine.name == "loop"))
-
-
-class Softmax:
-    num_classes = 3
-
-    def loss_fn(self, output, target):
-        return functional.cross_entropy(output, target)
-
-    def closed_form(self, outputs):
-        return ClosedForm("softmax")
 
 
 def linear():
