@@ -84,8 +84,11 @@ class ClippedGossip:
         differences = neighborhood.rows - neighborhood.own
         norms = torch.linalg.vector_norm(differences, dim=1, keepdim=True)
         radius = self._choose_radius(norms) if isinstance(self.radius, str) else self.radius
-        clipped = neighborhood.own + (differences * (radius / norms)).nan_to_num(0.0)
-        return weighted_sum(torch.where(norms <= radius, neighborhood.rows, clipped), neighborhood.weights)
+        is_inside = norms <= radius
+        if norms.device.type == "cpu" and is_inside.all():  # a GPU would have to wait for the answer
+            return weighted_sum(neighborhood.rows, neighborhood.weights)
+        clipped = differences.mul_(radius / norms).nan_to_num_(0.0).add_(neighborhood.own)
+        return weighted_sum(torch.where(is_inside, neighborhood.rows, clipped, out=clipped), neighborhood.weights)
 
     def _choose_radius(self, norms: torch.Tensor) -> torch.Tensor:
         """tau for each row, from the distances (m, 1). That of the node's own row is 0."""

@@ -14,7 +14,7 @@ from scipy.stats import trim_mean
 from gossipsim import testing
 from gossipsim.builder.preflight import preflight
 from gossipsim.config import plan
-from gossipsim.mixing.robust import RobustRule, compute_geometric_median, mix_nearest_neighbors
+from gossipsim.mixing.robust import RobustRule, compute_geometric_median, compute_trimmed_mean, mix_nearest_neighbors
 from gossipsim.network import InnerProductManipulation, Neighborhood
 from gossipsim.testing.laws import parts_of
 from tests.helpers import config, spec
@@ -40,6 +40,17 @@ def make_neighborhood(rows: np.ndarray) -> Neighborhood:
 
 def mix_nearest(R: np.ndarray) -> np.ndarray:
     return np.array([np.mean(sorted(R, key=lambda other: np.linalg.norm(other - row))[:-2], axis=0) for row in R])
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize(("count", "columns"), [(3, 5), (4, 16), (11, 37), (200, 20)])
+def test_trimmed_mean_cuts_values_that_are_not_finite_like_numpy(count, columns, dtype) -> None:
+    rows = torch.randn(count, columns, dtype=dtype, generator=torch.Generator().manual_seed(0))
+    rows[0, ::2], rows[1, ::3], rows[2, ::5] = torch.nan, -torch.inf, torch.nan
+    before = rows.clone()
+    expected = torch.from_numpy(np.sort(rows.numpy(), axis=0))[1:-1].mean(0)
+    torch.testing.assert_close(compute_trimmed_mean(rows, 1), expected, rtol=0, atol=0, equal_nan=True)
+    torch.testing.assert_close(rows, before, rtol=0, atol=0, equal_nan=True)
 
 
 def test_geometric_median_matches_byzfl_and_a_minimizer() -> None:
