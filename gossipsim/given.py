@@ -20,7 +20,7 @@ import weakref
 from collections.abc import Callable, Mapping
 from typing import Any, ParamSpec, TypeVar
 
-from gossipsim.spec.identity import identify_object
+from gossipsim.spec.identity import have_same_identity, identify_object
 from gossipsim.utils.hooks import get_hook
 
 P = ParamSpec("P")
@@ -193,7 +193,7 @@ def _instance_to_spec(value: Any) -> dict[str, Any] | None:
     if any(hasattr(param, "tolist") for param in params.values()):  # arrays do not belong in a configuration
         return None
     try:
-        is_equal = identify_object(cls(**copy.deepcopy(params))) == identify_object(value)
+        is_equal = have_same_identity(cls(**copy.deepcopy(params)), value)
     except Exception:  # the class has changed its arguments
         return None
     return {"class": path, "params": params, **_find_label(value)} if is_equal else None

@@ -17,7 +17,7 @@ import sys
 import types
 import weakref
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -41,6 +41,9 @@ _HASHED_BY_ATTRIBUTES = {
 _RANK_VARIABLES = ("RANK", "LOCAL_RANK", "GROUP_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_PORT")
 """Environment variables that depend on the layout of a job."""
 
+_COMPARED_BYTES = 1 << 18
+"""Size of the parts in which arrays are compared."""
+
 
 class Identity(NamedTuple):
     """A digest, and the places of parts that cannot be identified, such as an open file."""
@@ -56,22 +59,48 @@ def identify_object(value: object) -> Identity:
     >>> identity == identify_object(lambda x: (x + 1)), identity == identify_object(lambda x: x + 2)
     (True, False)
     """
-    hasher = _ObjectHasher()
-    digest = hasher.digest(value, "")
-    return Identity(digest.hex(), tuple(hasher.unknown))
+    return _ObjectHasher(_hash_bytes).identify(value)
+
+
+def have_same_identity(first: object, second: object) -> bool:
+    """Whether two objects have the same identity. Large arrays are compared, which is faster than hashing both.
+
+    >>> have_same_identity({"a": [1]}, {"a": [1]}), have_same_identity(1, 1.0)
+    (True, False)
+    """
+    seen: list[Any] = []
+
+    def name_bytes(content: Any) -> bytes:
+        if len(content) < _COMPARED_BYTES:
+            return _hash_bytes(content)
+        parts = [slice(start, start + _COMPARED_BYTES) for start in range(0, len(content), _COMPARED_BYTES)]
+        for index, other in enumerate(seen):
+            if len(other) == len(content) and all((other[part] == content[part]).all() for part in parts):
+                return b"array %d" % index
+        seen.append(content)
+        return b"array %d" % (len(seen) - 1)
+
+    return _ObjectHasher(name_bytes).identify(first) == _ObjectHasher(name_bytes).identify(second)
 
 
 class _ObjectHasher:
     """Digests of one object and everything that it refers to.
 
+    Args:
+        hash_bytes: The digest of a numpy array of bytes.
+
     Attributes:
         unknown: Paths of parts that cannot be identified.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, hash_bytes: Callable[[Any], bytes]) -> None:
+        self._hash_bytes = hash_bytes
         self.unknown: list[str] = []
         self._in_progress: dict[int, int] = {}  # address -> depth of what is being read, for cycles
         self._finished: dict[int, tuple[Any, bytes]] = {}  # kept alive, so that no other object gets their address
+
+    def identify(self, value: object) -> Identity:
+        return Identity(self.digest(value, "").hex(), tuple(self.unknown))
 
     def digest(self, value: object, path: str) -> bytes:
         if value is None or isinstance(value, bool | int | float | complex | str | bytes):
@@ -96,7 +125,7 @@ class _ObjectHasher:
             return sorted(self.digest(item, path) for item in value)
         if isinstance(value, dict | types.MappingProxyType):
             return self._hash_entries(value, path)
-        if (content := _hash_content(value)) is not None:
+        if (content := _hash_content(value, self._hash_bytes)) is not None:
             return [*content, *(self.digest(hook, path) for hook in _list_tensor_hooks(value))]
         if isinstance(value, weakref.ref):
             return [self.digest(value(), path)]
@@ -217,7 +246,7 @@ def _list_tensor_hooks(value: object) -> list[Any]:
     return [hook for hooks in registered for hook in hooks.values()]
 
 
-def _hash_content(value: Any) -> Iterable[bytes] | None:
+def _hash_content(value: Any, hash_bytes: Callable[[Any], bytes]) -> Iterable[bytes] | None:
     """Type, shape and numbers of arrays and tensors, or the fingerprint of a Hugging Face data set; else None."""
     torch, numpy = sys.modules.get("torch"), sys.modules.get("numpy")
     if torch is not None and isinstance(value, torch.Tensor) and type(value) in (torch.Tensor, torch.nn.Parameter):
@@ -227,20 +256,23 @@ def _hash_content(value: Any) -> Iterable[bytes] | None:
         flat = value.detach().cpu().contiguous().reshape(-1)
         return [
             str((value.dtype, tuple(value.shape))).encode(),
-            _hash_array(flat.view(torch.uint8).numpy()) if len(flat) else b"",
+            hash_bytes(flat.view(torch.uint8).numpy()) if len(flat) else b"",
             *([b"frozen"] if type(value) is torch.nn.Parameter and not value.requires_grad else []),
         ]
     if torch is not None and isinstance(value, torch.dtype | torch.device | torch.layout):
         return [str(value).encode()]
     if numpy is not None and isinstance(value, numpy.ndarray | numpy.generic) and value.dtype != object:
-        return [str((value.dtype, value.shape)).encode(), _hash_array(numpy.ascontiguousarray(value))]
+        return [
+            str((value.dtype, value.shape)).encode(),
+            hash_bytes(numpy.ascontiguousarray(value).reshape(-1).view("u1")),
+        ]
     if isinstance(fingerprint := getattr(value, "_fingerprint", None), str) and hasattr(value, "column_names"):
         return [fingerprint.encode(), repr(getattr(value, "_format_columns", None)).encode()]
     return None
 
 
-def _hash_array(array: Any) -> bytes:
-    return hashlib.sha256(array.reshape(-1).view("u1")).digest()
+def _hash_bytes(content: Any) -> bytes:
+    return hashlib.sha256(content).digest()
 
 
 def _is_filled(cell: types.CellType) -> bool:

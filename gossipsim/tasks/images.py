@@ -33,6 +33,9 @@ Arrays = tuple[Tensor, Tensor]
 MIN_CLASSES = 10
 """Minimum number of classes, even if custom files have fewer."""
 
+NORMALIZED_IMAGES = 128
+"""Images that are normalized at a time, while they are in the cache."""
+
 
 @keeps_arguments
 class ImageTask(Classification):
@@ -93,7 +96,11 @@ def _space_evenly(total: int, count: int) -> Tensor:
 
 def _normalize_images(images: Tensor, mean: tuple[float, ...], std: tuple[float, ...]) -> Tensor:
     center, scale = (torch.tensor(values).view(1, -1, 1, 1) for values in (mean, std))
-    return images.to(torch.float32).div_(255).sub_(center).div_(scale)
+    normalized = torch.empty_like(images, dtype=torch.float32)
+    for start in range(0, len(images), NORMALIZED_IMAGES):
+        part = slice(start, start + NORMALIZED_IMAGES)
+        normalized[part].copy_(images[part]).div_(255).sub_(center).div_(scale)
+    return normalized
 
 
 def _compute_channel_stats(images: Tensor) -> tuple[tuple[float, ...], tuple[float, ...]]:

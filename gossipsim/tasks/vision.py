@@ -185,7 +185,7 @@ def _convert_images(path: Path, array: NDArray[np.generic]) -> Tensor:
     if array.ndim != 3:
         raise FileError(f"{path}: images must have 3 dimensions (count, height, width), these have {array.ndim}")
     pixels = array.astype(np.uint8)
-    if not np.array_equal(pixels, array):
+    if array.dtype != np.uint8 and not np.array_equal(pixels, array):
         low, high = array.min(), array.max()
         raise FileError(
             f"{path}: pixels must be integers from 0 to 255, these are {array.dtype.name} from {low} to {high}"

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 import torch
 
-from gossipsim.spec.identity import identify_object
+from gossipsim.spec.identity import have_same_identity, identify_object
 
 FACTOR = 2.0
 
@@ -107,3 +107,14 @@ def test_identity_is_equal_across_processes(tmp_path: Path) -> None:
     found = {subprocess.run(command, check=True, capture_output=True, text=True).stdout for command in commands}
     assert len(found) == 1
     assert len(found.pop().strip()) == 64
+
+
+def test_large_arrays_are_compared_by_every_entry():
+    def build():
+        return {"a": torch.zeros(200_000), "b": torch.ones(200_000)}
+
+    changed, swapped = build(), dict(zip("ba", build().values(), strict=True))
+    changed["b"][-1] = 2
+    assert have_same_identity(build(), build())
+    assert not have_same_identity(build(), changed)
+    assert not have_same_identity(build(), swapped)
