@@ -113,6 +113,8 @@ def is_aligned(X: torch.Tensor) -> bool:
     """Whether each of the n parts of X (n, ...) is contiguous and aligned."""
     if X.data_ptr() % ALIGNMENT or (X.shape[0] > 1 and X.stride(0) * X.element_size() % ALIGNMENT):
         return False
+    if X.is_contiguous() and X.numel():
+        return True
     expected = 1
     for size, stride in zip(reversed(X.shape[1:]), reversed(X.stride()[1:]), strict=True):
         if size != 1 and stride != expected:

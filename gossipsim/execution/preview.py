@@ -32,7 +32,7 @@ from gossipsim.optim.roles import record_assignments
 from gossipsim.results import LABELS
 from gossipsim.strategies import rounds_within, stability_limit, steps_after_rounds
 from gossipsim.trainers import SupervisedTrainer
-from gossipsim.trainers.evaluation import Evaluator, select_evaluated_nodes
+from gossipsim.trainers.evaluation import ConsensusState, Evaluator, select_evaluated_nodes
 from gossipsim.trainers.merging import COLLECTIVE
 from gossipsim.trainers.metrics import Tensors
 from gossipsim.trainers.supervised import connect, run_round
@@ -410,8 +410,7 @@ def _time_evaluations(
     samples += models * sum(len(x) for x, _ in held_out.values())
 
     def evaluate() -> None:
-        mean = nodes.world.mean(nodes.X)
-        evaluator.all_metrics(mean, evaluator.distances(mean), evaluator.local_metrics())
+        evaluator.all_metrics(ConsensusState(evaluator), evaluator.local_metrics())
 
     return record, _measure_seconds(evaluate, clock) * samples / timed_samples
 

@@ -172,6 +172,7 @@ _CHUNKS = re.compile(r"[^\W_]+")
 _WORDS = re.compile(r"[A-Z]+(?![a-z])\d*|[A-Z]?[a-z]+\d*|\d+")  # of RocAuc
 
 
+@lru_cache(maxsize=1024)
 def get_base_metric(recorded: str) -> str:
     """The metric without data set and statistic.
 
@@ -204,6 +205,7 @@ def mode_of(recorded: str, said: Modes | None = None) -> Mode | None:
     return KNOWN_METRICS[metric].mode if metric in KNOWN_METRICS else _infer_mode(metric)
 
 
+@lru_cache(maxsize=1024)
 def is_cost(recorded: str) -> bool:
     """Whether the name is that of the cost of a target.
 

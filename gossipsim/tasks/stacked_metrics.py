@@ -6,6 +6,7 @@ results of its `metrics_fn`. Every number has the bits of `loss_fn` and `metrics
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -17,6 +18,9 @@ from gossipsim.tasks.closed_form import ClosedForm, describes, get_closed_form
 from gossipsim.tasks.objectives import Objective
 
 STANDARD_METRICS = ("accuracy", "rmse")
+
+MAX_VECTOR_WIDTH = 16
+"""Numbers in the widest vector register."""
 
 
 class StackedMetrics:
@@ -60,7 +64,7 @@ class StackedMetrics:
     def _compute_losses(self, outputs: Tensor) -> list[float]:
         form, targets = self._form, self._targets
         if form.loss == "softmax":  # nll_loss adds the samples in an order of its own
-            return [functional.nll_loss(logs, targets).item() * form.scale for logs in outputs.log_softmax(2)]
+            return [functional.nll_loss(logs, targets).item() * form.scale for logs in _log_softmax(outputs)]
         if form.loss == "logistic":
             losses = torch.mul(outputs, self._complements).sub_(functional.logsigmoid(outputs))
         else:
@@ -70,7 +74,27 @@ class StackedMetrics:
     def _compute_accuracies(self, outputs: Tensor) -> list[float]:
         values = outputs.numpy()
         is_correct = (values.argmax(2) if values.ndim == 3 else values > 0) == self._labels
-        return [np.count_nonzero(row) / len(row) for row in is_correct]
+        accuracies: list[float] = (np.add.reduce(is_correct, axis=1) / is_correct.shape[1]).tolist()
+        return accuracies
 
     def _compute_errors(self, outputs: Tensor) -> list[float]:
         return (outputs - self._targets).square_().mean(1).sqrt_().tolist()
+
+
+def _log_softmax(outputs: Tensor) -> Tensor:
+    """`outputs.log_softmax(2)`. With fewer classes than a vector holds, vectors of samples are 8 times as fast."""
+    can_transpose = outputs.shape[2] < MAX_VECTOR_WIDTH and _has_same_bits_transposed(outputs.shape[2], outputs.dtype)
+    return _log_softmax_transposed(outputs) if can_transpose else outputs.log_softmax(2)
+
+
+def _log_softmax_transposed(outputs: Tensor) -> Tensor:
+    samples = outputs.shape[1]
+    padded = functional.pad(outputs.mT, (0, -samples % MAX_VECTOR_WIDTH))  # torch rounds a remainder differently
+    return padded.log_softmax(1)[:, :, :samples].mT.contiguous()
+
+
+@cache
+def _has_same_bits_transposed(classes: int, dtype: torch.dtype) -> bool:
+    """Whether torch adds the classes in the same order in both layouts, which depends on the processor."""
+    outputs = 3 * torch.randn(2, 500, classes, dtype=dtype, generator=torch.Generator().manual_seed(0))
+    return torch.equal(_log_softmax_transposed(outputs), outputs.log_softmax(2))

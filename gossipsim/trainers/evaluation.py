@@ -80,11 +80,6 @@ class NonFiniteNode(NamedTuple):
     step: int
 
 
-def compute_consensus(distances: torch.Tensor) -> float:
-    """(1/N) sum_i ||x_i - mean||^2, from the N distances."""
-    return _compute_mean(np.square(distances.numpy()))
-
-
 def _compute_mean(values: NDArray[np.float64]) -> float:
     """`values.mean()` at a fraction of its overhead."""
     return float(np.add.reduce(values)) / len(values)
@@ -225,8 +220,9 @@ class Evaluator:
 
     # Records
 
-    def all_metrics(self, mean: torch.Tensor, distances: torch.Tensor, local_metrics: LocalMetrics) -> MetricValues:
+    def all_metrics(self, state: ConsensusState, local_metrics: LocalMetrics) -> MetricValues:
         """All metrics of a record in history.jsonl, in its order."""
+        mean = state.mean
         loss, gradient = self.train_loss(mean, gradient=self._oracles.is_constrained)
         metrics = (
             {"train_loss": loss}
@@ -234,7 +230,7 @@ class Evaluator:
             | self.held_out_metrics(mean)
             | self.summarize_local_metrics(local_metrics)
         )
-        metrics["consensus"] = compute_consensus(distances)
+        metrics["consensus"] = state.consensus
         metrics |= self.optimality(mean, loss)
         if gradient is not None:
             metrics["fw_gap"] = self._oracles.compute_gap(mean, gradient)
@@ -584,7 +580,7 @@ class Evaluator:
 
 
 class ConsensusState:
-    """The mean of the rows and the distances to it after a step. Their first access is collective."""
+    """The mean of the rows, the distances to it and the batch loss after a step. Their first access is collective."""
 
     def __init__(self, evaluator: Evaluator) -> None:
         self._evaluator = evaluator
@@ -596,11 +592,16 @@ class ConsensusState:
         return nodes.X[0] if nodes.world.nodes == nodes.world.size == 1 else self._evaluator.mean(nodes.X)
 
     @cached_property
-    def distances(self) -> torch.Tensor:
-        """The distances of the honest nodes to the mean."""
-        return self._evaluator.select_honest(self.all_distances)
+    def consensus(self) -> float:
+        """The mean of ||x_i - mean||^2 over the honest nodes."""
+        return _compute_mean(np.square(self._evaluator.select_honest(self.distances).numpy()))
 
     @cached_property
-    def all_distances(self) -> torch.Tensor:
+    def batch_loss(self) -> tuple[float, bool]:
+        """See :meth:`Evaluator.batch_loss`."""
+        return self._evaluator.batch_loss()
+
+    @cached_property
+    def distances(self) -> torch.Tensor:
         """The distances of all nodes to the mean, (N,)."""
         return self._evaluator.distances(self.mean)

@@ -41,7 +41,7 @@ from gossipsim.trainers.callbacks import Callback, MovingAverage, SchedulerStepp
 from gossipsim.trainers.checkpointing import Checkpointing
 from gossipsim.trainers.checkpoints import CheckpointFolder, CheckpointFrequency
 from gossipsim.trainers.early_stopping import BEST_PREFIX, MetricWatcher, TargetStopper, gather_mean_model
-from gossipsim.trainers.evaluation import ConsensusState, Evaluator, LocalMetrics, compute_consensus
+from gossipsim.trainers.evaluation import ConsensusState, Evaluator, LocalMetrics
 from gossipsim.trainers.evaluation_cost import EvaluationCost
 from gossipsim.trainers.merging import FinalMerge
 from gossipsim.trainers.metrics import Tensors
@@ -341,6 +341,7 @@ class _Run:
         self.snapshots = trainer.snapshots(world.nodes, self.epoch_length)
         self.evaluator.watch_drift(self.mix, trainer.frequencies.get("drift"), self.total)
         self._evaluation_fields = trainer.list_evaluation_fields()
+        self._extra_fields = select_extra_fields(trainer.frequencies)
         self._log_periods = {trainer.frequencies[name] for name in trainer.frequencies.keys() - self._evaluation_fields}
         self._evaluation_period = trainer.evaluation_length(self.epoch_length) or 0  # 0: never on the way
         metric, modes = parts.watched, self.evaluator.modes
@@ -493,14 +494,14 @@ class _Run:
 
     def _write_step(self, due: Mapping[str, bool], state: ConsensusState) -> bool:
         """Appends the due fields to steps.jsonl. Returns False if a node or a value is not finite."""
-        loss, non_finite = self.evaluator.batch_loss()
+        loss, non_finite = state.batch_loss
         values: dict[str, float | None] = {"batch_loss": loss} if due["batch_loss"] else {}
         if due["consensus"]:
-            values["consensus"] = compute_consensus(state.distances)
+            values["consensus"] = state.consensus
         if self.evaluator.knows_optimum and (due["suboptimality"] or due["distance"]):
             gaps = self.evaluator.optimality(state.mean)
             values |= {name: gaps[name] for name in gaps if due[name]}
-        if extra := [name for name in select_extra_fields(due) if due[name]]:
+        if extra := [name for name in self._extra_fields if due[name]]:
             values |= self.evaluator.selected_metrics(extra, state)
         self.recorder.write("steps", {"step": self.nodes.step} | values)
         self.emit({"step": self.nodes.step, "total": self.total, "loss": loss if self.nodes.step else None})
@@ -528,7 +529,7 @@ class _Run:
         self.recorder.write("history", record)
         if step == 0:
             self.start_loss = record["train_loss"]
-        self.diverged = has_diverged(record["train_loss"], self.evaluator.batch_loss()[0], state, self.start_loss)
+        self.diverged = has_diverged(record["train_loss"], state, self.start_loss)
         stops = self.diverged and self.trainer.on_divergence == "stop"
         for callback in self._callbacks:
             callback.on_evaluation(self._training, record)
@@ -570,7 +571,7 @@ class _Run:
             "step": self.nodes.step,
             "round": self.mix.round,
         }
-        record |= self.evaluator.all_metrics(state.mean, state.distances, local_metrics)
+        record |= self.evaluator.all_metrics(state, local_metrics)
         for callback in self._callbacks:
             metrics = callback.metrics(self._training)
             if duplicates := sorted(metrics.keys() & {*record, *RECORDED_COUNTERS}):
@@ -587,7 +588,7 @@ class _Run:
 
     def _write_snapshot(self, state: ConsensusState, local_metrics: LocalMetrics) -> None:
         """Appends a record to nodes.jsonl."""
-        distances = state.all_distances  # collective, so before the check of the rank
+        distances = state.distances  # collective, so before the check of the rank
         if self.nodes.world.rank == 0:
             by_node = self.evaluator.expand_to_all_nodes(local_metrics)
             self.recorder.write("nodes", make_snapshot(self.nodes.step, self.mix.round, distances.tolist(), by_node))
@@ -810,7 +811,7 @@ MAX_DISTANCE_RATIO = 1e6
 """Largest distance of the nodes from their mean, in multiples of its norm (at least 1)."""
 
 
-def has_diverged(train_loss: float, batch_loss: float, state: ConsensusState, start_loss: float) -> bool:
+def has_diverged(train_loss: float, state: ConsensusState, start_loss: float) -> bool:
     """Whether a value is not finite, a loss has exploded, or the nodes have drifted apart. Collective.
 
     Parameters can grow long before they overflow, and the nodes' mean can converge while the nodes themselves diverge,
@@ -818,15 +819,13 @@ def has_diverged(train_loss: float, batch_loss: float, state: ConsensusState, st
 
     Args:
         train_loss: Loss of the mean model.
-        batch_loss: Mean loss of the nodes' own models on their last batches.
         start_loss: Loss of the initial mean model.
     """
-    loss = max(train_loss, batch_loss)
-    distance, norm = math.sqrt(compute_consensus(state.distances)), float(torch.linalg.vector_norm(state.mean.double()))
-    finite = math.isfinite(train_loss) and math.isfinite(distance)
-    return not (
-        finite and loss <= MAX_LOSS_RATIO * max(1.0, start_loss) and distance <= MAX_DISTANCE_RATIO * max(1.0, norm)
-    )
+    loss = max(train_loss, state.batch_loss[0])
+    distance = math.sqrt(state.consensus)
+    if not (math.isfinite(train_loss) and math.isfinite(distance) and loss <= MAX_LOSS_RATIO * max(1.0, start_loss)):
+        return True
+    return distance > MAX_DISTANCE_RATIO and distance > MAX_DISTANCE_RATIO * float(state.mean.double().norm())
 
 
 def find_divergence_origin(evaluator: Evaluator, state: ConsensusState, step: int) -> tuple[dict[str, int | None], str]:
@@ -834,6 +833,6 @@ def find_divergence_origin(evaluator: Evaluator, state: ConsensusState, step: in
     first = evaluator.find_first_non_finite()
     if first is not None:
         return {"node": first.node, "step": first.step}, f"node {first.node} is not finite from step {first.step} on"
-    distance = math.sqrt(compute_consensus(state.distances))
+    distance = math.sqrt(state.consensus)
     distance_note = f"; nodes are {distance:.1g} from their mean" if distance > 1 else ""
     return {"node": None, "step": step}, f"losses have exploded by step {step}{distance_note}"

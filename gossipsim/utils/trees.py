@@ -22,6 +22,7 @@ import torch
 from numpy.typing import NDArray
 
 Tree = Any
+Numbers = torch.Tensor | np.generic
 CPU = torch.device("cpu")
 
 MAX_INT64 = (1 << 63) - 1
@@ -44,13 +45,13 @@ def is_tree(value: object) -> bool:
     return True
 
 
-def flatten_tree(tree: Tree) -> tuple[str, list[torch.Tensor]]:
+def flatten_tree(tree: Tree) -> tuple[str, list[Numbers]]:
     """The skeleton of a tree, and its numbers in the same order.
 
     Raises:
         Unsaveable: naming the object that cannot be stored, and its place.
     """
-    numbers: list[torch.Tensor] = []
+    numbers: list[Numbers] = []
     return json.dumps(_build_skeleton(tree, numbers, ()), separators=(",", ":")), numbers
 
 
@@ -99,7 +100,7 @@ def _parse_skeleton(skeleton: str) -> list[Any]:
     return parsed
 
 
-def _build_skeleton(tree: Tree, numbers: list[torch.Tensor], path: tuple[int | str, ...]) -> list[Any]:  # noqa: PLR0911  one per kind
+def _build_skeleton(tree: Tree, numbers: list[Numbers], path: tuple[int | str, ...]) -> list[Any]:  # noqa: PLR0911  one per kind
     if isinstance(tree, np.generic):
         tree = tree.item()
     if tree is None or isinstance(tree, bool | str):
@@ -108,14 +109,14 @@ def _build_skeleton(tree: Tree, numbers: list[torch.Tensor], path: tuple[int | s
         if isinstance(tree, int) and abs(tree) > MAX_INT64:
             return ["value", int(tree)]
         tag = "int" if isinstance(tree, int) else "float"
-        numbers.append(torch.from_numpy(np.array(tree, dtype=f"{tag}64")))
+        numbers.append(np.int64(tree) if tag == "int" else np.float64(tree))
         return [tag]
     if type(tree) is torch.Tensor and tree.layout is torch.strided:
         numbers.append(tree.detach())
         return ["tensor", str(tree.dtype).removeprefix("torch."), list(tree.shape), tree.device.type != "cpu"]
     if type(tree) is np.ndarray and tree.dtype.kind in "biufc":
-        numbers.append(torch.from_numpy(tree))
-        return ["array", str(numbers[-1].dtype).removeprefix("torch."), list(tree.shape)]
+        numbers.append(values := torch.from_numpy(tree))
+        return ["array", str(values.dtype).removeprefix("torch."), list(tree.shape)]
     if type(tree) in (dict, Counter) and all(type(key) in (str, int) for key in tree):
         pairs = [[key, _build_skeleton(value, numbers, (*path, key))] for key, value in tree.items()]
         return ["dict" if type(tree) is dict else "counter", pairs]
@@ -165,14 +166,13 @@ class PackedTrees:
         ]
 
 
-def _view_bytes(values: torch.Tensor) -> NDArray[np.uint8]:
-    """The bytes of a tensor. numpy is several times as fast at this for the many single numbers of a state."""
-    if values.dtype in _SCALAR_DTYPES.values():
-        return values.numpy(force=True).ravel().view(np.uint8)
+def _view_bytes(values: Numbers) -> NDArray[np.uint8]:
+    if isinstance(values, np.generic):  # several times as fast as a tensor, for the many single numbers of a state
+        return np.frombuffer(values.tobytes(), np.uint8)
     return values.cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
 
 
-def _iter_slices(numbers: Sequence[torch.Tensor]) -> Iterator[slice]:
+def _iter_slices(numbers: Sequence[Numbers]) -> Iterator[slice]:
     """The slice of a row that holds each tensor."""
     offset = 0
     for values in numbers:

@@ -218,8 +218,8 @@ class BackgroundExchange(Generic[T]):
 
 def sum_in_order(X: Tensor) -> Tensor:
     """The sum (d,) of at least one row (n, d), started from the first."""
-    total = X[0].clone(memory_format=torch.contiguous_format)
-    _add_rows(total, X[1:])
+    total = X.new_full(X.shape[1:], -0.0)  # adding to -0.0 changes no number
+    _add_rows(total, X)
     return total
 
 

@@ -11,6 +11,7 @@ import gossipsim as gs
 from gossipsim.engines.fast.network import CompiledModel
 from gossipsim.optim import StochasticFrankWolfe
 from gossipsim.optim.constraints import L2
+from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.tasks.stacked_metrics import StackedMetrics
 from gossipsim.trainers.evaluation_cost import EvaluationCost
 from gossipsim.trainers.metrics import SetMetrics
@@ -65,6 +66,17 @@ def test_models_measured_together_have_the_bits_of_single_ones(problem, monkeypa
 class Top2(gs.tasks.DigitsSupervisedTask):
     def metrics_fn(self, output, target):
         return {"accuracy": float((output.topk(2).indices == target[:, None]).any(1).double().mean())}
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize("classes", [2, 7, 10, 15, 16, 40])
+def test_stacked_losses_have_the_bits_of_cross_entropy(classes, dtype):
+    stream = torch.Generator().manual_seed(1)
+    for samples in (1, 17, 1203):
+        outputs = 8 * torch.randn(5, samples, classes, dtype=dtype, generator=stream)
+        targets = torch.randint(classes, (samples,), generator=stream)
+        losses = StackedMetrics(ClosedForm("softmax"), (), targets, dtype)(outputs)["loss"]
+        assert losses == [functional.cross_entropy(output, targets).item() for output in outputs]
 
 
 def test_a_subclass_keeps_its_own_metrics():

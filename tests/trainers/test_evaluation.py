@@ -16,7 +16,7 @@ from gossipsim.builder import Parts
 from gossipsim.config import plan
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
-from gossipsim.trainers.evaluation import MAX_LOCAL_EVAL_NODES, Evaluator, select_evaluated_nodes
+from gossipsim.trainers.evaluation import MAX_LOCAL_EVAL_NODES, ConsensusState, Evaluator, select_evaluated_nodes
 from gossipsim.world import World
 from tests import helpers
 
@@ -160,8 +160,7 @@ class TestBuffers:
         _, nodes, evaluator = self._played()
         rows, modes = nodes.X.clone(), [node.model.training for node in nodes]
         buffers = [{name: b.clone() for name, b in node.model.named_buffers()} for node in nodes]
-        mean = nodes.X.mean(0)
-        evaluator.all_metrics(mean, evaluator.distances(mean), evaluator.local_metrics())
+        evaluator.all_metrics(ConsensusState(evaluator), evaluator.local_metrics())
         assert torch.equal(nodes.X, rows)
         assert [node.model.training for node in nodes] == modes == [True] * NODES
         for node, before in zip(nodes, buffers, strict=True):

@@ -153,8 +153,7 @@ class ClosedFormEngine(StackedEngine):
         if not all_finite:
             context.finiteness.mark_non_finite((~losses.isfinite()).nonzero().flatten().add_(first).tolist())
         if keep_losses:
-            self._losses[first : first + count, 0] = losses
-            self._losses[first : first + count, 1] = 1.0
+            self._keep_losses(slice(first, first + count), losses)
 
     def _step_block(self, block: Block, G: torch.Tensor) -> None:
         self._clip_and_step(block, self._context.layout.stacked_views(G))

@@ -126,8 +126,7 @@ class CompiledEngine(StackedEngine):
         if not is_finite([losses]):
             self._mark_non_finite(block, [losses])
         if keep_losses:
-            self._losses[block.slice, 0] = losses
-            self._losses[block.slice, 1] = 1.0
+            self._keep_losses(block.slice, losses)
 
 
 class CompiledLoopEngine(LoopEngine):

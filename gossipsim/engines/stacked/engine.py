@@ -89,7 +89,7 @@ class StackedEngine(Engine):
         self.optimizers = [block.optimizer for block in self.blocks]
         self.schedulers = [block.scheduler for block in self.blocks if block.scheduler is not None]
         self._needs_finite = any(map(needs_finite_gradients, self.optimizers))
-        self._losses = torch.zeros(len(context.ids), 3, dtype=torch.float64)
+        self._losses = np.zeros((len(context.ids), 3))
 
     @cached_property
     def _evaluation_model(self) -> _ModelWithParameters:
@@ -132,8 +132,8 @@ class StackedEngine(Engine):
             self._forget_batch(block)
 
     def losses(self) -> torch.Tensor:
-        self._losses[:, 2] = torch.from_numpy(self._context.finiteness.since)
-        return self._losses
+        self._losses[:, 2] = self._context.finiteness.since
+        return torch.from_numpy(self._losses)
 
     def write_learning_rates(self, out: torch.Tensor) -> None:
         for block in self.blocks:
@@ -194,7 +194,7 @@ class StackedEngine(Engine):
         for block in self.blocks:
             block.load_state_dict(trees[block.slice])
         for k, tree in enumerate(trees):
-            self._losses[k, :2] = torch.tensor([tree["loss"] or 0.0, tree["loss"] is not None])
+            self._losses[k, :2] = tree["loss"] or 0.0, tree["loss"] is not None
 
     def can_load(self, trees: Sequence[Tree]) -> bool:
         on_gpu = self._context.X.is_cuda
@@ -331,6 +331,9 @@ class StackedEngine(Engine):
         self.gradient_evals += len(rows)
         self.sample_gradients += self._samples_before[rows.stop] - self._samples_before[rows.start]
 
+    def _keep_losses(self, rows: slice, losses: torch.Tensor) -> None:
+        self._losses[rows, 0], self._losses[rows, 1] = losses.numpy(), 1.0
+
     def _compute_block_gradients(self, block: Block, points: torch.Tensor | None, keep_losses: bool) -> Gradients:
         """The gradients of a block's nodes on their batches."""
         context, leaves = self._context, block.parameters
@@ -348,8 +351,7 @@ class StackedEngine(Engine):
         if (keep_losses or not losses.is_cuda) and not is_finite([losses.detach()]):
             self._mark_non_finite(block, [losses.detach()])
         if keep_losses:
-            self._losses[block.slice, 0] = recorded_losses.detach().to("cpu", torch.float64)
-            self._losses[block.slice, 1] = 1.0
+            self._keep_losses(block.slice, recorded_losses.detach().to("cpu", torch.float64))
         return gradients
 
     def _forward(
