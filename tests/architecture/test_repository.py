@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from gossipsim.builder.corrections import CORRECTIONS
 from gossipsim.config import experiment_schema, plan
 
 ROOT = Path(__file__).parents[2]
@@ -88,6 +89,16 @@ def test_readme_names_only_existing_files() -> None:
         r"\b(?:configs|launch|examples|tests|docs|requirements)/[\w./-]*\w", (ROOT / "README.md").read_text()
     )
     assert [name for name in dict.fromkeys(named) if not (ROOT / name).exists()] == []
+
+
+def test_readme_counts_the_algorithms_of_the_table_of_methods() -> None:
+    count = len(re.findall(r"^\| \[`\w+`\]\(algorithms\.md#", (ROOT / "docs/methods.md").read_text(), re.MULTILINE))
+    assert f"**{count} algorithms**" in (ROOT / "README.md").read_text()
+
+
+def test_docs_list_every_correction() -> None:
+    text = (ROOT / "docs/reproducibility.md").read_text()
+    assert [name for name in CORRECTIONS if f"| `{name}` |" not in text] == []
 
 
 def test_readme_shows_the_quickstart_configuration() -> None:
