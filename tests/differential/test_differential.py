@@ -71,8 +71,11 @@ def compare(choice):
         name="differential",
         overrides={"trainer.params.engine": choice.engine},
     ).runs
-    assert run.status == "complete", run.error
     models, mean, history = plain_loop.train(partial(scripts.Script, choice), mixing, EPOCHS)
+    if run.status == "diverged":
+        assert not history[-1]["train_loss"] < 1e6, "only gossipsim diverges"
+        return "both diverge"
+    assert run.status == "complete", run.error
     close = partial(torch.testing.assert_close, atol=TOLERANCE[choice.dtype], rtol=TOLERANCE[choice.dtype])
     for node, model in [*enumerate(models), (None, mean)]:
         close(run.model(node).state_dict(), model.state_dict())
