@@ -47,9 +47,34 @@ class Popen(subprocess.Popen[Any]):
         sys.stderr.flush()
         self.pid = os.fork()
         if self.pid == 0:
+            self._wait_for_start()
             _become(words[1:], cwd, os.environ.copy() if env is None else env, (pipes[0], *pipes[3::2]), new_session)
         self._child_created = True
         self._close_pipe_fds(*pipes)  # type: ignore[attr-defined]
+
+    def _wait_for_start(self) -> None:
+        pass
+
+
+class _Rank(Popen):
+    """A rank that starts when torchrun has forked all of its ranks.
+
+    Otherwise torchrun's store would serve the first ranks during a fork, and the new rank could inherit a held lock.
+    """
+
+    gate: tuple[int, int]
+
+    def __init__(self, *args: Any, env: Mapping[str, str], **options: Any) -> None:
+        if env["LOCAL_RANK"] == "0":
+            _Rank.gate = os.pipe()
+        super().__init__(*args, env=env, **options)
+        if int(env["LOCAL_RANK"]) == int(env["LOCAL_WORLD_SIZE"]) - 1:
+            for end in self.gate:
+                os.close(end)
+
+    def _wait_for_start(self) -> None:
+        os.close(self.gate[1])
+        os.read(self.gate[0], 1)
 
 
 def run(command: Sequence[Any], **options: Any) -> subprocess.CompletedProcess[Any]:
@@ -147,7 +172,7 @@ def _forget_pytest() -> None:
 
 def fork_ranks() -> None:
     """Makes torchrun in this process fork its ranks."""
-    torchrun.Popen = Popen  # type: ignore[misc]
+    torchrun.Popen = _Rank  # type: ignore[misc]
     dynamic_rendezvous.get_method_name = lambda depth=2: "rendezvous"  # a label in logs, from seconds of inspect.stack
 
 
