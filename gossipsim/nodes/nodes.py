@@ -352,6 +352,11 @@ class Nodes:
             self._supervisor.call_engine(self._descend_once, self._list_acting_rows())
             self.end_step()
 
+    def repeat(self, step: Callable[[], None], count: int) -> None:
+        """Calls a function that takes one local step `count` times. It must not read the rows between the steps."""
+        for _ in range(count):
+            step()
+
     def _descend_once(self, engine: Engine, rows: Sequence[int]) -> None:
         engine.descend(rows, self.keeps_loss(self.step + 1))
 

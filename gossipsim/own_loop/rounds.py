@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import copy
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, cast
 
@@ -167,9 +168,12 @@ class _OwnNodes(Nodes):
     """The user's node. Of several plain steps in one call, only the last one is recorded."""
 
     def descend(self, steps: int = 1) -> None:
-        if steps > 1:
+        self.repeat(super().descend, steps)
+
+    def repeat(self, step: Callable[[], None], count: int) -> None:
+        if count > 1:
             engine = cast(UserLoopEngine, self.engine)
             engine.hides_row = True
-            super().descend(steps - 1)
+            super().repeat(step, count - 1)
             engine.hides_row = False
-        super().descend(min(steps, 1))
+        super().repeat(step, min(count, 1))

@@ -119,7 +119,7 @@ class StreamingDiLoCo:
         columns = slice(layout.slices[indices[0]].start, layout.slices[indices[-1]].stop)
         steps = steps_of(self.local_steps, mix.round)
         delay = self.fragments.delay_within(steps)
-        nodes.descend(steps - delay)
+        nodes.repeat(nodes.descend, steps - delay)  # one call per step, which subclasses can wrap
         fragment = nodes.X[:, columns].clone()
         arriving: Callable[[], torch.Tensor]
         if self.over == "graph":
@@ -129,7 +129,7 @@ class StreamingDiLoCo:
         else:
             shapes = layout.shapes[indices.start : indices.stop]
             arriving = self._begin_compressed(nodes, mix, x[columns], fragment, shapes, self.compressor)
-        nodes.descend(delay)
+        nodes.repeat(nodes.descend, delay)
         self._outer.step(nodes, x, arriving(), columns.start)
         nodes.X[:, columns] = self.fragments.blend(nodes.X[:, columns], x[..., columns])
 

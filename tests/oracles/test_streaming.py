@@ -170,3 +170,18 @@ def test_a_run_that_is_cut_off_within_a_delay_resumes_to_the_same_bytes(after: i
 def test_streaming_diloco_rejects_invalid_parameters(params: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         StreamingDiLoCo(**params)
+
+
+def test_a_subclass_that_wraps_descend_sees_every_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Noting(StreamingDiLoCo):
+        def round(self, nodes, mix):
+            descend = nodes.descend
+            nodes.descend = lambda: (descend(), nodes.rows("calls", 1).add_(1))
+            super().round(nodes, mix)
+            del nodes.descend
+            assert nodes.rows("calls", 1).unique().tolist() == [nodes.step]
+
+    monkeypatch.chdir(tmp_path)
+    data, strategy = (torch.eye(4), torch.arange(4) % 2), Noting(local_steps=5, fragments=1, delay=3)
+    (run,) = gossipsim.train(nn.Linear(4, 2), data, nodes=2, processes=1, steps=10, strategy=strategy).runs
+    assert run.status == "complete", run.error
