@@ -344,16 +344,18 @@ class Nodes:
         self.has_applied = True
         self.end_step()
 
-    def descend(self, steps: int = 1) -> None:
-        """`apply(grad())`, `steps` times: plain local steps of every node, with the same bits but faster."""
+    def descend(self) -> None:
+        """`apply(grad())`: a plain local step of every node, with the same bits but faster."""
         self.has_applied = True
-        for _ in range(steps):
-            self._begin_gradient()
-            self._supervisor.call_engine(self._descend_once, self._list_acting_rows())
-            self.end_step()
+        self._begin_gradient()
+        self._supervisor.call_engine(self._descend_once, self._list_acting_rows())
+        self.end_step()
 
     def repeat(self, step: Callable[[], None], count: int) -> None:
-        """Calls a function that takes one local step `count` times. It must not read the rows between the steps."""
+        """Takes `count` local steps, as in `nodes.repeat(nodes.descend, 5)`.
+
+        `step` must not read the rows. A user's own loop then need not keep a copy of them for every step.
+        """
         for _ in range(count):
             step()
 

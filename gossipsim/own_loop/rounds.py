@@ -165,10 +165,7 @@ class _GivenNode(NodeConfig):
 
 
 class _OwnNodes(Nodes):
-    """The user's node. Of several plain steps in one call, only the last one is recorded."""
-
-    def descend(self, steps: int = 1) -> None:
-        self.repeat(super().descend, steps)
+    """The user's node. Of the steps in one call of `repeat`, only the last one is recorded."""
 
     def repeat(self, step: Callable[[], None], count: int) -> None:
         if count > 1:

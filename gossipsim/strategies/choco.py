@@ -68,6 +68,6 @@ class CHOCO:
         self._gossip.init(nodes, "CHOCO")
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
-        nodes.descend(steps_of(self.local_steps, mix.round))
+        nodes.repeat(nodes.descend, steps_of(self.local_steps, mix.round))
         self._gossip.send(nodes, mix, nodes.X)
         self._gossip.pull(nodes, mix, nodes.X)

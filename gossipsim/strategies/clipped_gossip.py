@@ -77,7 +77,7 @@ class ClippedGossip:
         pass
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
-        nodes.descend(steps_of(self.local_steps, mix.round))
+        nodes.repeat(nodes.descend, steps_of(self.local_steps, mix.round))
         mix.aggregate(nodes.X, self._aggregate_clipped, out=nodes.X)
 
     def _aggregate_clipped(self, neighborhood: Neighborhood) -> torch.Tensor:

@@ -150,7 +150,7 @@ class DiLoCo:
 
     def _round_on_graph(self, nodes: Nodes, mix: Mix) -> None:
         x = nodes.X.clone()
-        nodes.descend(steps_of(self.local_steps, mix.round))
+        nodes.repeat(nodes.descend, steps_of(self.local_steps, mix.round))
         mix.update(nodes.X)
         self._outer.step(nodes, x, nodes.X)
         nodes.X[:] = x

@@ -83,7 +83,7 @@ def train_clients(
     """Local steps of the chosen nodes from the server's model; returns the mean (d,) of their models, or the rule's."""
     nodes.X[:] = x = mix.from_server(nodes.server("x"), participants)
     with nodes.only(participants):
-        nodes.descend(steps_of(local_steps, mix.round))
+        nodes.repeat(nodes.descend, steps_of(local_steps, mix.round))
     combine = None
     if (rule is not None or mix.byzantine is not None) and mix.world.nodes > 1:
         own, random = torch.zeros_like(x) if mix.compresses else x, partial(draws, mix.seed, "attack", mix.round)

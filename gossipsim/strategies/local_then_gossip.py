@@ -43,5 +43,5 @@ class LocalThenGossip:
         pass
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
-        nodes.descend(steps_of(self.local_steps, mix.round))
+        nodes.repeat(nodes.descend, steps_of(self.local_steps, mix.round))
         mix.update(nodes.X)

@@ -70,7 +70,7 @@ class RobustGossip:
         pass
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
-        nodes.descend(steps_of(self.local_steps, mix.round))
+        nodes.repeat(nodes.descend, steps_of(self.local_steps, mix.round))
         mix.aggregate(nodes.X, self._make_rule(), out=nodes.X)
 
     def _make_rule(self) -> RobustRule:

@@ -119,7 +119,7 @@ class StreamingDiLoCo:
         columns = slice(layout.slices[indices[0]].start, layout.slices[indices[-1]].stop)
         steps = steps_of(self.local_steps, mix.round)
         delay = self.fragments.delay_within(steps)
-        nodes.repeat(nodes.descend, steps - delay)  # one call per step, which subclasses can wrap
+        nodes.repeat(nodes.descend, steps - delay)
         fragment = nodes.X[:, columns].clone()
         arriving: Callable[[], torch.Tensor]
         if self.over == "graph":

@@ -12,6 +12,7 @@ from torch import nn
 
 import gossipsim
 from gossipsim import testing
+from gossipsim.compression import Sign
 from gossipsim.strategies import StreamingDiLoCo
 from gossipsim.strategies.strategy import Fragments
 from tests import helpers
@@ -172,8 +173,11 @@ def test_streaming_diloco_rejects_invalid_parameters(params: dict[str, Any], mes
         StreamingDiLoCo(**params)
 
 
-def test_a_subclass_that_wraps_descend_sees_every_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    class Noting(StreamingDiLoCo):
+@pytest.mark.parametrize(
+    "name", ["StreamingDiLoCo", "DiLoCo", "FedAvg", "LocalThenGossip", "CHOCO", "ClippedGossip", "RobustGossip"]
+)
+def test_a_subclass_that_wraps_descend_sees_every_step(name, tmp_path, monkeypatch) -> None:
+    class Noting(getattr(gossipsim.strategies, name)):
         def round(self, nodes, mix):
             descend = nodes.descend
             nodes.descend = lambda: (descend(), nodes.rows("calls", 1).add_(1))
@@ -182,6 +186,7 @@ def test_a_subclass_that_wraps_descend_sees_every_step(tmp_path: Path, monkeypat
             assert nodes.rows("calls", 1).unique().tolist() == [nodes.step]
 
     monkeypatch.chdir(tmp_path)
-    data, strategy = (torch.eye(4), torch.arange(4) % 2), Noting(local_steps=5, fragments=1, delay=3)
+    params = {"StreamingDiLoCo": {"fragments": 1, "delay": 3}, "CHOCO": {"compressor": Sign()}}.get(name, {})
+    data, strategy = (torch.eye(4), torch.arange(4) % 2), Noting(local_steps=5, **params)
     (run,) = gossipsim.train(nn.Linear(4, 2), data, nodes=2, processes=1, steps=10, strategy=strategy).runs
     assert run.status == "complete", run.error
