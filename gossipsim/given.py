@@ -20,7 +20,7 @@ import weakref
 from collections.abc import Callable, Mapping
 from typing import Any, ParamSpec, TypeVar
 
-from gossipsim.spec.identity import have_same_identity, identify_object
+from gossipsim.introspection.identity import have_same_identity, identify_object
 from gossipsim.utils.hooks import get_hook
 
 P = ParamSpec("P")

@@ -65,8 +65,8 @@ def _optimizer_to_partial(optimizer: Any, models: list[Any], users: list[Any]) -
     """An optimizer of torch as its class and settings, if that is known to be the same. All engines can use these."""
     from torch import nn
 
+    from gossipsim.introspection.references import find_reachable
     from gossipsim.objects.optimizers import can_rebuild_from_settings, infer_constructor_args
-    from gossipsim.objects.replicas import find_reachable
     from gossipsim.utils.streams import seeded
 
     settings = infer_constructor_args(optimizer)

@@ -35,11 +35,11 @@ from gossipsim.data.sources import Source
 from gossipsim.data.sparse import SparseRows
 from gossipsim.engines.node import read_attributes, restore_attributes
 from gossipsim.given import find_object_paths
+from gossipsim.introspection.identity import Identity, identify_object
+from gossipsim.introspection.references import find_reachable, is_library_code, read_closure, read_globals
 from gossipsim.nodes import Nodes, OutOfSteps
-from gossipsim.objects.replicas import find_reachable
 from gossipsim.optim.roles import record_assignments
 from gossipsim.spec import format_error_line
-from gossipsim.spec.identity import Identity, identify_object, is_library_code, read_closure, read_globals
 from gossipsim.tasks.dataset import DatasetTask, loads_batches
 from gossipsim.tasks.outputs import get_logits
 from gossipsim.tasks.sets import ROLES

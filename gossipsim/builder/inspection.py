@@ -14,12 +14,13 @@ from gossipsim.builder.model_arguments import use_model_loss
 from gossipsim.builder.models import abbreviate_names, cast_samples, pick_trial_samples
 from gossipsim.data.in_memory import Held, convert_tensors, scale_bytes
 from gossipsim.engines.node import BUILT_IN_PACKAGES, needs_closure
+from gossipsim.introspection.own_code import iter_class_paths
+from gossipsim.introspection.references import find_reachable
 from gossipsim.models.precision import find_frozen_bfloat16
 from gossipsim.models.pretrained import LabelsPer, Origin, list_origins
 from gossipsim.nodes.oracles import Oracles
-from gossipsim.objects.replicas import find_counterparts, find_reachable
+from gossipsim.objects.replicas import find_counterparts
 from gossipsim.optim.frank_wolfe import FrankWolfe, uses_active_set
-from gossipsim.spec.own_code import iter_class_paths
 from gossipsim.tasks.batches import parse_step_results
 from gossipsim.tasks.dataset import BroadcastLoss, DatasetTask, loads_batches
 from gossipsim.tasks.sets import ROLES

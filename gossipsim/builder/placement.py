@@ -14,7 +14,7 @@ from gossipsim.builder.fingerprints import digest_sets
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.builder.parts import Parts
 from gossipsim.config import ConfigError, RunSpec
-from gossipsim.spec.identity import identify_object
+from gossipsim.introspection.identity import identify_object
 from gossipsim.trainers.merging import list_batch_norms
 from gossipsim.world.hosting import Hosting
 

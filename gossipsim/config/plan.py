@@ -55,6 +55,7 @@ from gossipsim.config.sweep import (
     use_topology_weights,
 )
 from gossipsim.files.paths import resolve_spelling
+from gossipsim.introspection.own_code import OwnCode, iter_class_paths, list_own_folders
 from gossipsim.spec import (
     LocateError,
     Path,
@@ -69,7 +70,6 @@ from gossipsim.spec import (
 from gossipsim.spec.build import forwards_arguments
 from gossipsim.spec.formulas import broadcast_formulas, eval_cell_formulas, stub_formulas, wrap_formula
 from gossipsim.spec.kinds import KINDS, Kind
-from gossipsim.spec.own_code import OwnCode, iter_class_paths, list_own_folders
 
 MAX_RUNS = 100_000
 _OTHER_KEYS = tuple(

@@ -20,7 +20,7 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset, default_colla
 
 from gossipsim.data.rows import Entries, Rows
 from gossipsim.data.sparse import join_rows
-from gossipsim.spec.identity import identify_object
+from gossipsim.introspection.identity import identify_object
 from gossipsim.utils.streams import has_drawn, seeded
 
 MAX_MEMORY_SHARE = 0.25

@@ -11,15 +11,15 @@ from torch import nn
 from gossipsim.data.augment import Augmentation
 from gossipsim.engines.layout import list_trainable_parameters
 from gossipsim.engines.node import NodeConfig, has_train_eval_modes
-from gossipsim.engines.python_code import CodeReport, is_built_in
-from gossipsim.engines.structure import (
+from gossipsim.engines.support import Feature, Support
+from gossipsim.introspection.python_code import CodeReport, is_built_in
+from gossipsim.introspection.structure import (
     ModelWatch,
     describe_structure,
     describe_value,
     list_backward_hooks,
     list_forward_hooks,
 )
-from gossipsim.engines.support import Feature, Support
 from gossipsim.optim.stacking import find_stacking_obstacle, is_elementwise
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator, global_stream

@@ -32,7 +32,7 @@ from gossipsim.engines.node import (
     needs_closure,
     read_attributes,
 )
-from gossipsim.engines.python_code import CodeReport
+from gossipsim.introspection.python_code import CodeReport
 from gossipsim.objects.optimizers import list_parameters
 from gossipsim.tasks.dataset import bind_task
 from gossipsim.utils.streams import global_stream, redirect_all_rngs

@@ -49,10 +49,10 @@ from gossipsim.engines.features import PRIVACY_REASON, RunProfile
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.private_loop import PrivateLoopEngine
-from gossipsim.engines.python_code import CodeReport
 from gossipsim.engines.stacked.engine import BLOCK_BYTES, UNEQUAL_MODELS, StackedEngine
 from gossipsim.engines.stacked.tensor import Unstackable
 from gossipsim.engines.trials import try_stacking, try_steps
+from gossipsim.introspection.python_code import CodeReport
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.task import Task
 from gossipsim.world import World

@@ -19,7 +19,7 @@ from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig, Streams
 from gossipsim.engines.stacked.engine import StackedEngine
 from gossipsim.engines.stacked.tensor import Unstackable
-from gossipsim.engines.structure import describe_structure
+from gossipsim.introspection.structure import describe_structure
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator, seeded
 from gossipsim.world import read_synced_clock

@@ -24,8 +24,8 @@ from gossipsim.caller import preserve_process, warn_caller
 from gossipsim.execution.options import Options, parse_allow
 from gossipsim.execution.terminal import format_command, is_main_process, is_under_torchrun
 from gossipsim.given import is_instance
+from gossipsim.introspection.own_code import describe_edited_modules
 from gossipsim.spec import explain_shadowing, format_error_line
-from gossipsim.spec.own_code import describe_edited_modules
 
 if TYPE_CHECKING:
     from gossipsim.config import Plan, RunSpec

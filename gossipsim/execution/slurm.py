@@ -29,9 +29,9 @@ from gossipsim.execution.display import Display, print_shared_labels
 from gossipsim.execution.experiment import Experiment, RunEntry
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.terminal import open_tolerant_stdout
+from gossipsim.introspection.own_code import OwnCode, iter_class_paths, list_own_folders
 from gossipsim.results import RESULT_STATES, lock_experiment, read_json, write_json
 from gossipsim.spec import allow_only, use_import_path
-from gossipsim.spec.own_code import OwnCode, iter_class_paths, list_own_folders
 from gossipsim.trainers.checkpoints import CheckpointFolder
 from gossipsim.utils.allocator import keep_freed_memory
 

@@ -16,8 +16,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from gossipsim.introspection.identity import identify_object
 from gossipsim.objects.replicas import copy_for_model, find_counterparts
-from gossipsim.spec.identity import identify_object
 from gossipsim.utils.torch_private import pytree
 
 _REMEDY = "pass the module that it was created for, or a function: optimizer=lambda model: ..."

@@ -10,18 +10,23 @@ Objects that do not refer to the model, such as a teacher or a list for logging,
 from __future__ import annotations
 
 import copy
-import functools
 import types
 import weakref
-from collections import defaultdict
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from gossipsim.spec.identity import is_library_code, read_closure, read_globals
+from gossipsim.introspection.references import (
+    ATOMIC_TYPES,
+    TENSOR_HOOKS,
+    Opaque,
+    ReferenceGraph,
+    read_closure,
+    read_user_globals,
+)
 
 T = TypeVar("T")
 Memo = dict[int, Any]
@@ -30,17 +35,8 @@ Memo = dict[int, Any]
 REPLICA_ATTRIBUTE = "_replica"
 """The attribute of a copied model that holds its :class:`Replica`."""
 
-MAX_ENTRIES = 10_000
-"""Larger lists and dicts are data, and are not searched for references to the model."""
 
-_ATOMIC_TYPES = (str, bytes, int, float, complex, type, types.NoneType, types.ModuleType, types.BuiltinFunctionType)
-_TENSOR_HOOKS = {
-    "_backward_hooks": "register_hook",
-    "_post_accumulate_grad_hooks": "register_post_accumulate_grad_hook",
-}
-
-
-class Replica:
+class Replica(Opaque):
     """The pairs (original, copy) of one copied model.
 
     The copy of the root module is left out: a reference cycle would keep large models in memory.
@@ -107,88 +103,13 @@ def forget_original(model: nn.Module) -> None:
         vars(module).pop(REPLICA_ATTRIBUTE, None)
 
 
-def find_reachable(value: object) -> Mapping[int, Any]:
-    """The objects that a value refers to, at any depth, by address."""
-    return _ReferenceGraph(value, ()).objects
-
-
-class _ReferenceGraph:
-    """The graph of the objects that a value refers to, up to those at the addresses `ends`."""
-
-    def __init__(self, root: object, ends: Container[int]) -> None:
-        self.objects: Memo = {id(root): root}
-        self._children: dict[int, list[int]] = defaultdict(list)
-        self._parents: dict[int, list[int]] = defaultdict(list)
-        waiting = [root]
-        while waiting:
-            parent = waiting.pop()
-            for child in () if id(parent) in ends else _list_referents(parent):
-                if isinstance(child, _ATOMIC_TYPES):
-                    continue
-                self._parents[id(child)].append(id(parent))
-                if not isinstance(parent, types.FunctionType | weakref.ref):
-                    self._children[id(parent)].append(id(child))
-                if id(child) not in self.objects:
-                    self.objects[id(child)] = child
-                    waiting.append(child)
-
-    def find_state(self, root: object) -> set[int]:
-        """The mutable objects that a deep copy of `root` contains."""
-        immutable = types.FunctionType, weakref.ref, tuple
-        return {
-            key for key in _traverse_graph([id(root)], self._children) if not isinstance(self.objects[key], immutable)
-        }
-
-    def find_referrers(self, addresses: Iterable[int]) -> set[int]:
-        """These objects, and all that refer to one of them."""
-        return _traverse_graph(addresses, self._parents)
-
-
-def _traverse_graph(start: Iterable[int], edges: Mapping[int, list[int]]) -> set[int]:
-    reached = set(start)
-    waiting = list(reached)
-    while waiting:
-        new = set(edges.get(waiting.pop(), ())) - reached
-        reached |= new
-        waiting += new
-    return reached
-
-
-def _list_referents(value: Any) -> list[Any]:
-    """The objects that a value refers to directly."""
-    attributes = None if isinstance(value, (Replica, *_ATOMIC_TYPES)) else getattr(value, "__dict__", None)
-    direct = list(attributes.values()) if isinstance(attributes, dict) else []
-    if isinstance(value, dict | list | tuple | set | frozenset) and len(value) <= MAX_ENTRIES:
-        direct += [*value, *value.values()] if isinstance(value, dict) else value
-    elif isinstance(value, types.FunctionType):
-        direct += [
-            *read_closure(value).values(),
-            *_read_user_globals(value).values(),
-            value.__defaults__,
-            value.__kwdefaults__,
-        ]
-    elif isinstance(value, types.MethodType):
-        direct = [value.__func__, value.__self__]
-    elif isinstance(value, functools.partial):
-        direct += [value.func, value.args, value.keywords]
-    elif isinstance(value, weakref.ref):
-        direct.append(value())
-    elif isinstance(value, Tensor):
-        direct += [getattr(value, name, None) for name in _TENSOR_HOOKS]
-    return direct
-
-
-def _read_user_globals(function: types.FunctionType) -> dict[str, Any]:
-    return {} if is_library_code(function.__code__.co_filename) else read_globals(function)
-
-
 def _copy_referrers(root: T, known: Memo, *, owned: bool) -> tuple[T, list[tuple[Any, Any]]]:
     """Copies the objects below `root` that refer to `known` ones. Returns the result, and the new pairs.
 
     Args:
         owned: Whether to copy the whole state of `root`, too.
     """
-    graph = _ReferenceGraph(root, known)
+    graph = ReferenceGraph(root, known)
     anchors = (graph.objects.keys() & known.keys()) | (graph.find_state(root) if owned else set())
     affected = graph.find_referrers(anchors) - known.keys()
     originals = [value for key, value in graph.objects.items() if key in affected]
@@ -242,7 +163,7 @@ class _CopiedGlobals(dict[str, Any]):
 
 
 def _is_copied(value: object, memo: Memo) -> bool:
-    return not isinstance(value, _ATOMIC_TYPES) and memo.get(id(value)) is not value
+    return not isinstance(value, ATOMIC_TYPES) and memo.get(id(value)) is not value
 
 
 def _create_function_shell(function: types.FunctionType, memo: Memo) -> types.FunctionType:
@@ -250,7 +171,7 @@ def _create_function_shell(function: types.FunctionType, memo: Memo) -> types.Fu
     variables = zip(function.__closure__ or (), read_closure(function).values(), strict=True)
     cells = tuple(types.CellType() if _is_copied(value, memo) else cell for cell, value in variables)
     scope = function.__globals__
-    if any(_is_copied(value, memo) for value in _read_user_globals(function).values()):
+    if any(_is_copied(value, memo) for value in read_user_globals(function).values()):
         scope = _CopiedGlobals(scope)
     return types.FunctionType(function.__code__, scope, function.__name__, None, cells or None)
 
@@ -261,7 +182,7 @@ def _fill_function(function: types.FunctionType, memo: Memo) -> None:
     for cell, value in zip(new.__closure__ or (), read_closure(function).values(), strict=True):
         if _is_copied(value, memo):
             cell.cell_contents = copy.deepcopy(value, memo)
-    for name, value in _read_user_globals(function).items():
+    for name, value in read_user_globals(function).items():
         if _is_copied(value, memo):
             new.__globals__[name] = copy.deepcopy(value, memo)
 
@@ -270,6 +191,6 @@ def _copy_hooks(old: Tensor, new: Tensor, memo: Memo) -> None:
     """Copies the hooks of a tensor, and the attributes of a parameter."""
     if isinstance(old, nn.Parameter):
         vars(new).update(copy.deepcopy(dict(vars(old)), memo))
-    for attribute, register in _TENSOR_HOOKS.items() if new.requires_grad else ():
+    for attribute, register in TENSOR_HOOKS.items() if new.requires_grad else ():
         for hook in (getattr(old, attribute, None) or {}).values():
             getattr(new, register)(copy.deepcopy(hook, memo))

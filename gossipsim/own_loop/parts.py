@@ -25,11 +25,11 @@ from gossipsim.config import ConfigError, Plan, plan
 from gossipsim.config.names import format_spec
 from gossipsim.config.runs import strip_names, to_canonical_json
 from gossipsim.given import find_object_paths, is_instance
+from gossipsim.introspection.identity import identify_object
 from gossipsim.network import Network
 from gossipsim.nodes import list_trainable_parameters
 from gossipsim.objects.optimizers import describe_optimizer, list_parameters
 from gossipsim.own_loop.placeholders import OwnData
-from gossipsim.spec.identity import identify_object
 
 
 class Settings(NamedTuple):

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from gossipsim.config import Figure
+from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.results.cells import RESULT_STATES, Cell, Run, get_run_state, is_number, list_recorded_metrics
 from gossipsim.results.columns import format_column
 from gossipsim.results.files import LABELS, find_changed_files, find_experiments, read_json, read_jsonl
@@ -27,7 +28,6 @@ from gossipsim.results.metrics import (
     select_primary_metric,
 )
 from gossipsim.results.selection import Selection, get_target_costs, select_candidates, target_columns
-from gossipsim.spec.own_code import iter_class_paths
 from gossipsim.utils.hooks import get_hook
 
 

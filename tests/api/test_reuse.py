@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 import gossipsim as gs
-from gossipsim.spec.identity import identify_object
+from gossipsim.introspection.identity import identify_object
 from tests.api.small import X, Y, cross_entropy, net, train
 
 

@@ -25,8 +25,8 @@ from torch.utils.data import Subset, TensorDataset
 import gossipsim as gs
 from gossipsim import ConfigError
 from gossipsim.config.json_source import to_json
+from gossipsim.introspection.identity import identify_object
 from gossipsim.spec import build
-from gossipsim.spec.identity import identify_object
 
 LABELS = torch.arange(60) % 3
 INPUTS = torch.nn.functional.one_hot(LABELS, 4).float() + torch.arange(240).reshape(60, 4) % 7 / 10

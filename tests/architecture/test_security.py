@@ -19,7 +19,10 @@ PICKLERS = ("cloudpickle", "concurrent.futures", "copyreg", "dill", "joblib", "m
 FORK_ONLY = {"get_context", "connection", "parent_process"}
 """Allowed names of multiprocessing: forked processes, their parent, and pipes."""
 
-EVALUATES = {"gossipsim/spec/signature.py": {"eval"}, "gossipsim/spec/loaded_code.py": {"loader.source_to_code"}}
+EVALUATES = {
+    "gossipsim/spec/signature.py": {"eval"},
+    "gossipsim/introspection/loaded_code.py": {"loader.source_to_code"},
+}
 """Both concern modules that are imported already: postponed annotations, and bytecode that is compared but not run."""
 
 

@@ -14,8 +14,8 @@ import pytest
 import torch
 
 import gossipsim as gs
+from gossipsim.introspection.own_code import OwnCode, describe_edited_modules
 from gossipsim.spec import importing_from, locate, use_import_path
-from gossipsim.spec.own_code import OwnCode, describe_edited_modules
 from gossipsim.testing.laws import parts_of
 from tests.caller.state import list_changes, read_state
 from tests.helpers import FULL_BATCHES, config

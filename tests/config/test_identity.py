@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 import torch
 
-from gossipsim.spec.identity import have_same_identity, identify_object
+from gossipsim.introspection.identity import have_same_identity, identify_object
 
 FACTOR = 2.0
 
@@ -102,7 +102,7 @@ def test_identity_is_equal_across_processes(tmp_path: Path) -> None:
     """Whatever its hash seed is."""
     script = tmp_path / "script.py"
     shown = "print(identify_object((it, {'a', 'b', 'c'})).digest)"
-    script.write_text(f"{ORIGINAL}from gossipsim.spec.identity import identify_object\n{shown}\n")
+    script.write_text(f"{ORIGINAL}from gossipsim.introspection.identity import identify_object\n{shown}\n")
     commands = [["env", f"PYTHONHASHSEED={seed}", sys.executable, str(script)] for seed in (1, 2)]
     found = {subprocess.run(command, check=True, capture_output=True, text=True).stdout for command in commands}
     assert len(found) == 1

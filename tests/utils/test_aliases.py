@@ -10,7 +10,7 @@ import pytest
 
 from gossipsim.builder import Parts
 from gossipsim.config import ConfigError, plan
-from gossipsim.spec.identity import identify_object
+from gossipsim.introspection.identity import identify_object
 from gossipsim.strategies import Claims, claims_of
 from gossipsim.utils import streams
 from gossipsim.utils.aliases import ALIASES

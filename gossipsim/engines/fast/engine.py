@@ -28,7 +28,7 @@ from gossipsim.engines.stacked.engine import (
     split_into_blocks,
 )
 from gossipsim.engines.stacked.tensor import Unstackable
-from gossipsim.engines.structure import ModelWatch, describe_structure
+from gossipsim.introspection.structure import ModelWatch, describe_structure
 from gossipsim.native import Address, Floats, native
 from gossipsim.native.intrinsics import multiply_add
 from gossipsim.optim.stacking import uses_only_options

@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 from gossipsim.engines.fast.layers import Unsupported
-from gossipsim.engines.python_code import list_instructions
-from gossipsim.spec.identity import read_closure
+from gossipsim.introspection.python_code import list_instructions
+from gossipsim.introspection.references import read_closure
 
 PURE_BUILTINS = frozenset(
     {"len", "range", "zip", "enumerate", "reversed", "super", "isinstance", "int", "tuple"}

@@ -32,7 +32,7 @@ from gossipsim.engines.base import (
 from gossipsim.engines.layout import ALIGNMENT, aligned, allocate_padded, list_trainable_parameters, restore_buffers
 from gossipsim.engines.node import Node, optimizer_to_tree, restore_optimizer, restore_scheduler, scheduler_to_tree
 from gossipsim.engines.stacked.tensor import NodeStreamContext, Stacked, Unstackable, stack_exactly, unwrap_stacked
-from gossipsim.engines.structure import describe_structure, describe_value
+from gossipsim.introspection.structure import describe_structure, describe_value
 from gossipsim.optim.stacking import SHARED_COUNTERS, stack_parameters
 from gossipsim.utils.streams import generator, global_stream
 from gossipsim.utils.torch_private import get_buffer_slots, get_parameter_slots

@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from gossipsim.spec.identity import read_closure
+from gossipsim.introspection.references import read_closure
 from gossipsim.utils.torch_private import get_buffer_slots
 
 CONSTANT_TYPES = (type(None), int, float, complex, str, bytes, torch.dtype, torch.device, np.generic)

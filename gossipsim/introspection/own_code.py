@@ -27,8 +27,8 @@ from types import ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from gossipsim.introspection.loaded_code import find_differences
 from gossipsim.spec.imports import is_known_current, is_user_file, list_own_folders
-from gossipsim.spec.loaded_code import find_differences
 
 __all__ = ["OwnCode", "describe_edited_modules", "iter_class_paths", "list_own_folders"]
 

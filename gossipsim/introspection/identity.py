@@ -1,9 +1,9 @@
 """SHA-256 digests of Python objects, from their code, their state and everything that they refer to.
 
 Arrays, graphs and weights are identified by their content. Functions and classes are identified by their compiled code
-and the values that they use if they are defined in a script or notebook, by :mod:`gossipsim.spec.own_code` in the
-user's modules, and by name in installed packages. Comments, formatting and line numbers have no effect. The digest is
-the same in every process with the same version of Python.
+and the values that they use if they are defined in a script or notebook, by :mod:`~gossipsim.introspection.own_code`
+in the user's modules, and by name in installed packages. Comments, formatting and line numbers have no effect. The
+digest is the same in every process with the same version of Python.
 """
 
 from __future__ import annotations
@@ -17,12 +17,11 @@ import sys
 import types
 import weakref
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from pathlib import Path
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
-from gossipsim.spec.imports import is_library
-from gossipsim.spec.own_code import OwnCode, list_own_folders
+from gossipsim.introspection.own_code import OwnCode, list_own_folders
+from gossipsim.introspection.references import is_library_code, read_closure, read_globals, walk_code
 from gossipsim.utils.aliases import find_stored_path
 
 _IGNORED_CLASS_ATTRIBUTES = {
@@ -275,14 +274,6 @@ def _hash_bytes(content: Any) -> bytes:
     return hashlib.sha256(content).digest()
 
 
-def _is_filled(cell: types.CellType) -> bool:
-    try:
-        cell.cell_contents  # noqa: B018  raises where the variable has no value yet
-    except ValueError:
-        return False
-    return True
-
-
 def _has_docstring(code: types.CodeType) -> bool:
     """Whether the first constant is a docstring, which Python keeps there."""
     first = code.co_consts[0] if code.co_consts else None
@@ -297,47 +288,15 @@ def _find_used_constants(code: types.CodeType) -> set[int]:
     }
 
 
-def read_closure(function: types.FunctionType) -> dict[str, Any]:
-    """The variables of enclosing functions that a function uses; None for those without a value yet."""
-    cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
-    return {name: cell.cell_contents if _is_filled(cell) else None for name, cell in cells}
-
-
-def read_globals(function: types.FunctionType) -> dict[str, Any]:
-    """The global variables that a function and its inner functions read."""
-    scope = function.__globals__
-    return {name: scope[name] for name in _list_global_names(function.__code__) if name in scope}
-
-
-@functools.lru_cache(maxsize=1024)
-def is_library_code(file: str | None) -> bool:
-    """Whether the file of a function or module, if it has one, belongs to Python, a package or gossipsim."""
-    return file is None or file.startswith("<frozen") or is_library(Path(file))
-
-
-@functools.lru_cache(maxsize=1024)
-def _list_global_names(code: types.CodeType) -> list[str]:
-    instructions = (instruction for block in _walk_code(code) for instruction in dis.get_instructions(block))
-    return sorted({step.argval for step in instructions if step.opname in ("LOAD_GLOBAL", "LOAD_NAME")})
-
-
-def _walk_code(code: types.CodeType) -> Iterator[types.CodeType]:
-    """The code of a function and of its inner functions."""
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, types.CodeType):
-            yield from _walk_code(constant)
-
-
 def _read_settings(function: types.FunctionType, variables: Iterable[Any]) -> dict[str, Any]:
     """The current values of the environment variables, and attributes of the user's modules, that a function names."""
-    names = {name for block in _walk_code(function.__code__) for name in block.co_names}
+    names = {name for block in walk_code(function.__code__) for name in block.co_names}
     settings: dict[str, Any] = {}
     for module in variables:
         if isinstance(module, types.ModuleType) and not is_library_code(vars(module).get("__file__")):
             settings |= {f"{module.__name__}.{name}": vars(module)[name] for name in names & vars(module).keys()}
     if names & {"environ", "getenv"}:
-        texts = {text for block in _walk_code(function.__code__) for text in block.co_consts if isinstance(text, str)}
+        texts = {text for block in walk_code(function.__code__) for text in block.co_consts if isinstance(text, str)}
         settings |= {f"${name}": value for name, value in os.environ.items() if name in texts - set(_RANK_VARIABLES)}
     return settings
 
