@@ -6,7 +6,7 @@
 """
 
 from gossipsim.config.models import NETWORK, Claim, Figure, Gate
-from gossipsim.config.origins import ConfigError, Origins
+from gossipsim.config.origins import ConfigError, Issue, Origins
 from gossipsim.config.plan import experiment_schema, plan
 from gossipsim.config.runs import Plan, RunSpec
 
@@ -16,6 +16,7 @@ __all__ = [
     "ConfigError",
     "Figure",
     "Gate",
+    "Issue",
     "Origins",
     "Plan",
     "RunSpec",

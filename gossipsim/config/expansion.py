@@ -156,7 +156,7 @@ def expand_tuning(groups: list[TaskGroup], errors: ErrorCollector) -> list[TaskG
             if count != first[0]:
                 errors.add(
                     anchor,
-                    f"{count} candidates, but {first[0]} at {first[1].format_location(first[1].path)}; "
+                    f"{count} candidates, but {first[0]} at {first[1].to_origin(first[1].path)}; "
                     "tuned optimizers need the same number (an equal budget)",
                 )
         expanded.append(replace(group, optimizers=optimizers))

@@ -1,10 +1,10 @@
-"""The origin of each part of a run as ``file:line: path``, and errors sorted by it."""
+"""Errors and warnings as data: the setting that they concern, a message, and the place where it was written."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 from gossipsim.config.json_source import Source
 from gossipsim.spec import Path, format_dotted_path, make_printable
@@ -12,15 +12,80 @@ from gossipsim.spec import Path, format_dotted_path, make_printable
 _TOKEN = re.compile(r"\[(\d+)\]|\[\"((?:[^\"\\]|\\.)*)\"\]|([^.\[\]]+)")
 
 
-class ConfigError(Exception):
-    """An invalid configuration. `errors` has one line per error: ``file:line: path: message``."""
+@dataclass(frozen=True)
+class Origin:
+    """The place where a setting was written.
 
-    def __init__(self, errors: Sequence[str]) -> None:
-        self.errors = [make_printable(line) for line in errors]
+    Attributes:
+        source: A file, "<config>" for a dict, or an override such as "--set network.nodes".
+        line: The line in a file.
+        path: The place in the source.
+        is_override: Whether the source is a single value, which replaces one of the configuration.
+    """
+
+    source: str
+    line: int | None = None
+    path: Path = ()
+    is_override: bool = False
+
+    def __str__(self) -> str:
+        location = self.source if self.line is None else f"{self.source}:{self.line}"
+        return f"{location}: {format_dotted_path(self.path)}" if self.path else location
+
+
+@dataclass(frozen=True)
+class Issue:
+    """An error or a warning. Each entrance renders it in its own terms; `str` gives those of a configuration file.
+
+    >>> print(Issue(("network", "nodes"), "too many", Origin("a.json", 3, ("grid", "network.nodes", 1))))
+    a.json:3: grid["network.nodes"][1]: too many
+
+    Attributes:
+        path: The setting in a run or in its configuration; empty if the message concerns none.
+        origin: None if the setting was not written anywhere.
+    """
+
+    path: Path
+    message: str
+    origin: Origin | None = None
+
+    @classmethod
+    def at(cls, path: str, message: str) -> Issue:
+        """An issue about the setting at a dotted path."""
+        return cls(parse_path(path), message)
+
+    def __str__(self) -> str:
+        location = format_dotted_path(self.path) if self.origin is None else str(self.origin)
+        return f"{location}: {self.message}" if location else self.message
+
+
+def sort_issues(issues: Iterable[Issue]) -> list[Issue]:
+    """Sorts by file and line, and drops those that read the same. Issues of the command line come last."""
+
+    def locate(issue: Issue) -> tuple[bool, str, int]:
+        origin = issue.origin
+        if origin is None:
+            return True, "", 0
+        return origin.is_override, origin.source, origin.line or 0
+
+    return sorted({str(issue): issue for issue in issues}.values(), key=locate)
+
+
+class ConfigError(Exception):
+    """An invalid configuration, or invalid arguments.
+
+    Attributes:
+        errors: One line per error: ``file:line: path: message``, or ``argument: message``.
+        issues: The same errors as data.
+    """
+
+    def __init__(self, errors: Sequence[Issue | str]) -> None:
+        self.issues = [Issue((), error) if isinstance(error, str) else error for error in errors]
+        self.errors = [make_printable(str(issue)) for issue in self.issues]
         super().__init__("\n".join(self.errors))
 
-    def __reduce__(self) -> tuple[type[ConfigError], tuple[list[str]]]:
-        return type(self), (self.errors,)
+    def __reduce__(self) -> tuple[type[ConfigError], tuple[list[Issue]]]:
+        return type(self), (self.issues,)
 
 
 @dataclass(frozen=True)
@@ -56,10 +121,9 @@ class Anchor:
         lines = self.source.lines
         return next((lines[self.path[:n]] for n in range(len(self.path), -1, -1) if self.path[:n] in lines), None)
 
-    def format_location(self, path: Path) -> str:
-        line = self.find_line()
-        location = self.source.label if line is None else f"{self.source.label}:{line}"
-        return location if self.is_atomic or not path else f"{location}: {format_dotted_path(path)}"
+    def to_origin(self, path: Path) -> Origin:
+        """The origin that names `path`, on the line of this anchor."""
+        return Origin(self.source.label, self.find_line(), () if self.is_atomic else path, self.is_atomic)
 
 
 class Origins:
@@ -86,52 +150,53 @@ class Origins:
                 return Anchor(enclosing.source, (*enclosing.path, *path[depth:]), enclosing.is_atomic)
         raise KeyError(path)
 
-    def of(self, path: str) -> str:
-        """``file:line: path.in.that.file`` of the innermost enclosing part that was written in a file.
+    def of(self, path: str) -> Origin:
+        """The origin of the innermost enclosing part that was written."""
+        return self._find_origin(parse_path(path))
 
-        For a dict ``<config>: path``, for an override ``--set path``.
-        """
-        parts = _parse_path(path)
-        anchor = self.anchor(parts)
+    def locate(self, issue: Issue) -> Issue:
+        """An issue about a setting of the run, with the origin of that setting."""
+        if issue.origin is not None or not issue.path:
+            return issue
+        return replace(issue, origin=self._find_origin(issue.path))
+
+    def _find_origin(self, path: Path) -> Origin:
+        anchor = self.anchor(path)
         unwritten = anchor.path[:1] if anchor.source is self.anchor(()).source else ()
-        return anchor.format_location(anchor.find_existing_path() or unwritten)
+        return anchor.to_origin(anchor.find_existing_path() or unwritten)
 
 
 def _path_to_key(path: Path) -> Path:
     return tuple(str(part) for part in path)
 
 
-def _parse_path(path: str) -> Path:
+def parse_path(path: str) -> Path:
+    """The parts of a dotted path."""
     return tuple(int(index) if index else quoted or word for index, quoted, word in _TOKEN.findall(path))
 
 
 class ErrorCollector:
-    """Collects errors without duplicates."""
+    """Collects the errors of a configuration, so that all are reported at once."""
 
     def __init__(self) -> None:
-        self._sort_keys: dict[str, tuple[bool, str, int, int]] = {}
+        self._issues: list[Issue] = []
 
     def __bool__(self) -> bool:
-        return bool(self._sort_keys)
+        return bool(self._issues)
 
     def add(self, anchor: Anchor, message: str) -> None:
         """A message about a path of a source; the path is shown in full even if the source lacks it."""
         if anchor.path in anchor.source.broken:
             return
         path = anchor.path[:-1] if anchor.is_bare_spec() else anchor.path
-        location = f"{anchor.format_location(())}: {format_dotted_path(path)}" if path else anchor.format_location(())
-        self.add_line(anchor.source.label, anchor.find_line() or 0, f"{location}: {message}", anchor.is_atomic)
-
-    def add_line(self, label: str, line: int, text: str, last: bool = False) -> None:
-        self._sort_keys.setdefault(text, (last, label, line, len(self._sort_keys)))
+        origin = Origin(anchor.source.label, anchor.find_line(), path, anchor.is_atomic)
+        self._issues.append(Issue(path, message, origin))
 
     def add_source(self, source: Source) -> None:
         """Adds the syntax errors of a source."""
         for line, path, message in source.problems:
-            location = source.label if line is None else f"{source.label}:{line}"
-            text = f"{location}: {format_dotted_path(path)}: {message}" if path else f"{location}: {message}"
-            self.add_line(source.label, line or 0, text)
+            self._issues.append(Issue(path, message, Origin(source.label, line, path)))
 
     def raise_if_any(self) -> None:
-        if self._sort_keys:
-            raise ConfigError(sorted(self._sort_keys, key=self._sort_keys.__getitem__))
+        if self._issues:
+            raise ConfigError(sort_issues(self._issues))

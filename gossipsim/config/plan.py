@@ -277,9 +277,7 @@ class _Planner:
                 first = seen[key]
                 overridden = [format_dotted_path(path) for path, _ in part.written[1:]]
                 reason = f" but for {', '.join(overridden)}, which is set for both" if overridden else ""
-                self.errors.add(
-                    anchor, f"the same as {first.format_location(first.path)}{reason}; remove one or change it"
-                )
+                self.errors.add(anchor, f"the same as {first.to_origin(first.path)}{reason}; remove one or change it")
             seen.setdefault(key, anchor)
 
     def read_sweeps(self) -> tuple[dict[str, list[Any]], dict[str, list[Any]]]:

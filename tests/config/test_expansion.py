@@ -79,7 +79,7 @@ def test_tasks_models_and_nested_params_are_swept_too() -> None:
     assert [run.optimizer["params"]["constraint"]["params"]["radius"] for run in runs] == [7, 8]
     assert [run.model["params"]["hidden"] for run in runs] == [[2], [2]]
     assert runs[1].labels["cell"] == "hidden=[2], size=6, radius=8"
-    assert runs[1].origins.of("optimizer.params.constraint.params.radius") == (
+    assert str(runs[1].origins.of("optimizer.params.constraint.params.radius")) == (
         '<config>: zip["optimizer.params.constraint.params.radius"][1]'
     )
 
@@ -118,7 +118,7 @@ def test_overrides_reach_every_optimizer_end_a_sweep_and_go_below_one() -> None:
     whole = crossing(PLAIN, grid={"optimizer": ["torch.optim.SGD", "torch.optim.Adam"]})
     assert [row[2] for row in named(whole, overrides=override)] == [9, 9]
     run = plan(crossing(PLAIN), overrides=override).runs[0]
-    assert run.origins.of("optimizer.params.lr") == "--set optimizer.params.lr"
+    assert str(run.origins.of("optimizer.params.lr")) == "--set optimizer.params.lr"
     (line,) = errors_of(crossing(PLAIN), overrides={"optimizer.params.lrr": 9})
     assert line.startswith("--set optimizer.params.lrr: parts.optimizer takes no 'lrr' (did you mean 'lr'?)")
 
@@ -163,7 +163,7 @@ def test_tuned_optimizers_become_candidates() -> None:
     run: RunSpec = plan_.runs[3]
     assert run.optimizer["params"] == {"mode": "linear", "lr": 4}
     assert "tune" not in run.optimizer
-    assert run.origins.of("optimizer.params.lr") == "<config>: tasks[0].optimizers[1].tune.lr[1]"
+    assert str(run.origins.of("optimizer.params.lr")) == "<config>: tasks[0].optimizers[1].tune.lr[1]"
     assert run.key == plan(crossing(spec("parts.optimizer", lr=4, mode="linear"))).runs[0].key
 
 
