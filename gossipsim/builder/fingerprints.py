@@ -25,6 +25,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from gossipsim.algorithm.rounds import connect, run_round
 from gossipsim.builder.corrections import explain_corrections, list_corrections, list_task_corrections
 from gossipsim.builder.inspection import CPU, has_user_code
 from gossipsim.builder.parts import Parts
@@ -45,7 +46,7 @@ from gossipsim.tasks.outputs import get_logits
 from gossipsim.tasks.sets import ROLES
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.metrics import MetricValues, list_tensors
-from gossipsim.trainers.supervised import SupervisedTrainer, connect, run_round
+from gossipsim.trainers.supervised import SupervisedTrainer
 from gossipsim.utils.streams import seeded
 from gossipsim.world import World, single_thread_mode
 from gossipsim.world.isolation import call_isolated

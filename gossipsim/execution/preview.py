@@ -17,6 +17,7 @@ from rich.filesize import decimal
 from rich.markup import escape
 from rich.table import Table
 
+from gossipsim.algorithm.rounds import connect, run_round
 from gossipsim.builder import Parts
 from gossipsim.builder.summary import count_bytes_sent
 from gossipsim.builder.warnings import find_stability_eigenvalues
@@ -35,7 +36,6 @@ from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.evaluation import ConsensusState, Evaluator, select_evaluated_nodes
 from gossipsim.trainers.merging import COLLECTIVE
 from gossipsim.trainers.metrics import Tensors
-from gossipsim.trainers.supervised import connect, run_round
 from gossipsim.world import SingleProcessTransport, World, read_synced_clock, select_gpu, single_thread_mode
 from gossipsim.world.processes import count_cores
 

@@ -19,12 +19,12 @@ import torch
 from greenlet import getcurrent, greenlet
 from torch import Tensor, nn
 
+from gossipsim.algorithm.rounds import IdleRounds, connect, run_round
 from gossipsim.network import Network
 from gossipsim.nodes import NodeConfig, Nodes, OutOfSteps
 from gossipsim.own_loop.engine import Request, Tape, UserLoopEngine, UserStep
 from gossipsim.own_loop.parts import LoopParts
 from gossipsim.strategies import rounds_within
-from gossipsim.trainers.supervised import IdleRounds, connect, run_round
 from gossipsim.utils.torch_private import pytree
 from gossipsim.utils.trees import Tree
 from gossipsim.world import World

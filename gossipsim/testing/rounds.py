@@ -10,11 +10,11 @@ import numpy as np
 from numpy.typing import NDArray
 from threadpoolctl import ThreadpoolController
 
+from gossipsim.algorithm.rounds import connect, run_round
 from gossipsim.builder import Parts
 from gossipsim.mixing import Mix
 from gossipsim.network import Delivery, Links, Mask, Matrix, Network, as_matrix
 from gossipsim.nodes import Nodes
-from gossipsim.trainers.supervised import connect, run_round
 from gossipsim.world import World
 from gossipsim.world.processes import limit_threads
 

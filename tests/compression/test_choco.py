@@ -13,12 +13,12 @@ import torch
 
 import gossipsim
 from gossipsim import testing
+from gossipsim.algorithm.rounds import connect, run_round
 from gossipsim.builder import Parts
 from gossipsim.compression import QSGD
 from gossipsim.config import plan
 from gossipsim.nodes import Nodes
 from gossipsim.strategies.choco import CHOCO
-from gossipsim.trainers.supervised import connect, run_round
 from gossipsim.utils.streams import generator
 from gossipsim.world import World
 from tests import helpers

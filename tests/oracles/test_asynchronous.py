@@ -13,13 +13,13 @@ import numpy as np
 import pytest
 import torch
 
+from gossipsim.algorithm.rounds import connect, run_round
 from gossipsim.builder import Parts
 from gossipsim.config import plan
 from gossipsim.mixing import Mix
 from gossipsim.network import Links
 from gossipsim.nodes import Nodes
 from gossipsim.strategies import ADPSGD, LocalThenGossip, StaleGossip, Strategy, ad_psgd
-from gossipsim.trainers.supervised import connect, run_round
 from gossipsim.utils.streams import draws
 from gossipsim.world import World
 from tests import helpers
