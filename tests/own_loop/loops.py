@@ -187,7 +187,9 @@ def muon(wrap: Wrap, seed: int) -> nn.Module:
 def torchscript(wrap: Wrap, seed: int) -> nn.Module:
     model = torch.jit.script(mlp())
     wrap(model, optimizer := torch.optim.SGD(model.parameters(), lr=0.1))
-    take_steps(model, optimizer, batches(seed))
+    # Otherwise TorchScript profiles the first call in a process, and then switches to operators with other last bits.
+    with torch.jit.optimized_execution(False):
+        take_steps(model, optimizer, batches(seed))
     return model
 
 
