@@ -18,6 +18,7 @@ from gossipsim.execution.options import Options
 from gossipsim.execution.terminal import is_main_process, make_console, print_error
 from gossipsim.given import find_object_paths, is_instance, object_to_spec
 from gossipsim.results import Results
+from gossipsim.spec.short_names import expand_short_name
 
 
 @dataclass(frozen=True)
@@ -133,7 +134,7 @@ def instantiate_partial(value: Any) -> Any:
 
 
 def convert_topology(value: object) -> object:
-    return f"gossipsim.network.{value}" if isinstance(value, str) and "." not in value else value
+    return expand_short_name("topology", value)
 
 
 def convert_weights(value: Any) -> Any:

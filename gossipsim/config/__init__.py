@@ -7,7 +7,7 @@
 
 from gossipsim.config.models import NETWORK, Claim, Figure, Gate
 from gossipsim.config.origins import ConfigError, Issue, Origins
-from gossipsim.config.plan import experiment_schema, plan
+from gossipsim.config.plan import experiment_schema, plan, plan_algorithm
 from gossipsim.config.runs import Plan, RunSpec
 
 __all__ = [
@@ -22,4 +22,5 @@ __all__ = [
     "RunSpec",
     "experiment_schema",
     "plan",
+    "plan_algorithm",
 ]

@@ -14,7 +14,7 @@ from pydantic import TypeAdapter
 from gossipsim.config.faults import FAULTS_VARIABLE, Fault, parse_faults
 from gossipsim.config.json_source import Source, parse_json, read_json, to_json
 from gossipsim.config.models import MODELS_ADAPTER, OPTIMIZERS_ADAPTER, SPEC_ADAPTER, Figure, find_shape_errors
-from gossipsim.config.origins import Anchor, ConfigError, ErrorCollector, Origins
+from gossipsim.config.origins import DICT_SOURCE, Anchor, ConfigError, ErrorCollector, Origins
 from gossipsim.config.shipped import find_experiment_file, is_name, list_builtin_experiments, suggest_experiments
 from gossipsim.files.paths import FileError, require_file, resolve_spelling, suggest_path
 from gossipsim.files.text_table import read_text_table
@@ -64,7 +64,7 @@ def load_document(config: str | os.PathLike[str] | Mapping[str, Any], errors: Er
         file = FilePath(os.path.abspath(path))
         folder = str(file.parent)
     else:
-        raise ConfigError([f"<config>: expected a path or a dict, got {describe_value(config)}"])
+        raise ConfigError([f"{DICT_SOURCE}: expected a path or a dict, got {describe_value(config)}"])
     errors.add_source(source)
     if not source.readable:
         errors.raise_if_any()
@@ -76,7 +76,7 @@ def load_document(config: str | os.PathLike[str] | Mapping[str, Any], errors: Er
 
 def _dict_to_source(config: Mapping[str, Any]) -> Source:
     problems: list[tuple[Path, str]] = []
-    source = Source("<config>", to_json(config, (), problems))
+    source = Source(DICT_SOURCE, to_json(config, (), problems))
     source.problems = [(None, path, message) for path, message in problems]
     source.broken = {path for path, _ in problems}
     return source

@@ -20,6 +20,7 @@ from gossipsim.config.origins import Anchor, ErrorCollector, Origins
 from gossipsim.config.runs import Spec, finalize_spec, to_canonical_json
 from gossipsim.config.sweep import set_at_path, split_document_path
 from gossipsim.spec import Path
+from gossipsim.spec.short_names import expand_short_name
 
 MAX_CANDIDATES = 10_000
 """Maximum number of candidates per optimizer."""
@@ -109,6 +110,7 @@ def _build_component(
             errors.add(assignment.anchor, error)
         else:
             written.append((assignment.parts, assignment.anchor))
+    root[kind] = expand_short_name(kind, root[kind])
     display_spec = root[kind]
     nested = [assignment for assignment in assignments if len(assignment.parts) > 1]
     for assignment in nested:

@@ -9,6 +9,12 @@ from dataclasses import dataclass, replace
 from gossipsim.config.json_source import Source
 from gossipsim.spec import Path, format_dotted_path, make_printable
 
+DICT_SOURCE = "<config>"
+"""The source of a configuration that was given as a dict."""
+
+OVERRIDE_FLAG = "--set "
+"""The source of an override is this flag with the dotted path."""
+
 _TOKEN = re.compile(r"\[(\d+)\]|\[\"((?:[^\"\\]|\\.)*)\"\]|([^.\[\]]+)")
 
 

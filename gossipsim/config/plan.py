@@ -40,12 +40,21 @@ from gossipsim.config.models import (
     find_shape_errors,
 )
 from gossipsim.config.names import disambiguate_specs, format_cell_label, format_spec, number_duplicates, shorten_paths
-from gossipsim.config.origins import Anchor, ErrorCollector, Origins
-from gossipsim.config.runs import Plan, RunSpec, finalize_sections, hash_input_files, strip_names, to_canonical_json
+from gossipsim.config.origins import OVERRIDE_FLAG, Anchor, ErrorCollector, Origins
+from gossipsim.config.runs import (
+    Plan,
+    RunSpec,
+    Spec,
+    finalize_sections,
+    hash_input_files,
+    strip_names,
+    to_canonical_json,
+)
 from gossipsim.config.sweep import (
     ATTACKS,
     NETWORK_SPECS,
     count_cells,
+    expand_section_names,
     fill_defaults,
     find_path_problem,
     is_spec_path,
@@ -70,6 +79,7 @@ from gossipsim.spec import (
 from gossipsim.spec.build import forwards_arguments
 from gossipsim.spec.formulas import broadcast_formulas, eval_cell_formulas, stub_formulas, wrap_formula
 from gossipsim.spec.kinds import KINDS, Kind
+from gossipsim.spec.short_names import describe_unknown_name, expand_short_name
 
 MAX_RUNS = 100_000
 _OTHER_KEYS = tuple(
@@ -100,6 +110,27 @@ def plan(
     return _Planner(config, dict(overrides or {}), None if seeds is None else list(seeds), tuple(allow)).plan()
 
 
+def plan_algorithm(document: Mapping[str, Any]) -> tuple[Spec, dict[str, Any]]:
+    """Reads and checks the sections "strategy" and "network" as :func:`plan` does, and returns them as in a run.
+
+    Raises:
+        ConfigError: with every mistake that was found.
+
+    >>> strategy, network = plan_algorithm({"strategy": "GradientTracking", "network": {"nodes": 4}})
+    >>> strategy["class"], network["topology"]["class"]
+    ('gossipsim.strategies.GradientTracking', 'gossipsim.network.ring')
+    """
+    allow_only(())
+    planner = _SectionPlanner(document)
+    use_import_path([os.getcwd()])
+    fill_defaults(planner.document.value, network_is_used=False)
+    sections, origins = planner.build_sections([])
+    planner.check_sections({name: sections[name] for name in ("strategy", "network")}, origins)
+    planner.errors.raise_if_any()
+    final = finalize_sections(sections)
+    return final["strategy"], final["network"]
+
+
 def experiment_schema() -> dict[str, Any]:
     """The JSON Schema of an experiment file, for editors."""
     schema = Experiment.model_json_schema(by_alias=True)
@@ -116,7 +147,80 @@ class _Cell:
     groups: list[TaskGroup]
 
 
-class _Planner:
+class _SectionPlanner:
+    """Completes and checks the sections of a document, such as its strategy and its network."""
+
+    def __init__(self, config: str | os.PathLike[str] | Mapping[str, Any]) -> None:
+        self.errors = ErrorCollector()
+        self.document: Document = load_document(config, self.errors)
+        self.problem_cache: dict[tuple[str, str], list[tuple[Path, str]]] = {}
+
+    def build_sections(self, assignments: list[Assignment]) -> tuple[dict[str, Any], Origins]:
+        """The sections of the document with the values of a cell, outer paths first."""
+        origins = self.document.origins
+        sections = copy.deepcopy({key: self.document.value[key] for key in SECTION_ADAPTERS})
+        for assignment in assignments:
+            error = set_at_path(sections, assignment.parts, assignment.value)
+            if error:
+                self.errors.add(assignment.anchor, error)
+            else:
+                origins = origins.replaced(assignment.parts, assignment.anchor)
+        fill_defaults(sections, network_is_used=True)
+        expand_section_names(sections)
+        if not any(_is_written(origins, ("network", "weights", *key)) for key in ((), ("class",))):
+            use_topology_weights(sections["network"])
+        return sections, origins
+
+    def check_sections(self, sections: Mapping[str, Any], origins: Origins) -> None:
+        for section, value in sections.items():
+            problems = self.find_shape_problems(section, SECTION_ADAPTERS[section], value)
+            self.record_problems(origins, (section,), problems)
+            if section != "network":
+                self.check_spec(section, value, origins, (section,))
+            elif isinstance(value, dict):
+                if value.get("nodes") is None and not problems:
+                    message = "missing: the number of nodes, an integer >= 1"
+                    self.errors.add(origins.anchor(("network", "nodes")), message)
+                for part in NETWORK_SPECS:
+                    if value.get(part) is not None:
+                        self.check_spec(part, value[part], origins, ("network", part))
+                if value.get("byzantine") is not None and not problems:
+                    self.check_attack(value["byzantine"], origins)
+
+    def check_attack(self, byzantine: dict[str, Any], origins: Origins) -> None:
+        """Checks the attack, and replaces its short name by the class path."""
+        attack, path = byzantine["attack"], ("network", "byzantine", "attack")
+        attack = expand_short_name("attack", {"class": attack} if isinstance(attack, str) else attack)
+        if (name := attack["class"]) in ATTACKS:
+            byzantine["attack"] = attack | {"class": f"gossipsim.network.{ATTACKS[name]}"}
+        elif "." in name:
+            byzantine["attack"] = attack
+        else:
+            allowed = f"allowed: {', '.join(ATTACKS)}, or a class path"
+            self.errors.add(origins.anchor(path), f"unknown attack '{name}'{did_you_mean(name, ATTACKS)}; {allowed}")
+            return
+        self.check_spec("attack", byzantine["attack"], origins, path)
+
+    def check_spec(self, kind: str, spec: object, origins: Origins, path: Path) -> None:
+        key = (kind, to_canonical_json(spec))
+        if key not in self.problem_cache:
+            self.problem_cache[key] = find_spec_problems(kind, spec)
+        self.record_problems(origins, path, self.problem_cache[key])
+
+    def find_shape_problems(self, kind: str, adapter: TypeAdapter[Any], value: object) -> list[tuple[Path, str]]:
+        key = (f"shape of {kind}", to_canonical_json(value))
+        if key not in self.problem_cache:
+            self.problem_cache[key] = find_shape_errors(adapter, value)
+        return self.problem_cache[key]
+
+    def record_problems(self, origins: Origins, prefix: Path, problems: list[tuple[Path, str]]) -> None:
+        for path, message in problems:
+            self.errors.add(origins.anchor((*prefix, *path)), message)
+
+
+class _Planner(_SectionPlanner):
+    """Expands a whole experiment."""
+
     def __init__(
         self,
         config: str | os.PathLike[str] | Mapping[str, Any],
@@ -124,14 +228,12 @@ class _Planner:
         seeds: list[int] | None,
         allow: tuple[str, ...],
     ) -> None:
-        self.errors = ErrorCollector()
+        super().__init__(config)
         self.overrides = overrides
         self.seeds = seeds
         self.allow = allow
-        self.document: Document = load_document(config, self.errors)
         self.inner_overrides: list[Assignment] = []
         self.group_cache: dict[tuple[Path, ...], list[TaskGroup]] = {}
-        self.problem_cache: dict[tuple[str, str], list[tuple[Path, str]]] = {}
         self.own_code: dict[frozenset[str], OwnCode] = {}
 
     def plan(self) -> Plan:
@@ -182,7 +284,7 @@ class _Planner:
         document = self.document
         document.value = copy.deepcopy(document.original)
         overrides = {**self.overrides}
-        labels = {path: f"--set {path}" for path in overrides}
+        labels = {path: f"{OVERRIDE_FLAG}{path}" for path in overrides}
         if self.seeds is not None:
             overrides["seeds"], labels["seeds"] = self.seeds, "--seeds"
         touched = [*overrides, *self.list_swept_paths()]
@@ -295,6 +397,8 @@ class _Planner:
                 if error:
                     self.errors.add(anchor, error)
                 elif isinstance(values, list) and values:
+                    if is_spec_path(path):
+                        values = [expand_short_name(path.rpartition(".")[2], value) for value in values]
                     valid_sweep[path] = disambiguate_specs(values) if is_spec_path(path) else values
                     if kind == "grid":
                         self.check_grid_values(path, values)
@@ -356,66 +460,6 @@ class _Planner:
         seeds = self.document.value.get("seeds", [0])
         combinations = sum(len(entry.models) * len(entry.optimizers) for entry in entries)
         return max(combinations, 1) * max(len(seeds) if isinstance(seeds, list) else 1, 1)
-
-    def build_sections(self, assignments: list[Assignment]) -> tuple[dict[str, Any], Origins]:
-        """The sections of the document with the values of a cell, outer paths first."""
-        origins = self.document.origins
-        sections = copy.deepcopy({key: self.document.value[key] for key in SECTION_ADAPTERS})
-        for assignment in assignments:
-            error = set_at_path(sections, assignment.parts, assignment.value)
-            if error:
-                self.errors.add(assignment.anchor, error)
-            else:
-                origins = origins.replaced(assignment.parts, assignment.anchor)
-        fill_defaults(sections, network_is_used=True)
-        if not any(_is_written(origins, ("network", "weights", *key)) for key in ((), ("class",))):
-            use_topology_weights(sections["network"])
-        return sections, origins
-
-    def check_sections(self, sections: dict[str, Any], origins: Origins) -> None:
-        for section, adapter in SECTION_ADAPTERS.items():
-            value = sections[section]
-            problems = self.find_shape_problems(section, adapter, value)
-            self.record_problems(origins, (section,), problems)
-            if section != "network":
-                self.check_spec(section, value, origins, (section,))
-            elif isinstance(value, dict):
-                if value.get("nodes") is None and not problems:
-                    message = "missing: the number of nodes, an integer >= 1"
-                    self.errors.add(origins.anchor(("network", "nodes")), message)
-                for part in NETWORK_SPECS:
-                    if value.get(part) is not None:
-                        self.check_spec(part, value[part], origins, ("network", part))
-                if value.get("byzantine") is not None and not problems:
-                    self.check_attack(value["byzantine"], origins)
-
-    def check_attack(self, byzantine: dict[str, Any], origins: Origins) -> None:
-        """Checks the attack, and replaces its short name by the class path."""
-        attack, path = byzantine["attack"], ("network", "byzantine", "attack")
-        attack = {"class": attack} if isinstance(attack, str) else attack
-        if (name := attack["class"]) in ATTACKS:
-            byzantine["attack"] = attack | {"class": f"gossipsim.network.{ATTACKS[name]}"}
-        elif "." not in name:
-            allowed = f"allowed: {', '.join(ATTACKS)}, or a class path"
-            self.errors.add(origins.anchor(path), f"unknown attack '{name}'{did_you_mean(name, ATTACKS)}; {allowed}")
-            return
-        self.check_spec("attack", byzantine["attack"], origins, path)
-
-    def check_spec(self, kind: str, spec: object, origins: Origins, path: Path) -> None:
-        key = (kind, to_canonical_json(spec))
-        if key not in self.problem_cache:
-            self.problem_cache[key] = find_spec_problems(kind, spec)
-        self.record_problems(origins, path, self.problem_cache[key])
-
-    def find_shape_problems(self, kind: str, adapter: TypeAdapter[Any], value: object) -> list[tuple[Path, str]]:
-        key = (f"shape of {kind}", to_canonical_json(value))
-        if key not in self.problem_cache:
-            self.problem_cache[key] = find_shape_errors(adapter, value)
-        return self.problem_cache[key]
-
-    def record_problems(self, origins: Origins, prefix: Path, problems: list[tuple[Path, str]]) -> None:
-        for path, message in problems:
-            self.errors.add(origins.anchor((*prefix, *path)), message)
 
     def build_runs(
         self, all_cells: list[_Cell], swept: list[str], faults: tuple[Fault, ...], metrics: dict[str, Any]
@@ -511,6 +555,8 @@ def find_spec_problems(kind_name: str, spec: Any) -> list[tuple[Path, str]]:
         spec = {"class": spec}
     if not is_checkable(spec):
         return []
+    if spec["class"].isidentifier():  # built-in names have been expanded
+        return [(("class",), describe_unknown_name(kind_name, spec["class"]))]
     spec = expand_class_paths(spec)
     try:
         target = locate(spec["class"])

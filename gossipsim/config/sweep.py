@@ -19,6 +19,7 @@ from gossipsim.config.models import (
     SECTION_ADAPTERS,
 )
 from gossipsim.spec import Path, describe_value, did_you_mean, locate
+from gossipsim.spec.short_names import expand_short_name
 
 Cell = dict[str, Any]
 
@@ -57,6 +58,14 @@ def fill_defaults(document: dict[str, Any], network_is_used: bool) -> None:
     if isinstance(document["network"], dict):
         document["network"].setdefault("topology", DEFAULT_TOPOLOGY)
         document["network"].setdefault("weights", DEFAULT_WEIGHTS)
+
+
+def expand_section_names(sections: dict[str, Any]) -> None:
+    """Replaces the short names of built-in parts by their class paths, in place."""
+    for kind in ("trainer", "strategy", "partition"):
+        sections[kind] = expand_short_name(kind, sections[kind])
+    if isinstance(network := sections["network"], dict):
+        network |= {kind: expand_short_name(kind, network[kind]) for kind in NETWORK_SPECS if kind in network}
 
 
 def use_topology_weights(network: Any) -> None:

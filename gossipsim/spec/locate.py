@@ -7,12 +7,11 @@ import pathlib
 import pkgutil
 import re
 import sys
-from collections.abc import Iterator
 from types import ModuleType
 from typing import Any
 
 from gossipsim.spec.imports import get_import_path, get_locate_cache
-from gossipsim.spec.kinds import PACKAGES
+from gossipsim.spec.short_names import find_builtin_paths
 from gossipsim.spec.text import did_you_mean
 from gossipsim.spec.trust import find_object_refusal, find_path_refusal, get_allowed_prefixes
 
@@ -50,7 +49,7 @@ def locate(path: str) -> Any:
 def _resolve_path(path: str) -> Any:
     parts = path.split(".")
     if len(parts) < 2 or not all(part.isidentifier() for part in parts):
-        suggestion = next(_find_builtin_paths(path), None) if path.isidentifier() else None
+        suggestion = "' or '".join(find_builtin_paths(path))
         hint = f": write '{suggestion}'" if suggestion else " such as 'torch.optim.SGD'"
         raise LocateError(f"'{path}' is not a dotted path{hint}")
     if refusal := find_path_refusal(path):
@@ -66,13 +65,6 @@ def _resolve_path(path: str) -> Any:
     if refusal := find_object_refusal(path, target):
         raise LocateError(refusal)
     return target
-
-
-def _find_builtin_paths(name: str) -> Iterator[str]:
-    """Class paths of the built-in parts with a name."""
-    for module in (*(f"gossipsim.{package}" for package in PACKAGES if "." not in package), "torch.optim"):
-        if getattr(_import_module(module), name, None) is not None:
-            yield f"{module}.{name}"
 
 
 def _get_member(parent: object, owner: str, name: str) -> Any:

@@ -22,6 +22,7 @@ from gossipsim.spec.annotations import (
     is_limited,
 )
 from gossipsim.spec.locate import LocateError, locate
+from gossipsim.spec.short_names import expand_param_name
 from gossipsim.spec.text import Path, describe_value, did_you_mean
 from gossipsim.spec.trust import has_prefix, iter_defining_paths
 
@@ -128,6 +129,8 @@ def read_accepted_params(target: Any, leading: int = 0) -> AcceptedParams | None
 def expand_class_paths(value: Any, expected: Schema | None = None) -> Any:
     """A copy of a JSON value that replaces bare class paths by specs if the parameter expects an object.
 
+    Short names of built-in parts become class paths.
+
     Args:
         expected: the schema of the value. None: anything fits.
 
@@ -137,12 +140,16 @@ def expand_class_paths(value: Any, expected: Schema | None = None) -> Any:
     """
     expected = expected or {}
     if isinstance(value, str):
-        is_path = _CLASS_PATH.fullmatch(value) and expects_object(expected) and _is_factory_path(value)
-        return {"class": value} if is_path else value
+        if not expects_object(expected):
+            return value
+        path = expand_param_name(value, expected) if value[:1].isupper() else value
+        return {"class": path} if _CLASS_PATH.fullmatch(path) and _is_factory_path(path) else value
     if isinstance(value, list | tuple):
         return [expand_class_paths(item, get_item_schema(expected)) for item in value]
     if not isinstance(value, Mapping):
         return value
+    if isinstance(value.get("class"), str) and value["class"].isidentifier():
+        value = {**value, "class": expand_param_name(value["class"], expected)}
     if isinstance(value.get("class"), str) and isinstance(value.get("params"), Mapping):
         hints = _read_hints(value["class"]) if any(map(_has_class_path, value["params"].values())) else {}
         params = {
@@ -154,8 +161,11 @@ def expand_class_paths(value: Any, expected: Schema | None = None) -> Any:
 
 
 def _has_class_path(value: object) -> bool:
+    """Whether a param may be a bare class path or have a short name, so that its annotation must be read."""
     if isinstance(value, str):
-        return _CLASS_PATH.fullmatch(value) is not None
+        return _CLASS_PATH.fullmatch(value) is not None or value[:1].isupper()
+    if isinstance(value, Mapping):
+        return str(value.get("class", "")).isidentifier()
     return isinstance(value, list | tuple) and any(map(_has_class_path, value))
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from gossipsim.spec import locate
+from gossipsim.spec.locate import locate
 
 PACKAGE = "gossipsim.network."
 

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gossipsim.config import Plan, experiment_schema, plan
+from gossipsim.config import ConfigError, Plan, experiment_schema, plan, plan_algorithm
 from tests.config.conftest import experiment, spec
 
 Write = Callable[[str, Any], Path]
@@ -118,11 +118,11 @@ def test_plan_applies_overrides() -> None:
     assert column(planned, "seed") == [0, 1] * 4
     assert planned.overrides["seeds"] == [0, 1]
     of = planned.runs[0].origins.of
-    assert of("network.nodes") == "--set network.nodes"
-    assert of("strategy.params.local_steps") == "--set strategy.params.local_steps"
-    assert of("strategy") == "<config>: grid.strategy[0]"
-    assert of("partition.params.alpha") == "--set grid.partition.params.alpha"
-    assert of("seed") == "--seeds"
+    assert str(of("network.nodes")) == "--set network.nodes"
+    assert str(of("strategy.params.local_steps")) == "--set strategy.params.local_steps"
+    assert str(of("strategy")) == "<config>: grid.strategy[0]"
+    assert str(of("partition.params.alpha")) == "--set grid.partition.params.alpha"
+    assert str(of("seed")) == "--seeds"
     assert plan(config, overrides={"workflow": "w", "grid": {}}).workflow == "w"
 
 
@@ -212,16 +212,16 @@ def test_plan_from_files_records_origins_and_import_path(write: Write, workplace
     assert run.labels["optimizer"] == "SGD(lr=0.1, schedule=StepLR(step_size=3), clip_grad_norm=1)"
     of = run.origins.of
     lines = path.read_text().splitlines()
-    assert of("task.params.size") == "tasks/t/task.json:3: params.size"
-    assert of("task") == "tasks/t/task.json:1"
-    assert of("model.params.hidden") == "tasks/t/models.json:2: [1].params.hidden"
-    assert of("optimizer.params.lr") == "tasks/t/optimizers.json:2: [0].params.lr"
-    assert of("optimizer.params.momentum") == "tasks/t/optimizers.json:1: [0].params"
+    assert str(of("task.params.size")) == "tasks/t/task.json:3: params.size"
+    assert str(of("task")) == "tasks/t/task.json:1"
+    assert str(of("model.params.hidden")) == "tasks/t/models.json:2: [1].params.hidden"
+    assert str(of("optimizer.params.lr")) == "tasks/t/optimizers.json:2: [0].params.lr"
+    assert str(of("optimizer.params.momentum")) == "tasks/t/optimizers.json:1: [0].params"
     nodes_line = 1 + next(i for i, line in enumerate(lines) if line.strip() == "8")
-    assert of("network.nodes") == f'exps/a.json:{nodes_line}: grid["network.nodes"][1]'
+    assert str(of("network.nodes")) == f'exps/a.json:{nodes_line}: grid["network.nodes"][1]'
     topology_line = 1 + next(i for i, line in enumerate(lines) if "cycle_graph" in line)
-    assert of("network.topology.params.seed") == f"exps/a.json:{topology_line}: network.topology"
-    assert of("seed") == "exps/a.json:1: seeds"
+    assert str(of("network.topology.params.seed")) == f"exps/a.json:{topology_line}: network.topology"
+    assert str(of("seed")) == "exps/a.json:1: seeds"
 
 
 def test_home_folders_and_accents_are_found(write: Write, workplace: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -278,3 +278,38 @@ def test_numpy_numbers_and_ranges_become_plain_json() -> None:
     assert plan(experiment(), overrides={"optimizer.params.lr": np.float64(0.5)}).runs[0].optimizer["params"] == {
         "lr": 0.5
     }
+
+
+def test_short_names_give_the_runs_of_their_class_paths() -> None:
+    def configure(prefixes: dict[str, str]) -> dict[str, Any]:
+        def name(package: str, short: str) -> str:
+            return prefixes.get(package, "") + short
+
+        regularizer = {"class": name("optim.regularizers", "L1"), "params": {"weight": 0.1}}
+        proximal = {"class": name("optim", "ProximalSGD"), "params": {"lr": 0.1, "regularizer": regularizer}}
+        adam = {"class": name("torch", "Adam"), "schedule": name("scheduler", "LinearLR")}
+        task = {"task": name("tasks", "QuadraticTask"), "models": [name("models", "Vector")]}
+        choco = {"class": name("strategies", "CHOCO"), "params": {"compressor": name("compression", "Sign")}}
+        return {
+            "name": "short",
+            "tasks": [task | {"optimizers": [proximal, adam]}],
+            "partition": name("data", "IID"),
+            "network": {"nodes": 4, "weights": name("network", "Uniform"), "links": name("network", "Links")},
+            "grid": {"strategy": [name("strategies", "GradientTracking"), choco]},
+            "zip": {"network.topology.class": [name("network", "star"), name("network", "OnePeerExponential")]},
+        }
+
+    packages = ("optim", "optim.regularizers", "tasks", "models", "strategies", "compression", "data", "network")
+    prefixes = {package: f"gossipsim.{package}." for package in packages}
+    full = plan(configure(prefixes | {"torch": "torch.optim.", "scheduler": "torch.optim.lr_scheduler."}))
+    assert [run.key for run in plan(configure({})).runs] == [run.key for run in full.runs]
+
+    document = {"strategy": "GradientTracking", "network": {"nodes": 4, "topology": "star", "links": "Links"}}
+    document["network"] |= {"weights": "Uniform"}
+    assert plan_algorithm(document) == (full.runs[0].strategy, full.runs[0].network)
+    with pytest.raises(ConfigError) as caught:
+        plan_algorithm({"strategy": "GradientTraking", "network": {"nodes": 0}})
+    assert [(issue.path, issue.message) for issue in caught.value.issues] == [
+        (("strategy",), "'GradientTraking' is not the name of a strategy (did you mean 'GradientTracking'?)"),
+        (("network", "nodes"), "expected an integer >= 1, got 0"),
+    ]
