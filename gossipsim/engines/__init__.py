@@ -1,7 +1,9 @@
 """Engines evaluate the gradients and take the optimizer steps of the nodes that a process hosts.
 
 base         the interface of all engines
-selection    selects the engine of a run, from the features that each one declares in `support`
+candidates   the engines in the order of preference; each has a plan for a run, or one of the `refusals`
+selection    asks them in turn, and builds the engine of a run
+support      the features that each engine declares; `features` derives those of a run
 supervisor   continues in the loop if something unsupported appears during the run
 loop         one node after the other, for every model and optimizer
 stacked      many nodes in one forward and backward pass

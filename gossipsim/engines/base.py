@@ -284,11 +284,6 @@ def mask_non_finite(gradients: Sequence[torch.Tensor], X: torch.Tensor) -> Itera
     X.masked_fill_(rows.unsqueeze(1), math.nan)
 
 
-def build_template(recipe: NodeConfig) -> nn.Module:
-    """A model that belongs to no node. It has a random stream of its own, so the nodes' draws do not change."""
-    return recipe.initial_model(0)
-
-
 def fill_learning_rates(
     optimizer: torch.optim.Optimizer, parameters: Sequence[torch.Tensor], views: Sequence[torch.Tensor]
 ) -> None:

@@ -9,9 +9,10 @@ import torch
 from torch import nn
 
 from gossipsim.data.augment import Augmentation
-from gossipsim.engines.layout import list_trainable_parameters
+from gossipsim.engines.layout import RowLayout, list_trainable_parameters
 from gossipsim.engines.node import NodeConfig, has_train_eval_modes
-from gossipsim.engines.support import Feature, Support
+from gossipsim.engines.refusals import Refusal
+from gossipsim.engines.support import STACKED, STACKED_ON_GPU, Feature, Support
 from gossipsim.introspection.python_code import CodeReport, is_built_in
 from gossipsim.introspection.structure import (
     ModelWatch,
@@ -57,7 +58,10 @@ class RunProfile:
         code: Properties of the model's Python code.
         module_types: The classes of the model's modules.
         elementwise: Whether the optimizer updates every entry by itself.
+        layout: The model's row. Only runs that an engine besides the loop may take have it.
     """
+
+    layout: RowLayout
 
     def __init__(
         self, recipe: NodeConfig, task: Task | None = None, keys: Sequence[int] = (0, 1), *, on_gpu: bool = False
@@ -65,11 +69,13 @@ class RunProfile:
         self.recipe, self.features = recipe, dict(_describe_settings(recipe))
         self.code, self.module_types, self.elementwise = CodeReport(()), set[type](), False
         self._structure: Hashable = None
+        self._stacking = STACKED_ON_GPU if on_gpu else STACKED
         if recipe.privacy is not None or recipe.plain_loop is not None:
             return
         model = recipe.initial_model(0)
         buffers = (name for module in model.modules() for name in get_buffer_slots(module))
         self.code = CodeReport([model, getattr(task, "regularizer", None)], buffers)
+        self.layout = RowLayout(model)
         self.module_types = set(map(type, model.modules()))
         self._structure = describe_structure(model), self.code.describe_variables()
         self._add_features(_describe_buffers(recipe, model, keys, on_gpu))
@@ -78,9 +84,13 @@ class RunProfile:
         self._add_features(_describe_shared_code(recipe, task))
         self.code.release_objects()
 
-    def find_unsupported_reason(self, support: Support) -> str | None:
+    def find_refusal(self, support: Support) -> Refusal | None:
         """Why an engine does not support these features, or None."""
-        return support.find_unsupported_reason(self.features, requested=self.recipe.engine != "auto")
+        return support.find_refusal(self.features, requested=self.recipe.engine != "auto")
+
+    def find_stacking_refusal(self, *, requested: bool) -> Refusal | None:
+        """Why the engine "stacked" does not support these features on the run's device, or None."""
+        return self._stacking.find_refusal(self.features, requested=requested)
 
     def compute_once(self, subject: Hashable, compute: Callable[[], Result]) -> Result:
         """The result of `compute`, shared by the seeds whose models have the same structure."""

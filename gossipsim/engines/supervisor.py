@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 import torch
 
 from gossipsim.engines.base import Engine, EngineContext
+from gossipsim.engines.candidates import COMPILED_ENGINES
 from gossipsim.engines.features import GLOBAL_HOOKS_REASON
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.selection import Choice, format_refusal
@@ -42,8 +43,9 @@ class EngineSupervisor:
     @property
     def description(self) -> str:
         """The name of the current engine, and why it was selected."""
+        description = f"{self._name}: {self._reason}"
         autograd_reason = self.engine.autograd_reason
-        return self._reason if autograd_reason is None else f"{self._reason}; autograd if {autograd_reason}"
+        return description if autograd_reason is None else f"{description}; autograd if {autograd_reason}"
 
     def call_engine(self, call: Callable[[Engine, Sequence[int]], None], rows: Sequence[int]) -> None:
         """Calls the engine for some nodes. The loop takes over those that can no longer be stacked.
@@ -79,8 +81,7 @@ class EngineSupervisor:
         return {
             "gradient_evals": int(gradient_evals),
             "sample_gradients": int(sample_gradients),
-            "closed": self._selected_name == "closed",
-            "fast": self._selected_name == "fast",
+            **{name: self._name == name for name in COMPILED_ENGINES},
             "layers": self.compiled is not None,
             "switch": next(filter(None, world.all_gather_text(self._switch_reason or "")), None) if switched else None,
         }
@@ -93,7 +94,7 @@ class EngineSupervisor:
         if self._requested == "auto":
             if switch := shared.get("switch"):
                 self._use_loop(switch)
-            elif self._selected_name in ("closed", "fast") and not shared.get(self._selected_name, False):
+            elif self._name in COMPILED_ENGINES and not shared.get(self._name, False):
                 self._use_choice(self._select(compiled=False))
             if not self.engine.is_layout_invariant and not self.engine.can_load(trees):
                 self._use_loop("the nodes differ in their buffers or step counts")
@@ -111,26 +112,21 @@ class EngineSupervisor:
 
     def load_node_states(self, trees: Sequence[Tree]) -> None:
         """Restores the states that any engine has stored for the hosted nodes."""
-        if self._selected_name != "closed":  # which keeps only the indices of a batch
+        if self._name != "closed":  # which keeps only the indices of a batch
             trees = [
                 tree | {"batch": self._context.load_batch(tree["samples"], k)} if "samples" in tree else tree
                 for k, tree in enumerate(trees)
             ]
         self.engine.load_state_dict(trees)
 
-    @property
-    def _selected_name(self) -> str:
-        """The selected engine. A process without nodes runs an empty loop in its place."""
-        return self._reason.partition(":")[0]
-
     def _use_choice(self, choice: Choice) -> None:
-        self.engine, self._reason, self.compiled, self._compiled_code = choice
+        self.engine, self._name, self._reason, self.compiled, self._compiled_code = choice
 
     def _use_loop(self, reason: str) -> None:
         """Selects the loop. Individual nodes stay, since a strategy may hold them. Others return to their start."""
         self.engine.stop_compiling()
         loop = LoopEngine(self._context) if self.engine.shares_models else self.engine
-        self._use_choice(Choice(loop, f"loop: {reason}"))
+        self._use_choice(Choice(loop, "loop", reason))
         self._switch_reason = reason
 
     def _switch_to_loop(self, reason: str) -> None:

@@ -13,6 +13,8 @@ from collections.abc import Mapping, Set
 from enum import Enum
 from typing import NamedTuple
 
+from gossipsim.engines.refusals import Refusal
+
 
 class Feature(Enum):
     """A way in which a run differs from a pure model, with an elementwise optimizer, on fixed tensors."""
@@ -71,10 +73,10 @@ class Support(NamedTuple):
     always: Set[Feature]
     on_request: Set[Feature] = frozenset()
 
-    def find_unsupported_reason(self, features: Mapping[Feature, str], *, requested: bool) -> str | None:
-        """The description of the first feature that is not supported, or None."""
+    def find_refusal(self, features: Mapping[Feature, str], *, requested: bool) -> Refusal | None:
+        """The refusal of the first feature that is not supported, or None."""
         supported = self.always | self.on_request if requested else self.always
-        return next((description for feature, description in features.items() if feature not in supported), None)
+        return next((Refusal(reason) for feature, reason in features.items() if feature not in supported), None)
 
 
 CLOSED = Support(

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -17,6 +17,7 @@ from gossipsim.engines.base import Engine, EngineContext, Finiteness
 from gossipsim.engines.layout import RowLayout, allocate_zero_rows, list_trainable_parameters
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig, Streams
+from gossipsim.engines.refusals import Refusal
 from gossipsim.engines.stacked.engine import StackedEngine
 from gossipsim.engines.stacked.tensor import Unstackable
 from gossipsim.introspection.structure import describe_structure
@@ -37,16 +38,26 @@ TRIAL_NODES, TRIAL_NODES_ON_GPU, COMPARED_NODES = 64, 4, 6
 """Number of nodes in a trial of stacked nodes, and of those that are compared with the loop."""
 
 
-def build_trial_model(recipe: NodeConfig) -> nn.Module:
-    """A model that is the same for all seeds with its structure, which share the results of trials.
+def iter_trial_models(recipe: NodeConfig) -> Iterator[nn.Module]:
+    """Copies of a model that is the same for all seeds with its structure, which share the results of trials."""
+    recipe, model = _choose_trial_model(recipe)
+    yield model
+    del model  # it may be large
+    while True:
+        yield recipe.initial_model(0)
 
-    Models with frozen parameters are an exception: another copy of them would double the memory of the run.
-    """
+
+def _choose_trial_model(recipe: NodeConfig) -> tuple[NodeConfig, nn.Module]:
+    """The recipe of seed 0 with its model, if that has the structure of the run's; otherwise those of the run."""
     model = recipe.initial_model(0)
+    # Another copy of frozen parameters would double the memory of the run.
     if recipe.seed == 0 or not all(p.requires_grad for p in model.parameters()):
-        return model
-    seed_zero_model = NodeConfig(recipe.model, recipe.optimizer, seed=0).initial_model(0)
-    return seed_zero_model if describe_structure(seed_zero_model) == describe_structure(model) else model
+        return recipe, model
+    seed_zero_recipe = NodeConfig(recipe.model, recipe.optimizer, seed=0)
+    seed_zero_model = seed_zero_recipe.initial_model(0)
+    if describe_structure(seed_zero_model) == describe_structure(model):
+        return seed_zero_recipe, seed_zero_model
+    return recipe, model
 
 
 def build_trial_batch(recipe: NodeConfig, task: Task, train: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:
@@ -57,9 +68,9 @@ def build_trial_batch(recipe: NodeConfig, task: Task, train: tuple[Tensor, Tenso
         return Augmentation.of(recipe.augment)(inputs, targets, task.num_classes, generator(0, None, "augment"))
 
 
-def format_trial_error(error: Exception) -> str:
+def refuse_after_error(error: Exception) -> Refusal:
     """An exception as the reason against an engine."""
-    return f"{type(error).__name__} in a trial: {' '.join(str(error).split())}"
+    return Refusal(f"{type(error).__name__} in a trial: {' '.join(str(error).split())}")
 
 
 def agrees_with_autograd(
@@ -86,14 +97,17 @@ def agrees_with_autograd(
 
 
 def try_steps(
-    make: Callable[[EngineContext], Engine], recipe: NodeConfig, task: Task, train: tuple[Tensor, Tensor]
-) -> str | None:
+    make: Callable[[EngineContext], Engine],
+    recipe: NodeConfig,
+    task: Task,
+    train: tuple[Tensor, Tensor],
+    layout: RowLayout,
+) -> Refusal | None:
     """Why an engine does not update two nodes as their own optimizers do, or None; the same on every process.
 
     Both get the same gradients, because optimizers such as Adam amplify the rounding of small ones.
     """
     recipe, keys, device = replace(recipe, init="same"), range(2), train[0].device
-    layout = RowLayout(recipe.initial_model(0))
 
     def take_steps(make_engine: Callable[[EngineContext], Engine]) -> Tensor:
         X, stream = allocate_zero_rows(2, layout.d, recipe.dtype, device), generator(0, None, "trial steps")
@@ -108,16 +122,41 @@ def try_steps(
         with seeded(0, None, "trial"):
             expected, rows = take_steps(LoopEngine), take_steps(make)
     except Exception as error:  # from custom code; if it is a bug, the loop will raise it with its location
-        return format_trial_error(error)
+        return refuse_after_error(error)
     differs = rows.sub_(expected).norm() > GRADIENT_TOLERANCE[rows.dtype] * expected.norm()
-    return "the updated parameters differ if nodes share an optimizer" if differs else None
+    return Refusal("the updated parameters differ if nodes share an optimizer") if differs else None
 
 
-StackingTrial = tuple[str | None, bool, float]
-"""Why stacking fails or None, whether losses are bitwise identical too, and the speedup of the stacked engine."""
+def try_stacked_forward_pass(
+    recipe: NodeConfig, task: Task, train: tuple[Tensor, Tensor], shard: Tensor, layout: RowLayout
+) -> Refusal | None:
+    """Why the forward pass of one node on the CPU cannot be stacked, or None. Runs no backward pass."""
+    if Augmentation.of(recipe.augment).custom:  # it may have a state
+        return None
+    ids = range(1)
+    device = torch.device("cpu")
+    try:
+        with seeded(recipe.seed, 0, "init"):
+            X = allocate_zero_rows(1, layout.d, recipe.dtype, device)
+            batches = recipe.order([shard], recipe.batch_size, recipe.seed, ids)
+            streams = Streams(recipe.seed, ids, device)
+            context = EngineContext(ids, ids, task, recipe, layout, X, train, batches, streams, Finiteness(1))
+            StackedEngine(context, bitwise=False).try_forward_pass()
+    except Unstackable as error:
+        return Refusal(str(error))
+    except Exception:  # from custom code; the run will raise it with its location
+        return None
+    return None
 
 
-def try_stacking(context: EngineContext, shards: list[torch.Tensor]) -> StackingTrial:
+class StackingTrial(NamedTuple):
+    """Whether the losses of stacked nodes are bitwise identical too, and their speedup over the loop."""
+
+    exact_losses: bool
+    speedup: float
+
+
+def try_stacking(context: EngineContext, shards: Sequence[Tensor]) -> StackingTrial | Refusal:
     """Compares gradients, steps and times of the stacked engine with those of the loop, on some of the nodes."""
     count = min(len(context.ids), TRIAL_NODES_ON_GPU if context.X.is_cuda else TRIAL_NODES)
     compared = np.unique(np.linspace(0, count - 1, min(count, COMPARED_NODES)).astype(int)).tolist()
@@ -132,17 +171,18 @@ def try_stacking(context: EngineContext, shards: list[torch.Tensor]) -> Stacking
         stacked.buffers()  # raises if they depend on data
         loop.compute_gradients(range(len(compared)), None, expected, True)
         if (reason := _compare_stacked(stacked, loop, compared, G, expected)) is not None:
-            return reason, False, 0.0
+            return Refusal(reason)
         exact_losses = not bitwise or torch.equal(stacked.losses()[compared], loop.losses())
         speedup = (
             _time_step(loop, len(compared), G.device) / _time_step(stacked, count, G.device) if bitwise else math.inf
         )
     except Unstackable as error:
-        return str(error), False, 0.0
+        return Refusal(str(error))
     except Exception as error:  # from custom code; if it is a bug, the loop will raise it with its location
-        return format_trial_error(error), False, 0.0
-    slower_reason = f"stacking is slower here ({speedup:.2f} times as fast)"
-    return None if speedup > 1 else slower_reason, exact_losses, speedup
+        return refuse_after_error(error)
+    if speedup <= 1:
+        return Refusal(f"stacking is slower here ({speedup:.2f} times as fast)")
+    return StackingTrial(exact_losses, speedup)
 
 
 def _compare_stacked(
@@ -168,7 +208,7 @@ def _compare_stacked(
     )
 
 
-def _copy_nodes(context: EngineContext, shards: list[torch.Tensor], rows: list[int]) -> EngineContext:
+def _copy_nodes(context: EngineContext, shards: Sequence[Tensor], rows: list[int]) -> EngineContext:
     """Copies of a few nodes, for trial runs without side effects."""
     recipe, keys = context.recipe, [context.keys[k] for k in rows]
     return replace(

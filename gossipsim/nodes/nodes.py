@@ -19,10 +19,11 @@ from numpy.typing import NDArray
 
 from gossipsim.compression import Compressor, Shapes
 from gossipsim.engines.base import Engine, EngineContext, Finiteness
+from gossipsim.engines.candidates import Request
 from gossipsim.engines.fast import CompiledModel
 from gossipsim.engines.layout import RowLayout, aligned, allocate_zero_rows
 from gossipsim.engines.node import COMMON, MakeOptimizer, Node, NodeConfig, RowOptimizer, Streams, has_train_eval_modes
-from gossipsim.engines.selection import Choice, get_requested_engine, select_engine
+from gossipsim.engines.selection import Choice, select_engine
 from gossipsim.engines.supervisor import EngineSupervisor
 from gossipsim.mixing import Compressed, row_bytes
 from gossipsim.mixing.messages import Encoder
@@ -107,13 +108,11 @@ class Nodes:
         )
         self.batches, self.streams, self.finiteness = context.batches, context.streams, context.finiteness
         if engine is None:
-            select, requested = partial(select_engine, context, shards, world), get_requested_engine(context)
-            self._supervisor = EngineSupervisor(context, world, select, requested)
+            request = Request(recipe, task, train, self._rows.is_cuda, world.nodes == 1, context=context, shards=shards)
+            self._supervisor = EngineSupervisor(context, world, partial(select_engine, request, world), request.engine)
         else:
-            given_engine = engine(context)
-            self._supervisor = EngineSupervisor(
-                context, world, partial(Choice, given_engine, f"{given_engine.name}: given"), given_engine.name
-            )
+            given = engine(context)
+            self._supervisor = EngineSupervisor(context, world, partial(Choice, given, given.name, "given"), given.name)
 
     @property
     def engine(self) -> Engine:

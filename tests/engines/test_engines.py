@@ -12,6 +12,7 @@ import gossipsim
 from gossipsim import testing
 from gossipsim.builder import Parts
 from gossipsim.config import plan
+from gossipsim.engines.candidates import CANDIDATES
 from gossipsim.nodes import Nodes
 from gossipsim.world import World
 from tests import helpers
@@ -23,7 +24,8 @@ SGD = {"class": "torch.optim.SGD", "params": {"lr": 0.05, "momentum": 0.9}}
 @pytest.fixture(autouse=True)
 def _without_fast(monkeypatch: pytest.MonkeyPatch) -> None:
     """The choice between stacked nodes and the loop is for models that the engine "fast" does not support."""
-    monkeypatch.setattr("gossipsim.engines.selection._plan_fast_engine", lambda *_, **__: "not supported")
+    others = [candidate for candidate in CANDIDATES if candidate.serves != ("auto", "fast")]
+    monkeypatch.setattr("gossipsim.engines.selection.CANDIDATES", others)
 
 
 def _config(

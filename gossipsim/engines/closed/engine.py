@@ -17,12 +17,13 @@ from torch import nn
 from torch.nn import functional
 
 from gossipsim.data.sparse import SparseRows
-from gossipsim.engines.base import EngineContext, build_template
+from gossipsim.engines.base import EngineContext
 from gossipsim.engines.closed import dense
 from gossipsim.engines.closed.losses import LOSSES
 from gossipsim.engines.closed.sparse import CHUNK_OUTPUTS, sparse
 from gossipsim.engines.layout import list_trainable_parameters
 from gossipsim.engines.node import NodeConfig
+from gossipsim.engines.refusals import Refusal
 from gossipsim.engines.stacked.engine import BLOCK_BYTES, Block, StackedEngine, split_into_blocks
 from gossipsim.engines.trials import TRIAL_SAMPLES, agrees_with_autograd
 from gossipsim.models import LogisticRegression, Matrix, Vector
@@ -262,28 +263,26 @@ class LinearProblem:
         return LinearProblem(kernel, (inputs[samples], targets[samples])), torch.arange(len(samples))
 
 
-def find_linear_kernel(recipe: NodeConfig, task: Task, train: Data) -> LinearKernel | str:
+def find_linear_kernel(recipe: NodeConfig, task: Task, train: Data) -> LinearKernel | Refusal:
     """The kind of problem that a run's nodes solve, or why it is not supported. Identical on every process."""
-    inputs, model = train[0], build_template(recipe)
-    name, dtype = type(model).__name__, str(inputs.dtype).removeprefix("torch.")
+    inputs = train[0]
     if type(inputs) not in (torch.Tensor, SparseRows):
-        return "the samples are not in memory"
+        return Refusal("the samples are not in memory")
     if inputs.device.type != "cpu":
-        return "it runs on CPUs only"
+        return Refusal("it runs on CPUs only")
+    model = recipe.initial_model(0)
+    name = type(model).__name__
     if not inputs.is_floating_point() or (structure := _find_readout(model, inputs)) is None:
-        return f"{name} is not a linear model of the inputs"
+        return Refusal(f"{name} is not a linear model of the inputs")
     if (form := get_closed_form(task, structure.outputs)) is None or not are_valid_targets(
         train[1], form, len(inputs), structure.outputs
     ):
-        return f"{type(task).__name__} has no closed form for {name} and these targets"
+        return Refusal(f"{type(task).__name__} has no closed form for {name} and these targets")
     if (code := _select_kernel(form, inputs).of(inputs.dtype)) is None:
-        return f"machine code for {dtype} is not available"
+        return Refusal(f"machine code for {str(inputs.dtype).removeprefix('torch.')} is not available")
     kernel = LinearKernel(form, structure, code)
-    return (
-        kernel
-        if _matches_autograd(LinearProblem(kernel, train), model, task, train)
-        else "its gradients differ from PyTorch's"
-    )
+    agrees = _matches_autograd(LinearProblem(kernel, train), model, task, train)
+    return kernel if agrees else Refusal("its gradients differ from PyTorch's")
 
 
 def _list_input_arrays(inputs: torch.Tensor) -> Sequence[torch.Tensor]:

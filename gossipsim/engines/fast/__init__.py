@@ -12,7 +12,7 @@ Small feed-forward networks become machine code:
 Other convolutional networks keep autograd, with the faster kernels of `convolutional`, `winograd` and `group_norm`.
 """
 
-from gossipsim.engines.fast.convolutional import ConvolutionalEngine, find_unsupported_kernel_reason
+from gossipsim.engines.fast.convolutional import ConvolutionalEngine, try_faster_kernels
 from gossipsim.engines.fast.engine import CompiledEngine, CompiledLoopEngine
 from gossipsim.engines.fast.network import MAX_COMPILED_BATCH, CompiledModel, compile_model
 
@@ -23,5 +23,5 @@ __all__ = [
     "CompiledModel",
     "ConvolutionalEngine",
     "compile_model",
-    "find_unsupported_kernel_reason",
+    "try_faster_kernels",
 ]

@@ -22,7 +22,8 @@ from gossipsim.engines.fast.winograd import can_use_winograd, winograd_convoluti
 from gossipsim.engines.layout import list_trainable_parameters
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig
-from gossipsim.engines.trials import RELU_TOLERANCE, build_trial_batch, build_trial_model, format_trial_error
+from gossipsim.engines.refusals import Refusal
+from gossipsim.engines.trials import RELU_TOLERANCE, build_trial_batch, iter_trial_models, refuse_after_error
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import seeded
 
@@ -138,11 +139,13 @@ _REPLACEMENTS: dict[Any, Callable[..., Tensor]] = {
 }
 
 
-def find_unsupported_kernel_reason(recipe: NodeConfig, task: Task, train: tuple[Tensor, Tensor]) -> str | None:
+def try_faster_kernels(recipe: NodeConfig, task: Task, train: tuple[Tensor, Tensor]) -> Refusal | None:
     """Why the faster kernels do not apply to a run, or None; the same on every process."""
+    models = iter_trial_models(recipe)
 
     def differentiate(context: AbstractContextManager[object]) -> tuple[Tensor, Tensor]:
-        model, (inputs, targets) = build_trial_model(recipe), build_trial_batch(recipe, task, train)
+        model = next(models)
+        inputs, targets = build_trial_batch(recipe, task, train)
         with seeded(0, None, "trial"):
             with context:
                 loss = (recipe.loss or task.loss_fn)(model(inputs), targets)
@@ -153,8 +156,8 @@ def find_unsupported_kernel_reason(recipe: NodeConfig, task: Task, train: tuple[
     try:
         (expected_loss, expected), (loss, gradient) = differentiate(nullcontext()), differentiate(kernels)
     except Exception as error:  # from custom code; if it is a bug, the loop will raise it with its location
-        return format_trial_error(error)
+        return refuse_after_error(error)
     if kernels.reordered is not None or not torch.isclose(loss, expected_loss, rtol=LOSS_TOLERANCE):
-        return f"{kernels.reordered or 'its loss'} depends on the memory format"
+        return Refusal(f"{kernels.reordered or 'its loss'} depends on the memory format")
     differs = gradient.sub_(expected).norm() > RELU_TOLERANCE * expected.norm()
-    return "its gradient depends on the memory format" if differs else None
+    return Refusal("its gradient depends on the memory format") if differs else None

@@ -19,7 +19,8 @@ from gossipsim.engines.fast.tape import GRADIENT, ROW, Call, Mask, Tape, calls_t
 from gossipsim.engines.fast.tracing import Architecture, trace_model
 from gossipsim.engines.layout import RowLayout
 from gossipsim.engines.node import NodeConfig
-from gossipsim.engines.trials import agrees_with_autograd, build_trial_batch, build_trial_model, format_trial_error
+from gossipsim.engines.refusals import Refusal
+from gossipsim.engines.trials import agrees_with_autograd, build_trial_batch, iter_trial_models, refuse_after_error
 from gossipsim.native import Address, NotCompiled, Program, vector_width
 from gossipsim.tasks.closed_form import ClosedForm, Criterion, get_closed_form, get_criterion
 from gossipsim.tasks.task import Task
@@ -292,35 +293,36 @@ def _draw_dropout_mask(mask: Mask, inputs: Tensor, stream: Callable[[int], torch
 
 def compile_model(
     recipe: NodeConfig, task: Task, train: tuple[Tensor, Tensor], min_autograd_products: float
-) -> CompiledModel | str:
+) -> CompiledModel | Refusal:
     """The compiled network of a run, or why there is none; the same on every process.
 
     Args:
         min_autograd_products: Multiplications per sample from which a basic network leaves a :class:`Criterion` to
             autograd. The last bits of stored results depend on that.
     """
-    model = build_trial_model(recipe)
     try:
         with seeded(0, None, "trace"):
-            return _compile_and_check(model, recipe, task, train, min_autograd_products)
+            return _compile_and_check(recipe, task, train, min_autograd_products)
     except Unsupported as reason:
-        return str(reason)
+        return Refusal(str(reason))
     except NotCompiled:
-        return "this machine cannot compile it"
+        return Refusal("this machine cannot compile it")
     except Exception as error:  # from custom code; if it is a bug, the loop will raise it with its location
-        return format_trial_error(error)
+        return refuse_after_error(error)
 
 
 def _compile_and_check(
-    model: torch.nn.Module, recipe: NodeConfig, task: Task, train: tuple[Tensor, Tensor], min_autograd_products: float
+    recipe: NodeConfig, task: Task, train: tuple[Tensor, Tensor], min_autograd_products: float
 ) -> CompiledModel:
     inputs, targets = train
     if type(inputs) is not Tensor or type(targets) is not Tensor or inputs.dtype != recipe.dtype:
         raise Unsupported("the samples are not floating-point tensors in memory")
     trial_inputs, trial_targets = build_trial_batch(recipe, task, train)
     batch_size = min(recipe.batch_size or len(inputs), MAX_COMPILED_BATCH)
+    models = iter_trial_models(recipe)
+    model = next(models)
     training = trace_model(model, trial_inputs[0], batch_size)
-    evaluation = trace_model(build_trial_model(recipe).eval(), inputs[0], batch_size)
+    evaluation = trace_model(next(models).eval(), inputs[0], batch_size)
     if any(isinstance(layer, Dropout) for layer in evaluation.layers):
         raise Unsupported("it applies dropout in evaluations")
     shape, loss_fn = tuple(model(trial_inputs.clone()).shape[1:]), recipe.loss or task.loss_fn
