@@ -9,7 +9,6 @@ import shutil
 import signal
 import sys
 import tempfile
-from collections import defaultdict
 from collections.abc import Iterator
 from functools import cache, lru_cache
 from pathlib import Path
@@ -18,6 +17,7 @@ import pytest
 import threadpoolctl
 import typer.main
 import typer.testing
+from hypothesis.internal.conjecture import providers
 
 # Imports and collection create millions of objects that stay, and each full garbage collection visits them all.
 gc.set_threshold(50_000)
@@ -36,6 +36,10 @@ sys.dont_write_bytecode = False
 
 # Building all options takes a third of a short command.
 typer.main.get_command = typer.testing._get_command = cache(typer.main.get_command)
+
+# Hypothesis would draw constants from all imported modules of the project. Parsing them takes seconds, and its examples
+# would depend on the tests that ran before.
+providers.is_local_module_file = lambda _: False
 
 
 @lru_cache(maxsize=1)
@@ -59,28 +63,37 @@ if "TMPDIR" not in os.environ and MEMORY.is_dir() and shutil.disk_usage(MEMORY).
     os.environ["TMPDIR"] = tempfile.tempdir = str(folder)
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Keeps n cases of each test with the mark `sampled(n)` in the fast suite, and marks the others as slow."""
-    tests = defaultdict(list)
-    for item in items:
-        if (mark := item.get_closest_marker("sampled")) and not item.get_closest_marker("slow"):
-            tests[item.nodeid.partition("[")[0], *mark.args].append(item)
-    for (_, count), cases in tests.items():
-        # Multiples of the golden ratio spread evenly, whatever the sizes of the crossed parameters.
-        for k in sorted(range(len(cases)), key=lambda k: k * 0.618034 % 1)[count:]:
-            cases[k].add_marker("slow")
+pytest_plugins = ["tests.sampling"]
+
+WARNING_FILTERS = [
+    # Advice on an experiment's settings. Laws and oracles choose unusual ones on purpose: rounds that are cut short,
+    # unstable steps, every optimizer with every strategy. The tests of the advice use `pytest.warns` or the summary.
+    "ignore::gossipsim.ExperimentWarning",
+    # Since Python 3.12. A worker of xdist has a thread that receives commands, and forked processes do not use it.
+    "ignore:This process .* is multi-threaded:DeprecationWarning",
+]
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    for line in WARNING_FILTERS:
+        config.addinivalue_line("filterwarnings", line)
+
+
+def pytest_collection() -> None:
+    """Sets one thread before test modules compute their constants, whose bits would depend on the number of cores."""
+    import torch
+
+    torch.set_num_threads(1)
 
 
 @pytest.fixture(autouse=True, scope="session")
 def _ready_to_fork() -> Iterator[None]:
-    """Sets one thread, and does once what every forked process would repeat."""
-    import torch._dynamo  # the first optimizer imports it
+    """Sets one thread for BLAS, and does once what every forked process would repeat."""
+    import torch._dynamo  # noqa: F401  # the first optimizer imports it
 
     from gossipsim.cli import app
 
     typer.main.get_command(app)
-    torch.set_num_threads(1)
     threadpoolctl.threadpool_limits(1, user_api="blas")
     gc.freeze()
     yield

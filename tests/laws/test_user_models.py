@@ -14,6 +14,9 @@ from gossipsim import testing
 from tests import helpers
 from tests.subjects import CLOSURES, STRATEGIES
 
+# torch's Adagrad builds sparse tensors without choosing whether to check them.
+pytestmark = pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")
+
 QUICK = ("AllReduce", "GT-atc", "GT-momentum", "QG-DSGDm")
 
 OPTIMIZERS: dict[str, Any] = {

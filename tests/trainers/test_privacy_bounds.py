@@ -148,9 +148,9 @@ def test_class_weights_and_ignored_labels_match_opacus(loss: Any, disabled: str,
     privacy = {"noise_multiplier": 0.1, "max_grad_norm": clip}
     parts = parts_of(configure(data=(INPUTS, labels), trainer={"privacy": privacy}, loss=loss))
     model = parts.recipe().initial_model(0)
-    functional.cross_entropy(
-        GradSampleModule(model, loss_reduction="sum")(INPUTS), labels, WEIGHTS, reduction="sum"
-    ).backward()
+    inputs = INPUTS.clone().requires_grad_()  # otherwise torch warns about the hooks of Opacus
+    outputs = GradSampleModule(model, loss_reduction="sum")(inputs)
+    functional.cross_entropy(outputs, labels, WEIGHTS, reduction="sum").backward()
     G = model.weight.grad_sample.flatten(1).numpy()
     norms = np.linalg.norm(G, axis=1, keepdims=True)
     total = (G * clip / np.maximum(norms, clip)).sum(0)
