@@ -200,7 +200,9 @@ def find_network(request: Request) -> CompiledModel | Refusal:
 
 
 def _compile_once(request: Request, min_products: float) -> CompiledModel | Refusal:
-    compile_now = partial(compile_model, request.recipe, request.task, request.train, min_products)
+    compile_now = partial(
+        compile_model, request.recipe, request.profile.code, request.task, request.train, min_products
+    )
     return request.profile.compute_once(("fast", min_products), compile_now)
 
 

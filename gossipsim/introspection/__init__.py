@@ -1,4 +1,13 @@
 """Reads the user's code: bytecode, syntax trees, closures and the objects that they refer to.
 
-What is read here may choose a speed or refuse a reuse. It never decides what a run means.
+What is read here may choose a speed or refuse a reuse. It never decides what a run means. The contracts in
+pyproject.toml therefore list the packages that may import this one, and keep `dis` and `ast` inside it.
+
+    bytecode      what the instructions of a function do
+    references    takes functions, methods, partials and closures apart, for all other modules
+    python_code   the verdict on the purity of a model, a loss or a scheduler
+    structure     compares and watches the layers and settings of models
+    identity      digests of objects, for the keys of runs; frozen
+    own_code      digests of the user's modules, for the keys of runs; frozen
+    loaded_code   detects that a file differs from its imported module
 """

@@ -4,24 +4,32 @@ Arrays, graphs and weights are identified by their content. Functions and classe
 and the values that they use if they are defined in a script or notebook, by :mod:`~gossipsim.introspection.own_code`
 in the user's modules, and by name in installed packages. Comments, formatting and line numbers have no effect. The
 digest is the same in every process with the same version of Python.
+
+This hashing is frozen: the keys of stored runs contain its digests, so no change may alter one. If it misses a
+difference between two objects, add a check to the fingerprints of runs (:mod:`gossipsim.builder.fingerprints`).
 """
 
 from __future__ import annotations
 
 import dis
-import functools
 import hashlib
 import inspect
 import os
 import sys
 import types
-import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
+from gossipsim.introspection.bytecode import walk_code
 from gossipsim.introspection.own_code import OwnCode, list_own_folders
-from gossipsim.introspection.references import is_library_code, read_closure, read_globals, walk_code
+from gossipsim.introspection.references import (
+    is_library_code,
+    list_hook_tables,
+    read_closure,
+    read_globals,
+    split_wrapper,
+)
 from gossipsim.utils.aliases import find_stored_path
 
 _IGNORED_CLASS_ATTRIBUTES = {
@@ -126,20 +134,12 @@ class _ObjectHasher:
             return self._hash_entries(value, path)
         if (content := _hash_content(value, self._hash_bytes)) is not None:
             return [*content, *(self.digest(hook, path) for hook in _list_tensor_hooks(value))]
-        if isinstance(value, weakref.ref):
-            return [self.digest(value(), path)]
         if isinstance(value, types.ModuleType):
             return self._hash_module(value)
         if isinstance(value, types.CodeType):
             return self._hash_code(value, path)
-        if isinstance(value, functools.partial):
-            return [self.digest(part, path) for part in (value.func, value.args, value.keywords)]
-        if isinstance(value, types.MethodType):
-            return [self.digest(value.__func__, path), self.digest(value.__self__, path)]
-        if isinstance(value, staticmethod | classmethod):
-            return [self.digest(value.__func__, path)]
-        if isinstance(value, property):
-            return [self.digest(part, path) for part in (value.fget, value.fset, value.fdel)]
+        if (parts := split_wrapper(value)) is not None:
+            return [self.digest(part, path) for part in parts]
         if isinstance(value, type | types.FunctionType | types.BuiltinFunctionType):
             return self._hash_definition(value, path)
         return self._hash_state(value, path)
@@ -241,8 +241,7 @@ def _is_torch_subclass(cls: type, module: str, name: str) -> bool:
 
 
 def _list_tensor_hooks(value: object) -> list[Any]:
-    registered = (getattr(value, name, None) or {} for name in ("_backward_hooks", "_post_accumulate_grad_hooks"))
-    return [hook for hooks in registered for hook in hooks.values()]
+    return [hook for hooks in list_hook_tables(value) if hooks for hook in hooks.values()]
 
 
 def _hash_content(value: Any, hash_bytes: Callable[[Any], bytes]) -> Iterable[bytes] | None:

@@ -17,6 +17,9 @@ from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
+from gossipsim.introspection.bytecode import walk_code
+from gossipsim.introspection.references import list_defaults
+
 _LITERALS = (bool, int, float, str, bytes, tuple, list, dict, type(None))
 
 
@@ -44,7 +47,7 @@ class _Comparison:
 
     def __init__(self, tree: ast.Module, code: CodeType) -> None:
         self._filename = code.co_filename
-        self._compiled = set(map(_describe_code, _walk_code(code)))
+        self._compiled = set(map(_describe_code, walk_code(code)))
         self._modified = {name for node in ast.walk(tree) for name in _list_modified_names(node)}
 
     def compare_block(self, statements: Sequence[ast.stmt], namespace: Mapping[str, Any]) -> dict[int, str]:
@@ -66,8 +69,7 @@ class _Comparison:
             case ast.FunctionDef(args=arguments) if function := self._unwrap_function(loaded):
                 yield from self._compare_code(function)
                 written = [*arguments.defaults, *filter(None, arguments.kw_defaults)]
-                defaults = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
-                for expression, default in zip(written, defaults, strict=False):
+                for expression, default in zip(written, list_defaults(function), strict=False):
                     yield from _compare_literal(expression, default)
             case ast.ClassDef(body=body) if isinstance(loaded, type):
                 yield from self.compare_block(body, vars(loaded)).values()
@@ -118,13 +120,6 @@ def _list_modified_names(node: ast.AST) -> list[str]:
         case ast.Subscript(value=owner, ctx=ast.Store() | ast.Del()) | ast.Call(func=ast.Attribute(value=owner)):
             return [getattr(part, "id", getattr(part, "attr", "")) for part in ast.walk(owner)]
     return []
-
-
-def _walk_code(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _walk_code(constant)
 
 
 def _describe_code(code: object) -> str:

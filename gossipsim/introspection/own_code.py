@@ -9,6 +9,9 @@ digest is that of the syntax tree, without comments, docstrings and formatting. 
 files that the code opens, or computed names in `getattr`.
 
 Digests describe the code that runs: a module that is already imported keeps its digest when its file is edited.
+
+This hashing is frozen, like that of :mod:`~gossipsim.introspection.identity`: the keys of stored runs contain its
+digests, so no change may alter one.
 """
 
 from __future__ import annotations

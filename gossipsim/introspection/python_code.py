@@ -2,24 +2,29 @@
 
 A trial shows what code does now. Only its text shows that it counts its calls, and may do something else later. The
 reader follows the names that a function uses to other functions and objects. It does not enter PyTorch.
+
+:class:`CodeReport` is the verdict on purity. It has three grades, and engines differ in those that they accept:
+
+    state          the code changes objects that outlive a call, so nodes cannot share it
+    unknown        it calls something that is not known to be free of effects
+    untraceable    a forward pass does more than call PyTorch, so machine code cannot replace it
 """
 
 from __future__ import annotations
 
 import builtins
-import dis
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import cached_property, lru_cache, partial
-from itertools import pairwise
-from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
+from functools import partial
+from types import BuiltinFunctionType, FunctionType, ModuleType
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from gossipsim.introspection.references import read_closure
+from gossipsim.introspection.bytecode import Action, Operation, list_operations
+from gossipsim.introspection.references import list_call_parts, list_defaults, read_closure
 from gossipsim.utils.torch_private import get_buffer_slots
 
 CONSTANT_TYPES = (type(None), int, float, complex, str, bytes, torch.dtype, torch.device, np.generic)
@@ -28,10 +33,25 @@ CONTAINER_TYPES = (list, dict, set, deque)
 PURE_PACKAGES = frozenset(
     {"torch", "numpy", "math", "operator", "_operator", "functools", "_functools", "itertools", "typing", "collections"}
 )
-PURE_BUILTINS = frozenset(
-    {"abs", "all", "any", "callable", "divmod", "getattr", "hasattr", "isinstance", "issubclass", "iter", "len"}
+TRACEABLE_BUILTINS = frozenset(
+    {"len", "range", "zip", "enumerate", "reversed", "super", "isinstance", "int", "tuple"}
+    | {"AssertionError", "NotImplementedError", "RuntimeError", "TypeError", "ValueError"}
+)
+"""The builtins that a compiled forward pass may use. The last bits of stored results depend on this set."""
+
+PURE_BUILTINS = (
+    TRACEABLE_BUILTINS
+    | {"abs", "all", "any", "callable", "divmod", "getattr", "hasattr", "issubclass", "iter"}
     | {"max", "min", "next", "pow", "repr", "round", "sorted", "sum"}
 )
+
+UNTRACEABLE_ACTIONS = {
+    **dict.fromkeys((Action.SET_ATTRIBUTE, Action.SET_VARIABLE, Action.SET_CELL), "an assignment to a shared variable"),
+    Action.SET_ITEM: "an assignment to an item",
+    Action.IMPORT: "an import",
+}
+"""The actions by which a forward pass may do more than compute its output."""
+
 IMPLICIT_METHODS = ("forward", "__call__", "__getattr__", "__getitem__", "__iter__", "__enter__", "__exit__")
 """Methods that run although no code names them."""
 
@@ -66,13 +86,6 @@ def is_built_in(value: object) -> bool:
     return get_package(value) in ("torch", "gossipsim") and (wrapped is None or is_built_in(wrapped))
 
 
-@lru_cache(maxsize=1024)
-def list_instructions(code: CodeType) -> tuple[dis.Instruction, ...]:
-    """The instructions of a function and of those defined within it."""
-    nested = [list_instructions(constant) for constant in code.co_consts if isinstance(constant, CodeType)]
-    return sum(nested, tuple(dis.get_instructions(code)))
-
-
 class CodeReport:
     """Properties of all code that calls of some objects can reach.
 
@@ -83,6 +96,8 @@ class CodeReport:
     Attributes:
         state: How the code changes Python objects that outlive a call, or None.
         unknown: Something that is not known to be free of effects, or None.
+        untraceable: What the forward pass of a module among the roots does that a trace would miss, or None.
+        raises: Whether such a forward pass has assertions or raises errors. Complete only if it is traceable.
         autograd_function: The name of a custom autograd function that it uses, or None.
         checkpoints: Whether it uses activation checkpointing.
         objects: The objects that it can reach, by their id.
@@ -92,6 +107,8 @@ class CodeReport:
     def __init__(self, roots: Iterable[object], buffers: Iterable[str] = ()) -> None:
         self.state: str | None = None
         self.unknown: str | None = None
+        self.untraceable: str | None = None
+        self.raises = False
         self.autograd_function: str | None = None
         self.checkpoints = False
         self.objects: dict[int, object] = {}
@@ -101,6 +118,8 @@ class CodeReport:
         self._mutations: list[tuple[str, FunctionType, bool]] = []
         self._variables: list[tuple[str, Callable[[], object], object]] = []
         pending = deque(roots)
+        for model in (root for root in pending if isinstance(root, nn.Module)):
+            self.untraceable = self.untraceable or next(filter(None, map(self._check_forward, model.modules())), None)
         while pending:
             while pending:
                 value = pending.popleft()
@@ -131,7 +150,7 @@ class CodeReport:
             return self._visit_function(value)
         if isinstance(value, (*CONTAINER_TYPES, tuple)):
             return value.values() if isinstance(value, dict) else value
-        if (parts := _unwrap_callable(value)) is not None:
+        if (parts := list_call_parts(value)) is not None:
             return parts
         if isinstance(value, Iterator | torch.Generator):
             self.state = self.state or f"advances a {type(value).__name__} object"
@@ -185,21 +204,19 @@ class CodeReport:
             if package in sys.stdlib_module_names or self._function_count > MAX_FUNCTIONS:
                 self.unknown = self.unknown or f"calls {package}.{function.__qualname__}"
                 return
-            yield from (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
-            for previous, instruction in pairwise(list_instructions(function.__code__)):
-                on_local = any(source in previous.opname for source in ("LOAD_FAST", "CALL", "BINARY_OP"))
-                self._check_instruction(function, instruction, on_local=on_local)
-                yield self._read_variable(function, instruction)
+            yield from list_defaults(function)
+            for operation in list_operations(function.__code__):
+                if operation.action is Action.READ_VARIABLE:
+                    yield self._read_variable(function, operation.name)
+                else:
+                    self._check_operation(function, operation)
 
-    def _read_variable(self, function: FunctionType, instruction: dis.Instruction) -> object:
-        """The global or enclosing variable that an instruction loads, or None."""
-        name = instruction.argval
-        if instruction.opname == "LOAD_GLOBAL":
-            value = self._watch_variable(name, partial(function.__globals__.get, name, vars(builtins).get(name)))
-        elif instruction.opname == "LOAD_DEREF" and name in function.__code__.co_freevars:
+    def _read_variable(self, function: FunctionType, name: str) -> object:
+        """The value of a global or enclosing variable."""
+        if name in function.__code__.co_freevars:
             value = self._watch_variable(name, lambda: read_closure(function).get(name))
         else:
-            return None
+            value = self._watch_variable(name, partial(function.__globals__.get, name, vars(builtins).get(name)))
         if isinstance(value, FunctionType) and value.__module__ == "torch.utils.checkpoint":
             self._record_checkpointing(function)
         elif value is setattr:
@@ -212,20 +229,18 @@ class CodeReport:
             self._variables.append((name, read, value))
         return value
 
-    def _check_instruction(self, function: FunctionType, instruction: dis.Instruction, *, on_local: bool) -> None:
-        name, (action, _, target) = instruction.argval, instruction.opname.partition("_")
-        if action in ("STORE", "DELETE"):
-            is_outer = target == "GLOBAL" or (target == "DEREF" and name in function.__code__.co_freevars)
-            if is_outer or (target == "ATTR" and name not in self._buffers):
-                self._record_state_change(function, f"assigns to {name}")
-            elif target in ("SUBSCR", "SLICE"):
-                self._mutations.append(("__setitem__", function, False))
-        elif instruction.opname == "IMPORT_NAME" and name.partition(".")[0] not in ("torch", "math"):
+    def _check_operation(self, function: FunctionType, operation: Operation) -> None:
+        action, name, on_local = operation
+        if action is Action.SET_VARIABLE or (action is Action.SET_ATTRIBUTE and name not in self._buffers):
+            self._record_state_change(function, f"assigns to {name}")
+        elif action in (Action.SET_ITEM, Action.DELETE_ITEM):
+            self._mutations.append(("__setitem__", function, False))
+        elif action is Action.IMPORT and name.partition(".")[0] not in ("torch", "math"):
             self.unknown = self.unknown or f"imports {name}"
-        elif target in ("ATTR", "SUPER_ATTR", "METHOD", "FROM", "CONST") and isinstance(name, str):
+        elif action in (Action.READ_ATTRIBUTE, Action.READ_TEXT):
             self._names.add(name)
             self.custom_names.add(name)
-            if target == "CONST":
+            if action is Action.READ_TEXT:
                 return
             if name in MUTATING_METHODS or (name.endswith("_") and not name.endswith("__")):
                 self._mutations.append((name, function, on_local))
@@ -233,6 +248,27 @@ class CodeReport:
                 self._record_checkpointing(function)
             elif name in ("random", "manual_seed", "fork_rng", "autocast", "register_hook"):
                 self.unknown = self.unknown or f"uses {name}"
+
+    def _check_forward(self, module: nn.Module) -> str | None:
+        """What the forward pass of one module does that a trace would miss, or None.
+
+        Only the names in this module's own methods count: an attribute that no forward pass reads may hold anything.
+        """
+        names = ["forward", "__call__"]
+        for name in names:  # grows during the loop
+            if not _is_inert(vars(module).get(name)):
+                return f"uses self.{name}"
+            for method in (vars(cls).get(name) for cls in type(module).__mro__):
+                if _is_inert(method):
+                    continue
+                if not isinstance(method, FunctionType):
+                    return f"uses self.{name}"
+                if (obstacle := _find_untraceable_operation(method)) is not None:
+                    return obstacle
+                operations = list_operations(method.__code__)
+                names += sorted({step.name for step in operations if step.action is Action.READ_ATTRIBUTE} - set(names))
+                self.raises |= any(step.action is Action.RAISE for step in operations)
+        return None
 
     def _check_mutations(self) -> None:
         """Looks for lasting objects that the mutating methods in the code apply to."""
@@ -274,12 +310,25 @@ def _is_installed(function: FunctionType) -> bool:
     return "-packages" in function.__code__.co_filename
 
 
-def _unwrap_callable(value: object) -> list[object] | None:
-    """The function and the bound arguments of a method, a partial or a property; None for other values."""
-    if isinstance(value, MethodType | staticmethod | classmethod):
-        return [value.__func__, getattr(value, "__self__", None)]
-    if isinstance(value, partial):
-        return [value.func, *value.args, *value.keywords.values()]
-    if isinstance(value, property):
-        return [value.fget]
-    return [value.func] if isinstance(value, cached_property) else None
+def _find_untraceable_operation(function: FunctionType) -> str | None:
+    """The first effect of a method of a forward pass, or the first variable in it that is more than PyTorch."""
+    closure = read_closure(function)
+    for action, name, _ in list_operations(function.__code__):
+        if action in UNTRACEABLE_ACTIONS:
+            return f"has {UNTRACEABLE_ACTIONS[action]}"
+        if action is Action.READ_VARIABLE:
+            scope = closure if name in closure else function.__globals__
+            is_traceable = _is_inert(scope[name]) if name in scope else name in TRACEABLE_BUILTINS
+            if not is_traceable:
+                return f"uses {name}"
+    return None
+
+
+def _is_inert(value: object) -> bool:
+    """Whether a value is a constant, a class of modules, or part of PyTorch, whose functions a trace sees."""
+    if value is None or isinstance(value, int | float | str | tuple | torch.device | torch.dtype):
+        return True
+    if isinstance(value, type) and issubclass(value, nn.Module):
+        return True
+    origin = value.__name__ if isinstance(value, ModuleType) else getattr(value, "__module__", None)
+    return str(origin).partition(".")[0] in ("torch", "math")

@@ -1,17 +1,20 @@
-"""The objects that a value refers to: attributes, entries, closures and global variables."""
+"""The objects that a value refers to: attributes, entries, closures and global variables.
+
+All readers of code take functions, methods and partials apart with the functions here.
+"""
 
 from __future__ import annotations
 
-import dis
 import functools
 import sys
 import types
 import weakref
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from gossipsim.introspection.bytecode import iter_instructions
 from gossipsim.spec.imports import is_library
 
 MAX_ENTRIES = 10_000
@@ -77,29 +80,65 @@ def _traverse_graph(start: Iterable[int], edges: Mapping[int, list[int]]) -> set
 
 def _list_referents(value: Any) -> list[Any]:
     """The objects that a value refers to directly."""
-    attributes = None if isinstance(value, (Opaque, *ATOMIC_TYPES)) else getattr(value, "__dict__", None)
+    # The attributes of a method are those of its function.
+    has_attributes = not isinstance(value, (Opaque, types.MethodType, *ATOMIC_TYPES))
+    attributes = getattr(value, "__dict__", None) if has_attributes else None
     direct = list(attributes.values()) if isinstance(attributes, dict) else []
     if isinstance(value, dict | list | tuple | set | frozenset) and len(value) <= MAX_ENTRIES:
         direct += [*value, *value.values()] if isinstance(value, dict) else value
     elif isinstance(value, types.FunctionType):
-        direct += [
-            *read_closure(value).values(),
-            *read_user_globals(value).values(),
-            value.__defaults__,
-            value.__kwdefaults__,
-        ]
-    elif isinstance(value, types.MethodType):
-        direct = [value.__func__, value.__self__]
-    elif isinstance(value, functools.partial):
-        direct += [value.func, value.args, value.keywords]
-    elif isinstance(value, weakref.ref):
-        direct.append(value())
+        direct += [*read_closure(value).values(), *read_user_globals(value).values()]
+        direct += [value.__defaults__, value.__kwdefaults__]
+    elif (parts := split_wrapper(value)) is not None:
+        direct += parts
     elif isinstance(value, getattr(sys.modules.get("torch"), "Tensor", ())):
-        direct += [getattr(value, name, None) for name in TENSOR_HOOKS]
+        direct += list_hook_tables(value)
     return direct
 
 
+def split_wrapper(value: object) -> tuple[Any, ...] | None:
+    """The parts of a method, a partial, a property or a weak reference; None for other values.
+
+    The digests of :mod:`~gossipsim.introspection.identity` depend on these cases and on the order of the parts.
+    """
+    if isinstance(value, functools.partial):
+        return value.func, value.args, value.keywords
+    if isinstance(value, types.MethodType):
+        return value.__func__, value.__self__
+    if isinstance(value, staticmethod | classmethod):
+        return (value.__func__,)
+    if isinstance(value, property):
+        return value.fget, value.fset, value.fdel
+    return (value(),) if isinstance(value, weakref.ref) else None
+
+
+def list_call_parts(value: object) -> list[Any] | None:
+    """The function that a wrapper calls, and the arguments that it adds; None if the value is not such a wrapper.
+
+    >>> list_call_parts(functools.partial(max, 1, key=abs))
+    [<built-in function max>, 1, <built-in function abs>]
+    """
+    if isinstance(value, functools.cached_property):
+        return [value.func]
+    if isinstance(value, weakref.ref) or (parts := split_wrapper(value)) is None:
+        return None
+    if isinstance(value, functools.partial):
+        return [value.func, *value.args, *value.keywords.values()]
+    return [value.fget] if isinstance(value, property) else list(parts)
+
+
+def list_defaults(function: types.FunctionType) -> list[Any]:
+    """The default values of a function's arguments, in their order."""
+    return [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+
+
+def list_hook_tables(tensor: object) -> list[Any]:
+    """For each of TENSOR_HOOKS, a tensor's hooks by their number, or None."""
+    return [getattr(tensor, name, None) for name in TENSOR_HOOKS]
+
+
 def read_user_globals(function: types.FunctionType) -> dict[str, Any]:
+    """Like :func:`read_globals`, but empty for the functions of libraries."""
     return {} if is_library_code(function.__code__.co_filename) else read_globals(function)
 
 
@@ -123,16 +162,7 @@ def is_library_code(file: str | None) -> bool:
 
 @functools.lru_cache(maxsize=1024)
 def _list_global_names(code: types.CodeType) -> list[str]:
-    instructions = (instruction for block in walk_code(code) for instruction in dis.get_instructions(block))
-    return sorted({step.argval for step in instructions if step.opname in ("LOAD_GLOBAL", "LOAD_NAME")})
-
-
-def walk_code(code: types.CodeType) -> Iterator[types.CodeType]:
-    """The code of a function and of its inner functions."""
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, types.CodeType):
-            yield from walk_code(constant)
+    return sorted({step.argval for step in iter_instructions(code) if step.opname in ("LOAD_GLOBAL", "LOAD_NAME")})
 
 
 def _is_filled(cell: types.CellType) -> bool:

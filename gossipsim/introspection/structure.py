@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Hashable
-from functools import partial
-from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
+from types import BuiltinFunctionType, FunctionType, ModuleType
 
 import numpy as np
 import torch
@@ -13,7 +12,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from gossipsim.introspection.python_code import CONSTANT_TYPES, IGNORED_ATTRIBUTES
-from gossipsim.introspection.references import read_closure
+from gossipsim.introspection.references import list_call_parts, list_defaults, read_closure
 from gossipsim.utils.torch_private import get_backward_hooks, get_forward_hooks, get_gradient_hooks, get_parameter_slots
 
 _NON_SETTING_ATTRIBUTES = IGNORED_ATTRIBUTES | (vars(nn.Module()).keys() - {"training"})
@@ -51,11 +50,10 @@ def describe_value(value: object, depth: int = MAX_DEPTH) -> Hashable:
         return value.shape, _compute_checksum(value)
     label: Hashable = type(value).__qualname__
     if isinstance(value, FunctionType):
-        label, parts = value.__code__, [*(value.__defaults__ or ()), *read_closure(value).values()]
-    elif isinstance(value, MethodType):
-        parts = [value.__func__, value.__self__]
-    elif isinstance(value, partial):
-        parts = [value.func, *value.args, *value.keywords.values()]
+        label = value.__code__
+        parts = [*list_defaults(value), *read_closure(value).values()]
+    elif (call_parts := list_call_parts(value)) is not None:
+        parts = call_parts
     elif isinstance(value, list | tuple | set | frozenset):
         parts = list(value)
     else:

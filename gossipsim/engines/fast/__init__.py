@@ -2,7 +2,7 @@
 
 Small feed-forward networks become machine code:
 
-    tracing    reads the layers from a model's `forward`, whose code `purity` has checked
+    tracing    reads the layers from a model's `forward`, if its code does nothing else
     layers     record their forward and backward passes on a `tape`, as calls of `kernels`
     arithmetic has further layers, such as residual sums, with the kernels of `pointwise`
     losses     turn the outputs into the loss and its derivatives

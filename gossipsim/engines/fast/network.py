@@ -21,6 +21,7 @@ from gossipsim.engines.layout import RowLayout
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.refusals import Refusal
 from gossipsim.engines.trials import agrees_with_autograd, build_trial_batch, iter_trial_models, refuse_after_error
+from gossipsim.introspection.python_code import CodeReport
 from gossipsim.native import Address, NotCompiled, Program, vector_width
 from gossipsim.tasks.closed_form import ClosedForm, Criterion, get_closed_form, get_criterion
 from gossipsim.tasks.task import Task
@@ -292,17 +293,18 @@ def _draw_dropout_mask(mask: Mask, inputs: Tensor, stream: Callable[[int], torch
 
 
 def compile_model(
-    recipe: NodeConfig, task: Task, train: tuple[Tensor, Tensor], min_autograd_products: float
+    recipe: NodeConfig, code: CodeReport, task: Task, train: tuple[Tensor, Tensor], min_autograd_products: float
 ) -> CompiledModel | Refusal:
     """The compiled network of a run, or why there is none; the same on every process.
 
     Args:
+        code: The report on the model's code.
         min_autograd_products: Multiplications per sample from which a basic network leaves a :class:`Criterion` to
             autograd. The last bits of stored results depend on that.
     """
     try:
         with seeded(0, None, "trace"):
-            return _compile_and_check(recipe, task, train, min_autograd_products)
+            return _compile_and_check(recipe, code, task, train, min_autograd_products)
     except Unsupported as reason:
         return Refusal(str(reason))
     except NotCompiled:
@@ -312,7 +314,7 @@ def compile_model(
 
 
 def _compile_and_check(
-    recipe: NodeConfig, task: Task, train: tuple[Tensor, Tensor], min_autograd_products: float
+    recipe: NodeConfig, code: CodeReport, task: Task, train: tuple[Tensor, Tensor], min_autograd_products: float
 ) -> CompiledModel:
     inputs, targets = train
     if type(inputs) is not Tensor or type(targets) is not Tensor or inputs.dtype != recipe.dtype:
@@ -321,8 +323,8 @@ def _compile_and_check(
     batch_size = min(recipe.batch_size or len(inputs), MAX_COMPILED_BATCH)
     models = iter_trial_models(recipe)
     model = next(models)
-    training = trace_model(model, trial_inputs[0], batch_size)
-    evaluation = trace_model(next(models).eval(), inputs[0], batch_size)
+    training = trace_model(model, code, trial_inputs[0], batch_size)
+    evaluation = trace_model(next(models).eval(), code, inputs[0], batch_size)
     if any(isinstance(layer, Dropout) for layer in evaluation.layers):
         raise Unsupported("it applies dropout in evaluations")
     shape, loss_fn = tuple(model(trial_inputs.clone()).shape[1:]), recipe.loss or task.loss_fn

@@ -15,8 +15,8 @@ from torch.overrides import TorchFunctionMode
 from gossipsim.engines.fast import kernels, layers, pointwise
 from gossipsim.engines.fast.arithmetic import Join, Product, Scaling, Softmax, Sum
 from gossipsim.engines.fast.layers import Layer, Unsupported, to_pair
-from gossipsim.engines.fast.purity import list_pure_opcodes
 from gossipsim.engines.layout import RowLayout, list_trainable_parameters
+from gossipsim.introspection.python_code import CodeReport
 from gossipsim.native import Native
 
 Size = int | Sequence[int]
@@ -79,17 +79,21 @@ class Architecture(NamedTuple):
         return outputs.log_softmax(1) if self.log_softmax else outputs
 
 
-def trace_model(model: nn.Module, sample: Tensor, batch_size: int) -> Architecture:
+def trace_model(model: nn.Module, code: CodeReport, sample: Tensor, batch_size: int) -> Architecture:
     """The layers that a model applies to inputs like `sample`, in small batches and in those of this size.
+
+    Args:
+        code: The report on the code of a model with this structure.
 
     Raises:
         Unsupported: One has no kernel, or the model has other effects.
     """
-    opcodes = set().union(*map(list_pure_opcodes, model.modules()))
+    if code.untraceable is not None:
+        raise Unsupported(f"its forward pass {code.untraceable}")
     first, *others = (_trace_batch(model, torch.stack([sample] * batch)) for batch in (2, 3, batch_size))
     if any(other != first for other in others):
         raise Unsupported("its layers depend on the batch")
-    return first._replace(is_basic=first.is_basic and "RAISE_VARARGS" not in opcodes)
+    return first._replace(is_basic=first.is_basic and not code.raises)
 
 
 def _trace_batch(model: nn.Module, inputs: Tensor) -> Architecture:
