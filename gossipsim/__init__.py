@@ -18,6 +18,15 @@ from gossipsim.utils.aliases import DeprecatedModules
 from gossipsim.utils.hooks import register_hook
 
 if TYPE_CHECKING:
+    from gossipsim import compression as compression
+    from gossipsim import data as data
+    from gossipsim import models as models
+    from gossipsim import network as network
+    from gossipsim import optim as optim
+    from gossipsim import strategies as strategies
+    from gossipsim import tasks as tasks
+    from gossipsim import testing as testing
+    from gossipsim import trainers as trainers
     from gossipsim.api import minimize, sweep, train
     from gossipsim.caller import ExperimentWarning
     from gossipsim.config import ConfigError

@@ -7,10 +7,10 @@ import inspect
 import re
 import sys
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from gossipsim.api.types import Sweep as Sweep  # noqa: PLC0414
 from gossipsim.caller import warn_caller
 from gossipsim.config import ConfigError
 from gossipsim.execution.launch import launch
@@ -21,19 +21,7 @@ from gossipsim.results import Results
 from gossipsim.spec.short_names import expand_short_name
 
 
-@dataclass(frozen=True)
-class Sweep:
-    """Several values for one argument, created by :func:`sweep`."""
-
-    values: tuple[Any, ...]
-    names: tuple[str | None, ...]
-
-    def __repr__(self) -> str:
-        named = zip(self.names, self.values, strict=True)
-        return f"sweep({', '.join(repr(value) if name is None else f'{name}={value!r}' for name, value in named)})"
-
-
-def sweep(*values: Any, **named: Any) -> Any:
+def sweep(*values: Any, **named: Any) -> Sweep[Any]:
     """Several values for one argument of :func:`train` or :func:`minimize`. Keywords name their values in reports.
 
     >>> sweep(0.1, 0.3, large=1.0)

@@ -1,0 +1,146 @@
+"""The types of the arguments of the Python API. Importing them does not import torch.
+
+Your own parts need no base class, so they are described by their methods.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from os import PathLike
+from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeAlias, TypeVar
+
+if TYPE_CHECKING:
+    from torch import device
+    from torch.nn import Module
+    from torch.optim import Optimizer
+
+    from gossipsim.data.forms import PerNode
+else:
+    # Placeholders, so that `typing.get_type_hints` works without torch.
+    device, Module, Optimizer, PerNode = (type(name, (), {}) for name in ("device", "Module", "Optimizer", "PerNode"))
+
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+
+@dataclass(frozen=True)
+class Sweep(Generic[T_co]):
+    """Several values for one argument, created by :func:`gossipsim.sweep`."""
+
+    values: tuple[T_co, ...]
+    names: tuple[str | None, ...]
+
+    def __repr__(self) -> str:
+        named = zip(self.names, self.values, strict=True)
+        return f"sweep({', '.join(repr(value) if name is None else f'{name}={value!r}' for name, value in named)})"
+
+
+Sweepable: TypeAlias = T | Sweep[T]
+"""A value, or a :func:`gossipsim.sweep` of such values."""
+
+SpecLike: TypeAlias = str | Mapping[str, Any]
+"""A part as in a configuration: the name of a built-in one, a class path, or {"class": ..., "params": {...}}."""
+
+Function: TypeAlias = Callable[..., Any]
+
+FilePath: TypeAlias = str | PathLike[str]
+
+
+class Array(Protocol):
+    """A tensor, an array of numpy, a sparse matrix or a DataFrame."""
+
+    @property
+    def shape(self) -> Any: ...
+
+
+class Indexable(Protocol):
+    """A data set, or a tuple or list of arrays or samples."""
+
+    def __getitem__(self, index: Any, /) -> Any: ...
+
+
+class Task(Protocol):
+    """See :class:`gossipsim.tasks.Task`."""
+
+    @property
+    def loss_fn(self) -> Any: ...
+
+
+class Scheduler(Protocol):
+    """A learning-rate scheduler of torch."""
+
+    @property
+    def get_last_lr(self) -> Function: ...
+
+
+class Strategy(Protocol):
+    """See :class:`gossipsim.strategies.Strategy`."""
+
+    @property
+    def init(self) -> Function: ...
+    @property
+    def round(self) -> Function: ...
+
+
+class Graph(Protocol):
+    """A graph of networkx, or a time-varying topology with the method `graph(round)`."""
+
+    @property
+    def graph(self) -> Any: ...
+
+
+class Compressor(Protocol):
+    """See :class:`gossipsim.compression.Compressor`."""
+
+    @property
+    def encode(self) -> Function: ...
+    @property
+    def decode(self) -> Function: ...
+
+
+class Links(Protocol):
+    """See :class:`gossipsim.network.Links`."""
+
+    @property
+    def deliver(self) -> Function: ...
+
+
+class FeasibleSet(Protocol):
+    """An object with a linear minimization oracle."""
+
+    @property
+    def lmo(self) -> Function: ...
+
+
+class Regularizer(Protocol):
+    """An object with a proximal operator."""
+
+    @property
+    def prox(self) -> Function: ...
+
+
+ModelLike: TypeAlias = Module | Callable[..., Module] | SpecLike
+DataLike: TypeAlias = Indexable | Iterable[Any] | PerNode | FilePath | Function
+TaskLike: TypeAlias = Task | Callable[..., Task] | SpecLike
+OptimizerLike: TypeAlias = Optimizer | Callable[..., Optimizer] | SpecLike
+ScheduleLike: TypeAlias = Scheduler | Function | SpecLike
+StrategyLike: TypeAlias = Strategy | Callable[..., Strategy] | SpecLike
+PartitionLike: TypeAlias = Function | Sequence[Iterable[Any]] | SpecLike
+TopologyLike: TypeAlias = Graph | Function | SpecLike
+MixingLike: TypeAlias = Array | Function | SpecLike
+CompressionLike: TypeAlias = Compressor | Callable[..., Compressor] | SpecLike
+LinksLike: TypeAlias = Links | Callable[..., Links] | SpecLike
+AugmentLike: TypeAlias = Function | SpecLike | Sequence[Function | SpecLike]
+TokenizerLike: TypeAlias = Function | FilePath | SpecLike
+ConstraintLike: TypeAlias = FeasibleSet | Function
+RegularizerLike: TypeAlias = Regularizer | Function
+DeviceLike: TypeAlias = str | device
+PointLike: TypeAlias = Array | Sequence[Any] | float
+StepSizeLike: TypeAlias = float | Function | SpecLike
+
+CallbackLike: TypeAlias = object
+"""A function of the run, or an object with any of the methods of :class:`gossipsim.trainers.Callback`."""
+
+Engine: TypeAlias = Literal["auto", "loop", "stacked", "closed", "fast"]
+EvaluationInterval: TypeAlias = int | Literal["auto", "log"] | None
