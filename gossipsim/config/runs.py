@@ -7,7 +7,7 @@ import hashlib
 import json
 import os
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from pathlib import Path as FilePath
 from typing import Any
@@ -58,17 +58,12 @@ class RunSpec:
         }
         return {key: strip_names(part) for key, part in parts.items()}
 
-    @cached_property
+    @property
     def earlier(self) -> tuple[RunSpec, ...]:
-        """The same run with its keys in format 1, which had only some files and no own code, and then without data
-        sets, too. Empty if these keys are the same."""
-        if not self.code and all(sha256 == AS_PUBLISHED for sha256 in self.files.values()):
-            return ()
-        named = hash_named_files(self.resolved())
-        forms = tuple(
-            replace(self, code={}, files=files) for files in (named | collect_declared_files(self.task), named)
-        )
-        return forms if any(form.key != self.key for form in forms) else ()
+        """Forwards to :func:`gossipsim.compat.keys.list_earlier_forms`."""
+        from gossipsim.compat.keys import list_earlier_forms
+
+        return list_earlier_forms(self)
 
     @cached_property
     def deciding(self) -> dict[str, Any]:
@@ -165,27 +160,27 @@ def finalize_sections(sections: dict[str, Any]) -> dict[str, Any]:
 
 # The files whose contents decide a run, with their SHA-256: every file that a param names, and the data of a class.
 #
-# A class declares data that no param names by ``inputs(**params)``, which returns name -> SHA-256. Keys of format 1
-# only have the files of some params: `path`, `file`, `..._path`, `..._file`, and those listed in `file_params` of the
-# class.
+# A class declares data that no param names by ``inputs(**params)``, which returns name -> SHA-256.
 
 
 def hash_input_files(value: object) -> dict[str, str]:
     """The files that decide the parts built from specs: every param that is an existing file, and declared data."""
-    return _hash_files(
-        text for spec in _iter_specs(value) for text in _iter_strings(spec.get("params", {}))
+    return hash_files(
+        text for spec in iter_specs(value) for text in _iter_strings(spec.get("params", {}))
     ) | collect_declared_files(value)
 
 
 def hash_named_files(value: object) -> dict[str, str]:
-    """The files in keys of format 1."""
-    return _hash_files(_iter_file_params(value))
+    """Forwards to :func:`gossipsim.compat.keys.hash_named_files`."""
+    from gossipsim.compat import keys
+
+    return keys.hash_named_files(value)
 
 
 def collect_declared_files(value: object) -> dict[str, str]:
     """The data that classes declare by ``inputs(**params)``."""
     digests: dict[str, str] = {}
-    for spec in _iter_specs(value):
+    for spec in iter_specs(value):
         if callable(inputs := get_class_attribute(spec, "inputs")):
             digests |= inputs(**spec.get("params", {}))
     return digests
@@ -199,7 +194,8 @@ def get_class_attribute(spec: Mapping[str, Any], name: str) -> Any:
         return None
 
 
-def _hash_files(paths: Iterator[str]) -> dict[str, str]:
+def hash_files(paths: Iterator[str]) -> dict[str, str]:
+    """Path -> SHA-256, for those that can be read."""
     return {path: sha256 for path in sorted(set(paths)) if (sha256 := hash_file(path)) is not None}
 
 
@@ -212,20 +208,12 @@ def _iter_strings(value: object) -> Iterator[str]:
             yield from _iter_strings(item)
 
 
-def _iter_file_params(value: object) -> Iterator[str]:
-    for spec in _iter_specs(value):
-        file_params = get_class_attribute(spec, "file_params") or ()
-        for name, param in spec.get("params", {}).items():
-            if isinstance(param, str) and (name.rpartition("_")[2] in ("path", "file") or name in file_params):
-                yield param
-
-
-def _iter_specs(value: Any) -> Iterator[Mapping[str, Any]]:
+def iter_specs(value: Any) -> Iterator[Mapping[str, Any]]:
     """All specs in a value, however deep."""
     if is_spec(value):
         yield value
     for item in value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ():
-        yield from _iter_specs(item)
+        yield from iter_specs(item)
 
 
 def hash_file(path: str) -> str | None:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 
 import torch
 
+from gossipsim.compat.checkpoints import complete_engine_state
 from gossipsim.engines.base import Engine, EngineContext
 from gossipsim.engines.candidates import COMPILED_ENGINES
 from gossipsim.engines.features import GLOBAL_HOOKS_REASON
@@ -88,21 +89,20 @@ class EngineSupervisor:
 
     def restore_engine(self, shared: Tree, trees: Sequence[Tree]) -> None:
         """Selects an engine that continues a checkpoint with the bits of an uninterrupted run."""
-        # Without the entry "layers", a checkpoint of "fast" had compiled layers exactly if its network is basic.
-        if self.compiled is not None and shared.get("fast") and not shared.get("layers", self.compiled.is_basic):
+        is_basic = self.compiled is not None and self.compiled.is_basic
+        state = complete_engine_state(
+            shared, has_basic_network=is_basic, find_mean_batch_size=self._find_mean_batch_size
+        )
+        if self.compiled is not None and state["fast"] and not state["layers"]:
             self._use_choice(self._select(layers=False))
         if self._requested == "auto":
-            if switch := shared.get("switch"):
-                self._use_loop(switch)
-            elif self._name in COMPILED_ENGINES and not shared.get(self._name, False):
+            if state["switch"]:
+                self._use_loop(state["switch"])
+            elif self._name in COMPILED_ENGINES and not state.get(self._name):
                 self._use_choice(self._select(compiled=False))
             if not self.engine.is_layout_invariant and not self.engine.can_load(trees):
                 self._use_loop("the nodes differ in their buffers or step counts")
-        gradient_evals = shared.get("gradient_evals", 0)
-        sample_gradients = shared.get("sample_gradients")
-        if sample_gradients is None:  # a checkpoint of format 1 can lack it
-            sample_gradients = round(gradient_evals * self._find_mean_batch_size()) if gradient_evals else 0
-        counts = (gradient_evals, sample_gradients) if self._world.rank == 0 else (0, 0)
+        counts = (state["gradient_evals"], state["sample_gradients"]) if self._world.rank == 0 else (0, 0)
         self.engine.gradient_evals, self.engine.sample_gradients = counts
 
     def _find_mean_batch_size(self) -> float:

@@ -140,26 +140,10 @@ def _read_stored_run(directory: Path, listed: Mapping[str, Any] | None) -> Store
 
 
 def use_recorded_keys(plan: Plan, experiment: Path) -> Plan:
-    """The plan with the keys that its runs have in an experiment written by an earlier version.
+    """Forwards to :func:`gossipsim.compat.keys.use_recorded_keys`."""
+    from gossipsim.compat import keys
 
-    Earlier versions left the user's own code out of the key, and the earliest also the data sets.
-    """
-    affected = [run for run in plan.runs if run.earlier]
-    stored_keys = _read_run_keys(experiment) if affected else set()
-    if not stored_keys or any(run.key in stored_keys for run in affected):
-        return plan
-    for version in (0, 1):
-        if any(run.earlier[version].key in stored_keys for run in affected):
-            return replace(plan, runs=[run.earlier[version] if run.earlier else run for run in plan.runs])
-    return plan
-
-
-def _read_run_keys(experiment: Path) -> set[str]:
-    """Keys of the runs of an experiment."""
-    try:
-        return {row["key"] for row in read_json(experiment / "resolved.json")["runs"]}
-    except (OSError, ValueError, KeyError, TypeError):
-        return {run.key for run in read_stored_runs(experiment)}
+    return keys.use_recorded_keys(plan, experiment)
 
 
 @dataclass(frozen=True)
