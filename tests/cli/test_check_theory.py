@@ -72,6 +72,7 @@ def _is_strategy(name: str) -> bool:
     return name != "Strategy" and hasattr(getattr(gossipsim.strategies, name), "round")
 
 
+@pytest.mark.slow
 def test_user_strategy_is_checked_against_its_claims(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     place.write("own.py", OWN)
     monkeypatch.chdir(place.folder)

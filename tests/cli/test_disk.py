@@ -133,6 +133,7 @@ def test_oversized_results_fail_the_run(place: Workplace) -> None:
     mounted(body, "800k")
 
 
+@pytest.mark.slow
 def test_file_size_limit_fails_the_run(place: Workplace) -> None:
     def body() -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, (20_000, 20_000))
@@ -143,6 +144,7 @@ def test_file_size_limit_fails_the_run(place: Workplace) -> None:
     elsewhere(body)
 
 
+@pytest.mark.slow
 def test_read_only_disk_fails_runs_and_keeps_results(place: Workplace) -> None:
     def body() -> None:
         outcome = place.run(spoiling("nothing", "write-protect"))
@@ -194,6 +196,7 @@ def test_removing_a_running_run_is_reported(processes: int, place: Workplace) ->
     assert statuses() == ["complete", "complete"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("processes", [1, 2])
 def test_removing_a_running_experiment_is_reported(processes: int, place: Workplace) -> None:
     outcome = place.run(spoiling("remove the experiment", "no more"), processes=processes)

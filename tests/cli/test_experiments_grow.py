@@ -92,6 +92,7 @@ TWO = (
 ADAM = {"class": "torch.optim.Adam", "name": "mine"}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("part", "first", "second"),
     [
@@ -150,7 +151,7 @@ def test_a_whole_optimizer_that_is_swept_has_its_label_in_every_table(place: Wor
             assert {row["optimizer"] for row in table} == {"mine", "mine #2"}
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("short", "long", "changes"),
     [
@@ -224,6 +225,7 @@ def test_longer_run_reports_why_it_restarts(
     assert files().items() >= before.items()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("part", ["optimizer", "topology", "merge"])
 def test_longer_run_with_length_dependent_parts_matches_a_fresh_one(part: str, place: Workplace) -> None:
     def history(steps: int, *options: str) -> Any:

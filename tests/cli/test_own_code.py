@@ -62,6 +62,7 @@ def test_both_versions_in_one_experiment_are_two_cells(place: Workplace) -> None
     )
 
 
+@pytest.mark.slow
 def test_results_from_before_code_was_in_keys_are_kept(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     place.write("half.py", HALF)
     with monkeypatch.context() as then:

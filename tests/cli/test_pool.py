@@ -71,7 +71,7 @@ def test_pool_runs_two_jobs_with_one_rank_each(place: Workplace, forked: list[Ra
     assert not left_behind(place)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["raise", "kill"])
 def test_failure_replaces_one_group(how: str, place: Workplace, forked: list[Ranks]) -> None:
     content = config(strategy={"class": "mine.Breaks"}, grid={"strategy.params.how": ["not", how, "never"]})

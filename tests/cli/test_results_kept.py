@@ -61,7 +61,7 @@ def remove(path: Path) -> str:
 ASIDE = "the run will be repeated, and its files moved to set_aside"
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(1, slow=4)
 @pytest.mark.parametrize("harm", [truncate, flip, remove])
 @pytest.mark.parametrize("name", ["history.jsonl", "steps.jsonl", "parameters.npz", "summary.json", "timing.jsonl"])
 def test_changed_result_is_named_and_run_again(harm: Callable[[Path], str], name: str, place: Workplace) -> None:
@@ -93,6 +93,7 @@ def test_changed_result_is_named_and_run_again(harm: Callable[[Path], str], name
         gossipsim.load("wf")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["history.jsonl", "run.json", MANIFEST, "summary.json"])
 def test_report_warns_about_unreadable_results(name: str, place: Workplace) -> None:
     assert place.run(config(seeds=SEEDS)).code == 0
@@ -192,6 +193,7 @@ def test_results_survive_a_kill_between_any_two_writes(name: str, place: Workpla
     assert when > 8, "all files are written in few calls"
 
 
+@pytest.mark.slow
 def test_a_run_whose_launcher_was_killed_is_interrupted(place: Workplace) -> None:
     content = config(strategy="mine.Slow", seeds=SEEDS)
     place.write("c.json", content)

@@ -159,7 +159,7 @@ def killing(name: str, when: int, ending: str) -> Callable[[], None]:
     return before
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=4)
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize(
     ("name", "ending"), [("fsync", ".pt"), ("replace", ".pt"), ("fsync", ".json"), ("replace", ".json"), ("unlink", "")]
@@ -200,6 +200,7 @@ def test_damaged_checkpoint_is_reported_and_skipped(
     assert left(Path("wf")) == expected
 
 
+@pytest.mark.slow
 def test_no_skip_existing_restarts_from_step_0(place: Workplace, expected: dict[str, bytes]) -> None:
     with under_way(1) as process:
         wait_for(16, process)
@@ -210,6 +211,7 @@ def test_no_skip_existing_restarts_from_step_0(place: Workplace, expected: dict[
     assert left(Path("wf")) == expected
 
 
+@pytest.mark.slow
 def test_other_config_does_not_resume_the_checkpoint(place: Workplace) -> None:
     with under_way(1) as process:
         wait_for(16, process)
@@ -233,7 +235,7 @@ def test_how_often_a_run_is_saved_does_not_change_its_key(place: Workplace) -> N
 class TestStopping:
     """Ctrl-C once saves and stops; twice, or where no round ends, it just stops."""
 
-    @pytest.mark.sampled(1)
+    @pytest.mark.sampled(1, slow=2)
     @pytest.mark.parametrize(
         ("number", "processes"), [(signal.SIGINT, 1), (signal.SIGTERM, 1), (signal.SIGINT, 4), (signal.SIGTERM, 2)]
     )

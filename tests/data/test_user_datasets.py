@@ -13,7 +13,6 @@ from torch.utils.data import ConcatDataset, Dataset, IterableDataset, Subset, Te
 
 import gossipsim
 from gossipsim.builder import Parts
-from gossipsim.builder.shards import check_task
 from gossipsim.config import plan
 from gossipsim.data.in_memory import to_tensor_dataset
 from gossipsim.data.partition import class_histogram
@@ -75,11 +74,12 @@ def test_sets_without_inputs_and_targets_are_rejected(data: Any, message: str) -
         to_tensor_dataset(data)
 
 
-def test_custom_task_with_string_targets_is_rejected() -> None:
-    task = DigitsSupervisedTask(train_size=2, val_size=0, test_size=1)
+def test_custom_task_with_string_targets_is_rejected(tmp_path: Path) -> None:
+    task = DigitsSupervisedTask(train_size=8, val_size=0, test_size=1)
     task.test = [(torch.zeros(1, 8, 8), "two")]  # type: ignore[assignment]
-    with pytest.raises(ValueError, match="test has texts as targets, such as 'two': number them, or use DatasetTask"):
-        check_task(task)
+    message = "test has texts as targets, such as 'two': number them, or use DatasetTask"
+    with pytest.raises(gossipsim.ConfigError, match=message):
+        gossipsim.run(helpers.config(task, "gossipsim.models.LogisticRegression"), workflow=tmp_path)
 
 
 class Digits(DigitsSupervisedTask):
@@ -140,6 +140,7 @@ def _config(kind: str = "", model: Any = "gossipsim.models.LogisticRegression", 
 DIRICHLET = {"class": "gossipsim.data.Dirichlet", "params": {"alpha": 0.5, "min_samples": 2}}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["", "split", "column", "one-hot"])
 def test_runs_accept_every_encoding_of_classes(kind: str, tmp_path: Path) -> None:
     (run,) = gossipsim.run(_config(kind, partition=DIRICHLET), workflow=tmp_path).runs

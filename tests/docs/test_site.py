@@ -48,6 +48,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_site_builds_and_fetches_nothing(site: Path) -> None:
     pages = list(site.rglob("*.html"))
     assert len(pages) >= 13
@@ -68,6 +69,7 @@ def test_generated_pages_are_up_to_date(generate: ModuleType) -> None:
         assert (ROOT / "docs" / name).read_text() == text, f"docs/{name}: run `python docs/generate.py`"
 
 
+@pytest.mark.slow
 def test_parts_reference_lists_every_part(site: Path) -> None:
     text = (site / "reference" / "parts" / "index.html").read_text()
     for kind in ("strategy", "optimizer", "topology", "weights", "partition", "task", "compression", "constraint"):
@@ -75,6 +77,7 @@ def test_parts_reference_lists_every_part(site: Path) -> None:
             assert not part.path.startswith("gossipsim.") or part.path in text, part.path
 
 
+@pytest.mark.slow
 def test_algorithms_page_has_every_strategy_and_its_source(site: Path) -> None:
     text = (site / "algorithms" / "index.html").read_text()
     for part in list_builtin_parts("strategy"):

@@ -17,6 +17,7 @@ import gossipsim.report
 from gossipsim.cli import app
 from gossipsim.execution import local
 from tests.gpu.pretended import Driver, Refused, gpus
+from tests.helpers import with_params
 from tests.subjects import (
     CLOSURES,
     LEARNERS,
@@ -112,10 +113,11 @@ def _run(config: dict[str, Any], folder: Path, device: str = "cuda", **how: Any)
     "name", [pytest.param(name, marks=[] if name in QUICK else pytest.mark.slow) for name in CASES]
 )
 def test_gpu_run_equals_cpu_run(name: str, tmp_path: Path) -> None:
+    config = CASES[name] | {"trainer": with_params(CASES[name]["trainer"], eval_every=None)}
     with gpus(1):
-        (there,) = _run(CASES[name], tmp_path, processes=1).runs
+        (there,) = _run(config, tmp_path, processes=1).runs
     if not name.startswith(DROPOUT):
-        (here,) = _run(CASES[name], tmp_path, "cpu", processes=1).runs
+        (here,) = _run(config, tmp_path, "cpu", processes=1).runs
         assert there.last["train_loss"] == pytest.approx(here.last["train_loss"], rel=1e-4)
         assert np.allclose(there.parameters(), here.parameters(), rtol=1e-3, atol=1e-4)
 
@@ -190,13 +192,14 @@ def test_fake_gpu_raises_the_errors_of_cuda() -> None:
         assert (there * 2)[here.long()].cpu().tolist() == [2, 2]
 
 
-@pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::gossipsim.ExperimentWarning")
+@pytest.mark.sampled(0, slow=3)
+@pytest.mark.parametrize("part", range(3))
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "AllReduce", "FedAvg"])
 @pytest.mark.usefixtures("four")
-def test_payloads_and_sums_travel_between_gpus(strategy: str, tmp_path: Path) -> None:
-    config = experiment(MLP, nodes=4, monitor="light") | {"strategy": _part("strategies", strategy)}
-    config["grid"] = {"network.compression": [None, *COMPRESSORS]}
+def test_payloads_and_sums_travel_between_gpus(strategy: str, part: int, tmp_path: Path) -> None:
+    """Without compression, and with a third of the compressors."""
+    config = experiment(MLP, nodes=4, monitor="light", eval_every=None) | {"strategy": _part("strategies", strategy)}
+    config["grid"] = {"network.compression": [None, *COMPRESSORS[part::3]]}
     alone, spread = (_run(config, tmp_path / str(processes), processes=processes).runs for processes in (1, 4))
     for expected, run in zip(alone, spread, strict=True):
         assert np.allclose(run.parameters(), expected.parameters(), rtol=1e-3, atol=1e-4)

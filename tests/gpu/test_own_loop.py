@@ -13,8 +13,6 @@ from tests.gpu import own_loop_job
 from tests.gpu.own_loop_job import CASES, compare_devices
 from tests.gpu.pretended import gpus
 
-pytestmark = pytest.mark.filterwarnings("ignore::gossipsim.ExperimentWarning")
-
 COMPRESSOR_WAITS = {"CHOCO": {"nonzero"}, "quantization": {"to"}}
 """As in the simulator, top-k reads the number of ties, and QSGD copies its random numbers from the CPU."""
 

@@ -110,6 +110,7 @@ class Recurrent(nn.Module):
         return self.lstm(x[:, 0])[0][:, -1]
 
 
+@pytest.mark.slow
 def test_recurrent_layers_and_fused_optimizers_run_on_a_gpu(driver, monkeypatch):
     def flatten_as_cudnn(module):
         for p in module.parameters():

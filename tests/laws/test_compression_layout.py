@@ -50,7 +50,7 @@ def _strategy(name: str, **params: Any) -> dict[str, Any]:
     return {"class": f"gossipsim.strategies.{name}", "params": params}
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("processes", [3, 5])
 def test_payloads_over_gloo_keep_the_bits(processes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
@@ -59,8 +59,7 @@ def test_payloads_over_gloo_keep_the_bits(processes: int, tmp_path: Path, monkey
     assert len(check_layout(config, processes, tmp_path)) == len(COMPRESSORS)
 
 
-@pytest.mark.sampled(2)
-@pytest.mark.filterwarnings("ignore::gossipsim.ExperimentWarning")
+@pytest.mark.sampled(0, slow=3)
 @pytest.mark.parametrize("compressor", [None, "low rank", "common rand-k"])
 @pytest.mark.parametrize("processes", [3, 5])
 def test_servers_over_gloo_keep_the_bits(

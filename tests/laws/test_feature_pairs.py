@@ -14,8 +14,6 @@ from gossipsim import testing
 from tests.helpers import config, spec
 from tests.subjects import OWN_STEPS, choose_optimizer
 
-pytestmark = pytest.mark.filterwarnings("ignore::gossipsim.ExperimentWarning")
-
 CASES_PER_STRATEGY, OPTIONS_PER_CASE = 4, 5
 
 
@@ -177,8 +175,17 @@ def check_effect(option, run, without, case):
         assert has_no_state or has_warning or not np.array_equal(run.parameters(), without.parameters()), option
 
 
-@pytest.mark.sampled(3)
-@pytest.mark.parametrize("case", list(generate_cases(seed=0)), ids=", ".join)
+CASES = list(generate_cases(seed=0))
+COVERING_CASES = CASES[:55]
+"""The fewest first cases that have every strategy and every pair of options."""
+
+FURTHER_CASES = [
+    pytest.param(case, marks=[pytest.mark.slow, pytest.mark.exhaustive]) for case in CASES[len(COVERING_CASES) :]
+]
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("case", COVERING_CASES + FURTHER_CASES, ids=", ".join)
 def test_combination_is_refused_or_obeys_the_laws(case, tmp_path):
     """Options that are refused are left out, so they do not hide the pairs of the others."""
     strategy, *options = case
@@ -190,6 +197,7 @@ def test_combination_is_refused_or_obeys_the_laws(case, tmp_path):
     check_laws(tmp_path, strategy, *options)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "case",
     [
@@ -203,8 +211,9 @@ def test_delicate_combination_obeys_the_laws(case, tmp_path):
     check_laws(tmp_path, *case)
 
 
-def test_generated_cases_have_every_pair_of_options():
-    pairs = {frozenset(pair) for case in generate_cases(seed=0) for pair in itertools.combinations(case[1:], 2)}
+def test_covering_cases_have_every_strategy_and_pair_of_options():
+    assert {case[0] for case in COVERING_CASES} == set(STRATEGIES)
+    pairs = {frozenset(pair) for case in COVERING_CASES for pair in itertools.combinations(case[1:], 2)}
     assert pairs == {frozenset({a, b}) for a in OPTIONS for b in OPTIONS if FACTOR[a] != FACTOR[b]}
 
 

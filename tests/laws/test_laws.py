@@ -34,11 +34,10 @@ def _usable(*topologies: str) -> list[str]:
     return [name for name in STRATEGIES if name not in refused and (name not in TREES or set(topologies) == {"star"})]
 
 
-def _with_learners(first: str, quick: Sequence[str], others: Sequence[str]) -> list[Any]:
-    """One learner with all strategies, and others with some, most of them in the slow suite."""
+def _with_learners(first: str, others: Sequence[str]) -> list[Any]:
+    """One learner with all strategies, and in the slow suite others with some."""
     return [
         *((first, strategy) for strategy in STRATEGIES),
-        *((learner, strategy) for learner in quick for strategy in SOME),
         *(pytest.param(learner, strategy, marks=pytest.mark.slow) for learner in others for strategy in SOME),
     ]
 
@@ -104,6 +103,7 @@ def test_every_optimizer_with_a_third_of_the_strategies(position: int, optimizer
 def test_layout_of_every_strategy_on_more_processes_and_under_torchrun(half: int, learner: str, tmp_path: Path) -> None:
     """The same bytes on 1 and 3 processes, which share the nodes unevenly, and on the 8 ranks of a torchrun job."""
     config = _matrix(learner, "ring")
+    config["trainer"]["params"]["eval_every"] = None  # evaluations take most of the time, and two remain
     config["grid"]["strategy"] = config["grid"]["strategy"][half::2]  # the test on 2 processes has all pairs
     reference = check_layout(config, 3, tmp_path)
     (tmp_path / "config.json").write_text(json.dumps(config))
@@ -181,9 +181,9 @@ def test_layout_of_independent_starts_and_augmented_data() -> None:
     testing.layout(experiment(init="independent", augment=augment, log={"train_loss": 3, "learning_rate": 1}))
 
 
+@pytest.mark.sampled(len(STRATEGIES), slow=2 * len(SOME))
 @pytest.mark.parametrize(
-    ("learner", "strategy"),
-    _with_learners(QUADRATIC, [FRANK_WOLFE], [name for name in LEARNERS if name not in (QUADRATIC, FRANK_WOLFE)]),
+    ("learner", "strategy"), _with_learners(QUADRATIC, [name for name in LEARNERS if name != QUADRATIC])
 )
 def test_one_node_is_a_plain_loop(learner: str, strategy: str) -> None:
     config = experiment(learner, strategy)
@@ -192,6 +192,7 @@ def test_one_node_is_a_plain_loop(learner: str, strategy: str) -> None:
     testing.degenerate(config)
 
 
+@pytest.mark.sampled(len(OPTIMIZERS))
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "GT-atc"])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 def test_one_node_is_a_plain_loop_with_every_optimizer(optimizer: str, strategy: str) -> None:
@@ -219,7 +220,7 @@ def test_changes_stay_within_the_light_cone(topology: str, strategy: str) -> Non
     testing.light_cone(experiment(QUADRATIC, strategy, topology, nodes=16), node=3, rounds=2)
 
 
-@pytest.mark.parametrize(("learner", "strategy"), _with_learners(QUADRATIC, [], [CNN]))
+@pytest.mark.parametrize(("learner", "strategy"), _with_learners(QUADRATIC, [CNN]))
 def test_relabelling_nodes_permutes_the_result(learner: str, strategy: str) -> None:
     topology = "star" if strategy in TREES else "Erdos-Renyi"
     testing.relabelling(experiment(learner, strategy, topology, nodes=6, init="independent"))

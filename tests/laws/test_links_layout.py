@@ -101,6 +101,7 @@ def test_layout_of_every_model_of_links_on_more_processes(tmp_path: Path) -> Non
     _check_layout(_matrix(tmp_path, 8), tmp_path, 3, 8)
 
 
+@pytest.mark.slow
 def test_layout_of_strategies_with_state(tmp_path: Path) -> None:
     config = experiment("logistic task, Adam", nodes=N)
     config["network"]["links"] = _model(
@@ -118,7 +119,7 @@ def test_layout_of_a_network_with_dropout_and_mixed_optimizer_state(tmp_path: Pa
     _check_layout(config, tmp_path, 2)
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(3, slow=3)
 @pytest.mark.parametrize("strategy", ["3 local steps", "GT-diging", "push-sum", "AllReduce"])
 @pytest.mark.parametrize("kind", ["one-sided drop, kept by the sender", "absences", "churn"])
 def test_links_obey_relabelling_light_cone_and_traffic_laws(strategy: str, kind: str, tmp_path: Path) -> None:

@@ -42,6 +42,7 @@ def test_strategies_resume_with_dropout(strategy: str) -> None:
     assert testing.resume(experiment(CNN, strategy, _on_its_graph(strategy), nodes=5)) in (2, 3)
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("learner", LEARNERS | OPTIMIZERS | CLOSURES)
 def test_every_optimizer_resumes(learner: str) -> None:
     assert testing.resume(experiment(learner, nodes=4)) == 3
@@ -52,20 +53,20 @@ PAIRS = [(_NAMES[k % len(_NAMES)], strategy) for k, strategy in enumerate(STRATE
 """Each strategy with one optimizer, and each optimizer with several strategies."""
 
 
-@pytest.mark.slow
+@pytest.mark.sampled(0, slow=len(OPTIMIZERS))
 @pytest.mark.parametrize(("learner", "strategy"), PAIRS)
 def test_optimizers_resume_with_strategies(learner: str, strategy: str) -> None:
     assert testing.resume(experiment(learner, strategy, "star", nodes=3)) in (2, 3)
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(3, slow=5)
 @pytest.mark.parametrize("hosted", [(LOOP, STACKED, LOOP), (STACKED, LOOP, STACKED)], ids=["loop", "stacked"])
 @pytest.mark.parametrize("learner", STACKABLE)
 def test_engine_resumes_a_checkpoint_of_another_engine(learner: str, hosted: Any) -> None:
     assert testing.resume(experiment(learner, "GT-atc", nodes=5, local_eval=False), hosted=hosted) == 3
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1, slow=2)
 @pytest.mark.parametrize("hosted", [((2, "loop"), LOOP, LOOP), (LOOP, (3, "loop"), (2, "loop"))], ids=["2-1", "1-3"])
 @pytest.mark.parametrize(("learner", "strategy"), [(CNN, "SCAFFOLD"), ("away steps", "AD-PSGD"), ("STORM", "D2")])
 def test_any_number_of_processes_resumes(learner: str, strategy: str, hosted: Any) -> None:
@@ -93,7 +94,7 @@ def _mlp(optimizer: Any, **changes: Any) -> dict[str, Any]:
     return config | changes
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", _TORCH)
 def test_torch_optimizers_resume_on_both_engines(kind: str) -> None:
     optimizer = {"class": f"torch.optim.{kind}", "params": {"lr": 0.01} | _TORCH[kind]}
@@ -111,6 +112,7 @@ _MADE_OF_OTHERS = [
 ]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "schedule",
     [

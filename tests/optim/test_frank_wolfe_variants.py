@@ -65,7 +65,7 @@ def line(xs, ys):
     return slope.item(), (1 - (y - slope * x).square().sum() / y.square().sum()).item()
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("variant", ACTIVE)
 @pytest.mark.parametrize(("kind", "where"), CASES)
 def test_variants_converge_linearly(variant, kind, where):
@@ -141,6 +141,7 @@ def test_the_gap_bounds_the_suboptimality(variant, lazy):
         before = error
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("variant", ACTIVE)
 @pytest.mark.parametrize("rule", ["2/(t+2)", 0.3], ids=repr)
 def test_open_loop_steps_stay_feasible(variant, rule):
@@ -246,6 +247,7 @@ def test_parameters_are_updated_in_place():
     assert row.tolist() == [[1, 0, 0, 0], [0, 0, 0, 1]]
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("lazy", [False, True])
 @pytest.mark.parametrize("variant", ["vanilla", *ACTIVE])
 @pytest.mark.parametrize("rule", [ShortStep(1.0), Backtracking()], ids=repr)

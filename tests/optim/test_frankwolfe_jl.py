@@ -65,7 +65,7 @@ def test_nonconvex_lasso():
     assert value == pytest.approx(-0.039257619800701055, rel=1e-12)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", ["blended_pairwise", "away", "pairwise"])
 def test_sparse_polytope(variant):
     """away_step_cg.jl, res1: the minimum, within its limit of 1,909 steps. The line searches differ."""

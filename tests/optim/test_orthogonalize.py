@@ -67,18 +67,16 @@ def test_exact_methods_on_well_conditioned_matrices(shape):
 
 
 def test_exact_fast_skips_the_svd_if_accurate_enough(monkeypatch):
-    calls = []
-    svd = module._polar_by_svd
-    monkeypatch.setattr(module, "_polar_by_svd", lambda X: calls.append(X) or svd(X))
     for spectrum in ("Gaussian", "power 1/2", "condition 1e3", "condition 1e6", "rank 3"):
-        orthogonalize(matrix((100, 100), spectrum, torch.float32), "exact_fast")
-    assert not calls
+        G = matrix((100, 100), spectrum, torch.float32)
+        with monkeypatch.context() as patch:
+            patch.delattr(torch.linalg, "svd")
+            D = orthogonalize(G, "exact_fast")
+        assert value(G, D) > 0.999
     G = matrix((300, 300), "one large", torch.float32)
     assert value(G, orthogonalize(G, "exact_fast")) > 0.999
-    assert len(calls) == 1
     monkeypatch.setattr(module, "_MAX_VALUE_LOSS", 1.0)
     assert value(G, orthogonalize(G, "exact_fast")) < 0.996  # what it would be otherwise
-    assert len(calls) == 1
 
 
 @pytest.mark.slow

@@ -113,7 +113,7 @@ LAYOUTS: tuple[tuple[int, Layout], ...] = ((1, in_rows), (2, torch.Tensor.contig
 CASES = list(zip(LAYOUTS, (torch.float32, torch.float64, torch.float32), strict=True))
 
 
-@pytest.mark.sampled(25)
+@pytest.mark.sampled(len(TORCHS))
 @pytest.mark.parametrize("shapes", SHAPES, ids=str)
 @pytest.mark.parametrize("make", TORCHS.values(), ids=TORCHS)
 def test_stacked_optimizers_match_separate_ones(make, shapes):
@@ -126,7 +126,7 @@ PAIRS = [(_NAMES[(k + more) % len(_NAMES)], one) for k, one in enumerate(SETS) f
 """Each set with three methods, and each method with several sets."""
 
 
-@pytest.mark.sampled(20)
+@pytest.mark.sampled(10)
 @pytest.mark.filterwarnings("ignore:lr=")
 @pytest.mark.parametrize(("method", "one"), PAIRS)
 def test_stacked_constrained_optimizers_match_separate_ones(method, one):

@@ -95,6 +95,7 @@ def _stale(W: Array, rounds: int, largest: int, lr: float = ETA) -> Array:
     return X
 
 
+@pytest.mark.sampled(1)
 @on_every_graph
 def test_stale_gossip_trajectory(parts: Parts) -> None:
     nodes, _ = _rounds(parts, StaleGossip(3), 101)
@@ -198,6 +199,7 @@ def _ad_psgd(events: Iterator[tuple[int, int]], lr: float = ETA) -> tuple[Array,
     return X, stale
 
 
+@pytest.mark.sampled(1)
 @on_every_graph
 def test_ad_psgd_trajectory(parts: Parts) -> None:
     nodes, _ = _rounds(parts, ADPSGD(), 101)
@@ -207,6 +209,7 @@ def test_ad_psgd_trajectory(parts: Parts) -> None:
     assert (nodes.step, nodes.gradient_evals) == (101, 101 * N)
 
 
+@pytest.mark.sampled(1)
 @on_every_graph
 def test_ad_psgd_trajectory_by_the_clock(parts: Parts) -> None:
     seconds, latency, times = np.array([1.0, 1.13, 0.87, 10.0, 1.01, 0.92]), 0.3, []
@@ -225,6 +228,7 @@ class _PerNode:
         return self.seconds
 
 
+@pytest.mark.sampled(1)
 @on_every_graph
 def test_events_that_do_not_wait_for_each_other_commute(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
     """One by one they give the same bits."""

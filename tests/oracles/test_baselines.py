@@ -136,6 +136,7 @@ def test_fedfw_matches_its_recursion(settings):
     assert run.last["lmo_calls"] == N * STEPS
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("convex", [True, False])
 def test_dstofw_matches_its_recursion(convex, monkeypatch):
     """The recursion gets the samples that the run has drawn, and checks their number."""

@@ -93,6 +93,7 @@ def test_only_participating_clients_are_weighted(tmp_path: Path) -> None:
     assert np.abs(run.parameters() - x).max() <= 1e-12
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["FedAvg", "SCAFFOLD", "DiLoCo", "AllReduce"])
 def test_equal_shards_give_equal_weights_bitwise(name: str, tmp_path: Path) -> None:
     steps = {} if name == "AllReduce" else {"local_steps": 4}

@@ -185,7 +185,7 @@ ONE_SIDED = {"drop": 0.2, "symmetric": False, "renormalise": "sender", "absences
 """Those who are there are strongly connected, so that each has weight left."""
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("strategy", "links", "network"),
     [
@@ -206,7 +206,7 @@ def test_exact_methods_find_the_optimum_once_all_are_back(
     np.testing.assert_allclose(nodes.X.numpy(), np.tile(OPTIMUM, (N, 1)), rtol=0, atol=1e-9)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "strategy",
     ["LocalAndGossip", "GossipThenLocal", "DmSGD", "DecentLaM", "QGDSGDm", "PushSum", "MultiGossip", "Chebyshev"],

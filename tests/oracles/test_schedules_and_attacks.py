@@ -154,6 +154,7 @@ RULES = {
 }
 
 
+@pytest.mark.sampled(12)
 @pytest.mark.parametrize("attack", FORGED)
 @pytest.mark.parametrize("name", RULES)
 def test_robust_rules_match_numpy_under_attacks(name: str, attack: str) -> None:
@@ -248,4 +249,4 @@ def test_published_names_match_their_explicit_configurations(named: Any, written
 
 @pytest.mark.parametrize(("name", "wanted"), [("DeMuon", "Muon"), ("DeFW", "FrankWolfe"), ("NoLoCo", "RandomMatching")])
 def test_a_name_without_its_other_part_warns(name: str, wanted: str) -> None:
-    assert any(f"{wanted}, but this run has" in text for text in preflight(plan(small(method(name)))))
+    assert any(f"{wanted}, but this run has" in str(issue) for issue in preflight(plan(small(method(name)))))

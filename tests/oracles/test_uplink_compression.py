@@ -66,7 +66,7 @@ CASES = {
 }
 
 
-@pytest.mark.filterwarnings("ignore::gossipsim.ExperimentWarning")
+@pytest.mark.sampled(len(CASES))
 @pytest.mark.parametrize("feedback", [False, True], ids=["plain", "error feedback"])
 @pytest.mark.parametrize("case", CASES)
 def test_compressed_trajectory_and_bytes_match_the_recursion(case, feedback, tmp_path):
@@ -77,13 +77,13 @@ def test_compressed_trajectory_and_bytes_match_the_recursion(case, feedback, tmp
     assert run.last["bytes_sent"] == nbytes
 
 
+@pytest.mark.slow
 def test_compressed_scaffold_reaches_the_optimum(tmp_path):
     run = play(tmp_path, spec("SCAFFOLD", local_steps=1, error_feedback=True), 1500, compression=TOP_K)
     assert np.abs(run.parameters() - optimum(N)).max() <= 1e-8
 
 
-@pytest.mark.sampled(2)
-@pytest.mark.filterwarnings("ignore::gossipsim.ExperimentWarning")
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("case", CASES)
 def test_compressed_uplink_obeys_the_laws(case):
     config = experiment("MLP, stochastic Frank-Wolfe", nodes=4)

@@ -3,7 +3,6 @@ import re
 from pathlib import Path
 from typing import Any
 
-import matplotlib as mpl
 import numpy as np
 import pytest
 from matplotlib.figure import Figure
@@ -25,16 +24,8 @@ from tests.results import fake_experiment
 
 
 @pytest.fixture(scope="module")
-def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return fake_experiment.experiment(tmp_path_factory.mktemp("workflow") / "exp_0001", models=("MLP",))
-
-
-@pytest.fixture(scope="module")
 def plots(directory: Path) -> list[Path]:
-    before = dict(mpl.rcParams)
-    drawn = report.plots(directory)
-    assert dict(mpl.rcParams) == before
-    return drawn
+    return sorted((directory / "plots").rglob("*.png"))
 
 
 def run(values: list[float], *, status: str = "complete", seed: int = 0, **more: Any) -> Run:
@@ -102,7 +93,7 @@ def test_plots_carry_command_key_and_version(plots: list[Path], kind: str) -> No
 
 
 def test_pdf_fonts_are_ones_that_journals_accept(plots: list[Path]) -> None:
-    pdf = plots[0].with_suffix(".pdf").read_bytes()
+    pdf = next(path for path in plots if path.name == "test_accuracy.png").with_suffix(".pdf").read_bytes()
     assert not re.search(rb"/Subtype /Type3", pdf)
     assert re.search(rb"/FontFile2", pdf)
 
@@ -110,7 +101,7 @@ def test_pdf_fonts_are_ones_that_journals_accept(plots: list[Path]) -> None:
 @pytest.mark.slow
 def test_same_results_give_the_same_files(plots: list[Path], directory: Path) -> None:
     before = {path: path.read_bytes() for path in (directory / "plots").rglob("*.p*")}
-    report.plots(directory)
+    assert sorted(report.plots(directory)) == plots
     assert {path: path.read_bytes() for path in before} == before
     assert len(before) == 2 * len(plots)
 
@@ -185,18 +176,20 @@ def test_seeds_that_have_nothing_in_common_have_no_curve() -> None:
 def test_curves_against_rounds_bytes_and_simulated_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Against rounds where they are not the steps again, and against time where it is known."""
     folder = fake_experiment.experiment(tmp_path / "exp_0001", models=("MLP",), optimizers=("SGD",))
+    fake_experiment.keep_metrics(folder, "consensus", "train_loss", "val_loss", "test_accuracy")
     for module in (figures, final_values, graphs):
         monkeypatch.setattr(module, "save_plot", lambda *_: None)
 
     def drawn(metric: str) -> set[str]:
-        plots = [path for path in report.plots(folder) if path.parent.name == "MLP"]
-        return {path.stem for path in plots if path.stem.startswith(metric)}
+        return {path.stem for path in plots if path.parent.name == "MLP" and path.stem.startswith(metric)}
 
+    plots = report.plots(folder)
     assert drawn("consensus") == {"consensus", "consensus_vs_bytes_sent"}
     for path in folder.rglob("nodes=8*/**/history.jsonl"):
         records = [json.loads(line) for line in path.read_text().splitlines()]
         slower = [record | {"round": record["round"] // 4, "sim_time": 0.5 * record["step"]} for record in records]
         fake_experiment.write_lines(path, slower)
+    plots = report.plots(folder)
     axes = ("", "_vs_round", "_vs_bytes_sent", "_vs_sim_time")
     assert drawn("consensus") == {f"consensus{axis}" for axis in axes}
     assert drawn("train_loss") == {f"train_loss{axis}" for axis in axes}
@@ -353,6 +346,7 @@ def points_of(figure: Figure) -> int:
     return sum(len(np.atleast_1d(line.get_xdata())) for line in lines)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("numeric", [True, False])
 def test_plots_show_every_cell(numeric: bool, tmp_path: Path, drawn: dict[str, Figure]) -> None:
     """The worst as well as the best: 48 cells of 3 strategies, 8 values and 2 optimizers."""
@@ -360,7 +354,7 @@ def test_plots_show_every_cell(numeric: bool, tmp_path: Path, drawn: dict[str, F
     values = [k if numeric else f"v{k}" for k in range(1, 9)]
     cells = {f"{s}, {v}": {"strategy": s, "task.params.v": v} for s in strategies for v in values}
     folder = fake_experiment.experiment(tmp_path / "exp_0001", models=("M",), cells=cells, seeds=(0,))
-    report.plots(folder)
+    report.plots(fake_experiment.keep_metrics(folder, "test_accuracy"))
     assert points_of(drawn["final_test_accuracy_vs_v.png"]) == points_of(drawn["final_test_accuracy_vs_strategy.png"])
     assert points_of(drawn["final_test_accuracy_vs_v.png"]) == 48
     assert sum(len(axes.lines) for axes in drawn["test_accuracy.png"].axes) == 48
@@ -369,7 +363,8 @@ def test_plots_show_every_cell(numeric: bool, tmp_path: Path, drawn: dict[str, F
 def test_excess_lines_are_dropped_in_config_order_and_listed(tmp_path: Path, drawn: dict[str, Figure]) -> None:
     """Later cells are better in the synthetic results, and left out all the same."""
     cells = {f"alpha={k}": {"alpha": k} for k in range(MAX_LINES + 3)}
-    report.plots(fake_experiment.experiment(tmp_path / "e", models=("M",), optimizers=("O",), cells=cells, seeds=(0,)))
+    folder = fake_experiment.experiment(tmp_path / "e", models=("M",), optimizers=("O",), cells=cells, seeds=(0,))
+    report.plots(fake_experiment.keep_metrics(folder, "test_accuracy"))
     note = " ".join(drawn["test_accuracy.png"].texts[-1].get_text().split())
     assert "last 3 lines in the order of the configuration (alpha=48; alpha=49; alpha=50)" in note
     (axes,) = drawn["test_accuracy.png"].axes

@@ -19,8 +19,6 @@ from gossipsim.report.provenance import Provenance
 from gossipsim.results import load, write_tables
 from tests.results import fake_experiment
 
-DIVERGED = {("MLP", "SGD", "nodes=8, cycle_graph", seed): "diverged" for seed in (0, 1)}
-FAILED = {("MLP", "SGD", "nodes=4, cycle_graph", 0): "failed"}
 HOSTILE = "\"'><script>alert(1)</script>{{ 7 * 7 }}"
 
 
@@ -55,13 +53,8 @@ def build(directory: Path, **options: Any) -> Page:
 
 
 @pytest.fixture(scope="module")
-def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return tmp_path_factory.mktemp("workflow") / "exp_0001"
-
-
-@pytest.fixture(scope="module")
 def page(directory: Path) -> Page:
-    return build(directory, models=("MLP",), statuses={**DIVERGED, **FAILED})
+    return Page(directory / "report.html")
 
 
 @pytest.fixture(scope="module")
@@ -224,6 +217,7 @@ def test_page_has_a_drawing_per_network(page: Page) -> None:
     assert drawings.count("topology") == 4
 
 
+@pytest.mark.slow
 def test_hostile_names_are_text(hostile: Page) -> None:
     assert "alert(1)" not in re.sub(r"&lt;script&gt;alert\(1\)", "", hostile.source)
     assert hostile.source.count("<script>") == 1

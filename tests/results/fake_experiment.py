@@ -136,6 +136,16 @@ def experiment(
     return directory
 
 
+def keep_metrics(directory: Path, *metrics: str) -> Path:
+    """Removes the other metrics and the records of steps, since a report takes 0.1 to 0.3 s for each plot."""
+    kept = {"epoch", "step", "round", "bytes_sent", *metrics}
+    for path in directory.rglob("history.jsonl"):
+        records = map(json.loads, path.read_text().splitlines())
+        write_lines(path, [{name: value for name, value in record.items() if name in kept} for record in records])
+        write_lines(path.with_name("steps.jsonl"), [])
+    return directory
+
+
 def write_run(folder: Path, entry: Mapping[str, Any], status: str, position: int, message: str) -> None:
     folder.mkdir(parents=True)
     error = {"message": message, "node": 3, "rank": 1, "traceback": f"Traceback ...\nValueError: {message}"}

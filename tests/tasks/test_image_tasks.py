@@ -84,6 +84,7 @@ def test_classification_loss_metrics_and_loaders():
     assert torch.cat([targets for _, targets in task.test_loader(64)]).equal(task.test.tensors[1])
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(
     not os.path.isdir(os.path.join(os.environ.get("GOSSIPSIM_DATA", ""), "MNIST")),
     reason="GOSSIPSIM_DATA names no folder with MNIST",

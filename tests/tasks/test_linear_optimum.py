@@ -52,6 +52,7 @@ def mean_loss(task, model, shards):
     return torch.stack(losses).mean() + (task.regularizer(model) if task.regularizer else 0)
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("intercept", [False, True])
 @pytest.mark.parametrize("l2", [0.0, 1e-3])
 @pytest.mark.parametrize("objective", ["logistic", "softmax", "least_squares", "huber"])

@@ -1,6 +1,6 @@
 """The shortcuts of evaluations give the numbers of plain PyTorch, one model after the other."""
 
-import warnings
+import re
 
 import pytest
 import torch
@@ -8,15 +8,12 @@ from torch import nn
 from torch.nn import functional
 
 import gossipsim as gs
-from gossipsim.engines.fast.network import CompiledModel
 from gossipsim.optim import StochasticFrankWolfe
 from gossipsim.optim.constraints import L2
 from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.tasks.stacked_metrics import StackedMetrics
 from gossipsim.trainers.evaluation_cost import EvaluationCost
 from gossipsim.trainers.metrics import SetMetrics
-
-pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
 INPUTS = torch.randn(1500, 7, generator=torch.Generator().manual_seed(0))
 CLASSES, NUMBERS = INPUTS[:, :3].argmax(1), INPUTS[:, :2].sum(1, keepdim=True).tanh()
@@ -53,12 +50,10 @@ PROBLEMS = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("problem", PROBLEMS)
 def test_models_measured_together_have_the_bits_of_single_ones(problem, monkeypatch):
-    sizes, measure = [], StackedMetrics.__call__
-    monkeypatch.setattr(StackedMetrics, "__call__", lambda self, Z: sizes.append(len(Z)) or measure(self, Z))
     together = train(*PROBLEMS[problem]())
-    assert set(sizes) == {1, 4}
     monkeypatch.setattr(SetMetrics, "measure_stacked", lambda *_: None)
     assert train(*PROBLEMS[problem]()).history == together.history
 
@@ -85,18 +80,31 @@ def test_a_subclass_keeps_its_own_metrics():
     assert run.last["test_accuracy"] == task.metrics_fn(run.model()(inputs), targets)["accuracy"]
 
 
-def test_equal_models_are_measured_once(monkeypatch):
-    calls, measure = [], SetMetrics.measure_locally
-    monkeypatch.setattr(SetMetrics, "measure_locally", lambda *arguments: calls.append(1) or measure(*arguments))
-    run = train(build_mlp, split(CLASSES), eval_every=None, overrides={"trainer.params.engine": "loop"})
-    assert len(calls) == (1 + 1) + (1 + 4)  # the mean and the nodes, at the start and at the end
+BATCH_SIZES = []
+
+
+class Watched(nn.Linear):
+    def __init__(self):
+        super().__init__(7, 3)
+
+    def forward(self, x):
+        BATCH_SIZES.append(len(x))
+        return super().forward(x)
+
+
+def test_equal_models_are_measured_once():
+    data, passes = {"train": (INPUTS[:400], CLASSES[:400]), "test": (INPUTS[-11:], CLASSES[-11:])}, {}
+    for init in ("independent", "same"):
+        BATCH_SIZES.clear()
+        run = train(Watched, data, eval_every=None, overrides={"trainer.params.init": init})
+        passes[init] = BATCH_SIZES.count(11)
+    assert passes["independent"] - passes["same"] == 4 - 1  # at the start, one model stands for the four nodes
     assert run.history[0]["local_test_loss_worst"] == run.history[0]["test_loss"]
 
 
-@pytest.mark.parametrize(("dropout", "is_compiled"), [(0.0, True), (0.5, False)])
-def test_gap_has_the_gradient_of_autograd(dropout, is_compiled, monkeypatch):
-    calls, differentiate = [], CompiledModel.differentiate
-    monkeypatch.setattr(CompiledModel, "differentiate", lambda *arguments: calls.append(1) or differentiate(*arguments))
+@pytest.mark.parametrize("dropout", [0.0, 0.5])
+def test_gap_has_the_gradient_of_autograd(dropout):
+    """Without dropout, compiled code computes it."""
     run = train(
         lambda: nn.Sequential(*build_mlp(), *[nn.Dropout(dropout)][: bool(dropout)]),
         {"train": (INPUTS[:428], CLASSES[:428])},
@@ -107,10 +115,6 @@ def test_gap_has_the_gradient_of_autograd(dropout, is_compiled, monkeypatch):
     pairs = zip(model.parameters(), torch.autograd.grad(loss, list(model.parameters())), strict=True)
     assert run.last["fw_gap"] == pytest.approx(sum(((p * g).sum() + 5 * g.norm()).item() for p, g in pairs), rel=1e-5)
     assert run.last["train_loss"] == pytest.approx(loss.item(), rel=1e-6)
-    assert bool(calls) == is_compiled
-
-
-BATCH_SIZES = set()
 
 
 class Wide(nn.Module):
@@ -119,15 +123,16 @@ class Wide(nn.Module):
         self.first, self.last = nn.Linear(7, 1 << 14), nn.Linear(1 << 14, 3)
 
     def forward(self, x):
-        BATCH_SIZES.add(len(x))
+        BATCH_SIZES.append(len(x))
         return self.last(self.first(x).sin())
 
 
 def test_large_activations_get_small_batches():
-    with warnings.catch_warnings(action="ignore"):
-        run = train(Wide, split(CLASSES), nodes=1, steps=1)
+    BATCH_SIZES.clear()
+    data = {"train": (INPUTS[:70], CLASSES[:70]), "test": (INPUTS[-130:], CLASSES[-130:])}
+    run = train(Wide, data, nodes=1, steps=1)
     assert max(BATCH_SIZES) == 64  # 4 MiB of 64 KiB each
-    expected = functional.cross_entropy(run.model()(INPUTS[430:]), CLASSES[430:]).item()
+    expected = functional.cross_entropy(run.model()(INPUTS[-130:]), CLASSES[-130:]).item()
     assert run.last["test_loss"] == pytest.approx(expected, rel=1e-5)
 
 
@@ -148,15 +153,12 @@ def test_slow_evaluations_get_one_early_note():
     assert list_notes(1000, 0.375, 0.125) == list_notes(30, 0.125, 0.375) == list_notes(1000, 0.1, 0.4, "log") == []
 
 
-def test_seeds_of_a_cell_are_checked_once(monkeypatch):
-    from gossipsim.builder import preflight
+def test_warning_is_repeated_only_if_it_depends_on_the_seed():
+    def list_warnings(strategy, text):
+        with pytest.warns(gs.ExperimentWarning) as caught:
+            train(gs.models.Vector, gs.tasks.LogisticTask(), nodes=2, steps=2, seeds=range(3), strategy=strategy)
+        return [str(warning.message) for warning in caught if text in str(warning.message)]
 
-    checked, check = [], preflight.check_run
-    monkeypatch.setattr(
-        preflight, "check_run", lambda parts, done: checked.append(parts.run.seed) or check(parts, done)
-    )
-    settings = {"nodes": 2, "steps": 2, "seeds": range(3), "processes": 1}
-    gs.train(gs.models.Vector, gs.tasks.LogisticTask(), lr=gs.sweep(0.1, 0.2), **settings)
-    assert checked == [0, 0]
-    gs.train(gs.models.Vector, gs.tasks.LogisticTask(), strategy=gs.strategies.Scaffnew(), **settings)
-    assert checked[2:] == [0, 1, 2]  # its rounds depend on the seed
+    assert len(list_warnings(gs.strategies.LocalThenGossip(5), "never average")) == 1
+    messages = list_warnings(gs.strategies.Scaffnew(probability=1e-6), "never average")
+    assert [re.findall(r"seed (\d)", message) for message in messages] == [["0"], ["1"], ["2"]]

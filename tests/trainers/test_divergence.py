@@ -66,7 +66,7 @@ def run_of(
     return run
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1, slow=3)
 @pytest.mark.parametrize("engine", ["loop", "stacked", "closed"])
 @pytest.mark.parametrize("processes", [1, 2])
 def test_divergence_names_the_first_non_finite_node(tmp_path: Path, processes: int, engine: str) -> None:
@@ -86,6 +86,7 @@ def test_step_record_ends_a_diverged_run_between_evaluations(tmp_path: Path) -> 
     assert run.history[-1]["step"] == run.steps[-1]["step"] == 20
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("processes", [1, 2])
 def test_diverged_run_can_continue_to_the_last_step(tmp_path: Path, processes: int) -> None:
     run = run_of(tmp_path, processes, on_divergence="record")
@@ -103,7 +104,7 @@ FACTORISING = [
 ]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1, slow=2)
 @pytest.mark.parametrize("optimizer", FACTORISING, ids=["FrankWolfe", "ProjectedSGD"])
 @pytest.mark.parametrize(("engine", "processes"), [("loop", 1), ("stacked", 1), ("loop", 2)])
 def test_oracle_failure_on_nan_counts_as_divergence(
@@ -137,6 +138,7 @@ def test_damaged_message_is_detected(tmp_path: Path, processes: int, monkeypatch
     assert "did not preserve the mean" in str(run.error)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_conservation_check_tolerates_rounding(tmp_path: Path, dtype: torch.dtype) -> None:
     name = str(dtype).removeprefix("torch.")

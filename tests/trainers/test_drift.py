@@ -51,6 +51,7 @@ def test_drift_is_one_for_equal_updates_and_ignores_idle_nodes(tmp_path: Path) -
     assert (last["drift_cosine"], last["drift_norm"]) == pytest.approx((1, 1))
 
 
+@pytest.mark.slow
 def test_drift_is_logged_per_layer_without_changing_the_run(tmp_path: Path) -> None:
     """The same bytes on any number of processes, and after a kill."""
     config = experiment(CNN, "3 local steps", nodes=4, log={"drift": 1})

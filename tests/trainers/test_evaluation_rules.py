@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from gossipsim.execution import continuation
 from gossipsim.execution.launch import launch
 from gossipsim.execution.options import Options
 from gossipsim.results import Run
@@ -58,15 +57,12 @@ def test_early_stopping_keeps_the_interval_of_the_planned_length(tmp_path: Path)
     assert {b - a for a, b in itertools.pairwise(steps)} == {10}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("rule", "steps", "continues"), [("log", 120, True), ("auto", 45, True), ("auto", 100, False)])
-def test_longer_run_equals_a_fresh_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rule: str, steps: int, continues: bool
-) -> None:
-    copied, read_records = [], continuation._read_records
-    monkeypatch.setattr(continuation, "_read_records", lambda *given: copied.append(given) or read_records(*given))
+def test_longer_run_equals_a_fresh_one(tmp_path: Path, rule: str, steps: int, continues: bool) -> None:
     settings = {"eval_every": rule, "checkpoint_every": 15}
-    _run(tmp_path / "grown", steps=40, **settings)
+    short = _run(tmp_path / "grown", steps=40, **settings)
     grown, fresh = _run(tmp_path / "grown", 1, steps=steps, **settings), _run(tmp_path, steps=steps, **settings)
-    assert bool(copied) == continues
+    assert (grown.timing[:2] == short.timing[:2]) == continues  # a run that starts again takes other times
     for file in ("history.jsonl", "steps.jsonl", "nodes.jsonl"):
         assert (grown.directory / file).read_bytes() == (fresh.directory / file).read_bytes()

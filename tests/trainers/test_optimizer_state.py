@@ -61,6 +61,7 @@ def test_mixed_state_obeys_the_layout_law(optimizer: Any) -> None:
     testing.layout(_config("mixed", optimizer), processes=(1, 2, 5))
 
 
+@pytest.mark.slow
 def test_surplus_ranks_have_no_state_to_mix() -> None:
     config = _config("mixed")
     config["grid"] = {"network.nodes": [2, 5]}

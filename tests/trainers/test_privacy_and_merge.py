@@ -56,6 +56,7 @@ def test_dp_sgd_matches_numpy(disabled: str, monkeypatch: pytest.MonkeyPatch) ->
     assert min(norms) < 2.0 < max(norms)
 
 
+@pytest.mark.slow
 def test_epsilon_is_that_of_the_smallest_shard_on_any_layout() -> None:
     import_accountant()
     from opacus.accountants import RDPAccountant

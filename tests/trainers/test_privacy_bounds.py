@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -225,9 +226,10 @@ def test_state_that_changes_only_for_a_rare_sample_ends_the_run() -> None:
     ],
 )
 def test_loss_that_is_not_a_mean_over_samples_warns(task: dict[str, Any], warns: bool) -> None:
-    assert any("each sample alone" in text for text in preflight(plan(configure(**task)))) == warns
+    assert any("each sample alone" in str(issue) for issue in preflight(plan(configure(**task)))) == warns
 
 
+@cache
 def compute_opacus_epsilon(gradients: int) -> float:
     import_accountant()
     from opacus.accountants import RDPAccountant
@@ -253,6 +255,7 @@ class TwoGradients:
 BUDGET = {"steps": 50, "batch_size": 2, "until": {"epsilon": 4.7}}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("strategy", "steps", "gradients"),
     [

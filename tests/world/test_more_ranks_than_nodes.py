@@ -51,6 +51,7 @@ class VisitsNodes(LocalThenGossip):
         super().round(nodes, mix)
 
 
+@pytest.mark.slow
 def test_all_ranks_leave_compiled_evaluations_when_a_strategy_visits_nodes(tmp_path: Path) -> None:
     """The third rank hosts no node of the first cell, but evaluates a part of the test set."""
     task = helpers.spec("gossipsim.tasks.LogisticTask", samples=20, dim=50, test_size=8000)

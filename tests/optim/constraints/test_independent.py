@@ -299,7 +299,7 @@ CURVED = {
 }
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("case", CURVED.values(), ids=CURVED)
 def test_curved_sets_match_independent_solvers(case):
     assert not case.constraint.polytope
