@@ -21,6 +21,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, ParamSpec, TypeVar
 
 from gossipsim.introspection.identity import have_same_identity, identify_object
+from gossipsim.spec.built import BuiltPath, check_unchanged
 from gossipsim.utils.hooks import get_hook
 
 P = ParamSpec("P")
@@ -192,11 +193,19 @@ def _instance_to_spec(value: Any) -> dict[str, Any] | None:
     params = {name: param for name, param in arguments.items() if param is not parameters[name].default}
     if any(hasattr(param, "tolist") for param in params.values()):  # arrays do not belong in a configuration
         return None
+    is_unchanged = check_unchanged(value)
+    if is_unchanged:
+        return {"class": BuiltPath(path, value), "params": params}
+    if is_unchanged is None and _builds_equal_object(value, params):
+        return {"class": path, "params": params, **_find_label(value)}
+    return None
+
+
+def _builds_equal_object(value: Any, params: dict[str, Any]) -> bool:
     try:
-        is_equal = have_same_identity(cls(**copy.deepcopy(params)), value)
+        return have_same_identity(type(value)(**copy.deepcopy(params)), value)
     except Exception:  # the class has changed its arguments
-        return None
-    return {"class": path, "params": params, **_find_label(value)} if is_equal else None
+        return False
 
 
 def _format_name(value: object) -> str:

@@ -34,6 +34,7 @@ from gossipsim.results import RESULT_STATES, lock_experiment, read_json, write_j
 from gossipsim.spec import allow_only, use_import_path
 from gossipsim.trainers.checkpoints import CheckpointFolder
 from gossipsim.utils.allocator import keep_freed_memory
+from gossipsim.utils.installing import format_install_hint
 
 if TYPE_CHECKING:
     from submitit import Job
@@ -67,7 +68,7 @@ def check_cluster(executor: str) -> None:
     try:
         import submitit
     except ImportError:
-        raise ConfigError(["gossipsim slurm needs submitit: pip install submitit"]) from None
+        raise ConfigError([f"gossipsim slurm needs submitit: {format_install_hint('submitit')}"]) from None
     if executor == "slurm" and submitit.SlurmExecutor.affinity() < 0:
         raise ConfigError(["--executor slurm: srun was not found on this machine; --executor local needs no cluster"])
 

@@ -20,6 +20,7 @@ from types import ModuleType, TracebackType
 from typing import IO, TYPE_CHECKING, Any, ClassVar, Protocol
 
 from gossipsim.results import LABELS, is_finite, safe_name
+from gossipsim.utils.installing import format_install_hint
 
 if TYPE_CHECKING:
     from gossipsim.execution.experiment import RunEntry
@@ -28,12 +29,8 @@ if TYPE_CHECKING:
 
 # Tracks runs: checks and opens trackers, and forwards the records of running runs to them.
 
-TRACKERS = {
-    "tensorboard": "pip install tensorboard",
-    "wandb": "pip install wandb",
-    "trackio": "pip install trackio",
-}
-"""Tracker, which is also the name of its Python module -> how to install it."""
+TRACKERS = ("tensorboard", "wandb", "trackio")
+"""The trackers. Their modules and packages have the same names."""
 
 RECORD_KINDS = ("steps", "history")
 """Files that are read. At the same step, records of steps.jsonl come first."""
@@ -49,7 +46,7 @@ def check_trackers(names: Sequence[str]) -> tuple[str, ...]:
         if name not in TRACKERS:
             raise ValueError(f"--track {name}: expected {', '.join(TRACKERS)}")
         if find_spec(name) is None:
-            raise ValueError(f"--track {name}: {name} is not installed; {TRACKERS[name]}")
+            raise ValueError(f"--track {name}: {name} is not installed; {format_install_hint(name)}")
     if "wandb" in names:
         _log_in_to_wandb()
     return tuple(dict.fromkeys(names))

@@ -13,6 +13,7 @@ from typing import Any
 
 from gossipsim.files.cells import detect_encoding
 from gossipsim.files.paths import FileError, read_input_file
+from gossipsim.utils.installing import format_install_hint
 
 Record = dict[str, Any]
 
@@ -47,7 +48,8 @@ def _read_parquet(path: str, content: bytes) -> list[Record]:
 
         return list(parquet.read_table(io.BytesIO(content), use_threads=False).to_pylist())  # type: ignore[no-untyped-call, unused-ignore]
     except ImportError:
-        raise FileError(f"{path}: Parquet needs pyarrow: pip install pyarrow, or save it as CSV") from None
+        hint = format_install_hint("pyarrow")
+        raise FileError(f"{path}: Parquet needs pyarrow: {hint}, or save it as CSV") from None
     except (ValueError, OSError) as error:
         raise FileError(f"{path}: {error}") from error
 

@@ -19,6 +19,7 @@ from gossipsim.files.columns import Column, Columns, infer_column_type, is_text,
 from gossipsim.files.numbers import load_numpy
 from gossipsim.files.paths import FileError, read_decompressed, require_file
 from gossipsim.files.text_table import read_text_table
+from gossipsim.utils.installing import format_install_hint
 
 QUERY_ID = "qid"
 """Name of the groups in an SVMlight file."""
@@ -106,7 +107,8 @@ def _read_parquet(path: str, content: bytes) -> Columns:
 
         table: Any = pd.read_parquet(io.BytesIO(content))
     except ImportError:
-        raise FileError(f"{path}: Parquet needs pyarrow: pip install pyarrow, or save it as CSV") from None
+        hint = format_install_hint("pyarrow")
+        raise FileError(f"{path}: Parquet needs pyarrow: {hint}, or save it as CSV") from None
     except (ValueError, OSError) as error:
         raise FileError(f"{path}: {error}") from error
     indexed = bool(table.index.name)  # set_index was called: still a column that may be asked for

@@ -15,6 +15,7 @@ from torch import nn
 
 from gossipsim.files.paths import resolve_input_path, resolve_spelling, suggest_path
 from gossipsim.spec import did_you_mean, format_error_line
+from gossipsim.utils.installing import format_install_hint
 
 CONFIG_FILE = "config.json"
 
@@ -81,7 +82,7 @@ def import_optional(package: str) -> Any:
     except ImportError as error:
         raise ValueError(
             f"this needs the package {package}, which cannot be imported ({format_error_line(error)}); "
-            "install it with: pip install 'gossipsim[finetune]'"
+            f"install it with: {format_install_hint(package.partition('.')[0])}"
         ) from error
 
 

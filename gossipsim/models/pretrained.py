@@ -57,7 +57,7 @@ class Pretrained(nn.Module):
     """A pretrained model of transformers or timm, from the Hugging Face Hub or a folder.
 
     The result is the library's own model, or a model of peft with `lora`, in training mode. A process loads the weights
-    once, and all its models share them until they change. Needs `pip install 'gossipsim[finetune]'`.
+    once, and all its models share them until they change. Needs the package transformers or timm.
 
     `gossipsim.train` builds a model without `num_classes` again for its task and each seed, unless you have changed it.
 

@@ -27,6 +27,7 @@ from scipy import sparse
 from gossipsim.network.spectrum import Matrix, Vector, as_matrix
 from gossipsim.network.topologies import Graph
 from gossipsim.network.weights import NONNEGATIVE, SYMMETRIC_STOCHASTIC, Claims, graph_to_adjacency, require_undirected
+from gossipsim.utils.installing import format_install_hint
 
 _DIGITS = 9
 _MARGIN = 1e-12  # on the diagonal, for rounding
@@ -106,4 +107,4 @@ def _import_cvxpy(name: str) -> Any:
     try:
         return importlib.import_module("cvxpy")
     except ImportError as error:
-        raise ValueError(f"{name} needs cvxpy, which is not installed: pip install cvxpy") from error
+        raise ValueError(f"{name} needs cvxpy, which is not installed: {format_install_hint('cvxpy')}") from error

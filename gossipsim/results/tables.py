@@ -17,6 +17,7 @@ from gossipsim.results.long_format import Records, Row, list_long_columns
 from gossipsim.results.reading import Results, load
 from gossipsim.results.selection import get_target_costs, target_columns
 from gossipsim.results.statistics import Summary, summarize
+from gossipsim.utils.installing import format_install_hint
 
 
 def write_tables(source: Path | str | Results) -> None:
@@ -150,7 +151,7 @@ def _encode_parquet(results: Results, rows: Iterator[Row]) -> bytes:
         import pyarrow as pa  # type: ignore[import-untyped]
         from pyarrow import parquet
     except ModuleNotFoundError as error:
-        hint = "Parquet needs pyarrow: pip install pyarrow, or export to .csv"
+        hint = f"Parquet needs pyarrow: {format_install_hint('pyarrow')}, or export to .csv"
         raise ModuleNotFoundError(hint, name=error.name) from error
     columns = list_long_columns(results.paths)
     types: dict[str, Any] = dict.fromkeys(columns, pa.string())

@@ -8,6 +8,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from gossipsim.spec.built import BuiltPath, skip_noting
 from gossipsim.spec.locate import LocateError, locate
 from gossipsim.spec.signature import find_shape_problems, get_parameters, is_batch_function, is_optimizer_path
 from gossipsim.spec.text import Path, describe_value, format_dotted_path, format_error_line
@@ -194,7 +195,10 @@ def _locate_target(spec: Spec, path: Path) -> Any:
 
 def _call_target(spec: Spec, path: Path, target: Any, positional: tuple[Any, ...], params: Mapping[str, Any]) -> Any:
     try:
-        return target(*positional, **params)
+        if isinstance(spec["class"], BuiltPath) and (copied := spec["class"].copy_object(params)) is not None:
+            return copied
+        with skip_noting():
+            return target(*positional, **params)
     except BuildError:  # from a nested spec, already with its path
         raise
     except (Exception, SystemExit) as error:  # the target may be the user's code

@@ -11,11 +11,13 @@ import torch
 
 from gossipsim.optim.regularizers import Regularizer
 from gossipsim.spec import checked, keeps_arguments
+from gossipsim.spec.built import notes_state
 from gossipsim.spec.ranges import PositiveInt
 from gossipsim.tasks.least_squares import LeastSquares
 from gossipsim.tasks.task import Optimum, Project
 
 
+@notes_state
 @keeps_arguments
 @checked
 class AveragingTask(LeastSquares):

@@ -10,6 +10,7 @@ from torch.nn import functional
 
 from gossipsim.data.digits import digits
 from gossipsim.spec import checked, keeps_arguments
+from gossipsim.spec.built import notes_state
 from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
 from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.tasks.outputs import get_logits, select_labeled
@@ -49,6 +50,7 @@ class Classification(InMemory):
         return ("accuracy",)
 
 
+@notes_state
 @keeps_arguments
 @checked
 class DigitsSupervisedTask(Classification):

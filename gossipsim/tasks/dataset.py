@@ -32,6 +32,7 @@ from gossipsim.data.sources import Collate, Source, Sources
 from gossipsim.data.stand_ins import pad_dataset, pad_targets
 from gossipsim.objects.replicas import rebind_to_model
 from gossipsim.spec import keeps_arguments
+from gossipsim.spec.built import notes_state
 from gossipsim.tasks.batches import Unpacking, convert_batch, parse_step_results, read_labels
 from gossipsim.tasks.closed_form import ClosedForm, Criterion, identify_criterion
 from gossipsim.tasks.conventions import Call, DefaultMetric, compute_default_metric, find_call, find_default_metric
@@ -52,6 +53,7 @@ class BroadcastLoss(ValueError):
     """The user's loss compares every output with every target."""
 
 
+@notes_state
 @keeps_arguments
 class DatasetTask:
     """Training on map-style data sets or DataLoaders, whose samples are (input, target), dicts, or of any structure.

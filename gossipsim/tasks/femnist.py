@@ -15,12 +15,14 @@ import torch
 
 from gossipsim.files.idx import get_data_root
 from gossipsim.spec import checked, keeps_arguments
+from gossipsim.spec.built import notes_state
 from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
 from gossipsim.tasks.images import Arrays, ImageTask, MissingDataError
 
 IMAGE_SIDE = 28
 
 
+@notes_state
 @keeps_arguments
 @checked
 class FEMNISTSupervisedTask(ImageTask):

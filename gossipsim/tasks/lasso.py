@@ -16,11 +16,13 @@ import torch
 from torch import Tensor
 
 from gossipsim.spec import checked, keeps_arguments
+from gossipsim.spec.built import notes_state
 from gossipsim.spec.ranges import NonNegative, PositiveInt
 from gossipsim.tasks.least_squares import LeastSquares
 from gossipsim.utils.streams import generator
 
 
+@notes_state
 @keeps_arguments
 @checked
 class LassoTask(LeastSquares):

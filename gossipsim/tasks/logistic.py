@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from gossipsim.spec import checked, keeps_arguments
+from gossipsim.spec.built import notes_state
 from gossipsim.spec.ranges import NonNegative, NonNegativeInt, Positive, PositiveInt
 from gossipsim.tasks.classification import accuracy
 from gossipsim.tasks.closed_form import ClosedForm
@@ -22,6 +23,7 @@ from gossipsim.utils.streams import generator
 _MAX_NEWTON_STEPS = 100
 
 
+@notes_state
 @keeps_arguments
 @checked
 class LogisticTask(InMemory):

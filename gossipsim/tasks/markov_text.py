@@ -19,6 +19,7 @@ from torch.utils.data import TensorDataset
 
 from gossipsim.data.partition import make_numpy_generator
 from gossipsim.spec import checked, keeps_arguments
+from gossipsim.spec.built import notes_state
 from gossipsim.spec.ranges import NonNegativeInt, Positive, PositiveInt, Probability
 from gossipsim.tasks.task import Optimum
 from gossipsim.tasks.text import LanguageModeling
@@ -27,6 +28,7 @@ from gossipsim.utils.streams import generator
 Matrix = NDArray[np.float64]
 
 
+@notes_state
 @keeps_arguments
 @checked
 class MarkovTextTask(LanguageModeling):

@@ -18,6 +18,7 @@ from annotated_types import Interval
 from torch import Tensor
 
 from gossipsim.spec import checked, keeps_arguments
+from gossipsim.spec.built import notes_state
 from gossipsim.spec.ranges import NonNegative, PositiveInt
 from gossipsim.tasks.task import InMemory, Optimum, Project, minimize_projected
 from gossipsim.utils.streams import generator
@@ -25,6 +26,7 @@ from gossipsim.utils.streams import generator
 By = Literal["rows", "entries"]
 
 
+@notes_state
 @keeps_arguments
 @checked
 class MatrixCompletionTask(InMemory):

@@ -16,10 +16,12 @@ from numpy.typing import ArrayLike, NDArray
 
 from gossipsim.files.idx import get_data_root
 from gossipsim.spec import checked, keeps_arguments
+from gossipsim.spec.built import notes_state
 from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
 from gossipsim.tasks.images import Arrays, ImageTask, MissingDataError, ensure_dataset
 
 
+@notes_state
 @keeps_arguments
 @checked
 class CIFAR10SupervisedTask(ImageTask):
@@ -50,6 +52,7 @@ class CIFAR10SupervisedTask(ImageTask):
         super().__init__("CIFAR10", training, held_out, sizes, (0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616))
 
 
+@notes_state
 @keeps_arguments
 @checked
 class CIFAR100SupervisedTask(ImageTask):
@@ -79,6 +82,7 @@ class CIFAR100SupervisedTask(ImageTask):
         super().__init__("CIFAR100", training, held_out, sizes)
 
 
+@notes_state
 @keeps_arguments
 @checked
 class SVHNSupervisedTask(ImageTask):

@@ -15,6 +15,7 @@ from torch import Tensor
 from gossipsim.files.numbers import load_numpy
 from gossipsim.files.paths import FileError, require_file
 from gossipsim.spec import checked, keeps_arguments
+from gossipsim.spec.built import notes_state
 from gossipsim.spec.ranges import NonNegative, PositiveInt
 from gossipsim.tasks.least_squares import LeastSquares
 from gossipsim.utils.streams import generator
@@ -25,6 +26,7 @@ _CHUNK_ENTRIES = 1 << 20
 _DEFAULT_DIM, _DEFAULT_CONDITION, _DEFAULT_HETEROGENEITY = 10, 10.0, 1.0
 
 
+@notes_state
 @keeps_arguments
 @checked
 class QuadraticTask(LeastSquares):

@@ -32,6 +32,7 @@ from gossipsim.files.columns import build_text_column, encode_labels, infer_colu
 from gossipsim.files.paths import FileError
 from gossipsim.files.tables import Categories, Missing, Table, read_tables
 from gossipsim.spec import checked, keeps_arguments
+from gossipsim.spec.built import notes_state
 from gossipsim.spec.ranges import NonNegative, Positive
 from gossipsim.tasks.classification import accuracy
 from gossipsim.tasks.closed_form import ClosedForm
@@ -61,6 +62,7 @@ MAX_SPARSE_DENSITY = 0.3
 """Share of nonzero cells from which a table of any size is held as a dense one."""
 
 
+@notes_state
 @keeps_arguments
 @checked
 class TableTask(InMemory):

@@ -25,10 +25,12 @@ from gossipsim.data.stand_ins import join_node_datasets, number_shards
 from gossipsim.files.cells import detect_encoding
 from gossipsim.files.paths import FileError, read_decompressed, resolve_spelling
 from gossipsim.spec import checked, keeps_arguments
+from gossipsim.spec.built import notes_state
 from gossipsim.spec.ranges import PositiveInt, ProperFraction
 from gossipsim.tasks.node_files import check_held_out, is_per_node_path, list_node_paths
 from gossipsim.tasks.outputs import get_logits
 from gossipsim.tasks.tokenizers import hash_tokenizer_files, load_tokenizer, tokenize_serially
+from gossipsim.utils.installing import format_install_hint
 from gossipsim.world.hosting import Hosting, get_hosting
 
 Tokens = NDArray[Any]
@@ -67,6 +69,7 @@ class LanguageModeling:
         )
 
 
+@notes_state
 @keeps_arguments
 @checked
 class TextTask(LanguageModeling):
@@ -262,7 +265,8 @@ def _tokenize_texts(texts: dict[Any, str], tokens: str, hosting: Hosting) -> tup
     try:
         from tokenizers import Tokenizer  # type: ignore[import-not-found, unused-ignore]
     except ImportError:
-        raise ValueError("tokens: a tokenizer's file needs the package tokenizers: pip install tokenizers") from None
+        hint = format_install_hint("tokenizers")
+        raise ValueError(f"tokens: a tokenizer's file needs the package tokenizers: {hint}") from None
     stored = json.loads(Path(resolve_spelling(tokens)).read_text(encoding="utf-8"))
     stored |= {"truncation": None, "padding": None}  # settings for the lengths of a specific model
     tokenizer = Tokenizer.from_str(json.dumps(stored))

@@ -13,6 +13,7 @@ from gossipsim.config.runs import hash_file
 from gossipsim.files.paths import resolve_input_path
 from gossipsim.given import is_instance
 from gossipsim.spec import format_error_line
+from gossipsim.utils.installing import format_install_hint
 
 _FILE_PATTERNS = ("*token*", "vocab.*", "merges.txt", "*.model")
 """The files of a tokenizer in the folder of a model."""
@@ -27,7 +28,7 @@ def load_tokenizer(source: Any) -> Any:
     try:
         import transformers
     except ImportError:
-        raise ValueError("tokenizer needs the package transformers: pip install 'gossipsim[finetune]'") from None
+        raise ValueError(f"tokenizer needs the package transformers: {format_install_hint('transformers')}") from None
     library: Any = transformers
     if isinstance(source, str | os.PathLike):
         tokenizer = _read_tokenizer(library, os.fspath(source))

@@ -13,10 +13,12 @@ from torch import Tensor
 from gossipsim.files.idx import find_idx_files, get_data_root, hash_dataset, is_published, read_idx
 from gossipsim.files.paths import FileError, read_decompressed
 from gossipsim.spec import checked, keeps_arguments
+from gossipsim.spec.built import notes_state
 from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
 from gossipsim.tasks.images import MIN_CLASSES, Arrays, ImageTask, MissingDataError, ensure_dataset
 
 
+@notes_state
 @keeps_arguments
 @checked
 class MNISTSupervisedTask(ImageTask):
@@ -54,6 +56,7 @@ class MNISTSupervisedTask(ImageTask):
         return {"MNIST": hash_dataset("MNIST", root)}
 
 
+@notes_state
 @keeps_arguments
 @checked
 class FashionMNISTSupervisedTask(ImageTask):
@@ -91,6 +94,7 @@ class FashionMNISTSupervisedTask(ImageTask):
         return {"FashionMNIST": hash_dataset("FashionMNIST", root)}
 
 
+@notes_state
 @keeps_arguments
 @checked
 class EMNISTSupervisedTask(ImageTask):

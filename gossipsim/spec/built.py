@@ -1,0 +1,156 @@
+"""Recognizes that an object is still as its constructor has left it, without building a second one to compare.
+
+Such an object stands for its class and params, and runs can copy it. This is for tasks, which are costly to build.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+import inspect
+import os
+import pickle
+import sys
+import weakref
+import zlib
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any, NamedTuple, TypeVar
+
+T = TypeVar("T")
+
+
+class _Note(NamedTuple):
+    """Checksums of an object, and of the files that it may have been built from."""
+
+    state: int
+    sources: int | None
+
+
+_notes: weakref.WeakKeyDictionary[Any, _Note] = weakref.WeakKeyDictionary()
+"""Inside the objects, notes would change their keys."""
+
+_is_noting = ContextVar("is_noting", default=True)
+
+
+def notes_state(cls: type[T]) -> type[T]:
+    """Class decorator, on top of `keeps_arguments`: notes a checksum of each new object for :func:`check_unchanged`."""
+    initialize = cls.__init__
+
+    @functools.wraps(initialize)
+    def initialize_and_note(self: Any, *args: Any, **kwargs: Any) -> None:
+        if type(self) is not cls or not _is_noting.get():
+            initialize(self, *args, **kwargs)
+            return
+        torch = sys.modules["torch"]
+        before = _compute_checksum([args, kwargs, torch.get_rng_state()])
+        initialize(self, *args, **kwargs)
+        # A constructor that has drawn random numbers or changed its arguments may not give the same object again.
+        is_repeatable = before is not None and before == _compute_checksum([args, kwargs, torch.get_rng_state()])
+        if is_repeatable and (state := _compute_checksum(vars(self))) is not None:
+            _notes[self] = _Note(state, _sum_sources(self))
+
+    setattr(cls, "__init__", initialize_and_note)  # noqa: B010  mypy takes no assignment
+    return cls
+
+
+@contextmanager
+def skip_noting() -> Iterator[None]:
+    """A context for building objects that the user does not get."""
+    token = _is_noting.set(False)
+    try:
+        yield
+    finally:
+        _is_noting.reset(token)
+
+
+def check_unchanged(value: Any) -> bool | None:
+    """Whether the arguments of an object would build it again; None if only building it can show that."""
+    note = next((note for noted, note in _notes.items() if noted is value), None)  # it may not be hashable
+    if note is None:
+        return None
+    if _compute_checksum(vars(value)) != note.state:
+        return False
+    return True if _sum_sources(value) == note.sources else None
+
+
+class BuiltPath(str):
+    """The class path of an unchanged object. It does not keep the object alive."""
+
+    _reference: weakref.ref[Any]
+
+    def __new__(cls, path: str, value: object) -> BuiltPath:
+        built = super().__new__(cls, path)
+        built._reference = weakref.ref(value)
+        return built
+
+    def __deepcopy__(self, memo: object) -> BuiltPath:
+        return self
+
+    def __reduce__(self) -> tuple[type[str], tuple[str]]:
+        return str, (str.__str__(self),)
+
+    def copy_object(self, params: Mapping[str, Any]) -> Any:
+        """A copy of the object if `params` would build an equal one; otherwise None.
+
+        The object itself is not safe to use: a model may change its inputs in place.
+        """
+        if (value := self._reference()) is None:
+            return None
+        parameters = inspect.signature(type(value)).parameters
+        defaults = {name: parameter.default for name, parameter in parameters.items()}
+        arguments = defaults | value.arguments
+        # Other arguments, such as data sets, are the user's objects, and may be too large to copy.
+        is_plain = all(isinstance(argument, int | float | str | None) for argument in arguments.values())
+        if is_plain and _compute_checksum(arguments) == _compute_checksum(defaults | dict(params)):
+            return copy.deepcopy(value) if check_unchanged(value) else None
+        return None
+
+
+def _sum_sources(value: Any) -> int | None:
+    """A checksum of the data that a class declares by `inputs`, and of the files that its arguments name."""
+    sources: list[object] = [value.inputs(**value.arguments) if hasattr(value, "inputs") else None]
+    for argument in value.arguments.values():
+        if isinstance(argument, str | os.PathLike):
+            with suppress(OSError, ValueError):  # it is not a file
+                status = os.stat(os.path.expanduser(argument))
+                sources.append((status.st_ino, status.st_size, status.st_mtime_ns))
+    return _compute_checksum(sources)
+
+
+class _Checksum:
+    """A file that keeps only the CRC-32 of its content."""
+
+    value = 0
+
+    def write(self, content: Any) -> None:
+        self.value = zlib.crc32(content, self.value)
+
+
+class _ContentPickler(pickle.Pickler):
+    """Reads the numbers of tensors in place: their version counters miss writes through numpy or `data`."""
+
+    def persistent_id(self, value: Any) -> object:
+        torch = sys.modules["torch"]
+        if isinstance(value, torch.Tensor) and value.layout == torch.strided:
+            content = value.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
+            return f"{value.dtype} {value.shape} {value.device} {zlib.crc32(content)}"
+        if inspect.isfunction(value) or inspect.isclass(value):  # local ones cannot be pickled
+            return str(id(value))
+        return None
+
+
+def _compute_checksum(value: object) -> int | None:
+    """A checksum that is valid in this process; None if the value cannot be read.
+
+    CRC-32 is three times as fast as SHA-256, and enough to notice an edit.
+    """
+    checksum = _Checksum()
+    pickler = _ContentPickler(checksum, pickle.HIGHEST_PROTOCOL)
+    pickler.fast = True  # no references to earlier objects, which would tell equal strings apart
+    try:
+        pickler.dump(value)
+    except Exception:  # a cycle, a lock, an open file
+        return None
+    return checksum.value
