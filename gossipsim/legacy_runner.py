@@ -18,7 +18,7 @@ from gossipsim.cli.commands.arguments import exit_with_error
 from gossipsim.cli.commands.checks import check_gates, run_check
 from gossipsim.cli.commands.experiments import preview_runs, run_experiment
 from gossipsim.execution.options import Options, parse_processes, parse_seeds
-from gossipsim.execution.terminal import BAD_CONFIGURATION, INTERRUPTED, run_app
+from gossipsim.execution.terminal import BAD_CONFIGURATION, exit_on_interrupt, run_app
 from gossipsim.results import load, resolve_experiment
 
 Mode = Literal["single", "matrix", "checks"]
@@ -29,6 +29,7 @@ _CHOSEN_BY_MODE = {
 }
 
 
+@exit_on_interrupt
 def legacy_command(
     mode: Annotated[
         Mode, typer.Option(help="Kind of experiment: a single run, a matrix of runs, or convergence checks.")
@@ -89,12 +90,12 @@ def legacy_command(
     if print_config:
         typer.echo(json.dumps(configs if len(configs) > 1 else configs[0], indent=2))
         return
+    shared = Options({}, ranks, jobs=jobs, new=mode == "checks", owns_process=True)
     options = [
-        Options(config, ranks, {"workflow": str(workflow / config["name"])}, jobs=jobs, new=mode == "checks")
-        for config in configs
+        replace(shared, config=config, overrides={"workflow": str(workflow / config["name"])}) for config in configs
     ]
     code = max(_run_mode(mode, run_options, dry_run=dry_run) for run_options in options)
-    if not dry_run and code not in (BAD_CONFIGURATION, INTERRUPTED):
+    if not dry_run and code != BAD_CONFIGURATION:
         folders = [resolve_experiment(workflow / config["name"]) for config in configs]
         for folder in folders:
             typer.echo(f"to run it with an experiment file: gossipsim run {folder / 'config.json'}")

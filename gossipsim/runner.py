@@ -6,7 +6,7 @@ import typer
 
 from gossipsim.cli.commands.experiments import run as run_command
 from gossipsim.execution.launch import run
-from gossipsim.execution.terminal import run_app
+from gossipsim.execution.terminal import exit_on_interrupt, run_app
 
 __all__ = ["main", "run"]
 
@@ -14,7 +14,7 @@ __all__ = ["main", "run"]
 def main() -> None:
     """Entry point of `python -m gossipsim.runner`."""
     app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
-    app.command()(run_command)
+    app.command()(exit_on_interrupt(run_command))
     run_app(app)
 
 

@@ -1,4 +1,4 @@
-"""Converts the arguments of the Python API to the specs of a configuration, and rewords errors for them."""
+"""Converts the arguments of the Python API to the specs of a configuration."""
 
 from __future__ import annotations
 
@@ -11,18 +11,24 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from gossipsim.api.types import Sweep as Sweep  # noqa: PLC0414
-from gossipsim.caller import warn_caller
 from gossipsim.config import ConfigError
-from gossipsim.execution.launch import launch
-from gossipsim.execution.options import Options
-from gossipsim.execution.terminal import is_main_process, make_console, print_error
-from gossipsim.given import find_object_paths, is_instance, object_to_spec
-from gossipsim.results import Results
+from gossipsim.config.sweep import is_spec_path
+from gossipsim.given import constant_to_spec, find_object_paths, is_instance, object_to_spec
+from gossipsim.spec import is_spec
 from gossipsim.spec.short_names import expand_short_name
 
 
 def sweep(*values: Any, **named: Any) -> Sweep[Any]:
-    """Several values for one argument of :func:`train` or :func:`minimize`. Keywords name their values in reports.
+    """Several values for one argument of :func:`train` or :func:`minimize`.
+
+    Args:
+        values: Values that the argument accepts.
+        named: Further values, with their names in tables and figures.
+
+    Returns:
+        The sweep. If a call has several, all combinations of their values are run.
+
+    Example:
 
     >>> sweep(0.1, 0.3, large=1.0)
     sweep(0.1, 0.3, large=1.0)
@@ -51,15 +57,26 @@ class Grid:
     def __init__(self) -> None:
         self.swept: dict[str, list[Any]] = {}
 
-    def register(self, path: str, value: Any, convert: Callable[[Any], Any] = lambda value: value) -> Any:
+    def register(self, path: str, value: Any, convert: Callable[[Any], Any] | None = None) -> Any:
         """Returns the value, or the first one of a sweep, which is recorded."""
         if not isinstance(value, Sweep):
-            return convert(value)
-        self.swept[path] = [
-            option if name is None else to_spec(NamedValue(option, name))
-            for option, name in zip(map(convert, value.values), value.names, strict=True)
-        ]
+            return convert(value) if convert else value
+        options = map(convert, value.values) if convert else value.values
+        self.swept[path] = [_add_name(path, option, name) for option, name in zip(options, value.names, strict=True)]
         return self.swept[path][0]
+
+
+def _add_name(path: str, value: Any, name: str | None) -> Any:
+    """A swept value as a spec, which alone can carry a name. Words such as "cuda" and None are names already."""
+    if name is None:
+        return value
+    if is_spec_path(path):
+        return None if value is None else to_spec(NamedValue(value, name))
+    if isinstance(value, str):
+        return value
+    if isinstance(value, Mapping) and not is_spec(value):
+        return constant_to_spec(value) | {"name": name}
+    return to_spec(NamedValue(value, name))
 
 
 class NamedValue(NamedTuple):
@@ -107,14 +124,6 @@ def split_name(value: Any) -> tuple[Any, str | None]:
     return value if isinstance(value, NamedValue) else (value, None)
 
 
-def make_network_spec(grid: Grid, nodes: Any, topology: Any, byzantine: Any) -> dict[str, Any]:
-    network = {
-        "nodes": grid.register("network.nodes", nodes),
-        "topology": grid.register("network.topology", topology, convert_topology),
-    }
-    return network | ({} if byzantine is None else {"byzantine": grid.register("network.byzantine", byzantine)})
-
-
 def instantiate_partial(value: Any) -> Any:
     """The instance for a partial of a class that a spec cannot express. It would be called like a function."""
     is_of_class = isinstance(value, functools.partial) and isinstance(value.func, type)
@@ -130,38 +139,6 @@ def convert_weights(value: Any) -> Any:
     return (
         (lambda graph: value) if hasattr(value, "__array__") or hasattr(value, "tocsr") else instantiate_partial(value)
     )
-
-
-def list_seeds(seeds: Any) -> list[int]:
-    if isinstance(seeds, int):
-        raise ConfigError([f"seeds={seeds}: use range({seeds}) for the seeds 0 to {seeds - 1}, or [{seeds}]"])
-    return list(seeds)
-
-
-def warn_about_arguments(warnings: Mapping[str, bool]) -> None:
-    """Prints and issues the warnings that apply."""
-    for message in (message for message, applies in warnings.items() if applies and is_main_process()):
-        print_error(f"warning: {message}", "yellow")
-        warn_caller([message], show=False)
-
-
-def launch_experiment(
-    config: dict[str, Any],
-    grid: Grid,
-    seeds: Any,
-    processes: int | str,
-    overrides: Mapping[str, Any] | None,
-    *,
-    new: bool,
-    reword: Callable[[str], str],
-) -> Results:
-    """Runs the experiment. `reword` puts errors and warnings in the terms of the caller's arguments."""
-    config = config | {"seeds": list_seeds(seeds)} | ({"grid": grid.swept} if grid.swept else {})
-    options = Options(config, processes, dict(overrides or {}), new=new, reuse=not new, report=False, reword=reword)
-    try:
-        return launch(options, make_console(quiet=not is_main_process()))
-    except ConfigError as error:
-        raise ConfigError([reword(line) for line in error.errors]) from None
 
 
 def get_script_name() -> str:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 
-from gossipsim.config.origins import DICT_SOURCE, OVERRIDE_FLAG, Issue, Origin, parse_path
+from gossipsim.config.origins import DICT_SOURCE, Issue, Origin, parse_path
+from gossipsim.execution.python_calls import Phrases, render_in_python, replace_phrases
 from gossipsim.spec import Path, format_dotted_path
 
 Arguments = Mapping[str, str]
@@ -24,37 +24,30 @@ ARGUMENTS: Arguments = {
 }
 """The arguments of :func:`gossipsim.train`. Paths that are not listed, such as "strategy", have their own name."""
 
+_KEY_PHRASES: Phrases = {
+    r"gossipsim\.(tasks\.DatasetTask|tasks\.FunctionTask|trainers\.SupervisedTrainer): ": "",
+    r'"every": ': "schedule_every=",
+    r'\b(add|set|write|or) "(\w+)": ': r"\1 \2=",
+    r"(?<![\w.])network\.weights\b": "mixing",
+    r"(?<![\w.])network\.(?=nodes|topology|links|compression|byzantine)": "",
+    r"(?<![\w.])trainer\.params\.(?=engine|device|batch_size|steps|epochs|eval_)": "",
+}
+"""Keys of the configuration that messages mention in their remedies."""
 
-def render_for_python(issue: Issue, arguments: Arguments | None = ARGUMENTS) -> Issue:
-    """An issue in the terms of a Python call.
 
-    Args:
-        arguments: The arguments from which the configuration was made. None: the caller has passed the configuration
-            itself, so its keys stay.
+def render_for_python(issue: Issue, arguments: Arguments = ARGUMENTS) -> Issue:
+    """An issue in the terms of a Python call that has made the configuration from its `arguments`.
 
     >>> print(render_for_python(Issue.at("trainer.params.batch_size", "expected an integer >= 1 or null, got 0")))
     batch_size: expected an integer >= 1 or None, got 0
     """
-    origin = issue.origin
-    message = _translate(issue.message, _FLAG_PHRASES)
-    if origin is not None and origin.source != DICT_SOURCE and not origin.is_override:
-        return replace(issue, message=message)  # a file is written in JSON
-    message = _translate(message, _VALUE_PHRASES)
-    if arguments is not None:
-        message = _translate(message, _KEY_PHRASES)
-    if origin is not None and origin.is_override:
-        return Issue(issue.path, message, _name_override(origin))
-    if arguments is None:
+    issue = render_in_python(issue)
+    message = replace_phrases(issue.message, _KEY_PHRASES)
+    if issue.origin is not None and issue.origin.source != DICT_SOURCE:  # an override, or a file that one names
         return replace(issue, message=message)
     path = _name_argument(_to_run_path(issue.path), arguments)
-    first_word = message.partition(" ")[0].removesuffix(":")
-    is_named = path == (first_word,)
-    return Issue(path, message, Origin("") if is_named else None)
-
-
-def _name_override(origin: Origin) -> Origin:
-    dotted = origin.source.removeprefix(OVERRIDE_FLAG)
-    return replace(origin, source=dotted if dotted == "workflow" else f'overrides["{dotted}"]')
+    starts_with_name = path == (message.partition(" ")[0].removesuffix(":"),)
+    return Issue(path, message, Origin("") if starts_with_name else None)
 
 
 def _to_run_path(path: Path) -> Path:
@@ -79,43 +72,3 @@ def _name_argument(path: Path, arguments: Arguments) -> Path:
             path = (*parse_path(argument), *path[length:])
             break
     return tuple(part for part in path if part not in ("params", "class"))
-
-
-# The vocabulary of messages. Single words are only replaced in gossipsim's own phrases, because a message may quote
-# the user's exception.
-
-Phrases = Mapping[str, str | Callable[[re.Match[str]], str]]
-
-_LITERALS = {"null": "None", "true": "True", "false": "False"}
-
-_FLAG_PHRASES: Phrases = {
-    r"--(processes|jobs) (\d+)": r"\1=\2",
-    r"--device (\w+)": r'device="\1"',
-    r"--new\b": "new=True",
-    r"--allow\b": "`allow`",
-    r"with --workflow DIR": 'with overrides={"workflow": ...}',
-}
-
-_VALUE_PHRASES: Phrases = {
-    r"\btrue or false\b": "True or False",
-    r"(\b(?:expected|or|got|accepts|set \w+ to|one of)|[,;]|\":) (null|true|false)\b": lambda match: (
-        f"{match[1]} {_LITERALS[match[2]]}"
-    ),
-    r"(?<=\[)(null|true|false)\b": lambda match: _LITERALS[match[1]],
-    r"gossipsim\.given\.\w+: ": "",
-    r"gossipsim\.given\.(\w+)_[0-9a-f]{12}": r"\1",
-}
-
-_KEY_PHRASES: Phrases = {
-    r"gossipsim\.(tasks\.DatasetTask|tasks\.FunctionTask|trainers\.SupervisedTrainer): ": "",
-    r'"every": ': "schedule_every=",
-    r'\b(add|set|write|or) "(\w+)": ': r"\1 \2=",
-    r"(?<![\w.])network\.weights\b": "mixing",
-    r"(?<![\w.])(?:trainer\.params\.|network\.(?=nodes|topology|links|compression|byzantine))": "",
-}
-
-
-def _translate(message: str, phrases: Phrases) -> str:
-    for pattern, replacement in phrases.items():
-        message = re.sub(pattern, replacement, message)
-    return message

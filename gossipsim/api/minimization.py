@@ -6,33 +6,37 @@ import functools
 import inspect
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Unpack
 
-from gossipsim.api.arguments import (
-    Grid,
-    Sweep,
-    convert_weights,
-    expand_sweep,
-    get_script_name,
-    launch_experiment,
-    make_network_spec,
-    refuse_inner_sweeps,
-    reword_for_caller,
-    split_name,
-    to_full_spec,
-    warn_about_arguments,
-)
+from gossipsim.api.arguments import Grid, expand_sweep, refuse_inner_sweeps, split_name, to_full_spec
+from gossipsim.api.calls import Call, SharedOptions, begin_call, takes_shared_options
+from gossipsim.api.messages import ARGUMENTS
 from gossipsim.api.optimizers import optimizer_to_spec, schedule_to_spec
-from gossipsim.caller import preserve_process
+from gossipsim.api.types import (
+    ConstraintLike,
+    EvaluationInterval,
+    Function,
+    NodeData,
+    OptimizerLike,
+    PointLike,
+    RegularizerLike,
+    ScheduleLike,
+    StepSizeLike,
+    StrategyLike,
+    Sweep,
+    Sweepable,
+)
 from gossipsim.config import ConfigError
 from gossipsim.config.json_source import to_json
+from gossipsim.config.models import DEFAULT_TRAINER
 from gossipsim.config.names import format_spec
 from gossipsim.execution.terminal import is_main_process, print_error
 from gossipsim.given import constant_to_spec, object_to_spec
 from gossipsim.results import Results
 from gossipsim.spec import BuildError, LocateError, build, locate
+from gossipsim.spec.short_names import expand_short_name
 
 if TYPE_CHECKING:
     from gossipsim.api.problems import Problem
@@ -42,101 +46,125 @@ Spec = dict[str, Any]
 STEP_FACTOR = 0.5
 """The default learning rate times L. PG-EXTRA on a ring is stable up to 2/3, NIDS up to 2."""
 
+_PROBLEM_ARGUMENTS = ("grad", "data", "constraint", "regularizer", "optimum", "metrics")
 
-@preserve_process()
+
+@takes_shared_options
 def minimize(
-    functions: Any,
-    x0: Any,
+    functions: Function | Sequence[Function],
+    x0: PointLike,
     *,
-    grad: Any = None,
-    data: Any = None,
-    constraint: Any = None,
-    regularizer: Any = None,
-    optimum: Any = None,
-    metrics: Any = None,
-    optimizer: Any = None,
-    lr: Any = None,
-    step_size: Any = None,
-    schedule: Any = None,
-    strategy: Any = None,
-    topology: Any = "ring",
-    mixing: Any = None,
-    compression: Any = None,
-    steps: Any = 1000,
-    batch_size: Any = None,
-    eval_every: Any = "auto",
-    seeds: Any = (0,),
+    grad: Function | Sequence[Function] | None = None,
+    data: NodeData | None = None,
     nodes: int | None = None,
-    name: str | None = None,
-    processes: int | str = 1,
-    new: bool = False,
-    overrides: Mapping[str, Any] | None = None,
+    constraint: ConstraintLike | None = None,
+    regularizer: RegularizerLike | None = None,
+    optimum: PointLike | None = None,
+    metrics: Function | str | Sequence[Function | str] | Mapping[str, Function | str] | None = None,
+    strategy: Sweepable[StrategyLike] | None = None,
+    optimizer: Sweepable[OptimizerLike | None] = None,
+    lr: Sweepable[float] | None = None,
+    step_size: Sweepable[StepSizeLike] | None = None,
+    schedule: Sweepable[ScheduleLike | None] = None,
+    steps: Sweepable[int] = 1000,
+    batch_size: Sweepable[int | None] = None,
+    eval_every: Sweepable[EvaluationInterval] = "auto",
+    **options: Unpack[SharedOptions],
 ) -> Results:
     """Minimizes the mean of the nodes' functions, plus a regularizer or over a set, and returns the results.
 
-    The arguments from `optimizer` to `eval_every` can be a :func:`sweep`. All combinations are run.
+    Arguments whose type is `Sweepable` can be a :func:`sweep`; all combinations are run. Built-in parts can be given by
+    name, such as "GradientTracking".
 
     Args:
         functions: A list with f_i(x) of each node, or one function for all. They are written in torch, or in numpy if
             `grad` is given.
         x0: The start of all nodes, a vector or a matrix. Its type, float32 or float64, is that of the run.
+
+    Problem:
         grad: The gradients, in the same form as `functions`. None: autograd.
         data: A list with the samples of each node: an array, or a tuple or dict of arrays. Functions are then called as
             f(x, batch), or as f(x, *batch) if they take that many arguments, and return the mean over the batch.
+        nodes: Number of nodes if no argument is a list. None: that of the graph, or 1.
         constraint: A set of :mod:`gossipsim.optim.constraints`, a function g -> argmin <g, v>, or an object with that
             method `lmo` and optionally `project(x)`.
         regularizer: One of :mod:`gossipsim.optim.regularizers`, a function prox(x, step), or an object with that method
             and `value(x)`.
         optimum: The minimizer, the minimum, or both as a pair, for `suboptimality` and `distance`.
         metrics: Functions of the mean x, in a list or by name. "nonzeros" and "rank" are built in.
+
+    Method:
+        strategy: None: `DeFW` with a constraint, `NIDS` with a regularizer, otherwise `GradientTracking`.
         optimizer: As for :func:`train`. A class that takes a `constraint` or a `regularizer` gets that of the problem.
             None: for each strategy, Frank-Wolfe or a projected, proximal or plain gradient step.
         lr: Learning rate of gradient steps. None: 0.5/L, with L estimated at x0.
         step_size: Step size of Frank-Wolfe, such as "1/(t+1)**0.75". None: 2/(t+2) from t = 0.
         schedule: A function or class that creates an lr_scheduler from an optimizer. It steps after every step.
-        strategy: None: `DeFW` with a constraint, `NIDS` with a regularizer, otherwise `GradientTracking`.
-        compression: Compressor for the messages.
+        steps: Local steps per node.
         batch_size: Samples of `data` per node and step. None: all.
-        eval_every: Steps between evaluations, or a rule; see :class:`gossipsim.trainers.SupervisedTrainer`.
-        nodes: Number of nodes if no argument is a list. None: that of the graph, or 1.
-        topology, mixing, steps, seeds, name, processes, new, overrides: As for :func:`train`.
+        eval_every: Steps between evaluations, "auto" for about 20, or "log" for ten per decade. None: only the first
+            and the last state.
+
+    Returns:
+        All runs with their metrics and iterates, including failed and diverged ones; see their status.
 
     Raises:
-        ConfigError: naming the invalid arguments.
+        ConfigError: naming the invalid arguments; nothing has been written.
+
+    Warns:
+        ExperimentWarning: for unusual settings and failed runs.
+
+    Example:
+        The mean of eight points, each of which only one node knows::
+
+            points = torch.randn(8, 20)
+            results = gs.minimize([lambda x, c=c: (x - c).square().sum() for c in points], torch.zeros(20), steps=200)
+            results.best().parameters()
     """
+    arguments = dict(locals())
+    names = {**ARGUMENTS, "task": "functions", "model": "x0", "optimizer.params.step_size": "step_size"}
+    with begin_call(options, names if lr is None else names | {"optimizer.params.lr": "lr"}) as call:
+        for name in ("functions", "x0", "nodes", *_PROBLEM_ARGUMENTS):
+            if isinstance(arguments[name], Sweep):
+                raise ConfigError([f"{name} cannot be a sweep; call minimize once for each value"])
+        lists = [values for values in (functions, data, grad) if isinstance(values, list | tuple)]
+        if nodes is None and not lists and hasattr(call.options["topology"], "nodes"):
+            nodes = len(call.options["topology"])
+        # An optimizer takes either lr or step_size, so their sweeps are not crossed.
+        rates = max(lr, step_size, key=lambda value: len(value.values) if isinstance(value, Sweep) else 0)
+        crossed = [strategy, optimizer, rates, schedule, steps, batch_size, eval_every]
+        call.check_counts((len(lists[0]) or None) if lists else nodes, crossed)
+        refuse_inner_sweeps(optimizer=optimizer, schedule=schedule, strategy=strategy)
+        config, warnings = _write_config(arguments | {"nodes": nodes}, call)
+        return call.launch(config, warnings)
+
+
+def _write_config(arguments: Mapping[str, Any], call: Call) -> tuple[Spec, dict[str, bool]]:
+    """The configuration without its name, seeds and grid; and warnings about arguments, with whether they apply."""
     from gossipsim.api.problems import Problem
 
-    arguments = {"grad": grad, "data": data, "constraint": constraint, "regularizer": regularizer}
-    arguments |= {"optimum": optimum, "metrics": metrics}
-    for argument, value in {"functions": functions, "x0": x0, "nodes": nodes, **arguments}.items():
-        if isinstance(value, Sweep):
-            raise ConfigError([f"{argument} cannot be a sweep; call minimize once for each value"])
-    refuse_inner_sweeps(optimizer=optimizer, schedule=schedule, strategy=strategy)
-    is_listed = any(isinstance(values, list | tuple) for values in (functions, data, grad))
-    nodes = len(topology) if nodes is None and not is_listed and hasattr(topology, "nodes") else nodes
-    problem, grid = Problem(functions, x0, nodes, **arguments), Grid()
+    functions = arguments["functions"]
+    problem = Problem(
+        functions, arguments["x0"], arguments["nodes"], **{name: arguments[name] for name in _PROBLEM_ARGUMENTS}
+    )
     model = {"class": "gossipsim.models.Variable", "params": {"x0": constant_to_spec(problem.x0)}, "name": "x"}
-    methods = _Methods(problem, model, lr, step_size)
-    pairs = methods.list_pairs(strategy, optimizer, schedule)
-    trainer = {"steps": steps, "batch_size": batch_size, "eval_every": eval_every}
-    params = {key: grid.register(f"trainer.params.{key}", value) for key, value in trainer.items()}
+    methods = _Methods(problem, model, arguments["lr"], arguments["step_size"])
+    pairs = methods.list_pairs(arguments["strategy"], arguments["optimizer"], arguments["schedule"])
+    params = {
+        name: call.grid.register(f"trainer.params.{name}", arguments[name])
+        for name in ("steps", "batch_size", "eval_every")
+    }
     params |= {"dtype": str(problem.x0.dtype).removeprefix("torch."), "device": str(problem.x0.device)}
-    network = make_network_spec(grid, problem.nodes, topology, None)
-    if mixing is not None:
-        network["weights"] = grid.register("network.weights", mixing, convert_weights)
-    if compression is not None:
-        network["compression"] = grid.register("network.compression", compression)
     task = {"class": "gossipsim.tasks.FunctionTask", "params": methods.task_params, "name": _name_problem(functions)}
     config: Spec = {
-        "name": name or get_script_name(),
         "tasks": [{"task": task, "models": [model]}],
-        "trainer": {"class": "gossipsim.trainers.SupervisedTrainer", "params": params},
-        "network": network,
+        "trainer": {"class": DEFAULT_TRAINER, "params": params},
+        "network": call.make_network_spec(problem.nodes),
     }
-    _add_methods(config, grid, pairs)
-    has_no_samples = batch_size is not None and data is None
-    warn_about_arguments(methods.list_unused() | {"batch_size has no effect without data": has_no_samples})
-    return launch_experiment(config, grid, seeds, processes, overrides, new=new, reword=_reword_for_minimize)
+    call.add_shared_options(config)
+    _add_methods(config, call.grid, pairs)
+    has_no_samples = arguments["batch_size"] is not None and arguments["data"] is None
+    return config, methods.list_unused() | {"batch_size has no effect without data": has_no_samples}
 
 
 class _Methods:
@@ -152,7 +180,8 @@ class _Methods:
 
     def list_pairs(self, strategy: Any, optimizer: Any, schedule: Any) -> list[tuple[Spec, Spec]]:
         """The strategy and the optimizer of each run."""
-        strategies = [to_full_spec(value) for value in expand_sweep(strategy or self._choose_strategy(optimizer))]
+        given = expand_sweep(strategy or self._choose_strategy(optimizer))
+        strategies = [expand_short_name("strategy", to_full_spec(value)) for value in given]
         specs: dict[Any, list[Spec]] = {}  # strategies with the same optimizer share its specs
         pairs = []
         for strategy_spec in strategies:
@@ -247,7 +276,7 @@ def _to_param(value: Any) -> Spec:
 
 def _find_class(optimizer: Any) -> Any:
     """The class or function behind an optimizer in any form; None if it is unknown."""
-    path = optimizer["class"] if isinstance(optimizer, Mapping) else optimizer
+    path = expand_short_name("optimizer", optimizer["class"] if isinstance(optimizer, Mapping) else optimizer)
     with suppress(LocateError):
         return locate(path) if isinstance(path, str) else getattr(path, "func", path)
     return None
@@ -270,9 +299,3 @@ def _name_problem(functions: Any) -> str:
     first = functions[0] if isinstance(functions, list | tuple) else functions
     name = str(getattr(getattr(first, "func", first), "__name__", type(first).__name__))
     return name if name.isidentifier() else "f"
-
-
-def _reword_for_minimize(line: str) -> str:
-    """An error or a warning in the terms of :func:`minimize`."""
-    text = reword_for_caller(line).replace("gossipsim.tasks.FunctionTask: ", "")
-    return re.sub(r"^train: ", "", re.sub(r"^zip\.(\w+)\[\d+\]", r"\1", text))

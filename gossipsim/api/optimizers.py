@@ -11,14 +11,15 @@ from typing import Any
 
 from gossipsim.api.arguments import (
     NamedValue,
-    Sweep,
     as_factory,
     split_name,
     to_full_spec,
 )
+from gossipsim.api.types import Sweep
 from gossipsim.config import ConfigError
 from gossipsim.given import is_instance, is_scheduler
 from gossipsim.spec import BuildError, build
+from gossipsim.spec.short_names import expand_short_name
 
 DEFAULT_OPTIMIZER = {"class": "torch.optim.SGD", "params": {"lr": 0.05, "momentum": 0.9}}
 """The default optimizer."""
@@ -53,7 +54,7 @@ def optimizer_to_spec(optimizer: Any, lr: Any, models: list[Any], users: list[An
         value = _wrap_model_factory(value)
     elif inspect.isfunction(value):
         name = name or _describe_factory(value)
-    spec = to_full_spec(value if name is None else NamedValue(value, name))
+    spec: dict[str, Any] = expand_short_name("optimizer", to_full_spec(NamedValue(value, name) if name else value))
     if lr is not None and not isinstance(lr, Sweep):
         spec["params"] = {**spec.get("params", {}), "lr": lr}
         if name is None and "name" in spec:

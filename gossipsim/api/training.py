@@ -4,38 +4,50 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Mapping
 from os import PathLike, fspath
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, Unpack
 
 from gossipsim.api.arguments import (
     Grid,
     NamedValue,
-    Sweep,
     as_factory,
-    convert_weights,
     expand_sweep,
-    get_script_name,
     instantiate_partial,
-    launch_experiment,
-    list_seeds,
-    make_network_spec,
     refuse_inner_sweeps,
-    reword_for_caller,
     split_name,
     to_full_spec,
     to_spec,
-    warn_about_arguments,
 )
+from gossipsim.api.calls import Call, SharedOptions, begin_call, takes_shared_options
+from gossipsim.api.messages import ARGUMENTS
 from gossipsim.api.optimizers import choose_optimizer, optimizer_to_spec, schedule_to_spec
-from gossipsim.caller import preserve_process
+from gossipsim.api.types import (
+    AugmentLike,
+    DataLike,
+    EvaluationInterval,
+    Function,
+    ModelLike,
+    OptimizerLike,
+    PartitionLike,
+    ScheduleLike,
+    SpecLike,
+    StrategyLike,
+    Sweep,
+    Sweepable,
+    TaskLike,
+    TokenizerLike,
+    WeightsLike,
+)
 from gossipsim.config import ConfigError
+from gossipsim.config.models import DEFAULT_PARTITION, DEFAULT_STRATEGY, DEFAULT_TRAINER
 from gossipsim.config.names import format_spec
 from gossipsim.execution.launch import share_weights
 from gossipsim.given import constant_to_spec, is_instance
 from gossipsim.results import Results
 from gossipsim.spec import is_spec
+from gossipsim.spec.short_names import expand_short_name
 
 _DATASET_TASK = "gossipsim.tasks.DatasetTask"
 
@@ -44,145 +56,188 @@ class _Default(int):
     """The value of an argument that was not passed."""
 
 
-_BATCH_SIZE, _EVAL_EVERY = _Default(32), _Default(1)
+_BATCH_SIZE = _Default(32)
+_EVAL_EVERY = _Default(1)
+
+_TRAINER_ARGUMENTS = (
+    *("epochs", "steps", "batch_size", "augment", "label_smoothing", "eval_samples", "ema", "initial", "merge"),
+    *("privacy", "eval_every", "eval_batch_size", "patience", "keep_best", "watch", "keep_nodes"),
+)
+"""The arguments that are params of the trainer, in the order in which their sweeps are crossed."""
+
+_FUNCTION_ARGUMENTS = ("loss", "metrics", "training_step", "collate")
 
 
-@preserve_process()
+@takes_shared_options
 def train(
-    model: Any,
-    train: Any,
+    model: Sweepable[ModelLike],
+    train: DataLike | TaskLike,
     *,
-    test: Any = None,
-    val: Any = None,
+    test: DataLike | float | None = None,
+    val: DataLike | float | None = None,
     target: str | int | None = None,
-    loss: Callable[..., Any] | None = None,
-    metrics: Mapping[str, Any] | None = None,
-    optimizer: Any = None,
-    lr: Any = None,
-    schedule: Any = None,
-    nodes: Any = None,
-    topology: Any = "ring",
-    mixing: Any = None,
-    strategy: Any = "gossipsim.strategies.LocalThenGossip",
-    partition: Any = "gossipsim.data.IID",
-    epochs: Any = None,
-    steps: Any = None,
-    batch_size: Any = _BATCH_SIZE,
-    seeds: Any = (0,),
-    device: Any = "cpu",
-    name: str | None = None,
-    processes: int | str = 1,
-    new: bool = False,
-    overrides: Mapping[str, Any] | None = None,
-    augment: Any = None,
-    label_smoothing: Any = None,
-    eval_samples: Any = None,
-    ema: Any = None,
-    initial: Any = None,
-    merge: Any = None,
-    privacy: Any = None,
-    byzantine: Any = None,
-    training_step: Callable[..., Any] | None = None,
-    collate: Callable[..., Any] | None = None,
-    schedule_every: str | None = None,
-    eval_every: Any = _EVAL_EVERY,
-    eval_batch_size: Any = None,
-    patience: Any = None,
-    keep_best: Any = None,
-    watch: Any = None,
-    callbacks: Any = None,
-    tokenizer: Any = None,
+    collate: Function | None = None,
+    tokenizer: TokenizerLike | None = None,
     max_length: int | None = None,
-    keep_nodes: Any = None,
+    loss: Function | SpecLike | None = None,
+    metrics: Mapping[str, Function | SpecLike] | None = None,
+    training_step: Function | None = None,
+    optimizer: Sweepable[OptimizerLike | None] = None,
+    lr: Sweepable[float] | None = None,
+    schedule: Sweepable[ScheduleLike | None] = None,
+    schedule_every: Literal["epoch", "step"] | None = None,
+    epochs: Sweepable[int] | None = None,
+    steps: Sweepable[int] | None = None,
+    batch_size: Sweepable[int | None] = _BATCH_SIZE,
+    initial: Sweepable[WeightsLike | None] = None,
+    augment: Sweepable[AugmentLike | None] = None,
+    label_smoothing: Sweepable[float] | None = None,
+    ema: Sweepable[float | None] = None,
+    nodes: Sweepable[int] | None = None,
+    strategy: Sweepable[StrategyLike] = DEFAULT_STRATEGY,
+    partition: Sweepable[PartitionLike] = DEFAULT_PARTITION,
+    merge: Sweepable[bool] | None = None,
+    privacy: Sweepable[Mapping[str, float] | None] = None,
+    byzantine: Sweepable[Mapping[str, Any] | None] = None,
+    eval_every: Sweepable[EvaluationInterval] = _EVAL_EVERY,
+    eval_samples: Sweepable[int | None] = None,
+    eval_batch_size: Sweepable[int | None] = None,
+    patience: Sweepable[int | None] = None,
+    watch: Sweepable[str | None] = None,
+    keep_best: Sweepable[bool | None] = None,
+    keep_nodes: Sweepable[bool] | None = None,
+    **options: Unpack[SharedOptions],
 ) -> Results:
     """Trains a model on several nodes and returns the results.
 
-    Any argument except the data, its functions, `seeds`, `name`, `processes` and `new` can be a :func:`sweep`. All
-    combinations are run. The objects that are passed are not changed.
+    Arguments whose type is `Sweepable` can be a :func:`sweep`; all combinations are run. Built-in parts can be given by
+    name, such as "GradientTracking". The objects that are passed are not changed.
 
     Args:
         model: Module whose weights are the initial ones of all nodes, or a class or function that creates a module,
             with different weights for each seed.
-        train, test, val: Data set, DataLoader, (inputs, targets), DataFrame, path of a table, or
-            :func:`~gossipsim.per_node` of these. `train` can also be a task, and the others a share such as 0.2.
+        train: Data set, DataLoader, (inputs, targets), DataFrame, path of a table, :func:`~gossipsim.per_node` of
+            these, or a task.
+
+    Data:
+        test: Test data in any form of `train`, or a share of it such as 0.2.
+        val: Validation data, in the same forms.
         target: Target column of a table, or key or position of the target in samples.
-        training_step: Function (model, batch) that returns the loss, or a dict with "loss" and further metrics.
         collate: Function that makes a batch of a list of samples.
         tokenizer: Tokenizer of transformers, or the name or folder of its model. Samples then have a "text" and
             optionally a "label", or a "prompt" and a "completion". Paths are files of them: CSV, JSON Lines or Parquet.
         max_length: Tokens per text, after which it is cut. None: the limit of the tokenizer and the model.
+
+    Objective:
         loss: Function (output, target) -> scalar. None: that of a model that takes the `labels` of the samples,
             cross-entropy for classes, else the mean squared error.
         metrics: Name -> function (output, target) -> number, or a metric of torchmetrics.
+        training_step: Function (model, batch) that returns the loss, or a dict with "loss" and further metrics.
+
+    Training:
         optimizer: Optimizer, its class, or a function that creates it from the parameters or, if its argument is called
-            `model`, from the model.
+            `model`, from the model. None: SGD with lr=0.05 and momentum=0.9.
         lr: Learning rate, overriding that of `optimizer`.
         schedule: An lr_scheduler, or a function or class that creates one from an optimizer.
         schedule_every: When the scheduler steps: "epoch", the default, or "step".
-        nodes: Number of nodes. None: that of the data per node or of the graph, or 8.
-        topology: A networkx graph, a function of the number of nodes, or a name such as "ring".
-        mixing: Mixing matrix, or a function of the graph. None: Metropolis-Hastings.
-        epochs, steps: Length of the runs. Default: 10 epochs.
+        epochs: Passes over the data. Default: 10.
+        steps: Local steps per node, instead of `epochs`.
         batch_size: Batch size per node. Default: that of the DataLoader, or 32. None: all samples of a node.
-        name: Name of the folder in `workflow`. None: the name of the script.
-        processes: Ranks per run, as for :func:`gossipsim.run`.
-        new: Whether to train again even if there are results.
-        overrides: {dotted path: value} for other keys of the configuration, as `--set` on the command line.
-        augment, label_smoothing, eval_samples, ema, initial, merge, privacy, eval_every, eval_batch_size, patience,
-            keep_best, watch, callbacks, keep_nodes: See :class:`gossipsim.trainers.SupervisedTrainer`.
+        initial: Initial weights: a module, or a state dict in a .pt or .safetensors file.
+        augment: Data augmentation: a function (batch, generator) -> batch, or a list that is applied in order.
+        label_smoothing: Weight of the uniform distribution in the targets of cross-entropy.
+        ema: Decay per step of a moving average of the parameters, which is evaluated, too.
+
+    Nodes:
+        nodes: Number of nodes. None: that of the data per node or of the graph, or 8.
+        strategy: The decentralized algorithm: one of :mod:`gossipsim.strategies`, or your own, as a class or an object.
+        partition: Division of the samples among the nodes: one of :mod:`gossipsim.data`, a function (labels, nodes,
+            generator), or a list with the indices of each node.
+        merge: Whether to average all nodes once after the last step.
+        privacy: DP-SGD on every node: {"noise_multiplier": 1.0, "max_grad_norm": 1.0, "delta": 1e-5}.
         byzantine: Malicious nodes: {"nodes": [2, 7], "attack": "sign_flip"}. The attack can be a function.
 
+    Evaluation:
+        eval_every: Epochs between evaluations (steps if `steps` is set), "auto" for about 20, or "log" for ten per
+            decade. None: only the first and the last state.
+        eval_samples: Size of the subset of each data set that is evaluated during training. None: all samples.
+        eval_batch_size: Samples per forward pass in evaluations. None: chosen from the data and the model.
+        patience: Evaluations without a better `watch` metric, after which a run stops.
+        watch: Metric for `patience`, `keep_best` and ReduceLROnPlateau. None: "val_loss", or else "train_loss".
+        keep_best: Whether to store the model of the best evaluation. None: if `patience` is set.
+        keep_nodes: Whether to store the model of every node, the default, or only their mean.
+
+    Returns:
+        All runs with their metrics and models, including failed and diverged ones; see their status.
+
     Raises:
-        ConfigError: naming the invalid arguments.
+        ConfigError: naming the invalid arguments; nothing has been written.
+
+    Warns:
+        ExperimentWarning: for unusual settings and failed runs.
+
+    Example:
+        Two strategies on a ring of eight nodes, with three seeds each::
+
+            strategies = gs.sweep("LocalThenGossip", "GradientTracking")
+            results = gs.train(Net, train_set, test=test_set, strategy=strategies, epochs=5, seeds=range(3))
+            results.plot("test_accuracy")
     """
-    train, test, val = _create_data(train=train, test=test, val=val)
-    epochs = 10 if epochs is None and steps is None else epochs
-    nodes = _count_nodes(train, partition, topology) if nodes is None else nodes
-    refuse_inner_sweeps(model=model, optimizer=optimizer, schedule=schedule, strategy=strategy, partition=partition)
+    arguments = dict(locals())
+    with begin_call(options, ARGUMENTS if lr is None else {**ARGUMENTS, "optimizer.params.lr": "lr"}) as call:
+        call.check_counts(nodes, arguments.values())
+        refuse_inner_sweeps(model=model, optimizer=optimizer, schedule=schedule, strategy=strategy, partition=partition)
+        arguments |= _create_data(train=train, test=test, val=val)
+        config = _write_config(arguments, call)
+        has_module = any(is_instance(split_name(value)[0], "torch.nn", "Module") for value in expand_sweep(model))
+        has_seeds = len(call.options["seeds"]) > 1
+        warnings = {
+            "all seeds start from the weights of this model; a class or function varies them": has_module and has_seeds,
+            "epochs has no effect, because steps is set": epochs is not None and steps is not None,
+        }
+        return call.launch(config, warnings)
+
+
+def _write_config(arguments: Mapping[str, Any], call: Call) -> dict[str, Any]:
+    """The configuration for the arguments of :func:`train`, without its name, seeds and grid."""
+    grid = call.grid
+    nodes = arguments["nodes"]
+    if nodes is None:
+        nodes = _count_nodes(arguments["train"], arguments["partition"], call.options["topology"])
+    config: dict[str, Any] = {
+        "tasks": [_make_task_entry(arguments)],
+        "trainer": {"class": DEFAULT_TRAINER, "params": _collect_trainer_params(arguments, grid)},
+        "network": call.make_network_spec(nodes),
+    }
+    if arguments["byzantine"] is not None:
+        config["network"]["byzantine"] = grid.register("network.byzantine", arguments["byzantine"])
+    config["strategy"] = grid.register("strategy", arguments["strategy"])
+    config["partition"] = grid.register("partition", arguments["partition"], _convert_partition)
+    if isinstance(arguments["lr"], Sweep):
+        grid.register("optimizer.params.lr", arguments["lr"])
+    call.add_shared_options(config)
+    return config
+
+
+def _make_task_entry(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """The task with its models and optimizers."""
+    model = arguments["model"]
+    lr = arguments["lr"]
     if is_instance(model, "torch.nn.parallel", "DistributedDataParallel"):  # gossip replaces its all-reduce
         model = model.module
-    models, grid = _list_models(model, optimizer), Grid()
-    share_weights([models, expand_sweep(initial), expand_sweep(optimizer)])
-    functions = {"loss": loss, "metrics": metrics, "training_step": training_step, "collate": collate}
-    if batch_size is _BATCH_SIZE and not (_is_per_node(train) or is_instance(train, "torch.utils.data", "DataLoader")):
-        batch_size = int(batch_size)
-    trainer = {"epochs": epochs, "steps": steps, "batch_size": batch_size, "device": device, "augment": augment}
-    trainer |= {"label_smoothing": label_smoothing, "eval_samples": eval_samples, "ema": ema, "initial": initial}
-    trainer |= {"merge": merge, "privacy": privacy, "eval_every": eval_every, "eval_batch_size": eval_batch_size}
-    trainer |= {"patience": patience, "keep_best": keep_best, "watch": watch, "callbacks": callbacks}
-    trainer |= {"keep_nodes": keep_nodes}
-    params = _collect_trainer_params(trainer, grid)
-    specs = [to_spec(as_factory(value)) for value in models]
+    models = _list_models(model, arguments["optimizer"])
+    share_weights([models, expand_sweep(arguments["initial"]), expand_sweep(arguments["optimizer"])])
+    specs = [expand_short_name("model", to_spec(as_factory(value))) for value in models]
+    functions = {name: arguments[name] for name in _FUNCTION_ARGUMENTS}
     optimizers = [
         optimizer_to_spec(choose_optimizer(value, scheduler, lr), lr, specs, [model, functions])
-        | schedule_to_spec(scheduler, schedule_every)
-        for value in expand_sweep(optimizer)
-        for scheduler in expand_sweep(schedule)
+        | schedule_to_spec(scheduler, arguments["schedule_every"])
+        for value in expand_sweep(arguments["optimizer"])
+        for scheduler in expand_sweep(arguments["schedule"])
     ]
-    texts = {"tokenizer": tokenizer, "max_length": max_length}
-    task = _make_task_spec(train, {"test": test, "val": val, "target": target} | functions | texts)
-    network = make_network_spec(grid, nodes, topology, byzantine)
-    config: dict[str, Any] = {
-        "name": name or get_script_name(),
-        "tasks": [{"task": task, "models": specs, "optimizers": optimizers}],
-        "trainer": {"class": "gossipsim.trainers.SupervisedTrainer", "params": params},
-        "network": network,
-        "strategy": grid.register("strategy", strategy),
-        "partition": grid.register("partition", partition, _convert_partition),
-    }
-    if isinstance(lr, Sweep):
-        grid.register("optimizer.params.lr", lr)
-    if mixing is not None:
-        config["network"]["weights"] = grid.register("network.weights", mixing, convert_weights)
-    seeds = list_seeds(seeds)
-    has_module = any(is_instance(split_name(model)[0], "torch.nn", "Module") for model in models)
-    warnings = {
-        "all seeds start from the weights of this model; a class or function varies them": has_module
-        and len(seeds) > 1,
-        "epochs has no effect, because steps is set": epochs is not None and steps is not None,
-    }
-    warn_about_arguments(warnings)
-    return launch_experiment(config, grid, seeds, processes, overrides, new=new, reword=reword_for_caller)
+    names = ("test", "val", "target", *_FUNCTION_ARGUMENTS, "tokenizer", "max_length")
+    task = _make_task_spec(arguments["train"], {name: arguments[name] for name in names})
+    return {"task": task, "models": specs, "optimizers": optimizers}
 
 
 def _list_models(model: Any, optimizer: Any) -> list[Any]:
@@ -207,7 +262,14 @@ def _count_nodes(train: Any, partition: Any, topology: Any) -> int:
 
 def _collect_trainer_params(arguments: Mapping[str, Any], grid: Grid) -> dict[str, Any]:
     """The params of the trainer that were passed. The others stay out of the keys of the runs."""
-    params = {key: grid.register(f"trainer.params.{key}", value) for key, value in arguments.items()}
+    values = {name: arguments[name] for name in _TRAINER_ARGUMENTS}
+    if values["epochs"] is None and values["steps"] is None:
+        values["epochs"] = 10
+    has_loaders = _is_per_node(arguments["train"]) or is_instance(arguments["train"], "torch.utils.data", "DataLoader")
+    if values["batch_size"] is _BATCH_SIZE and not has_loaders:
+        values["batch_size"] = int(_BATCH_SIZE)
+    params = {key: grid.register(f"trainer.params.{key}", value) for key, value in values.items()}
+    params["device"] = "cpu"  # unless the option replaces it
     passed = {key: value for key, value in params.items() if not isinstance(value, _Default)}
     return {key: value for key, value in passed.items() if value is not None or key in ("batch_size", "eval_every")}
 
@@ -223,14 +285,13 @@ def _convert_partition(value: Any) -> Any:
     return indices if isinstance(value, list | tuple) else instantiate_partial(value)
 
 
-def _create_data(**arguments: Any) -> Iterator[Any]:
+def _create_data(**arguments: Any) -> dict[str, Any]:
     """The data arguments. Classes, partials and functions that create data are called once, with a fixed seed."""
     from gossipsim.utils.streams import seeded
 
     for role, data in arguments.items():
         is_factory = isinstance(data, type | functools.partial) or inspect.isroutine(data)
         if not is_factory or hasattr(getattr(data, "func", data), "loss_fn"):  # the configuration builds a task
-            yield data
             continue
         try:
             inspect.signature(data).bind()
@@ -238,8 +299,8 @@ def _create_data(**arguments: Any) -> Iterator[Any]:
             remedy = "pass the data itself, or gossipsim.per_node(function) for a function of the node"
             raise ConfigError([f"{role} cannot be called without arguments ({error}); {remedy}"]) from None
         with seeded(0, None, f"creating {role}"):
-            created = data()
-        yield created
+            arguments[role] = data()
+    return arguments
 
 
 def _make_task_spec(train: Any, arguments: dict[str, Any]) -> Any:
@@ -249,7 +310,9 @@ def _make_task_spec(train: Any, arguments: dict[str, Any]) -> Any:
         raise ConfigError([f"{swept[0]} cannot be a sweep; call train once for each value"])
     if "tokenizer" in arguments:
         return _make_text_spec(train, arguments)
-    if isinstance(train, str | PathLike):
+    if isinstance(train, str) and not Path(train).exists() and (path := expand_short_name("task", train)) != train:
+        task = path
+    elif isinstance(train, str | PathLike):
         task = _make_table_spec(train, arguments)
     elif hasattr(getattr(train, "func", train), "loss_fn") or (
         isinstance(train, dict) and isinstance(train.get("class"), str)

@@ -121,6 +121,8 @@ class Regularizer(Protocol):
 
 
 ModelLike: TypeAlias = Module | Callable[..., Module] | SpecLike
+WeightsLike: TypeAlias = Module | FilePath
+NodeData: TypeAlias = Sequence[Any] | PerNode | Function
 DataLike: TypeAlias = Indexable | Iterable[Any] | PerNode | FilePath | Function
 TaskLike: TypeAlias = Task | Callable[..., Task] | SpecLike
 OptimizerLike: TypeAlias = Optimizer | Callable[..., Optimizer] | SpecLike
@@ -139,8 +141,8 @@ DeviceLike: TypeAlias = str | device
 PointLike: TypeAlias = Array | Sequence[Any] | float
 StepSizeLike: TypeAlias = float | Function | SpecLike
 
-CallbackLike: TypeAlias = object
-"""A function of the run, or an object with any of the methods of :class:`gossipsim.trainers.Callback`."""
+Callbacks: TypeAlias = Sequence[object]
+"""Functions of the run, or objects with any of the methods of :class:`gossipsim.trainers.Callback`."""
 
 Engine: TypeAlias = Literal["auto", "loop", "stacked", "closed", "fast"]
 EvaluationInterval: TypeAlias = int | Literal["auto", "log"] | None

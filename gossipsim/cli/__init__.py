@@ -13,7 +13,7 @@ from gossipsim.cli.commands.checks import bench, check, reproduce
 from gossipsim.cli.commands.experiments import plan, run, slurm, watch
 from gossipsim.cli.commands.results import animate, cite, compare, export, report, table
 from gossipsim.cli.commands.tools import doctor, new, schema, topology
-from gossipsim.execution.terminal import run_app
+from gossipsim.execution.terminal import exit_on_interrupt, run_app
 
 app = typer.Typer(
     add_completion=False,
@@ -47,7 +47,7 @@ PANELS: dict[str, tuple[Callable[..., None], ...]] = {
 
 for panel, commands in PANELS.items():
     for command in commands:
-        app.command(rich_help_panel=panel)(command)
+        app.command(rich_help_panel=panel)(exit_on_interrupt(command))
 
 
 def main() -> None:

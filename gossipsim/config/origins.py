@@ -34,6 +34,11 @@ class Origin:
     path: Path = ()
     is_override: bool = False
 
+    @property
+    def is_json(self) -> bool:
+        """Whether the setting was written as JSON text in any case, even by a Python caller."""
+        return self.source != DICT_SOURCE and not self.is_override
+
     def __str__(self) -> str:
         location = self.source if self.line is None else f"{self.source}:{self.line}"
         return f"{location}: {format_dotted_path(self.path)}" if self.path else location

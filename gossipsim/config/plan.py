@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import copy
 import inspect
+import math
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Sized
 from dataclasses import dataclass
 from pathlib import Path as FilePath
-from typing import Any
+from typing import Any, cast
 
 from pydantic import TypeAdapter
 
@@ -40,7 +41,16 @@ from gossipsim.config.models import (
     find_shape_errors,
 )
 from gossipsim.config.names import disambiguate_specs, format_cell_label, format_spec, number_duplicates, shorten_paths
-from gossipsim.config.origins import OVERRIDE_FLAG, Anchor, ErrorCollector, Origins
+from gossipsim.config.origins import (
+    DICT_SOURCE,
+    OVERRIDE_FLAG,
+    Anchor,
+    ConfigError,
+    ErrorCollector,
+    Issue,
+    Origin,
+    Origins,
+)
 from gossipsim.config.runs import (
     Plan,
     RunSpec,
@@ -106,8 +116,36 @@ def plan(
     Raises:
         ConfigError: with every mistake that was found.
     """
+    if isinstance(config, Mapping):
+        _refuse_too_many_runs(config, {**(overrides or {}), **({} if seeds is None else {"seeds": seeds})})
     allow_only(allow)
     return _Planner(config, dict(overrides or {}), None if seeds is None else list(seeds), tuple(allow)).plan()
+
+
+def describe_too_many_runs(count: int) -> str:
+    return f"{count} runs are more than {MAX_RUNS}; split the experiment"
+
+
+def _refuse_too_many_runs(config: Mapping[str, Any], overrides: Mapping[str, Any]) -> None:
+    """Counts seeds and swept values before they are converted: a `range` in a dict can have any length."""
+
+    def measure(kind: str) -> list[int]:
+        lists = overrides.get(kind, config.get(kind))
+        if not isinstance(lists, Mapping):
+            return []
+        kept = [overrides.get(f"{kind}.{path}", values) for path, values in lists.items() if path not in overrides]
+        return list(map(_count_values, kept))
+
+    cells = math.prod(measure("grid")) * max(measure("zip"), default=1)
+    runs = cells * _count_values(overrides.get("seeds", config.get("seeds")))
+    if runs > MAX_RUNS:
+        path = ("grid",) if cells > 1 else ("seeds",)
+        raise ConfigError([Issue(path, describe_too_many_runs(runs), Origin(DICT_SOURCE, path=path))])
+
+
+def _count_values(values: object) -> int:
+    is_array = bool(getattr(values, "ndim", 0))
+    return len(cast(Sized, values)) if is_array or isinstance(values, list | tuple | range) else 1
 
 
 def plan_algorithm(document: Mapping[str, Any]) -> tuple[Spec, dict[str, Any]]:
@@ -452,8 +490,7 @@ class _Planner(_SectionPlanner):
             if run_count > MAX_RUNS:
                 break
         if run_count > MAX_RUNS:
-            message = f"{run_count} runs are more than {MAX_RUNS}; split the experiment"
-            self.errors.add(self.document.origins.anchor(("grid",)), message)
+            self.errors.add(self.document.origins.anchor(("grid",)), describe_too_many_runs(run_count))
         return built_cells
 
     def count_runs_per_cell(self, entries: Sequence[TaskEntry | TaskGroup]) -> int:

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import gc
 import os
-import re
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
@@ -22,13 +20,14 @@ from rich.console import Console
 
 from gossipsim.caller import preserve_process, warn_caller
 from gossipsim.execution.options import Options, parse_allow
-from gossipsim.execution.terminal import format_command, is_main_process, is_under_torchrun
+from gossipsim.execution.python_calls import check_execution_options, render_errors, render_in_python
+from gossipsim.execution.terminal import describe_restart, is_main_process, is_under_torchrun
 from gossipsim.given import is_instance
 from gossipsim.introspection.own_code import describe_edited_modules
 from gossipsim.spec import explain_shadowing, format_error_line
 
 if TYPE_CHECKING:
-    from gossipsim.config import Plan, RunSpec
+    from gossipsim.config import Issue, Plan, RunSpec
     from gossipsim.execution.executor import Executor
     from gossipsim.execution.experiment import Experiment, RunEntry
     from gossipsim.execution.torchrun import TorchrunExecutor
@@ -37,14 +36,16 @@ if TYPE_CHECKING:
 _FEW_RANKS = 4
 """Up to this many ranks of a single run import sympy themselves, if their engine needs it."""
 
-Planned = tuple["Plan", list[str]]
+Planned = tuple["Plan", list["Issue"]]
 """The result of :func:`make_plan`: the plan, and warnings."""
 
 
 def run(
     config: str | Path | Mapping[str, Any],
     *,
-    processes: int | str = 1,
+    processes: int | Literal["auto", "nodes"] = 1,
+    jobs: int | Literal["auto"] = 1,
+    on_error: Literal["record", "raise"] = "record",
     overrides: Mapping[str, Any] | None = None,
     workflow: str | Path | None = None,
     report: bool = False,
@@ -55,13 +56,19 @@ def run(
     Args:
         config: Experiment file, name of a built-in experiment, or the content of a file as a dict. A dict can hold
             Python objects in place of class paths.
-        processes: Ranks per run: a number, "nodes" (one per node) or "auto" (min(nodes, cores)). 1 runs in this
-            process, where `breakpoint()` works.
-        overrides: {dotted path: value}, as `--set` on the command line.
-        workflow: Output directory, overriding the config's `workflow`.
-        report: Whether to make plots and report.html, too. `gossipsim report DIR` makes them later.
+        overrides: {dotted path: value}, which replace those of the configuration.
         allow: Prefixes of allowed class paths such as "torch.optim"; those of gossipsim are always allowed. Empty: all
             class paths are allowed.
+
+    Execution:
+        processes: Ranks per run: a number, "nodes" (one per node) or "auto" (min(nodes, cores)). 1 runs in this
+            process, where `breakpoint()` works.
+        jobs: Runs that are executed at the same time: a number, or "auto". See :func:`gossipsim.train`.
+        on_error: "record" continues after a failed run, and warns. "raise" ends the call with its exception.
+
+    Output:
+        workflow: Output directory, overriding the config's `workflow`.
+        report: Whether to make plots and report.html, too. `gossipsim report DIR` makes them later.
 
     Returns:
         All runs of the experiment, including failed and diverged ones; see their status.
@@ -71,11 +78,28 @@ def run(
         CannotWrite: if the tables cannot be written, e.g. on a full disk. The files of the runs remain.
 
     Warns:
-        ExperimentWarning: for each warning that `gossipsim run` would print.
+        ExperimentWarning: for each warning that `gossipsim run` would print, and for failed runs.
+
+    Example:
+        A built-in experiment with fewer epochs, two runs at a time::
+
+            results = gs.run("quickstart", overrides={"trainer.params.epochs": 2}, jobs=2)
     """
+    check_execution_options(processes, jobs, on_error)
     share_weights(config)
     changes = dict(overrides or {}) | ({"workflow": str(workflow)} if workflow is not None else {})
-    results = launch(Options(config, processes, changes, report=report, allow=parse_allow(allow)))
+    options = Options(
+        config,
+        processes,
+        changes,
+        jobs=jobs,
+        report=report,
+        allow=parse_allow(allow, "allow="),
+        raises=on_error == "raise",
+        render=render_in_python,
+    )
+    with render_errors(render_in_python, on_error):
+        results = launch(options)
     if report and results.report is None:
         warn(f"the report could not be made; `gossipsim report {results.directory}` shows the reason", stacklevel=2)
     return results
@@ -114,25 +138,31 @@ def make_plan(options: Options) -> Planned:
     Raises:
         ConfigError: listing every error found.
     """
-    from gossipsim.config import ConfigError, plan
+    from gossipsim.config import ConfigError, Issue, plan
 
     refuse_own_loop(options.config)
     planned = plan(options.config, overrides=options.overrides, seeds=options.seeds, allow=options.allow)
     from gossipsim.builder.preflight import preflight
     from gossipsim.utils.torch_private import defer_compiler
 
-    if options.owns_process:
-        defer_compiler()
     if is_under_torchrun() and (problems := _check_process_count(planned, options)):
         raise ConfigError(problems)  # before the ranks connect to load their data
-    problems = []
     try:
-        warnings = preflight(planned)
+        with defer_compiler():
+            warnings = [_as_issue(warning) for warning in preflight(planned)]
     except ConfigError as error:
-        problems = error.errors
-    if problems := problems + _check_process_count(planned, options):  # after the user's modules, which may use CUDA
+        raise ConfigError(error.issues + _check_process_count(planned, options)) from error.__cause__
+    if problems := _check_process_count(planned, options):  # after the user's modules, which may use CUDA
         raise ConfigError(problems)
-    return planned, warnings + describe_edited_modules()
+    if is_under_torchrun() and options.jobs != 1:
+        warnings.append(Issue((), "jobs has no effect under torchrun, where all ranks take part in each run"))
+    return planned, warnings + [Issue((), message) for message in describe_edited_modules()]
+
+
+def _as_issue(warning: Issue | str) -> Issue:
+    from gossipsim.config import Issue
+
+    return Issue((), warning) if isinstance(warning, str) else warning
 
 
 def refuse_own_loop(config: str | Path | Mapping[str, Any]) -> None:
@@ -149,52 +179,64 @@ def refuse_own_loop(config: str | Path | Mapping[str, Any]) -> None:
         raise ConfigError(["these runs come from your own training loop (gs.Decentralized): run your script again"])
 
 
-def _check_process_count(plan: Plan, options: Options) -> list[str]:
+def _check_process_count(plan: Plan, options: Options) -> list[Issue]:
     """Errors about the number of ranks: more than nodes, or more than GPUs."""
+    from gossipsim.config import Issue
     from gossipsim.execution.local import LocalExecutor
 
     largest = max(run.network["nodes"] for run in plan.runs)
     allowed = f"the largest cell has {largest} node(s); use 1 to {largest}"
     if is_under_torchrun():
         size = int(os.environ["WORLD_SIZE"])
-        return [f"torchrun started {size} ranks, but {allowed}"] if size > largest else []
+        return [Issue((), f"torchrun started {size} ranks, but {allowed}")] if size > largest else []
     if isinstance(options.processes, int) and not 1 <= options.processes <= largest:
-        return [f"--processes {options.processes}: {allowed}"]
+        return [Issue((), f"--processes {options.processes}: {allowed}")]
     return LocalExecutor(options.processes, options.jobs).device_problems(plan.runs)
 
 
 class _WarningReporter:
     """Reports each warning of an experiment once: on the console, and as a Python warning if `to_python`."""
 
-    def __init__(self, console: Console, reword: Callable[[str], str], *, to_python: bool) -> None:
-        self._console, self._reword, self._to_python = console, reword, to_python
-        self._seen: set[str] = set()
+    def __init__(self, console: Console, render: Callable[[Issue], Issue], *, to_python: bool) -> None:
+        self._console = console
+        self._render = render
+        self._to_python = to_python
+        self._seen: dict[Issue, None] = {}
         self._pending: list[str] = []
 
-    def add(self, messages: Sequence[str]) -> None:
+    def add(self, warnings: Sequence[Issue | str]) -> None:
         """Prints new warnings."""
         from gossipsim.execution.display import print_warnings
 
-        # Stored runs repeat the warnings of their plan, with the file and line of that time.
-        contents = {message: re.sub(r"^.+?:\d+: ", "", message) for message in messages}
-        unseen = [self._reword(message) for message, content in contents.items() if content not in self._seen]
-        self._seen.update(contents.values())
-        self._pending += unseen
-        print_warnings(self._console, unseen)
+        unseen = dict.fromkeys(issue for issue in map(_as_issue, warnings) if issue not in self._seen)
+        self._seen |= unseen
+        lines = list(dict.fromkeys(str(self._render(issue)) for issue in unseen))
+        self._pending += lines
+        print_warnings(self._console, lines)
 
     def add_from_results(self, results: Results) -> None:
         """Prints the new warnings of runs, targets and selections."""
         from gossipsim.execution.display import warn_undefined_metrics
         from gossipsim.results.selection import format_edge_warnings
 
-        self.add([message for run in results.runs for message in run.summary.get("warnings", ())])
+        # Stored runs repeat the warnings of their plan, after the file and line of that time.
+        known = tuple(issue.message for issue in self._seen)
+        stored = [text for run in results.runs for text in run.summary.get("warnings", ())]
+        self.add([text for text in stored if not text.endswith(known)])
         self.add(warn_undefined_metrics(results) + format_edge_warnings(results.selections))
+        if self._to_python and results.failed:
+            self.add([_describe_failed_runs(results)])
 
     def issue(self) -> None:
         """Issues the Python warnings. Filters can turn them into errors, so no other rank may be waiting."""
         messages, self._pending = self._pending, []
         if self._to_python:
             warn_caller(messages, show=self._console.quiet and is_main_process())
+
+
+def _describe_failed_runs(results: Results) -> str:
+    reason = (results.failed[0].error or {}).get("message", "see run.json")
+    return f'{len(results.failed)} of {len(results.runs)} runs failed ({reason}); on_error="raise" raises the exception'
 
 
 @overload
@@ -224,17 +266,21 @@ def launch(
         ConfigError: listing every error of the configuration; nothing has been written.
         CannotWrite: if the tables cannot be written.
         KeyboardInterrupt: after Ctrl-C, once the runs in progress have been saved.
+        Exception: that of the first failed run, if `options.raises`. Under torchrun, a failure ends the job instead.
     """
     console = console or Console(quiet=True)
-    warnings = _WarningReporter(console, options.reword, to_python=planned is None and not options.owns_process)
+    warnings = _WarningReporter(console, options.render, to_python=planned is None and not options.owns_process)
     with preserve_process():
         plan, messages = planned or make_plan(options)
         warnings.add(messages)
         warnings.issue()
-        if is_under_torchrun():
-            results = _launch_with_torchrun(options, plan, warnings, console, everywhere=everywhere)
-        else:
-            results = _launch_locally(options, plan, warnings, console)
+        from gossipsim.utils.torch_private import defer_compiler
+
+        with defer_compiler():
+            if is_under_torchrun():
+                results = _launch_with_torchrun(options, plan, warnings, console, everywhere=everywhere)
+            else:
+                results = _launch_locally(options, plan, warnings, console)
         if results is not None:
             warnings.add_from_results(results)
         warnings.issue()
@@ -246,13 +292,11 @@ def _launch_locally(options: Options, plan: Plan, warnings: _WarningReporter, co
     if options.reuse and (finished := _load_finished(plan, console)) is not None:
         return finished
     from gossipsim.execution.local import LocalExecutor
-    from gossipsim.utils.torch_private import import_compiler
 
-    executor = LocalExecutor(options.processes, options.jobs)
-    # Imported once here, not in every forked rank: by the first optimizer unless that is deferred, and by some engines.
-    if not options.owns_process:
-        import_compiler()
-    elif len(plan.runs) > 1 or executor.count(plan.runs[0]) > _FEW_RANKS:
+    executor = LocalExecutor(options.processes, options.jobs, raises=options.raises)
+    is_forked = not all(map(executor.runs_in_process, plan.runs))
+    if is_forked and (len(plan.runs) > 1 or executor.count(plan.runs[0]) > _FEW_RANKS):
+        # Some engines import it. Once here is faster than in every rank.
         import_module("torch.fx.experimental.symbolic_shapes")
     with _open_experiment(plan, options) as (experiment, pending):
         return _execute_pending(experiment, pending, warnings, executor, options, console)
@@ -393,16 +437,11 @@ def _execute_pending(
     except KeyboardInterrupt:
         remaining = len(experiment.pending())
         progress = f"{len(experiment.entries) - remaining} of {len(experiment.entries)} runs have a result"
-        raise KeyboardInterrupt(f"{progress}; to resume, run: {_format_resume_command(sys.argv)}") from None
+        raise KeyboardInterrupt(f"{progress}; {describe_restart(new=options.new)}") from None
     finally:
         results = experiment.finish(failures.by_directory)
         page = _make_report(results, console, full=options.report and finished, plots=options.plots)
     return replace(results, report=page)
-
-
-def _format_resume_command(command: list[str]) -> str:
-    """The command that resumes what `command` has started."""
-    return format_command([argument for argument in command if argument not in ("--new", "--no-skip-existing")])
 
 
 @_reduce_garbage_collection()

@@ -6,12 +6,12 @@ Forked ranks are reused for the next run with the same number of ranks.
 from __future__ import annotations
 
 from collections import Counter, deque
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
 from gossipsim.builder import Parts, tasks_in_memory
-from gossipsim.config import RunSpec
+from gossipsim.config import Issue, RunSpec
 from gossipsim.execution.executor import (
     Observer,
     begin_run,
@@ -22,6 +22,7 @@ from gossipsim.execution.executor import (
     simulate_run,
 )
 from gossipsim.execution.experiment import RunEntry
+from gossipsim.execution.remote_errors import pack_exception, unpack_exception
 from gossipsim.mixing import compile_kernels
 from gossipsim.world import (
     Failure,
@@ -55,11 +56,13 @@ class LocalExecutor:
             is "auto", too, each run has one rank.
         in_process: Whether runs with one rank are executed in this process if `jobs` is 1, so that `breakpoint()`
             works. On a GPU only if this process cannot fork ranks; "auto" then means one rank.
+        raises: Whether the first failed run raises its exception, once it is recorded. Runs in progress are then ended.
     """
 
     processes: int | str = "auto"
     jobs: int | str = 1
     in_process: bool = True
+    raises: bool = False
 
     @cached_property
     def _forks(self) -> dict[str, bool]:
@@ -84,23 +87,23 @@ class LocalExecutor:
             )
         return int(self.processes)
 
-    def device_problems(self, runs: list[RunSpec]) -> list[str]:
+    def device_problems(self, runs: list[RunSpec]) -> list[Issue]:
         """Errors about missing GPUs, and about environment variables that set the transport."""
-        problems: dict[str, None] = dict.fromkeys(find_environment_problems())
+        problems = dict.fromkeys(Issue((), message) for message in find_environment_problems())
         by_layout = {(_choose_device(run), run.network["nodes"]): run for run in reversed(runs)}
         for run in reversed(by_layout.values()):
             try:
                 require_gpus(_choose_device(run), self.count(run))
-                if not self._runs_in_process(run) and not self._can_fork(run):
+                if not self.runs_in_process(run) and not self._can_fork(run):
                     raise ValueError(
                         "device: CUDA is already initialized in this process, so it cannot start workers; "
                         "use --processes 1 and --jobs 1, or torchrun, or a new process that imports gossipsim first"
                     )
             except ValueError as error:
-                problems[f"{run.origins.of('trainer.params.device')}: {error}"] = None
+                problems[run.origins.locate(Issue.at("trainer.params.device", str(error)))] = None
         return list(problems)
 
-    def _runs_in_process(self, run: RunSpec) -> bool:
+    def runs_in_process(self, run: RunSpec) -> bool:
         """Whether a run is executed in this process."""
         if not self._can_fork(run):
             return self.jobs in (1, "auto") and self.count(run) == 1
@@ -115,7 +118,7 @@ class LocalExecutor:
         return [entry for same_ranks in groups.values() for same_data in same_ranks.values() for entry in same_data]
 
     def execute(self, entries: list[RunEntry], observer: Observer) -> None:
-        """Executes runs. A failed run is recorded, and the others continue.
+        """Executes runs. A failed run is recorded, and the others continue unless the executor `raises`.
 
         After Ctrl-C, running runs save a checkpoint and stop after a round that their ranks agree on. A second Ctrl-C,
         or a timeout, ends them at once.
@@ -125,14 +128,18 @@ class LocalExecutor:
         """
         queue = deque(self.together(entries))
         if list_gpus("cuda"):  # after a run in this process, it cannot fork
-            queue = deque(sorted(queue, key=lambda entry: self._runs_in_process(entry.run)))
-        with single_thread_mode(), stop_on_interrupt() as request, _RankPool(list(queue), observer, request) as pool:
+            queue = deque(sorted(queue, key=lambda entry: self.runs_in_process(entry.run)))
+        with (
+            single_thread_mode(),
+            stop_on_interrupt() as request,
+            _RankPool(list(queue), observer, request, raises=self.raises) as pool,
+        ):
             while (queue and not request.made) or pool.active:
                 while queue and not request.made and self._has_capacity(pool, queue[0].run):
                     entry = queue.popleft()
-                    if self._runs_in_process(entry.run):
+                    if self.runs_in_process(entry.run):
                         pool.stop_idle()
-                        _run_in_process(entry, observer, request)
+                        _run_in_process(entry, observer, request, raises=self.raises)
                     else:
                         pool.begin(entry, self.count(entry.run))
                 if not queue:
@@ -181,6 +188,7 @@ class _RankGroup:
     status: str = ""
     asked_to_stop: bool = False
     stopping: bool = False
+    exceptions: dict[int | None, dict[str, Any]] = field(default_factory=dict)  # by rank
 
     def forward_messages(self, observer: Observer) -> bool:
         """Forwards the messages of the ranks. Returns whether their run is still in progress."""
@@ -189,6 +197,8 @@ class _RankGroup:
                 self.status = message["status"]
             elif "stopping" in message:
                 self.stopping = True
+            elif "exception" in message:
+                self.exceptions[message["rank"]] = message["exception"]
             else:
                 forward_message(observer, self.entry, message)
         return self.ranks.busy
@@ -201,7 +211,8 @@ class _RankPool:
     other data, they are replaced by new ranks, so that data is loaded once and not once per rank.
     """
 
-    def __init__(self, entries: list[RunEntry], observer: Observer, request: StopRequest) -> None:
+    def __init__(self, entries: list[RunEntry], observer: Observer, request: StopRequest, *, raises: bool) -> None:
+        self._raises = raises
         self.active: list[_RankGroup] = []
         self._idle: list[_RankGroup] = []
         self._entries, self._observer, self._request = entries, observer, request
@@ -230,6 +241,8 @@ class _RankPool:
                 self.active.append(group)
         except Exception as error:
             end_run(entry, self._observer, "failed", Failure.of(error))
+            if self._raises:
+                raise
         except BaseException:
             mark_interrupted(entry)
             raise
@@ -255,6 +268,8 @@ class _RankPool:
                 if failure is None:
                     self._idle.append(group)
                 end_run(group.entry, self._observer, "failed" if failure else group.status, failure)
+            if failure is not None and self._raises:
+                raise unpack_exception(group.exceptions.get(failure.rank), failure)
 
     def stop_idle(self) -> None:
         """Ends the idle ranks."""
@@ -279,12 +294,17 @@ class _RankPool:
     def _execute_on_rank(self, transport: Transport, emit: Emit, index: int) -> None:
         """Executed by each rank: the run at `index` of the entries."""
         entry = self._entries[index]
-        status = simulate_run(entry.run, entry.directory, transport, emit)
+        try:
+            status = simulate_run(entry.run, entry.directory, transport, emit)
+        except Exception as error:
+            if self._raises:
+                emit({"exception": pack_exception(error), "rank": transport.rank})
+            raise
         if transport.rank == 0:
             emit({"status": status})
 
 
-def _run_in_process(entry: RunEntry, observer: Observer, request: StopRequest) -> None:
+def _run_in_process(entry: RunEntry, observer: Observer, request: StopRequest, *, raises: bool) -> None:
     """Executes a run in this process, which hosts all nodes."""
 
     def handle_message(message: dict[str, Any]) -> None:
@@ -293,7 +313,6 @@ def _run_in_process(entry: RunEntry, observer: Observer, request: StopRequest) -
         else:
             forward_message(observer, entry, message)
 
-    failure = None
     try:
         observer.started(entry)
         begin_run(entry)
@@ -302,8 +321,11 @@ def _run_in_process(entry: RunEntry, observer: Observer, request: StopRequest) -
                 entry.run, entry.directory, SingleProcessTransport(_choose_device(entry.run)), handle_message
             )
     except (Exception, SystemExit) as error:
-        status, failure = "failed", locate_failure(Failure.of(error, rank=0), entry.run, 1)
+        end_run(entry, observer, "failed", locate_failure(Failure.of(error, rank=0), entry.run, 1))
+        if raises:
+            raise
     except BaseException:
         mark_interrupted(entry)
         raise
-    end_run(entry, observer, status, failure)
+    else:
+        end_run(entry, observer, status)

@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from gossipsim.spec import format_dotted_path
+
+if TYPE_CHECKING:
+    from gossipsim.config import Issue
 
 
 @dataclass(frozen=True)
@@ -16,9 +19,10 @@ class Options:
 
     Attributes:
         reuse: Whether to return the results of a finished experiment instead of running it again.
-        owns_process: Whether the process runs only this command, so that it may defer the import of torch's compiler.
+        owns_process: Whether the process runs only this command, so that its warnings are only printed.
         plots: Whether the report comes with PNG and PDF files.
-        reword: Puts warnings into the caller's terms.
+        raises: Whether the first failed run ends the experiment with its exception.
+        render: Puts warnings into the caller's terms.
     """
 
     config: str | Path | Mapping[str, Any]
@@ -35,7 +39,8 @@ class Options:
     allow: Sequence[str] = ()
     owns_process: bool = False
     plots: bool = True
-    reword: Callable[[str], str] = str
+    raises: bool = False
+    render: Callable[[Issue], Issue] = lambda issue: issue
 
 
 _DIGIT_LIMIT = 20
@@ -108,11 +113,11 @@ def parse_seeds(text: str) -> list[int]:
     return list(seeds)
 
 
-def parse_allow(prefixes: Sequence[str]) -> tuple[str, ...]:
-    """Checks prefixes of class paths, such as torch.optim."""
+def parse_allow(prefixes: Sequence[str], label: str = "--allow ") -> tuple[str, ...]:
+    """Checks prefixes of class paths, such as torch.optim. An error begins with `label`."""
     for prefix in prefixes:
         if not all(part.isidentifier() for part in prefix.split(".")):
-            raise ValueError(f"--allow {prefix}: expected the beginning of a class path, e.g. torch.optim")
+            raise ValueError(f"{label}{prefix}: expected the beginning of a class path, e.g. torch.optim")
     return tuple(prefixes)
 
 

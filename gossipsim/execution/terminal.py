@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import atexit
 import errno
+import functools
 import gc
 import io
 import os
 import shlex
+import shutil
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, TextIO, cast
+from typing import Any, ParamSpec, TextIO, cast
 
 import typer
 from rich.console import Console
@@ -20,11 +22,16 @@ from rich.console import Console
 from gossipsim.spec.locate import UNIX_MODULES
 from gossipsim.utils.allocator import keep_freed_memory
 
+P = ParamSpec("P")
+
 OK, FAILED, BAD_CONFIGURATION, INTERRUPTED = 0, 1, 2, 130
 """Exit codes."""
 
 FILE_WIDTH = 160
 """Width of tables in files and pipes, in characters."""
+
+_MODULES = {"__main__.py": "gossipsim", "runner.py": "gossipsim.runner", "legacy_runner.py": "gossipsim.legacy_runner"}
+_RESTARTING_FLAGS = ("--new", "--no-skip-existing")
 
 NEEDS_UNIX = (
     "this command requires Linux or macOS; on Windows, install gossipsim in WSL (wsl --install) and run it there; "
@@ -81,9 +88,57 @@ def is_main_process() -> bool:
 def format_command(command: Sequence[str]) -> str:
     """The command line in `sys.argv`, in a form that can be typed again."""
     program, *arguments = command
-    modules = {"runner.py": "python -m gossipsim.runner", "__main__.py": "python -m gossipsim"}
-    name = Path(program).name
-    return f"{modules.get(name, name)} {shlex.join(arguments)}".rstrip()
+    other = ["python", program] if program.endswith(".py") else [Path(program).name]
+    return shlex.join([*(_name_own_program(program) or other), *arguments])
+
+
+def _name_own_program(program: str) -> list[str] | None:
+    """The words that start a program of gossipsim, for its `sys.argv[0]`; None for any other program."""
+    path = Path(program)
+    if path.parent.name == "gossipsim" and path.name in _MODULES:
+        return ["python", "-m", _MODULES[path.name]]
+    if path.name != "gossipsim":
+        return None
+    return [path.name if shutil.which(path.name) else program]  # its environment may not be activated
+
+
+def describe_restart(*, new: bool = False, resumes: bool = True) -> str:
+    """Says how to continue after an interrupt, with a command that can be pasted if there is one.
+
+    Args:
+        new: Whether a new experiment was requested, which must not be requested again.
+        resumes: Whether any progress has been saved.
+    """
+    program, *arguments = sys.argv or [""]
+    if "ipykernel" in sys.modules or Path(program).name == "ipython" or program in ("", "-", "-c"):
+        return "to resume, repeat the call without new=True" if new else "to resume, repeat the call"
+    if (words := _name_own_program(program)) is None:
+        goal = "to resume, remove new=True and run" if new else "to resume, run"
+        command = sys.orig_argv  # it has the options of Python, and the name of a module after -m
+    elif resumes and (not new or "--new" in arguments):  # `gossipsim check` always starts a new experiment
+        goal = "to resume, run"
+        command = [*words, *(argument for argument in arguments if argument not in _RESTARTING_FLAGS)]
+    else:
+        goal = "to start again, run"
+        command = [*words, *arguments]
+    if is_under_torchrun():
+        return f"{goal} the torchrun command again{' without --new' * ('--new' in arguments)}"
+    return f"{goal}: {shlex.join(command)}"
+
+
+def exit_on_interrupt(command: Callable[P, None]) -> Callable[P, None]:
+    """Decorator: Ctrl-C ends a command with its exit code, and a line on how to continue."""
+
+    @functools.wraps(command)
+    def run_command(*args: P.args, **kwargs: P.kwargs) -> None:
+        try:
+            command(*args, **kwargs)
+        except KeyboardInterrupt as interrupt:
+            if is_main_process():
+                print_error(f"interrupted; {str(interrupt) or describe_restart(resumes=False)}", style="yellow")
+            raise typer.Exit(INTERRUPTED) from None
+
+    return run_command
 
 
 def make_console(*, quiet: bool = False, lasting: bool = False) -> Console:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from functools import wraps
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -154,22 +154,32 @@ def import_compiler() -> None:
         import_module(_COMPILER)
 
 
-def defer_compiler() -> None:
+def defer_compiler() -> AbstractContextManager[object]:
     """Lets torch's optimizers work without the compiler until other code imports it.
 
     Their methods import it only to keep it from tracing them. Nothing is traced before that import, so the undecorated
-    methods give the same results. This changes torch's classes, so it is for the process of a command, not for a user's
-    program. Methods with unknown decorators stay as they are.
+    methods give the same results. Methods with unknown decorators stay as they are.
+
+    Returns:
+        A context whose end restores torch's classes.
     """
+    restore = ExitStack()
     if _COMPILER in sys.modules:
-        return
+        return restore
     for cls in (Optimizer, *Optimizer.__subclasses__()):
+        if not cls.__module__.startswith(("torch.", "gossipsim.")):  # the code of the user's classes is part of keys
+            continue
         for name, method in list(vars(cls).items()):
             match getattr(getattr(method, "__code__", None), "co_qualname", "").partition(".")[0]:
                 case "_disable_dynamo":
-                    setattr(cls, name, _replace_until_imported(method, method.__wrapped__))
+                    replacement = method.__wrapped__
                 case "_use_grad_for_differentiable":
-                    setattr(cls, name, _replace_until_imported(method, _set_grad_mode(method.__wrapped__)))
+                    replacement = _set_grad_mode(method.__wrapped__)
+                case _:
+                    continue
+            setattr(cls, name, _replace_until_imported(method, replacement))
+            restore.callback(setattr, cls, name, method)
+    return restore
 
 
 def _replace_until_imported(original: Callable[..., Any], replacement: Callable[..., Any]) -> Callable[..., Any]:

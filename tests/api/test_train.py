@@ -185,7 +185,7 @@ def test_unidentifiable_object_trains_each_time() -> None:
     [
         ({"seeds": 3}, r"seeds=3: use range\(3\) for the seeds 0 to 2, or \[3\]"),
         ({"train": iter(DATA)}, r"train is a \w+, which has no length"),
-        ({"topology": "rng"}, r"topology: 'gossipsim.network' has no 'rng' \(did you mean 'ring'\?\)"),
+        ({"topology": "rng"}, r"topology: 'rng' is not the name of a topology \(did you mean 'ring'\?\)"),
         (
             {"lr": 0.1, "optimizer": lambda params: torch.optim.SGD(params, 0.1)},
             "lr=0.1: not supported if the optimizer is a function",

@@ -14,7 +14,7 @@ from rich.console import Console
 
 from gossipsim.cli.commands.arguments import Allow, Processes, Seeds, Set, Workflow, exit_with_error
 from gossipsim.execution.options import Options, parse_allow, parse_overrides, parse_processes, parse_seeds
-from gossipsim.execution.terminal import FAILED, INTERRUPTED, OK, make_console
+from gossipsim.execution.terminal import FAILED, OK, make_console
 
 if TYPE_CHECKING:
     from gossipsim.verification.papers import Reproduction
@@ -74,8 +74,6 @@ def run_check(passes: Callable[[], bool]) -> int:
         exit_with_error("\n".join(error.errors))
     except ValueError as error:
         exit_with_error(str(error))
-    except KeyboardInterrupt:
-        return INTERRUPTED
 
 
 def _check_against_theory(strategy: str | None) -> bool:

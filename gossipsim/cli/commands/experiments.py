@@ -42,7 +42,6 @@ from gossipsim.execution.options import (
 )
 from gossipsim.execution.terminal import (
     FAILED,
-    INTERRUPTED,
     OK,
     is_main_process,
     is_under_torchrun,
@@ -137,10 +136,6 @@ def run_experiment(options: Options) -> int:
     except CannotWrite as error:
         print_error(str(error))
         return FAILED
-    except KeyboardInterrupt as interrupt:
-        if is_main_process():
-            print_error(f"interrupted; {interrupt}" if str(interrupt) else "interrupted", style="yellow")
-        return INTERRUPTED
     if results is None:
         return OK
     from gossipsim.execution.display import print_summary
@@ -168,7 +163,7 @@ def preview_runs(options: Options, form: Literal["text", "json"]) -> int:
     from gossipsim.config import ConfigError
 
     try:
-        plan, warnings = make_plan(options)
+        plan, issues = make_plan(options)
         from gossipsim.execution.display import print_warnings
         from gossipsim.execution.preview import find_pending_runs, print_runs, survey_runs
 
@@ -176,7 +171,7 @@ def preview_runs(options: Options, form: Literal["text", "json"]) -> int:
     except ConfigError as error:
         return report_errors(error.errors)
     console = make_console(quiet=not is_main_process())
-    warnings += experiment.warnings()
+    warnings = [*map(str, issues), *experiment.warnings()]
     if form == "json":
         console.print_json(data=survey_runs(experiment, pending) | {"warnings": warnings})
         return OK
@@ -216,11 +211,11 @@ def plan(
             jobs=parse_jobs(jobs),
             allow=parse_allow(allow or []),
         )
-        planned, warnings = make_plan(options)
+        planned, issues = make_plan(options)
         from gossipsim.execution.preview import find_pending_runs, print_cells, survey_cells
 
         experiment, pending = find_pending_runs(planned, options)
-        warnings += experiment.warnings()
+        warnings = [*map(str, issues), *experiment.warnings()]
     except ConfigError as error:
         exit_with_error("\n".join(error.errors))
     except ValueError as error:
@@ -266,8 +261,6 @@ def watch(
             snapshot = _follow_experiment(console, snapshot, interval)
     except (FileNotFoundError, ValueError) as error:
         exit_with_error(str(error))
-    except KeyboardInterrupt:
-        raise typer.Exit from None
     raise typer.Exit(FAILED if snapshot.abandoned and not once else OK)
 
 

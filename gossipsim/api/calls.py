@@ -1,0 +1,225 @@
+"""The path that :func:`train` and :func:`minimize` share: their common options, and the launch of the experiment."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import itertools
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from contextlib import contextmanager
+from typing import Any, Literal, ParamSpec, TypedDict, get_type_hints
+
+from gossipsim.api.arguments import Grid, convert_topology, convert_weights, get_script_name, reword_for_caller
+from gossipsim.api.messages import Arguments, render_for_python
+from gossipsim.api.types import (
+    Callbacks,
+    CompressionLike,
+    DeviceLike,
+    Engine,
+    LinksLike,
+    MixingLike,
+    Sweep,
+    Sweepable,
+    TopologyLike,
+)
+from gossipsim.caller import preserve_process, warn_caller
+from gossipsim.config import ConfigError, Issue
+from gossipsim.config.json_source import to_json
+from gossipsim.config.models import SECTION_ADAPTERS, find_shape_errors
+from gossipsim.config.plan import MAX_RUNS, describe_too_many_runs
+from gossipsim.execution.launch import launch
+from gossipsim.execution.options import Options
+from gossipsim.execution.python_calls import check_execution_options, render_errors
+from gossipsim.execution.terminal import is_main_process, make_console, print_error
+from gossipsim.given import is_instance
+from gossipsim.results import Results
+from gossipsim.spec import did_you_mean
+
+P = ParamSpec("P")
+
+
+class SharedOptions(TypedDict, total=False):
+    """The options of both :func:`train` and :func:`minimize`.
+
+    Network:
+        topology: A networkx graph, a function of the number of nodes, or a name such as "ring".
+        mixing: Mixing matrix, a function of the graph, or a name such as "Uniform". None: Metropolis-Hastings.
+        compression: Compressor for the messages, such as `gs.compression.TopK(0.1)`. None: no compression.
+        links: Message loss, churn and timing, such as `gs.network.Links(drop=0.1)`. None: a perfect network.
+
+    Runs:
+        seeds: Random seeds, such as `range(5)`. Every combination of swept values has one run per seed.
+        until: {metric: value}. A run stops at the first evaluation that reaches all of these targets.
+        callbacks: Functions of the run that return further metrics, or objects with methods of
+            :class:`gossipsim.trainers.Callback`.
+        overrides: {dotted path: value} for any other key of the configuration.
+
+    Execution:
+        device: "cpu", "cuda", a GPU such as "cuda:1", or "auto". None: the CPU, or the device of `x0`.
+        engine: How gradients are computed: "loop", "stacked", "closed" or "fast". None or "auto": the fastest that
+            supports the run.
+        processes: Ranks per run: a number, "nodes" (one per node) or "auto" (min(nodes, cores)).
+        jobs: Runs that are executed at the same time, in forked processes: a number, or "auto" (one per core). Neither
+            `processes` nor `jobs` changes the results.
+        on_error: "record": a run that fails gets the status "failed", the others continue, and a warning is issued.
+            "raise": the first failure ends the call with its exception.
+        name: Name of the folder in `workflow`. None: the name of the script.
+        new: Whether to train again even if there are results.
+    """
+
+    topology: Sweepable[TopologyLike]
+    mixing: Sweepable[MixingLike | None]
+    compression: Sweepable[CompressionLike | None]
+    links: Sweepable[LinksLike | None]
+    seeds: Iterable[int]
+    until: Sweepable[Mapping[str, float] | None]
+    callbacks: Sweepable[Callbacks | None]
+    overrides: Mapping[str, Any] | None
+    device: Sweepable[DeviceLike] | None
+    engine: Sweepable[Engine] | None
+    processes: int | Literal["auto", "nodes"]
+    jobs: int | Literal["auto"]
+    on_error: Literal["record", "raise"]
+    name: str | None
+    new: bool
+
+
+_DEFAULTS: dict[str, Any] = dict.fromkeys(SharedOptions.__annotations__) | {
+    "topology": "ring",
+    "seeds": (0,),
+    "processes": 1,
+    "jobs": 1,
+    "on_error": "record",
+    "new": False,
+}
+
+
+def takes_shared_options(function: Callable[P, Results]) -> Callable[P, Results]:
+    """Decorator: spells out `**options` in the signature and the docstring of a function, and refuses other names."""
+    signature = inspect.signature(function)
+    *own, _ = signature.parameters.values()
+    annotations = {name: hint.__forward_arg__ for name, hint in SharedOptions.__annotations__.items()}
+    shared = [
+        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=annotations[name])
+        for name, default in _DEFAULTS.items()
+    ]
+    signature = signature.replace(parameters=[*own, *shared])
+
+    @functools.wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> Results:
+        if unknown := [name for name in kwargs if name not in signature.parameters]:
+            hint = did_you_mean(unknown[0], signature.parameters)
+            raise TypeError(f"{function.__name__}() got an unexpected keyword argument {unknown[0]!r}{hint}")
+        return function(*args, **kwargs)
+
+    groups = inspect.cleandoc(SharedOptions.__doc__ or "").partition("\n\n")[2]
+    call.__doc__ = inspect.cleandoc(function.__doc__ or "").replace("Returns:", f"{groups}\n\nReturns:", 1)
+    call.__signature__ = signature  # type: ignore[attr-defined]
+    call.__annotations__ = {name: hint for name, hint in function.__annotations__.items() if name != "options"}
+    call.__annotations__ |= get_type_hints(SharedOptions)
+    return call
+
+
+class Call:
+    """A call of :func:`train` or :func:`minimize`, which write the rest of its configuration.
+
+    Attributes:
+        options: The shared options, with their defaults.
+        grid: The swept values so far.
+    """
+
+    def __init__(self, options: SharedOptions, render: Callable[[Issue], Issue]) -> None:
+        self.options = _DEFAULTS | dict(options)
+        self.grid = Grid()
+        self._render = render
+
+    def check_counts(self, nodes: Any, arguments: Iterable[object]) -> None:
+        """Refuses too many nodes or runs, before any work is done for each of them.
+
+        Args:
+            arguments: The arguments, other than the shared ones, whose sweeps are crossed.
+        """
+        seeds = self.options["seeds"]
+        if isinstance(seeds, int):
+            raise ConfigError([f"seeds={seeds}: use range({seeds}) for the seeds 0 to {seeds - 1}, or [{seeds}]"])
+        if not isinstance(seeds, Iterable):
+            raise ConfigError([f"seeds: expected a list or a range, got {seeds!r}"])
+        if not isinstance(seeds, Sized):
+            seeds = list(itertools.islice(seeds, MAX_RUNS + 1))  # an iterator may be endless
+        sweeps = [value for value in (*arguments, *self.options.values()) if isinstance(value, Sweep)]
+        runs = len(seeds) * math.prod(len(sweep.values) for sweep in sweeps)
+        if runs > MAX_RUNS:
+            raise ConfigError([f"sweeps and seeds: {describe_too_many_runs(runs)}"])
+        self.options["seeds"] = list(seeds)
+        for count in nodes.values if isinstance(nodes, Sweep) else [nodes]:
+            if not isinstance(count, str):  # a formula of other swept values
+                network = {"nodes": to_json(count, (), [])}
+                for path, message in find_shape_errors(SECTION_ADAPTERS["network"], network):
+                    raise ConfigError([Issue(("network", *path), message)])
+
+    def make_network_spec(self, nodes: Any) -> dict[str, Any]:
+        return {
+            "nodes": self.grid.register("network.nodes", nodes),
+            "topology": self.grid.register("network.topology", self.options["topology"], convert_topology),
+        }
+
+    def add_shared_options(self, config: dict[str, Any]) -> None:
+        """Adds the options of the network and the trainer. Those that are not given stay out of the keys of runs."""
+        network = config["network"]
+        trainer = config["trainer"]["params"]
+        for name, section, path, convert in (
+            ("mixing", network, "network.weights", convert_weights),
+            ("compression", network, "network.compression", None),
+            ("links", network, "network.links", None),
+            ("device", trainer, "trainer.params.device", _convert_device),
+            ("engine", trainer, "trainer.params.engine", None),
+            ("until", trainer, "trainer.params.until", None),
+            ("callbacks", trainer, "trainer.params.callbacks", None),
+        ):
+            if self.options[name] is not None:
+                section[path.rpartition(".")[2]] = self.grid.register(path, self.options[name], convert)
+
+    def launch(self, config: dict[str, Any], warnings: Mapping[str, bool]) -> Results:
+        """Runs the experiment, after the warnings about its arguments that apply."""
+        given = self.options
+        for message, applies in warnings.items():
+            if applies and is_main_process():
+                print_error(f"warning: {message}", "yellow")
+                warn_caller([message], show=False)
+        config = {"name": given["name"] or get_script_name(), **config, "seeds": given["seeds"]}
+        if self.grid.swept:
+            config["grid"] = self.grid.swept
+        options = Options(
+            config,
+            given["processes"],
+            dict(given["overrides"] or {}),
+            new=given["new"],
+            reuse=not given["new"],
+            jobs=given["jobs"],
+            report=False,
+            raises=given["on_error"] == "raise",
+            render=self._render,
+        )
+        return launch(options, make_console(quiet=not is_main_process()))
+
+
+@contextmanager
+def begin_call(options: SharedOptions, arguments: Arguments) -> Iterator[Call]:
+    """The context of a call: errors name its `arguments`, and the process is afterwards as it was."""
+
+    def render(issue: Issue) -> Issue:
+        located = issue if issue.path else Issue((), reword_for_caller(issue.message), issue.origin)
+        return render_for_python(located, arguments)
+
+    call = Call(options, render)
+    with preserve_process(), render_errors(render, call.options["on_error"]):
+        check_execution_options(call.options["processes"], call.options["jobs"], call.options["on_error"])
+        from gossipsim.utils.torch_private import defer_compiler
+
+        with defer_compiler():  # optimizers are already created to name them
+            yield call
+
+
+def _convert_device(device: object) -> object:
+    return str(device) if is_instance(device, "torch", "device") else device

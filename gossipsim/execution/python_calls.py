@@ -1,0 +1,113 @@
+"""What all calls from Python share: the checks of their options, and errors in the caller's terms."""
+
+from __future__ import annotations
+
+import re
+import traceback
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, SupportsIndex
+
+from gossipsim.spec.imports import is_library
+
+if TYPE_CHECKING:
+    from gossipsim.config import Issue
+
+
+def check_execution_options(processes: object, jobs: object, on_error: object) -> None:
+    """Raises a ConfigError that names the invalid ones."""
+    from gossipsim.config import ConfigError, Issue
+
+    issues = []
+    for name, value, words in (("processes", processes, ("auto", "nodes")), ("jobs", jobs, ("auto",))):
+        is_count = not isinstance(value, bool) and isinstance(value, SupportsIndex) and int(value) > 0
+        if not is_count and value not in words:
+            expected = " or ".join(["an integer >= 1", *(f'"{word}"' for word in words)])
+            issues.append(Issue((name,), f"expected {expected}, got {value!r}"))
+    if on_error not in ("record", "raise"):
+        issues.append(Issue(("on_error",), f'expected "record" or "raise", got {on_error!r}'))
+    if issues:
+        raise ConfigError(issues)
+
+
+@contextmanager
+def render_errors(render: Callable[[Issue], Issue], on_error: str) -> Iterator[None]:
+    """Puts a ConfigError into the caller's terms.
+
+    If the user's code has failed in the checks, its exception is the cause of the error. With `on_error="raise"` it is
+    raised itself, as if it had happened in a run.
+    """
+    from gossipsim.config import ConfigError
+
+    try:
+        yield
+    except ConfigError as error:
+        rendered = ConfigError([render(issue) for issue in error.issues])
+        cause = _find_users_exception(error)
+        if cause is None or on_error != "raise":
+            raise rendered from cause
+        cause.add_note(f"gossipsim was checking the arguments before the run: {rendered}")
+        context = cause.__context__
+        try:
+            raise cause
+        finally:
+            cause.__context__ = context  # Python has replaced it by the ConfigError
+
+
+def _find_users_exception(error: BaseException) -> BaseException | None:
+    """The first of the causes of an error that has passed through the user's own code."""
+    cause = error.__cause__
+    while cause is not None:
+        files = [frame.f_code.co_filename for frame, _ in traceback.walk_tb(cause.__traceback__)]
+        if not all(file.startswith("<frozen ") or is_library(Path(file)) for file in files):
+            return cause
+        cause = cause.__cause__
+    return None
+
+
+# The vocabulary of messages. Single words are only replaced within gossipsim's own phrases, because a message may quote
+# the user's exception.
+
+Phrases = Mapping[str, str | Callable[[re.Match[str]], str]]
+"""Regular expression -> its replacement."""
+
+_LITERALS = {"null": "None", "true": "True", "false": "False"}
+
+_FLAG_PHRASES: Phrases = {
+    r"--(processes|jobs) (\d+)": r"\1=\2",
+    r"--device (\w+)": r'device="\1"',
+    r"--new\b": "new=True",
+    r"--allow\b": "allow",
+    r"--workflow DIR": 'overrides={"workflow": ...}',
+}
+
+_VALUE_PHRASES: Phrases = {
+    r"\btrue or false\b": "True or False",
+    r'(\b(?:expected|or|got|accepts|set \w+ to|one of) |[,;"]:? |\[)(null|true|false)\b': lambda match: (
+        match[1] + _LITERALS[match[2]]
+    ),
+    r"gossipsim\.given\.\w+: ": "",
+    r"gossipsim\.given\.(\w+)_[0-9a-f]{12}": r"\1",
+}
+
+
+def render_in_python(issue: Issue) -> Issue:
+    """An issue about a configuration that was passed from Python: without flags, and with `None` unless in a file."""
+    from gossipsim.config.origins import OVERRIDE_FLAG
+
+    origin = issue.origin
+    message = replace_phrases(issue.message, _FLAG_PHRASES)
+    if origin is None or not origin.is_json:
+        message = replace_phrases(message, _VALUE_PHRASES)
+    if origin is not None and origin.is_override:
+        dotted = origin.source.removeprefix(OVERRIDE_FLAG)
+        origin = replace(origin, source=dotted if dotted == "workflow" else f'overrides["{dotted}"]')
+    return replace(issue, message=message, origin=origin)
+
+
+def replace_phrases(message: str, phrases: Phrases) -> str:
+    for pattern, replacement in phrases.items():
+        message = re.sub(pattern, replacement, message)
+    return message
