@@ -183,6 +183,7 @@ def test_page_and_readme_agree_with_the_stored_findings() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:variant=.away. does not converge linearly")  # a setting of FrankWolfe.jl
 def test_papers_reproduce_within_three_minutes(place: Workplace) -> None:
     """With the verdicts that the documentation has.
 

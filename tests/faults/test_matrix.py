@@ -101,7 +101,7 @@ MATRIX = [
 ]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=len(CASES) + 3)
 @pytest.mark.parametrize(("name", "mode"), MATRIX)
 def test_each_fault_has_the_expected_outcome_in_each_mode(
     name: str, mode: str, scene: Scene, untouched: dict[str, bytes], record_property: pytest.RecordProperty

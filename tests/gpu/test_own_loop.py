@@ -34,7 +34,7 @@ def test_ranks_equal_cpu(group_kind: str, ranks: int, tmp_path: Path) -> None:
     assert job.returncode == 0, job.stderr
     by_rank = [torch.load(path, weights_only=False) for path in tmp_path.glob("rank*.pt")]
     assert len(by_rank) == ranks - (group_kind == "subgroup")
-    for case in CASES:
+    for case in own_loop_job.list_cases(group_kind):
         outcomes = [outcomes[case] for outcomes in by_rank]
         mean = torch.stack([outcome["own"] for outcome in outcomes]).mean(0)
         for outcome in outcomes:

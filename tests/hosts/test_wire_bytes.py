@@ -47,6 +47,7 @@ TOPOLOGIES = {"RelaySGD": "networkx.path_graph", "CECA": "gossipsim.network.CECA
 class Case(NamedTuple):
     strategy: dict[str, Any]
     compression: dict[str, Any] | None = None
+    marks: tuple[pytest.MarkDecorator, ...] = ()
 
 
 def make_strategy(name: str, **params: Any) -> dict[str, Any]:
@@ -85,9 +86,12 @@ def list_cases() -> dict[str, Case]:
     cases = {name_strategy(strategy): Case(strategy) for strategy in list_strategies()}
     compressing = [make_strategy(name, local_steps=2) for name in ("FedAvg", "SCAFFOLD", "DiLoCo")]
     compressing += [make_strategy("LocalThenGossip"), make_strategy("AllReduce")]
-    for name, compressor in COMPRESSORS.items():
+    for row, (name, compressor) in enumerate(COMPRESSORS.items()):
         cases[f"CHOCO with {name}"] = Case(make_strategy("CHOCO", compressor=compressor))
-        cases |= {f"{name_strategy(strategy)} with {name}": Case(strategy, compressor) for strategy in compressing}
+        for column, strategy in enumerate(compressing):
+            is_sampled = row % len(compressing) == column  # each compressor and each strategy at least once
+            marks = () if is_sampled else (pytest.mark.exhaustive,)
+            cases[f"{name_strategy(strategy)} with {name}"] = Case(strategy, compressor, marks)
     return cases
 
 
@@ -133,9 +137,12 @@ class Rounds(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def measured(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Rounds]:
+def measured(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Rounds]:
+    """The selected cases, all on one set of hosts."""
     folder = tmp_path_factory.mktemp("wire")
-    pairs = {name: [plan(make_config(case, steps)).runs[0] for steps in LENGTHS] for name, case in CASES.items()}
+    selected = [item for item in request.session.items if item.path == request.path]
+    names = [item.callspec.params["name"] for item in selected if "measured" in item.fixturenames]
+    pairs = {name: [plan(make_config(CASES[name], steps)).runs[0] for steps in LENGTHS] for name in names}
     runs = {run.key: run for pair in pairs.values() for run in pair}
     gossipsim.run(make_config(CASES["LocalThenGossip"], 1), workflow=folder)  # imports and compiles before ranks fork
     with Hosts(HOSTS) as hosts:
@@ -159,7 +166,7 @@ def test_cases_cover_every_strategy_and_compressor() -> None:
     assert set(COMPRESSORS) == builtin - {"Compressor"}
 
 
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=case.marks) for name, case in CASES.items()])
 def test_rounds_send_the_reported_bytes_to_neighbors(name: str, measured: dict[str, Rounds]) -> None:
     run, kernel, bytes_sent, messages = measured[name]
     total = kernel.sum()

@@ -88,7 +88,7 @@ def test_layout_of_optimizers_with_a_closure(optimizer: str) -> None:
     testing.layout(experiment(optimizer, nodes=4, steps=5), processes=(1, 3))
 
 
-@pytest.mark.slow
+@pytest.mark.sampled(0, slow=6)
 @pytest.mark.parametrize(("position", "optimizer"), list(enumerate(OPTIMIZERS)))
 def test_every_optimizer_with_a_third_of_the_strategies(position: int, optimizer: str, tmp_path: Path) -> None:
     """They run, and are not the same. Each strategy is combined with four optimizers or more."""
@@ -220,6 +220,7 @@ def test_changes_stay_within_the_light_cone(topology: str, strategy: str) -> Non
     testing.light_cone(experiment(QUADRATIC, strategy, topology, nodes=16), node=3, rounds=2)
 
 
+@pytest.mark.sampled(len(STRATEGIES), slow=5)
 @pytest.mark.parametrize(("learner", "strategy"), _with_learners(QUADRATIC, [CNN]))
 def test_relabelling_nodes_permutes_the_result(learner: str, strategy: str) -> None:
     topology = "star" if strategy in TREES else "Erdos-Renyi"

@@ -36,7 +36,7 @@ def test_every_strategy_resumes(strategy: str) -> None:
     assert testing.resume(experiment(QUADRATIC, strategy, _on_its_graph(strategy), nodes=5)) in (2, 3)
 
 
-@pytest.mark.slow
+@pytest.mark.sampled(0, slow=5)
 @pytest.mark.parametrize("strategy", SOME)
 def test_strategies_resume_with_dropout(strategy: str) -> None:
     assert testing.resume(experiment(CNN, strategy, _on_its_graph(strategy), nodes=5)) in (2, 3)

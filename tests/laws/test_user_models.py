@@ -219,6 +219,7 @@ def test_one_node_is_a_plain_loop(subject: str) -> None:
         testing.degenerate(_config(subject, optimizer))
 
 
+@pytest.mark.sampled(2, slow=15)
 @pytest.mark.parametrize(
     "strategy", [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in STRATEGIES]
 )

@@ -176,7 +176,7 @@ def test_frank_wolfe_strategies_refuse_rules_that_need_the_objective():
             strategy(step_size=gs.optim.step_sizes.LineSearch())
 
 
-@pytest.mark.slow
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("seed", range(3))
 def test_exact_methods_reach_the_optimum_of_cvxpy(seed):
     lasso = Lasso(seed)
@@ -188,7 +188,7 @@ def test_exact_methods_reach_the_optimum_of_cvxpy(seed):
     assert np.abs(lasso.minimize(OPAPC(), 250).parameters() - lasso.solve()).max() < 1e-7
 
 
-@pytest.mark.slow
+@pytest.mark.sampled(0, slow=3)
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize(
     ("strategy", "batch_size", "fraction"), [(DstoFW, 20, 1e-3), (FedFW, None, 0.05), (FedFW, 10, 0.05)]

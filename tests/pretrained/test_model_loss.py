@@ -127,6 +127,10 @@ def test_run_from_before_the_correction_is_not_reused(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.slow
+# The new name of this method is missing in the oldest supported versions of transformers.
+@pytest.mark.filterwarnings("ignore:`gradient_checkpointing_enable` is deprecated")
+# Reentrant checkpoints say so in forward passes that need no gradient.
+@pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad=True")
 @pytest.mark.parametrize("has_adapters", [False, True])
 def test_reentrant_checkpoints_do_not_change_gradient_tracking(has_adapters: bool) -> None:
     samples, rows = list_samples(input_ids=TOKENS, labels=TOKENS[:, 0] % 3), []

@@ -40,13 +40,8 @@ def fresh_modules(folder: Path) -> Iterator[None]:
             del sys.modules[module]
 
 
-QUICK = ("optimizer",)
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "kind", [kind if kind in QUICK else pytest.param(kind, marks=pytest.mark.slow) for kind in KINDS]
-)
+@pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.usefixtures("fresh_modules")
 def test_generated_tests_pass(folder: Path, kind: str) -> None:
     """They run the experiment and the laws."""

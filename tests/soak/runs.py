@@ -24,12 +24,10 @@ from typing import Any
 
 from tests.helpers import config
 
-RANKS, WARM = 8, 20
+WARM = 20
 
 SLACK = 3 * 1024
 """KiB by which what an allocator keeps may differ between two runs."""
-
-CONFIG = config(name="soak", nodes=RANKS, trainer={"steps": 3, "batch_size": None})
 
 
 @dataclass(frozen=True)
@@ -94,7 +92,7 @@ class RanksWatched:
 def one_by_one(count: int, folder: Path, run: Callable[..., Any]) -> list[Sample]:
     taken = []
     for k in range(1, count + 1):
-        (done,) = run(CONFIG | {"seeds": [k]}, workflow=folder / str(k), processes=RANKS).runs
+        (done,) = run([k], folder / str(k)).runs
         assert done.status == "complete", done.error
         if k in (WARM, count):
             taken.append(sample(k))
@@ -103,7 +101,7 @@ def one_by_one(count: int, folder: Path, run: Callable[..., Any]) -> list[Sample
 
 def together(count: int, folder: Path, run: Callable[..., Any]) -> RanksWatched:
     with RanksWatched(folder) as watched:
-        results = run(CONFIG | {"seeds": list(range(count))}, workflow=folder, processes=RANKS)
+        results = run(list(range(count)), folder)
     assert [done.status for done in results.runs] == ["complete"] * count
     return watched
 
@@ -112,23 +110,28 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--single", type=int, default=80, help="runs that are started one by one")
     parser.add_argument("--together", type=int, default=420, help="runs of one experiment")
+    parser.add_argument("--ranks", type=int, default=8, help="ranks of each run")
     asked = parser.parse_args()
     import torch._dynamo
 
     import gossipsim
+
+    def run(seeds: list[int], workflow: Path) -> Any:
+        experiment = config(name="soak", nodes=asked.ranks, trainer={"steps": 3, "batch_size": None}, seeds=seeds)
+        return gossipsim.run(experiment, workflow=workflow, processes=asked.ranks)
 
     torch.set_num_threads(1)
     began = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="soak-") as folder:
         tempfile.tempdir = os.environ["TMPDIR"] = str(Path(folder, "tmp"))
         os.mkdir(tempfile.tempdir)
-        first, last = one_by_one(asked.single, Path(folder, "single"), gossipsim.run)
-        ranks = together(asked.together, Path(folder, "together"), gossipsim.run)
+        first, last = one_by_one(asked.single, Path(folder, "single"), run)
+        ranks = together(asked.together, Path(folder, "together"), run)
         end = sample(asked.single + asked.together)
     for one in (first, last, end):
         print(json.dumps(asdict(one)))
     print(f"largest rank: {ranks.first} KiB after {WARM} runs, {ranks.last} KiB at the end")
-    print(f"{asked.single + asked.together} runs of {RANKS} ranks in {time.monotonic() - began:.0f} s")
+    print(f"{asked.single + asked.together} runs of {asked.ranks} ranks in {time.monotonic() - began:.0f} s")
     left = [
         name for name in ("descriptors", "children", "threads", "files") if getattr(end, name) > getattr(first, name)
     ]

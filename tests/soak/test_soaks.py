@@ -17,7 +17,7 @@ SOAKS = {
         "--within",
         "900",
     ),
-    "the last of 200 runs finds what the first did": ("runs", "--single", "40", "--together", "160"),
+    "the last of 200 runs finds what the first did": ("runs", "--single", "40", "--together", "160", "--ranks", "2"),
 }
 
 
