@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from importlinter.cli import lint_imports
 
-from tests.architecture.source import parsed
+from tests.architecture.source import list_nodes
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "gossipsim"
@@ -58,17 +58,12 @@ def _find_package(module: str) -> str:
 def _read_imports(module: str) -> Iterator[Import]:
     for name in re.findall(r'import_module\("(gossipsim\.[\w.]+)"\)', MODULES[module].read_text()):
         yield Import(module, name, line=0, top=False)
-    queue: list[tuple[ast.AST, bool]] = [(parsed(MODULES[module]), True)]
-    while queue:
-        node, top = queue.pop()
+    for node, top in list_nodes(MODULES[module]):
         if isinstance(node, ast.ImportFrom):
             assert node.level == 0, f"{module}:{node.lineno}: a relative import"
             yield from (Import(module, f"{node.module}.{alias.name}", node.lineno, top) for alias in node.names)
         elif isinstance(node, ast.Import):
             yield from (Import(module, alias.name, node.lineno, top) for alias in node.names)
-        elif not isinstance(node, ast.expr):  # an expression has no imports
-            top = top and not isinstance(node, ast.FunctionDef)
-            queue += [(child, top) for child in ast.iter_child_nodes(node)]
 
 
 @cache
@@ -97,7 +92,7 @@ def test_imports_keep_the_layer_contracts() -> None:
     assert lint_imports(config_filename=str(ROOT / "pyproject.toml"), no_cache=True) == 0
 
 
-def test_modules_do_not_import_from_the_top_level_find_package() -> None:
+def test_modules_do_not_import_from_the_top_level_package() -> None:
     """Names of `gossipsim` itself are for users; inside, an import says which package it means."""
     assert [
         str(statement) for statement in _list_internal_imports() if _find_module(statement.name) == "gossipsim"

@@ -26,16 +26,17 @@ PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 REGISTRY = re.compile(r"https?://|index-url|\[\[tool\.uv\.index\]\]")
 
 
+@pytest.fixture(scope="module")
+def schema_keys() -> set[str]:
+    return set(experiment_schema()["properties"])
+
+
 @pytest.mark.parametrize("file", CONFIGS, ids=lambda file: str(file.relative_to(ROOT)))
-def test_builtin_experiment_can_be_planned(file: Path) -> None:
+def test_builtin_experiment_can_be_planned_and_has_keys_of_the_schema(file: Path, schema_keys: set[str]) -> None:
     """Read and checked without building anything, so that the data need not be there."""
-    assert plan(file).runs
-
-
-def test_schema_has_the_keys_of_all_builtin_experiments() -> None:
-    known = set(experiment_schema()["properties"])
-    for file in CONFIGS:
-        assert set(plan(file).document) <= known, file
+    planned = plan(file)
+    assert planned.runs
+    assert set(planned.document) <= schema_keys
 
 
 def test_launch_folder_has_scripts_for_torchrun_hosts_slurm_and_debugging() -> None:

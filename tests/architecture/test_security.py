@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.architecture.source import parsed
+from tests.architecture.source import list_nodes
 
 ROOT = Path(__file__).parents[2]
 FILES = sorted((ROOT / "gossipsim").rglob("*.py"))
@@ -32,7 +32,7 @@ def _where(file: Path, node: ast.AST) -> str:
 
 @cache
 def _nodes() -> list[tuple[Path, ast.AST]]:
-    return [(file, node) for file in FILES for node in ast.walk(parsed(file))]
+    return [(file, node) for file in FILES for node, _ in list_nodes(file)]
 
 
 @cache

@@ -9,7 +9,7 @@ import ast
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.architecture.source import parsed
+from tests.architecture.source import list_nodes
 
 ROOT = Path(__file__).parents[2]
 FUNCTION_LINES = 50
@@ -25,7 +25,7 @@ def _body_lines(function: Function) -> int:
 
 
 def _long_functions(file: Path) -> Iterator[str]:
-    for node in ast.walk(parsed(file)):
+    for node, _ in list_nodes(file):
         if isinstance(node, Function) and (lines := _body_lines(node)) >= FUNCTION_LINES:
             yield f"{file.relative_to(ROOT)}:{node.lineno}: {node.name} has {lines} lines"
 

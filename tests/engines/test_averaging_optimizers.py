@@ -55,8 +55,12 @@ def test_averaging_optimizer_on_one_node_equals_a_plain_loop() -> None:
     testing.degenerate(_config())
 
 
-def test_averaging_optimizer_resumes_and_is_layout_invariant() -> None:
+def test_averaging_optimizer_resumes() -> None:
     assert testing.resume(_config()) > 0
+
+
+@pytest.mark.slow
+def test_averaging_optimizer_is_layout_invariant() -> None:
     testing.layout(_config(), processes=(1, 2))
 
 

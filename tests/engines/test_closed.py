@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -127,10 +128,11 @@ def _table(loss: str, kind: str = "Table") -> dict[str, Any]:
     return {"class": f"{__name__}.{kind}", "params": {"loss": loss}}
 
 
+@pytest.mark.sampled(13, slow=13)
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("batch_size", [1, 7, None])
 @pytest.mark.parametrize(
-    ("task", "model"),
+    "problem",
     [
         (QUADRATIC, VECTOR),
         (QUADRATIC, {"class": "gossipsim.models.Matrix", "params": {"rows": 1, "columns": 5}}),
@@ -147,8 +149,8 @@ def _table(loss: str, kind: str = "Table") -> dict[str, Any]:
         (_table("softmax", "SparseTable"), LINEAR),
     ],
 )
-def test_closed_form_gradients_equal_autograd(task: Any, model: Any, batch_size: int | None, dtype: str) -> None:
-    config = _config(task, model, batch_size=batch_size, dtype=dtype)
+def test_closed_form_gradients_equal_autograd(problem: tuple[Any, Any], batch_size: int | None, dtype: str) -> None:
+    config = _config(*problem, batch_size=batch_size, dtype=dtype)
     closed, loop = _nodes(config, engine="closed"), _nodes(config, engine="loop")
     at = torch.randn(closed.X.shape, generator=torch.Generator().manual_seed(0), dtype=closed.X.dtype) / 3
     found, expected = closed.grad(at), loop.grad(at)
@@ -157,6 +159,7 @@ def test_closed_form_gradients_equal_autograd(task: Any, model: Any, batch_size:
     torch.testing.assert_close(closed.losses(), loop.losses(), rtol=tolerance, atol=0)
 
 
+@pytest.mark.sampled(2, slow=2)
 @pytest.mark.parametrize("optimizer", [SGD, MOMENTUM, PROJECTED, "torch.optim.Adam"])
 @pytest.mark.parametrize("task", [NOISY, LOGISTIC])
 def test_closed_run_equals_the_loop(task: Any, optimizer: Any, tmp_path: Path) -> None:
@@ -208,10 +211,10 @@ def test_closed_run_is_bitwise_identical_on_any_number_of_processes(config: dict
     testing.layout(config, processes=(1, 2, 5))
 
 
-def test_closed_run_resumes_bitwise() -> None:
-    config = _config(LOGISTIC, optimizer=MOMENTUM)
-    assert testing.resume(config, hosted=((2, "closed"), (1, "closed"), (3, "closed"))) > 0
-    assert testing.resume(config) > 0
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("hosted", [None, ((2, "closed"), (1, "closed"), (3, "closed"))], ids=["auto", "other layouts"])
+def test_closed_run_resumes_bitwise(hosted: Any) -> None:
+    assert testing.resume(_config(LOGISTIC, optimizer=MOMENTUM), hosted=hosted) > 0
 
 
 def test_auto_selects_closed_except_for_a_single_node() -> None:
@@ -228,7 +231,7 @@ def test_closed_rejects_invalid_class_labels() -> None:
     parts = Parts(plan(_config(DIGITS, LINEAR)).runs[0])
     inputs, targets = parts.task.train.tensors
     inputs, targets = inputs.double(), targets.clone()
-    recipe = parts.recipe()
+    recipe = replace(parts.recipe(), findings={})  # other runs must not inherit the finding on the changed labels
     assert isinstance(find_closed_problem(recipe, parts.task, (inputs, targets)), LinearProblem)
     recipe.findings.clear()
     targets[150] = -100

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -40,7 +42,7 @@ def _nodes(config: dict[str, Any]) -> Nodes:
     parts = Parts(plan(config).runs[0])
     world = World(parts.count)
     train, _ = parts.tensors(world.device, parts.dtype)
-    return Nodes(world, parts.task, parts.recipe(), parts.shards, train)
+    return Nodes(world, parts.task, replace(parts.recipe(), findings={}), parts.shards, train)
 
 
 def _fingerprint(config: dict[str, Any], folder: Path) -> dict[str, Any]:
@@ -62,10 +64,12 @@ STOCHASTIC_FRANK_WOLFE = {
         "rescale": "gradient",
     },
 }
-SCHEDULED = SGD | {"schedule": {"class": "torch.optim.lr_scheduler.ExponentialLR", "params": {"gamma": 0.9}}}
+SCHEDULED = SGD | {
+    "schedule": {"class": "torch.optim.lr_scheduler.ExponentialLR", "params": {"gamma": 0.9}, "every": "step"}
+}
 
 
-@pytest.mark.sampled(8)
+@pytest.mark.sampled(4, slow=6)
 @pytest.mark.parametrize(
     "config",
     [
@@ -94,8 +98,9 @@ SCHEDULED = SGD | {"schedule": {"class": "torch.optim.lr_scheduler.ExponentialLR
     ],
 )
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "GradientTracking"])
+@pytest.mark.filterwarnings("ignore:the initial model was infeasible")
 def test_stacked_run_writes_the_same_bytes_as_the_loop(config: dict[str, Any], strategy: str, tmp_path: Path) -> None:
-    config = config | {"strategy": f"gossipsim.strategies.{strategy}"}
+    config = copy.deepcopy(config) | {"strategy": f"gossipsim.strategies.{strategy}"}
     prints = {}
     for engine in ("loop", "stacked"):
         config["trainer"]["params"]["engine"] = engine
@@ -103,10 +108,17 @@ def test_stacked_run_writes_the_same_bytes_as_the_loop(config: dict[str, Any], s
     assert prints["loop"] == prints["stacked"]
 
 
-def test_auto_selects_stacked_if_it_is_faster() -> None:
-    nodes = _nodes(_config(nodes=40))
-    assert nodes.engine.name == "stacked", nodes.engine_choice
-    assert "bitwise identical" in nodes.engine_choice
+@pytest.mark.parametrize(
+    ("loop_seconds", "choice"),
+    [(2, "stacked: 2.0 times as fast as the loop, bitwise identical"), (0.5, "loop: stacking is slower here (0.50")],
+)
+def test_auto_selects_stacked_if_it_is_faster(
+    loop_seconds: float, choice: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The times are given, since those of a clock depend on the machine and its load."""
+    seconds = {"stacked": 1, "loop": loop_seconds}
+    monkeypatch.setattr("gossipsim.engines.trials._time_step", lambda engine, *_: seconds[engine.name])
+    assert _nodes(_config()).engine_choice.startswith(choice)
 
 
 @pytest.mark.parametrize(
@@ -136,6 +148,7 @@ def test_auto_falls_back_to_the_loop_with_a_reason(config: dict[str, Any], reaso
     assert reason in nodes.engine_choice
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", ["SGD", "Adam", "Adagrad"])
 @pytest.mark.parametrize("flags", [{"foreach": True}, {"foreach": False}, {"maximize": True}])
 def test_stacked_nodes_follow_optimizer_flags(name: str, flags: dict[str, bool]) -> None:

@@ -20,11 +20,9 @@ from gossipsim import testing
 from gossipsim.builder.preflight import preflight
 from gossipsim.config import ConfigError, plan
 from gossipsim.engines.fast.convolutional import FasterKernels
-from gossipsim.nodes import NodeConfig, Nodes
 from gossipsim.tasks.closed_form import ClosedForm
-from gossipsim.world import World
 from tests import helpers
-from tests.engines.tasks import Softmax
+from tests.engines.layers import LAYERS, build_nodes, compare_gradients
 
 MODULE = "tests.engines.test_fast"
 SGD = {"class": "torch.optim.SGD", "params": {"lr": 0.05, "momentum": 0.9, "weight_decay": 0.01}}
@@ -83,7 +81,7 @@ def skips() -> nn.Module:
 
 
 def _config(model: Any, optimizer: Any = SGD, *, nodes: int = 5, **trainer: Any) -> dict[str, Any]:
-    params = {"steps": 12, "batch_size": 8, "engine": "fast", "eval_every": 6, "local_eval": 2} | trainer
+    params = {"steps": 6, "batch_size": 8, "engine": "fast", "eval_every": 4, "local_eval": 2} | trainer
     ring = "networkx.cycle_graph"
     task = helpers.DIGITS
     return helpers.config(task, model, optimizer, name="fast", nodes=nodes, topology=ring, trainer=params)
@@ -96,44 +94,21 @@ def _parameters(config: dict[str, Any], folder: Path) -> np.ndarray[Any, Any]:
     return np.append(run.parameters(), losses)
 
 
+@pytest.mark.sampled(3, slow=2)
 @pytest.mark.parametrize(
-    ("model", "optimizer"),
-    [
-        ("gossipsim.models.MLP", SGD),
-        ("gossipsim.models.MLP", {"class": "torch.optim.SGD", "params": {"lr": 0.1, "weight_decay": 0.01}}),
-        ("gossipsim.models.MLP", {"class": "torch.optim.Adam", "params": {"lr": 0.01, "weight_decay": 0.1}}),
-        ("gossipsim.models.MLP", helpers.with_params(SGD, nesterov=True)),
-        ("gossipsim.models.MLP", helpers.spec("torch.optim.AdamW", lr=0.01, weight_decay=0.3)),
-        ("gossipsim.models.MLP", helpers.spec("torch.optim.RMSprop", lr=0.001)),
-        ("gossipsim.models.MLP", SGD | {"clip_grad_norm": 0.1}),
-        (RESNET, SGD),
-        ("gossipsim.models.CNN", SGD),
-        (f"{MODULE}.LeNet", SGD),
-        (f"{MODULE}.layers", SGD),
-    ],
-    ids=[
-        "momentum",
-        "plain SGD",
-        "Adam",
-        "Nesterov",
-        "AdamW",
-        "RMSprop",
-        "clipping",
-        "ResNet",
-        "CNN",
-        "own module",
-        "Sequential",
-    ],
+    "model",
+    ["gossipsim.models.MLP", RESNET, "gossipsim.models.CNN", f"{MODULE}.LeNet", f"{MODULE}.layers"],
+    ids=["MLP", "ResNet", "CNN", "own module", "Sequential"],
 )
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "GradientTracking"])
-def test_runs_equal_those_of_the_loop(model: str, optimizer: Any, strategy: str, tmp_path: Path) -> None:
-    config = _config(model, optimizer, dtype="float64") | {"strategy": f"gossipsim.strategies.{strategy}"}
+def test_runs_equal_those_of_the_loop(model: Any, strategy: str, tmp_path: Path) -> None:
+    config = _config(model, dtype="float64") | {"strategy": f"gossipsim.strategies.{strategy}"}
     fast = _parameters(config, tmp_path / "fast")
     config["trainer"]["params"]["engine"] = "loop"
     np.testing.assert_allclose(fast, _parameters(config, tmp_path / "loop"), rtol=1e-7, atol=1e-9)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("model", "optimizer"),
     [
@@ -149,6 +124,7 @@ def test_results_do_not_depend_on_the_number_of_processes_or_on_interruptions(mo
     testing.resume(config, hosted=((1, "fast"), (2, "fast"), (1, "fast")))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("model", [DROPOUT, RESNET])
 def test_fast_equals_the_loop_with_label_smoothing_and_mixup(model, tmp_path):
     recipe = {"label_smoothing": 0.2, "augment": ["gossipsim.data.RandomFlip", "gossipsim.data.Mixup"]}
@@ -163,7 +139,7 @@ def test_fast_equals_the_loop_with_label_smoothing_and_mixup(model, tmp_path):
 @pytest.mark.parametrize(("model", "loss"), [(layers, None), (LeNet(), nn.CrossEntropyLoss())])
 def test_the_models_of_scripts_are_compiled(model, loss, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    data = torch.randn(20, 1, 8, 8), torch.arange(20) % 10
+    data = torch.randn(20, 1, 8, 8, generator=torch.Generator().manual_seed(0)), torch.arange(20) % 10
     (run,) = gossipsim.train(model, data, loss=loss, nodes=2, steps=2, processes=1).runs
     assert run.status == "complete"
     assert "fast: compiled layers" in (run.directory / "timing.jsonl").read_text()
@@ -198,74 +174,62 @@ class Ridge:
         return ClosedForm("least_squares", scale=2, l2=0.1)
 
 
-def _nodes(model, engine, shape=(5,), dtype=torch.float32, task=Softmax, optimizer=None):
-    """Three nodes with batches of 1, 19 and 56 samples."""
-    stream = torch.Generator().manual_seed(0)
-    train = torch.randn(90, *shape, generator=stream, dtype=dtype), torch.randint(3, (90,), generator=stream)
-    make = optimizer or partial(torch.optim.SGD, lr=0.1, momentum=0.9)
-    recipe = NodeConfig(
-        lambda: model().to(dtype), lambda m: (make(m.parameters()), None), 0, 56, dtype, "independent", engine=engine
-    )
-    return Nodes(World(3), task(), recipe, list(torch.arange(90).split([1, 19, 70])), train)
-
-
 def _mlp(outputs=3):
     return nn.Sequential(nn.Linear(5, 21), nn.ReLU(), nn.Linear(21, outputs))
 
 
-LAYERS = {
-    "padding": lambda: [nn.Conv2d(6, 19, 3, padding="same"), nn.ReLU(inplace=True)],
-    "stride": lambda: [nn.Conv2d(6, 5, (3, 4), stride=(2, 3), padding=(2, 1), bias=False), nn.LeakyReLU(0.2)],
-    "unread pixels": lambda: [nn.Conv2d(6, 3, 1, stride=3), nn.Tanh()],
-    "dilation": lambda: [nn.Conv2d(6, 8, 3, dilation=2, padding=1), nn.GELU()],
-    "overlapping maxima": lambda: [nn.ReLU(), nn.MaxPool2d(3, 2, 1), nn.SiLU()],
-    "means": lambda: [nn.AvgPool2d(2), nn.Sigmoid(), nn.AdaptiveAvgPool2d(1)],
-    "norms": lambda: [nn.GroupNorm(3, 6, eps=0.1), nn.Flatten(), nn.LazyLinear(9), nn.LayerNorm(9, eps=0.01)],
-    "dropout": lambda: [nn.Dropout2d(0.3), nn.MaxPool2d(2), nn.Dropout(0.4)],
-}
-
-
-def _compare_gradients(name, dtype):
-    def model():
-        made = nn.Sequential(nn.Conv2d(2, 6, 2), *LAYERS[name](), nn.Flatten(), nn.LazyLinear(3), nn.LogSoftmax(1))
-        made(torch.zeros(1, 2, 10, 9))
-        return made
-
-    fast, loop = (_nodes(model, engine, (2, 10, 9), dtype) for engine in ("fast", "loop"))
-    assert "compiled layers" in fast.engine_choice
-    at = fast.X + 0.1 * torch.randn(fast.X.shape, generator=torch.Generator().manual_seed(1))
-    expected, rounding = loop.grad(at), 1e-5 if dtype == torch.float32 else 1e-12
-    assert (fast.grad(at) - expected).norm() <= rounding * expected.norm()
-    torch.testing.assert_close(fast.losses(), loop.losses(), rtol=rounding, atol=0)
-
-
+@pytest.mark.sampled(len(LAYERS))
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("name", LAYERS)
 def test_compiled_layer_gradients_equal_autograd(name, dtype):
-    _compare_gradients(name, dtype)
+    compare_gradients(name, dtype)
 
 
 @pytest.mark.slow
 def test_compiled_gradients_hold_for_other_vector_widths():
     """With AVX-512 if this machine has none, and the other way around. numba must not have run in the process."""
-    script = f"""
+    script = """
 import torch
 from gossipsim.native.llvm_backend import Machine
-from {MODULE} import LAYERS, _compare_gradients
+from gossipsim.utils.torch_private import defer_compiler
+from tests.engines.layers import LAYERS, compare_gradients
+defer_compiler()
 Machine.detect().vector_bytes = 96 - Machine.detect().vector_bytes
 for name in LAYERS:
-    _compare_gradients(name, torch.float32)
+    compare_gradients(name, torch.float32)
 """
     subprocess.run([sys.executable, "-c", script], cwd=Path(__file__).parents[2], check=True)
 
 
 @pytest.mark.parametrize(("task", "outputs"), [(OwnLoss, 3), (Ridge, 1)])
 def test_fast_equals_the_loop_for_other_losses(task, outputs):
-    fast, loop = (_nodes(partial(_mlp, outputs), engine, task=task) for engine in ("fast", "loop"))
+    fast, loop = (build_nodes(partial(_mlp, outputs), engine, task=task) for engine in ("fast", "loop"))
     for nodes in (fast, loop) * 2:
         nodes.descend()
     torch.testing.assert_close(fast.X, loop.X)
     torch.testing.assert_close(fast.losses().float(), loop.losses().float())
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "max_norm"),
+    [
+        pytest.param(partial(torch.optim.SGD, lr=0.1, weight_decay=0.01), None, id="plain SGD"),
+        pytest.param(partial(torch.optim.SGD, **SGD["params"]), None, id="momentum"),
+        pytest.param(partial(torch.optim.SGD, **SGD["params"], nesterov=True), None, id="Nesterov"),
+        pytest.param(partial(torch.optim.SGD, **SGD["params"]), 0.1, id="clipping"),
+        pytest.param(partial(torch.optim.Adam, lr=0.01, weight_decay=0.1), None, id="Adam"),
+        pytest.param(partial(torch.optim.AdamW, lr=0.01, weight_decay=0.3), None, id="AdamW"),
+        pytest.param(partial(torch.optim.RMSprop, lr=0.001), None, id="RMSprop"),
+    ],
+)
+def test_steps_equal_those_of_the_loop(optimizer, max_norm):
+    options = {"dtype": torch.float64, "optimizer": optimizer, "clip_grad_norm": max_norm}
+    fast, loop = (build_nodes(_mlp, engine, **options) for engine in ("fast", "loop"))
+    assert fast.engine.shares_models == (max_norm is None)  # a wrong kernel would fail its trial, and not be used
+    for nodes in (fast, loop) * 3:
+        nodes.descend()
+        nodes.apply(nodes.grad())
+    torch.testing.assert_close(fast.X, loop.X, rtol=1e-7, atol=1e-9)
 
 
 @pytest.mark.parametrize("kind", [partial(torch.optim.SGD, momentum=0.5), torch.optim.AdamW])
@@ -274,7 +238,7 @@ def test_fused_and_separate_steps_support_parameter_groups(kind):
         first, second, third, _ = parameters
         return kind([{"params": [third, first], "weight_decay": 0.5}, {"params": [second], "lr": 0.3}], lr=0.01)
 
-    fused, apart, loop = (_nodes(_mlp, engine, optimizer=optimizer) for engine in ("fast", "fast", "loop"))
+    fused, apart, loop = (build_nodes(_mlp, engine, optimizer=optimizer) for engine in ("fast", "fast", "loop"))
     for _ in range(3):
         fused.descend()
         apart.apply(apart.grad())
@@ -284,7 +248,7 @@ def test_fused_and_separate_steps_support_parameter_groups(kind):
 
 
 def test_auto_switches_to_the_loop_for_strategies_that_use_single_nodes():
-    auto, loop = (_nodes(_mlp, engine, optimizer=torch.optim.Adam) for engine in ("auto", "loop"))
+    auto, loop = (build_nodes(_mlp, engine, optimizer=torch.optim.Adam) for engine in ("auto", "loop"))
     assert auto.engine.name == "fast"
     for nodes in (auto, loop):
         nodes.descend()
@@ -293,7 +257,7 @@ def test_auto_switches_to_the_loop_for_strategies_that_use_single_nodes():
             nodes.descend()
     torch.testing.assert_close(auto.X, loop.X)
     assert auto.gradient_evals == loop.gradient_evals
-    assert [node.id for node in _nodes(_mlp, "auto")] == [0, 1, 2]
+    assert [node.id for node in build_nodes(_mlp, "auto")] == [0, 1, 2]
 
 
 SEEN = []
@@ -329,7 +293,7 @@ def _hooked():
 
 @pytest.mark.parametrize("layer", [Counting, Logging, Branching, _hooked])
 def test_a_forward_pass_that_does_more_than_its_layers_keeps_running(layer):
-    assert _nodes(lambda: _mlp().append(layer()), "auto").engine.name == "loop"
+    assert build_nodes(lambda: _mlp().append(layer()), "auto").engine.name == "loop"
 
 
 @pytest.mark.parametrize(

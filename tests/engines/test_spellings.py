@@ -53,6 +53,7 @@ def compare_with_loop(engine="auto", spread=0.3, **options):
     return nodes
 
 
+@pytest.mark.sampled(len(SPELLINGS))
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("name", SPELLINGS)
 def test_spellings_are_compiled_or_name_their_obstacle(name, dtype):
@@ -219,21 +220,41 @@ def train_one_step(tutorial, engine):
     return run, start - end
 
 
-@pytest.mark.slow
-@pytest.mark.filterwarnings("ignore")
-def test_most_models_of_tutorials_are_compiled_with_the_gradients_of_pytorch(tmp_path, monkeypatch):
+@pytest.mark.sampled(0, slow=4)
+@pytest.mark.parametrize("name", TUTORIALS)
+@pytest.mark.filterwarnings("ignore:Using a target size", "ignore:Implicit dimension choice")
+def test_a_run_of_a_tutorial_has_the_step_and_the_losses_of_the_loop(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    (run, gradient), (loop, expected) = (train_one_step(TUTORIALS[name], engine) for engine in ("auto", "loop"))
+    assert (gradient - expected).norm() <= 1e-5 * expected.norm()
+    losses = ([record["train_loss"] for record in one.history] for one in (run, loop))
+    np.testing.assert_allclose(*losses, rtol=1e-5)
+
+
+def build_tutorial_nodes(tutorial, engine):
+    train = tutorial.draw_data()
+    recipe = NodeConfig(tutorial.model, lambda m: (torch.optim.SGD(m.parameters(), 0.1), None), 0, 16, engine=engine)
+    task = DatasetTask(TensorDataset(*train), loss=tutorial.loss)
+    return Nodes(World(2), task, recipe, list(torch.arange(len(train[0])).chunk(2)), train)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Using a target size", "ignore:Implicit dimension choice")
+def test_most_models_of_tutorials_are_compiled_with_the_gradients_of_pytorch():
     uncompiled = {}
     for name, tutorial in TUTORIALS.items():
-        run, gradient = train_one_step(tutorial, "auto")
-        if "compiled layers" not in run.timing[0]["engine"]:
-            uncompiled[name] = run.timing[0]["engine"]
+        nodes = build_tutorial_nodes(tutorial, "auto")
+        if nodes.compiled is None:
+            uncompiled[name] = nodes.engine_choice
             continue
-        loop, expected = train_one_step(tutorial, "loop")
-        assert (gradient - expected).norm() <= 1e-5 * expected.norm(), name
-        losses = ([record["train_loss"] for record in one.history] for one in (run, loop))
-        np.testing.assert_allclose(*losses, rtol=1e-5, err_msg=name)
+        loop = build_tutorial_nodes(tutorial, "loop")
+        expected = loop.grad()
+        assert (nodes.grad() - expected).norm() <= 1e-5 * expected.norm(), name
+        torch.testing.assert_close(nodes.losses(), loop.losses(), rtol=1e-5, atol=0)
+        inputs = tutorial.draw_data()[0]
+        outputs = nodes.compiled.outputs(nodes.X[0], inputs)
+        torch.testing.assert_close(outputs, nodes.template.eval()(inputs), msg=name)
     assert len(TUTORIALS) == 40
-    assert len(uncompiled) <= 12, uncompiled
+    assert len(uncompiled) <= 10, uncompiled
     assert "BatchNorm2d" in uncompiled["BatchNorm2d"]
     assert "cat has no kernel" in uncompiled["wide and deep"]

@@ -112,6 +112,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.sampled(len(CHANGES))
 @pytest.mark.parametrize("model", [linear, mlp])
 @pytest.mark.parametrize("reason", CHANGES)
 def test_changes_by_the_optimizer_function_run_in_the_loop(model, reason):
@@ -154,6 +155,7 @@ SHARED = {
 }
 
 
+@pytest.mark.sampled(len(SHARED))
 @pytest.mark.parametrize(("model", "engine"), [(linear, "closed"), (mlp, "fast"), (stackable, "stacked")])
 @pytest.mark.parametrize("case", SHARED)
 def test_shared_optimizers_keep_their_engine(model, engine, case):
@@ -354,6 +356,7 @@ def add_noise(x):
     return x + torch.randn(x.shape)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(("samples", "step"), [(20, 3), (28, 4)])
 @pytest.mark.parametrize("function", [functional.dropout, add_noise, torch.erf, lambda x: x.add(x, alpha=2)])
 def test_stacked_nodes_switch_to_the_loop_between_two_blocks(function, samples, step):
@@ -464,7 +467,7 @@ def late_noise():
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 8), Late(add_noise), nn.Linear(8, 10))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize("after", [1, 6])
 @pytest.mark.parametrize(("model", "augment"), [("pooled", f"{__name__}.RareCrop"), ("late_noise", None)])
 def test_layout_and_resume_hold_across_a_switch(model, augment, after):

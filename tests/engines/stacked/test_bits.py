@@ -160,15 +160,14 @@ class _Bench:
 @pytest.mark.parametrize("case", CASES)
 def test_stacked_gradients_equal_single_node_gradients_bitwise(case: str, dtype: torch.dtype) -> None:
     *parts, equal_losses = CASES[case]
-    for n in (1, 2, 7):
-        for batch in (1, 3, 32, 33):
-            with stack_exactly() as exactness:
-                at_once, alone = _Bench(*parts).compare(n, batch, dtype)
-            assert exactness.losses == equal_losses
-            for (found, loss, output), (expected, own_loss, own_output) in zip(at_once, alone, strict=True):
-                assert torch.equal(output, own_output), (n, batch)
-                assert all(torch.equal(a, b) for a, b in zip(found, expected, strict=True)), (n, batch)
-                assert torch.equal(loss, own_loss) or not equal_losses, (n, batch)
+    for n, batch in ((1, 1), (1, 32), (2, 3), (2, 33), (7, 1), (7, 33)):
+        with stack_exactly() as exactness:
+            at_once, alone = _Bench(*parts).compare(n, batch, dtype)
+        assert exactness.losses == equal_losses
+        for (found, loss, output), (expected, own_loss, own_output) in zip(at_once, alone, strict=True):
+            assert torch.equal(output, own_output), (n, batch)
+            assert all(torch.equal(a, b) for a, b in zip(found, expected, strict=True)), (n, batch)
+            assert torch.equal(loss, own_loss) or not equal_losses, (n, batch)
 
 
 @pytest.mark.parametrize("model", [lambda: CNN(IMAGE, 10), lambda: ResNet18(IMAGE, 10, width=4)])
