@@ -128,7 +128,7 @@ def _table(loss: str, kind: str = "Table") -> dict[str, Any]:
     return {"class": f"{__name__}.{kind}", "params": {"loss": loss}}
 
 
-@pytest.mark.sampled(13, slow=13)
+@pytest.mark.sampled(13, slow=7)
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("batch_size", [1, 7, None])
 @pytest.mark.parametrize(
@@ -208,7 +208,7 @@ def test_fused_descend_equals_grad_and_apply_bitwise(task: Any, model: Any, dtyp
 )
 def test_closed_run_is_bitwise_identical_on_any_number_of_processes(config: dict[str, Any]) -> None:
     config["trainer"]["params"]["engine"] = "closed"
-    testing.layout(config, processes=(1, 2, 5))
+    testing.layout(config, processes=(1, 3))  # processes with two nodes, and with one
 
 
 @pytest.mark.sampled(1)

@@ -69,7 +69,7 @@ SCHEDULED = SGD | {
 }
 
 
-@pytest.mark.sampled(4, slow=6)
+@pytest.mark.sampled(3, slow=7)
 @pytest.mark.parametrize(
     "config",
     [

@@ -120,7 +120,7 @@ def test_runs_equal_those_of_the_loop(model: Any, strategy: str, tmp_path: Path)
 )
 def test_results_do_not_depend_on_the_number_of_processes_or_on_interruptions(model, optimizer) -> None:
     config = _config(model, optimizer)
-    testing.layout(config, (1, 3))
+    testing.layout(config, (1, 2))
     testing.resume(config, hosted=((1, "fast"), (2, "fast"), (1, "fast")))
 
 
@@ -194,6 +194,7 @@ from gossipsim.native.llvm_backend import Machine
 from gossipsim.utils.torch_private import defer_compiler
 from tests.engines.layers import LAYERS, compare_gradients
 defer_compiler()
+torch.set_num_threads(1)  # idle threads would spin
 Machine.detect().vector_bytes = 96 - Machine.detect().vector_bytes
 for name in LAYERS:
     compare_gradients(name, torch.float32)

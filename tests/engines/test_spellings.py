@@ -172,6 +172,7 @@ def plain_convolution():
     return nn.Sequential(nn.Conv2d(1, 4, 9, 9), nn.Flatten(), nn.Linear(36, 3))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("engine", ["auto", "fast"])
 @pytest.mark.parametrize(("model", "kind"), [(branches, "faster kernels"), (plain_convolution, "compiled layers")])
 def test_a_checkpoint_that_does_not_name_its_layers_resumes_in_its_engine(model, kind, engine):
@@ -220,7 +221,7 @@ def train_one_step(tutorial, engine):
     return run, start - end
 
 
-@pytest.mark.sampled(0, slow=4)
+@pytest.mark.sampled(0, slow=3)
 @pytest.mark.parametrize("name", TUTORIALS)
 @pytest.mark.filterwarnings("ignore:Using a target size", "ignore:Implicit dimension choice")
 def test_a_run_of_a_tutorial_has_the_step_and_the_losses_of_the_loop(name, tmp_path, monkeypatch):

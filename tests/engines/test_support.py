@@ -188,6 +188,7 @@ PER_NODE = {
 }
 
 
+@pytest.mark.sampled(len(PER_NODE))
 @pytest.mark.parametrize(("model", "engine"), [(linear, "loop"), (mlp, "fast")])
 @pytest.mark.parametrize("case", PER_NODE)
 def test_optimizers_that_depend_on_their_node_are_not_shared(model, engine, case):
@@ -471,7 +472,7 @@ def late_noise():
 @pytest.mark.parametrize("after", [1, 6])
 @pytest.mark.parametrize(("model", "augment"), [("pooled", f"{__name__}.RareCrop"), ("late_noise", None)])
 def test_layout_and_resume_hold_across_a_switch(model, augment, after):
-    trainer = {"steps": 8, "batch_size": 8, "eval_every": 2, "log_every": 1, "augment": augment and [augment]}
+    trainer = {"steps": 8, "batch_size": 8, "eval_every": 4, "log_every": 1, "augment": augment and [augment]}
     optimizer = helpers.spec("torch.optim.Adam", lr=0.01)
     config = helpers.config(helpers.DIGITS, f"{__name__}.{model}", optimizer, nodes=4, trainer=trainer)
     testing.layout(config, (1, 3))

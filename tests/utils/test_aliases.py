@@ -23,9 +23,9 @@ NAMES = [path for path in ALIASES if ":" in path and "." not in path.partition("
 @pytest.mark.parametrize("path", MODULES)
 def test_deprecated_module_forwards_its_names(path):
     sys.modules.pop(f"gossipsim.{path}", None)
-    with pytest.deprecated_call(match=f"use gossipsim.{ALIASES[path]}$") as caught:
+    with pytest.deprecated_call() as caught:  # its package warns too, unless another test has imported it
         deprecated = importlib.import_module(f"gossipsim.{path}")
-    assert any(f"gossipsim.{path} is deprecated" in str(warning.message) for warning in caught)
+    assert f"gossipsim.{path} is deprecated; use gossipsim.{ALIASES[path]}" in {str(w.message) for w in caught}
     current = importlib.import_module(f"gossipsim.{ALIASES[path]}")
     for name in deprecated.__all__:
         assert f"{path}:{name}" in ALIASES or getattr(deprecated, name) is vars(current)[name]
@@ -33,8 +33,11 @@ def test_deprecated_module_forwards_its_names(path):
 
 @pytest.mark.parametrize("path", NAMES)
 def test_deprecated_name_is_the_current_object(path):
-    with pytest.deprecated_call(match=f"use gossipsim.{ALIASES[path].replace(':', '.')}$"):
+    with pytest.deprecated_call() as caught:  # its module warns too, unless another test has imported it
         assert pkgutil.resolve_name(f"gossipsim.{path}") is pkgutil.resolve_name(f"gossipsim.{ALIASES[path]}")
+    assert f"gossipsim.{path} is deprecated; use gossipsim.{ALIASES[path]}".replace(":", ".") in {
+        str(warning.message) for warning in caught
+    }
 
 
 def test_star_import_has_the_deprecated_names():
