@@ -172,7 +172,6 @@ def plain_convolution():
     return nn.Sequential(nn.Conv2d(1, 4, 9, 9), nn.Flatten(), nn.Linear(36, 3))
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("engine", ["auto", "fast"])
 @pytest.mark.parametrize(("model", "kind"), [(branches, "faster kernels"), (plain_convolution, "compiled layers")])
 def test_a_checkpoint_that_does_not_name_its_layers_resumes_in_its_engine(model, kind, engine):

@@ -112,7 +112,6 @@ CHANGES = {
 }
 
 
-@pytest.mark.sampled(len(CHANGES))
 @pytest.mark.parametrize("model", [linear, mlp])
 @pytest.mark.parametrize("reason", CHANGES)
 def test_changes_by_the_optimizer_function_run_in_the_loop(model, reason):
@@ -188,7 +187,6 @@ PER_NODE = {
 }
 
 
-@pytest.mark.sampled(len(PER_NODE))
 @pytest.mark.parametrize(("model", "engine"), [(linear, "loop"), (mlp, "fast")])
 @pytest.mark.parametrize("case", PER_NODE)
 def test_optimizers_that_depend_on_their_node_are_not_shared(model, engine, case):
@@ -357,7 +355,6 @@ def add_noise(x):
     return x + torch.randn(x.shape)
 
 
-@pytest.mark.sampled(4)
 @pytest.mark.parametrize(("samples", "step"), [(20, 3), (28, 4)])
 @pytest.mark.parametrize("function", [functional.dropout, add_noise, torch.erf, lambda x: x.add(x, alpha=2)])
 def test_stacked_nodes_switch_to_the_loop_between_two_blocks(function, samples, step):

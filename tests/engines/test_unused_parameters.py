@@ -69,7 +69,6 @@ STEPS: dict[str, Callable[[Nodes], None]] = {
 }
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize("optimizer", [MOMENTUM, ADAMW], ids=["momentum", "AdamW"])
 @pytest.mark.parametrize(("model", "engine"), [("Experts", "loop"), ("InTurn", "loop"), ("InTurn", "stacked")])
 def test_local_step_variants_are_bitwise_identical(model: str, engine: str, optimizer: Any) -> None:
