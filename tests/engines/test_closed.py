@@ -184,6 +184,13 @@ def test_closed_step_applies_every_sgd_option(params: dict[str, Any]) -> None:
     torch.testing.assert_close(closed.X, loop.X, rtol=1e-12, atol=1e-14)
 
 
+def _torch_fuses_multiply_add() -> bool:
+    """(1 + 2^-12)^2 has the term 2^-24, which is lost in float32 if the product is rounded before the sum."""
+    factor = 1 + 2**-12
+    return bool(torch.full((64,), -1 - 2**-11).add_(torch.full((64,), factor), alpha=factor).all())
+
+
+@pytest.mark.skipif(not _torch_fuses_multiply_add(), reason="on this processor, PyTorch rounds a step twice")
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize(("task", "model"), [(LOGISTIC, VECTOR), (DIGITS, LINEAR)])
 def test_fused_descend_equals_grad_and_apply_bitwise(task: Any, model: Any, dtype: str) -> None:
