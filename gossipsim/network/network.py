@@ -63,6 +63,25 @@ _SUMS = {"row_stochastic": ((1, "rows"),), "column_stochastic": ((0, "columns"),
 _T = TypeVar("_T")
 
 
+class FieldMessage(str):
+    """An error or a warning about a field of the network. It reads "network.<field>: <text>"."""
+
+    field: str
+    text: str
+
+    def __new__(cls, field: str, text: str) -> FieldMessage:
+        message = super().__new__(cls, f"network.{field}: {text}")
+        message.field = field
+        message.text = text
+        return message
+
+    def __getnewargs__(self) -> tuple[str, str]:  # type: ignore[override]
+        return self.field, self.text
+
+    def __add__(self, more: str) -> FieldMessage:
+        return FieldMessage(self.field, self.text + more)
+
+
 class Network:
     """The graph and the mixing matrix of every round.
 
@@ -83,11 +102,11 @@ class Network:
 
     def __init__(self, nodes: int, topology: Any, weights: Weights | None = None, name: str | None = None) -> None:
         if isinstance(nodes, bool) or not isinstance(nodes, int) or nodes < 1:
-            raise ValueError(f"network.nodes: must be a positive integer, got {nodes!r}")
+            raise ValueError(FieldMessage("nodes", f"must be a positive integer, got {nodes!r}"))
         static = isinstance(topology, nx.Graph)
         if not static and not callable(getattr(topology, "graph", None)):
-            got = type(topology).__name__
-            raise ValueError(f"network.topology: must be a networkx graph or an object with graph(round), got {got}")
+            problem = f"must be a networkx graph or an object with graph(round), got {type(topology).__name__}"
+            raise ValueError(FieldMessage("topology", problem))
         self.nodes = nodes
         self.topology = topology
         self.weights: Weights = weights or (Own() if self._has_own_weights else MetropolisHastings())
@@ -216,26 +235,27 @@ class Network:
             warnings.append(self._describe_not_stochastic("doubly_stochastic"))
         if "symmetric" in needs and not self._has_property("symmetric"):
             errors.append(
-                f"{self._describe_field('weights')} is not symmetric (W[i, j] differs from W[j, i]); "
+                self._describe_field("weights") + f" is not symmetric (W[i, j] differs from W[j, i]); "
                 f"use an undirected topology with {PACKAGE}MetropolisHastings"
             )
         if "static" in needs and self.period != 1:
             errors.append(
-                f"{self._describe_field('topology')} changes from round to round; "
+                self._describe_field("topology") + f" changes from round to round; "
                 f"use a static one such as {PACKAGE}ring"
             )
         if "tree" in needs and not nx.is_tree(self.graph(0).to_undirected(as_view=True)):
             errors.append(
-                f"{self._describe_field('topology')} is not a tree: it has cycles; use {PACKAGE}path, {PACKAGE}star or "
+                self._describe_field("topology")
+                + f" is not a tree: it has cycles; use {PACKAGE}path, {PACKAGE}star or "
                 f"{PACKAGE}binary_tree"
             )
         if self._has_own_weights and not isinstance(self.weights, Own):
             warnings.append(
-                f"{self._describe_field('weights')} replaces this topology's own weights, on which its convergence "
+                self._describe_field("weights") + f" replaces this topology's own weights, on which its convergence "
                 f"depends; use {PACKAGE}Own"
             )
         for part in ("topology", "weights"):
-            warnings.extend(f"{self._describe_field(part)}: {note}" for note in _read_notes(getattr(self, part)))
+            warnings.extend(self._describe_field(part) + f": {note}" for note in _read_notes(getattr(self, part)))
         warnings.extend(self._describe_ignored_weights())
         if not errors and len(self._component_sizes) == 1 and self._has_property("doubly_stochastic"):
             warnings.extend(self._describe_not_contracting())
@@ -316,10 +336,10 @@ class Network:
 
     # --- messages ---
 
-    def _describe_field(self, field: str) -> str:
+    def _describe_field(self, field: str) -> FieldMessage:
         if field == "topology":
-            return f"network.topology: {self.name} with {self.nodes} nodes"
-        return f"network.weights: {_format_class_path(self.weights)} on {self.name} with {self.nodes} nodes"
+            return FieldMessage(field, f"{self.name} with {self.nodes} nodes")
+        return FieldMessage(field, f"{_format_class_path(self.weights)} on {self.name} with {self.nodes} nodes")
 
     def _describe_disconnected(self) -> str:
         when = {1: "", None: f" over the first {_ROUNDS_WITHOUT_PERIOD} rounds"}.get(
@@ -327,7 +347,7 @@ class Network:
         )
         sizes = ", ".join(map(str, self._component_sizes[:5])) + (", ..." if len(self._component_sizes) > 5 else "")
         return (
-            f"{self._describe_field('topology')} is not {'strongly ' if self._union.is_directed() else ''}"
+            self._describe_field("topology") + f" is not {'strongly ' if self._union.is_directed() else ''}"
             f"connected{when}: {len(self._component_sizes)} components of {sizes} nodes cannot reach a common average; "
             "add edges (random graphs: increase the density or change the seed), or use a connected topology such as "
             f"{PACKAGE}ring{format_header_hint(self.topology)}"
@@ -345,7 +365,7 @@ class Network:
         if np.allclose(W[receivers, senders], weights) or np.allclose(W[senders, receivers], weights):
             return []
         return [
-            f"{self._describe_field('topology')}: the weights of its edges are ignored; to mix with them, pass "
+            self._describe_field("topology") + f": the weights of its edges are ignored; to mix with them, pass "
             f"mixing=networkx.to_numpy_array(graph).T to gossipsim.train, or set network.weights to {PACKAGE}FromFile"
         ]
 
@@ -365,7 +385,7 @@ class Network:
                 f"{PACKAGE}MetropolisHastings"
             )
         return (
-            f"{self._describe_field('weights')} is not {required.replace('_', ' ')} ({', '.join(details)}), "
+            self._describe_field("weights") + f" is not {required.replace('_', ' ')} ({', '.join(details)}), "
             f"so gossip does not preserve the mean of the nodes; {remedy}"
         )
 
@@ -377,7 +397,7 @@ class Network:
             cause = "the graph is bipartite or periodic, and nodes without a weight for themselves oscillate"
         else:
             cause = "negative weights amplify differences"
-        return [f"{self._describe_field('weights')} does not contract (slem = {self._slem:.6g} >= 1): {cause}; {lazy}"]
+        return [self._describe_field("weights") + f" does not contract (slem = {self._slem:.6g} >= 1): {cause}; {lazy}"]
 
     def _is_primitive(self) -> bool:
         """Whether long products contract although one period does not: true for W >= 0 with a positive diagonal."""
@@ -398,9 +418,8 @@ class Network:
     def _build_graph(self, round: int) -> Graph:  # noqa: A002
         graph = self._read_raw_graph(round)
         if not isinstance(graph, nx.Graph):
-            raise ValueError(
-                f"network.topology: {self.name}: graph({round}) must be a networkx graph, got {type(graph).__name__}"
-            )
+            problem = f"{self.name}: graph({round}) must be a networkx graph, got {type(graph).__name__}"
+            raise ValueError(FieldMessage("topology", problem))
         if graph.number_of_nodes() != self.nodes:
             raise ValueError(self._describe_wrong_size(graph))
         self._numbers = self._numbers or number_nodes(graph)
@@ -417,11 +436,11 @@ class Network:
         count = graph.number_of_nodes()
         generator = self.name.rpartition(".")[2]
         suggested = None if self.name.startswith(PACKAGE) else _suggest_topology(generator, graph, self.nodes)
-        message = f"network.topology: {self.name} has {count} nodes but network.nodes is {self.nodes}"
+        message = FieldMessage("topology", f"{self.name} has {count} nodes but network.nodes is {self.nodes}")
         message += format_header_hint(graph)
         if suggested is None:
-            return f"{message}; set network.nodes to {count}, or use a topology that takes the number of nodes"
-        return f"{message}; use {PACKAGE}{suggested}, which takes the number of nodes"
+            return message + f"; set network.nodes to {count}, or use a topology that takes the number of nodes"
+        return message + f"; use {PACKAGE}{suggested}, which takes the number of nodes"
 
     def _build_matrix(self, round: int) -> Matrix:  # noqa: A002
         graph = self.graph(round)
@@ -429,10 +448,10 @@ class Network:
             use_own_weights = isinstance(self.weights, Own) and self._has_own_weights
             W = as_matrix(self.topology.matrix(round) if use_own_weights else self.weights(graph))
         except ValueError as error:
-            raise ValueError(f"{self._describe_field('weights')}: {error}") from error
+            raise ValueError(self._describe_field("weights") + f": {error}") from error
         if W.shape != (self.nodes, self.nodes):
             raise ValueError(
-                f"{self._describe_field('weights')}: W must have shape ({self.nodes}, {self.nodes}), got {W.shape}"
+                self._describe_field("weights") + f": W must have shape ({self.nodes}, {self.nodes}), got {W.shape}"
             )
         stray = _find_stray_entry(W, graph)
         if stray is None:
@@ -444,7 +463,7 @@ class Network:
             return reordered
         i, j = stray
         raise ValueError(
-            f"{self._describe_field('weights')}: W[{i}, {j}] is not zero, but node {j} does not send to node {i} "
+            self._describe_field("weights") + f": W[{i}, {j}] is not zero, but node {j} does not send to node {i} "
             f"in round {round}; give weight to neighbors only"
         )
 
@@ -508,10 +527,8 @@ def _recognize_shape(graph: Graph, nodes: int) -> str | None:
 def _read_period(topology: object) -> int | None:
     period = getattr(topology, "period", None)
     if period is not None and (isinstance(period, bool) or not isinstance(period, int) or period < 1):
-        raise ValueError(
-            f"network.topology: {_format_class_path(topology)}.period must be a positive integer or None, "
-            f"got {period!r}"
-        )
+        problem = f"{_format_class_path(topology)}.period must be a positive integer or None, got {period!r}"
+        raise ValueError(FieldMessage("topology", problem))
     return period
 
 

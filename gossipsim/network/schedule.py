@@ -161,15 +161,15 @@ class ScheduledNetwork(Network):
         """Errors and warnings of all phases. Disconnected nodes only cause a warning: they can be merged at the end."""
         errors, warnings, prefix = list[str](), list[str](), self._describe_field("topology")
         if "static" in needs:
-            errors.append(f"{prefix} changes from round to round; use a static one such as {PACKAGE}ring")
+            errors.append(prefix + f" changes from round to round; use a static one such as {PACKAGE}ring")
         for start, phase in zip(self._starts, self._phases, strict=True):
             phase_errors, phase_warnings = phase.problems(needs - {"connected", "static"})
             errors += phase_errors
             warnings += [text for text in phase_warnings if text != phase._describe_disconnected()]
             if start >= self._length:
-                warnings.append(f"{prefix}: the phase from round {start} has no effect in {self._length} rounds")
+                warnings.append(prefix + f": the phase from round {start} has no effect in {self._length} rounds")
         if len(self._component_sizes) > 1:
-            warnings.append(f"{prefix} leaves {len(self._component_sizes)} groups of nodes that never communicate")
+            warnings.append(prefix + f" leaves {len(self._component_sizes)} groups of nodes that never communicate")
         return errors, warnings
 
     def certificate(self) -> dict[str, Any]:
