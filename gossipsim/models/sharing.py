@@ -19,7 +19,11 @@ M = TypeVar("M", bound=nn.Module)
 
 def copy_sharing(model: M, shared: Iterable[nn.Parameter]) -> M:
     """A deep copy of a model, in which the parameters `shared` need no memory until they are changed."""
-    return copy.deepcopy(model, {id(p): nn.Parameter(clone_on_write(p), p.requires_grad) for p in shared})
+    clones = {}
+    for p in shared:
+        clones[id(p)] = nn.Parameter(clone_on_write(p), p.requires_grad)
+        vars(clones[id(p)]).update(vars(p))  # marks such as `_no_weight_decay`, which deepcopy drops
+    return copy.deepcopy(model, clones)
 
 
 def clone_on_write(p: nn.Parameter) -> Tensor:
