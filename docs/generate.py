@@ -413,7 +413,7 @@ def _table(header: list[str], rows: list[list[str]]) -> str:
 
 
 def _requirements() -> str:
-    from gossipsim.builder.compatibility import REQUIREMENTS
+    from gossipsim.algorithm.requirements import REQUIREMENTS
 
     rows = [
         [row.setting.name, row.claim, "refused" if row.is_fatal else "ignored, with a warning"] for row in REQUIREMENTS
@@ -422,7 +422,7 @@ def _requirements() -> str:
 
 
 def _strategy_support() -> str:
-    from gossipsim.builder.compatibility import REQUIREMENTS
+    from gossipsim.algorithm.requirements import REQUIREMENTS
     from gossipsim.config.schema import list_builtin_parts
 
     settings, rows = list(dict.fromkeys(row.setting for row in REQUIREMENTS)), []

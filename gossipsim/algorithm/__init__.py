@@ -1,1 +1,14 @@
-"""The decentralized algorithm of a run, whoever computes its gradients: the trainer, or the user's own loop."""
+"""The decentralized algorithm of a run, whoever computes its gradients: the trainer, or the user's own loop.
+
+algorithm      strategy, network, compressor, links and attackers as one object
+building       that object from its specs
+rounds         one round of the strategy
+optimizers     the facts about the local optimizer that the checks need
+requirements   the settings that a strategy must support
+checks         errors and warnings, with those of `attacks` and `constraints`
+"""
+
+from gossipsim.algorithm.algorithm import Algorithm
+from gossipsim.algorithm.building import build_algorithm
+
+__all__ = ["Algorithm", "build_algorithm"]

@@ -1,7 +1,16 @@
-"""Builds the parts of a run from its specs."""
+"""From the specs of a run to the components that its trainer gets.
 
+probe        builds the objects of a run (`data`, `model_factory`, the algorithm), and returns the `facts` about them
+checks       errors and `warnings`: functions of the run and these facts
+preflight    the probe, the checks and further `trials` for all runs of a plan, before anything is written
+build        the frozen components of one run
+cache        what the runs of an experiment share
+"""
+
+from gossipsim.builder.build import build_components
 from gossipsim.builder.cache import clear_caches
-from gossipsim.builder.models import Tensors
-from gossipsim.builder.parts import Parts, tasks_in_memory
+from gossipsim.builder.data import load_task, task_key, tasks_in_memory
+from gossipsim.builder.parts import Parts
+from gossipsim.trainers.metrics import Tensors
 
-__all__ = ["Parts", "Tensors", "clear_caches", "tasks_in_memory"]
+__all__ = ["Parts", "Tensors", "build_components", "clear_caches", "load_task", "task_key", "tasks_in_memory"]

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
+import torch
 from torch import nn
 
-from gossipsim.builder.interface import BuiltParts
 from gossipsim.config import RunSpec
 from gossipsim.given import find_object_paths
 from gossipsim.models import LoRA
@@ -20,6 +20,7 @@ from gossipsim.optim.roles import Assignment
 from gossipsim.spec import is_spec
 from gossipsim.spec.build import Spec
 from gossipsim.tasks.dataset import DatasetTask
+from gossipsim.tasks.task import Task
 from gossipsim.tasks.text import LanguageModeling
 from gossipsim.trainers.merging import list_batch_norms
 from gossipsim.trainers.metrics import MAX_OUTPUT_BYTES
@@ -68,13 +69,12 @@ def list_corrections(
     return [name for name in CORRECTIONS if applies.get(name, name in of_task)]
 
 
-def list_task_corrections(parts: BuiltParts) -> Collection[str]:
+def list_task_corrections(task: Task, num_outputs: int | None, dtype: torch.dtype) -> Collection[str]:
     """The corrections that depend on the samples of a run, and on how its model takes them."""
-    task = parts.task
     if not isinstance(task, LanguageModeling):
         return task.corrections if isinstance(task, DatasetTask) else ()
     tokens = max((data.tensors[1].numel() for data in (task.val, task.test) if data is not None), default=0)
-    output_bytes = tokens * (parts.tried.num_outputs or task.num_classes) * parts.dtype.itemsize
+    output_bytes = tokens * (num_outputs or task.num_classes) * dtype.itemsize
     return ("perplexity",) if output_bytes > MAX_OUTPUT_BYTES else ()
 
 

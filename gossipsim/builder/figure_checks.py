@@ -7,24 +7,23 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from gossipsim.builder import Parts
-from gossipsim.builder.metric_checks import find_target_error
-from gossipsim.config import NETWORK, Figure, Plan
+from gossipsim.builder.checks import find_target_error
+from gossipsim.builder.probe import probe
+from gossipsim.config import NETWORK, Figure, Issue, Plan
 from gossipsim.results import COUNTERS, LABELS, Run, is_number, run_matches, target_columns
 from gossipsim.results.metrics import KNOWN_METRICS, RELATIVE, get_base_metric, is_cost
 from gossipsim.spec import did_you_mean
 
 
-def find_figure_errors(plan: Plan) -> list[str]:
-    """Errors in `figures`, one line each."""
+def find_figure_errors(plan: Plan) -> list[Issue]:
+    """The errors in `figures`."""
     if not plan.figures:
         return []
-    origin_of = plan.runs[0].origins.of
     runs = [Run(Path(), "", run.seed, run.labels, run.cell, spec=run.resolved(), tuned=run.tuned) for run in plan.runs]
     errors = []
     for index, figure in enumerate(plan.figures):
         for path, message in _check_figure(plan, runs, figure):
-            errors.append(f"{origin_of(f'figures[{index}].{path}')}: {message}")
+            errors.append(plan.runs[0].origins.locate(Issue.at(f"figures[{index}].{path}", message)))
     return errors
 
 
@@ -63,7 +62,8 @@ def _find_metric_error(plan: Plan, figure: Figure, over_counter: bool) -> str | 
             else find_target_error(metric, plan)
         )
     if metric.startswith(NETWORK):
-        known = [f"{NETWORK}{name}" for name, value in Parts(plan.runs[0]).network.certificate().items() if value]
+        certificate = probe(plan.runs[0])[0].algorithm.network.certificate()
+        known = [f"{NETWORK}{name}" for name, value in certificate.items() if value]
         known += [f"{NETWORK}exact_after"]
         return None if metric in known else f"networks have no {metric!r}{did_you_mean(metric, known)}"
     name = metric.removeprefix(RELATIVE)

@@ -25,10 +25,15 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from gossipsim.algorithm.rounds import connect, run_round
+from gossipsim.algorithm.rounds import run_round
+from gossipsim.builder.build import build_node_config, read_samples
+from gossipsim.builder.cache import cached, select_specs
 from gossipsim.builder.corrections import explain_corrections, list_corrections, list_task_corrections
-from gossipsim.builder.inspection import CPU, has_user_code
-from gossipsim.builder.parts import Parts
+from gossipsim.builder.facts import Facts
+from gossipsim.builder.inspection import has_user_code
+from gossipsim.builder.models import CPU
+from gossipsim.builder.probe import RunObjects, probe
+from gossipsim.compat.keys import list_earlier_forms
 from gossipsim.config import ConfigError, Plan, RunSpec
 from gossipsim.data.in_memory import READ_BATCH_SIZE, Held, OnDemand, find_randomness
 from gossipsim.data.rows import Entries
@@ -38,12 +43,13 @@ from gossipsim.engines.node import read_attributes, restore_attributes
 from gossipsim.given import find_object_paths
 from gossipsim.introspection.identity import Identity, identify_object
 from gossipsim.introspection.references import find_reachable, is_library_code, read_closure, read_globals
-from gossipsim.nodes import Nodes, OutOfSteps
+from gossipsim.nodes import NodeConfig, Nodes, OutOfSteps
 from gossipsim.optim.roles import record_assignments
 from gossipsim.spec import format_error_line
 from gossipsim.tasks.dataset import DatasetTask, loads_batches
 from gossipsim.tasks.outputs import get_logits
 from gossipsim.tasks.sets import ROLES
+from gossipsim.trainers.components import Samples
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.metrics import MetricValues, list_tensors
 from gossipsim.trainers.supervised import SupervisedTrainer
@@ -77,17 +83,15 @@ ROUNDING_TOLERANCE = 1e-3
 def take_fingerprints(plan: Plan) -> Mapping[str, Fingerprint]:
     """The fingerprints of the runs with code of the user or corrections, by key. They are kept in the plan."""
     runs = [run for run in plan.runs if run.key not in plan.fingerprints and has_user_code(run.deciding)]
-    task_digests: dict[str, str] = {}
-    for run, outcome in zip(
-        runs, call_isolated([partial(_take_fingerprint, run, task_digests) for run in runs]), strict=True
-    ):
+    outcomes = call_isolated([partial(_take_fingerprint, run) for run in runs])
+    for run, outcome in zip(runs, outcomes, strict=True):
         fingerprint = outcome or {"error": "the trial steps crashed or did not end"}
-        plan.fingerprints.update({form.key: fingerprint for form in (run, *run.earlier)})
+        plan.fingerprints.update({form.key: fingerprint for form in (run, *list_earlier_forms(run))})
     for run in plan.runs:
         of_task = _find_text_corrections(run)
         if corrections := list_corrections(run, (), None, of_task):  # without a trial, or after a failed one
             fingerprint = {"corrections": corrections} | plan.fingerprints.get(run.key, {})
-            plan.fingerprints.update({form.key: fingerprint for form in (run, *run.earlier)})
+            plan.fingerprints.update({form.key: fingerprint for form in (run, *list_earlier_forms(run))})
     return plan.fingerprints
 
 
@@ -95,7 +99,8 @@ def _find_text_corrections(run: RunSpec) -> Collection[str]:
     """The corrections of the task of a run on a built-in text task that has no trial."""
     if run.task["class"].endswith("TextTask") and not has_user_code(run.deciding):
         with suppress(ConfigError), single_thread_mode():  # the checks report it
-            return list_task_corrections(Parts(run))
+            objects, facts = probe(run)
+            return list_task_corrections(objects.data.task, facts.model.num_outputs, facts.config.dtype)
     return ()
 
 
@@ -154,58 +159,65 @@ def _are_close(current: Sequence[float], stored: Sequence[float]) -> bool:
     return len(current) == len(stored) and math.dist(current, stored) <= ROUNDING_TOLERANCE * math.hypot(*stored) + 1e-6
 
 
-def _take_fingerprint(run: RunSpec, task_digests: dict[str, str]) -> Fingerprint:
-    """The fingerprint of a run. `task_digests` caches the digests of tasks."""
+def _take_fingerprint(run: RunSpec) -> Fingerprint:
     try:
         with single_thread_mode(), record_assignments() as assignments:
-            fingerprint = _describe_run(parts := Parts(run), task_digests)
-            corrections = list_corrections(
-                run, assignments, parts.recipe().initial_model(0), list_task_corrections(parts)
-            )
+            objects, facts = probe(run)
+            node_config = build_node_config(objects, facts)
+            fingerprint = _describe_start(objects, facts, node_config)
+            if isinstance(objects.trainer, SupervisedTrainer):
+                _add_first_steps(fingerprint, objects, facts, node_config)
+            of_task = list_task_corrections(objects.data.task, facts.model.num_outputs, facts.config.dtype)
+            corrections = list_corrections(run, assignments, node_config.initial_model(0), of_task)
         return fingerprint | ({"corrections": corrections} if corrections else {})
     except (Exception, SystemExit) as error:
         return {"error": f"{type(error).__name__}: {format_error_line(error)}"}
 
 
-def _describe_run(parts: Parts, task_digests: dict[str, str]) -> Fingerprint:
-    task, run = parts.task, parts.run
-    if (key := f"{parts.task_key} {run.model}") not in task_digests:
-        of_other_ranks = [] if parts.hosting.rows is None else [sets for _, sets in parts.hosting.answers["digests"]]
-        task_digests[key] = _compute_digest([*_read_samples(task), *of_other_ranks])
-    model = parts.recipe().initial_model(0)
+def _describe_start(objects: RunObjects, facts: Facts, node_config: NodeConfig) -> Fingerprint:
+    """The fingerprint of everything that is known before the first step."""
+    run = objects.run
+    data = objects.data
     digests = {
-        "samples": task_digests[key],
-        "partition": _compute_digest(torch.cat(parts.shards), list(map(len, parts.shards))),
+        "samples": cached("digest of samples", select_specs(run, "model"), partial(_digest_samples, objects)),
+        "partition": _compute_digest(torch.cat(data.shards), list(facts.shards.sizes)),
     }
-    if isinstance(task, DatasetTask) and task.order is not None:
-        digests["data order"] = _compute_digest(
-            [np.concatenate(source.first_pass) for source in task.order.sources.sources]
-        )
+    if data.order is not None:
+        first_passes = [np.concatenate(source.first_pass) for source in data.order.sources.sources]
+        digests["data order"] = _compute_digest(first_passes)
+    model = node_config.initial_model(0)
     digests |= _describe_model(model)
     digests["initial weights"] = _compute_digest(
         [p.data for p in model.parameters() if p.requires_grad], [*model.buffers()]
     )
-    outputs = _probe_outputs(model, task.input_shape) if has_user_code(run.model) else []
-    del model
+    outputs = _probe_outputs(model, data.task.input_shape) if has_user_code(run.model) else []
     if has_user_code(run.network):
-        matrix = parts.network.matrix(0)
+        matrix = objects.algorithm.network.matrix(0)
         digests["mixing matrix"] = _compute_digest(matrix.data, matrix.indices, matrix.indptr)
-    if (trace := parts.course) is not None:  # the name differs for a longer run, which may continue this one
+    if (trace := facts.schedule) is not None:  # the name differs for a longer run, which may continue this one
         digests[f"learning rates of {trace.steps} steps"] = _compute_digest(np.array(trace.rates))
-    fingerprint = {"platform": _digest_platform(), "digests": digests, "outputs": outputs, "loss": []}
-    if isinstance(parts.trainer, SupervisedTrainer):
-        before = _read_shared_numbers(run)
-        nodes = _take_first_steps(parts)
-        if changed := sorted(
-            name for name, value in _read_shared_numbers(run).items() if before.get(name, value) != value
-        ):
-            fingerprint["shared"] = changed
-        if unsaved := _find_changed_tensors(nodes.template, next(iter(nodes)).model):
-            fingerprint["unsaved"] = unsaved
-        metrics = _evaluate_trial_samples(parts, nodes)
-        digests |= {"first updates": _compute_digest(nodes.X), "first metrics": _compute_digest(metrics)}
-        fingerprint["loss"] = [loss for loss in nodes.losses()[:1, 0].tolist() if math.isfinite(loss)]
-    return fingerprint
+    return {"platform": _digest_platform(), "digests": digests, "outputs": outputs, "loss": []}
+
+
+def _add_first_steps(fingerprint: Fingerprint, objects: RunObjects, facts: Facts, node_config: NodeConfig) -> None:
+    """Adds the outcome of the trial steps, and the state that they change outside of the nodes."""
+    samples = read_samples(objects).to(CPU, facts.config.dtype)
+    before = _read_shared_numbers(objects.run)
+    nodes = _take_first_steps(objects, facts, node_config, samples)
+    after = _read_shared_numbers(objects.run)
+    if changed := sorted(name for name, value in after.items() if before.get(name, value) != value):
+        fingerprint["shared"] = changed
+    if unsaved := _find_changed_tensors(nodes.template, next(iter(nodes)).model):
+        fingerprint["unsaved"] = unsaved
+    metrics = _evaluate_trial_samples(nodes, objects.data.shards, samples)
+    fingerprint["digests"] |= {"first updates": _compute_digest(nodes.X), "first metrics": _compute_digest(metrics)}
+    fingerprint["loss"] = [loss for loss in nodes.losses()[:1, 0].tolist() if math.isfinite(loss)]
+
+
+def _digest_samples(objects: RunObjects) -> str:
+    hosting = objects.data.hosting
+    of_other_ranks = [] if hosting.rows is None else [sets for _, sets in hosting.answers["digests"]]
+    return _compute_digest([*_read_samples(objects.data.task), *of_other_ranks])
 
 
 def _read_samples(task: Any) -> Iterator[object]:
@@ -300,42 +312,46 @@ def _probe_outputs(model: nn.Module, input_shape: Any) -> list[float]:
     return outputs if all(map(math.isfinite, outputs)) else []
 
 
-def _take_first_steps(parts: Parts) -> Nodes:
+def _take_first_steps(objects: RunObjects, facts: Facts, node_config: NodeConfig, samples: Samples) -> Nodes:
     """Takes TRIAL_STEPS steps with node 0 alone, or with all nodes for a strategy or network of a script.
 
     Those that a configuration file names are left out: no script has changed their modules since the key was read.
     """
-    recipe = replace(parts.recipe(), engine="loop")
+    run = objects.run
+    algorithm = objects.algorithm
+    recipe = replace(node_config, engine="loop")
     if recipe.plain_loop is None:  # loaders and training steps may rely on their batch size
         recipe = replace(recipe, batch_size=min(recipe.batch_size or TRIAL_SAMPLES, TRIAL_SAMPLES))
-    from_script = bool(find_object_paths(parts.run.deciding)) and has_user_code([parts.run.strategy, parts.run.network])
-    uses_all_nodes = from_script and parts.count <= MAX_TRIAL_NODES
-    uses_all_nodes = uses_all_nodes and parts.count * parts.costs()["parameters"] <= MAX_TRIAL_ENTRIES
-    loaded = parts.loaded_nodes  # the first of them stands in for the others
-    shards = [parts.shards[i if i in loaded else loaded[0]] for i in range(parts.count if uses_all_nodes else 1)]
-    nodes = Nodes(World(len(shards)), parts.task, recipe, shards, parts.tensors(CPU, parts.dtype)[0])
+    from_script = bool(find_object_paths(run.deciding)) and has_user_code([run.strategy, run.network])
+    uses_all_nodes = from_script and algorithm.nodes <= MAX_TRIAL_NODES
+    uses_all_nodes = uses_all_nodes and algorithm.nodes * facts.optimizer.parameters <= MAX_TRIAL_ENTRIES
+    loaded = objects.data.loaded_nodes  # the first of them stands in for the others
+    shards = [
+        objects.data.shards[i if i in loaded else loaded[0]] for i in range(algorithm.nodes if uses_all_nodes else 1)
+    ]
+    nodes = Nodes(World(len(shards)), objects.data.task, recipe, shards, samples.train)
 
     def stop_in_time() -> None:
         if nodes.step >= TRIAL_STEPS:
             raise OutOfSteps
 
     nodes.between_steps, advance = stop_in_time, nodes.descend
-    with suppress(OutOfSteps), seeded(parts.run.seed, None, "fingerprint"):
+    with suppress(OutOfSteps), seeded(run.seed, None, "fingerprint"):
         if uses_all_nodes:
-            mix = connect(nodes, parts.network, parts.links, parts.compressor, parts.byzantine)
-            parts.strategy.init(nodes, mix)
-            advance = partial(run_round, parts.strategy, nodes, mix)
+            mix = algorithm.connect(nodes)
+            algorithm.strategy.init(nodes, mix)
+            advance = partial(run_round, algorithm.strategy, nodes, mix)
         for _ in range(TRIAL_STEPS):
             advance()
     return nodes
 
 
-def _evaluate_trial_samples(parts: Parts, nodes: Nodes) -> MetricValues | None:
+def _evaluate_trial_samples(nodes: Nodes, shards: list[Tensor], samples: Samples) -> MetricValues | None:
     """The task's metrics of node 0 on a few held-out samples; None if they need more."""
-    train, held_out = parts.tensors(CPU, parts.dtype)
+    train, held_out = samples
     subsets = {name: (inputs[:TRIAL_SAMPLES], targets[:TRIAL_SAMPLES]) for name, (inputs, targets) in held_out.items()}
     with suppress(Exception):
-        return Evaluator(nodes, parts.shards[: len(nodes)], train, subsets, None, False).held_out_metrics(nodes.X[0])
+        return Evaluator(nodes, shards[: len(nodes)], train, subsets, None, False).held_out_metrics(nodes.X[0])
     return None
 
 

@@ -1,31 +1,25 @@
-"""Inspects the user's model before a run: its modes and dtype, how its task calls it, and what its loss depends on."""
+"""Inspects the user's model before a run: its modes, how its task calls it, and what its loss depends on."""
 
 from __future__ import annotations
 
 import copy
-import weakref
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from gossipsim.builder.model_arguments import use_model_loss
-from gossipsim.builder.models import abbreviate_names, cast_samples, pick_trial_samples
+from gossipsim.builder.models import CPU, pick_trial_samples
+from gossipsim.config.build_errors import abbreviate_names
 from gossipsim.data.in_memory import Held, convert_tensors, scale_bytes
-from gossipsim.engines.node import BUILT_IN_PACKAGES, needs_closure
 from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.introspection.references import find_reachable
-from gossipsim.models.precision import find_frozen_bfloat16
-from gossipsim.models.pretrained import LabelsPer, Origin, list_origins
-from gossipsim.nodes.oracles import Oracles
-from gossipsim.objects.replicas import find_counterparts
-from gossipsim.optim.frank_wolfe import FrankWolfe, uses_active_set
+from gossipsim.models.pretrained import LabelsPer
 from gossipsim.tasks.batches import parse_step_results
 from gossipsim.tasks.dataset import BroadcastLoss, DatasetTask, loads_batches
 from gossipsim.tasks.sets import ROLES
-
-CPU = torch.device("cpu")
+from gossipsim.trainers.components import cast_samples
 
 
 def has_user_code(specs: object) -> bool:
@@ -36,85 +30,6 @@ def has_user_code(specs: object) -> bool:
     built_in = ("gossipsim.", "torch.nn.", "torch.optim.", "networkx.")
     foreign = ("gossipsim.given.", "gossipsim.models.Pretrained", "gossipsim.models.pretrained.")
     return any(path.startswith(foreign) or not path.startswith(built_in) for path in iter_class_paths(specs))
-
-
-class OptimizerTraits(NamedTuple):
-    """Properties of an optimizer.
-
-    Attributes:
-        is_built_in: Whether its class belongs to torch or gossipsim.
-        restricts: Whether it has sets or a regularizer.
-        active_set: The Frank-Wolfe option for which it keeps an active set, or None.
-        options: Its nonzero options besides the learning rate that change the direction of SGD.
-    """
-
-    name: str
-    is_built_in: bool
-    needs_closure: bool
-    lmo_based: bool
-    restricts: bool
-    active_set: str | None
-    options: tuple[str, ...]
-
-    @classmethod
-    def of(cls, optimizer: torch.optim.Optimizer, model: nn.Module) -> OptimizerTraits:
-        own, groups = Oracles(None, model, optimizer), optimizer.param_groups
-        variants = [group for group in groups if isinstance(optimizer, FrankWolfe) and uses_active_set(group)]
-        labels = [
-            "lazy=True" if group["variant"] == "vanilla" else f'variant="{group["variant"]}"' for group in variants
-        ]
-        return cls(
-            type(optimizer).__name__,
-            type(optimizer).__module__.partition(".")[0] in BUILT_IN_PACKAGES,
-            needs_closure(optimizer),
-            bool(getattr(optimizer, "lmo_based", False)),
-            own.is_nonsmooth,
-            next(iter(labels), None),
-            tuple(name for name in ("momentum", "betas", "weight_decay") if any(group.get(name) for group in groups)),
-        )
-
-
-class ModelTraits(NamedTuple):
-    """Properties of a model as the user's code builds it.
-
-    Attributes:
-        is_shared: Whether two models have a layer or a parameter in common, such as a global backbone.
-        dtypes: The types of its trainable parameters.
-        mode_warning: The assumption about its training mode, if there was a choice.
-        is_lazy: Whether layers take their sizes from the first batch.
-        is_scripted: Whether it has TorchScript modules, whose code cannot be inspected.
-        origins: Its parts that `Pretrained` has built.
-        has_frozen_bfloat16: Whether it has frozen layers in bfloat16.
-    """
-
-    is_shared: bool = False
-    dtypes: frozenset[torch.dtype] = frozenset()
-    mode_warning: str | None = None
-    is_lazy: bool = False
-    is_scripted: bool = False
-    origins: tuple[Origin, ...] = ()
-    has_frozen_bfloat16: bool = False
-
-
-def inspect_model(build: Callable[[], Any]) -> ModelTraits:
-    """Builds a model twice, without changing it. Only one is in memory at a time."""
-    model = build()
-    if not isinstance(model, nn.Module):
-        return ModelTraits()
-    dtypes = frozenset(p.dtype for p in model.parameters() if p.requires_grad)
-    is_lazy = any(map(nn.parameter.is_lazy, model.parameters()))
-    is_scripted = any(isinstance(module, torch.jit.ScriptModule) for module in model.modules())
-    origins, has_bfloat16 = tuple(list_origins(model)), bool(find_frozen_bfloat16(model))
-    traits = ModelTraits(False, dtypes, _warn_modes(model), is_lazy, is_scripted, origins, has_bfloat16)
-    if find_counterparts(model):
-        return traits
-    first_parts = weakref.WeakValueDictionary({id(part): part for part in _list_model_parts(model)})
-    del model
-    return traits._replace(is_shared=any(id(part) in first_parts for part in _list_model_parts(build())))
-
-
-def _list_model_parts(model: nn.Module) -> list[nn.Module | Tensor]:
-    return [*model.modules(), *model.parameters(), *model.buffers()]
 
 
 def set_training_mode(model: nn.Module) -> None:
@@ -150,7 +65,7 @@ def _depends_on_mode(module: nn.Module) -> bool:
     return "Drop" in type(module).__name__ or bool(getattr(module, "track_running_stats", False))
 
 
-def _warn_modes(model: nn.Module) -> str | None:
+def warn_modes(model: nn.Module) -> str | None:
     """A warning if the model is partly in evaluation mode, and that may or may not be intended."""
     affected = [module for module in model.modules() if not module.training and _depends_on_mode(module)]
     if not affected or not any(module.training for module in model.modules()):

@@ -14,13 +14,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gossipsim.builder.models import cast_samples, pick_trial_samples
+from gossipsim.builder.models import CPU, pick_trial_samples
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.model_loss import LABELS, are_equal_losses, is_shifted
 from gossipsim.tasks.signatures import list_forward_parameters, takes_any_keyword
+from gossipsim.trainers.components import cast_samples
 from gossipsim.utils.streams import seeded
-
-CPU = torch.device("cpu")
 
 TRIAL_SAMPLES = 8
 """Samples on which the two losses are compared."""

@@ -5,16 +5,16 @@ from __future__ import annotations
 import inspect
 import math
 import zipfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from gossipsim.data.in_memory import READ_BATCH_SIZE, OnDemand, move_to_device
-from gossipsim.data.partition import targets_to_classes
+from gossipsim.config.build_errors import abbreviate_names
+from gossipsim.data.in_memory import READ_BATCH_SIZE, OnDemand
 from gossipsim.data.rows import Entries, Rows
 from gossipsim.files.paths import require_file
 from gossipsim.models.adapters import find_base_names, has_adapters
@@ -26,12 +26,12 @@ from gossipsim.spec.build import Spec
 from gossipsim.tasks.dataset import loads_batches
 from gossipsim.tasks.model_loss import has_logits
 from gossipsim.tasks.outputs import IGNORE_INDEX, find_class_dims, get_logits
-from gossipsim.tasks.signatures import warn_vocabularies
-from gossipsim.tasks.task import Task
 from gossipsim.tasks.text import LanguageModeling
+from gossipsim.trainers.components import cast_samples, cast_tensor
+from gossipsim.trainers.metrics import Tensors
 from gossipsim.utils.torch_private import convert_tensors
 
-Tensors = tuple[torch.Tensor, torch.Tensor]
+CPU = torch.device("cpu")
 
 
 def build_model_optimizer(spec: Spec, model: nn.Module) -> torch.optim.Optimizer:
@@ -122,13 +122,13 @@ def prepare_model(model: nn.Module, dtype: torch.dtype, task: Any, *, keeps_bflo
         else:
             inputs = torch.zeros(2, *task.input_shape) if data is None else data.tensors[0][:2].clone()
             with torch.no_grad():
-                model.eval()(_cast_tensor(inputs, inputs.device, dtype))
+                model.eval()(cast_tensor(inputs, inputs.device, dtype))
         for module, training in zip(model.modules(), modes, strict=True):
             module.training = training
     return model
 
 
-def pick_trial_samples(task: Any, dtype: torch.dtype, batch_size: int | None) -> Tensors:
+def pick_trial_samples(task: Any, dtype: torch.dtype, batch_size: int | None, device: torch.device = CPU) -> Tensors:
     """A few rows of the training tensors, with different targets. If the task loads its batches: the first batch."""
     inputs, targets = task.train.tensors
     if loads_batches(task):
@@ -137,43 +137,7 @@ def pick_trial_samples(task: Any, dtype: torch.dtype, batch_size: int | None) ->
     else:
         spread = torch.arange(0, len(inputs), math.ceil(len(inputs) / 5))
         index = torch.unique(torch.cat([spread, _pick_probe_indices(targets, targets, torch.arange(len(inputs)))]))
-    return cast_samples((inputs[index], targets[index]), torch.device("cpu"), dtype)
-
-
-def cast_samples(tensors: tuple[torch.Tensor, ...], device: torch.device, dtype: torch.dtype) -> Tensors:
-    inputs, targets = (_cast_tensor(t, device, dtype) for t in tensors)
-    return inputs, targets
-
-
-def _cast_tensor(tensor: torch.Tensor, device: torch.device, dtype: torch.dtype) -> torch.Tensor:
-    """Moves a tensor to a device, and converts floating-point numbers to `dtype`."""
-    if isinstance(tensor, Entries):
-        return tensor.map_entries(lambda entry: _cast_tensor(entry, device, dtype))
-    return move_to_device(tensor, device, dtype if tensor.is_floating_point() else tensor.dtype)
-
-
-class ModelProbe(NamedTuple):
-    """Results of trying a model.
-
-    Attributes:
-        num_outputs: Number of outputs per sample, or per token of a text; None if they are not a vector.
-        class_dim: The assumed class dimension of the outputs, if another one is equally likely.
-        is_normalized: Whether the outputs are probabilities, although the loss expects logits.
-        differing_tensor: Name of a randomly initialized buffer or frozen parameter that differs between nodes, if any.
-        uses_non_torch_rng: Whether the model or its loss uses numpy.random or random.
-        unused_weights: Names of the `initial` weights that do not fit the model.
-        binds_loss: Whether the loss refers to the model itself, as a penalty does.
-        loss_warnings: Warnings about the user's loss.
-    """
-
-    num_outputs: int | None
-    class_dim: int | None
-    is_normalized: bool
-    differing_tensor: str | None
-    uses_non_torch_rng: bool
-    unused_weights: tuple[str, ...] = ()
-    binds_loss: bool = False
-    loss_warnings: tuple[str, ...] = ()
+    return cast_samples((inputs[index], targets[index]), device, dtype)
 
 
 def find_differing_tensor(first: nn.Module, second: nn.Module) -> str | None:
@@ -195,7 +159,7 @@ def try_model(
         train_indices: Indices of the training samples that nodes have.
 
     Returns:
-        `num_outputs`, `class_dim` and `is_normalized` of :class:`ModelProbe`.
+        `num_outputs`, `class_dim` and `is_normalized` of :class:`~gossipsim.builder.facts.ModelFacts`.
 
     Raises:
         ValueError: if the model does not fit the task.
@@ -227,7 +191,7 @@ def _is_normalized(task: Any, output: object, targets: Tensor, loss: Tensor) -> 
     if not isinstance(output, Tensor) or output.dim() < 2 or not output.is_floating_point() or (output < 0).any():
         return False
     sums = [output.sum(dim) for dim in (1, -1) if output.shape[dim] > 1]
-    unit = torch.ones((), dtype=output.dtype)
+    unit = output.new_ones(())
     if not any(torch.allclose(total, unit.expand_as(total), atol=1e-2) for total in sums):
         return False
     return torch.allclose(task.loss_fn(output + 1, targets), loss, rtol=1e-3)
@@ -277,60 +241,11 @@ def _resize_dim(inputs: Tensor, dim: int, length: int) -> Tensor:
     return torch.cat([inputs, inputs], dim).narrow(dim, 0, length)
 
 
-def warn_model_mismatch(probe: ModelProbe, name: str, task: Task) -> Iterator[tuple[str, str]]:
-    """Warnings about a valid model, as (path, warning)."""
-    classes = task.num_classes or 0
-    if isinstance(task, LanguageModeling):
-        remedy = "set tokens to the model's tokenizer, or num_tokens for a file of tokens"
-        yield from (("task", text) for text in warn_vocabularies(classes, probe.num_outputs, remedy))
-    elif probe.num_outputs is not None and probe.num_outputs > classes > 1 and _has_class_targets(task, classes):
-        yield (
-            "model",
-            (
-                f"{name} has {probe.num_outputs} outputs for {classes} classes, and all of them are trained and sent; "
-                f'where it takes their number, set it: "params": {{"num_classes": {classes}}}'
-            ),
-        )
-    yield from ((find_loss_path(task), text) for text in probe.loss_warnings)
-    if probe.unused_weights:
-        yield (
-            "trainer.params.initial",
-            f"{abbreviate_names(probe.unused_weights)} not loaded: the model has no such name and shape",
-        )
-    if probe.is_normalized:
-        yield "model", f"the outputs of {name} are probabilities, and the loss takes logits: leave out the softmax"
-    if probe.class_dim is not None:
-        assumed_dim = probe.class_dim
-        yield (
-            "task",
-            (
-                f"the outputs of {name} have as many positions as classes; dimension {assumed_dim} is taken for "
-                f'the classes: if that is right, add "class_dim": {assumed_dim} to the params of the task, '
-                f"else {-assumed_dim}"
-            ),
-        )
-    if unused := getattr(task, "entries", ()):
-        prefix = f"the samples also have {', '.join(unused)}"
-        yield "model", f"{prefix}, which {name} does not use: its forward has no parameter of that name"
-    if probe.differing_tensor is not None:
-        yield (
-            "trainer.params.init",
-            (
-                f"every node draws its own {probe.differing_tensor}, which is not trained and stays with it: "
-                'averages of what is trained on top of that fit none of them; set init to "same"'
-            ),
-        )
-
-
 def find_loss_path(task: object) -> str:
     """The path of the param that defines the loss of a task."""
     if getattr(task, "training_step", None) is not None:
         return "task.params.training_step"
     return "task" if getattr(task, "own_loss", None) is None else "task.params.loss"
-
-
-def _has_class_targets(task: Task, classes: int) -> bool:
-    return targets_to_classes(task.train.tensors[1], classes) is not None
 
 
 def _pick_probe_indices(inputs: Tensor, targets: Tensor, samples: Tensor) -> Tensor:
@@ -343,7 +258,7 @@ def _pick_probe_indices(inputs: Tensor, targets: Tensor, samples: Tensor) -> Ten
         if _is_integer_tensor(values):
             scanned = samples[:: math.ceil(len(samples) / READ_BATCH_SIZE)] if isinstance(values, OnDemand) else samples
             rows = values[scanned].reshape(len(scanned), -1)
-            indices += [int(scanned[rows.amin(1).argmin()]), int(scanned[rows.amax(1).argmax()])]
+            indices += [int(scanned[int(rows.amin(1).argmin())]), int(scanned[int(rows.amax(1).argmax())])]
     return torch.tensor(sorted(set(indices)))
 
 
@@ -451,15 +366,6 @@ def read_weights(path: str) -> Mapping[str, Any]:
         if isinstance(weights, Mapping) and any(isinstance(value, Tensor) for value in weights.values()):
             return weights
     raise ValueError(problem)
-
-
-def abbreviate_names(names: Sequence[str]) -> str:
-    """The first names, and the number of the others.
-
-    >>> abbreviate_names("abcde")
-    'a, b, c and 2 more'
-    """
-    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
 
 
 def _get_shape(value: object) -> tuple[int, ...]:

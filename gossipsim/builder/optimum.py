@@ -7,27 +7,43 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
-import torch
 
-from gossipsim.builder.errors import config_errors_at
-from gossipsim.builder.interface import BuiltParts
+from gossipsim.builder.cache import cached, select_specs
+from gossipsim.builder.data import to_optimum
+from gossipsim.builder.model_factory import build_node_optimizer
+from gossipsim.builder.probe import RunObjects
+from gossipsim.config.build_errors import config_errors_at
 from gossipsim.nodes.oracles import Oracles
 from gossipsim.tasks.least_squares import LeastSquares
 from gossipsim.tasks.task import Optimum
 from gossipsim.utils.streams import seeded
 
 
-def find_optimum(parts: BuiltParts, optimum: Callable[..., Any]) -> Optimum | None:
+def find_optimum(objects: RunObjects) -> Optimum | None:
+    """x* and f* of the honest nodes' mean objective; None if the task has none, or the partition changes the inputs."""
+    run = objects.run
+    data = objects.data
+    optimum = getattr(data.task, "optimum", None)
+    if optimum is None or hasattr(data.partition, "transform"):
+        return None
+    shards_key = None if data.partition is None else [run.partition, run.seed]
+    key = [select_specs(run, "model", "optimizer"), shards_key, run.network.get("byzantine")]
+    return cached("optimum", key, lambda: _ask_task(objects, optimum))
+
+
+def _ask_task(objects: RunObjects, optimum: Callable[..., Any]) -> Optimum | None:
     """Calls the task's `optimum` with the arguments that it names."""
-    with config_errors_at(parts, "task"), seeded(parts.run.seed, 0, "init"):
-        model = parts.model().double()
-        oracles = Oracles(parts.task, model, parts.optimizer(model)[0])
-        arguments = {"model": model, "shards": parts.shards, "project": None, "regularizer": oracles.regularizer}
+    task = objects.data.task
+    shards = objects.data.shards
+    with config_errors_at("task"), seeded(objects.run.seed, 0, "init"):
+        model = objects.models.build_model().double()
+        oracles = Oracles(task, model, build_node_optimizer(objects.run.optimizer, model)[0])
+        arguments = {"model": model, "shards": shards, "project": None, "regularizer": oracles.regularizer}
         if oracles.has_sets:
             arguments["project"] = oracles.project
-        if parts.byzantine is not None:
-            task, honest = parts.task, np.flatnonzero(parts.byzantine.honest).tolist()
-            arguments["shards"] = [parts.shards[i] for i in honest]
+        if (byzantine := objects.algorithm.byzantine) is not None:
+            honest = np.flatnonzero(byzantine.honest).tolist()
+            arguments["shards"] = [shards[i] for i in honest]
             if isinstance(task, LeastSquares) and type(task).optimum is LeastSquares.optimum:
                 optimum = LeastSquares(task.A[honest], task.b[honest]).optimum
             elif "shards" not in inspect.signature(optimum).parameters:
@@ -44,20 +60,6 @@ def _can_solve(optimum: Callable[..., Any], oracles: Oracles) -> bool:
         return True
     regularizer = oracles.regularizer
     return oracles.has_projection and (regularizer is None or ("regularizer" in accepted and regularizer.has_value))
-
-
-def to_optimum(result: Any) -> Optimum | None:
-    """The result of a task's `optimum`. A minimizer alone has the value NaN, which the evaluation computes.
-
-    Raises:
-        ValueError: It is neither an Optimum, an array nor None.
-    """
-    if result is None or (hasattr(result, "x") and hasattr(result, "value")):
-        optimum: Optimum | None = result
-        return optimum
-    if isinstance(result, torch.Tensor | np.ndarray):
-        return Optimum(torch.as_tensor(result).detach().double().reshape(-1), float("nan"))
-    raise ValueError(f"optimum must return a gossipsim.tasks.Optimum(x, value), the minimizer or None, got {result!r}")
 
 
 def call_with_accepted(function: Callable[..., Any], offered: Mapping[str, Any]) -> Any:

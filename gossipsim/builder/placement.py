@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any
 
-from gossipsim.builder.cache import HOSTINGS
-from gossipsim.builder.errors import config_error, config_errors_at
+from gossipsim.builder.data import HOSTINGS, get_hosting, load_task, split_task, task_key
 from gossipsim.builder.fingerprints import digest_sets
 from gossipsim.builder.inspection import has_user_code
-from gossipsim.builder.parts import Parts
 from gossipsim.config import ConfigError, RunSpec
+from gossipsim.config.build_errors import config_error, config_errors_at, locate_errors
 from gossipsim.introspection.identity import identify_object
-from gossipsim.trainers.merging import list_batch_norms
 from gossipsim.world.hosting import Hosting
 
 _SUBJECTS = {"train": "training data", "val": "validation data", "test": "test data", "shards": "shards of the data"}
@@ -30,7 +26,7 @@ class TaskLoader:
     """Builds each task of a plan on all ranks together. Without torchrun, tasks are built on demand."""
 
     def __init__(self, runs: Sequence[RunSpec]) -> None:
-        self._count = len({_strip_formulas(run).task_key for run in _list_task_changes(runs)})
+        self._count = len(set(map(task_key, runs)))
         self._loaded: set[str] = set()
         self._is_connected = True
 
@@ -40,61 +36,53 @@ class TaskLoader:
         Raises:
             ConfigError: on all ranks, if one cannot load its data, or if data differs that must be equal.
         """
-        parts = _strip_formulas(run)
-        if parts.task_key not in self._loaded and self._is_connected:
-            hosting = HOSTINGS[parts.task_key] = Hosting.of_torchrun(parts.count)
+        key = task_key(run)
+        if key not in self._loaded and self._is_connected:
+            hosting = HOSTINGS[key] = Hosting.of_torchrun(run.network["nodes"])
             if hosting.size > 1:
                 self._is_connected = False  # after an error, the ranks may be at different tasks
-                self._load_together(parts)
-            self._loaded.add(parts.task_key)
+                with locate_errors(run.origins):
+                    self._load_together(run, hosting)
+            self._loaded.add(key)
             self._is_connected = True
-        return parts.task_key in self._loaded
+        return key in self._loaded
 
-    def _load_together(self, parts: Parts) -> None:
-        hosting = parts.hosting
+    def _load_together(self, run: RunSpec, hosting: Hosting) -> None:
         try:
-            with config_errors_at(parts, "task"):
-                counts, by_rank = zip(*hosting.gather_ranks("digests", [self._count, _digest_data(parts)]), strict=True)
+            with config_errors_at("task"):
+                counts, by_rank = zip(*hosting.gather_ranks("digests", [self._count, _digest_data(run)]), strict=True)
         except ConfigError as error:
             with suppress(ValueError):
-                hosting.report_failure(error.errors[0].removeprefix(f"{parts.run.origins.of('task')}: "))
+                hosting.report_failure(error.issues[0].message)
             raise
         finally:
             hosting.is_connected = False
         if len(set(counts)) > 1:
             raise ConfigError([f"the ranks differ in the number of runs, or in their tasks: {counts} tasks by rank"])
-        _require_equal_data(parts, by_rank)
+        _require_equal_data(hosting, by_rank)
 
 
-def _list_task_changes(runs: Sequence[RunSpec]) -> list[RunSpec]:
-    """The runs whose task or network differs from that of the previous one."""
-    return [next(group) for _, group in itertools.groupby(runs, lambda run: (run.task, run.network))]
-
-
-def _strip_formulas(run: RunSpec) -> Parts:
-    """The parts of a run without the specs whose formulas would load the task."""
-    return Parts(replace(run, optimizer={}, strategy={}, network=run.network | {"topology": {}}))
-
-
-def _require_equal_data(parts: Parts, by_rank: Sequence[dict[str, Any]]) -> None:
+def _require_equal_data(hosting: Hosting, by_rank: Sequence[dict[str, Any]]) -> None:
     for name, subject in _SUBJECTS.items():
-        if name == "train" and parts.hosting.rows is not None:
+        if name == "train" and hosting.rows is not None:
             continue
         if len({str(digests.get(name)) for digests in by_rank}) > 1:
             remedy = _PER_NODE_REMEDY if name in ("train", "shards") else "give all ranks the same held-out sets"
             versions = _describe_versions([digests.get(name) for digests in by_rank])
-            raise config_error(parts, "task", f"the ranks differ in their {subject}: {versions}; {remedy}")
+            raise config_error("task", f"the ranks differ in their {subject}: {versions}; {remedy}")
 
 
-def _digest_data(parts: Parts) -> dict[str, tuple[int, str]]:
+def _digest_data(run: RunSpec) -> dict[str, tuple[int, str]]:
     """The size and the digest of each set, and of the shards."""
-    task, run = parts.data, parts.run
-    if not (run.files or parts.hosting.files or has_user_code([run.task, run.partition])):
+    task = load_task(run)
+    hosting = get_hosting(run)
+    if not (run.files or hosting.files or has_user_code([run.task, run.partition])):
         return {}  # generated from the configuration, with last bits that may depend on the processor
     digests = digest_sets(task)
-    if parts.hosting.rows is None and has_user_code(run.partition):
+    if hosting.rows is None and has_user_code(run.partition):
         with suppress(ConfigError):  # the checks report it
-            digests["shards"] = sum(map(len, parts.shards)), identify_object(parts.shards).digest[:16]
+            shards = split_task(run, task).shards
+            digests["shards"] = sum(map(len, shards)), identify_object(shards).digest[:16]
     return digests
 
 
@@ -108,15 +96,3 @@ def _describe_versions(by_rank: Sequence[Any]) -> str:
         f"ranks {', '.join(ranks)} have {text}" if len(ranks) > 1 else f"rank {ranks[0]} has {text}"
         for text, ranks in ranks_by_version.items()
     )
-
-
-def check_placement(parts: Parts) -> None:
-    """Checks that a run needs no samples of other ranks."""
-    merges = parts.hosting.rows is not None and getattr(parts.trainer, "merge", False)
-    if merges and list_batch_norms(parts.model()).updated:
-        raise config_error(
-            parts,
-            "trainer.params.merge",
-            "it computes BatchNorm statistics from the samples of all nodes, but each rank has only its own; leave "
-            "merge out, use GroupNorm, or give all ranks all data with gossipsim.per_node([...])",
-        )

@@ -11,15 +11,19 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor, nn
 
-from gossipsim.builder.compatibility import BATCH_STATISTICS, PRIVACY
-from gossipsim.builder.errors import config_errors_at, seeded_build
-from gossipsim.builder.interface import BuiltParts
-from gossipsim.config import ConfigError
+from gossipsim.algorithm.building import seeded_build
+from gossipsim.builder.facts import Facts
+from gossipsim.builder.models import CPU
+from gossipsim.builder.probe import RunObjects
+from gossipsim.config import Issue
+from gossipsim.config.build_errors import config_error, config_errors_at
+from gossipsim.data.batches import Batches
 from gossipsim.engines.base import compute_loss, read_batch
 from gossipsim.engines.privacy import Privacy, import_accountant
 from gossipsim.engines.private_loop import ModelState, format_state_error
 from gossipsim.engines.sample_losses import KeepClassWeights
 from gossipsim.tasks.dataset import bind_task, loads_batches
+from gossipsim.trainers.components import cast_samples
 from gossipsim.utils.streams import seeded
 
 PROBE_SAMPLES = 8
@@ -28,55 +32,50 @@ PROBE_SAMPLES = 8
 Batch = tuple[Tensor, Tensor]
 
 
-def check_privacy(parts: BuiltParts) -> None:
-    """Checks that epsilon is a valid bound for the model and its loss, and that its budget allows a step.
-
-    Raises:
-        ConfigError: It is not, or the accountant is not installed.
-    """
-    if not PRIVACY.is_used(parts):
-        if "epsilon" in (getattr(parts.trainer, "until", None) or ()):
-            raise ConfigError([f"{parts.run.origins.of('trainer.params.until')}: epsilon needs trainer.params.privacy"])
-        return
-    with seeded_build(parts, "trainer.params.privacy"):
+def try_private_model(objects: RunObjects, facts: Facts) -> None:
+    """Checks that epsilon is a valid bound for the model and its loss, and that the accountant is installed."""
+    with seeded_build("trainer.params.privacy"):
         import_accountant()
-    _ = parts.tried  # reports a model that does not fit
-    with config_errors_at(parts, "trainer.params.until"):
-        _check_budget(parts, parts.trainer.privacy)
-    if not BATCH_STATISTICS.is_used(parts):  # a conflict with a message of its own
-        with config_errors_at(parts, "trainer.params.privacy"):
-            _check_forward_pass(parts)
+    if not facts.model.has_batch_statistics:  # a conflict with a message of its own
+        with config_errors_at("trainer.params.privacy"):
+            _check_forward_pass(objects)
 
 
-def _check_budget(parts: BuiltParts, privacy: Privacy) -> None:
+def check_budget(objects: RunObjects, facts: Facts) -> None:
+    """Checks that the budget of epsilon allows a step."""
+    privacy: Privacy = objects.trainer.privacy
     if privacy.budget is None:
         return
-    order = parts.recipe().order(parts.shards, parts.config.batch_size, parts.run.seed, range(parts.count))
-    rate = max(size / len(shard) for size, shard in zip(order.sizes.tolist(), parts.shards, strict=True))
+    with seeded_build("trainer.params.privacy"):
+        import_accountant()
+    data = objects.data
+    order = (data.order or Batches)(data.shards, facts.config.batch_size, data.seed, range(len(data.shards)))
+    rate = max(size / len(shard) for size, shard in zip(order.sizes.tolist(), data.shards, strict=True))
     if not privacy.allows([(rate, 1)]):
-        raise ValueError(
+        raise config_error(
+            "trainer.params.until",
             f"the first step spends epsilon = {privacy.epsilon([(rate, 1)]):.3g}, more than the budget "
-            f"{privacy.budget:g}; raise noise_multiplier, or lower batch_size"
+            f"{privacy.budget:g}; raise noise_multiplier, or lower batch_size",
         )
 
 
-def _check_forward_pass(parts: BuiltParts) -> None:
+def _check_forward_pass(objects: RunObjects) -> None:
     """Gives two copies of the model different samples, and then the same one. Raises ValueError if that shows."""
-    first, *others = _split_batch(_read_batch(parts))
+    first, *others = _split_batch(_read_batch(objects))
     states, losses = [], []
     for history in (others, [first] * len(others)):
-        model = _build_model(parts)
+        model = objects.models.build_first_model(objects.run.seed)
         if names := [name for name, module in model.named_modules() if _renormalizes_embeddings(module)]:
             raise ValueError(format_state_error([f"{name}.weight (max_norm)".lstrip(".") for name in names]))
         initial = ModelState(model, with_frozen=True)
-        _compute_losses(parts, model, history)
+        _compute_losses(objects, model, history)
         states.append(ModelState(model))
-        losses += _compute_losses(parts, model, [first])
+        losses += _compute_losses(objects, model, [first])
         if names := initial.list_changes(model, with_attributes=False):
             raise ValueError(format_state_error(names))
     if names := states[0].list_differences(states[1]):
         raise ValueError(format_state_error(names))
-    if abs(losses[0] - losses[1]) > 0 and getattr(parts.task, "randomness", None) != "own":
+    if abs(losses[0] - losses[1]) > 0 and getattr(objects.data.task, "randomness", None) != "own":
         raise ValueError(
             "epsilon would be invalid, because the loss of a sample depends on earlier samples; remove that state "
             "from the model, the loss, training_step and collate, or train without privacy"
@@ -88,27 +87,30 @@ def _renormalizes_embeddings(module: nn.Module) -> bool:
     return isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm is not None
 
 
-def warn_batch_loss(parts: BuiltParts) -> Iterator[tuple[str, str]]:
-    """A loss that means something else for single samples than for batches, as (path, warning)."""
-    if not PRIVACY.is_used(parts) or (loads_batches(parts.task) and getattr(parts.task, "randomness", None)):
+def warn_batch_loss(objects: RunObjects) -> Iterator[Issue]:
+    """A loss that means something else for single samples than for batches."""
+    if loads_batches(objects.data.task) and getattr(objects.data.task, "randomness", None):
         return  # a loaded batch would have other random transforms than its samples
-    batch = _read_batch(parts)
-    with config_errors_at(parts, "trainer.params.privacy"):
-        together, *alone = _compute_losses(parts, _build_model(parts).eval(), [batch, *_split_batch(batch)])
+    batch = _read_batch(objects)
+    with config_errors_at("trainer.params.privacy"):
+        together, *alone = _compute_losses(
+            objects, objects.models.build_first_model(objects.run.seed).eval(), [batch, *_split_batch(batch)]
+        )
     counts = {len(alone), sum(loss != 0 for loss in alone) or 1}  # with and without ignored samples
     if math.isfinite(together) and not any(math.isclose(together, sum(alone) / n, rel_tol=1e-3) for n in counts):
-        yield (
+        yield Issue.at(
             "trainer.params.privacy",
             f"the loss is applied to each sample alone, and these losses are averaged. For {len(alone)} samples that "
             f"gives {sum(alone) / len(alone):.4g}, but their batch has the loss {together:.4g}",
         )
 
 
-def _read_batch(parts: BuiltParts) -> Batch:
+def _read_batch(objects: RunObjects) -> Batch:
     """Some samples of the nodes that this process has loaded, evenly spaced."""
-    samples = torch.cat([parts.shards[node] for node in parts.loaded_nodes])
+    samples = torch.cat([objects.data.shards[node] for node in objects.data.loaded_nodes])
     index = samples[:: max(1, len(samples) // PROBE_SAMPLES)][:PROBE_SAMPLES]
-    return read_batch(parts.task, parts.tensors(torch.device("cpu"), parts.dtype)[0], index, torch.Generator)
+    train = cast_samples(objects.data.read_samples(objects.models.dtype).train, CPU, objects.models.dtype)
+    return read_batch(objects.data.task, train, index, torch.Generator)
 
 
 def _split_batch(batch: Batch) -> list[Batch]:
@@ -117,15 +119,10 @@ def _split_batch(batch: Batch) -> list[Batch]:
     return [(inputs.index_select(0, k), targets.index_select(0, k)) for k in torch.arange(len(targets))[:, None]]
 
 
-def _build_model(parts: BuiltParts) -> nn.Module:
-    with seeded(parts.run.seed, 0, "init"):
-        return parts.model()
-
-
-def _compute_losses(parts: BuiltParts, model: nn.Module, batches: Sequence[Batch]) -> list[float]:
+def _compute_losses(objects: RunObjects, model: nn.Module, batches: Sequence[Batch]) -> list[float]:
     """The losses of batches in turn, with the same random numbers. No backward pass, which would prevent forks."""
-    task, losses = bind_task(parts.task, model), []
+    task, losses = bind_task(objects.data.task, model), []
     for inputs, targets in batches:
-        with seeded(parts.run.seed, 0, "model"), KeepClassWeights():
+        with seeded(objects.run.seed, 0, "model"), KeepClassWeights():
             losses.append(compute_loss(task, None, model, inputs.clone(), targets.clone()).item())
     return losses

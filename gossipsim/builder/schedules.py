@@ -4,17 +4,13 @@ from __future__ import annotations
 
 import inspect
 import warnings
-from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from torch.optim import Optimizer
 
-from gossipsim.config import RunSpec
 from gossipsim.engines.node import restore_scheduler, scheduler_to_tree
-from gossipsim.spec import build, format_error_line
-from gossipsim.spec.formulas import find_variables, substitute_constants, uses_rounds
-from gossipsim.strategies import rounds_within
+from gossipsim.spec import format_error_line
 from gossipsim.trainers.early_stopping import MetricScheduler
 
 COUNTER_PARAMS = frozenset({"epoch", "step", "iteration", "t", "num_updates"})
@@ -156,30 +152,3 @@ def _list_inner_schedulers(scheduler: object, steps: int) -> Iterator[tuple[obje
     for phase, start, end in zip(inner, starts, ends, strict=True):
         if start < steps:
             yield phase, start, min(end, steps)
-
-
-# The number of rounds of a run, for formulas such as "=1-round/rounds".
-
-
-def count_rounds(run: RunSpec, steps: int) -> int:
-    """The number of complete rounds in `steps` local steps, at least 1.
-
-    If the local steps depend on this number themselves, it is the least one that the run does not exceed.
-    """
-
-    def count_for(rounds: int) -> int:
-        spec = run.strategy
-        if uses_rounds(spec, run.cell):
-            spec = substitute_constants(spec, {**run.cell, "rounds": rounds})
-        completed = rounds_within(build(spec), steps, run.seed)
-        return steps if completed is None else completed
-
-    def is_enough(rounds: int) -> bool:
-        try:
-            return count_for(rounds) <= rounds
-        except ValueError:  # the formula may be undefined beyond the last round
-            return False
-
-    if "rounds" not in find_variables(run.strategy):
-        return max(1, count_for(steps))
-    return bisect_left(range(steps), True, lo=1, key=is_enough)

@@ -14,11 +14,16 @@ import numpy as np
 import torch
 from torch import nn
 
-from gossipsim.builder import Parts, clear_caches
+from gossipsim.builder.cache import clear_caches
 from gossipsim.builder.corrections import has_tied_lora
+from gossipsim.builder.data import load_task
 from gossipsim.builder.fingerprints import find_model_change
+from gossipsim.builder.model_factory import ModelFactory, build_model_factory, build_node_optimizer
+from gossipsim.builder.model_source import find_model_source
+from gossipsim.builder.probe import build_trainer
 from gossipsim.caller import undo_import_effects
 from gossipsim.config import ConfigError, Origins, RunSpec
+from gossipsim.config.build_errors import locate_errors
 from gossipsim.config.json_source import Source
 from gossipsim.config.origins import Anchor
 from gossipsim.config.runs import hash_file
@@ -40,6 +45,7 @@ from gossipsim.trainers.buffers import (
 )
 from gossipsim.trainers.checkpoints import keeps_nodes
 from gossipsim.trainers.early_stopping import BEST_PREFIX
+from gossipsim.trainers.interface import TrainerConfig
 from gossipsim.world import World
 
 SECTIONS = ("task", "model", "optimizer", "trainer", "strategy", "partition", "network", "seed")
@@ -77,7 +83,7 @@ def rebuilding(run: Run) -> Iterator[None]:
     environment, record = run_to_experiment(run.directory) / "env.json", read_json(run.directory / "run.json")
     folders = read_json(environment).get("import_path", []) if environment.exists() else []
     try:
-        with undo_import_effects(), importing_from(folders, record.get("code", ())):
+        with undo_import_effects(), importing_from(folders, record.get("code", ())), locate_errors(_find_origins(run)):
             yield
     except ConfigError as error:
         raise ValueError(f"{error}; a class of your own must be importable: put its folder on sys.path") from error
@@ -108,16 +114,17 @@ def _load_model(run: Run, rows: torch.Tensor, arrays: Arrays, node: int | None) 
 
 def _build_verified(run: Run) -> tuple[NodeConfig, nn.Module]:
     """The recipe of a run, and the initial model of node 0. Raises ValueError if that is not the model of the run."""
-    parts = _rebuild_parts(run, without=("augment", "callbacks", "initial"))
-    model = (recipe := parts.recipe(tried=False)).initial_model(0)
+    recipe, input_shape = _rebuild_recipe(run, without=("augment", "callbacks", "initial"))
+    model = recipe.initial_model(0)
     if RowLayout(model).frozen and (initial := run.spec["trainer"]["params"].get("initial")):
         _check_unchanged(run, initial)
-        model = (recipe := _rebuild_parts(run, without=("augment", "callbacks")).recipe(tried=False)).initial_model(0)
+        recipe, _ = _rebuild_recipe(run, without=("augment", "callbacks"))
+        model = recipe.initial_model(0)
     if RowLayout(model).d != run.summary.get("parameters") and has_tied_lora(model):
         recipe = replace(recipe, model=partial(_build_with_tied_adapters, recipe.model), base=FrozenBase())
         model = recipe.initial_model(0)
     fingerprint = read_json(run.directory / "run.json").get("fingerprint", {})
-    if changed := find_model_change(model, parts.task.input_shape, fingerprint):
+    if changed := find_model_change(model, input_shape, fingerprint):
         raise ValueError(
             f"the model has changed since the run, in its {changed}; restore the code, variables and files that it is "
             "built from. run.parameters() has the trained weights"
@@ -158,24 +165,47 @@ def _check_unchanged(run: Run, initial: object) -> None:
         raise ValueError(f"{initial} is missing or has changed since the run; restore it: it has the frozen parameters")
 
 
-def _rebuild_parts(run: Run, without: tuple[str, ...]) -> Parts:
-    """The parts of a run, without some params of the trainer, whose files or objects may no longer exist."""
-    anchor = Anchor(Source(str(run.directory / "run.json"), run.spec))
-    spec: dict[str, Any] = {name: run.spec[name] for name in SECTIONS}
-    if spec["trainer"]["class"].startswith("gossipsim.trainers."):
-        params = {name: value for name, value in spec["trainer"]["params"].items() if name not in without}
-        spec["trainer"] = {**spec["trainer"], "params": params}
-    spec["model"] = _pin_revisions(spec["model"], run.summary.get("pretrained", []))
-    parts = Parts(RunSpec(**spec, cell=run.swept, labels=run.labels, origins=Origins({(): anchor})))
-    parts.keeps_bfloat16, parts.labels_per = "frozen_dtype" in run.summary, run.summary.get("labels_per", "sample")
-    if task_fields := run.summary.get("model_takes"):  # the data need not be there
-        parts.data = parts.task = SimpleNamespace(
-            **{name: _list_to_tuple(value) for name, value in task_fields.items()}
-        )
-        if parts.traits.is_lazy and find_object_paths(run.spec["task"]):  # batches can be more than the shape tells
-            del parts.data, parts.task
-    parts.requires_grad = run.summary.get("requires_grad", {})
-    return parts
+def _find_origins(run: Run) -> Origins:
+    return Origins({(): Anchor(Source(str(run.directory / "run.json"), run.spec))})
+
+
+def _rebuild_recipe(run: Run, without: tuple[str, ...]) -> tuple[NodeConfig, Any]:
+    """How the models of a run were built, and the shape of their inputs.
+
+    Args:
+        without: Params of the trainer to leave out, whose files or objects may no longer exist.
+    """
+    sections: dict[str, Any] = {name: run.spec[name] for name in SECTIONS}
+    if sections["trainer"]["class"].startswith("gossipsim.trainers."):
+        params = {name: value for name, value in sections["trainer"]["params"].items() if name not in without}
+        sections["trainer"] = {**sections["trainer"], "params": params}
+    sections["model"] = _pin_revisions(sections["model"], run.summary.get("pretrained", []))
+    spec = RunSpec(**sections, cell=run.swept, labels=run.labels, origins=_find_origins(run))
+    trainer = build_trainer(spec)
+    models = _rebuild_factory(spec, trainer, run.summary)
+    config = TrainerConfig.of(trainer)
+    optimizer = partial(build_node_optimizer, spec.optimizer)
+    recipe = NodeConfig(models.build_model, optimizer, spec.seed, dtype=config.dtype, init=config.init)
+    return recipe, models.task.input_shape
+
+
+def _rebuild_factory(spec: RunSpec, trainer: object, summary: Mapping[str, Any]) -> ModelFactory:
+    """The data is loaded only if the summary does not have all that the model takes from it."""
+    labels_per = summary.get("labels_per", "sample")
+    task: Any = None
+    if task_fields := summary.get("model_takes"):
+        task = SimpleNamespace(**{name: _list_to_tuple(value) for name, value in task_fields.items()})
+        is_lazy = find_model_source(spec, task, labels_per).traits.is_lazy
+        if is_lazy and find_object_paths(spec.task):  # batches can be more than the shape tells
+            task = None
+    models = build_model_factory(spec, trainer, load_task(spec) if task is None else task, labels_per)
+    traits = models.source.traits._replace(is_copyable=False)  # the model may be built again with other corrections
+    return replace(
+        models,
+        source=replace(models.source, traits=traits),
+        requires_grad=summary.get("requires_grad", {}),
+        keeps_bfloat16="frozen_dtype" in summary,
+    )
 
 
 def _pin_revisions(value: Any, origins: list[dict[str, Any]]) -> Any:

@@ -3,40 +3,61 @@
 from __future__ import annotations
 
 import copy
+import gc
 import inspect
 from collections.abc import Sequence
+from dataclasses import replace
 from types import MethodType
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from gossipsim.builder.interface import BuiltParts
+from gossipsim.builder.cache import clear_caches
+from gossipsim.builder.facts import Facts
+from gossipsim.builder.probe import RunObjects
 from gossipsim.data.in_memory import Held
 from gossipsim.engines.fast.network import MAX_COMPILED_BATCH
 from gossipsim.given import find_object_paths
 from gossipsim.trainers import SupervisedTrainer
-from gossipsim.utils.torch_private import is_batch_norm
+from gossipsim.world import release_freed_memory
 
 MIN_TRIMMED_BYTES = 1 << 24
 """Smaller training sets stay whole, since the next run has to load a trimmed one again."""
 
 
-def can_trim(parts: BuiltParts) -> bool:
+def can_trim(objects: RunObjects, facts: Facts) -> bool:
     """Whether a rank saves memory without the shards of other ranks, and is known not to need them."""
-    task, trainer = parts.task, parts.trainer
-    if parts.hosting.size == 1 or parts.partition is None or parts.loader_order is not None:
+    data = objects.data
+    task = data.task
+    if data.hosting.size == 1 or data.partition is None or data.order is not None:
         return False
-    if type(trainer) is not SupervisedTrainer or not type(task).__module__.startswith("gossipsim."):
+    if type(objects.trainer) is not SupervisedTrainer or not type(task).__module__.startswith("gossipsim."):
         return False  # the user's code may read any sample
     if any(type(values) is not Tensor for values in task.train.tensors):
         return False
     if task.train.tensors[0].nbytes < MIN_TRIMMED_BYTES or getattr(task, "batches", None) is not None:
         return False
-    is_held_elsewhere = bool(find_object_paths(parts.run.task["params"].get("train", parts.run.task)))
-    if task.train.samples.randomness if isinstance(task.train, Held) else is_held_elsewhere:
-        return False
-    return not (trainer.merge and any(map(is_batch_norm, parts.model().modules())))
+    if isinstance(task.train, Held):
+        must_stay = facts.task.has_random_transforms
+    else:  # trimming frees nothing while the user's script holds the samples
+        must_stay = bool(find_object_paths(objects.run.task["params"].get("train", objects.run.task)))
+    return not must_stay and not (facts.config.merge and facts.model.has_batch_norm)
+
+
+def trim_data(objects: RunObjects) -> RunObjects:
+    """The objects with a task that has only the training samples of this rank."""
+    data = objects.data
+    task, shards = trim_task(data.task, data.transform_inputs(), data.shards, data.hosting.hosted)
+    trimmed = replace(data, task=task, shards=shards, is_trimmed=True)
+    return replace(objects, data=trimmed, models=replace(objects.models, task=task))
+
+
+def release_whole_task() -> None:
+    """Frees the samples that only the cache still holds."""
+    clear_caches("task", "fitted task")
+    gc.collect()
+    release_freed_memory()
 
 
 def trim_task(task: Any, inputs: Tensor, shards: Sequence[Tensor], hosted: range) -> tuple[Any, list[Tensor]]:

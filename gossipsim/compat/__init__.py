@@ -4,6 +4,7 @@ In this package:
 
     keys           the keys that runs had in format 1, with fewer files and without the user's code
     checkpoints    the entries that the engine's state lacks in old checkpoints
+    placeholders   the released names of the parts that `gs.Decentralized` records
 
 Elsewhere, because the layers or its subject keep it there:
 
@@ -13,6 +14,7 @@ Elsewhere, because the layers or its subject keep it there:
     builder/corrections.py    the corrections that affect a run; stored runs without them are not reused
     optim/roles.py            `Assignment.is_corrected`, for the correction "roles"
     models/lora.py            `ADAPTS_TIED_LAYERS` and `skips_tied_layers`, for the correction "tied_lora"
+    builder/parts.py          the released names of a run's components
     builder/trained.py        rebuilds models without that correction, without "frozen_dtype", or without buffers
     builder/fingerprints.py   stored runs without a fingerprint
     results/files.py          stored runs without a manifest

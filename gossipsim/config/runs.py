@@ -170,13 +170,6 @@ def hash_input_files(value: object) -> dict[str, str]:
     ) | collect_declared_files(value)
 
 
-def hash_named_files(value: object) -> dict[str, str]:
-    """Forwards to :func:`gossipsim.compat.keys.hash_named_files`."""
-    from gossipsim.compat import keys
-
-    return keys.hash_named_files(value)
-
-
 def collect_declared_files(value: object) -> dict[str, str]:
     """The data that classes declare by ``inputs(**params)``."""
     digests: dict[str, str] = {}

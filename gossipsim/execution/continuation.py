@@ -15,8 +15,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from gossipsim.builder import Parts
 from gossipsim.builder.fingerprints import Fingerprint, find_mismatch
+from gossipsim.builder.probe import depends_on_length, probe
 from gossipsim.config import RunSpec
 from gossipsim.config.runs import hash_json
 from gossipsim.results import RESULT_STATES, read_json, replace_atomically
@@ -129,22 +129,24 @@ def _get_length(key_fields: Mapping[str, Any]) -> tuple[str, int | None]:
     return unit, params.get(unit)
 
 
-def continue_from(shorter: Sequence[Path], parts: Parts, directory: Path) -> None:
+def continue_from(shorter: Sequence[Path], run: RunSpec, directory: Path) -> None:
     """Gives a run the newest usable checkpoint of shorter runs. Does nothing if there is none.
 
     Args:
         shorter: Directories from :meth:`ShorterRuns.of`.
-        parts: Parts of the longer run.
+        run: The longer run.
         directory: Directory of the longer run, which has been marked as running.
 
     Raises:
         CannotWrite: naming the file.
     """
-    trainer, nodes = parts.trainer, parts.network.nodes
-    if not isinstance(trainer, SupervisedTrainer) or parts.depends_on_length:
+    objects, facts = probe(run)
+    trainer = objects.trainer
+    if not isinstance(trainer, SupervisedTrainer) or depends_on_length(run, objects.algorithm):
         return
-    length = parts.epoch_length
-    total, snapshots = trainer.total(length), trainer.snapshots(nodes, length)
+    assert facts.epoch_length is not None
+    total = trainer.total(facts.epoch_length)
+    snapshots = trainer.snapshots(objects.algorithm.nodes, facts.epoch_length)
     for source in shorter:
         folder = CheckpointFolder.of_result(source, read_json(source / "run.json")["key"])
         for name in folder.names():
@@ -161,7 +163,7 @@ def continue_from(shorter: Sequence[Path], parts: Parts, directory: Path) -> Non
                     out.write(content)
             shared |= {"frames": (snapshots.every, snapshots.evaluations), "recorder": _compute_seals(records)}
             state = Checkpoint(checkpoint.step, checkpoint.round, PackedTrees.of([shared]), checkpoint.nodes)
-            CheckpointFolder(directory, parts.run.key).write(state)
+            CheckpointFolder(directory, run.key).write(state)
             return
 
 

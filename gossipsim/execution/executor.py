@@ -7,12 +7,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol
 
-from gossipsim.builder import Parts
+from gossipsim.builder import Parts, build_components
 from gossipsim.config import RunSpec
+from gossipsim.config.runs import get_class_attribute
 from gossipsim.execution.continuation import continue_from
 from gossipsim.execution.experiment import RunEntry
 from gossipsim.execution.faults import inject_faults
 from gossipsim.results import RESULT_STATES, CannotWrite
+from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.checkpoints import CheckpointFolder, keeps_nodes
 from gossipsim.world import Failure, Transport, blocks, deterministic_mode
 from gossipsim.world.launcher import Emit
@@ -34,9 +36,22 @@ class Executor(Protocol):
 
 
 def simulate_run(run: RunSpec, directory: Path, transport: Transport, emit: Emit) -> str:
-    """Builds the parts of a run and trains. Returns "complete", "diverged" or "interrupted"."""
-    parts = Parts(run)
-    parts.release_other_shards()
+    """Builds the components of a run and trains. Returns "complete", "diverged" or "interrupted"."""
+    if get_class_attribute(run.trainer, "fit") is not SupervisedTrainer.fit:
+        return _call_own_trainer(run, directory, transport, emit)
+    components = build_components(run)
+    with (
+        deterministic_mode(transport.device),
+        inject_faults(run.faults, components.algorithm.strategy, directory, emit) as strategy,
+    ):
+        components = replace(components, algorithm=replace(components.algorithm, strategy=strategy))
+        status: str = components.trainer.fit(components, transport, directory, emit)
+    return status
+
+
+def _call_own_trainer(run: RunSpec, directory: Path, transport: Transport, emit: Emit) -> str:
+    """The user's trainer gets the components under their released names."""
+    parts: Any = Parts(run)
     with (
         deterministic_mode(transport.device),
         inject_faults(run.faults, parts.strategy, directory, emit) as parts.strategy,
@@ -53,7 +68,7 @@ def begin_run(entry: RunEntry) -> None:
     """
     entry.begin()
     if entry.shorter and not CheckpointFolder(entry.directory, entry.run.key).names():
-        continue_from(entry.shorter, Parts(entry.run), entry.directory)
+        continue_from(entry.shorter, entry.run, entry.directory)
 
 
 def end_run(entry: RunEntry, observer: Observer, status: str, failure: Failure | None = None) -> None:

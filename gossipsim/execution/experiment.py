@@ -19,6 +19,7 @@ from typing import Any
 
 from gossipsim.builder.corrections import explain_corrections
 from gossipsim.builder.fingerprints import Fingerprint, find_mismatch, take_fingerprints, warn_about_trials
+from gossipsim.compat.keys import use_recorded_keys
 from gossipsim.config import ConfigError, Plan, RunSpec
 from gossipsim.config.runs import to_canonical_json
 from gossipsim.execution.continuation import ShorterRuns
@@ -51,7 +52,6 @@ from gossipsim.results import (
     write_manifest,
     write_tables,
 )
-from gossipsim.results.cells import is_own_loop
 from gossipsim.results.existing import (
     RunAssignment,
     StoredRun,
@@ -66,7 +66,6 @@ from gossipsim.results.existing import (
     module_to_path,
     read_configurations,
     read_stored_runs,
-    use_recorded_keys,
 )
 from gossipsim.results.files import SET_ASIDE_FOLDER, set_aside
 from gossipsim.trainers.checkpoints import CheckpointFolder, keeps_nodes
@@ -236,13 +235,14 @@ class Experiment:
     @cached_property
     def entries(self) -> list[RunEntry]:
         """The runs of the plan, each with its existing directory or a new one."""
-        if is_own_loop(self.plan.document):  # nothing can be built, so there are no trial steps or checkpoints
-            return list(map(RunEntry, self._assignment.runs, self._assignment.places))
-        fingerprints = take_fingerprints(self.plan)
+        fingerprints = self._take_fingerprints()
         return [
             RunEntry(run, directory, self._shorter_runs.of(run, fingerprints.get(run.key)), fingerprints.get(run.key))
             for run, directory in zip(self._assignment.runs, self._assignment.places, strict=True)
         ]
+
+    def _take_fingerprints(self) -> Mapping[str, Fingerprint]:
+        return take_fingerprints(self.plan)
 
     @cached_property
     def _stored_runs(self) -> list[StoredRun]:
@@ -250,8 +250,7 @@ class Experiment:
 
     @cached_property
     def _assignment(self) -> RunAssignment:
-        if not is_own_loop(self.plan.document):
-            take_fingerprints(self.plan)
+        self._take_fingerprints()
         return assign_runs(self.plan, self.directory, self._stored_runs)
 
     @cached_property
@@ -353,7 +352,7 @@ class Experiment:
 
     def explain_mismatch(self) -> str | None:
         """Why a stored run does not belong to what the code builds now; None if all do."""
-        entries = self.entries if take_fingerprints(self.plan) else []
+        entries = self.entries if self._take_fingerprints() else []
         return next(filter(None, (entry.explain_mismatch() for entry in entries)), None)
 
     @cached_property

@@ -17,9 +17,12 @@ from rich.filesize import decimal
 from rich.markup import escape
 from rich.table import Table
 
-from gossipsim.algorithm.rounds import connect, run_round
-from gossipsim.builder import Parts
-from gossipsim.builder.summary import count_bytes_sent
+from gossipsim.algorithm import Algorithm
+from gossipsim.algorithm.rounds import run_round
+from gossipsim.builder.build import build_node_config, read_samples
+from gossipsim.builder.facts import Facts
+from gossipsim.builder.optimum import find_optimum
+from gossipsim.builder.probe import RunObjects, probe
 from gossipsim.builder.warnings import find_stability_eigenvalues
 from gossipsim.config import Plan, RunSpec
 from gossipsim.config.names import format_phases, format_spec
@@ -101,16 +104,18 @@ def _survey_cell(
     entries: list[RunEntry], to_do: set[RunEntry], estimator: Estimator, executor: LocalExecutor
 ) -> dict[str, Any]:
     run = entries[0].run
-    parts = Parts(run)
-    costs, processes = parts.costs(), executor.count(run)
+    objects, facts = probe(run)
+    algorithm = objects.algorithm
+    costs = algorithm.compute_costs(facts.optimizer)
+    processes = executor.count(run)
     missing = sum(entry in to_do for entry in entries)
-    certificate = parts.network.certificate() if parts.claims.over == "graph" else {}
+    certificate = algorithm.network.certificate() if algorithm.claims.over == "graph" else {}
     return {
         **{name: run.labels[name] for name in LABELS},
         "swept": run.cell,
         "complete": len(entries) - missing,
         "missing": missing,
-        "nodes": parts.count,
+        "nodes": algorithm.nodes,
         "processes": processes,
         "lambda_2": certificate.get("lambda_2"),
         "slem": costs["slem"],
@@ -196,8 +201,9 @@ def _print_claims(console: Console, experiment: Experiment) -> None:
     """Prints the properties of each strategy in a line."""
     claimed: dict[str, dict[str, None]] = {}
     for entry in {entry.directory.parent: entry for entry in experiment.entries}.values():
-        parts = Parts(entry.run)
-        claimed.setdefault(_describe_claims(parts), {}).update(dict.fromkeys(_describe_stability_limits(parts)))
+        objects, facts = probe(entry.run)
+        sentence = _describe_claims(objects.algorithm, facts)
+        claimed.setdefault(sentence, {}).update(dict.fromkeys(_describe_stability_limits(objects.algorithm)))
     for sentence, limits in claimed.items():
         stable = f"; stable for eta h < {', '.join(limits)}" if limits else ""
         _print_plain(console, f"{sentence}{stable}")
@@ -221,13 +227,13 @@ def _format_duration(seconds: float | None) -> str:
     return f"{seconds:.2g} s" if seconds < 99.5 else str(timedelta(seconds=round(seconds)))
 
 
-def _describe_claims(parts: Parts) -> str:
+def _describe_claims(algorithm: Algorithm, facts: Facts) -> str:
     """Properties and requirements of a strategy, in one line."""
-    claims = parts.traffic_claims
+    claims = algorithm.find_traffic_claims(facts.optimizer)
     bias = {True: "exact", False: "biased", None: "bias unknown"}
     sgd, lmo = bias[claims.exact], bias[claims.exact_lmo]
     words = [f"{sgd} with SGD, {lmo} with Frank-Wolfe, Muon, Scion if the nodes' data differ"]
-    if parts.count > 1 and claims.needs:
+    if algorithm.nodes > 1 and claims.needs:
         words.append(f"needs {', '.join(sorted(claims.needs)).replace('_', ' ')}")
     if claims.by_samples:
         words.append("weights nodes by their samples")
@@ -241,17 +247,17 @@ def _describe_claims(parts: Parts) -> str:
     if claims.collective is not None:
         route = f"through a {claims.collective}"
     words.append(f"sends {claims.sends} {'compressed ' if claims.compressor else ''}{row}{numbers} {route} per round")
-    return f"{format_spec(parts.run.strategy)}: {'; '.join(words)}"
+    return f"{format_spec(algorithm.strategy_spec)}: {'; '.join(words)}"
 
 
-def _describe_stability_limits(parts: Parts) -> list[str]:
+def _describe_stability_limits(algorithm: Algorithm) -> list[str]:
     """The largest stable product of step size and curvature on this graph, if it is known."""
-    claims, network = parts.claims, parts.network
+    claims, network = algorithm.claims, algorithm.network
     eigenvalues = find_stability_eigenvalues(claims, network) if claims.over == "graph" else None
     if eigenvalues is None or claims.characteristic is None:
         return []
     limit = stability_limit(claims.characteristic, eigenvalues)
-    return [f"{limit:.4g} on {network.certificate()['name'].rpartition('.')[2]}({parts.count})"]
+    return [f"{limit:.4g} on {network.certificate()['name'].rpartition('.')[2]}({algorithm.nodes})"]
 
 
 def _print_pending(console: Console, pending: int, runs: int) -> None:
@@ -345,63 +351,64 @@ def measure_run(run: RunSpec, seconds: float | None) -> Measurement | None:
 
     Returns None if the trainer is not a SupervisedTrainer.
     """
-    parts = Parts(run)
-    trainer = parts.trainer
+    objects, facts = probe(run)
+    trainer = objects.trainer
+    algorithm = objects.algorithm
     if not isinstance(trainer, SupervisedTrainer):
         return None
-    max_nodes = max(2, MAX_ROW_BYTES * parts.count // parts.costs()["row_bytes"])
-    if max_nodes < parts.count:
+    max_nodes = max(2, MAX_ROW_BYTES // (facts.optimizer.parameters * facts.optimizer.itemsize))
+    if max_nodes < algorithm.nodes:
         measurement = measure_run(replace(run, network=_build_path_network(max_nodes)), seconds)
-        return None if measurement is None else measurement.scale_nodes(parts.count / max_nodes)
+        return None if measurement is None else measurement.scale_nodes(algorithm.nodes / max_nodes)
     from gossipsim.utils.torch_private import import_compiler
 
     import_compiler()  # the first optimizer imports it, which is not measured
 
-    if rounds_within(parts.strategy, LOCAL_STEPS, run.seed) == 0 and hasattr(parts.strategy, "local_steps"):
-        parts.strategy.local_steps = LOCAL_STEPS
+    if rounds_within(algorithm.strategy, LOCAL_STEPS, run.seed) == 0 and hasattr(algorithm.strategy, "local_steps"):
+        algorithm.strategy.local_steps = LOCAL_STEPS
     clock = time.process_time if trainer.device == "cpu" else partial(read_synced_clock, select_gpu(trainer.device))
     with single_thread_mode():
         started = clock()
-        nodes, train, held_out = _build_nodes(parts)
-        mix = connect(nodes, parts.network, parts.links, parts.compressor, parts.byzantine)
-        parts.strategy.init(nodes, mix)
-        max_rounds = min(MAX_ROUNDS, (parts.rounds or 1) - 1) if parts.is_scheduled else MAX_ROUNDS
+        nodes, train, held_out = _build_nodes(objects, facts)
+        mix = algorithm.connect(nodes)
+        algorithm.strategy.init(nodes, mix)
+        max_rounds = min(MAX_ROUNDS, (algorithm.rounds or 1) - 1) if algorithm.is_scheduled else MAX_ROUNDS
         setup = clock() - started
-        run_round(parts.strategy, nodes, mix, mixes_state=trainer.mixes_state)  # the first is slower and not timed
+        run_round(algorithm.strategy, nodes, mix, mixes_state=trainer.mixes_state)  # the first is slower and not timed
         sets = [tensor for pair in (train, *held_out.values()) for tensor in pair]
         data = sum(tensor.nbytes for tensor in sets)
         if seconds is None:
             return Measurement(mix.round / max(nodes.step, 1), *nodes.state_bytes(), data, nodes.engine_choice)
         first_step, started, deadline = nodes.step, clock(), time.perf_counter() + seconds / 2
         for _ in range(max_rounds):
-            run_round(parts.strategy, nodes, mix, mixes_state=trainer.mixes_state)
+            run_round(algorithm.strategy, nodes, mix, mixes_state=trainer.mixes_state)
             if time.perf_counter() > deadline:
                 break
         step = (clock() - started) / max(nodes.step - first_step, 1)
-        record, evaluation = _time_evaluations(parts, nodes, train, held_out, clock)
+        record, evaluation = _time_evaluations(objects, nodes, train, held_out, clock)
         rounds_per_step = mix.round / max(nodes.step, 1)
         return Measurement(
             rounds_per_step, *nodes.state_bytes(), data, nodes.engine_choice, setup, step, record, evaluation
         )
 
 
-def _build_nodes(parts: Parts) -> tuple[Nodes, Tensors, dict[str, Tensors]]:
-    world = World(parts.count, SingleProcessTransport(parts.trainer.device))
-    train, held_out = parts.tensors(world.device, parts.trainer.dtype)
-    shards = [shard.to(world.device) for shard in parts.shards]
-    return Nodes(world, parts.task, parts.recipe(), shards, train), train, held_out
+def _build_nodes(objects: RunObjects, facts: Facts) -> tuple[Nodes, Tensors, dict[str, Tensors]]:
+    world = World(objects.algorithm.nodes, SingleProcessTransport(facts.config.device))
+    train, held_out = read_samples(objects).to(world.device, facts.config.dtype)
+    shards = [shard.to(world.device) for shard in objects.data.shards]
+    return Nodes(world, objects.data.task, build_node_config(objects, facts), shards, train), train, held_out
 
 
 def _time_evaluations(
-    parts: Parts, nodes: Nodes, train: Tensors, held_out: dict[str, Tensors], clock: Callable[[], float]
+    objects: RunObjects, nodes: Nodes, train: Tensors, held_out: dict[str, Tensors], clock: Callable[[], float]
 ) -> tuple[float, float]:
     """Seconds for a record of steps.jsonl and for an evaluation, extrapolated from a part of large data sets."""
-    per_shard = math.ceil(EVALUATED_SAMPLES / parts.count)
-    shards = [shard[:per_shard].to(nodes.world.device) for shard in parts.shards]
+    per_shard = math.ceil(EVALUATED_SAMPLES / nodes.world.nodes)
+    shards = [shard[:per_shard].to(nodes.world.device) for shard in objects.data.shards]
     subsets = {name: (x[:EVALUATED_SAMPLES], y[:EVALUATED_SAMPLES]) for name, (x, y) in held_out.items()}
-    evaluator = Evaluator(nodes, shards, train, subsets, parts.optimum(), parts.trainer.local_eval)
-    models = 1 + len(select_evaluated_nodes(parts.count, parts.trainer.local_eval))
-    timed_samples, samples = sum(map(len, shards)), sum(map(len, parts.shards))
+    evaluator = Evaluator(nodes, shards, train, subsets, find_optimum(objects), objects.trainer.local_eval)
+    models = 1 + len(select_evaluated_nodes(nodes.world.nodes, objects.trainer.local_eval))
+    timed_samples, samples = sum(map(len, shards)), sum(map(len, objects.data.shards))
     optimality_seconds = (
         _measure_seconds(lambda: evaluator.optimality(nodes.world.mean(nodes.X)), clock) * samples / timed_samples
     )
@@ -455,31 +462,33 @@ class Estimator:
         """The cost of a run on a number of processes.
 
         Args:
-            costs: Return value of :meth:`Parts.costs`.
+            costs: Return value of :meth:`Algorithm.compute_costs`.
         """
-        parts, measurement = Parts(run), self._measure(run)
-        trainer = parts.trainer
+        objects, facts = probe(run)
+        measurement = self._measure(run)
+        trainer = objects.trainer
+        algorithm = objects.algorithm
         if not isinstance(trainer, SupervisedTrainer):
             return Cost(None, None, None, None, None)
-        length, steps = parts.epoch_length, parts.steps
-        assert steps is not None
+        length = facts.epoch_length
+        assert length is not None
+        steps = trainer.total(length)
         if measurement is None:
             return Cost(steps, None, None, None, None)
-        rounds = rounds_within(parts.strategy, steps, run.seed)
+        rounds = rounds_within(algorithm.strategy, steps, run.seed)
         if rounds is None:
             rounds = int(steps * measurement.rounds_per_step + 1e-9)  # an unfinished last round does not count
-        hosted = math.ceil(parts.count / processes)
-        row = costs["row_bytes"] // parts.count
-        node_bytes = 4 * row + (measurement.state + measurement.optimizers) / parts.count
+        hosted = math.ceil(algorithm.nodes / processes)
+        row = costs["row_bytes"] // algorithm.nodes
+        node_bytes = 4 * row + (measurement.state + measurement.optimizers) / algorithm.nodes
         memory = round(hosted * node_bytes + row + measurement.data)
         seconds = None
         if measurement.setup is not None:
-            work = self._estimate_seconds(trainer, measurement, steps, length) * hosted / parts.count
+            work = self._estimate_seconds(trainer, measurement, steps, length) * hosted / algorithm.nodes
             seconds = measurement.setup + work * self._estimate_slowdown(processes)
-        begun = steps_after_rounds(parts.strategy, steps) > 0
-        claims = parts.traffic_claims if parts.compressor is None else parts.traffic_claims.with_compression()
-        sent = count_bytes_sent(costs["messages_in_turn"], claims, parts.network, rounds, begun=begun)
-        sent += rows_sent(COLLECTIVE, parts.count) * row if trainer.merge else 0
+        begun = steps_after_rounds(algorithm.strategy, steps) > 0
+        sent = algorithm.count_bytes_sent(facts.optimizer, rounds, begun=begun)
+        sent += rows_sent(COLLECTIVE, algorithm.nodes) * row if trainer.merge else 0
         return Cost(steps, rounds, sent, memory, seconds)
 
     def describe_engine(self, run: RunSpec) -> str | None:

@@ -14,39 +14,41 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from types import MethodType
-from typing import Any, Literal, Self, SupportsFloat
+from typing import TYPE_CHECKING, Any, Literal, Self, SupportsFloat
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from gossipsim.builder.summary import describe_network
+from gossipsim.api.types import CompressionLike, MixingLike, StrategyLike, TopologyLike
 from gossipsim.caller import warn_caller
 from gossipsim.config import ConfigError
 from gossipsim.engines.layout import restore_buffers
 from gossipsim.objects.optimizers import list_parameters
 from gossipsim.own_loop.engine import UserStep
 from gossipsim.own_loop.member import Call, Member
-from gossipsim.own_loop.parts import (
-    LoopParts,
+from gossipsim.own_loop.settings import (
     Settings,
-    build_parts,
+    Setup,
+    build_setup,
     check_agreement,
     describe_settings,
     find_device,
     find_differences,
 )
-from gossipsim.own_loop.records import RunRecords
 from gossipsim.own_loop.transfers import read_buffers
 from gossipsim.utils.torch_private import HANDLES_LOSS_SCALING, pytree
 from gossipsim.world.elastic_team import ElasticTeam, StoreLost
 from gossipsim.world.team import FixedTeam, SingleRank, Team, locate_rank
 
+if TYPE_CHECKING:
+    from gossipsim.own_loop.records import RunRecords
+
 
 class Decentralized:
     """Runs a decentralized algorithm inside your own training loop, with one node per process.
 
-    Create it on every rank, in the place of DistributedDataParallel. `optimizer.step()` then performs a step of the
+    Create it on every rank, instead of DistributedDataParallel. `optimizer.step()` then performs a step of the
     strategy. All ranks start from the weights of rank 0. Without torchrun or a process group, there is one node.
 
     >>> model = nn.Linear(2, 1)
@@ -60,8 +62,10 @@ class Decentralized:
     Args:
         model: The module to train, on its device.
         optimizer: Its optimizer.
-        strategy, topology, mixing: As for :func:`gossipsim.train`.
-        compression: Compressor for the messages, such as `gossipsim.compression.QSGD()`.
+        strategy: The algorithm: an object, its class, or a name such as "GradientTracking".
+        topology: A networkx graph, a function of the number of nodes, or a name such as "ring".
+        mixing: Mixing matrix, or a function of the graph. None: Metropolis-Hastings.
+        compression: Compressor for the messages, such as `gossipsim.compression.TopK(0.1)`.
         steps: Length of the run, after which :meth:`wants_gradient` is False. None: your loop decides.
         group: Process group of the nodes. None: all ranks.
         seed: Random seed of the strategy and of its compressor, the same on all ranks.
@@ -82,13 +86,13 @@ class Decentralized:
         self,
         model: nn.Module,
         optimizer: Optimizer,
-        strategy: Any = "gossipsim.strategies.LocalThenGossip",
-        topology: Any = "ring",
+        strategy: StrategyLike = "gossipsim.strategies.LocalThenGossip",
+        topology: TopologyLike = "ring",
         *,
-        mixing: Any = None,
-        compression: Any = None,
+        mixing: MixingLike | None = None,
+        compression: CompressionLike | None = None,
         steps: int | None = None,
-        group: Any = None,
+        group: object = None,
         seed: int = 0,
         on_failure: Literal["raise", "continue"] = "raise",
         samples: int | None = None,
@@ -100,13 +104,13 @@ class Decentralized:
         team = _connect_team(group, find_device(model), on_failure)
         self.rank, self.nodes, self._model, self._optimizer = team.rank, team.size, model, optimizer
         try:
-            self._parts, self._settings = _build_agreed_parts(model, optimizer, settings, team)
+            self._setup, self._settings = _build_agreed_setup(model, optimizer, settings, team)
             self._plain_step = optimizer.step
-            self._member = Member(self._parts, team, self._plain_step)
+            self._member = Member(self._setup, team, self._plain_step)
         except BaseException:
             team.leave()
             raise
-        warn_caller(self._parts.notes if self.rank == 0 else [])
+        warn_caller(self._setup.warnings if self.rank == 0 else [])
         self._records: RunRecords | None = None
         self._resumed_from = self.step if self._member.has_rejoined else None
         self._is_closed = self._holds_mean = self._is_prepared = self._has_overrun = False
@@ -217,9 +221,9 @@ class Decentralized:
             return
         mix = self._member.rounds.mix
         if self._records is None:
-            sizes = {"nodes": self.nodes, "parameters": self._member.rounds.nodes.layout.d}
-            description = describe_network(self._parts.network) | sizes | {"warnings": self._parts.notes}
-            self._records = RunRecords(self._parts.plan, description, resumed_from=self._resumed_from)
+            from gossipsim.own_loop.records import RunRecords  # only these scripts need the code of experiments
+
+            self._records = RunRecords(self._setup, resumed_from=self._resumed_from)
             atexit.register(self._close_records_at_exit)
             self._hooks.callback(atexit.unregister, self._close_records_at_exit)
         counters = {"step": self.step, "round": mix.round, "bytes_sent": self.bytes_sent}
@@ -392,15 +396,15 @@ def _connect_team(group: Any, device: torch.device, on_failure: str) -> Team:
     return ElasticTeam(group, device)
 
 
-def _build_agreed_parts(
+def _build_agreed_setup(
     model: nn.Module, optimizer: Optimizer, settings: Settings, team: Team
-) -> tuple[LoopParts, dict[str, list[str]]]:
-    """The parts and their description, once all ranks are known to have the same. Collective."""
+) -> tuple[Setup, dict[str, list[str]]]:
+    """The setup and its description, once all ranks are known to have the same. Collective."""
     try:
-        parts = build_parts(model, optimizer, settings, team.size)
+        setup = build_setup(model, optimizer, settings, team.size)
     except ConfigError as error:
         team.compare_settings(json.dumps({"errors": error.errors}))
         raise
-    description = describe_settings(parts)
+    description = describe_settings(setup)
     check_agreement(team.compare_settings(json.dumps(description)))
-    return parts, description
+    return setup, description

@@ -17,8 +17,8 @@ from gossipsim.engines.node import optimizer_to_tree
 from gossipsim.mixing import Traffic
 from gossipsim.network.survivors import SurvivingNetwork
 from gossipsim.own_loop.engine import UserStep
-from gossipsim.own_loop.parts import LoopParts
 from gossipsim.own_loop.rounds import Rounds
+from gossipsim.own_loop.settings import Setup
 from gossipsim.own_loop.transfers import average_buffers, copy_model, copy_optimizer, load_optimizer, read_buffers
 from gossipsim.utils.trees import Tree
 from gossipsim.world import PeerLost, World
@@ -78,9 +78,10 @@ class Member:
         has_rejoined: Whether this rank has started in a job that was already training.
     """
 
-    def __init__(self, parts: LoopParts, team: Team, plain_step: Callable[..., Any]) -> None:
-        self.team, self._parts, self._idle_step = team, parts, UserStep(plain_step, has_gradient=False)
-        self._model, (self._optimizer, _) = parts.model(), parts.optimizer(parts.model())
+    def __init__(self, setup: Setup, team: Team, plain_step: Callable[..., Any]) -> None:
+        self.team, self._setup, self._idle_step = team, setup, UserStep(plain_step, has_gradient=False)
+        self._model = setup.model
+        self._optimizer = setup.optimizer
         self._progress, self._call, self._generation, self._joins = Progress(), Call.NONE, -1, 0
         self._known_members, self._has_idled, self.has_rejoined = list(range(team.size)), False, False
         self._rounds: Rounds | None = None
@@ -301,20 +302,22 @@ class Member:
     def _choose_donors(self, current: list[int], *, has_trained: bool) -> dict[int, list[int]]:
         """The members that send their model, each with its receivers. `current` are those that are up to date."""
         members, first = self.team.members, current[0]
-        if not has_trained or self._parts.claims.over != "graph":  # a mean of updates never repairs a difference
+        if (
+            not has_trained or self._setup.algorithm.claims.over != "graph"
+        ):  # a mean of updates never repairs a difference
             return {first: [index for index in range(len(members)) if index != first]}
         donors: dict[int, list[int]] = {}
         for index in sorted(set(range(len(members))) - set(current)):
-            weights = self._parts.network.matrix(0)[[members[index]]].toarray()[0]
+            weights = self._setup.algorithm.network.matrix(0)[[members[index]]].toarray()[0]
             donors.setdefault(max(current, key=lambda other: weights[members[other]]), []).append(index)
         return donors
 
     def _replace_rounds(self, step: int, round_: int) -> None:
-        members, network = self.team.members, self._parts.network
+        members, network = self.team.members, self._setup.algorithm.network
         if len(members) < self.team.size:
             network = SurvivingNetwork(network, members)
         previous, records = self._rounds, self._rounds is not None and self._rounds.records
-        self._rounds = Rounds(self._parts, World(len(members), self.team.transport), network, step, round_)
+        self._rounds = Rounds(self._setup, World(len(members), self.team.transport), network, step, round_)
         self._rounds.records |= records
         if previous is not None:
             previous.discard()
@@ -327,7 +330,7 @@ class Member:
         joiners = [rank for rank, standing in zip(members, standings, strict=True) if standing.recency < recency]
         changes += [f"rank {rank} has joined with a neighbor's parameters" for rank in joiners]
         network = self.rounds.mix.network
-        if self._parts.claims.over == "graph" and isinstance(network, SurvivingNetwork) and network.bridges:
+        if self._setup.algorithm.claims.over == "graph" and isinstance(network, SurvivingNetwork) and network.bridges:
             changes.append("the neighbors of missing ranks exchange with each other")
         if step or changes:
             count = f"training continues at step {step} with {len(members)} of {self.team.size} ranks"

@@ -11,14 +11,25 @@ import os
 import shutil
 import sys
 import time
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from gossipsim.config import Plan, RunSpec
+from gossipsim.api.arguments import get_script_name
+from gossipsim.builder.fingerprints import Fingerprint
+from gossipsim.caller import preserve_process
+from gossipsim.config import Origins, Plan, RunSpec
+from gossipsim.config.json_source import Source
+from gossipsim.config.origins import DICT_SOURCE, Anchor
+from gossipsim.config.runs import finalize_spec, hash_input_files
 from gossipsim.execution.experiment import Experiment, RunEntry
 from gossipsim.execution.terminal import is_under_torchrun, print_error
+from gossipsim.files.paths import resolve_spelling
+from gossipsim.introspection.own_code import OwnCode, iter_class_paths, list_own_folders
+from gossipsim.nodes import list_trainable_parameters
+from gossipsim.own_loop.settings import Setup
 from gossipsim.report import write_readme
 from gossipsim.results import (
     MANIFEST,
@@ -33,8 +44,9 @@ from gossipsim.results import (
     wrap_write_errors,
     write_json,
 )
-from gossipsim.results.cells import is_own_loop
+from gossipsim.results.cells import OWN_LOOP_TRAINER
 from gossipsim.results.existing import StoredRun, read_stored_runs
+from gossipsim.spec import use_import_path
 from gossipsim.trainers.recorder import Recorder
 
 LOCK_SECONDS = 120.0
@@ -48,16 +60,18 @@ class RunRecords:
     """The files of one run of the user's own loop. Only rank 0 has one.
 
     Args:
-        plan: A plan with one run.
-        description: Fields of summary.json: network, warnings, numbers of nodes and parameters.
         resumed_from: The step of a loaded checkpoint. The matching run continues, without its later records.
 
     Raises:
         CannotWrite: naming the file or directory.
     """
 
-    def __init__(self, plan: Plan, description: dict[str, Any], *, resumed_from: int | None) -> None:
-        self._description, self._closed = description, False
+    def __init__(self, setup: Setup, *, resumed_from: int | None) -> None:
+        parameters = sum(p.numel() for p in list_trainable_parameters(setup.model))
+        plan = _describe_as_plan(setup, parameters)
+        sizes = {"nodes": setup.algorithm.nodes, "parameters": parameters}
+        self._description = setup.algorithm.describe_network() | sizes | {"warnings": setup.warnings}
+        self._closed = False
         self._workflow = Path(plan.workflow).resolve()  # the script may change its working directory
         with wrap_write_errors(self._workflow):
             self._workflow.mkdir(parents=True, exist_ok=True)
@@ -67,7 +81,7 @@ class RunRecords:
         self._recorder.rewind(resumed_from or 0)
         timing = read_jsonl(self.directory / "timing.jsonl")
         self._started = time.monotonic() - (timing[-1]["train_seconds"] if timing else 0.0)
-        write_json(self.directory / "summary.json", description, durable=False)  # all that a killed run will have
+        write_json(self.directory / "summary.json", self._description, durable=False)  # all that a killed run will have
 
     @property
     def directory(self) -> Path:
@@ -113,6 +127,72 @@ class RunRecords:
             write_readme(self._experiment.finish({}))
 
 
+class _RecordedExperiment(Experiment):
+    """An experiment whose runs cannot be built, so they have no trial steps."""
+
+    def _take_fingerprints(self) -> Mapping[str, Fingerprint]:
+        return {}
+
+
+def _describe_as_plan(setup: Setup, parameters: int) -> Plan:
+    """The settings in the format of an experiment with one run."""
+    algorithm = setup.algorithm
+    name = setup.settings.name or get_script_name()
+    parts = _describe_own_parts(setup, parameters)
+    sections: dict[str, Any] = {"strategy": algorithm.strategy_spec, "network": algorithm.network_spec}
+    trainer = {"class": OWN_LOOP_TRAINER, "params": {"steps": algorithm.steps}}
+    task = {"task": parts["task"], "models": [parts["model"]], "optimizers": [parts["optimizer"]]}
+    document = {"name": name, "tasks": [task], "trainer": trainer, **sections, "seeds": [algorithm.seed]}
+    with preserve_process():
+        use_import_path([os.getcwd()])
+        code = OwnCode(iter_class_paths(sections), list_own_folders())
+        files = hash_input_files(sections)
+    run = RunSpec(
+        **parts,
+        **sections,
+        trainer=finalize_spec(trainer),
+        partition=finalize_spec("gossipsim.data.IID"),
+        seed=algorithm.seed,
+        cell={},
+        labels={kind: spec["name"] for kind, spec in parts.items()} | {"cell": "default"},
+        origins=Origins({(): Anchor(Source(DICT_SOURCE, document))}),
+        files=files,
+        code=code.digests,
+    )
+    return Plan(
+        name=name,
+        workflow=resolve_spelling(f"workflow/{name}"),
+        source=None,
+        document=document,
+        overrides={},
+        swept=[],
+        runs=[run],
+        gates=[],
+        targets={},
+        selection={},
+        metrics={},
+        search_paths=[Path.cwd()],
+        allow=(),
+        own_files=dict(code.files),
+    )
+
+
+def _describe_own_parts(setup: Setup, parameters: int) -> dict[str, Any]:
+    """Specs that name the user's data, model and optimizer. Nothing builds them."""
+    model = type(setup.model).__name__
+    optimizer = setup.optimizer_name
+    model_params = {"description": model, "parameters": parameters}
+    return {
+        "task": {"class": "gossipsim.own_loop.OwnData", "params": {}, "name": "data"},
+        "model": {"class": "gossipsim.own_loop.OwnModel", "params": model_params, "name": model},
+        "optimizer": {
+            "class": "gossipsim.own_loop.OwnOptimizer",
+            "params": {"description": optimizer},
+            "name": optimizer,
+        },
+    }
+
+
 def _begin_run(plan: Plan, workflow: Path, resumed_from: int | None) -> tuple[Experiment, RunEntry]:
     """Lists the run in an experiment and marks it as running. A resumed run has the records of the one it continues."""
     (run,) = plan.runs
@@ -123,7 +203,7 @@ def _begin_run(plan: Plan, workflow: Path, resumed_from: int | None) -> tuple[Ex
         directory, reason = run_to_experiment(earlier.directory), ""
     else:
         directory, reason = _choose_experiment(run, workflow, stored)
-    experiment = Experiment(plan, directory)
+    experiment = _RecordedExperiment(plan, directory)
     experiment.write_description(_guess_command())
     (entry,) = experiment.entries
     if not in_place:
@@ -147,7 +227,7 @@ def _choose_experiment(run: RunSpec, workflow: Path, stored: StoredExperiments) 
     """The experiment for a new run, and the reason if an existing one cannot take it."""
     reason = ""
     for directory, runs in stored.items():
-        if runs and all(is_own_loop(other.deciding) for other in runs):
+        if runs and all(other.deciding.get("trainer", {}).get("class") == OWN_LOOP_TRAINER for other in runs):
             if all(other.key != run.key for other in runs):
                 return directory, ""
             reason = f"{directory.name} has a run with the same settings, which is kept"
@@ -162,9 +242,7 @@ def _find_resumed_run(run: RunSpec, stored: StoredExperiments) -> StoredRun | No
         other
         for runs in stored.values()
         for other in reversed(runs)
-        if other.status != "missing"
-        and is_own_loop(other.deciding)
-        and other.deciding | {"trainer": None} == run.deciding | {"trainer": None}
+        if other.status != "missing" and other.deciding | {"trainer": None} == run.deciding | {"trainer": None}
     ]
     return min(matches, key=lambda other: other.key != run.key, default=None)
 

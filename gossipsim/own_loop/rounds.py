@@ -12,18 +12,18 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, cast
 
 import torch
 from greenlet import getcurrent, greenlet
 from torch import Tensor, nn
 
-from gossipsim.algorithm.rounds import IdleRounds, connect, run_round
+from gossipsim.algorithm.rounds import IdleRounds, run_round
 from gossipsim.network import Network
-from gossipsim.nodes import NodeConfig, Nodes, OutOfSteps
+from gossipsim.nodes import NodeConfig, Nodes, OutOfSteps, list_trainable_parameters
 from gossipsim.own_loop.engine import Request, Tape, UserLoopEngine, UserStep
-from gossipsim.own_loop.parts import LoopParts
+from gossipsim.own_loop.settings import Setup
 from gossipsim.strategies import rounds_within
 from gossipsim.utils.torch_private import pytree
 from gossipsim.utils.trees import Tree
@@ -45,22 +45,24 @@ class Rounds:
             algorithm once per round, so after the first round it continues only if a round can pause more than once.
     """
 
-    def __init__(self, parts: LoopParts, world: World, network: Network, step: int = 0, round_: int = 0) -> None:
-        recipe = _GivenNode(parts.model, parts.optimizer, parts.run.seed, dtype=parts.dtype)
-        shard, unused = torch.arange(parts.settings.samples or 1), cast(Any, None)
-        self.nodes = _OwnNodes(world, unused, recipe, [shard], unused, engine=UserLoopEngine)
+    def __init__(self, setup: Setup, world: World, network: Network, step: int = 0, round_: int = 0) -> None:
+        algorithm = replace(setup.algorithm, network=network)
+        dtype = list_trainable_parameters(setup.model)[0].dtype
+        recipe = _GivenNode(lambda: setup.model, lambda _: (setup.optimizer, None), algorithm.seed, dtype=dtype)
+        shard = torch.arange(setup.settings.samples or 1)
+        self.nodes = _OwnNodes(world, cast(Any, None), recipe, [shard], cast(Any, None), engine=UserLoopEngine)
         self.engine = cast(UserLoopEngine, self.nodes.engine)
-        self.mix = connect(self.nodes, network, None, parts.compressor)
+        self.mix = algorithm.connect(self.nodes)
         self.mix.conservation.is_enabled = False
-        self._strategy, self._steps = parts.strategy, parts.steps or math.inf
+        self._strategy, self._steps = algorithm.strategy, algorithm.steps or math.inf
         self._strategy.init(self.nodes, self.mix)
         self.nodes.step, self.mix.round = step, round_
         self.nodes.between_steps, self.engine.pause = self._begin_next_step, self._pause
         self.device_type = world.device.type
         self.request: Request | None = None
         self.is_finished, self.is_running = step >= self._steps, False
-        rounds = rounds_within(self._strategy, _SAMPLED_STEPS, parts.run.seed)
-        self.records = rounds not in (None, _SAMPLED_STEPS) or not parts.claims.full_participation
+        rounds = rounds_within(self._strategy, _SAMPLED_STEPS, algorithm.seed)
+        self.records = rounds not in (None, _SAMPLED_STEPS) or not algorithm.claims.full_participation
         self._start: Tree = None  # the state at the start of this round
         self._resumes = 0  # within this round
         self._coroutine = greenlet(self._run_rounds)

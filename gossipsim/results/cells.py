@@ -23,6 +23,9 @@ from gossipsim.results.statistics import Summary, summarize
 from gossipsim.utils.hooks import get_hook
 from gossipsim.utils.processes import Process
 
+OWN_LOOP_TRAINER = "gossipsim.own_loop.OwnLoop"
+"""The "class" of the trainer in the runs that `gs.Decentralized` has recorded. No such class builds them."""
+
 
 def is_number(value: object) -> TypeGuard[int | float]:
     """True for int and float, including NaN; False for bool."""
@@ -34,9 +37,8 @@ def is_finite(value: object) -> TypeGuard[int | float]:
 
 
 def is_own_loop(spec: Mapping[str, Any]) -> bool:
-    """Whether the specs of a run, or a configuration, describe the user's own loop with `gs.Decentralized`."""
     trainer = spec.get("trainer")
-    return isinstance(trainer, Mapping) and str(trainer.get("class")).startswith("gossipsim.own_loop.")
+    return isinstance(trainer, Mapping) and trainer.get("class") == OWN_LOOP_TRAINER
 
 
 @dataclass(frozen=True)
@@ -72,7 +74,7 @@ class Run:
     @property
     def own_loop(self) -> bool:
         """Whether its records are those of `gs.Decentralized.log`."""
-        return is_own_loop(self.spec)
+        return bool(self.spec.get("trainer", {}).get("class") == OWN_LOOP_TRAINER)
 
     def mode(self, metric: str) -> Mode | None:
         """ "max" if higher is better, "min" if lower is; None if unknown."""

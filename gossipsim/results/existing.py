@@ -139,13 +139,6 @@ def _read_stored_run(directory: Path, listed: Mapping[str, Any] | None) -> Store
         return None
 
 
-def use_recorded_keys(plan: Plan, experiment: Path) -> Plan:
-    """Forwards to :func:`gossipsim.compat.keys.use_recorded_keys`."""
-    from gossipsim.compat import keys
-
-    return keys.use_recorded_keys(plan, experiment)
-
-
 @dataclass(frozen=True)
 class RunAssignment:
     """The runs of a plan in an experiment that may have others.

@@ -174,7 +174,6 @@ PACKAGES = tuple(
     sorted(
         {
             "cli.bench.jobs",
-            "own_loop.placeholders",
             *(kind.package.partition(".")[0] for kind in KINDS.values() if kind.package),
         }
     )

@@ -15,12 +15,14 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from gossipsim.algorithm.constraints import find_infeasibility
+from gossipsim.algorithm.requirements import CLOSURE, PRIVACY
 from gossipsim.builder import Parts
-from gossipsim.builder.compatibility import CLOSURE, PRIVACY, UNTIL
-from gossipsim.builder.constraints import find_infeasibility
+from gossipsim.builder.compatibility import UNTIL
+from gossipsim.builder.preflight import add_implied_settings
 from gossipsim.caller import ExperimentWarning, preserve_process
 from gossipsim.config import RunSpec, plan
-from gossipsim.engines.selection import plan_compiled_engine
+from gossipsim.engines.selection import is_compiled_by_auto
 from gossipsim.execution.launch import run
 from gossipsim.mixing import Mix
 from gossipsim.network import Network, spectrum
@@ -186,7 +188,7 @@ def feasibility(config: Config, rounds: int = 10, tolerance: float = 1e-9) -> No
 
 def _compute_claimed_bytes(parts: Parts, round_: int, row: NDArray[np.floating[Any]]) -> float:
     """The bytes that all nodes send in a round, according to the strategy's claims."""
-    claims = parts.traffic_claims if parts.compressor is None else parts.traffic_claims.with_compression()
+    claims = parts.traffic_claims
     with seeded(0, 0, "init"):
         shapes = [p.shape for p in list_trainable_parameters(parts.model())]
     fragments = claims.parts(shapes)
@@ -197,7 +199,7 @@ def _compute_claimed_bytes(parts: Parts, round_: int, row: NDArray[np.floating[A
         online = parts.count if present is None else int(present.sum())
         sent = parts.links.deliver(parts.network.matrix(round_), round_, parts.run.seed).messages
     edges = claims.messages_per_exchange(online, sent)
-    return edges * sum(claims.count_message_bytes(fragment, row.itemsize, parts.compressor)) / 2
+    return float(edges * sum(claims.count_message_bytes(fragment, row.itemsize, parts.compressor)) / 2)
 
 
 def _check_mixing_cone(parts: Parts, node: int, exchanges: int) -> None:
@@ -282,9 +284,7 @@ def _choose_engines(parts: Parts) -> tuple[str, str]:
     if recipe.engine in ("closed", "fast"):
         return recipe.engine, recipe.engine
     train, _ = parts.tensors(torch.device(parts.trainer.device), parts.dtype)
-    compiled = parts.count > 1 and not isinstance(
-        plan_compiled_engine(replace(recipe, engine="auto"), parts.task, train), str
-    )
+    compiled = parts.count > 1 and is_compiled_by_auto(recipe, parts.task, train)
     return "auto", "auto" if compiled else "loop"
 
 
@@ -318,8 +318,10 @@ class _Attempt:
                     raise _Interrupted
 
             parts = Parts(self.run)
-            parts.trainer.engine, parts.trainer.checkpoint_every = engine, 1 if self.saves else None
-            parts.trainer.fit(parts, transport, self.directory, forward)
+            parts.trainer.checkpoint_every = 1 if self.saves else None
+            components = parts.components
+            components = replace(components, node_config=replace(components.node_config, engine=engine))
+            parts.trainer.fit(components, transport, self.directory, forward)
 
         if processes == 1:
             with suppress(_Interrupted):
@@ -373,7 +375,7 @@ def own_loop(config: Config, steps: int = 12) -> None:
     with tempfile.TemporaryDirectory(prefix="gossipsim-law-") as folder:
         expected = execute_first_run(config, 1, Path(folder), overrides)
         rows, last = expected.parameters(), expected.history[-1]
-    uses_closure = CLOSURE.is_used(parts) or last["gradient_evals"] > last["step"] * parts.count
+    uses_closure = CLOSURE in parts.facts.settings or last["gradient_evals"] > last["step"] * parts.count
 
     def train(transport: Transport, emit: Emit, _: object) -> None:
         with warnings.catch_warnings(action="ignore", category=ExperimentWarning):
@@ -401,9 +403,10 @@ def _find_loop_obstacle(parts: Parts) -> str | None:
         "clip_grad_norm, which clips the strategy's direction": "clip_grad_norm" in parts.run.optimizer,
         "independent initial weights": config.init != "same",
         "mixed optimizer state or a final merge": config.mixes_state or config.merge,
-        "privacy or a task's gradient noise": PRIVACY.is_used(parts) or getattr(parts.task, "gradient_noise", None),
+        "privacy or a task's gradient noise": PRIVACY in parts.facts.settings
+        or getattr(parts.task, "gradient_noise", None),
         "settings that depend on evaluations": parts.watched
-        or UNTIL.is_used(parts)
+        or UNTIL in parts.facts.settings
         or getattr(trainer, "callbacks", ()),
     }
     return next((name for name, applies in obstacles.items() if applies), None)
@@ -446,7 +449,8 @@ def list_laws(config: Config) -> dict[str, Callable[[Config], object]]:
         "mean": not network["doubly_stochastic"],
         "contraction": network["time_varying"],
         "own loop": _find_loop_obstacle(parts) is not None,
-        "feasibility": not (parts.oracles.has_violation and parts.claims.keeps_feasible) or find_infeasibility(parts),
+        "feasibility": not (parts.oracles.has_violation and parts.claims.keeps_feasible)
+        or find_infeasibility(parts.objects.algorithm),
     }
     return {name: law for name, law in LAWS.items() if not exceptions.get(name)}
 
@@ -496,4 +500,4 @@ def execute_first_run(
 
 
 def parts_of(config: Config, overrides: Mapping[str, Any] | None = None) -> Parts:
-    return Parts(plan(config, overrides=overrides or {}).runs[0]).with_implied_settings()
+    return Parts(add_implied_settings(plan(config, overrides=overrides or {}).runs[0]))

@@ -39,7 +39,7 @@ def plain_loop(parts: Parts, steps: int) -> NDArray[np.floating[Any]]:
         model = parts.model()
     optimizer, scheduler = parts.optimizer(model)
     if has_train_eval_modes(optimizer):
-        optimizer.train()  # type: ignore[attr-defined]
+        optimizer.train()
     draw_batch = _make_batch_reader(parts, 0)
     epoch = parts.epoch_length if parts.count == 1 else trainer.epoch_length(len(parts.shards[0]), 1)
     direction_rule, states = (
@@ -69,7 +69,7 @@ def plain_loop(parts: Parts, steps: int) -> NDArray[np.floating[Any]]:
             if scheduler is not None and (parts.schedule_every == "step" or step % epoch == 0):
                 scheduler.step()
     if has_train_eval_modes(optimizer):
-        optimizer.eval()  # type: ignore[attr-defined]
+        optimizer.eval()
     return torch.cat([p.detach().reshape(-1) for p in list_trainable_parameters(model)]).numpy()
 
 
@@ -85,7 +85,7 @@ def decentralized_loop(parts: Parts, node: int, steps: int, *, uses_closure: boo
             script.step_scheduler()
             backward = partial(_backpropagate_batch, parts, script.model, draw_batch(False))
             if uses_closure:
-                script.optimizer.step(backward)  # type: ignore[arg-type]
+                script.optimizer.step(backward)
             else:
                 backward()
                 script.optimizer.step()
@@ -93,7 +93,7 @@ def decentralized_loop(parts: Parts, node: int, steps: int, *, uses_closure: boo
                 script = script.restart()
     script.gossip.close()
     if has_train_eval_modes(script.optimizer):
-        script.optimizer.eval()  # type: ignore[attr-defined]
+        script.optimizer.eval()
     return torch.cat([p.detach().reshape(-1) for p in list_trainable_parameters(script.model)])
 
 
@@ -279,7 +279,8 @@ def _backpropagate_two_passes(
         penalty = _compute_penalty(parts, model)
     if isinstance(penalty, torch.Tensor):
         torch.autograd.backward(penalty)
-    return loss.detach() + penalty
+    total: torch.Tensor = loss.detach() + penalty
+    return total
 
 
 def _autocast_mode(parts: Parts) -> torch.autocast:

@@ -13,36 +13,31 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import astuple
+from dataclasses import astuple, replace
 from pathlib import Path
-from typing import Any, Literal, Protocol
+from typing import Any, Literal
 
 import numpy as np
 import torch
 
-from gossipsim.algorithm.rounds import IdleRounds, connect, run_round
-from gossipsim.compression import Compressor
-from gossipsim.config import RunSpec
+from gossipsim.algorithm.rounds import IdleRounds, run_round
 from gossipsim.data.augment import Augmentation
 from gossipsim.engines.privacy import Privacy
-from gossipsim.network import Byzantine, Links, Network
-from gossipsim.nodes import NodeConfig, Nodes, OutOfSteps
+from gossipsim.nodes import Nodes, OutOfSteps
 from gossipsim.results import replace_atomically, write_json
 from gossipsim.results.metrics import RECORDED_COUNTERS
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Momentum, PositiveInt, Probability
-from gossipsim.strategies import Strategy
-from gossipsim.tasks.task import Optimum, Task
 from gossipsim.trainers.adapter_error import AdapterError
 from gossipsim.trainers.buffers import gather_buffer_arrays, model_to_arrays
 from gossipsim.trainers.callbacks import Callback, MovingAverage, SchedulerStepper, Training, UserCallback
 from gossipsim.trainers.checkpointing import Checkpointing
 from gossipsim.trainers.checkpoints import CheckpointFolder, CheckpointFrequency
+from gossipsim.trainers.components import Components, get_schedule_unit
 from gossipsim.trainers.early_stopping import BEST_PREFIX, MetricWatcher, TargetStopper, gather_mean_model
 from gossipsim.trainers.evaluation import ConsensusState, Evaluator, LocalMetrics
 from gossipsim.trainers.evaluation_cost import EvaluationCost
 from gossipsim.trainers.merging import FinalMerge
-from gossipsim.trainers.metrics import Tensors
 from gossipsim.trainers.real_traffic import FIELDS, MIN_ROUNDS, LastExchange, RealTraffic
 from gossipsim.trainers.record_schedule import (
     DEFAULT_LOG_EVERY,
@@ -199,22 +194,26 @@ class SupervisedTrainer:
         self.frequencies = resolve_log_frequencies(log_every, log or {})
         self.snapshots_every = self.frequencies.pop(SNAPSHOTS_KEY, None)
 
-    def fit(self, parts: RunParts, transport: Transport, directory: Path, emit: Emit) -> str:
+    def fit(self, parts: Components | Any, transport: Transport, directory: Path, emit: Emit) -> str:
         """Trains this process's share of the nodes to the end; rank 0 writes the run's files.
 
         Resumes from the newest checkpoint of the run, if there is one.
 
+        Args:
+            parts: The components of the run, or the :class:`gossipsim.builder.Parts` that a trainer of yours has got.
+
         Returns:
             "complete", "diverged", or "interrupted" if a stop was requested.
         """
-        world = World(parts.network.nodes, transport)
-        patience = 0.0 if parts.run.faults else FLUSH_SECONDS  # injected faults expect earlier records on disk
+        components = parts if isinstance(parts, Components) else _adapt_parts(self, parts)
+        world = World(components.algorithm.nodes, transport)
+        patience = 0.0 if components.run.faults else FLUSH_SECONDS  # injected faults expect earlier records on disk
         recorder = Recorder(directory if world.rank == 0 else None, patience)
-        folder = CheckpointFolder(directory, parts.run.key)
+        folder = CheckpointFolder(directory, components.run.key)
         light = self.is_light and world.size > 1
         checkpoints = Checkpointing(folder, self.checkpoint_every, emit, light=light, keeps_last=self.keep_nodes)
         try:
-            run = _Run(self, parts, world, recorder, emit)
+            run = _Run(self, components, world, recorder, emit)
             status = run.train(checkpoints)
             if status != "interrupted":
                 run.mix.catch_up()
@@ -261,26 +260,10 @@ class SupervisedTrainer:
         return frozenset(self.frequencies.keys() - SCALAR_FIELDS - {*self.requested} if self.is_light else ())
 
 
-class RunParts(Protocol):
-    """The inputs of a trainer; :class:`gossipsim.builder.Parts` builds them from a configuration."""
-
-    run: RunSpec
-    task: Task
-    network: Network
-    links: Links | None
-    compressor: Compressor | None
-    byzantine: Byzantine | None
-    strategy: Strategy
-    shards: list[torch.Tensor]
-    test_shards: list[torch.Tensor] | None
-    schedule_every: str
-    watched: str | None
-
-    def count_epoch_steps(self, trainer: SupervisedTrainer) -> int: ...
-    def recipe(self) -> NodeConfig: ...
-    def tensors(self, device: torch.device, dtype: torch.dtype) -> tuple[Tensors, dict[str, Tensors]]: ...
-    def optimum(self) -> Optimum | None: ...
-    def describe(self) -> dict[str, Any]: ...
+def _adapt_parts(trainer: SupervisedTrainer, parts: Any) -> Components:
+    """The components for a trainer that another one calls, and whose batch size may differ from that one's."""
+    components: Components = parts.components
+    return replace(components, epoch_length=parts.count_epoch_steps(trainer))
 
 
 class _Diverged(Exception):
@@ -301,33 +284,35 @@ class _Run:
     """
 
     def __init__(
-        self, trainer: SupervisedTrainer, parts: RunParts, world: World, recorder: Recorder, emit: Emit
+        self, trainer: SupervisedTrainer, components: Components, world: World, recorder: Recorder, emit: Emit
     ) -> None:
-        self.trainer, self.parts, self.recorder, self.emit = trainer, parts, recorder, emit
+        self.trainer, self.components, self.recorder, self.emit = trainer, components, recorder, emit
         self._meter, self._traffic = world.transport.meter, RealTraffic(world, advises=not trainer.is_light)
-        train, held_out = parts.tensors(world.device, trainer.dtype)
-        shards = [parts.shards[i].to(world.device) for i in world.hosted]
-        self.nodes = Nodes(world, parts.task, parts.recipe(), shards, train)
+        algorithm = components.algorithm
+        train, held_out = components.samples.to(world.device, trainer.dtype)
+        shards = [components.shards[i].to(world.device) for i in world.hosted]
+        self.nodes = Nodes(world, components.task, components.node_config, shards, train)
         self.evaluator = Evaluator(
             self.nodes,
             shards,
             train,
             held_out,
-            parts.optimum(),
+            components.optimum,
             trainer.local_eval,
-            parts.run.metrics,
-            parts.test_shards,
+            components.run.metrics,
+            components.test_shards,
             trainer.eval_samples,
-            None if parts.byzantine is None else parts.byzantine.honest,
+            None if algorithm.byzantine is None else algorithm.byzantine.honest,
             trainer.eval_batch_size,
             trainer.requested,
         )
-        self.mix = connect(self.nodes, parts.network, parts.links, parts.compressor, parts.byzantine)
+        self.mix = algorithm.connect(self.nodes)
         # mixed state, drift and injected faults use the rows without a call to `catch_up`
-        reads_rows = trainer.mixes_state or "drift" in trainer.frequencies or parts.run.faults
+        reads_rows = trainer.mixes_state or "drift" in trainer.frequencies or components.run.faults
         self.mix.defers = trainer.is_light and not reads_rows
         self._callbacks_read_rows = trainer.ema is not None or bool(trainer.callbacks)
-        self.epoch_length = parts.count_epoch_steps(trainer)
+        assert components.epoch_length is not None
+        self.epoch_length = components.epoch_length
         stop_delay = int(trainer.merge or trainer.eval_samples is not None)  # these must know the last step in advance
         self._training = Training(self.nodes, self.evaluator, trainer.total(self.epoch_length), stop_delay)
         self.snapshots = trainer.snapshots(world.nodes, self.epoch_length)
@@ -336,7 +321,7 @@ class _Run:
         self._extra_fields = select_extra_fields(trainer.frequencies)
         self._log_periods = {trainer.frequencies[name] for name in trainer.frequencies.keys() - self._evaluation_fields}
         self._evaluation_period = trainer.evaluation_length(self.epoch_length) or 0  # 0: never on the way
-        metric, modes = parts.watched, self.evaluator.modes
+        metric, modes = components.watched, self.evaluator.modes
         self._targets = TargetStopper(trainer.until, modes)
         self._watch = MetricWatcher(metric, modes, trainer.patience, keeps_model=trainer.keep_best) if metric else None
         self._callbacks = self._list_callbacks(train[0])
@@ -347,13 +332,13 @@ class _Run:
         self.evaluated_at = self.train_seconds = self.eval_seconds = 0.0
 
     def _list_callbacks(self, inputs: torch.Tensor) -> list[Callback]:
-        trainer, parts = self.trainer, self.parts
+        trainer, components = self.trainer, self.components
         callbacks = [
             None if trainer.ema is None else MovingAverage(trainer.ema),
-            SchedulerStepper(self.epoch_length if parts.schedule_every == "epoch" else 1),
+            SchedulerStepper(self.epoch_length if get_schedule_unit(components.run) == "epoch" else 1),
             AdapterError() if AdapterError.applies_to(self.nodes) else None,
             *trainer.callbacks,
-            LastExchange(FinalMerge(self.mix, inputs, parts.shards), self.mix) if trainer.merge else None,
+            LastExchange(FinalMerge(self.mix, inputs, components.shards), self.mix) if trainer.merge else None,
             self._watch,
             self._targets,
         ]
@@ -366,7 +351,7 @@ class _Run:
 
     def train(self, checkpoints: Checkpointing) -> str:
         """Trains from the start, or from the newest checkpoint, to the end. Returns the run's status."""
-        strategy, nodes, meter = self.parts.strategy, self.nodes, self._meter
+        strategy, nodes, meter = self.components.algorithm.strategy, self.nodes, self._meter
         idle_rounds = IdleRounds(strategy)
         try:
             meter.account = "algorithm"
@@ -595,7 +580,7 @@ class _Run:
     def state_dict(self) -> Tree:
         """The state between two rounds that is identical on every process, and the recorder's files on rank 0."""
         self.mix.catch_up()
-        strategy_state = getattr(self.parts.strategy, "state_dict", dict)
+        strategy_state = getattr(self.components.algorithm.strategy, "state_dict", dict)
         return {
             "real_traffic": self._traffic.sum_over_ranks(),
             "nodes": self.nodes.state_dict(),
@@ -622,8 +607,8 @@ class _Run:
         """Restores a state returned by :meth:`state_dict`, with the states of the hosted nodes."""
         self.nodes.load_state_dict(shared["nodes"], nodes)
         self.mix.load_state_dict(shared["mix"])
-        if hasattr(self.parts.strategy, "load_state_dict"):
-            self.parts.strategy.load_state_dict(shared["strategy"])
+        if hasattr(self.components.algorithm.strategy, "load_state_dict"):
+            self.components.algorithm.strategy.load_state_dict(shared["strategy"])
         if self._watch is not None:
             self._watch.load_state_dict(shared["watch"])
         if self.trainer.callbacks:
@@ -683,7 +668,7 @@ class _Run:
         model_takes = {"input_shape": nodes.task.input_shape, "num_classes": nodes.task.num_classes}
         if is_tree(model_takes):
             summary["model_takes"] = model_takes
-        description = self.parts.describe()
+        description = dict(self.components.description)
         description["warnings"] = [*description["warnings"], *evaluator.warnings]
         write_json(directory / "summary.json", summary | description, durable=False)
 

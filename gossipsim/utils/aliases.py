@@ -12,7 +12,7 @@ from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from pkgutil import resolve_name
-from types import MethodType, ModuleType
+from types import ModuleType
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -80,6 +80,10 @@ ALIASES = {
     "nodes:refusal": "engines.selection:format_refusal",
     "nodes:stacked_obstacle": "engines.selection:find_unstackable_reason",
     "nodes:trainable": "nodes:list_trainable_parameters",
+    "own_loop:OwnData": "compat.placeholders:RecordedPart",
+    "own_loop:OwnLoop": "compat.placeholders:RecordedPart",
+    "own_loop:OwnModel": "compat.placeholders:RecordedPart",
+    "own_loop:OwnOptimizer": "compat.placeholders:RecordedPart",
     "parts:forget": "builder:clear_caches",
     "progress:clock": "execution.progress:format_duration",
     "progress:draw": "execution.progress:render_progress",
@@ -151,10 +155,6 @@ ALIASES = {
     "world:tell_torchrun": "world:report_to_torchrun",
     "world:watch": "world:wait_for_ranks",
     # members, of the classes where they are now
-    "builder.parts:Parts.blame": "builder.errors:config_errors_at",
-    "builder.parts:Parts.blame_network": "builder.errors:network_errors",
-    "builder.parts:Parts.building": "builder.errors:seeded_build",
-    "builder.parts:Parts.of_network": "builder.errors:locate_network_error",
     "engines.node:NodeConfig.draws_elsewhere": "engines.node:NodeConfig.uses_non_torch_rng",
     "strategies.strategy:Claims.alone": "strategies.strategy:Claims.single_node_update",
     "strategies.strategy:Claims.chance": "strategies.strategy:Claims.random_traffic",
@@ -279,12 +279,12 @@ def _index_members() -> dict[str, dict[str, str]]:
 
 
 def _forward_member(cls: type, name: str, path: str) -> property:
-    """A property for a member that was renamed, or that became a function of the instance."""
-    owner, _, member = path.partition(":")[2].rpartition(".")
+    """A property for a member that was renamed."""
+    member = path.rpartition(".")[2]
 
     def get_member(instance: object) -> Any:
         warn_deprecated(f"{cls.__module__}.{cls.__name__}.{name}", _PREFIX + path.replace(":", "."))
-        return getattr(instance, member) if owner else MethodType(resolve_name(_PREFIX + path), instance)
+        return getattr(instance, member)
 
     return property(get_member)
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from gossipsim.builder import Parts
+from gossipsim.builder.probe import probe
 from gossipsim.config import NETWORK, Claim, ConfigError, Figure, Plan, RunSpec
 from gossipsim.config import plan as read
 from gossipsim.config.models import Axis, Line, Reference
@@ -170,7 +170,7 @@ def _add_network_metrics(results: Results, plan: Plan) -> Results:
 
 
 def _measure_network(run: RunSpec, metrics: Iterable[str]) -> dict[str, Any]:
-    network = Parts(run).network
+    network = probe(run)[0].algorithm.network
     properties = {"exact_after": None} | network.certificate()
     if f"{NETWORK}exact_after" in metrics and network.period == 1:
         properties["exact_after"] = exact_after([network.matrix(0)])

@@ -5,9 +5,12 @@ import torch
 from torch import nn
 from torch.utils.data import Dataset, TensorDataset
 
-import gossipsim as gs
-from gossipsim.builder import Parts, compatibility
-from gossipsim.builder.compatibility import CONFLICTS, REQUIREMENTS, check_compatibility
+from gossipsim.algorithm import requirements
+from gossipsim.algorithm.requirements import REQUIREMENTS
+from gossipsim.builder import clear_caches, compatibility
+from gossipsim.builder.checks import find_setting_errors
+from gossipsim.builder.compatibility import CONFLICTS
+from gossipsim.builder.probe import probe
 from gossipsim.config import plan
 from tests.helpers import config, spec
 
@@ -38,6 +41,14 @@ def step(model, batch):
 
 def same_samples(labels, nodes, generator):
     return [torch.arange(8)] * nodes
+
+
+class Shifted:
+    def __call__(self, labels, nodes, generator):
+        return list(torch.arange(len(labels)).chunk(nodes))
+
+    def transform(self, inputs, shards, generator):
+        return inputs
 
 
 class Cube:
@@ -82,11 +93,11 @@ OVERRIDES = {
     "EVAL_SAMPLES": {"trainer.params.eval_samples": 4},
     "BATCH_STATISTICS": {"model": normalized},
     "OVERLAPPING_SHARDS": {"partition": same_samples},
-    "FEATURE_SHIFT": {"partition": spec("gossipsim.data.FeatureShift", kind="noise", strength=0.1)},
+    "FEATURE_SHIFT": {"partition": Shifted()},
     "LOADED_BATCHES": {"task": spec("gossipsim.tasks.DatasetTask", train=images(), training_step=step)},
     "RANDOM_TRANSFORMS": {"task": spec("gossipsim.tasks.DatasetTask", train=NoisyImages())},
 }
-NAMES = {getattr(compatibility, name): name for name in OVERRIDES}
+NAMES = {(vars(requirements) | vars(compatibility))[name]: name for name in OVERRIDES}
 
 UNSUPPORTING = {
     "COMPRESSION": spec("gossipsim.strategies.StaleGossip"),
@@ -107,11 +118,11 @@ def list_errors(*settings, strategy="gossipsim.strategies.LocalThenGossip"):
     model, optimizer = overrides.pop("model", linear), overrides.pop("optimizer", spec("torch.optim.SGD", lr=0.1))
     document = config(task, model, optimizer, trainer={"steps": 2}, nodes=3) | {"strategy": strategy}
     document["partition"] = overrides.pop("partition", "gossipsim.data.IID")
-    try:
-        check_compatibility(Parts(plan(document, overrides=overrides).runs[0]))
-    except gs.ConfigError as error:
-        return error.errors
-    return []
+    (run,) = plan(document, overrides=overrides).runs
+    clear_caches()
+    objects, facts = probe(run)
+    issues = find_setting_errors(objects.algorithm, facts.optimizer, facts.settings)
+    return list({str(run.origins.locate(issue)) for issue in issues})
 
 
 @pytest.mark.parametrize("setting", NAMES, ids=NAMES.get)
@@ -133,10 +144,10 @@ def test_unsupported_setting_is_refused(row):
     (error,) = list_errors(row.setting, strategy=strategy)
     names = {"strategy": strategy["class"], "optimizer": "torch.optim.LBFGS"}
     assert row.message.format(**names, closure_remedy="use LocalThenGossip") in error
-    supported = [compatibility.NO_PROJECTION] if row.setting is compatibility.NO_BOUNDED_SET else []
+    supported = [requirements.NO_PROJECTION] if row.setting is requirements.NO_BOUNDED_SET else []
     assert list_errors(*supported, strategy=strategy) == []
 
 
 def test_all_violations_are_reported_at_once():
-    settings = compatibility.ATTACKS, compatibility.MERGE, compatibility.UNTIL, compatibility.COMPRESSION
+    settings = compatibility.ATTACKS, compatibility.MERGE, compatibility.UNTIL, requirements.COMPRESSION
     assert len(list_errors(*settings, strategy="gossipsim.strategies.Teleportation")) == 4

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 import gossipsim
+from gossipsim.compat.keys import hash_named_files
 from gossipsim.config.plan import _Planner
-from gossipsim.config.runs import hash_named_files
 from tests.cli.conftest import Workplace
 from tests.files.test_idx import SIZES, save
 from tests.helpers import SGD, Config, config

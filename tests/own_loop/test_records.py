@@ -17,8 +17,9 @@ from typer.testing import CliRunner
 
 import gossipsim as gs
 from gossipsim.cli import app
-from gossipsim.config import ConfigError, plan
+from gossipsim.config import ConfigError
 from gossipsim.own_loop.records import RunRecords
+from gossipsim.own_loop.settings import Settings, build_setup
 from gossipsim.report import build
 from tests.helpers import config
 
@@ -26,8 +27,13 @@ ROW = torch.tensor([1.0, 2.0, 3.0])
 
 
 @pytest.fixture
-def workflow(tmp_path: Path) -> Path:
-    return tmp_path / "script"
+def workflow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.chdir(tmp_path)
+    return tmp_path / "workflow" / "script"
+
+
+class Net(torch.nn.Linear):
+    pass
 
 
 def open_records(
@@ -39,26 +45,10 @@ def open_records(
     seed: int = 0,
     steps: int | None = None,
 ) -> RunRecords:
-    task = {
-        "task": {"class": "gossipsim.own_loop.OwnData"},
-        "models": [
-            {"class": "gossipsim.own_loop.OwnModel", "params": {"description": "Net", "parameters": 3}, "name": "Net"}
-        ],
-        "optimizers": [
-            {"class": "gossipsim.own_loop.OwnOptimizer", "params": {"description": optimizer}, "name": optimizer}
-        ],
-    }
-    document = {
-        "name": workflow.name,
-        "workflow": str(workflow),
-        "tasks": [task],
-        "trainer": {"class": "gossipsim.own_loop.OwnLoop", "params": {"steps": steps}},
-        "strategy": f"gossipsim.strategies.{strategy}",
-        "network": {"nodes": 4},
-        "seeds": [seed],
-    }
-    description = {"warnings": [], "nodes": 4, "parameters": 3}
-    return RunRecords(plan(document), description, resumed_from=resumed_from)
+    model = Net(2, 1)
+    settings = Settings(strategy, "ring", None, None, steps, seed, "raise", None, workflow.name)
+    setup = build_setup(model, torch.optim.SGD(model.parameters(), lr=0.1), settings, nodes=4)
+    return RunRecords(setup._replace(optimizer_name=optimizer), resumed_from=resumed_from)
 
 
 def log(records: RunRecords, step: int, **metrics: float) -> None:
@@ -135,7 +125,7 @@ def test_same_settings_keep_the_earlier_records(workflow: Path, capsys: pytest.C
     assert hash_files(workflow / "exp_0001") == before
     assert read_losses(gs.load(workflow).runs[0]) == {1: 3.0}
     (line,) = capsys.readouterr().err.splitlines()
-    assert line.endswith(str(workflow / "exp_0002"))
+    assert line.endswith("workflow/script/exp_0002")
 
 
 def test_resuming_drops_later_records(workflow: Path) -> None:

@@ -16,7 +16,6 @@ from pathlib import Path
 from statistics import median
 
 from gossipsim.builder import Parts
-from gossipsim.builder.preflight import check_run
 from gossipsim.cli.bench.jobs import MLP, build_parts, make_images_spec, train_with_clocks
 from gossipsim.cli.bench.measuring import Figure, Figures
 from gossipsim.config import RunSpec
@@ -46,7 +45,7 @@ def measure_many_ranks(repeats: int, size: int = 256, steps: int = 20) -> Figure
     compile_kernels()
     task = {"class": "gossipsim.tasks.QuadraticTask", "params": {"nodes": size}}
     parts = build_parts(task, {"class": "gossipsim.models.Vector"}, steps, size)
-    check_run(parts, set())  # as before any run, so that the ranks share the loaded data and modules
+    parts.warnings()  # as before any run, so that the ranks share the loaded data and modules
     started = time.perf_counter()
     ranks = _fork_ranks(parts.run, size)
     try:
@@ -69,7 +68,7 @@ def time_start(size: int) -> tuple[float, float, float]:
     """Seconds to the first step of a first and a second run on the same ranks, and MB per rank."""
     compile_kernels()
     parts = build_parts(make_images_spec(32 * size), MLP, 1, size, log_every=1)
-    check_run(parts, set())  # as before any run, so that the ranks share the loaded data and modules
+    parts.warnings()  # as before any run, so that the ranks share the loaded data and modules
     started = time.perf_counter()
     ranks = _fork_ranks(parts.run, size)
     try:

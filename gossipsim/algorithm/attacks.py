@@ -1,4 +1,4 @@
-"""Attacks and defenses before a run: the flipped labels, and warnings if an attack is void or a defense too weak."""
+"""Warnings if an attack is void, or a defense too weak."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 import numpy as np
-import torch
 
-from gossipsim.builder.interface import BuiltParts
+from gossipsim.algorithm.algorithm import Algorithm
+from gossipsim.config import Issue
 from gossipsim.mixing.robust import Tolerance
-from gossipsim.network import ALittleIsEnough, Dissensus, LabelFlip, Matrix
+from gossipsim.network import ALittleIsEnough, Dissensus, Matrix
 from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.strategies.fedavg import count_clients
 
@@ -26,62 +26,53 @@ class Senders(NamedTuple):
     forged: int
 
 
-def flips_labels(parts: BuiltParts) -> bool:
-    """Whether the attackers of a run train on flipped labels instead of forging messages."""
-    return parts.byzantine is not None and isinstance(parts.byzantine.attack, LabelFlip)
-
-
-def flip_labels(parts: BuiltParts, targets: torch.Tensor, nodes: range) -> torch.Tensor:
-    """A copy of the training targets with flipped labels in the shards of the Byzantine nodes among `nodes`."""
-    assert parts.byzantine is not None
-    flipped = targets.clone()
-    for shard in (parts.shards[node] for node in nodes if not parts.byzantine.honest[node]):
-        labels = targets[shard]
-        flipped[shard] = torch.where(labels < 0, labels, parts.task.num_classes - 1 - labels)
-    return flipped
-
-
-def warn_attacks_and_defenses(parts: BuiltParts) -> Iterator[tuple[str, str]]:
-    """Attacks without an effect, and defenses with too few rows or too many attackers, as (path, warning)."""
-    tolerance = getattr(parts.strategy, "attack_tolerance", None)
-    if parts.count == 1 or parts.claims.over == "complete" or (parts.byzantine is None and tolerance is None):
+def warn_attacks_and_defenses(algorithm: Algorithm) -> Iterator[Issue]:
+    """Attacks without an effect, and defenses with too few rows or too many attackers."""
+    tolerance = getattr(algorithm.strategy, "attack_tolerance", None)
+    if (
+        algorithm.nodes == 1
+        or algorithm.claims.over == "complete"
+        or (algorithm.byzantine is None and tolerance is None)
+    ):
         return
-    senders = _count_senders(parts)
-    if parts.byzantine is not None:
-        yield from (("network.byzantine.attack", text) for text in _warn_void_attack(parts, senders))
+    senders = _count_senders(algorithm)
+    if algorithm.byzantine is not None:
+        yield from (Issue.at("network.byzantine.attack", text) for text in _warn_void_attack(algorithm, senders))
     if tolerance is not None and senders:
-        yield from (("strategy", text) for text in _warn_weak_defense(parts, tolerance, senders))
+        yield from (Issue.at("strategy", text) for text in _warn_weak_defense(algorithm, tolerance, senders))
 
 
-def _count_senders(parts: BuiltParts) -> Counter[Senders]:
+def _count_senders(algorithm: Algorithm) -> Counter[Senders]:
     """How often each kind of neighborhood occurs. For a server: its round with the most attackers."""
-    honest = np.ones(parts.count, dtype=bool) if parts.byzantine is None else parts.byzantine.honest
-    if parts.claims.over == "server":
-        clients = count_clients(parts.count, getattr(parts.strategy, "participation", 1.0))
+    honest = np.ones(algorithm.nodes, dtype=bool) if algorithm.byzantine is None else algorithm.byzantine.honest
+    if algorithm.claims.over == "server":
+        clients = count_clients(algorithm.nodes, getattr(algorithm.strategy, "participation", 1.0))
         return Counter([Senders(clients, min(clients, int((~honest).sum())))])
     senders: Counter[Senders] = Counter()
-    for W in _sample_matrices(parts):
+    for W in _sample_matrices(algorithm):
         rows, forged = np.diff(W.indptr), np.diff(np.append(0, np.cumsum(~honest[W.indices]))[W.indptr])
         receives = honest & ((rows > 1) | (forged > 0))
         senders.update(map(Senders, rows[receives].tolist(), forged[receives].tolist()))
     return senders
 
 
-def _sample_matrices(parts: BuiltParts) -> Iterator[Matrix]:
-    rounds = parts.network.period or MAX_EXAMINED_ROUNDS
-    if isinstance(parts.network, ScheduledNetwork):  # it can be undefined after the last round
-        rounds = parts.rounds or 1
-    return map(parts.network.matrix, range(0, rounds, -(-rounds // MAX_EXAMINED_ROUNDS)))
+def _sample_matrices(algorithm: Algorithm) -> Iterator[Matrix]:
+    rounds = algorithm.network.period or MAX_EXAMINED_ROUNDS
+    if isinstance(algorithm.network, ScheduledNetwork):  # it can be undefined after the last round
+        rounds = algorithm.rounds or 1
+    return map(algorithm.network.matrix, range(0, rounds, -(-rounds // MAX_EXAMINED_ROUNDS)))
 
 
-def _warn_void_attack(parts: BuiltParts, senders: Counter[Senders]) -> Iterator[str]:
-    assert parts.byzantine is not None
+def _warn_void_attack(algorithm: Algorithm, senders: Counter[Senders]) -> Iterator[str]:
+    assert algorithm.byzantine is not None
     attacked = {kind: count for kind, count in senders.items() if kind.forged}
     if not attacked:
         yield "the attack has no effect: no honest node receives a message from a Byzantine node"
     void: Counter[str] = Counter()
     for kind, count in attacked.items():
-        if reason := _explain_void_attack(parts.byzantine.attack, kind, at_server=parts.claims.over == "server"):
+        if reason := _explain_void_attack(
+            algorithm.byzantine.attack, kind, at_server=algorithm.claims.over == "server"
+        ):
             void[reason] += count
     for reason, count in void.items():
         share = count / sum(attacked.values())
@@ -104,8 +95,8 @@ def _explain_void_attack(attack: object, senders: Senders, *, at_server: bool) -
     return None
 
 
-def _warn_weak_defense(parts: BuiltParts, tolerance: Tolerance, senders: Counter[Senders]) -> Iterator[str]:
-    name, at_server = parts.run.strategy["class"], parts.claims.over == "server"
+def _warn_weak_defense(algorithm: Algorithm, tolerance: Tolerance, senders: Counter[Senders]) -> Iterator[str]:
+    name, at_server = algorithm.name, algorithm.claims.over == "server"
     receiver = "the server" if at_server else "a node"
     if (rows := min(kind.rows for kind in senders)) < tolerance.min_rows:
         assumed = "" if tolerance.attackers is None else f" with tolerated = {tolerance.attackers}"

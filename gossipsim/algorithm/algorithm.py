@@ -1,0 +1,140 @@
+""":class:`Algorithm`: a strategy with the network that it communicates over, and the costs of its messages."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+import torch
+
+from gossipsim.algorithm.optimizers import OptimizerFacts
+from gossipsim.algorithm.rounds import connect
+from gossipsim.compression import Compressor
+from gossipsim.mixing import Mix
+from gossipsim.network import Byzantine, LabelFlip, Links, Network
+from gossipsim.network.schedule import ScheduledNetwork
+from gossipsim.nodes import Nodes
+from gossipsim.spec.build import Spec
+from gossipsim.spec.formulas import has_formulas
+from gossipsim.strategies import Claims, Strategy, rounds_within
+
+MAX_DRAWN_EDGES = 5000
+"""Graphs with more edges than this are not stored in a run's summary."""
+
+
+@dataclass(frozen=True)
+class Algorithm:
+    """How the nodes of a run communicate.
+
+    Attributes:
+        strategy_spec, network_spec: The specs that it was built from.
+        compressor: Compressor for all exchanged parameters; None: uncompressed.
+        links: Model of message loss, churn and timing; None: a perfect network.
+        byzantine: The Byzantine nodes and their attack; None if all nodes are honest.
+        steps: Local steps of the run, if they are known.
+    """
+
+    strategy_spec: Spec
+    network_spec: Spec
+    strategy: Strategy
+    claims: Claims
+    network: Network
+    compressor: Compressor | None
+    links: Links | None
+    byzantine: Byzantine | None
+    seed: int
+    steps: int | None
+
+    @property
+    def name(self) -> str:
+        """The class path of the strategy."""
+        path: str = self.strategy_spec["class"]
+        return path
+
+    @property
+    def nodes(self) -> int:
+        return self.network.nodes
+
+    @property
+    def uses_graph(self) -> bool:
+        """Whether messages travel along the edges of the graph."""
+        return self.nodes > 1 and self.claims.over == "graph"
+
+    @property
+    def flips_labels(self) -> bool:
+        """Whether the attackers train on flipped labels instead of forging messages."""
+        return self.byzantine is not None and isinstance(self.byzantine.attack, LabelFlip)
+
+    @property
+    def is_scheduled(self) -> bool:
+        """Whether network or strategy follow a schedule, which may be undefined after the last round."""
+        by_function = callable(getattr(self.strategy, "gamma", None))
+        return isinstance(self.network, ScheduledNetwork) or has_formulas(self.strategy_spec) or by_function
+
+    @cached_property
+    def rounds(self) -> int | None:
+        """Complete rounds of the run, at least 1; None if its length is unknown."""
+        return None if self.steps is None else count_rounds(self.strategy, self.steps, self.seed)
+
+    def connect(self, nodes: Nodes) -> Mix:
+        """The exchange between these nodes."""
+        return connect(nodes, self.network, self.links, self.compressor, self.byzantine)
+
+    def find_traffic_claims(self, optimizer: OptimizerFacts) -> Claims:
+        """The claims with the messages that follow from the network, the feasible sets and the compressor."""
+        claims = self.claims.for_run(self.network, optimizer.oracles.sets if self.claims.sends_atoms else ())
+        return claims if self.compressor is None else claims.with_compression()
+
+    def compute_costs(self, optimizer: OptimizerFacts) -> dict[str, Any]:
+        """Number of parameters, bytes per message and per round, bytes of one copy of all rows, and the SLEM of W.
+
+        If rounds differ, bytes per round and SLEM are means over all rounds; see :class:`Network`. If messages differ,
+        the list `messages_in_turn` has their sizes by round, each with the size of a server's answer.
+        """
+        claims = self.find_traffic_claims(optimizer)
+        fragments: Sequence[Sequence[torch.Size]] = claims.parts(optimizer.shapes)
+        sizes = [claims.count_message_bytes(shapes, optimizer.itemsize, self.compressor) for shapes in fragments]
+        message = sum(map(sum, sizes)) / (2 * len(sizes))
+        on_graph = claims.over == "graph"
+        edges = self.network.mean_messages if on_graph else 0
+        return {
+            "parameters": optimizer.parameters,
+            "message_bytes": round(message),
+            "messages_in_turn": sizes,
+            "bytes_per_round": round(claims.messages_per_exchange(self.nodes, edges) * message),
+            "row_bytes": self.nodes * optimizer.parameters * optimizer.itemsize,
+            "slem": self.network.mean_slem if on_graph else None,
+        }
+
+    def count_bytes_sent(self, optimizer: OptimizerFacts, rounds: int, *, begun: bool) -> int:
+        """Bytes sent by all nodes in the first `rounds` rounds.
+
+        Args:
+            begun: Whether local steps of another round follow, for which a server has already sent its model.
+        """
+        claims = self.find_traffic_claims(optimizer)
+        messages = self.compute_costs(optimizer)["messages_in_turn"]
+        edges = self.network.messages_within(rounds) / max(rounds, 1) if claims.over == "graph" else 0
+        cycles, rest = divmod(rounds, len(messages))
+        both_ways = [sum(sizes) for sizes in messages]
+        total: int = cycles * sum(both_ways) + sum(both_ways[:rest])
+        if begun and claims.over == "server" and claims.fragments is None:
+            total += messages[0][1]
+        return round(total * claims.messages_per_exchange(self.nodes, edges) / 2)
+
+    def describe_network(self) -> dict[str, Any]:
+        """Properties of W, and the edges of the graph in the first round unless there are too many."""
+        description: dict[str, Any] = {"network": self.network.certificate()}
+        graph = self.network.first_graph
+        if graph.number_of_edges() <= MAX_DRAWN_EDGES:
+            edges = [[int(u), int(v)] for u, v in graph.edges]
+            description["graph"] = {"directed": graph.is_directed(), "edges": edges}
+        return description
+
+
+def count_rounds(strategy: Strategy, steps: int, seed: int) -> int:
+    """The number of complete rounds in `steps` local steps, at least 1."""
+    completed = rounds_within(strategy, steps, seed)
+    return max(1, steps if completed is None else completed)

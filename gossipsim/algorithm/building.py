@@ -1,0 +1,183 @@
+"""Builds an :class:`Algorithm` from the sections "strategy" and "network" of a run."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+
+from gossipsim.algorithm.algorithm import Algorithm, count_rounds
+from gossipsim.compression import Compressor
+from gossipsim.config import ConfigError, Issue
+from gossipsim.config.build_errors import BuildErrors, config_errors_at
+from gossipsim.network import Byzantine, Links, Network, Schedule
+from gossipsim.network.network import FieldMessage, check_growth
+from gossipsim.network.schedule import ScheduledNetwork
+from gossipsim.spec import build, build_callable
+from gossipsim.spec.build import Spec
+from gossipsim.spec.formulas import find_variables, substitute_constants, uses_rounds
+from gossipsim.spec.kinds import NODE_COUNT_PARAMS
+from gossipsim.strategies import Claims, Strategy, claims_of
+from gossipsim.utils.streams import seeded
+
+
+@contextmanager
+def seeded_build(path: str, seed: int = 0) -> Iterator[None]:
+    """Like :func:`config_errors_at`, with random numbers that only depend on `seed`; 0 for parts shared by all runs."""
+    with config_errors_at(path), seeded(seed, None, f"building {path}"):
+        yield
+
+
+@contextmanager
+def network_errors() -> Iterator[None]:
+    """Like :func:`config_errors_at`, for errors of the network, which name their field."""
+    with config_errors_at("network.topology"):
+        try:
+            yield
+        except ValueError as error:
+            if error.args and isinstance(error.args[0], FieldMessage):
+                raise ConfigError([to_network_issue(error.args[0])]) from error
+            raise
+
+
+def to_network_issue(message: str) -> Issue:
+    """An error or a warning of a :class:`~gossipsim.network.Network` as data."""
+    if isinstance(message, FieldMessage):
+        return Issue(("network", message.field), " ".join(message.text.split()))
+    return Issue(("network", "topology"), message)
+
+
+def build_network(spec: Spec, rounds: int | None = None) -> Network:
+    """The graph with its mixing weights. `rounds` is the length of the run, for a schedule of graphs."""
+    nodes = spec["nodes"]
+    with seeded_build("network.topology"):
+        check_growth(spec["topology"]["class"], spec["topology"]["params"], nodes)
+        topology = build(spec["topology"], seed=0, **dict.fromkeys(NODE_COUNT_PARAMS, nodes))
+    with seeded_build("network.weights"):
+        weights = build_callable(spec["weights"])
+    with network_errors():
+        if isinstance(topology, Schedule):
+            return ScheduledNetwork(nodes, topology, weights, rounds)
+        return Network(nodes, topology, weights, name=spec["topology"]["class"])
+
+
+def build_algorithm(
+    strategy_spec: Spec,
+    network_spec: Spec,
+    seed: int,
+    steps: int | None,
+    make_network: Callable[[Spec, int | None], Network] = build_network,
+) -> Algorithm:
+    """The algorithm of a run, after :func:`substitute_rounds`.
+
+    Args:
+        steps: Local steps of the run, if they are known.
+        make_network: Replaces :func:`build_network`, so that runs can share a network.
+
+    Raises:
+        ConfigError: listing the errors of all parts.
+    """
+    errors = BuildErrors()
+    network = errors.attempt(make_network, network_spec, None)
+    built = errors.attempt(_build_strategy, strategy_spec, seed)
+    links = errors.attempt(_build_links, network_spec)
+    compressor = errors.attempt(_build_compressor, network_spec)
+    byzantine = errors.attempt(_build_byzantine, network_spec, seed)
+    if errors or network is None or built is None:
+        raise errors.to_error()
+    strategy, claims = built
+    if isinstance(network, ScheduledNetwork) and steps is not None:
+        with config_errors_at("strategy"):
+            rounds = count_rounds(strategy, steps, seed)
+        network = make_network(network_spec, rounds)
+    return Algorithm(strategy_spec, network_spec, strategy, claims, network, compressor, links, byzantine, seed, steps)
+
+
+def _build_strategy(spec: Spec, seed: int) -> tuple[Strategy, Claims]:
+    with seeded_build("strategy", seed):
+        strategy = build(spec)
+        return strategy, claims_of(strategy)
+
+
+def _build_links(network_spec: Spec) -> Links | None:
+    spec = network_spec.get("links")
+    if spec is None:
+        return None
+    with config_errors_at("network.links"):
+        links: Links = build(spec)
+        if not hasattr(links, "deliver"):
+            raise ValueError(f"{spec['class']} gave a {type(links).__name__}; use gossipsim.network.Links")
+    if problems := list(links.problems(network_spec["nodes"])):
+        raise ConfigError([Issue.at(f"network.links.params.{path}", message) for path, message in problems])
+    return links
+
+
+def _build_byzantine(network_spec: Spec, seed: int) -> Byzantine | None:
+    spec = network_spec.get("byzantine")
+    if spec is None or not (ids := spec["nodes"]):
+        return None
+    nodes = network_spec["nodes"]
+    with config_errors_at("network.byzantine.nodes"):
+        if max(ids) >= nodes or len(set(ids)) < len(ids):
+            raise ValueError(f"expected distinct IDs from 0 to {nodes - 1}, got {ids}")
+        if len(ids) == nodes:
+            raise ValueError("at least one node must be honest")
+    with seeded_build("network.byzantine.attack", seed):
+        return Byzantine(~np.isin(np.arange(nodes), ids), build_callable(spec["attack"]))
+
+
+def _build_compressor(network_spec: Spec) -> Compressor | None:
+    spec = network_spec.get("compression")
+    if spec is None:
+        return None
+    with config_errors_at("network.compression"):
+        compressor = build(spec)
+        if not isinstance(compressor, Compressor):
+            raise ValueError(f"{spec['class']} gave a {type(compressor).__name__}; use gossipsim.compression.TopK, ...")
+        return compressor
+
+
+# Formulas of the number of rounds, such as "=1-round/rounds".
+
+
+def has_round_formulas(strategy_spec: Spec, network_spec: Spec, cell: Mapping[str, Any]) -> bool:
+    """Whether :func:`substitute_rounds` has anything to do. `cell` has the swept values."""
+    return uses_rounds(strategy_spec, cell) or bool(find_variables(network_spec["topology"]))
+
+
+def substitute_rounds(
+    strategy_spec: Spec, network_spec: Spec, cell: Mapping[str, Any], seed: int, steps: int | None
+) -> tuple[Spec, Spec]:
+    """The specs with formulas that depend on the round only. The length of the run thus becomes part of its key."""
+    if not has_round_formulas(strategy_spec, network_spec, cell):
+        return strategy_spec, network_spec
+    constants = dict(cell)
+    if "rounds" in find_variables([strategy_spec, network_spec["topology"]]):
+        with seeded_build("strategy", seed):
+            constants["rounds"] = None if steps is None else _solve_rounds(strategy_spec, cell, seed, steps)
+    with config_errors_at("network.topology"):
+        topology = substitute_constants(network_spec["topology"], constants)
+    with config_errors_at("strategy"):
+        return substitute_constants(strategy_spec, constants), network_spec | {"topology": topology}
+
+
+def _solve_rounds(spec: Spec, cell: Mapping[str, Any], seed: int, steps: int) -> int:
+    """The number of rounds. If the local steps depend on it, it is the least one that the run does not exceed."""
+
+    def count_for(rounds: int) -> int:
+        if uses_rounds(spec, cell):
+            return count_rounds(build(substitute_constants(spec, {**cell, "rounds": rounds})), steps, seed)
+        return count_rounds(build(spec), steps, seed)
+
+    def is_enough(rounds: int) -> bool:
+        try:
+            return count_for(rounds) <= rounds
+        except ValueError:  # the formula may be undefined beyond the last round
+            return False
+
+    if "rounds" not in find_variables(spec):
+        return count_for(steps)
+    return bisect_left(range(steps), True, lo=1, key=is_enough)

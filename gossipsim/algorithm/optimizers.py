@@ -1,0 +1,81 @@
+"""The facts about a node's optimizer and its parameters that decide whether they suit an algorithm."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import torch
+from torch import nn
+
+from gossipsim.engines.node import BUILT_IN_PACKAGES, needs_closure
+from gossipsim.nodes import list_trainable_parameters
+from gossipsim.nodes.oracles import Oracles
+from gossipsim.objects.optimizers import list_parameters
+from gossipsim.optim.frank_wolfe import FrankWolfe, uses_active_set
+
+
+@dataclass(frozen=True)
+class OptimizerFacts:
+    """Properties of an optimizer as it is built, however it was passed.
+
+    Attributes:
+        name: The name of its class.
+        path: Its class path if a configuration names one, otherwise `name`.
+        is_built_in: Whether its class belongs to torch or gossipsim.
+        restricts: Whether it has sets or a regularizer.
+        active_set: The Frank-Wolfe option for which it keeps an active set, or None.
+        options: Its nonzero options besides the learning rate that change the direction of SGD.
+        left_out: Names of the trainable parameters that it does not have.
+        shapes: Shapes of the trainable parameters.
+        itemsize: Bytes per number of a row.
+        oracles: The feasible sets and the regularizer of the problem.
+    """
+
+    name: str
+    path: str
+    is_built_in: bool
+    needs_closure: bool
+    lmo_based: bool
+    restricts: bool
+    active_set: str | None
+    options: tuple[str, ...]
+    left_out: tuple[str, ...]
+    shapes: tuple[torch.Size, ...]
+    itemsize: int
+    oracles: Oracles
+
+    @property
+    def parameters(self) -> int:
+        """The length of a row."""
+        return sum(shape.numel() for shape in self.shapes)
+
+
+def inspect_optimizer(
+    optimizer: torch.optim.Optimizer, model: nn.Module, task: object = None, path: str | None = None
+) -> OptimizerFacts:
+    """The facts about the optimizer of a model. A task can have a feasible set or a regularizer of its own."""
+    groups = optimizer.param_groups
+    optimized = set(map(id, list_parameters(optimizer)))
+    parameters = list_trainable_parameters(model)
+    return OptimizerFacts(
+        name=type(optimizer).__name__,
+        path=path or type(optimizer).__name__,
+        is_built_in=type(optimizer).__module__.partition(".")[0] in BUILT_IN_PACKAGES,
+        needs_closure=needs_closure(optimizer),
+        lmo_based=bool(getattr(optimizer, "lmo_based", False)),
+        restricts=Oracles(None, model, optimizer).is_nonsmooth,
+        active_set=_find_active_set_option(optimizer),
+        options=tuple(name for name in ("momentum", "betas", "weight_decay") if any(g.get(name) for g in groups)),
+        left_out=tuple(name for name, p in model.named_parameters() if p.requires_grad and id(p) not in optimized),
+        shapes=tuple(p.shape for p in parameters),
+        itemsize=parameters[0].itemsize,
+        oracles=Oracles(task, model, optimizer),
+    )
+
+
+def _find_active_set_option(optimizer: torch.optim.Optimizer) -> str | None:
+    if not isinstance(optimizer, FrankWolfe):
+        return None
+    for group in filter(uses_active_set, optimizer.param_groups):
+        return "lazy=True" if group["variant"] == "vanilla" else f'variant="{group["variant"]}"'
+    return None

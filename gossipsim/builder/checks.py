@@ -1,0 +1,84 @@
+"""Errors of a run whose parts are valid by themselves: functions of the run and the facts about it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Set
+from typing import Any
+
+from gossipsim.algorithm import Algorithm
+from gossipsim.algorithm.optimizers import OptimizerFacts
+from gossipsim.algorithm.requirements import PRIVACY, Setting, find_unsupported_settings
+from gossipsim.builder.compatibility import find_conflicts
+from gossipsim.builder.facts import Facts
+from gossipsim.config import Issue, Plan
+from gossipsim.results import mode_of, target_columns
+from gossipsim.results.metrics import KNOWN_METRICS, RELATIVE, format_unknown_mode, is_cost
+from gossipsim.spec import did_you_mean
+
+
+def find_errors(plan: Plan, trainer: Any, algorithm: Algorithm, facts: Facts) -> Iterator[Issue]:
+    """All errors of a run that follow from its settings."""
+    yield from find_setting_errors(algorithm, facts.optimizer, facts.settings)
+    yield from _check_watched_metric(trainer, facts)
+    yield from _check_directions(plan, facts)
+    if "epsilon" in (getattr(trainer, "until", None) or ()) and PRIVACY not in facts.settings:
+        yield Issue.at("trainer.params.until", "epsilon needs trainer.params.privacy")
+    if facts.config.merge and facts.shards.are_remote and facts.model.updates_batch_norm:
+        yield Issue.at(
+            "trainer.params.merge",
+            "it computes BatchNorm statistics from the samples of all nodes, but each rank has only its own; leave "
+            "merge out, use GroupNorm, or give all ranks all data with gossipsim.per_node([...])",
+        )
+
+
+def find_setting_errors(
+    algorithm: Algorithm | None, optimizer: OptimizerFacts | None, settings: Set[Setting]
+) -> Iterator[Issue]:
+    """The conflicts among settings, and the settings that the strategy refuses. An invalid part is None."""
+    yield from find_conflicts(settings)
+    if algorithm is not None:
+        yield from find_unsupported_settings(algorithm, optimizer, settings, fatal=True)
+
+
+def _check_watched_metric(trainer: Any, facts: Facts) -> Iterator[Issue]:
+    """The watched metric must be evaluated, and have the direction that the scheduler expects."""
+    if (metric := facts.watched) is None:
+        return
+    paths = (f"trainer.params.{name}" for name in ("watch", "patience", "keep_best") if getattr(trainer, name))
+    path = next(paths, "optimizer.schedule")
+    split = metric.partition("_")[0]
+    mode = mode_of(metric, facts.task.metric_modes)
+    expected = None if facts.schedule is None else facts.schedule.mode
+    if trainer.eval_every is None:
+        yield Issue.at(
+            path, "patience, keep_best and ReduceLROnPlateau need evaluations during the run; set eval_every"
+        )
+    elif split in ("val", "test") and split not in facts.task.splits:
+        yield Issue.at(path, f"{metric} is watched, but there is no {split} set; pass one, or set watch")
+    elif mode is None:
+        yield Issue.at(path, format_unknown_mode(metric))
+    elif expected not in (None, mode):
+        yield Issue.at(path, f'{metric} is watched, which needs a scheduler with mode="{mode}", not "{expected}"')
+
+
+def _check_directions(plan: Plan, facts: Facts) -> Iterator[Issue]:
+    """The metrics in `selection` and `targets` must have a known direction, max or min."""
+    metric_by_path = {f'targets["{metric}"]': metric.removeprefix(RELATIVE) for metric in plan.targets}
+    if selected := plan.selection.get("metric"):
+        metric_by_path["selection.metric"] = selected
+        if is_cost(selected) and (error := find_target_error(selected, plan)):
+            yield Issue.at("selection.metric", error)
+            return
+    for path, name in metric_by_path.items():
+        if mode_of(name, facts.task.metric_modes) is None:
+            held_out = [f"{split}_{metric}" for split in ("val", "test") for metric in ("accuracy", "loss")]
+            yield Issue.at(path, format_unknown_mode(name, did_you_mean(name, [*KNOWN_METRICS, *held_out])))
+
+
+def find_target_error(cost: str, plan: Plan) -> str | None:
+    """Error message for the cost of a target that is not in `targets`; None if it is."""
+    columns = target_columns(plan.targets)
+    if cost in columns:
+        return None
+    hint = f"it gives {', '.join(columns)}" if columns else "it is empty"
+    return f"'targets' has no {cost!r}{did_you_mean(cost, columns)}; {hint}"

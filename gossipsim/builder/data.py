@@ -1,0 +1,285 @@
+"""The data of a run: loads its task, splits the samples among the nodes, and prepares the tensors that they read."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+
+from gossipsim.algorithm.building import seeded_build
+from gossipsim.builder.cache import MIB, cache_key, cached, list_cached, select_specs
+from gossipsim.config import RunSpec
+from gossipsim.config.build_errors import config_errors_at
+from gossipsim.data.groups import Groups, split_like_train_set
+from gossipsim.data.in_memory import to_tensor_dataset
+from gossipsim.data.partition import run_partition, targets_to_classes, transform_inputs
+from gossipsim.data.sources import LoaderOrder
+from gossipsim.data.stand_ins import pad_rows
+from gossipsim.network import Byzantine
+from gossipsim.spec import build, build_callable
+from gossipsim.spec.kinds import TASK_ATTRIBUTES
+from gossipsim.tasks.dataset import DatasetTask, loads_batches
+from gossipsim.tasks.sets import ROLES
+from gossipsim.tasks.task import Optimum, Task
+from gossipsim.trainers.components import Samples
+from gossipsim.utils.streams import generator
+from gossipsim.world.hosting import Hosting
+
+HOSTINGS: dict[str, Hosting] = {}
+"""What the ranks have exchanged about each task, by its key. Results of earlier experiments still need it."""
+
+# The task
+
+
+def task_key(run: RunSpec) -> str:
+    """A text that is equal for runs on the same data."""
+    return cache_key(select_specs(run))
+
+
+def tasks_in_memory() -> frozenset[str]:
+    """The :func:`task_key` of all loaded tasks, which newly forked ranks inherit."""
+    return list_cached("task")
+
+
+def get_hosting(run: RunSpec) -> Hosting:
+    """The nodes of this rank, and what the ranks have exchanged about the task."""
+    key = task_key(run)
+    if key not in HOSTINGS:
+        HOSTINGS[key] = Hosting(run.network["nodes"])
+    return HOSTINGS[key]
+
+
+def load_task(run: RunSpec) -> Task:
+    """The task as its spec builds it, which is the same for all models."""
+
+    def build_task() -> Task:
+        with seeded_build("task"), get_hosting(run).activate():
+            task: Task = build(run.task, nodes=run.network["nodes"])
+            check_task(task)
+            return task
+
+    return cached("task", select_specs(run), build_task, estimate_task_bytes)
+
+
+def estimate_task_bytes(task: Task) -> int:
+    datasets = [data for role in ROLES if (data := getattr(task, role, None)) is not None]
+    return MIB // 16 + _count_bytes([tensor for data in datasets for tensor in data.tensors])
+
+
+def _count_bytes(tensors: list[torch.Tensor]) -> int:
+    return sum(tensor.nbytes for tensor in tensors)
+
+
+def get_loader_order(task: Task) -> LoaderOrder | None:
+    """The data order if DataLoaders define it."""
+    return task.order if isinstance(task, DatasetTask) else None
+
+
+def to_optimum(result: Any) -> Optimum | None:
+    """The result of a task's `optimum`. A minimizer alone has the value NaN, which the evaluation computes.
+
+    Raises:
+        ValueError: It is neither an Optimum, an array nor None.
+    """
+    if result is None or (hasattr(result, "x") and hasattr(result, "value")):
+        optimum: Optimum | None = result
+        return optimum
+    if isinstance(result, torch.Tensor | np.ndarray):
+        return Optimum(torch.as_tensor(result).detach().double().reshape(-1), float("nan"))
+    raise ValueError(f"optimum must return a gossipsim.tasks.Optimum(x, value), the minimizer or None, got {result!r}")
+
+
+def check_task(task: Any) -> None:
+    """Checks that a task has all its parts, and loads its data sets into memory.
+
+    Raises:
+        ValueError: if a part is missing or invalid.
+    """
+    missing = [name for name in TASK_ATTRIBUTES if not hasattr(task, name)]
+    if missing:
+        raise ValueError(f"{type(task).__name__} is not a task: it lacks {', '.join(missing)}")
+    for name in ("train", "val", "test"):
+        _hold_in_memory(task, name)
+    if not len(task.train.tensors[0]):
+        raise ValueError(f"{type(task).__name__}.train must be a TensorDataset with at least one sample")
+
+
+def _hold_in_memory(task: Any, name: str) -> None:
+    """Converts another kind of data set to a TensorDataset."""
+    data = getattr(task, name, None)
+    if data is None and name != "train":
+        return
+    try:
+        loaded = to_tensor_dataset(data)
+        if loaded is not data and (classes := getattr(loaded, "classes", ())):  # each set would number its own
+            raise ValueError(f"has texts as targets, such as {classes[0]!r}: number them, or use DatasetTask")
+    except ValueError as error:
+        raise ValueError(f"{type(task).__name__}.{name} {error}") from error
+    if loaded is not data:
+        try:
+            setattr(task, name, loaded)
+        except AttributeError as error:  # a property, or a frozen dataclass
+            raise ValueError(
+                f"{type(task).__name__}.{name} is a {type(data).__name__} that nothing can replace by its tensors: "
+                "make it a plain attribute, or a TensorDataset"
+            ) from error
+
+
+# Its split among the nodes
+
+
+@dataclass(frozen=True)
+class RunData:
+    """A task, split among the nodes of one run.
+
+    Attributes:
+        task: The task, adapted to the model.
+        partition: The partition of the training samples; None if the task defines its own shards.
+        shards: The training samples of each node, as non-empty index tensors.
+        order: The data order if DataLoaders define it.
+        is_trimmed: Whether the task has only the training samples of this rank, already transformed.
+    """
+
+    task: Task
+    partition: Any
+    shards: list[torch.Tensor]
+    order: LoaderOrder | None
+    hosting: Hosting
+    seed: int
+    is_trimmed: bool = False
+
+    @property
+    def loaded_nodes(self) -> range:
+        """The nodes whose samples this process has loaded. The shards of the others index stand-ins."""
+        if self.hosting.rows is None and not self.is_trimmed:
+            return range(len(self.shards))
+        return self.hosting.hosted
+
+    def split_test_set(self) -> list[torch.Tensor] | None:
+        """See :func:`partition_test_set`."""
+        with config_errors_at("partition"):
+            stream = generator(self.seed, None, "test partition")
+            return partition_test_set(self.partition, self.task, self.shards, stream)
+
+    def transform_inputs(self) -> torch.Tensor:
+        """The training inputs after the transform of the partition."""
+        inputs = self.task.train.tensors[0]
+        if self.is_trimmed:
+            return inputs
+        with config_errors_at("partition"):
+            return transform_inputs(self.partition, inputs, self.shards, generator(self.seed, None, "feature shift"))
+
+    def read_samples(self, dtype: torch.dtype, flipping: Byzantine | None = None) -> Samples:
+        """The tensors of all sets. The attackers among `flipping` train on flipped labels."""
+        sets = {name: getattr(self.task, name, None) for name in ("val", "test")}
+        held_out = {name: data.tensors for name, data in sets.items() if data is not None and len(data.tensors[0])}
+        inputs = self.transform_inputs()
+        targets = self.task.train.tensors[1] if flipping is None else self._flip_labels(flipping)
+        rows = self.hosting.rows
+        if rows is not None and type(inputs) is torch.Tensor and inputs.is_floating_point() and inputs.dtype != dtype:
+            inputs = pad_rows(inputs[rows].to(dtype), rows.start, len(inputs))  # converting stand-ins allocates them
+        return Samples((inputs, targets), held_out)
+
+    def _flip_labels(self, byzantine: Byzantine) -> torch.Tensor:
+        targets = self.task.train.tensors[1]
+        flipped = targets.clone()
+        nodes = self.hosting.hosted if self.is_trimmed else range(len(self.shards))
+        for shard in (self.shards[node] for node in nodes if not byzantine.honest[node]):
+            labels = targets[shard]
+            flipped[shard] = torch.where(labels < 0, labels, self.task.num_classes - 1 - labels)
+        return flipped
+
+
+def split_task(run: RunSpec, task: Task) -> RunData:
+    """Gives each node its shard."""
+    nodes = run.network["nodes"]
+
+    def apply_partition() -> list[torch.Tensor]:
+        with seeded_build("partition", run.seed):
+            shards = partition_train_set(partition, task, nodes, generator(run.seed, None, "partition"))
+            return check_shards(shards, nodes, run.partition["class"])
+
+    if (own_shards := getattr(task, "shards", None)) is not None:
+        partition = None
+        with config_errors_at("task"):
+            shards = check_shards(own_shards, nodes, "the task's shards")
+    else:
+        with seeded_build("partition", run.seed):
+            partition = build_callable(run.partition)
+        shards = cached("shards", select_specs(run, "partition", "seed"), apply_partition, _estimate_shard_bytes)
+    return RunData(task, partition, shards, get_loader_order(task), get_hosting(run), run.seed)
+
+
+def _estimate_shard_bytes(shards: list[torch.Tensor]) -> int:
+    return max(MIB // 4, 4 * _count_bytes(shards))  # they get a quarter of the budget, in at most 1024 entries
+
+
+def get_groups(task: Task, name: str = "groups") -> Groups | None:
+    """The groups of the training samples, or with "test_groups" of the test samples."""
+    groups = getattr(task, name, None)
+    return None if groups is None else Groups.of(groups)
+
+
+def needs_groups(partition: Any) -> bool:
+    """Whether a partition, or the one that it is based on, requires the groups of the samples."""
+    if partition is None:
+        return False
+    param = inspect.signature(partition).parameters.get("groups")
+    return (param is not None and param.default is param.empty) or needs_groups(getattr(partition, "base", None))
+
+
+def partition_train_set(partition: Any, task: Task, nodes: int, generator: torch.Generator) -> list[torch.Tensor]:
+    """Splits the training set of a task by a partition."""
+    inputs, labels = task.train.tensors
+    groups = get_groups(task)
+    if groups is None and needs_groups(partition):
+        raise ValueError(
+            f"{type(task).__name__} has no groups: give it an attribute `groups` with a number or string for each "
+            "sample"
+        )
+    if loads_batches(task) and "inputs" in inspect.signature(partition).parameters:
+        raise ValueError("it needs the inputs as one tensor, which training_step and collate rule out; use per_node")
+    selected = task.selected if isinstance(task, DatasetTask) else None
+    if selected is None or len(selected) == len(labels):
+        return run_partition(partition, labels, inputs, nodes, generator, groups)
+    groups = groups and Groups(groups.index[selected], groups.names)
+    inputs = inputs[selected] if "inputs" in inspect.signature(partition).parameters else inputs
+    return [selected[shard] for shard in run_partition(partition, labels[selected], inputs, nodes, generator, groups)]
+
+
+def partition_test_set(
+    partition: Any, task: Task, shards: Sequence[torch.Tensor], generator: torch.Generator
+) -> list[torch.Tensor] | None:
+    """The test samples of each node, in the same proportions of groups or classes as its training samples.
+
+    None if the nodes have the same distribution, or if there are neither groups nor classes.
+    """
+    task_shards = getattr(task, "test_shards", None)
+    if (partition is None or isinstance(task, DatasetTask)) and task_shards is not None and len(shards) > 1:
+        return list(task_shards)
+    if getattr(task, "test", None) is None or getattr(partition or task, "homogeneous", False) or len(shards) == 1:
+        return None
+    assert task.test is not None
+    groups, test_groups = get_groups(task), get_groups(task, "test_groups")
+    if needs_groups(partition) and groups is not None and test_groups is not None:
+        return split_like_train_set(groups.index, shards, test_groups.among(groups.names), generator)
+    classes, test_classes = (targets_to_classes(data.tensors[1], task.num_classes) for data in (task.train, task.test))
+    if classes is None or test_classes is None:
+        return None
+    return split_like_train_set(classes.cpu(), shards, test_classes.cpu(), generator)
+
+
+def check_shards(shards: list[torch.Tensor], nodes: int, source: str) -> list[torch.Tensor]:
+    if len(shards) != nodes:
+        raise ValueError(f"{source}: {len(shards)} shards for {nodes} nodes")
+    for node, shard in enumerate(shards):
+        if not len(shard):
+            raise ValueError(
+                f"{source}: node {node} has an empty shard ({sum(map(len, shards))} samples over {nodes} nodes); "
+                "set min_samples to 1 or more where the partition has it, raise alpha, or use fewer nodes"
+            )
+    return [torch.as_tensor(shard, dtype=torch.int64) for shard in shards]

@@ -1,0 +1,138 @@
+"""What :func:`~gossipsim.builder.probe.probe` finds out about a run. Checks and warnings read nothing else of it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from gossipsim.algorithm.optimizers import OptimizerFacts
+from gossipsim.algorithm.requirements import Setting
+from gossipsim.builder.model_source import ModelTraits
+from gossipsim.builder.schedules import ScheduleTrace
+from gossipsim.config import Issue
+from gossipsim.results.metrics import Modes
+from gossipsim.trainers.interface import TrainerConfig
+
+
+@dataclass(frozen=True)
+class LoaderFacts:
+    """The DataLoaders that define the order of the training data.
+
+    Attributes:
+        is_shared: Whether one loader serves all nodes.
+        own_batch_size: That of the first loader.
+        batch_sizes: Those that result with the trainer's batch size.
+    """
+
+    is_shared: bool
+    own_batch_size: int | None
+    batch_sizes: frozenset[int | None]
+    has_batch_sampler: bool
+    has_worker_init: bool
+
+
+@dataclass(frozen=True)
+class TaskFacts:
+    """A task, adapted to its model.
+
+    Attributes:
+        splits: Its held-out sets, of "val" and "test".
+        has_classes: Whether its targets can be read as classes.
+        lacks_class_indices: Whether it holds its targets, and they are not integers of at least two classes.
+        loads_batches: Whether it collates each batch from its data sets.
+        has_own_generator: Whether a data set has a state or a random generator of its own.
+        unused_entries: Entries of the samples that the model does not take.
+        assumptions: What was assumed or chosen when the data was read.
+        metric_modes: "max" or "min" for the metrics that declare their direction.
+        plain_loop_reason: Why the data or the loss need the plain loop, or None.
+    """
+
+    name: str
+    splits: frozenset[str]
+    num_classes: int
+    has_classes: bool
+    lacks_class_indices: bool
+    is_text: bool
+    loads_batches: bool
+    has_random_transforms: bool
+    has_own_generator: bool
+    has_data_per_node: bool
+    has_own_metrics: bool
+    loaders: LoaderFacts | None
+    unused_entries: tuple[str, ...]
+    assumptions: tuple[str, ...]
+    metric_modes: Modes
+    plain_loop_reason: str | None
+
+
+@dataclass(frozen=True)
+class ShardFacts:
+    """The shards of the nodes, for one seed.
+
+    Attributes:
+        overlap: Whether a sample is in two shards, or twice in one.
+        are_transformed: Whether the partition changes the inputs.
+        are_homogeneous: Whether all are known to have the same distribution.
+        are_remote: Whether this rank has only its own samples.
+    """
+
+    sizes: tuple[int, ...]
+    overlap: bool
+    are_transformed: bool
+    are_homogeneous: bool
+    are_remote: bool
+
+
+@dataclass(frozen=True)
+class ModelFacts:
+    """A model, tried on a few samples.
+
+    Attributes:
+        num_outputs: Number of outputs per sample, or per token of a text; None if they are not a vector.
+        class_dim: The assumed class dimension of the outputs, if another one is equally likely.
+        is_normalized: Whether the outputs are probabilities, although the loss expects logits.
+        has_batch_norm: Whether it has BatchNorm layers.
+        has_batch_statistics: Whether any layer computes statistics across samples.
+        updates_batch_norm: Whether training changes the statistics of a BatchNorm layer.
+        differing_tensor: Name of a randomly initialized buffer or frozen parameter that differs between nodes, if any.
+        uses_non_torch_rng: Whether the model or its loss uses numpy.random or random.
+        unused_weights: Names of the `initial` weights that do not fit the model.
+        binds_loss: Whether the loss refers to the model itself, as a penalty does.
+        loss_warnings: Warnings about the user's loss.
+    """
+
+    traits: ModelTraits
+    num_outputs: int | None
+    class_dim: int | None
+    is_normalized: bool
+    has_batch_norm: bool
+    has_batch_statistics: bool
+    updates_batch_norm: bool
+    differing_tensor: str | None
+    uses_non_torch_rng: bool
+    unused_weights: tuple[str, ...]
+    binds_loss: bool
+    loss_warnings: tuple[Issue, ...]
+
+
+@dataclass(frozen=True)
+class Facts:
+    """All facts about one run.
+
+    Attributes:
+        epoch_length: Local steps per epoch; None if the trainer is not a `SupervisedTrainer`.
+        schedule: Progress of the run in its lr_scheduler; None without one, or if the length of the run is unknown.
+        watched: The metric for `patience`, `keep_best` and a scheduler that needs one; None without any of these.
+        curvature: The largest curvature of the objectives, if it is known and decides whether SGD is stable.
+        settings: The rows of the compatibility tables that apply.
+    """
+
+    config: TrainerConfig
+    task: TaskFacts
+    shards: ShardFacts
+    model: ModelFacts
+    optimizer: OptimizerFacts
+    epoch_length: int | None
+    schedule: ScheduleTrace | None
+    watched: str | None
+    curvature: float | None
+    settings: frozenset[Setting]

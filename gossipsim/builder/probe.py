@@ -1,0 +1,397 @@
+"""Builds the objects of a run, tries them on a few samples, and returns them with plain facts about them.
+
+No backward pass is run, because this process could not fork its ranks after one. Facts that several runs share are
+found once.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from gossipsim.algorithm import Algorithm, build_algorithm
+from gossipsim.algorithm.building import build_network, has_round_formulas, seeded_build, substitute_rounds
+from gossipsim.algorithm.checks import check_algorithm
+from gossipsim.algorithm.optimizers import OptimizerFacts, inspect_optimizer
+from gossipsim.algorithm.requirements import Setting, list_network_settings, list_optimizer_settings
+from gossipsim.builder.cache import BUDGET, cached, select_specs
+from gossipsim.builder.checks import find_setting_errors
+from gossipsim.builder.compatibility import (
+    BATCH_STATISTICS,
+    list_shard_settings,
+    list_task_settings,
+    list_trainer_settings,
+)
+from gossipsim.builder.data import RunData, get_hosting, get_loader_order, load_task, split_task, to_optimum
+from gossipsim.builder.facts import Facts, LoaderFacts, ModelFacts, ShardFacts, TaskFacts
+from gossipsim.builder.inspection import check_loss
+from gossipsim.builder.model_factory import ModelFactory, build_model_factory, build_node_optimizer, follow_optimizer
+from gossipsim.builder.models import CPU, find_differing_tensor, find_loss_path, pick_trial_samples, try_model
+from gossipsim.builder.schedules import ScheduleTrace, simulate_schedule
+from gossipsim.builder.warnings import MAX_SPECTRUM_NODES
+from gossipsim.config import ConfigError, Issue, RunSpec
+from gossipsim.config.build_errors import BuildErrors, config_error, config_errors_at, locate_errors
+from gossipsim.data.in_memory import Held
+from gossipsim.data.partition import targets_to_classes
+from gossipsim.data.sources import LoaderOrder
+from gossipsim.network import Network
+from gossipsim.network.schedule import ScheduledNetwork
+from gossipsim.nodes import RowLayout
+from gossipsim.spec import build, locate
+from gossipsim.spec.build import Spec
+from gossipsim.spec.formulas import eval_length_formulas, has_formulas
+from gossipsim.tasks.dataset import DatasetTask, bind_task, loads_batches
+from gossipsim.tasks.functions import FunctionTask
+from gossipsim.tasks.metrics import build_metrics, resolve_metric_modes
+from gossipsim.tasks.text import LanguageModeling
+from gossipsim.trainers import SupervisedTrainer
+from gossipsim.trainers.components import get_schedule_unit
+from gossipsim.trainers.interface import TrainerConfig
+from gossipsim.trainers.merging import list_batch_norms
+from gossipsim.trainers.metrics import Tensors
+from gossipsim.utils.streams import seed_non_torch_rngs, seeded
+from gossipsim.utils.torch_private import is_batch_norm
+
+
+@dataclass(frozen=True)
+class RunObjects:
+    """The objects that the specs of a run describe. Trainer and algorithm are new; the data is shared with other runs.
+
+    Attributes:
+        run: The specs. Formulas of the length of the run, such as "=steps", are evaluated.
+    """
+
+    run: RunSpec
+    trainer: Any
+    algorithm: Algorithm
+    data: RunData
+    models: ModelFactory
+
+
+def probe(run: RunSpec, device: torch.device = CPU) -> tuple[RunObjects, Facts]:
+    """The objects of a run and the facts about them. The model is tried on `device`.
+
+    Raises:
+        ConfigError: if a part is invalid. It lists the errors of all parts that can be checked without that one.
+    """
+    with locate_errors(run.origins):
+        return _probe(run, device)
+
+
+def _probe(run: RunSpec, device: torch.device) -> tuple[RunObjects, Facts]:
+    # An invalid part is None, and so is everything that depends on it.
+    errors = BuildErrors()
+    trainer = errors.attempt(build_trainer, run)
+    config = TrainerConfig.of(trainer)
+    loaded = errors.attempt(load_task, run)
+    models = errors.attempt(build_model_factory, run, trainer, loaded) if loaded is not None else None
+    adapted = models.task if models else loaded
+    data = errors.attempt(split_task, run, adapted) if adapted is not None else None
+    epoch_length = count_epoch_steps(trainer, data)
+    steps = trainer.total(epoch_length) if trainer is not None and epoch_length is not None else None
+    if _has_length_formulas(run):
+        resolved = None if errors else errors.attempt(_evaluate_formulas, run, steps, epoch_length)
+        if resolved is None:
+            raise errors.to_error()
+        run = resolved
+    algorithm = errors.attempt(build_algorithm, run.strategy, run.network, run.seed, steps, load_network)
+
+    task = errors.attempt(_probe_task, run, models.task) if models else None
+    shards = _probe_shards(data) if data else None
+    optimizer = model = schedule = None
+    if models and (following := errors.attempt(follow_optimizer, run, models)):
+        models = following
+        optimizer = errors.attempt(_probe_optimizer, run, models)
+    if models and data:
+        model = errors.attempt(_probe_model, run, config, models, data, device)
+    if models and optimizer:
+        schedule = errors.attempt(_trace_schedule, run, models, steps, epoch_length)
+    watched = _choose_watched_metric(trainer, task, schedule) if task else None
+    settings = _list_settings(trainer, watched, algorithm, task, shards, model, optimizer)
+
+    if errors or not (algorithm and data and models and task and shards and model and optimizer):
+        if algorithm is not None:
+            errors.attempt(check_algorithm, algorithm, optimizer)
+        errors.extend(find_setting_errors(algorithm, optimizer, settings))
+        raise errors.to_error()
+    curvature = _read_curvature(run, algorithm, data.task)
+    facts = Facts(config, task, shards, model, optimizer, epoch_length, schedule, watched, curvature, settings)
+    return RunObjects(run, trainer, algorithm, data, models), facts
+
+
+def _list_settings(
+    trainer: object,
+    watched: str | None,
+    algorithm: Algorithm | None,
+    task: TaskFacts | None,
+    shards: ShardFacts | None,
+    model: ModelFacts | None,
+    optimizer: OptimizerFacts | None,
+) -> frozenset[Setting]:
+    """The settings of the valid parts."""
+    settings = list_trainer_settings(trainer, watched)
+    if algorithm is not None:
+        settings |= list_network_settings(algorithm)
+    if task is not None:
+        settings |= list_task_settings(task)
+    if shards is not None:
+        settings |= list_shard_settings(shards)
+    if model is not None and model.has_batch_statistics:
+        settings |= {BATCH_STATISTICS}
+    if optimizer is not None:
+        settings |= list_optimizer_settings(optimizer)
+    return settings
+
+
+# The trainer, the length of the run, and the network
+
+
+def build_trainer(run: RunSpec) -> Any:
+    """A new trainer."""
+    with seeded_build("trainer", run.seed):
+        return build(run.trainer)
+
+
+def count_epoch_steps(trainer: object, data: RunData | None) -> int | None:
+    """Local steps per epoch, with the trainer's batch size or the task's DataLoaders; None for another trainer."""
+    if data is None or not isinstance(trainer, SupervisedTrainer):
+        return None
+    if data.order is not None:
+        return data.order.epoch_length(trainer.batch_size, len(data.shards))
+    return trainer.epoch_length(sum(shard.shape[0] for shard in data.shards), len(data.shards))
+
+
+def _has_length_formulas(run: RunSpec) -> bool:
+    """Whether the specs of a run may depend on its length."""
+    return has_formulas(run.optimizer) or has_round_formulas(run.strategy, run.network, run.cell)
+
+
+def depends_on_length(run: RunSpec, algorithm: Algorithm) -> bool:
+    """Whether a schedule may make the first steps of a run depend on its length."""
+    return _has_length_formulas(run) or isinstance(algorithm.network, ScheduledNetwork)
+
+
+def _evaluate_formulas(run: RunSpec, steps: int | None, epoch_length: int | None) -> RunSpec:
+    length = {} if steps is None or epoch_length is None else {"steps": steps, "epochs": steps // epoch_length}
+    optimizer, problems = eval_length_formulas(run.optimizer, run.cell, length)
+    if problems:
+        raise ConfigError([Issue(("optimizer", *path), message) for path, message in problems])
+    strategy, network = substitute_rounds(run.strategy, run.network, run.cell, run.seed, steps)
+    return replace(run, optimizer=optimizer, strategy=strategy, network=network)
+
+
+def load_network(spec: Spec, rounds: int | None = None) -> Network:
+    """A network that runs share, with its spectrum once that is computed."""
+    return cached("network", [spec, rounds], partial(build_network, spec, rounds), lambda _: BUDGET // 16)
+
+
+def _choose_watched_metric(trainer: object, task: TaskFacts, schedule: ScheduleTrace | None) -> str | None:
+    mode = None if schedule is None else schedule.mode
+    if not isinstance(trainer, SupervisedTrainer) or not (mode or trainer.patience or trainer.keep_best):
+        return None
+    if trainer.watch:
+        return trainer.watch
+    if mode == "max":
+        return "val_accuracy"
+    return "val_loss" if "val" in task.splits else "train_loss"
+
+
+# The data
+
+
+def _probe_task(run: RunSpec, task: Any) -> TaskFacts:
+    return cached("task facts", select_specs(run, "model", "trainer", "metrics"), partial(_inspect_task, run, task))
+
+
+def _inspect_task(run: RunSpec, task: Any) -> TaskFacts:
+    with config_errors_at("metrics"):
+        modes = resolve_metric_modes(task, run.metrics, build_metrics(task, run.metrics))
+    dataset = task if isinstance(task, DatasetTask) else None
+    order = get_loader_order(task)
+    transforms = task.train.samples.randomness if isinstance(task.train, Held) else None
+    targets = task.train.tensors[1]
+    has_indices = type(targets) is torch.Tensor and not targets.is_floating_point() and targets.dtype != torch.bool
+    classes = task.num_classes or 0
+    plain_loop_reasons = {
+        "training_step is Python code": getattr(task, "training_step", None) is not None,
+        "the objectives are Python functions": isinstance(task, FunctionTask),
+        "batches are collated from the data set": loads_batches(task),
+        "a DataLoader defines the batches": order is not None,
+        "the data set has random transforms": transforms is not None,
+    }
+    notes = *getattr(task, "assumptions", ()), *get_hosting(run).notes, getattr(task, "choices", "")
+    return TaskFacts(
+        name=type(task).__name__,
+        splits=frozenset(name for name in ("val", "test") if getattr(task, name, None) is not None),
+        num_classes=classes,
+        has_classes=classes > 1 and targets_to_classes(targets, classes) is not None,
+        lacks_class_indices=not loads_batches(task) and (not has_indices or classes < 2),
+        is_text=isinstance(task, LanguageModeling),
+        loads_batches=loads_batches(task),
+        has_random_transforms=transforms is not None,
+        has_own_generator=(task.randomness if loads_batches(task) else transforms) == "own",
+        has_data_per_node=dataset is not None and dataset.shards is not None,
+        has_own_metrics=dataset is not None and bool(dataset.metric_names),
+        loaders=None if order is None else _inspect_loaders(order, run.trainer["params"].get("batch_size")),
+        unused_entries=tuple(getattr(task, "entries", ())),
+        assumptions=tuple(filter(None, notes)),
+        metric_modes=modes,
+        plain_loop_reason=next((reason for reason, applies in plain_loop_reasons.items() if applies), None),
+    )
+
+
+def _inspect_loaders(order: LoaderOrder, batch_size: int | None) -> LoaderFacts:
+    sources = order.sources.sources
+    return LoaderFacts(
+        is_shared=order.shared,
+        own_batch_size=sources[0].batch_size,
+        batch_sizes=frozenset(order.batch_size(source, batch_size) for source in sources),
+        has_batch_sampler=sources[0].has_own_batches,
+        has_worker_init=any(getattr(source.loader, "worker_init_fn", None) for source in sources),
+    )
+
+
+def _read_curvature(run: RunSpec, algorithm: Algorithm, task: object) -> float | None:
+    """The curvature of a task, which may take an SVD, only for the runs whose warnings need it."""
+    if run.optimizer["class"] != "torch.optim.SGD":
+        return None
+    params = run.optimizer["params"]
+    has_theory = algorithm.claims.characteristic is not None and algorithm.nodes <= MAX_SPECTRUM_NODES
+    is_needed = "lr" not in params or (has_theory and not params.get("momentum"))
+    return getattr(task, "curvature", None) if is_needed else None
+
+
+def _probe_shards(data: RunData) -> ShardFacts:
+    samples = np.sort(torch.cat(data.shards).cpu().numpy())
+    return ShardFacts(
+        sizes=tuple(shard.shape[0] for shard in data.shards),
+        overlap=bool((samples[1:] == samples[:-1]).any()),
+        are_transformed=hasattr(data.partition, "transform"),
+        are_homogeneous=bool(getattr(data.partition or data.task, "homogeneous", False)),
+        are_remote=data.hosting.rows is not None,
+    )
+
+
+# The model and its optimizer
+
+
+def _probe_model(
+    run: RunSpec, config: TrainerConfig, models: ModelFactory, data: RunData, device: torch.device
+) -> ModelFacts:
+    is_independent = len(data.shards) > 1 and config.init == "independent"
+    settings = [str(config.dtype), config.batch_size, is_independent, run.trainer["params"].get("initial")]
+    key = [select_specs(run, "model"), settings, models.requires_grad, loads_batches(data.task), str(device)]
+    return cached("model facts", key, partial(_inspect_model, run, config, models, data, device))
+
+
+def _inspect_model(
+    run: RunSpec, config: TrainerConfig, models: ModelFactory, data: RunData, device: torch.device
+) -> ModelFacts:
+    task = data.task
+    train, held_out = data.read_samples(config.dtype).to(device, config.dtype)
+    sets = {} if loads_batches(task) else {"train": train} | held_out
+    with seeded(run.seed, 0, "init"):
+        model = models.build_new_model()
+        unused_weights = models.load_initial_weights(model)
+        model.to(device)
+        updates_batch_norm = bool(list_batch_norms(model).updated)  # the trial changes the modes
+        bound_task = bind_task(task, model)
+        try:
+            with seed_non_torch_rngs(0) as other_rngs:
+                num_outputs, class_dim, is_normalized = try_model(model, bound_task, sets, torch.cat(data.shards))
+                uses_non_torch_rng = other_rngs.drawn()
+        except ValueError as error:
+            raise config_error("model", f"{run.model['class']} does not fit {run.task['class']} {error}") from error
+    _check_model_size(run, task, model)
+    has_batch_norm = any(map(is_batch_norm, model.modules()))
+    tracks_statistics = any(getattr(module, "track_running_stats", False) for module in model.modules())
+    is_independent = len(data.shards) > 1 and config.init == "independent"
+    return ModelFacts(
+        traits=models.source.traits,
+        num_outputs=num_outputs,
+        class_dim=class_dim,
+        is_normalized=is_normalized,
+        has_batch_norm=has_batch_norm,
+        has_batch_statistics=has_batch_norm or tracks_statistics,
+        updates_batch_norm=updates_batch_norm,
+        differing_tensor=_compare_two_nodes(models, run.seed) if is_independent else None,
+        uses_non_torch_rng=uses_non_torch_rng,
+        unused_weights=tuple(unused_weights),
+        binds_loss=bound_task is not task,
+        loss_warnings=_try_own_loss(models, run.seed, config.batch_size, held_out, device),
+    )
+
+
+def _check_model_size(run: RunSpec, task: object, model: nn.Module) -> None:
+    """Checks the number of parameters, if the task has a fixed optimum."""
+    optimum = getattr(task, "optimum", None)
+    with config_errors_at("task"):
+        if not optimum or "model" in inspect.signature(optimum).parameters:
+            return
+        known = to_optimum(optimum())
+    size = RowLayout(model).d
+    if known is not None and known.x is not None and known.x.numel() != size:
+        raise config_error(
+            "model",
+            f"{run.model['class']} has {size} parameters, but the optimum of {run.task['class']} has "
+            f"{known.x.numel()}; use gossipsim.models.Vector or Matrix",
+        )
+
+
+def _compare_two_nodes(models: ModelFactory, seed: int) -> str | None:
+    with seeded(seed, 1, "init"):
+        second = models.build_model()
+    return find_differing_tensor(models.build_first_model(seed), second)
+
+
+def _try_own_loss(
+    models: ModelFactory, seed: int, batch_size: int | None, held_out: Mapping[str, Tensors], device: torch.device
+) -> tuple[Issue, ...]:
+    """Checks the user's loss in training mode, and on a loaded batch of each held-out set. Returns warnings."""
+    task = models.task
+    if not isinstance(task, DatasetTask) or (task.own_loss is None and task.batches is None):
+        return ()
+    with seeded(seed, 0, "init"):
+        model = models.build_new_model().to(device)
+        with config_errors_at(find_loss_path(task)):
+            warnings = check_loss(task, model, pick_trial_samples(task, models.dtype, batch_size, device))
+        for name, (index, _) in held_out.items():
+            if task.batches is not None:
+                with config_errors_at(f"task.params.{name}"), torch.set_grad_enabled(task.needs_grad):
+                    task.bound_to(model).batch_loss(model.eval(), task.batches.split(index, None, batch_size)[0], 0)
+    return tuple(Issue.at(find_loss_path(task), text) for text in warnings)
+
+
+def _probe_optimizer(run: RunSpec, models: ModelFactory) -> OptimizerFacts:
+    def build_and_inspect() -> OptimizerFacts:
+        with seeded(run.seed, 0, "init"):
+            model = models.build_new_model()
+            optimizer, _ = build_node_optimizer(run.optimizer, model)
+        path = run.optimizer["class"]
+        with config_errors_at("task"):
+            return inspect_optimizer(optimizer, model, models.task, path if inspect.isclass(locate(path)) else None)
+
+    return cached("optimizer facts", [select_specs(run, "model", "optimizer"), str(models.dtype)], build_and_inspect)
+
+
+def _trace_schedule(
+    run: RunSpec, models: ModelFactory, steps: int | None, epoch_length: int | None
+) -> ScheduleTrace | None:
+    if run.optimizer.get("schedule") is None or steps is None or epoch_length is None:
+        return None
+    schedule_steps = steps if get_schedule_unit(run) == "step" else steps // epoch_length
+
+    def step_scheduler() -> ScheduleTrace:
+        with seeded(run.seed, 0, "init"):
+            optimizer, scheduler = build_node_optimizer(run.optimizer, models.build_model())
+        with config_errors_at("optimizer.schedule"):
+            return simulate_schedule(optimizer, scheduler, schedule_steps)
+
+    return cached("schedule", [select_specs(run, "model", "optimizer"), schedule_steps], step_scheduler)

@@ -1,0 +1,185 @@
+"""Tries the settings of a run that need its model and its samples. Like the probe, no trial has a backward pass."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+
+from gossipsim.algorithm.building import seeded_build
+from gossipsim.algorithm.checks import try_outer_optimizer
+from gossipsim.algorithm.requirements import PRIVACY
+from gossipsim.builder.build import CELL, build_node_config, choose_training_loss, read_samples
+from gossipsim.builder.cache import cached, select_specs
+from gossipsim.builder.facts import Facts
+from gossipsim.builder.models import CPU
+from gossipsim.builder.privacy import check_budget, try_private_model
+from gossipsim.builder.probe import RunObjects
+from gossipsim.config import ConfigError, Issue
+from gossipsim.config.build_errors import BuildErrors, config_error, config_errors_at
+from gossipsim.data.augment import Augmentation
+from gossipsim.data.batches import Batches
+from gossipsim.engines.base import compute_loss, read_batch
+from gossipsim.engines.node import MORE_SAMPLES_HINT, needs_more_samples
+from gossipsim.engines.selection import check_requested_engine, format_refusal
+from gossipsim.spec import format_error_line
+from gossipsim.tasks.classification import SoftCrossEntropy
+from gossipsim.tasks.metrics import Adapted, build_metrics
+from gossipsim.trainers.components import cast_samples
+from gossipsim.trainers.metrics import Tensors, flatten_metrics
+from gossipsim.utils.streams import seeded
+from gossipsim.world import hide_process_group, is_gpu
+
+
+def run_trials(objects: RunObjects, facts: Facts) -> None:
+    """Runs each trial once for all runs that share the specs on which it depends.
+
+    Raises:
+        ConfigError: listing all errors.
+    """
+    trials: list[tuple[Callable[[RunObjects, Facts], None], tuple[str, ...]]] = [
+        (_try_training_batch, ("model", "trainer")),
+        (_try_single_samples, ("model", "trainer", "partition", "strategy", "seed")),
+        (_try_outer_optimizer, ("model", "strategy")),
+        (_try_engine, CELL),
+        (_try_metrics, ("model", "metrics")),
+    ]
+    if PRIVACY in facts.settings:
+        trials += [(try_private_model, ("model", "trainer")), (check_budget, ("trainer", "partition", "seed"))]
+    errors = BuildErrors()
+    for trial, specs in trials:
+        errors.attempt(cached, trial.__name__, select_specs(objects.run, *specs), partial(trial, objects, facts))
+    errors.raise_if_any()
+
+
+def _read_train_set(objects: RunObjects) -> Tensors:
+    return cast_samples(read_samples(objects).train, CPU, objects.models.dtype)
+
+
+def _try_training_batch(objects: RunObjects, facts: Facts) -> None:
+    """Checks that augmentation and label smoothing fit the samples and the loss."""
+    augment = Augmentation.of(facts.config.augment)
+    smooths = bool(facts.config.label_smoothing)
+    if not (augment.steps or smooths) or facts.task.loads_batches:
+        return
+    data = objects.data
+    index = data.shards[data.loaded_nodes[0]][: facts.config.batch_size]
+    inputs, targets = (values.index_select(0, index) for values in _read_train_set(objects))
+    with seeded_build("trainer.params.augment"):
+        one_class = targets.dim() == 1 and not (targets < 0).any()
+        if augment.mixes_targets and not (inputs.is_floating_point() and (targets.is_floating_point() or one_class)):
+            raise ValueError("mixup needs floating-point inputs, and numbers or one class per sample as targets")
+        if not augment.custom:  # the user's own may have a state, or need a GPU
+            augment(inputs, targets, data.task.num_classes, torch.Generator())
+    if choose_training_loss(objects, facts) is None:
+        return
+    model = objects.models.build_first_model(objects.run.seed).eval()
+    with seeded_build(f"trainer.params.{'label_smoothing' if smooths else 'augment'}"), torch.no_grad():
+        if not _is_cross_entropy(data.task, model(inputs), targets):
+            raise ValueError(
+                f"{'label smoothing' if smooths else 'mixup of classes'} needs plain cross-entropy with one output "
+                f"per class, but {objects.run.task['class']} has another loss here"
+            )
+
+
+def _is_cross_entropy(task: Any, output: Any, targets: torch.Tensor) -> bool:
+    """Whether the loss of a task equals cross-entropy, for random logits and classes."""
+    if targets.is_floating_point():
+        return False
+    if isinstance(output, torch.Tensor):
+        output = 3 * torch.randn_like(output)
+    targets = torch.randint_like(targets, task.num_classes)
+    try:
+        cross_entropy = SoftCrossEntropy(0.0, getattr(task, "class_dim", None))(output, targets)
+    except (ValueError, IndexError):
+        return False
+    return torch.allclose(task.loss_fn(output, targets), cross_entropy)
+
+
+def _try_single_samples(objects: RunObjects, facts: Facts) -> None:
+    """Checks that no node trains on single samples if the model needs more, as with batch norm."""
+    data = objects.data
+    batch_size = facts.config.batch_size
+    has_whole_batches = data.order is None and batch_size != 1 and min(facts.shards.sizes) > 1
+    if has_whole_batches or not objects.algorithm.claims.full_participation:
+        return
+    order = (data.order or Batches)(data.shards, batch_size, data.seed, range(len(data.shards)))
+    node = next((k for k in data.loaded_nodes if order.smallest(k) == 1), None)
+    if node is None:
+        return
+    train = _read_train_set(objects)
+    try:
+        with torch.no_grad(), seeded(data.seed, 0, "init"):
+            model = objects.models.build_model()
+            compute_loss(data.task, None, model, *read_batch(data.task, train, data.shards[node][:1], torch.Generator))
+    except ConfigError:
+        raise
+    except Exception as error:  # other errors are reported by the run
+        if needs_more_samples(error):
+            shards_path = "task" if data.partition is None else "partition"
+            path = "trainer.params.batch_size" if batch_size == 1 else shards_path
+            name = objects.run.model["class"]
+            problem = f"node {node} trains on one sample at a time, and {name} normalizes over a batch"
+            remedy = "" if order.sizes[node] == 1 else "that is the last batch of a pass; set drop_last=True"
+            raise config_error(path, f"{problem}: {remedy or MORE_SAMPLES_HINT}") from error
+
+
+def _try_outer_optimizer(objects: RunObjects, facts: Facts) -> None:
+    if objects.algorithm.claims.outer is not None:
+        with seeded(objects.run.seed, 0, "init"):
+            try_outer_optimizer(objects.algorithm, objects.models.build_model())
+
+
+def _try_engine(objects: RunObjects, facts: Facts) -> None:
+    """Checks that the requested engine supports the run."""
+    if facts.config.engine in ("auto", "loop"):
+        return
+    data = objects.data
+    refusal = check_requested_engine(
+        build_node_config(objects, facts),
+        data.task,
+        _read_train_set(objects),
+        data.shards[data.loaded_nodes[0]],
+        on_gpu=is_gpu(facts.config.device),
+    )
+    if refusal is not None:
+        raise config_error("trainer.params.engine", format_refusal(refusal.reason, facts.config.engine))
+
+
+def _try_metrics(objects: RunObjects, facts: Facts) -> None:
+    """Computes the metrics of torchmetrics for a few held-out samples. The user's own may need more samples."""
+    task = objects.data.task
+    declared = objects.run.metrics
+    with config_errors_at("metrics"):
+        built = build_metrics(task, declared)
+    metrics = {name: metric for name, metric in built.items() if isinstance(metric, Adapted) and metric.is_built_in}
+    sets = [getattr(task, split, None) for split in ("test", "val")]
+    held_out = next((data for data in sets if data is not None and len(data.tensors[0])), None)
+    if not metrics or held_out is None or facts.task.loads_batches:
+        return
+    samples = _pick_extreme_targets(held_out.tensors[1])
+    inputs, targets = cast_samples(tuple(tensor[samples] for tensor in held_out.tensors), CPU, facts.config.dtype)
+    errors = []
+    with hide_process_group(), seeded(objects.run.seed, 0, "init"), torch.no_grad():
+        output = objects.models.build_model().eval()(inputs)
+        for name, metric in metrics.items():
+            try:
+                metric.reset()
+                metric.update(output, targets)
+                dict(flatten_metrics({name: metric.compute()}))
+            except Exception as error:
+                if name in declared:
+                    errors.append(Issue(("metrics", name), format_error_line(error)))
+                else:
+                    errors.append(Issue.at("task", f"the metric {name}: {format_error_line(error)}"))
+    if errors:
+        raise ConfigError(errors)
+
+
+def _pick_extreme_targets(targets: torch.Tensor) -> torch.Tensor:
+    """The first two samples, and those with the smallest target, the largest target and the largest fractional part."""
+    rows = targets.reshape(len(targets), -1).double()
+    extremes = [rows.amin(1).argmin(), rows.amax(1).argmax(), rows.frac().abs().amax(1).argmax()]
+    return torch.tensor(sorted({*range(min(2, len(rows))), *map(int, extremes)}))

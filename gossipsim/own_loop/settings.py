@@ -1,0 +1,248 @@
+"""The arguments of :class:`~gossipsim.Decentralized`: their algorithm, its checks, and what all ranks must share."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterator, Mapping
+from itertools import zip_longest
+from typing import Any, NamedTuple
+
+import networkx as nx
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from gossipsim.algorithm import Algorithm, build_algorithm
+from gossipsim.algorithm.building import build_network, substitute_rounds
+from gossipsim.algorithm.checks import (
+    check_algorithm,
+    try_outer_optimizer,
+    warn_algorithm,
+    warn_network,
+    warn_no_exchange,
+)
+from gossipsim.algorithm.optimizers import inspect_optimizer
+from gossipsim.algorithm.requirements import find_unsupported_settings, list_network_settings, list_optimizer_settings
+from gossipsim.api.arguments import convert_weights
+from gossipsim.api.messages import render_for_python
+from gossipsim.api.types import Sweep
+from gossipsim.caller import preserve_process
+from gossipsim.config import ConfigError, Issue, plan_algorithm
+from gossipsim.config.build_errors import BuildErrors, abbreviate_names, config_errors_at
+from gossipsim.config.json_source import to_json
+from gossipsim.config.models import EXPERIMENT_ADAPTER, find_shape_errors
+from gossipsim.config.names import format_spec
+from gossipsim.config.runs import strip_names, to_canonical_json
+from gossipsim.given import find_object_paths, is_instance
+from gossipsim.introspection.identity import identify_object
+from gossipsim.network import Network
+from gossipsim.nodes import list_trainable_parameters
+from gossipsim.objects.optimizers import describe_optimizer, list_parameters
+from gossipsim.spec.build import Spec
+from gossipsim.utils.streams import seeded
+
+
+class Settings(NamedTuple):
+    """The arguments of :class:`~gossipsim.Decentralized`."""
+
+    strategy: Any
+    topology: Any
+    mixing: Any
+    compression: Any
+    steps: int | None
+    seed: int
+    on_failure: str
+    samples: int | None
+    name: str | None
+
+
+class Setup(NamedTuple):
+    """The user's model and optimizer, with their checked algorithm.
+
+    Attributes:
+        optimizer_name: Its class and its settings at the start.
+    """
+
+    model: nn.Module
+    optimizer: Optimizer
+    optimizer_name: str
+    algorithm: Algorithm
+    settings: Settings
+    warnings: list[str]
+
+
+def build_setup(model: nn.Module, optimizer: Optimizer, settings: Settings, nodes: int) -> Setup:
+    """Builds and checks the algorithm.
+
+    Raises:
+        ConfigError: naming the invalid arguments.
+    """
+    if problems := [*_find_argument_problems(model, optimizer, settings)]:
+        raise ConfigError(problems)
+    settings = settings._replace(seed=int(settings.seed))
+    try:
+        with preserve_process(), seeded(settings.seed, 0, "init"):
+            algorithm = _build_algorithm(settings, nodes)
+            warnings = _check_setup(model, optimizer, algorithm, settings)
+    except ConfigError as error:
+        raise ConfigError(list(map(render_for_python, error.issues))) from error.__cause__
+    texts = [str(render_for_python(warning)) for warning in warnings]
+    return Setup(model, optimizer, describe_optimizer(optimizer), algorithm, settings, texts)
+
+
+def _write_sections(settings: Settings, nodes: int) -> dict[str, Any]:
+    """The arguments as the sections "network" and "strategy" of a configuration."""
+    network = {"nodes": nodes, "topology": settings.topology}
+    if settings.mixing is not None:
+        network["weights"] = convert_weights(settings.mixing)
+    if settings.compression is not None:
+        network["compression"] = settings.compression
+    return {"network": network, "strategy": settings.strategy}
+
+
+def _build_algorithm(settings: Settings, nodes: int) -> Algorithm:
+    def make_network(spec: Spec, rounds: int | None) -> Network:
+        if nodes == 1:  # so a script with a graph of several nodes also runs as a single process
+            return Network(1, nx.empty_graph(1), name="one node")
+        return build_network(spec, rounds)
+
+    strategy, network = plan_algorithm(_write_sections(settings, nodes))
+    strategy, network = substitute_rounds(strategy, network, {}, settings.seed, settings.steps)
+    return build_algorithm(strategy, network, settings.seed, settings.steps, make_network)
+
+
+def _check_setup(model: nn.Module, optimizer: Optimizer, algorithm: Algorithm, settings: Settings) -> list[Issue]:
+    """Raises a ConfigError with all errors, or returns the warnings."""
+    with config_errors_at("optimizer"):
+        facts = inspect_optimizer(optimizer, model)
+    used = list_network_settings(algorithm) | list_optimizer_settings(facts)
+    errors = BuildErrors()
+    errors.attempt(check_algorithm, algorithm, facts)
+    errors.extend(find_unsupported_settings(algorithm, facts, used, fatal=True))
+    errors.attempt(try_outer_optimizer, algorithm, model)
+    errors.extend(_find_strategy_problems(algorithm, settings))
+    errors.raise_if_any()
+    return [
+        *warn_network(algorithm),
+        *warn_algorithm(algorithm, facts, used, has_given_weights=settings.mixing is not None),
+        *warn_no_exchange(algorithm),
+        *_warn_arguments(model, optimizer, algorithm, settings),
+    ]
+
+
+def find_device(model: nn.Module) -> torch.device:
+    """The device of a model whose trainable parameters can form a row.
+
+    Raises:
+        ConfigError: They cannot.
+    """
+    if not isinstance(model, nn.Module):
+        raise ConfigError([f"model: expected a torch.nn.Module, got a {type(model).__name__}"])
+    if is_instance(model, "torch.nn.parallel", "DistributedDataParallel"):
+        raise ConfigError(["model: DistributedDataParallel would still average the gradients; pass the plain model"])
+    if not (parameters := list_trainable_parameters(model)):
+        raise ConfigError(["model: it has no trainable parameters"])
+    if any(isinstance(p, nn.UninitializedParameter) for p in parameters):
+        raise ConfigError(["model: its lazy layers have no parameters yet; call it once on a batch first"])
+    if len(kinds := sorted({f"{p.dtype} on {p.device}" for p in parameters})) > 1:
+        raise ConfigError([f"model: trainable parameters must have one type and device, got {' and '.join(kinds)}"])
+    return parameters[0].device
+
+
+def _find_argument_problems(model: nn.Module, optimizer: Any, settings: Settings) -> Iterator[str]:
+    if not (hasattr(optimizer, "param_groups") and hasattr(optimizer, "step")):
+        yield f"optimizer: expected the optimizer of the model, got {optimizer!r}"
+    elif not set(list_parameters(optimizer)) & set(model.parameters()):
+        yield "optimizer: none of its parameters belongs to the model"
+    if settings.on_failure not in ("raise", "continue"):
+        yield f'on_failure: expected "raise" or "continue", got {settings.on_failure!r}'
+    for name, value in settings._asdict().items():
+        if isinstance(value, Sweep):
+            yield f"{name} cannot be a sweep; run the script once for each value"
+        elif name in ("steps", "samples") and value is not None and not (isinstance(value, int) and value > 0):
+            yield f"{name}: expected a positive integer, got {value!r}"
+    if not isinstance(settings.seed, Sweep) and not isinstance(settings.name, Sweep):
+        recorded = {"name": settings.name or "script", "seeds": [to_json(settings.seed, (), [])]}
+        for path, message in find_shape_errors(EXPERIMENT_ADAPTER, recorded):
+            yield str(render_for_python(Issue(("name" if path[0] == "name" else "seed",), message)))
+
+
+def _find_strategy_problems(algorithm: Algorithm, settings: Settings) -> Iterator[Issue]:
+    name = format_spec(algorithm.strategy_spec)
+    claims = algorithm.claims
+    if claims.sarah is not None:
+        problem = f"{name} needs gradients on whole shards, which your loop does not compute"
+        yield Issue.at("strategy", f"{problem}; use gs.train")
+    if claims.by_samples and settings.samples is None:
+        yield Issue.at("samples", f"{name} weights nodes by their samples; pass the number of this node's samples")
+    if settings.on_failure == "continue" and "reliable" in claims.needs:
+        remedy = 'use "raise", or a strategy that tolerates failures, such as LocalThenGossip'
+        yield Issue.at("on_failure", f"{name} requires reliable links; {remedy}")
+
+
+def _warn_arguments(
+    model: nn.Module, optimizer: Optimizer, algorithm: Algorithm, settings: Settings
+) -> Iterator[Issue]:
+    if settings.samples is not None and not algorithm.claims.by_samples:
+        yield Issue.at("samples", "has no effect, because the strategy gives all nodes the same weight")
+    own = set(map(id, model.parameters()))
+    if algorithm.nodes > 1 and (outside := sum(id(p) not in own for p in list_parameters(optimizer))):
+        yield Issue.at("optimizer", f"{outside} of its parameters are not part of the model, so they are not exchanged")
+
+
+# The settings that all ranks must share
+
+
+def describe_settings(setup: Setup) -> dict[str, list[str]]:
+    """Each setting as a list of texts. The first one that differs between two ranks is reported."""
+    model = setup.model
+    network = setup.algorithm.network_spec
+    specs = {"strategy": setup.algorithm.strategy_spec, "topology": network["topology"], "mixing": network["weights"]}
+    settings = {name: _describe_spec(spec) for name, spec in specs.items()}
+    settings["compression"] = _describe_spec(network["compression"]) if "compression" in network else ["None"]
+    tensors = [
+        f"{'' if tensor.requires_grad else 'fixed '}{name} {tuple(tensor.shape)} {tensor.dtype}"
+        for name, tensor in (*model.named_parameters(), *model.named_buffers())
+    ]
+    numbers = {"steps": setup.settings.steps, "seed": setup.algorithm.seed, "on_failure": setup.settings.on_failure}
+    weights = setup.algorithm.network.matrix(0).tocoo()
+    edges = hashlib.sha256(repr([weights.row.tolist(), weights.col.tolist()]).encode()).hexdigest()[:12]
+    settings["topology"].append(f"edges with the checksum {edges}")
+    return settings | {"model": tensors} | {name: [repr(value)] for name, value in numbers.items()}
+
+
+def _describe_spec(spec: Mapping[str, Any]) -> list[str]:
+    """The name of a part, and the checksum of all that defines it."""
+    definition = to_canonical_json(strip_names(spec))
+    for path in find_object_paths(spec):
+        if identify_object(path.value).unknown:  # its path is random
+            definition = definition.replace(path, "")
+    name = format_spec(spec if find_object_paths(spec["class"]) else strip_names(spec))
+    return [name, f"{name} with the checksum {hashlib.sha256(definition.encode()).hexdigest()[:12]}"]
+
+
+def find_differences(ours: Mapping[str, list[str]], theirs: Mapping[str, list[str]]) -> Iterator[tuple[str, str, str]]:
+    """The settings that differ, as (name, our value, their value)."""
+    for name, texts in ours.items():
+        pairs = zip_longest(texts, theirs[name], fillvalue="nothing more")
+        if difference := next((pair for pair in pairs if pair[0] != pair[1]), None):
+            yield name, *difference
+
+
+def check_agreement(posted: Mapping[int, str]) -> None:
+    """Checks that the ranks have posted equal settings, as JSON, and no errors.
+
+    Raises:
+        ConfigError: naming the errors of other ranks, or the first rank that differs and each difference.
+    """
+    by_rank = {rank: json.loads(text) for rank, text in sorted(posted.items())}
+    if failed := [rank for rank, settings in by_rank.items() if "errors" in settings]:
+        ranks = abbreviate_names([f"rank {rank}" for rank in failed])
+        raise ConfigError([f"on {ranks}: {line}" for line in by_rank[failed[0]]["errors"]])
+    first = min(by_rank)
+    for rank, settings in by_rank.items():
+        if differences := list(find_differences(by_rank[first], settings)):
+            raise ConfigError(
+                [f"{name}: rank {first} has {ours}, but rank {rank} has {theirs}" for name, ours, theirs in differences]
+            )

@@ -1,0 +1,76 @@
+"""The inputs of a trainer. :func:`gossipsim.builder.build_components` builds them from the specs of a run."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+
+from gossipsim.algorithm import Algorithm
+from gossipsim.config import RunSpec
+from gossipsim.data.in_memory import move_to_device
+from gossipsim.data.rows import Entries
+from gossipsim.nodes import NodeConfig
+from gossipsim.tasks.task import Optimum, Task
+from gossipsim.trainers.metrics import Tensors
+
+
+class Samples(NamedTuple):
+    """(inputs, targets) of the training set, and of the held-out sets by name."""
+
+    train: Tensors
+    held_out: dict[str, Tensors]
+
+    def to(self, device: torch.device, dtype: torch.dtype) -> Samples:
+        """The samples on a device, with floating-point numbers in `dtype`."""
+        held_out = {name: cast_samples(tensors, device, dtype) for name, tensors in self.held_out.items()}
+        return Samples(cast_samples(self.train, device, dtype), held_out)
+
+
+@dataclass(frozen=True)
+class Components:
+    """Everything that one run trains with.
+
+    Attributes:
+        run: The specs. Formulas of the length of the run, such as "=steps", are evaluated.
+        shards: The training samples of each node, as index tensors.
+        test_shards: The test samples of each node, split like the training set; None: no split.
+        node_config: How to build the model and the optimizer of a node.
+        optimum: x* and f* of the honest nodes' mean objective, if they are known.
+        epoch_length: Local steps per epoch; None if the trainer is not a `SupervisedTrainer`.
+        watched: The metric for `patience`, `keep_best` and a scheduler that needs one; None without any of these.
+        description: Fields of summary.json: split, shards, network, warnings.
+    """
+
+    run: RunSpec
+    trainer: Any
+    algorithm: Algorithm
+    task: Task
+    samples: Samples
+    shards: list[torch.Tensor]
+    test_shards: list[torch.Tensor] | None
+    node_config: NodeConfig
+    optimum: Optimum | None
+    epoch_length: int | None
+    watched: str | None
+    description: Mapping[str, Any]
+
+
+def get_schedule_unit(run: RunSpec) -> str:
+    """When the lr_scheduler of a run steps: "epoch" or "step"."""
+    unit: str = (run.optimizer.get("schedule") or {}).get("every", "epoch")
+    return unit
+
+
+def cast_samples(tensors: tuple[torch.Tensor, ...], device: torch.device, dtype: torch.dtype) -> Tensors:
+    inputs, targets = (cast_tensor(t, device, dtype) for t in tensors)
+    return inputs, targets
+
+
+def cast_tensor(tensor: torch.Tensor, device: torch.device, dtype: torch.dtype) -> torch.Tensor:
+    """Moves a tensor to a device, and converts floating-point numbers to `dtype`."""
+    if isinstance(tensor, Entries):
+        return tensor.map_entries(lambda entry: cast_tensor(entry, device, dtype))
+    return move_to_device(tensor, device, dtype if tensor.is_floating_point() else tensor.dtype)
