@@ -45,8 +45,8 @@ PANELS: dict[str, tuple[Callable[..., None], ...]] = {
     "Checks": (check, reproduce, bench),
 }
 
-for panel, commands in PANELS.items():
-    for command in commands:
+for panel, members in PANELS.items():
+    for command in members:
         app.command(rich_help_panel=panel)(exit_on_interrupt(command))
 
 

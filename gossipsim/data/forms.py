@@ -49,6 +49,11 @@ def per_node(data: Iterable[Any] | Callable[[int], Any]) -> PerNode:
             :func:`gossipsim.train` accepts. A node's own DataLoader keeps its order and its batch size. Under
             torchrun, a rank calls the function of the training data only for the nodes that it hosts.
 
+    Returns:
+        A value for `train`, `test` or `val` of :func:`gossipsim.train`, or for `data` of :func:`gossipsim.minimize`.
+
+    Example:
+
     >>> per_node(lambda node: f"clinic_{node}.csv").entries(2)
     ['clinic_0.csv', 'clinic_1.csv']
     """

@@ -31,6 +31,7 @@ FILE_WIDTH = 160
 """Width of tables in files and pipes, in characters."""
 
 _MODULES = {"__main__.py": "gossipsim", "runner.py": "gossipsim.runner", "legacy_runner.py": "gossipsim.legacy_runner"}
+_INTERACTIVE_PROGRAMS = ("", "-", "-c", "ipython", "ipykernel_launcher.py", "colab_kernel_launcher.py")
 _RESTARTING_FLAGS = ("--new", "--no-skip-existing")
 
 NEEDS_UNIX = (
@@ -110,7 +111,7 @@ def describe_restart(*, new: bool = False, resumes: bool = True) -> str:
         resumes: Whether any progress has been saved.
     """
     program, *arguments = sys.argv or [""]
-    if "ipykernel" in sys.modules or Path(program).name == "ipython" or program in ("", "-", "-c"):
+    if Path(program).name in _INTERACTIVE_PROGRAMS:
         return "to resume, repeat the call without new=True" if new else "to resume, repeat the call"
     if (words := _name_own_program(program)) is None:
         goal = "to resume, remove new=True and run" if new else "to resume, run"

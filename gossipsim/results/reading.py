@@ -239,9 +239,20 @@ def load(directory: Path | str) -> Results:
     Files of a run that are damaged are left out. A :class:`ChangedResult` warning and :attr:`Run.doubts` list them,
     with all other files that have changed since they were written.
 
+    Args:
+        directory: An experiment such as "workflow/quickstart/exp_0001", or its workflow "workflow/quickstart".
+
+    Returns:
+        All runs of the experiment, as the call that made it has returned them.
+
     Raises:
         FileNotFoundError: if `directory` is neither.
         ValueError: if resolved.json is damaged.
+
+    Example:
+        The last metrics of the best run::
+
+            gs.load("workflow/quickstart").best().last
     """
     path = resolve_experiment(directory)
     plan = read_json(path / "resolved.json")

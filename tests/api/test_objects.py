@@ -324,7 +324,7 @@ def test_objects_live_as_long_as_the_results():
     assert [reference() for reference in references] == [None, None]
 
 
-@pytest.mark.filterwarnings("ignore:.*torch.jit")
+@pytest.mark.filterwarnings("ignore:.*torch.jit", "ignore:.*cannot be identified")
 @pytest.mark.parametrize(
     "convert", [torch.jit.script, lambda model: torch.jit.trace(model, X)], ids=["script", "trace"]
 )

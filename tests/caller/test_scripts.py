@@ -42,6 +42,28 @@ torch.ones(75_000_000)
 assert (count_resident_pages() - start) * os.sysconf("SC_PAGE_SIZE") < 50e6
 """
 
+WITHOUT_COMPILER = """
+classes = torch.optim.Optimizer, torch.optim.SGD, torch.optim.Adam
+before = [dict(vars(cls)) for cls in classes]
+make_adam = lambda parameters: torch.optim.Adam(parameters)
+expected = train(Net, optimizer=make_adam, engine="loop")
+train(Net, engine="stacked", jobs=2, seeds=[0, 1])
+gs.minimize([lambda x: x.square().sum()] * 2, torch.ones(2), steps=2)
+assert "torch._dynamo" not in sys.modules
+assert [dict(vars(cls)) for cls in classes] == before
+
+def loss(output, target):
+    return torch.compile(lambda z: 1 * z, backend="eager")(torch.nn.functional.cross_entropy(output, target))
+
+data = torch.linspace(0, 1, 64).reshape(16, 4), torch.arange(16) % 2
+results = gs.train(Net, data, nodes=2, steps=2, batch_size=4, optimizer=make_adam, engine="loop", loss=loss)
+assert results.runs[0].summary["params_sha256"] == expected
+x = torch.ones(1, requires_grad=True)
+x.grad = torch.ones(1)
+torch.compile(torch.optim.SGD([x], lr=0.25).step, backend="eager")()
+print("after a compiled step:", x.item())
+"""
+
 RANKS = """
 import torch.distributed as dist
 expected = train(Net)
@@ -83,6 +105,10 @@ def run_script(folder, text, *launcher, **variables):
 
 def test_first_call_on_a_terminal_leaves_no_trace_and_warns_once(tmp_path):
     assert run_script(tmp_path, ALONE, FORCE_COLOR="1", TERM="xterm").count("edges are ignored") == 1
+
+
+def test_calls_do_not_import_the_compiler_and_leave_it_working(tmp_path):
+    assert "after a compiled step: 0.75" in run_script(tmp_path, WITHOUT_COMPILER)
 
 
 @pytest.mark.parametrize("transport", ["gloo", "shared"])
