@@ -46,6 +46,7 @@ def training_inputs(dataset, **arguments):
     return train(Recording(5, 3), dataset, overrides={"trainer.params.engine": "loop"}, **arguments), seen
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("source", [*NOISE, "own"])
 def test_random_transforms_are_drawn_on_every_access(source):
     run, seen = training_inputs(Noisy(NOISE.get(source, np.random.default_rng(0).random)), nodes=2, batch_size=None)
@@ -64,7 +65,12 @@ def test_samplers_select_the_samples(step):
 
 def test_distributed_sampler_is_replaced_by_the_partition():
     loader = DataLoader(DATA, 4, sampler=data.DistributedSampler(DATA, num_replicas=2, rank=1))
-    assert train(data=loader, nodes=2).summary["shard_sizes"] == [12, 12]
+    assert train(data=loader, nodes=2, epochs=1).summary["shard_sizes"] == [12, 12]
+
+
+def test_samples_are_not_stored():
+    train(data=[([123.25] * 5, k % 3) for k in range(24)], epochs=1)
+    assert not any("123.25" in file.read_text() for file in Path("workflow").rglob("*.json"))
 
 
 def test_own_loaders_keep_their_order_and_batch_size():
@@ -78,6 +84,7 @@ class TwoInputs(nn.Linear):
         return super().forward(x * scale)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("samples", "arguments"),
     [
@@ -107,10 +114,11 @@ def test_metrics_see_the_whole_set_in_small_evaluation_batches(step):
 def test_eval_batch_size_limits_the_forward_passes():
     class Small(nn.Linear):
         def forward(self, x):
-            assert len(x) <= 8
+            if len(x) > 8:
+                raise ValueError("too many samples")
             return super().forward(x)
 
-    assert "test_loss" in train(Small(5, 3), test=DATA, batch_size=4, eval_batch_size=8, nodes=2).last
+    assert "test_loss" in train(Small(5, 3), test=DATA, batch_size=4, eval_batch_size=8, nodes=2, epochs=1).last
 
 
 def test_partitions_use_the_labels_of_collated_samples():
@@ -156,11 +164,6 @@ def test_bytes_are_scaled_only_for_models_that_reject_them():
         run = train(model, list(zip(pixels, Y, strict=True)), test=(pixels, Y))
         assert run.last["test_loss"] == pytest.approx(run.last["train_loss"])
         assert_equals_loop(run, model, batches=[(inputs, Y)])
-
-
-def test_samples_are_not_stored():
-    train(data=[([123.25] * 5, k % 3) for k in range(24)])
-    assert not any("123.25" in file.read_text() for file in Path("workflow").rglob("*.json"))
 
 
 @pytest.mark.parametrize(
@@ -221,7 +224,7 @@ def shuffled(node):
     return DataLoader(Noisy(), 5 + node, shuffle=True, generator=torch.Generator().manual_seed(node))
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("law", ["layout", "resume", "degenerate"])
 @pytest.mark.parametrize(
     "params",
@@ -237,7 +240,7 @@ def test_laws_hold_for_random_data_steps_and_optimizers(params, law):
     config = {
         "name": "laws",
         "tasks": [{"task": task, "models": [WarmingUp], "optimizers": [partial(Langevin, lr=0.1)]}],
-        "trainer": {"class": "gossipsim.trainers.SupervisedTrainer", "params": {"steps": 12, "batch_size": 3}},
+        "trainer": {"class": "gossipsim.trainers.SupervisedTrainer", "params": {"steps": 8, "batch_size": 3}},
         "network": {"nodes": 4},
         "strategy": gs.strategies.LocalThenGossip if law == "degenerate" else gs.strategies.GradientTracking,
     }

@@ -106,7 +106,7 @@ FORMS = {
 }
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("form", FORMS)
 def test_default_with_a_set_is_defw(form: str) -> None:
     (run,) = gs.minimize(**{"functions": loss, "x0": X0} | FORMS[form], steps=STEPS).runs

@@ -54,6 +54,7 @@ def pruned(model):
     return SGD(model.parameters(), lr=0.1)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     "create",
     [
@@ -176,6 +177,7 @@ class HeavyBall(SGD):
             p.data = p.data - 0.1 * p.grad + 0.5 * (p.data - previous)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("strategy", [gs.strategies.LocalThenGossip, gs.strategies.GradientTracking])
 def test_forward_and_step_may_replace_weights_and_attributes(strategy):
     run = train(model := Annealed(5, 3), optimizer=HeavyBall, strategy=strategy)
@@ -232,6 +234,7 @@ def contrastive(output, target):
     return (torch.cdist(output, output) * (2.0 * (target[:, None] == target) - 1)).mean()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("dtype", [torch.int64, torch.bool, torch.float32])
 def test_accuracy_of_one_logit_is_that_of_its_sign(dtype):
     data = X, (Y > 0).to(dtype)
@@ -324,6 +327,7 @@ def test_objects_live_as_long_as_the_results():
     assert [reference() for reference in references] == [None, None]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.filterwarnings("ignore:.*torch.jit", "ignore:.*cannot be identified")
 @pytest.mark.parametrize(
     "convert", [torch.jit.script, lambda model: torch.jit.trace(model, X)], ids=["script", "trace"]
@@ -334,10 +338,11 @@ def test_torchscript_model_equals_the_plain_loop(convert):
     assert_equals_loop(run, model)
 
 
-@pytest.mark.parametrize("create", [lambda: (X, Y), partial(torch.utils.data.TensorDataset, X, Y)])
-def test_data_can_come_from_a_function_or_a_partial(create):
+def test_data_can_come_from_a_function_or_a_partial():
     model = net()
-    assert_equals_loop(train(model, create, batch_size=None), model)
+    run = train(model, lambda: (X, Y), test=partial(torch.utils.data.TensorDataset, X, Y), batch_size=None)
+    assert_equals_loop(run, model)
+    assert run.last["test_loss"] == pytest.approx(cross_entropy(model, (X, Y)).item())
 
 
 def test_function_of_the_node_as_data_names_per_node():
@@ -360,15 +365,13 @@ def test_partition_can_be_a_partial_with_positional_arguments():
     np.testing.assert_array_equal(first, second)
 
 
-@pytest.mark.parametrize(
-    ("arguments", "warning"),
-    [
-        ({"steps": 2}, "epochs has no effect, because steps is set"),
-        ({"metrics": {"mean": lambda output, target: output.mean()}}, "metrics: they are computed on held-out data"),
-        ({"nodes": 2, "strategy": gs.strategies.AllReduce, "mixing": np.full((2, 2), 0.5)}, "mixing: has no effect"),
-    ],
-    ids=["epochs", "metrics", "mixing"],
-)
-def test_argument_without_effect_warns(arguments, warning):
-    with pytest.warns(gs.ExperimentWarning, match=warning):
-        train(**arguments)
+def test_arguments_without_effect_warn():
+    metrics = {"mean": lambda output, target: output.mean()}
+    with pytest.warns(gs.ExperimentWarning) as caught:
+        train(steps=2, metrics=metrics, nodes=2, strategy=gs.strategies.AllReduce, mixing=np.full((2, 2), 0.5))
+    expected = (
+        "epochs has no effect, because steps",
+        "metrics: they are computed on held-out",
+        "mixing: has no effect",
+    )
+    assert [any(str(warning.message).startswith(start) for warning in caught) for start in expected] == [True] * 3

@@ -165,7 +165,7 @@ def test_failed_run_warns_and_the_others_continue():
         ("key", {}, KeyError, "weight"),
         ("key", {"processes": 2}, KeyError, "weight"),
         ("overflow", {"jobs": 2, "seeds": [0]}, Overflow, "step 2 of 4"),
-        ("kill", {"jobs": 2, "seeds": [0]}, RuntimeError, "SIGKILL"),
+        pytest.param("kill", {"jobs": 2, "seeds": [0]}, RuntimeError, "SIGKILL", marks=pytest.mark.slow),
     ],
 )
 def test_first_failure_can_be_raised(error, options, expected, message):

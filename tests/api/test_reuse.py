@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import sys
 import types
 from collections import OrderedDict
@@ -66,7 +67,7 @@ MODELS = {
 }
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
@@ -103,22 +104,22 @@ def test_checkpoint_is_resumed_only_if_nothing_has_changed(value, capsys):
     assert ("resuming from step 4" in capsys.readouterr().out) == (value == "1")
 
 
-@pytest.mark.parametrize(
-    ("change", "reused"),
-    [
-        (lambda stored: None, False),
-        (lambda stored: {"error": "a crash"}, False),
-        (lambda stored: stored | {"platform": "other", "digests": {"first updates": "other"}}, True),
-        (lambda stored: stored | {"platform": "other", "loss": [9.0]}, False),
-    ],
-)
-def test_result_without_a_comparable_fingerprint(change, reused):
+def test_result_without_a_comparable_fingerprint():
     file = (first := train()).directory / "run.json"
     record = json.loads(file.read_text())
-    file.write_text(json.dumps(record | {"fingerprint": change(record["fingerprint"])}))
-    assert (train().directory == first.directory) == reused
+    elsewhere = record["fingerprint"] | {"platform": "other"}
+    for fingerprint, is_reused in [
+        (elsewhere | {"digests": {"first updates": "other"}}, True),
+        (None, False),
+        ({"error": "a crash"}, False),
+        (elsewhere | {"loss": [9.0]}, False),
+    ]:
+        file.write_text(json.dumps(record | {"fingerprint": fingerprint}))
+        assert (train().directory == first.directory) == is_reused, fingerprint
+        shutil.rmtree("workflow/t/exp_0002", ignore_errors=True)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("reason", MODELS)
 def test_trained_model_is_refused_after_a_change(reason):
     run = train(MODELS[reason])

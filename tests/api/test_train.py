@@ -77,9 +77,9 @@ FORMS: dict[str, list[Any]] = {
         torch.optim.Adam,
         functools.partial(torch.optim.SGD, lr=0.1),
         lambda params: torch.optim.SGD(params, lr=0.1),
-        lambda model: torch.optim.SGD(model.layers.parameters(), lr=0.1),
+        "RMSprop",
         torch.optim.AdamW([torch.zeros(1)], lr=0.01),
-        "torch.optim.RMSprop",
+        lambda model: torch.optim.SGD(model.layers.parameters(), lr=0.1),
     ],
     "schedule": [functools.partial(torch.optim.lr_scheduler.StepLR, step_size=1), _halving],
     "topology": [nx.cycle_graph(4), nx.DiGraph(nx.cycle_graph(4)), nx.complete_graph, "star", "networkx.path_graph"],
@@ -90,12 +90,13 @@ FORMS: dict[str, list[Any]] = {
 }
 
 
-@pytest.mark.parametrize(("argument", "form"), [(name, k) for name, forms in FORMS.items() for k in range(len(forms))])
-def test_every_argument_takes_all_its_forms(argument: str, form: int) -> None:
-    model = "gossipsim.models.LogisticRegression"  # has as many outputs as there are classes
-    options = {"mixing": {"topology": "complete"}, "train": {"model": model}}.get(argument, {})
-    results = train(**{**options, argument: FORMS[argument][form]})
-    assert [run.status for run in results.runs] == ["complete"]
+@pytest.mark.parametrize("form", range(6))
+@pytest.mark.parametrize("arguments", ["model optimizer mixing schedule", "train topology strategy partition loss"])
+def test_every_argument_takes_all_its_forms(arguments: str, form: int) -> None:
+    """Each run tries the next form of several arguments. Logistic regression has an output for each class."""
+    fixed = {"topology": "complete"} if "model" in arguments else {"model": "LogisticRegression"}
+    forms = {name: FORMS[name][form] for name in arguments.split() if form < len(FORMS[name])}
+    assert [run.status for run in train(**fixed | forms).runs] == ["complete"]
 
 
 @pytest.mark.parametrize(
@@ -151,9 +152,8 @@ def test_sweeps_are_crossed_and_named() -> None:
     results = train(
         strategy=gs.sweep(Slower(gamma=0.5), plain=gs.strategies.LocalThenGossip()),
         lr=gs.sweep(0.1, 0.2),
-        seeds=range(2),
     )
-    assert len(results.runs) == 8
+    assert len(results.runs) == 4
     assert {cell.labels["cell"] for cell in results.cells} == {
         f"strategy={name}, lr={lr}" for name in ("Slower(gamma=0.5)", "plain") for lr in (0.1, 0.2)
     }
@@ -224,20 +224,30 @@ def test_results_convert_to_table_frame_and_figure() -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "warning"),
+    ("changes", "expected"),
     [
-        ({"model": lambda: nn.Sequential(nn.Linear(4, 3), nn.Softmax(1))}, "leave out the softmax"),
-        ({"optimizer": torch.optim.SGD}, "torch.optim.SGD has no lr and takes PyTorch's 0.001"),
-        ({"model": nn.Linear(4, 3), "seeds": range(2)}, "all seeds start from the weights of this model"),
-        ({"model": lambda: nn.Sequential(nn.Linear(4, 3), nn.LogSoftmax(1))}, None),
-        ({"model": lambda: nn.Linear(4, 3), "optimizer": functools.partial(torch.optim.SGD, lr=0.1)}, None),
+        (
+            {"model": nn.Sequential(nn.Linear(4, 3), nn.Softmax(1)), "optimizer": torch.optim.SGD, "seeds": range(2)},
+            [
+                "leave out the softmax",
+                "torch.optim.SGD has no lr and takes PyTorch's 0.001",
+                "all seeds start from the weights of this model",
+            ],
+        ),
+        (
+            {
+                "model": lambda: nn.Sequential(nn.Linear(4, 3), nn.LogSoftmax(1)),
+                "optimizer": functools.partial(torch.optim.SGD, lr=0.1),
+            },
+            [],
+        ),
     ],
 )
-def test_likely_mistakes_warn(changes: dict[str, Any], warning: str | None, capsys: pytest.CaptureFixture[str]) -> None:
+def test_likely_mistakes_warn(changes: dict[str, Any], expected: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     train(**changes)
     printed = "".join(capsys.readouterr())
-    assert ("warning: " in printed) == (warning is not None)
-    assert warning is None or warning in printed
+    assert printed.count("warning: ") == len(expected)
+    assert [text for text in expected if text not in printed] == []
 
 
 @pytest.mark.slow

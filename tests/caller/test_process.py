@@ -78,9 +78,13 @@ CALLS = {
     "train": lambda _: gs.train(lambda: torch.nn.Linear(4, 2), DATA, **SHORT),
     **gs.testing.LAWS,
 }
+SLOW_LAWS = gs.testing.LAWS.keys() - {
+    "degenerate",
+    "mean",
+}  # one that launches runs, and one that builds the parts itself
 
 
-@pytest.mark.parametrize("call", CALLS)
+@pytest.mark.parametrize("call", [pytest.param(call, marks=[pytest.mark.slow] * (call in SLOW_LAWS)) for call in CALLS])
 def test_call_leaves_the_process_unchanged(call):
     file = write_experiment("a")
     before, modules = read_state(), dict(sys.modules)

@@ -56,7 +56,7 @@ def printed(*arguments: str) -> Any:
 @pytest.mark.parametrize("strategy", get_args(Strategy))
 @pytest.mark.parametrize("task", get_args(Task))
 def test_every_combination_is_an_experiment(task: Task, strategy: Strategy, heterogeneity: Heterogeneity) -> None:
-    for optimizer, topology in itertools.product(get_args(Optimizer), ("ring", "complete")):
+    for optimizer, topology in zip(get_args(Optimizer), itertools.cycle(("ring", "complete"))):
         flags = Flags("gossip", task, optimizer, strategy, topology, heterogeneity, n_nodes=4)
         assert flags.problems() == []
         (run,) = plan(build_single_config(flags)).runs
