@@ -153,7 +153,7 @@ class Call:
             raise ConfigError([f"sweeps and seeds: {describe_too_many_runs(runs)}"])
         self.options["seeds"] = list(seeds)
         for count in nodes.values if isinstance(nodes, Sweep) else [nodes]:
-            if not isinstance(count, str):  # a formula of other swept values
+            if not (isinstance(count, str) and count.startswith("=")):  # a formula of other swept values
                 network = {"nodes": to_json(count, (), [])}
                 for path, message in find_shape_errors(SECTION_ADAPTERS["network"], network):
                     raise ConfigError([Issue(("network", *path), message)])

@@ -26,13 +26,14 @@ ARGUMENTS: Arguments = {
 
 _KEY_PHRASES: Phrases = {
     r"gossipsim\.(tasks\.DatasetTask|tasks\.FunctionTask|trainers\.SupervisedTrainer): ": "",
+    r"gossipsim\.api\.arguments\.convert_weights\S*": "the matrix",
     r'"every": ': "schedule_every=",
     r'\b(add|set|write|or) "(\w+)": ': r"\1 \2=",
     r"(?<![\w.])network\.weights\b": "mixing",
     r"(?<![\w.])network\.(?=nodes|topology|links|compression|byzantine)": "",
     r"(?<![\w.])trainer\.params\.(?=engine|device|batch_size|steps|epochs|eval_)": "",
 }
-"""Keys of the configuration that messages mention in their remedies."""
+"""Classes and keys of the configuration that messages mention, but that the caller has not written."""
 
 
 def render_for_python(issue: Issue, arguments: Arguments = ARGUMENTS) -> Issue:

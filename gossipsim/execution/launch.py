@@ -437,7 +437,8 @@ def _execute_pending(
     except KeyboardInterrupt:
         remaining = len(experiment.pending())
         progress = f"{len(experiment.entries) - remaining} of {len(experiment.entries)} runs have a result"
-        raise KeyboardInterrupt(f"{progress}; {describe_restart(new=options.new)}") from None
+        restart = describe_restart(new=options.new, resumes=options.owns_process)
+        raise KeyboardInterrupt(f"{progress}; {restart}") from None
     finally:
         results = experiment.finish(failures.by_directory)
         page = _make_report(results, console, full=options.report and finished, plots=options.plots)

@@ -108,7 +108,7 @@ def describe_restart(*, new: bool = False, resumes: bool = True) -> str:
 
     Args:
         new: Whether a new experiment was requested, which must not be requested again.
-        resumes: Whether any progress has been saved.
+        resumes: Whether a command of gossipsim would continue from saved progress. A script always does.
     """
     program, *arguments = sys.argv or [""]
     if Path(program).name in _INTERACTIVE_PROGRAMS:
