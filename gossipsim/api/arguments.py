@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import functools
 import inspect
-import re
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gossipsim.api.types import Sweep as Sweep  # noqa: PLC0414
+from gossipsim.api.types import Sweep
 from gossipsim.config import ConfigError
 from gossipsim.config.sweep import is_spec_path
 from gossipsim.given import constant_to_spec, find_object_paths, is_instance, object_to_spec
 from gossipsim.spec import is_spec
-from gossipsim.spec.short_names import expand_short_name
 
 
 def sweep(*values: Any, **named: Any) -> Sweep[Any]:
@@ -130,10 +128,6 @@ def instantiate_partial(value: Any) -> Any:
     return value() if is_of_class and find_object_paths(to_spec(value)["class"]) else value
 
 
-def convert_topology(value: object) -> object:
-    return expand_short_name("topology", value)
-
-
 def convert_weights(value: Any) -> Any:
     """Converts a matrix to a function of the graph."""
     return (
@@ -144,29 +138,3 @@ def convert_weights(value: Any) -> Any:
 def get_script_name() -> str:
     """Default name of an experiment: the script or "notebook"."""
     return "notebook" if "ipykernel" in sys.modules else Path(sys.argv[0] or "python").stem or "python"
-
-
-_ARGUMENT_BY_PATH = {
-    "tasks[0].task.params.": "",
-    "tasks[0].task": "train",
-    "tasks[0].models": "model",
-    "tasks[0].optimizers.schedule": "schedule",
-    "tasks[0].optimizers": "optimizer",
-    "network.topology": "topology",
-    "network.weights": "mixing",
-    "network.nodes": "nodes",
-    "network.byzantine": "byzantine",
-    "network.compression": "compression",
-    "trainer.params.": "",
-}
-
-
-def reword_for_caller(line: str) -> str:
-    """An error or a warning in the terms of the Python API, instead of the paths and keys of the configuration."""
-    line = re.sub(r"(gossipsim\.given\.\w+|gossipsim\.tasks\.DatasetTask): ", "", line)
-    line = re.sub(r"gossipsim\.given\.(\w+)_[0-9a-f]{12}", r"\1", line).replace('"every": ', "schedule_every=")
-    text = re.sub(r"^(tasks\[0\]\.\w+)\[0\]", r"\1", line.removeprefix("<config>: "))
-    for path, argument in _ARGUMENT_BY_PATH.items():
-        if text.startswith(path):
-            return re.sub(r"^(\w+): (?=\1\b)", "", argument + text.removeprefix(path))
-    return text

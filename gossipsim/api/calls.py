@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import contextmanager
 from typing import Any, Literal, ParamSpec, TypedDict, get_type_hints
 
-from gossipsim.api.arguments import Grid, convert_topology, convert_weights, get_script_name, reword_for_caller
+from gossipsim.api.arguments import Grid, convert_weights, get_script_name
 from gossipsim.api.messages import Arguments, render_for_python
 from gossipsim.api.types import (
     Callbacks,
@@ -35,6 +35,7 @@ from gossipsim.execution.terminal import is_main_process, make_console, print_er
 from gossipsim.given import is_instance
 from gossipsim.results import Results
 from gossipsim.spec import did_you_mean
+from gossipsim.spec.short_names import expand_short_name
 
 P = ParamSpec("P")
 
@@ -159,9 +160,10 @@ class Call:
                     raise ConfigError([Issue(("network", *path), message)])
 
     def make_network_spec(self, nodes: Any) -> dict[str, Any]:
+        expand_name = functools.partial(expand_short_name, "topology")
         return {
             "nodes": self.grid.register("network.nodes", nodes),
-            "topology": self.grid.register("network.topology", self.options["topology"], convert_topology),
+            "topology": self.grid.register("network.topology", self.options["topology"], expand_name),
         }
 
     def add_shared_options(self, config: dict[str, Any]) -> None:
@@ -207,11 +209,7 @@ class Call:
 @contextmanager
 def begin_call(options: SharedOptions, arguments: Arguments) -> Iterator[Call]:
     """The context of a call: errors name its `arguments`, and the process is afterwards as it was."""
-
-    def render(issue: Issue) -> Issue:
-        located = issue if issue.path else Issue((), reword_for_caller(issue.message), issue.origin)
-        return render_for_python(located, arguments)
-
+    render = functools.partial(render_for_python, arguments=arguments)
     call = Call(options, render)
     with preserve_process(), render_errors(render, call.options["on_error"]):
         check_execution_options(call.options["processes"], call.options["jobs"], call.options["on_error"])

@@ -149,7 +149,7 @@ def make_plan(options: Options) -> Planned:
         raise ConfigError(problems)  # before the ranks connect to load their data
     try:
         with defer_compiler():
-            warnings = [_as_issue(warning) for warning in preflight(planned)]
+            warnings = preflight(planned)
     except ConfigError as error:
         raise ConfigError(error.issues + _check_process_count(planned, options)) from error.__cause__
     if problems := _check_process_count(planned, options):  # after the user's modules, which may use CUDA
@@ -159,23 +159,18 @@ def make_plan(options: Options) -> Planned:
     return planned, warnings + [Issue((), message) for message in describe_edited_modules()]
 
 
-def _as_issue(warning: Issue | str) -> Issue:
-    from gossipsim.config import Issue
-
-    return Issue((), warning) if isinstance(warning, str) else warning
-
-
 def refuse_own_loop(config: str | Path | Mapping[str, Any]) -> None:
     """Raises ConfigError for the configuration, experiment or workflow of records that `gs.Decentralized` wrote."""
     from gossipsim.config import ConfigError
     from gossipsim.results import read_json, resolve_experiment
-    from gossipsim.results.cells import is_own_loop
+    from gossipsim.results.cells import OWN_LOOP_TRAINER
 
     document: object = config
     if isinstance(config, str | Path):
         with suppress(OSError, ValueError):  # planning reports these
             document = read_json(resolve_experiment(config) / "config.json" if Path(config).is_dir() else Path(config))
-    if isinstance(document, Mapping) and is_own_loop(document):
+    trainer = document.get("trainer") if isinstance(document, Mapping) else None
+    if isinstance(trainer, Mapping) and trainer.get("class") == OWN_LOOP_TRAINER:
         raise ConfigError(["these runs come from your own training loop (gs.Decentralized): run your script again"])
 
 
@@ -206,9 +201,11 @@ class _WarningReporter:
 
     def add(self, warnings: Sequence[Issue | str]) -> None:
         """Prints new warnings."""
+        from gossipsim.config import Issue
         from gossipsim.execution.display import print_warnings
 
-        unseen = dict.fromkeys(issue for issue in map(_as_issue, warnings) if issue not in self._seen)
+        issues = [Issue((), warning) if isinstance(warning, str) else warning for warning in warnings]
+        unseen = dict.fromkeys(issue for issue in issues if issue not in self._seen)
         self._seen |= unseen
         lines = list(dict.fromkeys(str(self._render(issue)) for issue in unseen))
         self._pending += lines

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-from gossipsim.builder import Parts, tasks_in_memory
+from gossipsim.builder import load_task, task_key, tasks_in_memory
 from gossipsim.config import Issue, RunSpec
 from gossipsim.execution.executor import (
     Observer,
@@ -114,7 +114,7 @@ class LocalExecutor:
         groups: dict[tuple[int, str], dict[str, list[RunEntry]]] = {}
         for entry in entries:
             same_ranks = groups.setdefault((self.count(entry.run), _choose_device(entry.run)), {})
-            same_ranks.setdefault(Parts(entry.run).task_key, []).append(entry)
+            same_ranks.setdefault(task_key(entry.run), []).append(entry)
         return [entry for same_ranks in groups.values() for same_data in same_ranks.values() for entry in same_data]
 
     def execute(self, entries: list[RunEntry], observer: Observer) -> None:
@@ -233,10 +233,9 @@ class _RankPool:
         try:
             self._observer.started(entry)
             begin_run(entry)
-            parts = Parts(entry.run)
-            parts.task  # noqa: B018  loaded here once, shared by the ranks
+            load_task(entry.run)  # once here, shared by the ranks
             with defer_signals():
-                group = self._acquire_group(entry, size, parts.task_key)
+                group = self._acquire_group(entry, size)
                 group.ranks.begin(self._indices[id(entry)])
                 self.active.append(group)
         except Exception as error:
@@ -276,12 +275,13 @@ class _RankPool:
         while self._idle:
             self._idle.pop().ranks.stop()
 
-    def _acquire_group(self, entry: RunEntry, size: int, task_key: str) -> _RankGroup:
+    def _acquire_group(self, entry: RunEntry, size: int) -> _RankGroup:
         """Returns ranks for a run. Idle ranks that do not fit are ended: runs that could use them follow each other."""
         device = _choose_device(entry.run)
+        data = task_key(entry.run)
         while self._idle:
             idle = self._idle.pop()
-            if (idle.ranks.size, idle.device) == (size, device) and task_key in idle.data and idle.ranks.alive():
+            if (idle.ranks.size, idle.device) == (size, device) and data in idle.data and idle.ranks.alive():
                 return _RankGroup(idle.ranks, device, idle.gpus, idle.data, entry)
             idle.ranks.stop()
         compile_kernels(entry.run.trainer.get("params", {}).get("dtype"))

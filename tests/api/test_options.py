@@ -90,6 +90,13 @@ def fail_to_build():
         (train, {"strategy": "GradientTraking"}, "strategy: 'GradientTraking' is not the name of a strategy (did you"),
         (train, {"mixing": {"class": "Lazy", "params": {"bass": 1}}}, "mixing.bass: gossipsim.network.Lazy takes no"),
         (train, {"overrides": {"network.nodes": None}}, 'overrides["network.nodes"]: missing'),
+        (
+            train,
+            {"overrides": {"trainer.params.checkpoint_every": "x"}},
+            'overrides["trainer.params.checkpoint_every"]',
+        ),
+        (train, {"mixing": torch.ones(3, 3)}, "mixing: the matrix on"),
+        (minimize, {"constraint": torch.sign, "lr": None, "step_size": "k"}, "step_size: "),
         (train, {"processes": 20}, "processes=20: the largest cell has 3 node(s)"),
         (train, {"jobs": 0}, 'jobs: expected an integer >= 1 or "auto", got 0'),
         (minimize, {"on_error": "ignore"}, 'on_error: expected "record" or "raise", got \'ignore\''),

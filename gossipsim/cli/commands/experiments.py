@@ -373,7 +373,7 @@ def slurm(
         planned = plan(config, overrides=overrides, seeds=seed_list, allow=allowed)
         warnings = preflight(planned)
         experiment = Experiment.open(planned, exp_id=exp_id, new=new)
-        print_warnings(make_console(), warnings + experiment.warnings())
+        print_warnings(make_console(), [*map(str, warnings), *experiment.warnings()])
         if needed := gpus or max(count_required_gpus(run, ranks) for run in planned.runs):
             parameters["gpus_per_node"] = needed
         cluster = Cluster(experiment.directory, executor, parameters)
