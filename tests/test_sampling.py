@@ -3,6 +3,8 @@
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests import warm
 
 SWEEP = """
@@ -16,6 +18,7 @@ def test_sweep(digit, letter):
 """
 
 
+@pytest.mark.slow
 def test_suites_have_every_value_and_all_cases_has_every_combination(tmp_path: Path) -> None:
     (tmp_path / "test_sweep.py").write_text(SWEEP)
 

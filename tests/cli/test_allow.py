@@ -50,7 +50,7 @@ def test_allow_prefix_must_be_a_dotted_name(place: Workplace) -> None:
     assert place.refused(config(), "--allow", "torch.") == [
         "--allow torch.: expected the beginning of a class path, e.g. torch.optim"
     ]
-    with pytest.raises(ValueError, match="--allow a-b"):
+    with pytest.raises(ValueError, match="allow=a-b"):
         gossipsim.run(config(), allow=["a-b"])
 
 
@@ -60,7 +60,7 @@ def test_check_with_allow_requires_a_config(place: Workplace) -> None:
 
 
 def test_allow_applies_to_python_api(place: Workplace) -> None:
-    with pytest.raises(gossipsim.ConfigError, match="outside of what --allow names: networkx"):
+    with pytest.raises(gossipsim.ConfigError, match="outside of what allow names: networkx"):
         gossipsim.run(config(), allow=["networkx"])
     assert gossipsim.run(config(), allow=["torch.optim"]).runs[0].status == "complete"
 

@@ -23,6 +23,7 @@ def test_bench_measures_matrix_oracles(place: Workplace) -> None:
         assert 0.999 <= figures["polar_factor"][f"{shape}_share_of_optimum"] <= 1 + 1e-5
 
 
+@pytest.mark.slow
 def test_bench_prints_a_table(place: Workplace) -> None:
     outcome = place.call("bench", "frank_wolfe_step", "--repeats", "1")
     assert outcome.code == 0, outcome.err

@@ -54,6 +54,7 @@ def test_graphs_match_their_spectra_and_oracles_need_tracking() -> None:
     assert all(gates.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["RelaySGD"])
 def test_builtin_strategies_pass(name: str) -> None:
     gates = _gates(list(check_strategy(build_subject(parse_strategy(name)))))

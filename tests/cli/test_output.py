@@ -84,7 +84,7 @@ def test_runs_continue_without_stdout(output: Callable[[], None], told: str, pro
     assert Path("wf/exp_0001/results.csv").read_text().count("complete") == 2
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize("output", [full, left, closed, both_full])
 def test_printing_strategy_survives_broken_stdout(output: Callable[[], None], processes: int, place: Workplace) -> None:

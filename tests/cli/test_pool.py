@@ -54,6 +54,7 @@ def test_pool_forks_one_group_per_size(place: Workplace, forked: list[Ranks]) ->
     assert len(os.listdir("/proc/self/fd")) == descriptors
 
 
+@pytest.mark.slow
 def test_small_tasks_of_all_runs_are_shared(place: Workplace, forked: list[Ranks]) -> None:
     tasks = [{"class": "gossipsim.tasks.QuadraticTask", "params": {"dim": 5, "seed": k}} for k in range(4)]
     content = config()

@@ -127,6 +127,7 @@ SMALL = {"statement": "small steps", "where": {"optimizer.params.lr": 0.1}, "com
 LARGE = {"statement": "large steps", "where": {"optimizer.params.lr": 0.2}, "comparison": ">=", "category": "number"}
 
 
+@pytest.mark.slow
 def test_repeats_change_all_seeds_and_expose_a_lucky_claim(place: Workplace) -> None:
     place.write("paper.json", sweep(SMALL, LARGE))
     (row,) = json.loads(place.call("reproduce", "paper.json", "--select", "small", "--json").out)
@@ -139,6 +140,7 @@ def test_repeats_change_all_seeds_and_expose_a_lucky_claim(place: Workplace) -> 
     assert seeds == (1000, 1000, 1000)
 
 
+@pytest.mark.slow
 def test_page_keeps_earlier_findings_until_their_claim_changes(place: Workplace) -> None:
     def write_page(select: str, *claims: dict[str, Any]) -> list[str]:
         place.write("paper.json", sweep(*claims))

@@ -14,10 +14,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import typer
 
 import gossipsim
-from gossipsim.cli.commands.experiments import run
+from gossipsim.cli import app
 from gossipsim.config import plan
 from gossipsim.results import Results
 from gossipsim.world import stopping
@@ -174,7 +173,7 @@ def test_run_resumes_after_a_kill_during_checkpointing(
     finish(3 - processes, expected)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["newest", "all", "records"])
 def test_damaged_checkpoint_is_reported_and_skipped(
     damage: str, place: Workplace, expected: dict[str, bytes], capsys: pytest.CaptureFixture[str]
@@ -287,11 +286,8 @@ class TestStopping:
         Path("c.json").write_text(json.dumps(slow(checkpoint_every="1h")))
 
         def work() -> None:
-            try:
-                with contextlib.redirect_stdout(io.StringIO()):
-                    run(Path("c.json"), processes=str(processes))
-            except typer.Exit as end:
-                os._exit(end.exit_code)
+            with contextlib.redirect_stdout(io.StringIO()):
+                os._exit(app(["run", "c.json", "--processes", str(processes)], standalone_mode=False))
 
         with elsewhere(work, pause) as process:
             deadline = time.monotonic() + 30

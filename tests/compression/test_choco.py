@@ -168,6 +168,7 @@ class _Gossip:
         return float((self.nodes.X - self.nodes.rows("known")).square().sum())
 
 
+@pytest.mark.sampled(3)
 @compressors
 def test_exchanges_keep_the_mean_and_reach_it(name: str, tmp_path: Path) -> None:
     spec, _, gamma = COMPRESSORS[name]

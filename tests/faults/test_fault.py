@@ -137,6 +137,7 @@ def test_corrupt_fault_damages_the_named_file(tmp_path: Path, untouched: dict[st
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize("name", ["history", "steps", "nodes", "timing"])
+@pytest.mark.filterwarnings("ignore:.*jsonl is damaged")  # the fault that the test injects
 def test_externally_changed_records_are_not_a_result(
     name: str, processes: int, tmp_path: Path, untouched: dict[str, bytes]
 ) -> None:

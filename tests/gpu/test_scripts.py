@@ -53,6 +53,7 @@ def test_auto_takes_a_gpu_if_there_is_one():
             assert devices(config("auto", name=f"with{count}", workflow=str(count))) == {expected}
 
 
+@pytest.mark.slow
 def test_checking_for_cuda_keeps_all_gpus_usable(driver):
     assert devices(config("cuda" if driver.is_available() else "cpu"), processes=2) == {"cuda:0"}
 
@@ -76,6 +77,7 @@ def test_model_file_may_use_cuda_on_import(driver):
     assert devices("c.json") == {"cuda:0"}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "line",
     [
@@ -176,7 +178,7 @@ def test_gpu_benchmark_reports_positive_figures(driver):
     assert [figure.value > 0 for figure in figures.values()] == [True] * 3
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [small.cross_entropy, None])
 def test_loaders_and_optimizer_objects_follow_the_model_to_the_gpu(driver, step):
     model = small.net()

@@ -179,12 +179,10 @@ CASES = list(generate_cases(seed=0))
 COVERING_CASES = CASES[:55]
 """The fewest first cases that have every strategy and every pair of options."""
 
-FURTHER_CASES = [
-    pytest.param(case, marks=[pytest.mark.slow, pytest.mark.exhaustive]) for case in CASES[len(COVERING_CASES) :]
-]
+FURTHER_CASES = [pytest.param(case, marks=pytest.mark.exhaustive) for case in CASES[len(COVERING_CASES) :]]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("case", COVERING_CASES + FURTHER_CASES, ids=", ".join)
 def test_combination_is_refused_or_obeys_the_laws(case, tmp_path):
     """Options that are refused are left out, so they do not hide the pairs of the others."""

@@ -115,7 +115,7 @@ def test_layout_of_every_strategy_on_more_processes_and_under_torchrun(half: int
     assert [testing.fingerprint(run) for run in gossipsim.load(tmp_path / "torchrun").runs] == reference
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("learner", LEARNERS)
 def test_layout_of_every_learner(learner: str) -> None:
     """Also where nodes are split unevenly over processes."""
@@ -176,6 +176,7 @@ def test_laws_of_ceca() -> None:
     testing.check(config)
 
 
+@pytest.mark.slow
 def test_layout_of_independent_starts_and_augmented_data() -> None:
     augment = {"class": "gossipsim.data.RandomShift", "params": {"pixels": 1}}
     testing.layout(experiment(init="independent", augment=augment, log={"train_loss": 3, "learning_rate": 1}))
@@ -192,7 +193,7 @@ def test_one_node_is_a_plain_loop(learner: str, strategy: str) -> None:
     testing.degenerate(config)
 
 
-@pytest.mark.sampled(len(OPTIMIZERS))
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "GT-atc"])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 def test_one_node_is_a_plain_loop_with_every_optimizer(optimizer: str, strategy: str) -> None:

@@ -91,6 +91,7 @@ def _matrix(folder: Path, nodes: int) -> dict[str, Any]:
     return config
 
 
+@pytest.mark.slow
 def test_layout_of_every_model_of_links(tmp_path: Path) -> None:
     reference = _check_layout(_matrix(tmp_path, N), tmp_path, 2)
     assert len({one["params_sha256"] for one in reference.values()}) == len(reference)  # no two models are the same

@@ -23,7 +23,7 @@ def _with_optimizer(optimizer: dict[str, Any], strategy: str = "LocalThenGossip"
     return config | {"tasks": [{"task": DIGITS, "models": [model], "optimizers": [optimizer]}]}
 
 
-@pytest.mark.sampled(2, slow=len(SUPPORTED) - 2)
+@pytest.mark.sampled(1, slow=len(SUPPORTED) - 1)
 @pytest.mark.parametrize("optimizer", [SGD, ADAMW], ids=["SGD", "AdamW with a schedule"])
 @pytest.mark.parametrize("strategy", SUPPORTED)
 def test_every_strategy(strategy: str, optimizer: dict[str, Any]) -> None:
@@ -31,7 +31,7 @@ def test_every_strategy(strategy: str, optimizer: dict[str, Any]) -> None:
     testing.own_loop(_with_optimizer(optimizer, strategy))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "network",
     [

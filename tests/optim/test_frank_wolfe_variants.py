@@ -88,7 +88,7 @@ def test_plain_steps_zigzag_towards_a_face(kind):
     assert errors[-1] > 1e-3
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("variant", ACTIVE)
 @pytest.mark.parametrize("rule", [Backtracking(), LineSearch()], ids=repr)
 @pytest.mark.parametrize(("kind", "where"), [("simplex", "face"), ("l1", "face"), ("box", "inside")])
@@ -98,7 +98,7 @@ def test_variants_converge_with_other_closed_loop_rules(variant, rule, kind, whe
     assert problem.ball.contains(problem.x.detach(), tol=1e-14)
 
 
-@pytest.mark.sampled(8)
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("variant", ["vanilla", *ACTIVE])
 @pytest.mark.parametrize(("kind", "where"), CASES)
 def test_lazy_variants_need_fewer_oracle_calls(variant, kind, where):
@@ -214,6 +214,7 @@ def test_external_change_of_x_resets_the_active_set(variant):
     assert abs(problem.run(200)[-1]) < 1e-13
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("variant", ["vanilla", *ACTIVE])
 def test_a_product_of_sets_is_one_polytope(variant):
     """Two simplices of different shapes: the same iterates as with explicit vertices of the product."""

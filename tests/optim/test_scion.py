@@ -126,6 +126,7 @@ def test_the_recipe_learns_the_digits():
     assert accuracy > 0.95
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("shape", [(9, 5), (5, 9), (6, 3, 3, 3)], ids=str)
 @pytest.mark.parametrize("method", ["svd", "exact_fast"])
 def test_scion_equals_muon_with_weight_decay(shape, method):

@@ -113,7 +113,7 @@ LAYOUTS: tuple[tuple[int, Layout], ...] = ((1, in_rows), (2, torch.Tensor.contig
 CASES = list(zip(LAYOUTS, (torch.float32, torch.float64, torch.float32), strict=True))
 
 
-@pytest.mark.sampled(len(TORCHS), slow=len(TORCHS))
+@pytest.mark.sampled(8, slow=2 * len(TORCHS) - 8)
 @pytest.mark.parametrize("shapes", SHAPES, ids=str)
 @pytest.mark.parametrize("make", TORCHS.values(), ids=TORCHS)
 def test_stacked_optimizers_match_separate_ones(make, shapes):
@@ -136,7 +136,7 @@ def test_stacked_constrained_optimizers_match_separate_ones(method, one):
     check(lambda params: make(params, SETS[one]), shapes, 3, torch.float64, columns_first)
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("one", SETS.values(), ids=SETS)
 def test_stacking_matches_for_other_parameter_shapes(one):
     for shapes in (((5,),), ((3, 259),)):

@@ -209,7 +209,7 @@ def test_ad_psgd_trajectory(parts: Parts) -> None:
     assert (nodes.step, nodes.gradient_evals) == (101, 101 * N)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @on_every_graph
 def test_ad_psgd_trajectory_by_the_clock(parts: Parts) -> None:
     seconds, latency, times = np.array([1.0, 1.13, 0.87, 10.0, 1.01, 0.92]), 0.3, []
@@ -249,6 +249,7 @@ def test_an_event_is_two_messages(parts: Parts) -> None:
     assert mix.traffic.bytes_sent == mix.traffic.messages * D * 8
 
 
+@pytest.mark.sampled(1)
 @on_every_graph
 def test_averaging_in_pairs_keeps_the_mean(parts: Parts) -> None:
     nodes, _ = _rounds(parts, ADPSGD(), 50, lr=0.0)

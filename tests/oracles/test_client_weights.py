@@ -60,7 +60,7 @@ def _run(config: dict[str, Any], folder: Path) -> Any:
     return run
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "params"),
     [

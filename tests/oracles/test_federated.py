@@ -46,7 +46,7 @@ def test_federated_trajectories_match_their_recursions(method: str, graph: str, 
     assert np.abs(X - recursion(STEPS, everyone, graph)).max() <= 1e-10
 
 
-@pytest.mark.sampled(len(METHODS))
+@pytest.mark.sampled(5, slow=2 * len(METHODS) - 5)
 @pytest.mark.parametrize("steps", [7, 22, 62])
 @pytest.mark.parametrize("method", METHODS)
 def test_trajectories_with_absent_nodes_match_their_recursions(method: str, steps: int, tmp_path: Path) -> None:
@@ -96,6 +96,7 @@ def test_fixed_point_of_local_steps(strategy: dict[str, Any], tmp_path: Path) ->
     assert np.abs(expected - optimum(N)).max() > 1e-2
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("strategy", "other", "graph", "tolerance"),
     [
@@ -134,6 +135,7 @@ ROUNDS = -(-STEPS // 4) - 1  # of four steps: the last is not finished
 COINS = sum(coin(step, 0.3) for step in range(1, STEPS + 1))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("strategy", "messages", "rows"),
     [

@@ -244,6 +244,7 @@ M = L + D * 8 / BANDWIDTH
 TIMED = {"compute": C, "latency": L, "bandwidth": BANDWIDTH}
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("strategy", "expected"),
     [

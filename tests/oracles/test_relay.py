@@ -131,6 +131,7 @@ def test_relay_averages_half_steps_delayed_by_distance(tree: str) -> None:
         assert np.abs(_relay_sum(TREES[tree], halves[: t + 1]) - expected).max() <= 1e-12
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("tree", TREES)
 def test_relay_reaches_the_optimum_of_heterogeneous_functions(tree: str, tmp_path: Path) -> None:
     run = _run(_config(tmp_path, tree, lr=0.3, steps=180))

@@ -91,7 +91,7 @@ def test_invalid_arguments_are_explained(arguments: dict[str, Any], message: str
 
 def test_missing_package_is_one_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "peft", None)
-    with pytest.raises(gs.ConfigError, match=r"gossipsim\[finetune\]") as caught:
+    with pytest.raises(gs.ConfigError, match="pip install peft") as caught:
         train(partial(Pretrained, name="bert", lora={}), draw_labeled_texts(), tokenizer="bert")
     assert len(caught.value.errors) == 1
 

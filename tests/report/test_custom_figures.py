@@ -152,6 +152,7 @@ def test_values_determined_by_the_axis_do_not_split_lines(tmp_path: Path) -> Non
     assert [list(line.get_xdata()) for line in points(axes)] == [list(NODES)]
 
 
+@pytest.mark.slow
 def test_report_shows_custom_figures_and_redraws_them_from_files(tmp_path: Path) -> None:
     table = tmp_path / "figure_1.csv"
     table.write_text("step,measured,theirs\n1,0.5,\n5,0.1,0.2\n")

@@ -124,6 +124,7 @@ def test_heat_map_shows_counts_as_shades_and_numbers() -> None:
     assert "alpha=0.1" in {text.get_text() for text in figure.texts}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("nodes", [25, 100, 300, 519, 1000, MAX_NODES])
 def test_large_heat_map_has_a_pixel_row_per_node(nodes: int) -> None:
     figure = draw_heat_map(placement(np.eye(nodes, 10, dtype=int) + 1))

@@ -92,6 +92,7 @@ def test_invalid_privacy_and_merge_settings_are_refused(experiment: dict[str, An
         preflight(plan(experiment))
 
 
+@pytest.mark.slow
 def test_a_merged_model_has_the_statistics_of_all_data() -> None:
     experiment = config(DIGITS, normalized, trainer={"steps": 4, "batch_size": 4, "merge": True}, partition=UNEQUAL)
     run, task = gossipsim.run(experiment, processes=1, report=False).runs[0], parts_of(experiment).task

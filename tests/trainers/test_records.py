@@ -186,8 +186,8 @@ def test_log_sets_the_frequency_per_field(tmp_path: Path) -> None:
     [
         ({"log": {"loss": 3}}, "log: unknown field 'loss'"),
         ({"log": {"consensus": 0}}, "log.consensus must be a number of steps >= 1, got 0"),
-        ({"epochs": 0}, "epochs: expected an integer >= 1 or null, got 0"),
-        ({"local_eval": 0}, "local_eval: expected true or false or an integer >= 1, got 0"),
+        ({"epochs": 0}, "epochs: expected an integer >= 1 or None, got 0"),
+        ({"local_eval": 0}, "local_eval: expected True or False or an integer >= 1, got 0"),
         ({"dtype": "float16"}, "float16"),
         ({"device": "tpu"}, 'device must be "cpu" or "cuda"'),
         ({"augment": "gossipsim.data.RandomFlip"}, 'augment must be callable, such as {"class":'),

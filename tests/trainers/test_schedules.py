@@ -46,6 +46,7 @@ def on_digits(schedule: Any, every: str | None = None, **trainer: Any) -> dict[s
     return config(DIGITS, "gossipsim.models.LogisticRegression", optimizer, trainer={"batch_size": 10} | trainer)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("in_epochs", [True, False])
 @pytest.mark.parametrize(("every", "halvings"), [("step", [0, 0, 1, 1, 2, 2]), ("epoch", [0] * 10 + [1])])
 def test_scheduler_gets_the_epoch_if_its_step_requires_it(
@@ -83,7 +84,7 @@ def test_schedule_length_mismatch_warns(schedule: Any, every: str | None, traine
     _, warnings = make_plan(Options(on_digits(schedule, every, **trainer), 1, {}))
     assert len(warnings) == (said is not None), warnings
     if said is not None:
-        assert re.search(rf"optimizers\[0\]\.schedule: .*{said}", warnings[0]), warnings
+        assert re.search(rf"optimizers\[0\]\.schedule: .*{said}", str(warnings[0])), warnings
 
 
 @pytest.mark.parametrize(("every", "trainer", "times"), [("step", {"epochs": 4}, 20), (None, {"epochs": 18}, 18)])

@@ -148,6 +148,7 @@ def _adds(transport: Transport, emit: Emit, job: Any) -> None:
     emit({"pid": os.getpid(), "total": float(total[0])})
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.usefixtures("way")
 def test_warm_ranks_do_one_job_after_the_other(fork: Callable[..., Ranks]) -> None:
     ranks = fork(3, _adds, 0)

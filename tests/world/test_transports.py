@@ -213,7 +213,7 @@ NAMES: dict[str, Callable[[int], str]] = {
 }
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("where", NAMES)
 def test_ranks_of_a_machine_share_memory_and_machines_use_gloo(where: str, tmp_path: Path) -> None:
     def work(transport: Transport) -> list[Any]:

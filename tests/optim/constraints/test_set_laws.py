@@ -43,6 +43,7 @@ def test_oracle_is_tight_and_feasible(subject, draw, kind, where, dtype, radius,
         assert best == pytest.approx(float(one.support(g)), rel=4 * eps(dtype))
 
 
+@pytest.mark.sampled(10)
 @settings(max_examples=8, deadline=None)
 @given(**CASES)
 def test_oracle_beats_other_points(subject, draw, kind, where, dtype, radius, seed):
@@ -77,6 +78,7 @@ def test_projection_returns_the_nearest_feasible_point(subject, draw, kind, wher
         assert abs(gap) <= 1e-12 * scale * max(1.0, float(x.norm()) / size)
 
 
+@pytest.mark.sampled(10)
 @settings(max_examples=10, deadline=None)
 @given(**CASES)
 def test_projection_keeps_feasible_points_bitwise(subject, draw, kind, where, dtype, radius, seed):
@@ -100,6 +102,7 @@ def test_sets_propagate_nan(subject, draw):
             assert subject.constraint.project(g).isnan().any()
 
 
+@pytest.mark.sampled(10)
 def test_diameter_is_attained_and_not_exceeded(subject, draw):
     for shape in subject.shapes:
         if math.prod(shape) > 100:
