@@ -18,7 +18,7 @@ from gossipsim.cli.commands.arguments import exit_with_error
 from gossipsim.cli.commands.checks import check_gates, run_check
 from gossipsim.cli.commands.experiments import preview_runs, run_experiment
 from gossipsim.execution.options import Options, parse_processes, parse_seeds
-from gossipsim.execution.terminal import BAD_CONFIGURATION, exit_on_interrupt, run_app
+from gossipsim.execution.terminal import BAD_CONFIGURATION, INTERRUPTED, OK, exit_on_interrupt, run_app
 from gossipsim.results import load, resolve_experiment
 
 Mode = Literal["single", "matrix", "checks"]
@@ -94,7 +94,11 @@ def legacy_command(
     options = [
         replace(shared, config=config, overrides={"workflow": str(workflow / config["name"])}) for config in configs
     ]
-    code = max(_run_mode(mode, run_options, dry_run=dry_run) for run_options in options)
+    code = OK
+    for run_options in options:
+        code = max(code, _run_mode(mode, run_options, dry_run=dry_run))
+        if code == INTERRUPTED:
+            raise typer.Exit(code)
     if not dry_run and code != BAD_CONFIGURATION:
         folders = [resolve_experiment(workflow / config["name"]) for config in configs]
         for folder in folders:

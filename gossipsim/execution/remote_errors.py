@@ -1,22 +1,21 @@
-"""Carries an exception from a forked rank to the process that has forked it."""
+"""Carries an exception from a forked rank to the process that has forked it. Like all messages, it travels as JSON."""
 
 from __future__ import annotations
 
-import base64
-import pickle
+import json
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import Any
 
 from gossipsim.world import Failure
 
 
 def pack_exception(error: BaseException) -> dict[str, Any]:
-    """An exception as JSON values."""
-    packed: dict[str, Any] = {"class": [id(type(error)), type(error).__qualname__]}
-    with suppress(Exception):  # its class may be local, and its attributes anything
-        packed["pickle"] = base64.b64encode(pickle.dumps(error)).decode()
-    return packed
+    """The classes of an exception, and its arguments and attributes as far as they are JSON values."""
+    return {
+        "classes": [_identify_class(cls) for cls in type(error).__mro__],
+        "args": error.args if _is_json(error.args) else None,
+        "attributes": {name: value for name, value in vars(error).items() if _is_json(value)},
+    }
 
 
 def unpack_exception(packed: dict[str, Any] | None, failure: Failure) -> BaseException:
@@ -28,17 +27,32 @@ def unpack_exception(packed: dict[str, Any] | None, failure: Failure) -> BaseExc
 
 
 def _rebuild_exception(packed: dict[str, Any], message: str) -> BaseException:
-    with suppress(Exception):  # no pickle, or a constructor that does not take its own `args`
-        error: BaseException = pickle.loads(base64.b64decode(packed["pickle"]))
-        return error
-    for cls in _iter_subclasses(BaseException):
-        if [id(cls), cls.__qualname__] == packed["class"]:  # classes keep their addresses in a fork
-            with suppress(TypeError):
-                return cls.__new__(cls, message.removeprefix(f"{cls.__name__}: "))
-    return RuntimeError(message)
+    """An exception of the same class or, if only the rank has imported that, of its nearest base class."""
+    known = {_identify_class(cls): cls for cls in _iter_subclasses(BaseException)}
+    cls = next(known[name] for name in packed["classes"] if name in known)
+    args = [message.removeprefix(f"{cls.__name__}: ")] if packed["args"] is None else packed["args"]
+    try:
+        error = cls.__new__(cls, *args)  # its constructor may not take its own `args`
+        vars(error).update(packed["attributes"])
+        is_readable = bool(str(error)) or not args
+    except Exception:  # it needs values that are not JSON
+        is_readable = False
+    return error if is_readable else RuntimeError(message)
+
+
+def _identify_class(cls: type) -> str:
+    return f"{cls.__qualname__} {id(cls)}"  # a fork keeps the addresses, and local classes have no path
 
 
 def _iter_subclasses(cls: type[BaseException]) -> Iterator[type[BaseException]]:
+    yield cls
     for subclass in cls.__subclasses__():
-        yield subclass
         yield from _iter_subclasses(subclass)
+
+
+def _is_json(value: object) -> bool:
+    try:
+        json.dumps(value)
+    except (TypeError, ValueError):
+        return False
+    return True

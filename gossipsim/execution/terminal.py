@@ -127,6 +127,13 @@ def describe_restart(*, new: bool = False, resumes: bool = True) -> str:
     return f"{goal}: {shlex.join(command)}"
 
 
+def report_interrupt(interrupt: KeyboardInterrupt) -> int:
+    """Prints how to continue after Ctrl-C. Returns the exit code."""
+    if is_main_process():
+        print_error(f"interrupted; {str(interrupt) or describe_restart(resumes=False)}", style="yellow")
+    return INTERRUPTED
+
+
 def exit_on_interrupt(command: Callable[P, None]) -> Callable[P, None]:
     """Decorator: Ctrl-C ends a command with its exit code, and a line on how to continue."""
 
@@ -135,9 +142,7 @@ def exit_on_interrupt(command: Callable[P, None]) -> Callable[P, None]:
         try:
             command(*args, **kwargs)
         except KeyboardInterrupt as interrupt:
-            if is_main_process():
-                print_error(f"interrupted; {str(interrupt) or describe_restart(resumes=False)}", style="yellow")
-            raise typer.Exit(INTERRUPTED) from None
+            raise typer.Exit(report_interrupt(interrupt)) from None
 
     return run_command
 

@@ -9,7 +9,6 @@ import copy
 import functools
 import inspect
 import os
-import pickle
 import sys
 import weakref
 import zlib
@@ -119,38 +118,37 @@ def _sum_sources(value: Any) -> int | None:
     return _compute_checksum(sources)
 
 
-class _Checksum:
-    """A file that keeps only the CRC-32 of its content."""
-
-    value = 0
-
-    def write(self, content: Any) -> None:
-        self.value = zlib.crc32(content, self.value)
-
-
-class _ContentPickler(pickle.Pickler):
-    """Reads the numbers of tensors in place: their version counters miss writes through numpy or `data`."""
-
-    def persistent_id(self, value: Any) -> object:
-        torch = sys.modules["torch"]
-        if isinstance(value, torch.Tensor) and value.layout == torch.strided:
-            content = value.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
-            return f"{value.dtype} {value.shape} {value.device} {zlib.crc32(content)}"
-        if inspect.isfunction(value) or inspect.isclass(value):  # local ones cannot be pickled
-            return str(id(value))
-        return None
-
-
 def _compute_checksum(value: object) -> int | None:
     """A checksum that is valid in this process; None if the value cannot be read.
 
-    CRC-32 is three times as fast as SHA-256, and enough to notice an edit.
+    CRC-32 is three times as fast as the SHA-256 of keys, and enough to notice an edit.
     """
-    checksum = _Checksum()
-    pickler = _ContentPickler(checksum, pickle.HIGHEST_PROTOCOL)
-    pickler.fast = True  # no references to earlier objects, which would tell equal strings apart
+    checksum = 0
     try:
-        pickler.dump(value)
+        for content in _iter_contents(value):
+            checksum = zlib.crc32(content, checksum)
     except Exception:  # a cycle, a lock, an open file
         return None
-    return checksum.value
+    return checksum
+
+
+def _iter_contents(value: Any) -> Iterator[Any]:
+    """The state of an object as buffers. It reads all numbers: version counters miss writes through numpy or `data`."""
+    torch = sys.modules["torch"]
+    if value is None or isinstance(value, int | float | str):
+        yield f"{value!r},".encode()
+    elif isinstance(value, bytes):
+        yield value
+    elif inspect.isfunction(value) or inspect.isclass(value):
+        yield f"<{id(value)}>".encode()
+    elif isinstance(value, torch.Tensor):
+        yield f"{value.dtype} {value.shape} {value.device}".encode()
+        yield value.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
+    elif type(value) in (list, tuple, dict):
+        yield f"{len(value)} items:".encode()
+        items = value.items() if isinstance(value, dict) else value
+        for item in items:
+            yield from _iter_contents(item)
+    else:
+        parts = value.__reduce_ex__(4)  # those from which `copy` would make it; the last two are iterators
+        yield from _iter_contents([list(part) if isinstance(part, Iterator) else part for part in parts])

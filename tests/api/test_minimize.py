@@ -25,6 +25,7 @@ DATA = list(zip(A, B, strict=True))
 TENSORS = [(torch.tensor(a), torch.tensor(b)) for a, b in DATA]
 W = (np.eye(N) + np.roll(np.eye(N), 1, 0) + np.roll(np.eye(N), -1, 0)) / 3
 X0 = np.zeros(DIM)
+FEW_RECORDS = {"eval_every": None, "overrides": {"trainer.params.log_every": 1000}}
 
 
 @pytest.fixture(autouse=True)
@@ -122,7 +123,9 @@ def test_default_with_a_set_is_defw(form: str) -> None:
 
 def test_default_without_a_set_is_exact() -> None:
     x, value = solve()
-    (run,) = gs.minimize(loss, X0, data=DATA, optimum=x, steps=400, metrics={"first": lambda x: x[0]}).runs
+    (run,) = gs.minimize(
+        loss, X0, data=DATA, optimum=x, steps=400, metrics={"first": lambda x: x[0]}, **FEW_RECORDS
+    ).runs
     assert run.last["distance"] < 1e-6
     assert (run.history[0]["suboptimality"], run.last["first"]) == pytest.approx(
         (objective(X0) - value, x[0]), abs=1e-6
@@ -137,7 +140,7 @@ def soft_threshold(x, step):
 @pytest.mark.parametrize("regularizer", [regularizers.L1(0.1), soft_threshold])
 def test_default_with_a_regularizer_is_exact(regularizer) -> None:
     optimum = solve(lambda x: 0.1 * cp.norm1(x))
-    (run,) = gs.minimize(loss, X0, data=DATA, regularizer=regularizer, optimum=optimum, steps=400).runs
+    (run,) = gs.minimize(loss, X0, data=DATA, regularizer=regularizer, optimum=optimum, steps=400, **FEW_RECORDS).runs
     assert run.last["distance"] < 1e-6
     assert run.last["projections"] == N * 400
     if regularizer is soft_threshold:
@@ -151,7 +154,7 @@ def test_metrics_refer_to_the_problems_set_whichever_optimizer_runs() -> None:
     x, value = solve(constraint=lambda x: [cp.abs(x) <= 0.1])
     optimizers = gs.sweep(gs.optim.ProjectedSGD, torch.optim.SGD)
     arguments = {"constraint": Cube(), "optimum": (x, value), "optimizer": optimizers, "lr": 0.1, "steps": 250}
-    projected, plain = gs.minimize(loss, X0, data=DATA, **arguments).runs
+    projected, plain = gs.minimize(loss, X0, data=DATA, **arguments, **FEW_RECORDS).runs
     assert max(abs(projected.last[name]) for name in ("suboptimality", "fw_gap", "feasibility_worst")) < 1e-7
     assert plain.last["feasibility_worst"] == pytest.approx(np.abs(plain.parameters()).max() - 0.1)
     assert plain.last["suboptimality"] == pytest.approx(objective(plain.parameters().mean(0)) - value)
@@ -229,7 +232,7 @@ def test_strategy_without_apply_obeys_the_laws(strategy) -> None:
 
 
 def test_processes_give_the_same_bytes_and_results_are_reused() -> None:
-    arguments = {"functions": loss, "x0": X0, "data": DATA, "constraint": numpy_lmo, "batch_size": 3, "steps": STEPS}
+    arguments = {"functions": loss, "x0": X0, "data": DATA, "constraint": numpy_lmo, "batch_size": 3, "steps": 4}
     first, again = gs.minimize(**arguments), gs.minimize(**arguments)
     other = gs.minimize(**arguments | {"data": DATA[::-1]})
     forked = gs.minimize(**arguments, processes=2, new=True)

@@ -140,7 +140,7 @@ def test_remedies_are_translated_but_not_the_users_words(path, message, expected
 
 
 class Overflow(Exception):
-    """Its constructor does not take its own `args`, so it cannot be unpickled."""
+    """Its constructor does not take its own `args`."""
 
     def __init__(self, step, *, limit):
         super().__init__(f"step {step} of {limit}")

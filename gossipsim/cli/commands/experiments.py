@@ -47,6 +47,7 @@ from gossipsim.execution.terminal import (
     is_under_torchrun,
     make_console,
     print_error,
+    report_interrupt,
 )
 
 if TYPE_CHECKING:
@@ -136,6 +137,8 @@ def run_experiment(options: Options) -> int:
     except CannotWrite as error:
         print_error(str(error))
         return FAILED
+    except KeyboardInterrupt as interrupt:
+        return report_interrupt(interrupt)
     if results is None:
         return OK
     from gossipsim.execution.display import print_summary
