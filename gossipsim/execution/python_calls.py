@@ -79,7 +79,7 @@ _FLAG_PHRASES: Phrases = {
     r"--(processes|jobs) (\d+)": r"\1=\2",
     r"--device (\w+)": r'device="\1"',
     r"--new\b": "new=True",
-    r"--allow\b": "`allow`",
+    r"--allow\b": "allow",
     r"--workflow DIR": 'overrides={"workflow": ...}',
 }
 
