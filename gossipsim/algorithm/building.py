@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import numpy as np
@@ -25,10 +25,23 @@ from gossipsim.utils.streams import seeded
 
 
 @contextmanager
-def seeded_build(path: str, seed: int = 0) -> Iterator[None]:
-    """Like :func:`config_errors_at`, with random numbers that only depend on `seed`; 0 for parts shared by all runs."""
-    with config_errors_at(path), seeded(seed, None, f"building {path}"):
+def seeded_build(path: str, seed: int = 0, spec: Spec | None = None) -> Iterator[None]:
+    """Like :func:`config_errors_at`, with random numbers that only depend on `seed`; 0 for parts shared by all runs.
+
+    Args:
+        spec: The trainer, strategy or partition that is built. Built-in ones draw nothing from the global generators,
+            and seeding these takes 3 % of a short run.
+    """
+    is_seeded = spec is None or not _is_built_in(spec)
+    with config_errors_at(path), seeded(seed, None, f"building {path}") if is_seeded else nullcontext():
         yield
+
+
+def _is_built_in(spec: Spec) -> bool:
+    """Whether a spec names one of these built-in parts, and has no other part among its params."""
+    has_plain_params = all(isinstance(value, int | float | str | None) for value in spec["params"].values())
+    packages = "gossipsim.trainers.", "gossipsim.strategies.", "gossipsim.data."
+    return has_plain_params and spec["class"].startswith(packages)
 
 
 @contextmanager
@@ -97,7 +110,7 @@ def build_algorithm(
 
 
 def _build_strategy(spec: Spec, seed: int) -> tuple[Strategy, Claims]:
-    with seeded_build("strategy", seed):
+    with seeded_build("strategy", seed, spec):
         strategy = build(spec)
         return strategy, claims_of(strategy)
 

@@ -199,7 +199,7 @@ def split_task(run: RunSpec, task: Task) -> RunData:
     nodes = run.network["nodes"]
 
     def apply_partition() -> list[torch.Tensor]:
-        with seeded_build("partition", run.seed):
+        with seeded_build("partition", run.seed, run.partition):
             shards = partition_train_set(partition, task, nodes, generator(run.seed, None, "partition"))
             return check_shards(shards, nodes, run.partition["class"])
 
@@ -208,7 +208,7 @@ def split_task(run: RunSpec, task: Task) -> RunData:
         with config_errors_at("task"):
             shards = check_shards(own_shards, nodes, "the task's shards")
     else:
-        with seeded_build("partition", run.seed):
+        with seeded_build("partition", run.seed, run.partition):
             partition = build_callable(run.partition)
         shards = cached("shards", select_specs(run, "partition", "seed"), apply_partition, _estimate_shard_bytes)
     return RunData(task, partition, shards, get_loader_order(task), get_hosting(run), run.seed)

@@ -155,7 +155,7 @@ def _list_settings(
 
 def build_trainer(run: RunSpec) -> Any:
     """A new trainer."""
-    with seeded_build("trainer", run.seed):
+    with seeded_build("trainer", run.seed, run.trainer):
         return build(run.trainer)
 
 

@@ -281,7 +281,7 @@ def _mark_probabilities(architecture: Architecture, loss: ClosedForm | Criterion
 
 def make_rows_contiguous(X: Tensor) -> Tensor:
     """X (n, ...) or a copy, with each of its n parts contiguous."""
-    return X if X[0].is_contiguous() else X.contiguous()
+    return X if X.is_contiguous() or X[0].is_contiguous() else X.contiguous()
 
 
 def _draw_dropout_mask(mask: Mask, inputs: Tensor, stream: Callable[[int], torch.Generator]) -> Tensor:
