@@ -252,6 +252,7 @@ def _hash_content(value: Any, hash_bytes: Callable[[Any], bytes]) -> Iterable[by
             sparse = value.detach().to_sparse_coo().coalesce()
             return [identify_object([sparse.indices(), sparse.values(), tuple(sparse.shape)]).digest.encode()]
         flat = value.detach().cpu().contiguous().reshape(-1)
+        flat = flat.as_strided(flat.shape, (1,))  # a single number counts as contiguous with any stride
         return [
             str((value.dtype, tuple(value.shape))).encode(),
             hash_bytes(flat.view(torch.uint8).numpy()) if len(flat) else b"",

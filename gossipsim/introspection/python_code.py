@@ -272,9 +272,11 @@ class CodeReport:
 
     def _check_mutations(self) -> None:
         """Looks for lasting objects that the mutating methods in the code apply to."""
-        for method, function, on_local in self._mutations:
+        by_type = {type(value): value for value in self.objects.values()}  # a library reaches thousands of objects
+        candidates = [value for value in by_type.values() if isinstance(value, (*CONTAINER_TYPES, Tensor, np.ndarray))]
+        for method, function, on_local in dict.fromkeys(self._mutations):
             mutable = CONTAINER_TYPES if method in MUTATING_METHODS else (*CONTAINER_TYPES, Tensor, np.ndarray)
-            for value in self.objects.values():
+            for value in candidates:
                 if isinstance(value, mutable) and hasattr(value, method):
                     change = f"may change a {type(value).__name__} with {method}"
                     if on_local or (method == "__setitem__" and not isinstance(value, CONTAINER_TYPES)):

@@ -169,7 +169,8 @@ class PackedTrees:
 def _view_bytes(values: Numbers) -> NDArray[np.uint8]:
     if isinstance(values, np.generic):  # several times as fast as a tensor, for the many single numbers of a state
         return np.frombuffer(values.tobytes(), np.uint8)
-    return values.cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
+    flat = values.cpu().contiguous().reshape(-1)
+    return flat.as_strided(flat.shape, (1,)).view(torch.uint8).numpy()  # a single number can have any stride
 
 
 def _iter_slices(numbers: Sequence[Numbers]) -> Iterator[slice]:
