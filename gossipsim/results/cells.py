@@ -36,11 +36,6 @@ def is_finite(value: object) -> TypeGuard[int | float]:
     return is_number(value) and math.isfinite(value)
 
 
-def is_own_loop(spec: Mapping[str, Any]) -> bool:
-    trainer = spec.get("trainer")
-    return isinstance(trainer, Mapping) and trainer.get("class") == OWN_LOOP_TRAINER
-
-
 @dataclass(frozen=True)
 class Run:
     """One run: ``status`` is complete, diverged, failed, interrupted, running, or missing (never started).

@@ -118,3 +118,8 @@ def test_large_arrays_are_compared_by_every_entry():
     assert have_same_identity(build(), build())
     assert not have_same_identity(build(), changed)
     assert not have_same_identity(build(), swapped)
+
+
+def test_single_number_has_one_identity_whatever_its_stride() -> None:
+    expanded = torch.tensor(1.0, dtype=torch.float64).expand(1)
+    assert identify_object(expanded) == identify_object(torch.ones(1, dtype=torch.float64))
