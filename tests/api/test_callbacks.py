@@ -42,7 +42,7 @@ def test_metrics_come_from_the_parameters_of_all_nodes():
     assert run.last["own"] == pytest.approx(cross_entropy(run.model(), (X, Y)).item())
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("callback", "merge", "steps"), [(PathLength(), False, 11), (StopAtThree, False, 3), (StopAtThree, True, 4)]
 )
@@ -53,8 +53,7 @@ def test_stopped_run_equals_a_shorter_one(callback, merge, steps):
     assert stopped.steps == short.steps
 
 
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("law", ["layout", "resume"])
+@pytest.mark.parametrize("law", [pytest.param("layout", marks=pytest.mark.slow), "resume"])
 def test_laws_hold_with_stateful_callbacks(law):
     trainer = {"steps": 12, "eval_every": 4, "callbacks": [f"{__name__}.spread", f"{__name__}.PathLength"]}
     parts = "gossipsim.tasks.QuadraticTask", "gossipsim.models.Vector", helpers.spec("torch.optim.SGD", lr=0.05)

@@ -54,6 +54,7 @@ def test_random_transforms_are_drawn_on_every_access(source):
     assert ("random generator of its own" in warnings_of(run)) == (source == "own")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("step", [None, cross_entropy])
 def test_samplers_select_the_samples(step):
     first, rest = (DataLoader(DATA, 3, sampler=data.SubsetRandomSampler(rows)) for rows in (range(16), range(16, 24)))
@@ -84,7 +85,7 @@ class TwoInputs(nn.Linear):
         return super().forward(x * scale)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("samples", "arguments"),
     [
@@ -103,6 +104,7 @@ def test_batches_with_several_inputs(samples, arguments):
     assert run.last["test_accuracy"] == (model(X, X.abs()).argmax(1) == Y).double().mean()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("step", [None, cross_entropy])
 def test_metrics_see_the_whole_set_in_small_evaluation_batches(step):
     metrics = {"median": lambda output, _: output.median()}
@@ -126,6 +128,7 @@ def test_partitions_use_the_labels_of_collated_samples():
     assert runs[0].summary["class_histogram"] == runs[1].summary["class_histogram"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("form", ["frames", "files"])
 def test_classes_have_the_same_numbers_on_all_nodes(form):
     tables = [table for _, table in TABLE.groupby("label")]
@@ -207,6 +210,7 @@ class WarmingUp(nn.Sequential):
         return super().forward(x) * (1 + self.steps / 10)
 
 
+@pytest.mark.slow
 def test_late_draws_from_numpy_use_the_stream_of_the_node():
     class Late(WarmingUp):
         def forward(self, x):
@@ -224,7 +228,7 @@ def shuffled(node):
     return DataLoader(Noisy(), 5 + node, shuffle=True, generator=torch.Generator().manual_seed(node))
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("law", ["layout", "resume", "degenerate"])
 @pytest.mark.parametrize(
     "params",

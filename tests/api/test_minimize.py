@@ -150,6 +150,7 @@ def test_default_with_a_regularizer_is_exact(regularizer) -> None:
         assert abs(run.last["suboptimality"]) < 1e-9
 
 
+@pytest.mark.slow
 def test_metrics_refer_to_the_problems_set_whichever_optimizer_runs() -> None:
     x, value = solve(constraint=lambda x: [cp.abs(x) <= 0.1])
     optimizers = gs.sweep(gs.optim.ProjectedSGD, torch.optim.SGD)
@@ -252,6 +253,7 @@ def test_each_strategy_gets_its_kind_of_step() -> None:
     ]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("arguments", "label"),
     [

@@ -54,7 +54,7 @@ def pruned(model):
     return SGD(model.parameters(), lr=0.1)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "create",
     [
@@ -71,6 +71,7 @@ def test_optimizer_object_is_copied_with_its_model(create):
     assert_equals_loop(run, model, optimizer)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("create", [Whitened, freezing])
 def test_optimizer_factory_may_change_the_model(create):
     run = train(model := net(), optimizer=create)

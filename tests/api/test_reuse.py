@@ -67,7 +67,7 @@ MODELS = {
 }
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
@@ -93,6 +93,7 @@ def test_hidden_change_retrains_and_reports_the_reason(arguments, reason, capsys
     assert train(nodes=2, **arguments).directory == first.directory
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("value", ["1", "2"])
 def test_checkpoint_is_resumed_only_if_nothing_has_changed(value, capsys):
     arguments = {"strategy": Damped, "nodes": 2, "epochs": 6, "overrides": {"trainer.params.checkpoint_every": 1}}

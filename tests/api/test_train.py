@@ -90,6 +90,7 @@ FORMS: dict[str, list[Any]] = {
 }
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("form", range(6))
 @pytest.mark.parametrize("arguments", ["model optimizer mixing schedule", "train topology strategy partition loss"])
 def test_every_argument_takes_all_its_forms(arguments: str, form: int) -> None:

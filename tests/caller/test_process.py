@@ -126,6 +126,7 @@ def test_each_configuration_uses_the_module_beside_it(monkeypatch):
     assert sys.modules["beside"] is module
 
 
+@pytest.mark.slow
 def test_module_of_a_configuration_is_imported_again_after_an_edit():
     original, edited = run_and_identify(write_experiment("a")), PARTS.replace("1.0", "2.0")
     assert (
