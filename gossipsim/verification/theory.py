@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import json
 import math
+import signal
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
@@ -110,22 +112,24 @@ def _print_in_parallel(console: Console, strategies: Sequence[Spec]) -> list[Out
         context.Process(target=_send_outcomes, args=(strategies[k::workers], child_end), daemon=True)
         for k, (_, child_end) in enumerate(pipes)
     ]
-    for process in processes:
-        process.start()
-    for _, child_end in pipes:
-        child_end.close()
-    for index, spec in enumerate(strategies):
-        outcomes = json.loads(pipes[index % workers][0].recv_bytes())
-        printed += _print_outcomes(
-            console, format_spec(normalize_spec(spec)), [Outcome(**fields) for fields in outcomes]
-        )
-    for process in processes:
-        process.join()
+    with ExitStack() as stack:
+        for process in processes:
+            process.start()
+            stack.callback(process.join)
+            stack.callback(process.kill)  # it has sent everything, unless this process was interrupted
+        for _, child_end in pipes:
+            child_end.close()
+        for index, spec in enumerate(strategies):
+            outcomes = json.loads(pipes[index % workers][0].recv_bytes())
+            printed += _print_outcomes(
+                console, format_spec(normalize_spec(spec)), [Outcome(**fields) for fields in outcomes]
+            )
     return printed
 
 
 def _send_outcomes(strategies: Sequence[Spec], pipe: Connection[Any, Any]) -> None:
     """The outcomes of each strategy, as JSON."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the parent too, which ends this process
     for spec in strategies:
         pipe.send_bytes(json.dumps([asdict(outcome) for outcome in check_strategy(build_subject(spec))]).encode())
 

@@ -64,6 +64,7 @@ gs.train(Net, data, job=2)  # rejected
 gs.train(Net, data, on_error="ignore")  # rejected
 gs.minimize(torch.sum, [0.0], steps="ten")  # rejected
 gs.minimize(torch.sum, [0.0], strategy=3)  # rejected
+gs.Decentralized(model, optimizer, strategy=3)  # rejected
 gs.strategies.GradientTraking()  # rejected
 """
 

@@ -19,7 +19,6 @@ LEGACY.command()(legacy_command)
         (LEGACY, "--mode checks", "gossipsim.execution.launch.make_plan"),
         (app, "check quickstart", "gossipsim.execution.launch.make_plan"),
         (app, "reproduce extra choco", "gossipsim.verification.papers.reproduce"),
-        (app, "watch workflow", "gossipsim.results.resolve_experiment"),
     ],
 )
 def test_interrupt_ends_the_command_at_once(program, arguments, interrupted, monkeypatch, tmp_path):

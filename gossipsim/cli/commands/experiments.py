@@ -264,6 +264,8 @@ def watch(
             snapshot = _follow_experiment(console, snapshot, interval)
     except (FileNotFoundError, ValueError) as error:
         exit_with_error(str(error))
+    except KeyboardInterrupt:  # the usual way to stop watching; the runs continue
+        raise typer.Exit from None
     raise typer.Exit(FAILED if snapshot.abandoned and not once else OK)
 
 
