@@ -353,8 +353,9 @@ class Evaluator:
         if G is None:
             return self._average_over_nodes(self._evaluate_objectives(row)), None
         losses = torch.zeros(len(self._shards), dtype=torch.float64)
-        for k, shard in enumerate(self._shards):
-            losses[k] = self._objective(shard, G[k])
+        with self._model.differentiating():
+            for k, shard in enumerate(self._shards):
+                losses[k] = self._objective(shard, G[k])
         return self._average_over_nodes(losses), self.mean(G)
 
     def _evaluate_objectives(self, row: torch.Tensor) -> torch.Tensor:

@@ -342,6 +342,17 @@ class EvaluationModel:
                     hooks.enter_context(module.register_forward_hook(record))
             yield sizes
 
+    @contextmanager
+    def differentiating(self) -> Iterator[None]:
+        """A context for gradients. cuDNN has no backward pass for recurrent layers in evaluation mode."""
+        was_enabled = torch.backends.cudnn.enabled
+        if self.world.device.type == "cuda" and any(isinstance(m, torch.nn.RNNBase) for m in self.module.modules()):
+            torch.backends.cudnn.enabled = False
+        try:
+            yield
+        finally:
+            torch.backends.cudnn.enabled = was_enabled
+
     def add_gradient(
         self, out: torch.Tensor | None, values: Sequence[torch.Tensor], weights: Sequence[torch.Tensor]
     ) -> None:
