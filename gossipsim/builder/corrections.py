@@ -20,6 +20,8 @@ from gossipsim.optim.roles import Assignment
 from gossipsim.spec import is_spec
 from gossipsim.spec.build import Spec
 from gossipsim.tasks.dataset import DatasetTask
+from gossipsim.tasks.outputs import IGNORE_INDEX
+from gossipsim.tasks.reductions import SAMPLE_MEAN
 from gossipsim.tasks.task import Task
 from gossipsim.tasks.text import LanguageModeling
 from gossipsim.trainers.merging import list_batch_norms
@@ -36,6 +38,8 @@ CORRECTIONS = {
     "noloco_momentum": "NoLoCo's default outer momentum is 0.5",
     "motef_start": "MoTEF starts its momentum and its tracker at the first gradient",
     "private_class_weights": "privacy keeps the class weights of the loss",
+    "ignore_index": "metrics leave out the ignore_index of the loss",
+    "whole_sets": "losses and metrics that are measured in parts equal those of the whole set",
 }
 """Name in run.json -> what the corrected code does. Names are stored, so they never change."""
 
@@ -71,11 +75,27 @@ def list_corrections(
 
 def list_task_corrections(task: Task, num_outputs: int | None, dtype: torch.dtype) -> Collection[str]:
     """The corrections that depend on the samples of a run, and on how its model takes them."""
+    if isinstance(task, DatasetTask):
+        applies = {
+            "ignore_index": task.reductions["loss"].ignore_index != IGNORE_INDEX,
+            "whole_sets": _has_uneven_parts(task, num_outputs or task.num_classes, dtype),
+        }
+        return (*task.corrections, *(name for name in applies if applies[name]))
     if not isinstance(task, LanguageModeling):
-        return task.corrections if isinstance(task, DatasetTask) else ()
+        return ()
     tokens = max((data.tensors[1].numel() for data in (task.val, task.test) if data is not None), default=0)
     output_bytes = tokens * (num_outputs or task.num_classes) * dtype.itemsize
     return ("perplexity",) if output_bytes > MAX_OUTPUT_BYTES else ()
+
+
+def _has_uneven_parts(task: DatasetTask, num_outputs: int, dtype: torch.dtype) -> bool:
+    """Whether a set is measured in parts whose values must not be averaged over the samples."""
+    if task.batches is not None:  # "model_loss" covers losses per token, and metrics see joined batches
+        is_uneven = not task.reductions["loss"].is_sample_mean or task.reductions.get("rmse", SAMPLE_MEAN).per_target
+        return is_uneven and not task.label_use.per_token
+    targets = max(data.tensors[1].numel() for data in (task.train, task.val, task.test) if data is not None)
+    output_bytes = targets * (num_outputs if task.classifies else 1) * dtype.itemsize
+    return output_bytes > MAX_OUTPUT_BYTES and not all(each.is_sample_mean for each in task.reductions.values())
 
 
 def _names_tied_lora(spec: Spec) -> bool:

@@ -63,9 +63,9 @@ def find_call(function: Function, output: object, target: object, *, boolean: bo
         return Call(function)
     for logits, as_boolean in itertools.product([False] if needs_no_conversion else [False, True], [boolean, False]):
         call, copy = Call(function, logits, as_boolean), target.clone()
-        if _try_call(call, output, copy) is not None:
+        if try_call(call, output, copy) is not None:
             return replace(call, copies=may_be_modified(copy), reshaped=_is_broadcasting(call, output, target))
-    return Call(function, logits=_try_call(lambda value, _: get_logits(value), output, target) is not None)
+    return Call(function, logits=try_call(lambda value, _: get_logits(value), output, target) is not None)
 
 
 def _is_broadcasting(call: Call, output: object, target: Tensor) -> bool:
@@ -86,7 +86,7 @@ def _is_broadcasting(call: Call, output: object, target: Tensor) -> bool:
 
 def find_default_metric(loss: Call, output: object, target: object, class_dim: int | None) -> DefaultMetric | None:
     """The metric whose meaning is certain for the user's loss: the loss is lower for outputs that it calls better."""
-    scores = _try_call(lambda value, _: get_logits(value), output, target)
+    scores = try_call(lambda value, _: get_logits(value), output, target)
     if scores is None or not isinstance(target, Tensor) or not scores.is_floating_point():
         return None
 
@@ -99,16 +99,14 @@ def find_default_metric(loss: Call, output: object, target: object, class_dim: i
         signs = torch.where(exact > 0, 1, -1).to(scores)
         if ((exact == 0) | (exact.abs() == 1)).all() and loss_at(10 * signs) < loss_at(0.1 * signs):
             return "accuracy of the sign" if target.numel() == len(target) else None
-        fits = _try_call(reshape_as_target, scores, target) is not None
+        fits = try_call(reshape_as_target, scores, target) is not None
         exact_is_best = not any(loss_at(values) < loss_at(exact) for values in (exact + 0.1, exact - 0.1, 1.5 * exact))
         return "rmse" if fits and exact_is_best and target.is_floating_point() else None
     if target.is_floating_point() or not find_class_dims(scores, target):
         return None
     correct, incorrect = torch.empty_like(scores), torch.empty_like(scores)
     for shift, values in enumerate((correct, incorrect)):
-        by_class = _try_call(
-            lambda value, labels: move_classes_last(value, labels, class_dim), values, target
-        )  # a view
+        by_class = try_call(lambda value, labels: move_classes_last(value, labels, class_dim), values, target)  # a view
         if by_class is None:
             return None
         classes = by_class.shape[-1]
@@ -121,21 +119,21 @@ def find_default_metric(loss: Call, output: object, target: object, class_dim: i
 
 
 def compute_default_metric(
-    metric: DefaultMetric | None, output: object, target: Tensor, class_dim: int | None
+    metric: DefaultMetric | None, output: object, target: Tensor, class_dim: int | None, ignored: int = IGNORE_INDEX
 ) -> dict[str, float]:
-    """`accuracy` over all labels, or `rmse`; nothing without a metric or without labels."""
+    """`accuracy` over all labels except `ignored`, or `rmse`; nothing without a metric or without labels."""
     if metric is None:
         return {}
     if metric == "rmse":
         return {"rmse": float((reshape_as_target(output, target) - target).square().mean().sqrt())}
     if metric == "accuracy":
-        correct = (move_classes_last(output, target, class_dim).argmax(-1) == target)[target != IGNORE_INDEX]
+        correct = (move_classes_last(output, target, class_dim).argmax(-1) == target)[target != ignored]
     else:
-        correct = ((reshape_as_target(output, target) > 0) == (target > 0))[target != IGNORE_INDEX]
+        correct = ((reshape_as_target(output, target) > 0) == (target > 0))[target != ignored]
     return {"accuracy": float(correct.double().mean())} if len(correct) else {}
 
 
-def _try_call(function: Function, output: object, target: object) -> Any:
+def try_call(function: Function, output: object, target: object) -> Any:
     """The result of a function, with fixed random numbers; None if it raises an exception."""
     try:
         with warnings.catch_warnings(), seeded(0, None, "trial"):
@@ -146,7 +144,7 @@ def _try_call(function: Function, output: object, target: object) -> Any:
 
 
 def _try_as_float(function: Function, output: object, target: object) -> float:
-    value = _try_call(lambda *arguments: float(function(*arguments)), output, target)
+    value = try_call(lambda *arguments: float(function(*arguments)), output, target)
     return math.nan if value is None else value
 
 

@@ -38,6 +38,7 @@ from gossipsim.tasks.closed_form import ClosedForm, Criterion, identify_criterio
 from gossipsim.tasks.conventions import Call, DefaultMetric, compute_default_metric, find_call, find_default_metric
 from gossipsim.tasks.model_loss import LABELS, LabelUse, find_label_use, has_logits, has_token_labels
 from gossipsim.tasks.outputs import IGNORE_INDEX, get_logits, move_classes_last, reshape_as_target
+from gossipsim.tasks.reductions import SAMPLE_MEAN, Reduction, find_reduction
 from gossipsim.tasks.sets import ROLES, Sets
 from gossipsim.tasks.signatures import list_forward_parameters, takes_any_keyword, takes_by_name
 from gossipsim.tasks.text import compute_perplexity
@@ -59,11 +60,11 @@ class DatasetTask:
     """Training on map-style data sets or DataLoaders, whose samples are (input, target), dicts, or of any structure.
 
     Integer, string and boolean targets are classes, with cross-entropy and `accuracy`; sequences and images can have a
-    class per position. Labels of -100 are ignored. Other targets use the mean squared error and `rmse`. Pictures become
-    tensors (channels, height, width) from 0 to 1. Further entries of dicts, such as an attention mask, are passed to
-    models whose `forward` has a parameter of that name or `**kwargs`. A model that takes the `labels` of the samples is
-    trained with its own loss. If the inputs need more than a quarter of the memory, they are read in batches during
-    training. Random transforms are drawn for every batch.
+    class per position. Labels of -100, or of the `ignore_index` of `loss`, are ignored. Other targets use the mean
+    squared error and `rmse`. Pictures become tensors (channels, height, width) from 0 to 1. Further entries of dicts,
+    such as an attention mask, are passed to models whose `forward` has a parameter of that name or `**kwargs`. A model
+    that takes the `labels` of the samples is trained with its own loss. If the inputs need more than a quarter of the
+    memory, they are read in batches during training. Random transforms are drawn for every batch.
 
     Args:
         train: Training set, in a configuration {"class": ..., "params": {...}}. A task provides all its sets.
@@ -107,6 +108,7 @@ class DatasetTask:
     _unpack: Unpacking | None = None
     _dtype: torch.dtype | None = None  # of floating-point numbers in batches; None: as they are
     label_use = LabelUse()
+    reductions: Mapping[str, Reduction] = {"loss": SAMPLE_MEAN}  # and that of the default metric
     corrections: tuple[str, ...] = ()  # see gossipsim.builder.corrections
     _logits_only = _copies_inputs = False
 
@@ -208,8 +210,13 @@ class DatasetTask:
     def metrics_fn(self, output: object, target: Tensor) -> dict[str, float]:
         """`accuracy` over all labels or `rmse` if it fits the loss, and the metrics that are functions."""
         user_metrics = {name: function(output, target) for name, function in self._functions.items()}
-        default = None if user_metrics and self._default_metric == "rmse" else self._default_metric
-        return compute_default_metric(default, output, target, self.class_dim) | user_metrics
+        ignored = self.reductions["loss"].ignore_index
+        return compute_default_metric(self._recorded_default, output, target, self.class_dim, ignored) | user_metrics
+
+    @property
+    def _recorded_default(self) -> DefaultMetric | None:
+        """The default metric, unless the user's functions replace it."""
+        return None if self._functions and self._default_metric == "rmse" else self._default_metric
 
     def name_metrics(self) -> tuple[str, ...] | None:
         """See :mod:`gossipsim.tasks.stacked_metrics`."""
@@ -283,7 +290,9 @@ class DatasetTask:
             task, inputs = copy.copy(self), samples[0].clone() if type(samples[0]) is Tensor else samples[0]
             with torch.no_grad():
                 in_training = model(inputs)
-                task._find_conventions(model.eval()(inputs), samples[1], in_training)
+                output = model.eval()(inputs)
+                task._find_conventions(output, samples[1], in_training)
+                task._find_reductions(output, samples[1], len(samples[1]))
             task._copies_inputs = type(inputs) is Tensor and may_be_modified(inputs)
             return task
         errors: list[Exception] = []
@@ -321,6 +330,8 @@ class DatasetTask:
             is_clear = not use.has_loss or (has_logits(output) and (use.per_token or getattr(target, "ndim", 0) == 1))
             if self.training_step is not None or use.is_binary or not is_clear:
                 self._default_metric = None
+            if self.training_step is None:
+                self._find_reductions(output, target, len(index))
             if self.texts is None and use.has_loss and (use.per_token or self.needs_whole_sets):
                 self.corrections += ("model_loss",)
         self.bound_to(model).step(model, self.load(index, cpu))
@@ -362,6 +373,32 @@ class DatasetTask:
             )
         inherited = type(self).loss_fn is DatasetTask.loss_fn and type(self).metrics_fn is DatasetTask.metrics_fn
         self._logits_only = inherited and not isinstance(richest, Tensor) and all(call.logits for call in calls)
+
+    def _find_reductions(self, output: Any, target: Any, samples: int) -> None:
+        """Finds out what the loss and the default metric divide by, from the output for some samples."""
+        if type(self).loss_fn is not DatasetTask.loss_fn or self._loss is not None:
+            loss = find_reduction(self.loss_fn, output, target)
+        else:
+            loss = Reduction(per_target=self.label_use.per_token or not self.label_use.has_loss)
+        is_uneven = self.label_use.per_token or self._has_uneven_counts(target, samples, loss.ignore_index)
+        reductions = {"loss": replace(loss, per_target=loss.per_target and (is_uneven or bool(loss.class_weights)))}
+        default = self._recorded_default if type(self).metrics_fn is DatasetTask.metrics_fn else None
+        if default == "rmse":
+            reductions["rmse"] = Reduction("root", is_uneven)
+        elif default is not None and "accuracy" not in self._functions:
+            reductions["accuracy"] = Reduction("mean", is_uneven, loss.ignore_index)
+        self.reductions = reductions
+
+    def _has_uneven_counts(self, target: Any, samples: int, ignored: int) -> bool:
+        """Whether samples may differ in their number of targets that count. `target` is that of some samples."""
+        if not isinstance(target, Tensor):
+            return False
+        if self.batches is None:
+            return self._ignores or ignored != IGNORE_INDEX
+        if target.numel() != samples:  # only reading all batches would show their widths and labels
+            return True
+        labels = [data.tensors[1] for data in (self.train, self.val, self.test) if data is not None]
+        return self.classifies and (ignored != IGNORE_INDEX or any(map(_may_ignore, labels)))
 
     def bound_to(self, model: nn.Module) -> DatasetTask:
         """The task whose functions refer to a node's model where they refer to its original; itself if none does."""

@@ -26,6 +26,7 @@ from gossipsim.results import Mode, Modes
 from gossipsim.results.metrics import merge_modes
 from gossipsim.spec import build_with_inner, is_spec
 from gossipsim.tasks.outputs import IGNORE_INDEX, get_logits, move_classes_last
+from gossipsim.tasks.reductions import get_reductions
 from gossipsim.utils.torch_private import pytree
 
 Specs = Mapping[str, Mapping[str, Any]]
@@ -191,7 +192,8 @@ class Adapted:
             arguments = _squeeze_output(output, target), target
             if parts:
                 arguments = self._convert_arguments(parts[0].kind, get_logits(output), target)
-                arguments = arguments[0], _mask_ignored_labels(arguments[1], [part.metric for part in parts])
+                ignored = get_reductions(self._task)["loss"].ignore_index
+                arguments = arguments[0], _mask_ignored_labels(arguments[1], ignored, [part.metric for part in parts])
             member.to(target.device).update(*arguments)
 
     def compute(self) -> Any:
@@ -344,7 +346,9 @@ def expects_scores(task: Any, output: Tensor, target: Tensor) -> bool:
             losses.append(_try_loss(task, scores, torch.full_like(target, label)))
         return losses[1] < losses[0]
 
-    return loss_decreases(1) and (loss_decreases(0) or loss_decreases(-1)) if single else loss_decreases(0)
+    if single:
+        return loss_decreases(1) and (loss_decreases(0) or loss_decreases(-1))
+    return loss_decreases(1 if get_reductions(task)["loss"].ignore_index == 0 else 0)
 
 
 def is_one_hot(task: Any, output: Tensor, target: Tensor) -> bool:
@@ -364,9 +368,9 @@ def _try_loss(task: Any, output: Tensor, target: Tensor) -> float:
         return math.nan
 
 
-def _mask_ignored_labels(labels: Tensor, metrics: Sequence[Any]) -> Tensor:
+def _mask_ignored_labels(labels: Tensor, ignore_index: int, metrics: Sequence[Any]) -> Tensor:
     """Makes metrics ignore the labels that the loss ignores."""
-    ignored = labels == IGNORE_INDEX
+    ignored = labels == ignore_index
     if not ignored.any():
         return labels
     for metric in metrics:

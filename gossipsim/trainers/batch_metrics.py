@@ -1,8 +1,8 @@
 """Losses and metrics for tasks that load their batches: a `training_step`, or batches of any structure.
 
-The loss and the results of a `training_step` are means over the batches, weighted by their samples. A model's own loss
-per token is weighted by the labels instead, which gives the mean over all tokens. Other metrics see the outputs of the
-whole set, if these have one row per sample and the same width.
+The results of a `training_step` are means over the batches, weighted by their samples. Any other loss is combined as
+:mod:`gossipsim.tasks.reductions` says, for instance to the mean over all tokens. Metrics see the outputs of the whole
+set, if these have one row per sample and the same width.
 """
 
 from __future__ import annotations
@@ -16,8 +16,7 @@ import torch
 from torch import Tensor
 
 from gossipsim.tasks.dataset import DatasetTask
-from gossipsim.tasks.model_loss import count_labels
-from gossipsim.tasks.outputs import IGNORE_INDEX, get_logits
+from gossipsim.tasks.outputs import get_logits
 from gossipsim.trainers.metrics import (
     MAX_OUTPUT_BYTES,
     EvaluationModel,
@@ -74,9 +73,9 @@ class BatchMetrics(SetMetrics):
 
     def objective(self, shard: Tensor, out: Tensor | None = None) -> float:
         """f_i on one shard. Adds its gradient to the row `out`."""
-        if self._task.label_use.per_token:
+        if not self._reductions["loss"].is_sample_mean:
             self.shard_metrics[id(shard)] = {}
-            return self._average_token_losses(shard, out)
+            return self._reduce_losses(shard, out)
         means = average_parts(
             [self._run_step(batch_index, index, out, len(shard)) for batch_index, index in self._split_batches(shard)]
         )
@@ -85,19 +84,27 @@ class BatchMetrics(SetMetrics):
         assert loss is not None
         return loss
 
-    def _average_token_losses(self, shard: Tensor, out: Tensor | None) -> float:
-        """The mean loss over all labels of a shard. Adds its gradient to the row `out`."""
-        total, labels, gradient = 0.0, 0, None if out is None else torch.zeros_like(out)
+    def _reduce_losses(self, shard: Tensor, out: Tensor | None) -> float:
+        """The loss of a shard, whose divisor is known only after the last batch. Adds its gradient to the row `out`."""
+        reduction = self._reductions["loss"]
+        gradient = None if out is None else torch.zeros_like(out)
+        total = divisor = 0.0
         for batch_index, index in self._split_batches(shard):
             with self._load_batch(batch_index, index, gradient=out is not None) as batch:
                 output, target = self._task.predict(self._model.module, batch)
-                loss, count = self._task.loss_fn(output, target), count_labels(target)
+                count = 1 if reduction.kind == "sum" else reduction.count(target, len(index))
+                loss = self._task.loss_fn(output, target)
                 del output
-                self._model.add_gradient(gradient, [loss], [torch.full_like(loss, count)])
-            total, labels = total + loss.item() * count, labels + count
+                if count:  # a mean of no terms may be NaN
+                    self._model.add_gradient(gradient, [loss], [torch.full_like(loss, count)])
+                    total += loss.item() * count
+                    divisor += count
+                del loss  # its graph, before the next batch is computed
+        if reduction.kind == "sum" or not divisor:
+            divisor = 1
         if out is not None and gradient is not None:
-            out += gradient / max(labels, 1)
-        return total / max(labels, 1)
+            out += gradient / divisor
+        return total / divisor
 
     def _split_batches(self, index: Tensor) -> list[tuple[int, Tensor]]:
         assert self._task.batches is not None
@@ -128,9 +135,9 @@ class BatchMetrics(SetMetrics):
             with self._load_batch(batch_index, index) as batch:
                 output, target = self._task.predict(self._model.module, batch)
                 if self._task.training_step is None:
-                    count = count_labels(target) if self._task.label_use.per_token else len(index)
+                    count = self._reductions["loss"].count(target, len(index))
                     loss = self._task.loss_fn(output, target).item() if count else None
-                    losses.append(PartMetrics(count, {"loss": loss}))
+                    losses.append(PartMetrics(len(index), {"loss": loss}, {"loss": count}))
             output = get_logits(output) if self._task.needs_whole_sets else output
             yield output.detach() if isinstance(output, Tensor) else output, target
             del output  # the logits of a language model can need more memory than the model
@@ -139,11 +146,13 @@ class BatchMetrics(SetMetrics):
         return self._task.metrics_fn(output, targets)
 
     def _count_samples(self, targets: object) -> int:
-        """The number of labels without padding, so that the accuracy is that of all labels; else of samples."""
+        """The number of labels without padding, as the user's metrics are likely means over them; else of samples."""
         first = next(iter(list_tensors(targets)), None)
         if first is None:
             return len(targets) if isinstance(targets, list) else 1
-        return len(first) if first.is_floating_point() and first.dim() else max(1, int((first != IGNORE_INDEX).sum()))
+        if first.is_floating_point() and first.dim():
+            return len(first)
+        return max(1, int((first != self._reductions["loss"].ignore_index).sum()))
 
 
 def _join_batches(batches: Iterator[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:

@@ -6,7 +6,7 @@
 
 A recall, an F1 score or a class-weighted loss of a set is not the mean over its parts. Such metrics are computed from
 the outputs for the whole set, which are kept as long as they need at most MAX_OUTPUT_BYTES. Larger sets are
-measured in parts and averaged over the samples. Metric objects see all parts and remain exact.
+measured in parts, which are combined as :mod:`gossipsim.tasks.reductions` says. Metric objects see all parts.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from gossipsim.engines.node import read_attributes, restore_attributes
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes, list_trainable_parameters
 from gossipsim.tasks.metrics import update_metric
+from gossipsim.tasks.reductions import SAMPLE_MEAN, Reduction, get_reductions
 from gossipsim.tasks.signatures import choose_eval_batch_size
 from gossipsim.tasks.stacked_metrics import StackedMetrics
 from gossipsim.tasks.task import Task
@@ -83,6 +84,7 @@ class SetMetrics:
         self._objects = {
             name: metric.to(model.world.device) if hasattr(metric, "to") else metric for name, metric in objects.items()
         }
+        self._reductions = get_reductions(task)
         self._sizes: dict[int, tuple[int, int]] = {}
         self._stacked: dict[int, tuple[Tensors, StackedMetrics | None]] = {}
         self.measured_in_parts = False
@@ -179,7 +181,8 @@ class SetMetrics:
 
     def _average(self, parts: Sequence[PartMetrics]) -> MetricValues:
         """The means over the parts of a set. A perplexity follows from the mean loss instead."""
-        means, derive = average_parts(parts), getattr(self._task, "derive_metrics", None)
+        means = average_parts(parts, self._reductions)
+        derive = getattr(self._task, "derive_metrics", None)
         derived = {} if derive is None or means.get("loss") is None else derive(means["loss"])
         return means | {name: value for name, value in derived.items() if len(parts) > 1 or name not in means}
 
@@ -188,13 +191,15 @@ class SetMetrics:
         """The loss and the results of `metrics_fn`."""
         with hide_process_group(), self._model.drawing(LOSS_STREAM):
             values = self._compute_values(output, targets)
-        return PartMetrics(self._count_samples(targets), nan_to_none(values, lambda: is_finite(output)))
+        samples = self._count_samples(targets)
+        counts = {name: self._reductions[name].count(targets, samples) for name in values.keys() & self._reductions}
+        return PartMetrics(samples, nan_to_none(values, lambda: is_finite(output)), counts)
 
     def _compute_values(self, output: Any, targets: torch.Tensor) -> dict[str, Any]:
         return {"loss": self._task.loss_fn(output, targets)} | dict(self._task.metrics_fn(output, targets) or {})
 
     def _count_samples(self, targets: Any) -> int:
-        """The weight of a part in the mean over a set."""
+        """The weight of a part in the mean over a set, for metrics without a count of their own."""
         return len(targets)
 
 
@@ -228,10 +233,9 @@ class Objective:
         if len(shard) <= chunk:
             total = self._measure_batch(shard, out)
         else:
-            total = sum(
-                self._measure_part(shard[part], part.start, len(shard), out)
-                for part in split_range(len(shard), part_size)
-            )
+            parts = list(split_range(len(shard), part_size))
+            shares = zip(parts, self._compute_shares([shard[part] for part in parts]), strict=True)
+            total = sum(self._measure_part(shard[part], part.start, share, out) for part, share in shares if share)
         if self._regularizer is not None:
             with torch.set_grad_enabled(out is not None):
                 loss = self._regularizer(self._model.module)
@@ -247,8 +251,17 @@ class Objective:
         self._model.add_gradient(out, [loss], [torch.ones_like(loss)])
         return loss.item()
 
-    def _measure_part(self, samples: torch.Tensor, start: int, total: int, out: torch.Tensor | None) -> float:
-        """The contribution of the samples from position `start` on to the loss of `total` samples."""
+    def _compute_shares(self, parts: Sequence[torch.Tensor]) -> list[float]:
+        """The factor of the loss of each part in that of their shard."""
+        reduction = get_reductions(self._task)["loss"]
+        if len(parts) == 1 or reduction.kind == "sum":
+            return [1.0] * len(parts)
+        counts = [reduction.count(self._train[1].index_select(0, part), len(part)) for part in parts]
+        total = sum(counts)
+        return [count / total for count in counts] if total else [1 / len(parts)] * len(parts)
+
+    def _measure_part(self, samples: torch.Tensor, start: int, share: float, out: torch.Tensor | None) -> float:
+        """The loss of the samples from position `start` of a shard on, times `share`."""
         inputs, targets = self._train
         chunk, _ = self._metrics.find_chunk_sizes(inputs)
         batches = [samples[batch] for batch in split_range(len(samples), chunk)]
@@ -265,7 +278,7 @@ class Objective:
             ]
         with torch.set_grad_enabled(out is not None), self._model.drawing(LOSS_STREAM):
             joined = join_outputs(outputs, list(map(len, batches)))
-            loss = self._task.loss_fn(joined, targets.index_select(0, samples)) * (len(samples) / total)
+            loss = self._task.loss_fn(joined, targets.index_select(0, samples)) * share
         for i, (batch, tensors) in enumerate(zip(batches, output_tensors, strict=False)):
             differentiable = [t for t in tensors if t.requires_grad]
             gradients = torch.autograd.grad(loss, differentiable, retain_graph=True, allow_unused=True)
@@ -426,14 +439,15 @@ class EvaluationModel:
 
 
 class PartMetrics(NamedTuple):
-    """The metrics of a part of a set, and its number of samples."""
+    """The metrics of a part of a set, its number of samples, and the counts of metrics that divide by another."""
 
     samples: int
     values: MetricValues
+    counts: Mapping[str, float] = {}
 
 
-def average_parts(parts: Sequence[PartMetrics]) -> MetricValues:
-    """The mean of each metric over the samples of the parts for which it is defined.
+def average_parts(parts: Sequence[PartMetrics], reductions: Mapping[str, Reduction] | None = None) -> MetricValues:
+    """Each metric over the parts for which it is defined: by its reduction, or as the mean over the samples.
 
     >>> average_parts([PartMetrics(3, {"a": 1.0}), PartMetrics(1, {"a": 5.0, "b": 2.0})])
     {'a': 2.0, 'b': 2.0}
@@ -442,8 +456,10 @@ def average_parts(parts: Sequence[PartMetrics]) -> MetricValues:
         return parts[0].values
     means: MetricValues = {}
     for name in dict.fromkeys(name for part in parts for name in part.values):
-        defined = [(value, part.samples) for part in parts if (value := part.values.get(name)) is not None]
-        means[name] = sum(value * n for value, n in defined) / sum(n for _, n in defined) if defined else None
+        pairs = [(part.values.get(name), part.counts.get(name, part.samples)) for part in parts]
+        defined = [(value, count) for value, count in pairs if value is not None and count]
+        reduction = (reductions or {}).get(name, SAMPLE_MEAN)
+        means[name] = reduction.combine(*zip(*defined, strict=True)) if defined else None
     return means
 
 

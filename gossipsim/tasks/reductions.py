@@ -1,0 +1,125 @@
+"""How the loss or a metric of a set follows from the values of its parts.
+
+A mean is a sum divided by a count, so the mean of a set is sum(count * mean) / sum(count) over its parts. The count of
+a cross-entropy is the number of labels that it does not ignore, or the sum of their class weights, with or without
+label smoothing. The options of the user's loss are read from its call of PyTorch's function, wherever that is made.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+from torch.overrides import TorchFunctionMode
+
+from gossipsim.tasks.conventions import try_call
+from gossipsim.tasks.outputs import IGNORE_INDEX
+
+
+@dataclass(frozen=True)
+class Reduction:
+    """The way in which a loss or a metric reduces its terms to a number. The default is the mean over the samples.
+
+    Attributes:
+        kind: Their mean, the root of their mean, or their sum.
+        per_target: There is a term for each number of the target that is not ignored, instead of each sample.
+        ignore_index: The label that has no term.
+        class_weights: What a label of each class counts for; empty: 1.
+
+    >>> Reduction(per_target=True, ignore_index=0, class_weights=(1, 2, 4)).count(torch.tensor([[0, 1, 2]]), 1)
+    6.0
+    >>> Reduction().combine([1.0, 5.0], [3, 1]), Reduction("root").combine([1.0, 7.0], [1, 1])
+    (2.0, 5.0)
+    """
+
+    kind: Literal["mean", "root", "sum"] = "mean"
+    per_target: bool = False
+    ignore_index: int = IGNORE_INDEX
+    class_weights: tuple[float, ...] = ()
+
+    @property
+    def is_sample_mean(self) -> bool:
+        """Whether the parts of a set count by their samples."""
+        return self.kind == "mean" and not self.per_target
+
+    def count(self, target: Tensor, samples: int) -> float:
+        """The divisor of the mean for the target of some samples."""
+        if not self.per_target:
+            return samples
+        if target.is_floating_point():
+            return target.numel()
+        is_labeled = target != self.ignore_index
+        if not self.class_weights:
+            return int(is_labeled.sum())
+        weights = torch.tensor(self.class_weights, dtype=torch.float64)
+        return float(weights[target[is_labeled].long().cpu()].sum())
+
+    def combine(self, values: Sequence[float], counts: Sequence[float]) -> float:
+        """The value of a set, from the values and the counts of its parts."""
+        if self.kind == "sum":
+            return sum(values)
+        terms = [value * value for value in values] if self.kind == "root" else values
+        mean = sum(term * count for term, count in zip(terms, counts, strict=True)) / sum(counts)
+        return math.sqrt(mean) if self.kind == "root" else mean
+
+
+SAMPLE_MEAN = Reduction()
+
+
+def get_reductions(task: object) -> Mapping[str, Reduction]:
+    """The reductions of the "loss" and the metrics of a task, by name. All others are means over the samples."""
+    return {"loss": SAMPLE_MEAN, **getattr(task, "reductions", {})}
+
+
+def find_reduction(loss: Callable[[Any, Any], Any], output: object, target: object) -> Reduction:
+    """The reduction of a loss that calls one loss of PyTorch on the target; else the mean over the samples.
+
+    >>> find_reduction(torch.nn.NLLLoss(ignore_index=0), torch.zeros(2, 3), torch.tensor([0, 1]))
+    Reduction(kind='mean', per_target=True, ignore_index=0, class_weights=())
+    """
+    if not isinstance(target, Tensor):
+        return SAMPLE_MEAN
+    with _LossWatcher() as watcher:
+        value = try_call(loss, output, target.clone())
+    if len(watcher.calls) != 1:
+        return SAMPLE_MEAN
+    (call,) = watcher.calls
+    if call.options["reduction"] == "sum" and value is call.result:  # otherwise the caller may divide it
+        kind: Literal["mean", "sum"] = "sum"
+    else:
+        kind = "mean"
+    if not torch.equal(call.target.flatten().to(target), target.flatten()):
+        return Reduction(kind)
+    per_target = call.options["reduction"] == "mean"
+    if "ignore_index" not in call.options or call.target.is_floating_point() or target.is_floating_point():
+        return Reduction(kind, per_target)
+    weights = call.options.get("weight")
+    class_weights = () if weights is None else tuple(weights.tolist())
+    return Reduction(kind, per_target, call.options["ignore_index"], class_weights)
+
+
+class _LossCall(NamedTuple):
+    target: Tensor
+    options: Mapping[str, Any]
+    result: object
+
+
+class _LossWatcher(TorchFunctionMode):
+    """Records the calls of the losses of `torch.nn.functional` that take (output, target)."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.calls: list[_LossCall] = []
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        options = kwargs or {}
+        result = func(*args, **options)
+        is_loss = getattr(func, "__module__", None) == functional.__name__ and "reduction" in options
+        if is_loss and len(args) == 2:
+            self.calls.append(_LossCall(args[1], options, result))
+        return result
