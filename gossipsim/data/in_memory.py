@@ -6,7 +6,6 @@ the second time, the tensors are one draw, for evaluations and partitions. Train
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
@@ -18,13 +17,18 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset, TensorDataset, default_collate
 
+from gossipsim.data.progress import iter_with_progress
 from gossipsim.data.rows import Entries, Rows
 from gossipsim.data.sparse import join_rows
 from gossipsim.introspection.identity import identify_object
 from gossipsim.utils.streams import has_drawn, seeded
+from gossipsim.world.memory import get_machine_memory, measure_memory_budget
 
 MAX_MEMORY_SHARE = 0.25
 """Fraction of the machine's memory that the inputs of a data set may take; larger ones are read on demand."""
+
+MAX_BUDGET_SHARE = 0.5
+"""The same for the memory budget of a process. It is generous, as compiled engines need samples in memory."""
 
 SAFE_GPU_BYTES = 1 << 28
 """Size of samples, in bytes, that fits on any GPU."""
@@ -82,17 +86,18 @@ def scale_bytes(inputs: Tensor, targets: Tensor) -> Pair:
     if isinstance(inputs, Entries):
         name, values = next(iter(inputs.entries.items()))
         return Entries({**inputs.entries, name: scale_bytes(values, targets)[0]}), targets
-    if isinstance(inputs, OnDemand) or 4 * inputs.nbytes > max(MAX_MEMORY_SHARE * _get_memory_bytes(), SAFE_GPU_BYTES):
+    size = 4 * inputs.nbytes
+    if isinstance(inputs, OnDemand) or (size > SAFE_GPU_BYTES and not _fits_into_memory(size)):
         return OnDemand(lambda rows: inputs[rows].float() / 255, inputs.shape, torch.float32, inputs.device), targets
-    return inputs.float() / 255, targets
+    return inputs.float().div_(255), targets
 
 
 def to_tensor_dataset(data: Any, names: Names = (None, None), entries: Sequence[str] = ()) -> Any:
     """Returns a TensorDataset itself, and the samples of any other data set as a TensorDataset.
 
     Subsets and concatenations of TensorDatasets select rows of the tensors. Any other data set is read, with the same
-    random numbers in every run. Inputs or targets that need more than a quarter of the machine's memory are read batch
-    by batch. Strings as targets become class numbers, in alphabetical order.
+    random numbers in every run. Inputs or targets that do not fit into the memory budget are read batch by
+    batch. Strings as targets become class numbers, in alphabetical order.
 
     Args:
         names: names of the input and the target, if samples are dicts.
@@ -144,9 +149,14 @@ def _load_columns(samples: Samples) -> Sequence[Any]:
     """(inputs, targets, further entries ...) of all samples, in memory or read on demand."""
     with seeded(0, None, "data set"):
         first = samples.read([0])
-    large = [column.nbytes * len(samples) > MAX_MEMORY_SHARE * _get_memory_bytes() for column in first]
+    sizes = [column.nbytes * len(samples) for column in first]
+    large = [not _fits_into_memory(size) for size in sizes]
     if not any(large):
-        return _read_all_samples(samples)
+        try:
+            return _read_all_samples(samples)
+        except _AllocationFailed:
+            large = [True] * len(sizes)
+    samples.exceeds_budget = max(sizes) <= MAX_MEMORY_SHARE * get_machine_memory()
     has_vector_targets = isinstance(first[1], Tensor) and first[1].numel() > 1
     targets = _make_lazy_column(samples, first, 1) if large[1] and has_vector_targets else samples.targets()
     if targets is None:  # one per sample is always held: partitions look at them
@@ -165,31 +175,55 @@ def _make_lazy_column(samples: Samples, first: Sequence[Any], part: int) -> Tens
     )
 
 
-def _get_memory_bytes() -> float:
-    """Size of the machine's memory in bytes."""
-    return float(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
+def _fits_into_memory(size: int) -> bool:
+    """Whether this process may hold a tensor of `size` bytes."""
+    return size <= min(MAX_MEMORY_SHARE * get_machine_memory(), MAX_BUDGET_SHARE * measure_memory_budget())
+
+
+class _AllocationFailed(MemoryError):
+    """There is no memory for a column of all samples."""
 
 
 def _read_all_samples(samples: Samples, parts: slice = slice(None)) -> list[Column]:
     """(inputs, targets, further entries ...) of all samples, or a slice of these parts."""
-    batches = []
+    columns: list[Any] = []
     with seeded(0, None, "data set"):
-        for start in range(0, len(samples), READ_BATCH_SIZE):
-            batches.append(samples.read(range(start, min(start + READ_BATCH_SIZE, len(samples))))[parts])
+        for indices in iter_with_progress(len(samples), READ_BATCH_SIZE, f"samples of {samples.kind}"):
+            batches = samples.read(indices)[parts]
+            columns = columns or [_allocate_column(batch, len(samples)) for batch in batches]
+            columns = [_store_batch(column, batch, indices) for column, batch in zip(columns, batches, strict=True)]
         samples.has_drawn = has_drawn(0, None, "data set")
-    return [_join_batches(columns) for columns in zip(*batches, strict=True)]
+    return columns
 
 
-def _join_batches(columns: Sequence[Any]) -> Column:
-    """Concatenates batches."""
-    if len(set(map(type, columns))) > 1:
+def _allocate_column(batch: Column, length: int) -> Column:
+    """An empty column for `length` samples, with the type and the memory format of a batch."""
+    shape = (length, *batch.shape[1:])
+    if not isinstance(batch, Tensor):
+        return np.zeros(shape, batch.dtype)
+    strides = torch.cat([batch[:2].detach()] * 2).stride()  # channels stay last, which decides the bits of convolutions
+    try:
+        return torch.empty_strided(shape, strides, dtype=batch.dtype, device=batch.device)
+    except RuntimeError as error:
+        raise _AllocationFailed(str(error)) from error
+
+
+def _store_batch(column: Any, batch: Any, indices: range) -> Column:
+    """Writes a batch into a column. Returns the column, or a copy if the batch needs a wider type."""
+    if type(batch) is not type(column):
         raise ValueError("has both strings and numbers as targets: use one kind for all samples")
-    if shapes := [column.shape[1:] for column in columns if column.shape[1:] != columns[0].shape[1:]]:
+    if batch.shape[1:] != column.shape[1:]:
         raise ValueError(
-            f"has samples of different shapes, {tuple(columns[0].shape[1:])} and {tuple(shapes[0])}: "
+            f"has samples of different shapes, {tuple(column.shape[1:])} and {tuple(batch.shape[1:])}: "
             "crop, resize or pad them, or pass collate"
         )
-    return np.concatenate(columns) if isinstance(columns[0], np.ndarray) else torch.cat(list(columns))
+    widened: Column
+    if isinstance(column, Tensor):
+        widened = column.to(torch.promote_types(column.dtype, batch.dtype))
+    else:
+        widened = column.astype(np.promote_types(column.dtype, batch.dtype), copy=False)
+    widened[indices.start : indices.stop] = batch
+    return widened
 
 
 class OnDemand(Rows):
@@ -306,26 +340,29 @@ class Samples:
         more: names of further entries of a dict to read.
 
     Attributes:
+        kind: The name of the data set's class.
         entries: names of all entries of the first sample except the target, the input first, if samples are dicts.
         has_drawn: Whether reading the whole set has drawn from a global random generator.
+        exceeds_budget: Whether they are read on demand only because of the limits of this process.
 
     Raises:
         ValueError: if the data set has no length, no samples, or samples of another kind.
     """
 
     def __init__(self, data: Any, names: Names = (None, None), more: Sequence[str] = ()) -> None:
-        self._kind, self._names, self._more = type(data).__name__, names, tuple(more)
+        self.kind, self._names, self._more = type(data).__name__, names, tuple(more)
         if isinstance(data, Mapping) and hasattr(data, "num_rows"):  # of Hugging Face
             raise ValueError(
-                f'is a {self._kind} with the splits {", ".join(data)}: choose one, with "split" in the params of '
+                f'is a {self.kind} with the splits {", ".join(data)}: choose one, with "split" in the params of '
                 "datasets.load_dataset, or with the folder of the split for datasets.load_from_disk"
             )
         if isinstance(data, Mapping) or not hasattr(data, "__len__") or not hasattr(data, "__getitem__"):
-            raise ValueError(f"is of {self._kind}, which has no length and no samples by number: use a TensorDataset")
+            raise ValueError(f"is of {self.kind}, which has no length and no samples by number: use a TensorDataset")
         if not len(data):
-            raise ValueError(f"is of {self._kind} and has no samples")
+            raise ValueError(f"is of {self.kind} and has no samples")
         self._whole, self.data = data, use_torch_format(data)
         self.has_drawn = False
+        self.exceeds_budget = False
         self.entries: tuple[str, ...] = ()
         self._keys: tuple[str, ...] = ()
         self._channels = ""
@@ -386,7 +423,7 @@ class Samples:
         try:
             return [self.data[index][name] for index in range(len(self))]
         except (KeyError, TypeError, IndexError):
-            raise ValueError(f"is of {self._kind}, whose samples have no {name!r}") from None
+            raise ValueError(f"is of {self.kind}, whose samples have no {name!r}") from None
 
     def targets(self) -> Column | None:
         """The targets of all samples, if they are available without reading the inputs."""
@@ -415,12 +452,12 @@ class Samples:
             return self._extract_entries(sample)
         if not isinstance(sample, tuple | list):
             raise ValueError(
-                f"is of {self._kind}, whose samples are not (input, target): use TensorDataset(inputs, targets), "
+                f"is of {self.kind}, whose samples are not (input, target): use TensorDataset(inputs, targets), "
                 "or pass training_step"
             )
         if len(sample) != 2:
             raise ValueError(
-                f"is of {self._kind}, whose samples have {len(sample)} parts instead of two, (input, target): "
+                f"is of {self.kind}, whose samples have {len(sample)} parts instead of two, (input, target): "
                 f"{_SEVERAL_PARTS_REMEDY}"
             )
         return tuple(sample)
@@ -434,14 +471,14 @@ class Samples:
         try:
             return tuple(sample[key] for key in (*self._keys, *self._more))
         except KeyError as error:
-            raise ValueError(f"is of {self._kind}, which has samples without {error}") from None
+            raise ValueError(f"is of {self.kind}, which has samples without {error}") from None
 
     def _find_key(self, sample: Mapping[str, Any], requested: str | None, usual: Sequence[str]) -> str:
         name = requested or next((key for key in usual if key in sample), None)
         if name is None or name not in sample:
             role = "input" if usual is INPUT_NAMES else "target"
             raise ValueError(
-                f"is of {self._kind}, whose samples have {', '.join(map(str, sample))}: say which is the {role}"
+                f"is of {self.kind}, whose samples have {', '.join(map(str, sample))}: say which is the {role}"
             )
         return name
 
@@ -452,7 +489,7 @@ class Samples:
             self._channels = self._channels or channels
             if self._channels != channels:
                 raise ValueError(
-                    f"is of {self._kind}, some of whose pictures are {self._channels} and others {channels}: "
+                    f"is of {self.kind}, some of whose pictures are {self._channels} and others {channels}: "
                     'convert all of them to one mode in the data set, such as picture.convert("RGB")'
                 )
         return convert_value(value)
@@ -463,7 +500,7 @@ class Samples:
         if texts and (texts < len(values) or role != "targets"):
             example = next(str(value) for value in values if _is_text(value))
             raise ValueError(
-                f"is of {self._kind}, whose {role} are texts, such as {example[:40]!r}: turn them into numbers"
+                f"is of {self.kind}, whose {role} are texts, such as {example[:40]!r}: turn them into numbers"
                 f"{', as a tokenizer does' if role == 'inputs' else ''}"
             )
         try:
@@ -472,10 +509,10 @@ class Samples:
             shapes = {tuple(getattr(value, "shape", ())) for value in values}
             remedy = "; bring them to one shape: crop, resize or pad them, or pass collate" if len(shapes) > 1 else ""
             reason = str(error).partition("\n")[0]
-            raise ValueError(f"is of {self._kind}, whose {role} do not make a tensor: {reason}{remedy}") from error
+            raise ValueError(f"is of {self.kind}, whose {role} do not make a tensor: {reason}{remedy}") from error
         if not isinstance(column, np.ndarray) and type(column) is not Tensor:
             raise ValueError(
-                f"is of {self._kind}, whose {role} are of {type(values[0]).__name__}: turn them into tensors"
+                f"is of {self.kind}, whose {role} are of {type(values[0]).__name__}: turn them into tensors"
             )
         return column
 

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence
 
 from gossipsim.data.in_memory import INPUT_NAMES, READ_BATCH_SIZE, TARGET_NAMES
+from gossipsim.data.progress import iter_with_progress
 from gossipsim.data.sources import Source
 from gossipsim.tasks.model_loss import LABELS
 from gossipsim.tasks.signatures import list_forward_parameters, read_forward_signature, takes_any_keyword
@@ -55,12 +56,9 @@ def _list_labels(sources: Sequence[Source], key: Key) -> list[Any]:
     labels = []
     with seeded(0, None, "data set"):
         for source in sources:
-            for start in range(0, len(source), READ_BATCH_SIZE):
-                labels += [
-                    _extract_label(sample, key)
-                    for sample in source.samples(range(len(source))[start : start + READ_BATCH_SIZE])
-                ]
-                if None in labels[-READ_BATCH_SIZE:]:
+            for indices in iter_with_progress(len(source), READ_BATCH_SIZE, "labels"):
+                labels += [_extract_label(sample, key) for sample in source.samples(indices)]
+                if None in labels[-len(indices) :]:
                     return []
     return labels
 

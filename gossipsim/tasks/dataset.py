@@ -49,6 +49,11 @@ from gossipsim.utils.streams import seed_non_torch_rngs, seeded
 from gossipsim.utils.torch_private import get_forward_hooks, may_be_modified
 from gossipsim.world.hosting import Hosting, RankFailed
 
+_BUDGET_NOTE = (
+    "the samples do not fit into the memory of this process, and are read for each batch; with more memory or fewer "
+    "ranks per host they are held, which is faster and can change the last bits"
+)
+
 
 class BroadcastLoss(ValueError):
     """The user's loss compares every output with every target."""
@@ -63,8 +68,8 @@ class DatasetTask:
     class per position. Labels of -100, or of the `ignore_index` of `loss`, are ignored. Other targets use the mean
     squared error and `rmse`. Pictures become tensors (channels, height, width) from 0 to 1. Further entries of dicts,
     such as an attention mask, are passed to models whose `forward` has a parameter of that name or `**kwargs`. A model
-    that takes the `labels` of the samples is trained with its own loss. If the inputs need more than a quarter of the
-    memory, they are read in batches during training. Random transforms are drawn for every batch.
+    that takes the `labels` of the samples is trained with its own loss. If the inputs do not fit into the memory
+    budget, they are read in batches during training. Random transforms are drawn for every batch.
 
     Args:
         train: Training set, in a configuration {"class": ..., "params": {...}}. A task provides all its sets.
@@ -217,6 +222,11 @@ class DatasetTask:
     def _recorded_default(self) -> DefaultMetric | None:
         """The default metric, unless the user's functions replace it."""
         return None if self._functions and self._default_metric == "rmse" else self._default_metric
+
+    @property
+    def has_only_reduced_metrics(self) -> bool:
+        """Whether :attr:`reductions` gives all results of `metrics_fn` for a set from those for its parts."""
+        return len(self.reductions) > 1 and not self._functions
 
     def name_metrics(self) -> tuple[str, ...] | None:
         """See :mod:`gossipsim.tasks.stacked_metrics`."""
@@ -555,6 +565,8 @@ class DatasetTask:
     def _load_into_memory(self, entries: Sequence[str]) -> None:
         """Reads the data sets into tensors."""
         datasets, hosting = self._read_tensors(entries), self._sets.hosting
+        if any(isinstance(data, Held) and data.samples.exceeds_budget for data in datasets.values()):
+            self.assumptions = (_BUDGET_NOTE,)
         self._input_name: str | None
         self._input_name, *others = getattr(datasets["train"], "entries", ()) or (None,)
         if self._input_name is None and self._names[1] is not None:

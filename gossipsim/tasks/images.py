@@ -21,6 +21,7 @@ import urllib.request
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+import numpy as np
 import torch
 from filelock import FileLock
 from torch import Tensor
@@ -95,11 +96,16 @@ def _space_evenly(total: int, count: int) -> Tensor:
 
 
 def _normalize_images(images: Tensor, mean: tuple[float, ...], std: tuple[float, ...]) -> Tensor:
-    center, scale = (torch.tensor(values).view(1, -1, 1, 1) for values in (mean, std))
+    """(images / 255 - mean) / std in float32, with numpy: on busy cores, the threads of torch wait for each other."""
+    center, scale = (np.array(values, np.float32).reshape(-1, 1, 1) for values in (mean, std))
     normalized = torch.empty_like(images, dtype=torch.float32)
+    pixels, numbers = images.numpy(), normalized.numpy()
     for start in range(0, len(images), NORMALIZED_IMAGES):
-        part = slice(start, start + NORMALIZED_IMAGES)
-        normalized[part].copy_(images[part]).div_(255).sub_(center).div_(scale)
+        part = numbers[start : start + NORMALIZED_IMAGES]
+        part[...] = pixels[start : start + NORMALIZED_IMAGES]
+        part /= 255
+        part -= center
+        part /= scale
     return normalized
 
 

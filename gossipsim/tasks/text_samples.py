@@ -18,6 +18,7 @@ from torch.utils.data import Subset
 
 from gossipsim.data.forms import is_frame
 from gossipsim.data.in_memory import READ_BATCH_SIZE, TARGET_NAMES, fetch_samples
+from gossipsim.data.progress import iter_with_progress
 from gossipsim.data.sources import Source
 from gossipsim.files.cells import parse_number
 from gossipsim.files.records import Cell, read_records
@@ -182,8 +183,7 @@ def _find_entries(sample: object, input_name: str | None, target_name: str | int
 
 
 def _iter_checked_samples(role: str, source: Source, layout: TextLayout) -> Iterator[Mapping[str, Any]]:
-    for start in range(0, len(source), READ_BATCH_SIZE):
-        indices = range(start, min(start + READ_BATCH_SIZE, len(source)))
+    for indices in iter_with_progress(len(source), READ_BATCH_SIZE, f"texts of {role}"):
         for index, sample in zip(indices, fetch_samples(source.dataset, indices), strict=True):
             if problem := _find_problem(sample, layout):
                 raise ValueError(f"{role} has {problem} in sample {index + 1} of {len(source)}; correct or remove it")

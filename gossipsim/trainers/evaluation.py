@@ -24,9 +24,8 @@ from gossipsim.network import Mask
 from gossipsim.nodes import Nodes
 from gossipsim.results import mode_of
 from gossipsim.results.metrics import get_base_metric
-from gossipsim.tasks.dataset import bind_task, loads_batches
+from gossipsim.tasks.dataset import DatasetTask, bind_task, loads_batches
 from gossipsim.tasks.metrics import build_metrics, resolve_metric_modes
-from gossipsim.tasks.reductions import get_reductions
 from gossipsim.tasks.signatures import choose_eval_batch_size
 from gossipsim.tasks.task import Optimum
 from gossipsim.tasks.text import LanguageModeling
@@ -208,7 +207,7 @@ class Evaluator:
                 f"the initial model was infeasible and was projected: its parameters moved by {moved:.3g} (L2 norm)"
             )
         derives_all = getattr(type(self.task), "metrics_fn", None) is LanguageModeling.metrics_fn
-        reduces_all = len(get_reductions(self.task)) > 1 and getattr(self.task, "name_metrics", tuple)()
+        reduces_all = isinstance(self.task, DatasetTask) and self.task.has_only_reduced_metrics
         if self._metrics.measured_in_parts and not (derives_all or reduces_all):
             warnings.append(
                 "the outputs for a held-out set need too much memory: metrics_fn is averaged over parts of the set; "

@@ -53,6 +53,9 @@ MAX_MESSAGE_BYTES = 1 << 24
 RELEASE_EVERY = 16
 """Batches of a pretrained model after which freed memory is returned to the system."""
 
+RELEASE_BYTES = 1 << 26
+"""The same for other models of PyTorch, in bytes of inputs. Otherwise a pass can leave a second copy of its set."""
+
 LOSS_STREAM = -1
 """The random stream of losses and `metrics_fn`; those of the model have the numbers of its batches."""
 
@@ -313,7 +316,8 @@ class EvaluationModel:
 
     def __call__(self, inputs: torch.Tensor, batch: int) -> Any:
         """The output for the inputs, with the random stream of a batch."""
-        if self._has_small_batches and not (batch + 1) % RELEASE_EVERY:
+        period = RELEASE_EVERY if self._has_small_batches else max(1, RELEASE_BYTES // max(1, inputs.nbytes))
+        if self.nodes.compiled is None and not (batch + 1) % period:
             release_freed_memory()  # the outputs that are kept fragment the heap, by up to one batch each
         with self.drawing(batch):
             return self.forward(inputs)
