@@ -40,6 +40,7 @@ CORRECTIONS = {
     "private_class_weights": "privacy keeps the class weights of the loss",
     "ignore_index": "metrics leave out the ignore_index of the loss",
     "whole_sets": "losses and metrics that are measured in parts equal those of the whole set",
+    "scores": "torchmetrics gets the softmax of the outputs if the loss smooths labels or leaves out class 0",
 }
 """Name in run.json -> what the corrected code does. Names are stored, so they never change."""
 
@@ -68,6 +69,7 @@ def list_corrections(
         ),
         "noloco_momentum": strategy == "NoLoCo" and "outer_momentum" not in params,
         "motef_start": strategy == "MoTEF" and params.get("momentum") != 0,
+        "scores": "scores" in of_task and bool(run.metrics or run.task["params"].get("metrics")),
         "private_class_weights": bool(run.trainer["params"].get("privacy")) and _has_class_weights(run),
     }
     return [name for name in CORRECTIONS if applies.get(name, name in of_task)]
@@ -76,8 +78,10 @@ def list_corrections(
 def list_task_corrections(task: Task, num_outputs: int | None, dtype: torch.dtype) -> Collection[str]:
     """The corrections that depend on the samples of a run, and on how its model takes them."""
     if isinstance(task, DatasetTask):
+        loss = task.reductions["loss"]
         applies = {
-            "ignore_index": task.reductions["loss"].ignore_index != IGNORE_INDEX,
+            "ignore_index": loss.ignore_index != IGNORE_INDEX,
+            "scores": loss.is_smoothed or loss.find_counted_label() > 0,
             "whole_sets": _has_uneven_parts(task, num_outputs or task.num_classes, dtype),
         }
         return (*task.corrections, *(name for name in applies if applies[name]))

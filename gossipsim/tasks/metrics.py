@@ -348,15 +348,23 @@ def expects_scores(task: Any, output: Tensor, target: Tensor) -> bool:
 
     if single:
         return loss_decreases(1) and (loss_decreases(0) or loss_decreases(-1))
-    return loss_decreases(1 if get_reductions(task)["loss"].ignore_index == 0 else 0)
+    reduction = get_reductions(task)["loss"]
+    label = reduction.find_counted_label()
+    if reduction.is_smoothed:  # such a loss grows again for confident outputs
+        return _has_softmax(task, output[:1].cpu(), torch.full_like(target, label)) or loss_decreases(label)
+    return loss_decreases(label)
 
 
 def is_one_hot(task: Any, output: Tensor, target: Tensor) -> bool:
-    """Whether targets are one-hot: the loss contains a softmax, so adding a constant to a row does not change it."""
+    """Whether targets are one-hot: they are whole numbers, and the loss contains a softmax."""
     if not target.is_floating_point() or target.dim() < 2 or output.shape != target.shape or target.frac().any():
         return False
-    target = target[:1].cpu()
-    losses = [_try_loss(task, output[:1].cpu() + shift, target) for shift in (0, 1)]
+    return _has_softmax(task, output[:1].cpu(), target[:1].cpu())
+
+
+def _has_softmax(task: Any, output: Tensor, target: Tensor) -> bool:
+    """Whether adding a constant to the outputs leaves the loss unchanged."""
+    losses = [_try_loss(task, output + shift, target) for shift in (0, 1)]
     return math.isclose(*losses, rel_tol=1e-4)
 
 

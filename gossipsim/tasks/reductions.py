@@ -30,6 +30,7 @@ class Reduction:
         per_target: There is a term for each number of the target that is not ignored, instead of each sample.
         ignore_index: The label that has no term.
         class_weights: What a label of each class counts for; empty: 1.
+        is_smoothed: Whether the loss smooths the labels.
 
     >>> Reduction(per_target=True, ignore_index=0, class_weights=(1, 2, 4)).count(torch.tensor([[0, 1, 2]]), 1)
     6.0
@@ -41,6 +42,7 @@ class Reduction:
     per_target: bool = False
     ignore_index: int = IGNORE_INDEX
     class_weights: tuple[float, ...] = ()
+    is_smoothed: bool = False
 
     @property
     def is_sample_mean(self) -> bool:
@@ -59,6 +61,11 @@ class Reduction:
         weights = torch.tensor(self.class_weights, dtype=torch.float64)
         return float(weights[target[is_labeled].long().cpu()].sum())
 
+    def find_counted_label(self) -> int:
+        """The first class that is neither ignored nor has the weight 0."""
+        weights = self.class_weights or (1, 1)
+        return next((label for label, weight in enumerate(weights) if weight and label != self.ignore_index), 0)
+
     def combine(self, values: Sequence[float], counts: Sequence[float]) -> float:
         """The value of a set, from the values and the counts of its parts."""
         if self.kind == "sum":
@@ -73,14 +80,17 @@ SAMPLE_MEAN = Reduction()
 
 def get_reductions(task: object) -> Mapping[str, Reduction]:
     """The reductions of the "loss" and the metrics of a task, by name. All others are means over the samples."""
-    return {"loss": SAMPLE_MEAN, **getattr(task, "reductions", {})}
+    reductions = getattr(task, "reductions", None)  # the user's task may have another attribute of this name
+    if isinstance(reductions, Mapping) and isinstance(reductions.get("loss"), Reduction):
+        return reductions
+    return {"loss": SAMPLE_MEAN}
 
 
 def find_reduction(loss: Callable[[Any, Any], Any], output: object, target: object) -> Reduction:
     """The reduction of a loss that calls one loss of PyTorch on the target; else the mean over the samples.
 
     >>> find_reduction(torch.nn.NLLLoss(ignore_index=0), torch.zeros(2, 3), torch.tensor([0, 1]))
-    Reduction(kind='mean', per_target=True, ignore_index=0, class_weights=())
+    Reduction(kind='mean', per_target=True, ignore_index=0, class_weights=(), is_smoothed=False)
     """
     if not isinstance(target, Tensor):
         return SAMPLE_MEAN
@@ -100,7 +110,9 @@ def find_reduction(loss: Callable[[Any, Any], Any], output: object, target: obje
         return Reduction(kind, per_target)
     weights = call.options.get("weight")
     class_weights = () if weights is None else tuple(weights.tolist())
-    return Reduction(kind, per_target, call.options["ignore_index"], class_weights)
+    return Reduction(
+        kind, per_target, call.options["ignore_index"], class_weights, bool(call.options.get("label_smoothing"))
+    )
 
 
 class _LossCall(NamedTuple):

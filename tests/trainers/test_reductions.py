@@ -27,7 +27,7 @@ WEIGHTS = torch.tensor([0.01, 0.05, 0.2, 0.1])
 # name -> (loss, the label that it ignores; None for numbers as targets)
 LOSSES: dict[str, tuple[Any, int | None]] = {
     "default": (None, -100),
-    "module": (nn.CrossEntropyLoss(WEIGHTS, ignore_index=0, label_smoothing=0.2), 0),
+    "module": (nn.CrossEntropyLoss(WEIGHTS, ignore_index=0, label_smoothing=0.4), 0),
     "function": (lambda output, target: 2 * functional.cross_entropy(output, target, ignore_index=9), 9),
     "sum": (partial(functional.cross_entropy, reduction="sum"), -100),
     "squares": (None, None),
@@ -96,7 +96,7 @@ def test_records_equal_one_call_on_the_whole_set(
     ).runs
     assert {key: run.history[0][key] for key in expected} == pytest.approx(expected, rel=1e-5)
     listed = json.loads((run.directory / "run.json").read_text())["fingerprint"]["corrections"]
-    assert listed == ["ignore_index"] * (ignored in (0, 9)) + ["whole_sets"]
+    assert listed == ["ignore_index"] * (ignored in (0, 9)) + ["whole_sets"] + ["scores"] * (name == "module")
 
 
 @pytest.mark.parametrize(
