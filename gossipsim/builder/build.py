@@ -7,13 +7,17 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+import torch
+
 from gossipsim.algorithm.checks import warn_network
 from gossipsim.algorithm.requirements import LOSSY_LINKS, PRIVACY
 from gossipsim.builder.cache import cached, select_specs
 from gossipsim.builder.data import get_groups, needs_groups
+from gossipsim.builder.devices import move_loss
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.builder.model_factory import build_node_optimizer
+from gossipsim.builder.models import CPU
 from gossipsim.builder.optimum import find_optimum
 from gossipsim.builder.privacy import warn_batch_loss
 from gossipsim.builder.probe import RunObjects, probe
@@ -34,8 +38,8 @@ CELL = ("model", "optimizer", "trainer", "network", "strategy", "partition")
 """The specs that the seeds of a cell share, besides the task."""
 
 
-def build_components(run: RunSpec) -> Components:
-    """The components of a run. Under torchrun, the training samples of other ranks are released.
+def build_components(run: RunSpec, device: torch.device = CPU) -> Components:
+    """The components of a run on a device. Under torchrun, the training samples of other ranks are released.
 
     Raises:
         ConfigError: if a part is invalid. The checks of :mod:`~gossipsim.builder.preflight` are not repeated.
@@ -52,7 +56,7 @@ def build_components(run: RunSpec) -> Components:
             node_config=build_node_config(objects, facts),
         )
         release_whole_task()
-    return components
+    return replace(components, task=move_loss(run, components.task, device))
 
 
 def assemble_components(objects: RunObjects, facts: Facts) -> Components:

@@ -31,7 +31,6 @@ from gossipsim.builder.cache import cached, select_specs
 from gossipsim.builder.corrections import explain_corrections, list_corrections, list_task_corrections
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.inspection import has_user_code
-from gossipsim.builder.models import CPU
 from gossipsim.builder.probe import RunObjects, probe
 from gossipsim.compat.keys import list_earlier_forms
 from gossipsim.config import ConfigError, Plan, RunSpec
@@ -54,7 +53,7 @@ from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.metrics import MetricValues, list_tensors
 from gossipsim.trainers.supervised import SupervisedTrainer
 from gossipsim.utils.streams import seeded
-from gossipsim.world import World, single_thread_mode
+from gossipsim.world import SingleProcessTransport, World, deterministic_mode, single_thread_mode
 from gossipsim.world.isolation import call_isolated
 
 Fingerprint = dict[str, Any]
@@ -112,9 +111,7 @@ def warn_about_trials(fingerprints: Collection[Fingerprint]) -> list[str]:
         "unsaved": "evaluations and checkpoints omit",
     }
     changed = {(key, name) for fingerprint in fingerprints for key in effects for name in fingerprint.get(key, ())}
-    return [
-        f"a run cannot be reused or resumed, because its trial on the CPU failed: {error}" for error in errors[:1]
-    ] + [
+    return [f"a run cannot be reused or resumed, because its trial steps failed: {error}" for error in errors[:1]] + [
         f"training changes {name}, which {effects[key]}; if the result depends on it, make it a buffer of the model"
         for key, name in sorted(changed)[:5]
     ]
@@ -166,7 +163,8 @@ def _take_fingerprint(run: RunSpec) -> Fingerprint:
             node_config = build_node_config(objects, facts)
             fingerprint = _describe_start(objects, facts, node_config)
             if isinstance(objects.trainer, SupervisedTrainer):
-                _add_first_steps(fingerprint, objects, facts, node_config)
+                with deterministic_mode(objects.models.device):
+                    _add_first_steps(fingerprint, objects, facts, node_config)
             of_task = list_task_corrections(objects.data.task, facts.model.num_outputs, facts.config.dtype)
             corrections = list_corrections(run, assignments, node_config.initial_model(0), of_task)
         return fingerprint | ({"corrections": corrections} if corrections else {})
@@ -185,7 +183,7 @@ def _describe_start(objects: RunObjects, facts: Facts, node_config: NodeConfig) 
     if data.order is not None:
         first_passes = [np.concatenate(source.first_pass) for source in data.order.sources.sources]
         digests["data order"] = _compute_digest(first_passes)
-    model = node_config.initial_model(0)
+    model = node_config.initial_model(0).cpu()
     digests |= _describe_model(model)
     digests["initial weights"] = _compute_digest(
         [p.data for p in model.parameters() if p.requires_grad], [*model.buffers()]
@@ -201,7 +199,7 @@ def _describe_start(objects: RunObjects, facts: Facts, node_config: NodeConfig) 
 
 def _add_first_steps(fingerprint: Fingerprint, objects: RunObjects, facts: Facts, node_config: NodeConfig) -> None:
     """Adds the outcome of the trial steps, and the state that they change outside of the nodes."""
-    samples = read_samples(objects).to(CPU, facts.config.dtype)
+    samples = read_samples(objects).to(objects.models.device, facts.config.dtype)
     before = _read_shared_numbers(objects.run)
     nodes = _take_first_steps(objects, facts, node_config, samples)
     after = _read_shared_numbers(objects.run)
@@ -329,7 +327,8 @@ def _take_first_steps(objects: RunObjects, facts: Facts, node_config: NodeConfig
     shards = [
         objects.data.shards[i if i in loaded else loaded[0]] for i in range(algorithm.nodes if uses_all_nodes else 1)
     ]
-    nodes = Nodes(World(len(shards)), objects.data.task, recipe, shards, samples.train)
+    world = World(len(shards), SingleProcessTransport(str(objects.models.device)))
+    nodes = Nodes(world, objects.data.task, recipe, [shard.to(world.device) for shard in shards], samples.train)
 
     def stop_in_time() -> None:
         if nodes.step >= TRIAL_STEPS:
@@ -350,8 +349,9 @@ def _evaluate_trial_samples(nodes: Nodes, shards: list[Tensor], samples: Samples
     """The task's metrics of node 0 on a few held-out samples; None if they need more."""
     train, held_out = samples
     subsets = {name: (inputs[:TRIAL_SAMPLES], targets[:TRIAL_SAMPLES]) for name, (inputs, targets) in held_out.items()}
+    hosted = [shard.to(nodes.world.device) for shard in shards[: len(nodes)]]
     with suppress(Exception):
-        return Evaluator(nodes, shards[: len(nodes)], train, subsets, None, False).held_out_metrics(nodes.X[0])
+        return Evaluator(nodes, hosted, train, subsets, None, False).held_out_metrics(nodes.X[0])
     return None
 
 

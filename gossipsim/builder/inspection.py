@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.builder.model_arguments import use_model_loss
-from gossipsim.builder.models import CPU, pick_trial_samples
+from gossipsim.builder.models import pick_trial_samples
 from gossipsim.config.build_errors import abbreviate_names
 from gossipsim.data.in_memory import Held, convert_tensors, scale_bytes
 from gossipsim.introspection.own_code import iter_class_paths
@@ -103,6 +103,7 @@ def fit_task(
     task: Any,
     build: Callable[[Any], nn.Module],
     dtype: torch.dtype,
+    device: torch.device,
     batch_size: int | None,
     *,
     has_metrics: bool,
@@ -116,7 +117,7 @@ def fit_task(
         needs_tensors: Whether the trainer has settings that work only on held tensors.
     """
     if roles := find_uint8_sets(task):
-        task = _adapt_uint8_inputs(task, roles, build, dtype)
+        task = _adapt_uint8_inputs(task, roles, build, dtype, device)
     if not isinstance(task, DatasetTask):
         return task
     if task.has_labels_entry and not roles:
@@ -124,19 +125,21 @@ def fit_task(
         if loads_batches(task):
             return task
     try:
-        return task.for_model(build(task), pick_trial_samples(task, dtype, batch_size), measured=has_metrics)
+        return task.for_model(build(task), pick_trial_samples(task, dtype, batch_size, device), measured=has_metrics)
     except Exception as error:
         if loads_batches(task) or isinstance(error, BroadcastLoss):
             raise
         return task
 
 
-def _adapt_uint8_inputs(task: Any, roles: list[str], build: Callable[[Any], nn.Module], dtype: torch.dtype) -> Any:
+def _adapt_uint8_inputs(
+    task: Any, roles: list[str], build: Callable[[Any], nn.Module], dtype: torch.dtype, device: torch.device
+) -> Any:
     """Bytes stay bytes if the model takes them, as in PyTorch. Otherwise they are scaled to [0, 1] in all sets."""
     task, data = copy.copy(task), getattr(task, roles[0])
     try:
         with torch.no_grad():
-            build(task).eval()(cast_samples(tuple(values[:2].clone() for values in data.tensors), CPU, dtype)[0])
+            build(task).eval()(cast_samples(tuple(values[:2].clone() for values in data.tensors), device, dtype)[0])
         notes = ["the model gets the inputs as uint8, not divided by 255"] if isinstance(data, Held) else []
     except Exception:
         notes = ["the model does not take inputs of the type uint8, so they are divided by 255"]

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gossipsim.builder.models import CPU, pick_trial_samples
+from gossipsim.builder.models import get_device, pick_trial_samples
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.model_loss import LABELS, are_equal_losses, is_shifted
 from gossipsim.tasks.signatures import list_forward_parameters, takes_any_keyword
@@ -30,7 +30,9 @@ _ALREADY_SHIFTED = (
 )
 
 
-def add_entries(task: Any, model: nn.Module, build: Callable[[Any], nn.Module], dtype: torch.dtype) -> Any:
+def add_entries(
+    task: Any, model: nn.Module, build: Callable[[Any], nn.Module], dtype: torch.dtype, device: torch.device
+) -> Any:
     """The task with the further entries of its samples that a model takes.
 
     Args:
@@ -43,7 +45,7 @@ def add_entries(task: Any, model: nn.Module, build: Callable[[Any], nn.Module], 
         return extended
     named = [name for name in names if name in list_forward_parameters(model)]
     if len(named) < len(names):
-        inputs, _ = cast_samples(tuple(values[:2] for values in extended.train.tensors), CPU, dtype)
+        inputs, _ = cast_samples(tuple(values[:2] for values in extended.train.tensors), device, dtype)
         if isinstance(_try_forward(build(extended).eval(), inputs), TypeError):  # it passes **kwargs on to something
             return task.with_entries(named)
     outer = model.get_submodule("model") if getattr(model, "wraps_model", False) else model
@@ -63,9 +65,10 @@ def use_model_loss(
     """
     if not task.has_labels_entry or not (LABELS in list_forward_parameters(model) or takes_any_keyword(model)):
         return task
+    device = get_device(model)
     loaded = task.with_loaded_batches()
-    samples = pick_trial_samples(loaded, dtype, TRIAL_SAMPLES)
-    inputs, targets = cast_samples(tuple(values[samples[0]] for values in task.train.tensors), CPU, dtype)
+    samples = pick_trial_samples(loaded, dtype, TRIAL_SAMPLES, device)
+    inputs, targets = cast_samples(tuple(values[samples[0].cpu()] for values in task.train.tensors), device, dtype)
     needs_labels = _try_forward(model.eval(), inputs) is not None
     try:
         loaded = loaded.for_model(model, samples, measured=has_metrics)
@@ -74,7 +77,7 @@ def use_model_loss(
             raise
         return task
     use = loaded.label_use
-    if use.shifts and not needs_labels and is_shifted(loaded.load(samples[0], CPU)):
+    if use.shifts and not needs_labels and is_shifted(loaded.load(samples[0], device)):
         task = copy.copy(task)
         task.assumptions += (_ALREADY_SHIFTED,)
         return task
@@ -88,7 +91,7 @@ def _has_default_loss(
     held: DatasetTask, loaded: DatasetTask, model: nn.Module, index: Tensor, inputs: Tensor, targets: Tensor
 ) -> bool:
     """Whether the model's own loss is the default one, in evaluation and in training."""
-    batch = loaded.load(index, CPU)
+    batch = loaded.load(index, get_device(model))
     for is_training in (False, True):
         try:
             with seeded(0, None, "trial"):

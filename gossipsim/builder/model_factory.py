@@ -11,6 +11,7 @@ from torch import nn
 
 from gossipsim.builder.cache import cached, select_specs
 from gossipsim.builder.data import estimate_task_bytes
+from gossipsim.builder.devices import move_loss
 from gossipsim.builder.inspection import find_label_unit, find_uint8_sets, fit_task, has_user_code, set_training_mode
 from gossipsim.builder.model_arguments import add_entries
 from gossipsim.builder.model_source import ModelSource, find_model_source
@@ -34,6 +35,7 @@ class ModelFactory:
 
     Attributes:
         task: The task that they are prepared for.
+        device: Where they are put. Nodes move them on to their own device.
         initial: The source of the initial weights, if any.
         requires_grad: The parameters that the user's optimizer freezes or unfreezes when it is created.
         keeps_bfloat16: Whether frozen bfloat16 layers keep their type. Not so in stored runs without "frozen_dtype".
@@ -42,6 +44,7 @@ class ModelFactory:
     source: ModelSource
     task: Any
     dtype: torch.dtype
+    device: torch.device
     initial: str | nn.Module | None = None
     requires_grad: Mapping[str, bool] = field(default_factory=dict)
     keeps_bfloat16: bool = True
@@ -67,6 +70,8 @@ class ModelFactory:
             if not any(p.requires_grad for p in model.parameters()):
                 raise ValueError(f"{name} has no trainable parameters")
             set_training_mode(model)
+            if any(tensor.device != self.device for tensor in (*model.parameters(), *model.buffers())):
+                model.to(self.device)
             prepare_model(model, self.dtype, self.task, keeps_bfloat16=self.keeps_bfloat16)
         for parameter, trains in self.requires_grad.items():
             model.get_parameter(parameter).requires_grad_(trains)
@@ -80,17 +85,20 @@ class ModelFactory:
             return load_initial(model, self.initial)
 
 
-def build_model_factory(run: RunSpec, trainer: object, task: Task, labels_per: str | None = None) -> ModelFactory:
+def build_model_factory(
+    run: RunSpec, trainer: object, task: Task, device: torch.device, labels_per: str | None = None
+) -> ModelFactory:
     """The factory of a run, with the variant of the task for its model. `trainer` is None if it is invalid."""
     source = find_model_source(run, task, labels_per or find_label_unit(task))
     initial = trainer.initial if isinstance(trainer, SupervisedTrainer) else None
-    factory = ModelFactory(source, task, TrainerConfig.of(trainer).dtype, initial)
+    task = move_loss(run, task, device)
+    factory = ModelFactory(source, task, TrainerConfig.of(trainer).dtype, device, initial)
     if not (hasattr(task, "with_entries") or find_uint8_sets(task)):
         return factory
     params = run.trainer["params"]
     needs_tensors = any(params.get(name) for name in ("privacy", "augment", "label_smoothing"))
     batch_size = params.get("batch_size", TrainerConfig.batch_size)
-    key = [select_specs(run, "model", "metrics"), str(factory.dtype), batch_size, needs_tensors]
+    key = [select_specs(run, "model", "metrics"), str(factory.dtype), str(device), batch_size, needs_tensors]
     has_metrics = any(metric["class"] for metric in run.metrics.values())
 
     def build_for(variant: Task) -> nn.Module:
@@ -104,11 +112,17 @@ def build_model_factory(run: RunSpec, trainer: object, task: Task, labels_per: s
             with config_errors_at("model"):
                 model = source.build()
             with config_errors_at("task"):
-                variant = add_entries(task, model, build_for, factory.dtype)
+                variant = add_entries(task, model, build_for, factory.dtype, device)
             del model
         with config_errors_at(find_loss_path(variant)):
             fitted: Task = fit_task(
-                variant, build_for, factory.dtype, batch_size, has_metrics=has_metrics, needs_tensors=needs_tensors
+                variant,
+                build_for,
+                factory.dtype,
+                device,
+                batch_size,
+                has_metrics=has_metrics,
+                needs_tensors=needs_tensors,
             )
         return fitted
 
@@ -130,7 +144,7 @@ def follow_optimizer(run: RunSpec, factory: ModelFactory) -> ModelFactory:
             raise config_error("optimizer", "it adds or replaces parameters of the model; do that in the model")
         return {name: trains for name, trains in after.items() if trains != before[name]}
 
-    changes = cached("requires_grad", select_specs(run, "model", "optimizer"), find_changes)
+    changes = cached("requires_grad", [select_specs(run, "model", "optimizer"), str(factory.device)], find_changes)
     return replace(factory, requires_grad=changes)
 
 

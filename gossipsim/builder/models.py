@@ -117,18 +117,23 @@ def prepare_model(model: nn.Module, dtype: torch.dtype, task: Any, *, keeps_bflo
     convert_tensors(model, convert)  # `to` makes complex numbers real
     if any(map(is_lazy, (*model.parameters(), *model.buffers()))):
         data, modes = getattr(task, "train", None), [module.training for module in model.modules()]
+        device = get_device(model)
         if loads_batches(task):
-            task.for_model(model, pick_trial_samples(task, dtype, 1))
+            task.for_model(model, pick_trial_samples(task, dtype, 1, device))
         else:
             inputs = torch.zeros(2, *task.input_shape) if data is None else data.tensors[0][:2].clone()
             with torch.no_grad():
-                model.eval()(cast_tensor(inputs, inputs.device, dtype))
+                model.eval()(cast_tensor(inputs, device, dtype))
         for module, training in zip(model.modules(), modes, strict=True):
             module.training = training
     return model
 
 
-def pick_trial_samples(task: Any, dtype: torch.dtype, batch_size: int | None, device: torch.device = CPU) -> Tensors:
+def get_device(model: nn.Module) -> torch.device:
+    return next(model.parameters()).device
+
+
+def pick_trial_samples(task: Any, dtype: torch.dtype, batch_size: int | None, device: torch.device) -> Tensors:
     """A few rows of the training tensors, with different targets. If the task loads its batches: the first batch."""
     inputs, targets = task.train.tensors
     if loads_batches(task):

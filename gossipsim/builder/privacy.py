@@ -13,7 +13,6 @@ from torch import Tensor, nn
 
 from gossipsim.algorithm.building import seeded_build
 from gossipsim.builder.facts import Facts
-from gossipsim.builder.models import CPU
 from gossipsim.builder.probe import RunObjects
 from gossipsim.config import Issue
 from gossipsim.config.build_errors import config_error, config_errors_at
@@ -109,8 +108,10 @@ def _read_batch(objects: RunObjects) -> Batch:
     """Some samples of the nodes that this process has loaded, evenly spaced."""
     samples = torch.cat([objects.data.shards[node] for node in objects.data.loaded_nodes])
     index = samples[:: max(1, len(samples) // PROBE_SAMPLES)][:PROBE_SAMPLES]
-    train = cast_samples(objects.data.read_samples(objects.models.dtype).train, CPU, objects.models.dtype)
-    return read_batch(objects.data.task, train, index, torch.Generator)
+    train = cast_samples(
+        objects.data.read_samples(objects.models.dtype).train, objects.models.device, objects.models.dtype
+    )
+    return read_batch(objects.data.task, train, index.to(objects.models.device), torch.Generator)
 
 
 def _split_batch(batch: Batch) -> list[Batch]:

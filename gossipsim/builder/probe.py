@@ -30,6 +30,7 @@ from gossipsim.builder.compatibility import (
     list_trainer_settings,
 )
 from gossipsim.builder.data import RunData, get_hosting, get_loader_order, load_task, split_task, to_optimum
+from gossipsim.builder.devices import find_other_device
 from gossipsim.builder.facts import Facts, LoaderFacts, ModelFacts, ShardFacts, TaskFacts
 from gossipsim.builder.inspection import check_loss
 from gossipsim.builder.model_factory import ModelFactory, build_model_factory, build_node_optimizer, follow_optimizer
@@ -75,14 +76,22 @@ class RunObjects:
     models: ModelFactory
 
 
-def probe(run: RunSpec, device: torch.device = CPU) -> tuple[RunObjects, Facts]:
-    """The objects of a run and the facts about them. The model is tried on `device`.
+def probe(run: RunSpec, device: torch.device | None = None) -> tuple[RunObjects, Facts]:
+    """The objects of a run and the facts about them.
+
+    Args:
+        device: Where the model is tried. None: see :mod:`~gossipsim.builder.devices`.
 
     Raises:
         ConfigError: if a part is invalid. It lists the errors of all parts that can be checked without that one.
     """
     with locate_errors(run.origins):
-        return _probe(run, device)
+        try:
+            return _probe(run, device or CPU)
+        except ConfigError as error:
+            if device is not None or (gpu := find_other_device(run, error.issues)) is None:
+                raise
+        return _probe(run, gpu)
 
 
 def _probe(run: RunSpec, device: torch.device) -> tuple[RunObjects, Facts]:
@@ -91,7 +100,7 @@ def _probe(run: RunSpec, device: torch.device) -> tuple[RunObjects, Facts]:
     trainer = errors.attempt(build_trainer, run)
     config = TrainerConfig.of(trainer)
     loaded = errors.attempt(load_task, run)
-    models = errors.attempt(build_model_factory, run, trainer, loaded) if loaded is not None else None
+    models = errors.attempt(build_model_factory, run, trainer, loaded, device) if loaded is not None else None
     adapted = models.task if models else loaded
     data = errors.attempt(split_task, run, adapted) if adapted is not None else None
     epoch_length = count_epoch_steps(trainer, data)
@@ -103,14 +112,14 @@ def _probe(run: RunSpec, device: torch.device) -> tuple[RunObjects, Facts]:
         run = resolved
     algorithm = errors.attempt(build_algorithm, run.strategy, run.network, run.seed, steps, load_network)
 
-    task = errors.attempt(_probe_task, run, models.task) if models else None
+    task = errors.attempt(_probe_task, run, models) if models else None
     shards = _probe_shards(data) if data else None
     optimizer = model = schedule = None
     if models and (following := errors.attempt(follow_optimizer, run, models)):
         models = following
         optimizer = errors.attempt(_probe_optimizer, run, models)
     if models and data:
-        model = errors.attempt(_probe_model, run, config, models, data, device)
+        model = errors.attempt(_probe_model, run, config, models, data)
     if models and optimizer:
         schedule = errors.attempt(_trace_schedule, run, models, steps, epoch_length)
     watched = _choose_watched_metric(trainer, task, schedule) if task else None
@@ -206,8 +215,12 @@ def _choose_watched_metric(trainer: object, task: TaskFacts, schedule: ScheduleT
 # The data
 
 
-def _probe_task(run: RunSpec, task: Any) -> TaskFacts:
-    return cached("task facts", select_specs(run, "model", "trainer", "metrics"), partial(_inspect_task, run, task))
+def _probe_task(run: RunSpec, models: ModelFactory) -> TaskFacts:
+    return cached(
+        "task facts",
+        [select_specs(run, "model", "trainer", "metrics"), str(models.device)],
+        partial(_inspect_task, run, models.task),
+    )
 
 
 def _inspect_task(run: RunSpec, task: Any) -> TaskFacts:
@@ -282,25 +295,20 @@ def _probe_shards(data: RunData) -> ShardFacts:
 # The model and its optimizer
 
 
-def _probe_model(
-    run: RunSpec, config: TrainerConfig, models: ModelFactory, data: RunData, device: torch.device
-) -> ModelFacts:
+def _probe_model(run: RunSpec, config: TrainerConfig, models: ModelFactory, data: RunData) -> ModelFacts:
     is_independent = len(data.shards) > 1 and config.init == "independent"
     settings = [str(config.dtype), config.batch_size, is_independent, run.trainer["params"].get("initial")]
-    key = [select_specs(run, "model"), settings, models.requires_grad, loads_batches(data.task), str(device)]
-    return cached("model facts", key, partial(_inspect_model, run, config, models, data, device))
+    key = [select_specs(run, "model"), settings, models.requires_grad, loads_batches(data.task), str(models.device)]
+    return cached("model facts", key, partial(_inspect_model, run, config, models, data))
 
 
-def _inspect_model(
-    run: RunSpec, config: TrainerConfig, models: ModelFactory, data: RunData, device: torch.device
-) -> ModelFacts:
+def _inspect_model(run: RunSpec, config: TrainerConfig, models: ModelFactory, data: RunData) -> ModelFacts:
     task = data.task
-    train, held_out = data.read_samples(config.dtype).to(device, config.dtype)
+    train, held_out = data.read_samples(config.dtype).to(models.device, config.dtype)
     sets = {} if loads_batches(task) else {"train": train} | held_out
     with seeded(run.seed, 0, "init"):
         model = models.build_new_model()
         unused_weights = models.load_initial_weights(model)
-        model.to(device)
         updates_batch_norm = bool(list_batch_norms(model).updated)  # the trial changes the modes
         bound_task = bind_task(task, model)
         try:
@@ -325,7 +333,7 @@ def _inspect_model(
         uses_non_torch_rng=uses_non_torch_rng,
         unused_weights=tuple(unused_weights),
         binds_loss=bound_task is not task,
-        loss_warnings=_try_own_loss(models, run.seed, config.batch_size, held_out, device),
+        loss_warnings=_try_own_loss(models, run.seed, config.batch_size, held_out),
     )
 
 
@@ -352,16 +360,16 @@ def _compare_two_nodes(models: ModelFactory, seed: int) -> str | None:
 
 
 def _try_own_loss(
-    models: ModelFactory, seed: int, batch_size: int | None, held_out: Mapping[str, Tensors], device: torch.device
+    models: ModelFactory, seed: int, batch_size: int | None, held_out: Mapping[str, Tensors]
 ) -> tuple[Issue, ...]:
     """Checks the user's loss in training mode, and on a loaded batch of each held-out set. Returns warnings."""
     task = models.task
     if not isinstance(task, DatasetTask) or (task.own_loss is None and task.batches is None):
         return ()
     with seeded(seed, 0, "init"):
-        model = models.build_new_model().to(device)
+        model = models.build_new_model()
         with config_errors_at(find_loss_path(task)):
-            warnings = check_loss(task, model, pick_trial_samples(task, models.dtype, batch_size, device))
+            warnings = check_loss(task, model, pick_trial_samples(task, models.dtype, batch_size, models.device))
         for name, (index, _) in held_out.items():
             if task.batches is not None:
                 with config_errors_at(f"task.params.{name}"), torch.set_grad_enabled(task.needs_grad):
@@ -378,7 +386,11 @@ def _probe_optimizer(run: RunSpec, models: ModelFactory) -> OptimizerFacts:
         with config_errors_at("task"):
             return inspect_optimizer(optimizer, model, models.task, path if inspect.isclass(locate(path)) else None)
 
-    return cached("optimizer facts", [select_specs(run, "model", "optimizer"), str(models.dtype)], build_and_inspect)
+    return cached(
+        "optimizer facts",
+        [select_specs(run, "model", "optimizer"), str(models.dtype), str(models.device)],
+        build_and_inspect,
+    )
 
 
 def _trace_schedule(
@@ -394,4 +406,6 @@ def _trace_schedule(
         with config_errors_at("optimizer.schedule"):
             return simulate_schedule(optimizer, scheduler, schedule_steps)
 
-    return cached("schedule", [select_specs(run, "model", "optimizer"), schedule_steps], step_scheduler)
+    return cached(
+        "schedule", [select_specs(run, "model", "optimizer"), schedule_steps, str(models.device)], step_scheduler
+    )

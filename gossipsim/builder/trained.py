@@ -20,6 +20,7 @@ from gossipsim.builder.data import load_task
 from gossipsim.builder.fingerprints import find_model_change
 from gossipsim.builder.model_factory import ModelFactory, build_model_factory, build_node_optimizer
 from gossipsim.builder.model_source import find_model_source
+from gossipsim.builder.models import CPU
 from gossipsim.builder.probe import build_trainer
 from gossipsim.caller import undo_import_effects
 from gossipsim.config import ConfigError, Origins, RunSpec
@@ -198,7 +199,7 @@ def _rebuild_factory(spec: RunSpec, trainer: object, summary: Mapping[str, Any])
         is_lazy = find_model_source(spec, task, labels_per).traits.is_lazy
         if is_lazy and find_object_paths(spec.task):  # batches can be more than the shape tells
             task = None
-    models = build_model_factory(spec, trainer, load_task(spec) if task is None else task, labels_per)
+    models = build_model_factory(spec, trainer, load_task(spec) if task is None else task, CPU, labels_per)
     traits = models.source.traits._replace(is_copyable=False)  # the model may be built again with other corrections
     return replace(
         models,

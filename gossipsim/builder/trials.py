@@ -14,7 +14,6 @@ from gossipsim.algorithm.requirements import PRIVACY
 from gossipsim.builder.build import CELL, build_node_config, choose_training_loss, read_samples
 from gossipsim.builder.cache import cached, select_specs
 from gossipsim.builder.facts import Facts
-from gossipsim.builder.models import CPU
 from gossipsim.builder.privacy import check_budget, try_private_model
 from gossipsim.builder.probe import RunObjects
 from gossipsim.config import ConfigError, Issue
@@ -55,7 +54,7 @@ def run_trials(objects: RunObjects, facts: Facts) -> None:
 
 
 def _read_train_set(objects: RunObjects) -> Tensors:
-    return cast_samples(read_samples(objects).train, CPU, objects.models.dtype)
+    return cast_samples(read_samples(objects).train, objects.models.device, objects.models.dtype)
 
 
 def _try_training_batch(objects: RunObjects, facts: Facts) -> None:
@@ -65,7 +64,7 @@ def _try_training_batch(objects: RunObjects, facts: Facts) -> None:
     if not (augment.steps or smooths) or facts.task.loads_batches:
         return
     data = objects.data
-    index = data.shards[data.loaded_nodes[0]][: facts.config.batch_size]
+    index = data.shards[data.loaded_nodes[0]][: facts.config.batch_size].to(objects.models.device)
     inputs, targets = (values.index_select(0, index) for values in _read_train_set(objects))
     with seeded_build("trainer.params.augment"):
         one_class = targets.dim() == 1 and not (targets < 0).any()
@@ -113,7 +112,12 @@ def _try_single_samples(objects: RunObjects, facts: Facts) -> None:
     try:
         with torch.no_grad(), seeded(data.seed, 0, "init"):
             model = objects.models.build_model()
-            compute_loss(data.task, None, model, *read_batch(data.task, train, data.shards[node][:1], torch.Generator))
+            compute_loss(
+                data.task,
+                None,
+                model,
+                *read_batch(data.task, train, data.shards[node][:1].to(objects.models.device), torch.Generator),
+            )
     except ConfigError:
         raise
     except Exception as error:  # other errors are reported by the run
@@ -160,7 +164,9 @@ def _try_metrics(objects: RunObjects, facts: Facts) -> None:
     if not metrics or held_out is None or facts.task.loads_batches:
         return
     samples = _pick_extreme_targets(held_out.tensors[1])
-    inputs, targets = cast_samples(tuple(tensor[samples] for tensor in held_out.tensors), CPU, facts.config.dtype)
+    inputs, targets = cast_samples(
+        tuple(tensor[samples] for tensor in held_out.tensors), objects.models.device, facts.config.dtype
+    )
     errors = []
     with hide_process_group(), seeded(objects.run.seed, 0, "init"), torch.no_grad():
         output = objects.models.build_model().eval()(inputs)

@@ -35,7 +35,7 @@ from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.private_loop import PrivateLoopEngine
 from gossipsim.engines.refusals import NOT_APPLICABLE, Refusal, Relevance
-from gossipsim.engines.stacked.engine import BLOCK_BYTES, StackedEngine
+from gossipsim.engines.stacked.engine import StackedEngine, get_block_bytes, plan_blocks
 from gossipsim.engines.trials import try_stacking, try_steps
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.task import Task
@@ -252,21 +252,28 @@ def _plan_stacked(request: Request) -> Plan | Refusal:
 def _plan_stacked_after_trial(request: Request) -> Plan | Refusal:
     """The engine "stacked" for "auto": if a trial has the results of the loop, and is faster."""
     context = request.context
-    device = "cuda" if request.on_gpu else "cpu"
     if context is None or len(context.ids) < MIN_STACKED_NODES:
         return Refusal(TOO_FEW_NODES)
-    if 2 * context.X[:1].nbytes > BLOCK_BYTES[device]:
+    if 2 * context.X[:1].nbytes > get_block_bytes(context.X.device):
         return Refusal("stacking does not speed up models of this size")  # a trial would double the memory
     if refusal := request.profile.find_stacking_refusal(requested=False):
         return refusal
-    subject = "stacked", len(context.ids), device
+    subject = "stacked", len(context.ids), context.X.device.type
     trial = request.profile.compute_once(subject, lambda: try_stacking(context, request.shards))
     if isinstance(trial, Refusal):
         return trial
     make = partial(StackedEngine, bitwise=not request.on_gpu, exact_losses=trial.exact_losses)
     if request.on_gpu:
-        return Plan(make, "stacked", "equal up to rounding")
+        return _check_blocks(context) or Plan(make, "stacked", "equal up to rounding")
     return Plan(make, "stacked", f"{trial.speedup:.1f} times as fast as the loop, bitwise identical")
+
+
+def _check_blocks(context: EngineContext) -> Refusal | None:
+    """Refuses small blocks on a GPU, where one launches as many operations as three to four nodes of the loop."""
+    blocks = list(plan_blocks(context, context.recipe.initial_model(0, context.X.device).eval()))
+    if len(blocks) * MIN_STACKED_NODES > len(context.ids):
+        return Refusal(f"blocks would have fewer than {MIN_STACKED_NODES} nodes")
+    return None
 
 
 CANDIDATES = (

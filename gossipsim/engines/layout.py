@@ -141,7 +141,7 @@ class FrozenBase:
         """
         device = None if device is None or device.type == "cpu" else device
         if device not in self._first_models:
-            model = build().to(device)
+            model = build().to(device or "cpu")
             if not _get_frozen_parameters(model):
                 return model
             self._first_models[device] = rng_key, model
@@ -149,7 +149,7 @@ class FrozenBase:
         base = _get_frozen_parameters(first_model)
         if rng_key == first_key and _can_be_copied(first_model):  # saves the time and memory of building a large model
             return copy_sharing(first_model, base.values())
-        model = build().to(device)
+        model = build().to(device or "cpu")
         for name, p in _get_frozen_parameters(model).items():
             if name in base and p is not base[name] and have_same_values(p, base[name]):
                 p.data = clone_on_write(base[name])

@@ -39,7 +39,7 @@ def simulate_run(run: RunSpec, directory: Path, transport: Transport, emit: Emit
     """Builds the components of a run and trains. Returns "complete", "diverged" or "interrupted"."""
     if get_class_attribute(run.trainer, "fit") is not SupervisedTrainer.fit:
         return _call_own_trainer(run, directory, transport, emit)
-    components = build_components(run)
+    components = build_components(run, transport.device)
     with (
         deterministic_mode(transport.device),
         inject_faults(run.faults, components.algorithm.strategy, directory, emit) as strategy,

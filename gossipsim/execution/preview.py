@@ -20,6 +20,7 @@ from rich.table import Table
 from gossipsim.algorithm import Algorithm
 from gossipsim.algorithm.rounds import run_round
 from gossipsim.builder.build import build_node_config, read_samples
+from gossipsim.builder.devices import move_loss
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.optimum import find_optimum
 from gossipsim.builder.probe import RunObjects, probe
@@ -396,7 +397,8 @@ def _build_nodes(objects: RunObjects, facts: Facts) -> tuple[Nodes, Tensors, dic
     world = World(objects.algorithm.nodes, SingleProcessTransport(facts.config.device))
     train, held_out = read_samples(objects).to(world.device, facts.config.dtype)
     shards = [shard.to(world.device) for shard in objects.data.shards]
-    return Nodes(world, objects.data.task, build_node_config(objects, facts), shards, train), train, held_out
+    task = move_loss(objects.run, objects.data.task, world.device)
+    return Nodes(world, task, build_node_config(objects, facts), shards, train), train, held_out
 
 
 def _time_evaluations(

@@ -86,6 +86,11 @@ def rebind_to_model(function: T, model: nn.Module) -> T:
     return _copy_referrers(function, memo, owned=False)[0] if memo else function
 
 
+def replace_references(value: T, replacements: Memo) -> T:
+    """A value that refers to other objects, given by the addresses of the old ones. Only their referrers are copied."""
+    return _copy_referrers(value, replacements, owned=False)[0]
+
+
 def find_counterparts(model: nn.Module) -> Memo:
     """The parts of a model by the address of their originals; empty if it is not a copy."""
     memo: Memo = {}

@@ -324,9 +324,9 @@ class DatasetTask:
         raise errors[-1]
 
     def _try_batch(self, model: nn.Module, index: Tensor, measured: bool) -> None:
-        cpu = torch.device("cpu")
+        device = next(model.parameters()).device
         if self.training_step is None or self.metrics or self._functions or measured:
-            batch = self.load(index, cpu)
+            batch = self.load(index, device)
             self._unpack = Unpacking(model, batch, self._names)
             output, target = self._unpack(model, batch)
             if self.training_step is None:
@@ -344,7 +344,7 @@ class DatasetTask:
                 self._find_reductions(output, target, len(index))
             if self.texts is None and use.has_loss and (use.per_token or self.needs_whole_sets):
                 self.corrections += ("model_loss",)
-        self.bound_to(model).step(model, self.load(index, cpu))
+        self.bound_to(model).step(model, self.load(index, device))
 
     def _find_label_use(self, model: nn.Module, batch: Any, output: Any, labels: Any) -> None:
         """Finds out whether the model computes the loss, and which label each of its outputs predicts."""

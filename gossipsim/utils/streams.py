@@ -55,7 +55,11 @@ def generator(seed: int, node: int | None, purpose: str, device: torch.device | 
 
 @lru_cache(maxsize=256, typed=True)  # every node builds its model from the same stream
 def _build_initial_state(seed: int, node: int | None, purpose: str) -> torch.Tensor:
-    words = derive_seed_sequence(seed, node, purpose).generate_state(_MT_WORDS, np.uint32)
+    return _words_to_state(derive_seed_sequence(seed, node, purpose).generate_state(_MT_WORDS, np.uint32))
+
+
+def _words_to_state(words: NDArray[np.unsignedinteger[Any]]) -> torch.Tensor:
+    """The state of a generator on the CPU with these 624 words of 32 bits."""
     words[0] = 1 << 31  # as numpy's MT19937 does: not all bits are zero
     state = torch.Generator().manual_seed(0).get_state()
     state[_STATE_OFFSET : _STATE_OFFSET + 8 * _MT_WORDS].view(torch.int64)[:] = torch.from_numpy(words.astype(np.int64))
@@ -112,20 +116,54 @@ class global_stream:  # noqa: N801  used as a function, and entered for every gr
     """Lets code that draws from torch's global generator (initialization, dropout) draw from `stream` instead.
 
     The stream advances by what was drawn; the global generator is left as it was.
+
+    A stream on a GPU also covers draws on the CPU, as in `torch.randn(shape).to(device)`. They follow from its state,
+    and advance it by one number.
     """
 
     def __init__(self, stream: torch.Generator) -> None:
-        on_cpu = stream.device.type == "cpu"
         self._stream = stream
-        self._default = torch.default_generator if on_cpu else torch.cuda.default_generators[stream.device.index]
+        self._on_cpu = stream.device.type == "cpu"
+        self._default = torch.default_generator if self._on_cpu else torch.cuda.default_generators[stream.device.index]
 
     def __enter__(self) -> None:
+        state = self._stream.get_state()
         self._outside = self._default.get_state()
-        self._default.set_state(self._stream.get_state())
+        self._default.set_state(state)
+        if not self._on_cpu:
+            self._cpu_outside = torch.get_rng_state()
+            self._cpu_start = _derive_cpu_state(state.numpy().tobytes())
+            torch.set_rng_state(self._cpu_start)
 
     def __exit__(self, *_: object) -> None:
+        has_drawn_on_cpu = False
+        if not self._on_cpu:
+            has_drawn_on_cpu = not torch.equal(torch.get_rng_state(), self._cpu_start)
+            torch.set_rng_state(self._cpu_outside)
         self._stream.set_state(self._default.get_state())
         self._default.set_state(self._outside)
+        if has_drawn_on_cpu:
+            torch.rand((), generator=self._stream, device=self._stream.device)
+
+
+@lru_cache(maxsize=256)  # the stream of a model that draws nothing keeps its state
+def _derive_cpu_state(gpu_state: bytes) -> torch.Tensor:
+    words = np.frombuffer(hashlib.shake_128(gpu_state).digest(4 * _MT_WORDS), "<u4").copy()
+    return torch.Generator().set_state(_words_to_state(words)).get_state()
+
+
+@contextmanager
+def _seed_gpus(seed: int) -> Iterator[None]:
+    """Seeds the global generators of the GPUs, if CUDA is in use, and leaves them as they were."""
+    generators = torch.cuda.default_generators if torch.cuda.is_initialized() else ()  # type: ignore[no-untyped-call]
+    states = [default.get_state() for default in generators]
+    for default in generators:
+        default.manual_seed(seed)
+    try:
+        yield
+    finally:
+        for default, state in zip(generators, states, strict=True):
+            default.set_state(state)
 
 
 class seed_non_torch_rngs:  # noqa: N801  as global_stream
@@ -175,7 +213,7 @@ def seeded(seed: int, node: int | None, purpose: str) -> Iterator[None]:
     True
     """
     entropy = stream_key(seed, node, f"{purpose}, elsewhere")[0]
-    with seed_non_torch_rngs(entropy), global_stream(generator(seed, node, purpose)):
+    with seed_non_torch_rngs(entropy), _seed_gpus(entropy), global_stream(generator(seed, node, purpose)):
         yield
 
 

@@ -30,13 +30,16 @@ def uses_cuda() -> bool:
     return bool(torch.cuda.is_initialized())  # type: ignore[no-untyped-call]
 
 
-def can_fork(device: str) -> bool:
-    """Whether processes that are forked from this one can train on a device. Only a fork can find that out."""
-    if is_gpu(device) and uses_cuda():
+def can_fork(device: str = "cpu") -> bool:
+    """Whether processes that are forked from this one can train. Only a fork can find that out.
+
+    The answer is the same for all devices: Adam initializes CUDA even for parameters on the CPU.
+    """
+    if uses_cuda():
         return False
 
     def try_backward() -> int:
-        if is_gpu(device) and is_bad_cuda_fork():
+        if is_bad_cuda_fork():
             return False
         torch.autograd.backward(torch.ones((), requires_grad=True))
         return True
@@ -134,7 +137,8 @@ def select_gpu(device: str, rank: int = 0) -> torch.device:
 def deterministic_mode(device: torch.device) -> Iterator[None]:
     """A context in which GPUs compute reproducibly and in full float32. CPUs always do.
 
-    Torch warns about operations without a reproducible implementation.
+    Torch warns about operations without a reproducible implementation, or raises an error if the script has asked for
+    that. Only then does it choose the reproducible backward pass of fused attention.
     """
     with ExitStack() as restore:
         if (nvml_check := os.environ.pop(NVML_CHECK, None)) is not None:  # Adam would query NVML at every step
@@ -148,7 +152,8 @@ def _make_deterministic(restore: ExitStack) -> None:
     os.environ.setdefault(CUBLAS_WORKSPACE, ":4096:8")
     strict, warns = torch.are_deterministic_algorithms_enabled(), torch.is_deterministic_algorithms_warn_only_enabled()
     restore.callback(torch.use_deterministic_algorithms, strict, warn_only=warns)
-    torch.use_deterministic_algorithms(True, warn_only=True)
+    torch.use_deterministic_algorithms(True, warn_only=warns or not strict)
+    _use_highest_matmul_precision(restore)
     settings: list[tuple[object, str, object]] = [
         (torch.utils.deterministic, "fill_uninitialized_memory", False),
         (torch.backends.cudnn, "benchmark", False),
@@ -158,6 +163,15 @@ def _make_deterministic(restore: ExitStack) -> None:
     for owner, name, value in settings:
         restore.callback(setattr, owner, name, getattr(owner, name))
         setattr(owner, name, value)
+
+
+def _use_highest_matmul_precision(restore: ExitStack) -> None:
+    """Changes this setting as a whole: torch refuses to read it while its parts for CPU and GPU disagree."""
+    with suppress(RuntimeError):  # the script has set these parts itself
+        precision = torch.get_float32_matmul_precision()
+        if precision != "highest":
+            restore.callback(torch.set_float32_matmul_precision, precision)
+            torch.set_float32_matmul_precision("highest")
 
 
 def _list_fp32_settings() -> list[tuple[object, str, object]]:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from multiprocessing.connection import Connection, Pipe
 from typing import NoReturn, TypeVar
 
-from gossipsim.world.gpus import can_fork, uses_cuda
+from gossipsim.world.gpus import can_fork
 from gossipsim.world.processes import reopen_files
 
 T = TypeVar("T")
@@ -27,7 +27,7 @@ def call_isolated(functions: Sequence[Callable[[], T]]) -> list[T | None]:
 
     A process that cannot fork, see :mod:`gossipsim.world.gpus`, calls them itself.
     """
-    if functions and (uses_cuda() or not can_fork("cpu")):
+    if functions and not can_fork():
         return [function() for function in functions]
     results: list[T | None] = []
     while len(results) < len(functions):

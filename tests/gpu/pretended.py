@@ -8,8 +8,9 @@ used it. It does not run kernels: other bits, missing kernels and speed are not 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import pytest
@@ -122,6 +123,21 @@ _MAKE, _LIKE, _BY_INDEX, _ACROSS, _READ = (
 )
 
 
+_RANDOM = re.compile("^rand|dropout|bernoulli|^normal|uniform_|exponential|multinomial|attention|gumbel|lstm|gru|rnn")
+"""Operations that can draw from the global generator of their device."""
+
+
+@contextmanager
+def _draw_from(generator: torch.Generator) -> Iterator[None]:
+    outside = torch.get_rng_state()
+    torch.set_rng_state(generator.get_state())
+    try:
+        yield
+    finally:
+        generator.set_state(torch.get_rng_state())
+        torch.set_rng_state(outside)
+
+
 class Pretended(TorchFunctionMode):
     """Decides where each result would be, or what is wrong."""
 
@@ -151,7 +167,12 @@ class Pretended(TorchFunctionMode):
         source = kwargs.get("generator")
         if source is not None and source.device != here:
             raise Refused(f"{name}: expected a {here} generator, but found {source.device}")
-        found = func(*args, **kwargs)
+        draws = here.type == "cuda" and source is None and _RANDOM.search(name)
+        if draws and "dropout" in name and hasattr(tensors[0], "nodes"):
+            with self:  # Stacked draws node by node, which this mode must see
+                return tensors[0].__torch_function__(func, types, args, kwargs)
+        with _draw_from(torch.cuda.default_generators[here.index]) if draws else nullcontext():
+            found = func(*args, **kwargs)
         return found if name in _READ | _ACROSS else _put(found, here)
 
 
@@ -286,16 +307,17 @@ def _refuse_gpu_messages(post: Callable[..., Any]) -> Callable[..., Any]:
 
 
 @contextmanager
-def gpus(count: int) -> Iterator[Driver]:
-    """Within, this process has `count` GPUs; gloo stands in for nccl."""
+def gpus(count: int, memory: int = 8 << 30) -> Iterator[Driver]:
+    """Within, this process has `count` GPUs with `memory` bytes each; gloo stands in for nccl."""
     from gossipsim.world import gpus as ours
 
     driver.__init__()
     with pytest.MonkeyPatch.context() as patch:
         for name in ("set_device", "is_initialized", "_is_in_bad_fork", "synchronize"):
             patch.setattr(torch.cuda, name, getattr(driver, name))
+        patch.setattr(torch.cuda, "mem_get_info", lambda device=None: (memory, memory))
         patch.setattr(torch.cuda, "device_count", lambda: count)
-        patch.setattr(torch.cuda, "default_generators", [torch.default_generator] * count)
+        patch.setattr(torch.cuda, "default_generators", [Generator(f"cuda:{index}") for index in range(count)])
         patch.setattr(clip_grad, "_group_tensors_by_device_and_dtype", _one_group)
         patch.setattr(torch, "Generator", Generator)
         patch.setattr(torch.optim.Optimizer, "_accelerator_graph_capture_health_check", lambda _: None, raising=False)

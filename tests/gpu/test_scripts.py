@@ -1,5 +1,6 @@
 """What ordinary scripts do before they train, on a pretended GPU."""
 
+import copy
 import json
 import os
 import subprocess
@@ -16,7 +17,8 @@ from gossipsim.cli import app
 from gossipsim.cli.bench import gpu as bench
 from gossipsim.cli.bench.jobs import MLP, make_images_spec
 from gossipsim.data import in_memory
-from gossipsim.world import processes
+from gossipsim.utils.streams import generator, global_stream
+from gossipsim.world import deterministic_mode, processes
 from tests import helpers, warm
 from tests.api import small
 from tests.gpu import pretended
@@ -98,6 +100,7 @@ before = read()
 with deterministic_mode(torch.device("cuda")):
     assert read() == ["ieee", "ieee"] and not torch.backends.cuda.matmul.allow_tf32
 assert read() == before
+assert "'high'" not in {line!r} or torch.get_float32_matmul_precision() == "high"
 """
     warm.run([sys.executable, "-c", script], check=True)
 
@@ -135,9 +138,8 @@ def test_samples_that_do_not_fit_stay_on_the_host(monkeypatch):
     made = []
     monkeypatch.setattr(in_memory, "SAFE_GPU_BYTES", 0)
     monkeypatch.setattr(in_memory, "OnDemand", lambda read, *_: made.append(read))  # wrappers need a real driver
-    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (0, 1000))
     values = torch.arange(100.0).view(50, 2)
-    with pretended.gpus(1):
+    with pretended.gpus(1, memory=1000):
         assert in_memory.move_to_device(values[:30], torch.device("cuda"), torch.float32).is_cuda
         in_memory.move_to_device(values, torch.device("cuda"), torch.float32)
     assert [read([3]).tolist() for read in made] == [[[6, 7]]]
@@ -187,3 +189,55 @@ def test_loaders_and_optimizer_objects_follow_the_model_to_the_gpu(driver, step)
     run = small.train(model, loader, val=loader, training_step=step, optimizer=optimizer, device="cuda", patience=5)
     assert run.timing[0]["device"] == "cuda:0"
     small.assert_equals_loop(run, model, optimizer, batches=loader)
+
+
+def moving_step(model, batch):
+    return small.cross_entropy(model, [values.to("cuda") for values in batch])
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("case", ["model", "step", "weights on cpu", "weights on cuda", "weights on cuda, run on cpu"])
+def test_code_for_either_device_equals_plain_pytorch(driver, case):
+    model, weights = small.net(), torch.tensor([1.0, 2.0, 3.0] if "weights" in case else [1.0] * 3)
+    given, arguments = copy.deepcopy(model), {"batch_size": None, "device": "cpu" if "run on cpu" in case else "cuda"}
+    if case == "model":
+        given.cuda()
+    elif case == "step":
+        arguments["training_step"] = moving_step
+    else:
+        arguments["loss"] = nn.CrossEntropyLoss(weights.cuda() if "on cuda" in case else weights)
+    run = small.train(given, **arguments)
+    small.assert_equals_loop(run, model, step=lambda net, batch: nn.CrossEntropyLoss(weights)(net(batch[0]), batch[1]))
+    assert given[0].weight.is_cuda == (case == "model")
+    assert "loss" not in arguments or arguments["loss"].weight.is_cuda == ("on cuda" in case)
+
+
+def test_minimize_takes_tensors_on_the_gpu(driver):
+    target = torch.tensor([1.0, -2.0]).cuda()
+    arguments = {"nodes": 1, "steps": 2, "lr": 0.25, "device": "cuda"}
+    (run,) = gossipsim.minimize(lambda x: (x - target).square().sum(), torch.zeros(2).cuda(), **arguments).runs
+    assert run.last["train_loss"] == pytest.approx(5 / 16)  # each step halves the distance
+
+
+def test_draws_on_the_cpu_follow_the_stream_of_a_gpu(driver):
+    def draw_twice(node):
+        stream, found = generator(0, node, "dropout", "cuda:0"), []
+        for _ in range(2):
+            with global_stream(stream):
+                found.append(torch.rand(()).item())
+        return found
+
+    outside, first = torch.get_rng_state(), draw_twice(0)
+    assert torch.equal(torch.get_rng_state(), outside)
+    torch.rand(3)
+    assert draw_twice(0) == first
+    assert len({*first, *draw_twice(1)}) == 4
+
+
+def test_strict_deterministic_mode_stays_strict():
+    torch.use_deterministic_algorithms(True)
+    try:
+        with deterministic_mode(torch.device("cuda")):
+            assert not torch.is_deterministic_algorithms_warn_only_enabled()
+    finally:
+        torch.use_deterministic_algorithms(False)

@@ -118,3 +118,10 @@ def test_batched_orthogonalization_equals_single_matrices(method, shape):
     G = torch.randn(4, *shape, dtype=torch.float64) * torch.tensor([1, 0, 1e-30, math.nan]).view(4, 1, 1)
     expected = torch.stack([orthogonalize(each, method) for each in G])
     torch.testing.assert_close(orthogonalize_all(G, method), expected, equal_nan=True)
+
+
+def test_auto_takes_the_loop_if_few_nodes_fit_into_a_block(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (0, 1 << 20))
+    nodes, _ = start(IMAGES, RESNET, count=8)
+    assert nodes.engine.name == "loop"
+    assert "blocks would have fewer than 4 nodes" in str(nodes.engine_choice)

@@ -52,7 +52,7 @@ class CompiledEngine(StackedEngine):
         super().__init__(
             context,
             bitwise=True,
-            block_ranges=split_into_blocks(context.batches.sizes, BLOCK_BYTES["cpu"] // node_bytes),
+            block_ranges=split_into_blocks(context.batches.sizes, BLOCK_BYTES // node_bytes),
         )
         self._network, self._gradient = network, torch.empty_like(context.X[0])
         self._steps: list[CompiledStep] = []

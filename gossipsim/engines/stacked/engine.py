@@ -38,8 +38,11 @@ from gossipsim.utils.streams import generator, global_stream
 from gossipsim.utils.torch_private import get_buffer_slots, get_parameter_slots
 from gossipsim.utils.trees import Tree
 
-BLOCK_BYTES = {"cpu": 16 << 20, "cuda": 2 << 30}
-"""Maximum memory of a block by device: half of an L3 cache, or enough to saturate a GPU."""
+BLOCK_BYTES = 16 << 20
+"""Maximum memory of a block on the CPU: half of an L3 cache."""
+
+GPU_MEMORY_SHARE = 0.25
+"""The share of a GPU's memory for a block. The data may take another quarter, and rows and optimizers need the rest."""
 
 ACTIVATION_COPIES = 3
 """Approximate number of copies of the layers' outputs in a step."""
@@ -165,7 +168,7 @@ class StackedEngine(Engine):
         self._evaluation_model.set_parameters(views)
         penalty = 0.0 if context.regularizer is None else context.regularizer(model).item()
         for rows in split_into_blocks(
-            lengths, BLOCK_BYTES["cpu"] // (sample_bytes * min(max_samples, int(lengths.max(initial=1))))
+            lengths, BLOCK_BYTES // (sample_bytes * min(max_samples, int(lengths.max(initial=1))))
         ):
             length = int(lengths[rows.start])
             self._evaluation_model.set_parameters([Stacked(view.expand(len(rows), *view.shape)) for view in views])
@@ -565,13 +568,18 @@ def _clip_gradients(gradients: Gradients, max_norm: float) -> Gradients:
     return [None if g is None else g * factors.view(-1, *[1] * (g.dim() - 1)) for g in gradients]
 
 
+def get_block_bytes(device: torch.device) -> int:
+    """The maximum memory of a block. It depends on a GPU's size and not on its load, which would change last bits."""
+    return int(GPU_MEMORY_SHARE * torch.cuda.mem_get_info(device)[1]) if device.type == "cuda" else BLOCK_BYTES
+
+
 def plan_blocks(context: EngineContext, model: nn.Module) -> Iterator[range]:
-    """Divides the hosted nodes into blocks of at most BLOCK_BYTES, with equal batch sizes in each."""
+    """Divides the hosted nodes into blocks of at most :func:`get_block_bytes`, with equal batch sizes in each."""
     row_bytes = context.layout.d * context.X.element_size()
     node_bytes = row_bytes + ACTIVATION_COPIES * _measure_layer_bytes(
         model, context.train[0][: int(context.batches.sizes.max(initial=1))]
     )
-    return split_into_blocks(context.batches.sizes, BLOCK_BYTES[context.X.device.type] // max(node_bytes, 1))
+    return split_into_blocks(context.batches.sizes, get_block_bytes(context.X.device) // max(node_bytes, 1))
 
 
 @torch.no_grad()
