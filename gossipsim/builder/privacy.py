@@ -17,9 +17,10 @@ from gossipsim.builder.probe import RunObjects
 from gossipsim.config import Issue
 from gossipsim.config.build_errors import config_error, config_errors_at
 from gossipsim.data.batches import Batches
-from gossipsim.engines.base import compute_loss, read_batch
+from gossipsim.engines.base import compute_loss
 from gossipsim.engines.privacy import Privacy, import_accountant
 from gossipsim.engines.private_loop import ModelState, format_state_error
+from gossipsim.engines.reading import read_batch
 from gossipsim.engines.sample_losses import KeepClassWeights
 from gossipsim.tasks.dataset import bind_task, loads_batches
 from gossipsim.trainers.components import cast_samples

@@ -20,8 +20,9 @@ from gossipsim.config import ConfigError, Issue
 from gossipsim.config.build_errors import BuildErrors, config_error, config_errors_at
 from gossipsim.data.augment import Augmentation
 from gossipsim.data.batches import Batches
-from gossipsim.engines.base import compute_loss, read_batch
+from gossipsim.engines.base import compute_loss
 from gossipsim.engines.node import MORE_SAMPLES_HINT, needs_more_samples
+from gossipsim.engines.reading import read_batch
 from gossipsim.engines.selection import check_requested_engine, format_refusal
 from gossipsim.spec import format_error_line
 from gossipsim.tasks.classification import SoftCrossEntropy

@@ -1,7 +1,7 @@
 """Data sets and DataLoaders as sources of batches: ``collate([dataset[i] for i in indices])``.
 
-A DataLoader is never iterated. Its data set, sampler, batch size and `collate_fn` are used in the node's process, with
-the node's random streams. The state of a node is thus its position, and checkpoints need nothing else.
+A DataLoader is never iterated. Its data set, sampler, batch size and `collate_fn` are used directly, with the node's
+random streams. The state of a node is thus its position, and checkpoints need nothing else.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import copy
 import itertools
 import math
 from bisect import bisect_right
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from typing import Any
@@ -232,6 +233,9 @@ class LoaderBatches(Batches):
     """Each node follows the sampler, and skips the samples of other nodes. The last batch of a pass can be smaller.
 
     `positions` counts batches.
+
+    Attributes:
+        workers: The largest `num_workers` of the nodes' loaders.
     """
 
     def __init__(
@@ -239,12 +243,15 @@ class LoaderBatches(Batches):
     ) -> None:
         super().__init__(shards, batch_size, seed, keys)
         self._loaders, self._batch_size = order, batch_size
+        loaders = (order.sources.locate(int(shard[0]))[0].loader for shard in shards)
+        self.workers = max((loader.num_workers for loader in loaders if loader is not None), default=0)
         self.go_to([0] * len(shards), [0] * len(shards))
 
     def go_to(self, passes: Sequence[int], positions: Sequence[int]) -> None:
         """Repeats the passes so far, since a sampler can have a state."""
         super().go_to(passes, positions)
         self._coming = [self._iter_passes(k) for k in range(len(passes))]
+        self._peeked: list[deque[list[Tensor]]] = [deque() for _ in passes]
         self._current = [
             next(itertools.islice(upcoming, begun - 1, None)) if begun else []
             for upcoming, begun in zip(self._coming, passes, strict=True)
@@ -255,9 +262,21 @@ class LoaderBatches(Batches):
             if (position := int(self.positions[k])) < len(self._current[k]):
                 self.positions[k] += 1
                 return self._current[k][position].clone()
-            self._current[k], self.positions[k] = next(self._coming[k]), 0
+            self._current[k] = self._peeked[k].popleft() if self._peeked[k] else next(self._coming[k])
+            self.positions[k] = 0
             self.passes[k] += 1
         raise ValueError(f"the sampler drew none of this node's samples in {MAX_EMPTY_PASSES} passes; use fewer nodes")
+
+    def peek(self, k: int, count: int) -> list[Tensor]:
+        """The next results of :meth:`next`: `count` of them, or fewer if passes are empty."""
+        position, peeked = int(self.positions[k]), self._peeked[k]
+        batches = self._current[k][position : position + count]
+        for number in range(count):
+            if len(batches) < count:
+                if number == len(peeked):
+                    peeked.append(next(self._coming[k]))
+                batches += peeked[number][: count - len(batches)]
+        return batches
 
     def smallest(self, k: int) -> int:
         return min(map(len, next(self._iter_passes(k))), default=0)

@@ -5,6 +5,7 @@ candidates   the engines in the order of preference; each has a plan for a run, 
 selection    asks them in turn, and builds the engine of a run
 support      the features that each engine declares; `features` derives those of a run
 supervisor   continues in the loop if something unsupported appears during the run
+reading      the batches of the nodes; `read_ahead` has the workers of DataLoaders
 loop         one node after the other, for every model and optimizer
 stacked      many nodes in one forward and backward pass
 closed       linear models in closed form

@@ -17,11 +17,10 @@ from torch import nn
 
 from gossipsim.data.augment import Augmentation
 from gossipsim.data.batches import Batches
-from gossipsim.data.in_memory import Held
-from gossipsim.data.rows import Entries
 from gossipsim.engines.accumulation import is_mean_over_samples
 from gossipsim.engines.layout import RowLayout
 from gossipsim.engines.node import Node, NodeConfig, Streams
+from gossipsim.engines.reading import BatchReader, read_batch
 from gossipsim.tasks.dataset import loads_batches
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import redirect_all_rngs
@@ -194,45 +193,30 @@ class EngineContext:
         """The augmentation of the batches."""
         return Augmentation.of(self.recipe.augment)
 
+    @cached_property
+    def reader(self) -> BatchReader:
+        """Reads the batches of :meth:`load_next_batch`."""
+        return BatchReader(self.task, self.train, self.batches, self.streams, self.recipe.accumulate)
+
     def load_batch(self, index: torch.Tensor, k: int) -> tuple[torch.Tensor, torch.Tensor]:
         """The augmented batch of the k-th node with these samples."""
-        inputs, targets = read_batch(self.task, self.train, index, lambda: self.streams.of("samples", k))
+        return self._augment(*read_batch(self.task, self.train, index, lambda: self.streams.of("samples", k)), k)
+
+    def load_next_batch(self, k: int) -> tuple[torch.Tensor, torch.Tensor]:
+        """The next augmented batch of the k-th node."""
+        return self._augment(*self.reader.read_next(k), k)
+
+    def _augment(self, inputs: torch.Tensor, targets: torch.Tensor, k: int) -> tuple[torch.Tensor, torch.Tensor]:
         if self.augment.steps:
             with redirect_all_rngs(self.streams.of("global augment", k)) if self.augment.custom else nullcontext():
                 return self.augment(inputs, targets, self.task.num_classes, self.streams.of("augment", k))
         return inputs, targets
 
 
-def read_batch(
-    task: Task, train: tuple[torch.Tensor, torch.Tensor], index: torch.Tensor, stream: Callable[[], torch.Generator]
-) -> tuple[torch.Tensor, torch.Tensor]:
-    """(inputs, targets) of some training samples. For a task that loads its batches: (indices, random seeds).
-
-    Args:
-        train: The training tensors, on the device.
-        stream: Returns the node's stream for random transforms.
-    """
-    if loads_batches(task):
-        return index.cpu(), torch.randint(2**62, index.shape, generator=stream())
-    if isinstance(data := getattr(task, "train", None), Held) and data.samples.randomness:
-        with redirect_all_rngs(stream()):
-            inputs, targets = map(_cast_like, data.draw(index), train)
-        return inputs, targets
-    index = index.to(train[0].device, non_blocking=True)
-    return train[0].index_select(0, index), train[1].index_select(0, index)
-
-
-def _cast_like(values: torch.Tensor, reference: torch.Tensor) -> torch.Tensor:
-    """Samples with the dtype and the device of the held ones."""
-    if isinstance(values, Entries) and isinstance(reference, Entries):
-        return Entries({name: _cast_like(entry, reference.entries[name]) for name, entry in values.entries.items()})
-    return values.to(reference.device, reference.dtype)
-
-
 def compute_loss(
     task: Any, loss_fn: Callable[..., Any] | None, model: nn.Module, inputs: torch.Tensor, targets: torch.Tensor
 ) -> torch.Tensor:
-    """The loss of a result of :func:`read_batch`. `loss_fn` replaces that of the task."""
+    """The loss of a result of :func:`~gossipsim.engines.reading.read_batch`. `loss_fn` replaces that of the task."""
     loss: torch.Tensor = (
         task.batch_loss(model, inputs.cpu(), int(targets[0]))
         if loads_batches(task)

@@ -200,7 +200,7 @@ class LoopEngine(Engine):
         """The terms to backpropagate for the gradient of the node's batch."""
         node, context, parts = self._nodes[k], self._context, self._context.recipe.accumulate
         if node.batch is None:
-            node.batch = context.load_batch(context.batches.next(k), k)
+            node.batch = context.load_next_batch(k)
         inputs, targets = node.batch
         if parts == 1:
             loss = self._call_as_node(k, self._compute_loss, node.model, inputs, targets)
@@ -220,8 +220,12 @@ class LoopEngine(Engine):
                 yield LossTerm([penalty], None, penalty)
 
     def _compute_loss(self, model: nn.Module, inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-        task = self._tasks.get(id(model), self._context.task)
-        loss = compute_loss(task, self._context.recipe.loss, model, inputs, targets)
+        task: Any = self._tasks.get(id(model), self._context.task)
+        loss: torch.Tensor
+        if loaded := self._context.reader.loaded:
+            loss = task.batch_loss(model, inputs, int(targets[0]), loaded.pop(int(targets[0]), None))
+        else:
+            loss = compute_loss(task, self._context.recipe.loss, model, inputs, targets)
         return loss if self._context.regularizer is None else loss + self._context.regularizer(model)
 
     def _call_as_node(self, k: int, function: Callable[..., Any], *arguments: Any) -> Any:

@@ -107,6 +107,7 @@ class Nodes:
             Finiteness(len(self.ids)),
         )
         self.batches, self.streams, self.finiteness = context.batches, context.streams, context.finiteness
+        self.reader = context.reader
         if engine is None:
             request = Request(recipe, task, train, self._rows.is_cuda, world.nodes == 1, context=context, shards=shards)
             self._supervisor = EngineSupervisor(context, world, partial(select_engine, request, world), request.engine)

@@ -265,10 +265,20 @@ class DatasetTask:
         step = self.training_step
         return parse_step_results(self.loss_fn(*self.predict(model, batch)) if step is None else step(model, batch))
 
-    def batch_loss(self, model: nn.Module, index: Tensor, seed: int) -> Tensor:
-        """The training loss of some samples. The seed determines their transforms, and all draws outside of torch."""
+    def draw(self, index: Tensor, seed: int) -> Any:
+        """The batch of some samples on the CPU, with the transforms that the seed determines."""
         with seeded(seed, None, "samples"):
-            batch = self.load(index, next(model.parameters()).device)
+            return self.load(index, torch.device("cpu"))
+
+    def batch_loss(self, model: nn.Module, index: Tensor, seed: int, drawn: Any = None) -> Tensor:
+        """The training loss of some samples. The seed determines their transforms, and all draws outside of torch.
+
+        Args:
+            drawn: The result of :meth:`draw`, if it is at hand.
+        """
+        batch, device = self.draw(index, seed) if drawn is None else drawn, next(model.parameters()).device
+        if device.type != "cpu":
+            batch = convert_batch(batch, device, None)
         with seed_non_torch_rngs(seed):
             loss: Tensor = self.step(model, batch)["loss"]
         return loss

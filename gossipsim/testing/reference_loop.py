@@ -16,7 +16,7 @@ from torch import Tensor
 from gossipsim.builder import Parts, Tensors
 from gossipsim.data.augment import Augmentation
 from gossipsim.engines.accumulation import is_mean_over_samples
-from gossipsim.engines.base import compute_loss, read_batch
+from gossipsim.engines.base import compute_loss
 from gossipsim.engines.node import (
     has_train_eval_modes,
     read_attributes,
@@ -24,6 +24,7 @@ from gossipsim.engines.node import (
     restore_scheduler,
     scheduler_to_tree,
 )
+from gossipsim.engines.reading import read_batch
 from gossipsim.nodes import list_trainable_parameters, needs_closure
 from gossipsim.own_loop import Decentralized
 from gossipsim.strategies.local_steps import steps_of

@@ -214,7 +214,8 @@ class SupervisedTrainer:
         checkpoints = Checkpointing(folder, self.checkpoint_every, emit, light=light, keeps_last=self.keep_nodes)
         try:
             run = _Run(self, components, world, recorder, emit)
-            status = run.train(checkpoints)
+            with run.nodes.reader.use_workers():
+                status = run.train(checkpoints)
             if status != "interrupted":
                 run.mix.catch_up()
                 with run.nodes.at_averages():

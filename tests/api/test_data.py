@@ -236,6 +236,8 @@ def shuffled(node):
         {"train": f"{__name__}.Noisy"},
         {"train": f"{__name__}.Noisy", "training_step": f"{__name__}.noisy_step"},
         {"train": DataLoader(Noisy(), 3, shuffle=True), "collate": "torch.utils.data.default_collate"},
+        {"train": DataLoader(Noisy(), 3, shuffle=True, num_workers=2)},
+        {"train": DataLoader(Noisy(), 3, shuffle=True, num_workers=2), "training_step": noisy_step},
         {"train": gs.per_node(shuffled), "training_step": noisy_step},
     ],
 )

@@ -167,7 +167,7 @@ class CompiledLoopEngine(LoopEngine):
     def _compute_loss_terms(self, k: int) -> Iterator[LossTerm]:
         node, context = self._nodes[k], self._context
         if node.batch is None:
-            node.batch = context.load_batch(context.batches.next(k), k)
+            node.batch = context.load_next_batch(k)
         inputs, targets = node.batch
         if not self._can_use_network(k, inputs, targets):
             yield from super()._compute_loss_terms(k)
