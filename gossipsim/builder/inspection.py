@@ -144,7 +144,7 @@ def _adapt_uint8_inputs(
     except Exception:
         notes = ["the model does not take inputs of the type uint8, so they are divided by 255"]
         vars(task).update({role: convert_tensors(getattr(task, role), scale_bytes) for role in roles})
-    vars(task)["assumptions"] = tuple(notes)
+    vars(task)["assumptions"] = (*getattr(task, "assumptions", ()), *notes)
     return task
 
 

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple, get_args
 import torch
 from torch import Tensor
 from torch.nn import functional
+from torch.overrides import TorchFunctionMode
 
 from gossipsim.results import Mode, Modes
 from gossipsim.results.metrics import merge_modes
@@ -371,9 +372,18 @@ def _has_softmax(task: Any, output: Tensor, target: Tensor) -> bool:
 def _try_loss(task: Any, output: Tensor, target: Tensor) -> float:
     """The loss; NaN if it raises an exception, for example because an output is not a probability."""
     try:
-        return float(task.loss_fn(output, target))
+        with _OnCpu():
+            return float(task.loss_fn(output, target))
     except Exception:
         return math.nan
+
+
+class _OnCpu(TorchFunctionMode):
+    """Gives all operations copies of their tensors on the CPU, such as the class weights of a loss on a GPU."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        args, kwargs = pytree.tree_map_only(Tensor, Tensor.cpu, (args, kwargs or {}))
+        return func(*args, **kwargs)
 
 
 def _mask_ignored_labels(labels: Tensor, ignore_index: int, metrics: Sequence[Any]) -> Tensor:

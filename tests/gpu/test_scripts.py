@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -17,10 +18,12 @@ from gossipsim.cli import app
 from gossipsim.cli.bench import gpu as bench
 from gossipsim.cli.bench.jobs import MLP, make_images_spec
 from gossipsim.data import in_memory
+from gossipsim.tasks.metrics import expects_scores
 from gossipsim.utils.streams import generator, global_stream
 from gossipsim.world import deterministic_mode, processes
 from tests import helpers, warm
 from tests.api import small
+from tests.api.test_data import Noisy
 from tests.gpu import pretended
 
 pytestmark = pytest.mark.usefixtures("no_report")
@@ -241,3 +244,16 @@ def test_strict_deterministic_mode_stays_strict():
             assert not torch.is_deterministic_algorithms_warn_only_enabled()
     finally:
         torch.use_deterministic_algorithms(False)
+
+
+def test_outputs_are_recognized_as_scores_if_the_loss_has_weights_on_the_gpu(driver):
+    task = SimpleNamespace(loss_fn=nn.CrossEntropyLoss(torch.ones(3).cuda()))
+    assert expects_scores(task, torch.zeros(2, 3).cuda(), torch.tensor([0, 1]).cuda())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("step", [moving_step, None])
+def test_workers_of_a_loader_feed_the_gpu(driver, step):
+    loaders = (torch.utils.data.DataLoader(Noisy(), 5, num_workers=workers) for workers in (0, 2))
+    plain, ahead = (small.train(data=loader, training_step=step, device="cuda", new=True) for loader in loaders)
+    assert plain.history == ahead.history
