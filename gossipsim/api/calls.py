@@ -153,7 +153,8 @@ class Call:
         if runs > MAX_RUNS:
             raise ConfigError([f"sweeps and seeds: {describe_too_many_runs(runs)}"])
         self.options["seeds"] = list(seeds)
-        for count in nodes.values if isinstance(nodes, Sweep) else [nodes]:
+        counts = nodes.values if isinstance(nodes, Sweep) else [nodes]
+        for count in counts:
             if not (isinstance(count, str) and count.startswith("=")):  # a formula of other swept values
                 network = {"nodes": to_json(count, (), [])}
                 for path, message in find_shape_errors(SECTION_ADAPTERS["network"], network):

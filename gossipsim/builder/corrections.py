@@ -99,7 +99,8 @@ def _has_uneven_parts(task: DatasetTask, num_outputs: int, dtype: torch.dtype) -
         return is_uneven and not task.label_use.per_token
     targets = max(data.tensors[1].numel() for data in (task.train, task.val, task.test) if data is not None)
     output_bytes = targets * (num_outputs if task.classifies else 1) * dtype.itemsize
-    return output_bytes > MAX_OUTPUT_BYTES and not all(each.is_sample_mean for each in task.reductions.values())
+    are_sample_means = all(reduction.is_sample_mean for reduction in task.reductions.values())
+    return output_bytes > MAX_OUTPUT_BYTES and not are_sample_means
 
 
 def _names_tied_lora(spec: Spec) -> bool:

@@ -324,9 +324,8 @@ def _take_first_steps(objects: RunObjects, facts: Facts, node_config: NodeConfig
     uses_all_nodes = from_script and algorithm.nodes <= MAX_TRIAL_NODES
     uses_all_nodes = uses_all_nodes and algorithm.nodes * facts.optimizer.parameters <= MAX_TRIAL_ENTRIES
     loaded = objects.data.loaded_nodes  # the first of them stands in for the others
-    shards = [
-        objects.data.shards[i if i in loaded else loaded[0]] for i in range(algorithm.nodes if uses_all_nodes else 1)
-    ]
+    count = algorithm.nodes if uses_all_nodes else 1
+    shards = [objects.data.shards[i if i in loaded else loaded[0]] for i in range(count)]
     world = World(len(shards), SingleProcessTransport(str(objects.models.device)))
     nodes = Nodes(world, objects.data.task, recipe, [shard.to(world.device) for shard in shards], samples.train)
 

@@ -133,8 +133,8 @@ def _refuse_too_many_runs(config: Mapping[str, Any], overrides: Mapping[str, Any
         lists = overrides.get(kind, config.get(kind))
         if not isinstance(lists, Mapping):
             return []
-        kept = [overrides.get(f"{kind}.{path}", values) for path, values in lists.items() if path not in overrides]
-        return list(map(_count_values, kept))
+        swept = [overrides.get(f"{kind}.{path}", values) for path, values in lists.items() if path not in overrides]
+        return list(map(_count_values, swept))
 
     cells = math.prod(measure("grid")) * max(measure("zip"), default=1)
     runs = cells * _count_values(overrides.get("seeds", config.get("seeds")))

@@ -102,7 +102,7 @@ class Plan(NamedTuple):
     Attributes:
         make: Builds the engine. Raises `Unstackable` if the models of the nodes turn out to differ.
         name: The name of the engine.
-        detail: How or why it runs, for its description. That of a compiled engine goes on with its accuracy.
+        detail: How or why it runs, for its description. For a compiled engine, the accuracy is appended.
         network: The compiled network, which also serves evaluations.
         empty_engine: Builds the engine of a process without nodes.
     """

@@ -99,8 +99,8 @@ class ReadAhead:
             this.daemon = is_daemon
         self._workers = set(multiprocessing.active_children()) - others
         self._is_repeatable = check.result()
-        for other in range(len(self._batches.sizes)) if self._is_repeatable else ():
-            if other != k:
+        for other in range(len(self._batches.sizes)):
+            if self._is_repeatable and other != k:
                 self._order_next_batches(other)
 
     def _order_next_batches(self, k: int) -> None:

@@ -46,7 +46,9 @@ class ReferenceGraph:
         waiting = [root]
         while waiting:
             parent = waiting.pop()
-            for child in () if id(parent) in ends else _list_referents(parent):
+            if id(parent) in ends:
+                continue
+            for child in _list_referents(parent):
                 if isinstance(child, ATOMIC_TYPES):
                     continue
                 self._parents[id(child)].append(id(parent))

@@ -49,6 +49,7 @@ class Nodes:
         step: Optimizer steps per node so far.
         template: A model that belongs to no node.
         batches: The nodes' data order.
+        reader: Reads their batches.
         streams: The nodes' random streams.
         encoder: Compresses messages.
         finiteness: The first non-finite step of each node.

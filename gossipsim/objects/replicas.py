@@ -196,6 +196,8 @@ def _copy_hooks(old: Tensor, new: Tensor, memo: Memo) -> None:
     """Copies the hooks of a tensor, and the attributes of a parameter."""
     if isinstance(old, nn.Parameter):
         vars(new).update(copy.deepcopy(dict(vars(old)), memo))
-    for attribute, register in TENSOR_HOOKS.items() if new.requires_grad else ():
+    if not new.requires_grad:
+        return
+    for attribute, register in TENSOR_HOOKS.items():
         for hook in (getattr(old, attribute, None) or {}).values():
             getattr(new, register)(copy.deepcopy(hook, memo))
