@@ -94,9 +94,10 @@ def test_ctrl_c_between_runs_keeps_finished_runs(
 
     with monkeypatch.context() as patch:
         patch.setattr(Display, "ended", ended)
+        patch.setattr("sys.argv", ["gossipsim", "run", "c.json"])
         outcome = place.run(config(), "--seeds", "0:3", "--jobs", jobs, processes=2)
     assert outcome.code == 130
-    assert "of 3 runs have a result; to resume, run: " in outcome.err
+    assert "of 3 runs have a result; to resume, run: gossipsim run c.json" in outcome.err
     statuses = [record["status"] for record in place.records()]
     assert 1 <= statuses.count("complete") <= jobs
     assert set(statuses) <= {"complete", "interrupted"}
