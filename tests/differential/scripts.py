@@ -375,7 +375,8 @@ def build_step(name, loss):
         if name in ("regression", "huber", "mse", "l1", "bce"):
             results["rmse"] = functional.mse_loss(output, y).sqrt()
         elif name not in ("multi-label", "step", "bce with logits"):
-            results["accuracy"] = (output.argmax(1) == y).double().mean()
+            ignored = 1 if name == "nll that ignores a class" else -100
+            results["accuracy"] = (output.argmax(1) == y)[y != ignored].double().mean()
         return results
 
     return step
