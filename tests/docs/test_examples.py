@@ -46,6 +46,7 @@ WITH_PYTHON = [page for page in PAGES if "```python" in page.read_text()]
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:not drawn over lmo_calls")  # results.md plots a sweep with projections, too
 @pytest.mark.parametrize("page", WITH_PYTHON, ids=lambda page: page.name)
 @pytest.mark.usefixtures("clone")
 def test_python_blocks_run(page: Path) -> None:

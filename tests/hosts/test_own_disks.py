@@ -81,7 +81,7 @@ def test_every_rank_gets_the_results_and_a_finished_call_is_not_repeated(
 @pytest.mark.parametrize(
     ("change", "named"),
     [
-        ({"steps": 13}, "rank 2 differs from rank 0 in trainer.params.steps: 13 instead of 12"),
+        ({"steps": 13}, "rank 2 differs from rank 0 in steps: 13 instead of 12"),
         ({"shift": 1}, "the ranks differ in their training data"),
         ({"width": 3}, "rank 2 differs from rank 0 in model"),
     ],
