@@ -19,6 +19,11 @@ PICKLERS = ("cloudpickle", "concurrent.futures", "copyreg", "dill", "joblib", "m
 FORK_ONLY = {"get_context", "connection", "parent_process"}
 """Allowed names of multiprocessing: forked processes, their parent, and pipes."""
 
+LOADER_WORKERS = ROOT / "gossipsim/engines/read_ahead.py"
+"""The exception in SECURITY.md: a pool of forks returns the user's batches, as the workers of a DataLoader do."""
+
+POOL_NAMES = ("concurrent.futures.", "multiprocessing.current_process", "multiprocessing.active_children")
+
 EVALUATES = {
     "gossipsim/spec/signature.py": {"eval"},
     "gossipsim/introspection/loaded_code.py": {"loader.source_to_code"},
@@ -63,14 +68,20 @@ def _constant(call: ast.Call, keyword: str) -> object:
     return values[0].value if values and isinstance(values[0], ast.Constant) else None
 
 
+def _serves_the_pool(file: Path, name: str) -> bool:
+    return file == LOADER_WORKERS and name.startswith(POOL_NAMES)
+
+
 @pytest.mark.parametrize("library", PICKLERS)
 def test_package_imports_no_pickling_library(library: str) -> None:
-    assert [_where(file, node) for file, node, name in _imported() if f"{name}.".startswith(f"{library}.")] == []
+    imports = [(file, node, name) for file, node, name in _imported() if not _serves_the_pool(file, name)]
+    assert [_where(file, node) for file, node, name in imports if f"{name}.".startswith(f"{library}.")] == []
 
 
 def test_multiprocessing_is_used_only_for_forks_and_pipes() -> None:
     used = {name.split(".")[1] for _, _, name in _imported() if name.startswith("multiprocessing.")}
-    used |= {text.split(".")[1] for _, _, text in _calls() if text.startswith("multiprocessing.")}
+    calls = [text for file, _, text in _calls() if not _serves_the_pool(file, text)]
+    used |= {text.split(".")[1] for text in calls if text.startswith("multiprocessing.")}
     assert used <= FORK_ONLY
 
 
