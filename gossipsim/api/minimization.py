@@ -144,9 +144,9 @@ def _write_config(arguments: Mapping[str, Any], call: Call) -> tuple[Spec, dict[
     from gossipsim.api.problems import Problem
 
     functions = arguments["functions"]
-    problem = Problem(
-        functions, arguments["x0"], arguments["nodes"], **{name: arguments[name] for name in _PROBLEM_ARGUMENTS}
-    )
+    devices = filter(None, expand_sweep(call.options["device"]))
+    parts = {name: arguments[name] for name in _PROBLEM_ARGUMENTS}
+    problem = Problem(functions, arguments["x0"], arguments["nodes"], devices, **parts)
     model = {"class": "gossipsim.models.Variable", "params": {"x0": constant_to_spec(problem.x0)}, "name": "x"}
     methods = _Methods(problem, model, arguments["lr"], arguments["step_size"])
     pairs = methods.list_pairs(arguments["strategy"], arguments["optimizer"], arguments["schedule"])

@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 import math
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, Literal
@@ -19,6 +19,7 @@ from torch import Tensor
 
 from gossipsim.config import ConfigError
 from gossipsim.data.forms import PerNode
+from gossipsim.objects.devices import FollowsDevice, find_misplaced
 from gossipsim.optim.constraints import ConstraintSet, OracleSet
 from gossipsim.optim.constraints.custom import as_constraint_set, takes_arguments, to_tensor_like
 from gossipsim.optim.regularizers import Regularizer, as_regularizer
@@ -47,6 +48,9 @@ class OnNumpy:
 class Problem:
     """The arguments that define a problem, as the params of a :class:`~gossipsim.tasks.FunctionTask`.
 
+    Args:
+        devices: The devices that the call names.
+
     Attributes:
         x0: The start, as a tensor.
         params: The params that were given.
@@ -55,8 +59,9 @@ class Problem:
         ConfigError: naming the argument that fails at x0.
     """
 
-    def __init__(self, functions: Any, x0: Any, nodes: int | None, **arguments: Any) -> None:
+    def __init__(self, functions: Any, x0: Any, nodes: int | None, devices: Iterable[object], **arguments: Any) -> None:
         self.x0, self._prefers_numpy = _read_start(x0), isinstance(x0, np.ndarray) and arguments["grad"] is not None
+        self._changes_device = any(str(device) != str(self.x0.device) for device in devices)
         data = arguments["data"].data if isinstance(arguments["data"], PerNode) else arguments["data"]
         lists = [values for values in (functions, data, arguments["grad"]) if isinstance(values, list | tuple)]
         self.nodes = len(lists[0]) if lists else nodes or 1
@@ -158,7 +163,9 @@ class Problem:
             if metric == "rank" and self.x0.dim() < 2:
                 raise ConfigError([f"{argument}: the rank needs a matrix, but x0 has the shape {tuple(self.x0.shape)}"])
             is_built_in = isinstance(metric, str)
-            self.params["metrics"][name] = PARAMETER_METRICS[metric] if is_built_in else self._adapt(argument, metric)
+            self.params["metrics"][name] = (
+                PARAMETER_METRICS[metric] if is_built_in else self._adapt(argument, self._follow_device(metric))
+            )
 
     def _adapt_methods(self, argument: str, owner: Any, main: str, optional: tuple[str, ...]) -> SimpleNamespace:
         """An object with the adapted methods of a set or a regularizer. A function is its main method."""
@@ -172,11 +179,18 @@ class Problem:
             return float(result) if name in ("value", "violation") else to_tensor_like(result, point, name)
 
         adapted = {
-            name: self._adapt(argument, method, lambda candidate, name=name: try_method(name, candidate))
+            name: self._adapt(
+                argument, self._follow_device(method), lambda candidate, name=name: try_method(name, candidate)
+            )
             for name, method in methods.items()
             if method is not None
         }
         return SimpleNamespace(**adapted, **{name: getattr(owner, name) for name in _TRAITS if hasattr(owner, name)})
+
+    def _follow_device(self, function: Any) -> Any:
+        """A metric or an oracle that works on the device of x0 and on that of the run. Objectives always do."""
+        device = torch.device("meta") if self._changes_device else self.x0.device  # "meta" finds all tensors
+        return FollowsDevice(function) if callable(function) and find_misplaced(function, device) else function
 
     def _adapt(self, name: str, function: Any, trial: Callable[..., object] | None = None) -> Any:
         """The function itself or its form for numpy, whichever passes a trial first. Default: a call with x0."""

@@ -13,7 +13,7 @@ from gossipsim.algorithm.checks import warn_network
 from gossipsim.algorithm.requirements import LOSSY_LINKS, PRIVACY
 from gossipsim.builder.cache import cached, select_specs
 from gossipsim.builder.data import get_groups, needs_groups
-from gossipsim.builder.devices import move_loss
+from gossipsim.builder.devices import choose_probe_device, move_loss
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.builder.model_factory import build_node_optimizer
@@ -44,7 +44,7 @@ def build_components(run: RunSpec, device: torch.device = CPU) -> Components:
     Raises:
         ConfigError: if a part is invalid. The checks of :mod:`~gossipsim.builder.preflight` are not repeated.
     """
-    objects, facts = probe(run)
+    objects, facts = probe(run, choose_probe_device(run, device))
     components = assemble_components(objects, facts)
     if can_trim(objects, facts):
         objects = trim_data(objects)

@@ -2,21 +2,30 @@
 
 The checks use the CPU if they can: a process that has used CUDA cannot fork ranks, and one without a GPU can still plan
 and submit a run. Code that only works on the run's GPU, such as a step with `x.to(device)`, is tried there.
+
+A loss module follows the model. The tensors that a loss function or a training step refers to do so only if it fails
+otherwise; see :mod:`gossipsim.objects.devices`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import TypeVar
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from typing import Any, TypeVar
 
 import torch
 from torch import nn
 
+from gossipsim.builder.data import load_task
 from gossipsim.builder.inspection import has_user_code
-from gossipsim.config import Issue, RunSpec
+from gossipsim.config import ConfigError, Issue, RunSpec
 from gossipsim.given import find_object_paths
+from gossipsim.objects.devices import find_misplaced, is_on_device, move_references
 from gossipsim.objects.replicas import forget_original, replace_references, replicate_model
+from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.world import list_gpus, resolve_device
+from gossipsim.world.failure import add_device_remedy
 
 T = TypeVar("T")
 
@@ -26,11 +35,64 @@ def find_other_device(run: RunSpec, errors: Iterable[Issue]) -> torch.device | N
     concerns_code = any(issue.path[:1] in (("model",), ("task",), ("optimizer",)) for issue in errors)
     if not concerns_code or not has_user_code([run.task, run.model, run.optimizer]):
         return None
+    return _find_gpu(run)
+
+
+def _find_gpu(run: RunSpec) -> torch.device | None:
     requested = run.trainer["params"].get("device")
     gpus = list_gpus("cuda") if isinstance(requested, str) and requested != "cpu" else []
     if not gpus or resolve_device(str(requested)) not in ("cuda", *(f"cuda:{index}" for index in gpus)):
         return None
     return torch.device(resolve_device(str(requested)))
+
+
+@contextmanager
+def explain_device_errors() -> Iterator[None]:
+    """A context that adds the remedy to the issues that are about tensors on different devices."""
+    try:
+        yield
+    except ConfigError as error:
+        issues = [replace(issue, message=add_device_remedy(issue.message)) for issue in error.issues]
+        if issues == list(error.issues):
+            raise
+        raise ConfigError(issues) from error.__cause__
+
+
+def choose_probe_device(run: RunSpec, device: torch.device) -> torch.device | None:
+    """The GPU of a rank, if only a trial there shows whether the tensors of the user's functions must follow."""
+    with suppress(ConfigError):  # the probe reports it
+        if device.type != "cpu" and _find_misplaced(run, load_task(run), device):
+            return device
+    return None
+
+
+def fit_on_device(
+    run: RunSpec, task: T, device: torch.device, fit: Callable[[T], T], check: Callable[[T], object]
+) -> T:
+    """`fit(task)`. If it or the `check` of its result fails, the tensors of the task's functions move to the device."""
+    misplaced = _find_misplaced(run, task, device)
+    if not misplaced or (device.type == "cpu" and _find_gpu(run) is not None):  # the probe goes on to that GPU
+        return fit(task)
+    with suppress(Exception):
+        fitted = fit(task)
+        check(fitted)
+        return fitted
+    functions = _list_functions(task)
+    moved = move_references(functions, misplaced, device)
+    return fit(replace_references(task, dict(zip(map(id, functions), moved, strict=True))))
+
+
+def _list_functions(task: object) -> list[Any]:
+    functions = [task.own_loss, task.training_step] if isinstance(task, DatasetTask) else []
+    return [function for function in functions if function is not None]
+
+
+def _find_misplaced(run: RunSpec, task: object, device: torch.device) -> list[Any]:
+    return find_misplaced(_list_functions(task), device, _list_given_models(run))
+
+
+def _list_given_models(run: RunSpec) -> list[nn.Module]:
+    return [path.value for path in find_object_paths(run.model) if isinstance(path.value, nn.Module)]
 
 
 def move_loss(run: RunSpec, task: T, device: torch.device) -> T:
@@ -40,11 +102,9 @@ def move_loss(run: RunSpec, task: T, device: torch.device) -> T:
         loss = getattr(task, "loss_fn", None)
     if not isinstance(loss, nn.Module):
         return task
-    places = {tensor.device for tensor in (*loss.parameters(), *loss.buffers())}
-    if all(place.type == device.type and device.index in (None, place.index) for place in places):
+    if all(is_on_device(tensor, device) for tensor in (*loss.parameters(), *loss.buffers())):
         return task
-    given_models = [path.value for path in find_object_paths(run.model) if isinstance(path.value, nn.Module)]
-    if not set(loss.modules()).isdisjoint(module for model in given_models for module in model.modules()):
+    if not set(loss.modules()).isdisjoint(module for model in _list_given_models(run) for module in model.modules()):
         return task  # a penalty on the model, which is bound to the model of each node
     moved = replicate_model(loss).to(device)
     forget_original(moved)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -11,11 +12,25 @@ from torch import nn
 
 from gossipsim.builder.cache import cached, select_specs
 from gossipsim.builder.data import estimate_task_bytes
-from gossipsim.builder.devices import move_loss
-from gossipsim.builder.inspection import find_label_unit, find_uint8_sets, fit_task, has_user_code, set_training_mode
+from gossipsim.builder.devices import fit_on_device, move_loss
+from gossipsim.builder.inspection import (
+    check_loss,
+    find_label_unit,
+    find_uint8_sets,
+    fit_task,
+    has_user_code,
+    set_training_mode,
+)
 from gossipsim.builder.model_arguments import add_entries
 from gossipsim.builder.model_source import ModelSource, find_model_source
-from gossipsim.builder.models import build_model_optimizer, default_dtype, find_loss_path, load_initial, prepare_model
+from gossipsim.builder.models import (
+    build_model_optimizer,
+    default_dtype,
+    find_loss_path,
+    load_initial,
+    pick_trial_samples,
+    prepare_model,
+)
 from gossipsim.builder.schedules import wrap_scheduler
 from gossipsim.config import RunSpec
 from gossipsim.config.build_errors import config_error, config_errors_at
@@ -106,7 +121,7 @@ def build_model_factory(
             return replace(factory, task=variant).build_new_model()
 
     @seeded(0, 0, "init")
-    def adapt_task() -> Task:
+    def adapt_task(task: Task) -> Task:
         variant: Any = task
         if getattr(task, "entries", ()):
             with config_errors_at("model"):
@@ -126,7 +141,12 @@ def build_model_factory(
             )
         return fitted
 
-    return replace(factory, task=cached("fitted task", key, adapt_task, estimate_task_bytes))
+    @seeded(0, 0, "init")
+    def try_loss(fitted: Any) -> None:
+        check_loss(fitted, build_for(fitted), pick_trial_samples(fitted, factory.dtype, batch_size, device))
+
+    fit = partial(fit_on_device, run, task, device, adapt_task, try_loss)
+    return replace(factory, task=cached("fitted task", key, fit, estimate_task_bytes))
 
 
 def follow_optimizer(run: RunSpec, factory: ModelFactory) -> ModelFactory:

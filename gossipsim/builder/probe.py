@@ -30,7 +30,7 @@ from gossipsim.builder.compatibility import (
     list_trainer_settings,
 )
 from gossipsim.builder.data import RunData, get_hosting, get_loader_order, load_task, split_task, to_optimum
-from gossipsim.builder.devices import find_other_device
+from gossipsim.builder.devices import explain_device_errors, find_other_device
 from gossipsim.builder.facts import Facts, LoaderFacts, ModelFacts, ShardFacts, TaskFacts
 from gossipsim.builder.inspection import check_loss
 from gossipsim.builder.model_factory import ModelFactory, build_model_factory, build_node_optimizer, follow_optimizer
@@ -85,7 +85,7 @@ def probe(run: RunSpec, device: torch.device | None = None) -> tuple[RunObjects,
     Raises:
         ConfigError: if a part is invalid. It lists the errors of all parts that can be checked without that one.
     """
-    with locate_errors(run.origins):
+    with locate_errors(run.origins), explain_device_errors():
         try:
             return _probe(run, device or CPU)
         except ConfigError as error:

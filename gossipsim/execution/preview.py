@@ -20,7 +20,7 @@ from rich.table import Table
 from gossipsim.algorithm import Algorithm
 from gossipsim.algorithm.rounds import run_round
 from gossipsim.builder.build import build_node_config, read_samples
-from gossipsim.builder.devices import move_loss
+from gossipsim.builder.devices import choose_probe_device, move_loss
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.optimum import find_optimum
 from gossipsim.builder.probe import RunObjects, probe
@@ -368,6 +368,8 @@ def measure_run(run: RunSpec, seconds: float | None) -> Measurement | None:
     if rounds_within(algorithm.strategy, LOCAL_STEPS, run.seed) == 0 and hasattr(algorithm.strategy, "local_steps"):
         algorithm.strategy.local_steps = LOCAL_STEPS
     clock = time.process_time if trainer.device == "cpu" else partial(read_synced_clock, select_gpu(trainer.device))
+    if trainer.device != "cpu" and (gpu := choose_probe_device(run, select_gpu(trainer.device))) is not None:
+        objects, facts = probe(run, gpu)
     with single_thread_mode():
         started = clock()
         nodes, train, held_out = _build_nodes(objects, facts)

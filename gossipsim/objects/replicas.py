@@ -166,6 +166,9 @@ class _CopiedGlobals(dict[str, Any]):
     def __missing__(self, name: str) -> Any:
         return self._original[name]
 
+    def __contains__(self, name: object) -> bool:
+        return super().__contains__(name) or name in self._original  # a copy can be copied again
+
 
 def _is_copied(value: object, memo: Memo) -> bool:
     return not isinstance(value, ATOMIC_TYPES) and memo.get(id(value)) is not value

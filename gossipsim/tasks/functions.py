@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from gossipsim.objects.devices import call_on_device
 from gossipsim.optim.constraints.custom import as_constraint_set, takes_arguments, to_tensor_like
 from gossipsim.optim.regularizers import as_regularizer
 from gossipsim.tasks.task import InMemory, Optimum
@@ -112,6 +113,9 @@ class NodeObjective:
 
     def __call__(self, x: Tensor, positions: Tensor | None = None) -> Tensor:
         """The mean loss on some samples, differentiable in x. Default: all samples."""
+        return call_on_device(self, x.device, lambda own: own._evaluate(x, positions))
+
+    def _evaluate(self, x: Tensor, positions: Tensor | None) -> Tensor:
         batch = self._data if positions is None or len(positions) == self.samples else self._select(positions)
         if self._grad is None:
             loss = _call_on_batch(self._function, x, batch, unpacks=self._unpacks[0])

@@ -2,11 +2,25 @@
 
 from __future__ import annotations
 
+import re
 import traceback
 from dataclasses import dataclass
 
 from gossipsim.utils.write_errors import CannotWrite
 from gossipsim.world.transport import PeerLost
+
+_DEVICE_MISMATCH = re.compile(r"to be on the same device|Input type \(.*cuda|and weight type \(.*cuda")
+"""torch's errors for tensors on different devices."""
+
+
+def add_device_remedy(message: str) -> str:
+    """An error message, with the remedy if it is about tensors on different devices."""
+    if not _DEVICE_MISMATCH.search(message) or ".to(x.device)" in message:
+        return message
+    return (
+        f"{message.rstrip('.')}; the model and the batches are on the run's device, so set `device` to the one that "
+        "your code uses, or move your tensors with .to(x.device) for an input x"
+    )
 
 
 @dataclass(frozen=True)
@@ -36,8 +50,9 @@ class Failure:
         Failed writes have no traceback: they are not programming errors, and the message suffices.
         """
         is_disk_error = isinstance(error, CannotWrite)
+        line = f"{type(error).__name__}: {_get_first_line(error)}".rstrip(": ")
         return cls(
-            message=str(error) if is_disk_error else f"{type(error).__name__}: {_get_first_line(error)}".rstrip(": "),
+            message=str(error) if is_disk_error else add_device_remedy(line),
             rank=rank,
             node=getattr(error, "node", None),
             traceback=None if is_disk_error else "".join(traceback.format_exception(error)),
