@@ -7,7 +7,7 @@ Fallbacks cost time or memory, never correctness. If hooks or the tensors of mod
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, ExitStack, suppress
 from functools import wraps
 from importlib import import_module
@@ -196,6 +196,29 @@ def _set_grad_mode(step: Callable[..., Any]) -> Callable[..., Any]:
             return step(self, *args, **kwargs)
 
     return method
+
+
+# Kernels of operators
+
+
+def override_operator(name: str, kernel: Callable[..., Any], keys: Iterable[str]) -> AbstractContextManager[object]:
+    """Gives a composite operator of aten a kernel for some dispatch keys, if this version of torch allows it.
+
+    Returns:
+        A context whose end removes the kernel.
+    """
+    restore = ExitStack()
+    with suppress(AttributeError, RuntimeError):
+        if hasattr(getattr(torch.ops.aten, name).default, "decompose"):
+            library = restore.enter_context(torch.library._scoped_library("aten", "IMPL"))
+            for key in keys:
+                library.impl(name, kernel, key)
+    return restore
+
+
+def call_composite(name: str, *args: Any, **kwargs: Any) -> Any:
+    """Calls torch's own implementation of an operator that :func:`override_operator` has replaced."""
+    return getattr(torch.ops.aten, name).default.decompose(*args, **kwargs)
 
 
 # Loss scaling and process groups

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 
 from gossipsim.utils.torch_private import is_bad_cuda_fork
+from gossipsim.world.attention import make_attention_strict
 
 NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 """The environment variable that `import gossipsim` sets, so that scripts can ask for CUDA before ranks are forked."""
@@ -137,8 +138,8 @@ def select_gpu(device: str, rank: int = 0) -> torch.device:
 def deterministic_mode(device: torch.device) -> Iterator[None]:
     """A context in which GPUs compute reproducibly and in full float32. CPUs always do.
 
-    Torch warns about operations without a reproducible implementation, or raises an error if the script has asked for
-    that. Only then does it choose the reproducible backward pass of fused attention.
+    Every operation that has a reproducible kernel uses it. torch warns about the others, or raises an error if the
+    script has asked for that.
     """
     with ExitStack() as restore:
         if (nvml_check := os.environ.pop(NVML_CHECK, None)) is not None:  # Adam would query NVML at every step
@@ -153,6 +154,8 @@ def _make_deterministic(restore: ExitStack) -> None:
     strict, warns = torch.are_deterministic_algorithms_enabled(), torch.is_deterministic_algorithms_warn_only_enabled()
     restore.callback(torch.use_deterministic_algorithms, strict, warn_only=warns)
     torch.use_deterministic_algorithms(True, warn_only=warns or not strict)
+    if not strict or warns:
+        restore.enter_context(make_attention_strict())
     _use_highest_matmul_precision(restore)
     settings: list[tuple[object, str, object]] = [
         (torch.utils.deterministic, "fill_uninitialized_memory", False),
