@@ -77,7 +77,9 @@ class GroupTransport:
             for operation, messages in ((dist.irecv, receives), (dist.isend, sends))
             for peer, tensor in messages
         ]
-        return _PendingTransfer([(work, None) for work in run_collective(lambda: dist.batch_isend_irecv(operations))])
+        with torch.cuda.device(self.device):  # NCCL can hang otherwise, and a script for DDP need not have set it
+            works = run_collective(lambda: dist.batch_isend_irecv(operations))
+        return _PendingTransfer([(work, None) for work in works])
 
     @property
     def side_channel(self) -> Begin | None:

@@ -42,8 +42,14 @@ def hide_process_group() -> Iterator[None]:
         dist.is_initialized = original
 
 
+def _has_gpu_per_rank(store: Store, rank: int, size: int, gpu: torch.device) -> bool:
+    """Whether no two ranks share a GPU, which NCCL refuses. Collective."""
+    store.set(f"gpu/{rank}", str(torch.cuda.get_device_properties(gpu).uuid))  # an index depends on the machine
+    return len({store.get(f"gpu/{other}") for other in range(size)}) == size
+
+
 class ProcessGroup(GroupTransport):
-    """A torch.distributed process group: gloo for CPU tensors, nccl for rows on GPUs.
+    """A torch.distributed process group: gloo for CPU tensors, nccl for rows on GPUs unless ranks share one.
 
     If a script under torchrun has initialized the default group, this is a subgroup of it with all ranks, so the
     script's backend, timeout and pending messages do not matter. Otherwise it is the default group until it is closed.
@@ -62,7 +68,6 @@ class ProcessGroup(GroupTransport):
 
     def __init__(self, rank: int, size: int, init_method: str, *, device: str = "cpu", local_rank: int = 0) -> None:
         selected = select_gpu(device, local_rank)
-        backend, gpu = ("cpu:gloo,cuda:nccl", selected) if selected.type == "cuda" else ("gloo", None)
         patience = timedelta(seconds=read_remote_timeout())
         startup = max(patience, timedelta(seconds=STARTUP_SECONDS))
         store, _, _ = next(rendezvous(init_method, rank, size, timeout=startup))
@@ -71,6 +76,8 @@ class ProcessGroup(GroupTransport):
             store, attempt = join_attempt(store, rank, size, startup)
             self.attempt = attempt - next(_groups_joined)
         self.failures = FailureBoard(store, size)
+        uses_nccl = selected.type == "cuda" and _has_gpu_per_rank(store, rank, size, selected)
+        backend, gpu = ("cpu:gloo,cuda:nccl", selected) if uses_nccl else ("gloo", None)
         if init_method == "env://" and dist.is_initialized():
             if (dist.get_rank(), dist.get_world_size()) != (rank, size):
                 raise ValueError("the script's process group must have the ranks of torchrun: RANK and WORLD_SIZE")
