@@ -63,7 +63,7 @@ if "TMPDIR" not in os.environ and MEMORY.is_dir() and shutil.disk_usage(MEMORY).
     os.environ["TMPDIR"] = tempfile.tempdir = str(folder)
 
 
-pytest_plugins = ["tests.sampling"]
+pytest_plugins = ["tests.sampling", "tests.gpu.card"]
 
 WARNING_FILTERS = [
     # Advice on an experiment's settings. Laws and oracles choose unusual ones on purpose: rounds that are cut short,

@@ -104,8 +104,8 @@ def list_cases(group_kind: str) -> list[str]:
 def run_rank(group_kind: str) -> None:
     rank = int(os.environ["RANK"])
     with gpus(int(os.environ["WORLD_SIZE"])):
-        torch.cuda.set_device(gpu := torch.device("cuda", rank))
-        if group_kind != "none":
+        gpu = torch.device("cuda", 0 if group_kind == "one GPU" else rank)  # like DDP, it needs no `set_device`
+        if group_kind not in ("none", "one GPU"):
             dist.init_process_group("gloo" if group_kind == "gloo" else "nccl")
         group = dist.new_group([1, 2]) if group_kind == "subgroup" else None
         if group_kind != "subgroup" or rank > 0:

@@ -2,15 +2,20 @@
 
 A mark on a tensor's storage says on which GPU it would be. The mode below sees each call of torch from Python; so it
 finds tensors, indices and generators of different devices in one operation, and CUDA in a fork of a process that has
-used it. It does not run kernels: other bits, missing kernels and speed are not seen.
+used it. It also follows CUDA's rules for memory, for recurrent layers, for deterministic kernels and for NCCL.
+
+It does not run kernels: other bits, missing kernels and speed are not seen. Only tensors seen by Python take memory.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import weakref
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -24,6 +29,15 @@ from torch.utils._pytree import tree_leaves
 _CPU = torch.device("cpu")
 _GLOO = "cpu:gloo,cuda:gloo"
 _Generator = torch.Generator
+_DRIVER_FUNCTIONS = (
+    "set_device",
+    "current_device",
+    "get_device_properties",
+    "is_initialized",
+    "_is_in_bad_fork",
+    "synchronize",
+)
+_CAPTURE_CHECK = "_accelerator_graph_capture_health_check"
 
 
 class Refused(RuntimeError):
@@ -47,9 +61,16 @@ class Generator(_Generator):
 
 
 class Driver:
-    """CUDA's state in this process and its forks."""
+    """CUDA's state in this process and its forks.
 
-    def __init__(self) -> None:
+    Attributes:
+        attention: For each backward pass of a fused attention kernel, whether it was deterministic.
+    """
+
+    def __init__(self, memory: int = 0) -> None:
+        self.memory = memory
+        self.allocated: Counter[torch.device] = Counter()
+        self.attention: list[bool] = []
         self.user = self.current = self.asked = self.threads = 0
         self.waits: list[str] = []
         self.nccl_calls: list[str] = []
@@ -77,13 +98,48 @@ class Driver:
 
     def set_device(self, device: Any) -> None:
         self.use()
-        self.current = torch.device(device).index
+        self.current = device if isinstance(device, int) else _whole(device).index
+
+    def current_device(self) -> int:
+        self.use()
+        return self.current
+
+    def get_device_properties(self, device: Any = "cuda") -> SimpleNamespace:
+        self.use()
+        return SimpleNamespace(uuid=f"GPU-{_whole(device).index}", total_memory=self.memory)
+
+    def allocate(self, storage: Any, device: torch.device) -> None:
+        """Puts a storage on a device until it is freed."""
+        if device.type == "cuda":
+            self.use()
+        if getattr(storage, "place", _CPU) == device:
+            return
+        storage.place = device
+        size = storage.nbytes() * (device.type == "cuda")
+        if self.allocated[device] + size > self.memory:
+            raise torch.OutOfMemoryError(f"CUDA out of memory. Tried to allocate {size} bytes")
+        self.allocated[device] += size
+        weakref.finalize(storage, self.allocated.subtract, {device: size})
 
     def is_initialized(self) -> bool:
         return self.user != 0
 
 
 driver = Driver()
+
+
+class CurrentDevice:
+    """`torch.cuda.device`."""
+
+    def __init__(self, device: Any) -> None:
+        self._device = device
+
+    def __enter__(self) -> None:
+        self._before = driver.current
+        driver.set_device(self._device)
+
+    def __exit__(self, *_: object) -> None:
+        driver.current = self._before
 
 
 def _whole(device: Any) -> torch.device:
@@ -95,8 +151,12 @@ def _whole(device: Any) -> torch.device:
 def place(tensor: torch.Tensor) -> torch.device:
     """Where a tensor would be."""
     with torch._C.DisableTorchFunction():
-        whole = getattr(tensor, "nodes", tensor)  # of Stacked, a tensor for many nodes
-        return getattr(whole.untyped_storage(), "place", _CPU)
+        return getattr(_get_storage(tensor), "place", _CPU)
+
+
+def _get_storage(tensor: torch.Tensor) -> Any:
+    whole = getattr(tensor, "nodes", tensor)  # of Stacked, a tensor for many nodes
+    return (whole._values() if whole.is_sparse else whole).untyped_storage()
 
 
 def _put(value: Any, device: torch.device) -> Any:
@@ -104,8 +164,7 @@ def _put(value: Any, device: torch.device) -> Any:
     with torch._C.DisableTorchFunction():
         for tensor in tree_leaves(value):
             if isinstance(tensor, torch.Tensor) and device.type == "cuda":
-                driver.use()
-                getattr(tensor, "nodes", tensor).untyped_storage().place = device
+                driver.allocate(_get_storage(tensor), device)
     return value
 
 
@@ -122,6 +181,7 @@ _MAKE, _LIKE, _BY_INDEX, _ACROSS, _READ = (
     )
 )
 
+_RECURRENT = {"lstm", "gru", "rnn_tanh", "rnn_relu"}
 
 _RANDOM = re.compile("^rand|dropout|bernoulli|^normal|uniform_|exponential|multinomial|attention|gumbel|lstm|gru|rnn")
 """Operations that can draw from the global generator of their device."""
@@ -173,7 +233,53 @@ class Pretended(TorchFunctionMode):
                 return tensors[0].__torch_function__(func, types, args, kwargs)
         with _draw_from(torch.cuda.default_generators[here.index]) if draws else nullcontext():
             found = func(*args, **kwargs)
+        if here.type == "cuda":
+            _watch_backward_pass(name, args, tensors, found)
         return found if name in _READ | _ACROSS else _put(found, here)
+
+
+def _is_strict() -> bool:
+    return torch.are_deterministic_algorithms_enabled() and not torch.is_deterministic_algorithms_warn_only_enabled()
+
+
+def _watch_backward_pass(name: str, args: Any, inputs: list[torch.Tensor], result: Any) -> None:
+    """Applies the rules for the gradients of recurrent layers, attention and adaptive pooling."""
+
+    def refuse_evaluation_mode(_: Any) -> None:
+        raise Refused("cudnn RNN backward can only be called in training mode")
+
+    def refuse_strict_mode(_: Any) -> None:
+        if _is_strict():
+            raise Refused(f"{name} does not have a deterministic implementation")
+
+    if name in _RECURRENT:
+        _, is_training, *_ = (value for value in args if isinstance(value, bool))
+        if torch.backends.cudnn.enabled and not is_training and result[0].requires_grad:
+            result[0].register_hook(refuse_evaluation_mode)
+    elif "attention" in name or name.startswith("adaptive"):
+        for node in _list_graph(result, inputs):
+            if node.name().startswith("ScaledDotProduct"):  # the CPU has a fused kernel, too
+                node.register_prehook(lambda _: driver.attention.append(_is_strict()))
+            elif node.name().startswith("Adaptive"):
+                node.register_prehook(refuse_strict_mode)
+
+
+def _list_graph(result: Any, inputs: list[torch.Tensor]) -> set[Any]:
+    """The nodes of autograd that an operation has added."""
+    ends, nodes = {None, *(tensor.grad_fn for tensor in inputs)}, set()
+    waiting = [leaf.grad_fn for leaf in tree_leaves(result) if isinstance(leaf, torch.Tensor)]
+    while waiting:
+        if (node := waiting.pop()) not in ends and node not in nodes:
+            nodes.add(node)
+            waiting += [earlier for earlier, _ in node.next_functions]
+    return nodes
+
+
+def _flatten_as_cudnn(module: torch.nn.RNNBase) -> None:
+    """cuDNN gives the weights of a recurrent layer new memory."""
+    for parameter in module.parameters():
+        if parameter.is_cuda:
+            parameter.data = parameter.data.clone()
 
 
 def _waits(name: str, tensors: list[torch.Tensor], places: list[torch.device], kwargs: Any) -> bool:
@@ -187,14 +293,35 @@ def _waits(name: str, tensors: list[torch.Tensor], places: list[torch.device], k
 
 
 class Kernels(TorchDispatchMode):
-    """Counts the operations that would be kernels: all but views and allocations, those of the processor included."""
+    """Counts the operations that would be kernels: all but views and allocations, those of the processor included.
+
+    A `foreach` operation counts once for each tensor if some have gaps or different strides (ATen's ForeachUtils.h).
+    """
 
     count = 0
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        self.count += not (func.is_view or "empty" in func.__name__ or "view" in func.__name__)
         with torch._C.DisableTorchFunction():
+            if func.__name__.startswith("_foreach") and not _has_fast_path(args):
+                self.count += len(args[0])
+            else:
+                self.count += not (func.is_view or "empty" in func.__name__ or "view" in func.__name__)
             return func(*args, **(kwargs or {}))
+
+
+def _has_fast_path(args: Any) -> bool:
+    def list_strides(tensor: torch.Tensor) -> list[int]:
+        return [stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True) if size > 1]
+
+    def is_dense(tensor: torch.Tensor) -> bool:
+        return tensor.permute(sorted(range(tensor.dim()), key=tensor.stride, reverse=True)).is_contiguous()
+
+    lists = [values for values in args if isinstance(values, list) and isinstance(values[0], torch.Tensor)]
+    return all(
+        is_dense(tensor) and list_strides(tensor) == list_strides(first)
+        for values in lists
+        for first, tensor in zip(lists[0], values, strict=True)
+    )
 
 
 def _common(name: str, tensors: list[torch.Tensor], places: list[torch.device]) -> torch.device:
@@ -202,6 +329,8 @@ def _common(name: str, tensors: list[torch.Tensor], places: list[torch.device]) 
     whole = [where for tensor, where in zip(tensors, places, strict=True) if where != _CPU or tensor.dim() > 0]
     if name in _BY_INDEX:
         whole = [places[0], *(where for where in places[1:] if where != _CPU)]
+    if name in _RECURRENT and not tensors[1].is_floating_point():  # the batch sizes of a packed sequence
+        whole = [places[0], *places[2:]]
     if len(set(whole)) > 1:
         raise Refused(f"{name}: expected all tensors to be on the same device, but found {whole}")
     return whole[0] if whole else _CPU
@@ -224,9 +353,7 @@ def _moved(name: str, tensors: list[torch.Tensor], places: list[torch.device], a
         driver.waits += [name] * (places[0] != target and not kwargs.get("non_blocking"))
         moved = moved.clone() if moved is tensors[0] else moved
         with torch._C.DisableTorchFunction():
-            getattr(moved, "nodes", moved).untyped_storage().place = target
-        if target.type == "cuda":
-            driver.use()
+            driver.allocate(_get_storage(moved), target)
     return moved
 
 
@@ -242,18 +369,31 @@ _NCCL_TYPES = {torch.bool, torch.uint8, torch.int8, torch.int32, torch.int64}
 class Backends:
     """Process groups that run on gloo, but report the backend that was asked for, and refuse what it would refuse."""
 
-    def __init__(self, gpu_count: int) -> None:
-        self._gpu_count, self._configs = gpu_count, {}
+    def __init__(self) -> None:
+        self._configs: dict[str, str] = {}
+        self._connected: set[Any] = set()
+        self._all_gather = dist.all_gather
         self._init_process_group, self._new_group = dist.init_process_group, dist.new_group
 
     def init_process_group(self, backend: str, *, device_id: Any = None, **options: Any) -> None:
-        rank = int(options.get("rank", os.environ.get("RANK")))
-        if "nccl" in backend and (rank % self._gpu_count if device_id is None else device_id.index) != driver.current:
+        if device_id is not None and device_id.index != driver.current:
             raise Refused("the group is bound to another device")
         if os.environ.get("TORCH_NCCL_BLOCKING_WAIT") == "1":
             raise Refused("every wait would sleep")
         self._init_process_group(_GLOO, **options)
         self._configs[dist.group.WORLD.group_name] = {"nccl": "cuda:nccl", "gloo": _GLOO}.get(backend, backend)
+        if device_id is not None:
+            self._connect_nccl(None, device_id)
+
+    def _connect_nccl(self, group: Any, device: torch.device) -> None:
+        """NCCL connects in the first collective operation of a group, and needs one GPU for each rank."""
+        group = group or dist.group.WORLD
+        if group not in self._connected:
+            self._connected.add(group)
+            indices = [torch.zeros(1) for _ in range(group.size())]
+            self._all_gather(indices, torch.full((1,), float(device.index)), group=group)
+            if len(set(map(float, indices))) < len(indices):
+                raise Refused("NCCL error: invalid usage. Duplicate GPU detected")
 
     def new_group(self, ranks: Any = None, *, backend: str | None = None, **options: Any) -> Any:
         group = self._new_group(ranks, backend=_GLOO, **options)
@@ -284,6 +424,9 @@ class Backends:
                 if not all(t.is_contiguous() and (t.is_floating_point() or t.dtype in _NCCL_TYPES) for t in tensors):
                     raise Refused(f"{name}: NCCL needs contiguous tensors of a type that it knows")
                 driver.nccl_calls.append(name)
+                if is_batch:
+                    return _exchange_in_stream_order(operation, first, device)
+                self._connect_nccl(kwargs.get("group"), device)
             return operation(first, *args, **kwargs)
 
         return run
@@ -295,6 +438,24 @@ class Backends:
             patch.setattr(dist, name, self.check_operation(name, getattr(dist, name)))
         for name in ("send", "recv"):
             patch.setattr(dist.ProcessGroupGloo, name, _refuse_gpu_messages(getattr(dist.ProcessGroupGloo, name)))
+
+
+def _exchange_in_stream_order(post: Callable[..., Any], operations: list[Any], device: torch.device) -> list[Any]:
+    """A batch of NCCL holds up its stream until it is matched, and both sides must agree on each size and type."""
+    if device.index != driver.current:
+        raise Refused(f"batch_isend_irecv can hang: its tensors are on {device}, but cuda:{driver.current} is current")
+    own = [[each.tensor.numel(), each.tensor.element_size()] for each in operations]
+    headers = [
+        dist.P2POp(each.op, torch.tensor(sizes), each.peer, each.group)
+        for each, sizes in zip(operations, own, strict=True)
+    ]
+    for work in post(headers):
+        work.wait()
+    if (sent := [header.tensor.tolist() for header in headers]) != own:
+        raise Refused(f"batch_isend_irecv: the peers send {sent}, but this rank expects {own}")
+    for work in post(operations):
+        work.wait()
+    return []
 
 
 def _refuse_gpu_messages(post: Callable[..., Any]) -> Callable[..., Any]:
@@ -311,17 +472,20 @@ def gpus(count: int, memory: int = 8 << 30) -> Iterator[Driver]:
     """Within, this process has `count` GPUs with `memory` bytes each; gloo stands in for nccl."""
     from gossipsim.world import gpus as ours
 
-    driver.__init__()
+    driver.__init__(memory)
     with pytest.MonkeyPatch.context() as patch:
-        for name in ("set_device", "is_initialized", "_is_in_bad_fork", "synchronize"):
+        for name in _DRIVER_FUNCTIONS:
             patch.setattr(torch.cuda, name, getattr(driver, name))
+        patch.setattr(torch.cuda, "device", CurrentDevice)
+        patch.setattr(torch.nn.RNNBase, "flatten_parameters", _flatten_as_cudnn)
         patch.setattr(torch.cuda, "mem_get_info", lambda device=None: (memory, memory))
         patch.setattr(torch.cuda, "device_count", lambda: count)
         patch.setattr(torch.cuda, "default_generators", [Generator(f"cuda:{index}") for index in range(count)])
         patch.setattr(clip_grad, "_group_tensors_by_device_and_dtype", _one_group)
         patch.setattr(torch, "Generator", Generator)
-        patch.setattr(torch.optim.Optimizer, "_accelerator_graph_capture_health_check", lambda _: None, raising=False)
-        Backends(count).install(patch)
+        if count:  # Adam and others ask the GPU whether it captures a graph, even for parameters on the CPU
+            patch.setattr(torch.optim.Optimizer, _CAPTURE_CHECK, lambda _: driver.use(), raising=False)
+        Backends().install(patch)
         ours._count_gpus_in_fork.cache_clear()
         with Pretended():
             yield driver

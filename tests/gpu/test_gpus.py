@@ -112,10 +112,10 @@ def _run(config: dict[str, Any], folder: Path, device: str = "cuda", **how: Any)
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[] if name in QUICK else pytest.mark.slow) for name in CASES]
 )
+@pytest.mark.usefixtures("gpu")
 def test_gpu_run_equals_cpu_run(name: str, tmp_path: Path) -> None:
     config = CASES[name] | {"trainer": with_params(CASES[name]["trainer"], eval_every=None)}
-    with gpus(1):
-        (there,) = _run(config, tmp_path, processes=1).runs
+    (there,) = _run(config, tmp_path, processes=1).runs
     if not name.startswith(DROPOUT):
         (here,) = _run(config, tmp_path, "cpu", processes=1).runs
         assert there.last["train_loss"] == pytest.approx(here.last["train_loss"], rel=1e-4)

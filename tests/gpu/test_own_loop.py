@@ -11,7 +11,6 @@ import torch
 from tests import warm
 from tests.gpu import own_loop_job
 from tests.gpu.own_loop_job import CASES, compare_devices
-from tests.gpu.pretended import gpus
 
 COMPRESSOR_WAITS = {"CHOCO": {"nonzero"}, "quantization": {"to"}}
 """As in the simulator, top-k reads the number of ties, and QSGD copies its random numbers from the CPU."""
@@ -19,14 +18,16 @@ COMPRESSOR_WAITS = {"CHOCO": {"nonzero"}, "quantization": {"to"}}
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("case", CASES)
+@pytest.mark.usefixtures("gpu")
 def test_one_node_equals_cpu_and_never_waits(case: str) -> None:
-    with gpus(1):
-        outcome = compare_devices(case, torch.device("cuda", 0))
+    outcome = compare_devices(case, torch.device("cuda", 0))
     assert set(outcome.waits) <= COMPRESSOR_WAITS.get(case, set())
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("group_kind", "ranks"), [("nccl", 3), ("none", 2), ("subgroup", 3), ("gloo", 3)])
+@pytest.mark.parametrize(
+    ("group_kind", "ranks"), [("nccl", 3), ("none", 2), ("subgroup", 3), ("gloo", 3), ("one GPU", 2)]
+)
 def test_ranks_equal_cpu(group_kind: str, ranks: int, tmp_path: Path) -> None:
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc_per_node={ranks}"]
     command = [*torchrun, own_loop_job.__file__, group_kind]
@@ -34,13 +35,14 @@ def test_ranks_equal_cpu(group_kind: str, ranks: int, tmp_path: Path) -> None:
     assert job.returncode == 0, job.stderr
     by_rank = [torch.load(path, weights_only=False) for path in tmp_path.glob("rank*.pt")]
     assert len(by_rank) == ranks - (group_kind == "subgroup")
+    uses_nccl = group_kind not in ("gloo", "one GPU")
     for case in own_loop_job.list_cases(group_kind):
         outcomes = [outcomes[case] for outcomes in by_rank]
         mean = torch.stack([outcome["own"] for outcome in outcomes]).mean(0)
         for outcome in outcomes:
             torch.testing.assert_close(outcome["mean"], mean)
-            staging_waits = {"cpu", "copy_"} if group_kind == "gloo" else set()
+            staging_waits = set() if uses_nccl else {"cpu", "copy_"}
             assert set(outcome["waits"]) - COMPRESSOR_WAITS.get(case, set()) == staging_waits, case
-            assert ("batch_isend_irecv" in outcome["nccl_calls"]) == (group_kind != "gloo"), case
+            assert ("batch_isend_irecv" in outcome["nccl_calls"]) == uses_nccl, case
     if group_kind == "gloo":  # in each of two steps, one row leaves the GPU and two arrive
         assert by_rank[0]["gossip"]["waits"] == 2 * ["cpu", "copy_", "copy_"]

@@ -1,6 +1,5 @@
 """What ordinary scripts do before they train, on a pretended GPU."""
 
-import copy
 import json
 import os
 import subprocess
@@ -119,12 +118,7 @@ class Recurrent(nn.Module):
 
 
 @pytest.mark.slow
-def test_recurrent_layers_and_fused_optimizers_run_on_a_gpu(driver, monkeypatch):
-    def flatten_as_cudnn(module):
-        for p in module.parameters():
-            p.data = p.data.clone()
-
-    monkeypatch.setattr(nn.RNNBase, "flatten_parameters", flatten_as_cudnn)
+def test_recurrent_layers_and_fused_optimizers_run_on_a_gpu(gpu):
     assert devices(config(model=f"{__name__}.Recurrent"), processes=1) == {"cuda:0"}
     assert devices(config(optimizer=helpers.spec("torch.optim.AdamW", fused=True)), processes=1) == {"cuda:0"}
 
@@ -185,7 +179,7 @@ def test_gpu_benchmark_reports_positive_figures(driver):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("step", [small.cross_entropy, None])
-def test_loaders_and_optimizer_objects_follow_the_model_to_the_gpu(driver, step):
+def test_loaders_and_optimizer_objects_follow_the_model_to_the_gpu(gpu, step):
     model = small.net()
     optimizer = torch.optim.Adagrad(model[2].parameters(), lr=0.1)
     loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(small.X, small.Y), 7)
@@ -198,31 +192,7 @@ def moving_step(model, batch):
     return small.cross_entropy(model, [values.to("cuda") for values in batch])
 
 
-@pytest.mark.sampled(2)
-@pytest.mark.parametrize("case", ["model", "step", "weights on cpu", "weights on cuda", "weights on cuda, run on cpu"])
-def test_code_for_either_device_equals_plain_pytorch(driver, case):
-    model, weights = small.net(), torch.tensor([1.0, 2.0, 3.0] if "weights" in case else [1.0] * 3)
-    given, arguments = copy.deepcopy(model), {"batch_size": None, "device": "cpu" if "run on cpu" in case else "cuda"}
-    if case == "model":
-        given.cuda()
-    elif case == "step":
-        arguments["training_step"] = moving_step
-    else:
-        arguments["loss"] = nn.CrossEntropyLoss(weights.cuda() if "on cuda" in case else weights)
-    run = small.train(given, **arguments)
-    small.assert_equals_loop(run, model, step=lambda net, batch: nn.CrossEntropyLoss(weights)(net(batch[0]), batch[1]))
-    assert given[0].weight.is_cuda == (case == "model")
-    assert "loss" not in arguments or arguments["loss"].weight.is_cuda == ("on cuda" in case)
-
-
-def test_minimize_takes_tensors_on_the_gpu(driver):
-    target = torch.tensor([1.0, -2.0]).cuda()
-    arguments = {"nodes": 1, "steps": 2, "lr": 0.25, "device": "cuda"}
-    (run,) = gossipsim.minimize(lambda x: (x - target).square().sum(), torch.zeros(2).cuda(), **arguments).runs
-    assert run.last["train_loss"] == pytest.approx(5 / 16)  # each step halves the distance
-
-
-def test_draws_on_the_cpu_follow_the_stream_of_a_gpu(driver):
+def test_draws_on_the_cpu_follow_the_stream_of_a_gpu(gpu):
     def draw_twice(node):
         stream, found = generator(0, node, "dropout", "cuda:0"), []
         for _ in range(2):
@@ -246,14 +216,14 @@ def test_strict_deterministic_mode_stays_strict():
         torch.use_deterministic_algorithms(False)
 
 
-def test_outputs_are_recognized_as_scores_if_the_loss_has_weights_on_the_gpu(driver):
+def test_outputs_are_recognized_as_scores_if_the_loss_has_weights_on_the_gpu(gpu):
     task = SimpleNamespace(loss_fn=nn.CrossEntropyLoss(torch.ones(3).cuda()))
     assert expects_scores(task, torch.zeros(2, 3).cuda(), torch.tensor([0, 1]).cuda())
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("step", [moving_step, None])
-def test_workers_of_a_loader_feed_the_gpu(driver, step):
+def test_workers_of_a_loader_feed_the_gpu(gpu, step):
     loaders = (torch.utils.data.DataLoader(Noisy(), 5, num_workers=workers) for workers in (0, 2))
     plain, ahead = (small.train(data=loader, training_step=step, device="cuda", new=True) for loader in loaders)
     assert plain.history == ahead.history

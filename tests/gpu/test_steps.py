@@ -28,9 +28,9 @@ RECIPE = {
 
 
 @pytest.fixture(autouse=True)
-def driver():
-    with pretended.gpus(1) as found, deterministic_mode(torch.device("cuda")):
-        yield found
+def driver(gpu):
+    with deterministic_mode(torch.device("cuda")):
+        yield gpu
 
 
 def start(task, model, count=4, device="cuda", **settings):

@@ -9,7 +9,6 @@ import torch
 from torch import nn
 
 import gossipsim as gs
-from tests.gpu import pretended
 
 
 class Recurrent(nn.Module):
@@ -24,13 +23,12 @@ class Recurrent(nn.Module):
         return output[:, -1]
 
 
+@pytest.mark.usefixtures("gpu")
 def test_only_training_uses_cudnn_for_gradients(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(nn.RNNBase, "flatten_parameters", lambda _: None)  # it needs the real cuDNN
     monkeypatch.setattr("gossipsim.report.build", lambda results, **_: results.directory)
     data = torch.linspace(0, 1, 16).view(8, 2), torch.arange(8) % 2
     optimizer = partial(gs.optim.StochasticFrankWolfe, constraint=gs.optim.constraints.L2(5.0))
-    with pretended.gpus(1):
-        (run,) = gs.train(Recurrent, data, nodes=1, steps=1, batch_size=4, optimizer=optimizer, device="cuda").runs
+    (run,) = gs.train(Recurrent, data, nodes=1, steps=1, batch_size=4, optimizer=optimizer, device="cuda").runs
     assert run.status == "complete"
     assert run.last["fw_gap"] > 0

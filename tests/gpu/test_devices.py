@@ -1,0 +1,187 @@
+"""The user's models, teachers, weights and functions on either device, and reproducible attention."""
+
+import copy
+import json
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional
+
+import gossipsim as gs
+from gossipsim.world import deterministic_mode
+from tests.api import small
+from tests.gpu import pretended
+from tests.gpu.test_scripts import moving_step, no_report  # noqa: F401
+
+pytestmark = pytest.mark.usefixtures("no_report")
+
+PLACES = pytest.mark.parametrize(("place", "device"), [("cpu", "cuda"), ("cuda", "cuda"), ("cuda", "cpu")])
+WEIGHTS = torch.tensor([1.0, 2.0, 3.0])
+TEACHER = STUDENT = None
+
+
+def assert_trial_passed(run):
+    assert "first updates" in json.loads((run.directory / "run.json").read_text())["fingerprint"]["digests"]
+
+
+class NamesItsDevice(nn.Sequential):
+    def forward(self, x):
+        return super().forward(x.to("cuda"))
+
+
+def following_loss(output, target):
+    return functional.cross_entropy(output, target, torch.ones(3, device=output.device))
+
+
+ORDINARY_CALLS = {
+    "model on the GPU": lambda model: {"model": model.cuda()},
+    "function that moves its model": lambda model: {"model": lambda: copy.deepcopy(model).cuda()},
+    "step that moves its batch": lambda model: {"model": model.cuda(), "training_step": moving_step},
+    "forward that names its device": lambda model: {"model": NamesItsDevice(*model)},
+    "data on the GPU": lambda model: {"model": model, "data": (small.X.cuda(), small.Y.cuda())},
+    "loss that follows the output": lambda model: {"model": model, "loss": following_loss},
+}
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("call", ORDINARY_CALLS)
+def test_ordinary_call_equals_plain_pytorch(gpu, call):
+    model = small.net()
+    run = small.train(**ORDINARY_CALLS[call](copy.deepcopy(model)), batch_size=None, device="cuda")
+    small.assert_equals_loop(run, model)
+    assert_trial_passed(run)
+
+
+class Distillation(nn.Module):
+    def __init__(self, teacher):
+        super().__init__()
+        self.teacher = teacher
+
+    def forward(self, output, target):
+        return functional.cross_entropy(output, target) + self.teacher(output).square().mean()
+
+
+def distill(model, batch, teacher):
+    loss = small.cross_entropy(model, batch)
+    return loss + functional.mse_loss(model(batch[0]), teacher(batch[0])) if model.training else loss
+
+
+def global_step(model, batch):
+    return distill(model, batch, TEACHER) + STUDENT[0].weight.square().sum()
+
+
+def build_code(kind, place, model, monkeypatch):
+    """The arguments of a call, and a tensor in them."""
+    weights = WEIGHTS.to(place)
+    torch.manual_seed(1)
+    teacher = nn.Linear(3 if kind == "teacher in a module" else 5, 3).requires_grad_(False).to(place)
+    monkeypatch.setitem(globals(), "TEACHER", teacher)
+    monkeypatch.setitem(globals(), "STUDENT", model)
+    return {
+        "weights in a module": ({"loss": nn.CrossEntropyLoss(weights)}, weights),
+        "weights in a closure": ({"loss": lambda output, y: functional.cross_entropy(output, y, weights)}, weights),
+        "teacher in a module": ({"loss": Distillation(teacher)}, teacher.weight),
+        "teacher in a closure": ({"training_step": lambda net, batch: distill(net, batch, teacher)}, teacher.weight),
+        "teacher in a global": ({"training_step": global_step}, teacher.weight),
+    }[kind]
+
+
+@pytest.mark.sampled(2, slow=6)
+@PLACES
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "weights in a module",
+        "weights in a closure",
+        "teacher in a module",
+        "teacher in a closure",
+        "teacher in a global",
+    ],
+)
+def test_tensors_of_the_loss_follow_the_run(gpu, kind, place, device, monkeypatch):
+    model = small.net()
+    arguments, tensor = build_code(kind, place, model, monkeypatch)
+    run = small.train(model, **arguments, batch_size=None, device=device)
+    assert tensor.device.type == place
+    assert_trial_passed(run)
+    plain, _ = build_code(kind, "cpu", model, monkeypatch)
+    step = plain.get("training_step", lambda net, batch: plain["loss"](net(batch[0]), batch[1]))
+    small.assert_equals_loop(run, model, step=step)
+
+
+@pytest.mark.slow
+def test_tensors_that_work_on_the_cpu_stay_there(gpu):
+    def loss(output, target):
+        return (functional.cross_entropy(output, target, reduction="none").cpu() * WEIGHTS[target.cpu()]).mean()
+
+    model = small.net()
+    run = small.train(model, loss=loss, batch_size=None, device="cuda")
+    small.assert_equals_loop(run, model, step=lambda net, batch: loss(net(batch[0]), batch[1]))
+
+
+@pytest.mark.slow
+def test_errors_about_devices_name_the_remedy(gpu):
+    with pytest.raises(gs.ConfigError, match="set `device` to the one that your code uses"):
+        small.train(training_step=moving_step)
+    arguments = {"loss": lambda output, y: functional.cross_entropy(output, y, torch.ones(3)), "device": "cuda"}
+    (run,) = gs.train(small.net, (small.X, small.Y), nodes=1, steps=1, **arguments).runs
+    assert ".to(x.device)" in run.error["message"]
+
+
+@pytest.mark.sampled(1, slow=5)
+@PLACES
+@pytest.mark.parametrize("start", ["cpu", "cuda"])
+@pytest.mark.parametrize("form", ["closure", "data", "gradient", "prox", "box"])
+def test_tensors_of_minimize_follow_the_run(gpu, form, start, place, device):
+    target = torch.tensor([1.0, -2.0]).to(place)
+    arguments = {"functions": lambda x: (x - target).square().sum(), "metrics": {"overlap": lambda x: x @ target}}
+    arguments |= {
+        "closure": {"optimum": target},
+        "data": {"functions": lambda x, rows: (x - rows).square().sum(1), "data": [target.expand(2, 2)]},
+        "gradient": {"grad": lambda x: 2 * (x - target)},
+        "prox": {"regularizer": lambda x, step: x.clamp(-target.abs(), target.abs()), "strategy": "LocalThenGossip"},
+        "box": {"constraint": gs.optim.constraints.Box(-target.abs(), target.abs()), "strategy": "LocalThenGossip"},
+    }[form]
+    (run,) = gs.minimize(x0=torch.zeros(2).to(start), nodes=1, steps=2, lr=0.25, device=device, **arguments).runs
+    assert run.status == "complete", run.error
+    np.testing.assert_allclose(run.parameters().ravel(), [0.75, -1.5])  # each step halves the distance
+    assert run.last["overlap"] == pytest.approx(3.75)
+    assert target.device.type == place
+
+
+class Attention(nn.Module):
+    """Has attention between two operations whose gradients have no deterministic kernel."""
+
+    def __init__(self):
+        super().__init__()
+        self.embed = nn.Linear(1, 8)
+        self.attend = nn.MultiheadAttention(8, 2, batch_first=True)
+
+    def forward(self, x):
+        tokens = functional.adaptive_avg_pool2d(self.embed(x[..., None]), (3, 8))
+        mixed, _ = self.attend(tokens, tokens, tokens, need_weights=False)
+        return functional.adaptive_avg_pool2d(mixed, (1, 3))[:, 0]
+
+
+def test_attention_is_deterministic_and_other_operations_only_warn():
+    model = Attention()
+    with pretended.gpus(1) as driver:
+        driver.use()  # the run stays in this process
+        run = small.train(model, batch_size=None, device="cuda")
+        assert driver.attention == [True] * 3
+        assert not torch.are_deterministic_algorithms_enabled()
+        copy.deepcopy(model).cuda()(small.X.cuda()).sum().backward()
+        assert driver.attention[3:] == [False]
+    small.assert_equals_loop(run, model)
+
+
+def test_attention_repeats_its_gradients(gpu):
+    tokens = torch.randn(2, 2, 256, 8).cuda().requires_grad_()
+    with deterministic_mode(torch.device("cuda")):
+        outputs = (functional.scaled_dot_product_attention(tokens, tokens, tokens, is_causal=True) for _ in range(3))
+        first, *others = (torch.autograd.grad(output.square().sum(), tokens)[0] for output in outputs)
+        assert torch.is_deterministic_algorithms_warn_only_enabled()
+    assert all(torch.equal(first, other) for other in others)
+    assert all(gpu.attention)
