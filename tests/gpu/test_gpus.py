@@ -16,7 +16,7 @@ import gossipsim
 import gossipsim.report
 from gossipsim.cli import app
 from gossipsim.execution import local
-from tests.gpu.pretended import Driver, Refused, gpus
+from tests.gpu.pretended import Driver, Kernels, Refused, gpus
 from tests.helpers import with_params
 from tests.subjects import (
     CLOSURES,
@@ -190,6 +190,24 @@ def test_fake_gpu_raises_the_errors_of_cuda() -> None:
             with pytest.raises(Refused):
                 wrong()
         assert (there * 2)[here.long()].cpu().tolist() == [2, 2]
+
+
+def test_fake_gpu_follows_the_rules_for_memory_kernels_and_optimizers() -> None:
+    with gpus(1, memory=10_000) as driver:
+        torch.optim.Adam([torch.zeros(1)]).step()
+        assert driver.is_initialized()
+        for _ in range(2):  # the first is freed
+            torch.zeros(2000, device="cuda")
+        with pytest.raises(torch.OutOfMemoryError):
+            torch.zeros(3000, device="cuda")
+        output, _ = torch.nn.GRU(1, 1).cuda().eval()(torch.ones(2, 1).cuda())
+        with pytest.raises(Refused, match="training mode"):
+            output.sum().backward()
+        rows = torch.zeros(2, 6).cuda()
+        for parts, expected in ((list(rows), 1), (rows.split(2, dim=1), 3)):
+            with Kernels() as kernels:
+                torch._foreach_add_(list(parts), 1.0)
+            assert kernels.count == expected
 
 
 @pytest.mark.sampled(0, slow=3)

@@ -34,7 +34,7 @@ def driver(gpu):
 
 
 def start(task, model, count=4, device="cuda", **settings):
-    parts = build_parts(task, model, 9, count, momentum=0.9, batch_size=4, device=device, **settings)
+    parts = build_parts(task, model, 9, count, momentum=0.9, device=device, **{"batch_size": 4} | settings)
     world = World(count, SingleProcessTransport(device))
     nodes = Nodes(world, parts.task, parts.recipe(), parts.shards, parts.tensors(world.device, parts.dtype)[0])
     return nodes, Mix(world, parts.network)
@@ -100,7 +100,7 @@ def test_kernels_of_resnet_20_do_not_grow_with_the_nodes(driver):
         assert driver.waits == []
         assert exchange.count == (2 if count > 1 else 0)
         counts[count] = step.count
-    assert counts[8] == counts[4] < 3 * counts[1]  # 394 and 162 with torch 2.15
+    assert counts[8] == counts[4] < 3 * counts[1]  # 456 and 162 with torch 2.15
 
 
 @pytest.mark.parametrize("topology", ["ring", "star", "complete"])
@@ -118,6 +118,28 @@ def test_batched_orthogonalization_equals_single_matrices(method, shape):
     G = torch.randn(4, *shape, dtype=torch.float64) * torch.tensor([1, 0, 1e-30, math.nan]).view(4, 1, 1)
     expected = torch.stack([orthogonalize(each, method) for each in G])
     torch.testing.assert_close(orthogonalize_all(G, method), expected, equal_nan=True)
+
+
+@pytest.mark.slow
+def test_auto_never_launches_more_operations_than_the_loop(monkeypatch):
+    """With batches of 128, on GPUs whose memory holds blocks of two, four and eight nodes."""
+
+    def count_operations(engine):
+        nodes, _ = start(make_images_spec(1024, shape=[3, 8, 8]), CNN, 8, batch_size=128, engine=engine)
+        nodes.keeps_loss = lambda _: False
+        nodes.descend()
+        with pretended.Kernels() as step:
+            nodes.descend()
+        return len(nodes.engine.blocks) if nodes.engine.name == "stacked" else None, step.count
+
+    _, of_loop = count_operations("loop")
+    blocks = []
+    for megabytes in (8, 16, 32):
+        monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device, size=megabytes << 20: (size, size))
+        count, operations = count_operations("auto")
+        assert operations <= of_loop
+        blocks.append(count)
+    assert blocks == [None, 2, 1]
 
 
 def test_auto_takes_the_loop_if_few_nodes_fit_into_a_block(monkeypatch):
