@@ -302,6 +302,9 @@ LOADERS = SHARED_LOADERS | {
 
 LOSSES = ("default", "function", "module", "regression", "huber", "multi-label", "penalty", "step", "step with metrics")
 
+GPU_STYLES = ("only the argument", "model moved", "model and data moved")
+"""What a script does to train on a GPU. Its training step, if it has one, always moves the batch."""
+
 
 def choose(seed):
     """One combination. A quarter of them are simple enough for the engines other than the loop."""
@@ -325,6 +328,8 @@ def choose(seed):
     choice.engine = pick(engines if simple else ["auto"] * 24 + ["loop"] * 6 + engines[1:])
     if seed % 5 == 4:
         choose_spelling(choice, pick)
+    choice.workers = pick([0, 1, 2]) if choice.loader else 0
+    choice.gpu = pick(GPU_STYLES) if draw.random() < 0.25 and choice.model != "casts" else None  # that calls cpu()
     return choice
 
 
@@ -365,11 +370,13 @@ def penalty(model):
     return 0.05 * sum(p.square().sum() for p in model.parameters())
 
 
-def build_step(name, loss):
+def build_step(name, loss, device=None):
     """The body of the loop, with the metrics that gossipsim is expected to report."""
 
     def step(model, batch):
         x, y = batch.values() if isinstance(batch, dict) else batch
+        if device is not None:
+            x, y = x.to(device), y.to(device)
         output = model(x)
         results = {"loss": loss(output, y) + (penalty(model) if name.startswith("step") else 0)}
         if name in ("regression", "huber", "mse", "l1", "bce"):
@@ -383,16 +390,20 @@ def build_step(name, loss):
 
 
 class Script:
-    """The objects of one combination, created anew."""
+    """The objects of one combination, created anew. The plain loop uses neither its GPU nor its workers."""
 
-    def __init__(self, choice):
+    def __init__(self, choice, *, is_plain=False):
+        gpu = None if is_plain else choice.gpu
+        self.workers = 0 if is_plain else choice.workers
         self.choice, self.model = choice, build_model(choice.model, choice.dtype, choice.loss)
+        if gpu in GPU_STYLES[1:]:
+            self.model.to("cuda")
         plain = PLAIN_OPTIMIZERS.get(choice.optimizer)
         self.optimizer = plain(self.model.parameters()) if plain else MODEL_OPTIMIZERS[choice.optimizer](self.model)
         schedule, self.schedule_every = SCHEDULERS[choice.scheduler]
         self.scheduler = schedule and schedule(self.optimizer)
         self.loss = build_loss(choice.loss, self.model)
-        self.step = build_step(choice.loss, self.loss)
+        self.step = build_step(choice.loss, self.loss, gpu and "cuda")
         generator = torch.Generator().manual_seed(choice.seed)
         self.x = torch.randn((choice.nodes + 1) * SHARD, FEATURES, generator=generator, dtype=choice.dtype)
         scores = self.x[:, :CLASSES].clone()
@@ -402,6 +413,8 @@ class Script:
             "multi-label": (scores > 0).long(),
         }
         self.y = targets.get(choice.loss, scores.argmax(1))
+        if gpu == GPU_STYLES[2] and not self.workers and choice.container not in ("arrays", "frame"):
+            self.x, self.y = self.x.to("cuda"), self.y.to("cuda")
         self.collate = pad if choice.container == "ragged" else None
         self.loaders = [self.loader(k, k + 1, choice.loader) for k in range(choice.nodes)]
 
@@ -413,7 +426,8 @@ class Script:
     def loader(self, first, end, kind=None):
         dataset, rows = self.container(first, end), slice(first * SHARD, end * SHARD)
         dataset = data.TensorDataset(self.x[rows], self.y[rows]) if isinstance(dataset, tuple) else dataset
-        return data.DataLoader(dataset, collate_fn=self.collate, **LOADERS[kind]() if kind else {"batch_size": SHARD})
+        options = LOADERS[kind]() | {"num_workers": self.workers} if kind else {"batch_size": SHARD}
+        return data.DataLoader(dataset, collate_fn=self.collate, **options)
 
     def whole_shards(self):
         return [next(iter(self.loader(k, k + 1))) for k in range(self.choice.nodes)]

@@ -18,6 +18,7 @@ import torch
 
 import gossipsim as gs
 from tests.differential import plain_loop, scripts
+from tests.gpu import pretended
 
 EPOCHS = 4
 MIXING = {1: [[1.0]], 3: [[0.7, 0.3, 0.0], [0.3, 0.5, 0.2], [0.0, 0.2, 0.8]]}
@@ -61,17 +62,29 @@ def loss_arguments(choice, script):
 
 def compare(choice):
     """Returns the engine. Raises AssertionError if the results differ, and ConfigError if the call is refused."""
-    script, mixing = scripts.Script(choice), MIXING[choice.nodes]
+    with pretended.gpus(1) if choice.gpu else contextlib.nullcontext():
+        script = scripts.Script(choice)
+        run = train(choice, script)
+    return compare_with_loop(choice, script, run)
+
+
+def train(choice, script):
     (run,) = gs.train(
         **data_arguments(choice, script) | object_arguments(choice, script) | loss_arguments(choice, script),
         schedule_every="step" if script.schedule_every == "step" else None,
         topology=nx.path_graph(choice.nodes),
-        mixing=np.array(mixing),
+        mixing=np.array(MIXING[choice.nodes]),
         epochs=EPOCHS,
         name="differential",
         overrides={"trainer.params.engine": choice.engine},
+        device="cuda" if choice.gpu else None,
     ).runs
-    models, mean, history = plain_loop.train(partial(scripts.Script, choice), mixing, EPOCHS)
+    return run
+
+
+def compare_with_loop(choice, script, run):
+    make_plain = partial(scripts.Script, choice, is_plain=True)
+    models, mean, history = plain_loop.train(make_plain, MIXING[choice.nodes], EPOCHS)
     if run.status == "diverged":
         assert not history[-1]["train_loss"] < 1e6, "only gossipsim diverges"
         return "both diverge"
@@ -81,7 +94,7 @@ def compare(choice):
         close(run.model(node).state_dict(), model.state_dict())
     for record, expected in zip(run.history[1:], history, strict=True):
         close({name: record[name] for name in record if name == "train_loss" or name.startswith("val_")}, expected)
-    untouched = scripts.Script(choice)
+    untouched = make_plain()
     close([script.model.state_dict(), script.x], [untouched.model.state_dict(), untouched.x], atol=0, rtol=0)
     return run.timing[0]["engine"].partition(":")[0]
 
@@ -102,14 +115,18 @@ def list_seeds(count):
 @pytest.mark.parametrize("seed", list_seeds(200))
 def test_train_equals_plain_pytorch(seed, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    choice = scripts.choose(seed)
+    compare_any_engine(scripts.choose(seed))
+
+
+def compare_any_engine(choice):
+    """Like :func:`compare`, with "auto" if the chosen engine refuses the run."""
     try:
-        compare(choice)
+        return compare(choice)
     except gs.ConfigError as error:
         if f'"{choice.engine}" does not support this run' not in str(error):
             raise
         choice.engine = "auto"
-        compare(choice)
+        return compare(choice)
 
 
 def count_outcomes(seeds):
@@ -118,11 +135,11 @@ def count_outcomes(seeds):
         try:
             with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):  # noqa: SIM117
                 with contextlib.redirect_stdout(io.StringIO()):
-                    outcomes[f"equal ({compare(choice)})"] += 1
+                    outcomes[f"equal ({compare_any_engine(choice)})"] += 1
         except Exception as error:
             outcome = "refused" if isinstance(error, gs.ConfigError) else "different"
             outcomes[outcome] += 1
-            print(outcome, *vars(choice).values(), repr(error)[:400], sep=" | ")
+            print(outcome, *vars(choice).values(), repr(error)[:400], sep=" | ", flush=True)
     return dict(outcomes)
 
 
