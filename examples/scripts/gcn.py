@@ -20,6 +20,9 @@ class Graphs:
     sizes: list[int]
     y: Tensor
 
+    def to(self, device: torch.device) -> "Graphs":
+        return Graphs(self.adjacency.to(device), self.x.to(device), self.sizes, self.y.to(device))
+
 
 class GCN(nn.Module):
     def __init__(self) -> None:
@@ -52,8 +55,9 @@ def site(number: int) -> DataLoader:
 
 
 torch.manual_seed(0)
+device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
 test = DataLoader([sample(20, 9000 + k) for k in range(50)], 50, collate_fn=collate)
-model = GCN()
+model = GCN().to(device)
 optimizer = torch.optim.Adam(model.parameters(), lr=0.02)
 
 
@@ -62,13 +66,14 @@ def loop() -> float:
     for _ in range(8):
         for graphs in loader:
             optimizer.zero_grad()
-            nn.functional.cross_entropy(model(graphs), graphs.y).backward()
+            nn.functional.cross_entropy(model(graphs.to(device)), graphs.y.to(device)).backward()
             optimizer.step()
-    return sum(nn.functional.cross_entropy(model(graphs), graphs.y).item() for graphs in test)
+    graphs = next(iter(test)).to(device)
+    return nn.functional.cross_entropy(model(graphs), graphs.y).item()
 
 
 def decentralized(nodes: int = 4) -> gs.Results:
-    return gs.train(model, gs.per_node(site), test=test, optimizer=optimizer, epochs=8, nodes=nodes)
+    return gs.train(model, gs.per_node(site), test=test, optimizer=optimizer, epochs=8, nodes=nodes, device=device)
 
 
 if __name__ == "__main__":

@@ -27,11 +27,12 @@ def collate(samples: list[tuple[str, int]]) -> tuple[PackedSequence, Tensor]:
 
 
 torch.manual_seed(0)
+device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
 lines = [" ".join(line.split()[:3]) for line in "".join(topics.values()).splitlines() if len(line.split()) > 5]
 samples = [(line[::-1] if k % 2 else line, k % 2) for k, line in enumerate(lines[:1500])]
 loader = DataLoader(samples[:1200], 32, shuffle=True, collate_fn=collate, generator=torch.Generator().manual_seed(0))
 val_loader = DataLoader(samples[1200:], 300, collate_fn=collate)
-model = Reader()
+model = Reader().to(device)
 optimizer = torch.optim.Adam(model.parameters(), lr=0.02)
 
 
@@ -40,16 +41,19 @@ def loop() -> float:
     for _ in range(6):
         for texts, labels in loader:
             optimizer.zero_grad()
-            nn.functional.cross_entropy(model(texts), labels).backward()
+            nn.functional.cross_entropy(model(texts.to(device)), labels.to(device)).backward()
             optimizer.step()
-        losses += [nn.functional.cross_entropy(model(texts), labels).item() for texts, labels in val_loader]
+        for texts, labels in val_loader:
+            losses.append(nn.functional.cross_entropy(model(texts.to(device)), labels.to(device)).item())
         if min(losses) not in losses[-2:]:
             break
     return losses[-1]
 
 
 def decentralized(nodes: int = 4) -> gs.Results:
-    return gs.train(model, loader, val=val_loader, optimizer=optimizer, epochs=6, patience=2, nodes=nodes)
+    return gs.train(
+        model, loader, val=val_loader, optimizer=optimizer, epochs=6, patience=2, nodes=nodes, device=device
+    )
 
 
 if __name__ == "__main__":

@@ -22,6 +22,7 @@ class VAE(nn.Module):
 
 
 def step(model: VAE, images: Tensor) -> dict[str, Tensor]:
+    images = images.to(device)
     logits, mean, log_variance = model(images)
     reconstruction = nn.functional.binary_cross_entropy_with_logits(logits, images, reduction="sum") / len(images)
     kl = (mean.square() + log_variance.exp() - 1 - log_variance).sum(1).mean() / 2
@@ -29,9 +30,10 @@ def step(model: VAE, images: Tensor) -> dict[str, Tensor]:
 
 
 torch.manual_seed(0)
+device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
 images = torch.tensor(load_digits().data > 7, dtype=torch.float32)
 loader = DataLoader(images[:1500], batch_size=32, shuffle=True)
-model = VAE()
+model = VAE().to(device)
 optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
 
 
@@ -45,7 +47,16 @@ def loop() -> float:
 
 
 def decentralized(nodes: int = 4) -> gs.Results:
-    return gs.train(model, loader, test=images[1500:], training_step=step, optimizer=optimizer, epochs=15, nodes=nodes)
+    return gs.train(
+        model,
+        loader,
+        test=images[1500:],
+        training_step=step,
+        optimizer=optimizer,
+        epochs=15,
+        nodes=nodes,
+        device=device,
+    )
 
 
 if __name__ == "__main__":

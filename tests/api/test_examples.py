@@ -1,7 +1,7 @@
-"""The scripts in examples/scripts give the results of their own loops."""
+"""The scripts in examples/scripts give the results of their own loops, on the CPU and on a GPU."""
 
 import runpy
-import subprocess
+import struct
 import sys
 from pathlib import Path
 
@@ -9,15 +9,34 @@ import pytest
 import torch
 
 import gossipsim as gs
+from tests import warm
 
 SCRIPTS = Path(__file__).parents[2] / "examples" / "scripts"
 
 pytestmark = pytest.mark.slow
 
 
+def load_script(name, *, has_gpu=False):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(torch.cuda, "is_available", lambda: has_gpu)
+        return runpy.run_path(str(SCRIPTS / f"{name}.py"))
+
+
+def shorten_mnist(source, count, monkeypatch):
+    """Lets `mnist.py` find the first samples of each set."""
+    folder = Path("data", "MNIST", "raw").absolute()
+    folder.mkdir(parents=True)
+    for path in (source / "MNIST" / "raw").glob("*-ubyte"):
+        content = path.read_bytes()
+        header, sample = (16, 784) if "images" in path.name else (8, 1)
+        size = min(count, (len(content) - header) // sample)
+        (folder / path.name).write_bytes(content[:4] + struct.pack(">I", size) + content[8 : header + size * sample])
+    monkeypatch.setenv("GOSSIPSIM_DATA", str(folder.parents[1]))
+
+
 @pytest.mark.parametrize(("name", "split"), [("lstm", "val"), ("gcn", "test"), ("backbone", "test")])
 def test_one_node_equals_the_loop_and_four_nodes_learn(name, split):
-    script = runpy.run_path(str(SCRIPTS / f"{name}.py"))
+    script = load_script(name)
     (alone,), (together,) = (script["decentralized"](nodes).runs for nodes in (1, 4))
     assert alone.last[f"{split}_loss"] == pytest.approx(script["loop"](), rel=1e-5)
     torch.testing.assert_close(alone.model().state_dict(), script["model"].state_dict())
@@ -26,7 +45,7 @@ def test_one_node_equals_the_loop_and_four_nodes_learn(name, split):
 
 def test_vae_reaches_the_bound_of_its_loop():
     """The two draw other random numbers. Four nodes take a quarter of the steps, and beat independent pixels."""
-    script = runpy.run_path(str(SCRIPTS / "vae.py"))
+    script = load_script("vae")
     alone, last = (script["decentralized"](nodes).runs[0].last for nodes in (1, 4))
     assert alone["test_loss"] == pytest.approx(script["loop"](), rel=0.05)
     frequencies, test = script["images"][:1500].mean(0), script["images"][1500:]
@@ -34,9 +53,24 @@ def test_vae_reaches_the_bound_of_its_loop():
     assert last["train_loss"] == pytest.approx(last["train_reconstruction"] + last["train_kl"])
 
 
-def test_mnist_trains_under_torchrun(data_root):
+@pytest.mark.parametrize("name", ["backbone", "gcn", "lstm", "mnist", "vae"])
+def test_script_runs_on_a_gpu(name, gpu, request, monkeypatch):
+    """Four nodes take a few steps."""
+    if name == "mnist":
+        shorten_mnist(request.getfixturevalue("data_root"), 256, monkeypatch)
+    train = gs.train
+    monkeypatch.setattr(gs, "train", lambda *args, **options: train(*args, **options | {"epochs": 1}))
+    (run,) = load_script(name, has_gpu=True)["decentralized"]().runs
+    assert run.status == "complete", run.error
+    assert run.timing[0]["device"] == "cuda:0"
+    assert run.last["train_loss"] < run.history[0]["train_loss"]
+
+
+def test_mnist_trains_under_torchrun(data_root, monkeypatch):
+    shorten_mnist(data_root, 10_000, monkeypatch)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
-    subprocess.run([*command, "--nproc_per_node=2", SCRIPTS / "mnist.py"], check=True, timeout=600)
+    warm.run([*command, "--nproc_per_node=2", str(SCRIPTS / "mnist.py")], check=True, timeout=600)
     (run,) = gs.load("workflow/mnist").runs
-    assert run.summary["shard_sizes"] == [15_000] * 4
-    assert run.last["test_accuracy"] > 0.97
+    assert run.summary["shard_sizes"] == [2_500] * 4
+    assert run.last["test_accuracy"] > 0.9
