@@ -34,7 +34,7 @@ from gossipsim.builder.inspection import has_user_code
 from gossipsim.builder.probe import RunObjects, probe
 from gossipsim.compat.keys import list_earlier_forms
 from gossipsim.config import ConfigError, Plan, RunSpec
-from gossipsim.data.in_memory import READ_BATCH_SIZE, Held, OnDemand, find_randomness
+from gossipsim.data.in_memory import READ_BATCH_SIZE, Held, OnDemand
 from gossipsim.data.rows import Entries
 from gossipsim.data.sources import Source
 from gossipsim.data.sparse import SparseRows
@@ -237,7 +237,7 @@ def digest_sets(task: Any) -> dict[str, tuple[int, str]]:
         is_erratic = isinstance(data, Held) and data.samples.randomness == "own"
         contents = [] if is_erratic else list(_read_tensors(data.tensors))
         for source in task.sources[role] if loads_batches(task) else ():
-            if not source.is_remote and find_randomness(source.samples, len(source)) != "own":
+            if not source.is_remote and source.randomness != "own":
                 contents += [identity.digest for identity in _identify_samples([source])]
         if role == "train" and isinstance(task, DatasetTask) and task.order is not None:
             contents += [source.selected for source in task.order.sources.sources]
@@ -318,7 +318,7 @@ def _take_first_steps(objects: RunObjects, facts: Facts, node_config: NodeConfig
     run = objects.run
     algorithm = objects.algorithm
     recipe = replace(node_config, engine="loop")
-    if recipe.plain_loop is None:  # loaders and training steps may rely on their batch size
+    if not (recipe.plain_loop or recipe.has_loaders):  # the user's code may rely on the batch size of these
         recipe = replace(recipe, batch_size=min(recipe.batch_size or TRIAL_SAMPLES, TRIAL_SAMPLES))
     from_script = bool(find_object_paths(run.deciding)) and has_user_code([run.strategy, run.network])
     uses_all_nodes = from_script and algorithm.nodes <= MAX_TRIAL_NODES

@@ -236,7 +236,6 @@ def _inspect_task(run: RunSpec, task: Any) -> TaskFacts:
         "training_step is Python code": getattr(task, "training_step", None) is not None,
         "the objectives are Python functions": isinstance(task, FunctionTask),
         "batches are collated from the data set": loads_batches(task),
-        "a DataLoader defines the batches": order is not None,
         "the data set has random transforms": transforms is not None,
     }
     notes = *getattr(task, "assumptions", ()), *get_hosting(run).notes, getattr(task, "choices", "")

@@ -76,6 +76,10 @@ class Batches:
         self.positions[k] = position + size
         return torch.from_numpy(self._order[begin + position : begin + position + size].copy())
 
+    def next_each(self, nodes: range) -> tuple[NDArray[np.int64], torch.Tensor]:
+        """The next batches of consecutive nodes with equal :attr:`sizes`: their actual sizes, and all their indices."""
+        return self.sizes[nodes.start : nodes.stop], self.next_of(nodes).reshape(-1)
+
     def next_of(self, nodes: range) -> torch.Tensor:
         """Indices of the next batches of consecutive nodes with equal batch sizes, (len(nodes), size)."""
         rows, size = slice(nodes.start, nodes.stop), int(self.sizes[nodes.start])

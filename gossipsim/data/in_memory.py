@@ -87,7 +87,7 @@ def scale_bytes(inputs: Tensor, targets: Tensor) -> Pair:
         name, values = next(iter(inputs.entries.items()))
         return Entries({**inputs.entries, name: scale_bytes(values, targets)[0]}), targets
     size = 4 * inputs.nbytes
-    if isinstance(inputs, OnDemand) or (size > SAFE_GPU_BYTES and not _fits_into_memory(size)):
+    if isinstance(inputs, OnDemand) or (size > SAFE_GPU_BYTES and not fits_into_memory(size)):
         return OnDemand(lambda rows: inputs[rows].float() / 255, inputs.shape, torch.float32, inputs.device), targets
     return inputs.float().div_(255), targets
 
@@ -150,7 +150,7 @@ def _load_columns(samples: Samples) -> Sequence[Any]:
     with seeded(0, None, "data set"):
         first = samples.read([0])
     sizes = [column.nbytes * len(samples) for column in first]
-    large = [not _fits_into_memory(size) for size in sizes]
+    large = [not fits_into_memory(size) for size in sizes]
     if not any(large):
         try:
             return _read_all_samples(samples)
@@ -175,7 +175,7 @@ def _make_lazy_column(samples: Samples, first: Sequence[Any], part: int) -> Tens
     )
 
 
-def _fits_into_memory(size: int) -> bool:
+def fits_into_memory(size: int) -> bool:
     """Whether this process may hold a tensor of `size` bytes."""
     return size <= min(MAX_MEMORY_SHARE * get_machine_memory(), MAX_BUDGET_SHARE * measure_memory_budget())
 
@@ -252,10 +252,25 @@ class OnDemand(Rows):
         if not isinstance(rows, Tensor) or rows.shape[1:] != self.shape[1:]:
             shapes = tuple(self.shape[1:]), tuple(rows.shape[1:])
             raise ValueError(f"samples differ in shape, such as {shapes[0]} and {shapes[1]}: crop, resize or pad them")
-        return rows.to(self.place, self.kind)
+        return copy_batch_to(rows, self.place, self.kind)
 
     def __repr__(self, *, tensor_contents: object = None) -> str:  # type: ignore[override]
         return f"OnDemand(shape={tuple(self.shape)}, dtype={self.kind})"
+
+
+def copy_batch_to(values: Tensor, device: torch.device, dtype: torch.dtype | None) -> Tensor:
+    """A batch on a device. It reaches a GPU through pinned memory, so the copy does not wait for earlier steps."""
+    if device.type != "cuda" or values.device.type != "cpu":
+        return values.to(device=device, dtype=dtype)
+    with suppress(RuntimeError):  # the system limits pinned memory
+        values = values.pin_memory()
+    return values.to(device=device, dtype=dtype, non_blocking=True)
+
+
+def is_read_on_demand(values: Tensor) -> bool:
+    """Whether selecting samples reads them from their data set."""
+    parts = values.entries.values() if isinstance(values, Entries) else [values]
+    return any(isinstance(part, OnDemand) for part in parts)
 
 
 def move_to_device(values: Tensor, device: torch.device, dtype: torch.dtype) -> Tensor:

@@ -17,15 +17,26 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils import data as torch_data
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, default_collate
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    RandomSampler,
+    SequentialSampler,
+    default_collate,
+)
 
 from gossipsim.data.batches import Batches
-from gossipsim.data.in_memory import fetch_samples, use_torch_format
-from gossipsim.utils.streams import seeded
+from gossipsim.data.holding import read_fixed_samples
+from gossipsim.data.in_memory import Randomness, fetch_samples, find_randomness, use_torch_format
+from gossipsim.utils.streams import generator, global_stream, seeded
 
 Collate = Callable[[list[Any]], Any]
+
+Indices = NDArray[np.int64]
 
 MAX_EMPTY_PASSES = 1000
 """Consecutive passes of a sampler without a sample of a node, after which the run fails."""
@@ -43,6 +54,7 @@ class Source:
         has_own_batches: Whether the sampler defines the batches, and not only the order.
         is_plain: Whether batches are stacked samples.
         is_remote: Whether only another rank has the samples.
+        held: All samples, after a successful :meth:`hold`.
     """
 
     is_remote = False
@@ -54,6 +66,7 @@ class Source:
         self.batch_size: int | None = None
         self.drop_last = self.has_own_batches = self._unbatched = False
         self._sampler: Any = None
+        self.held: list[Any] | None = None
         if self.loader is not None:
             self._read_loader(self.loader, collate, shared)
         self.is_plain = self._collate is default_collate and not (self._unbatched or self.has_own_batches)
@@ -87,7 +100,17 @@ class Source:
 
     def samples(self, indices: Sequence[int]) -> Any:
         """The samples at these indices."""
-        return fetch_samples(self._readable, indices)
+        return fetch_samples(self._readable if self.held is None else self.held, indices)
+
+    @cached_property
+    def randomness(self) -> Randomness | None:
+        """Why samples differ between accesses; None if they are fixed."""
+        return find_randomness(self.samples, len(self))
+
+    def hold(self) -> None:
+        """Reads fixed samples once and for all, unless a custom collation could change them."""
+        if self.is_plain and self.held is None and self.randomness is None:
+            self.held = read_fixed_samples(self._readable)
 
     def load(self, indices: list[int], collate: Collate | None = None) -> Any:
         """The batch of the samples at these indices. `collate` replaces that of the source."""
@@ -95,23 +118,29 @@ class Source:
             return self._collate(self.dataset[indices if self.has_own_batches else indices[0]])
         return (collate or self._collate)(self.samples(indices))
 
-    def passes(self, seed: int, node: int | None) -> Iterator[list[list[int]]]:
-        """The passes of a copy of the sampler: its own batches, or one list with all indices of the pass."""
+    def passes(self, seed: int, node: int | None) -> Iterator[list[Indices]]:
+        """The passes of a copy of the sampler: its own batches, or one array with all indices of the pass."""
         original: Any = self._sampler if self.loader is not None else RandomSampler(self.dataset)
         state = original, getattr(self.loader, "generator", None)
         sampler, stream = copy.deepcopy(state, {id(self.dataset): self.dataset})
+        # Seeding numpy and Python as well would take longer than a pass over a small set.
+        uses_only_torch = type(sampler) in (RandomSampler, SequentialSampler)
         for epoch in itertools.count():
             if hasattr(sampler, "set_epoch"):
                 sampler.set_epoch(epoch)
-            with seeded(seed, node, f"sampler, pass {epoch}"):
+            key = seed, node, f"sampler, pass {epoch}"
+            with global_stream(generator(*key)) if uses_only_torch else seeded(*key):
                 torch.empty((), dtype=torch.int64).random_(generator=stream)  # a DataLoader draws a seed first
-                batches = [list(map(int, batch)) for batch in (sampler if self.has_own_batches else [sampler])]
+                sampled = sampler if self.has_own_batches else [sampler]
+                batches = [np.fromiter(batch, np.int64) for batch in sampled]
             yield batches
 
     @cached_property
     def first_pass(self) -> list[list[int]]:
-        """One fixed pass, in the format of :meth:`passes`."""
-        return [list(range(len(self)))] if self.loader is None else next(self.passes(0, None))
+        """One fixed pass of :meth:`passes`, as lists."""
+        if self.loader is None:
+            return [list(range(len(self)))]
+        return [batch.tolist() for batch in next(self.passes(0, None))]
 
     @cached_property
     def selected(self) -> Tensor:
@@ -121,7 +150,8 @@ class Source:
         if type(self._sampler) is RandomSampler:
             return torch.arange(len(self._sampler.data_source))
         if self.loader is not None:
-            index_sets = {frozenset(itertools.chain(*batches)) for batches in itertools.islice(self.passes(0, None), 3)}
+            passes = itertools.islice(self.passes(0, None), 3)
+            index_sets = {frozenset(index for batch in batches for index in batch.tolist()) for batches in passes}
             if len(index_sets) == 1:
                 return torch.tensor(sorted(index_sets.pop()), dtype=torch.int64)
         return torch.arange(len(self))
@@ -218,6 +248,11 @@ class LoaderOrder:
         uses_loader_size = source.has_fixed_batch_size or (source.loader is not None and not self.shared)
         return source.batch_size if uses_loader_size else trainer_size
 
+    def find_largest_batch(self, trainer_size: int | None) -> int | None:
+        """The largest batch size of all sources; None if one of them has no limit."""
+        sizes = [self.batch_size(source, trainer_size) for source in self.sources.sources]
+        return None if None in sizes else max(filter(None, sizes))
+
     def epoch_length(self, batch_size: int | None, nodes: int) -> int:
         """Steps per epoch: the mean number of batches in a pass of a node."""
         sources, sharing = self.sources.sources, nodes if self.shared else 1
@@ -251,17 +286,24 @@ class LoaderBatches(Batches):
         """Repeats the passes so far, since a sampler can have a state."""
         super().go_to(passes, positions)
         self._coming = [self._iter_passes(k) for k in range(len(passes))]
-        self._peeked: list[deque[list[Tensor]]] = [deque() for _ in passes]
+        self._peeked: list[deque[list[Indices]]] = [deque() for _ in passes]
         self._current = [
             next(itertools.islice(upcoming, begun - 1, None)) if begun else []
             for upcoming, begun in zip(self._coming, passes, strict=True)
         ]
 
     def next(self, k: int) -> Tensor:
+        return torch.tensor(self._advance(k))
+
+    def next_each(self, nodes: range) -> tuple[Indices, Tensor]:
+        batches = [self._advance(k) for k in nodes]
+        return np.array([len(batch) for batch in batches]), torch.from_numpy(np.concatenate(batches))
+
+    def _advance(self, k: int) -> Indices:
         for _ in range(MAX_EMPTY_PASSES):
             if (position := int(self.positions[k])) < len(self._current[k]):
                 self.positions[k] += 1
-                return self._current[k][position].clone()
+                return self._current[k][position]
             self._current[k] = self._peeked[k].popleft() if self._peeked[k] else next(self._coming[k])
             self.positions[k] = 0
             self.passes[k] += 1
@@ -276,22 +318,21 @@ class LoaderBatches(Batches):
                 if number == len(peeked):
                     peeked.append(next(self._coming[k]))
                 batches += peeked[number][: count - len(batches)]
-        return batches
+        return list(map(torch.from_numpy, batches))
 
     def smallest(self, k: int) -> int:
         return min(map(len, next(self._iter_passes(k))), default=0)
 
-    def _iter_passes(self, k: int) -> Iterator[list[Tensor]]:
+    def _iter_passes(self, k: int) -> Iterator[list[Indices]]:
         shard = self.shard(k)
         source, start = self._loaders.sources.locate(int(shard[0]))
         size = self._loaders.batch_size(source, self._batch_size)
         skipped = np.zeros(len(source), dtype=bool)
         skipped[source.selected.numpy()], skipped[shard.numpy() - start] = True, False
         for sampled in source.passes(self._seed, self._keys[k]):
-            arrays = (np.array(batch, dtype=np.int64) for batch in sampled)
-            batches = [torch.from_numpy(owned + start) for batch in arrays if len(owned := batch[~skipped[batch]])]
+            batches = [owned + start for batch in sampled if len(owned := batch[~skipped[batch]])]
             if batches and size is not None:
-                batches = list(torch.split(batches[0], size))
+                batches = [batches[0][first : first + size] for first in range(0, len(batches[0]), size)]
                 if source.drop_last and len(batches[-1]) < size and len(batches) > 1:
                     batches.pop()
             yield batches

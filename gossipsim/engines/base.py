@@ -186,7 +186,8 @@ class EngineContext:
     @cached_property
     def has_fixed_batches(self) -> bool:
         """Whether every batch of a node is its whole, unchanged shard. Engines then keep it."""
-        return self.recipe.batch_size is None and self.recipe.augment is None and self.recipe.plain_loop is None
+        recipe = self.recipe
+        return recipe.batch_size is None and recipe.augment is None and not (recipe.plain_loop or recipe.has_loaders)
 
     @cached_property
     def augment(self) -> Augmentation:
@@ -197,6 +198,12 @@ class EngineContext:
     def reader(self) -> BatchReader:
         """Reads the batches of :meth:`load_next_batch`."""
         return BatchReader(self.task, self.train, self.batches, self.streams, self.recipe.accumulate)
+
+    def count_samples(self, k: int, inputs: torch.Tensor | None) -> int:
+        """The samples of a batch of the k-th node. An augmentation may change their number, which does not count."""
+        if inputs is None or self.recipe.augment is not None:
+            return int(self.batches.sizes[k])
+        return len(inputs)
 
     def load_batch(self, index: torch.Tensor, k: int) -> tuple[torch.Tensor, torch.Tensor]:
         """The augmented batch of the k-th node with these samples."""

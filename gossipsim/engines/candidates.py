@@ -192,7 +192,7 @@ def find_network(request: Request) -> CompiledModel | Refusal:
         return Refusal("it runs only on CPUs")
     if request.recipe.engine != "auto":
         return _compile_once(request, 0)
-    batch_size = request.recipe.batch_size or math.inf
+    batch_size = request.recipe.max_batch_size or math.inf
     if batch_size > MAX_COMPILED_BATCH:
         return Refusal(f"batch_size is not at most {MAX_COMPILED_BATCH}")
     network = _compile_once(request, MIN_BATCH_PRODUCTS / batch_size)

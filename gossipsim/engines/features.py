@@ -129,6 +129,7 @@ def _describe_settings(recipe: NodeConfig) -> DescribedFeatures:
     settings = {
         Feature.PRIVACY: recipe.privacy is not None and PRIVACY_REASON,
         Feature.PLAIN_LOOP: recipe.plain_loop,
+        Feature.LOADERS: recipe.has_loaders and "a DataLoader defines the batches",
         Feature.BF16: recipe.bf16 and 'precision is "bf16"',
         Feature.SOFT_TARGETS: recipe.loss is not None and "label smoothing or mixup changes the loss",
         Feature.SINGLE_NODES: recipe.loop_only,

@@ -183,11 +183,9 @@ class LoopEngine(Engine):
         self.sample_gradients += self._count_samples(k)
 
     def _count_samples(self, k: int) -> int:
-        """The samples of the node's last gradient, before any augmentation. A DataLoader's last batch is smaller."""
+        """The samples of the node's last gradient."""
         batch = self._nodes[k].batch
-        if batch is None or self._context.recipe.augment is not None:
-            return int(self._context.batches.sizes[k])
-        return len(batch[0])
+        return self._context.count_samples(k, None if batch is None else batch[0])
 
     def _get_gradient_buffer(self) -> torch.Tensor:
         """The buffer (n, d) for the gradients that optimizers read."""

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.data.batches import Batches
+from gossipsim.data.sources import LoaderOrder
 from gossipsim.data.sparse import deserialize_batch, serialize_batch
 from gossipsim.engines.layout import FrozenBase, RowLayout, list_trainable_parameters, restore_buffers
 from gossipsim.engines.privacy import Privacy
@@ -77,6 +78,18 @@ class NodeConfig:
     plain_loop: str | None = None
     user_code: bool = False
     order: Callable[[Sequence[Tensor], int | None, int, Sequence[int]], Batches] = Batches
+
+    @property
+    def has_loaders(self) -> bool:
+        """Whether DataLoaders define the order. The size of a node's batches then varies."""
+        return isinstance(self.order, LoaderOrder)
+
+    @property
+    def max_batch_size(self) -> int | None:
+        """The largest batch of any node; None if that can be a whole shard."""
+        if isinstance(self.order, LoaderOrder):
+            return self.order.find_largest_batch(self.batch_size)
+        return self.batch_size
 
     def casting(self, device: torch.device) -> AbstractContextManager[Any]:
         """A context that computes losses in the requested precision."""

@@ -145,6 +145,8 @@ class PrivateLoopEngine(LoopEngine):
         context, model = self._context, self._nodes[k].model
         if context.regularizer is not None or context.noise is not None or context.augment.custom or self._tasks:
             return []
+        if context.recipe.has_loaders:  # stored runs have the last bits of one sample after the other
+            return []
 
         def loss(parameters: dict[str, Tensor], x: Tensor, y: Tensor) -> Tensor:
             sample_loss: Tensor = context.loss_fn(functional_call(model, parameters, (x[None],)), y[None])

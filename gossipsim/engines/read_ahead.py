@@ -2,6 +2,9 @@
 
 A batch is a function of its indices and of the state of the node's random stream. Workers get both, and return the
 state after their draws. The results are thus those without workers, and checkpoints need nothing from them.
+
+A node's later batches need the state after its earlier ones. Most transforms draw equally many numbers for every
+sample, so that state is predicted. If a prediction fails, each node has only one batch in progress from then on.
 """
 
 from __future__ import annotations
@@ -26,10 +29,13 @@ Read = Callable[[Tensor, torch.Generator], Any]
 """(indices, random stream) -> what a worker sends back. It must not use a GPU."""
 
 Skip = Callable[[Tensor, torch.Generator], object]
-"""Advances a stream as :data:`Read` would, without reading."""
+"""Advances a stream as :data:`Read` would, apart from the draws of the samples themselves."""
 
 BATCHES_PER_WORKER = 2
 """Batches in progress per worker, as in a DataLoader."""
+
+MAX_PREDICTED_DRAWS = 1 << 20
+"""Random numbers per batch up to which they are counted. Skipping more would occupy the training process."""
 
 
 class _Request(NamedTuple):
@@ -47,16 +53,14 @@ class ReadAhead:
 
     Args:
         get_stream: The random stream of a node's samples.
-        skip: None if only reading a batch shows how far it advances the stream. A node then has one batch in progress.
     """
 
     def __init__(
-        self, read: Read, skip: Skip | None, batches: LoaderBatches, get_stream: Callable[[int], torch.Generator]
+        self, read: Read, skip: Skip, batches: LoaderBatches, get_stream: Callable[[int], torch.Generator]
     ) -> None:
         self._read, self._skip, self._batches, self._get_stream = read, skip, batches, get_stream
-        nodes = len(batches.sizes)
-        self._count = batches.workers if skip else min(batches.workers, nodes)
-        self._depth = math.ceil(BATCHES_PER_WORKER * self._count / nodes) if skip else 1
+        self._depth = math.ceil(BATCHES_PER_WORKER * batches.workers / len(batches.sizes))
+        self._draws_per_sample: int | None = None  # None: unknown, or not constant
         self._orders: dict[int, deque[_Order]] = defaultdict(deque)
         self._pool: ProcessPoolExecutor | None = None
         self._workers: set[Any] = set()
@@ -74,6 +78,8 @@ class ReadAhead:
             orders.clear()
             orders.append(self._submit(request))
         result, state = orders.popleft().answer.result()
+        if self._draws_per_sample is not None and _save_state(self._predict(index, stream)) != state:
+            self._draws_per_sample = None
         _restore_state(stream, state)
         self._order_next_batches(k)
         return result
@@ -90,30 +96,46 @@ class ReadAhead:
         """Forks the workers. They serve only if reading changes no state, such as a generator of a collator."""
         this, others = multiprocessing.current_process(), set(multiprocessing.active_children())
         self._pool = ProcessPoolExecutor(
-            self._count, multiprocessing.get_context("fork"), _prepare_worker, (self._read, os.getpid())
+            self._batches.workers, multiprocessing.get_context("fork"), _prepare_worker, (self._read, os.getpid())
         )
         is_daemon, this.daemon = this.daemon, False  # a rank is a daemon, which multiprocessing forbids to fork
         try:
-            check = self._pool.submit(_is_repeatable, first)
+            check = self._pool.submit(_inspect_reading, first, self._skip)
         finally:
             this.daemon = is_daemon
         self._workers = set(multiprocessing.active_children()) - others
-        self._is_repeatable = check.result()
+        self._is_repeatable, self._draws_per_sample = check.result()
         for other in range(len(self._batches.sizes)):
             if self._is_repeatable and other != k:
                 self._order_next_batches(other)
 
     def _order_next_batches(self, k: int) -> None:
-        orders, stream = self._orders[k], _restore_state(torch.Generator(), _save_state(self._get_stream(k)))
-        for position, index in enumerate(self._batches.peek(k, self._depth)):
+        orders = self._orders[k]
+        stream = _restore_state(torch.Generator(), _save_state(self._get_stream(k)))
+        depth = 1 if self._draws_per_sample is None else self._depth
+        if orders and orders[0].request.state != _save_state(stream):
+            orders.clear()
+        for position, index in enumerate(self._batches.peek(k, depth)):
             if position >= len(orders):
                 orders.append(self._submit(_Request(index.tolist(), _save_state(stream))))
-            if self._skip is not None:
-                self._skip(index, stream)
+            if position + 1 < depth:
+                self._predict(index, stream)
+
+    def _predict(self, index: Tensor, stream: torch.Generator) -> torch.Generator:
+        """Advances a stream as reading a batch is expected to."""
+        assert self._draws_per_sample is not None
+        self._skip(index, stream)
+        _draw_words(self._draws_per_sample * len(index), stream)
+        return stream
 
     def _submit(self, request: _Request) -> _Order:
         assert self._pool is not None
         return _Order(request, self._pool.submit(_answer, request))
+
+
+def _draw_words(count: int, stream: torch.Generator) -> Tensor:
+    """Numbers that take one output of the generator each."""
+    return torch.empty(count, dtype=torch.int32).random_(generator=stream)
 
 
 def _save_state(stream: torch.Generator) -> bytes:
@@ -146,5 +168,14 @@ def _answer(request: _Request) -> tuple[Any, bytes]:
     return _read_in_worker(torch.tensor(request.indices), stream), _save_state(stream)
 
 
-def _is_repeatable(request: _Request) -> bool:
-    return identify_object(_answer(request)).digest == identify_object(_answer(request)).digest
+def _inspect_reading(request: _Request, skip: Skip) -> tuple[bool, int | None]:
+    """Whether a request has the same answer twice, and how many numbers it draws per sample; None if that varies."""
+    first = _answer(request)
+    is_repeatable = identify_object(first).digest == identify_object(_answer(request)).digest
+    stream = _restore_state(torch.Generator(), request.state)
+    skip(torch.tensor(request.indices), stream)
+    words = _draw_words(MAX_PREDICTED_DRAWS, stream)
+    following = _draw_words(2, _restore_state(torch.Generator(), first[1]))
+    counts = ((words[:-1] == following[0]) & (words[1:] == following[1])).nonzero().flatten().tolist()
+    is_even = bool(counts) and counts[0] % len(request.indices) == 0
+    return is_repeatable, counts[0] // len(request.indices) if is_even else None

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from gossipsim.data.batches import Batches
-from gossipsim.data.in_memory import Held, OnDemand, Pair
+from gossipsim.data.in_memory import Held, OnDemand, Pair, copy_batch_to
 from gossipsim.data.rows import Entries
 from gossipsim.data.sources import LoaderBatches
 from gossipsim.engines.node import Streams
@@ -79,13 +79,15 @@ class BatchReader:
         if not isinstance(batches, LoaderBatches) or not batches.workers:
             return None
         if loads_batches(task):
+            if all(source.held is not None for source in task.sources["train"] if not source.is_remote):
+                return None
             return ReadAhead(partial(_load_micro_batches, task, self._parts), _draw_seeds, batches, self._get_stream)
         if _is_drawn_again(task):
-            return ReadAhead(partial(_draw_samples, task.train), None, batches, self._get_stream)
+            return ReadAhead(partial(_draw_samples, task.train), _skip_seed, batches, self._get_stream)
         if isinstance(task.train.tensors[0], OnDemand):
             columns = [values.to("cpu") if isinstance(values, OnDemand) else None for values in self._train]
             unused = torch.Generator()
-            return ReadAhead(partial(_read_columns, columns), lambda *_: None, batches, lambda _: unused)
+            return ReadAhead(partial(_read_columns, columns), _skip_nothing, batches, lambda _: unused)
         return None
 
 
@@ -111,6 +113,15 @@ def _draw_samples(data: Held, index: Tensor, stream: torch.Generator) -> list[An
         return [dict(values.entries) if isinstance(values, Entries) else values for values in data.draw(index)]
 
 
+def _skip_seed(_: Tensor, stream: torch.Generator) -> None:
+    with redirect_all_rngs(stream):
+        pass
+
+
+def _skip_nothing(*_: object) -> None:
+    pass
+
+
 def _read_columns(columns: list[Tensor | None], index: Tensor, _: torch.Generator) -> list[Tensor | None]:
     return [None if values is None else values.index_select(0, index) for values in columns]
 
@@ -121,7 +132,9 @@ def _cast_like(samples: list[Any], index: Tensor, train: Pair) -> Pair:
     def cast(values: Any, held: Any) -> Tensor:
         if isinstance(values, dict):
             return Entries({name: cast(entry, held.entries[name]) for name, entry in values.items()})
-        result: Tensor = held[index.to(held.device)] if values is None else values.to(held.device, held.dtype)
-        return result
+        if values is not None:
+            return copy_batch_to(values, held.device, held.dtype)
+        rows: Tensor = held[index.to(held.device)]
+        return rows
 
     return cast(samples[0], train[0]), cast(samples[1], train[1])

@@ -159,4 +159,6 @@ class EngineSupervisor:
             return None
         batches = self._world.all_gather(self.engine.describe_batches(), self._world.nodes).tolist()
         by_size = dict(batches)
-        return UNEQUAL_BATCHES if any(shapes < 0 or shapes != by_size[size] for size, shapes in batches) else None
+        may_differ = self._context.recipe.has_loaders  # the engine expects that of their batches
+        fit = all(shapes >= 0 and (may_differ or shapes == by_size[size]) for size, shapes in batches)
+        return None if fit else UNEQUAL_BATCHES

@@ -21,9 +21,8 @@ class Feature(Enum):
 
     # settings
     PRIVACY = "differential privacy"
-    PLAIN_LOOP = (
-        "DataLoaders, random transforms, `collate`, `training_step`, TorchScript, or a loss that refers to the model"
-    )
+    PLAIN_LOOP = "random transforms, `collate`, `training_step`, TorchScript, or a loss that refers to the model"
+    LOADERS = "DataLoaders, whose batches vary in size"
     SINGLE_NODES = "nodes that miss steps, mixed optimizer state, `sarah`, or an optimizer that is copied for each node"
     UNSTACKED_TASK = "a task that cannot be stacked, such as a sparse table"
     BF16 = '`precision: "bf16"`'
@@ -80,11 +79,18 @@ class Support(NamedTuple):
 
 
 CLOSED = Support(
-    {Feature.UNSTACKED_TASK, Feature.INTEGER_BUFFERS, Feature.UNKNOWN_MODEL_CODE, Feature.UNKNOWN_LOSS_CODE}
+    {
+        Feature.LOADERS,
+        Feature.UNSTACKED_TASK,
+        Feature.INTEGER_BUFFERS,
+        Feature.UNKNOWN_MODEL_CODE,
+        Feature.UNKNOWN_LOSS_CODE,
+    }
 )
 
 COMPILED = Support(
     {
+        Feature.LOADERS,
         Feature.UNSTACKED_TASK,
         Feature.SOFT_TARGETS,
         Feature.AUGMENTATION,

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence
 
-from gossipsim.data.in_memory import INPUT_NAMES, READ_BATCH_SIZE, TARGET_NAMES
+from gossipsim.data.in_memory import INPUT_NAMES, READ_BATCH_SIZE, TARGET_NAMES, copy_batch_to
 from gossipsim.data.progress import iter_with_progress
 from gossipsim.data.sources import Source
 from gossipsim.tasks.model_loss import LABELS
@@ -174,7 +174,9 @@ def parse_step_results(returned: object) -> dict[str, Any]:
 
 def convert_batch(batch: Any, device: torch.device, dtype: torch.dtype | None) -> Any:
     """A batch on a device. Floating-point tensors get `dtype`, unless that is None."""
-    if isinstance(batch, Tensor | PackedSequence):
+    if isinstance(batch, Tensor):
+        return copy_batch_to(batch, device, dtype if batch.is_floating_point() else None)
+    if isinstance(batch, PackedSequence):
         values: Any = batch
         return values.to(device=device, dtype=dtype if batch.data.is_floating_point() else None)
     if isinstance(batch, Mapping):

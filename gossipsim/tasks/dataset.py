@@ -11,7 +11,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import partial
 from typing import Any
 
 import torch
@@ -24,7 +24,6 @@ from gossipsim.data.in_memory import (
     Randomness,
     Samples,
     convert_tensors,
-    find_randomness,
     to_tensor_dataset,
 )
 from gossipsim.data.rows import Entries, Rows
@@ -288,10 +287,10 @@ class DatasetTask:
         """The data sets and loaders of each role."""
         return self._sets.sources
 
-    @cached_property
+    @property
     def randomness(self) -> Randomness | None:
         """Why the training samples that :meth:`load` reads differ between accesses; None if they do not."""
-        causes = {find_randomness(s.samples, len(s)) for s in self.sources["train"] if not s.is_remote}
+        causes = {source.randomness for source in self.sources["train"] if not source.is_remote}
         return "own" if "own" in causes else "global" if "global" in causes else None
 
     # Variants for a model
@@ -502,7 +501,11 @@ class DatasetTask:
         """Makes the tensors of each set (indices, labels)."""
         sets = self._sets
         sets.check_not_empty()
-        self.batches, labels = Sources(sets.all), self._read_labels()
+        if self.texts is None and self._collate is None:
+            for source in sets.local:
+                source.hold()
+        self.batches = Sources(sets.all)
+        labels = self._read_labels()
         self.train = self.val = self.test = None
         starts = iter(self.batches.starts)
         for role, sources in sets.sources.items():

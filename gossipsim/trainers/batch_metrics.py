@@ -7,11 +7,15 @@ set, if these have one row per sample and the same width.
 
 from __future__ import annotations
 
+import copy
 import itertools
-from collections.abc import Iterator, Mapping
+import random
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -20,6 +24,7 @@ from gossipsim.tasks.outputs import get_logits
 from gossipsim.trainers.metrics import (
     MAX_OUTPUT_BYTES,
     EvaluationModel,
+    LoadModel,
     MetricValues,
     PartMetrics,
     SetMetrics,
@@ -31,6 +36,13 @@ from gossipsim.trainers.metrics import (
 )
 from gossipsim.utils.streams import seeded
 from gossipsim.world import hide_process_group
+
+
+class _BatchResult(NamedTuple):
+    """A model's loss for one batch or the results of its `training_step`, and (output, target) if needed."""
+
+    metrics: PartMetrics
+    prediction: tuple[Any, Any] | None
 
 
 class BatchMetrics(SetMetrics):
@@ -47,22 +59,33 @@ class BatchMetrics(SetMetrics):
     ) -> None:
         super().__init__(model, task, objects)
         self._batch_size = batch_size
+        self._output_bytes: int | None = None  # per sample
         self.shard_metrics: dict[int, MetricValues] = {}
 
     def find_chunk_sizes(self, inputs: Tensor) -> tuple[int, int]:
         return len(inputs), len(inputs)
 
     def measure_locally(self, data: Tensors) -> MetricValues:
-        task, parts = self._task, list[PartMetrics]()
-        if task.training_step is not None:
-            parts = [self._run_step(batch_index, index) for batch_index, index in self._split_batches(data[0])]
-        if not task.predicts:
-            return average_parts(parts)
-        batches = self._predict(data[0], parts)
-        metrics = self._metrics(
-            _join_batches(batches) if task.needs_whole_sets or not task.label_use.per_token else batches
-        )
-        return self._average(parts) | metrics
+        batches = self._split_batches(data[0])
+        return self._combine(self._measure_batch(number, index, [lambda: None])[0] for number, index in batches)
+
+    def count_models_per_pass(self, data: Tensors) -> int:
+        if not self._task.predicts:
+            return sys.maxsize
+        if self._output_bytes is None:
+            number, index = self._split_batches(data[0])[0]
+            with self._load_batch(number, index) as batch:
+                tensors = list_tensors(self._task.predict(self._model.module, batch))
+            self._output_bytes = sum(tensor.nbytes for tensor in tensors) // len(index)
+        return max(1, MAX_OUTPUT_BYTES // max(1, self._output_bytes * len(data[0])))
+
+    def _measure_together(self, data: Tensors, loaders: Sequence[LoadModel]) -> list[MetricValues]:
+        by_batch = [self._measure_batch(number, index, loaders) for number, index in self._split_batches(data[0])]
+        measured = []
+        for load_model, results in zip(loaders, zip(*by_batch, strict=True), strict=True):
+            load_model()  # the metrics may refer to it
+            measured.append(self._combine(results))
+        return measured
 
     def measure_collectively(self, data: Tensors) -> MetricValues:
         if self._task.predicts:
@@ -112,15 +135,64 @@ class BatchMetrics(SetMetrics):
         return list(enumerate(self._task.batches.split(index.cpu(), self._batch_size, default)))
 
     @contextmanager
+    def _seed_batch(self, index: Tensor) -> Iterator[None]:
+        """A context in which the random numbers for loading a batch depend only on it."""
+        seed = self._model.nodes.recipe.seed
+        with seeded(seed, None, f"evaluation from sample {int(index[0])}"), hide_process_group():
+            yield
+
+    @contextmanager
+    def _use_model(self, batch_index: int, *, gradient: bool = False) -> Iterator[None]:
+        with self._model.drawing(batch_index), torch.set_grad_enabled(gradient or self._task.needs_grad):
+            yield
+
+    @contextmanager
     def _load_batch(self, batch_index: int, index: Tensor, *, gradient: bool = False) -> Iterator[Any]:
         """A batch, and a context in which random numbers depend only on it."""
-        with (
-            seeded(self._model.nodes.recipe.seed, None, f"evaluation from sample {int(index[0])}"),
-            hide_process_group(),
-        ):
+        with self._seed_batch(index):
             batch = self._task.load(index, self._world.device)
-            with self._model.drawing(batch_index), torch.set_grad_enabled(gradient or self._task.needs_grad):
+            with self._use_model(batch_index, gradient=gradient):
                 yield batch
+
+    def _measure_batch(self, batch_index: int, index: Tensor, loaders: Sequence[LoadModel]) -> list[_BatchResult]:
+        """The results of some models for a batch, which is loaded once."""
+        task = self._task
+        has_step = task.training_step is not None
+        results = []
+        with self._seed_batch(index):
+            uses = len(loaders) * (has_step + task.predicts)
+            batches = _iter_copies(lambda: task.load(index, self._world.device), uses)
+            for load_model in loaders:
+                load_model()
+                metrics = self._step(batch_index, next(batches), len(index)) if has_step else None
+                prediction = None
+                if task.predicts:
+                    loss, prediction = self._predict(batch_index, next(batches), len(index))
+                    metrics = metrics or loss
+                assert metrics is not None
+                results.append(_BatchResult(metrics, prediction))
+        return results
+
+    def _combine(self, results: Iterable[_BatchResult]) -> MetricValues:
+        """The metrics of a set. Each output is freed once it is measured."""
+        task = self._task
+        if not task.predicts:
+            return average_parts([result.metrics for result in results])
+        parts: list[PartMetrics] = []
+
+        def take_prediction(result: _BatchResult) -> Any:
+            parts.append(result.metrics)
+            return result.prediction
+
+        pairs = map(take_prediction, results)
+        metrics = self._metrics(
+            _join_batches(pairs) if task.needs_whole_sets or not task.label_use.per_token else pairs
+        )
+        return self._average(parts) | metrics
+
+    def _step(self, batch_index: int, batch: Any, samples: int) -> PartMetrics:
+        with self._use_model(batch_index):
+            return PartMetrics(samples, dict(flatten_metrics(self._task.step(self._model.module, batch))))
 
     def _run_step(self, batch_index: int, index: Tensor, out: Tensor | None = None, total: int = 1) -> PartMetrics:
         """The results of one batch. Adds the gradient of its share of `total` samples to `out`."""
@@ -129,18 +201,18 @@ class BatchMetrics(SetMetrics):
             self._model.add_gradient(out, [results["loss"]], [torch.full_like(results["loss"], len(index) / total)])
         return PartMetrics(len(index), dict(flatten_metrics(results)))
 
-    def _predict(self, samples: Tensor, losses: list[PartMetrics]) -> Iterator[tuple[Any, Any]]:
-        """(output, target) of each batch. Appends its loss to `losses`, unless a `training_step` defines that."""
-        for batch_index, index in self._split_batches(samples):
-            with self._load_batch(batch_index, index) as batch:
-                output, target = self._task.predict(self._model.module, batch)
-                if self._task.training_step is None:
-                    count = self._reductions["loss"].count(target, len(index))
-                    loss = self._task.loss_fn(output, target).item() if count else None
-                    losses.append(PartMetrics(len(index), {"loss": loss}, {"loss": count}))
-            output = get_logits(output) if self._task.needs_whole_sets else output
-            yield output.detach() if isinstance(output, Tensor) else output, target
-            del output  # the logits of a language model can need more memory than the model
+    def _predict(self, batch_index: int, batch: Any, samples: int) -> tuple[PartMetrics | None, tuple[Any, Any]]:
+        """The loss of a batch, unless a `training_step` defines that, and (output, target)."""
+        task = self._task
+        metrics = None
+        with self._use_model(batch_index):
+            output, target = task.predict(self._model.module, batch)
+            if task.training_step is None:
+                count = self._reductions["loss"].count(target, samples)
+                loss = task.loss_fn(output, target).item() if count else None
+                metrics = PartMetrics(samples, {"loss": loss}, {"loss": count})
+        output = get_logits(output) if task.needs_whole_sets else output
+        return metrics, (output.detach() if isinstance(output, Tensor) else output, target)
 
     def _compute_values(self, output: Any, targets: Tensor) -> dict[str, Any]:
         return self._task.metrics_fn(output, targets)
@@ -153,6 +225,36 @@ class BatchMetrics(SetMetrics):
         if first.is_floating_point() and first.dim():
             return len(first)
         return max(1, int((first != self._reductions["loss"].ignore_index).sum()))
+
+
+def _iter_copies(load: Callable[[], Any], count: int) -> Iterator[Any]:
+    """A batch `count` times, since a use may change it. numpy and Python draw after each one as after loading it."""
+    if count == 1:
+        yield load()
+        return
+    before = _save_generators()
+    batch = load()
+    after = _save_generators()
+    for _ in range(count - 1):
+        try:
+            duplicate = copy.deepcopy(batch)
+        except Exception:  # it has a file, a lock or a tensor with a graph
+            _restore_generators(before)
+            duplicate = load()
+        _restore_generators(after)
+        yield duplicate
+    _restore_generators(after)
+    yield batch
+
+
+def _save_generators() -> tuple[Any, ...]:
+    return np.random.get_state(), random.getstate(), torch.get_rng_state()
+
+
+def _restore_generators(states: tuple[Any, ...]) -> None:
+    np.random.set_state(states[0])
+    random.setstate(states[1])
+    torch.set_rng_state(states[2])
 
 
 def _join_batches(batches: Iterator[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:

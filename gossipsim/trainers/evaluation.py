@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -34,6 +34,7 @@ from gossipsim.trainers.buffers import ATTRIBUTE_PREFIX, read_hosted_attributes
 from gossipsim.trainers.drift import DriftMeter
 from gossipsim.trainers.metrics import (
     EvaluationModel,
+    LoadModel,
     MetricValues,
     Objective,
     PartMetrics,
@@ -160,6 +161,7 @@ class Evaluator:
         declared = [name for name, spec in (metrics or {}).items() if not spec["class"]]
         self._model_metrics, self._logged = select_model_metrics([*logged, *declared], held_out), logged
         self._undefined: list[str] = []
+        self._measured_mean: tuple[torch.Tensor, MetricValues] | None = None  # see `local_metrics`
         self._stacks_objectives: bool | None = None  # whether the engine evaluates all objectives at once, same bits
         self._full_sets = shards, held_out
         self._subsets = self._full_sets if samples is None else self._draw_subsets(samples)
@@ -394,6 +396,9 @@ class Evaluator:
 
     def held_out_metrics(self, row: torch.Tensor) -> MetricValues:
         """`val_loss`, `test_accuracy`, ... of the model at `row`."""
+        measured, self._measured_mean = self._measured_mean, None
+        if measured is not None and measured[0] is row:
+            return measured[1]
         if self.world.size == 1 and (stacked := self._measure_stacked(row.unsqueeze(0), "")) is not None:
             return {name: value for name, (value,) in stacked.items()}
         self.model_at(row)
@@ -465,19 +470,23 @@ class Evaluator:
         first = int(np.where(since > 0, since, np.inf).argmin())
         return NonFiniteNode(first, int(since[first])) if since[first] > 0 else None
 
-    def local_metrics(self) -> LocalMetrics:
+    def local_metrics(self, state: ConsensusState | None = None) -> LocalMetrics:
         """`local_<split>_<metric>` of the evaluated nodes' own models, and `own_test_<metric>` on each node's own test
-        data, in the order of their IDs."""
+        data, in the order of their IDs.
+
+        Args:
+            state: That of the following :meth:`all_metrics`. Its mean model then sees the batches that are read here.
+        """
         if not self._evaluated_ids or not self._held_out:
             return {}
-        hosted_metrics = self._measure_own_models() if self._evaluated_rows else []
+        hosted_metrics = self._measure_own_models(state) if self._evaluated_rows else []
         by_node = all_gather_json(self.world, hosted_metrics)
         return {
             name: [node_metrics.get(name) for node_metrics in by_node]
             for name in dict.fromkeys(n for node_metrics in by_node for n in node_metrics)
         }
 
-    def _measure_own_models(self) -> list[MetricValues]:
+    def _measure_own_models(self, state: ConsensusState | None) -> list[MetricValues]:
         """The metrics of the hosted nodes that are evaluated. Neighbors with equal models are measured once."""
         X, attributes = self.nodes.X, read_hosted_attributes(self.nodes)
         buffers = [{}] * len(X) if self._model.has_no_buffers else self.nodes.engine.buffers()
@@ -498,7 +507,7 @@ class Evaluator:
             if not are_equal(k, distinct[-1]):
                 distinct.append(k)
             positions.append(len(distinct) - 1)
-        measured = self._measure_held_out(distinct, load_model)
+        measured = self._measure_held_out(distinct, load_model, state)
         hosted_metrics = [measured[position] for position in positions]
         for position, k in enumerate(self._evaluated_rows) if self._node_test_sets else ():
             if (test_set := self._node_test_sets.get(self.nodes.ids[k])) is not None:
@@ -507,18 +516,29 @@ class Evaluator:
                 hosted_metrics[position] = hosted_metrics[position] | own
         return hosted_metrics
 
-    def _measure_held_out(self, rows: list[int], load_model: Callable[[int], None]) -> list[MetricValues]:
+    def _measure_held_out(
+        self, rows: list[int], load_model: Callable[[int], None], state: ConsensusState | None
+    ) -> list[MetricValues]:
         """`local_<split>_<metric>` of some hosted nodes."""
         X = self.nodes.X
         if (stacked := self._measure_stacked(X if len(rows) == len(X) else aligned(X[rows]), "local_")) is not None:
             return [dict(zip(stacked, values, strict=True)) for values in zip(*stacked.values(), strict=True)]
-        measured: list[MetricValues] = []
-        for k in rows:
-            load_model(k)
-            measured.append({})
-            for split, data in self._held_out.items():
-                measured[-1] |= _add_prefix(f"local_{split}", self._metrics.measure_locally(data))
-        return measured
+        loaders: list[LoadModel] = [partial(load_model, k) for k in rows]
+        mean = state.mean if state is not None and self._shares_batches_with_mean() else None
+        if mean is not None:
+            loaders.append(partial(self.model_at, mean))
+        measured: list[MetricValues] = [{} for _ in loaders]
+        for split, data in self._held_out.items():
+            for metrics, of_split in zip(measured, self._metrics.measure_models(data, loaders), strict=True):
+                metrics.update(_add_prefix(split, of_split))
+        if mean is not None:
+            self._measured_mean = mean, measured.pop()
+        return [_add_prefix("local", metrics) for metrics in measured]
+
+    def _shares_batches_with_mean(self) -> bool:
+        """Whether the mean model is measured along with those of the nodes. Several processes divide its work."""
+        counts = map(self._metrics.count_models_per_pass, self._held_out.values())
+        return self.world.size == 1 and any(count > 1 for count in counts)
 
     def _select_node_test_sets(self, test_shards: Sequence[torch.Tensor]) -> dict[int, Tensors]:
         """The test data of the hosted nodes that are evaluated and have some."""

@@ -21,6 +21,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from gossipsim.data.in_memory import is_read_on_demand
 from gossipsim.engines.layout import have_same_values, restore_buffers
 from gossipsim.engines.node import read_attributes, restore_attributes
 from gossipsim.network import Mask
@@ -64,6 +65,9 @@ METRIC_OBJECT_STREAM = -2
 
 Tensors = tuple[torch.Tensor, torch.Tensor]
 T = TypeVar("T")
+
+LoadModel = Callable[[], object]
+"""Gives the evaluation model the parameters and the buffers of one model."""
 
 MetricValues = dict[str, float | None]
 """Metrics by name. None means undefined, as AUROC is for samples of one class."""
@@ -110,6 +114,40 @@ class SetMetrics:
         parts = list(split_range(len(data[0]), part_size))
         self.measured_in_parts |= len(parts) > 1
         return self._metrics((self._forward_part(data, part, chunk), data[1][part]) for part in parts)
+
+    def measure_models(self, data: Tensors, loaders: Sequence[LoadModel]) -> list[MetricValues]:
+        """:meth:`measure_locally` for several models. A batch that must be read serves as many of them as possible."""
+        count = self.count_models_per_pass(data) if len(loaders) > 1 else 1
+        measured = []
+        for group in split_range(len(loaders), count):
+            first, *others = loaders[group]
+            if others:
+                measured += self._measure_together(data, loaders[group])
+            else:
+                first()
+                measured.append(self.measure_locally(data))
+        return measured
+
+    def count_models_per_pass(self, data: Tensors) -> int:
+        """The number of models whose outputs for a set can be kept. 1 if reading the set costs nothing."""
+        inputs = data[0]
+        return max(1, self.find_chunk_sizes(inputs)[1] // len(inputs)) if is_read_on_demand(inputs) else 1
+
+    def _measure_together(self, data: Tensors, loaders: Sequence[LoadModel]) -> list[MetricValues]:
+        batches = list(split_range(len(data[0]), self.find_chunk_sizes(data[0])[0]))
+        outputs: list[list[Any]] = [[] for _ in loaders]
+        for number, batch in enumerate(batches):
+            inputs = data[0][batch]
+            for load_model, own in zip(loaders, outputs, strict=True):
+                load_model()
+                own.append(self._forward_batch(inputs.clone(), number))
+        sizes = [batch.stop - batch.start for batch in batches]
+        targets = data[1][:]
+        measured = []
+        for load_model, own in zip(loaders, outputs, strict=True):
+            load_model()  # the loss and the metrics may refer to it
+            measured.append(self._metrics([(join_outputs(own, sizes), targets)]))
+        return measured
 
     def measure_stacked(self, rows: torch.Tensor, data: Tensors) -> dict[str, list[float]] | None:
         """The metrics of the models at some rows (m, d), with the bits of :meth:`measure_locally` for each.

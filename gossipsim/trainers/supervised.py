@@ -498,11 +498,11 @@ class _Run:
         logged = self._is_log_step(step)
         if step:
             self.train_seconds += started - self.evaluated_at
-        local_metrics = self.evaluator.local_metrics()
+        local_metrics = self.evaluator.local_metrics(state)
         record = self._make_history_record(state, local_metrics)
         if self.trainer.eval_samples is not None and not last and self._targets.are_reached(record):
             self.evaluator.use_subsets(False)  # all samples decide whether the run ends
-            local_metrics = self.evaluator.local_metrics()
+            local_metrics = self.evaluator.local_metrics(state)
             record = self._make_history_record(state, local_metrics)
         self.recorder.write("history", record)
         if step == 0:

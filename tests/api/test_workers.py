@@ -3,6 +3,7 @@
 import multiprocessing
 import os
 import signal
+import time
 from pathlib import Path
 
 import numpy as np
@@ -36,6 +37,18 @@ class Samples(Dataset):
             if self.in_worker == "die":
                 os._exit(1)
         return X[index] + (self.noise and torch.randn(1 + index % 3).sum() + np.random.rand()), Y[index]
+
+
+class Flipped(Samples):
+    """Draws one number per sample, and notes when a worker reads it."""
+
+    def __getitem__(self, index):
+        if is_worker():
+            began = time.monotonic()
+            time.sleep(0.005)
+            with Path("readers", str(os.getpid())).open("a") as file:
+                file.write(f"{began} {time.monotonic()}\n")
+        return -X[index] if torch.rand(()) < 0.5 else X[index], Y[index]
 
 
 class OwnNoise:
@@ -76,8 +89,16 @@ def test_workers_change_no_bit(readers, step, arguments):
     assert readers()
 
 
+def test_workers_read_the_batches_of_a_single_node_at_the_same_time():
+    compare(lambda workers: DataLoader(Flipped(), 5, True, num_workers=workers))
+    first, second = (np.loadtxt(file) for file in Path("readers").iterdir())
+    overlaps = (first[:, None, 0] < second[:, 1]) & (second[:, 0] < first[:, None, 1])
+    assert overlaps.any(1).sum() >= 5
+
+
 def test_workers_read_fixed_samples_only_if_they_are_not_held(readers, monkeypatch):
     train(data=DataLoader(Samples(0), 5, num_workers=2))
+    train(data=DataLoader(Samples(0), 5, num_workers=2), training_step=cross_entropy)
     assert not readers()
     monkeypatch.setattr(in_memory, "MAX_MEMORY_SHARE", 0)
     compare(lambda workers: DataLoader(Samples(0), 4, True, num_workers=workers), nodes=2)

@@ -53,13 +53,13 @@ class ClosedFormEngine(StackedEngine):
         self._rows = [context.X[block.slice] for block in self.blocks]
         self._scratch = context.X.new_empty(context.X.shape[1])
         self._equal_batches = list(split_into_blocks(context.batches.sizes, count))
-        self._starts = _counts_to_offsets(context.batches.sizes.tolist())
+        self._usual_starts = _counts_to_offsets(context.batches.sizes.tolist())
         self._is_layer = any(type(module) is nn.Linear for module in self.blocks[0].shell.model.modules())
         self._samples_in_use: Samples | None = None
         self._shards: Samples | None = None
         if context.has_fixed_batches and problem.sparse:
-            self._problem, order = problem.reorder_samples(self._draw_samples())
-            self._samples_in_use = self._shards = self._starts, order
+            self._problem, order = problem.reorder_samples(self._draw_samples()[1])
+            self._samples_in_use = self._shards = self._usual_starts, order
 
     def forget_batches(self, rows: Sequence[int]) -> None:
         if not self._context.has_fixed_batches:
@@ -120,22 +120,26 @@ class ClosedFormEngine(StackedEngine):
     def node_states(self) -> list[Tree]:
         trees = super().node_states()
         if self._samples_in_use is not None and not self._context.has_fixed_batches:
-            index = torch.split(self._samples_in_use[1], self._context.batches.sizes.tolist())
-            for tree, samples in zip(trees, index, strict=True):
+            starts, index = self._samples_in_use
+            for tree, samples in zip(trees, index.split(starts.diff().tolist()), strict=True):
                 tree["samples"] = samples
         return trees
 
     def load_state_dict(self, trees: Sequence[Tree]) -> None:
         super().load_state_dict(trees)
         if "samples" in trees[0]:
-            self._samples_in_use = self._starts, torch.cat([tree["samples"] for tree in trees])
+            batches = [tree["samples"] for tree in trees]
+            self._samples_in_use = _counts_to_offsets(map(len, batches)), torch.cat(batches)
         else:
             self.forget_batches(range(len(trees)))
 
-    def _draw_samples(self) -> torch.Tensor:
-        """The samples of the next batches of all nodes."""
-        batches = [self._context.batches.next_of(rows).reshape(-1) for rows in self._equal_batches]
-        return batches[0] if len(batches) == 1 else torch.cat(batches)
+    def _draw_samples(self) -> Samples:
+        """The next batches of all nodes."""
+        sizes, batches = zip(*map(self._context.batches.next_each, self._equal_batches), strict=True)
+        index = batches[0] if len(batches) == 1 else torch.cat(batches)
+        if self._context.recipe.has_loaders:
+            return torch.from_numpy(np.concatenate([[0], *sizes]).cumsum()), index
+        return self._usual_starts, index
 
     def _run_kernel(self, first: int, X: torch.Tensor, G: torch.Tensor, keep_losses: bool, rate: float = 0.0) -> None:
         """Writes the gradients of the nodes from `first` on, at their rows X (n, d), to G (n, d).
@@ -144,13 +148,15 @@ class ClosedFormEngine(StackedEngine):
         """
         context, count = self._context, X.shape[0]
         if self._samples_in_use is None:
-            self._samples_in_use = self._starts, self._draw_samples()
+            self._samples_in_use = self._draw_samples()
         losses = self._loss_buffer if count == self._loss_buffer.shape[0] else self._loss_buffer[first : first + count]
         all_finite = self._problem(self._samples_in_use, X, losses, G, first, rate, exact=keep_losses)
         if context.noise is not None:
             for k, row in enumerate(G, first):
                 row.add_(context.noise(context.streams.of("noise", k), row))
-        self._count_gradients(range(first, first + count))
+        starts = self._samples_in_use[0].numpy()
+        self.gradient_evals += count
+        self.sample_gradients += int(starts[first + count] - starts[first])
         if not all_finite:
             context.finiteness.mark_non_finite((~losses.isfinite()).nonzero().flatten().add_(first).tolist())
         if keep_losses:

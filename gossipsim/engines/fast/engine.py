@@ -22,6 +22,7 @@ from gossipsim.engines.stacked.engine import (
     BLOCK_BYTES,
     UNEQUAL_BATCHES,
     UNEQUAL_MODELS,
+    Batch,
     Block,
     StackedEngine,
     describe_batch,
@@ -119,14 +120,26 @@ class CompiledEngine(StackedEngine):
     def _backpropagate(
         self, block: Block, tensors: Mapping[str, Tensor], keep_losses: bool, followup_calls: tuple[Call, ...] = ()
     ) -> None:
-        losses = _backpropagate_nodes(
-            self._network, self._context, block.rows, tensors, self._get_batch(block), followup_calls
-        )
-        self._count_gradients(block.rows)
-        if not is_finite([losses]):
-            self._mark_non_finite(block, [losses])
-        if keep_losses:
-            self._keep_losses(block.slice, losses)
+        for rows, node_tensors, batch in self._split_block(block, tensors):
+            losses = _backpropagate_nodes(self._network, self._context, rows, node_tensors, batch, followup_calls)
+            self._count_gradients(rows, batch[0])
+            if not is_finite([losses]):
+                self._context.finiteness.mark_non_finite(np.array(rows)[~losses.isfinite().numpy()])
+            if keep_losses:
+                self._keep_losses(slice(rows.start, rows.stop), losses)
+
+    def _split_block(
+        self, block: Block, tensors: Mapping[str, Tensor]
+    ) -> Iterator[tuple[range, Mapping[str, Tensor], Batch]]:
+        """(nodes, their rows of the tensors, their batch): the whole block, or single nodes if their batches differ."""
+        self._draw_if_needed(block)
+        batches = block.node_batches if self._context.recipe.has_loaders else []
+        if len({(inputs.shape, targets.shape) for inputs, targets in batches}) <= 1:
+            yield block.rows, tensors, self._get_batch(block)
+            return
+        for k, (inputs, targets) in enumerate(batches):
+            own = {name: values[k : k + 1] if values.dim() == 2 else values for name, values in tensors.items()}
+            yield block.rows[k : k + 1], own, (inputs[None], targets[None])
 
 
 class CompiledLoopEngine(LoopEngine):

@@ -80,7 +80,7 @@ class StackedEngine(Engine):
         block_ranges: Iterable[range] | None = None,
     ) -> None:
         self._context, self._bitwise, self.exact_losses = context, bitwise, exact_losses
-        self.gradient_evals, self._samples_before = 0, [0, *itertools.accumulate(context.batches.sizes.tolist())]
+        self.gradient_evals = 0
         self.blocks: list[Block] = []
         for rows in plan_blocks(context, self._evaluation_model.model) if block_ranges is None else block_ranges:
             model = context.recipe.initial_model(context.keys[0]).to(context.X.device)
@@ -207,14 +207,21 @@ class StackedEngine(Engine):
 
     def draw_batches(self, block: Block) -> list[Batch]:
         """The current, augmented batch of each of a block's nodes."""
-        if block.batch is not None:
-            return list(zip(*block.batch, strict=True))
-        if not block.node_batches:
-            index = self._context.batches.next_of(block.rows).to(self._context.X.device, non_blocking=True)
-            block.node_batches = [
-                self._context.load_batch(samples, k) for samples, k in zip(index, block.rows, strict=True)
-            ]
-        return block.node_batches
+        self._draw_if_needed(block)
+        return block.node_batches if block.batch is None else list(zip(*block.batch, strict=True))
+
+    def _draw_if_needed(self, block: Block) -> None:
+        """Gives a block its next batch: stacked, or node by node if it is augmented or its sizes differ."""
+        context = self._context
+        if block.batch is not None or block.node_batches:
+            return
+        sizes, index = context.batches.next_each(block.rows)
+        index = index.to(context.X.device, non_blocking=True)
+        is_ragged = context.recipe.has_loaders and sizes.min() < sizes.max()
+        if context.recipe.augment is None and not is_ragged:
+            block.batch = self._gather_samples(index.view(len(sizes), -1))
+        else:
+            block.node_batches = list(map(context.load_batch, index.split(sizes.tolist()), block.rows))
 
     def try_forward_pass(self) -> None:
         """Evaluates the loss of the first block on its current batches, without a backward pass.
@@ -301,16 +308,12 @@ class StackedEngine(Engine):
     def _get_batch(self, block: Block) -> tuple[torch.Tensor, torch.Tensor]:
         """Inputs and targets, (rows, batch, ...) each, aligned for every node."""
         context = self._context
-        if block.batch is None and (block.node_batches or context.recipe.augment is not None):
-            batches = self.draw_batches(block)
+        self._draw_if_needed(block)
+        if block.batch is None:
             if context.augment.custom and not self.is_layout_invariant:
-                self._require_stackable(block, batches)
-            inputs, targets = (aligned(torch.stack(values)) for values in zip(*batches, strict=True))
+                self._require_stackable(block, block.node_batches)
+            inputs, targets = (aligned(torch.stack(values)) for values in zip(*block.node_batches, strict=True))
             block.batch, block.node_batches = (inputs, targets), []
-        elif block.batch is None:
-            block.batch = self._gather_samples(
-                context.batches.next_of(block.rows).to(context.X.device, non_blocking=True)
-            )
         return block.batch
 
     def _require_stackable(self, block: Block, batches: Sequence[Batch]) -> None:
@@ -330,9 +333,10 @@ class StackedEngine(Engine):
         )
         return inputs, targets
 
-    def _count_gradients(self, rows: range) -> None:
+    def _count_gradients(self, rows: range, inputs: torch.Tensor) -> None:
+        """Counts the gradients of some nodes on their stacked inputs."""
         self.gradient_evals += len(rows)
-        self.sample_gradients += self._samples_before[rows.stop] - self._samples_before[rows.start]
+        self.sample_gradients += len(rows) * self._context.count_samples(rows.start, inputs[0])
 
     def _keep_losses(self, rows: slice, losses: torch.Tensor) -> None:
         self._losses[rows, 0], self._losses[rows, 1] = losses.numpy(), 1.0
@@ -350,7 +354,7 @@ class StackedEngine(Engine):
             if keep_losses and not (losses.is_cuda or (self.exact_losses and has_exact_losses)):
                 recorded_losses = self._compute_node_losses(block, leaves, unwrap_stacked(output), targets)
         block.unused = [index for index, gradient in enumerate(gradients) if gradient is None]
-        self._count_gradients(block.rows)
+        self._count_gradients(block.rows, inputs)
         if (keep_losses or not losses.is_cuda) and not is_finite([losses.detach()]):
             self._mark_non_finite(block, [losses.detach()])
         if keep_losses:
