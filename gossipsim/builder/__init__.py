@@ -11,6 +11,8 @@ from gossipsim.builder.build import build_components
 from gossipsim.builder.cache import clear_caches
 from gossipsim.builder.data import load_task, task_key, tasks_in_memory
 from gossipsim.builder.parts import Parts
-from gossipsim.trainers.metrics import Tensors
+from gossipsim.data.columns import Pair
+
+Tensors = Pair
 
 __all__ = ["Parts", "Tensors", "build_components", "clear_caches", "load_task", "task_key", "tasks_in_memory"]

@@ -31,6 +31,7 @@ from gossipsim.data.augment import Augmentation
 from gossipsim.data.batches import Batches
 from gossipsim.nodes import NodeConfig
 from gossipsim.tasks.classification import SoftCrossEntropy
+from gossipsim.tasks.problem import Problem
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.components import Components, Samples
 
@@ -132,7 +133,7 @@ def build_node_config(objects: RunObjects, facts: Facts) -> NodeConfig:
         plain_loop=_find_plain_loop_reason(facts),
         user_code=has_user_code([run.task, run.model, run.optimizer]),
         order=order,
-        unstacked=getattr(objects.data.task, "loop_only", None),
+        unstacked=Problem(objects.data.task).loop_only,
         every_state=objects.algorithm.nodes > 1 and config.mixes_state,
         findings=cached("engine trials", select_specs(run, "model", "optimizer", "trainer", "partition"), dict),
         loss=choose_training_loss(objects, facts),
@@ -145,7 +146,7 @@ def choose_training_loss(objects: RunObjects, facts: Facts) -> SoftCrossEntropy 
     task = objects.data.task
     mixes_targets = Augmentation.of(facts.config.augment).mixes_targets
     if facts.config.label_smoothing or (mixes_targets and not task.train.tensors[1].is_floating_point()):
-        return SoftCrossEntropy(facts.config.label_smoothing, getattr(task, "class_dim", None))
+        return SoftCrossEntropy(facts.config.label_smoothing, Problem(task).class_dim)
     return None
 
 

@@ -21,9 +21,8 @@ from gossipsim.data.sources import LoaderOrder
 from gossipsim.data.stand_ins import pad_rows
 from gossipsim.network import Byzantine
 from gossipsim.spec import build, build_callable
-from gossipsim.spec.kinds import TASK_ATTRIBUTES
-from gossipsim.tasks.dataset import DatasetTask, loads_batches
-from gossipsim.tasks.sets import ROLES
+from gossipsim.tasks.dataset import DatasetTask
+from gossipsim.tasks.problem import Problem
 from gossipsim.tasks.task import Optimum, Task
 from gossipsim.trainers.components import Samples
 from gossipsim.utils.streams import generator
@@ -66,7 +65,7 @@ def load_task(run: RunSpec) -> Task:
 
 
 def estimate_task_bytes(task: Task) -> int:
-    datasets = [data for role in ROLES if (data := getattr(task, role, None)) is not None]
+    datasets = Problem(task).datasets.values()
     return MIB // 16 + _count_bytes([tensor for data in datasets for tensor in data.tensors])
 
 
@@ -99,20 +98,17 @@ def check_task(task: Any) -> None:
     Raises:
         ValueError: if a part is missing or invalid.
     """
-    missing = [name for name in TASK_ATTRIBUTES if not hasattr(task, name)]
+    missing = Problem(task).missing_members
     if missing:
         raise ValueError(f"{type(task).__name__} is not a task: it lacks {', '.join(missing)}")
-    for name in ("train", "val", "test"):
-        _hold_in_memory(task, name)
+    for name, data in ({"train": None} | Problem(task).datasets).items():
+        _hold_in_memory(task, name, data)
     if not len(task.train.tensors[0]):
         raise ValueError(f"{type(task).__name__}.train must be a TensorDataset with at least one sample")
 
 
-def _hold_in_memory(task: Any, name: str) -> None:
+def _hold_in_memory(task: Any, name: str, data: Any) -> None:
     """Converts another kind of data set to a TensorDataset."""
-    data = getattr(task, name, None)
-    if data is None and name != "train":
-        return
     try:
         loaded = to_tensor_dataset(data)
         if loaded is not data and (classes := getattr(loaded, "classes", ())):  # each set would number its own
@@ -175,8 +171,8 @@ class RunData:
 
     def read_samples(self, dtype: torch.dtype, flipping: Byzantine | None = None) -> Samples:
         """The tensors of all sets. The attackers among `flipping` train on flipped labels."""
-        sets = {name: getattr(self.task, name, None) for name in ("val", "test")}
-        held_out = {name: data.tensors for name, data in sets.items() if data is not None and len(data.tensors[0])}
+        splits = Problem(self.task).splits
+        held_out = {name: (split.inputs, split.labels) for name, split in splits.items() if name != "train" and split}
         inputs = self.transform_inputs()
         targets = self.task.train.tensors[1] if flipping is None else self._flip_labels(flipping)
         rows = self.hosting.rows
@@ -203,7 +199,7 @@ def split_task(run: RunSpec, task: Task) -> RunData:
             shards = partition_train_set(partition, task, nodes, generator(run.seed, None, "partition"))
             return check_shards(shards, nodes, run.partition["class"])
 
-    if (own_shards := getattr(task, "shards", None)) is not None:
+    if (own_shards := Problem(task).shards) is not None:
         partition = None
         with config_errors_at("task"):
             shards = check_shards(own_shards, nodes, "the task's shards")
@@ -218,10 +214,13 @@ def _estimate_shard_bytes(shards: list[torch.Tensor]) -> int:
     return max(MIB // 4, 4 * _count_bytes(shards))  # they get a quarter of the budget, in at most 1024 entries
 
 
-def get_groups(task: Task, name: str = "groups") -> Groups | None:
-    """The groups of the training samples, or with "test_groups" of the test samples."""
-    groups = getattr(task, name, None)
-    return None if groups is None else Groups.of(groups)
+def get_groups(task: Task) -> Groups | None:
+    """The groups of the training samples."""
+    return _to_groups(Problem(task).groups)
+
+
+def _to_groups(values: Any) -> Groups | None:
+    return None if values is None else Groups.of(values)
 
 
 def needs_groups(partition: Any) -> bool:
@@ -230,6 +229,11 @@ def needs_groups(partition: Any) -> bool:
         return False
     param = inspect.signature(partition).parameters.get("groups")
     return (param is not None and param.default is param.empty) or needs_groups(getattr(partition, "base", None))
+
+
+def are_homogeneous(partition: Any, task: Task) -> bool:
+    """Whether the shards have the same distribution. The task tells if it defines them."""
+    return bool(Problem(task).homogeneous if partition is None else getattr(partition, "homogeneous", False))
 
 
 def partition_train_set(partition: Any, task: Task, nodes: int, generator: torch.Generator) -> list[torch.Tensor]:
@@ -241,7 +245,7 @@ def partition_train_set(partition: Any, task: Task, nodes: int, generator: torch
             f"{type(task).__name__} has no groups: give it an attribute `groups` with a number or string for each "
             "sample"
         )
-    if loads_batches(task) and "inputs" in inspect.signature(partition).parameters:
+    if Problem(task).loads_batches and "inputs" in inspect.signature(partition).parameters:
         raise ValueError("it needs the inputs as one tensor, which training_step and collate rule out; use per_node")
     selected = task.selected if isinstance(task, DatasetTask) else None
     if selected is None or len(selected) == len(labels):
@@ -258,16 +262,16 @@ def partition_test_set(
 
     None if the nodes have the same distribution, or if there are neither groups nor classes.
     """
-    task_shards = getattr(task, "test_shards", None)
+    task_shards = Problem(task).test_shards
     if (partition is None or isinstance(task, DatasetTask)) and task_shards is not None and len(shards) > 1:
         return list(task_shards)
-    if getattr(task, "test", None) is None or getattr(partition or task, "homogeneous", False) or len(shards) == 1:
+    splits = Problem(task).splits
+    if "test" not in splits or are_homogeneous(partition, task) or len(shards) == 1:
         return None
-    assert task.test is not None
-    groups, test_groups = get_groups(task), get_groups(task, "test_groups")
+    groups, test_groups = get_groups(task), _to_groups(Problem(task).test_groups)
     if needs_groups(partition) and groups is not None and test_groups is not None:
         return split_like_train_set(groups.index, shards, test_groups.among(groups.names), generator)
-    classes, test_classes = (targets_to_classes(data.tensors[1], task.num_classes) for data in (task.train, task.test))
+    classes, test_classes = (targets_to_classes(splits[role].labels, task.num_classes) for role in ("train", "test"))
     if classes is None or test_classes is None:
         return None
     return split_like_train_set(classes.cpu(), shards, test_classes.cpu(), generator)

@@ -24,6 +24,7 @@ from gossipsim.given import find_object_paths
 from gossipsim.objects.devices import find_misplaced, is_on_device, move_references
 from gossipsim.objects.replicas import forget_original, replace_references, replicate_model
 from gossipsim.tasks.dataset import DatasetTask
+from gossipsim.tasks.problem import Problem
 from gossipsim.world import list_gpus, resolve_device
 from gossipsim.world.failure import add_device_remedy
 
@@ -97,9 +98,9 @@ def _list_given_models(run: RunSpec) -> list[nn.Module]:
 
 def move_loss(run: RunSpec, task: T, device: torch.device) -> T:
     """The task whose loss module, with its class weights or its teacher, is on a device. The user's one stays."""
-    loss = getattr(task, "own_loss", None)
+    loss = Problem(task).own_loss
     if loss is None:
-        loss = getattr(task, "loss_fn", None)
+        loss = Problem(task).loss_fn
     if not isinstance(loss, nn.Module):
         return task
     if all(is_on_device(tensor, device) for tensor in (*loss.parameters(), *loss.buffers())):

@@ -34,8 +34,8 @@ from gossipsim.builder.inspection import has_user_code
 from gossipsim.builder.probe import RunObjects, probe
 from gossipsim.compat.keys import list_earlier_forms
 from gossipsim.config import ConfigError, Plan, RunSpec
-from gossipsim.data.in_memory import READ_BATCH_SIZE, Held, OnDemand
-from gossipsim.data.rows import Entries
+from gossipsim.data.columns import OnDemand, Values, list_parts
+from gossipsim.data.in_memory import READ_BATCH_SIZE, Held
 from gossipsim.data.sources import Source
 from gossipsim.data.sparse import SparseRows
 from gossipsim.engines.node import read_attributes, restore_attributes
@@ -45,9 +45,9 @@ from gossipsim.introspection.references import find_reachable, is_library_code, 
 from gossipsim.nodes import NodeConfig, Nodes, OutOfSteps
 from gossipsim.optim.roles import record_assignments
 from gossipsim.spec import format_error_line
-from gossipsim.tasks.dataset import DatasetTask, loads_batches
+from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.outputs import get_logits
-from gossipsim.tasks.sets import ROLES
+from gossipsim.tasks.problem import Problem
 from gossipsim.trainers.components import Samples
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.metrics import MetricValues, list_tensors
@@ -220,23 +220,21 @@ def _digest_samples(objects: RunObjects) -> str:
 
 def _read_samples(task: Any) -> Iterator[object]:
     """The samples of all sets, or digests of some at a time."""
-    for identity in _identify_samples(task.batches.sources if loads_batches(task) else ()):
+    for identity in _identify_samples(task.batches.sources if Problem(task).loads_batches else ()):
         if identity.unknown:
             raise ValueError(f"the samples contain {identity.unknown[0]}")
         yield identity.digest
-    for role in ROLES:
-        yield from _read_tensors(getattr(getattr(task, role, None), "tensors", ()))
+    for data in Problem(task).datasets.values():
+        yield from _read_tensors(data.tensors)
 
 
 def digest_sets(task: Any) -> dict[str, tuple[int, str]]:
     """The size and the digest of each set. Samples with a random generator of their own count only by their number."""
     digests = {}
-    for role in ROLES:
-        if (data := getattr(task, role, None)) is None:
-            continue
+    for role, data in Problem(task).datasets.items():
         is_erratic = isinstance(data, Held) and data.samples.randomness == "own"
         contents = [] if is_erratic else list(_read_tensors(data.tensors))
-        for source in task.sources[role] if loads_batches(task) else ():
+        for source in task.sources[role] if Problem(task).loads_batches else ():
             if not source.is_remote and source.randomness != "own":
                 contents += [identity.digest for identity in _identify_samples([source])]
         if role == "train" and isinstance(task, DatasetTask) and task.order is not None:
@@ -254,9 +252,9 @@ def _identify_samples(sources: Sequence[Source]) -> Iterator[Identity]:
             yield identity
 
 
-def _read_tensors(tensors: Sequence[Tensor]) -> Iterator[object]:
+def _read_tensors(tensors: Sequence[Values]) -> Iterator[object]:
     for tensor in tensors:
-        for values in tensor.entries.values() if isinstance(tensor, Entries) else [tensor]:
+        for values in list_parts(tensor):
             if isinstance(values, OnDemand):
                 yield [
                     _compute_digest(values[list(indices)])

@@ -17,8 +17,8 @@ from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.introspection.references import find_reachable
 from gossipsim.models.pretrained import LabelsPer
 from gossipsim.tasks.batches import parse_step_results
-from gossipsim.tasks.dataset import BroadcastLoss, DatasetTask, loads_batches
-from gossipsim.tasks.sets import ROLES
+from gossipsim.tasks.dataset import BroadcastLoss, DatasetTask
+from gossipsim.tasks.problem import Problem
 from gossipsim.trainers.components import cast_samples
 
 
@@ -95,8 +95,7 @@ def find_label_unit(task: Any) -> LabelsPer:
 
 def find_uint8_sets(task: object) -> list[str]:
     """The sets of a task whose inputs are of the type uint8."""
-    sets = {role: getattr(task, role, None) for role in ROLES}
-    return [role for role, data in sets.items() if data is not None and data.tensors[0].dtype == torch.uint8]
+    return [role for role, split in Problem(task).splits.items() if split.inputs.dtype == torch.uint8]
 
 
 def fit_task(
@@ -122,12 +121,12 @@ def fit_task(
         return task
     if task.has_labels_entry and not roles:
         task = use_model_loss(task, build(task), dtype, has_metrics=has_metrics, needs_tensors=needs_tensors)
-        if loads_batches(task):
+        if Problem(task).loads_batches:
             return task
     try:
         return task.for_model(build(task), pick_trial_samples(task, dtype, batch_size, device), measured=has_metrics)
     except Exception as error:
-        if loads_batches(task) or isinstance(error, BroadcastLoss):
+        if Problem(task).loads_batches or isinstance(error, BroadcastLoss):
             raise
         return task
 
@@ -136,15 +135,17 @@ def _adapt_uint8_inputs(
     task: Any, roles: list[str], build: Callable[[Any], nn.Module], dtype: torch.dtype, device: torch.device
 ) -> Any:
     """Bytes stay bytes if the model takes them, as in PyTorch. Otherwise they are scaled to [0, 1] in all sets."""
-    task, data = copy.copy(task), getattr(task, roles[0])
+    task = copy.copy(task)
+    datasets = Problem(task).datasets
+    data = datasets[roles[0]]
     try:
         with torch.no_grad():
             build(task).eval()(cast_samples(tuple(values[:2].clone() for values in data.tensors), device, dtype)[0])
         notes = ["the model gets the inputs as uint8, not divided by 255"] if isinstance(data, Held) else []
     except Exception:
         notes = ["the model does not take inputs of the type uint8, so they are divided by 255"]
-        vars(task).update({role: convert_tensors(getattr(task, role), scale_bytes) for role in roles})
-    vars(task)["assumptions"] = (*getattr(task, "assumptions", ()), *notes)
+        vars(task).update({role: convert_tensors(datasets[role], scale_bytes) for role in roles})
+    vars(task)["assumptions"] = (*Problem(task).assumptions, *notes)
     return task
 
 
@@ -158,7 +159,7 @@ def check_loss(task: DatasetTask, model: nn.Module, samples: tuple[Tensor, Tenso
     with torch.enable_grad():
         loss = (
             bound_task.batch_loss(model, samples[0], 0)
-            if loads_batches(task)
+            if Problem(task).loads_batches
             else bound_task.loss_fn(model(samples[0]), samples[1])
         )
         leaves = {

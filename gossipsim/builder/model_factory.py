@@ -38,6 +38,7 @@ from gossipsim.given import is_scheduler
 from gossipsim.objects.optimizers import list_parameters
 from gossipsim.spec import build_schedule
 from gossipsim.spec.build import Spec
+from gossipsim.tasks.problem import Problem
 from gossipsim.tasks.task import Task
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.interface import TrainerConfig
@@ -108,7 +109,7 @@ def build_model_factory(
     initial = trainer.initial if isinstance(trainer, SupervisedTrainer) else None
     task = move_loss(run, task, device)
     factory = ModelFactory(source, task, TrainerConfig.of(trainer).dtype, device, initial)
-    if not (hasattr(task, "with_entries") or find_uint8_sets(task)):
+    if not (Problem(task).with_entries or find_uint8_sets(task)):
         return factory
     params = run.trainer["params"]
     needs_tensors = any(params.get(name) for name in ("privacy", "augment", "label_smoothing"))
@@ -123,7 +124,7 @@ def build_model_factory(
     @seeded(0, 0, "init")
     def adapt_task(task: Task) -> Task:
         variant: Any = task
-        if getattr(task, "entries", ()):
+        if Problem(task).entries:
             with config_errors_at("model"):
                 model = source.build()
             with config_errors_at("task"):

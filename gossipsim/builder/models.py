@@ -7,15 +7,16 @@ import math
 import zipfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from gossipsim.config.build_errors import abbreviate_names
-from gossipsim.data.in_memory import READ_BATCH_SIZE, OnDemand
-from gossipsim.data.rows import Entries, Rows
+from gossipsim.data.columns import Column, Entries, OnDemand, Values, list_parts
+from gossipsim.data.in_memory import READ_BATCH_SIZE
+from gossipsim.data.splits import Batch
 from gossipsim.files.paths import require_file
 from gossipsim.models.adapters import find_base_names, has_adapters
 from gossipsim.models.precision import find_frozen_bfloat16, register_casts
@@ -23,12 +24,11 @@ from gossipsim.nodes import RowLayout
 from gossipsim.objects.optimizers import list_parameters
 from gossipsim.spec import BuildError, build_optimizer, format_error_line, locate
 from gossipsim.spec.build import Spec
-from gossipsim.tasks.dataset import loads_batches
 from gossipsim.tasks.model_loss import has_logits
 from gossipsim.tasks.outputs import IGNORE_INDEX, find_class_dims, get_logits
+from gossipsim.tasks.problem import Problem
 from gossipsim.tasks.text import LanguageModeling
 from gossipsim.trainers.components import cast_samples, cast_tensor
-from gossipsim.trainers.metrics import Tensors
 from gossipsim.utils.torch_private import convert_tensors
 
 CPU = torch.device("cpu")
@@ -104,7 +104,7 @@ def prepare_model(model: nn.Module, dtype: torch.dtype, task: Any, *, keeps_bflo
             f"{type(model).__name__} has complex parameters: keep them as real ones, "
             "nn.Parameter(torch.view_as_real(w)), and let forward use torch.view_as_complex"
         )
-    if (adapt := getattr(task, "adapt_model", None)) is not None:
+    if (adapt := Problem(task).adapt_model) is not None:
         adapt(model)
     dtype_by_complex = {True: dtype.to_complex(), False: dtype}
     if kept := find_frozen_bfloat16(model) if keeps_bfloat16 and dtype == torch.float32 else set():
@@ -116,9 +116,9 @@ def prepare_model(model: nn.Module, dtype: torch.dtype, task: Any, *, keeps_bflo
 
     convert_tensors(model, convert)  # `to` makes complex numbers real
     if any(map(is_lazy, (*model.parameters(), *model.buffers()))):
-        data, modes = getattr(task, "train", None), [module.training for module in model.modules()]
+        data, modes = Problem(task).datasets.get("train"), [module.training for module in model.modules()]
         device = get_device(model)
-        if loads_batches(task):
+        if Problem(task).loads_batches:
             task.for_model(model, pick_trial_samples(task, dtype, 1, device))
         else:
             inputs = torch.zeros(2, *task.input_shape) if data is None else data.tensors[0][:2].clone()
@@ -133,10 +133,10 @@ def get_device(model: nn.Module) -> torch.device:
     return next(model.parameters()).device
 
 
-def pick_trial_samples(task: Any, dtype: torch.dtype, batch_size: int | None, device: torch.device) -> Tensors:
+def pick_trial_samples(task: Any, dtype: torch.dtype, batch_size: int | None, device: torch.device) -> Batch:
     """A few rows of the training tensors, with different targets. If the task loads its batches: the first batch."""
     inputs, targets = task.train.tensors
-    if loads_batches(task):
+    if Problem(task).loads_batches:
         k, source = next((k, source) for k, source in enumerate(task.batches.sources) if not source.is_remote)
         index = task.batches.split(task.batches.starts[k] + source.selected, None, batch_size)[0]
     else:
@@ -155,7 +155,7 @@ def find_differing_tensor(first: nn.Module, second: nn.Module) -> str | None:
 
 
 def try_model(
-    model: nn.Module, task: Any, sets: Mapping[str, Tensors], train_indices: Tensor
+    model: nn.Module, task: Any, sets: Mapping[str, tuple[Any, Any]], train_indices: Tensor
 ) -> tuple[int | None, int | None, bool]:
     """Evaluates the loss on samples of each set. There is no backward pass, after which this process could not fork.
 
@@ -208,7 +208,7 @@ def _guess_class_dim(model: nn.Module, task: object, inputs: Tensor, output: Any
     Raises:
         ValueError: if the classes are in the other dimension.
     """
-    unsettled = getattr(task, "class_dim", -1) is None and isinstance(output, Tensor) and output.dim() > 2
+    unsettled = Problem(task).guesses_class_dim and isinstance(output, Tensor) and output.dim() > 2
     if not unsettled or not _is_integer_tensor(targets) or len(dims := find_class_dims(output, targets)) < 2:
         return None
     if (detected_dim := _detect_class_dim(model, inputs, output)) == dims[1]:
@@ -236,7 +236,7 @@ def _detect_class_dim(model: nn.Module, inputs: Tensor, output: Tensor) -> int |
     return None
 
 
-def _resize_dim(inputs: Tensor, dim: int, length: int) -> Tensor:
+def _resize_dim(inputs: Tensor | Entries, dim: int, length: int) -> Tensor | Entries:
     """Changes the size of a dimension by repetition or truncation."""
     if isinstance(inputs, Entries):
         size = inputs.shape[dim]
@@ -248,9 +248,9 @@ def _resize_dim(inputs: Tensor, dim: int, length: int) -> Tensor:
 
 def find_loss_path(task: object) -> str:
     """The path of the param that defines the loss of a task."""
-    if getattr(task, "training_step", None) is not None:
+    if Problem(task).training_step is not None:
         return "task.params.training_step"
-    return "task" if getattr(task, "own_loss", None) is None else "task.params.loss"
+    return "task" if Problem(task).own_loss is None else "task.params.loss"
 
 
 def _pick_probe_indices(inputs: Tensor, targets: Tensor, samples: Tensor) -> Tensor:
@@ -259,21 +259,23 @@ def _pick_probe_indices(inputs: Tensor, targets: Tensor, samples: Tensor) -> Ten
     These may be invalid classes for the loss, or invalid tokens for an embedding.
     """
     indices = samples[:2].tolist()
-    for values in (*(inputs.entries.values() if isinstance(inputs, Entries) else [inputs]), targets):
+    for values in (*list_parts(inputs), targets):
         if _is_integer_tensor(values):
             scanned = samples[:: math.ceil(len(samples) / READ_BATCH_SIZE)] if isinstance(values, OnDemand) else samples
-            rows = values[scanned].reshape(len(scanned), -1)
+            rows = cast(Tensor, values[scanned]).reshape(len(scanned), -1)
             indices += [int(scanned[int(rows.amin(1).argmin())]), int(scanned[int(rows.amax(1).argmax())])]
     return torch.tensor(sorted(set(indices)))
 
 
-def _is_integer_tensor(values: Tensor) -> bool:
-    return values.numel() > 0 and not (values.is_floating_point() or values.is_complex() or values.dtype == torch.bool)
+def _is_integer_tensor(values: Values) -> bool:
+    return values.numel() > 0 and not (
+        values.is_floating_point() or values.dtype.is_complex or values.dtype == torch.bool
+    )
 
 
-def _format_numbering_hint(targets: Tensor, classes: int) -> str:
+def _format_numbering_hint(targets: Values, classes: int) -> str:
     """Hint for classes that are not numbered 0, 1, ...; empty if they are."""
-    if isinstance(targets, Rows) or not _is_integer_tensor(targets) or classes < 2:
+    if isinstance(targets, Column) or not _is_integer_tensor(targets) or classes < 2:
         return ""
     labels = targets[targets != IGNORE_INDEX]
     if not len(labels):

@@ -15,6 +15,7 @@ from gossipsim.builder.probe import RunObjects
 from gossipsim.config.build_errors import config_errors_at
 from gossipsim.nodes.oracles import Oracles
 from gossipsim.tasks.least_squares import LeastSquares
+from gossipsim.tasks.problem import Problem
 from gossipsim.tasks.task import Optimum
 from gossipsim.utils.streams import seeded
 
@@ -23,7 +24,7 @@ def find_optimum(objects: RunObjects) -> Optimum | None:
     """x* and f* of the honest nodes' mean objective; None if the task has none, or the partition changes the inputs."""
     run = objects.run
     data = objects.data
-    optimum = getattr(data.task, "optimum", None)
+    optimum = Problem(data.task).optimum
     if optimum is None or hasattr(data.partition, "transform"):
         return None
     shards_key = None if data.partition is None else [run.partition, run.seed]

@@ -20,9 +20,9 @@ from gossipsim.data.batches import Batches
 from gossipsim.engines.base import compute_loss
 from gossipsim.engines.privacy import Privacy, import_accountant
 from gossipsim.engines.private_loop import ModelState, format_state_error
-from gossipsim.engines.reading import read_batch
 from gossipsim.engines.sample_losses import KeepClassWeights
-from gossipsim.tasks.dataset import bind_task, loads_batches
+from gossipsim.tasks.dataset import bind_task
+from gossipsim.tasks.problem import Problem
 from gossipsim.trainers.components import cast_samples
 from gossipsim.utils.streams import seeded
 
@@ -75,7 +75,9 @@ def _check_forward_pass(objects: RunObjects) -> None:
             raise ValueError(format_state_error(names))
     if names := states[0].list_differences(states[1]):
         raise ValueError(format_state_error(names))
-    if abs(losses[0] - losses[1]) > 0 and getattr(objects.data.task, "randomness", None) != "own":
+    problem = Problem(objects.data.task)
+    reloads_differently = problem.loads_batches and problem.randomness == "own"
+    if abs(losses[0] - losses[1]) > 0 and not reloads_differently:
         raise ValueError(
             "epsilon would be invalid, because the loss of a sample depends on earlier samples; remove that state "
             "from the model, the loss, training_step and collate, or train without privacy"
@@ -89,7 +91,8 @@ def _renormalizes_embeddings(module: nn.Module) -> bool:
 
 def warn_batch_loss(objects: RunObjects) -> Iterator[Issue]:
     """A loss that means something else for single samples than for batches."""
-    if loads_batches(objects.data.task) and getattr(objects.data.task, "randomness", None):
+    problem = Problem(objects.data.task)
+    if problem.loads_batches and problem.randomness:
         return  # a loaded batch would have other random transforms than its samples
     batch = _read_batch(objects)
     with config_errors_at("trainer.params.privacy"):
@@ -112,7 +115,7 @@ def _read_batch(objects: RunObjects) -> Batch:
     train = cast_samples(
         objects.data.read_samples(objects.models.dtype).train, objects.models.device, objects.models.dtype
     )
-    return read_batch(objects.data.task, train, index.to(objects.models.device), torch.Generator)
+    return Problem(objects.data.task).make_train_split(train).read_batch(index, torch.Generator)
 
 
 def _split_batch(batch: Batch) -> list[Batch]:

@@ -29,7 +29,15 @@ from gossipsim.builder.compatibility import (
     list_task_settings,
     list_trainer_settings,
 )
-from gossipsim.builder.data import RunData, get_hosting, get_loader_order, load_task, split_task, to_optimum
+from gossipsim.builder.data import (
+    RunData,
+    are_homogeneous,
+    get_hosting,
+    get_loader_order,
+    load_task,
+    split_task,
+    to_optimum,
+)
 from gossipsim.builder.devices import explain_device_errors, find_other_device
 from gossipsim.builder.facts import Facts, LoaderFacts, ModelFacts, ShardFacts, TaskFacts
 from gossipsim.builder.inspection import check_loss
@@ -39,7 +47,7 @@ from gossipsim.builder.schedules import ScheduleTrace, simulate_schedule
 from gossipsim.builder.warnings import MAX_SPECTRUM_NODES
 from gossipsim.config import ConfigError, Issue, RunSpec
 from gossipsim.config.build_errors import BuildErrors, config_error, config_errors_at, locate_errors
-from gossipsim.data.in_memory import Held
+from gossipsim.data.columns import Pair
 from gossipsim.data.partition import targets_to_classes
 from gossipsim.data.sources import LoaderOrder
 from gossipsim.network import Network
@@ -48,15 +56,15 @@ from gossipsim.nodes import RowLayout
 from gossipsim.spec import build, locate
 from gossipsim.spec.build import Spec
 from gossipsim.spec.formulas import eval_length_formulas, has_formulas
-from gossipsim.tasks.dataset import DatasetTask, bind_task, loads_batches
+from gossipsim.tasks.dataset import DatasetTask, bind_task
 from gossipsim.tasks.functions import FunctionTask
 from gossipsim.tasks.metrics import build_metrics, resolve_metric_modes
+from gossipsim.tasks.problem import Problem
 from gossipsim.tasks.text import LanguageModeling
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.components import get_schedule_unit
 from gossipsim.trainers.interface import TrainerConfig
 from gossipsim.trainers.merging import list_batch_norms
-from gossipsim.trainers.metrics import Tensors
 from gossipsim.utils.streams import seed_non_torch_rngs, seeded
 from gossipsim.utils.torch_private import is_batch_norm
 
@@ -228,31 +236,32 @@ def _inspect_task(run: RunSpec, task: Any) -> TaskFacts:
         modes = resolve_metric_modes(task, run.metrics, build_metrics(task, run.metrics))
     dataset = task if isinstance(task, DatasetTask) else None
     order = get_loader_order(task)
-    transforms = task.train.samples.randomness if isinstance(task.train, Held) else None
-    targets = task.train.tensors[1]
+    problem = Problem(task)
+    has_transforms = not problem.loads_batches and problem.randomness is not None
+    targets = problem.train.labels
     has_indices = type(targets) is torch.Tensor and not targets.is_floating_point() and targets.dtype != torch.bool
     classes = task.num_classes or 0
     plain_loop_reasons = {
-        "training_step is Python code": getattr(task, "training_step", None) is not None,
+        "training_step is Python code": problem.training_step is not None,
         "the objectives are Python functions": isinstance(task, FunctionTask),
-        "batches are collated from the data set": loads_batches(task),
-        "the data set has random transforms": transforms is not None,
+        "batches are collated from the data set": problem.loads_batches,
+        "the data set has random transforms": has_transforms,
     }
-    notes = *getattr(task, "assumptions", ()), *get_hosting(run).notes, getattr(task, "choices", "")
+    notes = *problem.assumptions, *get_hosting(run).notes, problem.choices
     return TaskFacts(
         name=type(task).__name__,
-        splits=frozenset(name for name in ("val", "test") if getattr(task, name, None) is not None),
+        splits=frozenset(problem.datasets.keys() - {"train"}),
         num_classes=classes,
         has_classes=classes > 1 and targets_to_classes(targets, classes) is not None,
-        lacks_class_indices=not loads_batches(task) and (not has_indices or classes < 2),
+        lacks_class_indices=not problem.loads_batches and (not has_indices or classes < 2),
         is_text=isinstance(task, LanguageModeling),
-        loads_batches=loads_batches(task),
-        has_random_transforms=transforms is not None,
-        has_own_generator=(task.randomness if loads_batches(task) else transforms) == "own",
+        loads_batches=problem.loads_batches,
+        has_random_transforms=has_transforms,
+        has_own_generator=problem.randomness == "own",
         has_data_per_node=dataset is not None and dataset.shards is not None,
         has_own_metrics=dataset is not None and bool(dataset.metric_names),
         loaders=None if order is None else _inspect_loaders(order, run.trainer["params"].get("batch_size")),
-        unused_entries=tuple(getattr(task, "entries", ())),
+        unused_entries=tuple(problem.entries),
         assumptions=tuple(filter(None, notes)),
         metric_modes=modes,
         plain_loop_reason=next((reason for reason, applies in plain_loop_reasons.items() if applies), None),
@@ -277,7 +286,7 @@ def _read_curvature(run: RunSpec, algorithm: Algorithm, task: object) -> float |
     params = run.optimizer["params"]
     has_theory = algorithm.claims.characteristic is not None and algorithm.nodes <= MAX_SPECTRUM_NODES
     is_needed = "lr" not in params or (has_theory and not params.get("momentum"))
-    return getattr(task, "curvature", None) if is_needed else None
+    return Problem(task).curvature if is_needed else None
 
 
 def _probe_shards(data: RunData) -> ShardFacts:
@@ -286,7 +295,7 @@ def _probe_shards(data: RunData) -> ShardFacts:
         sizes=tuple(shard.shape[0] for shard in data.shards),
         overlap=bool((samples[1:] == samples[:-1]).any()),
         are_transformed=hasattr(data.partition, "transform"),
-        are_homogeneous=bool(getattr(data.partition or data.task, "homogeneous", False)),
+        are_homogeneous=are_homogeneous(data.partition, data.task),
         are_remote=data.hosting.rows is not None,
     )
 
@@ -297,14 +306,20 @@ def _probe_shards(data: RunData) -> ShardFacts:
 def _probe_model(run: RunSpec, config: TrainerConfig, models: ModelFactory, data: RunData) -> ModelFacts:
     is_independent = len(data.shards) > 1 and config.init == "independent"
     settings = [str(config.dtype), config.batch_size, is_independent, run.trainer["params"].get("initial")]
-    key = [select_specs(run, "model"), settings, models.requires_grad, loads_batches(data.task), str(models.device)]
+    key = [
+        select_specs(run, "model"),
+        settings,
+        models.requires_grad,
+        Problem(data.task).loads_batches,
+        str(models.device),
+    ]
     return cached("model facts", key, partial(_inspect_model, run, config, models, data))
 
 
 def _inspect_model(run: RunSpec, config: TrainerConfig, models: ModelFactory, data: RunData) -> ModelFacts:
     task = data.task
     train, held_out = data.read_samples(config.dtype).to(models.device, config.dtype)
-    sets = {} if loads_batches(task) else {"train": train} | held_out
+    sets = {} if Problem(task).loads_batches else {"train": train} | held_out
     with seeded(run.seed, 0, "init"):
         model = models.build_new_model()
         unused_weights = models.load_initial_weights(model)
@@ -338,7 +353,7 @@ def _inspect_model(run: RunSpec, config: TrainerConfig, models: ModelFactory, da
 
 def _check_model_size(run: RunSpec, task: object, model: nn.Module) -> None:
     """Checks the number of parameters, if the task has a fixed optimum."""
-    optimum = getattr(task, "optimum", None)
+    optimum = Problem(task).optimum
     with config_errors_at("task"):
         if not optimum or "model" in inspect.signature(optimum).parameters:
             return
@@ -359,7 +374,7 @@ def _compare_two_nodes(models: ModelFactory, seed: int) -> str | None:
 
 
 def _try_own_loss(
-    models: ModelFactory, seed: int, batch_size: int | None, held_out: Mapping[str, Tensors]
+    models: ModelFactory, seed: int, batch_size: int | None, held_out: Mapping[str, Pair]
 ) -> tuple[Issue, ...]:
     """Checks the user's loss in training mode, and on a loaded batch of each held-out set. Returns warnings."""
     task = models.task
@@ -370,7 +385,7 @@ def _try_own_loss(
         with config_errors_at(find_loss_path(task)):
             warnings = check_loss(task, model, pick_trial_samples(task, models.dtype, batch_size, models.device))
         for name, (index, _) in held_out.items():
-            if task.batches is not None:
+            if task.batches is not None and isinstance(index, torch.Tensor):
                 with config_errors_at(f"task.params.{name}"), torch.set_grad_enabled(task.needs_grad):
                     task.bound_to(model).batch_loss(model.eval(), task.batches.split(index, None, batch_size)[0], 0)
     return tuple(Issue.at(find_loss_path(task), text) for text in warnings)

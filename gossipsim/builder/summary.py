@@ -12,6 +12,7 @@ from gossipsim.builder.model_source import ModelTraits
 from gossipsim.data.groups import Groups
 from gossipsim.data.partition import class_histogram, targets_to_classes, total_variation
 from gossipsim.tasks.dataset import DatasetTask
+from gossipsim.tasks.problem import ROLES, Problem
 from gossipsim.tasks.task import Task
 
 MAX_HISTOGRAM_ENTRIES = 1_000_000
@@ -24,18 +25,16 @@ def describe_data(task: Task, shards: Sequence[torch.Tensor], groups: Groups | N
     Args:
         groups: Groups of the samples, if the partition uses them. Their distribution is included.
     """
-    sizes = {
-        name: len(data.tensors[0]) if (data := getattr(task, name, None)) is not None else 0
-        for name in ("train", "val", "test")
-    }
+    problem = Problem(task)
+    sizes = dict.fromkeys(ROLES, 0) | {role: len(split) for role, split in problem.splits.items()}
     if isinstance(task, DatasetTask) and task.order is not None:  # samplers select a part of their data sets
         sizes["train"] = sum(len(source.selected) for source in task.order.sources.sources)
     description: dict[str, Any] = {"split": sizes}
-    requested = getattr(task, "requested_split", None)
+    requested = problem.requested_split
     if requested is not None and requested != sizes:
         description["requested_split"] = requested
     description["shard_sizes"] = [len(shard) for shard in shards]
-    if (classes := targets_to_classes(task.train.tensors[1], task.num_classes)) is not None:
+    if (classes := targets_to_classes(problem.train.labels, task.num_classes)) is not None:
         histogram = class_histogram(classes, list(shards), task.num_classes)
         description["class_histogram"] = _to_lists(histogram)
         description["total_variation"] = _to_lists(total_variation(histogram))
@@ -52,7 +51,7 @@ def describe_data(task: Task, shards: Sequence[torch.Tensor], groups: Groups | N
 def describe_model(traits: ModelTraits, task: Task, dtype: torch.dtype) -> dict[str, Any]:
     """What it takes to build and export the model without the data, besides its spec."""
     description: dict[str, Any] = {}
-    if names := getattr(task, "label_names", None) or (isinstance(task, DatasetTask) and task.classes):
+    if names := Problem(task).label_names or (isinstance(task, DatasetTask) and task.classes):
         description["label_names"] = [str(name) for name in names]
     if traits.origins:
         description["pretrained"] = [origin._asdict() for origin in traits.origins]

@@ -20,15 +20,18 @@ from gossipsim.config import ConfigError, Issue
 from gossipsim.config.build_errors import BuildErrors, config_error, config_errors_at
 from gossipsim.data.augment import Augmentation
 from gossipsim.data.batches import Batches
+from gossipsim.data.columns import Pair, is_read_on_demand
+from gossipsim.data.in_memory import READ_BATCH_SIZE
+from gossipsim.data.splits import Split
 from gossipsim.engines.base import compute_loss
 from gossipsim.engines.node import MORE_SAMPLES_HINT, needs_more_samples
-from gossipsim.engines.reading import read_batch
 from gossipsim.engines.selection import check_requested_engine, format_refusal
 from gossipsim.spec import format_error_line
 from gossipsim.tasks.classification import SoftCrossEntropy
 from gossipsim.tasks.metrics import Adapted, build_metrics
+from gossipsim.tasks.problem import Problem
 from gossipsim.trainers.components import cast_samples
-from gossipsim.trainers.metrics import Tensors, flatten_metrics
+from gossipsim.trainers.metrics import flatten_metrics
 from gossipsim.utils.streams import seeded
 from gossipsim.world import hide_process_group, is_gpu
 
@@ -54,7 +57,7 @@ def run_trials(objects: RunObjects, facts: Facts) -> None:
     errors.raise_if_any()
 
 
-def _read_train_set(objects: RunObjects) -> Tensors:
+def _read_train_set(objects: RunObjects) -> Pair:
     return cast_samples(read_samples(objects).train, objects.models.device, objects.models.dtype)
 
 
@@ -66,7 +69,7 @@ def _try_training_batch(objects: RunObjects, facts: Facts) -> None:
         return
     data = objects.data
     index = data.shards[data.loaded_nodes[0]][: facts.config.batch_size].to(objects.models.device)
-    inputs, targets = (values.index_select(0, index) for values in _read_train_set(objects))
+    inputs, targets = Split(*_read_train_set(objects)).take(index)
     with seeded_build("trainer.params.augment"):
         one_class = targets.dim() == 1 and not (targets < 0).any()
         if augment.mixes_targets and not (inputs.is_floating_point() and (targets.is_floating_point() or one_class)):
@@ -92,7 +95,7 @@ def _is_cross_entropy(task: Any, output: Any, targets: torch.Tensor) -> bool:
         output = 3 * torch.randn_like(output)
     targets = torch.randint_like(targets, task.num_classes)
     try:
-        cross_entropy = SoftCrossEntropy(0.0, getattr(task, "class_dim", None))(output, targets)
+        cross_entropy = SoftCrossEntropy(0.0, Problem(task).class_dim)(output, targets)
     except (ValueError, IndexError):
         return False
     return torch.allclose(task.loss_fn(output, targets), cross_entropy)
@@ -117,7 +120,7 @@ def _try_single_samples(objects: RunObjects, facts: Facts) -> None:
                 data.task,
                 None,
                 model,
-                *read_batch(data.task, train, data.shards[node][:1].to(objects.models.device), torch.Generator),
+                *Problem(data.task).make_train_split(train).read_batch(data.shards[node][:1], torch.Generator),
             )
     except ConfigError:
         raise
@@ -160,13 +163,14 @@ def _try_metrics(objects: RunObjects, facts: Facts) -> None:
     with config_errors_at("metrics"):
         built = build_metrics(task, declared)
     metrics = {name: metric for name, metric in built.items() if isinstance(metric, Adapted) and metric.is_built_in}
-    sets = [getattr(task, split, None) for split in ("test", "val")]
-    held_out = next((data for data in sets if data is not None and len(data.tensors[0])), None)
-    if not metrics or held_out is None or facts.task.loads_batches:
+    splits = Problem(task).splits
+    held_out = splits.get("test") or splits.get("val")
+    if not metrics or not held_out or facts.task.loads_batches:
         return
-    samples = _pick_extreme_targets(held_out.tensors[1])
+    scanned = slice(READ_BATCH_SIZE if is_read_on_demand(held_out.labels) else None)
+    samples = _pick_extreme_targets(held_out.take_labels(scanned))
     inputs, targets = cast_samples(
-        tuple(tensor[samples] for tensor in held_out.tensors), objects.models.device, facts.config.dtype
+        (held_out.inputs[samples], held_out.labels[samples]), objects.models.device, facts.config.dtype
     )
     errors = []
     with hide_process_group(), seeded(objects.run.seed, 0, "init"), torch.no_grad():

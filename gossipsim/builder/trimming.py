@@ -19,6 +19,7 @@ from gossipsim.builder.probe import RunObjects
 from gossipsim.data.in_memory import Held
 from gossipsim.engines.fast.network import MAX_COMPILED_BATCH
 from gossipsim.given import find_object_paths
+from gossipsim.tasks.problem import Problem
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.world import release_freed_memory
 
@@ -34,9 +35,8 @@ def can_trim(objects: RunObjects, facts: Facts) -> bool:
         return False
     if type(objects.trainer) is not SupervisedTrainer or not type(task).__module__.startswith("gossipsim."):
         return False  # the user's code may read any sample
-    if any(type(values) is not Tensor for values in task.train.tensors):
-        return False
-    if task.train.tensors[0].nbytes < MIN_TRIMMED_BYTES or getattr(task, "batches", None) is not None:
+    tensors = Problem(task).train.as_tensors()
+    if tensors is None or type(tensors[0]) is not Tensor or tensors[0].nbytes < MIN_TRIMMED_BYTES:
         return False
     if isinstance(task.train, Held):
         must_stay = facts.task.has_random_transforms

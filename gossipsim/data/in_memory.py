@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
-from typing import Any, ClassVar, Literal
+from typing import Any, Literal, cast
 
 import numpy as np
 import torch
@@ -17,9 +17,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset, TensorDataset, default_collate
 
+from gossipsim.data.columns import Entries, OnDemand, Pair, Values
 from gossipsim.data.progress import iter_with_progress
-from gossipsim.data.rows import Entries, Rows
-from gossipsim.data.sparse import join_rows
+from gossipsim.data.sparse import build_dataset, join_rows
 from gossipsim.introspection.identity import identify_object
 from gossipsim.utils.streams import has_drawn, seeded
 from gossipsim.world.memory import get_machine_memory, measure_memory_budget
@@ -37,8 +37,6 @@ SAFE_GPU_BYTES = 1 << 28
 _SEVERAL_PARTS_REMEDY = (
     "set target to its position, such as -1, to pass the others to the model; or use dicts or training_step"
 )
-
-Pair = tuple[Tensor, Tensor]
 
 
 class Held(TensorDataset):
@@ -58,9 +56,9 @@ class Held(TensorDataset):
         tensors: Pair,
         samples: Samples,
         classes: Sequence[str] = (),
-        conversions: Sequence[Callable[[Tensor, Tensor], Pair]] = (),
+        conversions: Sequence[Callable[[Any, Any], Pair]] = (),
     ) -> None:
-        super().__init__(*tensors)
+        super().__init__(*cast(tuple[Tensor, Tensor], tensors))
         self.samples, self.classes, self.conversions = samples, tuple(classes), tuple(conversions)
         self.entries = samples.entries
 
@@ -72,14 +70,14 @@ class Held(TensorDataset):
         return tensors
 
 
-def convert_tensors(data: Any, convert: Callable[[Tensor, Tensor], Pair]) -> TensorDataset:
+def convert_tensors(data: Any, convert: Callable[[Any, Any], Pair]) -> TensorDataset:
     """Applies a function of (inputs, targets) to a result of :func:`to_tensor_dataset`, and to its later draws."""
     if isinstance(data, Held):
         return Held(convert(*data.tensors), data.samples, data.classes, (*data.conversions, convert))
-    return TensorDataset(*convert(*data.tensors))
+    return build_dataset(*convert(*data.tensors))
 
 
-def scale_bytes(inputs: Tensor, targets: Tensor) -> Pair:
+def scale_bytes(inputs: Values, targets: Values) -> Pair:
     """Inputs of the type uint8 as numbers from 0 to 1."""
     if inputs.dtype != torch.uint8:
         return inputs, targets
@@ -87,8 +85,10 @@ def scale_bytes(inputs: Tensor, targets: Tensor) -> Pair:
         name, values = next(iter(inputs.entries.items()))
         return Entries({**inputs.entries, name: scale_bytes(values, targets)[0]}), targets
     size = 4 * inputs.nbytes
-    if isinstance(inputs, OnDemand) or (size > SAFE_GPU_BYTES and not fits_into_memory(size)):
-        return OnDemand(lambda rows: inputs[rows].float() / 255, inputs.shape, torch.float32, inputs.device), targets
+    if not isinstance(inputs, Tensor) or (size > SAFE_GPU_BYTES and not fits_into_memory(size)):
+        return OnDemand(
+            lambda rows: cast(Tensor, inputs[rows]).float() / 255, inputs.shape, torch.float32, inputs.device
+        ), targets
     return inputs.float().div_(255), targets
 
 
@@ -168,7 +168,7 @@ def _load_columns(samples: Samples) -> Sequence[Any]:
     ]
 
 
-def _make_lazy_column(samples: Samples, first: Sequence[Any], part: int) -> Tensor:
+def _make_lazy_column(samples: Samples, first: Sequence[Any], part: int) -> OnDemand:
     example = first[part]
     return OnDemand(
         lambda places: samples.drawn(places)[part], (len(samples), *example.shape[1:]), example.dtype, example.device
@@ -184,7 +184,7 @@ class _AllocationFailed(MemoryError):
     """There is no memory for a column of all samples."""
 
 
-def _read_all_samples(samples: Samples, parts: slice = slice(None)) -> list[Column]:
+def _read_all_samples(samples: Samples, parts: slice = slice(None)) -> list[Part]:
     """(inputs, targets, further entries ...) of all samples, or a slice of these parts."""
     columns: list[Any] = []
     with seeded(0, None, "data set"):
@@ -196,7 +196,7 @@ def _read_all_samples(samples: Samples, parts: slice = slice(None)) -> list[Colu
     return columns
 
 
-def _allocate_column(batch: Column, length: int) -> Column:
+def _allocate_column(batch: Part, length: int) -> Part:
     """An empty column for `length` samples, with the type and the memory format of a batch."""
     shape = (length, *batch.shape[1:])
     if not isinstance(batch, Tensor):
@@ -208,7 +208,7 @@ def _allocate_column(batch: Column, length: int) -> Column:
         raise _AllocationFailed(str(error)) from error
 
 
-def _store_batch(column: Any, batch: Any, indices: range) -> Column:
+def _store_batch(column: Any, batch: Any, indices: range) -> Part:
     """Writes a batch into a column. Returns the column, or a copy if the batch needs a wider type."""
     if type(batch) is not type(column):
         raise ValueError("has both strings and numbers as targets: use one kind for all samples")
@@ -217,7 +217,7 @@ def _store_batch(column: Any, batch: Any, indices: range) -> Column:
             f"has samples of different shapes, {tuple(column.shape[1:])} and {tuple(batch.shape[1:])}: "
             "crop, resize or pad them, or pass collate"
         )
-    widened: Column
+    widened: Part
     if isinstance(column, Tensor):
         widened = column.to(torch.promote_types(column.dtype, batch.dtype))
     else:
@@ -226,89 +226,13 @@ def _store_batch(column: Any, batch: Any, indices: range) -> Column:
     return widened
 
 
-class OnDemand(Rows):
-    """The inputs or the targets of a data set, (samples, ...), read with :meth:`take`."""
-
-    refusal: ClassVar[str] = "needs all samples at once, and they do not fit into memory: take batches"
-    read: Callable[[list[int]], Any]
-    kind: torch.dtype
-    place: torch.device
-
-    @staticmethod
-    def __new__(
-        cls, read: Callable[[list[int]], Any], shape: Sequence[int], dtype: torch.dtype, device: torch.device
-    ) -> OnDemand:
-        """`read` returns the rows at some indices."""
-        rows: OnDemand = Tensor._make_wrapper_subclass(cls, tuple(shape), dtype=dtype, device=device)
-        rows.read, rows.kind, rows.place = read, dtype, device
-        return rows
-
-    def take(self, index: Tensor) -> Tensor:
-        """The rows at these indices, (len(index), ...)."""
-        indices = index.tolist()
-        if not indices:
-            return torch.empty(0, *self.shape[1:], dtype=self.kind, device=self.place)
-        rows = self.read(indices)
-        if not isinstance(rows, Tensor) or rows.shape[1:] != self.shape[1:]:
-            shapes = tuple(self.shape[1:]), tuple(rows.shape[1:])
-            raise ValueError(f"samples differ in shape, such as {shapes[0]} and {shapes[1]}: crop, resize or pad them")
-        return copy_batch_to(rows, self.place, self.kind)
-
-    def __repr__(self, *, tensor_contents: object = None) -> str:  # type: ignore[override]
-        return f"OnDemand(shape={tuple(self.shape)}, dtype={self.kind})"
-
-
-def copy_batch_to(values: Tensor, device: torch.device, dtype: torch.dtype | None) -> Tensor:
-    """A batch on a device. It reaches a GPU through pinned memory, so the copy does not wait for earlier steps."""
-    if device.type != "cuda" or values.device.type != "cpu":
-        return values.to(device=device, dtype=dtype)
-    with suppress(RuntimeError):  # the system limits pinned memory
-        values = values.pin_memory()
-    return values.to(device=device, dtype=dtype, non_blocking=True)
-
-
-def is_read_on_demand(values: Tensor) -> bool:
-    """Whether selecting samples reads them from their data set."""
-    parts = values.entries.values() if isinstance(values, Entries) else [values]
-    return any(isinstance(part, OnDemand) for part in parts)
-
-
-def move_to_device(values: Tensor, device: torch.device, dtype: torch.dtype) -> Tensor:
+def move_to_device(values: Values, device: torch.device, dtype: torch.dtype) -> Values:
     """Samples on a device. If they would take too much of a GPU's memory, only batches are copied there."""
     size = values.numel() * dtype.itemsize
     large = device.type == "cuda" and type(values) is Tensor and values.dim() > 1 and size > SAFE_GPU_BYTES
     if large and size > MAX_MEMORY_SHARE * torch.cuda.mem_get_info(device)[1]:
         return OnDemand(lambda places: values[places], values.shape, dtype, device)
     return values.to(device, dtype)
-
-
-def _index_select(rows: OnDemand, dim: int, index: Tensor) -> Tensor:
-    if dim != 0:
-        raise TypeError(f"samples are read whole: select along dimension 0, not {dim}")
-    return rows.take(index)
-
-
-def _select_rows(rows: OnDemand, key: int | slice | Tensor | list[int]) -> Tensor:
-    if isinstance(key, int):
-        return rows.take(torch.tensor([key]))[0]
-    return rows.take(torch.arange(len(rows))[key.cpu() if isinstance(key, Tensor) else key])
-
-
-def _cast_rows(rows: OnDemand, *args: object, **kwargs: object) -> OnDemand:
-    values = [*args, *kwargs.values()]
-    dtype = next((value for value in values if isinstance(value, torch.dtype)), rows.kind)
-    device = next((torch.device(value) for value in values if isinstance(value, str | torch.device)), rows.place)
-    return OnDemand(rows.read, rows.shape, dtype, device)
-
-
-OnDemand.rules = {
-    "index_select": _index_select,
-    "getitem": _select_rows,
-    "to": _cast_rows,
-    **dict.fromkeys(("detach", "contiguous"), lambda rows: rows),
-    "nbytes": lambda rows: 0,
-    "data_ptr": id,
-}
 
 
 # Reads samples of any map-style data set: (input, target) or dicts, of tensors, arrays or images; in batches if the
@@ -324,7 +248,7 @@ READ_BATCH_SIZE = 256
 Names = tuple[str | None, str | None]
 """Names of the input and the target in samples that are dicts; None: the usual names."""
 
-Column = Tensor | NDArray[np.str_]
+Part = Tensor | NDArray[np.str_]
 """One part of some samples; strings stay strings."""
 
 UNSIGNED_DTYPES = (torch.uint16, torch.uint32, torch.uint64)
@@ -381,12 +305,12 @@ class Samples:
         self.entries: tuple[str, ...] = ()
         self._keys: tuple[str, ...] = ()
         self._channels = ""
-        self._drawn: tuple[list[int], tuple[Column, ...]] = [], ()
+        self._drawn: tuple[list[int], tuple[Part, ...]] = [], ()
 
     def __len__(self) -> int:
         return len(self.data)
 
-    def read(self, indices: Sequence[int]) -> tuple[Column, ...]:
+    def read(self, indices: Sequence[int]) -> tuple[Part, ...]:
         """(inputs, targets, further entries ...) of some samples."""
         inputs, targets, *extras = zip(*map(self._split_sample, fetch_samples(self.data, indices)), strict=True)
         columns = [("inputs", map(self._convert_input, inputs)), ("targets", map(_convert_target, targets))]
@@ -405,7 +329,7 @@ class Samples:
         """Why samples differ between accesses; None if they are fixed."""
         return find_randomness(self.read, len(self)) or ("global" if self.has_drawn else None)
 
-    def drawn(self, indices: list[int]) -> tuple[Column, ...]:
+    def drawn(self, indices: list[int]) -> tuple[Part, ...]:
         """Like :meth:`read`, with random numbers that depend on the samples only.
 
         The last result is cached, as inputs, targets and further entries are requested one after the other.
@@ -440,7 +364,7 @@ class Samples:
         except (KeyError, TypeError, IndexError):
             raise ValueError(f"is of {self.kind}, whose samples have no {name!r}") from None
 
-    def targets(self) -> Column | None:
+    def targets(self) -> Part | None:
         """The targets of all samples, if they are available without reading the inputs."""
         data, indices = self.data, None
         while isinstance(data, Subset):
@@ -509,7 +433,7 @@ class Samples:
                 )
         return convert_value(value)
 
-    def _stack_column(self, role: str, values: Sequence[Any]) -> Column:
+    def _stack_column(self, role: str, values: Sequence[Any]) -> Part:
         """One part of some samples, (samples, ...)."""
         texts = sum(map(_is_text, values))
         if texts and (texts < len(values) or role != "targets"):

@@ -22,7 +22,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from gossipsim.data.rows import Rows
+from gossipsim.data.columns import Column, Values
 
 Ints = NDArray[np.int64]
 
@@ -80,13 +80,13 @@ def make_numpy_generator(generator: torch.Generator) -> np.random.Generator:
     return np.random.default_rng(words.tolist())
 
 
-def flatten_targets(targets: Tensor) -> Tensor | None:
+def flatten_targets(targets: Values) -> Tensor | None:
     """The target of each sample, (samples,), from a vector, a column or one-hot classes; None if samples have several.
 
     >>> flatten_targets(torch.tensor([[3], [1]])), flatten_targets(torch.tensor([[0.0, 1.0], [1.0, 0.0]]))
     (tensor([3, 1]), tensor([1, 0]))
     """
-    if isinstance(targets, Rows):
+    if isinstance(targets, Column):
         return None
     if targets.numel() == len(targets):
         return targets.reshape(-1)
@@ -95,7 +95,7 @@ def flatten_targets(targets: Tensor) -> Tensor | None:
     return None
 
 
-def targets_to_classes(targets: Tensor, num_classes: int) -> Tensor | None:
+def targets_to_classes(targets: Values, num_classes: int) -> Tensor | None:
     """The class of each sample, (samples,), from 0 to num_classes - 1; None if the targets are not classes.
 
     A single output means two classes.

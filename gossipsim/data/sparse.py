@@ -7,9 +7,9 @@ row, so the result of a row does not depend on the other rows of the batch.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
-from typing import Any, ClassVar
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -17,12 +17,13 @@ from scipy.sparse import csr_array, vstack
 from torch import Tensor
 from torch.utils.data import TensorDataset
 
-from gossipsim.data.rows import Entries, Rows
+from gossipsim.data.columns import Entries, Values
+from gossipsim.utils.torch_private import disable_subclass_dispatch
 
-Batch = tuple[Tensor, Tensor]
+Batch = tuple[Any, Tensor]
 
 
-class SparseRows(Rows):
+class SparseRows(Tensor):
     """The rows of a CSR matrix as inputs of a model whose first layer is linear; :attr:`matrix` holds them.
 
     >>> rows = SparseRows(csr_array([[0.0, 2.0, 0.0], [1.0, 0.0, 3.0]]))
@@ -30,11 +31,7 @@ class SparseRows(Rows):
     tensor([ 20., 301.], dtype=torch.float64)
     """
 
-    refusal: ClassVar[str] = (
-        "does not work on a sparse table: use a model that begins with a linear layer, such as "
-        "gossipsim.models.Vector, LogisticRegression or MLP"
-    )
-    loop_only: ClassVar[str] = "the inputs are sparse"  # why nodes are not stacked
+    loop_only = "the inputs are sparse"  # why nodes are not stacked
     matrix: csr_array[Any, Any]
 
     @staticmethod
@@ -43,6 +40,30 @@ class SparseRows(Rows):
         rows: SparseRows = Tensor._make_wrapper_subclass(cls, matrix.shape, dtype=dtype)
         rows.matrix = matrix
         return rows
+
+    @classmethod
+    def __torch_function__(
+        cls,
+        func: Callable[..., Any],
+        types: Sequence[type],
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+    ) -> Any:
+        name = getattr(func, "__name__", "").strip("_")
+        if name == "get":
+            name = getattr(getattr(func, "__self__", None), "__name__", "")
+        if (rule := RULES.get(name)) is not None:
+            return rule(*args, **(kwargs or {}))
+        with disable_subclass_dispatch():
+            return func(*args, **(kwargs or {}))
+
+    @classmethod
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+        """Raises TypeError for all other operations that read the values."""
+        raise TypeError(
+            f"{func} does not work on a sparse table: use a model that begins with a linear layer, such as "
+            "gossipsim.models.Vector, LogisticRegression or MLP"
+        )
 
     @cached_property
     def transposed(self) -> Any:
@@ -79,9 +100,10 @@ class SparseDataset(TensorDataset):
         return self.tensors[1]
 
 
-def build_dataset(inputs: Tensor, targets: Tensor) -> TensorDataset:
+def build_dataset(inputs: Values, targets: Values) -> TensorDataset:
     """A data set of these tensors, sparse or dense."""
-    return SparseDataset(inputs.matrix, targets) if isinstance(inputs, SparseRows) else TensorDataset(inputs, targets)
+    tensors = cast(tuple[Tensor, Tensor], (inputs, targets))  # a TensorDataset only selects their samples
+    return SparseDataset(inputs.matrix, tensors[1]) if isinstance(inputs, SparseRows) else TensorDataset(*tensors)
 
 
 def join_rows(parts: Sequence[Tensor]) -> Tensor:
@@ -94,11 +116,10 @@ def join_rows(parts: Sequence[Tensor]) -> Tensor:
 
 def serialize_batch(batch: Batch | None) -> Any:
     """Converts a batch to plain tensors for a checkpoint."""
-    if batch is None or not isinstance(batch[0], Rows):
+    if batch is None or not isinstance(batch[0], Entries | SparseRows):
         return batch
     if isinstance(batch[0], Entries):
         return {"entries": dict(batch[0].entries)}, batch[1]
-    assert isinstance(batch[0], SparseRows)
     matrix = batch[0].matrix
     parts = {"data": matrix.data, "indices": matrix.indices, "indptr": matrix.indptr, "columns": matrix.shape[1]}
     return parts, batch[1]
@@ -188,7 +209,7 @@ def _return_unchanged(rows: SparseRows, *_: object, **__: object) -> SparseRows:
     return rows
 
 
-SparseRows.rules = {
+RULES: dict[str, Callable[..., Any]] = {
     **dict.fromkeys(("matmul", "mm", "mv"), _multiply_by_weights),
     "linear": _apply_linear,
     "index_select": _index_select,
@@ -202,3 +223,4 @@ SparseRows.rules = {
     "nbytes": lambda rows: rows.matrix.data.nbytes + rows.matrix.indices.nbytes + rows.matrix.indptr.nbytes,
     "data_ptr": lambda rows: rows.matrix.indptr.ctypes.data,
 }
+"""Replacements for torch's functions, methods and properties, by name without surrounding underscores."""

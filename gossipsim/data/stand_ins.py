@@ -17,9 +17,9 @@ from scipy.sparse import csr_array, vstack
 from torch import Tensor
 from torch.nn import functional
 
-from gossipsim.data.in_memory import Held, OnDemand, fetch_samples
+from gossipsim.data.columns import Column, Entries, OnDemand, Values
+from gossipsim.data.in_memory import Held, fetch_samples
 from gossipsim.data.partition import flatten_targets
-from gossipsim.data.rows import Entries, Rows
 from gossipsim.data.sparse import SparseRows, build_dataset
 from gossipsim.world.hosting import Hosting
 
@@ -27,7 +27,7 @@ TRIAL_ROWS = 64
 """The first rows of a training set, on which engines are tried. As stand-ins, they are copies of local samples."""
 
 
-def pad_rows(values: Tensor, start: int, total: int) -> Tensor:
+def pad_rows(values: Any, start: int, total: int) -> Any:
     """A tensor (total, ...) with the values from row `start` on.
 
     >>> pad_rows(torch.tensor([5, 6]), 1, 4)
@@ -62,7 +62,7 @@ def pad_targets(targets: Tensor, shards: Sequence[Tensor], sizes: Sequence[int],
         sizes: Number of samples of every node.
     """
     starts = np.cumsum([0, *sizes]).tolist()
-    padded = pad_rows(targets, starts[hosting.hosted.start], starts[-1])
+    padded: Tensor = pad_rows(targets, starts[hosting.hosted.start], starts[-1])
     summaries = hosting.gather_nodes("classes", [_summarize_targets(targets, shard) for shard in shards])
     for node, summary in enumerate(summaries):
         if node in hosting.hosted or summary is None:
@@ -78,9 +78,9 @@ def pad_targets(targets: Tensor, shards: Sequence[Tensor], sizes: Sequence[int],
     return padded
 
 
-def _summarize_targets(targets: Tensor, shard: Tensor) -> dict[str, Any] | None:
+def _summarize_targets(targets: Values, shard: Tensor) -> dict[str, Any] | None:
     """The class counts of a shard, or the range of the classes if samples have several; None without classes."""
-    if isinstance(targets, Rows) or not targets.numel() or not len(shard):
+    if isinstance(targets, Column) or not targets.numel() or not len(shard):
         return None
     labels = flatten_targets(targets)
     if labels is not None and not labels.is_floating_point():

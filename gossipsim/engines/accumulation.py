@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.engines.layout import restore_buffers
-from gossipsim.tasks.dataset import loads_batches
+from gossipsim.tasks.problem import Problem
 from gossipsim.utils.torch_private import pytree
 
 
@@ -35,16 +35,16 @@ class LossTerm(NamedTuple):
     loss: Tensor
 
 
-def is_mean_over_samples(task: Any, targets: Tensor) -> bool:
+def is_mean_over_samples(task: Any, targets: Any) -> bool:
     """Whether the loss of every batch is known to be the mean over its samples.
 
     That holds for the losses of this package, unless the targets have negative classes, which it ignores. A loss of
     loaded batches is treated as one, as in an ordinary loop with accumulation.
     """
-    if loads_batches(task):
+    if Problem(task).loads_batches:
         return True
     built_in = type(task).loss_fn.__module__.partition(".")[0] == "gossipsim"
-    built_in = built_in and getattr(task, "own_loss", None) is None
+    built_in = built_in and Problem(task).own_loss is None
     return built_in and (targets.is_floating_point() or not bool((targets < 0).any()))
 
 

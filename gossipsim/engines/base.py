@@ -17,11 +17,12 @@ from torch import nn
 
 from gossipsim.data.augment import Augmentation
 from gossipsim.data.batches import Batches
+from gossipsim.data.splits import Split
 from gossipsim.engines.accumulation import is_mean_over_samples
 from gossipsim.engines.layout import RowLayout
 from gossipsim.engines.node import Node, NodeConfig, Streams
-from gossipsim.engines.reading import BatchReader, read_batch
-from gossipsim.tasks.dataset import loads_batches
+from gossipsim.engines.reading import BatchReader
+from gossipsim.tasks.problem import Problem
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import redirect_all_rngs
 from gossipsim.utils.trees import Tree
@@ -147,7 +148,7 @@ class EngineContext:
         ids: IDs of the nodes.
         keys: IDs of the nodes whose random streams they use.
         X: Rows (n, d), each aligned in memory.
-        train: (inputs, targets) of the whole training set, on the device.
+        train: The whole training set, on the device.
         batches: Data order of the nodes.
         finiteness: First non-finite step of the nodes.
     """
@@ -158,7 +159,7 @@ class EngineContext:
     recipe: NodeConfig
     layout: RowLayout
     X: torch.Tensor
-    train: tuple[torch.Tensor, torch.Tensor]
+    train: Split
     batches: Batches
     streams: Streams
     finiteness: Finiteness
@@ -171,17 +172,17 @@ class EngineContext:
     @cached_property
     def regularizer(self) -> Callable[[nn.Module], torch.Tensor] | None:
         """The task's `regularizer` (model -> penalty), or None."""
-        return getattr(self.task, "regularizer", None)
+        return Problem(self.task).regularizer
 
     @cached_property
     def noise(self) -> Any:
         """The task's `gradient_noise` ((generator, gradient) -> noise), or None."""
-        return getattr(self.task, "gradient_noise", None)
+        return Problem(self.task).gradient_noise
 
     @cached_property
     def loss_is_mean(self) -> bool:
         """See :func:`~gossipsim.engines.accumulation.is_mean_over_samples`."""
-        return is_mean_over_samples(self.task, self.train[1])
+        return is_mean_over_samples(self.task, self.train.labels)
 
     @cached_property
     def has_fixed_batches(self) -> bool:
@@ -207,7 +208,7 @@ class EngineContext:
 
     def load_batch(self, index: torch.Tensor, k: int) -> tuple[torch.Tensor, torch.Tensor]:
         """The augmented batch of the k-th node with these samples."""
-        return self._augment(*read_batch(self.task, self.train, index, lambda: self.streams.of("samples", k)), k)
+        return self._augment(*self.train.read_batch(index, lambda: self.streams.of("samples", k)), k)
 
     def load_next_batch(self, k: int) -> tuple[torch.Tensor, torch.Tensor]:
         """The next augmented batch of the k-th node."""
@@ -223,10 +224,10 @@ class EngineContext:
 def compute_loss(
     task: Any, loss_fn: Callable[..., Any] | None, model: nn.Module, inputs: torch.Tensor, targets: torch.Tensor
 ) -> torch.Tensor:
-    """The loss of a result of :func:`~gossipsim.engines.reading.read_batch`. `loss_fn` replaces that of the task."""
+    """The loss of a result of :meth:`~gossipsim.data.splits.Split.read_batch`. `loss_fn` replaces that of the task."""
     loss: torch.Tensor = (
         task.batch_loss(model, inputs.cpu(), int(targets[0]))
-        if loads_batches(task)
+        if Problem(task).loads_batches
         else (loss_fn or task.loss_fn)(model(inputs), targets)
     )
     return loss

@@ -17,9 +17,10 @@ import torch
 from torch import nn
 
 from gossipsim.data.in_memory import Held
+from gossipsim.data.splits import Split
 from gossipsim.engines import support
 from gossipsim.engines.base import Engine, EngineContext
-from gossipsim.engines.closed import ClosedFormEngine, Data, LinearProblem, find_linear_kernel
+from gossipsim.engines.closed import ClosedFormEngine, LinearProblem, find_linear_kernel
 from gossipsim.engines.closed.engine import LINEAR_MODULES
 from gossipsim.engines.fast import (
     MAX_COMPILED_BATCH,
@@ -38,6 +39,7 @@ from gossipsim.engines.refusals import NOT_APPLICABLE, Refusal, Relevance
 from gossipsim.engines.stacked.engine import StackedEngine, get_block_bytes, plan_blocks
 from gossipsim.engines.trials import try_stacking, try_steps
 from gossipsim.tasks.dataset import DatasetTask
+from gossipsim.tasks.problem import Problem
 from gossipsim.tasks.task import Task
 
 MIN_STACKED_NODES = 4
@@ -71,7 +73,7 @@ class Request:
 
     recipe: NodeConfig
     task: Task
-    train: Data
+    train: Split
     on_gpu: bool = False
     has_one_node: bool = False
     allows_layers: bool = True
@@ -164,10 +166,13 @@ def find_linear_problem(request: Request) -> LinearProblem | Refusal:
         return refusal
     if recipe.engine == "auto" and isinstance(task, DatasetTask) and isinstance(task.train, Held):
         return Refusal("the last bits would depend on whether the data set fits into memory")
-    kernel = request.profile.compute_once("closed", lambda: find_linear_kernel(recipe, task, request.train))
+    tensors = request.train.as_tensors()
+    if tensors is None:
+        return Refusal("the samples are not in memory")
+    kernel = request.profile.compute_once("closed", lambda: find_linear_kernel(recipe, task, tensors))
     if isinstance(kernel, Refusal):
         return kernel
-    problem = LinearProblem(kernel, request.train)
+    problem = LinearProblem(kernel, tensors)
     return _try_shared_steps(request, partial(ClosedFormEngine, problem=problem)) or problem
 
 
@@ -188,7 +193,7 @@ def find_network(request: Request) -> CompiledModel | Refusal:
         return Refusal("the run began with autograd")
     if refusal := request.profile.find_refusal(support.COMPILED_LOOP):
         return refusal
-    if request.train[0].device.type != "cpu":
+    if request.train.device.type != "cpu":
         return Refusal("it runs only on CPUs")
     if request.recipe.engine != "auto":
         return _compile_once(request, 0)
@@ -231,9 +236,9 @@ def _try_shared_steps(request: Request, make: partial[Any]) -> Refusal | None:
 
 def _plan_faster_kernels(request: Request) -> Plan | Refusal:
     profile = request.profile
-    if request.train[0].device.type != "cpu" or not any(issubclass(cls, nn.Conv2d) for cls in profile.module_types):
+    if request.train.device.type != "cpu" or not any(issubclass(cls, nn.Conv2d) for cls in profile.module_types):
         return NOT_APPLICABLE
-    if request.engine == "auto" and math.prod(getattr(request.task, "input_shape", None) or ()) < MIN_IMAGE_SIZE:
+    if request.engine == "auto" and math.prod(Problem(request.task).input_shape or ()) < MIN_IMAGE_SIZE:
         return NOT_APPLICABLE
     try_now = partial(try_faster_kernels, request.recipe, request.task, request.train)
     if refusal := profile.find_refusal(support.CONVOLUTIONAL) or profile.compute_once("convolutional", try_now):

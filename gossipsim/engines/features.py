@@ -22,6 +22,7 @@ from gossipsim.introspection.structure import (
     list_forward_hooks,
 )
 from gossipsim.optim.stacking import find_stacking_obstacle, is_elementwise
+from gossipsim.tasks.problem import Problem
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator, global_stream
 from gossipsim.utils.torch_private import (
@@ -74,7 +75,7 @@ class RunProfile:
             return
         model = recipe.initial_model(0)
         buffers = (name for module in model.modules() for name in get_buffer_slots(module))
-        self.code = CodeReport([model, getattr(task, "regularizer", None)], buffers)
+        self.code = CodeReport([model, Problem(task).regularizer], buffers)
         self.layout = RowLayout(model)
         self.module_types = set(map(type, model.modules()))
         self._structure = describe_structure(model), self.code.describe_variables()
@@ -204,7 +205,7 @@ def _describe_model_code(code: CodeReport) -> DescribedFeatures:
 
 
 def _describe_shared_code(recipe: NodeConfig, task: Task | None) -> DescribedFeatures:
-    loss = CodeReport([recipe.loss or getattr(task, "loss_fn", None)])
+    loss = CodeReport([recipe.loss or Problem(task).loss_fn])
     for _, description in _describe_modules(value for value in loss.objects.values() if isinstance(value, nn.Module)):
         yield Feature.LOSS_HOOKS, description
     if loss.autograd_function or loss.checkpoints:

@@ -28,6 +28,7 @@ from typing import NamedTuple, TypeVar
 
 import torch
 
+from gossipsim.data.columns import Pair
 from gossipsim.engines.base import Engine, EngineContext
 from gossipsim.engines.candidates import (
     CANDIDATES,
@@ -38,7 +39,7 @@ from gossipsim.engines.candidates import (
     find_linear_problem,
     find_network,
 )
-from gossipsim.engines.closed import Data, LinearProblem
+from gossipsim.engines.closed import LinearProblem
 from gossipsim.engines.fast import CompiledModel
 from gossipsim.engines.features import RunProfile
 from gossipsim.engines.loop import LoopEngine
@@ -48,6 +49,7 @@ from gossipsim.engines.stacked.engine import UNEQUAL_MODELS
 from gossipsim.engines.stacked.tensor import Unstackable
 from gossipsim.engines.trials import try_stacked_forward_pass
 from gossipsim.introspection.python_code import CodeReport
+from gossipsim.tasks.problem import Problem
 from gossipsim.tasks.task import Task
 from gossipsim.world import World, list_gpus
 
@@ -102,7 +104,7 @@ def select_engine(request: Request, world: World, *, compiled: bool = True, laye
 
 
 def check_requested_engine(
-    recipe: NodeConfig, task: Task, train: Data, shard: torch.Tensor, *, on_gpu: bool
+    recipe: NodeConfig, task: Task, train: Pair, shard: torch.Tensor, *, on_gpu: bool
 ) -> Refusal | None:
     """The refusal of the engine that a recipe names, as far as it is known before the run; otherwise None.
 
@@ -110,7 +112,7 @@ def check_requested_engine(
         train: (inputs, targets) of the training set, on the CPU.
         shard: The samples of one node.
     """
-    request = Request(recipe, task, train, on_gpu=on_gpu)
+    request = _make_request(recipe, task, train, on_gpu=on_gpu)
     if request.engine in ("auto", "loop"):
         return None
     if request.engine == "closed" and on_gpu:
@@ -123,17 +125,23 @@ def check_requested_engine(
     plan = _find_plan((candidate for candidate in _list_candidates(request.engine) if candidate.is_local), request)
     if isinstance(plan, Refusal):
         return plan
-    return try_stacked_forward_pass(recipe, task, train, shard, request.profile.layout) if allows_trials else None
+    return (
+        try_stacked_forward_pass(recipe, task, request.train, shard, request.profile.layout) if allows_trials else None
+    )
 
 
-def is_compiled_by_auto(recipe: NodeConfig, task: Task, train: Data) -> bool:
+def is_compiled_by_auto(recipe: NodeConfig, task: Task, train: Pair) -> bool:
     """Whether "auto" selects "closed" or "fast" for several nodes, so results equal the loop's only up to rounding."""
-    return isinstance(_plan_compiled(Request(replace(recipe, engine="auto"), task, train)), Plan)
+    return isinstance(_plan_compiled(_make_request(replace(recipe, engine="auto"), task, train)), Plan)
 
 
 def format_refusal(obstacle: str, engine: str = "stacked") -> str:
     """Error message for a requested engine that does not support this run."""
     return f'"{engine}" does not support this run: {obstacle}; set it to "auto" or "loop"'
+
+
+def _make_request(recipe: NodeConfig, task: Task, train: Pair, *, on_gpu: bool = False) -> Request:
+    return Request(recipe, task, Problem(task).make_train_split(train), on_gpu=on_gpu)
 
 
 def _list_candidates(engine: str) -> list[Candidate]:
@@ -184,19 +192,19 @@ def _choose_first(
 # The functions behind deprecated names of `gossipsim.nodes`; see gossipsim.utils.aliases. They return refusals as text.
 
 
-def plan_compiled_engine(recipe: NodeConfig, task: Task, train: Data) -> Plan | str:
+def plan_compiled_engine(recipe: NodeConfig, task: Task, train: Pair) -> Plan | str:
     """How "closed" or "fast" runs the recipe, or why neither does."""
-    return _refusal_to_text(_plan_compiled(Request(recipe, task, train)))
+    return _refusal_to_text(_plan_compiled(_make_request(recipe, task, train)))
 
 
-def find_closed_problem(recipe: NodeConfig, task: Task, train: Data) -> LinearProblem | str:
+def find_closed_problem(recipe: NodeConfig, task: Task, train: Pair) -> LinearProblem | str:
     """The problem that the closed engine solves, or why it does not support the run."""
-    return _refusal_to_text(find_linear_problem(Request(recipe, task, train)))
+    return _refusal_to_text(find_linear_problem(_make_request(recipe, task, train)))
 
 
-def find_fast_network(recipe: NodeConfig, task: Task, train: Data) -> CompiledModel | str:
+def find_fast_network(recipe: NodeConfig, task: Task, train: Pair) -> CompiledModel | str:
     """The compiled network of a run, or why there is none."""
-    return _refusal_to_text(find_network(Request(recipe, task, train)))
+    return _refusal_to_text(find_network(_make_request(recipe, task, train)))
 
 
 def find_unstackable_reason(

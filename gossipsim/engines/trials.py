@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from gossipsim.data.augment import Augmentation
 from gossipsim.data.batches import Batches
+from gossipsim.data.splits import Split
 from gossipsim.engines.base import Engine, EngineContext, Finiteness
 from gossipsim.engines.layout import RowLayout, allocate_zero_rows, list_trainable_parameters
 from gossipsim.engines.loop import LoopEngine
@@ -21,6 +22,7 @@ from gossipsim.engines.refusals import Refusal
 from gossipsim.engines.stacked.engine import StackedEngine
 from gossipsim.engines.stacked.tensor import Unstackable
 from gossipsim.introspection.structure import describe_structure
+from gossipsim.tasks.problem import Problem
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator, seeded
 from gossipsim.world import read_synced_clock
@@ -60,11 +62,11 @@ def _choose_trial_model(recipe: NodeConfig) -> tuple[NodeConfig, nn.Module]:
     return recipe, model
 
 
-def build_trial_batch(recipe: NodeConfig, task: Task, train: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:
+def build_trial_batch(recipe: NodeConfig, task: Task, train: Split) -> tuple[Tensor, Tensor]:
     """A copy of the first training samples, augmented in the same way each time."""
-    index = torch.arange(min(TRIAL_SAMPLES, len(train[0])))
+    index = torch.arange(min(TRIAL_SAMPLES, len(train)))
     with seeded(0, None, "trial batch"):
-        inputs, targets = (values.index_select(0, index) for values in train)
+        inputs, targets = train.take(index)
         return Augmentation.of(recipe.augment)(inputs, targets, task.num_classes, generator(0, None, "augment"))
 
 
@@ -82,7 +84,7 @@ def agrees_with_autograd(
 ) -> bool:
     """Whether `gradient(row, inputs, targets)` equals PyTorch's at the parameters of the model, up to rounding."""
     inputs, targets = (values[:TRIAL_SAMPLES] for values in train)
-    parameters, regularizer = list_trainable_parameters(model), getattr(task, "regularizer", None)
+    parameters, regularizer = list_trainable_parameters(model), Problem(task).regularizer
     try:
         loss = (loss_fn or task.loss_fn)(model(inputs), targets)
         gradients = torch.autograd.grad(loss if regularizer is None else loss + regularizer(model), parameters)
@@ -100,14 +102,14 @@ def try_steps(
     make: Callable[[EngineContext], Engine],
     recipe: NodeConfig,
     task: Task,
-    train: tuple[Tensor, Tensor],
+    train: Split,
     layout: RowLayout,
 ) -> Refusal | None:
     """Why an engine does not update two nodes as their own optimizers do, or None; the same on every process.
 
     Both get the same gradients, because optimizers such as Adam amplify the rounding of small ones.
     """
-    recipe, keys, device = replace(recipe, init="same"), range(2), train[0].device
+    recipe, keys, device = replace(recipe, init="same"), range(2), train.device
 
     def take_steps(make_engine: Callable[[EngineContext], Engine]) -> Tensor:
         X, stream = allocate_zero_rows(2, layout.d, recipe.dtype, device), generator(0, None, "trial steps")
@@ -128,7 +130,7 @@ def try_steps(
 
 
 def try_stacked_forward_pass(
-    recipe: NodeConfig, task: Task, train: tuple[Tensor, Tensor], shard: Tensor, layout: RowLayout
+    recipe: NodeConfig, task: Task, train: Split, shard: Tensor, layout: RowLayout
 ) -> Refusal | None:
     """Why the forward pass of one node on the CPU cannot be stacked, or None. Runs no backward pass."""
     if Augmentation.of(recipe.augment).custom:  # it may have a state

@@ -28,6 +28,7 @@ from gossipsim.builder.warnings import find_stability_eigenvalues
 from gossipsim.config import Plan, RunSpec
 from gossipsim.config.names import format_phases, format_spec
 from gossipsim.config.runs import finalize_spec
+from gossipsim.data.columns import Pair
 from gossipsim.execution.experiment import Experiment, RunEntry
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.options import Options
@@ -39,7 +40,6 @@ from gossipsim.strategies import rounds_within, stability_limit, steps_after_rou
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.evaluation import ConsensusState, Evaluator, select_evaluated_nodes
 from gossipsim.trainers.merging import COLLECTIVE
-from gossipsim.trainers.metrics import Tensors
 from gossipsim.world import SingleProcessTransport, World, read_synced_clock, select_gpu, single_thread_mode
 from gossipsim.world.processes import count_cores
 
@@ -395,7 +395,7 @@ def measure_run(run: RunSpec, seconds: float | None) -> Measurement | None:
         )
 
 
-def _build_nodes(objects: RunObjects, facts: Facts) -> tuple[Nodes, Tensors, dict[str, Tensors]]:
+def _build_nodes(objects: RunObjects, facts: Facts) -> tuple[Nodes, Pair, dict[str, Pair]]:
     world = World(objects.algorithm.nodes, SingleProcessTransport(facts.config.device))
     train, held_out = read_samples(objects).to(world.device, facts.config.dtype)
     shards = [shard.to(world.device) for shard in objects.data.shards]
@@ -404,7 +404,7 @@ def _build_nodes(objects: RunObjects, facts: Facts) -> tuple[Nodes, Tensors, dic
 
 
 def _time_evaluations(
-    objects: RunObjects, nodes: Nodes, train: Tensors, held_out: dict[str, Tensors], clock: Callable[[], float]
+    objects: RunObjects, nodes: Nodes, train: Pair, held_out: dict[str, Pair], clock: Callable[[], float]
 ) -> tuple[float, float]:
     """Seconds for a record of steps.jsonl and for an evaluation, extrapolated from a part of large data sets."""
     per_shard = math.ceil(EVALUATED_SAMPLES / nodes.world.nodes)

@@ -18,6 +18,7 @@ import torch
 from numpy.typing import NDArray
 
 from gossipsim.compression import Compressor, Shapes
+from gossipsim.data.columns import Pair
 from gossipsim.engines.base import Engine, EngineContext, Finiteness
 from gossipsim.engines.candidates import Request
 from gossipsim.engines.fast import CompiledModel
@@ -29,6 +30,7 @@ from gossipsim.mixing import Compressed, row_bytes
 from gossipsim.mixing.messages import Encoder
 from gossipsim.network import Mask
 from gossipsim.nodes.oracles import Oracles
+from gossipsim.tasks.problem import Problem
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import draws
 from gossipsim.utils.trees import Tree
@@ -70,7 +72,7 @@ class Nodes:
         task: Task,
         recipe: NodeConfig,
         shards: list[torch.Tensor],
-        train: tuple[torch.Tensor, torch.Tensor],
+        train: Pair | None,
         streams: Sequence[int] | None = None,
         engine: Callable[[EngineContext], Engine] | None = None,
     ) -> None:
@@ -95,6 +97,7 @@ class Nodes:
         self._shard_sizes = torch.tensor([len(shard) for shard in shards], dtype=torch.float64).unsqueeze(1)
         keys = list(self.ids) if self._keys is None else self._keys
         self._rows = allocate_zero_rows(len(self.ids), self.layout.d, recipe.dtype, world.device)
+        split = Problem(task).make_train_split(train)
         context = EngineContext(
             self.ids,
             keys,
@@ -102,7 +105,7 @@ class Nodes:
             recipe,
             self.layout,
             self._rows,
-            train,
+            split,
             recipe.order(shards, recipe.batch_size, recipe.seed, keys),
             Streams(recipe.seed, keys, world.device),
             Finiteness(len(self.ids)),
@@ -110,7 +113,7 @@ class Nodes:
         self.batches, self.streams, self.finiteness = context.batches, context.streams, context.finiteness
         self.reader = context.reader
         if engine is None:
-            request = Request(recipe, task, train, self._rows.is_cuda, world.nodes == 1, context=context, shards=shards)
+            request = Request(recipe, task, split, self._rows.is_cuda, world.nodes == 1, context=context, shards=shards)
             self._supervisor = EngineSupervisor(context, world, partial(select_engine, request, world), request.engine)
         else:
             given = engine(context)

@@ -19,6 +19,7 @@ from gossipsim.optim.constraints import ConstraintSet, Place
 from gossipsim.optim.constraints.custom import as_constraint_set
 from gossipsim.optim.regularizers import Regularizer, as_regularizer
 from gossipsim.optim.stacking import EXACT_SETS
+from gossipsim.tasks.problem import Problem
 
 
 class Oracles:
@@ -33,7 +34,7 @@ class Oracles:
     def __init__(self, task: object, model: nn.Module, optimizer: object) -> None:
         self._layout = RowLayout(model)
         named = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
-        constraint, self.regularizer = _read_constraint(task), _read_regularizer(task)
+        constraint, self.regularizer = _read_constraint(task), _read_regularizer(Problem(task).proximal)
         self.belong_to_task = constraint is not None or self.regularizer is not None
         sets: list[Any] = [None] * len(named)
         if constraint is not None:
@@ -41,7 +42,8 @@ class Oracles:
         elif not self.belong_to_task:
             pairs: list[tuple[Tensor, Any]] = getattr(optimizer, "constraints", list)()
             by_parameter = {id(p): as_constraint_set(feasible_set) for p, feasible_set in pairs}
-            sets, self.regularizer = [by_parameter.get(id(p)) for _, p in named], _read_regularizer(optimizer)
+            sets = [by_parameter.get(id(p)) for _, p in named]
+            self.regularizer = _read_regularizer(getattr(optimizer, "proximal", None))
         self.sets: list[ConstraintSet | None] = [
             None if feasible_set is None or math.isinf(feasible_set.diameter(shape)) else feasible_set
             for feasible_set, shape in zip(sets, self._layout.shapes, strict=True)
@@ -157,10 +159,9 @@ def _call_set(feasible_set: ConstraintSet | None, operation: str, rows: Tensor) 
 
 def _read_constraint(task: object) -> ConstraintSet | None:
     """The task's set. Other values of the attribute have nothing to do with it."""
-    constraint = getattr(task, "constraint", None)
+    constraint = Problem(task).constraint
     return as_constraint_set(constraint) if hasattr(constraint, "lmo") else None
 
 
-def _read_regularizer(owner: object) -> Regularizer | None:
-    regularizer = getattr(owner, "proximal", None)
+def _read_regularizer(regularizer: Any) -> Regularizer | None:
     return as_regularizer(regularizer) if hasattr(regularizer, "prox") else None

@@ -50,7 +50,7 @@ class Rounds:
         dtype = list_trainable_parameters(setup.model)[0].dtype
         recipe = _GivenNode(lambda: setup.model, lambda _: (setup.optimizer, None), algorithm.seed, dtype=dtype)
         shard = torch.arange(setup.settings.samples or 1)
-        self.nodes = _OwnNodes(world, cast(Any, None), recipe, [shard], cast(Any, None), engine=UserLoopEngine)
+        self.nodes = _OwnNodes(world, cast(Any, None), recipe, [shard], None, engine=UserLoopEngine)
         self.engine = cast(UserLoopEngine, self.nodes.engine)
         self.mix = algorithm.connect(self.nodes)
         self.mix.conservation.is_enabled = False

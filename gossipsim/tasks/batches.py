@@ -11,7 +11,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence
 
-from gossipsim.data.in_memory import INPUT_NAMES, READ_BATCH_SIZE, TARGET_NAMES, copy_batch_to
+from gossipsim.data.columns import copy_batch_to
+from gossipsim.data.in_memory import INPUT_NAMES, READ_BATCH_SIZE, TARGET_NAMES
 from gossipsim.data.progress import iter_with_progress
 from gossipsim.data.sources import Source
 from gossipsim.tasks.model_loss import LABELS

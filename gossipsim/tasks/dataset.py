@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import Dataset, TensorDataset
 
+from gossipsim.data.columns import Column, Entries, Values
 from gossipsim.data.in_memory import (
     Held,
     Randomness,
@@ -26,7 +27,6 @@ from gossipsim.data.in_memory import (
     convert_tensors,
     to_tensor_dataset,
 )
-from gossipsim.data.rows import Entries, Rows
 from gossipsim.data.sources import Collate, Source, Sources
 from gossipsim.data.stand_ins import pad_dataset, pad_targets
 from gossipsim.objects.replicas import rebind_to_model
@@ -37,8 +37,9 @@ from gossipsim.tasks.closed_form import ClosedForm, Criterion, identify_criterio
 from gossipsim.tasks.conventions import Call, DefaultMetric, compute_default_metric, find_call, find_default_metric
 from gossipsim.tasks.model_loss import LABELS, LabelUse, find_label_use, has_logits, has_token_labels
 from gossipsim.tasks.outputs import IGNORE_INDEX, get_logits, move_classes_last, reshape_as_target
+from gossipsim.tasks.problem import ROLES, Problem
 from gossipsim.tasks.reductions import SAMPLE_MEAN, Reduction, find_reduction
-from gossipsim.tasks.sets import ROLES, Sets
+from gossipsim.tasks.sets import Sets
 from gossipsim.tasks.signatures import list_forward_parameters, takes_any_keyword, takes_by_name
 from gossipsim.tasks.text import compute_perplexity
 from gossipsim.tasks.text_batches import TextCollator, pad_samples
@@ -147,9 +148,10 @@ class DatasetTask:
         self._loss = None if loss is None else Call(loss)
         self.metrics = {name: metric for name, metric in metrics.items() if hasattr(metric, "update")}
         self._functions = {name: Call(metric) for name, metric in metrics.items() if name not in self.metrics}
-        base: Any = train if hasattr(train, "loss_fn") else None
-        data = {"train": train if base is None else None, "val": val, "test": test}
-        data = {role: getattr(base, role, None) if value is None else value for role, value in data.items()}
+        is_task = Problem(train).loss_fn is not None
+        base = Problem(train if is_task else None)
+        data = {"train": None if is_task else train, "val": val, "test": test}
+        data = {role: base.datasets.get(role) if value is None else value for role, value in data.items()}
         data = {role: value for role, value in data.items() if value is not None}
         self._sets = Sets(data, target, collate, nodes, of_texts=tokenizer is not None)
         self._names: tuple[str | None, Any] = input, self._sets.target
@@ -159,7 +161,7 @@ class DatasetTask:
             self.tokenizer = load_tokenizer(tokenizer)
             self._read_texts(max_length, collate)
         self._read_layout(base, test is None)
-        self.num_classes: int = num_classes or getattr(base, "num_classes", None) or self._count_outputs()
+        self.num_classes: int = num_classes or base.num_classes or self._count_outputs()
         self._default_metric: DefaultMetric | None = "accuracy" if self.classifies else "rmse"
 
     @staticmethod
@@ -242,6 +244,11 @@ class DatasetTask:
         return self._logits_only and (bool(self._functions) or self._default_metric == "rmse")
 
     # Batches that are loaded from the data sets
+
+    @property
+    def loads_batches(self) -> bool:
+        """Whether the tensors of each set are (indices, labels), and :meth:`load` makes the batches."""
+        return self.batches is not None
 
     def load(self, index: Tensor, device: torch.device) -> Any:
         """The batch of the samples with these indices. Draws from the global random generators."""
@@ -529,16 +536,17 @@ class DatasetTask:
         count = rows.stop - rows.start
         return torch.cat([pad_targets(labels[:count], *sets.locate_hosted()), labels[count:]])
 
-    def _read_layout(self, base: object, uses_base_test_set: bool) -> None:
+    def _read_layout(self, base: Problem, uses_base_test_set: bool) -> None:
         """Sets the attributes that assign samples to nodes and batches."""
         sets = self._sets
         self.shards, self.test_shards, self.order = sets.shards("train"), sets.shards("test"), sets.order()
         self.selected = None if self.order is None or self.shards else sets.all[0].selected
         sizes = [source.batch_size for role in ROLES[1:] for source in sets.sources.get(role, ())]
         self.eval_batch_size = min(filter(None, sizes), default=None)
-        for name in ("shards", "groups", *(("test_shards", "test_groups") if uses_base_test_set else ())):
-            if getattr(base, name, None) is not None:
-                setattr(self, name, getattr(base, name))
+        inherited = {"shards": base.shards, "groups": base.groups}
+        if uses_base_test_set:
+            inherited |= {"test_shards": base.test_shards, "test_groups": base.test_groups}
+        vars(self).update({name: value for name, value in inherited.items() if value is not None})
         for role, name in {"train": "groups", "test": "test_groups"}.items():
             if self._groups is not None and role in sets.sources and sets.hosting.rows is None:
                 setattr(self, name, Samples(sets.dataset(role), self._names).column(self._groups))
@@ -606,11 +614,6 @@ def _instantiate(function: Any) -> Any:
     return function() if isinstance(getattr(function, "func", function), type) else function
 
 
-def loads_batches(task: object) -> bool:
-    """Whether the tensors of a task are (indices, labels), and it loads each batch from its data sets."""
-    return isinstance(task, DatasetTask) and task.batches is not None
-
-
 def bind_task(task: Any, model: nn.Module) -> Any:
     """See :meth:`DatasetTask.bound_to`. Other tasks are the same for all models."""
     return task.bound_to(model) if isinstance(task, DatasetTask) else task
@@ -646,9 +649,9 @@ def _index_targets(data: Any, classes: Sequence[str]) -> Any:
     return convert_tensors(data, lambda inputs, targets: (inputs, targets.to(torch.int64)))
 
 
-def _may_ignore(targets: Tensor) -> bool:
+def _may_ignore(targets: Values) -> bool:
     """Whether there may be ignored labels."""
-    return isinstance(targets, Rows) or bool((targets == IGNORE_INDEX).any())
+    return isinstance(targets, Column) or bool((targets == IGNORE_INDEX).any())
 
 
 def _copy_inputs(_: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:

@@ -27,6 +27,7 @@ from gossipsim.results import Mode, Modes
 from gossipsim.results.metrics import merge_modes
 from gossipsim.spec import build_with_inner, is_spec
 from gossipsim.tasks.outputs import IGNORE_INDEX, get_logits, move_classes_last
+from gossipsim.tasks.problem import Problem
 from gossipsim.tasks.reductions import get_reductions
 from gossipsim.utils.torch_private import pytree
 
@@ -68,8 +69,8 @@ def build_metrics(task: Any, specs: Specs) -> dict[str, Any]:
     Raises:
         ValueError: An object is not a metric.
     """
-    task_metrics: Any = getattr(task, "metrics", None)
-    definitions = dict(task_metrics.items()) if hasattr(task_metrics, "items") else {}
+    declared: Any = Problem(task).metrics
+    definitions = dict(declared.items()) if hasattr(declared, "items") else {}
     definitions |= {
         name: {"class": spec["class"], "params": spec["params"]} for name, spec in specs.items() if spec["class"]
     }
@@ -102,7 +103,7 @@ def resolve_metric_modes(task: object, specs: Specs, objects: Mapping[str, objec
     class_modes: Modes = {
         name: "max" if higher else "min" for name, higher in directions.items() if isinstance(higher, bool)
     }
-    task_modes = dict(getattr(task, "metric_modes", {}))
+    task_modes = dict(Problem(task).metric_modes)
     for name, mode in task_modes.items():
         if mode not in get_args(Mode):
             raise ValueError(f'{type(task).__name__}.metric_modes: {name} must be "max" or "min", got {mode!r}')
@@ -249,7 +250,7 @@ class Adapted:
             output, labels = output.reshape(target.shape), labels.where(labels != -1, 0)  # signs become 0 and 1
             second = output.double().sigmoid() if self._scores else output.clamp(0, 1)
             return torch.stack((1 - second, second), 1) if kind.targets == "Multiclass" else second, labels
-        output = move_classes_last(output, target, getattr(self._task, "class_dim", None))
+        output = move_classes_last(output, target, Problem(self._task).class_dim)
         classes = output.shape[-1]
         if kind.targets == "Binary" and classes > 2:
             raise ValueError(_format_mismatch(kind, f"is for two classes, but the task has {classes}", "Multiclass"))
@@ -341,7 +342,7 @@ def expects_scores(task: Any, output: Tensor, target: Tensor) -> bool:
         for certainty in (0.1, 10.0):
             scores = torch.full_like(output[:1], certainty if label > 0 else -certainty, device="cpu")
             if not single:
-                by_class = move_classes_last(scores, target, getattr(task, "class_dim", None))  # a view
+                by_class = move_classes_last(scores, target, Problem(task).class_dim)  # a view
                 one_hot = functional.one_hot(torch.tensor(label), by_class.shape[-1])
                 by_class.copy_((certainty * one_hot).log_softmax(0))
             losses.append(_try_loss(task, scores, torch.full_like(target, label)))

@@ -19,6 +19,7 @@ from torch.overrides import TorchFunctionMode
 
 from gossipsim.tasks.conventions import try_call
 from gossipsim.tasks.outputs import IGNORE_INDEX
+from gossipsim.tasks.problem import Problem
 
 
 @dataclass(frozen=True)
@@ -80,7 +81,7 @@ SAMPLE_MEAN = Reduction()
 
 def get_reductions(task: object) -> Mapping[str, Reduction]:
     """The reductions of the "loss" and the metrics of a task, by name. All others are means over the samples."""
-    reductions = getattr(task, "reductions", None)  # the user's task may have another attribute of this name
+    reductions = Problem(task).reductions  # the user's task may have another attribute of this name
     if isinstance(reductions, Mapping) and isinstance(reductions.get("loss"), Reduction):
         return reductions
     return {"loss": SAMPLE_MEAN}

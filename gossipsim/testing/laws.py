@@ -28,6 +28,7 @@ from gossipsim.mixing import Mix
 from gossipsim.network import Network, spectrum
 from gossipsim.nodes import list_trainable_parameters
 from gossipsim.results import RECORD_FILES, RESULT_FILES, Run
+from gossipsim.tasks.problem import Problem
 from gossipsim.testing.reference_loop import decentralized_loop, plain_loop
 from gossipsim.testing.rounds import states, trace_exchanges, trajectory
 from gossipsim.trainers import SupervisedTrainer
@@ -403,8 +404,7 @@ def _find_loop_obstacle(parts: Parts) -> str | None:
         "clip_grad_norm, which clips the strategy's direction": "clip_grad_norm" in parts.run.optimizer,
         "independent initial weights": config.init != "same",
         "mixed optimizer state or a final merge": config.mixes_state or config.merge,
-        "privacy or a task's gradient noise": PRIVACY in parts.facts.settings
-        or getattr(parts.task, "gradient_noise", None),
+        "privacy or a task's gradient noise": PRIVACY in parts.facts.settings or Problem(parts.task).gradient_noise,
         "settings that depend on evaluations": parts.watched
         or UNTIL in parts.facts.settings
         or getattr(trainer, "callbacks", ()),

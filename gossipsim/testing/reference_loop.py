@@ -13,8 +13,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from gossipsim.builder import Parts, Tensors
+from gossipsim.builder import Parts
 from gossipsim.data.augment import Augmentation
+from gossipsim.data.splits import Batch
 from gossipsim.engines.accumulation import is_mean_over_samples
 from gossipsim.engines.base import compute_loss
 from gossipsim.engines.node import (
@@ -24,12 +25,12 @@ from gossipsim.engines.node import (
     restore_scheduler,
     scheduler_to_tree,
 )
-from gossipsim.engines.reading import read_batch
 from gossipsim.nodes import list_trainable_parameters, needs_closure
 from gossipsim.own_loop import Decentralized
 from gossipsim.strategies.local_steps import steps_of
 from gossipsim.strategies.strategy import Claims, Fragments, SingleNodeUpdate
 from gossipsim.tasks.dataset import bind_task
+from gossipsim.tasks.problem import Problem
 from gossipsim.utils.streams import generator, global_stream, redirect_all_rngs, seeded
 
 
@@ -139,18 +140,19 @@ class _Script:
         return script
 
 
-def _make_batch_reader(parts: Parts, node: int) -> Callable[[bool], Tensors]:
+def _make_batch_reader(parts: Parts, node: int) -> Callable[[bool], Batch]:
     """A function that returns the next augmented batch of a node, or its whole shard if the argument is True."""
     trainer, seed, shard = parts.trainer, parts.run.seed, parts.shards[node]
     train, _ = parts.tensors(torch.device("cpu"), trainer.dtype)
+    split = Problem(parts.task).make_train_split(train)
     batches = parts.recipe(tried=False).order([shard], trainer.batch_size, seed, [node])
     augment = Augmentation.of(trainer.augment)
     transforms, stream, global_augment = (
         generator(seed, node, use) for use in ("samples", "augment", "global augment")
     )
 
-    def draw_batch(is_whole_shard: bool) -> Tensors:
-        samples = read_batch(parts.task, train, shard if is_whole_shard else batches.next(0), lambda: transforms)
+    def draw_batch(is_whole_shard: bool) -> Batch:
+        samples = split.read_batch(shard if is_whole_shard else batches.next(0), lambda: transforms)
         with redirect_all_rngs(global_augment) if augment.custom else nullcontext():
             return augment(*samples, parts.task.num_classes, stream)
 
@@ -223,7 +225,7 @@ class _SarahEstimator:
         self.model, self.before = model, copy.deepcopy(model)
         self.sums = [torch.zeros_like(p) for p in list_trainable_parameters(model)]
 
-    def replace_gradients(self, batch: Tensors, *, full_batch: bool) -> None:
+    def replace_gradients(self, batch: Batch, *, full_batch: bool) -> None:
         if not full_batch:
             _backpropagate_batch(self.parts, self.before, batch)
         for k, (p, old) in enumerate(
@@ -242,7 +244,7 @@ def _get_gradient(p: torch.Tensor) -> torch.Tensor:
     return torch.zeros_like(p) if p.grad is None else p.grad
 
 
-def _backpropagate_batch(parts: Parts, model: torch.nn.Module, batch: Tensors) -> torch.Tensor:
+def _backpropagate_batch(parts: Parts, model: torch.nn.Module, batch: Batch) -> torch.Tensor:
     """Backpropagates the loss of a batch, and returns it."""
     model.zero_grad()
     (inputs, targets), accumulate = batch, parts.config.accumulate
@@ -290,7 +292,7 @@ def _autocast_mode(parts: Parts) -> torch.autocast:
 
 def _compute_penalty(parts: Parts, model: torch.nn.Module) -> torch.Tensor | float:
     """The task's regularizer."""
-    regularizer = getattr(parts.task, "regularizer", None)
+    regularizer = Problem(parts.task).regularizer
     return 0.0 if regularizer is None else regularizer(model)
 
 

@@ -19,6 +19,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from gossipsim.data.columns import Values
+from gossipsim.data.splits import Split
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.outputs import get_logits
 from gossipsim.trainers.metrics import (
@@ -28,7 +30,6 @@ from gossipsim.trainers.metrics import (
     MetricValues,
     PartMetrics,
     SetMetrics,
-    Tensors,
     all_gather_json,
     average_parts,
     flatten_metrics,
@@ -62,35 +63,35 @@ class BatchMetrics(SetMetrics):
         self._output_bytes: int | None = None  # per sample
         self.shard_metrics: dict[int, MetricValues] = {}
 
-    def find_chunk_sizes(self, inputs: Tensor) -> tuple[int, int]:
-        return len(inputs), len(inputs)
+    def find_chunk_sizes(self, data: Split) -> tuple[int, int]:
+        return len(data), len(data)
 
-    def measure_locally(self, data: Tensors) -> MetricValues:
-        batches = self._split_batches(data[0])
+    def measure_locally(self, data: Split) -> MetricValues:
+        batches = self._split_batches(data.inputs)
         return self._combine(self._measure_batch(number, index, [lambda: None])[0] for number, index in batches)
 
-    def count_models_per_pass(self, data: Tensors) -> int:
+    def count_models_per_pass(self, data: Split) -> int:
         if not self._task.predicts:
             return sys.maxsize
         if self._output_bytes is None:
-            number, index = self._split_batches(data[0])[0]
+            number, index = self._split_batches(data.inputs)[0]
             with self._load_batch(number, index) as batch:
                 tensors = list_tensors(self._task.predict(self._model.module, batch))
             self._output_bytes = sum(tensor.nbytes for tensor in tensors) // len(index)
-        return max(1, MAX_OUTPUT_BYTES // max(1, self._output_bytes * len(data[0])))
+        return max(1, MAX_OUTPUT_BYTES // max(1, self._output_bytes * len(data)))
 
-    def _measure_together(self, data: Tensors, loaders: Sequence[LoadModel]) -> list[MetricValues]:
-        by_batch = [self._measure_batch(number, index, loaders) for number, index in self._split_batches(data[0])]
+    def _measure_together(self, data: Split, loaders: Sequence[LoadModel]) -> list[MetricValues]:
+        by_batch = [self._measure_batch(number, index, loaders) for number, index in self._split_batches(data.inputs)]
         measured = []
         for load_model, results in zip(loaders, zip(*by_batch, strict=True), strict=True):
             load_model()  # the metrics may refer to it
             measured.append(self._combine(results))
         return measured
 
-    def measure_collectively(self, data: Tensors) -> MetricValues:
+    def measure_collectively(self, data: Split) -> MetricValues:
         if self._task.predicts:
             return all_gather_json(self._world, [self.measure_locally(data)] if self._world.rank == 0 else [])[0]
-        batches = self._split_batches(data[0])
+        batches = self._split_batches(data.inputs)
         parts = [self._run_step(*batches[batch_index]) for batch_index in self._world.share(len(batches))]
         return average_parts([PartMetrics(*part) for part in all_gather_json(self._world, parts)])
 
@@ -129,7 +130,8 @@ class BatchMetrics(SetMetrics):
             out += gradient / divisor
         return total / divisor
 
-    def _split_batches(self, index: Tensor) -> list[tuple[int, Tensor]]:
+    def _split_batches(self, index: Values) -> list[tuple[int, Tensor]]:
+        assert isinstance(index, Tensor)
         assert self._task.batches is not None
         default = self._model.nodes.recipe.batch_size
         return list(enumerate(self._task.batches.split(index.cpu(), self._batch_size, default)))

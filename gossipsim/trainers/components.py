@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -10,18 +10,17 @@ import torch
 
 from gossipsim.algorithm import Algorithm
 from gossipsim.config import RunSpec
+from gossipsim.data.columns import Entries, Pair, Values
 from gossipsim.data.in_memory import move_to_device
-from gossipsim.data.rows import Entries
 from gossipsim.nodes import NodeConfig
 from gossipsim.tasks.task import Optimum, Task
-from gossipsim.trainers.metrics import Tensors
 
 
 class Samples(NamedTuple):
     """(inputs, targets) of the training set, and of the held-out sets by name."""
 
-    train: Tensors
-    held_out: dict[str, Tensors]
+    train: Pair
+    held_out: dict[str, Pair]
 
     def to(self, device: torch.device, dtype: torch.dtype) -> Samples:
         """The samples on a device, with floating-point numbers in `dtype`."""
@@ -64,12 +63,12 @@ def get_schedule_unit(run: RunSpec) -> str:
     return unit
 
 
-def cast_samples(tensors: tuple[torch.Tensor, ...], device: torch.device, dtype: torch.dtype) -> Tensors:
+def cast_samples(tensors: Iterable[Values], device: torch.device, dtype: torch.dtype) -> tuple[Any, Any]:
     inputs, targets = (cast_tensor(t, device, dtype) for t in tensors)
     return inputs, targets
 
 
-def cast_tensor(tensor: torch.Tensor, device: torch.device, dtype: torch.dtype) -> torch.Tensor:
+def cast_tensor(tensor: Values, device: torch.device, dtype: torch.dtype) -> Values:
     """Moves a tensor to a device, and converts floating-point numbers to `dtype`."""
     if isinstance(tensor, Entries):
         return tensor.map_entries(lambda entry: cast_tensor(entry, device, dtype))

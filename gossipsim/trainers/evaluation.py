@@ -16,6 +16,8 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
+from gossipsim.data.columns import Pair
+from gossipsim.data.splits import Split
 from gossipsim.engines.layout import aligned, have_same_values
 from gossipsim.engines.node import restore_attributes
 from gossipsim.mixing import Mix
@@ -24,8 +26,9 @@ from gossipsim.network import Mask
 from gossipsim.nodes import Nodes
 from gossipsim.results import mode_of
 from gossipsim.results.metrics import get_base_metric
-from gossipsim.tasks.dataset import DatasetTask, bind_task, loads_batches
+from gossipsim.tasks.dataset import DatasetTask, bind_task
 from gossipsim.tasks.metrics import build_metrics, resolve_metric_modes
+from gossipsim.tasks.problem import Problem
 from gossipsim.tasks.signatures import choose_eval_batch_size
 from gossipsim.tasks.task import Optimum
 from gossipsim.tasks.text import LanguageModeling
@@ -39,7 +42,6 @@ from gossipsim.trainers.metrics import (
     Objective,
     PartMetrics,
     SetMetrics,
-    Tensors,
     all_gather_json,
     average_parts,
     flatten_metrics,
@@ -121,8 +123,8 @@ class Evaluator:
         self,
         nodes: Nodes,
         shards: list[torch.Tensor],
-        train: Tensors,
-        held_out: dict[str, Tensors],
+        train: Pair,
+        held_out: Mapping[str, Pair],
         optimum: Optimum | None,
         local_eval: bool | int,
         metrics: Mapping[str, Mapping[str, Any]] | None = None,
@@ -133,7 +135,9 @@ class Evaluator:
         logged: Sequence[str] = (),
     ) -> None:
         self.nodes, self.world = nodes, nodes.world
-        self._shards, self._held_out = shards, held_out
+        self._shards = shards
+        self._held_out = {name: Split(*pair) for name, pair in held_out.items()}
+        train_split = Split(*train)
         self._honest = honest
         honest_ids = self.select_honest(torch.arange(self.world.nodes))
         self._evaluated_ids: list[int] = honest_ids[select_evaluated_nodes(len(honest_ids), local_eval)].tolist()
@@ -142,19 +146,19 @@ class Evaluator:
         self._model, self.task = EvaluationModel(nodes, honest), bind_task(nodes.task, nodes.template)
         objects = build_metrics(self.task, metrics or {})
         self.modes = resolve_metric_modes(self.task, metrics or {}, objects)
-        chunk: int | None = batch_size or getattr(self.task, "eval_batch_size", None)
+        chunk: int | None = batch_size or Problem(self.task).eval_batch_size
         chunk = chunk or choose_eval_batch_size(nodes.template, nodes.recipe.batch_size)
         self._metrics: SetMetrics
         self._objective: Callable[..., float]
-        if loads_batches(self.task):
+        if Problem(self.task).loads_batches:
             self._metrics = BatchMetrics(self._model, self.task, objects, batch_size)
             self._objective = self._metrics.objective
         else:
             self._metrics = SetMetrics(self._model, self.task, objects, chunk)
-            self._objective = Objective(self._model, self.task, train, self._metrics)
-        for inputs, _ in (train, *held_out.values()):
-            self._metrics.find_chunk_sizes(inputs)  # runs the model before it has the state of any node
-        self._chunk = self._metrics.find_chunk_sizes(train[0])[0]
+            self._objective = Objective(self._model, self.task, train_split, self._metrics)
+        for data in (train_split, *self._held_out.values()):
+            self._metrics.find_chunk_sizes(data)  # runs the model before it has the state of any node
+        self._chunk = self._metrics.find_chunk_sizes(train_split)[0]
         self._node_test_sets = self._select_node_test_sets(test_shards or [])
         self._optimum = optimum if optimum is not None and self._belongs_to_problem(optimum) else None
         self._never_logged: list[str] = []
@@ -163,25 +167,25 @@ class Evaluator:
         self._undefined: list[str] = []
         self._measured_mean: tuple[torch.Tensor, MetricValues] | None = None  # see `local_metrics`
         self._stacks_objectives: bool | None = None  # whether the engine evaluates all objectives at once, same bits
-        self._full_sets = shards, held_out
+        self._full_sets = shards, self._held_out
         self._subsets = self._full_sets if samples is None else self._draw_subsets(samples)
         self.use_subsets(True)
 
-    def _draw_subsets(self, samples: int) -> tuple[list[torch.Tensor], dict[str, Tensors]]:
+    def _draw_subsets(self, samples: int) -> tuple[list[torch.Tensor], dict[str, Split]]:
         """Random parts of the shards and of the held-out sets, with about `samples` samples per set."""
 
-        def draw_subset(values: torch.Tensor, count: int, node: int | None) -> torch.Tensor:
+        def draw_subset(values: Any, count: int, node: int | None) -> Any:
             if len(values) <= count:
                 return values
             order = torch.randperm(len(values), generator=generator(self.nodes.recipe.seed, node, "eval_samples"))
             return values[order[:count].sort().values.to(values.device)]
 
         held_out = {
-            name: (draw_subset(x, samples, None), draw_subset(y, samples, None))
-            for name, (x, y) in self._held_out.items()
+            name: Split(draw_subset(data.inputs, samples, None), draw_subset(data.labels, samples, None))
+            for name, data in self._held_out.items()
         }
-        for inputs, _ in held_out.values():
-            self._metrics.find_chunk_sizes(inputs)
+        for data in held_out.values():
+            self._metrics.find_chunk_sizes(data)
         if self._optimum is not None or self._oracles.is_constrained:  # gaps to the optimum need the exact objective
             return self._shards, held_out
         per_node = math.ceil(samples / self.world.nodes)
@@ -240,7 +244,7 @@ class Evaluator:
         if self._oracles.has_violation:
             metrics["feasibility"] = self._oracles.compute_violation(mean)
             metrics["feasibility_worst"] = self._find_worst_violation()
-        if (measure := getattr(self.task, "parameter_metrics", None)) is not None:
+        if (measure := Problem(self.task).parameter_metrics) is not None:
             metrics |= dict(flatten_metrics(measure(self.model_at(mean))))
         return metrics | self._measure_missing(mean, metrics) if self._model_metrics else metrics
 
@@ -540,16 +544,16 @@ class Evaluator:
         counts = map(self._metrics.count_models_per_pass, self._held_out.values())
         return self.world.size == 1 and any(count > 1 for count in counts)
 
-    def _select_node_test_sets(self, test_shards: Sequence[torch.Tensor]) -> dict[int, Tensors]:
+    def _select_node_test_sets(self, test_shards: Sequence[torch.Tensor]) -> dict[int, Split]:
         """The test data of the hosted nodes that are evaluated and have some."""
         if "test" not in self._held_out:
             return {}
-        inputs, targets = self._held_out["test"]
+        test = self._held_out["test"]
         test_sets = {}
         for node in set(self._evaluated_ids) & set(self.nodes.ids):
             if len(test_shards) and len(test_shards[node]):
-                indices = test_shards[node].to(inputs.device)
-                test_sets[node] = inputs[indices], targets[indices]
+                indices = test_shards[node].to(test.device)
+                test_sets[node] = Split(test.inputs[indices], test.labels[indices])
         return test_sets
 
     def summarize_local_metrics(self, local_metrics: LocalMetrics) -> MetricValues:

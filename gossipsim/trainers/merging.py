@@ -14,10 +14,12 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
+from gossipsim.data.columns import Values
 from gossipsim.mixing import Mix
 from gossipsim.network import Collective
 from gossipsim.nodes import Nodes
-from gossipsim.tasks.dataset import DatasetTask, bind_task, loads_batches
+from gossipsim.tasks.dataset import DatasetTask, bind_task
+from gossipsim.tasks.problem import Problem
 from gossipsim.trainers.callbacks import Callback, Training
 from gossipsim.trainers.metrics import EvaluationModel
 from gossipsim.utils.streams import generator
@@ -32,7 +34,7 @@ MAX_NORM_SAMPLES, NORM_BATCH_SIZE = 10_000, 250
 class FinalMerge(Callback):
     """Calls :func:`merge_nodes` after the last step."""
 
-    def __init__(self, mix: Mix, inputs: torch.Tensor, shards: Sequence[torch.Tensor]) -> None:
+    def __init__(self, mix: Mix, inputs: Values, shards: Sequence[torch.Tensor]) -> None:
         self._mix, self._inputs, self._shards = mix, inputs, shards
 
     def on_step(self, run: Training) -> None:
@@ -40,7 +42,7 @@ class FinalMerge(Callback):
             merge_nodes(run.nodes, self._mix, self._inputs, self._shards)
 
 
-def merge_nodes(nodes: Nodes, mix: Mix, inputs: torch.Tensor, shards: Sequence[torch.Tensor]) -> None:
+def merge_nodes(nodes: Nodes, mix: Mix, inputs: Values, shards: Sequence[torch.Tensor]) -> None:
     """Gives all nodes their mean, including absent ones. Collective.
 
     Args:
@@ -66,7 +68,7 @@ def merge_nodes(nodes: Nodes, mix: Mix, inputs: torch.Tensor, shards: Sequence[t
         model.module.train()
         for name in names.frozen:
             model.module.get_submodule(name).train(initial.get_submodule(name).training)
-        if loads_batches(nodes.task):
+        if Problem(nodes.task).loads_batches:
             task = bind_task(nodes.task, model.module)
             loaded = task.batches.split(subset, None, nodes.recipe.batch_size)
             indices = [batch for batch in loaded if len(batch) > 1] or loaded

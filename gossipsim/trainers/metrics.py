@@ -21,12 +21,14 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from gossipsim.data.in_memory import is_read_on_demand
+from gossipsim.data.columns import is_read_on_demand
+from gossipsim.data.splits import Split
 from gossipsim.engines.layout import have_same_values, restore_buffers
 from gossipsim.engines.node import read_attributes, restore_attributes
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes, list_trainable_parameters
 from gossipsim.tasks.metrics import update_metric
+from gossipsim.tasks.problem import Problem
 from gossipsim.tasks.reductions import SAMPLE_MEAN, Reduction, get_reductions
 from gossipsim.tasks.signatures import choose_eval_batch_size
 from gossipsim.tasks.stacked_metrics import StackedMetrics
@@ -63,7 +65,6 @@ LOSS_STREAM = -1
 METRIC_OBJECT_STREAM = -2
 """The random stream of metric objects."""
 
-Tensors = tuple[torch.Tensor, torch.Tensor]
 T = TypeVar("T")
 
 LoadModel = Callable[[], object]
@@ -92,30 +93,31 @@ class SetMetrics:
             name: metric.to(model.world.device) if hasattr(metric, "to") else metric for name, metric in objects.items()
         }
         self._reductions = get_reductions(task)
-        self._sizes: dict[int, tuple[int, int]] = {}
-        self._stacked: dict[int, tuple[Tensors, StackedMetrics | None]] = {}
+        self._derive = Problem(task).derive_metrics
+        self._sizes: dict[Split, tuple[int, int]] = {}
+        self._stacked: dict[Split, StackedMetrics | None] = {}
         self.measured_in_parts = False
 
-    def find_chunk_sizes(self, inputs: torch.Tensor) -> tuple[int, int]:
+    def find_chunk_sizes(self, data: Split) -> tuple[int, int]:
         """For a data set: samples per forward pass, and samples whose outputs are kept at a time."""
-        if inputs.data_ptr() not in self._sizes:
-            probe_inputs = inputs[: min(2, self._chunk or 2)]
+        if data not in self._sizes:
+            probe_inputs = data.take_inputs(slice(min(2, self._chunk or 2)))
             with torch.no_grad(), self._model.watch_activations() as activations:
                 size = sum(tensor.nbytes for tensor in list_tensors(self._model(probe_inputs, 0))) // len(probe_inputs)
             part_size = max(1, MAX_OUTPUT_BYTES // max(size, 1))
             largest = max(activations, default=0) // len(probe_inputs)
             chunk = min(self._chunk or _choose_batch_size(largest), part_size)
-            self._sizes[inputs.data_ptr()] = chunk, part_size // chunk * chunk
-        return self._sizes[inputs.data_ptr()]
+            self._sizes[data] = chunk, part_size // chunk * chunk
+        return self._sizes[data]
 
-    def measure_locally(self, data: Tensors) -> MetricValues:
+    def measure_locally(self, data: Split) -> MetricValues:
         """The metrics of a model that only this process has."""
-        chunk, part_size = self.find_chunk_sizes(data[0])
-        parts = list(split_range(len(data[0]), part_size))
+        chunk, part_size = self.find_chunk_sizes(data)
+        parts = list(split_range(len(data), part_size))
         self.measured_in_parts |= len(parts) > 1
-        return self._metrics((self._forward_part(data, part, chunk), data[1][part]) for part in parts)
+        return self._metrics((self._forward_part(data, part, chunk), data.take_labels(part)) for part in parts)
 
-    def measure_models(self, data: Tensors, loaders: Sequence[LoadModel]) -> list[MetricValues]:
+    def measure_models(self, data: Split, loaders: Sequence[LoadModel]) -> list[MetricValues]:
         """:meth:`measure_locally` for several models. A batch that must be read serves as many of them as possible."""
         count = self.count_models_per_pass(data) if len(loaders) > 1 else 1
         measured = []
@@ -128,77 +130,78 @@ class SetMetrics:
                 measured.append(self.measure_locally(data))
         return measured
 
-    def count_models_per_pass(self, data: Tensors) -> int:
+    def count_models_per_pass(self, data: Split) -> int:
         """The number of models whose outputs for a set can be kept. 1 if reading the set costs nothing."""
-        inputs = data[0]
-        return max(1, self.find_chunk_sizes(inputs)[1] // len(inputs)) if is_read_on_demand(inputs) else 1
+        return max(1, self.find_chunk_sizes(data)[1] // len(data)) if is_read_on_demand(data.inputs) else 1
 
-    def _measure_together(self, data: Tensors, loaders: Sequence[LoadModel]) -> list[MetricValues]:
-        batches = list(split_range(len(data[0]), self.find_chunk_sizes(data[0])[0]))
+    def _measure_together(self, data: Split, loaders: Sequence[LoadModel]) -> list[MetricValues]:
+        batches = list(split_range(len(data), self.find_chunk_sizes(data)[0]))
         outputs: list[list[Any]] = [[] for _ in loaders]
         for number, batch in enumerate(batches):
-            inputs = data[0][batch]
+            inputs = data.take_inputs(batch)
             for load_model, own in zip(loaders, outputs, strict=True):
                 load_model()
                 own.append(self._forward_batch(inputs.clone(), number))
         sizes = [batch.stop - batch.start for batch in batches]
-        targets = data[1][:]
+        targets = data.take_labels(slice(None))
         measured = []
         for load_model, own in zip(loaders, outputs, strict=True):
             load_model()  # the loss and the metrics may refer to it
             measured.append(self._metrics([(join_outputs(own, sizes), targets)]))
         return measured
 
-    def measure_stacked(self, rows: torch.Tensor, data: Tensors) -> dict[str, list[float]] | None:
+    def measure_stacked(self, rows: torch.Tensor, data: Split) -> dict[str, list[float]] | None:
         """The metrics of the models at some rows (m, d), with the bits of :meth:`measure_locally` for each.
 
         None unless the engine evaluates several rows at once, the metrics are standard, and the outputs are few.
         """
-        inputs, targets = data
-        known, stacked = self._stacked.get(id(data), (None, None))
-        if self._objects or (known is data and stacked is None):
+        tensors = data.as_tensors()
+        if self._objects or tensors is None or self._stacked.get(data, True) is None:
             return None
-        chunk, part_size = self.find_chunk_sizes(inputs)
-        if len(rows) * len(inputs) > part_size or (outputs := self._model.forward_rows(rows, inputs, chunk)) is None:
+        inputs, targets = tensors
+        chunk, part_size = self.find_chunk_sizes(data)
+        if len(rows) * len(data) > part_size or (outputs := self._model.forward_rows(rows, inputs, chunk)) is None:
             return None
-        if known is not data:
-            stacked = StackedMetrics.of(self._task, outputs, targets)
-            self._stacked[id(data)] = data, stacked
+        if data not in self._stacked:
+            self._stacked[data] = StackedMetrics.of(self._task, outputs, targets)
+        stacked = self._stacked[data]
         values = None if stacked is None else stacked(outputs)
         return None if values is None or math.isnan(sum(values["loss"])) else values
 
-    def measure_collectively(self, data: Tensors) -> MetricValues:
+    def measure_collectively(self, data: Split) -> MetricValues:
         """The metrics of a model that is identical on all processes, which share the work. Collective."""
         if self._world.size == 1:
             return self.measure_locally(data)
-        chunk, part_size = self.find_chunk_sizes(data[0])
-        parts = list(split_range(len(data[0]), part_size))
+        chunk, part_size = self.find_chunk_sizes(data)
+        parts = list(split_range(len(data), part_size))
         if len(parts) == 1:
             return all_gather_json(self._world, self._measure_on_rank_0(data, chunk))[0]
         if self._objects:  # these must see all samples, so each process measures the whole set, and rank 0 counts
             return all_gather_json(self._world, [self.measure_locally(data)])[0]
         self.measured_in_parts = True
         local_parts = [parts[i] for i in self._world.share(len(parts))]
-        measured = [self._measure_part(self._forward_part(data, part, chunk), data[1][part]) for part in local_parts]
+        measured = [
+            self._measure_part(self._forward_part(data, part, chunk), data.take_labels(part)) for part in local_parts
+        ]
         return self._average([PartMetrics(*part) for part in all_gather_json(self._world, measured)])
 
-    def _measure_on_rank_0(self, data: Tensors, chunk: int) -> list[MetricValues]:
+    def _measure_on_rank_0(self, data: Split, chunk: int) -> list[MetricValues]:
         """The metrics on rank 0, which gathers the outputs of all processes; nothing on other ranks."""
-        inputs, targets = data
-        batches = list(enumerate(split_range(len(inputs), chunk)))
+        batches = list(enumerate(split_range(len(data), chunk)))
         share = self._world.share(len(batches))
         outputs = gather_outputs(
-            self._world, [self._forward_batch(inputs[part], i) for i, part in batches[share.start : share.stop]]
+            self._world,
+            [self._forward_batch(data.take_inputs(part), i) for i, part in batches[share.start : share.stop]],
         )
         if not outputs:
             return []
         joined = join_outputs(outputs, [part.stop - part.start for _, part in batches])
-        return [self._metrics([(joined, targets)])]
+        return [self._metrics([(joined, data.take_labels(slice(None)))])]
 
-    def _forward_part(self, data: Tensors, part: slice, chunk: int) -> Any:
+    def _forward_part(self, data: Split, part: slice, chunk: int) -> Any:
         """The output for a part of a set."""
         batches = [slice(part.start + b.start, part.start + b.stop) for b in split_range(part.stop - part.start, chunk)]
-        outputs = [self._forward_batch(data[0][batch], batch.start // chunk) for batch in batches]
+        outputs = [self._forward_batch(data.take_inputs(batch), batch.start // chunk) for batch in batches]
         return join_outputs(outputs, [batch.stop - batch.start for batch in batches])
 
     @torch.no_grad()
@@ -223,8 +226,8 @@ class SetMetrics:
     def _average(self, parts: Sequence[PartMetrics]) -> MetricValues:
         """The means over the parts of a set. A perplexity follows from the mean loss instead."""
         means = average_parts(parts, self._reductions)
-        derive = getattr(self._task, "derive_metrics", None)
-        derived = {} if derive is None or means.get("loss") is None else derive(means["loss"])
+        loss = means.get("loss")
+        derived = {} if self._derive is None or loss is None else self._derive(loss)
         return means | {name: value for name, value in derived.items() if len(parts) > 1 or name not in means}
 
     @torch.no_grad()
@@ -262,15 +265,15 @@ class Objective:
     then, batch by batch, that of the outputs with respect to the parameters.
     """
 
-    def __init__(self, model: EvaluationModel, task: Task, train: Tensors, metrics: SetMetrics) -> None:
+    def __init__(self, model: EvaluationModel, task: Task, train: Split, metrics: SetMetrics) -> None:
         self._model, self._task, self._train, self._metrics = model, task, train, metrics
-        self._regularizer = getattr(task, "regularizer", None)
+        self._regularizer = Problem(task).regularizer
 
     def __call__(self, shard: torch.Tensor, out: torch.Tensor | None = None) -> float:
         """f_i on one shard. Adds its gradient to the row `out`."""
         if out is not None and (total := self._model.differentiate(self._train, shard, out)) is not None:
             return total
-        chunk, part_size = self._metrics.find_chunk_sizes(self._train[0])
+        chunk, part_size = self._metrics.find_chunk_sizes(self._train)
         if len(shard) <= chunk:
             total = self._measure_batch(shard, out)
         else:
@@ -286,7 +289,7 @@ class Objective:
 
     def _measure_batch(self, batch: torch.Tensor, out: torch.Tensor | None) -> float:
         """The loss of one batch, as in training."""
-        inputs, targets = (values.index_select(0, batch) for values in self._train)
+        inputs, targets = self._train.take(batch)
         with torch.set_grad_enabled(out is not None), self._model.drawing(0):
             loss = self._task.loss_fn(self._model.forward(inputs), targets)
         self._model.add_gradient(out, [loss], [torch.ones_like(loss)])
@@ -297,18 +300,17 @@ class Objective:
         reduction = get_reductions(self._task)["loss"]
         if len(parts) == 1 or reduction.kind == "sum":
             return [1.0] * len(parts)
-        counts = [reduction.count(self._train[1].index_select(0, part), len(part)) for part in parts]
+        counts = [reduction.count(self._train.take_labels(part), len(part)) for part in parts]
         total = sum(counts)
         return [count / total for count in counts] if total else [1 / len(parts)] * len(parts)
 
     def _measure_part(self, samples: torch.Tensor, start: int, share: float, out: torch.Tensor | None) -> float:
         """The loss of the samples from position `start` of a shard on, times `share`."""
-        inputs, targets = self._train
-        chunk, _ = self._metrics.find_chunk_sizes(inputs)
+        chunk, _ = self._metrics.find_chunk_sizes(self._train)
         batches = [samples[batch] for batch in split_range(len(samples), chunk)]
         first = start // chunk
         with torch.no_grad():
-            outputs = [self._model(inputs.index_select(0, b), first + i) for i, b in enumerate(batches)]
+            outputs = [self._model(self._train.take_inputs(b), first + i) for i, b in enumerate(batches)]
         output_tensors = []
         if out is not None:
             output_tensors = [
@@ -319,11 +321,11 @@ class Objective:
             ]
         with torch.set_grad_enabled(out is not None), self._model.drawing(LOSS_STREAM):
             joined = join_outputs(outputs, list(map(len, batches)))
-            loss = self._task.loss_fn(joined, targets.index_select(0, samples)) * share
+            loss = self._task.loss_fn(joined, self._train.take_labels(samples)) * share
         for i, (batch, tensors) in enumerate(zip(batches, output_tensors, strict=False)):
             differentiable = [t for t in tensors if t.requires_grad]
             gradients = torch.autograd.grad(loss, differentiable, retain_graph=True, allow_unused=True)
-            recomputed = list_tensors(self._model(inputs.index_select(0, batch), first + i))
+            recomputed = list_tensors(self._model(self._train.take_inputs(batch), first + i))
             recomputed = [t for t in recomputed if t.is_floating_point()]
             pairs = [(t, g) for t, g in zip(recomputed, gradients, strict=True) if g is not None and t.requires_grad]
             self._model.add_gradient(out, [t for t, _ in pairs], [g for _, g in pairs])
@@ -375,7 +377,7 @@ class EvaluationModel:
             return network.outputs(rows, inputs) if network.accepts(inputs) else None
         return self.nodes.engine.compute_outputs(rows, inputs, chunk)
 
-    def differentiate(self, data: Tensors, samples: torch.Tensor, out: torch.Tensor) -> float | None:
+    def differentiate(self, data: Split, samples: torch.Tensor, out: torch.Tensor) -> float | None:
         """The objective on some samples from machine code, which adds its gradient to `out`; None without such code."""
         network = self.nodes.compiled
         if network is None or self._row is None or not network.has_objective_gradient:

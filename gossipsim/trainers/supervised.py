@@ -22,6 +22,7 @@ import torch
 
 from gossipsim.algorithm.rounds import IdleRounds, run_round
 from gossipsim.data.augment import Augmentation
+from gossipsim.data.columns import Values
 from gossipsim.engines.privacy import Privacy
 from gossipsim.nodes import Nodes, OutOfSteps
 from gossipsim.results import replace_atomically, write_json
@@ -332,7 +333,7 @@ class _Run:
         self.origin: dict[str, int | None] | None = None
         self.evaluated_at = self.train_seconds = self.eval_seconds = 0.0
 
-    def _list_callbacks(self, inputs: torch.Tensor) -> list[Callback]:
+    def _list_callbacks(self, inputs: Values) -> list[Callback]:
         trainer, components = self.trainer, self.components
         callbacks = [
             None if trainer.ema is None else MovingAverage(trainer.ema),

@@ -13,7 +13,8 @@ import torch
 from torch.utils.data import Dataset, default_collate
 
 from gossipsim.data import progress
-from gossipsim.data.in_memory import OnDemand, to_tensor_dataset
+from gossipsim.data.columns import OnDemand
+from gossipsim.data.in_memory import to_tensor_dataset
 from gossipsim.tasks import DatasetTask
 from gossipsim.world import memory
 

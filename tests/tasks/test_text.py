@@ -14,7 +14,7 @@ import torch
 
 import gossipsim
 from gossipsim.config import plan
-from gossipsim.data import in_memory
+from gossipsim.data.columns import OnDemand
 from gossipsim.models import GPT
 from gossipsim.optim import muon_groups, scion_sets
 from gossipsim.tasks import MarkovTextTask, TextTask
@@ -62,7 +62,7 @@ def test_token_files_are_memory_mapped(name: str, tmp_path: Path, monkeypatch: p
     held = TextTask(str(tmp_path / name), context=10)
     monkeypatch.setattr("gossipsim.data.in_memory.MAX_MEMORY_SHARE", 0)
     task = TextTask(str(tmp_path / name), context=10)
-    assert {type(part) for part in task.train.tensors} == {in_memory.OnDemand}
+    assert {type(part) for part in task.train.tensors} == {OnDemand}
     assert (task.num_classes, len(task.train)) == (300, 89)
     for there, read in zip(held.train.tensors, task.train.tensors, strict=True):
         assert torch.equal(there[torch.tensor([3, 80])], read[torch.tensor([3, 80])])

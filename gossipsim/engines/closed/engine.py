@@ -121,7 +121,7 @@ class ClosedFormEngine(StackedEngine):
         trees = super().node_states()
         if self._samples_in_use is not None and not self._context.has_fixed_batches:
             starts, index = self._samples_in_use
-            for tree, samples in zip(trees, index.split(starts.diff().tolist()), strict=True):
+            for tree, samples in zip(trees, torch.split(index, starts.diff().tolist()), strict=True):
                 tree["samples"] = samples
         return trees
 

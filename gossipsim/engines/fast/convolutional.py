@@ -16,6 +16,7 @@ from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from gossipsim.data.splits import Split
 from gossipsim.engines.fast.group_norm import group_norm
 from gossipsim.engines.fast.layers import to_pair
 from gossipsim.engines.fast.winograd import can_use_winograd, winograd_convolution
@@ -139,7 +140,7 @@ _REPLACEMENTS: dict[Any, Callable[..., Tensor]] = {
 }
 
 
-def try_faster_kernels(recipe: NodeConfig, task: Task, train: tuple[Tensor, Tensor]) -> Refusal | None:
+def try_faster_kernels(recipe: NodeConfig, task: Task, train: Split) -> Refusal | None:
     """Why the faster kernels do not apply to a run, or None; the same on every process."""
     models = iter_trial_models(recipe)
 

@@ -49,7 +49,7 @@ class CompiledEngine(StackedEngine):
     is_layout_invariant = True
 
     def __init__(self, context: EngineContext, network: CompiledModel) -> None:
-        node_bytes = context.X[:1].nbytes + int(context.batches.sizes.max()) * context.train[0][:1].nbytes
+        node_bytes = context.X[:1].nbytes + int(context.batches.sizes.max()) * context.train.inputs[:1].nbytes
         super().__init__(
             context,
             bitwise=True,
@@ -96,7 +96,10 @@ class CompiledEngine(StackedEngine):
         form, l2 = self._network.form, self._network.l2
         if G is not None or form is None or (isinstance(form, Criterion) and form.sums):  # a sum depends on the parts
             return None
-        if self._shard_parts is None and sum(map(len, shards)) * self._context.train[0][:1].nbytes <= KEPT_SHARD_BYTES:
+        if (
+            self._shard_parts is None
+            and sum(map(len, shards)) * self._context.train.inputs[:1].nbytes <= KEPT_SHARD_BYTES
+        ):
             self._shard_parts = list(self._gather_shards(shards, max_samples))
         totals = np.zeros(len(shards))
         for rows, share, batch in self._shard_parts or self._gather_shards(shards, max_samples):

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from gossipsim.data.splits import Split
 from gossipsim.engines.fast import kernels, pointwise
 from gossipsim.engines.fast.arithmetic import Join, Softmax
 from gossipsim.engines.fast.layers import WEIGHTED_LAYERS, Activation, Dropout, Layer, Reshape, Unsupported
@@ -24,6 +25,7 @@ from gossipsim.engines.trials import agrees_with_autograd, build_trial_batch, it
 from gossipsim.introspection.python_code import CodeReport
 from gossipsim.native import Address, NotCompiled, Program, vector_width
 from gossipsim.tasks.closed_form import ClosedForm, Criterion, get_closed_form, get_criterion
+from gossipsim.tasks.problem import Problem
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator, global_stream, seeded
 
@@ -195,8 +197,8 @@ class CompiledModel:
         is_mean = self.form is not None and not (isinstance(self.form, Criterion) and self.form.sums)
         return is_mean and self._training == self._evaluation
 
-    def differentiate(self, row: Tensor, data: tuple[Tensor, Tensor], samples: Tensor, out: Tensor) -> float:
-        """The loss with its penalty on some samples of (inputs, targets), at a row (d,). Adds its gradient to `out`."""
+    def differentiate(self, row: Tensor, data: Split, samples: Tensor, out: Tensor) -> float:
+        """The loss with its penalty on some samples of a set, at a row (d,). Adds its gradient to `out`."""
         gradient, sum_ = row.new_zeros(2, self._evaluation_passes.tape.round_up(self._d))  # whole vectors are added
         tensors = {"row": row.contiguous(), "gradient": gradient, "sum": sum_}
         accumulation = ((pointwise.add_multiple, self._d, 1.0, Address("sum"), GRADIENT, Address("sum")),)
@@ -204,7 +206,7 @@ class CompiledModel:
         for index in (*torch.split(samples[:whole].view(-1, OBJECTIVE_BATCH), GATHERED_BATCHES), samples[None, whole:]):
             if index.numel():
                 flat, share = index.reshape(-1), index.shape[1] / len(samples)
-                inputs, targets = (torch.unflatten(values.index_select(0, flat), 0, index.shape) for values in data)
+                inputs, targets = (torch.unflatten(values, 0, index.shape) for values in data.take(flat))
                 sum_.zero_()
                 total += share * sum(self.backpropagate(tensors, (inputs, targets), None, None, accumulation).tolist())
                 out.add_(sum_[: self._d].mul_(share))
@@ -293,7 +295,7 @@ def _draw_dropout_mask(mask: Mask, inputs: Tensor, stream: Callable[[int], torch
 
 
 def compile_model(
-    recipe: NodeConfig, code: CodeReport, task: Task, train: tuple[Tensor, Tensor], min_autograd_products: float
+    recipe: NodeConfig, code: CodeReport, task: Task, train: Split, min_autograd_products: float
 ) -> CompiledModel | Refusal:
     """The compiled network of a run, or why there is none; the same on every process.
 
@@ -314,9 +316,9 @@ def compile_model(
 
 
 def _compile_and_check(
-    recipe: NodeConfig, code: CodeReport, task: Task, train: tuple[Tensor, Tensor], min_autograd_products: float
+    recipe: NodeConfig, code: CodeReport, task: Task, train: Split, min_autograd_products: float
 ) -> CompiledModel:
-    inputs, targets = train
+    inputs, targets = train.as_tensors() or (None, None)
     if type(inputs) is not Tensor or type(targets) is not Tensor or inputs.dtype != recipe.dtype:
         raise Unsupported("the samples are not floating-point tensors in memory")
     trial_inputs, trial_targets = build_trial_batch(recipe, task, train)
@@ -335,7 +337,7 @@ def _compile_and_check(
     form, criterion = (None, None) if recipe.loss else (get_closed_form(task, math.prod(shape)), get_criterion(task))
     if form is not None and not fits_targets(form):
         form = None
-    if form is None and getattr(task, "regularizer", None) is not None:
+    if form is None and Problem(task).regularizer is not None:
         raise Unsupported("the task has a regularizer")
     training = _mark_probabilities(training, form or criterion)
     network = CompiledModel(training, evaluation, RowLayout(model).d, recipe.dtype, form)

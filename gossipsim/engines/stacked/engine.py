@@ -162,7 +162,7 @@ class StackedEngine(Engine):
             self._context,
             np.array([len(shard) for shard in shards]),
         )
-        sample_bytes = sum(values[0].numel() * values.element_size() for values in context.train)
+        sample_bytes = sum(values.nbytes for values in context.train.take(slice(1)))
         totals = torch.zeros(len(shards), dtype=torch.float64)
         views = context.layout.views(row.clone())
         self._evaluation_model.set_parameters(views)
@@ -221,7 +221,7 @@ class StackedEngine(Engine):
         if context.recipe.augment is None and not is_ragged:
             block.batch = self._gather_samples(index.view(len(sizes), -1))
         else:
-            block.node_batches = list(map(context.load_batch, index.split(sizes.tolist()), block.rows))
+            block.node_batches = list(map(context.load_batch, torch.split(index, sizes.tolist()), block.rows))
 
     def try_forward_pass(self) -> None:
         """Evaluates the loss of the first block on its current batches, without a backward pass.
@@ -326,11 +326,8 @@ class StackedEngine(Engine):
 
     def _gather_samples(self, index: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Inputs and targets, (n, batch, ...) each, for indices (n, batch), aligned for every node."""
-        flat = index.reshape(-1)
-        inputs, targets = (
-            aligned(values.index_select(0, flat).view(*index.shape, *values.shape[1:]))
-            for values in self._context.train
-        )
+        samples = self._context.train.take(index.reshape(-1))
+        inputs, targets = (aligned(values.view(*index.shape, *values.shape[1:])) for values in samples)
         return inputs, targets
 
     def _count_gradients(self, rows: range, inputs: torch.Tensor) -> None:
@@ -581,7 +578,7 @@ def plan_blocks(context: EngineContext, model: nn.Module) -> Iterator[range]:
     """Divides the hosted nodes into blocks of at most :func:`get_block_bytes`, with equal batch sizes in each."""
     row_bytes = context.layout.d * context.X.element_size()
     node_bytes = row_bytes + ACTIVATION_COPIES * _measure_layer_bytes(
-        model, context.train[0][: int(context.batches.sizes.max(initial=1))]
+        model, context.train.take_inputs(slice(int(context.batches.sizes.max(initial=1))))
     )
     return split_into_blocks(context.batches.sizes, get_block_bytes(context.X.device) // max(node_bytes, 1))
 
