@@ -209,7 +209,9 @@ def override_operator(name: str, kernel: Callable[..., Any], keys: Iterable[str]
     """
     restore = ExitStack()
     with suppress(AttributeError, RuntimeError):
-        if hasattr(getattr(torch.ops.aten, name).default, "decompose"):
+        operator = getattr(torch.ops.aten, name).default
+        if hasattr(operator, "decompose"):
+            restore.callback(operator._dispatch_cache.clear)  # torch.compile would keep looking for the kernel
             library = restore.enter_context(torch.library._scoped_library("aten", "IMPL"))
             for key in keys:
                 library.impl(name, kernel, key)

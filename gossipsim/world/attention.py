@@ -39,7 +39,8 @@ def _attend(*arguments: Any, **options: Any) -> Any:
     if torch.compiler.is_compiling() or not torch.is_deterministic_algorithms_warn_only_enabled():
         return call_composite(_OPERATOR, *arguments, **options)
     # Autograd visits later operations first, so it reaches these views right after the operations of attention.
-    inputs = [_leave_strict_mode_at(value) for value in arguments]
+    # Made from the last to the first, they keep the order in which the gradients of a repeated input are added.
+    inputs = [_leave_strict_mode_at(value) for value in reversed(arguments)][::-1]
     _enter_strict_mode()
     try:
         output = call_composite(_OPERATOR, *inputs, **options)

@@ -185,3 +185,17 @@ def test_attention_repeats_its_gradients(gpu):
         assert torch.is_deterministic_algorithms_warn_only_enabled()
     assert all(torch.equal(first, other) for other in others)
     assert all(gpu.attention)
+
+
+@pytest.mark.slow
+def test_attention_has_its_own_gradient_during_and_after_a_run_even_if_compiled():
+    def differentiate(attend):
+        return torch.autograd.grad(attend(tokens, tokens, tokens).square().sum(), tokens)[0]
+
+    tokens = torch.randn(2, 2, 5, 8, requires_grad=True)
+    compiled = torch.compile(lambda *inputs: functional.scaled_dot_product_attention(*inputs), backend="aot_eager")  # noqa: PLW0108
+    expected = differentiate(functional.scaled_dot_product_attention)
+    with deterministic_mode(torch.device("cuda")):
+        assert torch.equal(differentiate(functional.scaled_dot_product_attention), expected)
+        torch.testing.assert_close(differentiate(compiled), expected)
+    torch.testing.assert_close(differentiate(compiled), expected)
