@@ -47,7 +47,7 @@ TOPOLOGIES = {"RelaySGD": "networkx.path_graph", "CECA": "gossipsim.network.CECA
 class Case(NamedTuple):
     strategy: dict[str, Any]
     compression: dict[str, Any] | None = None
-    marks: tuple[pytest.MarkDecorator, ...] = ()
+    is_sampled: bool = True
 
 
 def make_strategy(name: str, **params: Any) -> dict[str, Any]:
@@ -90,8 +90,7 @@ def list_cases() -> dict[str, Case]:
         cases[f"CHOCO with {name}"] = Case(make_strategy("CHOCO", compressor=compressor))
         for column, strategy in enumerate(compressing):
             is_sampled = row % len(compressing) == column  # each compressor and each strategy at least once
-            marks = () if is_sampled else (pytest.mark.exhaustive,)
-            cases[f"{name_strategy(strategy)} with {name}"] = Case(strategy, compressor, marks)
+            cases[f"{name_strategy(strategy)} with {name}"] = Case(strategy, compressor, is_sampled)
     return cases
 
 
@@ -136,12 +135,8 @@ class Rounds(NamedTuple):
     messages: int
 
 
-@pytest.fixture(scope="module")
-def measured(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Rounds]:
-    """The selected cases, all on one set of hosts."""
-    folder = tmp_path_factory.mktemp("wire")
-    selected = [item for item in request.session.items if item.path == request.path]
-    names = [item.callspec.params["name"] for item in selected if "measured" in item.fixturenames]
+def measure_cases(names: list[str], folder: Path) -> dict[str, Rounds]:
+    """Runs all cases on one set of hosts."""
     pairs = {name: [plan(make_config(CASES[name], steps)).runs[0] for steps in LENGTHS] for name in names}
     runs = {run.key: run for pair in pairs.values() for run in pair}
     gossipsim.run(make_config(CASES["LocalThenGossip"], 1), workflow=folder)  # imports and compiles before ranks fork
@@ -166,9 +161,16 @@ def test_cases_cover_every_strategy_and_compressor() -> None:
     assert set(COMPRESSORS) == builtin - {"Compressor"}
 
 
-@pytest.mark.parametrize("name", [pytest.param(name, marks=case.marks) for name, case in CASES.items()])
-def test_rounds_send_the_reported_bytes_to_neighbors(name: str, measured: dict[str, Rounds]) -> None:
-    run, kernel, bytes_sent, messages = measured[name]
+@pytest.mark.parametrize("is_sampled", [True, pytest.param(False, marks=pytest.mark.exhaustive)])
+def test_rounds_send_the_reported_bytes_to_neighbors(is_sampled: bool, tmp_path: Path) -> None:
+    """One test for many cases: as separate tests, each worker of xdist would measure all of them."""
+    names = [name for name, case in CASES.items() if case.is_sampled == is_sampled]
+    for name, rounds in measure_cases(names, tmp_path).items():
+        check_rounds(name, rounds)
+
+
+def check_rounds(name: str, rounds: Rounds) -> None:
+    run, kernel, bytes_sent, messages = rounds
     total = kernel.sum()
     print(f"{name}: {total} bytes for {bytes_sent} in {messages} messages, {total / bytes_sent:.3f}")
     assert total <= 1.1 * bytes_sent + MESSAGE_OVERHEAD * messages
