@@ -37,8 +37,7 @@ def gpu(request: pytest.FixtureRequest) -> Iterator[Any]:
     from tests.gpu import pretended
 
     if uses_card(request.config):
-        pretended.driver.__init__()
-        yield pretended.driver
+        yield pretended.Driver()
     else:
         with pretended.gpus(1) as driver:
             yield driver
