@@ -16,7 +16,8 @@ from torch import Tensor
 from gossipsim.mixing.messages import Compressed, Payloads
 from gossipsim.network import Mask
 from gossipsim.world import World
-from gossipsim.world.collectives import Collectives, sum_in_order
+from gossipsim.world.collectives import Collectives, Scaling
+from gossipsim.world.columns import get_sum_dtype
 
 Weights = NDArray[np.float64]
 """A weight for each of all N nodes, (N,)."""
@@ -60,9 +61,11 @@ class Average:
         )
         self._counts = world.count_by_rank(participants)
         self.server = max((rank for rank, count in enumerate(self._counts) if count), default=0)
+        self._sum_dtype = get_sum_dtype(self._rows.dtype)
         self._shares: Tensor | None = None
         if weights is not None and len(np.unique(weights[participants])) > 1:
-            self._shares = torch.from_numpy(weights[participants] / weights[participants].sum()).to(self._rows)
+            shares = torch.from_numpy(weights[participants] / weights[participants].sum())
+            self._shares = shares.to(self._rows.device, self._sum_dtype).unsqueeze(1)
 
     def among_all(self, collectives: Collectives) -> Tensor:
         """The mean (d,) on every rank, by an all-reduce. Payloads cannot be added, so each goes to all ranks."""
@@ -96,20 +99,15 @@ class Average:
     def _reduce_rows(self, collectives: Collectives, *, everywhere: bool) -> Tensor:
         if not any(self._counts):
             return self._rows.new_zeros(self._rows.shape[1])
-        rows, first = self._select_hosted(self._rows), sum(self._counts[: self._world.rank])
-        if self._shares is not None:
-            rows = rows * self._shares[first : first + len(rows), None]
-        is_alone = self._world.size == 1
-        return self._normalize(
-            sum_in_order(rows) if is_alone else collectives.sum_rows(rows, self._counts, everywhere=everywhere)
-        )
+        scaling = Scaling(self._shares, self._normalize)
+        return collectives.sum_rows(self._select_hosted(self._rows), self._counts, scaling, everywhere=everywhere)
 
     def _reduce_payloads(self, collectives: Collectives, payloads: Payloads, receivers: range) -> Tensor:
-        total = self._rows.new_zeros(self._rows.shape[1])
+        total = self._rows.new_zeros(self._rows.shape[1], dtype=self._sum_dtype)  # whole, since payloads are decoded so
         for k, data in enumerate(collectives.gather_rows(self._select_hosted(payloads.data), self._counts, receivers)):
             row = payloads.decode(data) if self._shares is None else payloads.decode(data) * self._shares[k]
             total = total.add_(row) if k else total.copy_(row)
-        return self._normalize(total)
+        return self._normalize(total).to(self._rows.dtype)
 
     def _combine_rows(self, collectives: Collectives, combine: Combine) -> Tensor:
         messages = self._rows if self._payloads is None else self._payloads.data
@@ -118,8 +116,10 @@ class Average:
             return self._rows.new_zeros(self._rows.shape[1])
         if self._payloads is not None:
             rows = torch.stack([self._payloads.decode(data) for data in rows])
-        shares = rows.new_full((len(rows),), 1 / len(rows)) if self._shares is None else self._shares
-        return combine(rows, shares[:, None], self._participants)
+        shares = self._shares
+        if shares is None:
+            shares = rows.new_full((len(rows), 1), 1 / len(rows), dtype=self._sum_dtype)
+        return combine(rows, shares, self._participants)
 
     def _select_hosted(self, rows: Tensor) -> Tensor:
         """The rows of the hosted participants."""

@@ -4,7 +4,8 @@
 
 For float32 and float64 on CPUs, this is machine code that rounds every operation as written, so any program that
 follows the definition gives the same bits. A strip of 256 bytes of the sum stays in registers while all terms are
-added. Without machine code, torch computes the same bits. GPUs compute one sparse product.
+added. Without machine code, torch computes the same bits. GPUs compute a sparse product. Rows of 16 bits
+are converted to float32 block by block, so their sums have float32 weights and are rounded once.
 
 Rows are processed in blocks of columns that fit into a cache. If rows are replaced by their sums, each block of the old
 ones is copied first. If a sum needs mostly the same rows as the previous one, whole rows are read in place.
@@ -19,6 +20,7 @@ from gossipsim.mixing.plan import MixingPlan, Term, get_address
 from gossipsim.native import LANES, Floats, Integers, native, registers
 from gossipsim.world import IncomingRows
 from gossipsim.world.collectives import add_rows
+from gossipsim.world.columns import get_sum_dtype, split_columns
 
 CACHE_BYTES = 3 << 18
 """Maximum size of a block of copied rows: most of a core's L2 cache."""
@@ -44,12 +46,7 @@ def combine_rows(plan: MixingPlan, X: torch.Tensor, arriving: IncomingRows | Non
     """
     kernel = sums.of(X.dtype) if X.device.type == "cpu" else None
     if kernel is None:
-        received = X[:0] if arriving is None else arriving.wait()
-        available = torch.cat([X, received]) if len(received) else X
-        if X.is_cuda and X.numel():
-            _combine_on_gpu(plan, available, out)
-        else:
-            out.copy_(combine_with_torch(available, plan.terms, len(X)))
+        _combine_in_blocks(plan, X, X[:0] if arriving is None else arriving.wait(), out)
         return
     remote = _NO_ADDRESSES if arriving is None else arriving.addresses()
     if X.numel():
@@ -64,11 +61,24 @@ def combine_rows(plan: MixingPlan, X: torch.Tensor, arriving: IncomingRows | Non
         arriving.release()
 
 
+def _combine_in_blocks(plan: MixingPlan, X: torch.Tensor, received: torch.Tensor, out: torch.Tensor) -> None:
+    """The sums without machine code, one block of columns at a time."""
+    if not len(X):
+        return
+    for columns in split_columns(X, len(X) + len(received)):
+        available = torch.cat([X[:, columns], received[:, columns]]) if len(received) else X[:, columns]
+        available = available.to(get_sum_dtype(X.dtype))
+        if X.is_cuda:
+            _combine_on_gpu(plan, available, out[:, columns])
+        else:
+            out[:, columns] = combine_with_torch(available, plan.terms, len(X))
+
+
 def _combine_on_gpu(plan: MixingPlan, available: torch.Tensor, out: torch.Tensor) -> None:
     """One kernel for the distinct sums, and one to place them. A dense product would spread a node's NaN to all."""
     sources, starts, weights, sum_of_row = plan.on_device(available.dtype)
     distinct = torch.nn.functional.embedding_bag(sources, available, starts, mode="sum", per_sample_weights=weights)
-    torch.index_select(distinct, 0, sum_of_row, out=out)
+    torch.index_select(distinct.to(out.dtype), 0, sum_of_row, out=out)
 
 
 def _prepare_arguments(plan: MixingPlan, X: torch.Tensor, *, overwritten: bool) -> tuple[int, ...]:
@@ -102,21 +112,16 @@ def _get_scratch_address(dtype: torch.dtype, elements: int) -> int:
 
 def combine_with_torch(available: torch.Tensor, terms: list[Term], rows: int) -> torch.Tensor:
     """The same sums with torch operations: (available rows, d) -> (rows, d)."""
-    d = available.shape[1]
-    mixed = available.new_empty(rows, d)
-    weights = [term.weights.to(available.dtype) for term in terms]
-    width = _choose_block_width(CACHE_BYTES, max(rows, 1), max(d, 1), available.element_size())
-    for start in range(0, d, width):
-        source, target = available[:, start : start + width], mixed[:, start : start + width]
-        for k, (term, w) in enumerate(zip(terms, weights, strict=True)):
-            addend = source.index_select(0, term.sources).mul_(w)
-            if term.rows is None:
-                target.copy_(addend) if k == 0 else target.add_(addend)
-            elif k == 0:
-                target.zero_().index_copy_(0, term.rows, addend)
-            else:
-                target.index_add_(0, term.rows, addend)
-    return mixed if terms else mixed.zero_()
+    mixed = available.new_zeros(rows, available.shape[1])
+    for k, term in enumerate(terms):
+        addend = available.index_select(0, term.sources).mul_(term.weights.to(available.dtype))
+        if term.rows is None:
+            mixed = mixed.add_(addend) if k else addend
+        elif k == 0:
+            mixed.index_copy_(0, term.rows, addend)
+        else:
+            mixed.index_add_(0, term.rows, addend)
+    return mixed
 
 
 @native()

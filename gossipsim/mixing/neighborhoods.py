@@ -15,6 +15,8 @@ import torch
 from gossipsim.mixing.plan import MixingPlan
 from gossipsim.network import Byzantine, Mask, Matrix, Neighborhood
 from gossipsim.world import IncomingRows
+from gossipsim.world.collectives import Scaling, sum_in_order
+from gossipsim.world.columns import get_sum_dtype
 
 Rule = Callable[[Neighborhood], torch.Tensor]
 """The new row (d,) of a node."""
@@ -25,10 +27,7 @@ SERVER_ID = -1
 
 def weighted_sum(rows: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
     """The sum of rows (m, d) with weights (m, 1), bitwise identical to that of plain gossip."""
-    total, *others = rows * weights
-    for term in others:
-        total += term
-    return total  # type: ignore[no-any-return]
+    return sum_in_order(rows, Scaling(weights))
 
 
 @dataclass(frozen=True)
@@ -50,7 +49,7 @@ class NodewiseCombiner:
         available = X.clone() if arriving is None else torch.cat([X, arriving.wait()])  # `out` may be X
         sources, weights = (
             torch.from_numpy(plan.positions).to(X.device),
-            torch.from_numpy(plan.weights).to(X).unsqueeze(1),
+            torch.from_numpy(plan.weights).to(X.device, get_sum_dtype(X.dtype)).unsqueeze(1),
         )
         honest = np.ones(self.W.shape[0], dtype=bool) if self.byzantine is None else self.byzantine.honest
         for k, node in enumerate(self.hosted):

@@ -27,6 +27,7 @@ from torch import Tensor
 from gossipsim.native import Floats, native, vector_width
 from gossipsim.native.intrinsics import WIDTH, load, store, where_above
 from gossipsim.network import Neighborhood
+from gossipsim.world.columns import get_sum_dtype
 
 Statistic = Literal["trimmed_mean", "median", "krum", "geometric_median"]
 
@@ -145,4 +146,5 @@ def mix_nearest_neighbors(rows: Tensor, tolerated: int) -> Tensor:
 
 def _compute_distances(rows: Tensor) -> Tensor:
     """The distances (m, m) between the rows. Matrix products would lose the digits of rows that are close."""
+    rows = rows.to(get_sum_dtype(rows.dtype))  # cdist has no kernel for 16 bits
     return torch.cdist(rows, rows, compute_mode="donot_use_mm_for_euclid_dist")

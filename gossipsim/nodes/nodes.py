@@ -172,11 +172,15 @@ class Nodes:
         """The feasible sets and the regularizer of the problem."""
         return Oracles(self.task, self.template, self.template_optimizer)
 
-    def rows(self, name: str, width: int | None = None) -> torch.Tensor:
-        """State of the algorithm: a named matrix (n, d) like X, or (n, width), initially zero."""
+    def rows(self, name: str, width: int | None = None, dtype: torch.dtype | None = None) -> torch.Tensor:
+        """State of the algorithm: a named matrix (n, d) like X, or (n, width), initially zero.
+
+        Args:
+            dtype: Its type, for the first call. Default: that of X.
+        """
         if name not in self._state:
             columns = self.layout.d if width is None else width
-            self._state[name] = allocate_zero_rows(len(self), columns, self.X.dtype, self.X.device)
+            self._state[name] = allocate_zero_rows(len(self), columns, dtype or self.X.dtype, self.X.device)
         return self._state[name]
 
     def server(self, name: str) -> torch.Tensor:
@@ -493,7 +497,7 @@ class Nodes:
             self.finiteness.since[k] = tree["not_finite_since"]
             self.oracle_calls[k] = tree.get("oracle_calls", 0)
             for name, row in tree["state"].items():
-                self.rows(name, len(row))[k] = row
+                self.rows(name, len(row), row.dtype)[k] = row
             for purpose, state in tree["streams"].items():
                 self.streams.of(purpose, k).set_state(state)
         self._supervisor.load_node_states(trees)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
-from gossipsim.strategies.push_sum import NEEDS, push_sum_step
+from gossipsim.strategies.push_sum import NEEDS, init_push_sum, push_sum_step
 from gossipsim.strategies.strategy import Claims
 
 
@@ -32,7 +32,7 @@ class PushDIGing:
     )
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
-        nodes.rows("w", width=1)[:] = 1
+        init_push_sum(nodes)
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         Y, G_old, before = nodes.rows("Y"), nodes.rows("G_old"), nodes.X.clone()

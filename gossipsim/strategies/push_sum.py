@@ -19,16 +19,24 @@ import torch
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.strategies.strategy import Claims
+from gossipsim.world.columns import get_sum_dtype, split_columns
 
 NEEDS = frozenset({"connected", "column_stochastic"})
 
 
+def init_push_sum(nodes: Nodes) -> None:
+    """Sets w to 1. It has at least 32 bits, because its rounding error would rescale the model in every round."""
+    nodes.rows("w", width=1, dtype=get_sum_dtype(nodes.X.dtype))[:] = 1
+
+
 def push_sum_step(nodes: Nodes, mix: Mix, before: torch.Tensor) -> None:
     """Computes the next Z from `before` (n, d) and the half step in the rows. Updates w."""
-    w = nodes.rows("w", width=1)
-    X = mix(nodes.X + (w - 1) * before)  # X - eta G with X = w Z, in this order exact for w = 1
+    X, w = nodes.X, nodes.rows("w", width=1)
+    for columns in split_columns(X):
+        X[:, columns] += (w - 1) * before[:, columns]  # X - eta G with X = w Z, in this order exact for w = 1
+    mix(X, out=X)
     w[:] = mix(w)
-    nodes.X[:] = X / w
+    X /= w
 
 
 class PushSum:
@@ -45,7 +53,7 @@ class PushSum:
     )
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
-        nodes.rows("w", width=1)[:] = 1
+        init_push_sum(nodes)
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         before = nodes.X.clone()

@@ -71,7 +71,10 @@ def degenerate(config: Config, steps: int = 12) -> None:
 
 @preserve_process()
 def mean_preservation(config: Config, rounds: int = 20, tolerance: float = 1e-12) -> None:
-    """Mixing with a doubly stochastic W preserves the mean of the rows (float64)."""
+    """Mixing with a doubly stochastic W preserves the mean of the rows (float64).
+
+    Rows of 16 bits have the results of float32, rounded once. Weights of 16 bits would not add up to one.
+    """
     parts = parts_of(config)
     mix, X = Mix(World(parts.count), parts.network), _draw_random_rows(parts.count)
     if not parts.network.certificate()["doubly_stochastic"]:
@@ -82,6 +85,12 @@ def mean_preservation(config: Config, rounds: int = 20, tolerance: float = 1e-12
         mix.round += 1
     drift = float((X.mean(0) - before).abs().max())
     assert_law(drift <= tolerance, f"mean: {rounds} rounds moved the average by {drift:.2e} > {tolerance:.0e}")
+    averages: dict[str, Callable[..., torch.Tensor]] = {"mix": mix, "average": mix.average, "mean": mix.world.mean}
+    for dtype in (torch.bfloat16, torch.float16):
+        X = _draw_random_rows(parts.count, 256).to(dtype)
+        for name, average in averages.items():
+            is_equal = torch.equal(average(X), average(X.float()).to(dtype))
+            assert_law(is_equal, f"mean: the {name} of rows in {dtype} differs from the rounded one in float32")
 
 
 @preserve_process()
@@ -229,8 +238,8 @@ def _find_reachable(network: Network, node: int, exchanges: int | None) -> set[i
     return reached
 
 
-def _draw_random_rows(nodes: int) -> torch.Tensor:
-    return torch.randn(nodes, 4, dtype=torch.float64, generator=generator(0, None, "law"))
+def _draw_random_rows(nodes: int, columns: int = 4) -> torch.Tensor:
+    return torch.randn(nodes, columns, dtype=torch.float64, generator=generator(0, None, "law"))
 
 
 # Resume: an interrupted and resumed run writes the same files as an uninterrupted one.

@@ -7,6 +7,9 @@ rows in total for P ranks, the minimum for an all-reduce:
                   sends 2 (P - 1)/P rows, as in a ring all-reduce.
     as a chain    For any number of rows per rank. A partial sum passes from rank to rank, and the result goes around
                   once more. Both travel in chunks, so all links work at the same time. A rank sends at most 2 rows.
+
+Rows of 16 bits are added in float32, and the result is rounded once. Their partial sums would be twice as large as a
+row, so instead of a chain, the last rank collects the rows.
 """
 
 from __future__ import annotations
@@ -14,12 +17,13 @@ from __future__ import annotations
 import itertools
 import threading
 from collections.abc import Callable, Sequence
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
 
 from gossipsim.native import Floats, native
+from gossipsim.world.columns import get_sum_dtype, split_columns
 from gossipsim.world.transport import Begin, Messages, Transfer, Transport
 
 T = TypeVar("T")
@@ -31,6 +35,9 @@ MIN_CHUNK_BYTES = 1 << 13
 
 MAX_CHUNKS = 16
 """Fewer than the unread messages that shared memory allows between two ranks."""
+
+_ZERO = -0.0
+"""The start of a sum. Adding to -0.0 changes no number."""
 
 
 def blocks(items: int, size: int) -> list[range]:
@@ -44,6 +51,21 @@ def blocks(items: int, size: int) -> list[range]:
     return [range(a, b) for a, b in itertools.pairwise(starts)]
 
 
+class Scaling(NamedTuple):
+    """Turns a sum of m rows into a mean, before it is rounded to the type of the rows.
+
+    Attributes:
+        weights: Factor of each row, (m, 1), in the type of the sum; or None.
+        finish: Changes a block of the complete sum in place.
+    """
+
+    weights: Tensor | None = None
+    finish: Callable[[Tensor], object] = lambda _: None
+
+
+PLAIN_SUM = Scaling()
+
+
 class Collectives:
     """Operations that all ranks of a transport call together.
 
@@ -55,19 +77,35 @@ class Collectives:
         self._transport, self._begin = transport, begin or transport.begin
         self._rank, self._size, self._is_aside = transport.rank, transport.size, begin is not None
 
-    def sum_rows(self, X: Tensor, counts: Sequence[int], *, everywhere: bool = True) -> Tensor:
+    def sum_rows(
+        self, X: Tensor, counts: Sequence[int], scaling: Scaling = PLAIN_SUM, *, everywhere: bool = True
+    ) -> Tensor:
         """The sum (d,) of the rows X (n, d) of all ranks.
 
         Args:
             counts: The number of rows of each rank. At least one has a row.
+            scaling: For the rows of all ranks.
             everywhere: False leaves the result on the last rank with a row. It is zero on the others.
         """
+        if self._size == 1:
+            return sum_in_order(X, scaling)
         senders = [rank for rank, count in enumerate(counts) if count]
         row_bytes = X.shape[1] * X.element_size()
         by_columns = max(counts) == 1 and len(senders) > 1 and row_bytes >= MIN_BLOCK_BYTES * len(senders)
         if everywhere and by_columns and self._transport.uses_network:
-            return self._sum_by_columns(X, senders)
-        return self._sum_as_chain(X, senders, everywhere=everywhere)
+            total = X.new_empty(X.shape[1])
+            self._sum_by_columns(X, senders, scaling, total)
+            return total
+        if get_sum_dtype(X.dtype) != X.dtype:
+            rows = self.gather_rows(X, counts, senders[-1:])
+            total = sum_in_order(rows, scaling) if len(rows) else X.new_zeros(X.shape[1])
+            if everywhere:
+                self.broadcast(total, senders[-1])
+            return total
+        if scaling.weights is not None:
+            first = sum(counts[: self._rank])
+            scaling = scaling._replace(weights=scaling.weights[first : first + len(X)])
+        return self._sum_as_chain(X, senders, scaling, everywhere=everywhere)
 
     def gather_rows(self, X: Tensor, counts: Sequence[int], receivers: Sequence[int]) -> Tensor:
         """The rows X (n, d) of all ranks in order, on the receivers. Other ranks get no rows."""
@@ -97,13 +135,13 @@ class Collectives:
         previous, following = self._find_ring_neighbors(source)
         self._relay([vector[chunk] for chunk in chunks], previous, lambda _: following)
 
-    def _sum_by_columns(self, X: Tensor, senders: Sequence[int]) -> Tensor:
-        total, rank = X.new_empty(X.shape[1]), self._rank
+    def _sum_by_columns(self, X: Tensor, senders: Sequence[int], scaling: Scaling, total: Tensor) -> None:
+        rank = self._rank
         column_blocks = (slice(block.start, block.stop) for block in blocks(len(total), len(senders)))
         columns = dict(zip(senders, column_blocks, strict=True))
         if rank not in columns:
             self._transfer([], [(sender, total[block]) for sender, block in columns.items()])
-            return total
+            return
         row, block_sum = X[0].contiguous(), total[columns[rank]]
         terms = row[columns[rank]].repeat(len(senders), 1)
         position, term_of = senders.index(rank), dict(zip(senders, terms, strict=True))
@@ -111,12 +149,11 @@ class Collectives:
         scatter = self._announce([(source, term_of[source]) for source in reversed(targets)])
         gather = self._announce([(source, total[columns[source]]) for source in reversed(targets)])
         departures = scatter([(target, row[columns[target]]) for target in targets])
-        _add_rows(block_sum.copy_(terms[0]), terms[1:])
+        sum_in_order(terms, scaling, out=block_sum)
         departures += gather([(target, block_sum) for target in targets])
         for departure in departures:  # only now: shared memory finishes transfers in the order of their start
             departure.wait()
         self._transfer([(other, block_sum) for other in range(self._size) if other not in columns], [])
-        return total
 
     def _announce(self, receives: Messages) -> Callable[[Messages], list[Transfer]]:
         """Starts receives, and returns a function that completes them in turns with as many sends.
@@ -138,7 +175,8 @@ class Collectives:
 
         return send_in_turns
 
-    def _sum_as_chain(self, X: Tensor, senders: Sequence[int], *, everywhere: bool) -> Tensor:
+    def _sum_as_chain(self, X: Tensor, senders: Sequence[int], scaling: Scaling, *, everywhere: bool) -> Tensor:
+        """`scaling` has the weights of this rank's rows."""
         total = X.new_empty(X.shape[1]) if len(X) or everywhere else X.new_zeros(X.shape[1])
         chunks, last = self._split_columns(total), senders[-1]
         pipelined = everywhere and (len(chunks) > 1 or self._is_aside)
@@ -151,9 +189,10 @@ class Collectives:
             def add_chunk(index: int) -> int | None:
                 rows, partial_sum = X[:, chunks[index]], total[chunks[index]]
                 if previous is None:
-                    _add_rows(partial_sum.copy_(rows[0]), rows[1:])
-                else:
-                    _add_rows(partial_sum, rows)
+                    partial_sum.fill_(_ZERO)
+                _add_rows(partial_sum, rows, scaling.weights)
+                if self._rank == last:
+                    scaling.finish(partial_sum)
                 return following
 
             self._relay([total[chunk] for chunk in chunks], previous, add_chunk)
@@ -216,15 +255,25 @@ class BackgroundExchange(Generic[T]):
         return self._result
 
 
-def sum_in_order(X: Tensor) -> Tensor:
-    """The sum (d,) of at least one row (n, d), started from the first."""
-    total = X.new_full(X.shape[1:], -0.0)  # adding to -0.0 changes no number
-    _add_rows(total, X)
+def sum_in_order(X: Tensor, scaling: Scaling = PLAIN_SUM, out: Tensor | None = None) -> Tensor:
+    """The sum (d,) of at least one row (n, d), started from the first. It is written to a contiguous `out` if given."""
+    total = X.new_empty(X.shape[1]) if out is None else out
+    dtype = get_sum_dtype(X.dtype)
+    if dtype == X.dtype:
+        _add_rows(total.fill_(_ZERO), X, scaling.weights)
+        scaling.finish(total)
+        return total
+    for columns in split_columns(X):
+        total[columns] = sum_in_order(X[:, columns].to(dtype), scaling)
     return total
 
 
-def _add_rows(total: torch.Tensor, X: torch.Tensor) -> None:
-    """Adds the rows of X (n, d) to `total` (d,) in order, or on a GPU in one reduction."""
+def _add_rows(total: Tensor, X: Tensor, weights: Tensor | None = None) -> None:
+    """Adds the rows of X (n, d), times their weights (n, 1), to `total` (d,): in order, or on a GPU all at once."""
+    if weights is not None:
+        for columns in split_columns(X):
+            _add_rows(total[columns], X[:, columns] * weights)
+        return
     if X.is_cuda:
         total += X.sum(0)
         return

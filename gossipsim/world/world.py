@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from gossipsim.world.collectives import BackgroundExchange, Collectives, blocks, sum_in_order
+from gossipsim.world.collectives import BackgroundExchange, Collectives, Scaling, blocks
 from gossipsim.world.transport import Loan, Messages, SingleProcessTransport, Transfer, Transport
 
 T = TypeVar("T")
@@ -167,13 +167,12 @@ class World:
 
     def sum(self, X: torch.Tensor) -> torch.Tensor:
         """The sum of all N rows, added in node order wherever they are hosted: (n, d) -> (d,) on every process."""
-        return (
-            sum_in_order(X) if self.size == 1 else self.collectives.sum_rows(X, [len(block) for block in self.blocks])
-        )
+        return self.collectives.sum_rows(X, [len(block) for block in self.blocks])
 
     def mean(self, X: torch.Tensor) -> torch.Tensor:
         """The mean of all N rows: (n, d) -> (d,) on every process."""
-        return self.sum(X).div_(self.nodes)
+        scaling = Scaling(finish=lambda total: total.div_(self.nodes))
+        return self.collectives.sum_rows(X, [len(block) for block in self.blocks], scaling)
 
     def share(self, items: int) -> range:
         """This process's share of `items` pieces of work."""

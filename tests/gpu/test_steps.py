@@ -2,15 +2,17 @@
 
 import math
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
 
 from gossipsim.cli.bench.jobs import build_parts, make_images_spec
 from gossipsim.mixing import Mix
+from gossipsim.network import Network, ring
 from gossipsim.nodes import Nodes
 from gossipsim.optim.orthogonalize import orthogonalize, orthogonalize_all
-from gossipsim.world import SingleProcessTransport, World, deterministic_mode
+from gossipsim.world import SingleProcessTransport, World, columns, deterministic_mode
 from tests.gpu import pretended
 from tests.helpers import spec
 
@@ -110,6 +112,17 @@ def test_an_exchange_reaches_only_neighbors(topology):
     rows = torch.zeros(6, 16, device="cuda")[:, :5].copy_(X)
     Mix(World(6, SingleProcessTransport("cuda")), network).update(rows)
     torch.testing.assert_close(rows.cpu(), Mix(World(6), network)(X), equal_nan=True)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_equal_16_bit_rows_stay_as_they_are(dtype, monkeypatch):
+    monkeypatch.setitem(columns.BLOCK_NUMBERS, "cuda", 1)
+    row, world = torch.randn(2500).to(dtype), World(3, SingleProcessTransport("cuda"))
+    mix, X = Mix(world, Network(3, ring(3))), row.repeat(3, 1).cuda()
+    mix.update(X)
+    for found in (*X, world.mean(X), mix.mean(X, np.ones(3, dtype=bool), np.array([1.0, 2.0, 4.0]))):
+        assert found.dtype == dtype
+        assert torch.equal(found.cpu(), row)
 
 
 @pytest.mark.parametrize("method", ["newton_schulz", "polar_express", "svd"])

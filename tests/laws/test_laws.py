@@ -211,6 +211,10 @@ def test_mixing_keeps_the_mean(topology: str) -> None:
     testing.mean_preservation(experiment(QUADRATIC, topology=topology))
 
 
+def test_mixing_keeps_the_mean_of_three_nodes_whose_weights_do_not_fit_into_16_bits() -> None:
+    testing.mean_preservation(experiment(QUADRATIC, nodes=3))
+
+
 @pytest.mark.parametrize("topology", STATIC)
 def test_gossip_contracts_as_the_spectrum_predicts(topology: str) -> None:
     testing.contraction(experiment(QUADRATIC, topology=topology))

@@ -11,9 +11,10 @@ from hypothesis import strategies as st
 
 from gossipsim.mixing import Exchange, Mix, kernel
 from gossipsim.mixing.kernel import combine_rows, combine_with_torch, sums
+from gossipsim.mixing.neighborhoods import weighted_sum
 from gossipsim.mixing.plan import MixingPlan, build_mixing_plan
 from gossipsim.network import Network, complete, ring
-from gossipsim.world import IncomingRows, World
+from gossipsim.world import IncomingRows, World, columns
 from tests.mixing.definition import bits, by_definition
 
 ODD = np.array([-0.0, 0.0, np.inf, -np.inf, np.nan, 1e-45, 3e38, 1.0])
@@ -110,12 +111,19 @@ def test_equal_sums_are_computed_once(n: int, dtype: torch.dtype) -> None:
     assert (formed.count, copied.count) == (n, 0)
 
 
-def test_other_dtypes_fall_back_to_torch() -> None:
-    X = torch.randn(6, 40, generator=torch.Generator().manual_seed(0)).to(torch.bfloat16)
-    mix = Mix(World(6), Network(6, ring(6)))
-    assert sums.of(torch.bfloat16) is None
-    W = torch.from_numpy(mix.matrix.toarray())
-    assert torch.allclose(mix(X).double(), W @ X.double(), atol=0.05)
+@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_sums_of_16_bit_rows_are_rounded_once(dtype: torch.dtype, size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(columns.BLOCK_NUMBERS, "cpu", 1)
+    W = Network(3, ring(3)).matrix(0)
+    X = torch.randn(3, 2500, generator=torch.Generator().manual_seed(0)).to(dtype)
+    expected = torch.from_numpy(by_definition(W, X.float().numpy())).to(dtype)
+    found = parts(W, X, size)
+    for plan, hosted, received in found:
+        combine_rows(plan, hosted, IncomingRows.there(received), hosted)
+    assert torch.equal(torch.cat([hosted for _, hosted, _ in found]), expected)
+    by_node = Mix(World(3), Network(3, ring(3))).aggregate(X, lambda seen: weighted_sum(seen.rows, seen.weights))
+    assert torch.equal(by_node, expected)
 
 
 def test_without_a_compiler_the_bits_are_the_same(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,12 +1,15 @@
 """Sums over a network have the bits of a loop over the rows, and send the minimum of bytes."""
 
+import itertools
 import time
 
 import numpy as np
 import pytest
 import torch
 
+from gossipsim.compression import TopK
 from gossipsim.mixing import Mix
+from gossipsim.mixing.messages import Encoder
 from gossipsim.network import Network, ring
 from gossipsim.world import World
 from tests.world.test_transports import NAMES, _job
@@ -67,6 +70,38 @@ def test_all_reduce_over_gloo_is_exact_and_sends_the_minimum(monkeypatch):
 def test_all_reduce_is_exact_with_shared_memory_on_each_machine(machines, tmp_path):
     by_rank = _job(RANKS, compare_means, NAMES[machines], tmp_path)
     assert all(exact for results in by_rank for exact, _ in results.values())
+
+
+def list_inexact_16_bit_means(transport):
+    """The kinds of means that differ from a loop in float32, and the rows that a plain mean sends."""
+    inexact, weights = [], np.arange(1.0, 7.0)
+    for dtype, nodes, d in itertools.product((torch.bfloat16, torch.float16), (3, 6), (100, D)):
+        world, everyone, some = World(nodes, transport), np.ones(nodes, dtype=bool), np.arange(nodes) != 1
+        X = (20_000 + 5_000 * torch.randn(nodes, d, generator=torch.Generator().manual_seed(0))).to(dtype)
+        mix, hosted = Mix(world, Network(nodes, ring(nodes))), X[world.hosted.start : world.hosted.stop]
+        shares = torch.from_numpy(weights[:nodes] / weights[:nodes].sum()).float()
+        message = Encoder(world).encode(hosted, TopK(1.0), [torch.Size([d])], [torch.Generator()] * len(hosted))
+        mean, weighted_mean = sum(X.float()) / nodes, sum(shares[:, None] * X.float())  # float16 would overflow
+        cases = {
+            "mean": (world.mean(hosted), mean),
+            "all-reduce": (mix.average(hosted)[0], mean),
+            "masked": (mix.mean(hosted, some), sum(X[some].float()) / (nodes - 1)),
+            "weighted": (mix.to_server(hosted, everyone, weights[:nodes]), weighted_mean),
+            "payloads": (mix.to_server(message, everyone, weights[:nodes]), weighted_mean),
+        }
+        for name, (found, expected) in cases.items():
+            if found.dtype != dtype or not torch.equal(found, expected.to(dtype)):
+                inexact.append(f"{name} of {nodes} x {d} in {dtype}")
+    before = transport.meter.sent.total()
+    World(3, transport).mean(torch.ones(1, D, dtype=torch.bfloat16))
+    return inexact, (transport.meter.sent.total() - before) / (2 * D)
+
+
+def test_means_of_16_bit_rows_are_rounded_once_and_travel_in_16_bits(monkeypatch):
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
+    inexact, sent = zip(*on_ranks(3, list_inexact_16_bit_means), strict=True)
+    assert inexact == ([], [], [])
+    assert sum(sent) == pytest.approx(4)
 
 
 def test_exchange_with_a_server_completes_while_the_caller_computes(monkeypatch):

@@ -1,0 +1,33 @@
+"""Blocks of columns, in which long rows are processed without temporary copies of the whole model."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+BLOCK_NUMBERS = {"cpu": 1 << 17, "cuda": 1 << 23}
+"""Numbers in a block: few enough for a CPU's cache, and enough for a GPU's kernel to outlast its launch."""
+
+MIN_BLOCK_COLUMNS = 1024
+"""Narrower blocks of many rows would spend their time on the jumps between rows."""
+
+
+def get_sum_dtype(dtype: torch.dtype) -> torch.dtype:
+    """The type of the weights and of the partial sums for rows of a type.
+
+    In bfloat16, 1/3 is 0.333984, so every exchange on a ring would enlarge the model by 0.2 %.
+    """
+    return torch.float32 if dtype in (torch.bfloat16, torch.float16) else dtype
+
+
+def split_columns(X: Tensor, rows: int | None = None) -> list[slice]:
+    """The blocks of columns of X (d,) or (n, d), for arithmetic.
+
+    Args:
+        rows: Number of rows that are processed together. Default: those of X.
+    """
+    columns = X.shape[-1]
+    if rows is None:
+        rows = X.shape[:-1].numel()
+    width = max(MIN_BLOCK_COLUMNS, BLOCK_NUMBERS["cpu" if X.is_cpu else "cuda"] // max(rows, 1))
+    return [slice(start, min(start + width, columns)) for start in range(0, columns, width)]
