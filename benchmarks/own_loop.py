@@ -1,6 +1,7 @@
-"""The cost of `gs.Decentralized` per step, and its speed on slow links next to PyTorch DDP and decent-dp.
+"""The cost of `gs.Decentralized` per step, its memory, and its speed on slow links, next to PyTorch DDP and decent-dp.
 
     python benchmarks/own_loop.py overhead
+    python benchmarks/own_loop.py memory     # needs Linux and 7 GiB
     python benchmarks/own_loop.py links      # needs root
 
 README.md explains the measurements.
@@ -9,10 +10,12 @@ README.md explains the measurements.
 from __future__ import annotations
 
 import argparse
+import ctypes
 import importlib.util
 import itertools
 import os
 import random
+import re
 import statistics
 import sys
 import tempfile
@@ -36,6 +39,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from real_networks import BATCH_SIZE, BURST_BYTES, HOSTS, OPTIMIZER, PacedMLP, samples, take_sample
 
 from tests.hosts.hosts import Hosts, obstacle
+from tests.own_loop.ranks import run_on_ranks
 
 PLAIN, ALONE, DDP, DECENT_DP = "plain PyTorch", "no communication", "PyTorch DDP", "decent-dp, one-peer-exp"
 STRATEGIES = {"LocalThenGossip (default)": gs.strategies.LocalThenGossip, "D-PSGD": gs.strategies.LocalAndGossip}
@@ -45,6 +49,17 @@ Batches = Iterator[Sequence[torch.Tensor]]
 TURNS, STEPS_PER_TURN = 16, 5
 FIRST_STEP, LAST_STEP = 4, 24
 """On slow links, time is measured between the ends of these steps."""
+
+MEMORY_STRATEGIES = STRATEGIES | {
+    "AllReduce": gs.strategies.AllReduce,
+    "GradientTracking": gs.strategies.GradientTracking,
+    "LocalSGD": partial(gs.strategies.LocalSGD, 2),
+    "FedAvg": partial(gs.strategies.FedAvg, 2),
+    "DiLoCo": partial(gs.strategies.DiLoCo, 2),
+}
+LAYERS, MEMORY_STEPS = 24, 6
+M_MMAP_THRESHOLD = -3
+"""The option of glibc's `mallopt` for the size from which freed memory returns to the system at once."""
 
 
 def repeat_batch() -> Batches:
@@ -107,6 +122,47 @@ def report_overhead(repeats: int) -> None:
             added = [statistics.median(a / b - 1 for a, b in zip(run[name], run[PLAIN], strict=True)) for run in runs]
             share = f"{statistics.median(added):+.1%} ({min(added):+.1%} to {max(added):+.1%})"
             print(f"| {source} | {name} | {1e3 * seconds:.3f} | {'' if name == PLAIN else share} |")
+
+
+def read_memory(key: str) -> int:
+    """Bytes of this process: "VmRSS" at present, "VmHWM" at most."""
+    return 1024 * int(re.findall(rf"{key}:\s*(\d+)", Path("/proc/self/status").read_text())[0])
+
+
+def train_wide_model(method: str, width: int) -> None:
+    """Trains square layers on one sample, so that activations take no memory. Collective."""
+    model = nn.Sequential(*(nn.Linear(width, width, bias=False) for _ in range(LAYERS)))
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    with ExitStack() as wrappers:
+        if method in MEMORY_STRATEGIES:
+            wrappers.enter_context(gs.Decentralized(model, optimizer, MEMORY_STRATEGIES[method]()))
+        called = nn.parallel.DistributedDataParallel(model) if method == DDP else model
+        batches = itertools.repeat((torch.ones(1, width), torch.zeros(1, dtype=torch.int64)))
+        take_step = build_step(called, optimizer, batches)
+        for _ in range(MEMORY_STEPS):
+            take_step()
+
+
+def measure_peak_bytes(method: str, width: int, rank: int) -> int:
+    """The peak resident memory of a rank from the creation of the model to `close()`, above that at the start."""
+    ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 1 << 16)
+    train_wide_model(method, 32)  # loads the code
+    start = read_memory("VmRSS")
+    train_wide_model(method, width)
+    return read_memory("VmHWM") - start
+
+
+def report_memory(millions: float) -> None:
+    width = round((millions * 1e6 / LAYERS) ** 0.5)
+    parameters = LAYERS * width**2
+    train_wide_model("D-PSGD", 32)  # imports, before ranks fork
+    print(
+        f"Peak memory of the larger of two ranks, with {parameters / 1e6:.0f} million parameters and AdamW.\n\n"
+        "| method | GB | copies of the model |\n|---|--:|--:|"
+    )
+    for method in (PLAIN, DDP, *MEMORY_STRATEGIES):
+        peak = max(run_on_ranks(2, partial(measure_peak_bytes, method, width)))
+        print(f"| {method} | {peak / 1e9:.2f} | {peak / (4 * parameters):.1f} |", flush=True)
 
 
 def wrap_model(method: str, model: nn.Module, wrappers: ExitStack) -> tuple[nn.Module, torch.optim.Optimizer | None]:
@@ -187,13 +243,16 @@ def report_links(repeats: int, pause: float) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("measurement", choices=["overhead", "links"])
+    parser.add_argument("measurement", choices=["overhead", "memory", "links"])
     parser.add_argument("--repeats", type=int, help="runs per method (default: 15 for overhead, 3 for links)")
     parser.add_argument("--pause", type=float, default=0.1, help="links: seconds per gradient (default: %(default)s)")
+    parser.add_argument("--millions", type=float, default=100, help="memory: parameters (default: %(default)s)")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     if arguments.measurement == "overhead":
         report_overhead(arguments.repeats or 15)
+    elif arguments.measurement == "memory":
+        report_memory(arguments.millions)
     else:
         report_links(arguments.repeats or 3, arguments.pause)
 
