@@ -18,9 +18,9 @@ import torch
 
 from gossipsim.mixing.plan import MixingPlan, Term, get_address
 from gossipsim.native import LANES, Floats, Integers, native, registers
-from gossipsim.world import IncomingRows
+from gossipsim.world import IncomingRows, World
 from gossipsim.world.collectives import add_rows
-from gossipsim.world.columns import get_sum_dtype, split_columns
+from gossipsim.world.columns import get_sum_dtype, split_columns, split_message
 
 CACHE_BYTES = 3 << 18
 """Maximum size of a block of copied rows: most of a core's L2 cache."""
@@ -59,6 +59,17 @@ def combine_rows(plan: MixingPlan, X: torch.Tensor, arriving: IncomingRows | Non
         kernel(*prepared, *rows, _get_scratch_address(X.dtype, prepared[0] * prepared[2]) if prepared[3] else 0)
     if arriving is not None:
         arriving.release()
+
+
+def exchange_in_parts(world: World, plan: MixingPlan, X: torch.Tensor, out: torch.Tensor) -> None:
+    """:func:`combine_rows` for rows that have not been sent yet. Only two parts of each received row take memory."""
+    parts = split_message(X)
+    transfers = (world.begin(X[:, part], plan.sends, plan.receives) for part in parts)
+    following = next(transfers, None)
+    for part in parts:
+        arriving = following
+        following = next(transfers, None)  # keeps the links busy during the sums
+        combine_rows(plan, X[:, part], arriving, out[:, part])
 
 
 def _combine_in_blocks(plan: MixingPlan, X: torch.Tensor, received: torch.Tensor, out: torch.Tensor) -> None:

@@ -13,7 +13,7 @@ import torch
 
 from gossipsim.mixing.averaging import Answer, Average, Combine, Weights
 from gossipsim.mixing.conservation import CHECK_EVERY, Conservation
-from gossipsim.mixing.kernel import combine_rows
+from gossipsim.mixing.kernel import combine_rows, exchange_in_parts
 from gossipsim.mixing.messages import Compressed, DecodedRows, row_bytes
 from gossipsim.mixing.neighborhoods import NodewiseCombiner, Rule
 from gossipsim.mixing.plan import MixingPlan, build_mixing_plan
@@ -64,6 +64,7 @@ class Exchange:
         count: Records traffic and time.
         watch: Receives the mixed rows, to check that the mean is preserved; or None.
         by_node: Replaces the weighted sums under an attack or with a robust rule; or None.
+        unsent_in: The world in which :meth:`finish` still has to send the rows; or None.
     """
 
     plan: MixingPlan
@@ -73,13 +74,19 @@ class Exchange:
     count: Callable[[], None]
     watch: Callable[[torch.Tensor], None] | None = None
     by_node: NodewiseCombiner | None = None
+    unsent_in: World | None = None
 
     def finish(self, out: torch.Tensor | None = None) -> torch.Tensor:
         """Waits for all messages, and returns the mixed rows (n, d), written to `out` if given. `out` may be X."""
         self.count()
         mixed = torch.empty_like(self.rows) if out is None or not self._can_write_to(out) else out
-        if not self.plan.identity:
+        if self.unsent_in is not None:
+            exchange_in_parts(self.unsent_in, self.plan, self.rows, mixed)
+        elif self.plan.receives and self.arriving is None:
+            raise RuntimeError("this exchange has already finished")
+        elif not self.plan.identity:
             (self.by_node or combine_rows)(self.plan, self.rows, self.arriving, mixed)
+            self.arriving = None  # frees the received rows before the optimizer needs memory
         elif mixed is not self.rows:
             mixed.copy_(self.rows)
         if self.onto is not None:
@@ -214,7 +221,7 @@ class Mix:
         """
         state = self._get_round_state()
         if not (isinstance(X, torch.Tensor) and self._is_plain_sum(state, X, out)):
-            return self.begin(X).finish(out)
+            return self._begin(X, overlaps=False).finish(out)
         self.exchanges += 1
         self.traffic.count(state.delivery.messages, row_bytes(X))
         mixed = torch.empty_like(X) if out is None else out
@@ -237,6 +244,9 @@ class Mix:
 
         Computation in between overlaps with communication, also in simulated time if the clock supports it.
         """
+        return self._begin(X, overlaps=True)
+
+    def _begin(self, X: torch.Tensor | Compressed, *, overlaps: bool) -> Exchange:
         state, departures = self._get_round_state(), None if self.clock is None else self.clock.departures()
         watched = self.byzantine is None and self.conservation.is_due(self.round, state.delivery.W)
         if isinstance(X, Compressed):
@@ -260,6 +270,7 @@ class Mix:
             X,
             partial(self._record_exchange, row_bytes(X), departures),
             watched=X if watched else None,
+            overlaps=overlaps,
         )
 
     def update(self, X: torch.Tensor) -> None:
@@ -296,7 +307,7 @@ class Mix:
                 self.traffic.count(messages, row_bytes(X))
 
         M = as_matrix(M)
-        return self._send(M, build_mixing_plan(M, self.world), X, count).finish()
+        return self._send(M, build_mixing_plan(M, self.world), X, count, overlaps=False).finish()
 
     def average(
         self, G: torch.Tensor | Compressed, weights: Weights | None = None, collective: Collective | None = None
@@ -431,20 +442,27 @@ class Mix:
         onto: torch.Tensor | None = None,
         watched: torch.Tensor | None = None,
         rule: Rule | None = None,
+        *,
+        overlaps: bool = True,
     ) -> Exchange:
+        """Starts an exchange. If nothing overlaps with it, plain rows cross a network in parts, at its end."""
         X, payloads = (message.rows, message.payloads) if isinstance(message, Compressed) else (message, None)
         watch = None if watched is None else self.conservation.watch(watched, X)
         X = X if X.stride(1) == 1 else X.contiguous()
-        arriving = None
-        if (plan.sends or plan.receives) and payloads is None:
-            arriving = self.world.begin(X, plan.sends, plan.receives)
-        elif payloads is not None:
-            arriving = DecodedRows(self.world.begin(payloads.data, plan.sends, plan.receives), payloads.decode, X)
         by_node = None
         if rule is not None or self.byzantine is not None:
             random = partial(draws, self.seed, f"attack {self.exchanges}")
             by_node = NodewiseCombiner(W, self.world.hosted, self.byzantine, rule, random)
-        return Exchange(plan, X, arriving, onto, count, watch, by_node)
+        exchange = Exchange(plan, X, None, onto, count, watch, by_node)
+        if payloads is not None:
+            arriving = self.world.begin(payloads.data, plan.sends, plan.receives)
+            exchange.arriving = DecodedRows(arriving, payloads.decode, X)
+        elif plan.sends or plan.receives:
+            if overlaps or by_node is not None or not self.world.transport.uses_network:
+                exchange.arriving = self.world.begin(X, plan.sends, plan.receives)
+            else:
+                exchange.unsent_in = self.world
+        return exchange
 
     def _record_exchange(self, nbytes: int, departures: Seconds | None = None) -> None:
         """Records an exchange along W_t.

@@ -100,7 +100,7 @@ class GradientTracking:
             Y += G
             mix.update(Y)
         else:
-            Y[:] = WY.finish() - G_old + G
+            WY.finish(out=Y).sub_(G_old).add_(G)
         G_old[:] = G
         if self.variant == "diging":
             mix.update(X)

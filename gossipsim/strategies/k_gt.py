@@ -66,5 +66,5 @@ class KGT:
         x, c = nodes.X.clone(), nodes.rows("c")
         z = take_corrected_steps(nodes, steps_of(self.local_steps, mix.round), c)
         c += mix(z) - z
-        x, _ = self._outer(x, nodes.X, torch.zeros_like(x))
-        nodes.X[:] = mix(x)
+        self._outer.update(x, nodes.X, torch.zeros_like(x))
+        mix(x, out=nodes.X)

@@ -16,6 +16,7 @@ import torch
 
 from gossipsim.nodes import MakeOptimizer, Nodes, RowOptimizer
 from gossipsim.strategies.local_steps import Steps, steps_of
+from gossipsim.world.columns import split_columns
 
 LR, MOMENTUM, NESTEROV = 0.7, 0.9, True
 """Defaults of DiLoCo."""
@@ -64,7 +65,12 @@ class OuterSGD:
         """
         columns = slice(start, start + y.shape[-1])
         m = (nodes.server("m") if x.ndim == 1 else nodes.rows("m"))[..., columns]
-        x[..., columns], m[:] = self(x[..., columns], y, m)
+        self.update(x[..., columns], y, m)
+
+    def update(self, x: torch.Tensor, y: torch.Tensor, m: torch.Tensor) -> None:
+        """Steps x and m in place. Block by block, because the formula has four temporaries of their size."""
+        for block in split_columns(x):
+            x[..., block], m[..., block] = self(x[..., block], y[..., block], m[..., block])
 
 
 @dataclass

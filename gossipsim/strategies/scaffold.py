@@ -130,5 +130,5 @@ class SCAFFOLD:
                 else self._weights[participants].sum() / self._weights.sum()
             )
             c[:] = (1 - share) * c + share * mean_D  # in this order exactly c_i for one node
-            x[:], _ = self._outer(x, mean, torch.zeros_like(x))
+            self._outer.update(x, mean, torch.zeros_like(x))
         nodes.X[:] = x

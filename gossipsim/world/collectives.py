@@ -4,7 +4,7 @@ A sum adds its rows in node order, so its bits do not depend on where they are h
 rows in total for P ranks, the minimum for an all-reduce:
 
     by columns    For one row per rank. Rank k adds block k of all rows, and sends the result to the others. Every rank
-                  sends 2 (P - 1)/P rows, as in a ring all-reduce.
+                  sends 2 (P - 1)/P rows, as in a ring all-reduce. Long rows are summed in parts, to save memory.
     as a chain    For any number of rows per rank. A partial sum passes from rank to rank, and the result goes around
                   once more. Both travel in chunks, so all links work at the same time. A rank sends at most 2 rows.
 
@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 from gossipsim.native import Floats, native
-from gossipsim.world.columns import get_sum_dtype, split_columns
+from gossipsim.world.columns import get_sum_dtype, split_columns, split_message
 from gossipsim.world.transport import Begin, Messages, Transfer, Transport
 
 T = TypeVar("T")
@@ -94,7 +94,8 @@ class Collectives:
         by_columns = max(counts) == 1 and len(senders) > 1 and row_bytes >= MIN_BLOCK_BYTES * len(senders)
         if everywhere and by_columns and self._transport.uses_network:
             total = X.new_empty(X.shape[1])
-            self._sum_by_columns(X, senders, scaling, total)
+            for part in split_message(X):
+                self._sum_by_columns(X[:, part], senders, scaling, total[part])
             return total
         if get_sum_dtype(X.dtype) != X.dtype:
             rows = self.gather_rows(X, counts, senders[-1:])

@@ -1,6 +1,8 @@
-"""Blocks of columns, in which long rows are processed without temporary copies of the whole model."""
+"""Blocks of columns, in which long rows are processed and sent without temporary copies of the whole model."""
 
 from __future__ import annotations
+
+import math
 
 import torch
 from torch import Tensor
@@ -10,6 +12,12 @@ BLOCK_NUMBERS = {"cpu": 1 << 17, "cuda": 1 << 23}
 
 MIN_BLOCK_COLUMNS = 1024
 """Narrower blocks of many rows would spend their time on the jumps between rows."""
+
+MIN_PART_BYTES = 1 << 21
+"""Rows travel in parts of at least this size, next to which the latency of a message is small."""
+
+MAX_PARTS = 16
+"""More parts would save less than a tenth of a row's memory, and each one adds latency."""
 
 
 def get_sum_dtype(dtype: torch.dtype) -> torch.dtype:
@@ -30,4 +38,15 @@ def split_columns(X: Tensor, rows: int | None = None) -> list[slice]:
     if rows is None:
         rows = X.shape[:-1].numel()
     width = max(MIN_BLOCK_COLUMNS, BLOCK_NUMBERS["cpu" if X.is_cpu else "cuda"] // max(rows, 1))
+    return _slice_columns(columns, width)
+
+
+def split_message(X: Tensor) -> list[slice]:
+    """The parts in which rows (n, d) travel over a network. They do not depend on n, so all ranks have the same."""
+    columns = X.shape[1]
+    count = max(1, min(MAX_PARTS, columns * X.element_size() // MIN_PART_BYTES))
+    return _slice_columns(columns, max(1, math.ceil(columns / count)))
+
+
+def _slice_columns(columns: int, width: int) -> list[slice]:
     return [slice(start, min(start + width, columns)) for start in range(0, columns, width)]

@@ -11,7 +11,7 @@ from gossipsim.compression import TopK
 from gossipsim.mixing import Mix
 from gossipsim.mixing.messages import Encoder
 from gossipsim.network import Network, ring
-from gossipsim.world import World
+from gossipsim.world import World, columns
 from tests.world.test_transports import NAMES, _job
 from tests.world.test_world import on_ranks
 
@@ -102,6 +102,30 @@ def test_means_of_16_bit_rows_are_rounded_once_and_travel_in_16_bits(monkeypatch
     inexact, sent = zip(*on_ranks(3, list_inexact_16_bit_means), strict=True)
     assert inexact == ([], [], [])
     assert sum(sent) == pytest.approx(4)
+
+
+def compare_exchanges_in_parts(transport):
+    """Whether each exchange has the bits and the traffic of one process, and the rows that it sends."""
+    results = []
+    for nodes in (3, 7):
+        world, X, weights = World(nodes, transport), make_rows(nodes), np.arange(1.0, nodes + 1)
+        rows = slice(world.hosted.start, world.hosted.stop)
+        alone, mix = Mix(World(nodes), Network(nodes, ring(nodes))), Mix(world, Network(nodes, ring(nodes)))
+        hosted = X[rows].clone()
+        pairs = [(mix(hosted), alone(X)), (mix.average(hosted, weights), alone.average(X, weights))]
+        before = transport.meter.sent.total()
+        mix.update(hosted)
+        sent = (transport.meter.sent.total() - before) / ROW_BYTES
+        pairs.append((hosted, alone(X)))
+        is_exact = all(torch.equal(found.view(torch.int32), whole[rows].view(torch.int32)) for found, whole in pairs)
+        results.append((is_exact, mix.traffic == alone.traffic, sent))
+    return results
+
+
+def test_rows_that_travel_in_parts_keep_their_bits_and_their_traffic(monkeypatch):
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
+    monkeypatch.setattr(columns, "MIN_PART_BYTES", ROW_BYTES // 5)
+    assert on_ranks(3, compare_exchanges_in_parts) == 3 * [2 * [[True, True, 2.0]]]
 
 
 def test_exchange_with_a_server_completes_while_the_caller_computes(monkeypatch):
