@@ -31,10 +31,22 @@ MAX_MESSAGE_BYTES = 1 << 24
 
 
 class IncomingRows:
-    """Rows in transit from other processes."""
+    """Rows in transit from other processes.
 
-    def __init__(self, transport: Transport, X: torch.Tensor, sends: Messages, receives: Sequence[tuple[int, int]]):
+    Args:
+        unfinished: A list that holds this object while its transfer is pending.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        X: torch.Tensor,
+        sends: Messages,
+        receives: Sequence[tuple[int, int]],
+        unfinished: list[IncomingRows] | None = None,
+    ) -> None:
         self._like, self._receives = X, receives
+        self._unfinished = [] if unfinished is None else unfinished
         self._row_bytes = X.shape[1] * X.element_size()
         self._loan: Loan | None = None
         self._transfer: Transfer | None = None
@@ -48,6 +60,7 @@ class IncomingRows:
                 ends = itertools.accumulate(counts)
                 expected = [(peer, halo[end - count : end]) for (peer, count), end in zip(receives, ends, strict=True)]
                 self._transfer = transport.begin(sends, expected)
+                self._unfinished.append(self)
 
     @classmethod
     def there(cls, halo: torch.Tensor) -> IncomingRows:
@@ -84,7 +97,10 @@ class IncomingRows:
                 ctypes.memmove(self._halo.data_ptr() + k * self._row_bytes, address, self._row_bytes)
             self.release()
         elif self._transfer is not None:
-            self._transfer.wait()
+            self._unfinished.remove(self)
+            transfer = self._transfer
+            self._transfer = None
+            transfer.wait()
         return self._halo
 
 
@@ -105,6 +121,7 @@ class World:
         self.hosted = self.blocks[self.rank]
         self.exchanged_bytes = 0
         self._background: BackgroundExchange[Any] | None = None
+        self._unfinished: list[IncomingRows] = []  # gloo hangs if the buffer of a pending message is freed
 
     def hosting(self, chosen: NDArray[np.bool_]) -> torch.Tensor:
         """The part of a mask (N,) for the hosted nodes, as (n, 1) to broadcast over rows."""
@@ -126,7 +143,7 @@ class World:
         """
         outgoing = [(peer, X[rows]) for peer, rows in sends]
         self.exchanged_bytes += sum([part.nbytes for _, part in outgoing])
-        return IncomingRows(self.transport, X, outgoing, receives)
+        return IncomingRows(self.transport, X, outgoing, receives, self._unfinished)
 
     def exchange(
         self, X: torch.Tensor, sends: Sequence[tuple[int, RowSelection]], receives: Sequence[tuple[int, int]]
@@ -151,12 +168,17 @@ class World:
         """
         if (channel := self.transport.side_channel) is None or self.size == 1:
             return partial(exchange, self.collectives)
-        self.finish_background()
+        self._join_thread()
         self._background = background = BackgroundExchange(partial(exchange, Collectives(self.transport, channel)))
         return background.wait
 
     def finish_background(self) -> None:
-        """Waits for the exchange that :meth:`begin_collective` has left to a thread, if there is one."""
+        """Waits for the exchanges that :meth:`begin` and :meth:`begin_collective` have left in progress."""
+        while self._unfinished:
+            self._unfinished[0].wait()
+        self._join_thread()
+
+    def _join_thread(self) -> None:
         background, self._background = self._background, None
         if background is not None:
             background.wait()

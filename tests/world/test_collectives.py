@@ -128,6 +128,22 @@ def test_rows_that_travel_in_parts_keep_their_bits_and_their_traffic(monkeypatch
     assert on_ranks(3, compare_exchanges_in_parts) == 3 * [2 * [[True, True, 2.0]]]
 
 
+def test_abandoned_exchange_does_not_block_later_messages(monkeypatch):
+    """A run can end while the messages of an overlapping exchange are on their way."""
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
+    monkeypatch.setenv("GOSSIPSIM_TIMEOUT", "20")
+
+    def work(transport):
+        world = World(2, transport)
+        time.sleep(0.1 * world.rank)
+        Mix(world, Network(2, ring(2))).begin(torch.ones(1, D))
+        texts = world.all_gather_text(f"rank {world.rank}")
+        world.finish_background()
+        return texts
+
+    assert on_ranks(2, work) == 2 * [["rank 0", "rank 1"]]
+
+
 def test_exchange_with_a_server_completes_while_the_caller_computes(monkeypatch):
     """Rank 0 does not wait for its result until rank 1 has confirmed its own, which needs both phases of rank 0."""
     monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
