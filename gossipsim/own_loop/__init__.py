@@ -1,9 +1,17 @@
 """Any strategy around the user's own training loop.
 
-decentralized   the public class, and its hooks in the model and the optimizer
+decentralized   the public class
+driver          what a forward pass, a step and a load of the user mean for the strategy
+model_hooks     the hooks in the model
+steps           the hooks in the optimizers
+optimizers      several optimizers as one, without the wrappers of frameworks
+parameters      the user's parameters as a row
+placement       the ranks of a node, and the group that connects the nodes
 settings        the algorithm from the arguments, with its checks
 member          one rank among the others: start, waiting, and failures
+loads           notices loaded weights
 rounds          the strategy's rounds as a coroutine, and their state
+tape            the results within a round, for saving it
 engine          the engine whose gradients come from the user's backward pass
 transfers       copies and means of the model, outside of the rounds
 records         the files that `log` writes

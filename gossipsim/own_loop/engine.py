@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
 
-from gossipsim.engines.base import EngineContext
+from gossipsim.engines.base import EngineContext, fill_learning_rates, is_finite
 from gossipsim.engines.layout import aligned
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import Node
+from gossipsim.objects.optimizers import list_parameters
+from gossipsim.own_loop.optimizers import list_members, only_reads_gradients
+from gossipsim.own_loop.parameters import UserParameters
+from gossipsim.own_loop.tape import Tape
 from gossipsim.utils.trees import Tree
-
-MAX_TAPE_BYTES = 1 << 30
-"""The memory for the results of one round. A round that needs more cannot be saved before its end."""
 
 
 class Request(NamedTuple):
@@ -27,13 +28,16 @@ class Request(NamedTuple):
     Attributes:
         is_own: Whether this node takes part in the step.
         point: The row (d,) at which to evaluate; None: the node's own.
+        is_plain: Whether the optimizer then steps with this very gradient.
     """
 
     is_own: bool
     point: Tensor | None = None
+    is_plain: bool = False
 
 
 _AT_OWN_ROW = Request(is_own=True)
+_PLAIN_STEP = Request(is_own=True, is_plain=True)
 
 
 @dataclass
@@ -53,43 +57,14 @@ class UserStep:
     loss: Any = None
 
 
-@dataclass
-class Tape:
-    """The results of the engine in the present round, with which the strategy can run again up to the same point.
-
-    Attributes:
-        entries: One per call; None for a result that the strategy cannot see. None as a whole: nothing is recorded.
-    """
-
-    entries: list[Tensor | None] | None = None
-    _unread: deque[Tensor | None] = field(default_factory=deque)
-    _nbytes: int = 0
-
-    @classmethod
-    def replaying(cls, entries: Iterable[Tensor | None]) -> Tape:
-        """A tape that returns these results before anything is computed."""
-        return cls([], deque(entries))
-
-    def fill(self, out: Tensor, compute: Callable[[], None], *, is_visible: bool = True) -> None:
-        """Writes the next result into `out`, from the tape or by `compute`."""
-        if not self._unread:
-            compute()
-        elif (entry := self._unread.popleft()) is not None:
-            out.copy_(entry)
-        if self.entries is not None:
-            self._nbytes += out.nbytes * is_visible
-            self.entries.append(out.clone() if is_visible else None)
-            if self._nbytes > max(MAX_TAPE_BYTES, 2 * out.nbytes):
-                self.entries = None
-
-
 class UserLoopEngine(LoopEngine):
     """Pauses the strategy before the first gradient of each step, until the user calls `optimizer.step()`.
 
     It also pauses for steps in which this node takes no part, so all ranks pause at the same points.
 
     Attributes:
-        node: The user's model and optimizer.
+        node: The user's optimizer, and the model whose parameters are windows of the row. The memory of the row must
+            therefore never move, as that of a copy-on-write tensor does.
         pause: Returns control to the user's loop, and returns the user's next step.
         tape: Records or replays the results.
         hides_row: Whether the next plain step is followed by another one at once, so the strategy cannot see its row.
@@ -97,14 +72,14 @@ class UserLoopEngine(LoopEngine):
 
     name = "own loop"
 
-    def __init__(self, context: EngineContext) -> None:
+    def __init__(self, context: EngineContext, parameters: UserParameters) -> None:
+        self._parameters = parameters
         model = context.recipe.initial_model(0)
         values = [p.data for p in model.parameters() if p.requires_grad]
         self._strides = [torch.empty_like(value, device="meta").stride() for value in values]  # such as channels_last
         self._is_contiguous = all(value.is_contiguous() for value in values)
         super().__init__(context)
         self.node: Node = self._nodes[0]
-        self.node.frozen = [p for p in model.parameters() if not p.requires_grad]
         for view, value in zip(self.node.views, values, strict=True):
             view.copy_(value)
         self.pause: Callable[[Request], UserStep]
@@ -113,8 +88,9 @@ class UserLoopEngine(LoopEngine):
         self._evaluations = 0  # gradients since the last step
 
     def bind(self, row: Tensor | None) -> None:
-        """Makes the model's parameters views into a row (d,). None: the node's own."""
+        """Gives the model the parameters in a row (d,). None: the node's own."""
         self._bind_to_row(self.node, self._context.X[0] if row is None else row)
+        self._parameters.copy_to_model()
 
     def check_model(self) -> None:
         """Takes over values that were assigned to parameters.
@@ -123,18 +99,21 @@ class UserLoopEngine(LoopEngine):
             ValueError: The model no longer fits its row.
         """
         node = self.node
-        if node.frozen and any(p.requires_grad for p in node.frozen):
-            raise ValueError(
-                "a parameter was unfrozen, but only those that were trainable at the start are exchanged; "
-                "close() this Decentralized and create a new one"
-            )
+        self._parameters.check_frozen()
         if [p.data_ptr() for p in node.parameters] != node.places:
-            if any((p.dtype, p.device) != (self._context.X.dtype, self._context.X.device) for p in node.parameters):
-                raise ValueError("the model has changed its type or device; do that before you create Decentralized")
+            self._parameters.check_kinds()
             self._rebind_to_row(node)
+
+    def read_model(self) -> Tensor:
+        """The node's row (d,), with the present values of the model. The model must be bound to it."""
+        self.check_model()
+        self._parameters.copy_to_mirror()
+        return self._context.X[0]
 
     def release(self) -> None:
         """Gives each parameter memory of its own again."""
+        if self._parameters.mirror is not None:
+            return
         for p in self.node.parameters:
             p.data = p.data.clone()
         for module in self.node.model.modules():
@@ -154,12 +133,13 @@ class UserLoopEngine(LoopEngine):
             self.tape.fill(self._context.X, partial(self._step_along, G))
 
     def descend(self, rows: Sequence[int], keep_losses: bool) -> None:
-        self._await_gradient(_AT_OWN_ROW if rows else Request(is_own=False))
+        self._await_gradient(_PLAIN_STEP if rows else Request(is_own=False))
         if rows:
             self.tape.fill(self._context.X, self._take_plain_step, is_visible=not self.hides_row)
 
     def write_learning_rates(self, out: Tensor) -> None:
-        self.tape.fill(out, partial(super().write_learning_rates, out))
+        views = self._context.layout.views(out[0])
+        self.tape.fill(out, partial(fill_learning_rates, self.node.optimizer, self._parameters.trainable, views))
 
     def node_states(self) -> list[Tree]:
         """Nothing: the user's optimizer and buffers do not return to the start of a round."""
@@ -177,8 +157,7 @@ class UserLoopEngine(LoopEngine):
         """Prepares a further gradient of the same batch."""
         if self._user_step.closure is None:
             raise ValueError("the strategy needs several gradients of a batch; call optimizer.step(closure)")
-        for p in self.node.parameters:
-            p.grad = None
+        self._parameters.clear_gradients()
 
     def _copy_gradient(self, point: Tensor | None, out: Tensor) -> None:
         node, step = self.node, self._user_step
@@ -190,9 +169,10 @@ class UserLoopEngine(LoopEngine):
                 loss = step.closure()
             self.bind(None)
             step.loss = loss if self._evaluations == 1 else step.loss
-        gradients = [p.grad if step.has_gradient else None for p in node.parameters]
+        gradients = self._parameters.list_gradients() if step.has_gradient else [None] * len(node.parameters)
         node.unused = [index for index, gradient in enumerate(gradients) if gradient is None]
-        if self._is_contiguous and not node.unused and not any(g.is_sparse for g in gradients if g is not None):
+        is_dense = not node.unused and not any(g.is_sparse for g in gradients if g is not None)
+        if is_dense and self._is_contiguous and self._parameters.mirror is None:
             with torch.no_grad():  # one operation instead of several per parameter
                 self._context.layout.flatten(cast(list[Tensor], gradients), out)
             return
@@ -204,23 +184,55 @@ class UserLoopEngine(LoopEngine):
         if step.has_gradient:
             if self._evaluations > 1:
                 self._evaluate_again()
-            step.loss = step.call() if step.closure is None else step.call(step.closure)
-            self._rebind_to_row(self.node)
+            step.loss = self._call_optimizer(step.call if step.closure is None else partial(step.call, step.closure))
 
     def _step_along(self, G: Tensor) -> None:
         """Steps with the strategy's direction. The parameters keep the user's gradients, as in PyTorch."""
-        gradients = [p.grad for p in self.node.parameters]
-        super().step([0], G)
-        for p, gradient in zip(self.node.parameters, gradients, strict=True):
-            p.grad = gradient
+        node = self.node
+        is_shared = only_reads_gradients(node.optimizer) and self._parameters.mirror is None
+        directions: list[Tensor | None] = list(self._get_views(aligned(G)[0] if is_shared else G[0].clone()))
+        for index in node.unused:
+            if not cast(Tensor, directions[index]).any():
+                directions[index] = None
+        present = [direction for direction in directions if direction is not None]
+        if self._needs_finite and not is_finite(present):
+            self._context.finiteness.mark_non_finite([0])
+            self._context.X[0] = math.nan
+            return
+        with self._parameters.lend_gradients(self._make_sparse(directions)):
+            if node.needs_closure:
+                self._take_plain_step()
+            elif present or self._user_step.has_gradient:
+                self._call_optimizer(self._user_step.call)
 
-    def _step_optimizer(self, k: int) -> None:
-        node, step = self.node, self._user_step
-        if node.needs_closure:
-            self._take_plain_step()
-        elif step.has_gradient or any(p.grad is not None for p in node.parameters):
-            step.call()
-            self._rebind_to_row(node)
+    def _make_sparse(self, directions: list[Tensor | None]) -> list[Tensor | None]:
+        """The directions with sparse ones for the parameters of SparseAdam."""
+        sparse = [member for member in list_members(self.node.optimizer) if isinstance(member, torch.optim.SparseAdam)]
+        if not sparse:
+            return directions
+        ids = {id(p) for member in sparse for p in list_parameters(member)}
+        pairs = zip(directions, self._parameters.trainable, strict=True)
+        return [values.to_sparse(1) if values is not None and id(p) in ids else values for values, p in pairs]
+
+    def _call_optimizer(self, call: Callable[[], Any]) -> Any:
+        """Steps from the node's row, which then has the result."""
+        self._parameters.copy_to_model()
+        loss = call()
+        self._parameters.copy_to_mirror()
+        self._rebind_to_row(self.node)
+        return loss
+
+    def _bind_to_row(self, node: Node, row: Tensor) -> None:
+        """Each parameter gets a storage object of its own, or savers would take them for one tied tensor."""
+        storage = row.untyped_storage()
+        node.views = []
+        for view in self._get_views(row):
+            start = int(view.storage_offset()) * row.itemsize
+            window = storage[start : start + view.nbytes]
+            node.views.append(row.new_empty(0).set_(window, 0, view.shape, view.stride()))
+        node.places = [view.data_ptr() for view in node.views]
+        for p, view in zip(node.parameters, node.views, strict=True):
+            p.data = view
 
     def _get_views(self, row: Tensor) -> list[Tensor]:
         """The parameters as views into a row (d,), in their own memory format."""

@@ -17,12 +17,14 @@ from gossipsim.engines.node import optimizer_to_tree
 from gossipsim.mixing import Traffic
 from gossipsim.network.survivors import SurvivingNetwork
 from gossipsim.own_loop.engine import UserStep
+from gossipsim.own_loop.loads import Load, LoadWatch
 from gossipsim.own_loop.rounds import Rounds
 from gossipsim.own_loop.settings import Setup
 from gossipsim.own_loop.transfers import average_buffers, copy_model, copy_optimizer, load_optimizer, read_buffers
 from gossipsim.utils.trees import Tree
 from gossipsim.world import PeerLost, World
 from gossipsim.world.elastic_team import ElasticTeam, JobFinished, StoreLost
+from gossipsim.world.group_transport import GroupTransport
 from gossipsim.world.team import Progress, Team
 
 T = TypeVar("T")
@@ -37,6 +39,19 @@ class Call(IntEnum):
     JOIN = 1
     MEAN_MODEL = 2
     CLOSE = 3
+    RESTART = 4  # it has loaded other weights
+    KEEP = 5  # it has loaded the weights that it had, and restarts if others do
+
+
+class _OthersContinue(Exception):
+    """Other ranks train on, while this one waits to start again from loaded weights."""
+
+
+class _Arrival(NamedTuple):
+    """Why a rank waits, and whether it has missed steps of its own meanwhile."""
+
+    call: int
+    has_idled: int
 
 
 class MeanModel(NamedTuple):
@@ -71,11 +86,12 @@ class Member:
     """One rank of the user's job. Creating it is collective.
 
     Args:
-        plain_step: The optimizer's own `step`.
+        plain_step: Steps the optimizers with their own methods.
 
     Attributes:
         rounds: The strategy among the present members.
         has_rejoined: Whether this rank has started in a job that was already training.
+        loads: Notices new weights.
     """
 
     def __init__(self, setup: Setup, team: Team, plain_step: Callable[..., Any]) -> None:
@@ -85,10 +101,14 @@ class Member:
         self._progress, self._call, self._generation, self._joins = Progress(), Call.NONE, -1, 0
         self._known_members, self._has_idled, self.has_rejoined = list(range(team.size)), False, False
         self._rounds: Rounds | None = None
+        self._idles_now = False  # in the present wait
+        self._loaded_row: Tensor | None = None  # while this rank waits to start again
+        self.loads = LoadWatch()
         if isinstance(team, ElasticTeam):
             self._recover(None)
         else:
             self._restart(_Standing())
+        self.loads.watch(self.rounds.nodes.X[0])
 
     @property
     def rounds(self) -> Rounds:
@@ -97,6 +117,8 @@ class Member:
 
     def reach_gradient(self) -> bool:
         """Continues until the strategy needs this node's gradient. Returns False after the last step."""
+        if self.loads.is_watching and not self.rounds.is_finished:
+            self._follow_loaded_weights()
         while not (rounds := self.rounds).is_finished and not (rounds.request and rounds.request.is_own):
             self.answer(self._idle_step)
         return not rounds.is_finished
@@ -116,14 +138,17 @@ class Member:
         A closing rank stays until all are closing.
         """
         self._call = call
+        self._idles_now = False
         try:
             while True:
                 try:
                     calls = self._wait_for_members()
+                    if Call.RESTART in calls:
+                        self._start_again()
                     mean = self._average() if Call.MEAN_MODEL in calls else None
                     self._joins += 1
                     if set(calls) == {Call.CLOSE}:
-                        self.rounds.nodes.world.finish_background()
+                        self._finish_messages()
                         return None
                 except PeerLost as error:
                     if (mean := self._recover(error)) is None:
@@ -139,7 +164,8 @@ class Member:
 
     def state_dict(self) -> dict[str, Tree]:
         """This rank's state. It shares the tensors of the model and of the optimizer."""
-        return {
+        is_replaced = self.loads.compare(self.rounds.nodes.X[0]) in (Load.LOADED, Load.ASSIGNED)
+        return ({"restarts": True} if is_replaced else {}) | {
             "step": self.rounds.nodes.step,
             "members": list(self.team.members),
             "row": self.rounds.nodes.X[0],
@@ -154,6 +180,7 @@ class Member:
         Raises:
             ConfigError: The ranks have saved their states at different points, and failures are not allowed.
         """
+        self.loads.stop()
         self.join(Call.JOIN)
         try:
             self._load_together(state)
@@ -161,9 +188,11 @@ class Member:
             self._load_model(state)
             self.rounds.nodes.step, self.rounds.mix.round = state["step"], state["rounds"]["start"]["mix"]["round"]
             self._recover(error)
+        if state.get("restarts"):
+            self.loads.watch(None)
 
     def _load_together(self, state: dict[str, Tree]) -> None:
-        self.rounds.nodes.world.finish_background()
+        self._finish_messages()
         mix, has_members = state["rounds"]["start"]["mix"], state["members"] == self.team.members
         points = self._gather(state["step"], mix["round"], state["rounds"]["resumes"], has_members)
         is_exact = all(point == [*points[0][:3], True] for point in points)
@@ -184,6 +213,7 @@ class Member:
 
     def _load_model(self, state: dict[str, Tree]) -> None:
         self.rounds.nodes.X[0] = state["row"]
+        self._setup.parameters.copy_to_model()
         restore_buffers(self._model, state["buffers"])
         load_optimizer(self._optimizer, state["optimizer"])
 
@@ -198,6 +228,58 @@ class Member:
                 rounds.resume(step)
         else:
             rounds.resume(step)
+
+    def _finish_messages(self) -> None:
+        """Waits for the messages of a round that is given up. All ranks must have paused at the same point."""
+        self.rounds.nodes.world.finish_background()
+        if isinstance(self.team.transport, GroupTransport):
+            self.team.transport.finish_transfers()
+
+    # Loaded weights
+
+    def _follow_loaded_weights(self) -> None:
+        """Starts the strategy again if the ranks have loaded weights, since its state refers to the former ones.
+
+        Raises:
+            RuntimeError: Only some ranks have loaded them, and the strategy has a state.
+        """
+        rounds = self.rounds
+        row = rounds.engine.read_model()
+        load = self.loads.compare(row)
+        self.loads.stop()
+        is_harmless = not rounds.has_state and self._setup.algorithm.claims.over == "graph"
+        if load is Load.NOTHING or (load is Load.ASSIGNED and is_harmless):
+            return
+        self._loaded_row = row.clone()  # catching up with the others may overwrite it
+        try:
+            self.join(Call.KEEP if load is Load.SAME else Call.RESTART)
+        except _OthersContinue:
+            problem = (
+                f"rank {self.team.rank} has new weights at step {rounds.nodes.step}, but other ranks continue with "
+                "theirs; load weights on every rank at the same step, after join() if loaders differ in length"
+            )
+            if load is not Load.SAME and not is_harmless:
+                raise RuntimeError(problem) from None
+            warn_caller([] if load is Load.SAME else [problem])
+        finally:
+            self._loaded_row = None
+
+    def _start_again(self) -> None:
+        """Starts the strategy from the members' present weights. Collective."""
+        rounds = self.rounds
+        self._finish_messages()
+        if self._loaded_row is not None:
+            rounds.nodes.X[0] = self._loaded_row
+            self._loaded_row = None
+        rounds.engine.bind(None)
+        self.loads.stop()
+        if self._setup.algorithm.claims.over != "graph":  # a mean of updates never repairs a difference
+            world = World(len(self.team.members), self.team.control)
+            copy_model(self._model, world, {0: list(range(1, world.size))})
+        traffic = rounds.mix.traffic if rounds.nodes.step else Traffic()
+        self._replace_rounds(rounds.nodes.step, rounds.mix.round)
+        self.rounds.mix.traffic.messages += traffic.messages
+        self.rounds.mix.traffic.bytes_sent += traffic.bytes_sent
 
     # Waiting for all ranks
 
@@ -218,13 +300,30 @@ class Member:
                 time.sleep(min(MAX_POLL_SECONDS, 0.0002 + waited / 10))
                 continue
             last_seen, changed_at = seen, time.monotonic()
-        positions, calls = zip(*self._gather(self._progress.position, self._call), strict=True)
-        if len(set(positions)) > 1:
+        gathered = self._gather(self._progress.position, self._call, self._idles_now)
+        if len({position for position, *_ in gathered}) > 1:
             raise StoreLost("the ranks have taken different numbers of steps, and the job's store does not answer")
-        return list(calls)
+        arrivals = [_Arrival(*numbers) for _, *numbers in gathered]
+        self._check_arrivals(arrivals)
+        return [arrival.call for arrival in arrivals]
+
+    def _check_arrivals(self, arrivals: list[_Arrival]) -> None:
+        """Raises RuntimeError if a rank has waited in `mean_model()` for ranks that never call it."""
+        stranded = _Arrival(Call.MEAN_MODEL, True)
+        if stranded in arrivals and any(arrival.call == Call.CLOSE for arrival in arrivals):
+            raise RuntimeError(
+                f"rank {self.team.members[arrivals.index(stranded)]} has waited in mean_model() without training, "
+                "while other ranks went on to close(); call mean_model() on every rank, and put `if rank == 0:` inside"
+            )
 
     def _take_idle_step(self) -> None:
-        if self.rounds.request and self.rounds.request.is_own and not self._has_idled:
+        is_own = self.rounds.request is not None and self.rounds.request.is_own
+        if is_own and self._call in (Call.RESTART, Call.KEEP):
+            self._progress = Progress(self._progress.position, self._progress.joins - 1)
+            self.team.post(self._progress)
+            raise _OthersContinue
+        self._idles_now |= is_own
+        if is_own and not self._has_idled:
             self._has_idled = True
             warn_caller(
                 [
@@ -289,9 +388,10 @@ class Member:
         if self._rounds is not None:
             self._rounds.engine.bind(None)
         world = World(len(standings), self.team.control)
-        for donor, receivers in self._choose_donors(current, has_trained=recency >= 0).items():
-            copy_model(self._model, world, donor, receivers)
-            if recency >= 0:
+        donors = self._choose_donors(current, has_trained=recency >= 0)
+        copy_model(self._model, world, donors)
+        if recency >= 0:
+            for donor, receivers in donors.items():
                 copy_optimizer(self._optimizer, world, donor, receivers)
         slowest = min(standings[index] for index in current)  # so no rank skips a step at which it would evaluate
         self._replace_rounds(slowest.step, slowest.round)
@@ -317,10 +417,10 @@ class Member:
         if len(members) < self.team.size:
             network = SurvivingNetwork(network, members)
         previous, records = self._rounds, self._rounds is not None and self._rounds.records
-        self._rounds = Rounds(self._setup, World(len(members), self.team.transport), network, step, round_)
-        self._rounds.records |= records
         if previous is not None:
             previous.discard()
+        self._rounds = Rounds(self._setup, World(len(members), self.team.transport), network, step, round_)
+        self._rounds.records |= records
 
     def _warn_about_members(self, standings: list[_Standing]) -> None:
         members, known, step = self.team.members, self._known_members, self.rounds.nodes.step

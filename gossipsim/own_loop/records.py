@@ -28,7 +28,6 @@ from gossipsim.execution.experiment import Experiment, RunEntry
 from gossipsim.execution.terminal import is_under_torchrun, print_error
 from gossipsim.files.paths import resolve_spelling
 from gossipsim.introspection.own_code import OwnCode, iter_class_paths, list_own_folders
-from gossipsim.nodes import list_trainable_parameters
 from gossipsim.own_loop.settings import Setup
 from gossipsim.report import write_readme
 from gossipsim.results import (
@@ -67,7 +66,7 @@ class RunRecords:
     """
 
     def __init__(self, setup: Setup, *, resumed_from: int | None) -> None:
-        parameters = sum(p.numel() for p in list_trainable_parameters(setup.model))
+        parameters = sum(p.numel() for p in setup.parameters.trainable)
         plan = _describe_as_plan(setup, parameters)
         sizes = {"nodes": setup.algorithm.nodes, "parameters": parameters}
         self._description = setup.algorithm.describe_network() | sizes | {"warnings": setup.warnings}

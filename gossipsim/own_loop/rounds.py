@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import copy
 import math
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, cast
 
 import torch
@@ -21,9 +23,11 @@ from torch import Tensor, nn
 
 from gossipsim.algorithm.rounds import IdleRounds, run_round
 from gossipsim.network import Network
-from gossipsim.nodes import NodeConfig, Nodes, OutOfSteps, list_trainable_parameters
-from gossipsim.own_loop.engine import Request, Tape, UserLoopEngine, UserStep
+from gossipsim.nodes import NodeConfig, Nodes, OutOfSteps
+from gossipsim.nodes.oracles import Oracles
+from gossipsim.own_loop.engine import Request, UserLoopEngine, UserStep
 from gossipsim.own_loop.settings import Setup
+from gossipsim.own_loop.tape import Tape
 from gossipsim.strategies import rounds_within
 from gossipsim.utils.torch_private import pytree
 from gossipsim.utils.trees import Tree
@@ -40,6 +44,8 @@ class Rounds:
         device_type: That of the node's row, such as "cuda".
         request: The gradient that the strategy waits for; None between rounds.
         is_finished: Whether all steps have been taken.
+        has_begun: Whether the strategy has run beyond its `init`.
+        has_failed: Whether an exception has ended the coroutine.
         is_running: Whether the strategy is running, as opposed to the user's loop.
         records: Whether rounds are recorded, so that they can be saved before their end. That copies the state of the
             algorithm once per round, so after the first round it continues only if a round can pause more than once.
@@ -47,15 +53,21 @@ class Rounds:
 
     def __init__(self, setup: Setup, world: World, network: Network, step: int = 0, round_: int = 0) -> None:
         algorithm = replace(setup.algorithm, network=network)
-        dtype = list_trainable_parameters(setup.model)[0].dtype
-        recipe = _GivenNode(lambda: setup.model, lambda _: (setup.optimizer, None), algorithm.seed, dtype=dtype)
+        self._parameters = parameters = setup.parameters
+        model, optimizer = parameters.row_model, setup.optimizer
+        recipe = _GivenNode(lambda: model, lambda _: (optimizer, None), algorithm.seed, dtype=parameters.dtype)
+        parameters.copy_to_mirror()
         shard = torch.arange(setup.settings.samples or 1)
-        self.nodes = _OwnNodes(world, cast(Any, None), recipe, [shard], None, engine=UserLoopEngine)
+        engine = partial(UserLoopEngine, parameters=parameters)
+        self.nodes = _OwnNodes(world, cast(Any, None), recipe, [shard], None, engine=engine)
+        if parameters.mirror is not None and not parameters.is_sharded:  # the sets belong to the user's parameters
+            self.nodes.oracles = Oracles(None, setup.model, optimizer)
         self.engine = cast(UserLoopEngine, self.nodes.engine)
         self.mix = algorithm.connect(self.nodes)
         self.mix.conservation.is_enabled = False
         self._strategy, self._steps = algorithm.strategy, algorithm.steps or math.inf
         self._strategy.init(self.nodes, self.mix)
+        parameters.copy_to_model()
         self.nodes.step, self.mix.round = step, round_
         self.nodes.between_steps, self.engine.pause = self._begin_next_step, self._pause
         self.device_type = world.device.type
@@ -65,29 +77,52 @@ class Rounds:
         self.records = rounds not in (None, _SAMPLED_STEPS) or not algorithm.claims.full_participation
         self._start: Tree = None  # the state at the start of this round
         self._resumes = 0  # within this round
+        self._idle_rounds = IdleRounds(self._strategy)
         self._coroutine = greenlet(self._run_rounds)
+        self._thread = threading.get_ident()
+        self.has_begun = False
+        self.has_failed = False
 
     def resume(self, step: UserStep) -> None:
         """Continues up to the next pause. `step` answers the present request."""
-        if self._coroutine.dead:
+        if self.has_failed:
             raise RuntimeError("the strategy has failed with an earlier error; create a new Decentralized")
-        if self._start is None and self._resumes == 0 and (self.records or not self._coroutine):
+        if self._thread != threading.get_ident():
+            self._move_to_this_thread()
+        self._parameters.copy_to_mirror()
+        if self._start is None and self._resumes == 0 and (self.records or not self.has_begun):
             self._start, self.engine.tape = self._copy_state(), Tape([])
         self._resumes += 1
+        self.has_begun = True
         self._coroutine.parent, self.is_running = getcurrent(), True
         try:
             self._coroutine.switch(step)
+        except BaseException:
+            self.has_failed = True
+            raise
         finally:
             self.is_running = False
+        self._parameters.copy_to_model()
+
+    def _move_to_this_thread(self) -> None:
+        """A coroutine belongs to one thread. Between rounds it has no state, so another one can take its place."""
+        if self._resumes:
+            raise RuntimeError(
+                f"Decentralized has begun round {self.mix.round} in another thread; call the model and "
+                "optimizer.step() from one thread until a round ends. With a reentrant checkpoint around the whole "
+                "model, call wants_gradient() before the forward pass"
+            )
+        self._coroutine = greenlet(self._run_rounds)
+        self._thread = threading.get_ident()
 
     @property
-    def has_failed(self) -> bool:
-        """Whether an exception has ended the coroutine."""
-        return bool(self._coroutine.dead) and not self.is_finished
+    def has_state(self) -> bool:
+        """Whether the strategy keeps anything but the rows from one round to the next."""
+        return bool(self.nodes.state_bytes()[0]) or hasattr(self._strategy, "state_dict")
 
     def discard(self) -> None:
         """Ends the coroutine, which releases the memory of its round."""
-        if self._coroutine:
+        if self._coroutine and self._thread == threading.get_ident():
             self._coroutine.parent = getcurrent()
             self._coroutine.throw()
 
@@ -114,6 +149,7 @@ class Rounds:
         self.mix.load_state_dict(start["mix"])
         if hasattr(self._strategy, "load_state_dict"):
             self._strategy.load_state_dict(copy.deepcopy(start["strategy"]))
+        self._parameters.copy_to_model()
         self.is_finished = self.nodes.step >= self._steps
         if state["resumes"]:
             self._start, self.engine.tape = self._copy_state(), Tape.replaying(state["tape"])
@@ -121,12 +157,11 @@ class Rounds:
             self.resume(UserStep(lambda: None, has_gradient=False))
 
     def _run_rounds(self, _: UserStep) -> None:
-        idle_rounds = IdleRounds(self._strategy)
         try:
             while True:
                 first_step = self.nodes.step
                 run_round(self._strategy, self.nodes, self.mix)
-                idle_rounds.count(has_stepped=self.nodes.step > first_step)
+                self._idle_rounds.count(has_stepped=self.nodes.step > first_step)
                 self.records |= self.nodes.step > first_step + 1
                 self._resumes = 0
                 if self._start is not None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from itertools import zip_longest
 from typing import Any, NamedTuple
 
 import networkx as nx
-import torch
 from torch import nn
 from torch.optim import Optimizer
 
@@ -34,11 +34,14 @@ from gossipsim.config.json_source import to_json
 from gossipsim.config.models import EXPERIMENT_ADAPTER, find_shape_errors
 from gossipsim.config.names import format_spec
 from gossipsim.config.runs import strip_names, to_canonical_json
-from gossipsim.given import find_object_paths, is_instance
+from gossipsim.engines.node import needs_closure
+from gossipsim.given import find_object_paths
 from gossipsim.introspection.identity import identify_object
 from gossipsim.network import Network
-from gossipsim.nodes import list_trainable_parameters
-from gossipsim.objects.optimizers import describe_optimizer, list_parameters
+from gossipsim.objects.optimizers import list_parameters
+from gossipsim.own_loop.optimizers import describe_optimizers, join_optimizers, list_members
+from gossipsim.own_loop.parameters import UserParameters
+from gossipsim.own_loop.transfers import list_caches
 from gossipsim.spec.build import Spec
 from gossipsim.utils.streams import seeded
 
@@ -61,10 +64,12 @@ class Setup(NamedTuple):
     """The user's model and optimizer, with their checked algorithm.
 
     Attributes:
+        optimizer: Several are one :class:`~gossipsim.own_loop.optimizers.OptimizerList`.
         optimizer_name: Its class and its settings at the start.
     """
 
     model: nn.Module
+    parameters: UserParameters
     optimizer: Optimizer
     optimizer_name: str
     algorithm: Algorithm
@@ -72,23 +77,25 @@ class Setup(NamedTuple):
     warnings: list[str]
 
 
-def build_setup(model: nn.Module, optimizer: Optimizer, settings: Settings, nodes: int) -> Setup:
+def build_setup(parameters: UserParameters, optimizers: list[Any], settings: Settings, nodes: int) -> Setup:
     """Builds and checks the algorithm.
 
     Raises:
         ConfigError: naming the invalid arguments.
     """
-    if problems := [*_find_argument_problems(model, optimizer, settings)]:
+    model = parameters.model
+    if problems := [*_find_optimizer_problems(model, optimizers), *_find_argument_problems(settings)]:
         raise ConfigError(problems)
+    optimizer = join_optimizers(optimizers)
     settings = settings._replace(seed=int(settings.seed))
     try:
         with preserve_process(), seeded(settings.seed, 0, "init"):
             algorithm = _build_algorithm(settings, nodes)
-            warnings = _check_setup(model, optimizer, algorithm, settings)
+            warnings = _check_setup(parameters, optimizer, algorithm, settings)
     except ConfigError as error:
         raise ConfigError(list(map(render_for_python, error.issues))) from error.__cause__
     texts = [str(render_for_python(warning)) for warning in warnings]
-    return Setup(model, optimizer, describe_optimizer(optimizer), algorithm, settings, texts)
+    return Setup(model, parameters, optimizer, describe_optimizers(optimizer), algorithm, settings, texts)
 
 
 def _write_sections(settings: Settings, nodes: int) -> dict[str, Any]:
@@ -112,49 +119,59 @@ def _build_algorithm(settings: Settings, nodes: int) -> Algorithm:
     return build_algorithm(strategy, network, settings.seed, settings.steps, make_network)
 
 
-def _check_setup(model: nn.Module, optimizer: Optimizer, algorithm: Algorithm, settings: Settings) -> list[Issue]:
+def _check_setup(
+    parameters: UserParameters, optimizer: Optimizer, algorithm: Algorithm, settings: Settings
+) -> list[Issue]:
     """Raises a ConfigError with all errors, or returns the warnings."""
+    model = parameters.model
     with config_errors_at("optimizer"):
         facts = inspect_optimizer(optimizer, model)
+    left_out = facts.left_out  # the remedy differs from that of gs.train
+    facts = replace(facts, left_out=(), itemsize=parameters.dtype.itemsize)
+    if len(members := list_members(optimizer)) > 1:
+        name = " + ".join(type(member).__name__ for member in members)
+        facts = replace(facts, name=name, path=name)
     used = list_network_settings(algorithm) | list_optimizer_settings(facts)
     errors = BuildErrors()
     errors.attempt(check_algorithm, algorithm, facts)
     errors.extend(find_unsupported_settings(algorithm, facts, used, fatal=True))
-    errors.attempt(try_outer_optimizer, algorithm, model)
+    errors.attempt(try_outer_optimizer, algorithm, parameters.row_model)
+    if parameters.is_sharded and facts.restricts:
+        errors.extend(
+            [Issue.at("optimizer", "a feasible set or a regularizer needs whole parameters, which FSDP shards")]
+        )
     errors.extend(_find_strategy_problems(algorithm, settings))
     errors.raise_if_any()
     return [
         *warn_network(algorithm),
+        *_warn_left_out(left_out),
         *warn_algorithm(algorithm, facts, used, has_given_weights=settings.mixing is not None),
         *warn_no_exchange(algorithm),
         *_warn_arguments(model, optimizer, algorithm, settings),
     ]
 
 
-def find_device(model: nn.Module) -> torch.device:
-    """The device of a model whose trainable parameters can form a row.
-
-    Raises:
-        ConfigError: They cannot.
-    """
-    if not isinstance(model, nn.Module):
-        raise ConfigError([f"model: expected a torch.nn.Module, got a {type(model).__name__}"])
-    if is_instance(model, "torch.nn.parallel", "DistributedDataParallel"):
-        raise ConfigError(["model: DistributedDataParallel would still average the gradients; pass the plain model"])
-    if not (parameters := list_trainable_parameters(model)):
-        raise ConfigError(["model: it has no trainable parameters"])
-    if any(isinstance(p, nn.UninitializedParameter) for p in parameters):
-        raise ConfigError(["model: its lazy layers have no parameters yet; call it once on a batch first"])
-    if len(kinds := sorted({f"{p.dtype} on {p.device}" for p in parameters})) > 1:
-        raise ConfigError([f"model: trainable parameters must have one type and device, got {' and '.join(kinds)}"])
-    return parameters[0].device
+def _warn_left_out(names: tuple[str, ...]) -> Iterator[Issue]:
+    if names:
+        remedy = "if another optimizer does, pass both as a list; otherwise freeze them with requires_grad_(False)"
+        yield Issue.at("optimizer", f"it does not train {abbreviate_names(names)}; {remedy}")
 
 
-def _find_argument_problems(model: nn.Module, optimizer: Any, settings: Settings) -> Iterator[str]:
-    if not (hasattr(optimizer, "param_groups") and hasattr(optimizer, "step")):
-        yield f"optimizer: expected the optimizer of the model, got {optimizer!r}"
-    elif not set(list_parameters(optimizer)) & set(model.parameters()):
-        yield "optimizer: none of its parameters belongs to the model"
+def _find_optimizer_problems(model: nn.Module, optimizers: list[Any]) -> Iterator[str]:
+    if not optimizers:
+        yield "optimizer: the list is empty"
+    if len(set(map(id, optimizers))) < len(optimizers):
+        yield "optimizer: the list has one of them twice"
+    for optimizer in optimizers:
+        if not (hasattr(optimizer, "param_groups") and hasattr(optimizer, "step")):
+            yield f"optimizer: expected the optimizer of the model, got {optimizer!r}"
+        elif not set(list_parameters(optimizer)) & set(model.parameters()):
+            yield "optimizer: none of its parameters belongs to the model"
+        elif len(optimizers) > 1 and needs_closure(optimizer):
+            yield f"optimizer: {type(optimizer).__name__} re-evaluates the gradient, so it cannot be one of several"
+
+
+def _find_argument_problems(settings: Settings) -> Iterator[str]:
     if settings.on_failure not in ("raise", "continue"):
         yield f'on_failure: expected "raise" or "continue", got {settings.on_failure!r}'
     for name, value in settings._asdict().items():
@@ -205,11 +222,18 @@ def describe_settings(setup: Setup) -> dict[str, list[str]]:
         f"{'' if tensor.requires_grad else 'fixed '}{name} {tuple(tensor.shape)} {tensor.dtype}"
         for name, tensor in (*model.named_parameters(), *model.named_buffers())
     ]
+    tensors = drop_caches(tensors, model)
     numbers = {"steps": setup.settings.steps, "seed": setup.algorithm.seed, "on_failure": setup.settings.on_failure}
     weights = setup.algorithm.network.matrix(0).tocoo()
     edges = hashlib.sha256(repr([weights.row.tolist(), weights.col.tolist()]).encode()).hexdigest()[:12]
     settings["topology"].append(f"edges with the checksum {edges}")
     return settings | {"model": tensors} | {name: [repr(value)] for name, value in numbers.items()}
+
+
+def drop_caches(tensors: list[str], model: nn.Module) -> list[str]:
+    """The setting "model" without the non-persistent buffers, which may differ between ranks and runs."""
+    prefixes = tuple(f"fixed {name} (" for name in list_caches(model))
+    return [text for text in tensors if not text.startswith(prefixes)]
 
 
 def _describe_spec(spec: Mapping[str, Any]) -> list[str]:

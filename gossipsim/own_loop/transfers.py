@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 
 import torch
@@ -9,36 +10,73 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from gossipsim.engines.node import optimizer_to_tree, restore_optimizer
+from gossipsim.own_loop.parameters import get_local
 from gossipsim.trainers.buffers import compute_first_and_mean, flatten_buffers, restore_mean
-from gossipsim.utils.torch_private import pytree
+from gossipsim.utils.torch_private import list_non_persistent_buffers, pytree
 from gossipsim.utils.trees import PackedTrees, Tree, unflatten_tree
 from gossipsim.world import World
 
 
 def read_buffers(model: nn.Module) -> dict[str, Tensor]:
-    """The dense buffers of a model by name. Sparse ones are constants."""
+    """The buffers in the state of a model, by name. Sparse ones are constants, and non-persistent ones caches."""
+    caches = list_caches(model)
+    return {name: values for name, values in _read_dense_buffers(model).items() if name not in caches}
+
+
+def list_caches(model: nn.Module) -> set[str]:
+    """The names of the non-persistent buffers."""
+    modules = model.named_modules()
+    return {f"{path}.{name}".lstrip(".") for path, module in modules for name in list_non_persistent_buffers(module)}
+
+
+def _read_dense_buffers(model: nn.Module) -> dict[str, Tensor]:
     return {name: values for name, values in model.named_buffers() if values.layout == torch.strided}
 
 
+def _find_unequal_shapes(buffers: dict[str, Tensor], world: World) -> set[str]:
+    """The buffers that do not have one shape and type on all ranks. Collective."""
+    if world.size == 1:
+        return set()
+    own = {name: f"{tuple(values.shape)} {values.dtype}" for name, values in buffers.items()}
+    by_rank = [json.loads(text) for text in world.all_gather_text(json.dumps(own))]
+    return {name for forms in by_rank for name in forms if any(other.get(name) != forms[name] for other in by_rank)}
+
+
 def average_buffers(model: nn.Module, world: World) -> dict[str, Tensor]:
-    """The buffers of the mean model: the mean for floating-point numbers, otherwise rank 0's value. Collective."""
-    buffers = {name: values.clone() for name, values in read_buffers(model).items()}
+    """The buffers of the mean model: the mean for floating-point numbers, otherwise rank 0's value. Collective.
+
+    Raises:
+        ValueError: The shape of a buffer differs between the ranks.
+    """
+    buffers = {name: get_local(values).clone() for name, values in read_buffers(model).items()}
+    if unequal := sorted(_find_unequal_shapes(buffers, world)):
+        raise ValueError(
+            f"the buffer {unequal[0]} has no mean, because its shape differs between the ranks; if it is a cache, "
+            "register it with persistent=False"
+        )
     if buffers and world.size > 1:
         names = list(buffers)
         restore_mean(buffers, names, *compute_first_and_mean(world, flatten_buffers(buffers, names)[None]))
     return buffers
 
 
-def copy_model(model: nn.Module, world: World, donor: int, receivers: Sequence[int]) -> None:
-    """Copies all parameters and buffers from one rank to some others, in place."""
-    if not receivers or world.rank not in (donor, *receivers):
-        return
-    for tensor in (*model.parameters(), *model.buffers()):
-        if tensor.numel() and tensor.layout == torch.strided:
-            values = tensor.detach().to("cpu", memory_format=torch.contiguous_format, copy=True)
-            world.collectives.send_to(values.view(-1).view(torch.uint8), donor, receivers)
-            if world.rank != donor:
-                tensor.detach().copy_(values)
+def copy_model(model: nn.Module, world: World, donors: dict[int, list[int]]) -> None:
+    """Copies the parameters, and the buffers that have one shape everywhere, between ranks in place. Collective.
+
+    Args:
+        donors: The receivers of each rank that sends its model.
+    """
+    buffers = _read_dense_buffers(model)
+    unequal = _find_unequal_shapes(buffers, world)
+    dense = [p for p in model.parameters() if p.layout == torch.strided]
+    tensors = [*dense, *(values for name, values in buffers.items() if name not in unequal)]
+    for donor, receivers in donors.items():
+        if receivers and world.rank in (donor, *receivers):
+            for tensor in filter(Tensor.numel, map(get_local, tensors)):
+                values = tensor.to("cpu", memory_format=torch.contiguous_format, copy=True)
+                world.collectives.send_to(values.view(-1).view(torch.uint8), donor, receivers)
+                if world.rank != donor:
+                    tensor.copy_(values)
 
 
 def copy_optimizer(optimizer: Optimizer, world: World, donor: int, receivers: Sequence[int]) -> None:

@@ -7,6 +7,7 @@ Fallbacks cost time or memory, never correctness. If hooks or the tensors of mod
 from __future__ import annotations
 
 import sys
+import weakref
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, ExitStack, suppress
 from functools import wraps
@@ -46,9 +47,27 @@ CAN_INSPECT = (
 """Whether this version of PyTorch keeps hooks and tensors where the functions below read them."""
 
 
+FORWARD_PRE_HOOKS = _FORWARD_HOOKS[0]
+"""The attribute of a module with the hooks that run before its forward pass."""
+
+
+class PassiveHook:
+    """A hook for all optimizers that changes nothing, and so keeps no run from an engine. It calls a method weakly."""
+
+    def __init__(self, method: Callable[[Optimizer], None]) -> None:
+        self._method = weakref.WeakMethod(method)
+
+    def __call__(self, optimizer: Optimizer, *_: object) -> None:
+        if not torch.compiler.is_compiling() and (method := self._method()) is not None:
+            method(optimizer)
+
+
 def may_have_global_hooks() -> bool:
     """Whether there are hooks for all modules or all optimizers, or hooks cannot be inspected."""
-    return not CAN_INSPECT or any(_GLOBAL_REGISTRIES)
+    if not CAN_INSPECT:
+        return True
+    registries: list[Any] = _GLOBAL_REGISTRIES
+    return any(registries) and any(type(hook) is not PassiveHook for hooks in registries for hook in hooks.values())
 
 
 def get_forward_hooks(module: nn.Module) -> list[Callable[..., Any]]:
@@ -230,6 +249,39 @@ HANDLES_LOSS_SCALING = "_step_supports_amp_scaling"
 
 Without it, GradScaler does not call `step` after an overflow, which then looks like a shorter data loader.
 """
+
+
+def mark_as_stepped(optimizer: Optimizer) -> None:
+    """Keeps a scheduler from warning that it has stepped before its optimizer."""
+    vars(optimizer)["_opt_called"] = True
+
+
+def list_non_persistent_buffers(module: nn.Module) -> set[str]:
+    """The names of the module's own buffers that its `state_dict` leaves out; none as the fallback."""
+    return getattr(module, "_non_persistent_buffers_set", set())
+
+
+def get_active_ddp() -> nn.Module | None:
+    """The DistributedDataParallel whose forward pass is running; None as the fallback."""
+    return getattr(nn.parallel.DistributedDataParallel, "_active_ddp_module", None)
+
+
+def allows_graph_breaks() -> bool:
+    """While `torch.compile` traces: whether it may leave the graph, unlike with `fullgraph`. True as the fallback."""
+    with suppress(KeyError, AttributeError):
+        tracer = sys.modules["torch._dynamo.symbolic_convert"].InstructionTranslator.current_tx()
+        return not (tracer.one_graph or getattr(tracer, "error_on_graph_break", False))
+    return True
+
+
+vars(allows_graph_breaks)["_dynamo_marked_constant"] = True  # `assume_constant_result`, which would import Dynamo
+
+
+def get_group_store(group: Any) -> Any:
+    """The store of a process group. torch 2.7 has no public method for it."""
+    if hasattr(group, "get_group_store"):
+        return group.get_group_store()
+    return vars(torch.distributed.distributed_c10d)["_get_process_group_store"](group)
 
 
 def read_group_timeout(group: Any) -> float | None:

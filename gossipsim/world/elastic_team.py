@@ -31,6 +31,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import Store
 
+from gossipsim.utils.torch_private import get_group_store
 from gossipsim.world.group_transport import GroupTransport
 from gossipsim.world.team import (
     Group,
@@ -227,7 +228,7 @@ def _open_store(group: Group | None, timeout: float) -> Store:
     """The store of a group. That of the default group has no prefix, so a restarted rank finds the same keys."""
     if (parent := get_group(group)) is None:
         return _connect_store(locate_rank(None)[0], timeout)
-    store: Any = parent.get_group_store()
+    store: Any = get_group_store(parent)
     while parent is get_group(None) and hasattr(store, "underlying_store"):
         store = store.underlying_store
     return store  # type: ignore[no-any-return]

@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import Store
 
-from gossipsim.utils.torch_private import read_group_timeout
+from gossipsim.utils.torch_private import get_group_store, read_group_timeout
 from gossipsim.world.group_transport import GroupTransport, run_collective
 from gossipsim.world.process_group import STARTUP_SECONDS, ProcessGroup, join_attempt
 from gossipsim.world.transport import DEFAULT_TIMEOUT, PeerLost, SingleProcessTransport, Transport, read_timeout
@@ -128,7 +128,7 @@ class FixedTeam:
         self.members = list(range(self.size))
         patience = timedelta(seconds=self.timeout)
         with store_errors():
-            self._store, _ = join_attempt(parent.get_group_store(), self.rank, self.size, patience)
+            self._store, _ = join_attempt(get_group_store(parent), self.rank, self.size, patience)
             self._store.set(f"progress/{self.rank}", json.dumps(Progress()))
         has_nccl = device.type == "cuda" and "nccl" in dist.get_backend_config(parent)
         gloo = connect_gloo(self._store, self.rank, self.size, patience)
@@ -195,6 +195,13 @@ def locate_rank(group: Group | None) -> tuple[int, int]:
     if not isinstance(parent, Group):
         raise ValueError(f"group must be a process group with this rank as a member, got {parent!r}")
     return parent.rank(), parent.size()
+
+
+def list_job_ranks(group: Group | None) -> list[int]:
+    """The ranks of a group's members in the whole job, in their order in the group."""
+    if (parent := get_group(group)) is None:
+        return list(range(locate_rank(None)[1]))
+    return dist.get_process_group_ranks(parent)
 
 
 def choose_timeout(group: Group | None) -> float:

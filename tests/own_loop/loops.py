@@ -169,6 +169,48 @@ def bfloat16(wrap: Wrap, seed: int) -> nn.Module:
     return model
 
 
+def mixed_types(wrap: Wrap, seed: int) -> nn.Module:
+    model = mlp()
+    model[0].bfloat16().register_forward_hook(lambda _, __, output: output.float())
+    wrap(model, optimizer := torch.optim.AdamW(model.parameters(), lr=0.01))
+    for x, y in batches(seed):
+        take_steps(model, optimizer, [(x.bfloat16(), y)])
+        model[0].weight.data.clamp_(-0.3, 0.3)
+    return model
+
+
+def compiled_into_one_graph(wrap: Wrap, seed: int) -> nn.Module:
+    model = mlp()
+    wrap(model, optimizer := torch.optim.SGD(model.parameters(), lr=0.1))
+    take_steps(torch.compile(model, fullgraph=True, backend="eager"), optimizer, batches(seed))
+    return model
+
+
+def scripted_afterwards(wrap: Wrap, seed: int) -> nn.Module:
+    model = mlp()
+    wrap(model, optimizer := torch.optim.SGD(model.parameters(), lr=0.1))
+    for x, y in batches(seed, 2):
+        take_steps(model, optimizer, [(x, y)])
+        for export in (torch.jit.script(model), torch.jit.script(copy.deepcopy(model)), torch.jit.trace(model, x)):
+            torch.testing.assert_close(export(x), copy.deepcopy(model)(x))
+    return model
+
+
+def sharpness_aware(wrap: Wrap, seed: int) -> nn.Module:
+    model = mlp()
+    wrap(model, optimizer := torch.optim.SGD(model.parameters(), lr=0.1))
+    for x, y in batches(seed, 10):
+        ascent = torch.autograd.grad(cross_entropy(model(x), y), list(model.parameters()))
+        with torch.no_grad():
+            torch._foreach_add_(list(model.parameters()), ascent, alpha=0.05)
+        optimizer.zero_grad()
+        cross_entropy(model(x), y).backward()
+        with torch.no_grad():
+            torch._foreach_sub_(list(model.parameters()), ascent, alpha=0.05)
+        optimizer.step()
+    return model
+
+
 def sparse_gradients(wrap: Wrap, seed: int) -> nn.Module:
     torch.manual_seed(0)
     model = nn.EmbeddingBag(40, 3, sparse=True)
@@ -206,6 +248,10 @@ LOOPS = [
     copies_of_the_model,
     channels_last,
     bfloat16,
+    mixed_types,
+    compiled_into_one_graph,
+    scripted_afterwards,
+    sharpness_aware,
     sparse_gradients,
     muon,
     torchscript,

@@ -152,12 +152,12 @@ def test_unsuitable_objects_are_refused() -> None:
         gs.Decentralized(model, torch.optim.LBFGS(model.parameters()), gs.strategies.GradientTracking())
     with pytest.raises(gs.ConfigError, match="optimizer: none of its parameters belongs to the model"):
         gs.Decentralized(model, torch.optim.SGD(mlp().parameters(), lr=0.1))
-    model[0].double()
-    with pytest.raises(gs.ConfigError, match="one type and device"):
+    model[0].to("meta")
+    with pytest.raises(gs.ConfigError, match="must be on one device"):
         gs.Decentralized(model, torch.optim.SGD(model.parameters(), lr=0.1))
-    model, optimizer, _ = _wrap()
+    model, _, _ = _wrap()
     with pytest.raises(gs.ConfigError, match="another Decentralized still uses it"):
-        gs.Decentralized(model, optimizer)
+        gs.Decentralized(model, torch.optim.SGD(model[0].parameters(), lr=0.1))
     with pytest.raises(ValueError, match="changed its type or device"):
         model.double()(torch.ones(2, 4).double())
 

@@ -1,0 +1,229 @@
+"""What the user's loop means for the strategy, and the checks that it is the loop that we assume.
+
+forward pass        starts the next round, up to its first gradient, so that messages travel meanwhile
+optimizer.step()    hands the gradient to the strategy, which runs up to the next gradient or the end of the round
+load_state_dict()   of the model: the strategy starts again before the next gradient
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from gossipsim.caller import warn_caller
+from gossipsim.own_loop.engine import UserStep
+from gossipsim.own_loop.member import Call, MeanModel, Member
+from gossipsim.own_loop.model_hooks import install_model_hooks
+from gossipsim.own_loop.placement import Placement
+from gossipsim.own_loop.settings import Setup
+from gossipsim.own_loop.steps import StepHooks
+from gossipsim.utils.torch_private import get_active_ddp
+from gossipsim.utils.trees import Tree
+
+MAX_UPDATES_WITHOUT_STEP = 8
+"""Changes of most parameters between forward passes, after which a loop is taken to update them by hand.
+
+SAM and its variants change them a few times per step.
+"""
+
+_BYPASS_REMEDY = (
+    "pass the optimizer that steps to Decentralized, or all of them as a list; to change optimizers, close() it and "
+    "create a new one"
+)
+
+
+class Driver:
+    """Hooks into the user's model and optimizers until :meth:`close`.
+
+    Attributes:
+        holds_mean: Whether the model has the mean of all nodes at present.
+        hooks: Is closed with the driver.
+    """
+
+    def __init__(self, setup: Setup, member: Member, placement: Placement, steps: StepHooks) -> None:
+        self._member = member
+        self._placement = placement
+        self._steps = steps
+        self._parameters = setup.parameters
+        self.is_closed = False
+        self.holds_mean = False
+        self._is_prepared = False  # the strategy waits for this node's gradient, and the model is at its point
+        self._has_overrun = False
+        self._has_reported_bypass = False
+        self._versions = self._parameters.read_versions()  # after the last step or forward pass
+        self._updates = 0  # since the last step
+        self.hooks = install_model_hooks(setup.model, self._before_forward, self._before_load)
+        self.hooks.callback(steps.remove)
+        steps.install(self)
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the strategy has control."""
+        return self._member.rounds.is_running
+
+    def require_training(self, action: str) -> None:
+        """Raises RuntimeError if the model does not have this node's parameters."""
+        if self.is_closed or self.holds_mean:
+            raise RuntimeError(f"{action} {'after close()' if self.is_closed else 'within mean_model()'}")
+
+    def prepare_gradient(self) -> bool:
+        """See :meth:`gossipsim.Decentralized.wants_gradient`."""
+        self.require_training("wants_gradient()")
+        rounds = self._member.rounds
+        if self._is_prepared:
+            rounds.records = True  # gradients are accumulated, so an epoch can end within a round
+        elif not rounds.is_finished:
+            if self._member.loads.is_watching:
+                self._parameters.check_identity()
+            rounds.engine.check_model()
+            self._is_prepared = self._member.reach_gradient()
+            if (request := self._member.rounds.request) is not None and request.point is not None:
+                self._member.rounds.engine.bind(request.point)
+        return self._is_prepared
+
+    def read_model(self, action: str) -> None:
+        """Gives the node's row the present values of the model, unless that has another row."""
+        self._steps.require_complete_step(action)
+        if not (self.holds_mean or self.is_closed or self._is_at_other_point):
+            self._member.rounds.engine.read_model()
+
+    def join(self, call: Call) -> MeanModel | None:
+        """See :meth:`Member.join`."""
+        action = f"{call.name.lower()}()"
+        self.require_training(action)
+        self._forget_request()
+        self.read_model(action)
+        if call is Call.CLOSE and self._updates > 1:
+            self._report_manual_updates()
+        return self._member.join(call)
+
+    def load_state(self, state: dict[str, Tree]) -> None:
+        """See :meth:`Member.load_state_dict`."""
+        self._forget_request()
+        self.read_model("load_state_dict()")
+        self._member.load_state_dict(state)
+        self._versions = self._parameters.read_versions()
+
+    def close(self) -> None:
+        """Removes the hooks."""
+        self.is_closed = True
+        self.hooks.close()
+        self._forget_request()
+
+    @property
+    def _is_at_other_point(self) -> bool:
+        request = self._member.rounds.request
+        return self._is_prepared and request is not None and request.point is not None
+
+    def _forget_request(self) -> None:
+        """Returns the model to its own row, if it was prepared for a gradient at another point."""
+        if self._is_at_other_point:
+            self._member.rounds.engine.bind(None)
+        self._is_prepared = False
+
+    # The hooks of the model
+
+    def _before_forward(self, module: nn.Module) -> None:
+        if module is not self._parameters.model or self.holds_mean or self.is_running:
+            return
+        is_training = module.training and torch.is_grad_enabled()
+        ddp = get_active_ddp()
+        problem = None if ddp is None else self._placement.find_ddp_problem(ddp)
+        if problem is not None and torch.is_grad_enabled():
+            raise RuntimeError(problem)
+        if is_training:
+            self._steps.require_complete_step("a forward pass", allows_taken=True)
+            if self._is_prepared:
+                self._count_updates()
+            self.prepare_gradient()
+
+    def _before_load(self, module: nn.Module) -> None:
+        if self.is_running:
+            return
+        if self.holds_mean:
+            warn_caller(["weights that are loaded within mean_model() are dropped at its end; load them outside"])
+            return
+        loads = self._member.loads
+        self._forget_request()
+        if not loads.is_watching:
+            # Distributed checkpoints write into the tensors of state_dict() before they call load_state_dict().
+            is_overwritten = self._find_changed_share() > 0.5
+            loads.watch(None if is_overwritten else self._member.rounds.engine.read_model())
+        loads.count_load(module)
+
+    # The hooks of the optimizers
+
+    def take_step(self, step: UserStep) -> Any:
+        """Hands a step to the strategy, and returns its loss."""
+        self.require_training("optimizer.step()")
+        if not (self._is_prepared or self._prepare_late(has_closure=step.closure is not None)):
+            if not self._has_overrun:
+                steps = self._member.rounds.nodes.step
+                warn_caller([f"the run has ended with steps={steps}, so further steps change nothing"])
+            self._has_overrun = True
+            return None
+        self._forget_request()
+        self._member.answer(step)
+        self._versions = self._parameters.read_versions()
+        self._updates = 0
+        return step.loss
+
+    def wants_plain_step(self) -> bool:
+        """Whether the next step is that of the user's optimizers on the user's gradients."""
+        self.require_training("optimizer.step()")
+        is_prepared = self._is_prepared or self._prepare_late(has_closure=False)
+        request = self._member.rounds.request
+        return is_prepared and request is not None and request.is_plain
+
+    def _prepare_late(self, *, has_closure: bool) -> bool:
+        """:meth:`prepare_gradient` for a step without a forward pass in training mode. Its gradient may exist."""
+        if has_closure:
+            return self.prepare_gradient()
+        rounds = self._member.rounds
+        evaluated_at = rounds.engine.read_model().clone()
+        is_prepared = self.prepare_gradient()
+        if is_prepared and rounds.request is not None and rounds is self._member.rounds:
+            point = rounds.nodes.X[0] if rounds.request.point is None else rounds.request.point
+            if not torch.allclose(point, evaluated_at, rtol=0, atol=0, equal_nan=True):
+                raise RuntimeError(
+                    "the strategy changes the parameters before this gradient, but the model was not called in "
+                    "training mode, or within one compiled graph; call wants_gradient() before you compute the loss"
+                )
+        return is_prepared
+
+    # Steps that go past the strategy
+
+    def report_bypass(self, optimizer: Optimizer) -> None:
+        """Raises RuntimeError for a step that the strategy has not seen. Warns if that cannot change the result."""
+        if self.holds_mean:  # such as a probe that is dropped with the mean
+            return
+        problem = f"a step of {type(optimizer).__name__} has changed the model past Decentralized; {_BYPASS_REMEDY}"
+        if self._member.team.size > 1 or self._member.rounds.has_state:
+            raise RuntimeError(problem)
+        self._warn_bypass(problem)
+
+    def _count_updates(self) -> None:
+        """Notices a loop that updates the parameters without any optimizer."""
+        self._updates += self._find_changed_share() > 0.5
+        self._versions = self._parameters.read_versions()
+        if self._updates >= MAX_UPDATES_WITHOUT_STEP:
+            self._report_manual_updates()
+
+    def _find_changed_share(self) -> float:
+        """The share of the parameters that were written to. A few, such as a renormalized embedding, mean nothing."""
+        pairs = zip(self._parameters.read_versions(), self._versions, strict=True)
+        return sum(now != before for now, before in pairs) / len(self._versions)
+
+    def _report_manual_updates(self) -> None:
+        self._warn_bypass(
+            f"the parameters have changed {self._updates} times without optimizer.step(), so nothing is exchanged; "
+            "update them in the step() of the optimizer that Decentralized has"
+        )
+
+    def _warn_bypass(self, problem: str) -> None:
+        if not self._has_reported_bypass:
+            self._has_reported_bypass = True
+            warn_caller([problem])

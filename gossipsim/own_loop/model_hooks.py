@@ -1,0 +1,76 @@
+"""Hooks in the user's model, with which it stays an ordinary model for copies, savers, compilers and TorchScript."""
+
+from __future__ import annotations
+
+import copy
+from collections import OrderedDict
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import partial
+
+import torch
+from torch import nn
+
+from gossipsim.own_loop.steps import restore_attribute
+from gossipsim.utils.torch_private import FORWARD_PRE_HOOKS, allows_graph_breaks
+
+Callback = Callable[[nn.Module], None]
+
+_PREPARE_SCRIPT = "__prepare_scriptable__"
+"""`torch.jit.script` compiles the result of this method in place of the module."""
+
+
+def install_model_hooks(model: nn.Module, before_forward: Callback, before_load: Callback) -> ExitStack:
+    """Hooks into the model. Closing the result removes the hooks.
+
+    Args:
+        before_forward: Called before a forward pass, unless that is being traced into a single graph.
+        before_load: Called with each module that has parameters, before `load_state_dict` changes them.
+    """
+    hooks = ExitStack()
+    with suppress(RuntimeError):  # TorchScript has no hooks
+        # It comes first because the hook of FSDP gathers the parameters.
+        hook = _ForwardHook(torch.compiler.disable(before_forward))
+        hooks.callback(model.register_forward_pre_hook(hook, prepend=True).remove)
+        prepare = partial(_copy_without_hook, model)
+        hooks.callback(restore_attribute, model, _PREPARE_SCRIPT, prepare, vars(model).get(_PREPARE_SCRIPT))
+        vars(model)[_PREPARE_SCRIPT] = prepare
+    for module in model.modules():
+        if any(p.requires_grad for p in module.parameters(recurse=False)):
+            with suppress(RuntimeError):
+                hooks.callback(module.register_load_state_dict_pre_hook(_Hook(before_load)).remove)  # type: ignore[no-untyped-call]
+    return hooks
+
+
+class _Hook:
+    """A hook of a module. Copies of the model, such as a moving average or a saved one, get one that does nothing."""
+
+    def __init__(self, callback: Callback | None = None) -> None:
+        self._callback = callback
+
+    def __call__(self, module: nn.Module, *_: object) -> None:
+        if self._callback is not None:
+            self._callback(module)
+
+    def __reduce__(self) -> tuple[type[_Hook], tuple[()]]:
+        return type(self), ()
+
+
+class _ForwardHook(_Hook):
+    """It is left out of a single graph. The strategy then catches up in `optimizer.step()`."""
+
+    def __call__(self, module: nn.Module, *_: object) -> None:
+        if self._callback is None or torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
+            return
+        if not torch.compiler.is_compiling() or allows_graph_breaks():
+            self._callback(module)
+
+
+def _copy_without_hook(model: nn.Module) -> nn.Module:
+    """A model with the same layers and parameters, but without the hook, which TorchScript cannot compile."""
+    plain = copy.copy(model)
+    del vars(plain)[_PREPARE_SCRIPT]
+    hooks = vars(model)[FORWARD_PRE_HOOKS].items()
+    vars(plain)[FORWARD_PRE_HOOKS] = OrderedDict(item for item in hooks if not isinstance(item[1], _Hook))
+    prepared: nn.Module = getattr(plain, _PREPARE_SCRIPT, lambda: plain)()
+    return prepared

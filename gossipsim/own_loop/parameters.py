@@ -1,0 +1,167 @@
+"""The user's trainable parameters, and how they become a row.
+
+Ordinary parameters are windows of the row, so nothing is copied. Parameters of several types cannot be, and neither can
+the shards of FSDP. The strategy then works on a mirror: a module with plain parameters of one type, whose values are
+copied to and from the model whenever control passes between the strategy and the user's code.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from gossipsim.config import ConfigError
+from gossipsim.given import is_instance
+from gossipsim.nodes import list_trainable_parameters
+from gossipsim.utils.torch_private import get_version
+
+
+def is_sharded(tensor: Tensor) -> bool:
+    """Whether it is a DTensor, as the parameters of FSDP2 are."""
+    return is_instance(tensor, "torch.distributed.tensor", "DTensor")
+
+
+def get_local(tensor: Any) -> Tensor:
+    """The numbers of a tensor that this rank has, without a copy. Writing to them is invisible to autograd."""
+    local: Tensor = tensor.detach().to_local().data if is_sharded(tensor) else tensor.data
+    return local
+
+
+class UserParameters:
+    """The parameters of the user's model.
+
+    Attributes:
+        trainable: Those that form the row, in its order.
+        device, dtype: Those of the row.
+        mirror: The module whose parameters are windows of the row, if that is not the model.
+
+    Raises:
+        ConfigError: They cannot form a row.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        if not isinstance(model, nn.Module):
+            raise ConfigError([f"model: expected a torch.nn.Module, got a {type(model).__name__}"])
+        self.model = model
+        self._sharded_modules: list[Any] = [m for m in model.modules() if _is_fsdp_module(m)]
+        self._reshard()
+        self.trainable = list_trainable_parameters(model)
+        self._frozen = [p for p in model.parameters() if not p.requires_grad]
+        if problem := _find_problem(model, self.trainable):
+            raise ConfigError([f"model: {problem}"])
+        self._kinds = [(p.dtype, p.device) for p in self.trainable]
+        self.device = self.trainable[0].device
+        self.dtype = functools.reduce(torch.promote_types, (p.dtype for p in self.trainable))
+        self.is_sharded = any(map(is_sharded, self.trainable))
+        self.mirror: nn.ParameterList | None = None
+        if self.is_sharded or any(p.dtype != self.dtype for p in self.trainable):
+            self.mirror = nn.ParameterList(get_local(p).to(self.dtype, copy=True) for p in self.trainable)
+
+    @property
+    def row_model(self) -> nn.Module:
+        """The module whose trainable parameters are windows of the row."""
+        return self.model if self.mirror is None else self.mirror
+
+    def check_frozen(self) -> None:
+        """Raises ValueError if a frozen parameter has become trainable."""
+        if self._frozen and any(p.requires_grad for p in self._frozen):
+            raise ValueError(
+                "a parameter was unfrozen, but only those that were trainable at the start are exchanged; "
+                "close() this Decentralized and create a new one"
+            )
+
+    def check_kinds(self) -> None:
+        """Raises ValueError if the model has moved to another type or device."""
+        if [(p.dtype, p.device) for p in self.trainable] != self._kinds:
+            raise ValueError("the model has changed its type or device; do that before you create Decentralized")
+
+    def check_identity(self) -> None:
+        """Raises ValueError if the model no longer has the parameters that the optimizer trains."""
+        self._reshard()
+        if not set(map(id, self.trainable)) <= set(map(id, self.model.parameters())):
+            raise ValueError(
+                "the model has new parameters, which neither the optimizer nor Decentralized knows; call "
+                "load_state_dict() without assign=True, or before you create them"
+            )
+
+    def read_versions(self) -> list[object]:
+        """A value for each parameter that changes with operations in place, except those on its `data`."""
+        return [get_version(p) for p in self.trainable]
+
+    # The mirror
+
+    def copy_to_mirror(self) -> None:
+        """Gives the mirror, if there is one, the values of the model."""
+        if self.mirror is not None:
+            self.check_kinds()
+            for own, p in zip(self.mirror, self.trainable, strict=True):
+                own.data.copy_(get_local(p))
+
+    def copy_to_model(self) -> None:
+        """Gives the model the values of the mirror, if there is one. They are rounded to the parameters' types."""
+        if self.mirror is not None:
+            self._reshard()
+            for own, p in zip(self.mirror, self.trainable, strict=True):
+                get_local(p).copy_(own.data)
+
+    def _reshard(self) -> None:
+        """Frees the whole parameters that FSDP keeps after a forward pass. They would not follow their shards."""
+        for module in self._sharded_modules:
+            module.reshard()
+
+    # Gradients
+
+    def list_gradients(self) -> list[Tensor | None]:
+        """This rank's part of each gradient."""
+        if not self.is_sharded:
+            return [p.grad for p in self.trainable]
+        return [None if p.grad is None else get_local(p.grad) for p in self.trainable]
+
+    def clear_gradients(self) -> None:
+        """Like `zero_grad()`."""
+        for p in self.trainable:
+            p.grad = None
+
+    @contextmanager
+    def lend_gradients(self, directions: Sequence[Tensor | None]) -> Iterator[None]:
+        """A context in which the parameters have other gradients, given as this rank's parts."""
+        own = [p.grad for p in self.trainable]
+        for p, direction in zip(self.trainable, directions, strict=True):
+            p.grad = direction if direction is None or self.mirror is None else _convert_gradient(direction, p)
+        try:
+            yield
+        finally:
+            for p, gradient in zip(self.trainable, own, strict=True):
+                p.grad = gradient
+
+
+def _is_fsdp_module(module: nn.Module) -> bool:
+    return is_instance(module, "torch.distributed.fsdp", "FSDPModule")
+
+
+def _find_problem(model: nn.Module, parameters: Sequence[nn.Parameter]) -> str | None:
+    if any(is_instance(module, "torch.distributed.fsdp", "FullyShardedDataParallel") for module in model.modules()):
+        return "FullyShardedDataParallel (FSDP1) is not supported; shard it with fully_shard (FSDP2)"
+    if not parameters:
+        return "it has no trainable parameters"
+    if any(isinstance(p, nn.UninitializedParameter) for p in parameters):
+        return "its lazy layers have no parameters yet; call it once on a batch first"
+    if len(devices := sorted({str(p.device) for p in parameters})) > 1:
+        return f"trainable parameters must be on one device, got {' and '.join(devices)}"
+    if len({p.is_complex() for p in parameters}) > 1:
+        return "trainable parameters must be all real or all complex"
+    return None
+
+
+def _convert_gradient(direction: Tensor, p: Any) -> Tensor:
+    """A part of a row as the gradient of a parameter."""
+    local = direction.to(p.dtype)
+    if not is_sharded(p):
+        return local
+    gradient: Tensor = type(p.data).from_local(local, p.device_mesh, p.placements, shape=p.shape, stride=p.stride())
+    return gradient

@@ -1,0 +1,42 @@
+"""The results of the engine in one round, with which a paused strategy can be saved and run again."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+
+from torch import Tensor
+
+MAX_TAPE_BYTES = 1 << 30
+"""The memory for the results of one round. A round that needs more cannot be saved before its end."""
+
+
+@dataclass
+class Tape:
+    """The results of the engine in the present round, with which the strategy can run again up to the same point.
+
+    Attributes:
+        entries: One per call; None for a result that the strategy cannot see. None as a whole: nothing is recorded.
+    """
+
+    entries: list[Tensor | None] | None = None
+    _unread: deque[Tensor | None] = field(default_factory=deque)
+    _nbytes: int = 0
+
+    @classmethod
+    def replaying(cls, entries: Iterable[Tensor | None]) -> Tape:
+        """A tape that returns these results before anything is computed."""
+        return cls([], deque(entries))
+
+    def fill(self, out: Tensor, compute: Callable[[], None], *, is_visible: bool = True) -> None:
+        """Writes the next result into `out`, from the tape or by `compute`."""
+        if not self._unread:
+            compute()
+        elif (entry := self._unread.popleft()) is not None:
+            out.copy_(entry)
+        if self.entries is not None:
+            self._nbytes += out.nbytes * is_visible
+            self.entries.append(out.clone() if is_visible else None)
+            if self._nbytes > max(MAX_TAPE_BYTES, 2 * out.nbytes):
+                self.entries = None
