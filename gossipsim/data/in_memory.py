@@ -113,7 +113,7 @@ def to_tensor_dataset(data: Any, names: Names = (None, None), entries: Sequence[
     if (tensors := _extract_tensors(data)) is None:
         samples = Samples(data, names, entries)
         columns = _load_columns(samples)
-        classes = () if isinstance(columns[1], Tensor) else np.unique(columns[1]).tolist()
+        classes = np.unique(columns[1]).tolist() if isinstance(columns[1], np.ndarray) else ()
         return Held(samples.to_pair(columns, classes), samples, classes)
     if (count := len(tensors)) != 2:
         remedy = "if the inputs are also the targets, pass them twice, or use training_step"

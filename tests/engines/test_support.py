@@ -484,7 +484,7 @@ def test_nodes_use_the_engine_that_they_are_given():
 
     selected = build_nodes("loop")
     shards = [selected.batches.shard(k) for k in range(4)]
-    train = selected.engine._context.train
+    train = selected.engine._context.train.as_tensors()
     given = Nodes(World(4), selected.task, replace(selected.recipe, engine="auto"), shards, train, engine=Ascending)
     assert torch.equal(given.grad(), -selected.grad())
     assert given.engine_choice == "loop: given"
