@@ -148,6 +148,14 @@ def _whole(device: Any) -> torch.device:
     return found if found.type == "cpu" or found.index is not None else torch.device("cuda", driver.current)
 
 
+def _slice_storage(storage: Any, key: Any) -> Any:
+    """A window of a storage is on the same device."""
+    window = torch._C.StorageBase.__getitem__(storage, key)
+    if isinstance(key, slice):
+        window.place = getattr(storage, "place", _CPU)
+    return window
+
+
 def place(tensor: torch.Tensor) -> torch.device:
     """Where a tensor would be."""
     with torch._C.DisableTorchFunction():
@@ -483,6 +491,7 @@ def gpus(count: int, memory: int = 8 << 30) -> Iterator[Driver]:
         patch.setattr(torch.cuda, "default_generators", [Generator(f"cuda:{index}") for index in range(count)])
         patch.setattr(clip_grad, "_group_tensors_by_device_and_dtype", _one_group)
         patch.setattr(torch, "Generator", Generator)
+        patch.setattr(torch.UntypedStorage, "__getitem__", _slice_storage)
         if count:  # Adam and others ask the GPU whether it captures a graph, even for parameters on the CPU
             patch.setattr(torch.optim.Optimizer, _CAPTURE_CHECK, lambda _: driver.use(), raising=False)
         Backends().install(patch)
