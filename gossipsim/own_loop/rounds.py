@@ -5,6 +5,9 @@ holds the row that the simulator has after that step, and a scheduler steps befo
 
 A paused coroutine cannot be saved. Its state within a round is the state at the start of the round, and a tape of the
 engine's results since then. Loading runs the round again on the tape.
+
+Nothing can be saved between the last step of a round and its end. If that step is known, the record is dropped before
+it. Strategies such as DiLoCo change their state only afterwards, so its copy-on-write clone never needs memory.
 """
 
 from __future__ import annotations
@@ -27,8 +30,9 @@ from gossipsim.nodes import NodeConfig, Nodes, OutOfSteps
 from gossipsim.nodes.oracles import Oracles
 from gossipsim.own_loop.engine import Request, UserLoopEngine, UserStep
 from gossipsim.own_loop.settings import Setup
-from gossipsim.own_loop.tape import Tape
+from gossipsim.own_loop.tape import Tape, copy_on_write
 from gossipsim.strategies import rounds_within
+from gossipsim.strategies.strategy import predict_round_steps
 from gossipsim.utils.torch_private import pytree
 from gossipsim.utils.trees import Tree
 from gossipsim.world import World
@@ -77,6 +81,7 @@ class Rounds:
         self.records = rounds not in (None, _SAMPLED_STEPS) or not algorithm.claims.full_participation
         self._start: Tree = None  # the state at the start of this round
         self._resumes = 0  # within this round
+        self._round_steps: int | None = None  # of the recorded round, if they are known
         self._idle_rounds = IdleRounds(self._strategy)
         self._coroutine = greenlet(self._run_rounds)
         self._thread = threading.get_ident()
@@ -91,7 +96,9 @@ class Rounds:
             self._move_to_this_thread()
         self._parameters.copy_to_mirror()
         if self._start is None and self._resumes == 0 and (self.records or not self.has_begun):
-            self._start, self.engine.tape = self._copy_state(), Tape([])
+            self._begin_record(Tape([]))
+        elif self._resumes == self._round_steps and not self.engine.tape.is_replaying:  # the first resume is not a step
+            self._drop_record()
         self._resumes += 1
         self.has_begun = True
         self._coroutine.parent, self.is_running = getcurrent(), True
@@ -143,7 +150,7 @@ class Rounds:
 
     def load_state_dict(self, state: dict[str, Tree]) -> None:
         """Restores a state returned by :meth:`state_dict`, before the first round. Collective."""
-        start = _clone_tensors(state["start"])
+        start = pytree.tree_map_only(Tensor, torch.clone, state["start"])
         node = start["node"] | {"streams": {name: values.cpu() for name, values in start["node"]["streams"].items()}}
         self.nodes.load_state_dict(start["nodes"], [node])
         self.mix.load_state_dict(start["mix"])
@@ -152,7 +159,7 @@ class Rounds:
         self._parameters.copy_to_model()
         self.is_finished = self.nodes.step >= self._steps
         if state["resumes"]:
-            self._start, self.engine.tape = self._copy_state(), Tape.replaying(state["tape"])
+            self._begin_record(Tape.replaying(state["tape"]))
         while self._resumes < state["resumes"] and not self.is_finished:
             self.resume(UserStep(lambda: None, has_gradient=False))
 
@@ -165,7 +172,7 @@ class Rounds:
                 self.records |= self.nodes.step > first_step + 1
                 self._resumes = 0
                 if self._start is not None:
-                    self._start, self.engine.tape = None, Tape()
+                    self._drop_record()
                 self._begin_next_step()
                 self._pause(None)
         except OutOfSteps:
@@ -182,15 +189,25 @@ class Rounds:
         step: UserStep = caller.switch()
         return step
 
-    def _copy_state(self) -> Tree:
+    def _begin_record(self, tape: Tape) -> None:
+        self._round_steps = predict_round_steps(self._strategy, self.mix.round)
+        # other strategies would change their state while it is recorded, and they may know its address
+        self._start = self._copy_state(torch.clone if self._round_steps is None else copy_on_write)
+        self.engine.tape = tape
+
+    def _drop_record(self) -> None:
+        self._start = None
+        self._round_steps = None
+        self.engine.tape = Tape()
+
+    def _copy_state(self, clone: Callable[[Tensor], Tensor] = torch.clone) -> Tree:
         """The state between two rounds."""
-        state = {"nodes": self.nodes.algorithm_state_dict(), "node": self.nodes.node_states()[0]}
+        node = self.nodes.node_states()[0]
+        row = node.pop("x").clone()  # at once, because the model's parameters point to its memory
+        state = pytree.tree_map_only(Tensor, clone, {"nodes": self.nodes.algorithm_state_dict(), "node": node})
+        state["node"]["x"] = row
         strategy: Tree = copy.deepcopy(getattr(self._strategy, "state_dict", dict)())
-        return _clone_tensors(state) | {"mix": self.mix.state_dict(), "strategy": strategy}
-
-
-def _clone_tensors(tree: Tree) -> Tree:
-    return pytree.tree_map_only(Tensor, torch.clone, tree)
+        return state | {"mix": self.mix.state_dict(), "strategy": strategy}
 
 
 @dataclass(frozen=True)

@@ -4,12 +4,24 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 
+import torch
 from torch import Tensor
+
+from gossipsim.utils.torch_private import clone_lazily
 
 MAX_TAPE_BYTES = 1 << 30
 """The memory for the results of one round. A round that needs more cannot be saved before its end."""
+
+
+def copy_on_write(values: Tensor) -> Tensor:
+    """A copy that takes no memory until it or the original changes. The one that changes moves to new memory."""
+    if values.layout == torch.strided and values.untyped_storage().resizable():  # otherwise numpy has its address
+        with suppress(RuntimeError):  # not all devices and allocators support it
+            return clone_lazily(values)
+    return values.clone()
 
 
 @dataclass
@@ -28,6 +40,11 @@ class Tape:
     def replaying(cls, entries: Iterable[Tensor | None]) -> Tape:
         """A tape that returns these results before anything is computed."""
         return cls([], deque(entries))
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether results remain to be returned."""
+        return bool(self._unread)
 
     def fill(self, out: Tensor, compute: Callable[[], None], *, is_visible: bool = True) -> None:
         """Writes the next result into `out`, from the tape or by `compute`."""

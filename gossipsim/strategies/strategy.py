@@ -23,7 +23,7 @@ from gossipsim.nodes import MakeOptimizer, Nodes
 from gossipsim.optim.constraints import ConstraintSet
 from gossipsim.spec.formulas import is_formula
 from gossipsim.strategies.atoms import AtomCompressor
-from gossipsim.strategies.local_steps import Steps, rounds_of
+from gossipsim.strategies.local_steps import Steps, rounds_of, steps_of
 from gossipsim.utils.aliases import find_stored_fields, forward_members, translate_keywords
 
 SingleNodeUpdate = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]
@@ -253,6 +253,16 @@ def steps_per_round(strategy: Any) -> int | None:
     """Local steps between two exchanges; None if there is no fixed number."""
     every = _get_local_steps(strategy)
     return every if isinstance(every, int) else None
+
+
+def predict_round_steps(strategy: Any, round_: int) -> int | None:
+    """The local steps of a round if they are certain, otherwise None. Only the built-in rounds are known."""
+    is_built_in = getattr(strategy.round, "__module__", "").startswith("gossipsim.strategies.")
+    if not is_built_in or hasattr(strategy, "rounds_within"):
+        return None
+    if (every := _get_local_steps(strategy)) is not None:
+        return steps_of(every, round_)
+    return 1 if claims_of(strategy).full_participation else None
 
 
 def _get_local_steps(strategy: object) -> Steps | None:
