@@ -38,6 +38,7 @@ nav:
   - Guides:
       - Python API: python.md
       - Your own training loop: own_loop.md
+      - Trainer, Accelerate and Lightning: frameworks.md
       - Constrained optimization: constrained.md
       - Experiments: experiments.md
       - Your own data: data.md

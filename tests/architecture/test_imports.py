@@ -19,7 +19,9 @@ ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "gossipsim"
 
 OWNERS = {
-    "torch.distributed": {"world"},
+    "torch.distributed": {"world", "integrations"},
+    "accelerate": {"integrations"},
+    "lightning": {"integrations"},
     "matplotlib": {"report"},
     "torchvision": {"tasks"},
     "llvmlite": {"native"},

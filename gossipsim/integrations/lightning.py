@@ -1,0 +1,295 @@
+"""Gossip instead of DDP in Lightning: a strategy for its Trainer, and one for Fabric.
+
+A checkpoint has the mean model, and loads like any other. The ranks' own states are in the folder `gossip` next to it.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
+from typing import Any
+
+import fsspec
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from gossipsim.caller import warn_caller
+from gossipsim.config import ConfigError
+from gossipsim.integrations.node import (
+    FrameworkNode,
+    State,
+    describe_missing_state,
+    read_state,
+    require_package,
+    write_state,
+)
+from gossipsim.own_loop import Decentralized
+from gossipsim.utils.torch_private import pytree
+
+with require_package("lightning"):
+    from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
+    from lightning.pytorch import Callback, Trainer
+    from lightning.pytorch.plugins import Precision
+    from lightning.pytorch.strategies import DDPStrategy
+
+__all__ = ["FabricGossipStrategy", "GossipStrategy"]
+
+LAUNCH_OPTIONS = ("cluster_environment", "process_group_backend", "start_method", "timeout")
+"""The arguments of Lightning's DDPStrategy that concern processes rather than DDP."""
+
+STATES_KEY = "gossip_states"
+"""The key of a checkpoint that names its ranks' states. The name therefore survives links to the checkpoint."""
+
+_SETUP_REMEDY = "call fabric.setup(model, *optimizers) once, with all trained models in one nn.ModuleDict"
+
+
+class _Gossip:
+    """What both strategies add to their DDPStrategy: the node, and the files of its state."""
+
+    global_rank: int
+    barrier: Callable[[], None]
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**{name: settings.pop(name) for name in LAUNCH_OPTIONS if name in settings})
+        self._ddp_options = {"find_unused_parameters": settings.pop("find_unused_parameters", False)}
+        self._node = FrameworkNode(settings)
+        self._resumed_state: State | None = None
+
+    @property
+    def gossip(self) -> Decentralized | None:
+        """That of the present or the last training. None before the first."""
+        return self._node.gossip
+
+    def _save_with_state(self, path: Any, state: State | None, save: Callable[[dict[str, str]], None]) -> None:
+        """Writes this rank's state, and calls `save` with the keys to add to the checkpoint. Collective.
+
+        The file's name has the step, so an interruption leaves a complete checkpoint even if `path` is overwritten.
+        """
+        if state is None:
+            save({})
+            self._remove_states(path)
+            return
+        name = f"{os.path.basename(path)}.step{state['gossip']['step']}"
+        write_state(state, self._locate_state(path, name))
+        self.barrier()
+        save({STATES_KEY: name})
+        self.barrier()
+        self._remove_states(path, keep=name)
+
+    def _read_state(self, path: Any, name: str | None) -> State:
+        if name is None:
+            raise FileNotFoundError(describe_missing_state(f"{path} has no states of ranks"))
+        return read_state(self._locate_state(os.path.realpath(path) if os.path.islink(path) else path, name))
+
+    def _remove_states(self, path: Any, keep: str | None = None) -> None:
+        files, folder = fsspec.core.url_to_fs(os.path.dirname(self._locate_state(path, "")))
+        for file in files.ls(folder, detail=False) if files.isdir(folder) else []:
+            name, _, rank = os.path.basename(file).rpartition(".rank")
+            is_own = name.rpartition(".step")[0] == os.path.basename(path) and rank == str(self.global_rank)
+            if is_own and name != keep:
+                files.rm(file)
+
+    def _locate_state(self, path: Any, name: str) -> str:
+        # Lightning reads numbers from the names of all files next to a checkpoint, so these have a folder.
+        return os.path.join(os.path.dirname(path), "gossip", f"{name}.rank{self.global_rank}")
+
+    def _resume(self) -> None:
+        if self._resumed_state is not None:
+            self._node.load_state_dict(self._resumed_state)
+            self._resumed_state = None
+
+
+class GossipStrategy(_Gossip, DDPStrategy):
+    """`Trainer(strategy=GossipStrategy(strategy="DPSGD", topology="ring"))`.
+
+    Validation and checkpoints use the mean of all nodes, and so does every rank after `fit()`.
+
+    Args:
+        settings: Those of :class:`~gossipsim.Decentralized`, and of DDPStrategy the `LAUNCH_OPTIONS` and
+            `find_unused_parameters`.
+
+    Raises:
+        ConfigError: A setting is invalid.
+    """
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        self._validation = ExitStack()
+        self._final_state: State | None = None
+
+    def setup_environment(self) -> None:
+        super().setup_environment()
+        self._final_state = None
+
+    def configure_ddp(self) -> None:
+        self.model: nn.Module = self._node.join_own_ranks(self.model, **self._ddp_options)
+
+    def setup_optimizers(self, trainer: Trainer) -> None:
+        super().setup_optimizers(trainer)
+        plugin = self.precision_plugin
+        scaler = getattr(plugin, "scaler", None)
+        self._node.start(self.lightning_module, self.optimizers, ranks=self.world_size, scaler=scaler, owns_loop=True)
+        if scaler is not None:  # the plugin would refuse to clip, but optimizer_step() has unscaled the gradients
+            plugin.clip_gradients = functools.partial(Precision.clip_gradients, plugin)
+        if not any(isinstance(callback, _MeanForValidation) for callback in trainer.callbacks):
+            trainer.callbacks.insert(0, _MeanForValidation())
+
+    def on_train_batch_start(self, *_: object) -> None:
+        self._node.begin_step()
+
+    def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], *args: Any, **options: Any) -> Any:
+        """Unscales the gradients for hooks and clipping. Lightning leaves that to a step that handles overflows."""
+        scaler = getattr(self.precision_plugin, "scaler", None)
+
+        def compute_gradients() -> Any:
+            loss = closure()
+            skips_batch = loss is None and self.lightning_module.automatic_optimization
+            if scaler is not None and not skips_batch:
+                scaler.unscale_(optimizer)
+            return loss
+
+        return super().optimizer_step(optimizer, compute_gradients, *args, **options)
+
+    def begin_validation(self) -> None:
+        self._validation.enter_context(self._node.mean_model())
+
+    def on_validation_end(self) -> None:
+        self._validation.close()
+
+    def on_exception(self, exception: BaseException) -> None:
+        self._validation.close()
+        self._node.abort()
+
+    def teardown(self) -> None:
+        if self._node.is_training:
+            with suppress(RuntimeError):  # the round cannot be saved; resuming then reports the missing states
+                self._final_state = pytree.tree_map_only(Tensor, Tensor.cpu, self._node.state_dict())
+            self._node.finish()
+        super().teardown()
+
+    def lightning_module_state_dict(self) -> dict[str, Any]:
+        with self._node.mean_model():
+            return _copy_to_cpu(super().lightning_module_state_dict())
+
+    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
+        state = None
+        if "optimizer_states" in checkpoint:
+            state = self._node.state_dict() if self._node.is_training else self._final_state
+        save = super().save_checkpoint
+        self._save_with_state(filepath, state, lambda keys: save(checkpoint | keys, filepath, storage_options))
+
+    def remove_checkpoint(self, filepath: Any) -> None:
+        super().remove_checkpoint(filepath)
+        self._remove_states(filepath)
+
+    def load_checkpoint(self, checkpoint_path: Any, *args: Any, **options: Any) -> dict[str, Any]:
+        checkpoint: dict[str, Any] = super().load_checkpoint(checkpoint_path, *args, **options)
+        if self.lightning_module.trainer.state.fn == "fit":
+            self._resumed_state = self._read_state(checkpoint_path, checkpoint.get(STATES_KEY))
+        return checkpoint
+
+    def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
+        super().load_optimizer_state_dict(checkpoint)
+        self._resume()
+
+
+class _MeanForValidation(Callback):
+    """Enters the mean before all other callbacks, and the strategy leaves it after them. Some of them swap weights."""
+
+    def on_validation_start(self, trainer: Trainer, _: object) -> None:
+        trainer.strategy.begin_validation()
+
+
+class FabricGossipStrategy(_Gossip, FabricDDPStrategy):
+    """`Fabric(strategy=FabricGossipStrategy(strategy="DPSGD", topology="ring"))`.
+
+    After `fabric.setup(model, optimizer)`, `fabric.strategy.gossip` is the :class:`~gossipsim.Decentralized`.
+    `fabric.save` writes the mean model. If the state has an optimizer, `save` and `load` include each rank's state.
+
+    Args:
+        settings: Those of :class:`~gossipsim.Decentralized`, and of DDPStrategy the `LAUNCH_OPTIONS` and
+            `find_unused_parameters`.
+
+    Raises:
+        ConfigError: A setting is invalid.
+    """
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        self._backward_sync_control = _NoBackwardSync()
+        self._unexchanged_modules: list[nn.Module] = []
+
+    def setup_module_and_optimizers(self, module: nn.Module, optimizers: list[Optimizer], *scheduler: Any) -> Any:
+        prepared = self.setup_module(module)
+        self._start(module, optimizers)
+        return prepared, optimizers, *scheduler
+
+    def setup_module(self, module: nn.Module) -> nn.Module:
+        self._unexchanged_modules.append(module)
+        return self._node.join_own_ranks(module, **self._ddp_options)
+
+    def _start(self, module: nn.Module, optimizers: list[Optimizer]) -> None:
+        if self._node.is_training:
+            raise ConfigError([f"optimizer: gossip has already started with another one; {_SETUP_REMEDY}"])
+        scaler = getattr(self.precision, "scaler", None)
+        self._node.start(module, optimizers, ranks=self.world_size, scaler=scaler, owns_loop=False)
+        self._unexchanged_modules = [other for other in self._unexchanged_modules if other is not module]
+        self._resume()
+
+    def setup_optimizer(self, optimizer: Optimizer) -> Optimizer:
+        if not self._unexchanged_modules:
+            raise ConfigError([f"optimizer: no model is waiting for one; {_SETUP_REMEDY}"])
+        first = optimizer.param_groups[0]["params"][0]
+        module = max(self._unexchanged_modules, key=lambda module: any(p is first for p in module.parameters()))
+        self._start(module, [optimizer])
+        return optimizer
+
+    def backward(self, *args: Any, **options: Any) -> None:
+        super().backward(*args, **options)
+        if any(p.grad is not None for module in self._unexchanged_modules for p in module.parameters()):
+            remedy = "pass it to fabric.setup(model, *optimizers), or freeze it with requires_grad_(False)"
+            raise ConfigError([f"model: it was set up without an optimizer, so each rank would train alone; {remedy}"])
+
+    def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **options: Any) -> None:
+        own_state = self._node.state_dict() if self._node.is_training and _has_optimizer(state) else None
+        save = super().save_checkpoint
+        with self._node.mean_model():
+            self._save_with_state(path, own_state, lambda keys: save(path, state | keys, *args, **options))
+
+    def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **options: Any) -> dict[str, Any]:
+        remainder: dict[str, Any] = super().load_checkpoint(path, state, *args, **options)
+        name = remainder.pop(STATES_KEY, None)
+        if _has_optimizer(state):
+            self._resumed_state = self._read_state(path, name)
+        elif not state and name is not None and self._node.is_training:
+            remedy = 'to resume, call fabric.load(path, {"model": model, "optimizer": optimizer})'
+            warn_caller([f"the ranks' states of {path} are not restored; {remedy}"])
+        if self._node.is_training:
+            self._resume()
+        return remainder
+
+
+class _NoBackwardSync:
+    """Serves `fabric.no_backward_sync`. Without DDP within the node, a backward pass sends nothing anyway."""
+
+    def no_backward_sync(self, module: nn.Module, enabled: bool) -> AbstractContextManager[None]:
+        if enabled and isinstance(module, nn.parallel.DistributedDataParallel):
+            return module.no_sync()
+        return nullcontext()
+
+
+def _has_optimizer(state: Any) -> bool:
+    return isinstance(state, Mapping) and any(isinstance(value, Optimizer) for value in state.values())
+
+
+def _copy_to_cpu(weights: dict[str, Any]) -> dict[str, Any]:
+    """Replaces tensors by copies, which outlast the mean. Tied weights stay tied."""
+    copies: dict[tuple[object, ...], Tensor] = {}
+    for name, values in weights.items():
+        if isinstance(values, Tensor) and values.layout is torch.strided:
+            place = (values.data_ptr(), values.shape, values.stride(), values.dtype)
+            weights[name] = copies.setdefault(place, values.to("cpu", copy=True))
+    return weights

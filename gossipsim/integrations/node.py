@@ -1,0 +1,210 @@
+"""What all integrations share: one :class:`~gossipsim.Decentralized` per training, and each rank's checkpoint file."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
+
+import fsspec
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
+
+from gossipsim.caller import warn_caller
+from gossipsim.config import ConfigError
+from gossipsim.given import is_instance
+from gossipsim.own_loop import Decentralized
+from gossipsim.utils.installing import format_install_hint
+
+State = dict[str, Any]
+
+
+@contextmanager
+def require_package(package: str) -> Iterator[None]:
+    """A context for the imports of a framework, which adds the command that installs it to an ImportError."""
+    try:
+        yield
+    except ImportError as error:
+        remedy = f"install it with: {format_install_hint(package)}"
+        raise ImportError(f"this integration needs the package {package} ({error}); {remedy}") from error
+
+
+def warn_synchronization(setting: str, remedy: str) -> None:
+    """Warns about a setting that leaves the results correct, but takes away the speed of gossip."""
+    warn_caller([f"{setting}: all ranks wait for each other in every step, which defeats gossip; {remedy}"])
+
+
+class FrameworkNode:
+    """This rank's node in a framework that would otherwise use DDP.
+
+    Args:
+        settings: Keyword arguments of :class:`~gossipsim.Decentralized`.
+
+    Attributes:
+        gossip: That of the present or the last training. None before the first.
+
+    Raises:
+        ConfigError: A setting is unknown, or does not work in a framework.
+    """
+
+    def __init__(self, settings: Mapping[str, Any]) -> None:
+        if problems := list(_find_setting_problems(settings)):
+            raise ConfigError(problems)
+        self.gossip: Decentralized | None = None
+        self._settings = dict(settings)
+        self._scaler: Any = None
+        self._own_ranks: Any = None  # the process group within this node
+
+    @property
+    def is_training(self) -> bool:
+        return self.gossip is not None and not self.gossip.is_closed
+
+    def join_own_ranks(self, model: nn.Module, **ddp_options: Any) -> nn.Module:
+        """The model within DDP among the ranks of this node, if `group` has several ranks per node. Collective.
+
+        Raises:
+            ConfigError: The groups of the ranks differ in size, or the model is sharded.
+        """
+        group = self._settings.get("group")
+        trainable = [p for p in model.parameters() if p.requires_grad]
+        if group is None or not trainable:
+            return model
+        if any(is_instance(p, "torch.distributed.tensor", "DTensor") for p in trainable):
+            raise ConfigError(["model: the framework cannot save its shards; use Decentralized in your own loop"])
+        if self._own_ranks is None:
+            self._own_ranks = _create_node_group(group, trainable[0].device)
+        if self._own_ranks.size() == 1:
+            return model
+        return nn.parallel.DistributedDataParallel(model, process_group=self._own_ranks, **ddp_options)
+
+    def start(
+        self, model: nn.Module, optimizers: Sequence[Optimizer], *, ranks: int, scaler: Any, owns_loop: bool
+    ) -> Decentralized:
+        """Connects the ranks. Collective.
+
+        Args:
+            ranks: Number of processes among which the framework splits the data.
+            scaler: Its GradScaler, or None.
+            owns_loop: Whether the framework runs the loop, with equally many steps on all ranks.
+
+        Raises:
+            ConfigError: The settings do not fit the model or the framework.
+        """
+        self.abort()
+        gossip = Decentralized(model, list(optimizers), **self._settings)
+        self.gossip = gossip
+        self._scaler = scaler
+        node_size = 1 if self._own_ranks is None else self._own_ranks.size()
+        if problems := list(_find_framework_problems(gossip, node_size, ranks, owns_loop=owns_loop)):
+            self.abort()
+            raise ConfigError(problems)
+        norms = [module for module in model.modules() if isinstance(module, nn.SyncBatchNorm)]
+        if gossip.nodes > 1 and any(norm.process_group is None for norm in norms):
+            warn_synchronization("SyncBatchNorm", "use plain BatchNorm, or give it the process group within a node")
+        return gossip
+
+    def begin_step(self) -> None:
+        """Runs the strategy up to the next gradient. Frameworks often compute it without calling `model(...)`."""
+        if self.gossip is not None and self.is_training:
+            self.gossip.wants_gradient()
+
+    def mean_model(self) -> AbstractContextManager[object]:
+        """A context with the mean model, which is collective during training. At other times it does nothing."""
+        if self.gossip is not None and self.is_training:
+            return self.gossip.mean_model()
+        return nullcontext()
+
+    def finish(self, *, mean: bool = True) -> None:
+        """Ends the training. Collective."""
+        if self.gossip is not None and self.is_training:
+            self.gossip.close(mean=mean)
+
+    def abort(self) -> None:
+        """Ends the training after an error, without waiting for the other ranks."""
+        if self.gossip is not None:
+            self.gossip.__exit__(sys.exc_info()[0] or RuntimeError)
+
+    def state_dict(self) -> State:
+        """This rank's state. Frameworks save only the GradScaler of rank 0, but each node has its own overflows."""
+        assert self.gossip is not None
+        return {"gossip": self.gossip.state_dict(), "scaler": self._scaler.state_dict() if self._scaler else {}}
+
+    def load_state_dict(self, state: State) -> None:
+        """Restores this rank's state, after the framework has loaded the mean and rank 0's optimizer. Collective."""
+        assert self.gossip is not None
+        self.gossip.load_state_dict(state["gossip"])
+        if self._scaler and state["scaler"]:
+            self._scaler.load_state_dict(state["scaler"])
+
+
+def write_state(state: State, path: str) -> None:
+    """Writes a rank's state to a path or URL. An interruption leaves an earlier file intact."""
+    files, name = fsspec.core.url_to_fs(path)
+    with fsspec.open(f"{path}.partial", "wb") as file:  # also creates the folder
+        torch.save(state, file)
+    files.mv(f"{name}.partial", name)
+
+
+def read_state(path: str) -> State:
+    """Reads a file of :func:`write_state`.
+
+    Raises:
+        FileNotFoundError: It is missing. The strategy would otherwise start again without a sign.
+    """
+    files, name = fsspec.core.url_to_fs(path)
+    if not files.isfile(name):
+        raise FileNotFoundError(describe_missing_state(f"{path} is missing"))
+    with files.open(name, "rb") as file:
+        state: State = torch.load(file, map_location="cpu", weights_only=True)
+    return state
+
+
+def describe_missing_state(problem: str) -> str:
+    return (
+        f"{problem}, so this rank cannot resume. Resuming needs a full checkpoint of a run with gossip and equally "
+        "many ranks. To start a new run from the checkpoint's weights, load them into the model instead"
+    )
+
+
+def _create_node_group(group: Any, device: torch.device) -> Any:
+    """The process group of the ranks that have the same position in their `group` as this one. Collective."""
+    if is_instance(group, "torch.distributed.device_mesh", "DeviceMesh") and group.ndim == 1:
+        group = group.get_group()
+    if not isinstance(group, dist.ProcessGroup):
+        raise ConfigError(['group: expected a process group, or one dimension of a DeviceMesh, such as mesh["node"]'])
+    places = [torch.empty(2, dtype=torch.long, device=device) for _ in range(dist.get_world_size())]
+    dist.all_gather(places, torch.tensor([group.rank(), group.size()], device=device))
+    positions, sizes = torch.stack(places).T.tolist()
+    if len(set(sizes)) > 1:
+        raise ConfigError([f"group: each must have one rank of every node, but their sizes are {sorted(set(sizes))}"])
+    nodes = [[rank for rank, position in enumerate(positions) if position == node] for node in range(group.size())]
+    return dist.new_subgroups_by_enumeration(nodes)[0]
+
+
+def _find_setting_problems(settings: Mapping[str, Any]) -> Iterator[str]:
+    if not isinstance(settings, Mapping):
+        yield f'gossip: expected a dict such as {{"strategy": "DPSGD", "topology": "ring"}}, got {settings!r}'  # type: ignore[unreachable]
+        return
+    known = [name for name in inspect.signature(Decentralized).parameters if name not in ("model", "optimizer")]
+    for name in settings:
+        if name not in known:
+            yield f"{name}: unknown setting; those of Decentralized are {', '.join(known)}"
+    if settings.get("on_failure") == "continue":
+        yield 'on_failure: the framework would wait for a dead rank; use "raise", or Decentralized in your own loop'
+
+
+def _find_framework_problems(gossip: Decentralized, node_size: int, ranks: int, *, owns_loop: bool) -> Iterator[str]:
+    if (job_size := gossip.nodes * node_size) != ranks:
+        yield (
+            f"the job has {job_size} ranks, but the framework splits the data among {ranks}; on CPUs, pass "
+            "Accelerator(cpu=True) or TrainingArguments(use_cpu=True)"
+        )
+    if owns_loop and not gossip.claims.full_participation:
+        yield (
+            "strategy: its nodes miss steps, but the framework takes every step on every rank; use full "
+            "participation, or loop on wants_gradient() in your own loop"
+        )

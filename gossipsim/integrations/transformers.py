@@ -1,0 +1,156 @@
+"""Gossip instead of DDP in the Trainer of transformers, and in its subclasses."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
+from typing import Any
+
+from torch import nn
+
+from gossipsim.config import ConfigError
+from gossipsim.integrations.accelerate import (
+    find_accelerator_problems,
+    get_ddp_options,
+    locate_state,
+    warn_dispatched_batches,
+)
+from gossipsim.integrations.node import (
+    FrameworkNode,
+    State,
+    read_state,
+    require_package,
+    warn_synchronization,
+    write_state,
+)
+from gossipsim.own_loop import Decentralized
+
+with require_package("transformers"):
+    from transformers import Trainer, TrainerCallback
+    from transformers.trainer_utils import get_last_checkpoint
+
+__all__ = ["GossipTrainer"]
+
+
+class GossipTrainer(Trainer):
+    """A Trainer with gossip instead of DDP. For a subclass of Trainer: `class Mine(GossipTrainer, SFTTrainer)`.
+
+    Evaluations, predictions and saved models use the mean of all nodes, and so does every rank after `train()`. Each
+    rank adds its own state to a checkpoint. `average_tokens_across_devices` is switched off.
+
+    Args:
+        gossip: Settings of :class:`~gossipsim.Decentralized`, such as `{"strategy": "DPSGD", "topology": "ring"}`.
+
+    Raises:
+        ConfigError: A setting is invalid, or the arguments ask for DeepSpeed or FSDP.
+    """
+
+    def __init__(self, *args: Any, gossip: Mapping[str, Any] | None = None, **options: Any) -> None:
+        self._node = FrameworkNode({} if gossip is None else gossip)
+        self._events = _Events(self, self._node)
+        super().__init__(*args, **options)
+        self.callback_handler.callbacks.insert(0, self._events)  # first, so that others end with the mean model
+
+    @property
+    def gossip(self) -> Decentralized | None:
+        """That of the present or the last call of :meth:`train`, for `bytes_sent` or `log()`. None before the first."""
+        return self._node.gossip
+
+    def create_accelerator_and_postprocess(self) -> None:
+        if sharding := [name for name in ("deepspeed", "fsdp") if getattr(self.args, name)]:
+            raise ConfigError([f"{name}: it would average the gradients of all ranks; remove it" for name in sharding])
+        super().create_accelerator_and_postprocess()
+        if problems := list(find_accelerator_problems(self.accelerator)):
+            raise ConfigError(problems)
+        self.args.average_tokens_across_devices = False  # it would gather from all ranks in every step
+        self.accelerator.prepare_model = functools.partial(self._prepare_node_model, self.accelerator.prepare_model)
+
+    def _prepare_node_model(
+        self, prepare: Callable[..., Any], model: nn.Module, device_placement: Any = None, evaluation_mode: bool = False
+    ) -> Any:
+        """Replaces the accelerator's `prepare_model`, so that DDP never joins several nodes."""
+        prepared = prepare(model, device_placement, evaluation_mode=True)
+        return prepared if evaluation_mode else self._node.join_own_ranks(prepared, **get_ddp_options(self.accelerator))
+
+    def train(self, resume_from_checkpoint: Any = None, *args: Any, **options: Any) -> Any:
+        folder = resume_from_checkpoint
+        if folder is True:
+            folder = get_last_checkpoint(self.args.output_dir)
+        self._events.resumed_state = read_state(locate_state(folder, self.args.process_index)) if folder else None
+        try:
+            return super().train(resume_from_checkpoint, *args, **options)
+        finally:
+            self._node.abort()
+            # With this mark, a plain Trainer would leave out DDP, and its ranks would train alone.
+            self.model.__dict__.pop("_is_accelerate_prepared", None)
+
+    def training_step(self, *args: Any, **options: Any) -> Any:
+        """Keeps the metrics of a step on their node. The trainers of trl would gather them from all ranks."""
+        gather = self.accelerator.gather_for_metrics
+        self.accelerator.gather_for_metrics = _keep_local
+        try:
+            return super().training_step(*args, **options)
+        finally:
+            self.accelerator.gather_for_metrics = gather
+
+    def evaluate(self, *args: Any, **options: Any) -> Any:
+        with self._use_evaluation_weights():
+            return super().evaluate(*args, **options)
+
+    def predict(self, *args: Any, **options: Any) -> Any:
+        with self._use_evaluation_weights():
+            return super().predict(*args, **options)
+
+    def _use_evaluation_weights(self) -> AbstractContextManager[object]:
+        # A schedule-free optimizer moves the weights in eval(), and back in train(). Both must see the node's own.
+        if self._node.is_training and hasattr(self.optimizer, "eval"):
+            self.optimizer.eval()
+        return self._node.mean_model()
+
+    def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
+        is_checkpoint = _internal_call and output_dir is not None and not self.args.save_only_model
+        if is_checkpoint and self._node.is_training:
+            # The mean waits for all ranks, so their states are complete before rank 0 deletes older checkpoints.
+            write_state(self._node.state_dict(), locate_state(output_dir, self.args.process_index))
+        with self._node.mean_model():
+            super().save_model(output_dir, _internal_call)
+
+
+class _Events(TrainerCallback):
+    """Starts and ends the node.
+
+    Attributes:
+        resumed_state: This rank's state in the checkpoint from which the next training starts.
+    """
+
+    def __init__(self, trainer: Trainer, node: FrameworkNode) -> None:
+        self.resumed_state: State | None = None
+        self._trainer = trainer
+        self._node = node
+
+    def on_train_begin(self, args: Any, *_: object, train_dataloader: object, **__: object) -> None:
+        trainer = self._trainer
+        ranks = trainer.accelerator.num_processes
+        self._node.start(
+            trainer.model, [trainer.optimizer], ranks=ranks, scaler=trainer.accelerator.scaler, owns_loop=True
+        )
+        if self.resumed_state is not None:
+            self._node.load_state_dict(self.resumed_state)
+        warn_dispatched_batches(train_dataloader, ranks)
+        if ranks > 1 and args.include_num_input_tokens_seen not in (False, "no"):
+            warn_synchronization("include_num_input_tokens_seen", "switch it off")
+
+    def on_step_begin(self, *_: object, **__: object) -> None:
+        self._node.begin_step()
+
+    def on_step_end(self, *_: object, **__: object) -> None:
+        self.resumed_state = None  # until now, auto_find_batch_size may have started the training again
+
+    def on_train_end(self, args: Any, state: Any, *_: object, **__: object) -> None:
+        has_best_model = args.load_best_model_at_end and state.best_model_checkpoint is not None
+        self._node.finish(mean=not has_best_model)  # the mean of equal models may differ from them by rounding
+
+
+def _keep_local(values: Any, *_: object, **__: object) -> Any:
+    return values
