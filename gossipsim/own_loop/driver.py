@@ -187,7 +187,9 @@ class Driver:
         is_prepared = self.prepare_gradient()
         if is_prepared and rounds.request is not None and rounds is self._member.rounds:
             point = rounds.nodes.X[0] if rounds.request.point is None else rounds.request.point
-            if not torch.allclose(point, evaluated_at, rtol=0, atol=0, equal_nan=True):
+            # A server starts from the mean of equal rows, which may differ from them in the last bit.
+            rounding = 4 * torch.finfo(point.dtype).eps if rounds.nodes.step == 0 else 0
+            if not torch.allclose(point, evaluated_at, rtol=rounding, atol=0, equal_nan=True):
                 raise RuntimeError(
                     "the strategy changes the parameters before this gradient, but the model was not called in "
                     "training mode, or within one compiled graph; call wants_gradient() before you compute the loss"

@@ -30,7 +30,7 @@ def install_model_hooks(model: nn.Module, before_forward: Callback, before_load:
     hooks = ExitStack()
     with suppress(RuntimeError):  # TorchScript has no hooks
         # It comes first because the hook of FSDP gathers the parameters.
-        hook = _ForwardHook(torch.compiler.disable(before_forward))
+        hook = _ForwardHook(torch.compiler.disable(before_forward))  # type: ignore[no-untyped-call]
         hooks.callback(model.register_forward_pre_hook(hook, prepend=True).remove)
         prepare = partial(_copy_without_hook, model)
         hooks.callback(restore_attribute, model, _PREPARE_SCRIPT, prepare, vars(model).get(_PREPARE_SCRIPT))

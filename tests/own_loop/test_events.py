@@ -155,7 +155,7 @@ class Script:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seeds", [range(20), pytest.param(range(20, 200), marks=pytest.mark.exhaustive)], ids=str)
+@pytest.mark.parametrize("seeds", [range(144, 160), pytest.param(range(200), marks=pytest.mark.exhaustive)], ids=str)
 def test_events_at_random_places_equal_a_plain_loop(seeds):
     def script(_):
         for seed in seeds:
