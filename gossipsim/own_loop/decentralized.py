@@ -5,7 +5,6 @@ from __future__ import annotations
 import atexit
 import json
 import sys
-import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Literal, Self, SupportsFloat
@@ -32,18 +31,16 @@ from gossipsim.own_loop.settings import (
     drop_caches,
     find_differences,
 )
-from gossipsim.own_loop.steps import StepHooks
+from gossipsim.own_loop.steps import StepHooks, are_hooked
 from gossipsim.own_loop.transfers import read_buffers
 from gossipsim.strategies import Claims
+from gossipsim.utils.aliases import forward_names
 from gossipsim.utils.torch_private import pytree
 from gossipsim.world.elastic_team import StoreLost
 from gossipsim.world.team import Team
 
 if TYPE_CHECKING:
     from gossipsim.own_loop.records import RunRecords
-
-_OPEN: weakref.WeakSet[UserParameters] = weakref.WeakSet()
-"""The parameters of all wrappers that have not been closed."""
 
 
 class Decentralized:
@@ -122,7 +119,6 @@ class Decentralized:
         self._resumed_from = self.step if self._member.has_rejoined else None
         self._own_buffers: dict[str, Tensor] = {}  # within mean_model()
         self._driver = Driver(self._setup, self._member, self._placement, step_hooks)
-        _OPEN.add(parameters)
         for wrapper in given:
             refresh_wrapper(wrapper)
 
@@ -284,7 +280,6 @@ class Decentralized:
     def _finish(self, *, waits: bool) -> None:
         rounds = self._member.rounds
         self._driver.close()
-        _OPEN.discard(self._setup.parameters)
         rounds.engine.release()
         self._close_records(is_complete=waits)
         self._member.team.close() if waits else self._member.team.leave()
@@ -301,8 +296,7 @@ class Decentralized:
 
 def _require_unwrapped(parameters: UserParameters) -> None:
     """Raises ConfigError if another wrapper has any of the parameters."""
-    ids = set(map(id, parameters.trainable))
-    if any(id(p) in ids for other in _OPEN for p in other.trainable):
+    if are_hooked(parameters.trainable):
         raise ConfigError(
             [
                 "model: another Decentralized still uses it; call close() on that one first, or pass all optimizers "
@@ -330,3 +324,6 @@ def _build_agreed_setup(
     description = describe_settings(setup)
     check_agreement(team.compare_settings(json.dumps(description)))
     return setup, description
+
+
+forward_names(__name__)  # a model that was pickled whole names its hook

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import copy
+import weakref
 from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from functools import partial
 
 import torch
 from torch import nn
@@ -32,7 +32,7 @@ def install_model_hooks(model: nn.Module, before_forward: Callback, before_load:
         # It comes first because the hook of FSDP gathers the parameters.
         hook = _ForwardHook(torch.compiler.disable(before_forward))  # type: ignore[no-untyped-call]
         hooks.callback(model.register_forward_pre_hook(hook, prepend=True).remove)
-        prepare = partial(_copy_without_hook, model)
+        prepare = _ScriptPreparer(model)
         hooks.callback(restore_attribute, model, _PREPARE_SCRIPT, prepare, vars(model).get(_PREPARE_SCRIPT))
         vars(model)[_PREPARE_SCRIPT] = prepare
     for module in model.modules():
@@ -66,11 +66,23 @@ class _ForwardHook(_Hook):
             self._callback(module)
 
 
-def _copy_without_hook(model: nn.Module) -> nn.Module:
-    """A model with the same layers and parameters, but without the hook, which TorchScript cannot compile."""
-    plain = copy.copy(model)
-    del vars(plain)[_PREPARE_SCRIPT]
-    hooks = vars(model)[FORWARD_PRE_HOOKS].items()
-    vars(plain)[FORWARD_PRE_HOOKS] = OrderedDict(item for item in hooks if not isinstance(item[1], _Hook))
-    prepared: nn.Module = getattr(plain, _PREPARE_SCRIPT, lambda: plain)()
-    return prepared
+class _ScriptPreparer:
+    """Returns a model with the same layers and parameters, but without the hook, which TorchScript cannot compile.
+
+    It refers to the model weakly, so that the memory of a copy is freed at once.
+    """
+
+    def __init__(self, model: nn.Module | None) -> None:
+        assert model is not None
+        self._get_model = weakref.ref(model)
+
+    def __call__(self) -> nn.Module:
+        plain = copy.copy(self._get_model())
+        del vars(plain)[_PREPARE_SCRIPT]
+        hooks = vars(plain)[FORWARD_PRE_HOOKS].items()
+        vars(plain)[FORWARD_PRE_HOOKS] = OrderedDict(item for item in hooks if not isinstance(item[1], _Hook))
+        prepared: nn.Module = getattr(plain, _PREPARE_SCRIPT, lambda: plain)()
+        return prepared
+
+    def __reduce__(self) -> tuple[type[_ScriptPreparer], tuple[nn.Module | None]]:
+        return _ScriptPreparer, (self._get_model(),)

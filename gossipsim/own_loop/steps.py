@@ -7,16 +7,17 @@ once. If it replaces the gradient, they must wait for it, with the gradients and
 from __future__ import annotations
 
 import functools
-import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from types import MethodType
 from typing import Any, NamedTuple, Protocol
+from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils.hooks import RemovableHandle
 
 from gossipsim.objects.optimizers import list_parameters
 from gossipsim.own_loop.engine import UserStep
@@ -67,28 +68,24 @@ class StepHooks:
     def __init__(self, optimizers: Sequence[Optimizer], parameters: Sequence[Tensor]) -> None:
         self._optimizers = list(optimizers)
         self._plain_steps = [optimizer.step for optimizer in optimizers]
-        self._parameter_ids = set(map(id, parameters))
+        self._parameters = list(parameters)
         self._stepper: Stepper | None = None
         self._calls: dict[int, _Call] = {}
-        self._count = 0  # calls of the replacements
-        self._counts_before: dict[int, int] = {}  # by the address of an optimizer that is stepping
         self._exits = ExitStack()
         self._is_stepping = False
 
     def install(self, stepper: Stepper) -> None:
+        """Sends all further steps to `stepper`."""
         self._stepper = stepper
         for position, optimizer in enumerate(self._optimizers):
             for name, value in {"step": self._make_step(position), HANDLES_LOSS_SCALING: True}.items():
                 self._exits.callback(restore_attribute, optimizer, name, value, vars(optimizer).get(name))
                 vars(optimizer)[name] = value
-        hooks = (
-            register_optimizer_step_pre_hook(PassiveHook(self._before_any_step)),
-            register_optimizer_step_post_hook(PassiveHook(self._after_any_step)),
-        )
-        for hook in hooks:
-            self._exits.callback(weakref.finalize(self, hook.remove))  # also if the user never calls close()
+        _WATCH.add(self, self._parameters)
+        self._exits.callback(_WATCH.remove, self._parameters)
 
     def remove(self) -> None:
+        """Gives the optimizers their own methods back."""
         self._stepper = None
         self._exits.close()
 
@@ -118,7 +115,7 @@ class StepHooks:
             call = functools.partial(plain, **options) if options else plain
             if self._stepper is None:  # a scheduler has wrapped this function
                 return call() if closure is None else call(closure)
-            self._count += 1
+            _WATCH.calls += 1
             if len(self._optimizers) == 1:
                 has_gradient = _unscale_gradients(self._optimizers[0])
                 return self._stepper.take_step(UserStep(call, closure, has_gradient))
@@ -168,18 +165,56 @@ class StepHooks:
                 contexts.enter_context(_return_to_call(self._optimizers[position], call))
             stepper.take_step(UserStep(step_all, None, has_gradient))
 
-    # Steps of any optimizer in this process
-
-    def _before_any_step(self, optimizer: Optimizer) -> None:
-        self._counts_before[id(optimizer)] = self._count
-
-    def _after_any_step(self, optimizer: Optimizer) -> None:
-        """An optimizer that wraps one of the user's, as SAM does, has called it in the meantime."""
-        has_called_ours = self._counts_before.pop(id(optimizer), -1) != self._count
-        if has_called_ours or self._is_stepping or self._stepper is None or self._stepper.is_running:
-            return
-        if any(id(p) in self._parameter_ids and p.grad is not None for p in list_parameters(optimizer)):
+    def notice_step(self, optimizer: Optimizer) -> None:
+        """Reacts to the step of any optimizer that has changed the model without calling one of the user's."""
+        if self._stepper is not None and not (self._is_stepping or self._stepper.is_running):
             self._stepper.report_bypass(optimizer)
+
+
+class _StepWatch:
+    """Sees the steps of all optimizers in this process, while any parameters are watched.
+
+    Attributes:
+        owners: The hooks of each watched parameter, by its address.
+        calls: The number of calls of replaced `step` methods so far.
+    """
+
+    def __init__(self) -> None:
+        self.owners: WeakValueDictionary[int, StepHooks] = WeakValueDictionary()
+        self.calls = 0
+        self._calls_before: dict[int, int] = {}  # by the address of an optimizer that is stepping
+        self._handles: list[RemovableHandle] = []
+
+    def add(self, owner: StepHooks, parameters: Sequence[Tensor]) -> None:
+        self.owners.update(dict.fromkeys(map(id, parameters), owner))
+        if not self._handles:
+            self._handles.append(register_optimizer_step_pre_hook(PassiveHook(self._before_step)))
+            self._handles.append(register_optimizer_step_post_hook(PassiveHook(self._after_step)))
+
+    def remove(self, parameters: Sequence[Tensor]) -> None:
+        for p in parameters:
+            del self.owners[id(p)]
+        while self._handles and not self.owners:
+            self._handles.pop().remove()
+
+    def _before_step(self, optimizer: Optimizer) -> None:
+        self._calls_before[id(optimizer)] = self.calls
+
+    def _after_step(self, optimizer: Optimizer) -> None:
+        if self._calls_before.pop(id(optimizer), None) != self.calls:  # it wraps one of the user's, as SAM does
+            return
+        for p in list_parameters(optimizer):
+            if (owner := self.owners.get(id(p))) is not None and p.grad is not None:
+                owner.notice_step(optimizer)
+                return
+
+
+_WATCH = _StepWatch()
+
+
+def are_hooked(parameters: Sequence[Tensor]) -> bool:
+    """Whether any of the parameters belongs to :class:`StepHooks` that are installed."""
+    return any(id(p) in _WATCH.owners for p in parameters)
 
 
 def _record_call(optimizer: Optimizer, step: Closure, *, has_gradient: bool, is_last: bool) -> _Call:

@@ -80,6 +80,7 @@ ALIASES = {
     "nodes:refusal": "engines.selection:format_refusal",
     "nodes:stacked_obstacle": "engines.selection:find_unstackable_reason",
     "nodes:trainable": "nodes:list_trainable_parameters",
+    "own_loop.decentralized:_ForwardHook": "own_loop.model_hooks:_ForwardHook",
     "own_loop:OwnData": "compat.placeholders:RecordedPart",
     "own_loop:OwnLoop": "compat.placeholders:RecordedPart",
     "own_loop:OwnModel": "compat.placeholders:RecordedPart",

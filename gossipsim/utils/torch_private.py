@@ -7,7 +7,6 @@ Fallbacks cost time or memory, never correctness. If hooks or the tensors of mod
 from __future__ import annotations
 
 import sys
-import weakref
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, ExitStack, suppress
 from functools import wraps
@@ -52,14 +51,14 @@ FORWARD_PRE_HOOKS = _FORWARD_HOOKS[0]
 
 
 class PassiveHook:
-    """A hook for all optimizers that changes nothing, and so keeps no run from an engine. It calls a method weakly."""
+    """A hook for all optimizers that changes nothing, and so keeps no run from an engine."""
 
     def __init__(self, method: Callable[[Optimizer], None]) -> None:
-        self._method = weakref.WeakMethod(method)
+        self._method = method
 
     def __call__(self, optimizer: Optimizer, *_: object) -> None:
-        if not torch.compiler.is_compiling() and (method := self._method()) is not None:
-            method(optimizer)
+        if not torch.compiler.is_compiling():
+            self._method(optimizer)
 
 
 def may_have_global_hooks() -> bool:

@@ -23,7 +23,7 @@ def add_noise(inputs, generator):
     return inputs + 0.1 * torch.randn(inputs.shape, generator=generator)
 
 
-@pytest.mark.sampled(4, slow=4)
+@pytest.mark.sampled(2, slow=4)
 @pytest.mark.parametrize("loader", LOADERS)
 @pytest.mark.parametrize(
     ("engine", "settings"),
@@ -39,12 +39,26 @@ def test_compiled_engines_follow_the_sampler(loader, engine, settings):
     def run(**arguments):
         return train(MODELS[engine], LOADERS[loader], nodes=3, **settings | arguments)
 
-    compiled = run(new=True)
-    loop = run(new=True, engine="loop")
+    compiled = run()
+    loop = run(engine="loop")
     assert compiled.timing[0]["engine"].startswith(engine)
     np.testing.assert_allclose(compiled.parameters(), loop.parameters(), atol=1e-10)
     assert compiled.last["sample_gradients"] == loop.last["sample_gradients"]
 
-    run(name="continued", epochs=1, processes=2)
-    continued = run(name="continued")
-    assert np.array_equal(continued.parameters(), compiled.parameters())
+
+@pytest.mark.sampled(1, slow=3)
+@pytest.mark.parametrize("law", ["layout", "resume"])
+@pytest.mark.parametrize("loader", LOADERS)
+@pytest.mark.parametrize("engine", MODELS)
+def test_laws_hold_for_loaders(law, loader, engine):
+    task = {"class": "gossipsim.tasks.DatasetTask", "params": {"train": LOADERS[loader]}}
+    optimizer = {"class": "torch.optim.SGD", "params": {"lr": 0.1}}
+    params = {"steps": 12, "batch_size": 4, "dtype": "float64", "engine": engine}
+    config = {
+        "name": "t",
+        "tasks": [{"task": task, "models": [MODELS[engine]], "optimizers": [optimizer]}],
+        "trainer": {"class": "gossipsim.trainers.SupervisedTrainer", "params": params},
+        "network": {"nodes": 3},
+        "strategy": "gossipsim.strategies.GradientTracking",
+    }
+    getattr(gs.testing, law)(config, **{"processes": (1, 2, 3)} if law == "layout" else {})
