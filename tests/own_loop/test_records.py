@@ -18,6 +18,7 @@ from typer.testing import CliRunner
 import gossipsim as gs
 from gossipsim.cli import app
 from gossipsim.config import ConfigError
+from gossipsim.own_loop.parameters import UserParameters
 from gossipsim.own_loop.records import RunRecords
 from gossipsim.own_loop.settings import Settings, build_setup
 from gossipsim.report import build
@@ -47,7 +48,7 @@ def open_records(
 ) -> RunRecords:
     model = Net(2, 1)
     settings = Settings(strategy, "ring", None, None, steps, seed, "raise", None, workflow.name)
-    setup = build_setup(model, torch.optim.SGD(model.parameters(), lr=0.1), settings, nodes=4)
+    setup = build_setup(UserParameters(model), [torch.optim.SGD(model.parameters(), lr=0.1)], settings, nodes=4)
     return RunRecords(setup._replace(optimizer_name=optimizer), resumed_from=resumed_from)
 
 
