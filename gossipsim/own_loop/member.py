@@ -24,7 +24,6 @@ from gossipsim.own_loop.transfers import average_buffers, copy_model, copy_optim
 from gossipsim.utils.trees import Tree
 from gossipsim.world import PeerLost, World
 from gossipsim.world.elastic_team import ElasticTeam, JobFinished, StoreLost
-from gossipsim.world.group_transport import GroupTransport
 from gossipsim.world.team import Progress, Team
 
 T = TypeVar("T")
@@ -148,7 +147,7 @@ class Member:
                     mean = self._average() if Call.MEAN_MODEL in calls else None
                     self._joins += 1
                     if set(calls) == {Call.CLOSE}:
-                        self._finish_messages()
+                        self.rounds.nodes.world.finish_background()
                         return None
                 except PeerLost as error:
                     if (mean := self._recover(error)) is None:
@@ -192,7 +191,7 @@ class Member:
             self.loads.watch(None)
 
     def _load_together(self, state: dict[str, Tree]) -> None:
-        self._finish_messages()
+        self.rounds.nodes.world.finish_background()
         mix, has_members = state["rounds"]["start"]["mix"], state["members"] == self.team.members
         points = self._gather(state["step"], mix["round"], state["rounds"]["resumes"], has_members)
         is_exact = all(point == [*points[0][:3], True] for point in points)
@@ -229,12 +228,6 @@ class Member:
         else:
             rounds.resume(step)
 
-    def _finish_messages(self) -> None:
-        """Waits for the messages of a round that is given up. All ranks must have paused at the same point."""
-        self.rounds.nodes.world.finish_background()
-        if isinstance(self.team.transport, GroupTransport):
-            self.team.transport.finish_transfers()
-
     # Loaded weights
 
     def _follow_loaded_weights(self) -> None:
@@ -267,7 +260,7 @@ class Member:
     def _start_again(self) -> None:
         """Starts the strategy from the members' present weights. Collective."""
         rounds = self.rounds
-        self._finish_messages()
+        self.rounds.nodes.world.finish_background()
         if self._loaded_row is not None:
             rounds.nodes.X[0] = self._loaded_row
             self._loaded_row = None

@@ -49,7 +49,6 @@ class GroupTransport:
         self.rank, self.size, self.device, self.meter, self.uses_network = rank, size, device, Meter(), size > 1
         self._gloo, self._nccl, self._timeout, self._names = gloo, nccl, timeout, names or range(size)
         self._tag = _MAIN_TAG
-        self._open: dict[int, _PendingTransfer] = {}  # by address
         self.before_messages: Callable[[], None] = lambda: None
         if nccl is not None:  # it needs a collective call first
             run_collective(lambda: dist.all_reduce(torch.zeros(1, device=device), group=nccl))
@@ -58,7 +57,6 @@ class GroupTransport:
         """A transport over the same connections, whose messages on the CPU never mix with those of this one."""
         channel = copy.copy(self)
         channel._tag = _CONTROL_TAG
-        channel._open = {}
         return channel
 
     def begin(self, sends: Messages, receives: Messages) -> Transfer:
@@ -81,7 +79,7 @@ class GroupTransport:
         ]
         with torch.cuda.device(self.device):  # NCCL can hang otherwise, and a script for DDP need not have set it
             works = run_collective(lambda: dist.batch_isend_irecv(operations))
-        return _PendingTransfer([(work, None) for work in works], self._open)
+        return _PendingTransfer([(work, None) for work in works])
 
     @property
     def side_channel(self) -> Begin | None:
@@ -101,12 +99,7 @@ class GroupTransport:
                     works.append((post([tensor], peer, tag), self._names[peer]))
                 except RuntimeError as error:
                     raise _to_peer_lost(error, self._names[peer]) from error
-        return _PendingTransfer(works, self._open, self._timeout)
-
-    def finish_transfers(self) -> None:
-        """Waits for all transfers that have begun, so that their messages do not meet later ones."""
-        for transfer in list(self._open.values()):
-            transfer.wait()
+        return _PendingTransfer(works, self._timeout)
 
     def lend(self, sends: Messages, announced: Sequence[tuple[int, int]]) -> None:
         return None
@@ -159,16 +152,10 @@ class _PendingTransfer:
     """
 
     works: list[tuple[dist.Work, int | None]]
-    open_transfers: dict[int, _PendingTransfer]
     timeout: timedelta | None = None
 
-    def __post_init__(self) -> None:
-        self.open_transfers[id(self)] = self
-
     def wait(self) -> None:
-        self.open_transfers.pop(id(self), None)
-        works, self.works = self.works, []
-        for work, peer in works:
+        for work, peer in self.works:
             try:
                 work.wait() if self.timeout is None else work.wait(self.timeout)
             except RuntimeError as error:
