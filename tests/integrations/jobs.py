@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import importlib
-import logging
 import os
 import sys
 import warnings
@@ -22,18 +21,9 @@ def run_job(folder: Path, ranks: int, *arguments: object) -> str:
     environment = os.environ | {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1"}
     environment |= {"PYTHONPATH": str(ROOT), "GOSSIPSIM_TIMEOUT": "60"}
     command = [sys.executable, *torchrun, *arguments]
-    _log_to_standard_error()
     job = warm.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=120)
     assert job.returncode == 0, job.stderr
     return job.stdout
-
-
-def _log_to_standard_error() -> None:
-    """The frameworks' loggers keep the file of pytest's capture. In a fork, a socket of gloo gets its descriptor."""
-    for logger in logging.root.manager.loggerDict.values():
-        for handler in getattr(logger, "handlers", []):
-            if type(handler) is logging.StreamHandler:
-                handler.stream = sys.__stderr__
 
 
 def run_checks(folder: Path, ranks: int, module: str) -> None:

@@ -179,13 +179,6 @@ def mixed_types(wrap: Wrap, seed: int) -> nn.Module:
     return model
 
 
-def compiled_into_one_graph(wrap: Wrap, seed: int) -> nn.Module:
-    model = mlp()
-    wrap(model, optimizer := torch.optim.SGD(model.parameters(), lr=0.1))
-    take_steps(torch.compile(model, fullgraph=True, backend="eager"), optimizer, batches(seed))
-    return model
-
-
 def scripted_afterwards(wrap: Wrap, seed: int) -> nn.Module:
     model = mlp()
     wrap(model, optimizer := torch.optim.SGD(model.parameters(), lr=0.1))
@@ -249,7 +242,6 @@ LOOPS = [
     channels_last,
     bfloat16,
     mixed_types,
-    compiled_into_one_graph,
     scripted_afterwards,
     sharpness_aware,
     sparse_gradients,

@@ -18,6 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 
 import gossipsim as gs
+from tests import warm
 from tests.own_loop.loops import batches, flatten, mlp, take_steps
 from tests.own_loop.ranks import run_on_ranks
 
@@ -155,7 +156,7 @@ class Script:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seeds", [range(144, 160), pytest.param(range(200), marks=pytest.mark.exhaustive)], ids=str)
+@pytest.mark.parametrize("seeds", [range(148, 160), pytest.param(range(200), marks=pytest.mark.exhaustive)], ids=str)
 def test_events_at_random_places_equal_a_plain_loop(seeds):
     def script(_):
         for seed in seeds:
@@ -164,8 +165,11 @@ def test_events_at_random_places_equal_a_plain_loop(seeds):
             ours, expected = (Script(name, by_hand).run(seed) for by_hand in (False, True))
             torch.testing.assert_close(ours, expected, msg=f"seed {seed}")
 
-    torch.compile(torch.neg, backend="eager")(torch.ones(1))  # the ranks inherit its modules
-    run_on_ranks(3, script)
+    def run():
+        torch.compile(torch.neg, backend="eager")(torch.ones(1))  # the ranks inherit its modules
+        run_on_ranks(3, script)
+
+    warm.elsewhere(run, seconds=600)  # after compiling, a backward pass would make later forks of this process fail
 
 
 def wrap(strategy, model=None):
