@@ -95,8 +95,9 @@ class LocalExecutor:
             try:
                 require_gpus(_choose_device(run), self.count(run))
                 if not self.runs_in_process(run) and not self._can_fork(run):
+                    cause = "CUDA is already initialized" if list_gpus("cuda") else "compiled code has been trained"
                     raise ValueError(
-                        "device: CUDA is already initialized in this process, so it cannot start workers; "
+                        f"device: {cause} in this process, so it cannot start workers; "
                         "use --processes 1 and --jobs 1, or torchrun, or a new process that imports gossipsim first"
                     )
             except ValueError as error:

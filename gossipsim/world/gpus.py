@@ -1,7 +1,8 @@
 """GPUs: their number, their assignment to ranks, and settings for reproducible results.
 
 A process that has used CUDA cannot fork others that use it, not even after only counting GPUs through CUDA. On a
-machine with GPUs, a process that has run any backward pass cannot fork others that do, because autograd has threads.
+machine with GPUs, or after `torch.compile`, a process that has run any backward pass cannot fork others that do,
+because autograd has threads.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import lru_cache
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -45,7 +47,15 @@ def can_fork(device: str = "cpu") -> bool:
         torch.autograd.backward(torch.ones((), requires_grad=True))
         return True
 
-    return count_gpus() == 0 or bool(_call_in_fork(try_backward))
+    may_have_threads = count_gpus() > 0 or _has_autograd_threads()
+    return not may_have_threads or bool(_call_in_fork(try_backward))
+
+
+def _has_autograd_threads() -> bool:
+    """Whether autograd runs threads for devices. After `torch.compile`, it does so even without a GPU. Linux only."""
+    with suppress(OSError):  # a thread has just ended
+        return any(name.read_text().startswith("pt_autograd") for name in Path("/proc/self/task").glob("*/comm"))
+    return True
 
 
 def count_gpus() -> int:

@@ -62,6 +62,8 @@ x = torch.ones(1, requires_grad=True)
 x.grad = torch.ones(1)
 torch.compile(torch.optim.SGD([x], lr=0.25).step, backend="eager")()
 print("after a compiled step:", x.item())
+x.sum().backward()
+assert gs.train(Net, data, nodes=2, steps=2, engine="loop", processes="auto").runs[0].status == "complete"
 """
 
 RANKS = """

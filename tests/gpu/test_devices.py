@@ -11,6 +11,7 @@ from torch.nn import functional
 
 import gossipsim as gs
 from gossipsim.world import deterministic_mode
+from tests import warm
 from tests.api import small
 from tests.gpu import pretended
 from tests.gpu.test_scripts import moving_step, no_report  # noqa: F401
@@ -192,10 +193,14 @@ def test_attention_has_its_own_gradient_during_and_after_a_run_even_if_compiled(
     def differentiate(attend):
         return torch.autograd.grad(attend(tokens, tokens, tokens).square().sum(), tokens)[0]
 
-    tokens = torch.randn(2, 2, 5, 8, requires_grad=True)
-    compiled = torch.compile(lambda *inputs: functional.scaled_dot_product_attention(*inputs), backend="aot_eager")  # noqa: PLW0108
-    expected = differentiate(functional.scaled_dot_product_attention)
-    with deterministic_mode(torch.device("cuda")):
-        assert torch.equal(differentiate(functional.scaled_dot_product_attention), expected)
+    def compare():
+        compiled = torch.compile(lambda *inputs: attention(*inputs), backend="aot_eager")  # noqa: PLW0108
+        expected = differentiate(attention)
+        with deterministic_mode(torch.device("cuda")):
+            assert torch.equal(differentiate(attention), expected)
+            torch.testing.assert_close(differentiate(compiled), expected)
         torch.testing.assert_close(differentiate(compiled), expected)
-    torch.testing.assert_close(differentiate(compiled), expected)
+
+    tokens = torch.randn(2, 2, 5, 8, requires_grad=True)
+    attention = functional.scaled_dot_product_attention
+    warm.elsewhere(compare)  # after compiling, a backward pass would make later forks of this process fail
