@@ -77,7 +77,9 @@ class _ScriptPreparer:
         self._get_model = weakref.ref(model)
 
     def __call__(self) -> nn.Module:
-        plain = copy.copy(self._get_model())
+        model = self._get_model()
+        assert model is not None
+        plain = copy.copy(model)
         del vars(plain)[_PREPARE_SCRIPT]
         hooks = vars(plain)[FORWARD_PRE_HOOKS].items()
         vars(plain)[FORWARD_PRE_HOOKS] = OrderedDict(item for item in hooks if not isinstance(item[1], _Hook))
