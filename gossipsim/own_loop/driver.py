@@ -129,12 +129,11 @@ class Driver:
     def _before_forward(self, module: nn.Module) -> None:
         if module is not self._parameters.model or self.holds_mean or self.is_running:
             return
-        is_training = module.training and torch.is_grad_enabled()
-        ddp = get_active_ddp()
-        problem = None if ddp is None else self._placement.find_ddp_problem(ddp)
-        if problem is not None and torch.is_grad_enabled():
-            raise RuntimeError(problem)
-        if is_training:
+        if (ddp := get_active_ddp()) is not None:
+            problem = self._placement.find_ddp_problem(ddp)
+            if problem is not None and torch.is_grad_enabled():
+                raise RuntimeError(problem)
+        if module.training and torch.is_grad_enabled():
             self._steps.require_complete_step("a forward pass", allows_taken=True)
             if self._is_prepared:
                 self._count_updates()

@@ -21,6 +21,9 @@ from gossipsim.own_loop.parameters import UserParameters
 from gossipsim.own_loop.tape import Tape
 from gossipsim.utils.trees import Tree
 
+MAX_BUFFER_BYTES = 1 << 23
+"""Rows up to this size keep a buffer for the optimizer's gradients, whose views need not be created in each step."""
+
 
 class Request(NamedTuple):
     """The gradient that the strategy waits for.
@@ -82,6 +85,7 @@ class UserLoopEngine(LoopEngine):
         self.node: Node = self._nodes[0]
         for view, value in zip(self.node.views, values, strict=True):
             view.copy_(value)
+        self._sparse_indices = _find_sparse_parameters(self.node.optimizer, parameters.trainable)
         self.pause: Callable[[Request], UserStep]
         self.tape, self.hides_row = Tape(), False
         self._user_step: UserStep
@@ -157,7 +161,7 @@ class UserLoopEngine(LoopEngine):
         """Prepares a further gradient of the same batch."""
         if self._user_step.closure is None:
             raise ValueError("the strategy needs several gradients of a batch; call optimizer.step(closure)")
-        self._parameters.clear_gradients()
+        self._parameters.set_gradients([None] * len(self.node.parameters))
 
     def _copy_gradient(self, point: Tensor | None, out: Tensor) -> None:
         node, step = self.node, self._user_step
@@ -189,30 +193,35 @@ class UserLoopEngine(LoopEngine):
     def _step_along(self, G: Tensor) -> None:
         """Steps with the strategy's direction. The parameters keep the user's gradients, as in PyTorch."""
         node = self.node
-        is_shared = only_reads_gradients(node.optimizer) and self._parameters.mirror is None
-        directions: list[Tensor | None] = list(self._get_views(aligned(G)[0] if is_shared else G[0].clone()))
+        directions: list[Tensor | None] = list(self._split_direction(G))
         for index in node.unused:
             if not cast(Tensor, directions[index]).any():
                 directions[index] = None
-        present = [direction for direction in directions if direction is not None]
-        if self._needs_finite and not is_finite(present):
+        if self._needs_finite and not is_finite(direction for direction in directions if direction is not None):
             self._context.finiteness.mark_non_finite([0])
             self._context.X[0] = math.nan
             return
-        with self._parameters.lend_gradients(self._make_sparse(directions)):
+        has_direction = not node.unused or any(direction is not None for direction in directions)
+        for index in self._sparse_indices:
+            directions[index] = None if (values := directions[index]) is None else values.to_sparse(1)
+        own = self._parameters.swap_gradients(directions)
+        try:
             if node.needs_closure:
                 self._take_plain_step()
-            elif present or self._user_step.has_gradient:
+            elif has_direction or self._user_step.has_gradient:
                 self._call_optimizer(self._user_step.call)
+        finally:
+            self._parameters.set_gradients(own)
 
-    def _make_sparse(self, directions: list[Tensor | None]) -> list[Tensor | None]:
-        """The directions with sparse ones for the parameters of SparseAdam."""
-        sparse = [member for member in list_members(self.node.optimizer) if isinstance(member, torch.optim.SparseAdam)]
-        if not sparse:
-            return directions
-        ids = {id(p) for member in sparse for p in list_parameters(member)}
-        pairs = zip(directions, self._parameters.trainable, strict=True)
-        return [values.to_sparse(1) if values is not None and id(p) in ids else values for values, p in pairs]
+    def _split_direction(self, G: Tensor) -> list[Tensor]:
+        """The gradients for the optimizer. It may change them, but the strategy may still need G."""
+        node = self.node
+        if G.nbytes <= MAX_BUFFER_BYTES:
+            buffer = self._get_gradient_buffer().copy_(G)
+            if node.gradients is None:
+                node.gradients = self._get_views(buffer[0])
+            return node.gradients
+        return self._get_views(aligned(G)[0] if only_reads_gradients(node.optimizer) else G[0].clone())
 
     def _call_optimizer(self, call: Callable[[], Any]) -> Any:
         """Steps from the node's row, which then has the result."""
@@ -239,3 +248,10 @@ class UserLoopEngine(LoopEngine):
         layout, offset = self._context.layout, int(row.storage_offset())
         parts = zip(layout.shapes, self._strides, layout.slices, strict=True)
         return [row.as_strided(shape, strides, offset + columns.start) for shape, strides, columns in parts]
+
+
+def _find_sparse_parameters(optimizer: torch.optim.Optimizer, parameters: Sequence[Tensor]) -> list[int]:
+    """The positions of the parameters that need sparse gradients."""
+    members = [member for member in list_members(optimizer) if isinstance(member, torch.optim.SparseAdam)]
+    ids = {id(p) for member in members for p in list_parameters(member)}
+    return [index for index, p in enumerate(parameters) if id(p) in ids]

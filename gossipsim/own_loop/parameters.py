@@ -8,8 +8,7 @@ copied to and from the model whenever control passes between the strategy and th
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -18,7 +17,7 @@ from torch import Tensor, nn
 from gossipsim.config import ConfigError
 from gossipsim.given import is_instance
 from gossipsim.nodes import list_trainable_parameters
-from gossipsim.utils.torch_private import get_version
+from gossipsim.utils.torch_private import list_versions
 
 
 def is_sharded(tensor: Tensor) -> bool:
@@ -91,7 +90,7 @@ class UserParameters:
 
     def read_versions(self) -> list[object]:
         """A value for each parameter that changes with operations in place, except those on its `data`."""
-        return [get_version(p) for p in self.trainable]
+        return list_versions(self.trainable)
 
     # The mirror
 
@@ -122,22 +121,18 @@ class UserParameters:
             return [p.grad for p in self.trainable]
         return [None if p.grad is None else get_local(p.grad) for p in self.trainable]
 
-    def clear_gradients(self) -> None:
-        """Like `zero_grad()`."""
-        for p in self.trainable:
-            p.grad = None
-
-    @contextmanager
-    def lend_gradients(self, directions: Sequence[Tensor | None]) -> Iterator[None]:
-        """A context in which the parameters have other gradients, given as this rank's parts."""
+    def swap_gradients(self, directions: Sequence[Tensor | None]) -> list[Tensor | None]:
+        """Gives the parameters other gradients, from this rank's parts. Returns their own."""
         own = [p.grad for p in self.trainable]
-        for p, direction in zip(self.trainable, directions, strict=True):
-            p.grad = direction if direction is None or self.mirror is None else _convert_gradient(direction, p)
-        try:
-            yield
-        finally:
-            for p, gradient in zip(self.trainable, own, strict=True):
-                p.grad = gradient
+        if self.mirror is not None:
+            directions = list(map(_convert_gradient, directions, self.trainable))
+        self.set_gradients(directions)
+        return own
+
+    def set_gradients(self, gradients: Sequence[Tensor | None]) -> None:
+        """Sets the `grad` of each parameter."""
+        for p, gradient in zip(self.trainable, gradients, strict=True):
+            p.grad = gradient
 
 
 def _is_fsdp_module(module: nn.Module) -> bool:
@@ -158,8 +153,10 @@ def _find_problem(model: nn.Module, parameters: Sequence[nn.Parameter]) -> str |
     return None
 
 
-def _convert_gradient(direction: Tensor, p: Any) -> Tensor:
+def _convert_gradient(direction: Tensor | None, p: Any) -> Tensor | None:
     """A part of a row as the gradient of a parameter."""
+    if direction is None:
+        return None
     local = direction.to(p.dtype)
     if not is_sharded(p):
         return local

@@ -7,10 +7,11 @@ Fallbacks cost time or memory, never correctness. If hooks or the tensors of mod
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
 from functools import wraps
 from importlib import import_module
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -141,6 +142,14 @@ def get_storage_address(tensor: Tensor) -> int:
 def may_be_modified(tensor: Tensor) -> bool:
     """Whether an in-place operation has changed a tensor since its creation, or that is unknown."""
     return bool(getattr(tensor, "_version", 1))
+
+
+def list_versions(tensors: Sequence[Tensor]) -> list[object]:
+    """:func:`get_version` of each tensor, fast enough for every step."""
+    return list(map(_READ_VERSION, tensors))
+
+
+_READ_VERSION = attrgetter("_version" if hasattr(Tensor, "_version") else "dtype")
 
 
 def get_version(tensor: Tensor) -> object:

@@ -130,7 +130,10 @@ def test_optimizer_that_calls_the_wrapped_one_is_no_bypass():
     assert gossip.step == 6
 
 
-def test_direction_of_the_strategy_survives_an_optimizer_that_changes_gradients():
+@pytest.mark.parametrize("nesterov", [False, True])
+def test_direction_of_the_strategy_survives_the_optimizer_without_a_buffer(nesterov, monkeypatch):
+    monkeypatch.setattr("gossipsim.own_loop.engine.MAX_BUFFER_BYTES", 0)
+
     class Watching:
         def init(self, nodes, mix):
             pass
@@ -141,10 +144,14 @@ def test_direction_of_the_strategy_survives_an_optimizer_that_changes_gradients(
             nodes.apply(G)
             assert torch.equal(G, before)
 
-    model = mlp()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, nesterov=True, foreach=True)
-    with gs.Decentralized(model, optimizer, Watching()):
-        take_steps(model, optimizer, batches(0))
+    def train(strategy):
+        model = mlp()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, nesterov=nesterov, foreach=True)
+        with gs.Decentralized(model, optimizer, strategy):
+            take_steps(model, optimizer, batches(0))
+        return flatten(model)
+
+    assert train(Watching()) == train("LocalThenGossip")
 
 
 def test_training_moves_to_another_thread_between_rounds():
