@@ -50,6 +50,7 @@ def measure_copies(strategy: Any) -> float:
 def test_only_parts_of_rows_are_temporary(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(columns, "MIN_PART_BYTES", MODEL_BYTES // 100)
     monkeypatch.setitem(columns.BLOCK_NUMBERS, "cpu", 4096)
+    monkeypatch.setattr("gossipsim.own_loop.engine.MAX_BUFFER_BYTES", MODEL_BYTES // 100)
     by_rank = run_on_ranks(2, lambda _: {name: measure_copies(strategy) for name, (strategy, _) in CASES.items()})
     assert by_rank == 2 * [pytest.approx({name: copies for name, (_, copies) in CASES.items()}, abs=0.25)]
 
