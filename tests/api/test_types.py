@@ -1,6 +1,5 @@
 """mypy accepts the scripts of users, and rejects arguments of a wrong type."""
 
-import os
 import re
 import subprocess
 import sys
@@ -69,13 +68,19 @@ gs.strategies.GradientTraking()  # rejected
 """
 
 
+UNANNOTATED = '\n# mypy: allow-untyped-defs, allow-untyped-calls, disable-error-code="import-untyped"\n'
+"""The README has no annotations, and it may import packages without stubs."""
+
+
 @pytest.mark.slow
-def test_mypy_rejects_only_the_wrong_calls():
-    Path("script.py").write_text(SCRIPT)
-    Path("readme.py").write_text("\n".join(re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.S)))
-    options = ["--ignore-missing-imports", "--follow-imports=silent", "--cache-dir", ROOT / ".mypy_cache" / "scripts"]
-    command = [sys.executable, "-m", "mypy", *options, "script.py", "readme.py"]
-    environment = os.environ | {"MYPYPATH": str(ROOT)}
-    output = subprocess.run(command, capture_output=True, text=True, env=environment, timeout=900, check=False).stdout
+def test_mypy_rejects_only_the_wrong_calls(tmp_path):
+    """With the options of the project, which reuse the cache of `mypy gossipsim`. Other options take two minutes."""
+    script = tmp_path / "script.py"
+    script.write_text(SCRIPT)
+    readme = tmp_path / "readme.py"
+    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.S)
+    readme.write_text("\n".join(blocks) + UNANNOTATED)
+    command = [sys.executable, "-m", "mypy", script, readme]
+    output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=900, check=False).stdout
     expected = {f"script.py:{number}" for number, line in enumerate(SCRIPT.split("\n"), 1) if "# rejected" in line}
-    assert set(re.findall(r"^(\S+:\d+): error", output, re.MULTILINE)) == expected, output
+    assert set(re.findall(r"([^/\s]+:\d+): error", output)) == expected, output
