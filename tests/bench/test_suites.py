@@ -5,11 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
 from torch import nn
 
+from gossipsim.builder import Parts
 from gossipsim.cli.bench import exchange, many_nodes, networks, one_node, startup
 from gossipsim.cli.bench.jobs import LOGISTIC, MLP, Workers, build_parts, make_images_spec
 from gossipsim.cli.bench.many_nodes import Case, NaiveLoop
@@ -17,15 +19,27 @@ from gossipsim.cli.bench.measuring import Figures
 from gossipsim.nodes import Nodes
 from gossipsim.world import World, single_thread_mode
 from gossipsim.world.transport import Transport
+from tests.helpers import with_params
 
 TINY_GPT = {"class": "gossipsim.models.GPT", "params": {"width": 8, "layers": 1, "heads": 2}}
+
+
+def _measure_language_model() -> Figures:
+    """On a short text, this file. Evaluations are not timed, and those of Python's help would take 20 s."""
+
+    def build_with_short_text(task: dict[str, Any], *arguments: Any, **options: Any) -> Parts:
+        return build_parts(with_params(task, path=__file__), *arguments, **options)
+
+    with mock.patch.object(one_node, "build_parts", build_with_short_text):
+        return one_node.measure_language_model(1, steps=8, nodes=2, model=TINY_GPT)
+
 
 SMALL: dict[str, tuple[Callable[[], Figures], int]] = {
     "one_node": (lambda: one_node.measure_one_node(1, (("logistic", LOGISTIC, 20),)), 2),
     "many_nodes": (lambda: many_nodes.measure_many_nodes(1, (Case("logistic", LOGISTIC, 5, 20, 8.0),)), 1),
     "engines": (lambda: many_nodes.measure_engines(1, (("logistic", LOGISTIC, 5, 20, ("auto", "stacked")),)), 2),
     "linear_models": (lambda: many_nodes.measure_linear_models(1, steps=80, nodes=5), 5),
-    "language": (lambda: one_node.measure_language_model(1, steps=8, nodes=2, model=TINY_GPT), 2),
+    "language": (_measure_language_model, 2),
     "networks": (lambda: networks.measure_networks(1, [networks.Case("MLP", MLP, (9,), 4, 2, 3, {"fast": 3})]), 1),
     "thousand_nodes": (lambda: many_nodes.measure_thousand_nodes(1, nodes=6, steps=20), 1),
     "scaling": (lambda: many_nodes.measure_scaling(1, (4, 8), work=160), 1),
