@@ -9,7 +9,7 @@ from typing import Annotated, TextIO
 
 import typer
 
-from gossipsim.cli.commands.checks import bench, check, reproduce
+from gossipsim.cli.commands.checks import bench, check, replay, reproduce
 from gossipsim.cli.commands.experiments import plan, run, slurm, watch
 from gossipsim.cli.commands.results import animate, cite, compare, export, report, table
 from gossipsim.cli.commands.tools import doctor, new, schema, topology
@@ -42,12 +42,14 @@ PANELS: dict[str, tuple[Callable[..., None], ...]] = {
     "Experiments": (run, plan, watch, slurm),
     "Results": (report, table, export, compare, cite, animate),
     "Tools": (new, topology, schema, doctor),
-    "Checks": (check, reproduce, bench),
+    "Checks": (check, reproduce, replay, bench),
 }
 
 for panel, members in PANELS.items():
     for command in members:
-        app.command(rich_help_panel=panel)(exit_on_interrupt(command))
+        # The options after the script of a replay are the script's own.
+        settings = {"allow_interspersed_args": command is not replay}
+        app.command(rich_help_panel=panel, context_settings=settings)(exit_on_interrupt(command))
 
 
 def main() -> None:

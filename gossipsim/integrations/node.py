@@ -195,6 +195,10 @@ def _find_setting_problems(settings: Mapping[str, Any]) -> Iterator[str]:
             yield f"{name}: unknown setting; those of Decentralized are {', '.join(known)}"
     if settings.get("on_failure") == "continue":
         yield 'on_failure: the framework would wait for a dead rank; use "raise", or Decentralized in your own loop'
+    if settings.get("max_age"):
+        yield "max_age: the framework has collective calls of its own, which wait; use Decentralized in your own loop"
+    if settings.get("trace") is not None:
+        yield "trace: a replay cannot run the framework's processes; use Decentralized in your own loop"
 
 
 def _find_framework_problems(gossip: Decentralized, node_size: int, ranks: int, *, owns_loop: bool) -> Iterator[str]:

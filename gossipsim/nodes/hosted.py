@@ -76,6 +76,7 @@ class HostedNodes:
             within `only` with `events`.
     """
 
+    PARAMETERS = ""  # the name of X among the rows of state
     _is_in_epochs = False  # all optimizer steps are then part of one step
 
     def __init__(
@@ -235,6 +236,10 @@ class HostedNodes:
         model = self.engine.get_users_model()
         return [(self.template if model is None else model).get_buffer(name) for name in self.shared_buffers]
 
+    def get_named_rows(self) -> dict[str, torch.Tensor]:
+        """X and the strategy's rows of state, by name."""
+        return {self.PARAMETERS: self.X} | self._state
+
     def state_bytes(self) -> tuple[int, int]:
         """Size of the algorithm's state and of the hosted optimizers' state, in bytes."""
         optimizers = [
@@ -251,14 +256,12 @@ class HostedNodes:
     def without(self, absent: Mask) -> Iterator[None]:
         """A context in which the absent nodes (N,) do nothing. Their rows and state are restored at the end."""
         absent_rows = np.flatnonzero(absent[self.ids.start : self.ids.stop])
-        saved = {name: rows[absent_rows].clone() for name, rows in self._state.items()} | {
-            "": self.X[absent_rows].clone()
-        }
+        saved = {name: rows[absent_rows].clone() for name, rows in self.get_named_rows().items()}
         try:
             with self._restrict(~absent):
                 yield
         finally:
-            self.X[absent_rows] = saved.pop("")
+            self.X[absent_rows] = saved.pop(self.PARAMETERS)
             for name, rows in self._state.items():
                 rows[absent_rows] = saved.get(name, torch.zeros_like(rows[absent_rows]))
 

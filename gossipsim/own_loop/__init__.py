@@ -9,12 +9,14 @@ parameters      the user's parameters as a row
 placement       the ranks of a node, and the group that connects the nodes
 settings        the algorithm from the arguments, with its checks
 member          one rank among the others: start, waiting, and failures
+asynchronous    a member that does not wait for stragglers
 loads           notices loaded weights
 rounds          the strategy's rounds as a coroutine, and their state
 tape            the results within a round, for saving it
 engine          the engine whose gradients come from the user's backward pass
 transfers       copies and means of the model, outside of the rounds
 records         the files that `log` writes
+replay          all ranks of a script in one process, following their traces
 """
 
 from gossipsim.own_loop.decentralized import Decentralized

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import atexit
 import json
+import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Literal, Self, SupportsFloat
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal, Self, SupportsFloat, cast
 
 import torch
 from torch import Tensor, nn
@@ -17,11 +19,13 @@ from gossipsim.api.types import CompressionLike, MixingLike, StrategyLike, Topol
 from gossipsim.caller import warn_caller
 from gossipsim.config import ConfigError
 from gossipsim.engines.layout import restore_buffers
+from gossipsim.own_loop.asynchronous import AsynchronousMember
 from gossipsim.own_loop.driver import Driver
 from gossipsim.own_loop.member import Call, MeanModel, Member
 from gossipsim.own_loop.optimizers import list_given_optimizers, list_members, refresh_wrapper, unwrap_optimizer
 from gossipsim.own_loop.parameters import UserParameters
 from gossipsim.own_loop.placement import Placement, is_ddp
+from gossipsim.own_loop.replay import REPLAYED_RANK
 from gossipsim.own_loop.settings import (
     Settings,
     Setup,
@@ -37,10 +41,22 @@ from gossipsim.strategies import Claims
 from gossipsim.utils.aliases import forward_names
 from gossipsim.utils.torch_private import pytree
 from gossipsim.world.elastic_team import StoreLost
-from gossipsim.world.team import Team
+from gossipsim.world.team import AsynchronousTeam, Team
+from gossipsim.world.trace import NoTrace, Trace, TraceWriter
 
 if TYPE_CHECKING:
     from gossipsim.own_loop.records import RunRecords
+
+_FREE_ON_RESUME = ("steps", "on_failure", "max_age", "trace")
+"""The settings in which a run may differ from the state that it loads."""
+
+
+@contextmanager
+def _leave_inference_mode() -> Iterator[None]:
+    """A context for calls within an evaluation. Parameters or state that were created there could not be trained."""
+    has_grad = torch.is_grad_enabled()
+    with torch.inference_mode(False), torch.set_grad_enabled(has_grad):
+        yield
 
 
 class Decentralized:
@@ -64,7 +80,8 @@ class Decentralized:
         topology: A networkx graph, a function of the number of nodes, or a name such as "ring".
         mixing: Mixing matrix, or a function of the graph. None: Metropolis-Hastings.
         compression: Compressor for the messages, such as `gossipsim.compression.TopK(0.1)`.
-        steps: Length of the run, after which :meth:`wants_gradient` is False. None: your loop decides.
+        steps: Length of the run, after which :meth:`wants_gradient` is False. None: your loop decides. With `max_age`,
+            the ranks share `nodes * steps` steps.
         group: Process group with one rank of each node, or that dimension of a DeviceMesh. None: all ranks.
         seed: Random seed of the strategy and of its compressor, the same on all ranks.
         on_failure: "raise" an error if a rank is gone, or "continue" without it until it is restarted.
@@ -72,6 +89,8 @@ class Decentralized:
         name: Name of the folder in `workflow` that :meth:`log` writes. None: the name of the script.
         personal: Shell patterns of the parameters that this rank trains but never sends, such as ["head.*"]. They keep
             this rank's values at the start and in the mean model, as do the buffers of modules that match entirely.
+        max_age: Rounds for which a node continues without the answer of a neighbor. 0: every exchange waits.
+        trace: Folder in which each rank records its run, for `gossipsim replay`.
 
     Attributes:
         rank: ID of this process's node.
@@ -98,14 +117,24 @@ class Decentralized:
         samples: int | None = None,
         name: str | None = None,
         personal: Sequence[str] | None = None,
+        max_age: int = 0,
+        trace: str | os.PathLike[str] | None = None,
     ) -> None:
-        settings = Settings(strategy, topology, mixing, compression, steps, seed, on_failure, samples, name, personal)
+        settings = Settings(
+            strategy, topology, mixing, compression, steps, seed, on_failure, samples, name, personal, max_age, trace
+        )
+        if trace is not None and group is not None:
+            raise ConfigError(["trace: a replay has no process groups; leave out group"])
         given = list_given_optimizers(optimizer)
         parameters = UserParameters(model.get_submodule("module") if is_ddp(model) else model)
         _require_unwrapped(parameters)
-        self._placement = Placement(group)
+        self._placement = Placement(group, is_asynchronous=bool(max_age))
         self._placement.check_model(model, parameters)
-        team = self._placement.connect(parameters.device, on_failure)
+        self._replayed = REPLAYED_RANK.get()
+        if self._replayed is None:
+            team = self._placement.connect(parameters.device, on_failure)
+        else:
+            team = self._replayed.connect(parameters.device)
         self.rank = team.rank
         self.nodes = team.size
         self._model = parameters.model
@@ -113,7 +142,7 @@ class Decentralized:
             optimizers = list(map(unwrap_optimizer, given))
             self._setup, self._settings = _build_agreed_setup(parameters, optimizers, settings, team)
             step_hooks = StepHooks(list_members(self._setup.optimizer), parameters.trainable)
-            self._member = Member(self._setup, team, step_hooks.step_plainly)
+            self._member = _build_member(self._setup, team, step_hooks, self._replayed or _open_trace(trace, team))
         except BaseException:
             team.leave()
             raise
@@ -137,7 +166,7 @@ class Decentralized:
 
     @property
     def step(self) -> int:
-        """Local steps so far. It is the same on all nodes, even if some of them miss steps."""
+        """Local steps so far. It is the same on all nodes, even if some miss steps, unless `max_age` is set."""
         return self._member.rounds.nodes.step
 
     @property
@@ -147,13 +176,17 @@ class Decentralized:
 
     @property
     def bytes_sent(self) -> int:
-        """Bytes that the strategy has sent so far, between the ranks of this group."""
+        """Bytes that the strategy has sent so far, between the ranks of this group.
+
+        With `max_age`, the latest messages of other ranks are included only after a wait for all ranks.
+        """
         return self._member.rounds.mix.traffic.bytes_sent
 
     def wants_gradient(self) -> bool:
         """Runs the strategy until it needs this node's next gradient. Returns False after `steps` steps.
 
-        A forward pass of the model in training mode calls it for you. Loop on it if nodes miss steps.
+        A forward pass of the model in training mode calls it for you. Loop on it if nodes miss steps, or with
+        `max_age`. It then returns False on all ranks together, when they have used up their shared steps.
         """
         return self._driver.prepare_gradient()
 
@@ -163,38 +196,51 @@ class Decentralized:
 
         It waits for all ranks as :meth:`join` does. It does not change the training.
         """
-        driver = self._driver
-        if driver.holds_mean:
+        if self._driver.holds_mean:
             yield self._model
             return
-        mean = driver.join(Call.MEAN_MODEL)
+        self._bind_to_mean()
+        try:
+            yield self._model
+        finally:
+            self._bind_to_own_row()
+
+    @_leave_inference_mode()
+    def _bind_to_mean(self) -> None:
+        mean = self._driver.join(Call.MEAN_MODEL)
         assert mean is not None
         self._own_buffers = {name: values.clone() for name, values in read_buffers(self._model).items()}
         self._member.rounds.engine.bind(mean.row)
         restore_buffers(self._model, mean.buffers)
-        driver.holds_mean = True
-        try:
-            yield self._model
-        finally:
-            driver.holds_mean = False
-            if not self.is_closed:
-                self._member.rounds.engine.bind(None)
-            restore_buffers(self._model, self._own_buffers)
-            self._own_buffers = {}
+        self._driver.holds_mean = True
 
+    @_leave_inference_mode()
+    def _bind_to_own_row(self) -> None:
+        self._driver.holds_mean = False
+        if not self.is_closed:
+            self._member.rounds.engine.bind(None)
+        restore_buffers(self._model, self._own_buffers)
+        self._own_buffers = {}
+
+    @_leave_inference_mode()
     def join(self) -> None:
         """Waits for all ranks. Until they arrive, this node takes part in their rounds with a zero gradient.
 
         If loaders differ in length, call it before :meth:`state_dict`, and before collective operations of your own.
+        With `max_age`, the neighbors train on without this node instead, and no message is in flight afterwards.
         """
         self._driver.join(Call.JOIN)
 
     def state_dict(self) -> dict[str, Any]:
         """A copy of this node's state: parameters, buffers, optimizer and strategy. It needs no communication.
 
+        With `max_age`, call it on every rank: it waits as :meth:`join` does, unless that is within :meth:`mean_model`.
+
         Raises:
             RuntimeError: The present round has begun, and was not recorded.
         """
+        if isinstance(self._member, AsynchronousMember) and not (self.is_closed or self._driver.holds_mean):
+            self.join()
         self._driver.read_model("state_dict()")
         own_state = self._member.state_dict()
         rounds = own_state.pop("rounds")
@@ -215,7 +261,7 @@ class Decentralized:
             if self._setup.personal and state["rank"] == self.rank:  # which no neighbor has
                 self._member.load_personal(state)
             return
-        saved = {name: texts for name, texts in state["settings"].items() if name not in ("steps", "on_failure")}
+        saved = {name: texts for name, texts in state["settings"].items() if name not in _FREE_ON_RESUME}
         saved["model"] = drop_caches(saved["model"], self._model)
         current = {name: texts if name == "model" else texts[:1] for name, texts in self._settings.items()}
         saved["node"], current["node"] = [f"{state['rank']} of {state['nodes']}"], [f"{self.rank} of {self.nodes}"]
@@ -236,7 +282,7 @@ class Decentralized:
         if self.is_closed:
             raise RuntimeError("log() after close()")
         values = {name: _to_number(name, value) for name, value in {**(metrics or {}), **named}.items()}
-        if not self._placement.writes_records:
+        if not self._placement.writes_records or self._replayed is not None:
             return
         mix = self._member.rounds.mix
         if self._records is None:
@@ -289,7 +335,7 @@ class Decentralized:
         self._driver.close()
         rounds.engine.release()
         self._close_records(is_complete=waits)
-        self._member.team.close() if waits else self._member.team.leave()
+        self._member.disconnect(waits=waits)
         rounds.discard()
 
     def _close_records(self, *, is_complete: bool) -> None:
@@ -310,6 +356,22 @@ def _require_unwrapped(parameters: UserParameters) -> None:
                 "of the model to one Decentralized as a list"
             ]
         )
+
+
+def _build_member(setup: Setup, team: Team, hooks: StepHooks, trace: Trace) -> Member:
+    """This rank among the others. Collective."""
+    if setup.settings.max_age and team.size > 1:
+        return AsynchronousMember(setup, cast(AsynchronousTeam, team), hooks.step_plainly, trace)
+    return Member(setup, team, hooks.step_plainly, trace)
+
+
+def _open_trace(folder: str | os.PathLike[str] | None, team: Team) -> Trace:
+    if folder is None:
+        return NoTrace()
+    try:
+        return TraceWriter(Path(folder), team.rank, team.size)
+    except OSError as error:
+        raise ConfigError([f"trace: cannot write to {folder}: {error.strerror}"]) from error
 
 
 def _to_number(name: str, value: Any) -> float:

@@ -48,6 +48,7 @@ class Driver:
         self._placement = placement
         self._steps = steps
         self._parameters = setup.parameters
+        self._run_steps = setup.algorithm.steps
         self.is_closed = False
         self.holds_mean = False
         self._is_prepared = False  # the strategy waits for this node's gradient, and the model is at its point
@@ -160,12 +161,12 @@ class Driver:
         self.require_training("optimizer.step()")
         if not (self._is_prepared or self._prepare_late(has_closure=step.closure is not None)):
             if not self._has_overrun:
-                steps = self._member.rounds.nodes.step
-                warn_caller([f"the run has ended with steps={steps}, so further steps change nothing"])
+                warn_caller([f"the run has ended with steps={self._run_steps}, so further steps change nothing"])
             self._has_overrun = True
             return None
         self._forget_request()
         self._member.answer(step)
+        self._member.trace_row("step")
         self._versions = self._parameters.read_versions()
         self._updates = 0
         return step.loss

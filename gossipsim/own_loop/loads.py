@@ -8,8 +8,7 @@ from enum import Enum
 import torch
 from torch import Tensor
 
-CHECKSUM_WORDS = 1024
-"""Words of the row per number of its checksum."""
+from gossipsim.world.trace import compute_checksum
 
 
 class Load(Enum):
@@ -57,10 +56,3 @@ class LoadWatch:
         if torch.equal(compute_checksum(row), self._checksum):
             return Load.SAME if loads == 1 else Load.NOTHING
         return Load.LOADED if loads else Load.ASSIGNED
-
-
-def compute_checksum(row: Tensor) -> Tensor:
-    """Sums over the bits of a row (d,), which take a thousandth of its memory."""
-    words = row.view(torch.int16 if row.itemsize == 2 else torch.int32)
-    whole = len(words) // CHECKSUM_WORDS * CHECKSUM_WORDS
-    return torch.cat([words[:whole].view(-1, CHECKSUM_WORDS).sum(1, dtype=words.dtype), words[whole:]])

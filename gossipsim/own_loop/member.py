@@ -15,6 +15,7 @@ from gossipsim.config import ConfigError
 from gossipsim.engines.layout import restore_buffers
 from gossipsim.engines.node import optimizer_to_tree
 from gossipsim.mixing import Traffic
+from gossipsim.network import Network
 from gossipsim.network.survivors import SurvivingNetwork
 from gossipsim.nodes.personal import put_columns, take_columns
 from gossipsim.own_loop.engine import UserStep
@@ -33,6 +34,7 @@ from gossipsim.utils.trees import Tree
 from gossipsim.world import PeerLost, World
 from gossipsim.world.elastic_team import ElasticTeam, JobFinished, StoreLost
 from gossipsim.world.team import Progress, Team
+from gossipsim.world.trace import Trace
 
 T = TypeVar("T")
 
@@ -48,6 +50,7 @@ class Call(IntEnum):
     CLOSE = 3
     RESTART = 4  # it has loaded other weights
     KEEP = 5  # it has loaded the weights that it had, and restarts if others do
+    WANTS_GRADIENT = 6  # the ranks have used up their shared budget of steps
 
 
 class _OthersContinue(Exception):
@@ -94,6 +97,7 @@ class Member:
 
     Args:
         plain_step: Steps the optimizers with their own methods.
+        trace: Receives the row after every step.
 
     Attributes:
         rounds: The strategy among the present members.
@@ -101,8 +105,9 @@ class Member:
         loads: Notices new weights.
     """
 
-    def __init__(self, setup: Setup, team: Team, plain_step: Callable[..., Any]) -> None:
+    def __init__(self, setup: Setup, team: Team, plain_step: Callable[..., Any], trace: Trace) -> None:
         self.team, self._setup, self._idle_step = team, setup, UserStep(plain_step, has_gradient=False)
+        self._trace = trace
         self._model = setup.model
         self._optimizer = setup.optimizer
         self._progress, self._call, self._generation, self._joins = Progress(), Call.NONE, -1, 0
@@ -116,6 +121,7 @@ class Member:
         else:
             self._restart(_Standing())
         self.loads.watch(self.rounds.nodes.X[0])
+        self.trace_row("start")
 
     @property
     def rounds(self) -> Rounds:
@@ -138,6 +144,24 @@ class Member:
                 raise PeerLost("the members of the job have changed")
         except PeerLost as error:
             self._recover(error)
+
+    def trace_row(self, event: str) -> None:
+        """Gives the node's row to the trace, between two steps."""
+        nodes = self.rounds.nodes
+        self._trace.check(event, nodes.X[0], nodes.step)
+
+    def disconnect(self, *, waits: bool) -> None:
+        """Leaves the team.
+
+        Args:
+            waits: Whether all members do so together. Otherwise the others get an error.
+        """
+        if waits:
+            self.trace_row("end")
+            self.team.close()
+        else:
+            self.team.leave()
+        self._trace.close()
 
     def join(self, call: Call) -> MeanModel | None:
         """Waits for all members, and takes part in their rounds meanwhile. Returns the mean model if one asks for it.
@@ -197,6 +221,7 @@ class Member:
             self._recover(error)
         if state.get("restarts"):
             self.loads.watch(None)
+        self.trace_row("load_state_dict()")
 
     def _load_together(self, state: dict[str, Tree]) -> None:
         self.rounds.nodes.world.finish_background()
@@ -295,27 +320,46 @@ class Member:
 
     def _wait_for_members(self) -> list[int]:
         """Follows the member that is furthest ahead, until all wait at the same point. Returns their calls."""
-        team, self._progress = self.team, Progress(self._progress.position, self._progress.joins + 1)
-        team.post(self._progress)
-        last_seen, changed_at = None, time.monotonic()
-        while (seen := team.read_progress()) is not None and any(other != self._progress for other in seen):
-            if max(seen).position > self._progress.position:
-                self._take_idle_step()
-            elif seen == last_seen:
-                waited = time.monotonic() - changed_at
-                if waited > team.timeout:
-                    late = next(rank for rank, other in zip(team.members, seen, strict=True) if other != self._progress)
-                    reason = f"it has not continued for {team.timeout:g} s while {self._call.name.lower()}() waits"
-                    raise PeerLost(reason, late, hopeless=True)
-                time.sleep(min(MAX_POLL_SECONDS, 0.0002 + waited / 10))
-                continue
-            last_seen, changed_at = seen, time.monotonic()
+        self._await_arrivals()
         gathered = self._gather(self._progress.position, self._call, self._idles_now)
         if len({position for position, *_ in gathered}) > 1:
             raise StoreLost("the ranks have taken different numbers of steps, and the job's store does not answer")
         arrivals = [_Arrival(*numbers) for _, *numbers in gathered]
         self._check_arrivals(arrivals)
         return [arrival.call for arrival in arrivals]
+
+    def _await_arrivals(self) -> None:
+        """Posts that this rank waits, and returns when all members do.
+
+        Raises:
+            PeerLost: No member has made progress within the timeout.
+        """
+        team = self.team
+        self._progress = Progress(self._progress.position, self._progress.joins + 1)
+        team.post(self._progress)
+        last_seen = None
+        changed_at = time.monotonic()
+        while (seen := team.read_progress()) is not None and not all(map(self._has_arrived, seen)):
+            if self._follow(seen) or seen != last_seen:
+                last_seen = seen
+                changed_at = time.monotonic()
+                continue
+            waited = time.monotonic() - changed_at
+            if waited > team.timeout:
+                late = team.members[list(map(self._has_arrived, seen)).index(False)]
+                reason = f"it has not continued for {team.timeout:g} s while {self._call.name.lower()}() waits"
+                raise PeerLost(reason, late, hopeless=True)
+            time.sleep(min(MAX_POLL_SECONDS, 0.0002 + waited / 10))
+
+    def _has_arrived(self, other: Progress) -> bool:
+        return other == self._progress
+
+    def _follow(self, seen: list[Progress]) -> bool:
+        """Takes an idle step if a member is ahead. Returns whether it has."""
+        is_behind = max(seen).position > self._progress.position
+        if is_behind:
+            self._take_idle_step()
+        return is_behind
 
     def _check_arrivals(self, arrivals: list[_Arrival]) -> None:
         """Raises RuntimeError if a rank has waited in `mean_model()` for ranks that never call it."""
@@ -439,8 +483,11 @@ class Member:
         previous, records = self._rounds, self._rounds is not None and self._rounds.records
         if previous is not None:
             previous.discard()
-        self._rounds = Rounds(self._setup, World(len(members), self.team.transport), network, step, round_)
+        self._rounds = self._build_rounds(World(len(members), self.team.transport), network, step, round_)
         self._rounds.records |= records
+
+    def _build_rounds(self, world: World, network: Network, step: int, round_: int) -> Rounds:
+        return Rounds(self._setup, world, network, step, round_)
 
     def _warn_about_members(self, standings: list[_Standing]) -> None:
         members, known, step = self.team.members, self._known_members, self.rounds.nodes.step

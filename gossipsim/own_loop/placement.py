@@ -26,6 +26,11 @@ _DDP_REMEDY = (
     "Lightning, use gossipsim.integrations"
 )
 
+_SEVERAL_RANKS = (
+    "max_age: the ranks of a node with DDP or FSDP would receive their messages at different steps; use 0, or one rank "
+    "per node"
+)
+
 
 def is_ddp(module: object) -> bool:
     """Whether it is a DistributedDataParallel."""
@@ -37,12 +42,14 @@ class Placement:
 
     Args:
         group: A process group or a DeviceMesh of one dimension with one rank of each node. None: all ranks.
+        is_asynchronous: Whether ranks exchange at their own pace, so those of one node would drift apart.
 
     Raises:
         ConfigError: The group is invalid.
     """
 
-    def __init__(self, group: Any) -> None:
+    def __init__(self, group: Any, *, is_asynchronous: bool = False) -> None:
+        self._is_asynchronous = is_asynchronous
         self._is_mesh = is_instance(group, "torch.distributed.device_mesh", "DeviceMesh")
         if self._is_mesh and group.ndim != 1:
             raise ConfigError(['group: expected one dimension of the DeviceMesh, such as mesh["node"]'])
@@ -69,6 +76,8 @@ class Placement:
                     'fully_shard the mesh within a node, and pass the other dimension, such as group=mesh["node"]'
                 ]
             )
+        if self._splits_asynchronous_node:
+            raise ConfigError([_SEVERAL_RANKS])
 
     def find_ddp_problem(self, ddp: Any) -> str | None:
         """Why the model cannot be trained within this DistributedDataParallel; None if it can."""
@@ -76,8 +85,14 @@ class Placement:
             trains_model = not set(map(id, ddp.parameters())).isdisjoint(map(id, self._parameters))
             if trains_model and not self._join_node(list_job_ranks(ddp.process_group)):
                 return f"DistributedDataParallel would still average the gradients of all nodes; {_DDP_REMEDY}"
+            if self._splits_asynchronous_node:
+                return _SEVERAL_RANKS
             self._checked_ddp = id(ddp)
         return None
+
+    @property
+    def _splits_asynchronous_node(self) -> bool:
+        return self._is_asynchronous and len(self._own_node) > 1
 
     def _join_node(self, ranks: Collection[int]) -> bool:
         """Counts ranks as part of this node, unless one of them is another node."""

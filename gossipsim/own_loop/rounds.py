@@ -15,7 +15,7 @@ from __future__ import annotations
 import copy
 import math
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, cast
@@ -28,6 +28,7 @@ from gossipsim.algorithm.global_draws import describe_global_draws
 from gossipsim.algorithm.personal import personalize
 from gossipsim.algorithm.rounds import RoundObserver, run_round
 from gossipsim.caller import warn_caller
+from gossipsim.mixing.swaps import SwappingMix, Swaps, add_correction
 from gossipsim.network import Network
 from gossipsim.nodes import NodeConfig, Nodes, OutOfSteps
 from gossipsim.nodes.oracles import Oracles
@@ -47,6 +48,9 @@ _SAMPLED_STEPS = 16
 class Rounds:
     """The strategy of one rank, from the model's present parameters on. Creating it is collective.
 
+    Args:
+        swaps: Replace the exchanges that wait. The caller then decides when the run ends.
+
     Attributes:
         device_type: That of the node's row, such as "cuda".
         request: The gradient that the strategy waits for; None between rounds.
@@ -58,7 +62,9 @@ class Rounds:
             algorithm once per round, so after the first round it continues only if a round can pause more than once.
     """
 
-    def __init__(self, setup: Setup, world: World, network: Network, step: int = 0, round_: int = 0) -> None:
+    def __init__(
+        self, setup: Setup, world: World, network: Network, step: int = 0, round_: int = 0, swaps: Swaps | None = None
+    ) -> None:
         algorithm = replace(setup.algorithm, network=network)
         self._parameters = parameters = setup.parameters
         model, optimizer = parameters.row_model, setup.optimizer
@@ -70,9 +76,14 @@ class Rounds:
         if parameters.mirror is not None and not parameters.is_sharded:  # the sets belong to the user's parameters
             self.nodes.oracles = Oracles(None, setup.model, optimizer)
         self.engine = cast(UserLoopEngine, self.nodes.engine)
-        self.mix = algorithm.connect(self.nodes)
+        self._strategy = algorithm.strategy
+        if swaps is None:
+            self.mix = algorithm.connect(self.nodes)
+            self._steps = algorithm.steps or math.inf
+        else:
+            self.mix = SwappingMix(world, network, algorithm.seed, swaps, self.nodes.get_named_rows)
+            self._steps = math.inf
         self.mix.conservation.is_enabled = False
-        self._strategy, self._steps = algorithm.strategy, algorithm.steps or math.inf
         self._runner = personalize(self._strategy, setup.personal)
         self._runner.init(self.nodes, self.mix)
         parameters.copy_to_model()
@@ -140,6 +151,17 @@ class Rounds:
     def has_state(self) -> bool:
         """Whether the strategy keeps anything but the rows from one round to the next."""
         return bool(self.nodes.state_bytes()[0]) or hasattr(self._strategy, "state_dict")
+
+    def correct_rows(self, corrections: Mapping[str, Tensor]) -> None:
+        """Adds vectors to the node's rows of these names, and to their record from the start of the round."""
+        rows = self.nodes.get_named_rows()
+        for name, correction in corrections.items():
+            add_correction(rows[name], correction)
+        self._parameters.copy_to_model()
+        if self._start is not None and corrections:
+            self._start = pytree.tree_map_only(Tensor, torch.clone, self._start)  # a saved state may share it
+            for name in corrections.keys() & self._start["node"]["state"].keys():
+                add_correction(self._start["node"]["state"][name], corrections[name])
 
     def discard(self) -> None:
         """Ends the coroutine, which releases the memory of its round."""

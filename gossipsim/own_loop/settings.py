@@ -5,9 +5,11 @@ from __future__ import annotations
 import hashlib
 import inspect
 import json
+import os
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from itertools import zip_longest
+from itertools import compress, zip_longest
+from numbers import Integral
 from typing import Any, NamedTuple
 
 import networkx as nx
@@ -23,7 +25,7 @@ from gossipsim.algorithm.checks import (
     warn_network,
     warn_no_exchange,
 )
-from gossipsim.algorithm.optimizers import inspect_optimizer
+from gossipsim.algorithm.optimizers import OptimizerFacts, inspect_optimizer
 from gossipsim.algorithm.requirements import (
     PERSONAL,
     find_unsupported_settings,
@@ -54,6 +56,9 @@ from gossipsim.own_loop.transfers import list_caches
 from gossipsim.spec.build import Spec
 from gossipsim.utils.streams import seeded
 
+MAX_ASYMMETRY = 1e-12
+"""The difference between w_ij and w_ji that counts as rounding."""
+
 
 class Settings(NamedTuple):
     """The arguments of :class:`~gossipsim.Decentralized`."""
@@ -68,6 +73,8 @@ class Settings(NamedTuple):
     samples: int | None
     name: str | None
     personal: Any = None
+    max_age: int = 0
+    trace: Any = None
 
 
 class Setup(NamedTuple):
@@ -99,7 +106,7 @@ def build_setup(parameters: UserParameters, optimizers: list[Any], settings: Set
     if problems := [*_find_optimizer_problems(model, optimizers), *_find_argument_problems(settings)]:
         raise ConfigError(problems)
     optimizer = join_optimizers(optimizers)
-    settings = settings._replace(seed=int(settings.seed))
+    settings = settings._replace(seed=int(settings.seed), max_age=int(settings.max_age))
     try:
         with preserve_process(), seeded(settings.seed, 0, "init"):
             algorithm = _build_algorithm(settings, nodes)
@@ -155,6 +162,8 @@ def _check_setup(
             [Issue.at("optimizer", "a feasible set or a regularizer needs whole parameters, which FSDP shards")]
         )
     errors.extend(_find_strategy_problems(algorithm, settings))
+    if settings.max_age:
+        errors.extend(Issue.at("max_age", problem) for problem in _find_delay_problems(algorithm, facts, settings))
     errors.raise_if_any()
     return [
         *warn_network(algorithm),
@@ -193,6 +202,12 @@ def _find_argument_problems(settings: Settings) -> Iterator[str]:
             yield f"{name} cannot be a sweep; run the script once for each value"
         elif name in ("steps", "samples") and value is not None and not (isinstance(value, int) and value > 0):
             yield f"{name}: expected a positive integer, got {value!r}"
+        elif name == "max_age" and (isinstance(value, bool) or not isinstance(value, Integral) or value < 0):
+            yield f"max_age: expected a number of rounds, 0 or more, got {value!r}"
+        elif name == "trace" and not isinstance(value, str | os.PathLike | None):
+            yield f"trace: expected the path of a folder, got {value!r}"
+    if settings.trace is not None and settings.on_failure == "continue":
+        yield 'trace: failures and restarts of ranks are not recorded; use on_failure="raise"'
     if not isinstance(settings.seed, Sweep) and not isinstance(settings.name, Sweep):
         recorded = {"name": settings.name or "script", "seeds": [to_json(settings.seed, (), [])]}
         for path, message in find_shape_errors(EXPERIMENT_ADAPTER, recorded):
@@ -212,6 +227,31 @@ def _find_strategy_problems(algorithm: Algorithm, settings: Settings) -> Iterato
     if settings.on_failure == "continue" and "reliable" in claims.needs:
         remedy = 'use "raise", or a strategy that tolerates failures, such as LocalThenGossip'
         yield Issue.at("on_failure", f"{name} requires reliable links; {remedy}")
+
+
+def _find_delay_problems(algorithm: Algorithm, facts: OptimizerFacts, settings: Settings) -> Iterator[str]:
+    """The reasons against swaps that do not wait."""
+    if not algorithm.claims.tolerates_delays:
+        yield (
+            f"{format_spec(algorithm.strategy_spec)} does not claim tolerates_delays, and late messages can make a "
+            "method diverge; use 0, or LocalThenGossip, DPSGD or GradientTracking"
+        )
+    W = algorithm.network.matrix(0)
+    if algorithm.network.period != 1:
+        yield "a swap lasts several rounds, so the graph must not change; use 0, or a fixed topology"
+    elif abs(W - W.T).max() > MAX_ASYMMETRY:
+        yield "swaps preserve the mean only with symmetric weights; use 0, or an undirected graph"
+    elif W.min() < 0 or W.diagonal().min() <= 0:
+        yield "swaps need weights >= 0, and a positive weight of each node itself; use 0, or the default mixing"
+    if facts.restricts:
+        yield "a swap is not a convex combination, so nodes would leave the optimizer's feasible set; use 0"
+    untested = {
+        "compression": settings.compression is not None,
+        "personal": bool(facts.personal),
+        'on_failure="continue"': settings.on_failure == "continue",
+    }
+    for name in compress(untested, untested.values()):
+        yield f"it has not been tested with {name}; use only one of the two"
 
 
 def _find_missing_oracle(strategy: object) -> str | None:
@@ -256,6 +296,7 @@ def describe_settings(setup: Setup) -> dict[str, list[str]]:
     ]
     tensors = drop_caches(tensors, model)
     numbers = {"steps": setup.settings.steps, "seed": setup.algorithm.seed, "on_failure": setup.settings.on_failure}
+    numbers |= {"max_age": setup.settings.max_age, "trace": "no folder" if setup.settings.trace is None else "a folder"}
     weights = setup.algorithm.network.matrix(0).tocoo()
     edges = hashlib.sha256(repr([weights.row.tolist(), weights.col.tolist()]).encode()).hexdigest()[:12]
     settings["topology"].append(f"edges with the checksum {edges}")

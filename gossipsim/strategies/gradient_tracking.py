@@ -69,6 +69,7 @@ class GradientTracking:
             characteristic=self._characteristic,
             keeps_feasible=True,
             exact_prox=True,
+            tolerates_delays=sarah is None and not self._mixes_first_gradient,
         )
 
     def _average(self, M: torch.Tensor, G: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:

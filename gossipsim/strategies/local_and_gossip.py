@@ -19,7 +19,13 @@ from gossipsim.strategies.strategy import Claims
 class LocalAndGossip:
     """`G = G(X); X = W X; apply(G)`. The rows are sent while gradients are computed."""
 
-    claims = Claims(exact=False, exact_lmo=False, characteristic=lambda w, a: (1, -(w - a)), keeps_feasible=True)
+    claims = Claims(
+        exact=False,
+        exact_lmo=False,
+        characteristic=lambda w, a: (1, -(w - a)),
+        keeps_feasible=True,
+        tolerates_delays=True,
+    )
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
         pass

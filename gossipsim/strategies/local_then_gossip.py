@@ -37,6 +37,7 @@ class LocalThenGossip:
             characteristic=(lambda w, a: (1, -w * (1 - a) ** local_steps)) if isinstance(local_steps, int) else None,
             closure=True,
             keeps_feasible=True,
+            tolerates_delays=True,
         )
 
     def init(self, nodes: Nodes, mix: Mix) -> None:

@@ -17,8 +17,9 @@ the mean if all w_jj are equal. Random delays scatter it; on average over the dr
 From independent standard normal rows, 16 nodes with D = 4 end at a root mean square distance of 0.05 (ring) and 0.08
 (star) from their mean.
 
-The delays are independent of simulated time: a round takes as long as one of D-SGD. They only count rounds in which the
-sender was online. One node: the plain optimizer.
+The delays are a simulation: a round takes as long as one of D-SGD, in simulated time and on real processes. For ranks
+that do not wait, use `Decentralized(max_age=...)`. Delays only count rounds in which the sender was online. One node:
+the plain optimizer.
 
 Source: Nedic and Ozdaglar, "Convergence Rate for Consensus with Delays", Journal of Global Optimization 2010; with
 gradients: Tsitsiklis, Bertsekas and Athans, "Distributed Asynchronous Deterministic and Stochastic Gradient

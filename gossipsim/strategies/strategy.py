@@ -32,7 +32,7 @@ Characteristic = Callable[[float, float], Sequence[float]]
 
 _NOT_IN_KEYS = (
     *("compresses_uplink", "keeps_feasible", "exact_prox", "oracle", "sends_atoms", "count_sends"),
-    *("single_node_start", "attackable_uplink"),
+    *("single_node_start", "attackable_uplink", "tolerates_delays"),
 )
 
 
@@ -109,6 +109,8 @@ class Claims:
         count_sends: network -> `sends`, if that depends on the network.
         single_node_start: Replaces `single_node_update` in the first step. None: that step is like the others.
         attackable_uplink: Whether Byzantine nodes can forge their messages to its server.
+        tolerates_delays: Whether it converges if its exchanges are swaps that do not wait, as with `max_age` of
+            `Decentralized`. It may then only mix `nodes.X` and `nodes.rows(name)`, and must write the result back.
     """
 
     exact: bool | None = None
@@ -140,6 +142,7 @@ class Claims:
     count_sends: Callable[[Network], int] | None = None
     single_node_start: SingleNodeUpdate | None = None
     attackable_uplink: bool = False
+    tolerates_delays: bool = False
 
     def __key_state__(self) -> dict[str, Any]:
         """The fields that enter the keys of runs with a user's strategy: those of format 1, by their first names."""

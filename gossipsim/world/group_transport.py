@@ -17,8 +17,10 @@ from gossipsim.world.transport import Begin, Messages, Meter, PeerLost, Transfer
 
 T = TypeVar("T")
 
-_MAIN_TAG, _SIDE_TAG, _CONTROL_TAG, _UNUSED_TAG = range(4)
+_MAIN_TAG, _SIDE_TAG, _CONTROL_TAG, _UNUSED_TAG, _MAIL_TAG = range(5)
 """gloo matches the messages of each tag in order, independently of other tags."""
+
+_NO_TIMEOUT = timedelta(days=3650)
 
 
 class GroupTransport:
@@ -57,6 +59,13 @@ class GroupTransport:
         """A transport over the same connections, whose messages on the CPU never mix with those of this one."""
         channel = copy.copy(self)
         channel._tag = _CONTROL_TAG
+        return channel
+
+    def open_mail_channel(self) -> GroupTransport:
+        """Like :meth:`open_control_channel`, but only :meth:`disconnect` or a lost peer ends its waits."""
+        channel = copy.copy(self)
+        channel._tag = _MAIL_TAG
+        channel._timeout = _NO_TIMEOUT
         return channel
 
     def begin(self, sends: Messages, receives: Messages) -> Transfer:

@@ -22,6 +22,7 @@ from torch.distributed.distributed_c10d import Store
 
 from gossipsim.utils.torch_private import get_group_store, read_group_timeout
 from gossipsim.world.group_transport import GroupTransport, run_collective
+from gossipsim.world.mailbox import Mailbox, ThreadedMailbox
 from gossipsim.world.process_group import STARTUP_SECONDS, ProcessGroup, join_attempt
 from gossipsim.world.transport import DEFAULT_TIMEOUT, PeerLost, SingleProcessTransport, Transport, read_timeout
 from gossipsim.world.world import World
@@ -81,6 +82,16 @@ class Team(Protocol):
 
     def leave(self) -> None:
         """Disconnects without waiting. The other ranks get an error at their next exchange with this one."""
+
+
+class AsynchronousTeam(Team, Protocol):
+    """A team whose ranks need not wait for each other."""
+
+    def open_mailbox(self, header_length: int) -> Mailbox:
+        """The mailbox of this rank."""
+
+    def count(self, name: str) -> int:
+        """Adds one to a counter that all ranks share, and returns its new value."""
 
 
 class SingleRank:
@@ -158,6 +169,13 @@ class FixedTeam:
                 raise PeerLost("it has left after an error", int(self._store.get("left")))
             entries = self._store.multi_get([f"progress/{rank}" for rank in self.members])
         return [Progress(*json.loads(entry)) for entry in entries]
+
+    def open_mailbox(self, header_length: int) -> Mailbox:
+        return ThreadedMailbox(self._transport.open_mail_channel(), header_length, self.timeout)
+
+    def count(self, name: str) -> int:
+        with store_errors():
+            return self._store.add(f"count/{name}", 1)
 
     def close(self) -> None:
         self.control.close()

@@ -94,6 +94,11 @@ def compare_devices(case: str, gpu: torch.device, group: Any = None) -> Outcome:
     return outcome
 
 
+def swap_on_gpu(gpu: torch.device, group: Any) -> dict[str, Any]:
+    """A run that does not wait. Its results depend on timing, so they cannot be compared with the CPU."""
+    return train(gpu, strategy=gs.strategies.GradientTracking(), max_age=2, group=group)._asdict()
+
+
 def list_cases(group_kind: str) -> list[str]:
     """All cases on each backend. How the group was made matters only to the exchanges and the collectives."""
     if group_kind in ("nccl", "gloo"):
@@ -110,7 +115,7 @@ def run_rank(group_kind: str) -> None:
         group = dist.new_group([1, 2]) if group_kind == "subgroup" else None
         if group_kind != "subgroup" or rank > 0:
             outcomes = {case: compare_devices(case, gpu, group)._asdict() for case in list_cases(group_kind)}
-            torch.save(outcomes, f"rank{rank}.pt")
+            torch.save(outcomes | {"swaps": swap_on_gpu(gpu, group)}, f"rank{rank}.pt")
         dist.barrier()
 
 

@@ -44,5 +44,8 @@ def test_ranks_equal_cpu(group_kind: str, ranks: int, tmp_path: Path) -> None:
             staging_waits = set() if uses_nccl else {"cpu", "copy_"}
             assert set(outcome["waits"]) - COMPRESSOR_WAITS.get(case, set()) == staging_waits, case
             assert ("batch_isend_irecv" in outcome["nccl_calls"]) == uses_nccl, case
+    swaps = [outcomes["swaps"] for outcomes in by_rank]
+    torch.testing.assert_close(swaps[0]["mean"], torch.stack([outcome["own"] for outcome in swaps]).mean(0))
+    assert not any(outcome["nccl_calls"] for outcome in swaps)
     if group_kind == "gloo":  # in each of two steps, one row leaves the GPU and two arrive
         assert by_rank[0]["gossip"]["waits"] == 2 * ["cpu", "copy_", "copy_"]

@@ -1,9 +1,10 @@
-"""The commands that measure gossipsim itself: check, reproduce and bench."""
+"""The commands that check results and measure speed: check, reproduce, replay and bench."""
 
 from __future__ import annotations
 
 import json
 import os
+import traceback
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -199,6 +200,32 @@ def _reproduce_papers(
     )
     failed = [finding for paper in reproductions for finding in paper.findings if finding.verdict == FAIL]
     return all(finding.claim.known_failure and not finding.reason for finding in failed)
+
+
+def replay(
+    folder: Annotated[Path, typer.Argument(help="The folder of `Decentralized(trace=...)`.", metavar="FOLDER")],
+    script: Annotated[Path, typer.Argument(help="The script of that run.", metavar="SCRIPT")],
+    arguments: Annotated[
+        list[str] | None, typer.Argument(help="Its arguments in that run.", metavar="[ARGUMENTS]", show_default=False)
+    ] = None,
+) -> None:
+    """Run all ranks of a traced script in one process, with the same bits: gossipsim replay trace train.py
+
+    The ranks take turns, so `breakpoint()` works. Exit code 1 names the first step that differs from the trace, or the
+    exception of a rank.
+    """
+    if not script.is_file():
+        exit_with_error(f"{script}: no such script")
+    from gossipsim.own_loop.replay import replay_script
+
+    try:
+        outcome = replay_script(folder, script, arguments or [])
+    except ValueError as error:
+        exit_with_error(str(error))
+    if outcome.error is not None:
+        traceback.print_exception(outcome.error)
+    typer.echo(outcome.message, err=not outcome.is_identical)
+    raise typer.Exit(OK if outcome.is_identical else FAILED)
 
 
 def bench(

@@ -1,0 +1,231 @@
+"""The connections of ranks that take turns in one process: their team, and stand-ins for torch.distributed."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import math
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any, NamedTuple
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from gossipsim.world.group_transport import GroupTransport
+from gossipsim.world.mailbox import Letter, Mailbox, receive_letter, send_letter
+from gossipsim.world.team import Progress
+from gossipsim.world.transport import Transfer, Transport
+from gossipsim.world.turns import Turns
+from gossipsim.world.world import World
+
+
+class Wires:
+    """Values in transit between the ranks. Those of a sender, a receiver and a tag are matched in order, as in gloo.
+
+    Attributes:
+        progress: What each rank has posted, by the number of the team.
+    """
+
+    def __init__(self, turns: Turns, size: int) -> None:
+        self.turns = turns
+        self.size = size
+        self.progress: dict[int, list[Progress]] = {}
+        self._values: dict[Hashable, Any] = {}
+        self._sent: Counter[Hashable] = Counter()
+        self._expected: Counter[Hashable] = Counter()
+
+    def put(self, receiver: int, tag: Hashable, value: object) -> None:
+        """Sends a value from the running rank."""
+        wire = self.turns.rank, receiver, tag
+        self._values[wire, self._sent[wire]] = value
+        self._sent[wire] += 1
+
+    def expect(self, sender: int, tag: Hashable) -> Callable[[], Any]:
+        """Returns a function that waits for the next value to the running rank."""
+        wire = sender, self.turns.rank, tag
+        key = wire, self._expected[wire]
+        self._expected[wire] += 1
+
+        def take() -> Any:
+            self.turns.wait_until(lambda: key in self._values)
+            return self._values.pop(key)
+
+        return take
+
+    def share(self, value: object) -> list[Any]:
+        """Copies of the values of all ranks. Collective."""
+        for rank in range(self.size):
+            self.put(rank, "script", copy.deepcopy(value))
+        return [self.expect(rank, "script")() for rank in range(self.size)]
+
+
+class _Work:
+    """An operation of a process group, which takes effect at the first wait."""
+
+    def __init__(self, finish: Callable[[], object] = lambda: None) -> None:
+        self._finish = functools.cache(finish)
+
+    def wait(self, timeout: timedelta | None = None) -> None:
+        self._finish()
+
+
+class _Group(NamedTuple):
+    """The part of a gloo group that :class:`GroupTransport` uses."""
+
+    wires: Wires
+    number: int
+
+    def send(self, tensors: Sequence[Tensor], peer: int, tag: int) -> _Work:
+        self.wires.put(peer, (self.number, tag), tensors[0].clone())
+        return _Work()
+
+    def recv(self, tensors: Sequence[Tensor], peer: int, tag: int) -> _Work:
+        take = self.wires.expect(peer, (self.number, tag))
+        return _Work(lambda: tensors[0].copy_(take().view(tensors[0].shape)))
+
+
+class _Transport(GroupTransport):
+    """It has no side channel, because a further thread would run out of turn."""
+
+    side_channel = None
+
+
+class _Mailbox(NamedTuple):
+    """A mailbox that receives a letter when it is read."""
+
+    channel: Transport
+    header_length: int
+
+    def send(self, peer: int, letter: Letter) -> Transfer:
+        return send_letter(self.channel, peer, letter)
+
+    def listen(self, peers: Sequence[int]) -> None:
+        pass
+
+    def count_unread(self, peer: int) -> int:
+        return 0
+
+    def read(self, peer: int) -> Letter:
+        return receive_letter(self.channel, peer, self.header_length)
+
+    def close(self) -> None:
+        pass
+
+
+class InMemoryTeam:
+    """The team of the running rank. No wait times out, so a rank can stay in a debugger.
+
+    Args:
+        number: The teams that this rank has joined before.
+    """
+
+    timeout = math.inf
+
+    def __init__(self, wires: Wires, number: int, device: torch.device) -> None:
+        self.rank = wires.turns.rank
+        self.size = wires.size
+        self.members = list(range(self.size))
+        self._transport = _Transport(_Group(wires, number), self.rank, self.size, device, timedelta())
+        self.transport: Transport = self._transport
+        self.control: Transport = self._transport.open_control_channel()
+        self._turns = wires.turns
+        self._progress = wires.progress.setdefault(number, [Progress()] * self.size)
+        self._seen: list[Progress] = []
+
+    def compare_settings(self, settings: str) -> dict[int, str]:
+        return dict(enumerate(World(self.size, self.control).all_gather_text(settings)))
+
+    def post(self, progress: Progress) -> None:
+        self._progress[self.rank] = progress
+
+    def read_progress(self) -> list[Progress]:
+        self._turns.wait_until(lambda: self._progress != self._seen)
+        self._seen = list(self._progress)
+        return self._seen
+
+    def open_mailbox(self, header_length: int) -> Mailbox:
+        return _Mailbox(self._transport.open_mail_channel(), header_length)
+
+    def count(self, name: str) -> int:
+        raise AssertionError("counts depend on timing, so they come from the trace")
+
+    def close(self) -> None:
+        pass
+
+    def leave(self) -> None:
+        pass
+
+
+_REDUCTIONS: dict[object, Callable[[Tensor, Tensor], Tensor]] = {
+    dist.ReduceOp.SUM: torch.add,
+    dist.ReduceOp.PRODUCT: torch.mul,
+    dist.ReduceOp.MIN: torch.minimum,
+    dist.ReduceOp.MAX: torch.maximum,
+}
+
+
+class _Distributed:
+    """The functions of torch.distributed that a training script usually calls, for the default group."""
+
+    def __init__(self, wires: Wires) -> None:
+        self._wires = wires
+        self._initialized: set[int] = set()
+
+    def init_process_group(self, *_: object, **__: object) -> None:
+        self._initialized.add(self.get_rank())
+
+    def destroy_process_group(self, group: None = None) -> None:
+        self._initialized.discard(self.get_rank())
+
+    def is_initialized(self) -> bool:
+        return self.get_rank() in self._initialized
+
+    def get_rank(self, group: None = None) -> int:
+        return self._wires.turns.rank
+
+    def get_world_size(self, group: None = None) -> int:
+        return self._wires.size
+
+    def barrier(self, *_: object, **__: object) -> _Work:
+        self._wires.share(None)
+        return _Work()
+
+    def broadcast(self, tensor: Tensor, src: int, *_: object, **__: object) -> _Work:
+        tensor.detach().copy_(self._wires.share(tensor.detach())[src])
+        return _Work()
+
+    def all_reduce(self, tensor: Tensor, op: object = dist.ReduceOp.SUM, *_: object, **__: object) -> _Work:
+        is_mean = op == dist.ReduceOp.AVG
+        total = functools.reduce(torch.add if is_mean else _REDUCTIONS[op], self._wires.share(tensor.detach()))
+        tensor.detach().copy_(total / self._wires.size if is_mean else total)
+        return _Work()
+
+    def all_gather(self, tensor_list: list[Tensor], tensor: Tensor, *_: object, **__: object) -> _Work:
+        for out, values in zip(tensor_list, self._wires.share(tensor.detach()), strict=True):
+            out.copy_(values)
+        return _Work()
+
+    def all_gather_object(self, object_list: list[Any], obj: object, *_: object, **__: object) -> None:
+        object_list[:] = self._wires.share(obj)
+
+    def broadcast_object_list(self, object_list: list[Any], src: int = 0, *_: object, **__: object) -> None:
+        object_list[:] = self._wires.share(object_list)[src]
+
+
+@contextmanager
+def replace_distributed(wires: Wires) -> Iterator[None]:
+    """A context in which the usual functions of torch.distributed connect the ranks that take turns."""
+    stand_in = _Distributed(wires)
+    names = [name for name in vars(_Distributed) if not name.startswith("_")]
+    with mock.patch.multiple(dist, **{name: getattr(stand_in, name) for name in names}):
+        yield
+
+
+def initialize_default_group() -> None:
+    """Within :func:`replace_distributed`, does what a team of real processes does for a script without a group."""
+    dist.init_process_group()
