@@ -5,7 +5,7 @@ docs_dir: docs
 theme:
   name: material
   font: false # the reader's own fonts: nothing is fetched
-  features: [navigation.sections, navigation.top, content.code.copy, toc.follow]
+  features: [navigation.tabs, navigation.indexes, navigation.top, navigation.footer, content.code.copy, content.tabs.link, toc.follow]
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
@@ -19,45 +19,85 @@ extra_css: [assets/extra.css]
 exclude_docs: |
   generate.py
   *.head.md
-plugins: [search]
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
 markdown_extensions:
   - admonition
   - attr_list
+  - md_in_html
   - tables
   - toc: { permalink: true }
   - pymdownx.highlight: { anchor_linenums: true }
+  - pymdownx.snippets: { base_path: !relative $config_dir, check_paths: true }
   - pymdownx.superfences
+  - pymdownx.tabbed: { alternate_style: true }
 validation:
   links: { anchors: warn }
+not_in_nav: |
+  /gallery/*
 nav:
   - Start:
       - Overview: index.md
       - Quickstart: quickstart.md
       - Concepts: concepts.md
-      - Methods: methods.md
-  - Guides:
-      - Python API: python.md
-      - Your own training loop: own_loop.md
-      - Trainer, Accelerate and Lightning: frameworks.md
-      - Constrained optimization: constrained.md
-      - Experiments: experiments.md
-      - Your own data: data.md
-      - Language models: language.md
-      - Fine-tuning: fine_tuning.md
-      - Your own parts: extend.md
-      - Results and reports: results.md
-      - Papers: papers.md
-      - Reproducibility: reproducibility.md
-      - Failures and faults: failures.md
-      - Speed and memory: speed.md
-      - Clusters and GPUs: clusters.md
-      - Security: security.md
-      - FAQ: faq.md
-      - Development: development.md
+  - Tutorials:
+      - tutorials/eight_nodes.md
+      - tutorials/gradient_tracking.md
+      - tutorials/strategy.md
+      - tutorials/ddp_to_gossip.md
+  - Gallery:
+      - gallery/index.md
+  - How to:
+      - methods.md
+      - python.md
+      - data.md
+      - experiments.md
+      - networks.md
+      - results.md
+      - constrained.md
+      - fine_tuning.md
+      - own_loop.md
+      - frameworks.md
+      - clusters.md
+      - failures.md
+      - speed.md
+      - extend.md
+  - Explanations:
+      - simulation.md
+      - reproducibility.md
+      - engines.md
+  - Evidence:
+      - papers.md
+      - benchmarks.md
+      - language.md
   - Reference:
-      - Algorithms: algorithms.md
-      - Configuration: reference/configuration.md
-      - Commands: reference/commands.md
-      - Operations of strategies: reference/operations.md
-      - Parts: reference/parts.md
-      - Compatibility: reference/compatibility.md
+      - Python:
+          - reference/python/index.md
+          - reference/python/train.md
+          - reference/python/minimize.md
+          - reference/python/decentralized.md
+          - reference/python/results.md
+          - reference/python/nodes.md
+          - reference/python/callbacks.md
+          - reference/python/integrations.md
+          - reference/python/laws.md
+      - algorithms.md
+      - reference/parts.md
+      - reference/configuration.md
+      - reference/commands.md
+      - reference/compatibility.md
+      - reference/training.md
+      - reference/input_formats.md
+      - reference/experiments.md
+      - reference/own_loop.md
+      - reference/protocols.md
+      - reference/files.md
+      - reference/limits.md
+  - Project:
+      - development.md
+      - faq.md
+      - security.md

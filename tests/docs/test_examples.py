@@ -22,7 +22,7 @@ from typer.testing import CliRunner
 from gossipsim.cli import app
 from gossipsim.config import plan
 from gossipsim.config.schema import build_document_schema
-from tests.docs.blocks import Block, blocks
+from tests.docs.blocks import Block, blocks, name_page
 from tests.docs.conftest import ROOT
 from tests.pretrained.hub import MINILM, download_or_skip
 
@@ -42,12 +42,12 @@ def write_titled(page: Path) -> None:
             Path(block.title).write_text(block.text)
 
 
-WITH_PYTHON = [page for page in PAGES if "```python" in page.read_text()]
+WITH_PYTHON = [page for page in PAGES if any(block.language == "python" for block in blocks(page))]
 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:not drawn over lmo_calls")  # results.md plots a sweep with projections, too
-@pytest.mark.parametrize("page", WITH_PYTHON, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", WITH_PYTHON, ids=name_page)
 @pytest.mark.usefixtures("clone")
 def test_python_blocks_run(page: Path) -> None:
     """In order, after what `gossipsim new` has written before."""
@@ -88,7 +88,7 @@ def validator() -> Any:
 
 @pytest.mark.parametrize("block", list_blocks("json"))
 def test_json_block_can_be_planned(block: Block, clone: Path) -> None:
-    write_titled(next(page for page in PAGES if page.name == block.page))
+    write_titled(block.page)
     experiment = as_experiment(block.text)
     file = clone / "mine" / "experiment.json"
     file.write_text(json.dumps(experiment))
@@ -111,7 +111,7 @@ def command_lines(text: str) -> list[list[str]]:
 
 @pytest.mark.parametrize("block", list_blocks("bash"))
 def test_bash_block_has_valid_commands(block: Block, clone: Path) -> None:
-    write_titled(next(page for page in PAGES if page.name == block.page))
+    write_titled(block.page)
     group = typer.main.get_command(app)
     for name, *arguments in command_lines(block.text):
         command = group.commands[name]  # type: ignore[attr-defined]
@@ -127,7 +127,7 @@ def test_bash_block_has_valid_commands(block: Block, clone: Path) -> None:
 @pytest.mark.parametrize("block", list_blocks("console"))
 def test_console_block_matches_the_output(block: Block, clone: Path) -> None:
     """`$ gossipsim ...` and what it prints; `...` stands for any text."""
-    write_titled(next(page for page in PAGES if page.name == block.page))
+    write_titled(block.page)
     for sample in block.text.removeprefix("$ ").split("\n$ "):
         line, _, shown = sample.partition("\n")
         printed = CliRunner().invoke(app, shlex.split(line)[1:]).output
