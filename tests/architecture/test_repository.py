@@ -98,7 +98,7 @@ def test_readme_counts_the_algorithms_of_the_table_of_methods() -> None:
 
 
 def test_docs_list_every_correction() -> None:
-    text = (ROOT / "docs/reproducibility.md").read_text()
+    text = (ROOT / "docs/reference/limits.md").read_text()
     assert [name for name in CORRECTIONS if f"| `{name}` |" not in text] == []
 
 
