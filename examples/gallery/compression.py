@@ -1,0 +1,35 @@
+"""How many bytes does compression save?"""
+
+import matplotlib.pyplot as plt
+import torch
+
+import gossipsim as gs
+from gossipsim.compression import Sign, TopK
+from gossipsim.strategies import CHOCO
+
+methods = {
+    "uncompressed": "LocalThenGossip",
+    "top 10%": CHOCO(TopK(0.1), gamma=0.4),
+    "signs": CHOCO(Sign(), gamma=0.6),
+}
+results = gs.train(
+    gs.models.MLP,
+    gs.tasks.DigitsSupervisedTask(),
+    nodes=8,
+    topology="ring",
+    partition=gs.data.Dirichlet(1.0),
+    strategy=gs.sweep(**methods),
+    optimizer=torch.optim.SGD,
+    lr=0.2,
+    batch_size=16,
+    steps=400,
+    eval_every="auto",
+    seeds=range(3),
+)
+
+figure, (left, right) = plt.subplots(1, 2, figsize=(6, 3.2), sharey=True, layout="constrained")
+results.plot("local_test_accuracy_mean", x="step", ax=left)
+results.plot("local_test_accuracy_mean", x="bytes_sent", ax=right)
+right.set(xscale="log", ylabel="")
+right.get_legend().remove()
+figure.savefig("compression.png", dpi=150)

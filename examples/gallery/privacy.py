@@ -1,0 +1,27 @@
+"""How much accuracy does privacy cost? Needs `pip install opacus`."""
+
+import matplotlib.pyplot as plt
+import torch
+
+import gossipsim as gs
+
+levels = {f"noise {noise}": {"noise_multiplier": noise, "max_grad_norm": 1.0, "delta": 1e-5} for noise in (1, 2, 4)}
+results = gs.train(
+    gs.models.LogisticRegression,
+    gs.tasks.DigitsSupervisedTask(),
+    nodes=4,
+    topology="ring",
+    privacy=gs.sweep(**levels),
+    optimizer=torch.optim.SGD,
+    lr=1.0,
+    batch_size=32,
+    steps=200,
+    eval_every="auto",
+    seeds=range(3),
+)
+
+figure, (left, right) = plt.subplots(1, 2, figsize=(6, 3.2), layout="constrained")
+results.plot("test_accuracy", x="step", ax=left)
+results.plot("epsilon", x="step", ax=right)
+right.get_legend().remove()
+figure.savefig("privacy.png", dpi=150)
