@@ -17,7 +17,8 @@ theme:
       toggle: { icon: material/weather-sunny, name: Light }
 extra_css: [assets/extra.css]
 exclude_docs: |
-  generate.py
+  *.py
+  __pycache__
   *.head.md
 plugins:
   - search
@@ -25,6 +26,26 @@ plugins:
       handlers:
         python:
           paths: [.]
+          options:
+            extensions: [docs/docstrings.py]
+            docstring_section_style: list
+            docstring_options:
+              warn_missing_types: false
+              warn_unknown_params: false # constructors of dataclasses are only known later
+              returns_multiple_items: false
+              returns_named_value: false
+            filters: ["!^_", "^__call__$"]
+            members_order: source
+            group_by_category: false
+            line_length: 10000 # the browser wraps signatures
+            separate_signature: true
+            show_signature_annotations: true
+            signature_crossrefs: true
+            show_bases: false
+            show_labels: false
+            show_root_heading: true
+            show_root_full_path: false
+            show_source: false
 markdown_extensions:
   - admonition
   - attr_list
@@ -77,14 +98,15 @@ nav:
   - Reference:
       - Python:
           - reference/python/index.md
-          - reference/python/train.md
-          - reference/python/minimize.md
-          - reference/python/decentralized.md
+          - gs.train: reference/python/train.md
+          - gs.minimize: reference/python/minimize.md
+          - gs.Decentralized: reference/python/decentralized.md
           - reference/python/results.md
           - reference/python/nodes.md
           - reference/python/callbacks.md
           - reference/python/integrations.md
           - reference/python/laws.md
+          - reference/python/types.md
       - algorithms.md
       - reference/parts.md
       - reference/configuration.md

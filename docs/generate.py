@@ -17,6 +17,8 @@ from typing import Any
 ROOT = Path(__file__).parents[1]
 sys.path.insert(0, str(ROOT))
 
+from docs.docstrings import escape  # noqa: E402
+
 Schema = dict[str, Any]
 
 KINDS = {
@@ -62,7 +64,6 @@ def pages() -> dict[str, str]:
         "algorithms.md": algorithms(),
         "reference/configuration.md": configuration(),
         "reference/commands.md": commands(),
-        "reference/operations.md": operations(),
         "reference/parts.md": parts(),
         "reference/compatibility.md": compatibility(),
         "security.md": (ROOT / "SECURITY.md").read_text(),
@@ -82,18 +83,8 @@ def markdown(text: str) -> str:
     lines = []
     for line in text.strip().splitlines():
         formula = line.startswith("    ") or line.lstrip().startswith("|")
-        lines.append(line if formula else _escaped(line))
+        lines.append(line if formula else escape(line))
     return "\n".join(lines)
-
-
-def _escaped(line: str) -> str:
-    """Prose with formulas in it: `_`, `*`, `<` and `[` outside code are themselves."""
-    pieces = re.split(r"(`[^`]*`)", line)
-    return "".join(piece if piece.startswith("`") else _plain_characters(piece) for piece in pieces)
-
-
-def _plain_characters(text: str) -> str:
-    return re.sub(r"(?<!\*)([_*\[])(?!\*)", r"\\\1", text.replace("<", "&lt;"))
 
 
 # Methods
@@ -294,51 +285,6 @@ def _claims(part: Any) -> str:
     )
 
 
-# Operations
-
-
-def operations() -> str:
-    """The attributes and the own methods of the classes that a strategy uses."""
-    from gossipsim.mixing import Inbox, Mix
-    from gossipsim.nodes import Nodes
-
-    lines = [
-        "# Operations of strategies",
-        "",
-        "All that a [strategy](../extend.md#a-strategy) can use; the built-in ones use nothing else. This process",
-        "hosts n of all N nodes, and a row has d parameters. A collective operation must be called on every process.",
-        "",
-    ]
-    for name, cls in {"nodes": Nodes, "mix": Mix, "inbox": Inbox}.items():
-        text = inspect.getdoc(cls) or ""
-        lines += [f"## {name}", "", markdown(text), "", "| attribute | |", "|---|---|"]
-        lines += [f"| `{name}.{entry}` | {meaning} |" for entry, meaning in _list_entries(text, "Attributes")]
-        for method_name, method in vars(cls).items():
-            is_public = method_name == "__call__" or not method_name.startswith("_")
-            if inspect.isfunction(method) and is_public and not (method.__doc__ or "").startswith("Deprecated"):
-                lines += ["", *_describe_method(f"{name}.{method_name}".removesuffix(".__call__"), method)]
-        lines.append("")
-    return "\n".join(lines)
-
-
-def _describe_method(name: str, method: Any) -> Iterator[str]:
-    parameters = list(inspect.signature(method).parameters.values())[1:]
-    signature = inspect.Signature([parameter.replace(annotation=parameter.empty) for parameter in parameters])
-    text = inspect.getdoc(method) or ""
-    yield from (f"### {name}", "", f"`{name}{signature}`", "", markdown(text))
-    entries = [f"- `{argument}`: {meaning}" for argument, meaning in _list_entries(text, "Args")]
-    entries += [f"- Raises `{error}`: {reason}" for error, reason in _list_entries(text, "Raises")]
-    if entries:
-        yield from ("", *entries)
-
-
-def _list_entries(text: str, section: str) -> list[tuple[str, str]]:
-    """The names and descriptions in a section of a docstring."""
-    body = text.partition(f"\n{section}:")[2].partition("\n\n")[0]
-    entries = [entry.split(": ", 1) for entry in re.split(r"\n {4}(?=\S)", body)[1:]]
-    return [(name, markdown(" ".join(meaning.split()))) for name, meaning in entries]
-
-
 # Parts
 
 
@@ -360,7 +306,7 @@ def parts() -> str:
                 text = markdown(part.text or part.module_text).split("\n\n")[0]
                 more = f" [Formula and source](../algorithms.md#{part.name.lower()})" if kind == "strategy" else ""
                 lines += [f"### {part.name}", "", f"`{part.path}`{more}", ""]
-                lines += [text if part.ours else _escaped(text), "", *_params(part), ""]
+                lines += [text if part.ours else escape(text), "", *_params(part), ""]
     return "\n".join(lines)
 
 
@@ -382,7 +328,7 @@ def _params(part: Any) -> Iterator[str]:
 
 
 def _cell(text: str) -> str:
-    return _escaped(text).replace("|", r"\|")
+    return escape(text).replace("|", r"\|")
 
 
 def _type(schema: Schema) -> str:  # noqa: PLR0911
@@ -523,7 +469,7 @@ def configuration() -> str:
     lines = [text, "## Experiment", "", *_keys(schema), ""]
     for name, each in schema["$defs"].items():
         fields = each["anyOf"][1] if "anyOf" in each else each
-        lines += [f"## {name}", "", _escaped(fields.get("description", "")), "", *_keys(fields), ""]
+        lines += [f"## {name}", "", escape(fields.get("description", "")), "", *_keys(fields), ""]
     return "\n".join(lines)
 
 
@@ -579,12 +525,12 @@ def _command(name: str, command: Any) -> Iterator[str]:
     what, _, example = first.rpartition(": ")
     if not what:
         what, example = example, f"gossipsim {name}"
-    yield f"{_escaped(what)}."
+    yield f"{escape(what)}."
     yield ""
     yield f"```bash\n{example}\n```"
     yield ""
     if rest.strip():
-        yield _escaped(rest.strip())
+        yield escape(rest.strip())
         yield ""
     params = [param for param in command.params if param.name != "help"]
     if params:

@@ -5,7 +5,7 @@
 
 Shi, Shen, Wei, Sun, Yuan, Wang, Tao: Improving the Model Consistency of Decentralized Federated Learning, ICML 2023.
 The round follows the paper's abstract. The local step follows the first author's code for a related method:
-YMJS-Irfan/DP-FedSAM, fedml_api/dpfedsam/sam.py. It has not been compared with the algorithm printed in the paper.
+YMJS-Irfan/DP-FedSAM, fedml_api/dpfedsam/sam.py. Both may differ from the algorithm printed in the paper.
 """
 
 

@@ -44,29 +44,29 @@ class SharedOptions(TypedDict, total=False):
     """The options of both :func:`train` and :func:`minimize`.
 
     Network:
-        topology: A networkx graph, a function of the number of nodes, or a name such as "ring".
+        topology: Communication graph: a networkx graph, a function of the number of nodes, or a name such as "ring".
         mixing: Mixing matrix, a function of the graph, or a name such as "Uniform". None: Metropolis-Hastings.
         compression: Compressor for the messages, such as `gs.compression.TopK(0.1)`. None: no compression.
         links: Message loss, churn and timing, such as `gs.network.Links(drop=0.1)`. None: a perfect network.
 
     Runs:
         seeds: Random seeds, such as `range(5)`. Every combination of swept values has one run per seed.
-        until: {metric: value}. A run stops at the first evaluation that reaches all of these targets.
+        until: Targets, such as `{"train_loss": 0.1}`. A run stops at the first evaluation that reaches all of them.
         callbacks: Functions of the run that return further metrics, or objects with methods of
             :class:`gossipsim.trainers.Callback`.
-        overrides: {dotted path: value} for any other key of the configuration.
+        overrides: Any other keys of the configuration, as {dotted path: value}.
 
     Execution:
         device: "cpu", "cuda", a GPU such as "cuda:1", or "auto". None: the CPU, or the device of `x0`.
         engine: How gradients are computed: "loop", "stacked", "closed" or "fast". None or "auto": the fastest that
             supports the run.
-        processes: Ranks per run: a number, "nodes" (one per node) or "auto" (min(nodes, cores)).
+        processes: Processes per run: a number, "nodes" (one per node) or "auto" (min(nodes, cores)).
         jobs: Runs that are executed at the same time, in forked processes: a number, or "auto" (one per core). Neither
             `processes` nor `jobs` changes the results.
-        on_error: "record": a run that fails gets the status "failed", the others continue, and a warning is issued.
-            "raise": the first failure ends the call with its exception.
-        name: Name of the folder in `workflow`. None: the name of the script.
-        new: Whether to train again even if there are results.
+        on_error: With "record", a run that fails gets the status "failed" and a warning, and the others continue. With
+            "raise", the first failure ends the call with its exception.
+        name: Name of the experiment, whose results go to `workflow/<name>`. None: the name of the script.
+        new: Whether to train again even if identical runs have stored results.
     """
 
     topology: Sweepable[TopologyLike]

@@ -77,34 +77,35 @@ def minimize(
     Args:
         functions: A list with f_i(x) of each node, or one function for all. They are written in torch, or in numpy if
             `grad` is given.
-        x0: The start of all nodes, a vector or a matrix, or :func:`per_node` with one for each. Its type, float32 or
-            float64, is that of the run.
+        x0: Starting point of all nodes, a vector or a matrix, or :func:`~gossipsim.per_node` with one for each. The run
+            computes in its type, float32 or float64.
 
     Problem:
         grad: The gradients, in the same form as `functions`. True: the functions return (value, gradient). None:
             autograd.
         data: A list with the samples of each node: an array, or a tuple or dict of arrays. Functions are then called as
             f(x, batch), or as f(x, *batch) if they take that many arguments, and return the mean over the batch.
-        nodes: Number of nodes if no argument is a list. None: that of the graph, or 1.
-        constraint: A set of :mod:`gossipsim.optim.constraints`, a function g -> argmin <g, v>, or an object with that
-            method `lmo`, with `project(x)`, or with both.
-        regularizer: One of :mod:`gossipsim.optim.regularizers`, a function prox(x, step), or an object with that method
-            and `value(x)`.
-        optimum: The minimizer, the minimum, or both as a pair, for `suboptimality` and `distance`.
-        metrics: Functions of the mean x, in a list or by name. "nonzeros" and "rank" are built in.
+        nodes: Number of nodes if no argument is a list. None: follows from the graph, and is otherwise 1.
+        constraint: Feasible set: one of :mod:`gossipsim.optim.constraints`, a linear minimization oracle
+            g -> argmin <g, v>, or an object with the method `lmo(g)`, `project(x)`, or both.
+        regularizer: One of :mod:`gossipsim.optim.regularizers`, a function `prox(x, step)`, or an object with that
+            method and `value(x)`.
+        optimum: The minimizer, the minimum, or both as a pair, for the metrics `suboptimality` and `distance`.
+        metrics: Functions of the nodes' mean x, as a list or a dict. "nonzeros" and "rank" are built in.
 
     Method:
-        strategy: None: `DeFW` with a constraint, `NIDS` with a regularizer or a set that has only a projection,
-            otherwise `GradientTracking`.
-        optimizer: As for :func:`train`. A class that takes a `constraint` or a `regularizer` gets that of the problem.
-            None: for each strategy, Frank-Wolfe or a projected, proximal or plain gradient step.
-        lr: Learning rate of gradient steps. None: 0.5/L, with L estimated at x0, unless trial steps show that it is too
-            large or too small.
-        step_size: Step size of Frank-Wolfe, such as "1/(t+1)**0.75". None: 2/(t+2) from t = 0.
+        strategy: The decentralized algorithm: one of :mod:`gossipsim.strategies`, or your own. None: `DeFW` with a
+            constraint, `NIDS` with a regularizer or a set that has only a projection, otherwise `GradientTracking`.
+        optimizer: The local update, in any form that :func:`train` accepts. A class that takes a `constraint` or a
+            `regularizer` gets that of the problem. None: Frank-Wolfe or a projected, proximal or plain gradient step,
+            to suit the problem and the strategy.
+        lr: Learning rate of gradient steps. None: 0.5/L, with the smoothness constant L estimated at x0, unless trial
+            steps show that this is too large or too small.
+        step_size: Step size of Frank-Wolfe, such as `"1/(t+1)**0.75"`. None: 2/(t+2) from t = 0.
         schedule: A function or class that creates an lr_scheduler from an optimizer. It steps after every step.
         steps: Local steps per node.
-        tol: A run stops, and has converged, at the first evaluation at which its measure of optimality and the nodes'
-            distance from their mean are at most `tol`. None: it takes all steps.
+        tol: Tolerance for convergence. A run stops at the first evaluation at which its measure of optimality and the
+            nodes' distance from their mean are at most `tol`. None: it takes all steps.
         batch_size: Samples of `data` per node and step. None: all.
         eval_every: Steps between evaluations, "auto" for about 20, or "log" for ten per decade. None: only the first
             and the last state.

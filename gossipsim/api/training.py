@@ -119,7 +119,7 @@ def train(
         model: Module whose weights are the initial ones of all nodes, or a class or function that creates a module,
             with different weights for each seed.
         train: Data set, DataLoader, (inputs, targets), DataFrame, path of a table, :func:`~gossipsim.per_node` of
-            these, a file or folder of LEAF, or a task.
+            these, a file or folder in LEAF's format, or a task such as `gs.tasks.DigitsSupervisedTask`.
 
     Data:
         test: Test data in any form of `train`, or a share of it such as 0.2.
@@ -132,14 +132,14 @@ def train(
         max_length: Tokens per text, after which it is cut. None: the limit of the tokenizer and the model.
 
     Objective:
-        loss: Function (output, target) -> scalar. None: that of a model that takes the `labels` of the samples,
-            cross-entropy for classes, else the mean squared error.
+        loss: Function (output, target) -> scalar. None: the model's own loss if it takes the `labels` of the samples,
+            otherwise cross-entropy for classes and the mean squared error for numbers.
         metrics: Name -> function (output, target) -> number, or a metric of torchmetrics.
         training_step: Function (model, batch) that returns the loss, or a dict with "loss" and further metrics.
 
     Training:
-        optimizer: Optimizer, its class, or a function that creates it from the parameters or, if its argument is called
-            `model`, from the model. None: SGD with lr=0.05 and momentum=0.9.
+        optimizer: Optimizer, its class, or a function that creates it from the parameters. If the argument of that
+            function is called `model`, it gets the model instead. None: SGD with lr=0.05 and momentum=0.9.
         lr: Learning rate, overriding that of `optimizer`.
         schedule: An lr_scheduler, or a function or class that creates one from an optimizer.
         schedule_every: When the scheduler steps: "epoch", the default, or "step".
@@ -153,14 +153,14 @@ def train(
         ema: Decay per step of a moving average of the parameters, which is evaluated, too.
 
     Nodes:
-        nodes: Number of nodes. None: that of the data per node or of the graph, or 8.
+        nodes: Number of nodes. None: follows from the data per node or from the graph, and is otherwise 8.
         strategy: The decentralized algorithm: one of :mod:`gossipsim.strategies`, or your own, as a class or an object.
-        partition: Division of the samples among the nodes: one of :mod:`gossipsim.data`, a function (labels, nodes,
-            generator), or the indices of each node, as a list or as {client: indices}.
-        personal: Parameters that each node trains but never sends, as shell patterns of their names: ["head.*"].
+        partition: Division of the samples among the nodes: one of :mod:`gossipsim.data` such as `Dirichlet(0.1)`, a
+            function (labels, nodes, generator), or the indices of each node, as a list or as {client: indices}.
+        personal: Parameters that each node trains but never sends, as shell patterns of their names: `["head.*"]`.
         merge: Whether to average all nodes once after the last step.
-        privacy: DP-SGD on every node: {"noise_multiplier": 1.0, "max_grad_norm": 1.0, "delta": 1e-5}.
-        byzantine: Malicious nodes: {"nodes": [2, 7], "attack": "sign_flip"}. The attack can be a function.
+        privacy: DP-SGD on every node, such as `{"noise_multiplier": 1.0, "max_grad_norm": 1.0, "delta": 1e-5}`.
+        byzantine: Malicious nodes, such as `{"nodes": [2, 7], "attack": "sign_flip"}`. The attack can be a function.
 
     Evaluation:
         eval_every: Epochs between evaluations (steps if `steps` is set), "auto" for about 20, or "log" for ten per
@@ -169,8 +169,8 @@ def train(
         eval_batch_size: Samples per forward pass in evaluations. None: chosen from the data and the model.
         patience: Evaluations without a better `watch` metric, after which a run stops.
         watch: Metric for `patience`, `keep_best` and ReduceLROnPlateau. None: "val_loss", or else "train_loss".
-        keep_best: Whether to store the model of the best evaluation. None: if `patience` is set.
-        keep_nodes: Whether to store the model of every node, the default, or only their mean.
+        keep_best: Whether to store the model of the best evaluation. None: only if `patience` is set.
+        keep_nodes: Whether to store the model of every node. Default: True. False stores only their mean.
 
     Returns:
         All runs with their metrics and models, including failed and diverged ones; see their status.

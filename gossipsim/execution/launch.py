@@ -61,7 +61,7 @@ def run(
             class paths are allowed.
 
     Execution:
-        processes: Ranks per run: a number, "nodes" (one per node) or "auto" (min(nodes, cores)). 1 runs in this
+        processes: Processes per run: a number, "nodes" (one per node) or "auto" (min(nodes, cores)). 1 runs in this
             process, where `breakpoint()` works.
         jobs: Runs that are executed at the same time: a number, or "auto". See :func:`gossipsim.train`.
         on_error: "record" continues after a failed run, and warns. "raise" ends the call with its exception.

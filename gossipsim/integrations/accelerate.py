@@ -42,7 +42,7 @@ def prepare(
     Args:
         optimizer: The optimizer of the model, or a list of them.
         others: Data loaders, schedulers and frozen models.
-        settings: Those of :class:`~gossipsim.Decentralized`, such as `strategy` and `topology`.
+        settings: Arguments of :class:`~gossipsim.Decentralized`, such as `strategy` and `topology`.
 
     Returns:
         The :class:`~gossipsim.Decentralized`, and then the prepared arguments in their order.

@@ -104,13 +104,13 @@ class _Gossip:
 
 
 class GossipStrategy(_Gossip, DDPStrategy):
-    """`Trainer(strategy=GossipStrategy(strategy="DPSGD", topology="ring"))`.
+    """Gossip in Lightning's Trainer: `Trainer(strategy=GossipStrategy(strategy="DPSGD", topology="ring"))`.
 
     Validation and checkpoints use the mean of all nodes, and so does every rank after `fit()`.
 
     Args:
-        settings: Those of :class:`~gossipsim.Decentralized`, and of DDPStrategy the `LAUNCH_OPTIONS` and
-            `find_unused_parameters`.
+        settings: Arguments of :class:`~gossipsim.Decentralized`, and these of DDPStrategy: `cluster_environment`,
+            `process_group_backend`, `start_method`, `timeout` and `find_unused_parameters`.
 
     Raises:
         ConfigError: A setting is invalid.
@@ -205,14 +205,14 @@ class _MeanForValidation(Callback):
 
 
 class FabricGossipStrategy(_Gossip, FabricDDPStrategy):
-    """`Fabric(strategy=FabricGossipStrategy(strategy="DPSGD", topology="ring"))`.
+    """Gossip in Fabric: `Fabric(strategy=FabricGossipStrategy(strategy="DPSGD", topology="ring"))`.
 
     After `fabric.setup(model, optimizer)`, `fabric.strategy.gossip` is the :class:`~gossipsim.Decentralized`.
     `fabric.save` writes the mean model. If the state has an optimizer, `save` and `load` include each rank's state.
 
     Args:
-        settings: Those of :class:`~gossipsim.Decentralized`, and of DDPStrategy the `LAUNCH_OPTIONS` and
-            `find_unused_parameters`.
+        settings: Arguments of :class:`~gossipsim.Decentralized`, and these of DDPStrategy: `cluster_environment`,
+            `process_group_backend`, `start_method`, `timeout` and `find_unused_parameters`.
 
     Raises:
         ConfigError: A setting is invalid.

@@ -54,7 +54,7 @@ class GossipTrainer(Trainer):
 
     @property
     def gossip(self) -> Decentralized | None:
-        """That of the present or the last call of :meth:`train`, for `bytes_sent` or `log()`. None before the first."""
+        """The `Decentralized` of the latest call of `train()`, for `bytes_sent` or `log()`. None before the first."""
         return self._node.gossip
 
     def create_accelerator_and_postprocess(self) -> None:

@@ -34,6 +34,8 @@ from gossipsim.world import IncomingRows
 class Mix(MixState):
     """The messages of a strategy. Every process must make the same calls, in the same order.
 
+    The object is callable: `mix(X)` is one exchange with the neighbors; see :meth:`__call__`.
+
     Attributes:
         nodes: The number N of all nodes.
         round: The number t of the current round, from 0.

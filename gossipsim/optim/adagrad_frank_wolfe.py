@@ -7,8 +7,8 @@
 Parameters without a set take AdaGrad's step, x - lr m / H, the exact solution of the subproblem. One node: the cited
 method. In a network it needs gradient tracking, like :class:`~gossipsim.optim.frank_wolfe.FrankWolfe`.
 
-Combettes, Spiegel, Pokutta, Projection-Free Adaptive Gradients for Large-Scale Optimization, 2020, arXiv 2009.14114;
-momentum and defaults as in the authors' PyTorch code.
+Source: Combettes, Spiegel, Pokutta, Projection-Free Adaptive Gradients for Large-Scale Optimization, 2020, arXiv
+2009.14114; momentum and defaults as in the authors' PyTorch code.
 """
 
 from __future__ import annotations

@@ -14,10 +14,10 @@ if the nodes' data differ, even on a complete graph, because the oracle sees onl
 gradient tracking they converge to the right one (DeFW: Wai et al., IEEE Transactions on Automatic Control 62, 2017,
 arXiv 1612.01216).
 
-Frank and Wolfe, Naval Research Logistics Quarterly 3, 1956; Jaggi, Revisiting Frank-Wolfe, ICML 2013. Away and
-pairwise steps: Guelat and Marcotte, Mathematical Programming 35, 1986; Lacoste-Julien and Jaggi, NeurIPS 2015,
-arXiv 1511.05932. Blended pairwise steps: Tsuji, Tanaka, Pokutta, ICML 2022, arXiv 2110.12650. Lazy oracles: Braun,
-Pokutta, Zink, ICML 2017, arXiv 1610.05120.
+Source: Frank and Wolfe, Naval Research Logistics Quarterly 3, 1956; Jaggi, Revisiting Frank-Wolfe, ICML 2013. Away and
+pairwise steps: Guelat and Marcotte, Mathematical Programming 35, 1986; Lacoste-Julien and Jaggi, NeurIPS 2015, arXiv
+1511.05932. Blended pairwise steps: Tsuji, Tanaka, Pokutta, ICML 2022, arXiv 2110.12650. Lazy oracles: Braun, Pokutta,
+Zink, ICML 2017, arXiv 1610.05120.
 """
 
 from __future__ import annotations

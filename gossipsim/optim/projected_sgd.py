@@ -6,7 +6,7 @@ With Unconstrained sets it is bitwise identical to torch.optim.SGD. One node: pr
 averages of feasible parameters are feasible, and gradient tracking reaches the constrained optimum. EXTRA and its
 relatives do not, because they correct the step after its projection; their proximal forms are PGEXTRA and NIDS.
 
-Levitin and Polyak, USSR Computational Mathematics and Mathematical Physics 6, 1966.
+Source: Levitin and Polyak, USSR Computational Mathematics and Mathematical Physics 6, 1966.
 """
 
 from __future__ import annotations

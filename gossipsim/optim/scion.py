@@ -26,8 +26,8 @@ One node: the cited method with exact orthogonalization. The authors' Newton-Sch
 times its weight decay is lr here, and its c/wd is rho. In a network it needs gradient tracking if the nodes' data
 differ, like Muon.
 
-Pethick, Xie, Antonakopoulos, Zhu, Silveti-Falls, Cevher, Training Deep Learning Models with Norm-Constrained LMOs,
-ICML 2025, arXiv 2502.07529; radii and recipes from https://github.com/LIONS-EPFL/scion.
+Source: Pethick, Xie, Antonakopoulos, Zhu, Silveti-Falls, Cevher, Training Deep Learning Models with Norm-Constrained
+LMOs, ICML 2025, arXiv 2502.07529; radii and recipes from https://github.com/LIONS-EPFL/scion.
 """
 
 from __future__ import annotations

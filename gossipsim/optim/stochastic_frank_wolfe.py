@@ -9,8 +9,8 @@
 At the first step m = g. One node: the cited methods. In a network it needs gradient tracking, like
 :class:`~gossipsim.optim.frank_wolfe.FrankWolfe`.
 
-Pokutta, Spiegel, Zimmer, Deep Neural Network Training with Frank-Wolfe, 2020, arXiv 2010.07243 (momentum, rescaling,
-as in the authors' PyTorch code); Mokhtari, Hassani, Karbasi, JMLR 21, 2020, arXiv 1804.09554 (1 - beta_t =
+Source: Pokutta, Spiegel, Zimmer, Deep Neural Network Training with Frank-Wolfe, 2020, arXiv 2010.07243 (momentum,
+rescaling, as in the authors' PyTorch code); Mokhtari, Hassani, Karbasi, JMLR 21, 2020, arXiv 1804.09554 (1 - beta_t =
 4/(t+8)^(2/3)); Cutkosky and Orabona, NeurIPS 2019, arXiv 1905.10018, and for Frank-Wolfe Zhang, Shen, Mokhtari,
 Hassani, Karbasi, AISTATS 2020, arXiv 1910.04322 (storm).
 """

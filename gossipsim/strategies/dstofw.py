@@ -10,14 +10,14 @@ With n samples on all nodes together, and the next multiple e of q above k:
     convex       gamma_t = 2/(t+2)        q = ceil(n^(1/5))     b_k = ceil(q^2 (e+1)^2/(k+1)^2)
     nonconvex    gamma_t = 1/sqrt(t+1)    q = ceil(n^(1/4))     b_k = ceil(q^2 (e-1)/k)
 
-Two details are our choice. The samples are the node's next batches, not independent draws, so b_k is rounded up to a
+Two details are specific to gossipsim. Samples are the next batches, not independent draws, so b_k is rounded up to a
 multiple of `batch_size`; 1 gives exactly b_k. If that is as much as the largest shard, V_t is the gradient on all
 samples, so without a `batch_size` it always is. The optimizer never steps. In simulated time every step takes as long
 as one on a batch. One node: Frank-Wolfe with SPIDER.
 
 Source: Jiang, Zeng, Xie, Sun and Chen, "Distributed Stochastic Projection-Free Solver for Constrained Optimization",
-arXiv 2204.10605. The rule and its constants are those of the authors' code, github.com/managerjiang/VR-FW
-(binary_classify_GTSPIDER.py); of the paper, only the abstract was opened.
+arXiv 2204.10605. The rule and its constants follow the authors' code, github.com/managerjiang/VR-FW
+(binary_classify_GTSPIDER.py), which may differ from the paper.
 """
 
 from __future__ import annotations

@@ -13,13 +13,13 @@ A node uploads its atom in the shortest format of its set: an index and a value 
 nuclear ball, all entries for a set of your own. The server answers with x. The error is O(t^(-1/2)) on convex problems,
 and O(t^(-1/3)) with `stochastic`. The optimizer never steps. One node: the Frank-Wolfe method.
 
-The default lambda is our choice, and does not depend on the units of f and x: sum ||g_i|| / (N sum ||s_i - x_i||) in
-the first round, which then has no penalty, and costs two more numbers per node in each direction. With `stochastic`,
-it is a quarter of that.
+The default lambda is specific to gossipsim, and does not depend on the units of f and x. It is
+sum ||g_i|| / (N sum ||s_i - x_i||) in the first round, which then has no penalty, and costs two more numbers per node
+in each direction. With `stochastic`, it is a quarter of that.
 
 Source: Dadras, Banerjee, Prakhya and Yurtsever, "Federated Frank-Wolfe Algorithm", ECML PKDD 2024, arXiv 2408.10090.
-Formulas and schedules are those of the authors' code, github.com/sourasb05/Federated-Frank-Wolfe; of the paper, only
-the introduction was opened. The latest code resets x_i to x in every round and takes several steps. Here, nodes keep
+Formulas and schedules follow the authors' code, github.com/sourasb05/Federated-Frank-Wolfe, which may differ from
+the paper. The latest code resets x_i to x in every round and takes several steps. Here, nodes keep
 x_i, as in its earlier version, and take one step per round, so that one atom describes it.
 """
 

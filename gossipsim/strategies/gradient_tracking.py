@@ -24,7 +24,7 @@ Source: diging: Nedic, Olshevsky and Shi, SIAM J. Optim. 2017, Qu and Li, IEEE T
 "Augmented distributed gradient methods", CDC 2015 (Aug-DGM), Di Lorenzo and Scutari, IEEE TSIPN 2016 (NEXT);
 DeFW: Wai et al., IEEE TAC 2017; DeMuon and tracked momentum: He et al., arXiv 2510.01377;
 GT-SARAH: Xin, Khan and Kar, "Fast decentralized non-convex finite-sum optimization with recursive variance reduction",
-arXiv 2008.07428, algorithm 2.1, as github.com/team-decent/decent-bench writes it.
+arXiv 2008.07428, algorithm 2.1, as implemented in github.com/team-decent/decent-bench.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ space of W's eigenvalue w is multiplied per round by the roots of
     z^2 - (w (1 - outer_lr (1 - q)) + 1 - (1 - w) s) z + w (1 - outer_lr (1 - q) - (1 - w) s)
 
 Source: Liu, Lin, Koloskova and Stich, "Decentralized gradient tracking with local steps", arXiv 2301.01313, algorithm
-1, as github.com/team-decent/decent-bench writes it, with eta_c = eta and eta_s = outer_lr.
+1, as implemented in github.com/team-decent/decent-bench, with eta_c = eta and eta_s = outer_lr.
 """
 
 from __future__ import annotations

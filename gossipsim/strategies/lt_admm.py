@@ -19,7 +19,7 @@ the space of W's eigenvalue w is multiplied per round by the roots of z^2 - (1 +
 below 4/3 small steps are stable for every W.
 
 Source: Ren, Bastianello, Johansson and Parisini, "Communication-Efficient Stochastic Distributed Learning", arXiv
-2501.13516, algorithm 1 without variance reduction, as github.com/team-decent/decent-bench writes it.
+2501.13516, algorithm 1 without variance reduction, as implemented in github.com/team-decent/decent-bench.
 """
 
 from __future__ import annotations

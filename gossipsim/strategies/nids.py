@@ -14,8 +14,8 @@ heterogeneity, for symmetric W. Stable (equal curvature h) iff eta h < 2. Withou
 recursion of :class:`ExactDiffusion` with SGD. One node: the proximal gradient method.
 
 Source: Li, Shi and Yan, "A Decentralized Proximal-Gradient Method with Network Independent Step-Sizes and Separated
-Convergence Rates", IEEE TSP 2019. The rule is that of the authors' code, github.com/mingyan08/NIDS (fcns/NIDS.m); the
-paper itself was not opened.
+Convergence Rates", IEEE TSP 2019. Follows the authors' code, github.com/mingyan08/NIDS (fcns/NIDS.m), which may differ
+from the paper.
 """
 
 from __future__ import annotations

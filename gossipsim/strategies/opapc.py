@@ -12,11 +12,11 @@ eigenvalue. P is the Chebyshev polynomial of degree T = floor(sqrt(chi)) in Q wi
     F <- U + 2 tau/(2 - tau) (X' - X);   X <- X'
 
 It reaches an error epsilon with O(sqrt(L/mu) log(1/epsilon)) gradients and O(sqrt(chi L/mu) log(1/epsilon)) exchanges,
-which are both optimal. The optimizer never steps. The defaults of L and mu are our choice, and the guarantee holds only
-for true bounds. Acceleration amplifies the noise of batches. One node: a method of Nesterov's type.
+which are both optimal. The optimizer never steps. The defaults of L and mu are specific to gossipsim, and the guarantee
+holds only for true bounds. Acceleration amplifies the noise of batches. One node: a method of Nesterov's type.
 
 Source: Kovalev, Salim and Richtarik, "Optimal and Practical Algorithms for Smooth and Strongly Convex Decentralized
-Optimization", NeurIPS 2020, algorithm 2 and corollary 1 of the copy at adil-salim.github.io.
+Optimization", NeurIPS 2020, algorithm 2 and corollary 1 of the version at adil-salim.github.io.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ Exact under heterogeneity, for symmetric W. Stable (equal curvature h) iff eta h
 regularizer or a set it is :class:`EXTRA` with SGD. One node: the proximal gradient method.
 
 Source: Shi, Ling, Wu and Yin, "A Proximal Gradient Algorithm for Decentralized Composite Optimization", IEEE TSP 2015.
-The rule is that of github.com/mingyan08/NIDS (fcns/NIDS.m), by Li, Shi and Yan; the paper itself was not opened.
+Follows the code of Li, Shi and Yan, github.com/mingyan08/NIDS (fcns/NIDS.m), which may differ from the paper.
 """
 
 from __future__ import annotations

@@ -65,6 +65,8 @@ class OuterOfTorch(Protocol):
 class Claims:
     """The properties and requirements of a strategy. Runs are checked against them, and tests measure them.
 
+    They are optional. Set them as the attribute `claims` of a strategy; most need only `exact`, `needs` and `sends`.
+
     Attributes:
         exact: Whether it reaches the optimum of the mean objective under heterogeneous data, with a constant step size
             and an optimizer that is linear in the gradient (SGD). None: unknown.

@@ -8,8 +8,8 @@ The spectral gap is that of k nodes, however many there are in total. Any two no
 `network.topology` is not used. Optimizer state stays with its node. For evaluations, inactive nodes stand for the mean
 of the k models; that costs no traffic, since they never use it. One node: the plain optimizer.
 
-Source: Takezawa and Stich, "Scalable Decentralized Learning with Teleportation", ICLR 2025, arXiv 2501.15259, as
-described in its abstract, without the search for k.
+Source: Takezawa and Stich, "Scalable Decentralized Learning with Teleportation", ICLR 2025, arXiv 2501.15259. Follows
+the outline in its abstract, so details may differ. The search for k is not included.
 """
 
 from __future__ import annotations

@@ -126,7 +126,7 @@ def contraction(config: Config, tolerance: float = 1e-8) -> None:
 
 @preserve_process()
 def light_cone(config: Config, node: int = 0, rounds: int = 3) -> None:
-    """After k exchanges, a change at one node has reached exactly nodes within k hops."""
+    """After k exchanges, a change at one node has reached exactly the nodes within k hops."""
     parts = parts_of(config)
     _check_mixing_cone(parts, node, rounds)
     changed = trace_exchanges(parts, rounds, change=node)
@@ -377,7 +377,7 @@ MAX_LOOP_NODES = 16
 
 @preserve_process()
 def own_loop(config: Config, steps: int = 12) -> None:
-    """A script with :class:`~gossipsim.Decentralized`, on one gloo process per node, has the simulator's bits.
+    """A script with :class:`~gossipsim.Decentralized`, on one gloo process per node, matches the simulator bitwise.
 
     If all nodes take every step, the script is saved and resumed on the way.
 

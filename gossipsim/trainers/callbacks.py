@@ -25,15 +25,13 @@ EMA_ROWS = "trainer.ema"
 class Training:
     """The run in progress, as callbacks see it. All processes must call its methods together.
 
-    Args:
-        stop_delay: Steps between a request to stop and the end.
-
     Attributes:
         nodes: The nodes of this process.
         total: Steps of the run.
     """
 
     def __init__(self, nodes: Nodes, evaluator: Evaluator, total: int, stop_delay: int) -> None:
+        """`stop_delay` is the number of steps between a request to stop and the end."""
         self.nodes, self.evaluator, self.total, self._stop_delay = nodes, evaluator, total, stop_delay
 
     @property

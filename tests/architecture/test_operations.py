@@ -3,11 +3,23 @@
 from __future__ import annotations
 
 import ast
+import inspect
 import re
 from pathlib import Path
 
+from gossipsim.mixing import Inbox, Mix
+from gossipsim.nodes import Nodes
+
 ROOT = Path(__file__).parents[2]
 OBJECTS = {"Nodes": "nodes", "Mix": "mix", "Inbox": "inbox"}
+
+
+def list_documented_members(cls):
+    """The attributes in the docstring of a class, and its own public methods. The site's tests look for them, too."""
+    attributes = re.findall(r"^ {4}(\w+): ", inspect.getdoc(cls).partition("Attributes:")[2], re.MULTILINE)
+    texts = {name: member.__doc__ for name, member in vars(cls).items() if inspect.isfunction(member)}
+    methods = [name for name, text in texts.items() if text and not text.startswith("Deprecated")]
+    return [name for name in (*attributes, *methods) if not name.startswith("_")]
 
 
 def list_used_members(file):
@@ -20,8 +32,9 @@ def list_used_members(file):
 
 
 def test_strategies_use_only_documented_members():
-    reference = (ROOT / "docs/reference/operations.md").read_text()
-    documented = set(re.findall(r"^(?:### |\| `)(\w+\.\w+)", reference, re.MULTILINE))
+    documented = {
+        f"{OBJECTS[cls.__name__]}.{name}" for cls in (Nodes, Mix, Inbox) for name in list_documented_members(cls)
+    }
     files = [*ROOT.glob("gossipsim/strategies/*.py"), *ROOT.glob("examples/papers/*.py")]
     used = {(member, file.name) for file in files for member in list_used_members(file)}
     assert ("mix.by", "relay_sgd.py") in used

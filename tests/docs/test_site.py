@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import html
 import importlib.util
+import inspect
 import os
 import re
 import subprocess
@@ -12,8 +14,13 @@ from types import ModuleType
 
 import pytest
 
+import gossipsim
+from gossipsim import testing
 from gossipsim.config import experiment_schema
 from gossipsim.config.schema import list_builtin_parts
+from gossipsim.mixing import Inbox, Mix
+from gossipsim.nodes import Nodes
+from tests.architecture.test_operations import list_documented_members
 from tests.docs.conftest import ROOT
 
 
@@ -83,6 +90,44 @@ def test_algorithms_page_has_every_strategy_and_its_source(site: Path) -> None:
     for part in list_builtin_parts("strategy"):
         assert f'id="{part.name.lower()}"' in text, part.path
     assert text.count("<strong>Source") >= 20
+
+
+@pytest.fixture(scope="module")
+def python_reference(site: Path) -> dict[str, str]:
+    """The HTML of the article of each page."""
+    pages = (site / "reference" / "python").rglob("index.html")
+    return {page.parent.name: page.read_text().partition("<article")[2].partition("</article>")[0] for page in pages}
+
+
+@pytest.mark.slow
+def test_python_reference_has_every_public_name(python_reference: dict[str, str]) -> None:
+    names = [
+        *gossipsim.__all__,
+        *("results.Run", "results.Run.model", "Results.plot", "Decentralized.mean_model", "mixing.Mix.__call__"),
+        *("strategies.Strategy", "strategies.Claims", "trainers.Callback.on_step", "trainers.Training.stop"),
+        *("integrations.accelerate.prepare", "integrations.transformers.GossipTrainer"),
+        *("integrations.lightning.GossipStrategy", "integrations.lightning.FabricGossipStrategy"),
+        *(f"testing.{law.__name__}" for law in (testing.check, *testing.LAWS.values())),
+    ]
+    text = "".join(python_reference.values())
+    assert [name for name in names if f'id="gossipsim.{name}"' not in text] == []
+
+
+@pytest.mark.slow
+def test_python_reference_has_every_operation_and_argument(python_reference: dict[str, str]) -> None:
+    for cls in (Nodes, Mix, Inbox):
+        for name in list_documented_members(cls):
+            assert re.search(rf'id="[\w.]+{cls.__name__}.{name}"|<b><code>{name}<', python_reference["nodes"]), name
+    for entrance in (gossipsim.train, gossipsim.minimize, gossipsim.Decentralized):
+        entries = re.findall(r"<b><code>(\w+)<", python_reference[entrance.__name__.lower()])
+        assert set(inspect.signature(entrance).parameters) - set(entries) == set(), entrance
+
+
+@pytest.mark.slow
+def test_python_reference_shows_no_markup(python_reference: dict[str, str]) -> None:
+    for name, page in python_reference.items():
+        prose = html.unescape(re.sub(r"<pre>.*?</pre>|<[^>]+>", "", page, flags=re.DOTALL))
+        assert re.findall(r":(?:meth|func|class|mod|attr):|>>>|`|\\[_*\[]|Args:", prose) == [], name
 
 
 def test_methods_page_names_every_builtin_part() -> None:
