@@ -117,7 +117,8 @@ def test_python_reference_has_every_public_name(python_reference: dict[str, str]
 def test_python_reference_has_every_operation_and_argument(python_reference: dict[str, str]) -> None:
     for cls in (Nodes, Mix, Inbox):
         for name in list_documented_members(cls):
-            assert re.search(rf'id="[\w.]+{cls.__name__}.{name}"|<b><code>{name}<', python_reference["nodes"]), name
+            heading_or_entry = rf'(<h3 id|<b><code><span title)="[\w.]+\.{cls.__name__}\.{name}"'
+            assert re.search(heading_or_entry, python_reference["nodes"]), name
     for entrance in (gossipsim.train, gossipsim.minimize, gossipsim.Decentralized):
         entries = re.findall(r"<b><code>(\w+)<", python_reference[entrance.__name__.lower()])
         assert set(inspect.signature(entrance).parameters) - set(entries) == set(), entrance
