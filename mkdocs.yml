@@ -57,9 +57,8 @@ markdown_extensions:
   - pymdownx.superfences
   - pymdownx.tabbed: { alternate_style: true }
 validation:
+  nav: { omitted_files: warn }
   links: { anchors: warn }
-not_in_nav: |
-  /gallery/*
 nav:
   - Start:
       - Overview: index.md
@@ -72,6 +71,16 @@ nav:
       - tutorials/ddp_to_gossip.md
   - Gallery:
       - gallery/index.md
+      - Topologies: gallery/topologies.md
+      - Skewed data: gallery/skewed_data.md
+      - Local steps: gallery/local_steps.md
+      - Compression: gallery/compression.md
+      - Stragglers: gallery/stragglers.md
+      - Attacks: gallery/attacks.md
+      - Privacy: gallery/privacy.md
+      - Personal layers: gallery/personal_layers.md
+      - Frank-Wolfe: gallery/frank_wolfe.md
+      - LoRA: gallery/lora.md
   - How to:
       - methods.md
       - python.md
@@ -116,6 +125,7 @@ nav:
       - reference/input_formats.md
       - reference/experiments.md
       - reference/own_loop.md
+      - reference/rounds.md
       - reference/protocols.md
       - reference/files.md
       - reference/limits.md
