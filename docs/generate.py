@@ -224,15 +224,13 @@ def _default_claims(part: Any, **params: Any) -> Any:
 
 
 def algorithms() -> str:
-    """The introduction, then a section per strategy: the text of its module, or of a variant with its own source."""
+    """The introduction, then a section per strategy."""
     from gossipsim.config.schema import list_builtin_parts
 
     head = (ROOT / "docs" / "algorithms.head.md").read_text()
     sections = [head]
     for part in (part for part in list_builtin_parts("strategy") if part.ours):
-        is_variant = any(base.__module__ == part.target.__module__ for base in getattr(part.target, "__bases__", ()))
-        text = part.text.partition("\n\nArgs:")[0] if is_variant and "Source:" in part.text else part.module_text
-        sections.append(f"## {part.name}\n\n{markdown(text)}\n\n{_claims(part)}")
+        sections.append(f"## {part.name}\n\n{markdown(_strategy_text(part))}\n\n{_claims(part)}")
     for title, modules in _MORE.items():
         sections.append(f"## {title}")
         for heading, module in modules.items():
@@ -266,6 +264,12 @@ _MORE = {
         "Low rank": "gossipsim.compression.low_rank",
     },
 }
+
+
+def _strategy_text(part: Any) -> str:
+    """The text of its module, or its own if it is a variant with its own source."""
+    is_variant = any(base.__module__ == part.target.__module__ for base in getattr(part.target, "__bases__", ()))
+    return part.text if is_variant and "Source:" in part.text else part.module_text
 
 
 def _module_text(module: str) -> str:
@@ -303,7 +307,8 @@ def parts() -> str:
         lines += [f"## {title}", ""]
         for part in list_builtin_parts(kind):
             if part.path.startswith("gossipsim."):
-                text = markdown(part.text or part.module_text).split("\n\n")[0]
+                text = _strategy_text(part) if kind == "strategy" else part.text or part.module_text
+                text = markdown(text).split("\n\n")[0]
                 more = f" [Formula and source](../algorithms.md#{part.name.lower()})" if kind == "strategy" else ""
                 lines += [f"### {part.name}", "", f"`{part.path}`{more}", ""]
                 lines += [text if part.ours else escape(text), "", *_params(part), ""]

@@ -8,8 +8,7 @@ triggers an exchange, 1/p steps on average, and sends one row per edge, or one u
 always sums to zero. eta is each optimizer's learning rate at the exchange.
 
 Exact under heterogeneity for optimizers that are linear in the gradient; for those that normalize the direction it is
-unknown (in small examples h changed until the nodes' oracles agreed, slowly for small p). With B = (I - W)/2, or
-I - J over a server, eta <= 2/(L + mu), and b the smallest eigenvalue of B above zero,
+unknown. With B = (I - W)/2, or I - J over a server, eta <= 2/(L + mu), and b the smallest eigenvalue of B above zero,
 
     E[ |X - X*|^2 + (eta/p)^2 |h - h*|^2_{B^+} ]   shrinks per step by   1 - min(1 - (1 - eta mu)^2, p^2 b)
 
