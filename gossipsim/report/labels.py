@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping, Sequence
 
+from gossipsim.config.sweep import is_spec_path
+
 _UNSWEPT = "default"  # the cell label if nothing is swept
 _BEFORE_PATH = re.compile(r", (?=[\w.]+=)")
 
@@ -15,6 +17,15 @@ def join_labels(labels: Iterable[str]) -> str:
     'SGD · nodes=8'
     """
     return " · ".join(filter(None, labels))
+
+
+def is_name(value: str) -> bool:
+    """Whether a swept value can be understood without its path.
+
+    >>> [is_name(value) for value in ("ring", "0.1", "null", "none")]
+    [True, False, False, False]
+    """
+    return value[:1].isalpha() and value.lower() not in ("null", "none", "true", "false")
 
 
 def split_shared_labels(rows: Sequence[Mapping[str, str]]) -> tuple[str, list[dict[str, str]]]:
@@ -60,12 +71,21 @@ def name_lines(rows: Sequence[Mapping[str, str]]) -> list[str]:
     names = []
     for row in distinct:
         swept = [part for part in _split_cell_label(row.get("cell", "")) if part.partition("=")[0] not in rows[0]]
-        parts = [row.get("task"), row.get("model"), *(part.removeprefix("strategy=") for part in swept)]
+        parts = [row.get("task"), row.get("model"), *map(_drop_path, swept)]
         names.append(", ".join(filter(None, parts)))
     return [
         name if name and names.count(name) == 1 else ", ".join(filter(None, (name, row["optimizer"])))
         for name, row in zip(names, rows, strict=True)
     ]
+
+
+def _drop_path(part: str) -> str:
+    """
+    >>> [_drop_path(part) for part in ("topology=ring", "alpha=0.1", "compression=null", "reduction=mean")]
+    ['ring', 'alpha=0.1', 'compression=null', 'reduction=mean']
+    """
+    path, _, value = part.partition("=")
+    return value if (is_spec_path(path) or is_spec_path(f"network.{path}")) and is_name(value) else part
 
 
 def _split_shared_values(cell_labels: Sequence[str]) -> tuple[str, list[str]]:

@@ -3,7 +3,8 @@
 Colors are those of Okabe and Ito, safe for color-blind readers, then the most distinct further ones. An optimizer has a
 color, a topology a dash pattern, other swept values a marker, so figures also work in grayscale. With a single
 optimizer, the other swept values get the colors too. Well-known optimizers and topologies look the same in all
-experiments if possible. A single topology is drawn solid.
+experiments if possible. A single topology is drawn solid. If each topology has its own panel, dashes follow the colors,
+so that lines that coincide stay visible.
 """
 
 from __future__ import annotations
@@ -17,7 +18,9 @@ from typing import Any
 
 from gossipsim.config.names import format_cell_label, format_spec, shorten_paths
 from gossipsim.config.sweep import is_spec_path
+from gossipsim.report.labels import is_name
 from gossipsim.results import Results, Run
+from gossipsim.spec import is_spec
 from gossipsim.spec.topologies import TOPOLOGIES, find_topology_family
 
 PALETTE = (
@@ -31,11 +34,12 @@ DASHES: tuple[Any, ...] = (
     (0, (1, 1.2)),
     (0, (6, 1.5, 1, 1.5)),
     (0, (3, 1.2, 1, 1.2, 1, 1.2)),
+    (0, (2.5, 2.5)),
     (0, (9, 2)),
-    (0, (2, 2)),
     (0, (9, 1.5, 3, 1.5)),
 )
 MARKERS = ("o", "s", "^", "D", "v", "P", "X", "*", "<", ">", "p", "h")
+_MAX_DASHED = 4  # the first patterns, which are easy to tell apart
 
 # The places of well-known optimizers in PALETTE and topologies in DASHES.
 OPTIMIZER_SLOTS = {
@@ -90,6 +94,7 @@ class Styles:
     ``topologies`` and ``rests`` describe each cell: its topology, and its other swept values as text. ``families`` maps
     optimizers and topologies to their well-known names, ``groups`` maps candidates to their tuned optimizer, whose
     color they share. ``paired`` has the optimizer of each cell, if optimizers are zipped with other values.
+    ``titled`` are the dimensions that the titles of panels state.
     """
 
     optimizers: Sequence[str]
@@ -99,6 +104,7 @@ class Styles:
     families: Mapping[str, str] = field(default_factory=dict)
     groups: Mapping[str, str] = field(default_factory=dict)
     paired: Mapping[str, str] = field(default_factory=dict)
+    titled: frozenset[str] = frozenset()
 
     @classmethod
     def from_results(cls, results: Results) -> Styles:
@@ -120,7 +126,9 @@ class Styles:
         color_slot, marker_slot = (
             slots[dimension][keys[dimension]] for dimension in (self.color_dimension, self.marker_dimension)
         )
-        dash_slot = slots["topology"][keys["topology"]] if len(slots["topology"]) > 1 else 0
+        dash_slot = slots["topology"][keys["topology"]] if self._varies("topology") else 0
+        if self.dashes_follow_colors:
+            dash_slot = self.names(self.color_dimension).index(keys[self.color_dimension])
         return Style(
             PALETTE[color_slot % len(PALETTE)], DASHES[dash_slot % len(DASHES)], MARKERS[marker_slot % len(MARKERS)]
         )
@@ -153,10 +161,18 @@ class Styles:
         """The meaning of colors: optimizers if there are several, else the rest, else topologies."""
         if self._rest_implies_optimizer:
             return "rest"
-        return next(
-            (dimension for dimension in ("optimizer", "rest", "topology") if len(self._slots[dimension]) > 1),
-            "optimizer",
-        )
+        unvaried = "rest" if "optimizer" in self.titled else "optimizer"
+        return next(filter(self._varies, ("optimizer", "rest", "topology")), unvaried)
+
+    @property
+    def dashes_follow_colors(self) -> bool:
+        """Whether lines are few, and dashes are not needed for topologies."""
+        is_free = bool(self.titled) and not self._varies("topology")
+        return is_free and len(self._slots[self.color_dimension]) <= _MAX_DASHED
+
+    def _varies(self, dimension: str) -> bool:
+        """Whether a dimension has several values within a panel."""
+        return dimension not in self.titled and len(self._slots[dimension]) > 1
 
     @property
     def marker_dimension(self) -> str:
@@ -222,13 +238,14 @@ class Composition:
     """``topologies`` has the topology of each cell, ``swept`` its other swept values by path.
 
     ``families`` maps names of optimizers and topologies to the last part of their class path; ``groups`` maps
-    candidates to the name of their tuned optimizer.
+    candidates to the name of their tuned optimizer. ``optimizers`` has the optimizer of each cell, if it is swept.
     """
 
     topologies: dict[str, str]
     swept: dict[str, dict[str, Any]]
     families: dict[str, str]
     groups: dict[str, str]
+    optimizers: dict[str, str]
 
     @classmethod
     def from_results(cls, results: Results) -> Composition:
@@ -248,7 +265,9 @@ class Composition:
                 groups[optimizer] = run.tuned["optimizer"]
             if spec:
                 families.setdefault(groups.get(optimizer, optimizer), _get_family(spec))
-        return cls(topologies, swept, families, groups)
+        with_own = [run.labels for run in results.runs if "optimizer" in run.swept]
+        optimizers = {labels["cell"]: groups.get(labels["optimizer"], labels["optimizer"]) for labels in with_own}
+        return cls(topologies, swept, families, groups, optimizers)
 
     def paths(self) -> list[str]:
         """The swept paths with several values, in order."""
@@ -274,17 +293,36 @@ class Composition:
         """The values of each cell at all other paths, as text; numbered if they do not identify the cell."""
         all_paths = self.paths()
         paths = [path for path in all_paths if path not in without]
-        labels, counts = {}, Counter[tuple[str | None, str]]()
+        labels, counts = {}, Counter[tuple[str | None, ...]]()
         for cell, values in self.swept.items():
-            identity = self.topologies.get(cell), _format_values(all_paths, values)
+            identity = self.topologies.get(cell), self.optimizers.get(cell), self._format_values(all_paths, values)
             counts[identity] += 1
             suffix = f"#{counts[identity]}" if counts[identity] > 1 else ""
-            labels[cell] = " ".join(filter(None, (_format_values(paths, values), suffix)))
+            labels[cell] = " ".join(filter(None, (self._format_values(paths, values), suffix)))
         return labels
 
     def value(self, cell: str, path: str) -> str:
-        """``alpha=0.1``: the value of a cell at one path, as text."""
-        return _format_values([path], self.swept[cell])
+        """The value of a cell at one path, as text: ``alpha=0.1``, or only the name of a part such as a strategy."""
+        return self._format_values([path], self.swept[cell])
+
+    def _format_values(self, paths: list[str], values: Mapping[str, Any]) -> str:
+        present = [path for path in paths if path in values]
+        texts = []
+        for path, short in zip(present, shorten_paths(present), strict=True):
+            text = _format_value(path, values[path])
+            texts.append(text if self._named_paths.get(text) == {path} else f"{short}={text}")
+        return ", ".join(texts)
+
+    @cached_property
+    def _named_paths(self) -> dict[str, set[str]]:
+        """The paths at which each name of a part occurs. A name at a single path needs no ``path=``."""
+        paths: dict[str, set[str]] = {}
+        for cell in self.swept.values():
+            for path, value in cell.items():
+                is_part = is_spec(value) or (isinstance(value, str) and is_spec_path(path))
+                if is_part and is_name(text := _format_value(path, value)):
+                    paths.setdefault(text, set()).add(path)
+        return paths
 
 
 def _is_rest(path: str) -> bool:
@@ -307,13 +345,4 @@ def _get_family(spec: Any) -> str:
 
 
 def _format_value(path: str, value: object) -> str:
-    return format_cell_label([path], [value], [is_spec_path(path)])
-
-
-def _format_values(paths: list[str], values: Mapping[str, Any]) -> str:
-    present = [path for path in paths if path in values]
-    if not present:
-        return ""
-    return format_cell_label(
-        shorten_paths(present), [values[path] for path in present], [is_spec_path(path) for path in present]
-    )
+    return format_cell_label([""], [value], [is_spec_path(path)]).removeprefix("=")

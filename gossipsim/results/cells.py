@@ -6,6 +6,7 @@ Statistics are taken over the *complete* seeds of a cell; diverged seeds are lef
 from __future__ import annotations
 
 import math
+import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -251,10 +252,13 @@ def count_incomplete_plotted(cells: Iterable[Cell]) -> int:
     return sum(len(cell.plotted) for cell in cells if not cell.complete)
 
 
-def run_matches(run: Run, key: str, wanted: str | float) -> bool:
+def run_matches(run: Run, key: str, wanted: str | float, *, numbered: bool = False) -> bool:
     """Whether a run's `key` (a label, "seed", or a dotted path into its configuration) is what is wanted.
 
     A spec is named by its display name, its class path, or the last part of that.
+
+    Args:
+        numbered: whether "SGD" also names "SGD #2", which was given the same name.
     """
     candidates: list[Any] = [run.labels[key]] if key in LABELS else []
     if key == "seed":
@@ -265,7 +269,8 @@ def run_matches(run: Run, key: str, wanted: str | float) -> bool:
     for part in key.split("."):
         value = value.get(part) if isinstance(value, Mapping) else None
     candidates.append(value)
-    return wanted in {name for candidate in candidates for name in _list_aliases(candidate)}
+    names = {name for candidate in candidates for name in _list_aliases(candidate)}
+    return wanted in names or (numbered and wanted in {re.sub(r" #\d+$", "", str(name)) for name in names})
 
 
 def _list_aliases(value: object) -> list[Any]:

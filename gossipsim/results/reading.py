@@ -137,21 +137,29 @@ class Results:
             rows.append(row)
         return rows
 
-    def plot(self, metric: str, x: str = "epoch", ax: Any = None, *, best_so_far: bool = False) -> Any:
+    def plot(
+        self, metric: str, x: str = "epoch", ax: Any = None, *, best_so_far: bool = False, panels: str | bool = True
+    ) -> Any:
         """Plots a metric over the epochs, or another counter, and returns the matplotlib axes.
 
         Each line is the mean over the seeds of a cell; its band is one standard deviation. The legend also lists the
-        cells without a line, with the reason.
+        cells without a line, with the reason. With two or more swept settings, the figure has a panel per value of one
+        of them, the topology if it is swept.
 
         Args:
+            metric: a recorded metric, such as "test_accuracy".
             x: a counter, such as "step", "sample_gradients", "lmo_calls", "projections", "bits" or "seconds".
-            ax: axes to draw on; None creates a figure.
+            ax: axes on which all lines are drawn, without panels; None creates a figure.
             best_so_far: draw the best value of each seed up to each point.
+            panels: the swept setting with a panel per value, such as "strategy". False draws a single panel.
+
+        Returns:
+            One `Axes`: that of the first panel. The others share its scales and limits, and are in `ax.figure.axes`.
 
         Raises:
-            ValueError: for a metric or a counter that no run has recorded.
+            ValueError: for a metric or a counter that no run has recorded, or panels of a setting that is not swept.
         """
-        return get_hook("Results.plot")(self, metric, x, ax, best_so_far=best_so_far)
+        return get_hook("Results.plot")(self, metric, x, ax, best_so_far=best_so_far, panels=panels)
 
     def to_pandas(self) -> Any:
         """A ``pandas.DataFrame`` with one row per evaluation: labels, swept values, seed and everything recorded."""

@@ -37,7 +37,9 @@ def plot(results, x, **options):
 
 def compose(results, **settings):
     figure = FigureConfig(**{"name": "gap", "metric": "fw_gap"} | settings)
-    return build_custom_figure(results, figure, Styles.from_results(results), Composition.from_results(results))
+    return build_custom_figure(
+        results, figure, Styles.from_results(results), Composition.from_results(results), captioned=True
+    )
 
 
 def test_zipped_methods_have_short_names_and_colors_of_their_own(results):

@@ -76,7 +76,7 @@ def test_a_cost_over_a_swept_number_has_a_fitted_slope_for_each_line(experiment:
     assert (axes.get_xscale(), axes.get_yscale()) == ("log", "log")
     assert [list(line.get_xdata()) for line in points(axes)] == [list(NODES)] * 2
     assert [list(line.get_ydata()) for line in points(axes)] == [[4, 16, 64], [2, 4, 8]]
-    assert {"Figure 3", "cycle_graph: slope 1.00", "complete_graph: slope 0.50", "nodes"} <= set(texts(figure))
+    assert {"cycle_graph: slope 1.00", "complete_graph: slope 0.50", "nodes"} <= set(texts(figure))
 
 
 def test_lines_use_configured_names_colors_and_labels(experiment: Path) -> None:
@@ -91,15 +91,38 @@ def test_lines_use_configured_names_colors_and_labels(experiment: Path) -> None:
     assert not {"cycle_graph", "complete_graph"} & set(texts(figure))
 
 
-def test_titles_and_notes_can_be_left_to_the_caption_of_a_paper(experiment: Path) -> None:
+def test_titles_and_notes_appear_only_on_request(experiment: Path) -> None:
     plain, bare = drawn(experiment), drawn(experiment, title="", note="", width=5)
     own = drawn(experiment, name="Figure 4", title="Loss", note="Three seeds each.", width=2.5)
-    assert {"f", "Mean over 3 seeds; band: one standard deviation."} <= set(texts(plain))
-    assert set(texts(plain)) - set(texts(bare)) == {"f", "Mean over 3 seeds; band: one standard deviation."}
+    assert set(texts(plain)) == set(texts(bare))
+    assert not any(text == "f" or "seeds" in text for text in texts(plain))
     assert {"Loss", "Three seeds each."} <= set(texts(own))
     assert "Figure 4" not in texts(own)
     assert [figure.get_figwidth() for figure in (plain, bare, own)] == [3.5, 5, 2.5]
-    assert bare.get_figheight() < plain.get_figheight()
+    assert plain.get_figheight() < drawn(experiment, title="Loss").get_figheight()
+
+
+def test_where_includes_optimizers_whose_equal_names_were_numbered(tmp_path: Path) -> None:
+    names = ("L2", "L2 #2", "L1")
+    cells = {f"nodes={n}": {"network.nodes": n} for n in (4, 8)}
+    statuses = {("M", "L2", "nodes=8", 0): "missing", ("M", "L2 #2", "nodes=4", 0): "missing"}  # as if zipped
+    fake_experiment.experiment(tmp_path, models=("M",), optimizers=names, cells=cells, seeds=(0,), statuses=statuses)
+    lines = [{"where": {"optimizer": "L2"}}]
+    assert len(drawn(tmp_path, where={"optimizer": "L2"}).axes[0].lines) == 2
+    assert len(drawn(tmp_path, where={"optimizer": "L2 #2"}).axes[0].lines) == 1
+    (line,) = points(drawn(tmp_path, over="network.nodes", lines=lines).axes[0])
+    assert list(line.get_xdata()) == [4, 8]
+    with pytest.warns(UserWarning, match=r"leaves out L2 #2 \(nodes=8\)"):
+        drawn(tmp_path, lines=lines)
+
+
+def test_published_points_may_name_a_line_with_its_path(tmp_path: Path) -> None:
+    cells = {f"strategy={name}": {"strategy": f"x.{name}"} for name in ("DGD", "EXTRA")}
+    fake_experiment.experiment(tmp_path, models=("M",), optimizers=("SGD",), cells=cells, seeds=(0,))
+    figure = drawn(tmp_path, published={"strategy=EXTRA": [[20, 1]]})
+    _, extra, ring = figure.axes[0].lines
+    assert ring.get_color() == extra.get_color()
+    assert {"DGD", "EXTRA", "published"} <= set(texts(figure))
 
 
 @pytest.mark.parametrize("key", ["colour", "color"])

@@ -1,16 +1,19 @@
 """Panels, guides, final values and node colors: what the further kinds of figures show."""
 
 import json
+from itertools import product
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
 from matplotlib.figure import Figure
 
 from gossipsim.report.curves import Curve, build_curve, list_extra_axes
+from gossipsim.report.facets import Facets, choose_facets
 from gossipsim.report.figures.axes import scale_vertically
 from gossipsim.report.figures.final_values import build_series
-from gossipsim.report.figures.frame import MAX_UNSPLIT_CURVES, build_legend_handles, choose_facets
+from gossipsim.report.figures.frame import build_legend_handles
 from gossipsim.report.figures.lines import group_lines, position_cells
 from gossipsim.report.figures.theory import build_guides
 from gossipsim.report.figures.topology import choose_node_colors, group_networks
@@ -32,30 +35,53 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> Results:
     return load(fake_experiment.experiment(folder, models=("M",), cells=CELLS, seeds=(0, 1, 2)))
 
 
-def test_crowded_curves_are_laid_out_in_panels_of_a_swept_value(results: Results) -> None:
-    laid_out = choose_facets(results.cells, Styles.from_results(results), Composition.from_results(results))
-    panels: dict[str, int] = {}
-    for cell in results.cells:
-        panels[laid_out.get_title(cell)] = panels.get(laid_out.get_title(cell), 0) + 1
-    assert panels == {"alpha=0.1": 6, "alpha=1": 6, "alpha=10": 6}
-    few = choose_facets(
-        results.cells[:MAX_UNSPLIT_CURVES], Styles.from_results(results), Composition.from_results(results)
+def lay_out(tmp_path: Path, cells: dict[str, dict[str, Any]]) -> tuple[Any, ...]:
+    """Titles of the panels, their columns, and the legend."""
+    results = load(
+        fake_experiment.experiment(tmp_path / "e", models=("M",), optimizers=("SGD",), cells=cells, seeds=(0,))
     )
-    assert {few.get_title(cell) for cell in results.cells} == {""}
+    facets = choose_facets(results.cells, Styles.from_results(results), Composition.from_results(results))
+    legend = [handle.get_label() for block in build_legend_handles(results.cells, facets) for handle in block]
+    return *facets.arrange(results.cells), legend
 
 
-def test_legend_has_a_block_for_colors_and_one_for_dashes(results: Results) -> None:
-    laid_out = choose_facets(results.cells, Styles.from_results(results), Composition.from_results(results))
-    blocks = build_legend_handles(results.cells, laid_out)
+def sweep(combine: Any, **values: list[Any]) -> dict[str, dict[str, Any]]:
+    paths = [name.replace("__", ".") for name in values]
+    return {str(row): dict(zip(paths, row, strict=True)) for row in combine(*values.values())}
+
+
+GRAPHS, METHODS = ["x.ring", "x.star"], ["x.DGD", "x.EXTRA"]
+
+
+@pytest.mark.parametrize(
+    ("cells", "expected"),
+    [
+        (sweep(product, strategy=METHODS), ([""], 1, ["DGD", "EXTRA"])),
+        (sweep(product, strategy=METHODS, network__topology=GRAPHS), (["ring", "star"], 2, ["DGD", "EXTRA"])),
+        (sweep(product, strategy=METHODS, a=[1, 2, 3]), (["a=1", "a=2", "a=3"], 3, ["DGD", "EXTRA"])),
+        (sweep(product, a=[1, 2, 3], b=["on", "off"]), (["b=on", "b=off"], 2, ["a=1", "a=2", "a=3"])),
+        (sweep(zip, strategy=METHODS, a=[1, 2]), ([""], 1, ["DGD, a=1", "EXTRA, a=2"])),
+        (
+            sweep(zip, strategy=METHODS, partition=METHODS[::-1]),
+            ([""], 1, ["strategy=DGD, partition=EXTRA", "strategy=EXTRA, partition=DGD"]),
+        ),
+        (
+            sweep(product, strategy=METHODS, a=[1, 2], network__topology=GRAPHS),
+            (["ring, a=1", "star, a=1", "ring, a=2", "star, a=2"], 2, ["DGD", "EXTRA"]),
+        ),
+    ],
+)
+def test_conditions_form_panels_and_methods_lines(cells: Any, expected: Any, tmp_path: Path) -> None:
+    assert lay_out(tmp_path, cells) == expected
+
+
+def test_legend_has_a_block_for_colors_dashes_and_markers(results: Results) -> None:
+    blocks = build_legend_handles(results.cells, Facets(Styles.from_results(results)))
     assert [[handle.get_label() for handle in block] for block in blocks] == [
         ["SGD", "StochasticFrankWolfe"],
         list(TOPOLOGIES),
+        ["alpha=0.1", "alpha=1", "alpha=10"],
     ]
-    markers = build_legend_handles(
-        results.cells[:MAX_UNSPLIT_CURVES],
-        choose_facets(results.cells[:2], Styles.from_results(results), Composition.from_results(results)),
-    )
-    assert [handle.get_label() for handle in markers[-1]] == ["alpha=0.1", "alpha=1", "alpha=10"]
 
 
 def test_the_guide_shrinks_by_slem_squared_per_round(results: Results) -> None:

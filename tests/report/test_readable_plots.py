@@ -13,13 +13,13 @@ from matplotlib.figure import Figure
 
 from gossipsim import report
 from gossipsim.report.curves import Curve
+from gossipsim.report.facets import choose_facets
 from gossipsim.report.figures import draw, final_values
 from gossipsim.report.figures.axes import scale_horizontally, scale_vertically
 from gossipsim.report.figures.frame import (
     HALF_WIDTH,
     MAX_NAME_LENGTH,
     build_legend_handles,
-    choose_facets,
     shorten_names,
 )
 from gossipsim.report.figures.settings import configure_matplotlib

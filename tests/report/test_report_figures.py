@@ -11,12 +11,12 @@ from PIL import Image
 from gossipsim import report
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.curves import MAX_POINTS, Curve, build_curve, choose_x_axis
+from gossipsim.report.facets import MAX_LINES
 from gossipsim.report.figures import draw as figures
 from gossipsim.report.figures import final_values
 from gossipsim.report.figures import frame as frames
 from gossipsim.report.figures import topology as graphs
 from gossipsim.report.figures.axes import scale_horizontally
-from gossipsim.report.figures.frame import MAX_LINES
 from gossipsim.report.page.svg import MAX_EDGES, draw_topology
 from gossipsim.report.style import MARKERS, PALETTE, Styles
 from gossipsim.results import Cell, Run, load
@@ -74,7 +74,7 @@ def test_a_legend_lists_only_what_is_drawn(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr(figures, "build_frame", spy)
     drawn = [path.name for path in report.plots(folder)]
     assert "fw_gap.png" in drawn
-    assert sorted(map(len, listed)) == [1, 2, 2]  # one frame for the gap, one with both, and one with a guide
+    assert sorted(map(len, listed)) == [1, 2]  # one frame for the gap, and one with both
     assert {"StochasticFrankWolfe"} in listed
 
 
@@ -364,8 +364,8 @@ def test_excess_lines_are_dropped_in_config_order_and_listed(tmp_path: Path, dra
     """Later cells are better in the synthetic results, and left out all the same."""
     cells = {f"alpha={k}": {"alpha": k} for k in range(MAX_LINES + 3)}
     folder = fake_experiment.experiment(tmp_path / "e", models=("M",), optimizers=("O",), cells=cells, seeds=(0,))
-    report.plots(fake_experiment.keep_metrics(folder, "test_accuracy"))
-    note = " ".join(drawn["test_accuracy.png"].texts[-1].get_text().split())
+    results = load(fake_experiment.keep_metrics(folder, "test_accuracy"))
+    note = figures.draw_plots(results, report.Provenance.of(results))[0].note
     assert "last 3 lines in the order of the configuration (alpha=48; alpha=49; alpha=50)" in note
     (axes,) = drawn["test_accuracy.png"].axes
     assert len(axes.lines) == MAX_LINES
@@ -377,7 +377,7 @@ def test_legends_keep_config_order_if_the_first_runs_failed(tmp_path: Path, draw
     options: dict[str, Any] = {"models": ("M",), "optimizers": ("Adam", "SGD"), "seeds": (0,), "statuses": statuses}
     report.plots(fake_experiment.experiment(tmp_path / "exp_0001", **options))
     for name in ("test_accuracy.png", "final_test_accuracy_vs_nodes.png"):
-        texts = [text.get_text() for text in drawn[name].texts]
+        texts = [text.get_text().partition(",")[0] for text in drawn[name].texts]
         assert texts.index("Adam") < texts.index("SGD"), name
         assert texts.index("cycle_graph") < texts.index("complete_graph"), name
 

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from gossipsim import report
-from gossipsim.report.figures.frame import MAX_LINES
+from gossipsim.report.facets import MAX_LINES
 from gossipsim.report.page.render import MAX_EMBEDDED_BYTES, render_page
 from gossipsim.report.provenance import Provenance
 from gossipsim.results import load, write_tables

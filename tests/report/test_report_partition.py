@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from gossipsim.report.figures.partition import (
     Placement,
     collect_placements,
     draw_heat_map,
+    format_caption,
     select_drawable,
 )
 from gossipsim.results import load
@@ -121,7 +123,8 @@ def test_heat_map_shows_counts_as_shades_and_numbers() -> None:
     bars = [axes.patches[0].get_data().values.tolist() for axes in (sizes, distances)]  # type: ignore[attr-defined]
     assert bars == [[127, 61], placement(counts).distances]
     assert scale.get_xlim() == (1, 120)
-    assert "alpha=0.1" in {text.get_text() for text in figure.texts}
+    assert not figure.texts
+    assert "alpha=0.1" in format_caption(replace(placement(counts), cells=["alpha=0.1"]))
 
 
 @pytest.mark.sampled(2)

@@ -33,9 +33,11 @@ def experiment(folder: Path, targets: dict[str, list[float]]) -> Path:
 
 def test_the_legend_has_the_slope(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     drawn: dict[str, Figure] = {}
+    notes: dict[str, str] = {}
 
     def keep(figure: Figure, plot: Any, _: Any) -> None:
         drawn[plot.png.name] = figure
+        notes[plot.png.name] = plot.note
 
     for module in (draw, final_values, topology):
         monkeypatch.setattr(module, "save_plot", keep)
@@ -44,7 +46,7 @@ def test_the_legend_has_the_slope(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     figure = drawn["rounds_to_test_accuracy_0.8_vs_nodes.png"]
     texts = [text.get_text() for text in figure.texts]
     assert "SGD: slope 1.50" in texts
-    assert any("1 cell left out" in text for text in texts)
+    assert "1 cell left out" in notes["rounds_to_test_accuracy_0.8_vs_nodes.png"]
     (axes,) = figure.axes
     assert (axes.get_xscale(), axes.get_yscale()) == ("log", "log")
     points = axes.lines[0]

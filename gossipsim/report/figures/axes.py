@@ -51,13 +51,13 @@ def scale_vertically(axes: Axes, curves: Sequence[Curve], metric: str, *, bands:
     if limits := compute_log_limits(means, values, metric, curves):
         axes.set_yscale("log", nonpositive="clip")
         low, high = lowest, _ = limits
-        has_noise = bool((means < low).any())
+        has_noise = any((line.mean[find_start(line, low) :] < low).any() for line in curves)
         if has_noise:
-            low *= (low / high) ** 0.12  # room for the edge, apart from the lowest value that means something
+            low *= (low / high) ** 0.18  # room for the edge, apart from the lowest value that means something
         axes.set_ylim(low, high)
         set_log_ticks(axes.yaxis, *limits)
         if has_noise:
-            _label_zero_edge(axes.yaxis, low)
+            _label_zero_edge(axes.yaxis, get_zero_level(axes))
         return lowest
     axes.set_yscale("linear")
     low, high = float(values.min()), float(values.max())
@@ -76,6 +76,17 @@ def scale_vertically(axes: Axes, curves: Sequence[Curve], metric: str, *, bands:
     axes.set_ylabel(f"{report_metrics.format_label(metric)} (1e{power})")
     axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value / 10.0**power:.3g}"))
     return -math.inf
+
+
+def find_start(line: Curve, lowest: float) -> int:
+    """The first record to draw: the first with a meaningful value, since nodes are equal at the start; else 0."""
+    return int(np.argmax(line.mean >= lowest))
+
+
+def get_zero_level(axes: Axes) -> float:
+    """The height at which a log axis shows zero: just above its end, so that the frame does not hide a line."""
+    low, high = axes.get_ylim()
+    return float(low * (high / low) ** 0.04 if axes.get_yscale() == "log" else low)
 
 
 def label_best_so_far(axes: Axes) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,17 +19,26 @@ from numpy.typing import NDArray
 
 from gossipsim.config import Figure
 from gossipsim.config.models import Reference
-from gossipsim.config.sweep import is_spec_path
 from gossipsim.report.curves import Curve, is_log_spaced
-from gossipsim.report.figures.axes import apply_axis_config, label_best_so_far, scale_horizontally, scale_vertically
+from gossipsim.report.facets import Facets, choose_facets, read_setting
+from gossipsim.report.figures.axes import (
+    apply_axis_config,
+    find_start,
+    get_zero_level,
+    label_best_so_far,
+    scale_horizontally,
+    scale_vertically,
+)
 from gossipsim.report.figures.final_values import prefers_log_axis, set_numeric_ticks
-from gossipsim.report.figures.frame import MUTED, NEUTRAL, WIDTH, Facets, build_frame, choose_facets
+from gossipsim.report.figures.frame import MUTED, NEUTRAL, build_frame
 from gossipsim.report.figures.lines import (
     AxisPositions,
     Line,
+    LineGroup,
     build_curve_lines,
     build_measure,
     build_sweep_lines,
+    cell_matches,
     format_axis_notes,
     format_notes,
     group_custom_lines,
@@ -40,8 +50,8 @@ from gossipsim.report.figures.lines import (
 from gossipsim.report.figures.settings import Plot, configure_matplotlib, save_plot
 from gossipsim.report.provenance import Provenance
 from gossipsim.report.scales import spans_decades
-from gossipsim.report.style import MARKERS, TOPOLOGY, Composition, Style, Styles
-from gossipsim.results import COUNTERS, Cell, Results, run_matches, unique_names
+from gossipsim.report.style import MARKERS, Composition, Style, Styles
+from gossipsim.results import COUNTERS, Cell, Results, unique_names
 
 MAX_BANDS = 12  # curves in a panel; more bands than that hide each other
 _DASHED = (0, (4, 2))
@@ -83,13 +93,13 @@ class _Scales:
 
 
 def compose_figure(
-    figure: Figure, lines: Sequence[Line], cells: Sequence[Cell], layout: Facets, title: str, notes: Sequence[str]
+    figure: Figure, lines: Sequence[Line], cells: Sequence[Cell], layout: Facets, title: str = "", note: str = ""
 ) -> matplotlib.figure.Figure:
     """Draws the lines, each in its panel.
 
     Args:
         cells: the cells in the lines, which determine the panels.
-        title, notes: used unless the figure defines its own.
+        title, note: used unless the figure defines its own.
     """
     published = _collect_published(figure, lines)
     all_curves = [line.curve for line in lines] + [points.curve for points in published]
@@ -97,10 +107,10 @@ def compose_figure(
     figure_frame = build_frame(
         cells,
         layout,
-        title if figure.title is None else figure.title,
-        notes if figure.note is None else [figure.note],
+        title=title if figure.title is None else figure.title,
+        note=note if figure.note is None else figure.note,
         handles=list(_iter_legend_handles(figure, lines, published, scales)),
-        width=figure.width or WIDTH,
+        width=figure.width,
     )
     FigureCanvasAgg(figure_frame.figure)
     for panel, axes in figure_frame.panels.items():
@@ -119,19 +129,19 @@ def compose_figure(
 
 
 def draw_curves(
-    axes: Axes, styled_curves: Sequence[tuple[Style, Curve]], *, bands: bool = True, lowest: float = -1.0
+    axes: Axes, styled_curves: Sequence[tuple[Style, Curve]], *, bands: bool = True, lowest: float = -np.inf
 ) -> None:
     """Draws curves; values below `lowest`, the smallest meaningful one, are drawn at the edge.
 
-    On a log axis, leaves out records before the first positive value, when all nodes are still equal. A curve that is
+    On a log axis, leaves out records before the first meaningful value, when all nodes are still equal. A curve that is
     zero throughout, like the consensus error of a single node, is drawn at the edge.
     """
-    edge = axes.get_ylim()[0]
+    edge = get_zero_level(axes)
     crowded = len(styled_curves) > 4
     log_x = axes.get_xscale() == "log"  # markers at even distances on paper, not in records
     for index, (style, line) in enumerate(styled_curves):
-        stride = max(1, len(line.x) // 6)
-        begun = np.maximum.accumulate(line.mean > 0) | (lowest < 0) | (not (line.mean > 0).any())
+        stride = max(2 if len(line.x) > 6 else 1, len(line.x) // 6)  # lines that coincide take turns
+        begun = np.arange(len(line.x)) >= find_start(line, lowest)
         axes.plot(
             line.x,
             np.where(begun, np.where(line.mean < lowest, edge, line.mean), np.nan),
@@ -146,14 +156,14 @@ def draw_curves(
             alpha=0.9,
         )
         if bands and line.std is not None:
-            low, high = line.mean - line.std, line.mean + line.std
+            low, high = line.mean - line.std, np.where(begun, line.mean + line.std, np.nan)
             axes.fill_between(line.x, low, high, color=style.color, alpha=0.1 if crowded else 0.15, linewidth=0)
 
 
 def _collect_published(figure: Figure, figure_lines: Sequence[Line]) -> list[_PublishedPoints]:
     """Published points, in the color of the line with the same name; others get a marker of their own."""
     points = figure.published if isinstance(figure.published, dict) else {}
-    lines = {line.name: line for line in figure_lines}
+    lines = {name: line for name in points for line in figure_lines if line.has_name(name)}
     others = [name for name in points if name not in lines]
     return [
         _PublishedPoints(
@@ -162,7 +172,7 @@ def _collect_published(figure: Figure, figure_lines: Sequence[Line]) -> list[_Pu
             y=np.array([y for _, y in pairs], dtype=np.float64),
             color=lines[name].style.color if name in lines else NEUTRAL,
             marker="o" if name in lines else MARKERS[(1 + others.index(name)) % len(MARKERS)],
-            panels=frozenset(line.panel for line in figure_lines if line.name == name),
+            panels=frozenset(line.panel for line in figure_lines if line.has_name(name)),
         )
         for name, pairs in points.items()
     ]
@@ -228,7 +238,8 @@ def _draw_reference(axes: Axes, reference: Reference, lines: Sequence[Line], sca
 
 def _find_reference_line(reference: Reference, lines: Sequence[Line]) -> Line | None:
     """The line that a reference goes through."""
-    return next((line for line in lines if reference.through in (None, line.name)), None)
+    name = reference.through
+    return next((line for line in lines if name is None or (isinstance(name, str) and line.has_name(name))), None)
 
 
 def _get_reference_color(reference: Reference, lines: Sequence[Line]) -> str:
@@ -265,7 +276,7 @@ def _iter_legend_handles(
 
 
 class NothingToDraw(UserWarning):
-    """No run has the data for a figure."""
+    """No run has the data for a figure, or a figure has no line for a cell that it selects."""
 
 
 CUSTOM_SECTION = "asked"
@@ -284,8 +295,7 @@ def draw_custom_figures(results: Results, styles: Styles, parts: Composition, pr
         else:
             image, notes = composed
             png = results.directory / "plots" / f"{file}.png"
-            caption = "" if figure.note is None else " ".join(notes)
-            plot = Plot("", "", CUSTOM_SECTION, figure.name, figure.over, png, caption)
+            plot = Plot("", "", CUSTOM_SECTION, figure.name, figure.over, png, " ".join(notes))
             save_plot(image, plot, provenance)
             yield plot
 
@@ -297,24 +307,24 @@ def collect_texts(results: Results) -> list[str]:
 
 
 def build_custom_figure(
-    results: Results, figure: Figure, styles: Styles, parts: Composition
+    results: Results, figure: Figure, styles: Styles, parts: Composition, *, captioned: bool = False
 ) -> matplotlib.figure.Figure | None:
-    """One figure; None if no run has its data."""
-    composed = _compose_with_notes(results, figure, styles, parts)
+    """One figure; None if no run has its data. If `captioned`, its name and its caption are part of the image."""
+    composed = _compose_with_notes(results, figure, styles, parts, captioned=captioned)
     return composed and composed[0]
 
 
 def _compose_with_notes(
-    results: Results, figure: Figure, styles: Styles, parts: Composition
+    results: Results, figure: Figure, styles: Styles, parts: Composition, *, captioned: bool = False
 ) -> tuple[matplotlib.figure.Figure, list[str]] | None:
-    """The figure, and the notes that it has unless the configuration gives its own."""
+    """The figure, and the sentences of its caption."""
     cells = _select_cells(results, figure)
     counted, measure = figure.over in COUNTERS, build_measure(figure, results.targets)
     with_values = cells if counted else [cell for cell in cells if measure_seeds(cell, measure)]
     if not with_values:
         return None
     positions = AxisPositions.for_curves(with_values) if counted else position_cells(with_values, figure.over, parts)
-    layout = _choose_facets(with_values, figure, styles, parts, len(set(positions.values)))
+    layout = _choose_facets(with_values, figure, styles, parts)
     groups = (
         list(group_custom_lines(with_values, positions, layout, figure))
         if figure.lines
@@ -325,45 +335,51 @@ def _compose_with_notes(
         return None
     notes = format_notes(figure, lines, with_values, len(cells) - len(with_values))
     notes += format_axis_notes(cells, figure.over) if counted else []
-    return compose_figure(figure, lines, with_values, layout, figure.name, notes), notes
+    notes += _warn_of_namesakes(figure, with_values, groups)
+    texts = (figure.name, " ".join(notes)) if captioned else ()
+    return compose_figure(figure, lines, with_values, layout, *texts), notes
 
 
 def _select_cells(results: Results, figure: Figure) -> list[Cell]:
     """The cells that a figure, or one of its lines, selects."""
     conditions = [figure.where | line.where for line in figure.lines] or [figure.where]
-    return [
-        cell
-        for cell in results.selected_cells
-        if cell.complete
-        and any(all(run_matches(cell.runs[0], key, value) for key, value in where.items()) for where in conditions)
-    ]
+    complete = [cell for cell in results.selected_cells if cell.complete]
+    return [cell for cell in complete if any(cell_matches(cell, where, numbered=True) for where in conditions)]
 
 
-def _choose_facets(cells: list[Cell], figure: Figure, styles: Styles, parts: Composition, share: int) -> Facets:
+def _warn_of_namesakes(figure: Figure, cells: Sequence[Cell], groups: Sequence[LineGroup]) -> list[str]:
+    """A warning and a note about cells that are not drawn, since their line has a cell of the same name there."""
+    drawn = {id(cell) for group in groups for _, cell in group.members}
+    names = [f"{cell.labels['optimizer']} ({cell.labels['cell']})" for cell in cells if id(cell) not in drawn]
+    if not names:
+        return []
+    text = f"figure {figure.name!r} leaves out {'; '.join(names)}: names are equal; add a line for the numbered name"
+    warnings.warn(NothingToDraw(text), stacklevel=2)
+    return [f"Not shown: {'; '.join(names)}."]
+
+
+def _choose_facets(cells: list[Cell], figure: Figure, styles: Styles, parts: Composition) -> Facets:
     """The panels given in the configuration, else as many as the lines need."""
     without = () if figure.over in COUNTERS else (figure.over, *parts.find_dependent_paths(figure.over))
-    path = figure.panels
-    if path is None:
-        single_panel = Facets(styles.with_rests(parts.rest(without)) if without else styles)
-        return single_panel if figure.lines else choose_facets(cells, styles, parts, without=without, share=share)
-
-    def panel(cell: Cell) -> str:
-        if path in cell.labels:
-            return cell.labels[path]
-        label = cell.labels["cell"]
-        named = styles.topology(label) if path == TOPOLOGY else parts.value(label, path)
-        return named.partition("=")[2] if is_spec_path(path) and path != TOPOLOGY else named
-
-    rest = [swept_path for swept_path in (*without, path) if swept_path != TOPOLOGY]
-    return Facets(styles.with_rests(parts.rest(rest)) if rest else styles, (path,), (panel,))
+    if figure.panels is not None:
+        return Facets.split(
+            styles, parts, {figure.panels: partial(read_setting, figure.panels, styles, parts)}, without
+        )
+    if figure.lines:
+        return Facets.split(styles, parts, {}, without)
+    # Panels shorten the names of lines, to which published points and references may refer.
+    return choose_facets(
+        cells, styles, parts, without=without, only_if_crowded=bool(figure.published or figure.references)
+    )
 
 
 def write_svg(results: Results, figure: Figure, path: Path) -> bool:
-    """Writes one figure as SVG and returns whether there was data. The same results give the same bytes."""
+    """Writes one figure with its caption as SVG, reproducibly, and returns whether there was data."""
     with mpl.rc_context():
         configure_matplotlib([*collect_texts(results), figure.model_dump_json()])
         mpl.rcParams["svg.hashsalt"] = "gossipsim"
-        image = build_custom_figure(results, figure, Styles.from_results(results), Composition.from_results(results))
+        styles, parts = Styles.from_results(results), Composition.from_results(results)
+        image = build_custom_figure(results, figure, styles, parts, captioned=True)
         if image is not None:
             path.parent.mkdir(parents=True, exist_ok=True)
             image.savefig(path, metadata={"Date": None})

@@ -1,8 +1,8 @@
 """The plots of an experiment: a figure per metric, in it a curve per cell (mean, band of one std over seeds).
 
-Figures are a column wide and come as PNG and PDF under ``plots/<task>/<model>/``, those of partitions under
-``plots/<task>/``, those of networks under ``plots/``. Drawing is most of what a report costs: a figure and its legend
-are made once per set of cells and the curves in it replaced.
+Figures come as PNG and PDF under ``plots/<task>/<model>/``, those of partitions under ``plots/<task>/``, those of
+networks under ``plots/``. Their captions are in the report. Drawing is most of what a report costs: a figure and its
+legend are made once per set of cells and the curves in it replaced.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import matplotlib as mpl
-import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 
@@ -22,10 +21,11 @@ from gossipsim.config.models import Axis
 from gossipsim.config.names import shorten_paths
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.curves import Curve, build_curve, choose_x_axis, is_log_spaced, list_extra_axes
+from gossipsim.report.facets import Facets, choose_facets
 from gossipsim.report.figures.axes import scale_horizontally, scale_vertically
 from gossipsim.report.figures.compose import MAX_BANDS, collect_texts, compose_figure, draw_curves, draw_custom_figures
 from gossipsim.report.figures.final_values import draw_finals
-from gossipsim.report.figures.frame import GUIDE_DASH, MUTED, Facets, Frame, build_frame, choose_facets
+from gossipsim.report.figures.frame import GUIDE_DASH, MUTED, Frame, build_frame
 from gossipsim.report.figures.lines import (
     MIN_SAMPLES,
     AxisPositions,
@@ -38,9 +38,9 @@ from gossipsim.report.figures.lines import (
     measure_seeds,
     position_cells,
 )
-from gossipsim.report.figures.partition import collect_placements, draw_heat_map, select_drawable
+from gossipsim.report.figures.partition import collect_placements, draw_heat_map, format_caption, select_drawable
 from gossipsim.report.figures.settings import Plot, configure_matplotlib, save_plot
-from gossipsim.report.figures.theory import GUIDE_LABEL, build_guides
+from gossipsim.report.figures.theory import GUIDE_LABEL, build_guides, has_guide
 from gossipsim.report.figures.topology import draw_networks
 from gossipsim.report.provenance import Provenance, format_count
 from gossipsim.report.style import Composition, Styles
@@ -83,7 +83,8 @@ def _iter_plots(results: Results, styles: Styles, parts: Composition, provenance
         yield from draw_finals(group.directory, group.cells, styles, parts, results.swept, provenance)
         yield from draw_costs(group.directory, group.cells, styles, parts, results.swept, results.targets, provenance)
     for placement in select_drawable(collect_placements(results)):
-        plot = Plot(placement.task, "", "data", "samples of each class at each node", "", placement.png)
+        title = "samples of each class at each node"
+        plot = Plot(placement.task, "", "data", title, "", placement.png, format_caption(placement))
         save_plot(draw_heat_map(placement), plot, provenance)
         yield plot
     yield from draw_networks(results, styles, provenance)
@@ -132,7 +133,7 @@ def _format_seeds_note(members: Sequence[Cell]) -> str:
 def _draw_group(group: _CellGroup, provenance: Provenance) -> Iterator[Plot]:
     labels = group.labels
     main_axis = choose_x_axis(run for cell in group.cells for run in cell.plotted)
-    frames: dict[tuple[object, ...], Frame] = {}  # by their notes and cells: not every cell has every metric
+    frames: dict[tuple[object, ...], Frame] = {}  # by their cells: not every cell has every metric
     for section, metric, x, records in _plan_figures(group.cells):
         lines = [(cell, build_curve(cell, x, metric, records=records)) for cell in group.visible]
         cell_curves = [(cell, line) for cell, line in lines if line is not None and line.advances]
@@ -140,20 +141,20 @@ def _draw_group(group: _CellGroup, provenance: Provenance) -> Iterator[Plot]:
             report_metrics.is_never_negative(metric) and not any((line.mean > 0).any() for _, line in cell_curves)
         ):
             continue
-        guided = metric == "consensus" and x in _GUIDE_AXES
+        guided = metric == "consensus" and x in _GUIDE_AXES and any(has_guide(*pair) for pair in cell_curves)
         notes = [*group.notes, *format_axis_notes(group.visible, x)]
-        present = (guided, *notes, *(id(cell) for cell, _ in cell_curves))
+        present = (guided, *(id(cell) for cell, _ in cell_curves))
         if present not in frames:
-            title = f"{labels['task']} · {labels['model']}"
             cells = [cell for cell, _ in cell_curves]
-            frames[present] = build_frame(cells, group.facets, title, notes, guide=GUIDE_LABEL if guided else "")
+            frames[present] = build_frame(cells, group.facets, guide=GUIDE_LABEL if guided else "")
             FigureCanvasAgg(frames[present].figure)
         figure_frame = frames[present]
         _draw_curves(figure_frame, cell_curves, metric, x)
         suffix = "" if x == main_axis or section == "steps" else f"_vs_{x}"
         folder = group.directory / "steps" if section == "steps" else group.directory
         title = f"{report_metrics.format_label(metric)} against {report_metrics.format_label(x)}"
-        plot = Plot(labels["task"], labels["model"], section, title, x, folder / f"{safe_name(metric)}{suffix}.png")
+        png = folder / f"{safe_name(metric)}{suffix}.png"
+        plot = Plot(labels["task"], labels["model"], section, title, x, png, " ".join(notes))
         save_plot(figure_frame.figure, plot, provenance)
         yield plot
 
@@ -195,20 +196,14 @@ def _draw_curves(figure_frame: Frame, cell_curves: Sequence[tuple[Cell, Curve]],
 
 
 def _draw_guides(axes: Axes, cell_curves: Sequence[tuple[Cell, Curve]], styles: Styles, x: str) -> None:
-    """Thin dotted lines, each with its topology at a height of its own."""
+    """A thin dotted line for each topology, in its color if it has one."""
     if axes.get_yscale() != "log":
         return
-    guide_lines = build_guides(cell_curves, x, styles.topology, lowest=axes.get_ylim()[0])
-    left, right = axes.get_xlim()
-    for index, guide in enumerate(guide_lines):
-        axes.plot(guide.x, guide.y, color=MUTED, linestyle=GUIDE_DASH, linewidth=0.9, zorder=3)
-        heights = np.log(guide.y)
-        label_index = int(np.argmin(np.abs(heights - heights[-1] - (heights[0] - heights[-1]) * (0.12 + 0.2 * index))))
-        late = guide.x[label_index] > (left + right) / 2  # below the line, where there is room to the left
-        name = guide.topology if len(guide_lines) > 1 else "slem"
-        text = f"{name} {guide.slem:.2f} " if late else f" {name} {guide.slem:.2f}"
-        side, up = ("right", "top") if late else ("left", "bottom")
-        axes.text(guide.x[label_index], guide.y[label_index], text, fontsize=5.5, color=MUTED, ha=side, va=up)
+    guided = [(cell, line) for cell, line in cell_curves if has_guide(cell, line)]
+    colors = {styles.topology(line.cell): styles(line.optimizer, line.cell).color for _, line in guided}
+    for guide in build_guides(guided, x, styles.topology, lowest=axes.get_ylim()[0]):
+        color = colors[guide.topology] if styles.color_dimension == "topology" else MUTED
+        axes.plot(guide.x, guide.y, color=color, linestyle=GUIDE_DASH, linewidth=0.9, zorder=1.5)
 
 
 # Rounds to a target against a swept number, on log axes: ``rounds_to_<metric>_<target>_vs_<path>``.
@@ -238,12 +233,12 @@ def draw_costs(
             if not positions.numeric or len(set(positions.values)) < MIN_SAMPLES or min(positions.values) <= 0:
                 continue
             without = (path, *parts.find_dependent_paths(path))
-            layout = choose_facets(with_values, styles, parts, without=without, share=len(set(positions.values)))
+            layout = choose_facets(with_values, styles, parts, without=without)
             groups, not_shown = limit_lines(group_lines(with_values, positions, layout))
             lines = build_sweep_lines(groups, measure)
             notes = [*format_notes(figure, lines, with_values, len(cells) - len(with_values)), *not_shown]
             png = directory / f"rounds_to_{safe_name(target)}_vs_{safe_name(short)}.png"
-            plot = Plot(labels["task"], labels["model"], "final", title, short, png)
-            image = compose_figure(figure, lines, with_values, layout, f"{plot.task} · {plot.model}", notes)
+            plot = Plot(labels["task"], labels["model"], "final", title, short, png, " ".join(notes))
+            image = compose_figure(figure, lines, with_values, layout)
             save_plot(image, plot, provenance)
             yield plot

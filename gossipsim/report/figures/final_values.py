@@ -22,8 +22,9 @@ from numpy.typing import NDArray
 from gossipsim.config.names import shorten_paths
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.curves import Curve
+from gossipsim.report.facets import Facets, choose_facets
 from gossipsim.report.figures.axes import OVERHANG, estimate_label_widths, measure_width, scale_vertically
-from gossipsim.report.figures.frame import HALF_WIDTH, Facets, build_frame, choose_facets, shorten_names
+from gossipsim.report.figures.frame import HALF_WIDTH, build_frame, shorten_names
 from gossipsim.report.figures.lines import (
     AxisPositions,
     LineGroup,
@@ -81,28 +82,25 @@ def draw_finals(
         return
     with_values = [cell for cell in cells if cell.summary(metric) is not None]
     labels = cells[0].labels
-    title = f"{labels['task']} · {labels['model']}"
     for path, short in zip(swept, shorten_paths(swept), strict=True):
         positions = position_cells(with_values, path, parts)
         if not len(set(positions.words)) >= 2 or (not positions.numeric and len(set(positions.words)) > MAX_CATEGORIES):
             continue
         without = (path, *(parts.find_dependent_paths(path) if positions.numeric else ()))
-        layout = choose_facets(with_values, styles, parts, without=without, share=len(set(positions.words)))
+        layout = choose_facets(with_values, styles, parts, without=without)
         if not positions.numeric and not layout.splits_by_topology and path != TOPOLOGY:
             layout = _mark_topologies(with_values, layout)
         groups, not_shown = limit_lines(group_lines(with_values, positions, layout))
         lines, drawn_cells = build_series(groups, metric), [cell for group in groups for _, cell in group.members]
         notes = [
-            _format_note(with_values, short, numeric=positions.numeric),
+            _format_note(with_values, numeric=positions.numeric),
             *format_missing_note(len(cells) - len(with_values)),
             *not_shown,
         ]
         crowded = (
             not positions.numeric and len(set(positions.words)) * _MIN_LINE_LETTERS * _SMALL_LETTER_WIDTH > HALF_WIDTH
         )
-        figure_frame = build_frame(
-            drawn_cells, layout, title, notes, dashes=positions.numeric, max_columns=1 if crowded else 2
-        )
+        figure_frame = build_frame(drawn_cells, layout, dashes=positions.numeric, stacked=crowded)
         FigureCanvasAgg(figure_frame.figure)
         for name, axes in figure_frame.panels.items():
             _scale_axes(axes, lines, metric, positions, short)
@@ -116,6 +114,7 @@ def draw_finals(
             f"final {report_metrics.format_label(metric)} against {short}",
             short,
             png,
+            " ".join(notes),
         )
         save_plot(figure_frame.figure, plot, provenance)
         yield plot
@@ -153,14 +152,14 @@ def build_series(groups: Sequence[LineGroup], metric: str) -> list[Series]:
     return lines
 
 
-def _format_note(cells: Sequence[Cell], path: str, *, numeric: bool) -> str:
+def _format_note(cells: Sequence[Cell], *, numeric: bool) -> str:
     max_seeds = max(len(cell.complete) for cell in cells)
     if max_seeds == 1:
-        return f"By {path}, at the end of the run; one seed."
+        return "One seed."
     if numeric:
-        return f"By {path}, at the end of the run: mean over {max_seeds} seeds, bars of one standard deviation."
+        return f"Mean over {max_seeds} seeds, bars of one standard deviation."
     interval = "; bar: 95% confidence interval (Student t)" if max_seeds >= _MIN_SEEDS else ""
-    return f"By {path}, at the end of the run. Small dots: {max_seeds} seeds; large: their mean{interval}."
+    return f"Small dots: {max_seeds} seeds; large: their mean{interval}."
 
 
 def _scale_axes(axes: Axes, lines: Sequence[Series], metric: str, positions: AxisPositions, label: str) -> None:
@@ -218,7 +217,7 @@ def _set_category_ticks(axes: Axes, words: list[str]) -> None:
     short = shorten_names(spaced, _MAX_LABEL_LINES * letters)
     axes.set_xticks(range(len(words)), [_wrap_label(short[word], letters) for word in spaced])
     axes.tick_params(axis="x", labelsize=5.5, pad=1.5)
-    axes.set_xlabel("")  # further lines need its room; the note has it
+    axes.set_xlabel("")  # further lines need its room; the caption has it
 
 
 def _wrap_label(text: str, letters: int) -> str:

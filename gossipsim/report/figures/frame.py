@@ -1,4 +1,4 @@
-"""The frame shared by the figures of one task and model: panels, title, legend and notes.
+"""The frame shared by the figures of one task and model: panels and legend. Title and note are optional.
 
 The space for tick labels and the legend is computed here, since matplotlib's layout engine draws everything twice.
 """
@@ -8,9 +8,8 @@ from __future__ import annotations
 import itertools
 import re
 import textwrap
-from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
@@ -20,15 +19,17 @@ from matplotlib.text import Text
 from matplotlib.textpath import text_to_path
 
 from gossipsim.config.names import number_duplicates
-from gossipsim.report.style import TOPOLOGY, Composition, Style, Styles
+from gossipsim.report.facets import Facets
+from gossipsim.report.style import Style, Styles
 from gossipsim.results import Cell
 
-# Inches. The default width is a column of a two-column paper.
+# Inches. The default width is a column of a two-column paper; three or four panels in a row take both.
 WIDTH = 3.5
+_MIN_PANEL_WIDTH = 1.0
 # heights of panels: the only one, one of a column, one of two columns
 _PLOT_HEIGHT, _WIDE_ROW_HEIGHT, _ROW_HEIGHT = 1.95, 1.45, 1.15
 _LEFT, _RIGHT, _TOP, _UNTITLED, _BOTTOM = 0.6, 0.1, 0.24, 0.08, 0.4
-_PANEL_TITLE, _COLUMN_GAP = 0.23, 0.2  # the title of a panel; between two columns
+_PANEL_TITLE, _COLUMN_GAP = 0.22, 0.2  # the title of a panel; between two columns
 # width of a panel of two columns, in a figure of the default width
 HALF_WIDTH = (WIDTH - _LEFT - _RIGHT - _COLUMN_GAP) / 2
 _NOTE_LETTERS = 76  # of a note, in a line of the default width
@@ -56,7 +57,10 @@ class Frame:
         """One label for all panels, and tick labels at the outer ones only."""
         axes = list(self.panels.values())
         self.x_label.set_text(axes[0].get_xlabel())
-        self.y_label.set_text(axes[0].get_ylabel())
+        text, room = axes[0].get_ylabel(), 2 * (1 - self.y_label.get_position()[1]) * self.figure.get_figheight()
+        lines = text.replace(", ", ",\n", 1) if _fit_font_size(text, 8, room) < 8 else text
+        size = min(_fit_font_size(line, 7 if "\n" in lines else 8, room) for line in lines.split("\n"))
+        self.y_label.set(text=lines, fontsize=size, linespacing=1.0)
         for panel in axes:
             panel.set_xlabel("")
             panel.set_ylabel("")
@@ -106,73 +110,93 @@ class _LegendBlock:
 def build_frame(
     cells: Sequence[Cell],
     facets: Facets,
-    title: str,
-    notes: Sequence[str],
     *,
+    title: str = "",
+    note: str = "",
     dashes: bool = True,
     guide: str = "",
-    max_columns: int = 2,
+    stacked: bool = False,
     handles: list[Line2D] | None = None,
-    width: float = WIDTH,
+    width: float | None = None,
 ) -> Frame:
     """An empty figure, tall enough for its legend.
 
     Args:
-        title: above the panels; "" leaves no space for one.
+        title, note: texts above the panels and below the legend.
         dashes: whether lines are drawn, so that dashes have a meaning.
         guide: legend entry of the thin dotted line of theory, if there is one.
-        max_columns: maximum columns of panels; 1 if tick labels need the full width.
+        stacked: one panel per row, for tick labels that need the full width.
         handles: legend entries; default: the meaning of colors, dashes and markers.
-        width: width of the figure in inches.
+        width: width of the figure in inches; default: one or two columns of a paper, as the panels need.
     """
+    names, columns = _arrange_panels(cells, facets, width, stacked=stacked)
+    width = width or (WIDTH if columns <= 2 else 2 * WIDTH)
     handle_groups = build_legend_handles(cells, facets, dashes=dashes) if handles is None else [handles]
     blocks = [_LegendBlock(entries, width) for entries in handle_groups if entries]
     if guide:
         guide_handle = Line2D([], [], color=MUTED, linestyle=GUIDE_DASH, linewidth=0.9, label=guide)
         blocks.append(_LegendBlock([guide_handle], width))
-    lines = textwrap.wrap(" ".join(notes), int(_NOTE_LETTERS * width / WIDTH))
-    legend = sum(block.height + 0.04 for block in blocks)
-    below = _BOTTOM + legend + _NOTE * len(lines) + 0.08
-    names = list(dict.fromkeys(facets.get_title(cell) for cell in cells))
-    max_curves = max(sum(facets.get_title(cell) == name for cell in cells) for name in names)
-    needs_full_width = len(names) == 1 or (len(names) == 2 and max_curves > _MAX_HALF_PANEL_CURVES)
-    columns = 1 if max_columns == 1 or needs_full_width else 2
+    lines = textwrap.wrap(note, int(_NOTE_LETTERS * width / WIDTH))
+    below = _BOTTOM + sum(block.height + 0.04 for block in blocks) + _NOTE * len(lines) + (0.08 if lines else 0.02)
     rows = -(-len(names) // columns)
     row_height = _ROW_HEIGHT if columns > 1 and rows > 1 else _WIDE_ROW_HEIGHT
     plot_height = _PLOT_HEIGHT if len(names) == 1 else row_height
-    above = _PANEL_TITLE if len(names) > 1 else 0.0
+    above = _PANEL_TITLE if any(names) else 0.0
     panels_height = rows * (plot_height + above)
-    height = (_TOP if title else _UNTITLED) + panels_height + below
+    height = (_TOP if title else 0.0 if above else _UNTITLED) + panels_height + below
     figure = Figure(figsize=(width, height))
+    panels = _add_panels(figure, names, columns, top=below + panels_height, plot_height=plot_height, above=above)
+    # Labels at fixed places: to find places, matplotlib measures every tick label again.
+    middle = (_LEFT + width - _RIGHT) / 2 / width
+    x_label = figure.text(middle, (below - 0.29) / height, "", fontsize=8, ha="center", va="center_baseline")
+    center = (below + (panels_height - above) / 2) / height
+    y_label = figure.text(0.03 / width, center, "", fontsize=8, rotation=90, ha="left", va="center", ma="center")
+    if title:
+        _draw_title(figure, title)
+    top = below - _BOTTOM
+    for block in blocks:
+        block.draw(figure, top)
+        top -= block.height + 0.04
+    if lines:
+        figure.text(0.07 / width, 0.05 / height, "\n".join(lines), fontsize=6, color=MUTED, va="bottom")
+    return Frame(figure, panels, x_label, y_label, facets, bool(guide))
+
+
+def _arrange_panels(
+    cells: Sequence[Cell], facets: Facets, width: float | None, *, stacked: bool
+) -> tuple[list[str], int]:
+    """The titles of the panels, and the number of columns that fit the width."""
+    names, columns = facets.arrange(cells)
+    lines = {(facets.get_title(cell), facets.styles(cell.labels["optimizer"], cell.labels["cell"])) for cell in cells}
+    if stacked or (len(names) == 2 and len(lines) > 2 * _MAX_HALF_PANEL_CURVES and width is None):
+        return names, 1
+    room = (width or 2 * WIDTH) - _LEFT - _RIGHT + _COLUMN_GAP
+    return names, max(1, min(columns, int(room / (_MIN_PANEL_WIDTH + _COLUMN_GAP))))
+
+
+def _add_panels(
+    figure: Figure, names: Sequence[str], columns: int, *, top: float, plot_height: float, above: float
+) -> dict[str, Axes]:
+    """Adds rows of axes from `top` down, with `above` for each title. All lengths are inches."""
+    width, height = figure.get_figwidth(), figure.get_figheight()
     panel_width = (width - _LEFT - _RIGHT - (columns - 1) * _COLUMN_GAP) / columns
-    panels = {}
     titles = shorten_names(names, int(panel_width / _CHARACTER))
+    panels = {}
     for index, name in enumerate(names):
         row, column = divmod(index, columns)
         left = _LEFT + column * (panel_width + _COLUMN_GAP)
-        bottom = below + panels_height - (row + 1) * (plot_height + above)
+        bottom = top - (row + 1) * (plot_height + above)
         axes = figure.add_axes((left / width, bottom / height, panel_width / width, plot_height / height))
         axes.grid(visible=True, which="major")
         for axis in (axes.xaxis, axes.yaxis):
             axis.set_label_coords(0, 0)  # empty labels, whose position need not be computed
         axes.tick_params(labelleft=column == 0, labelbottom=index + columns >= len(names))
         if above:
-            title_y = (bottom + plot_height + 0.05) / height
-            size = _fit_font_size(titles[name], 7, panel_width + _RIGHT / 2)
-            figure.text(left / width, title_y, titles[name], fontsize=size, color=NEUTRAL, va="baseline")
+            position = (left + panel_width / 2) / width, (bottom + plot_height + 0.05) / height
+            size = _fit_font_size(titles[name], 8, panel_width + _RIGHT)
+            figure.text(*position, titles[name], fontsize=size, ha="center", va="baseline")
         panels[name] = axes
-    # Labels at fixed places: to find places, matplotlib measures every tick label again.
-    middle = (_LEFT + width - _RIGHT) / 2 / width
-    x_label = figure.text(middle, (below - 0.29) / height, "", fontsize=8, ha="center", va="center_baseline")
-    center = (below + (panels_height - above) / 2) / height
-    y_label = figure.text(0.09 / width, center, "", fontsize=8, rotation=90, ha="center", va="center")
-    _draw_title(figure, title)
-    top = below - _BOTTOM
-    for block in blocks:
-        block.draw(figure, top)
-        top -= block.height + 0.04
-    figure.text(0.07 / width, 0.05 / height, "\n".join(lines), fontsize=6, color=MUTED, va="bottom")
-    return Frame(figure, panels, x_label, y_label, facets, bool(guide))
+    return panels
 
 
 def _draw_title(figure: Figure, title: str) -> None:
@@ -206,7 +230,7 @@ def build_legend_handles(cells: Sequence[Cell], facets: Facets, *, dashes: bool 
     for dimension in dict.fromkeys(
         (styles.color_dimension, *(["topology"] if dashes else []), styles.marker_dimension)
     ):
-        in_titles = dimension == "topology" and facets.splits_by_topology
+        in_titles = dimension in styles.titled
         names_method = dimension == "optimizer" or (bool(styles.paired) and dimension == styles.color_dimension)
         if not in_titles and (len(used_styles[dimension]) > 1 or names_method):
             short = shorten_names(styles.names(dimension))  # the same in all figures, whichever names are in them
@@ -223,85 +247,16 @@ def build_legend_handles(cells: Sequence[Cell], facets: Facets, *, dashes: bool 
 def _build_handle(dimension: str, name: str, style: Style, styles: Styles, dashes: bool) -> Line2D:
     """A sample of what this kind determines: color, dash or marker."""
     colored, marked = dimension == styles.color_dimension, dimension == styles.marker_dimension
-    dashed = dimension == "topology" and dashes
+    dashed = dashes and (colored if styles.dashes_follow_colors else dimension == "topology")
     return Line2D(
         [],
         [],
         color=style.color if colored else NEUTRAL,
-        linestyle=style.dash if dashed else "-" if colored else "",
+        linestyle=style.dash if dashed else "-" if colored and (dashes or not marked) else "",
         linewidth=1.3 if dashed or marked else 2.4,
         marker=style.marker if marked else "",
         label=name or "—",
     )
-
-
-# Small multiples: splits the curves of a crowded figure into panels by swept values.
-#
-# Panels are made for one or two of the swept paths, first of those that have neither a color nor a dash pattern.
-
-MAX_UNSPLIT_CURVES = 8  # curves in one panel
-MAX_PANEL_CURVES = 12  # curves that a panel of several may hold
-MAX_LINES = 48  # in any panel; more cannot be told apart
-MAX_PANELS = 6
-
-_Key = Callable[[Cell], str]
-
-
-@dataclass(frozen=True)
-class Facets:
-    """The panels of a figure; ``get_title`` gives the title of a cell's panel, ``paths`` the swept paths in it."""
-
-    styles: Styles
-    paths: tuple[str, ...] = ()
-    keys: tuple[_Key, ...] = field(default=(), repr=False)
-
-    def get_title(self, cell: Cell) -> str:
-        return ", ".join(key(cell) for key in self.keys)
-
-    @property
-    def splits_by_topology(self) -> bool:
-        return TOPOLOGY in self.paths
-
-
-def choose_facets(
-    cells: Sequence[Cell], styles: Styles, parts: Composition, *, without: Collection[str] = (), share: int = 1
-) -> Facets:
-    """A single panel if there are few curves, else the smallest number of panels that separates them.
-
-    Args:
-        without: swept paths that the figure shows otherwise.
-        share: number of cells per curve.
-    """
-    single_panel = Facets(styles.with_rests(parts.rest(without)) if without else styles)
-    if len(cells) <= MAX_UNSPLIT_CURVES * share:
-        return single_panel
-    choices = _find_panel_keys(cells, single_panel.styles, parts, without)
-    for max_curves in (MAX_UNSPLIT_CURVES, MAX_PANEL_CURVES, 2 * MAX_PANEL_CURVES, MAX_LINES):
-        for count in (1, 2):
-            for paths in itertools.combinations(choices, count):
-                keys = tuple(choices[path] for path in paths)
-                sizes = Counter(tuple(key(cell) for key in keys) for cell in cells)
-                if 2 <= len(sizes) <= MAX_PANELS and max(sizes.values()) <= max_curves * share:
-                    return Facets(_restrict_styles(styles, parts, (*without, *paths)), paths, keys)
-    return single_panel
-
-
-def _restrict_styles(styles: Styles, parts: Composition, titled: tuple[str, ...]) -> Styles:
-    return styles.with_rests(parts.rest([path for path in titled if path != TOPOLOGY]))
-
-
-def _find_panel_keys(
-    cells: Sequence[Cell], styles: Styles, parts: Composition, without: Collection[str]
-) -> dict[str, _Key]:
-    """The swept paths that can form panels, best candidates first."""
-
-    def value(path: str) -> _Key:
-        return lambda cell: parts.value(cell.labels["cell"], path)
-
-    keys: dict[str, _Key] = {path: value(path) for path in parts.paths() if path not in without}
-    topology: dict[str, _Key] = {} if TOPOLOGY in without else {TOPOLOGY: lambda c: styles.topology(c.labels["cell"])}
-    keys = topology | keys if styles.color_dimension == "rest" else keys | topology
-    return {path: key for path, key in keys.items() if len({key(cell) for cell in cells}) > 1}
 
 
 # Shortens names to the available space, keeping them distinct.

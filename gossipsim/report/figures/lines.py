@@ -7,17 +7,19 @@ each point is the mean over the seeds of a cell, with its 95% confidence interva
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from gossipsim.config import Figure
+from gossipsim.config.names import shorten_paths
 from gossipsim.report.curves import Curve, build_curve, explain_missing_axis
-from gossipsim.report.figures.frame import MAX_LINES, Facets, shorten_compound_names, shorten_name
+from gossipsim.report.facets import MAX_LINES, Facets
+from gossipsim.report.figures.frame import shorten_compound_names, shorten_name
 from gossipsim.report.labels import name_lines
 from gossipsim.report.provenance import format_count
 from gossipsim.report.style import PALETTE, TOPOLOGY, Composition, Style
@@ -50,6 +52,11 @@ class Line:
     spread: NDArray[np.float64] | None
     dotted: bool
     """Whether its points are marked one by one: those of a swept number."""
+
+    def has_name(self, name: str) -> bool:
+        """Whether a configuration means this line; it may write ``strategy=gossip`` for ``gossip``."""
+        given, own = name.split(", "), self.name.split(", ")
+        return len(given) == len(own) and all(b in (a, a.partition("=")[2]) for a, b in zip(given, own, strict=True))
 
     @property
     def curve(self) -> Curve:
@@ -96,7 +103,8 @@ def position_cells(cells: Sequence[Cell], path: str, parts: Composition) -> Axis
     words = []
     for cell in cells:
         label = cell.labels["cell"]
-        value_text = parts.topologies.get(label, "") if topology else parts.value(label, path).partition("=")[2]
+        value_text = parts.topologies.get(label, "") if topology else parts.value(label, path)
+        value_text = value_text.removeprefix(f"{shorten_paths([path])[0]}=")
         words.append(value_text or cell.labels.get(path, "—"))
     order = list(dict.fromkeys(words))
     return AxisPositions(False, [float(order.index(word)) for word in words], words)
@@ -175,9 +183,8 @@ def group_custom_lines(
     for line in figure.lines:
         name = line.name or shorten_name(", ".join(map(str, line.where.values())), MAX_LEGEND_LENGTH)
         panels: dict[str, list[tuple[float, Cell]]] = {}
-        for position, cell in zip(positions.values, cells, strict=True):
-            if all(run_matches(cell.runs[0], key, value) for key, value in line.where.items()):
-                panels.setdefault(layout.get_title(cell), []).append((position, cell))
+        for (panel, position), cell in _place_cells(cells, positions, layout, figure, line.where).items():
+            panels.setdefault(panel, []).append((position, cell))
         color = line.colour
         marker = None
         for panel, members in panels.items():
@@ -189,6 +196,30 @@ def group_custom_lines(
             marker = marker or style.marker  # the legend has one entry for all panels
             style = replace(style, color=color, marker=marker)
             yield LineGroup(name, panel, style, sorted(members, key=lambda member: member[0]))
+
+
+def cell_matches(cell: Cell, where: Mapping[str, Any], *, numbered: bool) -> bool:
+    """Whether a cell meets all conditions; with `numbered`, the name "SGD" includes "SGD #2"."""
+    return all(run_matches(cell.runs[0], key, value, numbered=numbered) for key, value in where.items())
+
+
+def _place_cells(
+    cells: Sequence[Cell], positions: AxisPositions, layout: Facets, figure: Figure, where: Mapping[str, Any]
+) -> dict[tuple[str, float], Cell]:
+    """The cell of a line at each position of each panel.
+
+    A cell whose name was numbered fills a position without an exact match, unless another line names it.
+    """
+    places = [((layout.get_title(cell), x), cell) for x, cell in zip(positions.values, cells, strict=True)]
+    chosen: dict[tuple[str, float], Cell] = {}
+    for place, cell in places:
+        if cell_matches(cell, where, numbered=False):
+            chosen.setdefault(place, cell)
+    for place, cell in places:
+        is_named = any(cell_matches(cell, line.where, numbered=False) for line in figure.lines)
+        if not is_named and cell_matches(cell, where, numbered=True):
+            chosen.setdefault(place, cell)
+    return chosen
 
 
 def build_curve_lines(groups: Sequence[LineGroup], figure: Figure) -> list[Line]:
@@ -244,7 +275,7 @@ def format_axis_notes(cells: Sequence[Cell], x: str) -> list[str]:
 
 
 def format_notes(figure: Figure, lines: Sequence[Line], cells: Sequence[Cell], left_out: int) -> list[str]:
-    """The note below a figure: number of seeds and kind of interval.
+    """The caption of a figure: number of seeds and kind of interval.
 
     Args:
         cells: those shown.

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import math
-import textwrap
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,7 +21,6 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import FixedLocator
 from numpy.typing import NDArray
 
-from gossipsim.report.figures.frame import shorten_name
 from gossipsim.report.provenance import format_count
 from gossipsim.report.style import PALETTE
 from gossipsim.results import Results
@@ -32,9 +30,9 @@ MAX_PARTITIONS = 16
 MAX_NODES = 2000
 
 # Inches, as in the other figures; the rows get lower where there are many nodes.
-_WIDTH, _LEFT, _RIGHT, _TOP = 3.5, 0.45, 0.1, 0.24
+_WIDTH, _LEFT, _RIGHT, _TOP = 3.5, 0.45, 0.1, 0.08
 _SIDE, _GAP = 0.55, 0.1
-_AXIS, _BAR, _BAR_LABEL, _NOTE = 0.36, 0.07, 0.3, 0.1
+_AXIS, _BAR, _BAR_LABEL = 0.36, 0.07, 0.22
 _ROW, _MIN_ROWS, _MAX_TALL_ROWS = 0.15, 6, 24
 _PIXEL = 1 / 144  # of the PNG
 _PLURALS = {"class": "classes", "group": "groups"}
@@ -134,9 +132,8 @@ def draw_heat_map(placement: Placement) -> Figure:
     """Nodes (rows) by classes or groups (columns), the darker the more samples; then sizes and distances."""
     counts = np.array(placement.counts)
     nodes, classes = counts.shape
-    lines = textwrap.wrap(_format_caption(placement), 76)
     plot_height = _compute_plot_height(nodes)
-    below = _AXIS + _BAR + _BAR_LABEL + _NOTE * len(lines)
+    below = _AXIS + _BAR + _BAR_LABEL
     height = _TOP + plot_height + below
     figure = Figure(figsize=(_WIDTH, height))
     FigureCanvasAgg(figure)
@@ -155,9 +152,6 @@ def draw_heat_map(placement: Placement) -> Figure:
     distances = placement.distances or []
     _draw_side(panel(first + _SIDE + _GAP, _SIDE, below, plot_height), distances, "TV", 1)
     _draw_scale(panel(_LEFT, map_width, below - _AXIS - _BAR, _BAR), int(counts.max()))
-    title = shorten_name(_format_common_label(placement.cells) or placement.task)
-    figure.text(0.02, 1 - 0.14 / height, title, color="#444444", va="center_baseline")
-    figure.text(0.02, 0.05 / height, "\n".join(lines), fontsize=6, color="#666666", va="bottom")
     return figure
 
 
@@ -168,10 +162,12 @@ def _format_common_label(cells: list[str]) -> str:
     return ", ".join(common) or "; ".join(filter(None, cells))
 
 
-def _format_caption(placement: Placement) -> str:
+def format_caption(placement: Placement) -> str:
+    """The caption of the heat map."""
     facts = placement.facts()
+    source = ", ".join(filter(None, (placement.task, _format_common_label(placement.cells))))
     return (
-        f"{placement.task}, seed {placement.seed}: {format_count(len(placement.sizes), 'node')} with "
+        f"{source}, seed {placement.seed}: {format_count(len(placement.sizes), 'node')} with "
         f"{facts['samples of a node']} samples. TV: total-variation distance between a node's {placement.kind} "
         f"proportions and those of all, {facts['total-variation distance']}. Lines: means."
     )

@@ -147,7 +147,13 @@ class Plot:
     x: str
     png: Path
     note: str = ""
-    """Information that is not in the figure itself."""
+    """The caption: the meaning of points and bands, and what is left out."""
+
+
+def is_wide(png: Path) -> bool:
+    """Whether a saved figure is wider than 5 inches. Bytes 16 to 20 of a PNG file are its width."""
+    with png.open("rb") as file:
+        return int.from_bytes(file.read(20)[16:], "big") > 5 * _DPI
 
 
 def save_plot(figure: Figure, plot: Plot, provenance: Provenance) -> None:
@@ -156,6 +162,7 @@ def save_plot(figure: Figure, plot: Plot, provenance: Provenance) -> None:
     origin = f"{provenance.command}; key {provenance.key}; gossipsim {provenance.version}"
     png: dict[str, Any] = {"Title": title, "Description": origin, "Command": provenance.command}
     png |= {"Key": provenance.key, "Software": f"gossipsim {provenance.version}"}
+    png |= {"Comment": plot.note} if plot.note else {}
     pdf = {"Title": title, "Subject": origin, "Creator": f"gossipsim {provenance.version}"}
     pdf |= {"Keywords": f"command={provenance.command} key={provenance.key} version={provenance.version}"}
     plot.png.parent.mkdir(parents=True, exist_ok=True)

@@ -6,7 +6,8 @@ rounds by ``expected_slem`` in the mean square), so after round k0
     consensus(k) = consensus(k0) slem^(2 (k - k0)).
 
 Pure gossip follows this line once the slowest mode dominates. With gradients, which drive the nodes apart, a curve
-leaves it when the two effects balance.
+leaves it when the two effects balance. If the nodes start equal, gradients cause all of the error, and the line says
+nothing about it.
 
 Source: Xiao and Boyd, "Fast linear iterations for distributed averaging", Systems & Control Letters 53, 2004.
 """
@@ -23,7 +24,7 @@ from numpy.typing import NDArray
 from gossipsim.report.curves import Curve
 from gossipsim.results import Cell, Run, is_finite
 
-GUIDE_LABEL = "mixing alone: × slem² per round"
+GUIDE_LABEL = "rate of mixing alone"
 MAX_GUIDES = 4  # in one panel
 _POINTS = 60
 _START_FRACTION = 0.5  # of the largest value: a guide begins where a curve first gets there
@@ -47,6 +48,11 @@ def read_slem(run: Run) -> float | None:
         return None
     rate = properties.get("expected_slem", properties.get("slem"))
     return float(rate) if is_finite(rate) and _MIN_SLEM < rate < 1 - 1e-12 else None
+
+
+def has_guide(cell: Cell, line: Curve) -> bool:
+    """Whether the nodes start apart, on a network with a known rate."""
+    return bool(line.mean[0] >= _START_FRACTION * line.mean.max() > 0) and read_slem(cell.plotted[0]) is not None
 
 
 def build_guides(

@@ -41,7 +41,7 @@ _MAX_LAYOUT_NODES = 1000  # larger graphs are shown as an adjacency matrix
 _ADJACENCY_BINS = 250  # rows of the picture of an adjacency matrix
 _SIDE = 4.2  # inches, of a square picture
 _DPI = 144
-_COLUMN, _CAPTION = 3.5, 0.13  # inches
+_COLUMN = 3.5  # inches
 _CAPTION_LETTERS = 60  # of a line of the caption
 SHADES = mpl.colormaps["viridis_r"]  # works in grayscale and for color-blind readers
 _INK, _EDGE = "#1d2430", "#777777"
@@ -87,15 +87,11 @@ class NodeColors:
     source: str
 
 
-def draw_network(graph: Any, properties: Mapping[str, Any], colors: NodeColors, *, name: str) -> Figure:
-    """One graph of column width, with a color bar for its nodes and its properties below."""
-    lines = (
-        textwrap.wrap(colors.source, _CAPTION_LETTERS)
-        + format_caption({**properties, "name": name}, rounds_shown=None).splitlines()
-    )
+def draw_network(graph: Any, colors: NodeColors) -> Figure:
+    """One graph of column width, with a color bar for its nodes."""
     drawing = Drawing.from_graph(graph)
     plot = float(np.clip(_COLUMN / _compute_aspect(drawing), 1.0, 2.9))
-    below = 0.62 + _CAPTION * len(lines)
+    below = 0.55
     height = 0.05 + plot + below
     figure = Figure(figsize=(_COLUMN, height))
     FigureCanvasAgg(figure)
@@ -113,7 +109,6 @@ def draw_network(graph: Any, properties: Mapping[str, Any], colors: NodeColors, 
     bar.set_xticks(ticks, [f"{value:.3g}" for value in (low, high)[: len(ticks)]])
     bar.tick_params(length=2)
     bar.set_xlabel(colors.label, fontsize=7, labelpad=1)
-    figure.text(0.5, 0.06 / height, "\n".join(lines), fontsize=7, color="#444444", ha="center", va="bottom")
     return figure
 
 
@@ -221,10 +216,12 @@ def draw_networks(results: Results, styles: Styles, provenance: Provenance) -> I
     for name, runs in group_networks(results, styles).items():
         run = runs[0]
         graph = summary_to_graph(int(run.summary["network"]["nodes"]), run.summary["graph"])
-        figure = draw_network(graph, run.summary["network"], choose_node_colors(runs), name=name)
+        colors = choose_node_colors(runs)
+        facts = format_caption({**run.summary["network"], "name": name}, rounds_shown=None).replace("\n", " · ")
+        note = f"{facts}. Colors: {colors.source}." if colors.source else f"{facts}."
         png = results.directory / "plots" / f"topology_{safe_name(name)}.png"
-        plot = Plot("", "", "network", f"topology {name}", "", png)
-        save_plot(figure, plot, provenance)
+        plot = Plot("", "", "network", f"topology {name}", "", png, note)
+        save_plot(draw_network(graph, colors), plot, provenance)
         yield plot
 
 
@@ -259,7 +256,7 @@ def choose_node_colors(runs: Sequence[Run]) -> NodeColors:
         frames = run.frames()
         distances = frames[-1].get("distance", []) if frames else []
         if len(distances) == nodes and all(map(is_finite, distances)) and max(distances) > 0:
-            source = f"{run.labels['optimizer']}, seed {run.seed}"
+            source = f"{run.labels['optimizer']}, {run.labels['cell']}, seed {run.seed}"
             return NodeColors(f"distance to the mean after step {frames[-1]['step']}", distances, source)
     with_classes = [run for run in runs if len(run.summary.get("total_variation") or ()) == nodes]
     if with_classes:

@@ -4,61 +4,140 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 
 from gossipsim.config.models import AXIS_ALIASES
+from gossipsim.config.names import shorten_paths
 from gossipsim.report.curves import Curve, build_curve, choose_x_axis, explain_missing_axis, is_log_spaced
-from gossipsim.report.figures.axes import label_best_so_far, scale_horizontally, scale_vertically
+from gossipsim.report.facets import Facets, add_dependent, choose_facets, list_settings
+from gossipsim.report.figures.axes import (
+    find_start,
+    get_zero_level,
+    label_best_so_far,
+    scale_horizontally,
+    scale_vertically,
+)
 from gossipsim.report.figures.frame import shorten_names
 from gossipsim.report.labels import name_lines
-from gossipsim.report.style import Style, Styles, make_distinct
+from gossipsim.report.style import Composition, Style, Styles, make_distinct
 from gossipsim.results import COUNTERS, Cell, Results
 from gossipsim.results.metrics import DERIVED_COUNTERS, format_label, format_unknown_mode
 from gossipsim.spec import did_you_mean
 
 MAX_UNMARKED = 4  # lines that colors alone tell apart
 _MARKER_GAP = 0.15  # in diagonals of the axes
+_PANEL_WIDTH, _PANEL_HEIGHT, _MARGIN = 2.6, 2.2, 0.8  # inches; the margin holds labels and legend
+_HANDLE_WIDTH, _LETTER_WIDTH = 0.9, 0.08  # inches, in a legend
+_MAX_TITLE_LENGTH = 32
 
 
-def plot(results: Results, metric: str, x: str = "epoch", ax: Any = None, *, best_so_far: bool = False) -> Axes:
+def plot(
+    results: Results,
+    metric: str,
+    x: str = "epoch",
+    ax: Any = None,
+    *,
+    best_so_far: bool = False,
+    panels: str | bool = True,
+) -> Axes:
     """Draws a metric against `x`: a line for each cell, the mean over its seeds, in a band of one standard deviation.
 
+    Returns:
+        The axes of the first panel. All panels share its limits and scales.
+
     Raises:
-        ValueError: for a metric or a counter that no run has recorded.
+        ValueError: for a metric or a counter that no run has recorded, or panels of a setting that is not swept.
     """
     _check_metric(results, metric, best_so_far=best_so_far)
+    if ax is not None and isinstance(panels, str):
+        raise ValueError("panels need a figure of their own; give either panels or ax")
     x, cells = _resolve_axis(results, x), results.cells
-    full_names = name_lines([cell.labels for cell in cells])
-    short_names = shorten_names(full_names)
-    styles = Styles.from_results(results)
-    looks = make_distinct([styles(cell.labels["optimizer"], cell.labels["cell"]) for cell in cells])
-    drawn: list[tuple[str, Style, Curve]] = []
-    remarks: list[str] = []
-    for cell, name, style in zip(cells, full_names, looks, strict=True):
-        curve = build_curve(cell, x, metric, best_so_far=best_so_far)
-        if curve is not None and (curve.advances or x not in COUNTERS):
-            drawn.append((short_names[name], style, curve))
-        else:
-            remarks.append(f"{short_names[name]} ({_explain_missing_curve(cell, x, metric)})")
-    if not drawn:
+    facets = _choose_panels(results, panels if ax is None else False)
+    lines = _build_lines(cells, facets, x, metric, best_so_far=best_so_far)
+    curves = [line.curve for line in lines if line.curve is not None]
+    remarks = [line.remark for line in lines if line.curve is None]
+    if not curves:
         raise ValueError(f"no finished run has two values of {metric} to draw a line through: {'; '.join(remarks)}")
     if any(explain_missing_axis(cell, x) for cell in cells) and remarks:
         warnings.warn(f"not drawn over {x}: {'; '.join(remarks)}", stacklevel=3)
-    axes = _create_axes() if ax is None else ax
-    _draw_lines(axes, drawn, marked=len(cells) > MAX_UNMARKED)
-    curves = [curve for _, _, curve in drawn]
-    scale_vertically(axes, curves, metric, bands=True)
-    is_power_law = metric == "fw_gap" and axes.get_yscale() == "log"  # so its rate shows as a slope
-    scale_horizontally(axes, curves, x, logarithmic=is_power_law or is_log_spaced(results.runs))
-    if best_so_far:
-        label_best_so_far(axes)
+    all_axes = _create_axes(*facets.arrange(cells)) if ax is None else {"": ax}
+    for title, axes in all_axes.items():
+        lowest = scale_vertically(axes, curves, metric, bands=True)
+        _draw_lines(axes, [line for line in lines if line.panel == title], lowest)
+    for axes in all_axes.values():
+        is_power_law = metric == "fw_gap" and axes.get_yscale() == "log"  # so its rate shows as a slope
+        scale_horizontally(axes, curves, x, logarithmic=is_power_law or is_log_spaced(results.runs))
+        if best_so_far:
+            label_best_so_far(axes)
+    first, *others = all_axes.values()
+    if others:
+        _keep_outer_labels([first, *others])
     if len(cells) > 1:
-        handles = [*axes.get_legend_handles_labels()[0], *(Line2D([], [], ls="", label=text) for text in remarks)]
-        axes.legend(handles=handles, frameon=False, fontsize="small", handlelength=3.5)  # fits every dash pattern
-    return axes
+        _add_legend([first, *others], remarks)
+    return first
+
+
+@dataclass(frozen=True)
+class _Line:
+    """The line of a cell. Without a curve, ``remark`` names the cell and the reason."""
+
+    name: str
+    panel: str
+    style: Style
+    curve: Curve | None
+    remark: str
+
+
+def _choose_panels(results: Results, panels: str | bool) -> Facets:
+    styles, parts = Styles.from_results(results), Composition.from_results(results)
+    if not isinstance(panels, str):
+        return choose_facets(results.cells, styles, parts) if panels else Facets(styles)
+    settings = list_settings(results.cells, styles, parts)
+    short_names = dict(zip(shorten_paths(list(settings)), settings, strict=True))
+    path = short_names.get(panels, panels)
+    if path not in settings:
+        choices = f"choose one of {', '.join(short_names)}" if settings else "this experiment has a single cell"
+        raise ValueError(f"panels: {panels!r} is not swept{did_you_mean(panels, short_names)}; {choices}")
+    return Facets.split(styles, parts, add_dependent(results.cells, settings, [path]))
+
+
+def _build_lines(cells: Sequence[Cell], facets: Facets, x: str, metric: str, *, best_so_far: bool) -> list[_Line]:
+    """A line per cell; lines with the same name look the same in all panels."""
+    names = _name_in_panels(cells, facets) if facets.paths else name_lines([cell.labels for cell in cells])
+    short_names = shorten_names(names)
+    styles = {
+        name: facets.styles(cell.labels["optimizer"], cell.labels["cell"])
+        for name, cell in zip(names, cells, strict=True)
+    }
+    looks = dict(zip(styles, make_distinct(list(styles.values())), strict=True))
+    lines = []
+    for cell, name in zip(cells, names, strict=True):
+        curve, panel = build_curve(cell, x, metric, best_so_far=best_so_far), facets.get_title(cell)
+        is_drawn = curve is not None and (curve.advances or x not in COUNTERS)
+        full_name = ", ".join(filter(None, (panel, short_names[name])))
+        remark = "" if is_drawn else f"{full_name} ({_explain_missing_curve(cell, x, metric)})"
+        lines.append(_Line(short_names[name], panel, looks[name], curve if is_drawn else None, remark))
+    return lines
+
+
+def _name_in_panels(cells: Sequence[Cell], facets: Facets) -> list[str]:
+    """Names of the lines, without what the titles of the panels state."""
+    rows = []
+    for cell in cells:
+        label = cell.labels["cell"]
+        topology = "" if facets.splits_by_topology else facets.styles.topology(label)
+        # Candidates of a tuned optimizer share a panel, so they keep their names.
+        row = {key: "" if key in facets.paths else cell.labels[key] for key in ("task", "model", "optimizer")}
+        row |= {"optimizer": cell.labels["optimizer"]} if cell.tuned else {}
+        rows.append((*row.items(), ("cell", ", ".join(filter(None, (topology, facets.styles.rest(label)))))))
+    distinct = list(dict.fromkeys(rows))
+    names = dict(zip(distinct, name_lines([dict(row) for row in distinct]), strict=True))
+    return [names[row] for row in rows]
 
 
 def _check_metric(results: Results, metric: str, *, best_so_far: bool) -> None:
@@ -86,21 +165,63 @@ def _explain_missing_curve(cell: Cell, x: str, metric: str) -> str:
     return explain_missing_axis(cell, x) or f"no {format_label(metric)}"
 
 
-def _create_axes() -> Axes:
+def _create_axes(titles: Sequence[str], columns: int) -> dict[str, Axes]:
+    """A figure with axes for each title, which share their scales and limits."""
     from matplotlib import pyplot
 
-    _, axes = pyplot.subplots(layout="constrained")
-    axes.grid(visible=True, color="#dddddd", linewidth=0.5)
-    return axes
+    rows = -(-len(titles) // columns)
+    size = (_PANEL_WIDTH * columns + _MARGIN, _PANEL_HEIGHT * rows + _MARGIN) if len(titles) > 1 else None
+    figure = pyplot.figure(figsize=size, layout="constrained")
+    short_titles = shorten_names(titles, _MAX_TITLE_LENGTH)
+    panels: dict[str, Axes] = {}
+    for index, title in enumerate(titles):
+        first = next(iter(panels.values()), None)
+        panels[title] = figure.add_subplot(rows, columns, index + 1, sharex=first, sharey=first)
+        panels[title].set_title(short_titles[title], fontsize="medium")
+        panels[title].grid(visible=True, color="#dddddd", linewidth=0.5)
+        panels[title].spines[["top", "right"]].set_visible(False)
+    return panels
 
 
-def _draw_lines(axes: Axes, lines: Sequence[tuple[str, Style, Curve]], *, marked: bool) -> None:
-    """Draws named curves. Each has its markers at places of its own, so that curves that coincide stay visible."""
-    for index, (name, style, curve) in enumerate(lines):
+def _keep_outer_labels(panels: Sequence[Axes]) -> None:
+    """Removes labels that the panel to the left or below has too."""
+    grid = panels[0].get_gridspec()
+    assert grid is not None
+    for index, axes in enumerate(panels):
+        is_left, is_lowest = index % grid.ncols == 0, index + grid.ncols >= len(panels)
+        axes.tick_params(labelleft=is_left, labelbottom=is_lowest)
+        axes.set(ylabel=axes.get_ylabel() * is_left, xlabel=axes.get_xlabel() * is_lowest)
+
+
+def _add_legend(panels: Sequence[Axes], remarks: Sequence[str]) -> None:
+    """One legend: in the axes, or below several panels."""
+    by_name = {handle.get_label(): handle for axes in panels for handle in axes.get_legend_handles_labels()[0]}
+    handles = [*by_name.values(), *(Line2D([], [], ls="", label=text) for text in remarks)]
+    options: dict[str, Any] = {"handles": handles, "frameon": False, "handlelength": 3.5}  # fits every dash pattern
+    if len(panels) == 1:
+        panels[0].legend(fontsize="small", **options)
+        return
+    figure = panels[0].figure
+    entry_width = _HANDLE_WIDTH + _LETTER_WIDTH * max(len(str(handle.get_label())) for handle in handles)
+    figure.legend(
+        loc="outside lower center", ncols=max(1, int(figure.bbox.width / figure.dpi / entry_width)), **options
+    )
+
+
+def _draw_lines(axes: Axes, lines: Sequence[_Line], lowest: float) -> None:
+    """Draws named curves. Each has its markers at places of its own, so that curves that coincide stay visible.
+
+    Values below `lowest` are zero up to rounding: left out at the start, and drawn at "≈ 0" later.
+    """
+    for index, line in enumerate(lines):
+        curve, style = line.curve, line.style
+        if curve is None:
+            continue
         places = (_MARKER_GAP * (index + 0.5) / len(lines), _MARKER_GAP)
         markers: dict[str, Any] = {"marker": style.marker, "markevery": places, "markersize": 5}
-        markers = markers if marked else {}
-        axes.plot(curve.x, curve.mean, color=style.color, linestyle=style.dash, label=name, **markers)
+        markers = markers if len(lines) > MAX_UNMARKED else {}
+        mean = np.where(curve.mean < lowest, get_zero_level(axes), curve.mean)
+        mean[: find_start(curve, lowest)] = np.nan
+        axes.plot(curve.x, mean, color=style.color, linestyle=style.dash, label=line.name, **markers)
         if curve.std is not None:
-            low, high = curve.mean - curve.std, curve.mean + curve.std
-            axes.fill_between(curve.x, low, high, color=style.color, alpha=0.15, lw=0)
+            axes.fill_between(curve.x, mean - curve.std, mean + curve.std, color=style.color, alpha=0.15, lw=0)

@@ -17,10 +17,11 @@ from markupsafe import Markup
 from gossipsim.config.names import format_spec, shorten_paths
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.curves import Curve, build_curve, choose_x_axis
-from gossipsim.report.figures.frame import MAX_LINES
+from gossipsim.report.facets import MAX_LINES, Facets
+from gossipsim.report.labels import is_name
 from gossipsim.report.page import svg
 from gossipsim.report.scales import compute_limits, shows_start, spans_decades
-from gossipsim.report.style import Style, Styles
+from gossipsim.report.style import Style
 from gossipsim.results import COUNTERS, LABELS, Cell, is_finite, is_number
 from gossipsim.results.cells import count_incomplete_plotted, list_plotted_metrics
 from gossipsim.results.metrics import CURVE_AXES
@@ -75,7 +76,8 @@ class Choice:
 class Explorer:
     """The curves of one task and model; ``left_out`` are metrics omitted for lack of space.
 
-    ``incomplete`` is the number of runs that are drawn although they are not complete.
+    ``incomplete`` is the number of runs that are drawn although they are not complete. ``panels`` are the titles of the
+    panels row by row, in ``columns`` columns.
     """
 
     metrics: list[Choice]
@@ -84,6 +86,8 @@ class Explorer:
     groups: list[LegendGroup]
     left_out: list[str]
     data: Markup
+    panels: list[str]
+    columns: int
     incomplete: int = 0
 
     @property
@@ -96,7 +100,7 @@ class Explorer:
         return sum(item.visible for group in self.groups for item in group.items)
 
 
-def build_explorer(cells: Sequence[Cell], styles: Styles, swept: Sequence[str], *, max_numbers: int) -> Explorer | None:
+def build_explorer(cells: Sequence[Cell], facets: Facets, swept: Sequence[str], *, max_numbers: int) -> Explorer | None:
     """The curves of the cells of one task and model, in about `max_numbers` numbers at most; None if there are none."""
     plotted_cells = [cell for cell in cells if cell.plotted]
     points = max(
@@ -125,11 +129,15 @@ def build_explorer(cells: Sequence[Cell], styles: Styles, swept: Sequence[str], 
     if any(run.own_loop for cell in plotted_cells for run in cell.plotted):  # whose seconds include more than training
         available.discard("train_seconds")
     axes = sorted((axis for axis in CURVE_AXES if axis in available), key=lambda axis: axis != main_axis)
-    cell_styles = [styles(cell.labels["optimizer"], cell.labels["cell"]) for cell in plotted_cells]
-    filters, groups = _build_legend(plotted_cells, cell_styles, swept, styles.optimizers)
-    curves = [_style_to_json(style, cell) for style, cell in zip(cell_styles, plotted_cells, strict=True)]
+    cell_styles = [facets.styles(cell.labels["optimizer"], cell.labels["cell"]) for cell in plotted_cells]
+    filters, groups = _build_legend(plotted_cells, cell_styles, swept, facets.styles.optimizers)
+    panels, columns = facets.arrange(plotted_cells)
+    curves = [
+        _style_to_json(style, cell) | {"panel": panels.index(facets.get_title(cell))}
+        for style, cell in zip(cell_styles, plotted_cells, strict=True)
+    ]
     data = format_script_json(arrays=pool.arrays, metrics=payload, curves=curves)
-    return Explorer(choices, axes, filters, groups, left_out, data, count_incomplete_plotted(cells))
+    return Explorer(choices, axes, filters, groups, left_out, data, panels, columns, count_incomplete_plotted(cells))
 
 
 def format_script_json(**values: object) -> Markup:
@@ -305,4 +313,4 @@ def _build_legend(
 
 def _format_filter_value(title: str, value: str) -> str:
     """Names are shown alone, numbers as ``name=value``."""
-    return value if re.match(r"[^\W\d]", value) and value not in ("null", "true", "false") else f"{title}={value}"
+    return value if is_name(value) else f"{title}={value}"

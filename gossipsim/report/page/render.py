@@ -16,15 +16,16 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from markupsafe import Markup
 
 from gossipsim.report import metrics as report_metrics
+from gossipsim.report.facets import choose_facets
 from gossipsim.report.figures.partition import collect_placements
-from gossipsim.report.figures.settings import Plot
+from gossipsim.report.figures.settings import Plot, is_wide
 from gossipsim.report.labels import join_labels, split_shared_labels
 from gossipsim.report.page import sections, svg
 from gossipsim.report.page.explorer import MAX_NUMBERS, Explorer, build_explorer
 from gossipsim.report.page.player import build_player
 from gossipsim.report.page.sections import Headline, build_headline
 from gossipsim.report.provenance import Provenance, count_states, format_count
-from gossipsim.report.style import Styles
+from gossipsim.report.style import Composition, Styles
 from gossipsim.report.tables import TRAIN_SECONDS, Entry, Table, build_report_table, format_seeds
 from gossipsim.results import Results, Summary, read_json
 from gossipsim.results.cells import format_verdicts
@@ -39,12 +40,16 @@ MAX_CONFIG_CHARS = 200_000
 
 @dataclass(frozen=True)
 class Picture:
-    """A figure on the page; ``data`` is None if it is only linked, ``note`` goes into the caption."""
+    """A figure on the page; ``data`` is None if it is only linked, ``note`` goes into the caption.
+
+    A ``wide`` figure takes two columns.
+    """
 
     title: str
     path: str
     data: str | None
     note: str = ""
+    wide: bool = False
 
 
 @dataclass(frozen=True)
@@ -161,12 +166,13 @@ def _embed_pictures(directory: Path, plots: Sequence[Plot]) -> dict[Path, Pictur
     for plot in sorted(plots, key=lambda plot: plot.x in COST_AXES):
         bytes_left -= plot.png.stat().st_size
         data = "data:image/png;base64," + base64.b64encode(plot.png.read_bytes()).decode() if bytes_left >= 0 else None
-        pictures[plot.png] = Picture(plot.title, plot.png.relative_to(directory).as_posix(), data, plot.note)
+        path = plot.png.relative_to(directory).as_posix()
+        pictures[plot.png] = Picture(plot.title, path, data, plot.note, wide=is_wide(plot.png))
     return pictures
 
 
 def _build_sections(results: Results, plots: Sequence[Plot], pictures: Mapping[Path, Picture]) -> list[Section]:
-    styles = Styles.from_results(results)
+    styles, parts = Styles.from_results(results), Composition.from_results(results)
     groups = dict.fromkeys((cell.labels["task"], cell.labels["model"]) for cell in results.selected_cells)
     page_sections = []
     for index, (task, model) in enumerate(groups):
@@ -174,13 +180,16 @@ def _build_sections(results: Results, plots: Sequence[Plot], pictures: Mapping[P
             cell for cell in results.selected_cells if (cell.labels["task"], cell.labels["model"]) == (task, model)
         ]
         table = build_report_table(cells)
-        row_styles = [styles(cell.labels["optimizer"], cell.labels["cell"]) for row in table.rows if (cell := row.cell)]
+        facets = choose_facets([cell for cell in cells if cell.plotted], styles, parts)
+        row_styles = [
+            facets.styles(cell.labels["optimizer"], cell.labels["cell"]) for row in table.rows if (cell := row.cell)
+        ]
         page_sections.append(
             Section(
                 anchor=f"section-{index}",
                 title=f"{task} · {model}",
                 headline=build_headline(cells, table),
-                explorer=build_explorer(cells, styles, results.swept, max_numbers=MAX_NUMBERS // len(groups)),
+                explorer=build_explorer(cells, facets, results.swept, max_numbers=MAX_NUMBERS // len(groups)),
                 table=table.drop_shared_labels(),
                 costs=sections.build_cost_table(cells, results.targets),
                 traffic=sections.build_traffic_table(cells),

@@ -11,6 +11,7 @@ function explorer(element) {
     on: button.dataset.first === "1",
   }));
   const scales = all(".scale");
+  const titles = all(".panels span").map((span) => span.textContent);
   let scale = null; // null: that of the metric
   let drawn = false;
 
@@ -28,28 +29,57 @@ function explorer(element) {
     return log ? ends.map(Math.log10) : ends;
   };
 
-  const traces = (shown, log, bands, limits) => {
+  // The panels that have a curve, in as many columns as fit. All of them follow the axes of the first.
+  const PANEL_WIDTH = 230, PANEL_HEIGHT = 250, GAP = 22, TITLE = 34; // pixels
+  const width = () => (printing ? PAPER : chart.clientWidth);
+  const fitting = () => Math.max(1, Math.min(Number(find(".panels").dataset.columns), Math.floor(width() / (printing ? 150 : PANEL_WIDTH))));
+  const suffix = (place) => (place ? String(place + 1) : "");
+  const arrange = (panels, xaxis, yaxis) => {
+    const columns = Math.min(panels.length, fitting()), rows = Math.ceil(panels.length / columns);
+    const height = rows * (columns > 1 && rows === 1 ? 1.3 : 0.8) * PANEL_HEIGHT + 74;
+    chart.style.height = titles.length > 1 ? `${height}px` : "";
+    if (titles.length === 1) return { xaxis, yaxis };
+    const across = GAP / width(), down = TITLE / height;
+    const layout = { height, annotations: [] };
+    panels.forEach((panel, place) => {
+      const column = place % columns, row = Math.floor(place / columns), id = suffix(place);
+      const x = [(column * (1 + across)) / columns, Math.min(1, ((column + 1) * (1 + across)) / columns - across)];
+      const y = [Math.max(0, 1 - ((row + 1) * (1 + down)) / rows + down), 1 - (row * (1 + down)) / rows];
+      const inner = { showticklabels: false, title: { text: "" } };
+      layout[`xaxis${id}`] = { ...xaxis, domain: x, anchor: `y${id}`, ...(place ? { matches: "x" } : {}), ...(place + columns < panels.length ? inner : {}) };
+      layout[`yaxis${id}`] = { ...yaxis, domain: y, anchor: `x${id}`, ...(place ? { matches: "y" } : {}), ...(column ? inner : {}) };
+      layout.annotations.push({
+        text: safe(titles[panel]), x: (x[0] + x[1]) / 2, y: y[1], xref: "paper", yref: "paper", xanchor: "center", yanchor: "bottom",
+        showarrow: false, font: { size: 13.5, color: variable("--text") },
+      });
+    });
+    return layout;
+  };
+
+  const traces = (shown, panels, log, bands, limits) => {
     const lines = [], areas = [];
     const names = { x: axis.selectedOptions[0].text, y: metric.selectedOptions[0].text };
     for (const item of shown) {
       const [xs, means, stds] = lineOf(item).map((at) => (at === null ? null : arrays[at]));
       const look = curves[item.curve], colour = ink(look.colour);
+      const id = suffix(panels.indexOf(look.panel)), axes = { xaxis: `x${id}`, yaxis: `y${id}` };
+      const start = log && limits ? means.findIndex((value) => value >= 10 ** limits[0]) : 0; // nodes begin equal
       if (bands && stds) {
         const floor = log && limits ? 10 ** (limits[0] - 2) : -Infinity;
-        const known = means.map((_, k) => k).filter((k) => means[k] !== null && !(log && means[k] <= 0));
+        const known = means.map((_, k) => k).filter((k) => means[k] !== null && !(log && (means[k] <= 0 || k < start)));
         areas.push({
           x: [...known.map((k) => xs[k]), ...known.toReversed().map((k) => xs[k])],
           y: [...known.map((k) => means[k] + (stds[k] ?? 0)), ...known.toReversed().map((k) => Math.max(floor, means[k] - (stds[k] ?? 0)))],
-          type: "scatter", mode: "lines", line: { width: 0 }, fill: "toself", fillcolor: faded(colour, 0.14), hoverinfo: "skip",
+          type: "scatter", mode: "lines", line: { width: 0 }, fill: "toself", fillcolor: faded(colour, 0.14), hoverinfo: "skip", ...axes,
         });
       }
       const seeds = look.seeds === 1 ? "one seed" : `${look.seeds} seeds`;
       lines.push({
-        x: xs, y: log ? means.map((value) => (value > 0 ? value : null)) : means, name: item.title,
+        x: xs, y: log ? means.map((value, k) => (value > 0 && k >= start ? value : null)) : means, name: item.title,
         type: "scatter", mode: "lines+markers", connectgaps: true,
         line: { color: colour, width: 2, dash: look.dash }, opacity: 0.95,
         marker: { symbol: look.symbol, size: 6.5, color: colour, maxdisplayed: 7 },
-        hoverinfo: "text",
+        hoverinfo: "text", ...axes,
         hovertext: means.map((value, k) => value === null ? "" : `<b>${safe(item.title)}</b><br>${safe(names.y)} ${short(value)}` +
           `${stds ? ` ± ${short(stds[k] ?? 0)}` : ""}<br>${safe(names.x)} ${short(xs[k])} · ${seeds}`),
       });
@@ -75,21 +105,23 @@ function explorer(element) {
     find(".shown").textContent = `${shown.length} of ${items.length} curves${remark}`;
     const limits = range(lines, log, bands);
     const decades = log && limits ? limits[1] - limits[0] : 0;
+    const xaxis = {
+      ...axisStyle(), title: { text: safe(axis.selectedOptions[0].text), standoff: 8 },
+      ...(axis.value === "bytes_sent" ? { ticksuffix: "B" } : {}),
+      ...(["epoch", "sim_time", "train_seconds"].includes(axis.value) ? { exponentformat: "e" } : { tickformat: "~s" }),
+    };
+    const yaxis = {
+      ...axisStyle(), title: { text: safe(metric.selectedOptions[0].text), standoff: 10 }, type, range: limits,
+      ...(log ? logTicks(decades) : { exponentformat: "e" }),
+    };
+    const used = titles.map((_, panel) => panel).filter((panel) => shown.some((item) => curves[item.curve].panel === panel));
+    const panels = used.length ? used : [0];
     const layout = {
       ...chartStyle(), hovermode: "closest", dragmode: touch ? false : "zoom",
-      uirevision: [metric.value, axis.value, type].join(),
-      xaxis: {
-        ...axisStyle(), title: { text: safe(axis.selectedOptions[0].text), standoff: 8 },
-        ...(axis.value === "bytes_sent" ? { ticksuffix: "B" } : {}),
-        ...(["epoch", "sim_time", "train_seconds"].includes(axis.value) ? { exponentformat: "e" } : { tickformat: "~s" }),
-      },
-      yaxis: {
-        ...axisStyle(), title: { text: safe(metric.selectedOptions[0].text), standoff: 10 }, type, range: limits,
-        ...(log ? logTicks(decades) : { exponentformat: "e" }),
-      },
+      uirevision: [metric.value, axis.value, type].join(), ...arrange(panels, xaxis, yaxis),
     };
     const P = await plotly();
-    await P.react(chart, traces(shown, log, bands, limits), layout, chartOptions);
+    await P.react(chart, traces(shown, panels, log, bands, limits), layout, chartOptions);
   }
 
   // Metrics per step know steps only; an axis that the metric does not have is not offered.
@@ -126,6 +158,8 @@ function explorer(element) {
   }));
   offer();
   inView(chart, draw);
+  let columns = fitting();
+  addEventListener("resize", () => { if (columns !== fitting()) { columns = fitting(); if (drawn) draw(); } });
   redraws.push(() => { if (drawn) draw(); });
 }
 document.querySelectorAll(".explorer").forEach(explorer);

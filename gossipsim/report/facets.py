@@ -1,0 +1,133 @@
+"""Panels: which swept settings get a panel per value, and which are compared within a panel.
+
+Methods are compared under equal conditions, so graphs and other conditions form the panels, and strategies and
+optimizers the lines. Tables use the same order for their columns and rows.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+
+from gossipsim.report.style import TOPOLOGY, Composition, Styles
+from gossipsim.results import Cell
+
+MAX_UNSPLIT_CURVES = 8  # curves in one panel
+MAX_PANEL_CURVES = 12  # curves that a panel of several may hold
+MAX_LINES = 48  # in any panel; more cannot be told apart
+MAX_PANELS = 9
+MAX_COLUMNS = 4
+METHODS = ("optimizer", "strategy")
+_MIN_REPEATS = 1.5  # panels per line, on average; settings that are zipped have 1
+
+Setting = Callable[[Cell], str]
+"""The value of a cell in one setting, as text."""
+
+
+@dataclass(frozen=True)
+class Facets:
+    """The panels of a figure; ``get_title`` gives the title of a cell's panel, ``paths`` the settings in it."""
+
+    styles: Styles
+    paths: tuple[str, ...] = ()
+    keys: tuple[Setting, ...] = field(default=(), repr=False)
+
+    @classmethod
+    def split(
+        cls, styles: Styles, parts: Composition, titled: Mapping[str, Setting], without: Collection[str] = ()
+    ) -> Facets:
+        """A panel per combination of the `titled` settings. Styles show the others, except the paths in `without`."""
+        rests = parts.rest([*without, *titled]) if without or titled else styles.rests
+        in_titles = {"topology" if path == TOPOLOGY else path for path in titled}
+        return cls(replace(styles, rests=rests, titled=frozenset(in_titles)), tuple(titled), tuple(titled.values()))
+
+    def get_title(self, cell: Cell) -> str:
+        return ", ".join(key(cell) for key in self.keys)
+
+    @property
+    def splits_by_topology(self) -> bool:
+        return TOPOLOGY in self.paths
+
+    def arrange(self, cells: Sequence[Cell]) -> tuple[list[str], int]:
+        """The titles row by row, and the number of columns. Of two settings, the first has a column per value."""
+        panels = {self.get_title(cell): [key(cell) for key in self.keys] for cell in cells}
+        columns = list(dict.fromkeys(tuple(values[:1]) for values in panels.values()))
+        rows = list(dict.fromkeys(tuple(values[1:]) for values in panels.values()))
+        if len(rows) * len(columns) == len(panels) and 1 < len(columns) <= MAX_COLUMNS:
+            return [", ".join(column + row) for row in rows for column in columns], len(columns)
+        row_count = -(-len(panels) // MAX_COLUMNS)
+        return list(panels), -(-len(panels) // max(row_count, 1))
+
+
+def read_setting(path: str, styles: Styles, parts: Composition, cell: Cell) -> str:
+    """A cell's value in a setting: a swept path, or task, model or optimizer."""
+    if path == "optimizer":
+        return styles.group(cell.labels[path])
+    if path in cell.labels:
+        return cell.labels[path]
+    return styles.topology(cell.labels["cell"]) if path == TOPOLOGY else parts.value(cell.labels["cell"], path)
+
+
+def list_settings(
+    cells: Sequence[Cell], styles: Styles, parts: Composition, without: Collection[str] = ()
+) -> dict[str, Setting]:
+    """The settings in which cells differ: the topology, other conditions, then methods; those with few values first."""
+    excluded = {TOPOLOGY if path.startswith(f"{TOPOLOGY}.") else path for path in without}
+    paths = [path for path in (TOPOLOGY, "task", "model", "optimizer", *parts.paths()) if path not in excluded]
+    settings: dict[str, Setting] = {path: partial(read_setting, path, styles, parts) for path in paths}
+    counts = {path: count_values(cells, [setting]) for path, setting in settings.items()}
+    order = sorted(paths, key=lambda path: (path != TOPOLOGY, path in METHODS, counts[path]))
+    return {path: settings[path] for path in order if counts[path] > 1}
+
+
+def count_values(cells: Sequence[Cell], settings: Collection[Setting]) -> int:
+    """The number of combinations of these settings among the cells."""
+    return len({tuple(setting(cell) for setting in settings) for cell in cells})
+
+
+def add_dependent(cells: Sequence[Cell], settings: Mapping[str, Setting], paths: Sequence[str]) -> dict[str, Setting]:
+    """The settings at `paths`, and those whose values they determine, as with zip."""
+    chosen = {path: settings[path] for path in paths}
+    count = count_values(cells, chosen.values())
+    return chosen | {
+        path: key for path, key in settings.items() if count_values(cells, [*chosen.values(), key]) == count
+    }
+
+
+def is_crossed(cells: Sequence[Cell], settings: Mapping[str, Setting], paths: Collection[str]) -> bool:
+    """Whether the values of the other settings recur for different values of those at `paths`, as in a grid."""
+    others = count_values(cells, [setting for path, setting in settings.items() if path not in paths])
+    return others > 1 and count_values(cells, settings.values()) >= _MIN_REPEATS * others
+
+
+def choose_facets(
+    cells: Sequence[Cell],
+    styles: Styles,
+    parts: Composition,
+    *,
+    without: Collection[str] = (),
+    only_if_crowded: bool = False,
+) -> Facets:
+    """With two settings, a panel per value of one; with more, per pair of values if there is room.
+
+    Args:
+        without: swept paths that the figure shows otherwise.
+        only_if_crowded: use as few panels as the curves need.
+    """
+    settings = list_settings(cells, styles, parts, without)
+    curves = list({tuple(key(cell) for key in settings.values()): cell for cell in cells}.values())
+    crowded = len(curves) > MAX_UNSPLIT_CURVES
+    counts = ((1, 2) if crowded else ()) if only_if_crowded else (2, 1)
+    choices = [
+        add_dependent(curves, settings, paths) for count in counts for paths in itertools.combinations(settings, count)
+    ]
+    crossed = [titled for titled in choices if is_crossed(curves, settings, titled)]
+    for max_curves in (MAX_UNSPLIT_CURVES, MAX_PANEL_CURVES, 2 * MAX_PANEL_CURVES, MAX_LINES):
+        for titled in crossed or (choices if crowded else ()):
+            sizes = Counter(tuple(key(cell) for key in titled.values()) for cell in curves)
+            if len(sizes) <= MAX_PANELS and 1 < max(sizes.values()) <= max_curves:
+                return Facets.split(styles, parts, titled, without)
+    return Facets.split(styles, parts, {}, without)
