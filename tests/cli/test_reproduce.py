@@ -163,7 +163,8 @@ def test_reproduce_refuses_an_empty_selection_and_damaged_findings(place: Workpl
 
 
 def test_long_papers_run_only_by_name() -> None:
-    assert set(list_papers()) - set(list_default_papers(quick=False)) == {"clipped_gossip_mnist", "opacus_mnist"}
+    long_papers = {"clipped_gossip_dumbbell", "clipped_gossip_mnist", "opacus_mnist"}
+    assert set(list_papers()) - set(list_default_papers(quick=False)) == long_papers
 
 
 @pytest.mark.parametrize("name", list_papers())
