@@ -27,9 +27,8 @@ results = gs.train(
     seeds=range(3),
 )
 
-figure, (left, right) = plt.subplots(1, 2, figsize=(6, 3.2), sharey=True, layout="constrained")
-results.plot("local_test_accuracy_mean", x="step", ax=left)
-results.plot("local_test_accuracy_mean", x="bytes_sent", ax=right)
-right.set(xscale="log", ylabel="")
-right.get_legend().remove()
+figure, ax = plt.subplots(figsize=(5.4, 3.4), layout="constrained")
+results.plot("local_test_accuracy_mean", x="bytes_sent", ax=ax)
+ax.set_xscale("log", nonpositive="mask")
+ax.set_ylim(0.3, 1)
 figure.savefig("compression.png", dpi=150)

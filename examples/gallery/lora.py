@@ -30,5 +30,6 @@ results = gs.train(
 )
 
 figure, ax = plt.subplots(figsize=(5.4, 3.4), layout="constrained")
-results.plot("test_accuracy", x="bytes_sent", ax=ax).set_xscale("log")
+results.plot("test_accuracy", x="bytes_sent", ax=ax)
+ax.set_xscale("log", nonpositive="mask")
 figure.savefig("lora.png", dpi=150)

@@ -13,11 +13,13 @@ labels = (inputs @ torch.randn(40, 2) @ torch.randn(16, 2, 1) > 0).long().squeez
 train = gs.per_node([(x[:40], y[:40]) for x, y in zip(inputs, labels, strict=True)])
 test = gs.per_node([(x[40:], y[40:]) for x, y in zip(inputs, labels, strict=True)])
 
+# The nodes must send something, so the bias of the first layer is always shared.
+personal = {"no layer": None, "last layer": ["1.*"], "both layers": ["0.weight", "1.*"]}
 results = gs.train(
     lambda: nn.Sequential(nn.Linear(40, 2), nn.Linear(2, 2)),
     train,
     test=test,
-    personal=gs.sweep(nothing=None, last=["1.*"], most=["0.weight", "1.*"]),
+    personal=gs.sweep(**personal),
     topology="complete",
     optimizer=torch.optim.SGD,
     lr=0.2,
@@ -29,4 +31,5 @@ results = gs.train(
 
 figure, ax = plt.subplots(figsize=(5.4, 3.4), layout="constrained")
 results.plot("own_test_accuracy_mean", x="step", ax=ax)
+ax.set(ylabel="accuracy on own test data", ylim=(0.35, 0.95))
 figure.savefig("personal_layers.png", dpi=150)

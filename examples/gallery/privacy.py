@@ -20,8 +20,9 @@ results = gs.train(
     seeds=range(3),
 )
 
-figure, (left, right) = plt.subplots(1, 2, figsize=(6, 3.2), layout="constrained")
+figure, (left, right) = plt.subplots(1, 2, figsize=(5.4, 3.4), layout="constrained")
 results.plot("test_accuracy", x="step", ax=left)
 results.plot("epsilon", x="step", ax=right)
+left.legend(left.lines, levels, frameon=False)
 right.get_legend().remove()
 figure.savefig("privacy.png", dpi=150)

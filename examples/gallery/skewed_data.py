@@ -1,27 +1,27 @@
-"""Which method copes with skewed data?"""
+"""What helps if the nodes' data are skewed?"""
 
-import matplotlib.pyplot as plt
 import torch
 
 import gossipsim as gs
 
-partitions = {"random shards": gs.data.IID(), "sorted by label": gs.data.Sorted()}
+partitions = {"random": gs.data.IID(), "three classes": gs.data.ClassesPerNode(3), "sorted": gs.data.Sorted()}
+results = gs.train(
+    gs.models.LogisticRegression,
+    gs.tasks.DigitsSupervisedTask(),
+    nodes=16,
+    topology="ring",
+    partition=gs.sweep(**partitions),
+    strategy=gs.sweep(gossip="LocalThenGossip", tracking="GradientTracking"),
+    optimizer=torch.optim.SGD,
+    lr=0.2,
+    batch_size=16,
+    steps=200,
+    eval_every="auto",
+    seeds=range(3),
+)
 
-figure, axes = plt.subplots(1, 2, figsize=(6, 3.2), sharey=True, layout="constrained")
-for ax, (title, partition) in zip(axes, partitions.items(), strict=True):
-    results = gs.train(
-        gs.models.LogisticRegression,
-        gs.tasks.DigitsSupervisedTask(),
-        nodes=16,
-        topology="ring",
-        partition=partition,
-        strategy=gs.sweep(gossip="LocalThenGossip", tracking="GradientTracking", centralized="AllReduce"),
-        optimizer=torch.optim.SGD,
-        lr=0.2,
-        batch_size=16,
-        steps=400,
-        eval_every="auto",
-        seeds=range(3),
-    )
-    results.plot("local_test_accuracy_mean", x="step", ax=ax).set_title(title)
-figure.savefig("skewed_data.png", dpi=150)
+ax = results.plot("local_test_accuracy_mean", x="step", panels="strategy")
+ax.figure.legends.clear()
+ax.figure.legend(ax.lines, partitions, loc="outside lower center", ncols=3, frameon=False)
+ax.figure.set_size_inches(5.4, 3.4)
+ax.figure.savefig("skewed_data.png", dpi=150)

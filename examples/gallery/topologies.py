@@ -15,12 +15,13 @@ graphs = {
 results = gs.train(
     gs.models.LogisticRegression,
     gs.tasks.DigitsSupervisedTask(),
+    nodes=32,
     topology=gs.sweep(**graphs),
     partition=gs.data.ClassesPerNode(2),
     optimizer=torch.optim.SGD,
     lr=0.5,
     batch_size=16,
-    steps=200,
+    steps=100,
     eval_every="auto",
     seeds=range(3),
 )
@@ -29,6 +30,7 @@ layout = [list(graphs), ["curves"] * 4]
 figure, axes = plt.subplot_mosaic(layout, figsize=(5.4, 4), height_ratios=[1, 3], layout="constrained")
 curves = results.plot("local_test_accuracy_mean", x="step", ax=axes["curves"])
 for (name, graph), line in zip(graphs.items(), curves.lines, strict=True):
-    nx.draw_kamada_kawai(graph, ax=axes[name], node_size=8, node_color=line.get_color(), width=0.3, edge_color="gray")
-    axes[name].set(title=name, aspect="equal")
+    places = {node: node[::-1] for node in graph} if name == "grid" else nx.circular_layout(graph)
+    nx.draw(graph, places, axes[name], node_size=8, node_color=line.get_color(), width=0.25, edge_color="gray")
+    axes[name].set(title=name, aspect="equal", adjustable="datalim")
 figure.savefig("topologies.png", dpi=150)

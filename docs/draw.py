@@ -1,0 +1,60 @@
+"""Draws the figures of the gallery and the tutorials again, and prints the seconds of each script.
+
+    python docs/draw.py [NAME...]
+
+A name is that of a script in examples/gallery, such as `privacy`, or `tutorials`. Without names, all are drawn.
+"""
+
+from __future__ import annotations
+
+import argparse
+import io
+import runpy
+import tempfile
+import time
+from contextlib import chdir, redirect_stdout
+from pathlib import Path
+
+import matplotlib.pyplot as plt
+from PIL import Image
+
+DOCS = Path(__file__).resolve().parent
+SCRIPTS = {script.stem: script for script in sorted((DOCS.parent / "examples" / "gallery").glob("*.py"))}
+ASSETS = DOCS / "assets" / "gallery"
+NAMES = [*SCRIPTS, "tutorials"]
+
+
+def store_figure(name: str) -> None:
+    """Copies a figure from the working directory to the manual. A palette makes the file a third of the size."""
+    with Image.open(f"{name}.png") as figure:
+        small = figure.convert("RGB").quantize(256, Image.Quantize.MAXCOVERAGE, dither=Image.Dither.NONE)
+    small.save(ASSETS / f"{name}.png", optimize=True)
+
+
+def draw_script(name: str) -> None:
+    """Runs a script of the gallery in an empty folder, so that no stored results are reused."""
+    with tempfile.TemporaryDirectory() as folder, chdir(folder), redirect_stdout(io.StringIO()):
+        runpy.run_path(str(SCRIPTS[name]), run_name="__main__")
+        store_figure(name)
+    plt.close("all")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Draws the figures of the gallery and the tutorials again.")
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"{', '.join(NAMES)}; default: all")
+    names = parser.parse_args().names or NAMES
+    if unknown := [name for name in names if name not in NAMES]:
+        parser.error(f"unknown: {', '.join(unknown)}; choose from {', '.join(NAMES)}")
+    plt.switch_backend("agg")
+    for name in names:
+        start = time.perf_counter()
+        start_cpu = time.process_time()
+        if name == "tutorials":
+            runpy.run_path(str(DOCS / "tutorials" / "draw.py"))["main"]()
+        else:
+            draw_script(name)
+        print(f"{name}: {time.perf_counter() - start:.0f} s ({time.process_time() - start_cpu:.0f} s of CPU)")
+
+
+if __name__ == "__main__":
+    main()
