@@ -22,7 +22,7 @@ _STANDARD_SECTIONS = ("Args", "Attributes", "Returns", "Yields", "Raises", "Warn
 
 def escape(text: str) -> str:
     """Prose with formulas in it: `_`, `*`, `<` and `[` outside code are themselves."""
-    pieces = re.split(r"(`[^`]*`)", text)
+    pieces = re.split(r"(`+[^`]*`+)", text)
     return "".join(piece if piece.startswith("`") else _escape_characters(piece) for piece in pieces)
 
 
@@ -99,7 +99,9 @@ def _convert_prose(text: str, owner: griffe.Object) -> str:
     text = "".join(piece if index % 2 else escape(piece) for index, piece in enumerate(pieces))
     # Any other section, such as "Network:", is a group of arguments with that title.
     text = _SECTION.sub(lambda match: match[0] if match[1] in _STANDARD_SECTIONS else f"Args: {match[0]}", text)
-    return _ROLE.sub(lambda match: _link(match[2], owner, is_short=bool(match[1])), text)
+    text = _ROLE.sub(lambda match: _link(match[2], owner, is_short=bool(match[1])), text)
+    # Griffe would take the words before a colon for the type of the result.
+    return re.sub(r"(?<=^Returns:\n).*", lambda line: line[0].replace(": ", "&#58; "), text, flags=re.MULTILINE)
 
 
 def _link(name: str, owner: griffe.Object, *, is_short: bool) -> str:
