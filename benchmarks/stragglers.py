@@ -43,6 +43,15 @@ PACES = ("one slow rank", "random delays", "no stragglers")
 SHARDS = ("IID", "skewed")
 RATES = (0.4, 0.2, 0.8, 0.1)
 TUNING_SEEDS = (100, 101)
+BEST_RATES = {
+    ("IID", "DDP"): (0.4, 0.4, 0.4),
+    ("IID", "default"): (0.4, 0.4, 0.8),
+    ("IID", "tracking"): (0.4, 0.2, 0.4),
+    ("skewed", "DDP"): (0.8, 0.8, 0.8),
+    ("skewed", "default"): (0.4, 0.4, 0.4),
+    ("skewed", "tracking"): (0.2, 0.2, 0.2),
+}
+"""The results of `--tune`, for each of PACES."""
 TARGET = 0.9
 STEP_SECONDS = 0.1
 MAX_SECONDS = 90.0
@@ -167,11 +176,20 @@ def tune(case: Case) -> float:
     return min(totals, key=totals.__getitem__)
 
 
+def tune_all(cells: list[Case], pool: ProcessPoolExecutor) -> dict[Case, float]:
+    """The best rate of each cell. The pace does not change the steps of DDP, so it is tuned once."""
+    tuned_as = {cell: cell._replace(pace="no stragglers") if cell.method == "DDP" else cell for cell in cells}
+    distinct = list(dict.fromkeys(tuned_as.values()))
+    rates = dict(zip(distinct, pool.map(tune, distinct), strict=True))
+    return {cell: rates[tuned_as[cell]] for cell in cells}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=int, default=5)
     parser.add_argument("--jobs", type=int, default=4, help="runs at a time; they mostly sleep")
     parser.add_argument("--shards", nargs="+", choices=SHARDS, default=SHARDS)
+    parser.add_argument("--tune", action="store_true", help="search the learning rates again, for 15 minutes")
     options = parser.parse_args()
     torch.set_num_threads(1)
     for train in (True, False):
@@ -180,19 +198,19 @@ def main() -> None:
     gs.Decentralized(warm_model, torch.optim.SGD(warm_model.parameters())).close()
     gc.freeze()
     cells = [Case(*values) for values in itertools.product(options.shards, PACES, METHODS)]
-    # The pace does not change the steps of DDP.
-    tuned_as = {cell: cell._replace(pace="no stragglers") if cell.method == "DDP" else cell for cell in cells}
     with ProcessPoolExecutor(options.jobs, multiprocessing.get_context("fork")) as pool:
-        tuned = list(dict.fromkeys(tuned_as.values()))
-        rates = dict(zip(tuned, pool.map(tune, tuned), strict=True))
-        runs = [cell._replace(lr=rates[tuned_as[cell]], seed=seed) for seed in range(options.seeds) for cell in cells]
+        rates = {cell: BEST_RATES[cell.shards, cell.method][PACES.index(cell.pace)] for cell in cells}
+        if options.tune:
+            rates = tune_all(cells, pool)
+        runs = [cell._replace(lr=rates[cell], seed=seed) for seed in range(options.seeds) for cell in cells]
         seconds = np.reshape(list(pool.map(measure, runs)), (options.seeds, len(cells)))
+    gc.unfreeze()
     medians = dict(zip(cells, np.median(seconds, axis=0), strict=True))
     print(f"Seconds to {TARGET:.0%}, median and range of {options.seeds} seeds")
     for cell, own in zip(cells, seconds.T, strict=True):
         speedup = medians[cell._replace(method="DDP")] / medians[cell]
         times = f"{medians[cell]:5.1f} ({own.min():.1f} to {own.max():.1f})"
-        print(f"{cell.shards:7}{cell.pace:15}{cell.method:9}lr {rates[tuned_as[cell]]:<5} {times:21} {speedup:.2f} x")
+        print(f"{cell.shards:7}{cell.pace:15}{cell.method:9}lr {rates[cell]:<5} {times:21} {speedup:.2f} x")
 
 
 if __name__ == "__main__":
