@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Sized
 from os import PathLike, fspath
 from pathlib import Path
 from typing import Any, Literal, Unpack
@@ -278,7 +278,8 @@ def _count_nodes(arguments: Mapping[str, Any], topology: Any) -> int:
     for by_node in (*listed, arguments["partition"]):
         if isinstance(by_node, list | tuple):
             return len(by_node)
-    return len(topology) if hasattr(topology, "nodes") else 8
+    graphs = topology.values if isinstance(topology, Sweep) else [topology]
+    return next((len(graph) for graph in graphs if hasattr(graph, "nodes") and isinstance(graph, Sized)), 8)
 
 
 def _collect_trainer_params(arguments: Mapping[str, Any], grid: Grid) -> dict[str, Any]:

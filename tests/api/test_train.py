@@ -55,6 +55,11 @@ def train(**changes: Any) -> gs.Results:
     return gs.train(given.pop("model"), given.pop("train"), **given)
 
 
+def test_swept_graphs_give_the_number_of_nodes() -> None:
+    results = train(nodes=None, topology=gs.sweep(nx.path_graph(3), nx.cycle_graph(3)))
+    assert [len(run.parameters()) for run in results.runs] == [3, 3]
+
+
 def by_node(labels: Any, nodes: int, generator: torch.Generator) -> list[torch.Tensor]:
     return list(torch.arange(len(labels)).tensor_split(nodes))
 
