@@ -51,6 +51,12 @@ class Facets:
     def splits_by_topology(self) -> bool:
         return TOPOLOGY in self.paths
 
+    def name_line(self, cell: Cell) -> str:
+        """The swept values of a cell that the title of its panel does not state."""
+        label = cell.labels["cell"]
+        has_several = not self.splits_by_topology and len(self.styles.names("topology")) > 1
+        return ", ".join(filter(None, (self.styles.topology(label) * has_several, self.styles.rest(label))))
+
     def arrange(self, cells: Sequence[Cell]) -> tuple[list[str], int]:
         """The titles row by row, and the number of columns. Of two settings, the first has a column per value."""
         panels = {self.get_title(cell): [key(cell) for key in self.keys] for cell in cells}

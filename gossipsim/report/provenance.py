@@ -35,7 +35,7 @@ _README = """\
 | `summary.json` | status of the runs, best values |
 | `results.csv` | one row per run: last and best value of each metric |
 | `results_mean.csv` | one row per cell: mean, standard deviation, half the 95% confidence interval |
-| `tables/<task>/<model>.tex`, `.md` | tables for papers; `gossipsim table` creates others |
+| `tables/<task>/<model>.tex`, `.md` | tables for papers, more in `<model>/`; `gossipsim table` creates others |
 | `report.html` | one self-contained page: tables, curves, topologies, data |
 | `plots/<name>.png`, `.pdf` | the figures defined in the configuration |
 | `plots/<task>/<model>/` | curves, also against bytes and simulated time; `steps/`: metrics logged per step |

@@ -1,7 +1,7 @@
 """The tables of the report and of papers, before they are typeset: cells by metrics, or one metric by two axes.
 
-Numbers are means over the complete seeds of a cell. In each column the best one is marked, and those that do not differ
-from it significantly.
+Numbers are means over the complete seeds of a cell. In each column the best one is marked, and whether it is
+significantly better than all others.
 """
 
 from __future__ import annotations
@@ -9,14 +9,25 @@ from __future__ import annotations
 import json
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from gossipsim.config.models import AXIS_ALIASES
 from gossipsim.config.names import shorten_paths
 from gossipsim.report import metrics as report_metrics
-from gossipsim.report.labels import split_shared_labels
-from gossipsim.results import COUNTERS, LABELS, Cell, Mode, Summary, compare, list_recorded_metrics, summarize
+from gossipsim.report.facets import METHODS, Setting, add_dependent, count_values, is_crossed
+from gossipsim.report.labels import join_labels, split_shared_labels
+from gossipsim.results import (
+    COUNTERS,
+    LABELS,
+    Cell,
+    Comparison,
+    Mode,
+    Summary,
+    compare,
+    list_recorded_metrics,
+    summarize,
+)
 from gossipsim.results.long_format import display_swept_value
 from gossipsim.results.metrics import DERIVED_COUNTERS
 
@@ -29,11 +40,15 @@ _NOT_RANKED = (*COUNTERS, "consensus", "feasibility", "feasibility_worst")
 
 @dataclass(frozen=True)
 class Entry:
-    """One entry; ``mark`` is "best", "tie" or "", ``seeds`` is "2 of 3" if one of them has no value."""
+    """One entry; ``mark`` is "best", "tie" or "", ``seeds`` is "2 of 3" if one of them has no value.
+
+    ``significant`` is set for a best entry that is significantly better than all others.
+    """
 
     summary: Summary
     mark: str = ""
     seeds: str = ""
+    significant: bool = False
 
 
 @dataclass(frozen=True)
@@ -53,7 +68,8 @@ class Row:
 class Table:
     """``heads`` are the titles of the labels, ``columns`` those of the numbers; ``metrics`` has the metric of each.
 
-    ``shared`` has the labels that are the same in all rows and were taken out of them.
+    ``shared`` has the labels that are the same in all rows and were taken out of them. ``pivot_metric`` is set if
+    all columns show this metric, for different values of an axis.
     """
 
     heads: list[str]
@@ -62,6 +78,7 @@ class Table:
     rows: list[Row]
     cells: list[Cell]
     shared: str = ""
+    pivot_metric: str = ""
 
     def drop_shared_labels(self) -> Table:
         """The same table with what all rows share of task, model, optimizer and cell moved to ``shared``."""
@@ -74,23 +91,50 @@ class Table:
             replace(row, labels=[short.get(head, full[head]) for head in heads])
             for row, full, short in zip(self.rows, labels, distinct, strict=True)
         ]
-        return replace(self, heads=heads, rows=rows, shared=shared)
+        return replace(self, heads=heads, rows=rows, shared=join_labels([self.shared, shared]))
 
-    def note(self, *, best: str, tie: str, spread: str = "standard deviation") -> str:
+    def split_cell_labels(self) -> Table:
+        """The same table with a column of values for each swept path, instead of one with ``path=value, ...``."""
+        cells = [row.cell for row in self.rows if row.cell is not None]
+        if "cell" not in self.heads or len(cells) < max(2, len(self.rows)):
+            return self
+        axes, index = Axes(list(dict.fromkeys(path for cell in cells for path in cell.swept))), self.heads.index("cell")
+        paths = [path for path in axes.swept if len({axes.value(cell, path) for cell in cells}) > 1]
+        paths = [path for path in paths if path not in self.heads]
+        labels = [
+            [*row.labels[:index], *(axes.value(cell, path) for path in paths), *row.labels[index + 1 :]]
+            for row, cell in zip(self.rows, cells, strict=True)
+        ]
+        if len(set(map(tuple, labels))) < len(labels):
+            return self
+        heads = [*self.heads[:index], *map(axes.short, paths), *self.heads[index + 1 :]]
+        return replace(self, heads=heads, rows=[replace(r, labels=n) for r, n in zip(self.rows, labels, strict=True)])
+
+    def condense(self) -> Table:
+        """The table for a paper: the note has what all rows share, including the number of seeds."""
+        if self.pivot_metric or not self.cells:
+            return self
+        table = self.drop_shared_labels().split_cell_labels()
+        counts = {row.labels[-1] for row in table.rows}
+        if table.heads[-1] != "n" or len(table.heads) == 1 or len(counts) > 1 or not "".join(counts).isdigit():
+            return table
+        return replace(table, heads=table.heads[:-1], rows=[replace(r, labels=r.labels[:-1]) for r in table.rows])
+
+    def note(self, *, best: str, star: str = "*", spread: str = "standard deviation") -> str:
         """What all rows share, the meaning of numbers and marks, and the number of seeds.
 
         Args:
-            best, tie: the table's marks for the best value and its ties.
+            best, star: the table's marks for the best value, and for one that is significantly better than the others.
             spread: the statistic after ±.
         """
         counts = sorted({len(cell.complete) for cell in self.cells if cell.complete})
         seeds = f"n = {counts[0]}" if len(counts) == 1 else f"n = {counts[0]} to {counts[-1]}" if counts else ""
         marked = any(entry and entry.mark for row in self.rows for entry in row.numbers)
         has_groups = marked and (len({row.block for row in self.rows}) > 1)
-        groups_note = "Best values and ties are marked per column and row group." if has_groups else ""
+        groups_note = "Best values are marked per column and row group." if has_groups else ""
         parts = (
             f"All rows: {self.shared}." if self.shared else "",
-            explain_marks(self.cells, best=best, tie=tie, spread=spread),
+            explain_marks(self.cells, best=best if marked else "", star=star, spread=spread),
             groups_note,
             f"{seeds} seed{'s' * (counts != [1])}." if seeds else "",
         )
@@ -126,9 +170,9 @@ def build_cell_table(
     rows = []
     for block, members in _group_blocks(cells).items():
         ordered = report_metrics.rank_cells(members, rank_by) if rank_by else members
-        marked = {metric: mark_cells(ordered, metric) for metric in column_metrics}
+        entries = [_build_entries(ordered, metric) for metric in column_metrics]
         for position, cell in enumerate(ordered):
-            numbers = [_build_entry(cell, metric, marked[metric][position]) for metric in column_metrics]
+            numbers = [column[position] for column in entries]
             rows.append(Row([*(cell.labels[head] for head in heads), format_seeds(cell)], numbers, block, cell))
     return Table(
         [*heads, "n"],
@@ -183,30 +227,48 @@ def build_pivot_table(
             )
         line[axes.value(cell, column_axis)] = cell
     titles = list(dict.fromkeys(axes.value(cell, column_axis) for cell in cells))
-    ordered = {k: grid[k] for block in dict.fromkeys(k[:-1] for k in grid) for k in grid if k[:-1] == block}
-    marked = _mark_pivot_cells(ordered, titles, metric)
-    lines = [
-        Row(
-            list(labels),
-            [_build_entry(line.get(title), metric, marked.get((labels, title), ""), count=True) for title in titles],
-            labels[:-1],
-        )
-        for labels, line in ordered.items()
-    ]
-    return Table([axes.short(axis) for axis in row_axes], titles, [metric] * len(titles), lines, list(cells))
+    heads = [axes.short(axis) for axis in row_axes]
+    return Table(
+        heads, titles, [metric] * len(titles), _build_pivot_rows(grid, titles, metric), list(cells), "", metric
+    )
 
 
-def _mark_pivot_cells(
-    grid: dict[tuple[str, ...], dict[str, Cell]], titles: Sequence[str], metric: str
-) -> dict[tuple[tuple[str, ...], str], str]:
-    """Best and ties of each column, among the lines of each block."""
-    marked = {}
-    for title in titles:
-        for block in dict.fromkeys(labels[:-1] for labels in grid):
-            block_cells = {k: line[title] for k, line in grid.items() if k[:-1] == block and title in line}
-            for labels, mark in zip(block_cells, mark_cells(list(block_cells.values()), metric), strict=True):
-                marked[labels, title] = mark
-    return marked
+def build_comparison_table(cells: Sequence[Cell], settings: Mapping[str, Setting], metric: str) -> Table | None:
+    """One metric with methods in rows, and graphs or another condition in columns; None unless settings form a grid.
+
+    Args:
+        settings: those in which the cells differ, conditions first. Further conditions form row groups.
+    """
+    choices = (add_dependent(cells, settings, [path]) for path in settings)
+    columns = next((choice for choice in choices if is_crossed(cells, settings, choice)), None)
+    if columns is None or count_values(cells, settings.values()) < len(cells):
+        return None
+    paths = [path for path in settings if path not in columns]
+    heads = shorten_paths(paths)
+    grid: dict[tuple[str, ...], dict[str, Cell]] = {}
+    for cell in cells:
+        labels = (settings[path](cell).removeprefix(f"{head}=") for path, head in zip(paths, heads, strict=True))
+        grid.setdefault(tuple(labels), {})[", ".join(key(cell) for key in columns.values())] = cell
+    titles = list(dict.fromkeys(", ".join(key(cell) for key in columns.values()) for cell in cells))
+    compared = len(add_dependent(cells, settings, paths[-1:]).keys() & {*paths} | {*METHODS} & {*paths})
+    rows = _build_pivot_rows(grid, titles, metric, compared)
+    shared, _ = split_shared_labels([cell.labels for cell in cells])
+    return Table(heads, titles, [metric] * len(titles), rows, list(cells), shared, metric)
+
+
+def _build_pivot_rows(
+    grid: Mapping[tuple[str, ...], Mapping[str, Cell]], titles: Sequence[str], metric: str, compared: int = 1
+) -> list[Row]:
+    """The rows, in blocks that differ only in their last `compared` labels; each column of a block has a best entry."""
+    rows = []
+    for block in dict.fromkeys(labels[:-compared] for labels in grid):
+        lines = {labels: line for labels, line in grid.items() if labels[:-compared] == block}
+        columns = []
+        for title in titles:
+            present = {labels: line[title] for labels, line in lines.items() if title in line}
+            columns.append(dict(zip(present, _build_entries(list(present.values()), metric, count=True), strict=True)))
+        rows += [Row(list(labels), [column.get(labels) for column in columns], block) for labels in lines]
+    return rows
 
 
 @dataclass(frozen=True)
@@ -294,9 +356,17 @@ def format_seeds(cell: Cell, *, reasons: bool = False) -> str:
     return f"{complete} of {planned}{detail}"
 
 
-def _build_entry(cell: Cell | None, metric: str, mark: str, *, count: bool = False) -> Entry | None:
-    if cell is None:
-        return None
+def _build_entries(cells: Sequence[Cell], metric: str, *, count: bool = False) -> list[Entry | None]:
+    """The entries of cells that are compared with each other; with `count`, they state missing seeds."""
+    marks = mark_cells(cells, metric)
+    entries = [_build_entry(cell, metric, mark, count=count) for cell, mark in zip(cells, marks, strict=True)]
+    # A cell with one seed never ties, but is not shown to be worse either.
+    has_intervals = all(entry.summary.n > 1 for entry in entries if entry is not None)
+    is_clear = has_intervals and marks.count("best") == 1 and "tie" not in marks
+    return [entry and replace(entry, significant=is_clear and entry.mark == "best") for entry in entries]
+
+
+def _build_entry(cell: Cell, metric: str, mark: str, *, count: bool) -> Entry | None:
     if metric == TRAIN_SECONDS and not cell.values(metric):
         summary = summarize(run.timing[-1]["train_seconds"] for run in cell.complete if run.timing)
     elif metric == "bits_sent" and not cell.values(metric):
@@ -321,14 +391,14 @@ def mark_cells(cells: Sequence[Cell], metric: str) -> list[str]:
     """
     if (mode := get_ranking_mode(cells, metric)) is None:
         return [""] * len(cells)
-    means = {index: mean for index, cell in enumerate(cells) if (mean := _get_ranking_mean(cell, metric)) is not None}
+    means = {index: mean for index, cell in enumerate(cells) if (mean := get_ranking_mean(cell, metric)) is not None}
     if len(means) < 2:
         return [""] * len(cells)
     best = (max if mode == "max" else min)(means, key=lambda index: means[index])
     return [_mark_cell(cell, cells[best], metric, means.get(n), means[best]) for n, cell in enumerate(cells)]
 
 
-def _get_ranking_mean(cell: Cell, metric: str) -> float | None:
+def get_ranking_mean(cell: Cell, metric: str) -> float | None:
     """The mean that a cell is ranked by; None with diverged seeds, since the mean of the others would be biased."""
     mean, _ = cell.statistics(metric)
     return (
@@ -343,12 +413,33 @@ def _mark_cell(cell: Cell, best: Cell, metric: str, mean: float | None, best_mea
         return ""
     if mean == best_mean:
         return "best"
-    comparison = compare(cell, best, metric)
+    comparison = compare_cells(cell, best, metric)
     return "tie" if comparison is not None and comparison.undecided else ""
 
 
-def explain_marks(cells: Sequence[Cell], *, best: str, tie: str, spread: str) -> str:
-    """The meaning of the numbers and marks of a table; see :meth:`Table.note`."""
+def compare_cells(a: Cell, b: Cell, metric: str) -> Comparison | None:
+    """`a` minus `b`, paired by seed unless all seeds differ by the same amount.
+
+    Accuracies count samples, so a few seeds can do that by chance, and a paired test would then claim certainty.
+    """
+    paired = compare(a, b, metric)
+    if paired is None or paired.low is None or paired.high is None or not math.isclose(paired.low, paired.high):
+        return paired
+    return compare(a, _Unpaired(b), metric)
+
+
+@dataclass(frozen=True)
+class _Unpaired:
+    """The values of a cell, under seeds that no other cell has."""
+
+    cell: Cell
+
+    def values(self, metric: str) -> dict[int, float]:
+        return {-1 - index: value for index, value in enumerate(self.cell.values(metric).values())}
+
+
+def explain_marks(cells: Sequence[Cell], *, best: str, star: str, spread: str) -> str:
+    """The meaning of the numbers and marks of a table; see :meth:`Table.note`. `best` is "" if nothing is marked."""
     seed_counts = [len(cell.complete) for cell in cells if cell.complete]
     several, has_single_seed = max(seed_counts, default=0) > 1, 1 in seed_counts
     sentences = {
@@ -357,11 +448,10 @@ def explain_marks(cells: Sequence[Cell], *, best: str, tie: str, spread: str) ->
     }
     if len(seed_counts) > 1:
         sentences |= {
-            f"{best}: best value. One seed per cell does not show that others are worse.": not several,
-            f"{best}: best mean. {tie}: not significantly different from the best (the 95% confidence interval of the "
-            "difference contains 0; paired by seed, or Welch's t-test if seeds are not shared; no correction for "
-            "multiple comparisons).": several,
-            "Cells with one seed have no interval and are never marked as tied.": several and has_single_seed,
+            f"{best}: best value. One seed per cell does not show that others are worse.": bool(best) and not several,
+            f"{best}: best mean. {star}: significantly better than each of the others (t-tests at the 5% level, paired "
+            "by seed, or Welch's if seeds are not shared).": bool(best) and several,
+            "Cells with one seed cannot be tested.": several and has_single_seed,
             "Cells with diverged seeds are ranked last and not marked.": any(cell.diverged for cell in cells),
         }
     return " ".join(sentence for sentence, applies in sentences.items() if applies)

@@ -15,8 +15,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
-from gossipsim.report.tables import Entry, Row, Table, build_cell_table, get_ranking_mode
-from gossipsim.results import Mode, Results, Summary, write_text
+from gossipsim.report.facets import list_settings
+from gossipsim.report.style import Composition, Styles
+from gossipsim.report.tables import Entry, Row, Table, build_cell_table, build_comparison_table, get_ranking_mode
+from gossipsim.results import Cell, Mode, Results, Summary, safe_name, write_text
+from gossipsim.results.metrics import format_label
 from gossipsim.results.tables import format_csv
 from gossipsim.spec import escape_markdown
 
@@ -29,80 +32,106 @@ _LATEX_ESCAPES |= {"–": "--", "—": "---", "‘": "`", "’": "'", "“": "``
 _MATH_SYMBOLS = {"±": r"\pm", "×": r"\times", "≤": r"\leq", "≥": r"\geq", "∞": r"\infty", "→": r"\to", "·": r"\cdot"}
 _LATIN_END = "\u017f"
 _MAX_DECIMALS = 6
+_PAGE_LETTERS, _COLUMN_GAP = 92, 3  # digits in 6.5 inches at 10 points, and between two columns
+_MIN_COLUMNS = 3  # of numbers in a part of a table, however long its labels are
 
 
 def write_paper_tables(results: Results) -> list[Path]:
-    """Writes ``tables/<task>/<model>.tex`` and ``.md``: the main metrics of the selected cells."""
+    """Writes ``tables/<task>/<model>.tex`` and ``.md``: the main metrics of the selected cells.
+
+    If settings form a grid, these files have the metric that ranks, and ``<model>/<metric>.tex`` the others.
+    """
     written = []
-    groups: dict[Path, list[int]] = {}
-    for index, cell in enumerate(results.selected_cells):
+    groups: dict[Path, list[Cell]] = {}
+    for cell in results.selected_cells:
         _, task, model, *_ = cell.runs[0].directory.relative_to(results.directory).parts
-        groups.setdefault(results.directory / "tables" / task / model, []).append(index)
-    for path, indices in groups.items():
-        table = build_cell_table([results.selected_cells[index] for index in indices]).drop_shared_labels()
-        origin = f"{results.name}, experiment key {results.key[:12]}"
-        path.parent.mkdir(parents=True, exist_ok=True)
-        for suffix, text in ((".tex", format_latex(table, origin=origin)), (".md", format_markdown(table))):
-            written.append(path.with_name(path.name + suffix))  # with_suffix would take part of a name with a dot
-            write_text(written[-1], text)
+        groups.setdefault(results.directory / "tables" / task / model, []).append(cell)
+    styles, parts = Styles.from_results(results), Composition.from_results(results)
+    origin = f"{results.name}, experiment key {results.key[:12]}"
+    for stem, cells in groups.items():
+        by_cell, settings = build_cell_table(cells), list_settings(cells, styles, parts)
+        pivots = [pivot for metric in by_cell.metrics if (pivot := build_comparison_table(cells, settings, metric))]
+        first, *others = pivots or [by_cell]
+        for path, table in {stem: first, **{stem / safe_name(other.pivot_metric): other for other in others}}.items():
+            path.parent.mkdir(parents=True, exist_ok=True)
+            for suffix, text in ((".tex", format_latex(table, origin=origin)), (".md", format_markdown(table))):
+                written.append(path.with_name(path.name + suffix))  # with_suffix would take part of a name with a dot
+                write_text(written[-1], text)
     return written
 
 
 def format_latex(table: Table, *, spread: Spread = "std", origin: str = "") -> str:
-    """A booktabs ``tabular``; best in bold, ties underlined."""
-    note = table.note(best="bold", tie="underlined", spread=SPREADS[spread])
-    heads = [
-        *map(escape_latex, table.heads),
-        *(
-            f"{escape_latex(title)}{_format_arrow(get_ranking_mode(table.cells, m), latex=True)}"
-            for title, m in _list_titles(table)
-        ),
-    ]
-    names = "".join(map(escape_latex, [*table.heads, *(label for line in table.rows for label in line.labels)]))
+    """A booktabs ``tabular`` with the best values in bold. Columns that exceed a page continue below."""
+    table = table.condense()
+    note = table.note(best="Bold", spread=SPREADS[spread])
+    names = "".join(
+        map(escape_latex, [*table.heads, *table.columns, *(label for line in table.rows for label in line.labels)])
+    )
     engine = (
         "" if names.isascii() or max(names) < _LATIN_END else "Needs XeLaTeX or LuaLaTeX, and a font for all names."
     )
     needs = r"Needs \usepackage{booktabs}."
     lines = [f"% {' '.join(text.split())}" for text in (origin, note, needs, engine) if text]
-    lines += [rf"\begin{{tabular}}{{{'l' * len(table.heads)}{'r' * len(table.columns)}}}", r"\toprule"]
-    if _has_one_metric(table):
-        metric = table.metrics[0]
-        title = escape_latex(metric.replace("_", " ")) + _format_arrow(
-            get_ranking_mode(table.cells, metric), latex=True
-        )
-        lines.append(f"{'& ' * len(table.heads)}\\multicolumn{{{len(table.columns)}}}{{c}}{{{title}}} \\\\")
-        lines.append(rf"\cmidrule(l){{{len(table.heads) + 1}-{len(table.heads) + len(table.columns)}}}")
-    lines += [" & ".join(heads) + r" \\", r"\midrule"]
+    texts = _format_entries(table, spread)
+    size = _count_fitting_columns(table, texts)
+    lines += [rf"\begin{{tabular}}{{{'l' * len(table.heads)}{'c' * size}}}", r"\toprule"]
+    if table.pivot_metric:
+        title = escape_latex(format_label(table.pivot_metric))
+        title += _format_arrow(get_ranking_mode(table.cells, table.pivot_metric), latex=True)
+        lines.append(f"{'& ' * len(table.heads)}\\multicolumn{{{size}}}{{c}}{{{title}}} \\\\")
+        lines.append(rf"\cmidrule(l){{{len(table.heads) + 1}-{len(table.heads) + size}}}")
+    for start in range(0, max(len(table.columns), 1), max(size, 1)):
+        lines += [r"\midrule"] * (start > 0) + _format_latex_rows(table, texts, slice(start, start + size))
+    return "\n".join([*lines, r"\bottomrule", r"\end{tabular}", ""])
+
+
+def _count_fitting_columns(table: Table, texts: Sequence[Sequence[_NumberText | None]]) -> int:
+    """The number of columns side by side: all if they fit a page, else those of equal parts that do."""
+    labels = zip(table.heads, *(row.labels for row in table.rows), strict=True)
+    room = _PAGE_LETTERS - sum(max(map(len, column)) + _COLUMN_GAP for column in labels)
+    widths = [
+        _COLUMN_GAP + max(len(title), *(len(text.to_text()) if text else 0 for text in column), 0)
+        for title, *column in zip(table.columns, *texts, strict=True)
+    ]
+    if sum(widths) <= room or not widths:
+        return len(widths)
+    part_count = math.ceil(len(widths) / max(_MIN_COLUMNS, room // max(widths)))
+    return math.ceil(len(widths) / part_count)
+
+
+def _format_latex_rows(table: Table, texts: Sequence[Sequence[_NumberText | None]], part: slice) -> list[str]:
+    """The head and the rows for some of the columns."""
+    titles = [
+        escape_latex(title) + _format_arrow(get_ranking_mode(table.cells, metric), latex=True)
+        for title, metric in _list_titles(table)[part]
+    ]
+    lines = [" & ".join([*map(escape_latex, table.heads), *titles]) + r" \\", r"\midrule"]
     previous: Row | None = None
-    for line, texts in zip(table.rows, _format_entries(table, spread), strict=True):
+    for line, row_texts in zip(table.rows, texts, strict=True):
         if previous is not None and line.block != previous.block:
             lines.append(r"\midrule")
-        entries = [_format_latex_entry(text, entry) for text, entry in zip(texts, line.numbers, strict=True)]
+        entries = map(_format_latex_entry, row_texts[part], line.numbers[part])
         first, *others = map(escape_latex, line.labels)
         first = f"{{{first}}}" if first[:1] in ("[", "*") else first  # else an argument of the line break before it
         lines.append(" & ".join([first, *others, *entries]) + r" \\")
         previous = line
-    return "\n".join([*lines, r"\bottomrule", r"\end{tabular}", ""])
+    return lines
 
 
 def format_markdown(table: Table, *, spread: Spread = "std") -> str:
-    """A pipe table with a note; best values in bold, ties underlined."""
+    """A pipe table with a note; best values in bold."""
+    table = table.condense()
     heads = [
         *table.heads,
         *(f"{title}{_format_arrow(get_ranking_mode(table.cells, metric))}" for title, metric in _list_titles(table)),
     ]
-    rows = [heads, ["---"] * len(table.heads) + ["--:"] * len(table.columns)]
-    rows[0] = [escape_markdown(head) for head in heads]
+    rows = [list(map(escape_markdown, heads)), ["---"] * len(table.heads) + ["--:"] * len(table.columns)]
     for line, texts in zip(table.rows, _format_entries(table, spread), strict=True):
-        entries = [_format_markdown_entry(text, entry) for text, entry in zip(texts, line.numbers, strict=True)]
-        rows.append([*map(escape_markdown, line.labels), *entries])
-    title = (
-        f"{table.metrics[0].replace('_', ' ')}{_format_arrow(get_ranking_mode(table.cells, table.metrics[0]))}"
-        if _has_one_metric(table)
-        else ""
-    )
+        rows.append([*map(escape_markdown, line.labels), *map(_format_markdown_entry, texts, line.numbers)])
+    metric = table.pivot_metric
+    title = metric and f"{format_label(metric)}{_format_arrow(get_ranking_mode(table.cells, metric))}"
     note = replace(table, shared=escape_markdown(table.shared)).note(
-        best="**bold**", tie="<u>underlined</u>", spread=SPREADS[spread]
+        best="**Bold**", star=r"\*", spread=SPREADS[spread]
     )
     pipes = "\n".join(f"| {' | '.join(row)} |" for row in rows)
     return "\n\n".join(filter(None, (title, pipes, note))) + "\n"
@@ -171,11 +200,13 @@ def _format_greek(name: str, *, capital: bool) -> str:
 
 @dataclass(frozen=True)
 class _NumberText:
-    """A number in parts: ``(mean ± spread) x 10^exponent``."""
+    """A number in parts, ``(mean ± spread) x 10^exponent``, and its marks."""
 
     mean: str
     spread: str = ""
     exponent: int | None = None
+    bold: bool = False
+    starred: bool = False
 
     def to_text(self) -> str:
         inner = f"{self.mean} ± {self.spread}" if self.spread else self.mean
@@ -196,12 +227,30 @@ def _format_entries(table: Table, spread: Spread) -> list[list[_NumberText | Non
     for metric in table.metrics:
         numbers = [n for line in table.rows for n, m in zip(line.numbers, table.metrics, strict=True) if m == metric]
         formatters[metric] = _choose_formatter([entry.summary for entry in numbers if entry is not None], spread)
-    return [
+    texts = [
         [
             None if entry is None else formatters[metric](entry.summary)
             for entry, metric in zip(line.numbers, table.metrics, strict=True)
         ]
         for line in table.rows
+    ]
+    for block in {line.block for line in table.rows}:
+        members = [(line, row) for line, row in zip(table.rows, texts, strict=True) if line.block == block]
+        for column in range(len(table.columns)):
+            marked = _mark_column([line.numbers[column] for line, _ in members], [row[column] for _, row in members])
+            for (_, row), text in zip(members, marked, strict=True):
+                row[column] = text
+    return texts
+
+
+def _mark_column(entries: Sequence[Entry | None], texts: Sequence[_NumberText | None]) -> list[_NumberText | None]:
+    """Marks the best entry, and complete ones that are printed with the same digits."""
+    pairs = list(zip(entries, texts, strict=True))
+    best = [text for entry, text in pairs if entry and entry.mark == "best"]
+    bold = [entry is not None and text in best and bool(entry.mark or not entry.seeds) for entry, text in pairs]
+    return [
+        replace(text, bold=True, starred=entry.significant and sum(bold) == 1) if is_bold and entry and text else text
+        for (entry, text), is_bold in zip(pairs, bold, strict=True)
     ]
 
 
@@ -249,30 +298,26 @@ def _format_latex_entry(text: _NumberText | None, entry: Entry | None) -> str:
     if text is None or entry is None:
         return "--"
     inner = text.to_latex().replace("nan", r"\mathrm{nan}").replace("inf", r"\infty")
-    inner = {"best": rf"\mathbf{{{inner}}}", "tie": rf"\underline{{{inner}}}"}.get(entry.mark, inner)
-    return f"${inner}$" + (f" ({entry.seeds})" if entry.seeds else "")
+    inner = rf"\mathbf{{{inner}}}" if text.bold else inner
+    star = r"\rlap{$^*$}" if text.starred else ""  # takes no room, so that the numbers stay aligned
+    return f"${inner}${star}" + (f" ({entry.seeds})" if entry.seeds else "")
 
 
 def _format_markdown_entry(text: _NumberText | None, entry: Entry | None) -> str:
     if text is None or entry is None:
         return "–"
-    inner = {"best": f"**{text.to_text()}**", "tie": f"<u>{text.to_text()}</u>"}.get(entry.mark, text.to_text())
-    return inner + (f" ({entry.seeds})" if entry.seeds else "")
-
-
-def _has_one_metric(table: Table) -> bool:
-    """Whether all columns show the same metric, for different values of an axis."""
-    return len(set(table.metrics)) == 1 and "n" not in table.heads
+    inner = f"**{text.to_text()}**" if text.bold else text.to_text()
+    return inner + r"\*" * text.starred + (f" ({entry.seeds})" if entry.seeds else "")
 
 
 def _list_titles(table: Table) -> list[tuple[str, str]]:
     """Column titles with the metric whose arrow they need."""
-    metrics = [""] * len(table.columns) if _has_one_metric(table) else table.metrics
+    metrics = [""] * len(table.columns) if table.pivot_metric else table.metrics
     return list(zip(table.columns, metrics, strict=True))
 
 
 def _list_csv_titles(table: Table) -> list[str]:
-    return [f"{table.metrics[0]}[{title}]" for title in table.columns] if _has_one_metric(table) else table.metrics
+    return [f"{table.metrics[0]}[{title}]" for title in table.columns] if table.pivot_metric else table.metrics
 
 
 def _format_arrow(mode: Mode | None, *, latex: bool = False) -> str:

@@ -37,7 +37,7 @@ def test_ranking_puts_best_first_and_diverged_last_unmarked() -> None:
     assert made.metrics[0] == "test_accuracy"
     last = [format_seeds(row.cell, reasons=True) for row in made.rows[-2:] if row.cell]
     assert last == ["1 of 2 (1 diverged)", "0 of 1 (1 failed)"]
-    assert "diverged seeds are ranked last" in made.note(best="★", tie="≈")
+    assert "diverged seeds are ranked last" in made.note(best="Bold")
 
 
 def test_paired_seeds_separate_cells_despite_a_large_spread() -> None:
@@ -55,7 +55,7 @@ def test_a_far_mean_with_a_wide_interval_is_a_tie_and_a_near_one_with_a_narrow_i
 def test_single_seed_cells_have_no_ties() -> None:
     cells = [cell("a", 0.5), cell("b", 0.5001)]
     assert ranked(*cells) == [("b", "best"), ("a", "")]
-    note = build_report_table(cells).note(best="★", tie="≈")
+    note = build_report_table(cells).note(best="Bold")
     assert "does not show that others are worse" in note
     assert "interval" not in note
 
@@ -73,4 +73,4 @@ def test_incomparable_values_are_not_marked() -> None:
     assert mark_cells([cell("a", 1.0, metric="consensus"), cell("b", 2.0, metric="consensus")], "consensus") == ["", ""]
     assert mark_cells([cell("a", 1.0)], "test_accuracy") == [""]
     assert mark_cells([cell("a", 1.0), cell("b", float("nan"))], "test_accuracy") == ["", ""]
-    assert explain_marks([cell("a", 1.0)], best="★", tie="≈", spread="") == ""
+    assert explain_marks([cell("a", 1.0)], best="Bold", star="*", spread="") == ""

@@ -157,17 +157,17 @@ def test_filters_leave_the_curves_that_have_the_values(tab: Any) -> None:
 
 
 def test_metric_axis_and_scale_can_be_chosen(tab: Any) -> None:
-    assert axis(tab, "xaxis")["title"]["text"] == "epoch"
+    assert axis(tab, "xaxis3")["title"]["text"] == "epoch"
     assert axis(tab, "yaxis")["type"] == "linear"
     tab.locator(f"{EXPLORER} .axis").select_option("bytes_sent")
-    assert axis(tab, "xaxis")["title"]["text"] == "bytes sent"
+    assert axis(tab, "xaxis3")["title"]["text"] == "bytes sent"
     tab.locator(f"{EXPLORER} .metric").select_option(label="train loss")
     assert axis(tab, "yaxis")["title"]["text"] == "train loss"
     assert axis(tab, "yaxis")["type"] == "log"
     tab.locator(f"{EXPLORER} .scale[value=linear]").click()
     assert axis(tab, "yaxis")["type"] == "linear"
     tab.locator(f"{EXPLORER} .metric").select_option(label="batch loss")
-    assert axis(tab, "xaxis")["title"]["text"] == "step"
+    assert axis(tab, "xaxis3")["title"]["text"] == "step"
 
 
 def test_curves_are_the_means_of_the_runs(tab: Any, file: Path) -> None:

@@ -206,10 +206,10 @@ def test_page_reports_states_errors_and_provenance(page: Page) -> None:
 
 
 def test_diverged_cells_are_ranked_last(page: Page) -> None:
-    body = page.source.split("<tbody>")[1].split("</tbody>")[0]
+    body = page.source.split("sortable ranked")[1].split("</tbody>")[0]
     last = body.split("<tr>")[-1]
     assert "0 of 2 (2 diverged)" in last
-    assert "★" not in last
+    assert "best" not in last
 
 
 def test_page_has_a_drawing_per_network(page: Page) -> None:

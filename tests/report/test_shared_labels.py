@@ -42,7 +42,7 @@ def test_headline_and_tables_print_shared_labels_once(tmp_path: Path) -> None:
     for text in (find_headline(page), *tables, *paper_tables):
         assert (text.count(SGD), text.count("nodes=4")) == (1, 1)
     for text in (*tables, *paper_tables):
-        assert all(f"alpha={alpha}" in text for alpha in (1, 2, 3))
+        assert all(re.search(rf"(alpha=|\n\| |\n|</i>|<td>){alpha}\b", text) for alpha in (1, 2, 3))
 
 
 def test_headline_keeps_optimizers_that_differ(tmp_path: Path) -> None:

@@ -55,12 +55,13 @@ def test_numbers_follow_from_the_raw_files(results: Results, spread: Any) -> Non
     assert len(table) == 2 + 12
     for name in NAMES:
         for cell in fake_experiment.CELLS:
+            columns = cell.removeprefix("nodes=").replace(", ", " | ")
             values = ends(results, "test_accuracy", optimizer=name, cell=cell)
             sem = np.std(values, ddof=1) / np.sqrt(len(values))
             half = {"std": np.std(values, ddof=1), "ci95": stats.t.ppf(0.975, len(values) - 1) * sem}[spread]
-            plain = [re.sub(r"</?u>|\*\*|\\", "", line) for line in table]
+            plain = [re.sub(r"\*|\\", "", line) for line in table]
             shown = name.replace("\\", "")
-            (line,) = [each for each in plain if each.startswith(f"| {shown} | {cell.replace(chr(92), '')} |")]
+            (line,) = [each for each in plain if each.startswith(f"| {shown} | {columns} |")]
             mean, given = re.search(r"\| ([\d.]+) ± ([\d.]+)", line.removeprefix(f"| {shown}")).groups()  # type: ignore[union-attr]
             assert float(mean) == pytest.approx(np.mean(values), abs=0.51 * 10 ** -len(mean.partition(".")[2]))
             assert float(given) == pytest.approx(half, abs=0.51 * 10 ** -len(given.partition(".")[2]))
@@ -73,9 +74,7 @@ def test_latex_has_the_spread_that_its_note_names(results: Results, spread: Any)
     std = float(np.std(values, ddof=1))
     wanted = {"std": std, "ci95": stats.t.ppf(0.975, 2) * std / np.sqrt(3)}[spread]
     text = format_latex(build_cell_table(results.selected_cells, ["test_accuracy"]), spread=spread)
-    (line,) = [
-        line for line in text.splitlines() if line.startswith(f"{escape_latex(NAMES[0])} & {escape_latex(cell)} &")
-    ]
+    (line,) = [line for line in text.splitlines() if line.startswith(f"{escape_latex(NAMES[0])} & 4 & cycle\\_graph &")]
     given = re.search(r"\\pm ([\d.]+)", line)
     assert given is not None
     assert float(given[1]) == pytest.approx(wanted, abs=0.51 * 10 ** -len(given[1].partition(".")[2]))
@@ -84,7 +83,7 @@ def test_latex_has_the_spread_that_its_note_names(results: Results, spread: Any)
 
 def test_the_headline_has_the_standard_deviation_and_the_interval_of_the_best(results: Results) -> None:
     cells = [cell for cell in results.selected_cells if cell.labels["cell"] == "nodes=4, complete_graph"]
-    found = build_headline(cells, build_report_table(cells))
+    found = build_headline(cells, build_report_table(cells), {})
     raw = {name: ends(results, "test_accuracy", optimizer=name, cell="nodes=4, complete_graph") for name in NAMES}
     best = max(raw.values(), key=lambda values: float(np.mean(values)))
     mean, std = np.mean(best), np.std(best, ddof=1)
@@ -151,7 +150,7 @@ def test_one_seed_shows_no_spread(tmp_path: Path) -> None:
     text = format_markdown(build_cell_table(single.selected_cells))
     assert "One seed per cell" in text
     assert "±" not in text
-    assert "<u>" not in text
+    assert "\\*" not in text
 
 
 @pytest.mark.parametrize(
@@ -190,12 +189,12 @@ def test_latex_table_names_the_engine_it_needs() -> None:
 
 def test_paper_tables_are_written_as_latex_and_markdown(results: Results) -> None:
     written = write_paper_tables(results)
+    names = ("M_1", "M_1/train_loss", "M_1/consensus")
     assert [path.relative_to(results.directory).as_posix() for path in written] == [
-        "tables/digits/M_1.tex",
-        "tables/digits/M_1.md",
+        f"tables/digits/{name}{suffix}" for name in names for suffix in (".tex", ".md")
     ]
     text = written[0].read_text()
-    for rule in (r"\toprule", r"\midrule", r"\bottomrule", r"\mathbf{", r"\underline{"):
+    for rule in (r"\toprule", r"\bottomrule", r"\mathbf{", r"nodes & optimizer & cycle\_graph & complete\_graph \\"):
         assert rule in text
     assert all(line.startswith("%") for line in text.splitlines()[:3])
 

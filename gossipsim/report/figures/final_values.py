@@ -90,6 +90,8 @@ def draw_finals(
         layout = choose_facets(with_values, styles, parts, without=without)
         if not positions.numeric and not layout.splits_by_topology and path != TOPOLOGY:
             layout = _mark_topologies(with_values, layout)
+        if path == TOPOLOGY:  # the axis names the topologies, so the legend does not
+            layout = replace(layout, styles=replace(layout.styles, titled=layout.styles.titled | {"topology"}))
         groups, not_shown = limit_lines(group_lines(with_values, positions, layout))
         lines, drawn_cells = build_series(groups, metric), [cell for group in groups for _, cell in group.members]
         notes = [

@@ -82,7 +82,7 @@ class _LegendBlock:
         """Widths of the columns, entries running along the rows."""
         letters = (len(str(handle.get_label())) for handle in self.handles)
         widths = [self.handle + _CHARACTER * (count + 1) + _ENTRY_GAP for count in letters]
-        for count in range(len(widths), 1, -1):
+        for count in dict.fromkeys(-(-len(widths) // rows) for rows in range(1, len(widths))):  # rows of equal length
             columns = [max(widths[index::count]) for index in range(count)]
             if sum(columns) <= self.width - 0.1:
                 return columns

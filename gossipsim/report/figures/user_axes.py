@@ -129,12 +129,10 @@ def _name_in_panels(cells: Sequence[Cell], facets: Facets) -> list[str]:
     """Names of the lines, without what the titles of the panels state."""
     rows = []
     for cell in cells:
-        label = cell.labels["cell"]
-        topology = "" if facets.splits_by_topology else facets.styles.topology(label)
         # Candidates of a tuned optimizer share a panel, so they keep their names.
         row = {key: "" if key in facets.paths else cell.labels[key] for key in ("task", "model", "optimizer")}
         row |= {"optimizer": cell.labels["optimizer"]} if cell.tuned else {}
-        rows.append((*row.items(), ("cell", ", ".join(filter(None, (topology, facets.styles.rest(label)))))))
+        rows.append((*row.items(), ("cell", facets.name_line(cell))))
     distinct = list(dict.fromkeys(rows))
     names = dict(zip(distinct, name_lines([dict(row) for row in distinct]), strict=True))
     return [names[row] for row in rows]
@@ -203,9 +201,8 @@ def _add_legend(panels: Sequence[Axes], remarks: Sequence[str]) -> None:
         return
     figure = panels[0].figure
     entry_width = _HANDLE_WIDTH + _LETTER_WIDTH * max(len(str(handle.get_label())) for handle in handles)
-    figure.legend(
-        loc="outside lower center", ncols=max(1, int(figure.bbox.width / figure.dpi / entry_width)), **options
-    )
+    rows = -(-len(handles) // max(1, int(figure.bbox.width / figure.dpi / entry_width)))
+    figure.legend(loc="outside lower center", ncols=-(-len(handles) // rows), **options)
 
 
 def _draw_lines(axes: Axes, lines: Sequence[_Line], lowest: float) -> None:

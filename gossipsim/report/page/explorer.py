@@ -57,7 +57,7 @@ class LegendItem:
 
 @dataclass(frozen=True)
 class LegendGroup:
-    """The curves of one optimizer."""
+    """The curves of one optimizer, or of one panel."""
 
     title: str
     color: str | None
@@ -130,7 +130,7 @@ def build_explorer(cells: Sequence[Cell], facets: Facets, swept: Sequence[str], 
         available.discard("train_seconds")
     axes = sorted((axis for axis in CURVE_AXES if axis in available), key=lambda axis: axis != main_axis)
     cell_styles = [facets.styles(cell.labels["optimizer"], cell.labels["cell"]) for cell in plotted_cells]
-    filters, groups = _build_legend(plotted_cells, cell_styles, swept, facets.styles.optimizers)
+    filters, groups = _build_legend(plotted_cells, cell_styles, swept, facets)
     panels, columns = facets.arrange(plotted_cells)
     curves = [
         _style_to_json(style, cell) | {"panel": panels.index(facets.get_title(cell))}
@@ -278,9 +278,9 @@ def _style_to_json(style: Style, cell: Cell) -> dict[str, Any]:
 
 
 def _build_legend(
-    cells: Sequence[Cell], cell_styles: Sequence[Style], swept: Sequence[str], order: Sequence[str]
+    cells: Sequence[Cell], cell_styles: Sequence[Style], swept: Sequence[str], facets: Facets
 ) -> tuple[list[Filter], list[LegendGroup]]:
-    """The filters, and the curves grouped by optimizer in the `order` of the configuration."""
+    """The filters, and the curves in the order of the configuration, grouped by optimizer or else by panel."""
     titles = name_dimensions(swept)
     values = [
         {"optimizer": cell.labels["optimizer"]}
@@ -293,12 +293,14 @@ def _build_legend(
         if len(distinct) > 1:
             filters.append(Filter(title, distinct))
     present = {cell.labels["optimizer"] for cell in cells}
-    optimizers = [optimizer for optimizer in order if optimizer in present]
-    groups = [LegendGroup(optimizer, None, []) for optimizer in optimizers]
+    optimizers = [optimizer for optimizer in facets.styles.optimizers if optimizer in present]
+    by_panel = bool(facets.paths) and len(optimizers) == 1
+    groups = {name: LegendGroup(name, None, []) for name in (facets.arrange(cells)[0] if by_panel else optimizers)}
     differing = [cell_values.title for cell_values in filters if cell_values.title != "optimizer"]
     for index, (cell, style, value) in enumerate(zip(cells, cell_styles, values, strict=True)):
         optimizer, label = cell.labels["optimizer"], cell.labels["cell"]
         parts = [_format_filter_value(title, value.get(title, "–")) for title in differing]
+        parts = [facets.name_line(cell)] if by_panel else parts
         item = LegendItem(
             index,
             " · ".join(parts) or (label if len(cells) > len(optimizers) else ""),
@@ -307,8 +309,8 @@ def _build_legend(
             [dimension.values.index(value.get(dimension.title, "–")) for dimension in filters],
             index < MAX_LINES,
         )
-        groups[optimizers.index(optimizer)].items.append(item)
-    return filters, groups
+        groups[facets.get_title(cell) if by_panel else optimizer].items.append(item)
+    return filters, list(groups.values())
 
 
 def _format_filter_value(title: str, value: str) -> str:

@@ -16,7 +16,7 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from markupsafe import Markup
 
 from gossipsim.report import metrics as report_metrics
-from gossipsim.report.facets import choose_facets
+from gossipsim.report.facets import choose_facets, list_settings
 from gossipsim.report.figures.partition import collect_placements
 from gossipsim.report.figures.settings import Plot, is_wide
 from gossipsim.report.labels import join_labels, split_shared_labels
@@ -26,7 +26,14 @@ from gossipsim.report.page.player import build_player
 from gossipsim.report.page.sections import Headline, build_headline
 from gossipsim.report.provenance import Provenance, count_states, format_count
 from gossipsim.report.style import Composition, Styles
-from gossipsim.report.tables import TRAIN_SECONDS, Entry, Table, build_report_table, format_seeds
+from gossipsim.report.tables import (
+    TRAIN_SECONDS,
+    Entry,
+    Table,
+    build_comparison_table,
+    build_report_table,
+    format_seeds,
+)
 from gossipsim.results import Results, Summary, read_json
 from gossipsim.results.cells import format_verdicts
 from gossipsim.results.metrics import COST_AXES
@@ -60,9 +67,11 @@ class Section:
     title: str
     headline: Headline
     explorer: Explorer | None
+    comparison: Table | None
     table: Table
     costs: Table | None
     traffic: Table | None
+    used_network: bool
     colors: list[str]
     pictures: list[Picture]
 
@@ -179,7 +188,8 @@ def _build_sections(results: Results, plots: Sequence[Plot], pictures: Mapping[P
         cells = [
             cell for cell in results.selected_cells if (cell.labels["task"], cell.labels["model"]) == (task, model)
         ]
-        table = build_report_table(cells)
+        table, settings = build_report_table(cells), list_settings(cells, styles, parts)
+        metric = report_metrics.select_ranking_metric(cells)
         facets = choose_facets([cell for cell in cells if cell.plotted], styles, parts)
         row_styles = [
             facets.styles(cell.labels["optimizer"], cell.labels["cell"]) for row in table.rows if (cell := row.cell)
@@ -188,11 +198,13 @@ def _build_sections(results: Results, plots: Sequence[Plot], pictures: Mapping[P
             Section(
                 anchor=f"section-{index}",
                 title=f"{task} · {model}",
-                headline=build_headline(cells, table),
+                headline=build_headline(cells, table, settings),
                 explorer=build_explorer(cells, facets, results.swept, max_numbers=MAX_NUMBERS // len(groups)),
-                table=table.drop_shared_labels(),
+                comparison=build_comparison_table(cells, settings, metric) if metric else None,
+                table=table.drop_shared_labels().split_cell_labels(),
                 costs=sections.build_cost_table(cells, results.targets),
                 traffic=sections.build_traffic_table(cells),
+                used_network=sections.has_network_traffic(cells),
                 colors=[style.color for style in row_styles],
                 pictures=[pictures[plot.png] for plot in plots if (plot.task, plot.model) == (task, model)],
             )

@@ -12,6 +12,14 @@ from markupsafe import Markup
 
 from gossipsim.config.names import format_phases
 from gossipsim.report import metrics as report_metrics
+from gossipsim.report.effects import (
+    Effect,
+    describe_narrowing,
+    describe_significance,
+    describe_winners,
+    measure_effects,
+)
+from gossipsim.report.facets import Setting
 from gossipsim.report.figures.partition import Placement
 from gossipsim.report.labels import join_labels, split_shared_labels
 from gossipsim.report.page import svg
@@ -191,13 +199,15 @@ def build_cost_table(cells: Sequence[Cell], targets: Mapping[str, Sequence[float
     if not columns:
         return None
     rows = [
-        Row([cell.labels["optimizer"], cell.labels["cell"]], [_build_cost_entry(runs, name) for name in columns])
+        Row(
+            [cell.labels["optimizer"], cell.labels["cell"]],
+            [_build_cost_entry(runs, name) for name in columns],
+            cell=cell,
+        )
         for cell, runs in zip(cells, cell_costs, strict=True)
     ]
     units = ["bytes_sent" if name.startswith("bytes_") else "" for name in columns]
-    return Table(
-        ["optimizer", "cell"], [_key_to_label(name) for name in columns], units, rows, list(cells)
-    ).drop_shared_labels()
+    return Table(["optimizer", "cell"], [_key_to_label(name) for name in columns], units, rows, list(cells)).condense()
 
 
 def _build_cost_entry(runs: Sequence[Mapping[str, float]], column: str) -> Entry | None:
@@ -229,11 +239,20 @@ def build_traffic_table(cells: Sequence[Cell]) -> Table | None:
     if not columns:
         return None
     rows = [
-        Row([cell.labels["optimizer"], cell.labels["cell"]], [_build_cost_entry(runs, title) for title in columns])
+        Row(
+            [cell.labels["optimizer"], cell.labels["cell"]],
+            [_build_cost_entry(runs, title) for title in columns],
+            cell=cell,
+        )
         for cell, runs in measured
     ]
     table = Table(["optimizer", "cell"], list(columns), list(columns.values()), rows, [cell for cell, _ in measured])
-    return table.drop_shared_labels()
+    return table.condense()
+
+
+def has_network_traffic(cells: Sequence[Cell]) -> bool:
+    """Whether processes sent bytes over a network, not only through shared memory."""
+    return any(totals.get("over network") for cell in cells for totals in _list_traffic_totals(cell))
 
 
 def _list_traffic_totals(cell: Cell) -> list[dict[str, float]]:
@@ -312,7 +331,7 @@ def _key_to_label(key: str) -> str:
     return key.replace("_", " ")
 
 
-# One-sentence summary per task and model: the best cell, its uncertainty and its ties.
+# The summary per task and model: the effect of each swept setting, or the best cell, its uncertainty and its ties.
 
 MAX_TIES = 3  # that are named
 
@@ -324,6 +343,7 @@ class Headline:
     ``spread`` is the standard deviation over seeds, ``interval`` the 95% confidence interval of the mean; both are None
     for a single seed. ``tied`` is the number of cells that do not differ significantly from the best; ``ties`` are the
     first of them. Cells are named by what differs between them; ``shared`` is what they all have in common.
+    ``findings`` are the sentences that replace the best cell if several settings have ``effects``.
     """
 
     metric: str
@@ -338,10 +358,12 @@ class Headline:
     tied: int
     diverged: int
     shared: str = ""
+    effects: Sequence[Effect] = ()
+    findings: Sequence[str] = ()
 
 
-def build_headline(cells: Sequence[Cell], table: Table) -> Headline:
-    """The best cell and its ties, as the table marks them, in the metric that ranks it."""
+def build_headline(cells: Sequence[Cell], table: Table, settings: Mapping[str, Setting]) -> Headline:
+    """The effects of the `settings`, and the best cell and its ties, in the metric that ranks the table."""
     metric = report_metrics.select_ranking_metric(cells) or ""
     ranked = [cell for cell in report_metrics.rank_cells(cells, metric) if cell.summary(metric)] if metric else []
     diverged = sum(cell.diverged > 0 for cell in cells)
@@ -360,6 +382,7 @@ def build_headline(cells: Sequence[Cell], table: Table) -> Headline:
     shared, distinct = split_shared_labels([{key: cell.labels[key] for key in ("optimizer", "cell")} for cell in cells])
     cell_names = {id(cell): join_labels(labels.values()) for cell, labels in zip(cells, distinct, strict=True)}
     ties = [cell_names[id(row.cell)] for row in table.rows if (entry := row.numbers[column]) and entry.mark == "tie"]
+    effects = measure_effects(cells, settings, metric)
     return Headline(
         metric=report_metrics.format_label(metric),
         extreme=extreme,
@@ -373,4 +396,16 @@ def build_headline(cells: Sequence[Cell], table: Table) -> Headline:
         tied=len(ties),
         diverged=diverged,
         shared=shared,
+        effects=effects,
+        findings=_list_findings(effects, metric, extreme),
+    )
+
+
+def _list_findings(effects: Sequence[Effect], metric: str, extreme: str) -> list[str]:
+    """How a method changes the effect of a second setting, the best method, and significance; [] for one setting."""
+    if len(effects) < 2:
+        return []
+    narrowing = describe_narrowing(effects[1], metric, extreme) if len(effects) == 2 else ""
+    return list(
+        filter(None, (narrowing, describe_winners(effects[0], metric, extreme), describe_significance(effects)))
     )

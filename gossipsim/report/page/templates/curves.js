@@ -60,10 +60,10 @@ function explorer(element) {
     const lines = [], areas = [];
     const names = { x: axis.selectedOptions[0].text, y: metric.selectedOptions[0].text };
     for (const item of shown) {
-      const [xs, means, stds] = lineOf(item).map((at) => (at === null ? null : arrays[at]));
+      const [xs, means, stds, own] = lineOf(item).map((at) => (at === null ? null : arrays[at]));
       const look = curves[item.curve], colour = ink(look.colour);
       const id = suffix(panels.indexOf(look.panel)), axes = { xaxis: `x${id}`, yaxis: `y${id}` };
-      const start = log && limits ? means.findIndex((value) => value >= 10 ** limits[0]) : 0; // nodes begin equal
+      const start = log ? means.findIndex((value) => value >= own[4]) : 0; // nodes begin equal, up to rounding
       if (bands && stds) {
         const floor = log && limits ? 10 ** (limits[0] - 2) : -Infinity;
         const known = means.map((_, k) => k).filter((k) => means[k] !== null && !(log && (means[k] <= 0 || k < start)));

@@ -1,0 +1,162 @@
+"""The effect of each swept setting on one metric, for the headline of the report.
+
+For each combination of the other settings, the best value of a setting is compared with its worst. Since these two are
+picked from k values, the p-value of their t-test is multiplied by the k (k - 1) / 2 pairs (Bonferroni).
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from gossipsim.config.names import shorten_paths
+from gossipsim.report.facets import Setting, add_dependent
+from gossipsim.report.metrics import clamp_rounding_error, format_label, format_number, rank_cells
+from gossipsim.report.provenance import format_count
+from gossipsim.report.tables import compare_cells, get_ranking_mean, get_ranking_mode
+from gossipsim.results import Cell
+from gossipsim.results.statistics import CONFIDENCE
+
+MAX_NAMED = 4  # combinations that a sentence names
+_MIN_NARROWING = 2.0  # ratio of two gaps from which it is worth a sentence
+_EQUAL = 1e-6  # relative difference that rounding in float32 can explain
+
+
+@dataclass(frozen=True)
+class Contrast:
+    """The values of one setting at one combination of the others, the ``context``.
+
+    ``names`` and ``means`` are ordered from best to worst. ``p`` compares the two ends; None without enough seeds.
+    """
+
+    context: str
+    names: list[str]
+    means: list[float]
+    p: float | None
+
+    @property
+    def gap(self) -> float:
+        return abs(self.means[0] - self.means[-1])
+
+    @property
+    def is_equal(self) -> bool:
+        return math.isclose(self.means[0], self.means[-1], rel_tol=_EQUAL)
+
+    @property
+    def is_significant(self) -> bool:
+        return self.p is not None and self.p < 1 - CONFIDENCE and not self.is_equal
+
+    @property
+    def winner(self) -> str | None:
+        """The best value, unless another one is equal to it."""
+        return None if math.isclose(*self.means[:2], rel_tol=_EQUAL) else self.names[0]
+
+    @property
+    def verdict(self) -> str:
+        if self.p is None or self.is_equal:
+            return ""
+        p_text = "p < 0.001" if self.p < 0.001 else f"p = {self.p:.2g}"
+        return f"{'significant' if self.is_significant else 'not significant'}, {p_text}"
+
+
+@dataclass(frozen=True)
+class Effect:
+    """One swept setting, or several that are zipped."""
+
+    setting: str
+    contrasts: list[Contrast]
+
+    @property
+    def summary(self) -> str:
+        """One sentence for all contrasts: the value that is best most often, and the size of the gaps."""
+        wins = Counter(contrast.winner for contrast in self.contrasts if contrast.winner).most_common(1)
+        leader = "".join(f"{name} is best in {count} of {len(self.contrasts)} cases. " for name, count in wins)
+        gaps = [contrast.gap for contrast in self.contrasts]
+        significant = sum(contrast.is_significant for contrast in self.contrasts)
+        tests = f", significant in {significant}" if any(c.p is not None for c in self.contrasts) else ""
+        return f"{leader}Gaps: {min(gaps):.2g} to {max(gaps):.2g}{tests}."
+
+
+def measure_effects(cells: Sequence[Cell], settings: Mapping[str, Setting], metric: str) -> list[Effect]:
+    """The effect of each setting, methods first. Cells with diverged seeds or without a value are left out."""
+    if get_ranking_mode(cells, metric) is None:
+        return []
+    means = [get_ranking_mean(cell, metric) for cell in cells]
+    usable = [cell for cell, mean in zip(cells, means, strict=True) if mean is not None and math.isfinite(mean)]
+    short_names = dict(zip(settings, shorten_paths(list(settings)), strict=True))
+    effects: dict[frozenset[str], Effect] = {}
+    for path in reversed(list(settings)):
+        varied = add_dependent(cells, settings, [path])
+        groups: dict[str, list[Cell]] = {}
+        for cell in rank_cells(usable, metric):
+            groups.setdefault(_name(cell, settings, without=varied), []).append(cell)
+        contexts = dict.fromkeys(_name(cell, settings, without=varied) for cell in usable)  # in configuration order
+        contrasts = [_contrast(name, groups[name], varied, metric) for name in contexts if len(groups[name]) > 1]
+        if contrasts:
+            effects.setdefault(frozenset(varied), Effect(" and ".join(map(short_names.__getitem__, varied)), contrasts))
+    return list(effects.values())
+
+
+def _name(cell: Cell, settings: Mapping[str, Setting], without: Mapping[str, Setting] | None = None) -> str:
+    return ", ".join(filter(None, (key(cell) for path, key in settings.items() if path not in (without or {}))))
+
+
+def _contrast(context: str, ranked: Sequence[Cell], varied: Mapping[str, Setting], metric: str) -> Contrast:
+    comparison = compare_cells(ranked[0], ranked[-1], metric)
+    p = None if comparison is None or comparison.p is None else min(1.0, math.comb(len(ranked), 2) * comparison.p)
+    means = [clamp_rounding_error(cell.statistics(metric)[0] or 0.0, metric) for cell in ranked]
+    return Contrast(context, [_name(cell, varied) for cell in ranked], means, p)
+
+
+def describe_winners(effect: Effect, metric: str, extreme: str) -> str:
+    """Which value of a setting is best, and for which values of the others; `extreme` is "highest" or "lowest"."""
+    wins: dict[str, list[str]] = {}
+    for contrast in effect.contrasts:
+        if contrast.winner is not None:
+            wins.setdefault(contrast.winner, []).append(contrast.context)
+    label, total = format_label(metric), len(effect.contrasts)
+    if not wins:
+        return f"No single {effect.setting} has the {extreme} mean {label}."
+    clauses: list[str] = []
+    for name, contexts in sorted(wins.items(), key=lambda item: -len(item[1]))[:MAX_NAMED]:
+        is_short = total <= MAX_NAMED and not any(", " in context for context in contexts)
+        cases = f"with {_join_words(contexts)}" if is_short else f"in {len(contexts)} of {total} cases"
+        clauses.append(f"{name} {cases}" if clauses else f"{name} has the {extreme} mean {label} {cases}")
+    return f"{'; '.join(clauses)}."
+
+
+def describe_narrowing(effect: Effect, metric: str, extreme: str) -> str:
+    """A sentence if one method depends much less on this setting than another, by improving its worst case; else ""."""
+    narrow, *_, wide = sorted(effect.contrasts * 2, key=lambda contrast: contrast.gap)
+    improves = narrow.means[-1] > wide.means[-1] if extreme == "highest" else narrow.means[-1] < wide.means[-1]
+    if not improves or wide.gap < _MIN_NARROWING * narrow.gap or wide.is_equal or {*narrow.names} != {*wide.names}:
+        return ""
+    before, after = (format_number(contrast.gap, metric) for contrast in (wide, narrow))
+    return (
+        f"{narrow.context} narrows the gap in {format_label(metric)} between the best and the worst "
+        f"{effect.setting} from {before} ({wide.context}) to {after}."
+    )
+
+
+def describe_significance(effects: Sequence[Effect]) -> str:
+    """Whether any difference is significant, and how often that of the first effect is."""
+    differing = [contrast for effect in effects for contrast in effect.contrasts if not contrast.is_equal]
+    tested = [contrast for contrast in differing if contrast.p is not None]
+    if not tested:
+        return "With one seed, these differences may be chance." if differing else ""
+    if not any(contrast.is_significant for contrast in tested):
+        return "No difference is significant at the 5% level; more seeds would show whether they are chance."
+    first = effects[0]
+    count = sum(contrast.is_significant for contrast in first.contrasts)
+    cases = format_count(len(first.contrasts), "case")
+    return f"The effect of {first.setting} is significant at the 5% level in {count} of {cases}."
+
+
+def _join_words(words: Sequence[str]) -> str:
+    """
+    >>> _join_words(["a"]), _join_words(["a", "b", "c"])
+    ('a', 'a, b and c')
+    """
+    return " and ".join(filter(None, (", ".join(words[:-1]), words[-1])))
