@@ -21,7 +21,5 @@ results = gs.train(
 )
 
 ax = results.plot("local_test_accuracy_mean", x="step", panels="strategy")
-ax.figure.legends.clear()
-ax.figure.legend(ax.lines, partitions, loc="outside lower center", ncols=3, frameon=False)
 ax.figure.set_size_inches(5.4, 3.4)
 ax.figure.savefig("skewed_data.png", dpi=150)

@@ -324,14 +324,11 @@ AXIS_ALIASES = {"bits": "bits_sent", "seconds": "train_seconds"}
 class Figure(Strict):
     """A figure in the report: a metric over a count, such as rounds, or over a swept number."""
 
-    name: str = Field(min_length=1, max_length=48, description="Name of the files, and default title.")
-    title: str | None = Field(default=None, description='Text above the figure. Default: its name. "" omits it.')
-    note: str | None = Field(
-        default=None,
-        description='Text below the figure. Default: the meaning of points and bands. "" omits it.',
-    )
+    name: str = Field(min_length=1, max_length=48, description="Name of the files, and caption in the report.")
+    title: str | None = Field(default=None, description="Text above the figure. Default: none.")
+    note: str | None = Field(default=None, description="Text below the figure. Default: none.")
     width: float | None = Field(
-        default=None, ge=2, le=20, description="Width in inches. Default: 3.5, one column of a two-column paper."
+        default=None, ge=2, le=20, description="Width in inches. Default: 3.5, or 7 for three or four panels in a row."
     )
     metric: str = Field(
         description="A field of history.jsonl or steps.jsonl. Over a swept number, also the cost of a target, such as "

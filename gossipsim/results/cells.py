@@ -41,12 +41,23 @@ def is_finite(value: object) -> TypeGuard[int | float]:
 
 @dataclass(frozen=True)
 class Run:
-    """One run: ``status`` is complete, diverged, failed, interrupted, running, or missing (never started).
+    """One training, with its records.
 
-    ``labels`` are the display names of task, model, optimizer and cell; ``swept`` maps swept paths to values; ``spec``
-    is the resolved run; ``history``, ``steps``, ``timing`` and ``summary`` are the contents of its files. ``tuned``,
-    for a candidate: "optimizer", its name without the tuned values, and its "params". ``doubts``: how its files differ
-    from what was written. ``modes``: direction of metrics, as given by the experiment and the task.
+    Attributes:
+        directory: The folder of the run.
+        seed: Its random seed.
+        labels: Display names of its task, model, optimizer and cell.
+        swept: Its values by swept path.
+        status: "complete", "diverged", "failed", "interrupted", "running", or "missing" if it has never started.
+        error: Why it has failed, or None.
+        tuned: For a candidate of a tuned optimizer: "optimizer", its name without the tuned values, and its "params".
+        spec: The resolved configuration.
+        history: The records of the evaluations.
+        steps: The records of steps.jsonl.
+        timing: The records of timing.jsonl.
+        summary: The contents of summary.json.
+        doubts: How its files differ from what was written.
+        modes: The directions of metrics, as given by the experiment and the task.
     """
 
     directory: Path
@@ -186,6 +197,7 @@ class Cell:
 
     @property
     def complete(self) -> list[Run]:
+        """The runs that are complete."""
         return [run for run in self.runs if run.status == "complete"]
 
     @property
@@ -209,6 +221,7 @@ class Cell:
 
     @property
     def diverged(self) -> int:
+        """The number of runs that have diverged."""
         return sum(run.status == "diverged" for run in self.runs)
 
     def values(self, metric: str) -> dict[int, float]:

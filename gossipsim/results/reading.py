@@ -47,9 +47,14 @@ class ChangedResult(UserWarning):
 class Results:
     """The runs of one experiment, in grid order, then by task, model, optimizer and seed.
 
-    ``swept``: the swept paths; ``targets``: metric -> target values; ``selection``: how candidates of tuned optimizers
-    are selected; ``figures``: those in the configuration, with their published points; ``report``: the report.html
-    written by the command that returned these results.
+    Attributes:
+        directory: The folder of the experiment.
+        runs: All runs.
+        swept: The swept paths.
+        targets: Target values by metric.
+        selection: How the candidates of tuned optimizers are selected.
+        report: The report.html that the command has written, or None.
+        figures: The figures of the configuration, with their published points.
     """
 
     directory: Path
@@ -64,6 +69,7 @@ class Results:
 
     @property
     def failed(self) -> list[Run]:
+        """The runs that have ended with an error."""
         return [run for run in self.runs if run.status == "failed"]
 
     @cached_property

@@ -91,7 +91,8 @@ def table(
 
     By default, the table has a row per cell and a column per metric. With --columns, it shows one metric, with a row
     per optimizer (or per value of --rows) and a column per value of the column axis. An axis is task, model, optimizer,
-    cell or a swept parameter. Values are mean ± spread over seeds; the best one and its ties are marked.
+    cell or a swept parameter. Values are mean ± spread over seeds. The best is bold, with an asterisk if it is
+    significantly better than the others.
     """
     from gossipsim.report.tables import Axes, build_cell_table, build_pivot_table
     from gossipsim.report.typesetting import format_latex, format_markdown, table_to_csv
