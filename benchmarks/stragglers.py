@@ -187,7 +187,7 @@ def tune_all(cells: list[Case], pool: ProcessPoolExecutor) -> dict[Case, float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=int, default=5)
-    parser.add_argument("--jobs", type=int, default=4, help="runs at a time; they mostly sleep")
+    parser.add_argument("--jobs", type=int, default=3, help="runs at a time; they mostly sleep")
     parser.add_argument("--shards", nargs="+", choices=SHARDS, default=SHARDS)
     parser.add_argument("--tune", action="store_true", help="search the learning rates again, for 15 minutes")
     options = parser.parse_args()
