@@ -5,7 +5,7 @@ The exchange itself is in :mod:`gossipsim.mixing.swaps`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from typing import Any, NoReturn
 
@@ -135,8 +135,7 @@ class AsynchronousMember(Member):
 
     def _load_together(self, state: dict[str, Tree]) -> None:
         steps = state.get("steps", [state["step"]] * self.team.size)  # a run that waits has saved only its own
-        if problems := list(_find_other_pauses(self._gather(*steps))):
-            raise ConfigError(problems[:1])
+        _require_one_pause(self._gather(*steps))
         self._replace_rounds(0, 0)
         with self._swaps.mute():  # a round in progress runs again, but the pause has closed its swaps
             self._swaps.restore_traffic(_read_traffic(state))
@@ -165,14 +164,12 @@ class AsynchronousMember(Member):
         self._swaps.close()
 
 
-def _find_other_pauses(steps: list[list[int]]) -> Iterator[str]:
-    """Errors for the ranks whose states have other steps of all ranks than that of rank 0."""
+def _require_one_pause(steps: list[list[int]]) -> None:
+    """Raises ConfigError unless the states of all ranks list the same steps of the ranks."""
     for rank, own in enumerate(steps):
         if own != steps[0]:
-            yield (
-                f"state: rank 0 has saved it after the steps {steps[0]} of the ranks, and rank {rank} after {own}; "
-                "load the states of one call of state_dict()"
-            )
+            problem = f"rank 0 has saved it after the steps {steps[0]} of the ranks, and rank {rank} after {own}"
+            raise ConfigError([f"state: {problem}; load the states of one call of state_dict()"])
 
 
 def _read_traffic(state: dict[str, Tree]) -> Traffic:
