@@ -66,6 +66,7 @@ def test_the_examples_of_the_help_work(place: Workplace) -> None:
     }
     given = examples()
     assert given.keys() == set(typer.main.get_command(app).commands)  # type: ignore[attr-defined]
+    assert given.pop("replay") == ["replay", "trace", "train.py"]  # needs a traced run, as in test_replay.py
     for name in ("run", *dict.fromkeys(["run", "new", *given])):
         outcome = place.call(*given[name], *less.get(name, []))
         assert outcome.code == (1 if name == "check" else 0), (name, outcome)
