@@ -129,7 +129,9 @@ def describe_winners(effect: Effect, metric: str, extreme: str) -> str:
 
 def describe_narrowing(effect: Effect, metric: str, extreme: str) -> str:
     """A sentence if one method depends much less on this setting than another, by improving its worst case; else ""."""
-    narrow, *_, wide = sorted(effect.contrasts * 2, key=lambda contrast: contrast.gap)
+    by_gap = sorted(effect.contrasts, key=lambda contrast: contrast.gap)
+    narrow = by_gap[0]
+    wide = by_gap[-1]
     improves = narrow.means[-1] > wide.means[-1] if extreme == "highest" else narrow.means[-1] < wide.means[-1]
     if not improves or wide.gap < _MIN_NARROWING * narrow.gap or wide.is_equal or {*narrow.names} != {*wide.names}:
         return ""

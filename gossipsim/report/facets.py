@@ -54,8 +54,10 @@ class Facets:
     def name_line(self, cell: Cell) -> str:
         """The swept values of a cell that the title of its panel does not state."""
         label = cell.labels["cell"]
-        has_several = not self.splits_by_topology and len(self.styles.names("topology")) > 1
-        return ", ".join(filter(None, (self.styles.topology(label) * has_several, self.styles.rest(label))))
+        names = [self.styles.rest(label)]
+        if not self.splits_by_topology and len(self.styles.names("topology")) > 1:
+            names.insert(0, self.styles.topology(label))
+        return ", ".join(filter(None, names))
 
     def arrange(self, cells: Sequence[Cell]) -> tuple[list[str], int]:
         """The titles row by row, and the number of columns. Of two settings, the first has a column per value."""
@@ -126,13 +128,17 @@ def choose_facets(
     settings = list_settings(cells, styles, parts, without)
     curves = list({tuple(key(cell) for key in settings.values()): cell for cell in cells}.values())
     crowded = len(curves) > MAX_UNSPLIT_CURVES
-    counts = ((1, 2) if crowded else ()) if only_if_crowded else (2, 1)
+    if only_if_crowded and not crowded:
+        return Facets.split(styles, parts, {}, without)
+    counts = (1, 2) if only_if_crowded else (2, 1)
     choices = [
         add_dependent(curves, settings, paths) for count in counts for paths in itertools.combinations(settings, count)
     ]
-    crossed = [titled for titled in choices if is_crossed(curves, settings, titled)]
+    candidates = [titled for titled in choices if is_crossed(curves, settings, titled)]
+    if crowded and not candidates:  # panels then only separate the curves
+        candidates = choices
     for max_curves in (MAX_UNSPLIT_CURVES, MAX_PANEL_CURVES, 2 * MAX_PANEL_CURVES, MAX_LINES):
-        for titled in crossed or (choices if crowded else ()):
+        for titled in candidates:
             sizes = Counter(tuple(key(cell) for key in titled.values()) for cell in curves)
             if len(sizes) <= MAX_PANELS and 1 < max(sizes.values()) <= max_curves:
                 return Facets.split(styles, parts, titled, without)

@@ -81,7 +81,9 @@ def format_latex(table: Table, *, spread: Spread = "std", origin: str = "") -> s
         lines.append(f"{'& ' * len(table.heads)}\\multicolumn{{{size}}}{{c}}{{{title}}} \\\\")
         lines.append(rf"\cmidrule(l){{{len(table.heads) + 1}-{len(table.heads) + size}}}")
     for start in range(0, max(len(table.columns), 1), max(size, 1)):
-        lines += [r"\midrule"] * (start > 0) + _format_latex_rows(table, texts, slice(start, start + size))
+        if start > 0:
+            lines.append(r"\midrule")
+        lines += _format_latex_rows(table, texts, slice(start, start + size))
     return "\n".join([*lines, r"\bottomrule", r"\end{tabular}", ""])
 
 

@@ -10,6 +10,7 @@ import re
 import textwrap
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
@@ -143,7 +144,10 @@ def build_frame(
     plot_height = _PLOT_HEIGHT if len(names) == 1 else row_height
     above = _PANEL_TITLE if any(names) else 0.0
     panels_height = rows * (plot_height + above)
-    height = (_TOP if title else 0.0 if above else _UNTITLED) + panels_height + below
+    margin = 0.0 if above else _UNTITLED
+    if title:
+        margin = _TOP
+    height = margin + panels_height + below
     figure = Figure(figsize=(width, height))
     panels = _add_panels(figure, names, columns, top=below + panels_height, plot_height=plot_height, above=above)
     # Labels at fixed places: to find places, matplotlib measures every tick label again.
@@ -248,11 +252,14 @@ def _build_handle(dimension: str, name: str, style: Style, styles: Styles, dashe
     """A sample of what this kind determines: color, dash or marker."""
     colored, marked = dimension == styles.color_dimension, dimension == styles.marker_dimension
     dashed = dashes and (colored if styles.dashes_follow_colors else dimension == "topology")
+    linestyle: Any = "-" if colored and (dashes or not marked) else ""
+    if dashed:
+        linestyle = style.dash
     return Line2D(
         [],
         [],
         color=style.color if colored else NEUTRAL,
-        linestyle=style.dash if dashed else "-" if colored and (dashes or not marked) else "",
+        linestyle=linestyle,
         linewidth=1.3 if dashed or marked else 2.4,
         marker=style.marker if marked else "",
         label=name or "—",

@@ -186,9 +186,13 @@ def _keep_outer_labels(panels: Sequence[Axes]) -> None:
     grid = panels[0].get_gridspec()
     assert grid is not None
     for index, axes in enumerate(panels):
-        is_left, is_lowest = index % grid.ncols == 0, index + grid.ncols >= len(panels)
+        is_left = index % grid.ncols == 0
+        is_lowest = index + grid.ncols >= len(panels)
         axes.tick_params(labelleft=is_left, labelbottom=is_lowest)
-        axes.set(ylabel=axes.get_ylabel() * is_left, xlabel=axes.get_xlabel() * is_lowest)
+        if not is_left:
+            axes.set_ylabel("")
+        if not is_lowest:
+            axes.set_xlabel("")
 
 
 def _add_legend(panels: Sequence[Axes], remarks: Sequence[str]) -> None:
