@@ -182,6 +182,7 @@ class Decentralized:
         """
         return self._member.rounds.mix.traffic.bytes_sent
 
+    @_leave_inference_mode()
     def wants_gradient(self) -> bool:
         """Runs the strategy until it needs this node's next gradient. Returns False after `steps` steps.
 
@@ -194,7 +195,8 @@ class Decentralized:
     def mean_model(self) -> Iterator[nn.Module]:
         """A context in which the model has the mean of all nodes' parameters and buffers. Call it on every rank.
 
-        It waits for all ranks as :meth:`join` does. It does not change the training.
+        It waits for all ranks as :meth:`join` does. It does not change the training, except that it closes the open
+        swaps of `max_age`.
         """
         if self._driver.holds_mean:
             yield self._model
@@ -249,6 +251,7 @@ class Decentralized:
         identity = {"rank": self.rank, "nodes": self.nodes, "settings": settings}
         return identity | pytree.tree_map_only(Tensor, torch.clone, own_state) | {"rounds": rounds}  # type: ignore[no-any-return]
 
+    @_leave_inference_mode()
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restores a state returned by :meth:`state_dict`. Call it on every rank, each with its own state.
 
@@ -295,6 +298,7 @@ class Decentralized:
         of_strategy = {name: value for name, _, value in self._member.rounds.nodes.records.take()}
         self._records.append(of_strategy | values | counters | {"messages": mix.traffic.messages})
 
+    @_leave_inference_mode()
     def close(self, mean: bool = False) -> None:
         """Waits for all ranks as :meth:`join` does, disconnects, and restores the plain model and optimizer.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import warnings
+from contextlib import ExitStack
 
 import networkx as nx
 import pytest
@@ -174,3 +175,24 @@ def test_state_of_other_settings_is_refused() -> None:
     state = _wrap(strategy=gs.strategies.DiLoCo(4))[2].state_dict()
     with pytest.raises(gs.ConfigError, match=r"strategy: the state has DiLoCo\(local_steps=4\), but this run has Loc"):
         _wrap()[2].load_state_dict(state)
+
+
+@pytest.mark.parametrize("call", ["mean_model", "join", "wants_gradient", "load_state_dict", "close"])
+def test_calls_within_inference_mode_leave_plain_training(call: str) -> None:
+    def train(*, is_wrapped):
+        model = mlp(nn.BatchNorm1d(5))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+        gossip = gs.Decentralized(model, optimizer, "DPSGD") if is_wrapped else None
+        take_steps(model, optimizer, batches(0, 2))
+        if is_wrapped:
+            arguments = [gossip.state_dict()] if call == "load_state_dict" else []
+            with torch.inference_mode(), ExitStack() as contexts:
+                result = getattr(gossip, call)(*arguments)
+                if call == "mean_model":
+                    contexts.enter_context(result)
+        take_steps(model, optimizer, batches(1, 2))
+        if is_wrapped:
+            gossip.close()
+        return flatten(model)
+
+    assert train(is_wrapped=True) == train(is_wrapped=False)
