@@ -6,12 +6,14 @@ the global random generators, the environment variables of the rank, and the use
 
 from __future__ import annotations
 
+import inspect
 import os
 import random
 import site
 import sys
 import sysconfig
 import threading
+import traceback
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from types import ModuleType
@@ -85,6 +87,11 @@ def _list_libraries() -> list[Path]:
     return [Path(folder).resolve() for folder in folders]
 
 
+def _is_importing() -> bool:
+    frames = traceback.walk_stack(inspect.currentframe())
+    return any(frame.f_code.co_filename.startswith("<frozen importlib.") for frame, _ in frames)
+
+
 class Turns:
     """Runs one function for each rank.
 
@@ -115,9 +122,18 @@ class Turns:
             self._states[self.rank].leave()
 
     def wait_until(self, condition: Callable[[], bool]) -> None:
-        """Lets the other ranks run until a condition holds."""
+        """Lets the other ranks run until a condition holds.
+
+        Raises:
+            RuntimeError: The rank is importing a module. The next rank would wait for the lock of that import forever.
+        """
         rank = self.rank
         if not condition():
+            if len(self._states) > 1 and _is_importing():
+                raise RuntimeError(
+                    "a replay cannot wait for other ranks during an import; move the training into a function, or "
+                    "replay the imported file itself"
+                )
             self._conditions[rank] = condition
             self._end_of_turn.release()
             self._turns[rank].acquire()

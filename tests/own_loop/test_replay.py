@@ -109,6 +109,12 @@ def test_breakpoint_stops_in_the_script(traced: Path) -> None:
     assert "the replay is identical" in replay.stdout
 
 
+def test_training_within_an_import_is_refused_instead_of_hanging(traced: Path) -> None:
+    (traced / "main.py").write_text("import job\n")
+    replay = _run(traced, "-m", "gossipsim", "replay", "trace", "main.py", "--settings", '{"max_age": 4}')
+    assert (replay.returncode, "move the training into a function" in replay.stderr) == (1, True), replay.stderr
+
+
 def test_crash_is_replayed_up_to_its_exception(tmp_path: Path) -> None:
     arguments = ["--settings", '{"max_age": 4}']
     assert _train(tmp_path, *arguments, "--at-step-4", "1 / 0").returncode != 0
