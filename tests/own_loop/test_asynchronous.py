@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import os
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -12,6 +13,7 @@ import threading
 import time
 import warnings
 from functools import partial
+from pathlib import Path
 
 import networkx as nx
 import numpy as np
@@ -178,6 +180,28 @@ def test_shared_budget_gives_fast_ranks_more_steps_and_counts_their_bytes(monkey
     assert set(reported) == {sum(own_bytes)}
     assert [len(own) for own in messages] == [1, 0, 0]
     assert f"rank 0 only {steps[0]}, so the data of fast ranks count more" in messages[0][0]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not Path("/proc/self/io").exists(), reason="needs the kernel's count of written bytes")
+def test_bytes_sent_are_those_that_the_kernel_counts() -> None:
+    def count_written():
+        return int(re.search(r"wchar: (\d+)", Path("/proc/self/io").read_text())[1])
+
+    def script(rank):
+        warnings.simplefilter("ignore")
+        model = nn.Linear(250, 100)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        with gs.Decentralized(model, optimizer, "GradientTracking", max_age=4, steps=20) as gossip:
+            before = count_written()
+            while gossip.wants_gradient():
+                model(torch.ones(250)).mean().backward()
+                time.sleep(0.01 * (rank == 0))
+                optimizer.step()
+            return count_written() - before, gossip.bytes_sent
+
+    written, reported = zip(*run_on_ranks(3, script), strict=True)
+    assert 1 <= sum(written) / reported[0] < 1.02  # headers
 
 
 @pytest.mark.sampled(0, slow=2)
