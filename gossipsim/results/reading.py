@@ -144,23 +144,22 @@ class Results:
         return rows
 
     def plot(
-        self, metric: str, x: str = "epoch", ax: Any = None, *, best_so_far: bool = False, panels: str | bool = True
+        self, metric: str, x: str = "epoch", ax: Any = None, *, best_so_far: bool = False, panels: str | bool = False
     ) -> Any:
         """Plots a metric over the epochs, or another counter, and returns the matplotlib axes.
 
         Each line is the mean over the seeds of a cell; its band is one standard deviation. The legend also lists the
-        cells without a line, with the reason. With two or more swept settings, the figure has a panel per value of one
-        of them, the topology if it is swept.
+        cells without a line, with the reason.
 
         Args:
             metric: a recorded metric, such as "test_accuracy".
             x: a counter, such as "step", "sample_gradients", "lmo_calls", "projections", "bits" or "seconds".
             ax: axes on which all lines are drawn, without panels; None creates a figure.
             best_so_far: draw the best value of each seed up to each point.
-            panels: the swept setting with a panel per value, such as "strategy". False draws a single panel.
+            panels: a swept setting, such as "strategy", to get a panel per value. True chooses it as the report does.
 
         Returns:
-            One `Axes`: that of the first panel. The others share its scales and limits, and are in `ax.figure.axes`.
+            The `Axes`. With `panels`, those of the first; the others share its limits, and are in `ax.figure.axes`.
 
         Raises:
             ValueError: for a metric or a counter that no run has recorded, or panels of a setting that is not swept.

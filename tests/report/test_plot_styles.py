@@ -19,7 +19,7 @@ def test_lines_differ_for_models_and_swept_values(tmp_path):
 
 def test_plot_returns_the_first_of_panels_that_share_their_axes(tmp_path):
     results = load(fake_experiment.experiment(tmp_path / "exp_0001", models=("M",), optimizers=("SGD",)))
-    first = results.plot("consensus")
+    first = results.plot("consensus", panels=True)
     first.set_ylim(1e-9, 1)
     panels = first.figure.axes
     assert [(axes.get_title(), axes.get_ylim()) for axes in panels] == [
@@ -34,7 +34,7 @@ def test_plot_returns_the_first_of_panels_that_share_their_axes(tmp_path):
         "nodes=4",
         "nodes=8",
     ]
-    assert len(results.plot("consensus", panels=False).lines) == 4
+    assert len(results.plot("consensus").lines) == 4
     with pytest.raises(ValueError, match=r"'node' is not swept.*topology, nodes"):
         results.plot("consensus", panels="node")
     pyplot.close("all")

@@ -43,7 +43,7 @@ def plot(
     ax: Any = None,
     *,
     best_so_far: bool = False,
-    panels: str | bool = True,
+    panels: str | bool = False,
 ) -> Axes:
     """Draws a metric against `x`: a line for each cell, the mean over its seeds, in a band of one standard deviation.
 
@@ -54,10 +54,10 @@ def plot(
         ValueError: for a metric or a counter that no run has recorded, or panels of a setting that is not swept.
     """
     _check_metric(results, metric, best_so_far=best_so_far)
-    if ax is not None and isinstance(panels, str):
+    if ax is not None and panels:
         raise ValueError("panels need a figure of their own; give either panels or ax")
     x, cells = _resolve_axis(results, x), results.cells
-    facets = _choose_panels(results, panels if ax is None else False)
+    facets = _choose_panels(results, panels)
     lines = _build_lines(cells, facets, x, metric, best_so_far=best_so_far)
     curves = [line.curve for line in lines if line.curve is not None]
     remarks = [line.remark for line in lines if line.curve is None]
