@@ -102,6 +102,7 @@ nav:
       - reproducibility.md
       - engines.md
   - Evidence:
+      - optimizers.md
       - papers.md
       - benchmarks.md
       - language.md

@@ -87,10 +87,18 @@ def markdown(text: str) -> str:
     return "\n".join(lines)
 
 
-# Methods
+PART_BEGINS = "<!-- This part is written by docs/generate.py. -->"
+PART_ENDS = "<!-- End of the generated part. -->"
 
-CHOICE_BEGINS = "<!-- This table is written by docs/generate.py. -->"
-CHOICE_ENDS = "<!-- End of the table. -->"
+
+def _replace_generated_part(page: str, text: str) -> str:
+    """A page that is written by hand, with this text between its two marks."""
+    above, rest = (ROOT / "docs" / page).read_text().split(PART_BEGINS)
+    _, below = rest.split(PART_ENDS)
+    return f"{above}{PART_BEGINS}\n\n{text}\n\n{PART_ENDS}{below}"
+
+
+# Methods
 
 CHOICE = {
     "Start here": {
@@ -163,9 +171,7 @@ MANY = 10
 
 def methods() -> str:
     """docs/methods.md, with the table for choosing a method."""
-    above, rest = (ROOT / "docs" / "methods.md").read_text().split(CHOICE_BEGINS)
-    _, below = rest.split(CHOICE_ENDS)
-    return "\n".join([f"{above}{CHOICE_BEGINS}", "", *_choice(), "", f"{CHOICE_ENDS}{below}"])
+    return _replace_generated_part("methods.md", "\n".join(_choice()))
 
 
 def _choice() -> Iterator[str]:
@@ -386,11 +392,8 @@ def _plural(text: str) -> str:
 
 
 def compatibility() -> str:
-    """The tables of what strategies and engines support, and of the settings that exclude each other."""
+    """docs/reference/compatibility.md, with what strategies and engines support, and the settings that conflict."""
     sections = [
-        "# Compatibility",
-        "A combination that these tables exclude is refused before training, with its place in the configuration. "
-        "The checks read the same declarations as this page.",
         "## Strategies",
         "A strategy supports a setting if its [claims](../extend.md#a-strategy) meet these conditions:",
         _requirements(),
@@ -405,7 +408,7 @@ def compatibility() -> str:
         "*On request* means that the engine must be set by name.",
         _engine_support(),
     ]
-    return "\n\n".join(sections) + "\n"
+    return _replace_generated_part("reference/compatibility.md", "\n\n".join(sections))
 
 
 def _table(header: list[str], rows: list[list[str]]) -> str:

@@ -74,7 +74,7 @@ os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
 sys.meta_path.insert(0, DeprecatedModules())  # first: a leftover __pycache__ would import as an empty package
 
 register_hook("Run.model", "gossipsim.builder.trained.load_trained_model")
-register_hook("Run.export", "gossipsim.builder.exporting.export_model")
+register_hook("Run.export", "gossipsim.builder.trained.export_model")
 register_hook("Results.plot", "gossipsim.report.figures.user_axes.plot")
 register_hook("Results.protocol", "gossipsim.report.tuning.describe_protocol")
 register_hook("RunSpec.earlier", "gossipsim.compat.keys.list_earlier_forms")

@@ -18,11 +18,12 @@ import sys
 import types
 import warnings
 import weakref
-from collections.abc import Callable, Mapping
-from typing import Any, ParamSpec, Self, TypeVar
+from collections.abc import Callable
+from typing import Any, ParamSpec, TypeVar
 
 from gossipsim.introspection.identity import have_same_identity, identify_object
-from gossipsim.spec.built import BuiltPath, check_unchanged
+from gossipsim.spec.build import iter_nested
+from gossipsim.spec.built import AnnotatedPath, BuiltPath, check_unchanged
 from gossipsim.spec.signature import RECORDED_ARGUMENTS, find_signature_problems
 from gossipsim.utils.hooks import get_hook
 
@@ -34,17 +35,7 @@ _MAX_ARRAY_SIZE = 4096  # the links of 64 nodes; every run.json repeats the numb
 _MISSING = object()
 
 
-class _AnnotatedPath(str):
-    """A class path with attributes, which copies keep and pickles lose."""
-
-    def __deepcopy__(self, memo: object) -> Self:
-        return self
-
-    def __reduce__(self) -> tuple[type[str], tuple[str]]:
-        return str, (str.__str__(self),)
-
-
-class ObjectPath(_AnnotatedPath):
+class ObjectPath(AnnotatedPath):
     """The class path of a Python object.
 
     Attributes:
@@ -56,7 +47,7 @@ class ObjectPath(_AnnotatedPath):
     factory: Any
 
 
-class PartPath(_AnnotatedPath):
+class PartPath(AnnotatedPath):
     """The class path of a built-in part that stored runs may name by its digest; see :mod:`gossipsim.compat.keys`.
 
     Attributes:
@@ -93,7 +84,7 @@ def label_objects(function: Callable[P, T]) -> Callable[P, T]:
         part, arguments = function(*args, **kwargs), signature.bind(*args, **kwargs).arguments
         if all(isinstance(value, int | float | None) for value in arguments.values()):
             texts = [f"{k}={v}" for k, v in arguments.items() if v != signature.parameters[k].default]
-            _labels[part] = function.__name__ + (f"({', '.join(texts)})" if texts else ""), dict(vars(part))
+            _labels[part] = _format_call(function.__name__, texts), dict(vars(part))
         return part
 
     return build_part
@@ -133,15 +124,13 @@ def constant_to_spec(value: Any) -> dict[str, Any]:
 
 def find_object_paths(value: object) -> list[ObjectPath]:
     """The paths of the Python objects in specs that exist in this process."""
-    if isinstance(value, Mapping | list):
-        return [
-            path
-            for item in (value.values() if isinstance(value, Mapping) else value)
-            for path in find_object_paths(item)
-        ]
-    if isinstance(value, str) and value.startswith(f"{__name__}."):
-        return [value] if isinstance(value, ObjectPath) else [path for path in _paths.values() if path == value][-1:]
-    return []
+    paths = []
+    for item in iter_nested(value):
+        if isinstance(item, ObjectPath):
+            paths.append(item)
+        elif isinstance(item, str) and item.startswith(f"{__name__}."):
+            paths += [path for path in _paths.values() if path == item][-1:]
+    return paths
 
 
 def is_instance(value: Any, module: str, name: str) -> bool:
@@ -171,17 +160,16 @@ def _partial_to_spec(partial: functools.partial[Any]) -> dict[str, Any]:
     """Class and params if the function is importable. Arrays stay arrays, except for the parts of gossipsim."""
     path = None if partial.args else _find_import_path(partial.func)
     if path is not None:
-        arrays = [name for name, value in partial.keywords.items() if getattr(value, "ndim", 0)]
-        objects = (
-            {} if path.startswith("gossipsim.") else {name: constant_to_spec(partial.keywords[name]) for name in arrays}
-        )
-        return {"class": path, "params": partial.keywords | objects}
+        params = dict(partial.keywords)
+        if not path.startswith("gossipsim."):
+            params |= {name: constant_to_spec(value) for name, value in params.items() if getattr(value, "ndim", 0)}
+        return {"class": path, "params": params}
     arguments = [("", value) for value in partial.args] + [(f"{k}=", value) for k, value in partial.keywords.items()]
     labels = [f"{key}{value}" for key, value in arguments if isinstance(value, int | float | str)]
     factory = functools.partial(partial)
     if hasattr(partial.func, "for_model") and not partial.args:
         vars(factory)["for_model"] = functools.partial(partial.func.for_model, **partial.keywords)
-    return _register_object(partial, _format_name(partial.func) + (f"({', '.join(labels)})" if labels else ""), factory)
+    return _register_object(partial, _format_call(_format_name(partial.func), labels), factory)
 
 
 def _find_import_path(value: Any) -> str | None:
@@ -268,16 +256,14 @@ def _format_name(value: object) -> str:
         parameters = inspect.signature(type(value)).parameters.values()
     except (TypeError, ValueError):
         return type(value).__name__
-    arguments = [
-        (param.name, getattr(value, param.name, param.default))
-        for param in parameters
-        if param.default is not param.empty
-    ]
-    defaults = {param.name: param.default for param in parameters}
-    labels = [f"{n}={v}" for n, v in arguments if isinstance(v, bool | int | float | str) and v != defaults[n]]
-    if not labels:
-        return type(value).__name__
-    return f"{type(value).__name__}({', '.join(labels)})"
+    defaults = {param.name: param.default for param in parameters if param.default is not param.empty}
+    arguments = {name: getattr(value, name, default) for name, default in defaults.items()}
+    labels = [f"{n}={v}" for n, v in arguments.items() if isinstance(v, int | float | str) and v != defaults[n]]
+    return _format_call(type(value).__name__, labels)
+
+
+def _format_call(name: str, arguments: list[str]) -> str:
+    return f"{name}({', '.join(arguments)})" if arguments else name
 
 
 def _register_instance(value: Any) -> dict[str, Any]:

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args
 
@@ -20,6 +21,7 @@ from gossipsim.cli.commands.experiments import preview_runs, run_experiment
 from gossipsim.execution.options import Options, parse_processes, parse_seeds
 from gossipsim.execution.terminal import BAD_CONFIGURATION, INTERRUPTED, OK, exit_on_interrupt, run_app
 from gossipsim.results import load, resolve_experiment
+from gossipsim.spec.build import Spec
 
 Mode = Literal["single", "matrix", "checks"]
 
@@ -89,12 +91,15 @@ def legacy_command(
         typer.echo(json.dumps(configs if len(configs) > 1 else configs[0], indent=2))
         return
     shared = Options({}, ranks, jobs=jobs, new=mode == "checks", owns_process=True)
-    options = [
-        replace(shared, config=config, overrides={"workflow": str(workflow / config["name"])}) for config in configs
-    ]
     code = OK
-    for run_options in options:
-        code = max(code, _run_mode(mode, run_options, dry_run=dry_run))
+    for config in configs:
+        options = replace(shared, config=config, overrides={"workflow": str(workflow / config["name"])})
+        if dry_run:
+            code = max(code, preview_runs(options, "text"))
+        elif mode == "checks":
+            code = max(code, run_check(partial(check_gates, options)))
+        else:
+            code = max(code, run_experiment(options))
         if code == INTERRUPTED:
             raise typer.Exit(code)
     if not dry_run and code != BAD_CONFIGURATION:
@@ -104,15 +109,6 @@ def legacy_command(
         if animate:
             _animate_first_run(folders)
     raise typer.Exit(code)
-
-
-def _run_mode(mode: Mode, options: Options, *, dry_run: bool) -> int:
-    """Runs or checks an experiment. Returns the exit code."""
-    if dry_run:
-        return preview_runs(options, "text")
-    if mode == "checks":
-        return run_check(lambda: check_gates(options))
-    return run_experiment(options)
 
 
 def _animate_first_run(folders: list[Path]) -> None:
@@ -153,10 +149,10 @@ def _build_configs(mode: Mode, flags: Flags, size: Size, arguments: dict[str, An
     Raises:
         ValueError: listing all invalid flags.
     """
-    conflicting = [name for name in _CHOSEN_BY_MODE.get(mode, ()) if name in arguments]
     errors = [
         f"--{name.replace('_', '-')}: not supported with --mode {mode}, which has its own values"
-        for name in conflicting
+        for name in _CHOSEN_BY_MODE.get(mode, ())
+        if name in arguments
     ]
     if mode != "single" and "env" in arguments:
         errors.append(f"--env: not supported with --mode {mode}, which has its own value")
@@ -165,12 +161,9 @@ def _build_configs(mode: Mode, flags: Flags, size: Size, arguments: dict[str, An
         errors.append("--animate: requires several nodes; use --env gossip")
     if errors:
         raise ValueError("\n".join(errors))
-    builders: dict[str, Callable[[], list[dict[str, Any]]]] = {
-        "single": lambda: [build_single_config(flags)],
-        "matrix": lambda: build_matrix_configs(flags, size),
-        "checks": lambda: build_check_configs(flags),
-    }
-    return builders[mode]()
+    if mode == "single":
+        return [build_single_config(flags)]
+    return build_matrix_configs(flags, size) if mode == "matrix" else build_check_configs(flags)
 
 
 def main() -> None:
@@ -192,10 +185,8 @@ Heterogeneity = Literal["iid", "label_skew"]
 Constraint = Literal["l1", "l2", "linf", "simplex", "ksparse", "nuclear", "spectral"]
 Size = Literal["small", "full"]
 
-Spec = dict[str, Any]
 Config = dict[str, Any]
 
-OPTIMIZERS: tuple[Optimizer, ...] = get_args(Optimizer)
 CONSTRAINED = ("fw", "pgd")
 CONSTRAINTS: dict[str, str] = {
     "l1": "L1",
@@ -208,11 +199,6 @@ CONSTRAINTS: dict[str, str] = {
 }
 _MATRIX_CONSTRAINTS = ("nuclear", "spectral")
 
-_STRATEGIES = {
-    "local_then_gossip": "LocalThenGossip",
-    "gossip_then_local": "GossipThenLocal",
-    "gradient_tracking": "GradientTracking",
-}
 
 _LEARNING_RATES: dict[str, dict[str, float]] = {
     "quadratic": {"gd": 0.5, "pgd": 0.5, "sgd": 0.1, "adam": 0.05},
@@ -291,14 +277,12 @@ class Flags:
     def task_spec(self) -> Spec:
         """Spec of the task."""
         if self.task == "quadratic":
-            params: Spec = {"heterogeneity": 0.0 if self.heterogeneity != "label_skew" else 1.0}
-            sizes = {"dim": self.dim, "condition": self.cond}
-            return _make_spec("gossipsim.tasks.QuadraticTask", "quadratic", params | _drop_none(sizes))
+            heterogeneity = 1.0 if self.heterogeneity == "label_skew" else 0.0
+            params = {"heterogeneity": heterogeneity, "dim": self.dim, "condition": self.cond}
+            return _make_spec("gossipsim.tasks.QuadraticTask", "quadratic", params)
         if self.task == "logistic":
-            sizes = {"dim": self.dim, "samples": self.n_samples}
-            return _make_spec("gossipsim.tasks.LogisticTask", "logistic", _drop_none(sizes))
-        sizes = {"train_size": self.n_samples}
-        return _make_spec("gossipsim.tasks.MNISTSupervisedTask", "mnist", _drop_none(sizes))
+            return _make_spec("gossipsim.tasks.LogisticTask", "logistic", {"dim": self.dim, "samples": self.n_samples})
+        return _make_spec("gossipsim.tasks.MNISTSupervisedTask", "mnist", {"train_size": self.n_samples})
 
     def model_spec(self) -> Spec:
         """Spec of the model: a vector or, on MNIST, a network with one hidden layer."""
@@ -322,22 +306,9 @@ class Flags:
             return _make_spec("gossipsim.optim.StochasticFrankWolfe", name, params | step)
         return _make_spec("gossipsim.optim.FrankWolfe", name, params | self._step_size_params())
 
-    def network(self) -> dict[str, Any] | None:
-        """Nodes and topology. None: a single node."""
-        if self.env == "single":
-            return None
-        return {"nodes": self.nodes, "topology": make_topology_spec(self.topology or "ring")}
-
     @property
     def nodes(self) -> int:
         return 1 if self.env == "single" else self.n_nodes or 8
-
-    def strategy_spec(self) -> Spec:
-        return make_strategy_spec(self.strategy or "local_then_gossip")
-
-    def partition_spec(self) -> str:
-        """Label shards or IID. Tasks without labels define their own partition."""
-        return "gossipsim.data.Shards" if self.heterogeneity == "label_skew" else "gossipsim.data.IID"
 
     def batch(self) -> int | None:
         """Samples per step. None: full gradients, the default except for sgd and on MNIST."""
@@ -376,15 +347,12 @@ def make_topology_spec(name: str) -> Spec:
 
 def make_strategy_spec(name: str) -> Spec:
     """Spec of a strategy, by its old name."""
-    return {"class": f"gossipsim.strategies.{_STRATEGIES[name]}", "name": name}
+    return {"class": f"gossipsim.strategies.{name.title().replace('_', '')}", "name": name}
 
 
 def _make_spec(path: str, name: str, params: Spec | None = None) -> Spec:
-    return {"class": path, "name": name} | ({"params": params} if params else {})
-
-
-def _drop_none(values: Spec) -> Spec:
-    return {name: value for name, value in values.items() if value is not None}
+    given = {key: value for key, value in (params or {}).items() if value is not None}
+    return {"class": path, "name": name} | ({"params": given} if given else {})
 
 
 _TOPOLOGIES = {"small": ("ring", "complete"), "full": ("ring", "path", "star", "torus", "exponential", "complete")}
@@ -393,6 +361,18 @@ _FULL_BATCH: tuple[Optimizer, ...] = ("fw", "pgd", "gd")
 _MINI_BATCH: tuple[Optimizer, ...] = ("sgd", "adam")
 _EVALUATIONS = 20
 _STEPS, _CHECKED_STEPS = 200, 1000
+
+_SINGLE_GATES = (
+    ("GD", "gradient descent reaches the optimum", "suboptimality", "<=", 1e-8),
+    ("PGD-l2", "projected gradient descent reaches the optimum", "suboptimality", "<=", 1e-8),
+    ("FW-l2", "Frank-Wolfe is near the optimum (1/t)", "suboptimality", "<=", 1e-2),
+)
+_GOSSIP_GATES = (
+    ("gradient_tracking", "gradient tracking reaches the optimum", "distance", "<=", 1e-6),
+    ("gradient_tracking", "gradient tracking reaches consensus", "consensus", "<=", 1e-12),
+    ("local_then_gossip", "local, then gossip converges to another point", "distance", ">=", 1e-4),
+    ("gossip_then_local", "gossip, then local converges to another point", "distance", ">=", 1e-4),
+)
 
 
 def build_single_config(flags: Flags) -> Config:
@@ -428,40 +408,22 @@ def build_matrix_configs(flags: Flags, size: Size) -> list[Config]:
 
 def build_check_configs(flags: Flags) -> list[Config]:
     """Experiments with gates: methods that must converge to the optimum, and methods that cannot reach it."""
+    flags = replace(flags, steps=flags.steps or _CHECKED_STEPS)
     single_flags = replace(flags, env="single", heterogeneity=None, n_nodes=None, topology=None, strategy=None)
     tasks = [_make_task_entry(replace(single_flags, task=task), _FULL_BATCH) for task in ("quadratic", "logistic")]
-    one_node = _make_config(
-        "legacy_checks_single", replace(single_flags, steps=flags.steps or _CHECKED_STEPS), tasks
-    ) | {
-        "gates": [
-            _make_gate("gradient descent reaches the optimum", "suboptimality", "<=", 1e-8, optimizer="GD"),
-            _make_gate(
-                "projected gradient descent reaches the optimum", "suboptimality", "<=", 1e-8, optimizer="PGD-l2"
-            ),
-            _make_gate("Frank-Wolfe is near the optimum (1/t)", "suboptimality", "<=", 1e-2, optimizer="FW-l2"),
-        ]
-    }
+    one_node = _make_config("legacy_checks_single", single_flags, tasks)
+    one_node["gates"] = _make_gates(_SINGLE_GATES, "optimizer")
     gossip_flags = replace(flags, env="gossip", heterogeneity="label_skew", n_nodes=flags.n_nodes or 4)
-    gossip_flags = replace(gossip_flags, steps=flags.steps or _CHECKED_STEPS)
     tasks = [_make_task_entry(replace(gossip_flags, task=task), ("gd",)) for task in ("quadratic", "logistic")]
-    many_nodes = _make_config("legacy_checks_gossip", gossip_flags, tasks) | {
-        "grid": {"strategy": [make_strategy_spec(name) for name in get_args(Strategy)]},
-        "gates": [
-            _make_gate("gradient tracking reaches the optimum", "distance", "<=", 1e-6, strategy="gradient_tracking"),
-            _make_gate("gradient tracking reaches consensus", "consensus", "<=", 1e-12, strategy="gradient_tracking"),
-            _make_gate(
-                "local, then gossip converges to another point", "distance", ">=", 1e-4, strategy="local_then_gossip"
-            ),
-            _make_gate(
-                "gossip, then local converges to another point", "distance", ">=", 1e-4, strategy="gossip_then_local"
-            ),
-        ],
-    }
+    many_nodes = _make_config("legacy_checks_gossip", gossip_flags, tasks)
+    many_nodes["grid"] = {"strategy": [make_strategy_spec(name) for name in get_args(Strategy)]}
+    many_nodes["gates"] = _make_gates(_GOSSIP_GATES, "strategy")
     return [one_node, many_nodes]
 
 
-def _make_gate(name: str, metric: str, comparison: str, threshold: float, **where: str) -> Config:
-    return {"name": name, "metric": metric, "comparison": comparison, "threshold": threshold, "where": where}
+def _make_gates(rows: Sequence[tuple[Any, ...]], part: str) -> list[Config]:
+    fields = ("name", "metric", "comparison", "threshold")
+    return [dict(zip(fields, values, strict=True)) | {"where": {part: name}} for name, *values in rows]
 
 
 def _make_task_entry(flags: Flags, optimizers: Sequence[Optimizer]) -> Config:
@@ -471,8 +433,8 @@ def _make_task_entry(flags: Flags, optimizers: Sequence[Optimizer]) -> Config:
 
 
 def _make_config(name: str, flags: Flags, tasks: list[Config]) -> Config:
-    network, steps = flags.network(), flags.steps or _STEPS
-    return {
+    steps = flags.steps or _STEPS
+    config: Config = {
         "name": name,
         "tasks": tasks,
         "trainer": {
@@ -485,10 +447,13 @@ def _make_config(name: str, flags: Flags, tasks: list[Config]) -> Config:
                 "eval_every": max(1, steps // _EVALUATIONS),
             },
         },
-        **({} if network is None else {"network": network, "strategy": flags.strategy_spec()}),
-        **({} if network is None else {"partition": flags.partition_spec()}),
-        "seeds": list(flags.seeds),
     }
+    if flags.env == "gossip":
+        config["network"] = {"nodes": flags.nodes, "topology": make_topology_spec(flags.topology or "ring")}
+        config["strategy"] = make_strategy_spec(flags.strategy or "local_then_gossip")
+        # Tasks without labels define their own partition.
+        config["partition"] = "gossipsim.data.Shards" if flags.heterogeneity == "label_skew" else "gossipsim.data.IID"
+    return config | {"seeds": list(flags.seeds)}
 
 
 if __name__ == "__main__":

@@ -2,14 +2,13 @@
 
 algorithm      strategy, network, compressor, links and attackers as one object
 building       that object from its specs
-rounds         one round of the strategy, and whether it is a step
+rounds         one round of the strategy, whether it is a step, and the state in the strategy's attributes
 personal       the strategy on the shared parameters only
-attributes     the state in the attributes of a user's strategy
 unused         warnings about the settings that a run has not used
 global_draws   whether the strategy draws from global random generators
 optimizers     the facts about the local optimizer that the checks need
 requirements   the settings that a strategy must support
-checks         errors and warnings, with those of `attacks` and `constraints`
+checks         errors and warnings before a run
 """
 
 from typing import TYPE_CHECKING

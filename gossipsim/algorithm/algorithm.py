@@ -99,8 +99,7 @@ class Algorithm:
         """Initializes the strategy on these nodes, and returns the object that runs its rounds. Collective.
 
         Args:
-            personal: The parameters and buffers that the strategy does not see.
-            mixes_state: Average the optimizer state whenever parameters are exchanged.
+            personal, mixes_state: See :class:`RoundRunner`.
             mix: An exchange that the caller has prepared. Default: that of :meth:`connect`.
         """
         if mix is None:

@@ -32,16 +32,13 @@ def seeded_build(path: str, seed: int = 0, spec: Spec | None = None) -> Iterator
         spec: The trainer, strategy or partition that is built. Built-in ones draw nothing from the global generators,
             and seeding these takes 3 % of a short run.
     """
-    is_seeded = spec is None or not _is_built_in(spec)
+    is_seeded = True
+    if spec is not None:
+        has_plain_params = all(isinstance(value, int | float | str | None) for value in spec["params"].values())
+        built_in = "gossipsim.trainers.", "gossipsim.strategies.", "gossipsim.data."
+        is_seeded = not (has_plain_params and spec["class"].startswith(built_in))
     with config_errors_at(path), seeded(seed, None, f"building {path}") if is_seeded else nullcontext():
         yield
-
-
-def _is_built_in(spec: Spec) -> bool:
-    """Whether a spec names one of these built-in parts, and has no other part among its params."""
-    has_plain_params = all(isinstance(value, int | float | str | None) for value in spec["params"].values())
-    packages = "gossipsim.trainers.", "gossipsim.strategies.", "gossipsim.data."
-    return has_plain_params and spec["class"].startswith(packages)
 
 
 @contextmanager
@@ -181,9 +178,8 @@ def _solve_rounds(spec: Spec, cell: Mapping[str, Any], seed: int, steps: int) ->
     """The number of rounds. If the local steps depend on it, it is the least one that the run does not exceed."""
 
     def count_for(rounds: int) -> int:
-        if uses_rounds(spec, cell):
-            return count_rounds(build(substitute_constants(spec, {**cell, "rounds": rounds})), steps, seed)
-        return count_rounds(build(spec), steps, seed)
+        resolved = substitute_constants(spec, {**cell, "rounds": rounds}) if uses_rounds(spec, cell) else spec
+        return count_rounds(build(resolved), steps, seed)
 
     def is_enough(rounds: int) -> bool:
         try:

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import copy
+from collections import Counter
 from collections.abc import Iterator, Set
 from dataclasses import replace
+from typing import NamedTuple
 
 import numpy as np
 from torch import nn
 
 from gossipsim.algorithm.algorithm import Algorithm
-from gossipsim.algorithm.attacks import warn_attacks_and_defenses
 from gossipsim.algorithm.building import network_errors, to_network_issue
-from gossipsim.algorithm.constraints import warn_constraints
 from gossipsim.algorithm.optimizers import OptimizerFacts
 from gossipsim.algorithm.requirements import Setting, find_unsupported_settings
 from gossipsim.config import ConfigError, Issue
 from gossipsim.config.build_errors import BuildErrors, abbreviate_names, config_errors_at
+from gossipsim.mixing.robust import Tolerance
+from gossipsim.network import ALittleIsEnough, Dissensus, LabelFlip, Noise
+from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.nodes import RowOptimizer
 from gossipsim.spec.formulas import eval_fraction
 from gossipsim.strategies import (
@@ -29,6 +32,7 @@ from gossipsim.strategies import (
     steps_after_rounds,
     steps_per_round,
 )
+from gossipsim.strategies.fedavg import count_clients
 from gossipsim.strategies.named import COMPANIONS
 
 
@@ -62,19 +66,15 @@ def _find_network_problems(algorithm: Algorithm) -> tuple[list[Issue], list[Issu
         return [], []
     with network_errors():
         errors, warnings = algorithm.network.problems(algorithm.claims.needs - {"reliable"})
-    issues = [_offer_row_stochastic(algorithm, to_network_issue(error)) for error in errors]
+    issues = list(map(to_network_issue, errors))
+    remedy = 'a strategy of your own accepts it with claims = {"needs": "row_stochastic"}'
+    for k, issue in enumerate(issues):
+        if "is not doubly stochastic" in issue.message and algorithm.network.certificate()["row_stochastic"]:
+            issues[k] = replace(issue, message=f"{issue.message}; {remedy}")
     remedy = "for nodes that train alone, use the strategy LocalOnly"
     if issues and algorithm.network.certificate()["edges"] == 0:
         issues[0] = replace(issues[0], message=f"{issues[0].message}; {remedy}")
     return issues, list(map(to_network_issue, warnings))
-
-
-def _offer_row_stochastic(algorithm: Algorithm, error: Issue) -> Issue:
-    """Adds to the refusal of a W whose rows sum to one how a strategy can accept it."""
-    if "is not doubly stochastic" not in error.message or not algorithm.network.certificate()["row_stochastic"]:
-        return error
-    remedy = 'a strategy of your own accepts it with claims = {"needs": "row_stochastic"}'
-    return replace(error, message=f"{error.message}; {remedy}")
 
 
 def _check_links(algorithm: Algorithm) -> None:
@@ -143,9 +143,12 @@ def warn_algorithm(
         has_given_weights: Whether the user has chosen the mixing weights for this strategy.
         is_homogeneous: Whether the data of all nodes are known to have the same distribution.
     """
+    claims = algorithm.claims
+    links = algorithm.links
     with network_errors():
+        cautions = () if links is None else links.cautions(algorithm.network.certificate(), claims.needs, claims.over)
         return [
-            *_warn_links(algorithm),
+            *(Issue.at("network.links", text) for text in cautions),
             *_warn_ignored_settings(algorithm, has_given_weights=has_given_weights),
             *find_unsupported_settings(algorithm, optimizer, settings, fatal=False),
             *_warn_optimizer(algorithm, optimizer, is_homogeneous=is_homogeneous),
@@ -153,13 +156,6 @@ def warn_algorithm(
             *_warn_unstable_weights(algorithm),
             *warn_attacks_and_defenses(algorithm),
         ]
-
-
-def _warn_links(algorithm: Algorithm) -> Iterator[Issue]:
-    if algorithm.links is not None:
-        claims = algorithm.claims
-        for text in algorithm.links.cautions(algorithm.network.certificate(), claims.needs, claims.over):
-            yield Issue.at("network.links", text)
 
 
 def _warn_ignored_settings(algorithm: Algorithm, *, has_given_weights: bool) -> Iterator[Issue]:
@@ -204,6 +200,67 @@ def _warn_optimizer(algorithm: Algorithm, optimizer: OptimizerFacts, *, is_homog
                 f"{algorithm.name} is the published method only with the {section} {expected}, "
                 f"but this run has {actual}",
             )
+
+
+def warn_constraints(algorithm: Algorithm, optimizer: OptimizerFacts) -> Iterator[Issue]:
+    """Constrained and regularized problems that the strategy or the optimizer does not solve as expected."""
+    oracles = optimizer.oracles
+    claims = algorithm.claims
+    strategy = algorithm.name.removeprefix("gossipsim.strategies.")
+    is_network = algorithm.nodes > 1
+    if oracles.is_constrained and (cause := find_infeasibility(algorithm)) is not None:
+        metric = "see feasibility_worst" if oracles.has_violation else "give the set a projection to measure that"
+        yield Issue.at("strategy", f"{cause}, so nodes can be infeasible, and their loss below the optimum; {metric}")
+    projects = optimizer.restricts and not optimizer.lmo_based
+    if is_network and projects and claims.exact and claims.exact_prox is False:
+        yield Issue.at(
+            "strategy",
+            f"{strategy} corrects the step after {optimizer.name} has projected it, and stalls at a wrong point; use "
+            "its proximal form, gossipsim.strategies.PGEXTRA or NIDS",
+        )
+    keeps_rows = claims.over in ("complete", "none") and claims.full_participation
+    if is_network and optimizer.active_set is not None and not keeps_rows:
+        yield Issue.at(
+            "optimizer",
+            f"{optimizer.active_set} has no effect across exchanges: each one resets the active set, so the next step "
+            "is that of plain Frank-Wolfe; only AllReduce keeps it",
+        )
+    if optimizer.lmo_based and not (optimizer.is_built_in or oracles.is_nonsmooth):
+        yield Issue.at(
+            "optimizer",
+            f"the feasible set of {optimizer.name} is unknown, so suboptimality refers to the unconstrained optimum; "
+            "give it a method constraints(), or give the set to the problem",
+        )
+    is_ignored = optimizer.is_built_in and not optimizer.restricts and claims.oracle is None
+    if oracles.is_nonsmooth and is_ignored and algorithm.name.startswith("gossipsim.strategies."):
+        yield Issue.at("optimizer", f"{optimizer.name} and {strategy} ignore the problem's feasible set or regularizer")
+    if claims.oracle is not None and optimizer.options:
+        yield Issue.at(
+            "optimizer", f"{', '.join(optimizer.options)}: no effect, because {strategy} takes its own steps"
+        )
+    if oracles.regularizer is not None and not oracles.regularizer.has_value:
+        yield Issue.at(
+            "task", "the regularizer has no method value(x), so train_loss omits it and suboptimality is unknown"
+        )
+
+
+def find_infeasibility(algorithm: Algorithm) -> str | None:
+    """Why the nodes of a run can leave the feasible set; None if that is not known to happen."""
+    claims = algorithm.claims
+    is_network = algorithm.nodes > 1
+    strategy = algorithm.name.removeprefix("gossipsim.strategies.")
+    has_signs = algorithm.uses_graph and not algorithm.network.certificate()["nonnegative"]
+    compresses_rows = is_network and algorithm.compressor is not None and claims.over != "complete"
+    is_attacked = algorithm.byzantine is not None and not algorithm.flips_labels
+    ends_in_set = claims.oracle == "prox" and claims.keeps_feasible  # whatever it has received
+    causes = {
+        f"{strategy} does not keep the iterates feasible": claims.keeps_feasible is False
+        and (is_network or claims.outer is not None),
+        "compressed messages are not convex combinations of feasible points": compresses_rows and not ends_in_set,
+        "W has negative weights": has_signs and not ends_in_set,
+        "attackers send arbitrary points": is_attacked and not ends_in_set,
+    }
+    return next((cause for cause, applies in causes.items() if applies), None)
 
 
 def _warn_unstable_weights(algorithm: Algorithm) -> Iterator[Issue]:
@@ -251,3 +308,112 @@ def _describe_missing_exchange(algorithm: Algorithm, steps: int) -> str | None:
         f"the last {trailing} of {steps} steps end in no exchange{frequency}; "
         f"{steps - trailing}{alternative} steps end with one"
     )
+
+
+# Warnings if an attack is void, or a defense too weak
+
+MAX_EXAMINED_ROUNDS = 64
+"""Rounds of a changing graph that are examined, evenly spaced."""
+
+
+class Senders(NamedTuple):
+    """The numbers of rows that an honest node, including its own, or a server combines in an exchange."""
+
+    rows: int
+    forged: int
+
+
+def warn_attacks_and_defenses(algorithm: Algorithm) -> Iterator[Issue]:
+    """Attacks without an effect, and defenses with too few rows or too many attackers."""
+    tolerance = getattr(algorithm.strategy, "attack_tolerance", None)
+    is_attackable = algorithm.nodes > 1 and algorithm.claims.over not in ("complete", "none")
+    if not is_attackable or (algorithm.byzantine is None and tolerance is None):
+        return
+    senders = _count_senders(algorithm)
+    if (byzantine := algorithm.byzantine) is not None:
+        yield from (Issue.at("network.byzantine.attack", text) for text in _warn_void_attack(algorithm, senders))
+        is_shift_invariant = isinstance(byzantine.attack, Noise | ALittleIsEnough | Dissensus | LabelFlip)
+        sends_updates = algorithm.claims.over == "server" and algorithm.compressor is not None
+        if byzantine.on is None and sends_updates and not is_shift_invariant:
+            yield Issue.at(
+                "network.byzantine",
+                "with compression the attack forges the update, and without it the model, so compression can look "
+                'like a defense; set "on": "model" or "update" for the same attack in both',
+            )
+        elif byzantine.on is not None and algorithm.flips_labels:
+            yield Issue.at("network.byzantine.on", "has no effect: label_flip forges nothing")
+    if tolerance is not None and senders:
+        yield from (Issue.at("strategy", text) for text in _warn_weak_defense(algorithm, tolerance, senders))
+
+
+def _count_senders(algorithm: Algorithm) -> Counter[Senders]:
+    """How often each kind of neighborhood occurs. For a server: its round with the most attackers."""
+    honest = np.ones(algorithm.nodes, dtype=bool) if algorithm.byzantine is None else algorithm.byzantine.honest
+    if algorithm.claims.over == "server":
+        clients = count_clients(algorithm.nodes, getattr(algorithm.strategy, "participation", 1.0))
+        return Counter([Senders(clients, min(clients, int((~honest).sum())))])
+    senders: Counter[Senders] = Counter()
+    rounds = algorithm.network.period or MAX_EXAMINED_ROUNDS
+    if isinstance(algorithm.network, ScheduledNetwork):  # it can be undefined after the last round
+        rounds = algorithm.rounds or 1
+    for W in map(algorithm.network.matrix, range(0, rounds, -(-rounds // MAX_EXAMINED_ROUNDS))):
+        rows, forged = np.diff(W.indptr), np.diff(np.append(0, np.cumsum(~honest[W.indices]))[W.indptr])
+        receives = honest & ((rows > 1) | (forged > 0))
+        if isinstance(algorithm.strategy, ADPSGD):  # a node averages with one neighbor at a time
+            rows = np.minimum(rows, 2)
+            forged = np.minimum(forged, 1)
+        senders.update(map(Senders, rows[receives].tolist(), forged[receives].tolist()))
+    return senders
+
+
+def _warn_void_attack(algorithm: Algorithm, senders: Counter[Senders]) -> Iterator[str]:
+    assert algorithm.byzantine is not None
+    attacked = {kind: count for kind, count in senders.items() if kind.forged}
+    if not attacked:
+        yield "the attack has no effect: no honest node receives a message from a Byzantine node"
+    void: Counter[str] = Counter()
+    for kind, count in attacked.items():
+        if reason := _explain_void_attack(algorithm, kind):
+            void[reason] += count
+    for reason, count in void.items():
+        share = count / sum(attacked.values())
+        yield f"the attack has no effect{'' if share == 1 else f' on {share:.0%} of its receivers'}: {reason}"
+
+
+def _explain_void_attack(algorithm: Algorithm, senders: Senders) -> str | None:
+    """Why a built-in attack cannot mislead a receiver with these senders; None if it can."""
+    assert algorithm.byzantine is not None
+    attack = algorithm.byzantine.attack
+    at_server = algorithm.claims.over == "server"
+    needs_spread = isinstance(attack, ALittleIsEnough) or (isinstance(attack, Dissensus) and not at_server)
+    if needs_spread and senders.rows - senders.forged < 2:
+        remedy = "more clients" if at_server else "a denser graph"
+        if isinstance(algorithm.strategy, ADPSGD):
+            remedy = "a strategy that does not average in pairs"
+        return f"it needs two honest rows, and otherwise sends the receiver its own row; use sign_flip, or {remedy}"
+    if isinstance(attack, ALittleIsEnough):
+        z = attack.choose_z(*senders)
+        if z == 0 or (z < 0 and attack.z is None):
+            return (
+                f"z is {z:.2g} for {senders.forged} forged rows of {senders.rows}, so it sends about the honest mean; "
+                "set z, for example to 1.5"
+            )
+    return None
+
+
+def _warn_weak_defense(algorithm: Algorithm, tolerance: Tolerance, senders: Counter[Senders]) -> Iterator[str]:
+    name, at_server = algorithm.name, algorithm.claims.over == "server"
+    receiver = "the server" if at_server else "a node"
+    if (rows := min(kind.rows for kind in senders)) < tolerance.min_rows:
+        assumed = "" if tolerance.attackers is None else f" with tolerated = {tolerance.attackers}"
+        remedy = "use more clients per round" if at_server else "use a denser graph"
+        yield (
+            f"{name}{assumed} needs at least {tolerance.min_rows} rows, but {receiver} combines only {rows}"
+            f"{'' if at_server else ', including its own'}; {remedy}"
+        )
+    worst = max(senders, key=lambda kind: kind.forged - tolerance.count_tolerated(kind.rows))
+    if worst.forged > (tolerated := tolerance.count_tolerated(worst.rows)):
+        yield (
+            f"{name} tolerates {tolerated} Byzantine rows of {worst.rows}, but {receiver} can receive {worst.forged}"
+            f"{'' if tolerance.attackers is None else '; raise tolerated'}"
+        )

@@ -15,6 +15,7 @@ import torch
 from numpy.random.mtrand import get_bit_generator
 
 from gossipsim.nodes import Nodes
+from gossipsim.utils.streams import list_global_generators
 
 FIRST_ROUNDS = 16
 """Rounds that are watched at the start of a run, and after it resumes. Each costs about 0.5 ms."""
@@ -83,9 +84,7 @@ class GlobalDraws:
 
 def _read_states(device: torch.device) -> object:
     """The states of the global generators, in a form that can be compared."""
-    generators = [torch.default_generator]
-    if device.type == "cuda":
-        generators.append(torch.cuda.default_generators[device.index])
+    generators = list_global_generators(device)
     of_numpy = {name: _to_comparable(value) for name, value in get_bit_generator().state["state"].items()}
     return [generator.get_state().numpy().tobytes() for generator in generators], of_numpy, random.getstate()
 

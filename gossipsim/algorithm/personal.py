@@ -12,11 +12,6 @@ from gossipsim.strategies.server_buffers import share_with_model
 from gossipsim.strategies.strategy import Strategy, claims_of
 
 
-def personalize(strategy: Strategy, personal: Personal) -> Strategy:
-    """What runs the `init` and the rounds of a strategy: itself, unless something is personal."""
-    return Personalized(strategy, personal) if personal else strategy
-
-
 class Personalized:
     """The rounds of a strategy that does not see the personal parameters and buffers.
 

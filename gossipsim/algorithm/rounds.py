@@ -6,13 +6,14 @@ This is the loop's inner part, and the same for every caller: the trainer, `Dece
 
 from __future__ import annotations
 
+import hashlib
 from functools import partial
+from typing import Any
 
 import torch
 
-from gossipsim.algorithm.attributes import StrategyState
-from gossipsim.algorithm.global_draws import GlobalDraws, describe_global_draws
-from gossipsim.algorithm.personal import personalize
+from gossipsim.algorithm.global_draws import GlobalDraws, describe_global_draws, is_built_in
+from gossipsim.algorithm.personal import Personalized
 from gossipsim.compression import Compressor
 from gossipsim.mixing import Mix
 from gossipsim.network import Byzantine, Links, Network
@@ -21,6 +22,8 @@ from gossipsim.nodes.personal import Personal
 from gossipsim.strategies.server_buffers import share_with_model
 from gossipsim.strategies.strategy import Strategy
 from gossipsim.utils.torch_private import get_version
+from gossipsim.utils.trees import PackedTrees, Tree, is_tree
+from gossipsim.world import World
 
 SECOND_MOMENTS = frozenset({"exp_avg_sq", "max_exp_avg_sq", "exp_inf", "square_avg", "acc_delta", "sum", "variance"})
 """Names of optimizer state that must not be negative."""
@@ -61,10 +64,10 @@ class RoundRunner:
         self.strategy = getattr(strategy, "__wrapped__", strategy)  # injected faults wrap it
         self.name = type(self.strategy).__name__
         self.draws = GlobalDraws(self.strategy)
-        self._personalized = personalize(strategy, personal)
+        self._personalized: Strategy = Personalized(strategy, personal) if personal else strategy
         self._mixes_state = mixes_state
         nodes.step_clock.strategy_name = self.name
-        self._used_earlier: list[str] | None = []  # before the run was resumed; None if that is unknown
+        self.used_earlier: list[str] | None = []  # the operations before the run was resumed; None if they are unknown
         mix.share_buffers = partial(share_with_model, nodes)
         self._personalized.init(nodes, mix)
         self.state = StrategyState(self.strategy)
@@ -118,15 +121,12 @@ class RoundRunner:
 
     def list_used_operations(self) -> set[str] | None:
         """The operations so far that give a setting its effect. None after a checkpoint that does not list them."""
-        if self._used_earlier is None:
+        if self.used_earlier is None:
             return None
-        used = {*self._used_earlier, *self.nodes.used, *self.mix.used, *getattr(self.mix.compress, "used", ())}
+        used = {*self.used_earlier, *self.nodes.used, *self.mix.used, *getattr(self.mix.compress, "used", ())}
         if self.nodes.has_applied:
             used.add("apply")
         return used
-
-    def load_used_operations(self, used: list[str] | None) -> None:
-        self._used_earlier = used
 
     def gather_warnings(self) -> list[str]:
         """The warnings about the rounds so far. Collective."""
@@ -212,3 +212,72 @@ def _collect_shaped_state(node: Node) -> dict[str, list[torch.Tensor]]:
             if isinstance(value, torch.Tensor) and value.shape == p.shape and value.dtype == p.dtype:
                 state.setdefault(name, []).append(value)
     return state
+
+
+# The state that a user's strategy keeps in its own attributes, such as a penalty that decays.
+#
+# Checkpoints have its `state_dict()`. Without that method, they have the attributes that have changed since `init` and
+# are numbers, texts, tensors or containers of these. An attribute that differs between processes belongs to the hosted
+# nodes, and no other layout could continue from it. It is left out, and a resumed run warns.
+
+
+class StrategyState:
+    """Saves and restores the attributes of a strategy. Create it after the strategy's `init`.
+
+    Attributes:
+        lost: The attributes that a checkpoint could not restore.
+    """
+
+    def __init__(self, strategy: Any) -> None:
+        self._strategy = strategy
+        self._has_own_methods = hasattr(strategy, "state_dict")
+        self._initial_digests = self._digest_attributes()
+        self.lost: list[str] = []
+
+    def _digest_attributes(self) -> dict[str, str]:
+        if self._has_own_methods or is_built_in(self._strategy):
+            return {}
+        digests = {}
+        for name, value in getattr(self._strategy, "__dict__", {}).items():
+            if is_tree(value):
+                packed = PackedTrees.of([value])
+                digests[name] = hashlib.sha256(packed.skeletons[0].encode() + packed.rows.numpy().tobytes()).hexdigest()
+        return digests
+
+    def state_dict(self, world: World | None = None) -> Tree:
+        """The state between two rounds.
+
+        Args:
+            world: The processes that must all be able to load it; the call is then collective. None: only this one.
+        """
+        if self._has_own_methods:
+            return self._strategy.state_dict()
+        if is_built_in(self._strategy):
+            return {}
+        digests = self._digest_attributes()
+        changed = {name: digest for name, digest in digests.items() if digest != self._initial_digests.get(name)}
+        by_rank = [changed] if world is None else world.all_gather_json(changed)
+        names = sorted({name for of_rank in by_rank for name in of_rank})
+        shared = [name for name in names if len({of_rank.get(name) for of_rank in by_rank}) == 1]
+        return {
+            "attributes": {name: getattr(self._strategy, name) for name in shared},
+            "lost": sorted({*self.lost, *names}.difference(shared)),
+        }
+
+    def load_state_dict(self, state: Tree) -> None:
+        """Restores a state returned by :meth:`state_dict`."""
+        if hasattr(self._strategy, "load_state_dict"):
+            self._strategy.load_state_dict(state)
+        if self._has_own_methods:
+            return
+        self.lost = list(state.get("lost", ()))
+        for name, value in state.get("attributes", {}).items():
+            current = getattr(self._strategy, name, None)
+            if not (isinstance(current, torch.Tensor) and isinstance(value, torch.Tensor)):
+                setattr(self._strategy, name, value)
+            elif current.shape == value.shape:
+                current.detach().copy_(value)  # in place, since it may be a view of the rows
+            elif current.ndim > 1 and current.shape[1:] == value.shape[1:]:  # rows of another number of hosted nodes
+                self.lost.append(name)
+            else:
+                setattr(self._strategy, name, value.to(current.device))

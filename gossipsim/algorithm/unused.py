@@ -44,21 +44,16 @@ def _warn_network(algorithm: Algorithm, runner: RoundRunner, used: Set[str]) -> 
             "mix(X) or mix.gather, or send mix.compress(X)"
         )
     if algorithm.uses_graph and "weights" not in used:
-        yield from _warn_graph(algorithm, name, uses_edges="edges" in used)
+        if "edges" not in used:
+            for setting in ("topology", "weights"):
+                if not algorithm.has_default(setting):
+                    yield f"network.{setting} has no effect, because {name} does not exchange over the graph"
+        elif not algorithm.has_default("weights") and algorithm.byzantine is None:  # some attacks read the weights
+            yield f"network.weights has no effect, except for its zeros, because {name} never reads inbox.weights"
     if links is not None and links.drops and algorithm.claims.over == "graph" and not uses_edges:
         yield f"network.links: drop has no effect, because {name} sends nothing along edges; use churn or absences"
     if links is not None and links.times_messages and mix.traffic.messages == 0:
         yield f"network.links: latency and bandwidth have no effect, because {name} has sent no message"
-
-
-def _warn_graph(algorithm: Algorithm, name: str, *, uses_edges: bool) -> Iterator[str]:
-    """The warnings for a strategy that has never read W."""
-    if not uses_edges:
-        for setting in ("topology", "weights"):
-            if not algorithm.has_default(setting):
-                yield f"network.{setting} has no effect, because {name} does not exchange over the graph"
-    elif not algorithm.has_default("weights") and algorithm.byzantine is None:  # some attacks read the weights
-        yield f"network.weights has no effect, except for its zeros, because {name} never reads inbox.weights"
 
 
 def _warn_local_update(
@@ -90,7 +85,7 @@ def _warn_local_update(
     if "lr" not in used and "schedule" in spec:
         yield f"schedule has {reason} or {reads_rate}"
     if "step_size" not in used and nodes.has_given_step_size:
-        if oracles.has_open_loop_rule:
+        if oracles.open_loop_rule is not None:
             yield f"step_size of the optimizer has {reason} or nodes.step_size"
         else:
             yield f'step_size of the optimizer has {reason}; use one that depends only on t, such as "2/(t+2)"'

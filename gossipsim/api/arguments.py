@@ -77,11 +77,8 @@ def refuse_misplaced_choices(arguments: Mapping[str, object]) -> None:
                     raise ConfigError([f"{argument}: an object has one value of {name}; {remedy}"])
 
 
-class Grid:
-    """Collects the swept values: path in the configuration -> its entry of `grid`."""
-
-    def __init__(self) -> None:
-        self.swept: dict[str, Any] = {}
+class Grid(dict[str, Any]):
+    """The swept values: path in the configuration -> its entry of `grid`."""
 
     def register(self, path: str, value: Any, convert: Callable[[Any], Any] | None = None) -> Any:
         """Returns the value, or the first one of a sweep, which is recorded."""
@@ -90,7 +87,7 @@ class Grid:
             return convert(unfold(value))
         named = zip(value.values, value.names, strict=True)
         options = tuple(_add_name(path, convert(unfold(option)), name) for option, name in named)
-        self.swept[path] = sweep_to_grid(path, Sweep(options, value.names))
+        self[path] = sweep_to_grid(path, Sweep(options, value.names))
         return expand_inner_sweeps(options[0])[0][0]
 
 
@@ -118,17 +115,14 @@ class NamedValue(NamedTuple):
 def expand_sweep(value: Any) -> list[Any]:
     if not isinstance(value, Sweep):
         return [value]
-    return [
-        option if name is None else NamedValue(option, name)
-        for option, name in zip(value.values, value.names, strict=True)
-    ]
+    named = zip(value.values, value.names, strict=True)
+    return [option if name is None else NamedValue(option, name) for option, name in named]
 
 
 def to_spec(value: Any) -> Any:
     """The spec of a component, as in a configuration."""
     if isinstance(value, NamedValue):
-        spec = to_spec(value.value)
-        return {"class": spec, "name": value.name} if isinstance(spec, str) else {**spec, "name": value.name}
+        return to_full_spec(value.value) | {"name": value.name}
     value = unfold(value)
     return value if isinstance(value, str | Mapping) else object_to_spec(value)
 
@@ -138,16 +132,19 @@ def to_full_spec(value: Any) -> dict[str, Any]:
     return {"class": spec} if isinstance(spec, str) else dict(spec)
 
 
+def convert_named(value: Any, convert: Callable[[Any], Any]) -> Any:
+    """Converts a value, and keeps the name that it has in a sweep."""
+    return value._replace(value=convert(value.value)) if isinstance(value, NamedValue) else convert(value)
+
+
 def as_factory(value: Any) -> Any:
     """An object that creates a model or an optimizer when it is called, as a function. Other values are unchanged."""
     if isinstance(value, NamedValue):
-        return value._replace(value=as_factory(value.value))
+        return convert_named(value, as_factory)
     is_factory = isinstance(value, type | functools.partial) or inspect.isroutine(value)
-    return (
-        value
-        if is_factory or not callable(value) or is_instance(value, "torch.nn", "Module")
-        else functools.partial(value)
-    )
+    if is_factory or not callable(value) or is_instance(value, "torch.nn", "Module"):
+        return value
+    return functools.partial(value)
 
 
 def split_name(value: Any) -> tuple[Any, str | None]:
@@ -156,9 +153,7 @@ def split_name(value: Any) -> tuple[Any, str | None]:
 
 def replace_none(value: Any, default: Any) -> Any:
     """The value, or the default for None. That keeps the name that None has in a sweep."""
-    if isinstance(value, NamedValue):
-        return value._replace(value=value.value or default)
-    return value or default
+    return convert_named(value, lambda option: option or default)
 
 
 def instantiate_partial(value: Any) -> Any:
@@ -182,9 +177,9 @@ def convert_topology(value: Any) -> Any:
 
 def convert_weights(value: Any) -> Any:
     """Converts a matrix to a function of the graph."""
-    return (
-        (lambda graph: value) if hasattr(value, "__array__") or hasattr(value, "tocsr") else instantiate_partial(value)
-    )
+    if hasattr(value, "__array__") or hasattr(value, "tocsr"):
+        return lambda graph: value
+    return instantiate_partial(value)
 
 
 def get_script_name() -> str:

@@ -193,8 +193,8 @@ class Call:
                 print_error(f"warning: {message}", "yellow")
                 warn_caller([message], show=False)
         config = {"name": given["name"] or get_script_name(), **config, "seeds": given["seeds"]}
-        if self.grid.swept:
-            config["grid"] = self.grid.swept
+        if self.grid:
+            config["grid"] = dict(self.grid)
         if given["selection"] is not None:
             config["selection"] = given["selection"]
         overrides = dict(given["overrides"] or {})

@@ -21,6 +21,9 @@ from gossipsim.utils.streams import generator, seeded
 STEP_FACTOR = 0.5
 """The default learning rate times L. PG-EXTRA on a ring is stable up to 2/3, NIDS up to 2."""
 
+BLACK_BOX_RATE = 1e-3
+"""The default learning rate for functions without a gradient: that of torch's SGD."""
+
 POWER_ITERATIONS = 20
 
 TRIAL_STEPS, LAST_STEPS = 20, 4
@@ -50,6 +53,8 @@ def choose_learning_rate(problem: Problem) -> tuple[float, str]:
     Raises:
         ConfigError: No rate is reliable.
     """
+    if not problem.has_gradient:  # no curvature can be measured, and pure gossip needs no rate
+        return BLACK_BOX_RATE, f"lr={BLACK_BOX_RATE:g} is a guess for any steps, since the functions have no gradient"
     curvature = _estimate_curvature(problem)
     if not 0 < curvature.size < math.inf:
         raise ConfigError([f"lr: the curvature of the functions at x0 is {curvature.size:g}, so pass a learning rate"])

@@ -35,13 +35,14 @@ from gossipsim.config.names import format_spec
 from gossipsim.execution.terminal import is_main_process, print_error
 from gossipsim.given import constant_to_spec, object_to_spec
 from gossipsim.results import Results
-from gossipsim.spec import BuildError, LocateError, build, is_spec, locate
+from gossipsim.spec import BuildError, build, is_spec
+from gossipsim.spec.build import Spec
+from gossipsim.spec.locate import locate_or_none
 from gossipsim.spec.short_names import expand_short_name
 
 if TYPE_CHECKING:
     from gossipsim.api.problems import Problem
 
-Spec = dict[str, Any]
 
 _PROBLEM_ARGUMENTS = ("grad", "data", "constraint", "regularizer", "optimum", "metrics")
 
@@ -169,7 +170,7 @@ def _write_config(arguments: Mapping[str, Any], call: Call) -> tuple[Spec, dict[
         for name in ("steps", "batch_size", "eval_every")
     }
     params |= {"dtype": str(problem.x0.dtype).removeprefix("torch."), "device": str(problem.x0.device)}
-    if arguments["tol"] is not None:
+    if arguments["tol"] is not None and problem.has_gradient:  # without one, no run would ever reach it
         params["tol"] = call.grid.register("trainer.params.tol", arguments["tol"])
     if len(problem.starts) > 1:
         params["init"] = "independent"
@@ -209,7 +210,10 @@ class _Methods:
     """
 
     def __init__(self, problem: Problem, model: Spec, lr: Any, step_size: Any) -> None:
-        self._problem, self._model, self._given, self._used = problem, model, {"lr": lr, "step_size": step_size}, {""}
+        self._problem = problem
+        self._model = model
+        self._given = {"lr": lr, "step_size": step_size}
+        self._used: set[str] = set()
         self.task_params = {name: _to_param(value) for name, value in problem.params.items()}
 
     def list_pairs(self, strategy: Any, optimizer: Any, schedule: Any) -> list[tuple[Spec, Spec]]:
@@ -323,7 +327,7 @@ def _add_methods(config: Spec, grid: Grid, pairs: list[tuple[Spec, Spec]]) -> No
     config["strategy"] = strategies[0]
     if len(pairs) == len(strategies) * len(optimizers):
         config["tasks"][0]["optimizers"] = optimizers
-        grid.swept |= {"strategy": strategies} if len(strategies) > 1 else {}
+        grid |= {"strategy": strategies} if len(strategies) > 1 else {}
     else:
         config["tasks"][0]["optimizers"] = optimizers[:1]
         config["zip"] = {"strategy": [pair[0] for pair in pairs], "optimizer": [pair[1] for pair in pairs]}
@@ -338,14 +342,12 @@ def _to_param(value: Any) -> Spec:
 def _find_class(optimizer: Any) -> Any:
     """The class or function behind an optimizer in any form; None if it is unknown."""
     path = expand_short_name("optimizer", optimizer["class"] if isinstance(optimizer, Mapping) else optimizer)
-    with suppress(LocateError):
-        return locate(path) if isinstance(path, str) else getattr(path, "func", path)
-    return None
+    return locate_or_none(path) if isinstance(path, str) else getattr(path, "func", path)
 
 
 def _read_parameters(path: Any) -> Mapping[str, inspect.Parameter]:
-    with suppress(LocateError, TypeError, ValueError):
-        return inspect.signature(locate(path) if isinstance(path, str) else path).parameters
+    with suppress(TypeError, ValueError):
+        return inspect.signature(locate_or_none(path) if isinstance(path, str) else path).parameters
     return {}
 
 

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from gossipsim.api.problems import Problem
+from gossipsim.introspection.references import list_defaults
 from gossipsim.optim.constraints import ConstraintSet, OracleSet
 from gossipsim.utils.streams import seeded
 
@@ -62,7 +63,7 @@ def find_repeated_function(name: str, functions: Any) -> list[str]:
     if not isinstance(functions, list | tuple) or len({*map(id, functions)}) < 2:
         return []
     first = functions[0]
-    if not all(isinstance(function, FunctionType) and _is_same_function(function, first) for function in functions):
+    if not all(isinstance(f, FunctionType) and _list_references(f) == _list_references(first) for f in functions):
         return []
     values = [first.__globals__.get(variable, len) for variable in first.__code__.co_names]
     reads_globals = any(not (callable(value) or isinstance(value, ModuleType)) for value in values)
@@ -74,12 +75,10 @@ def find_repeated_function(name: str, functions: Any) -> list[str]:
     ]
 
 
-def _is_same_function(function: FunctionType, other: FunctionType) -> bool:
-    def list_references(of: FunctionType) -> list[int]:
-        defaults = [*(of.__defaults__ or ()), *(of.__kwdefaults__ or {}).values()]
-        return [id(value) for value in (of.__code__, of.__globals__, *(of.__closure__ or ()), *defaults)]
-
-    return list_references(function) == list_references(other)
+def _list_references(function: FunctionType) -> list[int]:
+    """The addresses of its code and its variables."""
+    cells = function.__closure__ or ()
+    return [id(value) for value in (function.__code__, function.__globals__, *cells, *list_defaults(function))]
 
 
 def _check_gradients(problem: Problem) -> Iterator[str]:

@@ -9,13 +9,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from gossipsim.api.arguments import (
-    NamedValue,
-    as_factory,
-    replace_none,
-    split_name,
-    to_full_spec,
-)
+from gossipsim.api.arguments import NamedValue, as_factory, replace_none, split_name, to_full_spec
 from gossipsim.config import ConfigError
 from gossipsim.config.choices import Sweep, split_partial, unfold
 from gossipsim.config.json_source import to_json
@@ -78,9 +72,8 @@ def _optimizer_to_partial(optimizer: Any, models: list[Any], users: list[Any]) -
 
     settings = infer_constructor_args(optimizer)
     is_plain = all(isinstance(value, int | float | str | tuple | None) for value in settings.values())
-    if not (is_plain and type(optimizer).__module__.startswith("torch.optim.")) or id(optimizer) in find_reachable(
-        users
-    ):
+    is_of_torch = type(optimizer).__module__.startswith("torch.optim.")
+    if not (is_plain and is_of_torch) or id(optimizer) in find_reachable(users):
         return None
     for spec in models:
         model = getattr(spec["class"], "value", None) if isinstance(spec, Mapping) else None
@@ -115,10 +108,8 @@ def _schedule_to_spec(scheduler: Any, every: str | None) -> dict[str, Any]:
 
     is_function = inspect.isfunction(value) or (callable(value) and "optimizer" not in _list_parameter_names(value))
     factory = schedule if is_function and not is_scheduler(value) else value
-    return {
-        "schedule": to_full_spec(factory if name is None else NamedValue(factory, name))
-        | ({"every": every} if every else {})
-    }
+    spec = to_full_spec(factory if name is None else NamedValue(factory, name))
+    return {"schedule": spec | ({"every": every} if every else {})}
 
 
 def _list_parameter_names(function: object) -> list[str]:

@@ -11,7 +11,7 @@ import warnings
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from types import SimpleNamespace
 from typing import Any, Literal, TypeVar
 
@@ -211,16 +211,14 @@ class Problem:
             name = f"functions[{node}]"
             if grad is None:
                 try:
-                    _try_function(name, lambda f, batch=batch: _require_autograd(f, self.x0, batch), [functions[node]])
+                    _try_function(name, partial(_require_autograd, x=self.x0, batch=batch), [functions[node]])
                 except ConfigError:
                     if self._needs_gradient:
                         raise
                     self._add_black_boxes(functions, data)
                     return
             else:
-                functions[node] = self._adapt(
-                    name, functions[node], lambda f, batch=batch: _evaluate(f, self.x0, batch)
-                )
+                functions[node] = self._adapt(name, functions[node], partial(_evaluate, x=self.x0, batch=batch))
                 gradients[node] = self._adapt(
                     f"grad[{node}]",
                     gradients[node],
@@ -233,7 +231,7 @@ class Problem:
         """Takes functions that only have values."""
         self.has_gradient = False
         adapted = [
-            self._adapt(f"functions[{node}]", function, lambda f, batch=batch: _evaluate(f, self.x0, batch))
+            self._adapt(f"functions[{node}]", function, partial(_evaluate, x=self.x0, batch=batch))
             for node, (function, batch) in enumerate(zip(functions, data, strict=True))
         ]
         self._objectives = [NodeObjective(f, no_gradient, batch) for f, batch in zip(adapted, data, strict=True)]
@@ -270,10 +268,10 @@ class Problem:
                 raise ConfigError([f"{argument}: expected {expected}, got {metric!r}"])
             if metric == "rank" and self.x0.dim() < 2:
                 raise ConfigError([f"{argument}: the rank needs a matrix, but x0 has the shape {tuple(self.x0.shape)}"])
-            is_built_in = isinstance(metric, str)
-            self.params["metrics"][name] = (
-                PARAMETER_METRICS[metric] if is_built_in else self._adapt(argument, self._follow_device(metric))
-            )
+            if isinstance(metric, str):
+                self.params["metrics"][name] = PARAMETER_METRICS[metric]
+            else:
+                self.params["metrics"][name] = self._adapt(argument, self._follow_device(metric))
 
     def _adapt_methods(self, argument: str, owner: Any, main: str, optional: tuple[str, ...]) -> SimpleNamespace:
         """An object with the adapted methods of a set or a regularizer. A function is its main method."""
@@ -289,9 +287,7 @@ class Problem:
             return float(result) if name in ("value", "violation") else to_tensor_like(result, point, name)
 
         adapted = {
-            name: self._adapt(
-                argument, self._follow_device(method), lambda candidate, name=name: try_method(name, candidate)
-            )
+            name: self._adapt(argument, self._follow_device(method), partial(try_method, name))
             for name, method in methods.items()
             if method is not None
         }

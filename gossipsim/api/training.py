@@ -11,8 +11,8 @@ from typing import Any, Literal, Unpack
 
 from gossipsim.api.arguments import (
     Grid,
-    NamedValue,
     as_factory,
+    convert_named,
     expand_sweep,
     instantiate_partial,
     refuse_misplaced_choices,
@@ -256,14 +256,11 @@ def _make_task_entry(arguments: Mapping[str, Any]) -> dict[str, Any]:
     share_weights([models, expand_sweep(arguments["initial"]), expand_sweep(arguments["optimizer"])])
     specs = [expand_short_name("model", to_spec(as_factory(value))) for value in models]
     functions = {name: arguments[name] for name in _FUNCTION_ARGUMENTS}
-    every = arguments["schedule_every"]
-    optimizers = [
-        add_schedule(
-            optimizer_to_spec(choose_optimizer(value, scheduler, lr), lr, specs, [model, functions]), scheduler, every
-        )
-        for value in expand_sweep(arguments["optimizer"])
-        for scheduler in expand_sweep(arguments["schedule"])
-    ]
+    optimizers = []
+    for value in expand_sweep(arguments["optimizer"]):
+        for scheduler in expand_sweep(arguments["schedule"]):
+            optimizer = optimizer_to_spec(choose_optimizer(value, scheduler, lr), lr, specs, [model, functions])
+            optimizers.append(add_schedule(optimizer, scheduler, arguments["schedule_every"]))
     names = ("test", "val", "input", "target", *_FUNCTION_ARGUMENTS, "tokenizer", "max_length")
     task = _make_task_spec(arguments["train"], {name: arguments[name] for name in names})
     return {"task": task, "models": specs, "optimizers": optimizers}
@@ -275,10 +272,7 @@ def _list_models(model: Any, optimizer: Any) -> list[Any]:
 
     if any(is_instance(split_name(value)[0], "torch.optim", "Optimizer") for value in expand_sweep(optimizer)):
         return expand_sweep(model)
-    return [
-        value._replace(value=defer_to_task(value.value)) if isinstance(value, NamedValue) else defer_to_task(value)
-        for value in expand_sweep(model)
-    ]
+    return [convert_named(value, defer_to_task) for value in expand_sweep(model)]
 
 
 def _count_nodes(arguments: Mapping[str, Any], topology: Any) -> int:
@@ -325,7 +319,7 @@ def _create_data(**arguments: Any) -> dict[str, Any]:
 
     for role, data in arguments.items():
         is_factory = isinstance(data, type | functools.partial) or inspect.isroutine(data)
-        if not is_factory or hasattr(getattr(data, "func", data), "loss_fn"):  # the configuration builds a task
+        if not is_factory or _is_task(data):  # the configuration builds a task
             continue
         try:
             inspect.signature(data).bind()
@@ -347,10 +341,9 @@ def _make_task_spec(train: Any, arguments: dict[str, Any]) -> Any:
     if isinstance(train, str) and not Path(train).exists() and (path := expand_short_name("task", train)) != train:
         task = path
     elif isinstance(train, str | PathLike):
-        task = _make_table_spec(train, arguments)
-    elif hasattr(getattr(train, "func", train), "loss_fn") or (
-        isinstance(train, dict) and isinstance(train.get("class"), str)
-    ):
+        params = {name: arguments.pop(name) for name in ("target", "test", "val") if name in arguments}
+        task = {"class": "gossipsim.tasks.TableTask", "params": {"path": fspath(train), **params}}
+    elif _is_task(train) or (isinstance(train, dict) and isinstance(train.get("class"), str)):
         task = train
     else:
         return _make_dataset_spec(train, arguments)
@@ -367,7 +360,7 @@ def _make_task_spec(train: Any, arguments: dict[str, Any]) -> Any:
 
 def _make_text_spec(train: Any, arguments: dict[str, Any]) -> dict[str, Any]:
     """The spec for data with a tokenizer. Paths stay strings, so that the contents of the files are in the key."""
-    if hasattr(getattr(train, "func", train), "loss_fn"):
+    if _is_task(train):
         raise ConfigError(["tokenizer has no effect on a task; pass it to the task, or pass the texts as train"])
     params = {"train": train, **arguments}
     for name in params.keys() & {"train", "test", "val", "tokenizer"}:
@@ -377,11 +370,6 @@ def _make_text_spec(train: Any, arguments: dict[str, Any]) -> dict[str, Any]:
         params[name] = value if isinstance(value, str | int | float) or is_spec(value) else constant_to_spec(value)
     label = Path(params["train"]).name if isinstance(params["train"], str) else "texts"
     return {"class": _DATASET_TASK, "params": params, "name": label}
-
-
-def _make_table_spec(path: str | PathLike[str], arguments: dict[str, Any]) -> dict[str, Any]:
-    params = {name: arguments.pop(name) for name in ("target", "test", "val") if name in arguments}
-    return {"class": "gossipsim.tasks.TableTask", "params": {"path": fspath(path), **params}}
 
 
 def _make_dataset_spec(train: Any, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -404,6 +392,11 @@ def _make_dataset_spec(train: Any, arguments: dict[str, Any]) -> dict[str, Any]:
 def _names_class(data: object) -> bool:
     """Whether data is a spec or a class path, as opposed to an object or a file such as "test.csv"."""
     return is_spec(data) or (isinstance(data, str) and not Path(data).is_file())
+
+
+def _is_task(data: object) -> bool:
+    """Whether data is a task, its class, or a partial of that."""
+    return hasattr(getattr(data, "func", data), "loss_fn")
 
 
 def _is_per_node(data: object) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -67,12 +66,8 @@ def load_task(run: RunSpec) -> Task:
 
 
 def estimate_task_bytes(task: Task) -> int:
-    datasets = Problem(task).datasets.values()
-    return MIB // 16 + _count_bytes([tensor for data in datasets for tensor in data.tensors])
-
-
-def _count_bytes(tensors: list[torch.Tensor]) -> int:
-    return sum(tensor.nbytes for tensor in tensors)
+    tensors: list[torch.Tensor] = [tensor for data in Problem(task).datasets.values() for tensor in data.tensors]
+    return MIB // 16 + sum(tensor.nbytes for tensor in tensors)
 
 
 def get_loader_order(task: Task) -> LoaderOrder | None:
@@ -100,8 +95,7 @@ def check_task(task: Any) -> None:
     Raises:
         ValueError: if a part is missing or invalid.
     """
-    missing = Problem(task).missing_members
-    if missing:
+    if missing := Problem(task).missing_members:
         raise ValueError(f"{type(task).__name__} is not a task: it lacks {', '.join(missing)}")
     for name, data in ({"train": None} | Problem(task).datasets).items():
         _hold_in_memory(task, name, data)
@@ -157,11 +151,30 @@ class RunData:
             return range(len(self.shards))
         return self.hosting.hosted
 
+    @config_errors_at("partition")
     def split_test_set(self) -> list[torch.Tensor] | None:
-        """See :func:`partition_test_set`."""
-        with config_errors_at("partition"):
-            stream = generator(self.seed, None, "test partition")
-            return partition_test_set(self.partition, self.task, self.shards, stream)
+        """The test samples of each node, in the same proportions of groups or classes as its training samples.
+
+        None if the nodes have the same distribution, or if there are neither groups nor classes.
+        """
+        problem = Problem(self.task)
+        if len(self.shards) == 1:
+            return None
+        if (self.partition is None or isinstance(self.task, DatasetTask)) and problem.test_shards is not None:
+            return list(problem.test_shards)
+        splits = problem.splits
+        if "test" not in splits or are_homogeneous(self.partition, self.task):
+            return None
+        stream = generator(self.seed, None, "test partition")
+        groups = get_groups(self.task)
+        test_groups = None if problem.test_groups is None else Groups.of(problem.test_groups)
+        if needs_groups(self.partition) and groups is not None and test_groups is not None:
+            return split_like_train_set(groups.index, self.shards, test_groups.among(groups.names), stream)
+        classes = targets_to_classes(splits["train"].labels, self.task.num_classes)
+        test_classes = targets_to_classes(splits["test"].labels, self.task.num_classes)
+        if classes is None or test_classes is None:
+            return None
+        return split_like_train_set(classes.cpu(), self.shards, test_classes.cpu(), stream)
 
     def transform_inputs(self) -> torch.Tensor:
         """The training inputs after the transform of the partition."""
@@ -213,15 +226,13 @@ def split_task(run: RunSpec, task: Task) -> RunData:
 
 
 def _estimate_shard_bytes(shards: list[torch.Tensor]) -> int:
-    return max(MIB // 4, 4 * _count_bytes(shards))  # they get a quarter of the budget, in at most 1024 entries
+    """Shards get a quarter of the budget of the cache, in at most 1024 entries."""
+    return max(MIB // 4, 4 * sum(shard.nbytes for shard in shards))
 
 
 def get_groups(task: Task) -> Groups | None:
     """The groups of the training samples."""
-    return _to_groups(Problem(task).groups)
-
-
-def _to_groups(values: Any) -> Groups | None:
+    values = Problem(task).groups
     return None if values is None else Groups.of(values)
 
 
@@ -255,28 +266,6 @@ def partition_train_set(partition: Any, task: Task, nodes: int, generator: torch
     groups = groups and Groups(groups.index[selected], groups.names)
     inputs = inputs[selected] if "inputs" in inspect.signature(partition).parameters else inputs
     return [selected[shard] for shard in run_partition(partition, labels[selected], inputs, nodes, generator, groups)]
-
-
-def partition_test_set(
-    partition: Any, task: Task, shards: Sequence[torch.Tensor], generator: torch.Generator
-) -> list[torch.Tensor] | None:
-    """The test samples of each node, in the same proportions of groups or classes as its training samples.
-
-    None if the nodes have the same distribution, or if there are neither groups nor classes.
-    """
-    task_shards = Problem(task).test_shards
-    if (partition is None or isinstance(task, DatasetTask)) and task_shards is not None and len(shards) > 1:
-        return list(task_shards)
-    splits = Problem(task).splits
-    if "test" not in splits or are_homogeneous(partition, task) or len(shards) == 1:
-        return None
-    groups, test_groups = get_groups(task), _to_groups(Problem(task).test_groups)
-    if needs_groups(partition) and groups is not None and test_groups is not None:
-        return split_like_train_set(groups.index, shards, test_groups.among(groups.names), generator)
-    classes, test_classes = (targets_to_classes(splits[role].labels, task.num_classes) for role in ("train", "test"))
-    if classes is None or test_classes is None:
-        return None
-    return split_like_train_set(classes.cpu(), shards, test_classes.cpu(), generator)
 
 
 def check_shards(shards: list[torch.Tensor], nodes: int, source: str) -> list[torch.Tensor]:

@@ -188,9 +188,8 @@ def _describe_start(objects: RunObjects, facts: Facts, node_config: NodeConfig) 
         digests["data order"] = _compute_digest(first_passes)
     model = node_config.initial_model(0).cpu()
     digests |= _describe_model(model)
-    digests["initial weights"] = _compute_digest(
-        [p.data for p in model.parameters() if p.requires_grad], [*model.buffers()]
-    )
+    trainable = [p.data for p in model.parameters() if p.requires_grad]
+    digests["initial weights"] = _compute_digest(trainable, [*model.buffers()])
     outputs = _probe_outputs(model, data.task.input_shape) if has_user_code(run.model) else []
     if has_user_code(run.network):
         matrix = objects.algorithm.network.matrix(0)
@@ -202,10 +201,15 @@ def _describe_start(objects: RunObjects, facts: Facts, node_config: NodeConfig) 
 
 def _add_first_steps(fingerprint: Fingerprint, objects: RunObjects, facts: Facts, config: NodeConfig) -> None:
     """Adds the outcome of the trial steps, and the state that they change outside of the nodes."""
-    count = objects.algorithm.nodes if _tries_strategy(objects, facts) else 1
+    tries_strategy = _tries_strategy(objects, facts)
+    count = objects.algorithm.nodes if tries_strategy else 1
     before = _read_shared_numbers(objects.run)
     nodes, samples = build_nodes(objects, config, range(count), objects.models.device)
-    _take_first_steps(objects, facts, nodes)
+    with seeded(objects.run.seed, None, "fingerprint"):
+        if tries_strategy:
+            run_first_steps(objects, facts, nodes, rounds=TRIAL_STEPS, steps=TRIAL_STEPS)
+        else:
+            nodes.repeat(nodes.descend, TRIAL_STEPS)
     after = _read_shared_numbers(objects.run)
     if changed := sorted(name for name, value in after.items() if before.get(name, value) != value):
         fingerprint["shared"] = changed
@@ -217,20 +221,18 @@ def _add_first_steps(fingerprint: Fingerprint, objects: RunObjects, facts: Facts
 
 
 def _digest_samples(objects: RunObjects) -> str:
-    hosting = objects.data.hosting
-    of_other_ranks = [] if hosting.rows is None else [sets for _, sets in hosting.answers["digests"]]
-    return _compute_digest([*_read_samples(objects.data.task), *of_other_ranks])
-
-
-def _read_samples(task: Any) -> Iterator[object]:
-    """The samples of all sets, or digests of some at a time."""
-    sources = task.batches.sources if Problem(task).loads_batches else ()
-    for identity in _identify_samples(sources):
+    """One digest for the samples of all sets, including those of other ranks."""
+    task: Any = objects.data.task
+    contents: list[object] = []
+    for identity in _identify_samples(task.batches.sources if Problem(task).loads_batches else ()):
         if identity.unknown:
             raise ValueError(f"the samples contain {identity.unknown[0]}")
-        yield identity.digest
+        contents.append(identity.digest)
     for data in Problem(task).datasets.values():
-        yield from _read_tensors(data.tensors)
+        contents += _read_tensors(data.tensors)
+    if objects.data.hosting.rows is not None:
+        contents += [sets for _, sets in objects.data.hosting.answers["digests"]]
+    return _compute_digest(contents)
 
 
 def digest_sets(task: Any) -> dict[str, tuple[int, str]]:
@@ -263,10 +265,8 @@ def _read_tensors(tensors: Sequence[Values]) -> Iterator[object]:
     for tensor in tensors:
         for values in list_parts(tensor):
             if isinstance(values, OnDemand):
-                yield [
-                    _compute_digest(values[list(indices)])
-                    for indices in _spread_indices(len(values), 4 * READ_BATCH_SIZE)
-                ]
+                batches = _spread_indices(len(values), 4 * READ_BATCH_SIZE)
+                yield [_compute_digest(values[list(indices)]) for indices in batches]
             elif isinstance(values, SparseRows):
                 yield values.matrix.data, values.matrix.indices, values.matrix.indptr
             else:
@@ -315,15 +315,6 @@ def _probe_outputs(model: nn.Module, input_shape: Any) -> list[float]:
     return outputs if all(map(math.isfinite, outputs)) else []
 
 
-def _take_first_steps(objects: RunObjects, facts: Facts, nodes: Nodes) -> None:
-    """Takes TRIAL_STEPS steps, with the strategy if it is part of the trial."""
-    with seeded(objects.run.seed, None, "fingerprint"):
-        if _tries_strategy(objects, facts):
-            run_first_steps(objects, facts, nodes, rounds=TRIAL_STEPS, steps=TRIAL_STEPS)
-        else:
-            nodes.repeat(nodes.descend, TRIAL_STEPS)
-
-
 def _tries_strategy(objects: RunObjects, facts: Facts) -> bool:
     """Whether the trial has all nodes and the strategy, as opposed to node 0 alone.
 
@@ -349,11 +340,9 @@ def _read_shared_numbers(run: RunSpec) -> dict[str, str]:
     """The numbers in the variables of the user's functions, and in the attributes of a loss: all nodes share them."""
     functions = [run.task["params"].get(name) for name in ("loss", "training_step")]
     values = [path.value for path in find_object_paths([*functions, run.model, run.optimizer])]
-    variables = {
-        name: value
-        for path in find_object_paths(functions)
-        for name, value in getattr(path.value, "__dict__", {}).items()
-    }
+    variables: dict[str, Any] = {}
+    for path in find_object_paths(functions):
+        variables |= getattr(path.value, "__dict__", {})
     for function in find_reachable(values).values():
         if inspect.isfunction(function) and not is_library_code(function.__code__.co_filename):
             variables |= read_closure(function) | read_globals(function)

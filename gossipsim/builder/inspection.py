@@ -9,8 +9,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gossipsim.builder.model_arguments import use_model_loss
-from gossipsim.builder.models import pick_trial_samples
 from gossipsim.config import RunSpec
 from gossipsim.config.build_errors import abbreviate_names
 from gossipsim.data.in_memory import Held, convert_tensors, scale_bytes
@@ -21,7 +19,6 @@ from gossipsim.introspection.references import find_reachable
 from gossipsim.models.pretrained import LabelsPer
 from gossipsim.objects.groups import Group, link_objects
 from gossipsim.tasks.batches import parse_step_results
-from gossipsim.tasks.conventions import BroadcastLoss
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.trainers.components import cast_samples
 
@@ -78,11 +75,8 @@ def warn_modes(model: nn.Module) -> str | None:
     if not model.training and "" not in eval_modules:
         return "all layers are put into training mode; to exclude some, call model.train() and then their eval()"
     for name, block in eval_modules.items():
-        if (
-            block not in affected
-            and set(block.modules()) & set(affected)
-            and any(p.requires_grad for p in block.parameters())
-        ):
+        contains_affected = block not in affected and set(block.modules()) & set(affected)
+        if contains_affected and any(p.requires_grad for p in block.parameters()):
             return f"{name or 'the model'} stays in evaluation mode; for dropout and BatchNorm, call its train()"
     return None
 
@@ -109,40 +103,7 @@ def find_uint8_sets(task: object) -> list[str]:
     return [role for role, split in Problem(task).splits.items() if split.inputs.dtype == torch.uint8]
 
 
-def fit_task(
-    task: Any,
-    build: Callable[[Any], nn.Module],
-    dtype: torch.dtype,
-    device: torch.device,
-    batch_size: int | None,
-    *,
-    has_metrics: bool,
-    needs_tensors: bool,
-) -> Any:
-    """The variant of a task for a model. If held tensors do not fit the model, `try_model` reports that later.
-
-    Args:
-        build: Builds the model for a task.
-        has_metrics: Whether the experiment has further metrics of the outputs.
-        needs_tensors: Whether the trainer has settings that work only on held tensors.
-    """
-    if roles := find_uint8_sets(task):
-        task = _adapt_uint8_inputs(task, roles, build, dtype, device)
-    if not isinstance(task, DatasetTask):
-        return task
-    if task.has_labels_entry and not roles:
-        task = use_model_loss(task, build(task), dtype, has_metrics=has_metrics, needs_tensors=needs_tensors)
-        if Problem(task).loads_batches:
-            return task
-    try:
-        return task.for_model(build(task), pick_trial_samples(task, dtype, batch_size, device), measured=has_metrics)
-    except Exception as error:
-        if Problem(task).loads_batches or isinstance(error, BroadcastLoss):
-            raise
-        return task
-
-
-def _adapt_uint8_inputs(
+def adapt_uint8_inputs(
     task: Any, roles: list[str], build: Callable[[Any], nn.Module], dtype: torch.dtype, device: torch.device
 ) -> Any:
     """Bytes stay bytes if the model takes them, as in PyTorch. Otherwise they are scaled to [0, 1] in all sets."""
@@ -168,14 +129,11 @@ def check_loss(task: DatasetTask, model: nn.Module, samples: tuple[Tensor, Tenso
     """
     bound_task = task.bound_to(model)
     with torch.enable_grad():
-        loss = (
-            bound_task.batch_loss(model, samples[0], 0)
-            if Problem(task).loads_batches
-            else bound_task.loss_fn(model(samples[0]), samples[1])
-        )
-        leaves = {
-            id(leaf): leaf for leaf in _find_leaves(parse_step_results(loss)["loss"]) if isinstance(leaf, nn.Parameter)
-        }
+        if Problem(task).loads_batches:
+            loss = bound_task.batch_loss(model, samples[0], 0)
+        else:
+            loss = bound_task.loss_fn(model(samples[0]), samples[1])
+        leaves = {id(leaf): leaf for leaf in _find_parameters(parse_step_results(loss)["loss"])}
     param_ids = {id(p) for p in model.parameters()}
     if any(p.grad is not None for p in model.parameters()):
         raise ValueError("it calls backward(); only return the loss, and leave the backward pass and the step out")
@@ -183,27 +141,25 @@ def check_loss(task: DatasetTask, model: nn.Module, samples: tuple[Tensor, Tenso
     if not loss.requires_grad or (leaves and not param_ids & leaves.keys()):
         raise ValueError(f"the loss does not depend on the parameters of the node's model; {remedy}")
     foreign_ids = leaves.keys() - param_ids
+    if not foreign_ids:
+        return []
     shapes = [p.shape for p in model.parameters()]
-    for module in find_reachable(task.own_loss).values() if foreign_ids else ():
+    for module in find_reachable(task.own_loss).values():
         is_twin = type(module) is type(model) and [p.shape for p in module.parameters()] == shapes
         if is_twin and any(id(p) in foreign_ids for p in module.parameters()):
             raise ValueError(
                 f"the loss uses parameters of another {type(model).__name__}, which no node trains; {remedy}"
             )
     foreign_shapes = abbreviate_names([str(tuple(leaf.shape)) for key, leaf in leaves.items() if key in foreign_ids])
-    return (
-        [f"parameters outside of the model are not trained: {foreign_shapes}; add them to it, or freeze them"]
-        if foreign_ids
-        else []
-    )
+    return [f"parameters outside of the model are not trained: {foreign_shapes}; add them to it, or freeze them"]
 
 
-def _find_leaves(loss: Tensor) -> Iterator[Tensor]:
-    """The tensors that a backward pass would give a gradient."""
+def _find_parameters(loss: Tensor) -> Iterator[Tensor]:
+    """The parameters that a backward pass would give a gradient."""
     pending, visited = [loss.grad_fn], set()
     while pending:
         if (function := pending.pop()) is not None and function not in visited:
             visited.add(function)
             pending += [next_function for next_function, _ in function.next_functions]
-            if hasattr(function, "variable"):
-                yield function.variable
+            if isinstance(leaf := getattr(function, "variable", None), nn.Parameter):
+                yield leaf

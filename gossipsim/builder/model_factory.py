@@ -2,31 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import copy
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from gossipsim.builder.cache import cached, select_specs
 from gossipsim.builder.data import estimate_task_bytes
 from gossipsim.builder.devices import fit_on_device, move_loss
 from gossipsim.builder.inspection import (
+    adapt_uint8_inputs,
     check_loss,
     find_label_unit,
     find_uint8_sets,
-    fit_task,
     has_user_code,
     set_training_mode,
 )
-from gossipsim.builder.model_arguments import add_entries
 from gossipsim.builder.model_source import ModelSource, find_model_source
 from gossipsim.builder.models import (
     build_model_optimizer,
     default_dtype,
     find_loss_path,
+    get_device,
     load_initial,
     pick_trial_samples,
     prepare_model,
@@ -39,10 +40,23 @@ from gossipsim.given import is_scheduler
 from gossipsim.objects.optimizers import list_parameters
 from gossipsim.spec import build_schedule
 from gossipsim.spec.build import Spec
+from gossipsim.tasks.conventions import BroadcastLoss
+from gossipsim.tasks.dataset import DatasetTask
+from gossipsim.tasks.model_loss import LABELS, are_equal_losses, is_shifted
+from gossipsim.tasks.signatures import list_forward_parameters, takes_any_keyword
 from gossipsim.tasks.task import Task
 from gossipsim.trainers import SupervisedTrainer
+from gossipsim.trainers.components import cast_samples
 from gossipsim.trainers.interface import TrainerConfig
 from gossipsim.utils.streams import seeded
+
+TRIAL_SAMPLES = 8
+"""Samples on which the two losses are compared."""
+
+_ALREADY_SHIFTED = (
+    "the labels are the next tokens already, so the loss is cross-entropy, and not that of the model, which would "
+    "shift them again; set labels to input_ids to use the model's loss"
+)
 
 
 @dataclass(frozen=True)
@@ -109,45 +123,60 @@ def build_model_factory(
     initial = trainer.initial if isinstance(trainer, SupervisedTrainer) else None
     task = move_loss(run, task, device)
     factory = ModelFactory(source, task, TrainerConfig.of(trainer).dtype, device, initial)
-    if not (Problem(task).with_entries or find_uint8_sets(task)):
-        return factory
+    if Problem(task).with_entries or find_uint8_sets(task):
+        return replace(factory, task=_adapt_to_model(run, factory))
+    return factory
+
+
+def _adapt_to_model(run: RunSpec, factory: ModelFactory) -> Any:
+    """The variant of the factory's task for its model."""
+    dtype = factory.dtype
+    device = factory.device
     params = run.trainer["params"]
     needs_tensors = any(params.get(name) for name in ("privacy", "augment", "label_smoothing"))
     batch_size = params.get("batch_size", TrainerConfig.batch_size)
-    key = [select_specs(run, "model", "metrics"), str(factory.dtype), str(device), batch_size, needs_tensors]
+    key = [select_specs(run, "model", "metrics"), str(dtype), str(device), batch_size, needs_tensors]
     has_metrics = any(metric["class"] for metric in run.metrics.values())
 
     def build_for(variant: Task) -> nn.Module:
         with seeded(0, 0, "init"):  # all seeds share the result
             return replace(factory, task=variant).build_new_model()
 
+    def fit_task(task: Any) -> Any:
+        """If held tensors do not fit the model, `try_model` reports that later."""
+        if roles := find_uint8_sets(task):
+            task = adapt_uint8_inputs(task, roles, build_for, dtype, device)
+        if not isinstance(task, DatasetTask):
+            return task
+        if task.has_labels_entry and not roles:
+            task = use_model_loss(task, build_for(task), dtype, has_metrics=has_metrics, needs_tensors=needs_tensors)
+            if Problem(task).loads_batches:
+                return task
+        try:
+            model = build_for(task)
+            return task.for_model(model, pick_trial_samples(task, dtype, batch_size, device), measured=has_metrics)
+        except Exception as error:
+            if Problem(task).loads_batches or isinstance(error, BroadcastLoss):
+                raise
+            return task
+
     @seeded(0, 0, "init")
-    def adapt_task(task: Task) -> Task:
-        variant: Any = task
+    def adapt_task(task: Any) -> Any:
         if Problem(task).entries:
             with config_errors_at("model"):
-                model = source.build()
+                model = factory.source.build()
             with config_errors_at("task"):
-                variant = add_entries(task, model, build_for, factory.dtype, device)
+                task = add_entries(task, model, build_for, dtype, device)
             del model
-        with config_errors_at(find_loss_path(variant)):
-            fitted: Task = fit_task(
-                variant,
-                build_for,
-                factory.dtype,
-                device,
-                batch_size,
-                has_metrics=has_metrics,
-                needs_tensors=needs_tensors,
-            )
-        return fitted
+        with config_errors_at(find_loss_path(task)):
+            return fit_task(task)
 
     @seeded(0, 0, "init")
     def try_loss(fitted: Any) -> None:
-        check_loss(fitted, build_for(fitted), pick_trial_samples(fitted, factory.dtype, batch_size, device))
+        check_loss(fitted, build_for(fitted), pick_trial_samples(fitted, dtype, batch_size, device))
 
-    fit = partial(fit_on_device, run, task, device, adapt_task, try_loss)
-    return replace(factory, task=cached("fitted task", key, fit, estimate_task_bytes))
+    fit = partial(fit_on_device, run, factory.task, device, adapt_task, try_loss)
+    return cached("fitted task", key, fit, estimate_task_bytes)
 
 
 def follow_optimizer(run: RunSpec, factory: ModelFactory) -> ModelFactory:
@@ -181,3 +210,90 @@ def build_node_optimizer(spec: Spec, model: nn.Module) -> tuple[torch.optim.Opti
         if is_scheduler(scheduler) and not {*list_parameters(scheduler.optimizer)} & {*list_parameters(optimizer)}:
             raise ValueError("the scheduler belongs to another optimizer; a function must use its argument")
         return optimizer, wrap_scheduler(schedule["class"], scheduler)
+
+
+# What a model gets from held samples that are dicts: which further entries, and whether the labels.
+#
+# Held tensors are a shortcut, which leaves out the labels and uses the default loss. It is taken only if a trial shows
+# that the model's own loss is the same.
+
+
+def add_entries(
+    task: Any, model: nn.Module, build: Callable[[Any], nn.Module], dtype: torch.dtype, device: torch.device
+) -> Any:
+    """The task with the further entries of its samples that a model takes.
+
+    Args:
+        model: The model as its spec builds it. It is not run.
+        build: Builds the model for a task.
+    """
+    names = tuple(task.accepted(model))
+    extended = task.with_entries(names)
+    if not isinstance(task, DatasetTask) or not names:
+        return extended
+    named = [name for name in names if name in list_forward_parameters(model)]
+    if len(named) < len(names):
+        inputs, _ = cast_samples(tuple(values[:2] for values in extended.train.tensors), device, dtype)
+        if isinstance(_try_forward(build(extended).eval(), inputs), TypeError):  # it passes **kwargs on to something
+            return task.with_entries(named)
+    return extended
+
+
+def use_model_loss(
+    task: DatasetTask, model: nn.Module, dtype: torch.dtype, *, has_metrics: bool, needs_tensors: bool
+) -> DatasetTask:
+    """The task with loaded batches, fitted to the model, if that needs the labels; otherwise one with held tensors.
+
+    Args:
+        has_metrics: Whether the experiment has further metrics of the outputs.
+        needs_tensors: Whether the trainer has settings that work only on held tensors.
+    """
+    if not (LABELS in list_forward_parameters(model) or takes_any_keyword(model)):
+        return task
+    device = get_device(model)
+    loaded = task.with_loaded_batches()
+    samples = pick_trial_samples(loaded, dtype, TRIAL_SAMPLES, device)
+    inputs, targets = cast_samples(tuple(values[samples[0].cpu()] for values in task.train.tensors), device, dtype)
+    needs_labels = _try_forward(model.eval(), inputs) is not None
+    try:
+        loaded = loaded.for_model(model, samples, measured=has_metrics)
+    except Exception:
+        if needs_labels:
+            raise
+        return task
+    use = loaded.label_use
+    if use.shifts and not needs_labels and is_shifted(loaded.load(samples[0], device)):
+        task = copy.copy(task)
+        task.assumptions += (_ALREADY_SHIFTED,)
+        return task
+    if needs_labels or use.shifts or (use.is_language and not needs_tensors):
+        return loaded
+    return task if not use.has_loss or _has_default_loss(task, loaded, model, samples[0], inputs, targets) else loaded
+
+
+@torch.no_grad()
+def _has_default_loss(
+    held: DatasetTask, loaded: DatasetTask, model: nn.Module, index: Tensor, inputs: Tensor, targets: Tensor
+) -> bool:
+    """Whether the model's own loss is the default one, in evaluation and in training."""
+    batch = loaded.load(index, get_device(model))
+    for is_training in (False, True):
+        try:
+            with seeded(0, None, "trial"):
+                default = held.loss_fn(model.train(is_training)(inputs.clone()), targets)
+        except Exception:
+            return False
+        with seeded(0, None, "trial"):
+            if not are_equal_losses(default, loaded.step(model, batch)["loss"]):
+                return False
+    return True
+
+
+@torch.no_grad()
+def _try_forward(model: nn.Module, inputs: Tensor) -> Exception | None:
+    """The error of a forward pass on held inputs, or None."""
+    try:
+        model(inputs.clone())
+    except Exception as error:
+        return error
+    return None

@@ -25,15 +25,15 @@ from gossipsim.builder.cache import DEFAULT_BYTES, MIB, cached, select_specs
 from gossipsim.builder.inspection import has_user_code, warn_modes
 from gossipsim.config import RunSpec
 from gossipsim.config.build_errors import config_errors_at
-from gossipsim.introspection.references import is_library_code
+from gossipsim.introspection.references import is_library_code, list_defaults
 from gossipsim.introspection.structure import describe_structure, describe_value
 from gossipsim.models.precision import find_frozen_bfloat16
 from gossipsim.models.pretrained import Origin, list_origins
-from gossipsim.objects.replicas import find_counterparts, replicate_model
+from gossipsim.objects.replicas import find_counterparts, list_model_parts, replicate_model
 from gossipsim.spec import build
 from gossipsim.spec.build import Spec
 from gossipsim.utils.sharing import copy_sharing
-from gossipsim.utils.streams import seeded
+from gossipsim.utils.streams import save_generators, seeded
 from gossipsim.utils.torch_private import get_gradient_hooks, get_storage_address, pytree
 from gossipsim.world import release_freed_memory
 
@@ -110,14 +110,14 @@ class ModelSource:
         traits = _read_traits(model)
         if find_counterparts(model):  # the copy of a module that the user has passed
             return replace(self, traits=traits)
-        parts = weakref.WeakValueDictionary({id(part): part for part in _list_parts(model)})
+        parts = weakref.WeakValueDictionary({id(part): part for part in list_model_parts(model)})
         state = None if traits.origins else _read_state(model)  # `Pretrained` loads its weights once by itself
         del model
         is_alone = state is not None and not state.objects  # nothing has kept a part of the model
         with seeded(seed, 0, "init"):
             key = self._make_key()
             second = _Template(self._call())
-        traits = traits._replace(is_shared=any(id(part) in parts for part in _list_parts(second.model)))
+        traits = traits._replace(is_shared=any(id(part) in parts for part in list_model_parts(second.model)))
         if state is None or not is_alone or not state.matches(_read_state(second.model)):
             return replace(self, traits=traits)
         source = replace(self, traits=traits._replace(is_copyable=True))
@@ -144,13 +144,11 @@ class _Template:
 
     def __init__(self, model: Any) -> None:
         self.model = model
-        self._states = torch.get_rng_state(), np.random.get_state(legacy=False), random.getstate()
+        self._restore_generators = save_generators()
 
     def copy(self) -> Any:
         """Has the effects of building the model again. The copy needs no memory until its weights change."""
-        torch.set_rng_state(self._states[0])
-        np.random.set_state(self._states[1])
-        random.setstate(self._states[2])
+        self._restore_generators()
         return copy_sharing(self.model, self.model.parameters())
 
 
@@ -164,10 +162,6 @@ def _read_traits(model: nn.Module) -> ModelTraits:
         origins=tuple(list_origins(model)),
         has_frozen_bfloat16=bool(find_frozen_bfloat16(model)),
     )
-
-
-def _list_parts(model: nn.Module) -> list[nn.Module | Tensor]:
-    return [*model.modules(), *model.parameters(), *model.buffers()]
 
 
 # Whether a copy equals a new model
@@ -256,9 +250,7 @@ def _hides_references(value: object) -> bool:
     if isinstance(value, types.MethodType):
         return "<locals>" in value.__func__.__qualname__
     if isinstance(value, types.FunctionType):
-        return "<locals>" in value.__qualname__ and bool(
-            value.__closure__ or value.__defaults__ or value.__kwdefaults__
-        )
+        return "<locals>" in value.__qualname__ and bool(value.__closure__ or list_defaults(value))
     if isinstance(value, tuple):
         return any(map(_hides_references, value))
     return isinstance(value, weakref.ref)

@@ -20,9 +20,8 @@ from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Batch
 from gossipsim.engines.reading import cast_tensor
 from gossipsim.files.paths import require_file
-from gossipsim.models.adapters import find_base_names
+from gossipsim.models.lora import find_base_names
 from gossipsim.models.precision import find_frozen_bfloat16, register_casts
-from gossipsim.nodes import RowLayout
 from gossipsim.objects.optimizers import list_parameters
 from gossipsim.spec import BuildError, build_optimizer, format_error_line, locate
 from gossipsim.spec.build import Spec
@@ -44,7 +43,9 @@ def build_model_optimizer(spec: Spec, model: nn.Module) -> torch.optim.Optimizer
     except BuildError as error:
         if not (rejected := _find_rejected_params(spec, model)):
             raise
-        remedy = "gossipsim.optim.Muon gives those to Adam" if spec["class"].endswith("Muon") else _SPLIT_HINT
+        remedy = "a class of yours with for_model(model, ...) can give those to another optimizer"
+        if spec["class"].endswith("Muon"):
+            remedy = "gossipsim.optim.Muon gives those to Adam"
         reason = f"{error.message.rstrip('.')}. It takes all but {abbreviate_names(rejected)}; {remedy}"
         raise BuildError(error.path, reason) from error
     if not inspect.isclass(locate(spec["class"])):
@@ -64,9 +65,6 @@ def _check_parameters(optimizer: Any, model: nn.Module) -> None:
             f"{abbreviate_names([str(tuple(p.shape)) for p in foreign])}; register them in the model. "
             "A function must use its argument: lambda model: SGD(model.head.parameters(), lr=0.1)"
         )
-
-
-_SPLIT_HINT = "a class of yours with for_model(model, ...) can give those to another optimizer"
 
 
 def _find_rejected_params(spec: Spec, model: nn.Module) -> list[str]:
@@ -108,13 +106,12 @@ def prepare_model(model: nn.Module, dtype: torch.dtype, task: Any, *, keeps_bflo
         )
     if (adapt := Problem(task).adapt_model) is not None:
         adapt(model)
-    dtype_by_complex = {True: dtype.to_complex(), False: dtype}
     if kept := find_frozen_bfloat16(model) if keeps_bfloat16 and dtype == torch.float32 else set():
         register_casts(model, kept)
 
     def convert(tensor: Tensor) -> Tensor:
         is_converted = (tensor.is_complex() or tensor.is_floating_point()) and id(tensor) not in kept
-        return tensor.to(dtype_by_complex[tensor.is_complex()]) if is_converted else tensor
+        return tensor.to(dtype.to_complex() if tensor.is_complex() else dtype) if is_converted else tensor
 
     convert_tensors(model, convert)  # `to` makes complex numbers real
     if any(map(is_lazy, (*model.parameters(), *model.buffers()))):
@@ -145,15 +142,6 @@ def pick_trial_samples(task: Any, dtype: torch.dtype, batch_size: int | None, de
         spread = torch.arange(0, len(inputs), math.ceil(len(inputs) / 5))
         index = torch.unique(torch.cat([spread, _pick_probe_indices(targets, targets, torch.arange(len(inputs)))]))
     return cast_samples((inputs[index], targets[index]), device, dtype)
-
-
-def find_differing_tensor(first: nn.Module, second: nn.Module) -> str | None:
-    """Name of a buffer or frozen parameter that differs between the models of two nodes; None without any."""
-    layout = RowLayout(first)
-    other_buffers = layout.buffers_of(second)
-    return next(
-        (name for name, value in layout.buffers_of(first).items() if not torch.equal(value, other_buffers[name])), None
-    )
 
 
 def try_model(
@@ -225,10 +213,8 @@ def _detect_class_dim(model: nn.Module, inputs: Tensor, output: Tensor) -> int |
     """The class dimension, whose size does not change with the length of the inputs; None if that cannot be tested."""
     model.eval()
     for dim in range(1, inputs.dim()):
-        for resized in (
-            _resize_dim(inputs, dim, 2 * inputs.shape[dim]),
-            _resize_dim(inputs, dim, inputs.shape[dim] - 1),
-        ):
+        for length in (2 * inputs.shape[dim], inputs.shape[dim] - 1):
+            resized = _resize_dim(inputs, dim, length)
             try:
                 changed = [a != b for a, b in zip(model(resized).shape, output.shape, strict=True)]
             except Exception:  # most models have dimensions that cannot be changed
@@ -270,9 +256,8 @@ def _pick_probe_indices(inputs: Tensor, targets: Tensor, samples: Tensor) -> Ten
 
 
 def _is_integer_tensor(values: Values) -> bool:
-    return values.numel() > 0 and not (
-        values.is_floating_point() or values.dtype.is_complex or values.dtype == torch.bool
-    )
+    is_other = values.is_floating_point() or values.dtype.is_complex or values.dtype == torch.bool
+    return values.numel() > 0 and not is_other
 
 
 def _format_numbering_hint(targets: Values, classes: int) -> str:
@@ -296,9 +281,6 @@ def _format_numbering_hint(targets: Values, classes: int) -> str:
 
 def build_decay_groups(model: nn.Module) -> list[dict[str, Any]]:
     """Parameter groups without weight decay for embeddings, normalization layers and biases.
-
-    Args:
-        model: The model.
 
     >>> [len(group["params"]) for group in build_decay_groups(nn.Sequential(nn.Embedding(9, 4), nn.Linear(4, 2)))]
     [1, 2]
@@ -342,11 +324,7 @@ def load_initial(model: nn.Module, initial: str | nn.Module) -> list[str]:
         del matched[name]
     loaded = {id(model_state[name]) for name in matched}  # files have tied weights only once
     unused = sorted(weights.keys() - {names[name] for name in matched})
-    if missing := [
-        source_name
-        for name, source_name in names.items()
-        if id(model_state[name]) not in loaded and name not in optional
-    ]:
+    if missing := [names[name] for name in names if id(model_state[name]) not in loaded and name not in optional]:
         hint = f"; it has {abbreviate_names(unused)}" if unused else ""
         raise ValueError(f"{source} does not have {abbreviate_names(missing)} of the model{hint}")
     model.load_state_dict(matched, strict=False)

@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterator, Sequence
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from gossipsim.algorithm.building import seeded_build
 from gossipsim.builder.facts import Facts
@@ -18,17 +18,15 @@ from gossipsim.config import Issue
 from gossipsim.config.build_errors import config_error, config_errors_at
 from gossipsim.data.batches import Batches
 from gossipsim.data.problem import Problem
+from gossipsim.data.splits import Batch
 from gossipsim.engines.base import compute_loss
 from gossipsim.engines.privacy import Privacy, import_accountant
-from gossipsim.engines.private_loop import ModelState, format_state_error
-from gossipsim.engines.sample_losses import KeepClassWeights
+from gossipsim.engines.private_loop import KeepClassWeights, ModelState, format_state_error
 from gossipsim.trainers.components import cast_samples
 from gossipsim.utils.streams import seeded
 
 PROBE_SAMPLES = 8
 """Samples on which the model and the loss are tried."""
-
-Batch = tuple[Tensor, Tensor]
 
 
 def try_private_model(objects: RunObjects, facts: Facts) -> None:
@@ -95,9 +93,8 @@ def warn_batch_loss(objects: RunObjects) -> Iterator[Issue]:
         return  # a loaded batch would have other random transforms than its samples
     batch = _read_batch(objects)
     with config_errors_at("trainer.params.privacy"):
-        together, *alone = _compute_losses(
-            objects, objects.models.build_first_model(objects.run.seed).eval(), [batch, *_split_batch(batch)]
-        )
+        model = objects.models.build_first_model(objects.run.seed).eval()
+        together, *alone = _compute_losses(objects, model, [batch, *_split_batch(batch)])
     counts = {len(alone), sum(loss != 0 for loss in alone) or 1}  # with and without ignored samples
     if math.isfinite(together) and not any(math.isclose(together, sum(alone) / n, rel_tol=1e-3) for n in counts):
         yield Issue.at(
@@ -111,9 +108,8 @@ def _read_batch(objects: RunObjects) -> Batch:
     """Some samples of the nodes that this process has loaded, evenly spaced."""
     samples = torch.cat([objects.data.shards[node] for node in objects.data.loaded_nodes])
     index = samples[:: max(1, len(samples) // PROBE_SAMPLES)][:PROBE_SAMPLES]
-    train = cast_samples(
-        objects.data.read_samples(objects.models.dtype).train, objects.models.device, objects.models.dtype
-    )
+    dtype = objects.models.dtype
+    train = cast_samples(objects.data.read_samples(dtype).train, objects.models.device, dtype)
     return Problem(objects.data.task).make_train_split(train).read_batch(index, torch.Generator)
 
 

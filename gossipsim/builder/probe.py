@@ -48,7 +48,7 @@ from gossipsim.builder.devices import explain_device_errors, find_other_device
 from gossipsim.builder.facts import Facts, LoaderFacts, ModelFacts, ShardFacts, TaskFacts
 from gossipsim.builder.inspection import check_loss
 from gossipsim.builder.model_factory import ModelFactory, build_model_factory, build_node_optimizer, follow_optimizer
-from gossipsim.builder.models import CPU, find_differing_tensor, find_loss_path, pick_trial_samples, try_model
+from gossipsim.builder.models import CPU, find_loss_path, pick_trial_samples, try_model
 from gossipsim.builder.schedules import ScheduleTrace, simulate_schedule
 from gossipsim.builder.warnings import MAX_SPECTRUM_NODES
 from gossipsim.config import ConfigError, Issue, RunSpec
@@ -264,14 +264,6 @@ def _choose_watched_metric(
 # The data
 
 
-def _probe_task(run: RunSpec, models: ModelFactory) -> TaskFacts:
-    return cached(
-        "task facts",
-        [select_specs(run, "model", "trainer", "metrics"), str(models.device)],
-        partial(_inspect_task, run, models.task),
-    )
-
-
 _JOBS: dict[str, str] = {}
 """What each pair of task and model learns. It outlasts the cached tasks, so printing it loads no data."""
 
@@ -280,6 +272,11 @@ def list_jobs(runs: Iterable[RunSpec]) -> list[str]:
     """The distinct lines that say what some probed runs learn from their texts."""
     jobs = (_JOBS.get(cache_key([run.task, run.model])) for run in runs) if _JOBS else ()
     return list(dict.fromkeys(filter(None, jobs)))
+
+
+def _probe_task(run: RunSpec, models: ModelFactory) -> TaskFacts:
+    key = [select_specs(run, "model", "trainer", "metrics"), str(models.device)]
+    return cached("task facts", key, partial(_inspect_task, run, models.task))
 
 
 def _inspect_task(run: RunSpec, task: Any) -> TaskFacts:
@@ -298,7 +295,7 @@ def _inspect_task(run: RunSpec, task: Any) -> TaskFacts:
         "training_step is Python code": problem.training_step is not None,
         "the objectives are Python functions": isinstance(task, FunctionTask),
         "batches are collated from the data set": problem.loads_batches,
-        "the data set has random transforms": has_transforms,
+        "the data set has random transforms with their own generator": problem.randomness == "own",
     }
     notes = *problem.assumptions, *get_hosting(run).notes, problem.choices
     return TaskFacts(
@@ -359,13 +356,8 @@ def _probe_shards(data: RunData) -> ShardFacts:
 def _probe_model(run: RunSpec, config: TrainerConfig, models: ModelFactory, data: RunData) -> ModelFacts:
     is_independent = len(data.shards) > 1 and config.init == "independent"
     settings = [str(config.dtype), config.batch_size, is_independent, run.trainer["params"].get("initial")]
-    key = [
-        select_specs(run, "model"),
-        settings,
-        models.requires_grad,
-        Problem(data.task).loads_batches,
-        str(models.device),
-    ]
+    variant = [models.requires_grad, Problem(data.task).loads_batches, str(models.device)]
+    key = [select_specs(run, "model"), settings, variant]
     return cached("model facts", key, partial(_inspect_model, run, config, models, data))
 
 
@@ -396,7 +388,7 @@ def _inspect_model(run: RunSpec, config: TrainerConfig, models: ModelFactory, da
         has_batch_norm=has_batch_norm,
         has_batch_statistics=has_batch_norm or tracks_statistics,
         updates_batch_norm=updates_batch_norm,
-        differing_tensor=_compare_two_nodes(models, run.seed) if is_independent else None,
+        differing_tensor=_find_differing_tensor(models, run.seed) if is_independent else None,
         uses_non_torch_rng=uses_non_torch_rng,
         unused_weights=tuple(unused_weights),
         binds_loss=bound_task is not task,
@@ -420,10 +412,15 @@ def _check_model_size(run: RunSpec, task: object, model: nn.Module) -> None:
         )
 
 
-def _compare_two_nodes(models: ModelFactory, seed: int) -> str | None:
+def _find_differing_tensor(models: ModelFactory, seed: int) -> str | None:
+    """Name of a buffer or frozen parameter that differs between the models of two nodes; None without any."""
     with seeded(seed, 1, "init"):
         second = models.build_model()
-    return find_differing_tensor(models.build_first_model(seed), second)
+    first = models.build_first_model(seed)
+    layout = RowLayout(first)
+    others = layout.buffers_of(second)
+    differing = (name for name, value in layout.buffers_of(first).items() if not torch.equal(value, others[name]))
+    return next(differing, None)
 
 
 def _try_own_loss(
@@ -453,11 +450,8 @@ def _probe_optimizer(run: RunSpec, models: ModelFactory) -> OptimizerFacts:
         with config_errors_at("task"):
             return inspect_optimizer(optimizer, model, models.task, path if inspect.isclass(locate(path)) else None)
 
-    return cached(
-        "optimizer facts",
-        [select_specs(run, "model", "optimizer"), str(models.dtype), str(models.device)],
-        build_and_inspect,
-    )
+    key = [select_specs(run, "model", "optimizer"), str(models.dtype), str(models.device)]
+    return cached("optimizer facts", key, build_and_inspect)
 
 
 def _add_personal(
@@ -485,6 +479,5 @@ def _trace_schedule(
         with config_errors_at("optimizer.schedule"):
             return simulate_schedule(optimizer, scheduler, schedule_steps)
 
-    return cached(
-        "schedule", [select_specs(run, "model", "optimizer"), schedule_steps, str(models.device)], step_scheduler
-    )
+    key = [select_specs(run, "model", "optimizer"), schedule_steps, str(models.device)]
+    return cached("schedule", key, step_scheduler)

@@ -62,9 +62,7 @@ def wrap_scheduler(name: str, scheduler: Any) -> Any:
         ValueError: for a scheduler that needs other arguments.
     """
     parameters = inspect.signature(scheduler.step).parameters.values()
-    required = [
-        p.name for p in parameters if p.default is p.empty and p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)
-    ]
+    required = [p.name for p in parameters if p.default is p.empty and p.kind < p.VAR_POSITIONAL]
     if not required:
         return scheduler
     if len(required) == 1 and required[0] in COUNTER_PARAMS:
@@ -109,11 +107,9 @@ def simulate_schedule(optimizer: Optimizer, scheduler: Any, steps: int) -> Sched
             try:
                 scheduler.step()
             except Exception as error:
-                reason = (
-                    f"the run steps the schedule {steps} times, and it fails after {step}: {format_error_line(error)}"
-                )
+                reason = f"the run steps the schedule {steps} times, and it fails after {step}"
                 remedy = 'make it as long as the run; in its params, "=steps" and "=epochs" are that length'
-                raise ValueError(f"{reason.rstrip('.')}; {remedy}") from error
+                raise ValueError(f"{reason}: {format_error_line(error).rstrip('.')}; {remedy}") from error
             trace.rates.append(sum(float(group.get("lr") or 0) for group in optimizer.param_groups))
     return trace
 
@@ -122,10 +118,10 @@ def _find_unreached_phases(scheduler: object, steps: int) -> Iterator[str]:
     """Phases that are not reached within `steps` steps."""
     class_name = type(scheduler).__name__
     for name in MILESTONE_ATTRIBUTES:
-        milestones = getattr(scheduler, name, ())
-        if unreached := [
-            step for step in ([milestones] if isinstance(milestones, int | float) else milestones) if step >= steps
-        ]:
+        milestones: Any = getattr(scheduler, name, ())
+        if isinstance(milestones, int | float):
+            milestones = [milestones]
+        if unreached := [step for step in milestones if step >= steps]:
             yield f"{class_name}({name.lstrip('_')}={unreached[0] if len(unreached) == 1 else unreached})"
     for name in LENGTH_ATTRIBUTES:
         length = getattr(scheduler, name, None)

@@ -1,12 +1,14 @@
-"""The trained model of a run, built as it was for the run and filled from its files: `run.model()`."""
+"""The trained model of a run, built as it was for the run and filled from its files: `run.model()`, `run.export()`."""
 
 from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
+from os import PathLike
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -26,18 +28,20 @@ from gossipsim.config import ConfigError, Origins, RunSpec
 from gossipsim.config.build_errors import locate_errors
 from gossipsim.config.json_source import Source
 from gossipsim.config.origins import Anchor
-from gossipsim.config.runs import hash_file
-from gossipsim.engines.frozen_base import FrozenBase
-from gossipsim.engines.layout import restore_buffers
-from gossipsim.engines.node import restore_attributes
-from gossipsim.given import find_object_paths
+from gossipsim.config.runs import SECTIONS, hash_file
+from gossipsim.engines.layout import have_same_values, restore_buffers
+from gossipsim.engines.node import FrozenBase, restore_attributes
+from gossipsim.given import find_object_paths, is_instance
+from gossipsim.models import LoRA
 from gossipsim.models.lora import ADAPTS_TIED_LAYERS, skips_tied_layers
+from gossipsim.models.pretrained import import_optional, silence_transformers
 from gossipsim.nodes import NodeConfig, RowLayout
 from gossipsim.objects.replicas import forget_original
-from gossipsim.results import Run, read_json, run_to_experiment
+from gossipsim.results import Run, read_json, run_to_experiment, write_json
 from gossipsim.results.metrics import PERSONAL_SPREAD
-from gossipsim.spec import importing_from
+from gossipsim.spec import BuildError, build, importing_from, is_spec
 from gossipsim.tasks.special_tokens import set_special_tokens
+from gossipsim.tasks.tokenizers import load_tokenizer
 from gossipsim.trainers.buffers import (
     BEST_NODES_PREFIX,
     BEST_PREFIX,
@@ -51,9 +55,11 @@ from gossipsim.trainers.buffers import (
 )
 from gossipsim.trainers.checkpoints import keeps_nodes
 from gossipsim.trainers.interface import TrainerConfig
+from gossipsim.utils.sharing import is_peft_model
 from gossipsim.world import World
 
-SECTIONS = ("task", "model", "optimizer", "trainer", "strategy", "partition", "network", "seed")
+LABELS_FILE = "labels.json"
+"""The names of the classes, in the order of the outputs."""
 
 
 def load_trained_model(run: Run, node: int | None, best: bool = False) -> nn.Module:
@@ -94,12 +100,6 @@ def _warn_about_mean(run: Run, *, has_nodes: bool) -> None:
     cause = "personal parameters" if "personal" in run.summary else "nodes that never communicate"
     remedy = "pass a node, as in run.model(0)" if has_nodes else "keep_nodes=True stores the nodes' own models"
     warn_caller([f"no node has this model: it is an average over {cause}; {remedy}"])
-
-
-def load_initial_model(run: Run) -> nn.Module:
-    """The model that node 0 has started from."""
-    with rebuilding(run):
-        return _build_verified(run)[1]
 
 
 @contextmanager
@@ -175,13 +175,8 @@ def _restore_node_buffers(model: nn.Module, layout: RowLayout, node_buffers: lis
     if len(node_buffers) == 1:
         restore_buffers(model, node_buffers[0])
     elif names:
-        restore_mean(
-            model_buffers,
-            names,
-            *compute_first_and_mean(
-                World(len(node_buffers)), torch.stack([flatten_buffers(buffers, names) for buffers in node_buffers])
-            ),
-        )
+        rows = torch.stack([flatten_buffers(buffers, names) for buffers in node_buffers])
+        restore_mean(model_buffers, names, *compute_first_and_mean(World(len(rows)), rows))
 
 
 def _check_unchanged(run: Run, initial: object) -> None:
@@ -219,7 +214,8 @@ def _rebuild_factory(spec: RunSpec, trainer: object, summary: Mapping[str, Any])
     labels_per = summary.get("labels_per", "sample")
     task: Any = None
     if task_fields := summary.get("model_takes"):
-        task = SimpleNamespace(**{name: _list_to_tuple(value) for name, value in task_fields.items()})
+        shapes = {name: tuple(value) for name, value in task_fields.items() if isinstance(value, list)}  # from JSON
+        task = SimpleNamespace(**task_fields | shapes)
         task.adapt_model = partial(set_special_tokens, summary.get("special_tokens", {}))
         is_lazy = find_model_source(spec, task, labels_per).traits.is_lazy
         if is_lazy and find_object_paths(spec.task):  # batches can be more than the shape tells
@@ -247,6 +243,87 @@ def _pin_revisions(value: Any, origins: list[dict[str, Any]]) -> Any:
     return pinned
 
 
-def _list_to_tuple(value: Any) -> Any:
-    """JSON has no tuples, and a shape is one."""
-    return tuple(value) if isinstance(value, list) else value
+# The model in the format of its library
+
+
+def export_model(run: Run, folder: str | PathLike[str], node: int | None, merged: bool, best: bool) -> Path:
+    """See :meth:`gossipsim.results.Run.export`."""
+    path = Path(folder).expanduser()
+    if path.exists() and (not path.is_dir() or any(path.iterdir())):
+        raise FileExistsError(f"{path} already exists; give a new or empty folder")
+    model, labels = load_trained_model(run, node, best), run.summary.get("label_names")
+    with rebuilding(run):
+        tokenizer = _load_tokenizer(run, model)
+        if is_peft_model(model) and not merged:
+            with rebuilding(run):
+                _, initial = _build_verified(run)
+            _check_adapter_is_complete(model, initial)
+        else:
+            model = _merge_adapters(model)
+        path.mkdir(parents=True, exist_ok=True)
+        _save_model(model, path, labels)
+        if tokenizer is not None:
+            tokenizer.save_pretrained(path)
+    if labels:
+        write_json(path / LABELS_FILE, labels)
+    return path
+
+
+def _merge_adapters(model: Any) -> nn.Module:
+    if isinstance(model, LoRA):
+        return model.merged()
+    if not is_peft_model(model):
+        return model  # type: ignore[no-any-return]
+    if model.active_peft_config.is_prompt_learning:
+        raise ValueError("learned prompts cannot be merged into the weights; export them as an adapter")
+    return model.merge_and_unload()  # type: ignore[no-any-return]
+
+
+def _check_adapter_is_complete(model: Any, initial: Any) -> None:
+    """Raises ValueError if training has changed anything that the files of peft leave out."""
+    peft = import_optional("peft")
+    peft.set_peft_model_state_dict(initial, peft.get_peft_model_state_dict(model, save_embedding_layers=False))
+    restored = initial.state_dict()
+    if lost := [name for name, value in model.state_dict().items() if not have_same_values(value, restored[name])]:
+        raise ValueError(
+            f"an adapter would leave out {lost[0]}, which training has changed; export the merged model, "
+            "or add that module to modules_to_save"
+        )
+
+
+def _save_model(model: Any, path: Path, labels: list[str] | None) -> None:
+    if is_peft_model(model):
+        model.save_pretrained(str(path))
+    elif is_instance(model, "transformers", "PreTrainedModel"):
+        if labels and len(labels) == model.config.num_labels:
+            model.config.id2label = dict(enumerate(labels))
+            model.config.label2id = {label: index for index, label in enumerate(labels)}
+        with silence_transformers():
+            model.save_pretrained(path)
+    elif hasattr(model, "pretrained_cfg"):
+        config = {"label_names": labels} if labels else {}
+        import_optional("timm").models.save_for_hf(model, path, model_config=config, safe_serialization=True)
+    else:
+        from safetensors.torch import save_file
+
+        state = model.state_dict()  # copies, because the format has no tied weights
+        weights = {name: value.clone(memory_format=torch.contiguous_format) for name, value in state.items()}
+        save_file(weights, path / "model.safetensors")
+
+
+def _load_tokenizer(run: Run, model: nn.Module) -> Any:
+    """The tokenizer of the task. For samples that were tokenized before, that of the pretrained model, if any."""
+    task = run.spec["task"]
+    if (source := task["params"].get("tokenizer")) is not None:
+        try:
+            return load_tokenizer(build(source) if is_spec(source) else source)
+        except (BuildError, ValueError) as error:  # such as an object of a script that has ended
+            warnings.warn(f"the tokenizer is not exported; save it to the same folder: {error}", stacklevel=4)
+            return None
+    bases = (module for module in model.modules() if is_instance(module, "transformers", "PreTrainedModel"))
+    base: Any = next(bases, None)
+    takes_tokens = base is not None and base.name_or_path and base.main_input_name == "input_ids"
+    if takes_tokens and task["class"].endswith(".DatasetTask"):
+        with suppress(ValueError):
+            return load_tokenizer(base.name_or_path)
+    return None

@@ -159,12 +159,8 @@ def _try_single_samples(objects: RunObjects, facts: Facts) -> None:
     try:
         with torch.no_grad(), seeded(data.seed, 0, "init"):
             model = objects.models.build_model()
-            compute_loss(
-                data.task,
-                None,
-                model,
-                *Problem(data.task).make_train_split(train).read_batch(data.shards[node][:1], torch.Generator),
-            )
+            sample = Problem(data.task).make_train_split(train).read_batch(data.shards[node][:1], torch.Generator)
+            compute_loss(data.task, None, model, *sample)
     except ConfigError:
         raise
     except Exception as error:  # other errors are reported by the run
@@ -213,9 +209,8 @@ def _try_metrics(objects: RunObjects, facts: Facts) -> None:
         return
     scanned = slice(READ_BATCH_SIZE if is_read_on_demand(held_out.labels) else None)
     samples = _pick_extreme_targets(held_out.take_labels(scanned))
-    inputs, targets = cast_samples(
-        (held_out.inputs[samples], held_out.labels[samples]), objects.models.device, facts.config.dtype
-    )
+    batch = held_out.inputs[samples], held_out.labels[samples]
+    inputs, targets = cast_samples(batch, objects.models.device, facts.config.dtype)
     errors = []
     with hide_process_group(), seeded(objects.run.seed, 0, "init"), torch.no_grad():
         output = objects.models.build_model().eval()(inputs)

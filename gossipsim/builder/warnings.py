@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -18,7 +18,6 @@ from gossipsim.config import Issue, RunSpec
 from gossipsim.config.build_errors import abbreviate_names
 from gossipsim.network import Network
 from gossipsim.results.metrics import get_node_prefix
-from gossipsim.spec import Path
 from gossipsim.strategies import AllReduce, Claims, convergence_rate, stability_limit
 from gossipsim.tasks.signatures import warn_vocabularies
 from gossipsim.trainers.checkpoints import keeps_nodes
@@ -45,7 +44,7 @@ def warn_cell(run: RunSpec, algorithm: Algorithm, facts: Facts) -> Iterator[Issu
         algorithm,
         facts.optimizer,
         facts.settings,
-        has_given_weights=_is_written(run, ("network", "weights")) and not is_swept,
+        has_given_weights=run.origins.is_written(("network", "weights")) and not is_swept,
         is_homogeneous=facts.shards.are_homogeneous,
     )
     # Baselines in a sweep of strategies share the graph of the others.
@@ -80,18 +79,16 @@ def warn_seed(run: RunSpec, trainer: Any, algorithm: Algorithm, facts: Facts) ->
     for text in warn_frequent_evaluations(trainer, algorithm.steps, sum(sizes), algorithm.nodes):
         yield Issue.at("trainer.params", text)
     if algorithm.steps is not None and facts.schedule is not None:
-        is_explicit = trainer.steps is None or _is_written(run, ("optimizer", "schedule", "every"))
+        is_explicit = trainer.steps is None or run.origins.is_written(("optimizer", "schedule", "every"))
         for text in warn_schedule_length(facts.schedule, algorithm.steps, is_explicit=is_explicit):
             yield Issue.at("optimizer.schedule", text)
     yield from warn_no_exchange(algorithm)
-    for text in warn_sample_weights(algorithm.name, algorithm.claims, sizes):
-        yield Issue.at("strategy", text)
-
-
-def _is_written(run: RunSpec, path: Path) -> bool:
-    """Whether a setting was given, and is not a default."""
-    anchor = run.origins.anchor(path)
-    return anchor.find_existing_path() == anchor.path
+    if algorithm.claims.by_samples and min(sizes) < max(sizes):
+        yield Issue.at(
+            "strategy",
+            f"{algorithm.name} weights nodes by their samples, here {min(sizes)} to {max(sizes)}, and minimizes the "
+            "mean over all samples; train_loss, suboptimality and distance refer to the mean over the nodes",
+        )
 
 
 def _warn_data(run: RunSpec, facts: Facts) -> Iterator[Issue]:
@@ -108,8 +105,7 @@ def _warn_data(run: RunSpec, facts: Facts) -> Iterator[Issue]:
         yield Issue.at("partition", "has no effect, because each node has its own data")
     yield from _warn_loaders(run, facts)
     if task.has_own_metrics and not task.splits:
-        remedy = "pass test or val"
-        yield Issue.at("task.params.metrics", f"they are computed on held-out data, but there is none; {remedy}")
+        yield Issue.at("task.params.metrics", "they are computed on held-out data, but there is none; pass test or val")
     requested = run.trainer["params"].get("watch")
     if facts.watched == "train_loss" and requested is None:
         yield Issue.at("trainer", "train_loss is watched, because there is no validation set; pass one, or set watch")
@@ -248,9 +244,8 @@ def warn_frequent_evaluations(trainer: Any, steps: int | None, samples: int, nod
     if steps is None or trainer.steps is None or not (every := trainer.eval_every) or not (batch := trainer.batch_size):
         return
     evaluated_samples = steps // every * samples * (1 + len(select_evaluated_nodes(nodes, trainer.local_eval)))
-    if evaluated_samples > max(
-        SLOW_EVALUATION_SAMPLES, 10 * 3 * steps * nodes * batch
-    ):  # a step costs three times an evaluation
+    training_cost = 3 * steps * nodes * batch  # a step costs three times an evaluation
+    if evaluated_samples > max(SLOW_EVALUATION_SAMPLES, 10 * training_cost):
         yield (
             f"{steps // every} evaluations on {samples} samples take much longer than the {steps} steps: "
             f"an eval_every of {max(1, steps // 20)} makes 20"
@@ -281,13 +276,4 @@ def warn_schedule_length(trace: ScheduleTrace, steps: int, *, is_explicit: bool)
         yield (
             f"the learning rate is at its minimum after {length} of {phase} steps of the schedule, and rises again; "
             f"set T_max to {phase}"
-        )
-
-
-def warn_sample_weights(name: str, claims: Claims, sizes: Sequence[int]) -> Iterator[str]:
-    """Shards of different sizes, if the strategy `name` minimizes the mean over samples, not the reported one."""
-    if claims.by_samples and min(sizes) < max(sizes):
-        yield (
-            f"{name} weights nodes by their samples, here {min(sizes)} to {max(sizes)}, and minimizes the mean over "
-            "all samples; train_loss, suboptimality and distance refer to the mean over the nodes"
         )

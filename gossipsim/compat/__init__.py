@@ -4,12 +4,11 @@ In this package:
 
     revisions        compares the runs of a plan with stored runs of an earlier revision
     corrections      the table of fixes that have changed results
-    detectors        which of them affect a run, judged by its data, model and optimizer
-    strategy_trials  likewise by the first steps of its strategy; the trial steps of revision 0
+    detectors        which of them affect a run, judged by its parts and its first steps; the trial steps of revision 0
     keys             the keys that runs had: with fewer files, without the user's code, or with digests of parts
     placeholders     the released names of the parts that `gs.Decentralized` records
 
-`corrections`, `detectors` and `strategy_trials` are imported only if a stored run has an earlier revision.
+`corrections` and `detectors` are imported only if a stored run has an earlier revision.
 
 Elsewhere, because the layers or its subject keep it there:
 
@@ -23,6 +22,6 @@ Elsewhere, because the layers or its subject keep it there:
     builder/fingerprints.py     stored runs without a fingerprint
     results/files.py            stored runs without a manifest
     results/within_round.py     `infer_marks`, for runs stored without marks of evaluations within a round
-    engines/old_checkpoints.py  the entries that the engine's state lacks in old checkpoints
+    engines/supervisor.py       `restore_engine` adds the entries that the engine's state lacks in old checkpoints
     engines/fast/tracing.py     `BASIC_OPERATIONS`: the networks whose last bits must stay as they are
 """

@@ -47,7 +47,7 @@ class Correction:
         revision: The first revision that has it.
         text: What the corrected code does, for messages.
         condition: It may be coarse: a run that it includes needlessly is only trained again.
-        detector: A function of the run, as "module:name" in this package. It may build and try the run.
+        detector: The name of a function in :mod:`gossipsim.compat.detectors`. It may build and try the run.
     """
 
     name: str
@@ -62,7 +62,7 @@ class Correction:
             return False
         if self.detector is None:
             return True
-        detect = resolve_name(f"gossipsim.compat.{self.detector}")
+        detect = resolve_name(f"gossipsim.compat.detectors:{self.detector}")
         return bool(detect(run))
 
 
@@ -79,38 +79,38 @@ CORRECTIONS = (
         "roles",
         revision=1,
         text="Muon and Scion assign roles by module type and call order",
-        detector="detectors:has_other_roles",
+        detector="has_other_roles",
     ),
     Correction(
         "tied_lora",
         revision=1,
         text="LoRA leaves out tied layers by default",
-        detector="detectors:has_tied_lora",
+        detector="has_tied_lora",
     ),
     Correction(
         "frozen_norms",
         revision=1,
         text="the final merge keeps the statistics of frozen BatchNorm layers",
         condition=lambda run: run.trainer_params.get("merge"),
-        detector="detectors:has_frozen_norms",
+        detector="has_frozen_norms",
     ),
     Correction(
         "model_loss",
         revision=1,
         text="a model that takes labels has its own loss, and metrics with the same shift over all tokens",
-        detector="detectors:uses_model_loss",
+        detector="uses_model_loss",
     ),
     Correction(
         "entries",
         revision=1,
         text="all entries of the samples reach a model with **kwargs",
-        detector="detectors:passes_keywords",
+        detector="passes_keywords",
     ),
     Correction(
         "perplexity",
         revision=1,
         text="the perplexity of a large set is the exponential of its loss",
-        detector="detectors:splits_text",
+        detector="splits_text",
     ),
     Correction(
         "noloco_momentum",
@@ -129,111 +129,111 @@ CORRECTIONS = (
         revision=1,
         text="privacy keeps the class weights of the loss",
         condition=lambda run: run.trainer_params.get("privacy"),
-        detector="detectors:has_class_weights",
+        detector="has_class_weights",
     ),
     Correction(
         "ignore_index",
         revision=1,
         text="metrics leave out the ignore_index of the loss",
-        detector="detectors:has_own_ignore_index",
+        detector="has_own_ignore_index",
     ),
     Correction(
         "whole_sets",
         revision=1,
         text="losses and metrics that are measured in parts equal those of the whole set",
-        detector="detectors:has_uneven_parts",
+        detector="has_uneven_parts",
     ),
     Correction(
         "scores",
         revision=1,
         text="torchmetrics gets the softmax of the outputs if the loss smooths labels or leaves out class 0",
         condition=lambda run: run.spec.metrics or run.spec.task["params"].get("metrics"),
-        detector="detectors:has_unusual_cross_entropy",
+        detector="has_unusual_cross_entropy",
     ),
     Correction(
         "one_sample",
         revision=1,
         text="further gradients of a step repeat its random draws and leave the model's buffers alone",
         condition=lambda run: not run.trainer_params.get("privacy"),
-        detector="strategy_trials:repeats_sample",
+        detector="repeats_sample",
     ),
     Correction(
         "any_width",
         revision=1,
         text="messages of any width are compressed",
         condition=lambda run: run.spec.network.get("compression"),
-        detector="strategy_trials:compresses_other_widths",
+        detector="compresses_other_widths",
     ),
     Correction(
         "server_buffers",
         revision=1,
         text="a server's model includes its buffers",
-        detector="strategy_trials:averages_buffers",
+        detector="averages_buffers",
     ),
     Correction(
         "text_ends",
         revision=1,
         text="texts have one start token and one end token, and completions are tokenized with their prompts",
-        detector="detectors:changes_text_ends",
+        detector="changes_text_ends",
     ),
     Correction(
         "padding_token",
         revision=1,
         text="a classifier has the padding token of the tokenizer",
-        detector="detectors:replaces_padding",
+        detector="replaces_padding",
     ),
     Correction(
         "class_order",
         revision=1,
         text="a published head keeps its order of classes",
-        detector="detectors:reorders_classes",
+        detector="reorders_classes",
     ),
     Correction(
         "text_entries",
         revision=1,
         text="the answers in chats, instructions and responses are learned",
-        detector="detectors:learns_answers",
+        detector="learns_answers",
     ),
     Correction(
         "label_types",
         revision=1,
         text="labels of texts have the same type in all formats",
-        detector="detectors:has_unclear_labels",
+        detector="has_unclear_labels",
     ),
     Correction(
         "own_nodes",
         revision=2,
         text="metrics of the nodes' own test data cover all nodes",
         condition=lambda run: _evaluates_sample(run.spec),
-        detector="detectors:has_test_shards",
+        detector="has_test_shards",
     ),
     Correction(
         "personal_models",
         revision=2,
         text="if no node has the mean model, the nodes' own models are shown, watched and stored",
         condition=lambda run: run.spec.network["nodes"] != 1,
-        detector="detectors:relies_on_mean_model",
+        detector="relies_on_mean_model",
     ),
     Correction(
         "personal_epochs",
         revision=2,
         text="with personal parameters, the local epochs of a round are one step",
         condition=lambda run: run.trainer_params.get("personal"),
-        detector="strategy_trials:takes_epochs",
+        detector="takes_epochs",
     ),
     Correction(
         "round_ends",
         revision=2,
         text="until, patience and keep_best use only evaluations at the end of a round",
         condition=lambda run: any(map(run.trainer_params.get, ("until", "patience", "keep_best"))),
-        detector="strategy_trials:evaluates_within_rounds",
+        detector="evaluates_within_rounds",
     ),
     Correction(
         "work_time",
         revision=2,
         text="simulated time charges every pass through the model",
         condition=lambda run: run.spec.network.get("links"),
-        detector="strategy_trials:has_uneven_work",
+        detector="has_uneven_work",
     ),
     Correction(
         "given_step_size",
@@ -250,21 +250,21 @@ CORRECTIONS = (
         revision=2,
         text="a reset of the optimizer does not restart the step size of Frank-Wolfe",
         condition=lambda run: run.strategy is None or run.strategy_params.get("reset_optimizer"),
-        detector="strategy_trials:resets_frank_wolfe",
+        detector="resets_frank_wolfe",
     ),
     Correction(
         "through_server",
         revision=2,
         text="buffers travel with a model through a server",
         condition=lambda run: run.strategy is None,
-        detector="strategy_trials:sends_buffers_through_server",
+        detector="sends_buffers_through_server",
     ),
     Correction(
         "linked_objects",
         revision=2,
         text="a callback keeps its links to the loss, the metrics and the model, and each run starts from their state",
         condition=lambda run: run.trainer_params.get("callbacks"),
-        detector="detectors:shares_state",
+        detector="shares_state",
     ),
 )
 

@@ -6,7 +6,7 @@ parts, such as a `Links` object, by the digest of the object instead of their pa
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -21,12 +21,12 @@ from gossipsim.config.runs import (
     get_class_attribute,
     hash_files,
     hash_input_files,
-    iter_specs,
     strip_names,
 )
 from gossipsim.files.idx import AS_PUBLISHED
 from gossipsim.given import PartPath
 from gossipsim.results.existing import read_run_directories
+from gossipsim.spec.build import iter_specs
 
 _earlier_forms: WeakKeyDictionary[RunSpec, tuple[RunSpec, ...]] = WeakKeyDictionary()
 """The forms of each run. Like its key, they stay the same if its files change later."""
@@ -73,15 +73,13 @@ def list_earlier_forms(run: RunSpec) -> tuple[RunSpec, ...]:
 
 def hash_named_files(value: object) -> dict[str, str]:
     """The files of the params `path`, `file`, `..._path` and `..._file`, and of those in a class's `file_params`."""
-    return hash_files(_iter_file_params(value))
-
-
-def _iter_file_params(value: object) -> Iterator[str]:
+    paths = []
     for spec in iter_specs(value):
         file_params = get_class_attribute(spec, "file_params") or ()
         for name, param in spec.get("params", {}).items():
             if isinstance(param, str) and (name.rpartition("_")[2] in ("path", "file") or name in file_params):
-                yield param
+                paths.append(param)
+    return hash_files(paths)
 
 
 def use_digest_forms(plan: Plan) -> Plan:

@@ -116,7 +116,11 @@ def _find_changes(plan: Plan, earlier: Sequence[StoredRun]) -> None:
     of_users = [run for run in pending if has_user_code(run.deciding)]
     outcomes = call_isolated([partial(_try_corrections, run, pending[run]) for run in of_users])
     outcomes_of_users = dict(zip(of_users, outcomes, strict=True))
-    first_fingerprints = _take_first_fingerprints([run for run in of_users if pending[run] == 0])
+    first_fingerprints = {}
+    if of_revision_0 := [run for run in of_users if pending[run] == 0]:
+        from gossipsim.compat.detectors import take_first_fingerprints
+
+        first_fingerprints = take_first_fingerprints(of_revision_0)
     for run, since in pending.items():
         outcome = outcomes_of_users[run] if run in outcomes_of_users else _try_corrections(run, since)
         if outcome is None:
@@ -140,12 +144,3 @@ def _try_corrections(run: RunSpec, since: int) -> dict[str, Any]:
             return {"corrections": list_corrections(run, since)}
     except (Exception, SystemExit) as error:  # user code can raise anything
         return {"error": f"{type(error).__name__}: {format_error_line(error)}"}
-
-
-def _take_first_fingerprints(runs: Sequence[RunSpec]) -> dict[RunSpec, Fingerprint]:
-    """The fingerprints of revision 0, for the runs that have other trial steps there."""
-    if not runs:
-        return {}
-    from gossipsim.compat.strategy_trials import take_first_fingerprints
-
-    return take_first_fingerprints(runs)

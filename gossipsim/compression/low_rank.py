@@ -83,9 +83,8 @@ class LowRank(Compressor):
         Q = torch.randn(M.shape[1], self.rank, generator=stream, dtype=M.dtype, device=stream.device).to(M.device)
         P = _orthonormalize_columns(M @ Q)
         for _ in range(self.iterations - 1):
-            P = _orthonormalize_columns(
-                M @ _orthonormalize_columns(M.T @ P)
-            )  # unless Q is made orthonormal too, M's scale is squared
+            Q = _orthonormalize_columns(M.T @ P)  # unless Q is made orthonormal too, M's scale is squared
+            P = _orthonormalize_columns(M @ Q)
         return [P, M.T @ P]
 
 

@@ -12,7 +12,7 @@ from gossipsim.config.json_source import to_json
 from gossipsim.config.models import ONLY_METHODS_ARE_TUNED
 from gossipsim.config.names import format_candidate_name, format_spec, format_swept_value, number_duplicates
 from gossipsim.config.origins import ConfigError
-from gossipsim.config.sweep import is_spec_path
+from gossipsim.config.sweep import is_spec_path, join_path
 from gossipsim.given import object_to_spec
 from gossipsim.spec import Path, format_dotted_path, is_spec
 
@@ -88,7 +88,7 @@ def unfold(value: Any) -> Any:
     for path, choice in find_choices(value.get("params")):
         if isinstance(choice, Tune) and is_spec(value):
             value = _put(value, ("params", *path), _REMOVED)
-            value["tune"] = value.get("tune", {}) | {_join(path): list(choice.values)}
+            value["tune"] = value.get("tune", {}) | {join_path(path): list(choice.values)}
     return value
 
 
@@ -101,27 +101,22 @@ def split_partial(value: Any) -> tuple[Any, dict[str, Any]]:
     return functools.partial(value.func, *value.args, **fixed), chosen
 
 
-def _join(path: Path) -> str:
-    return ".".join(map(str, path))
-
-
 def expand_inner_sweeps(value: Any, label: str | None = None) -> list[tuple[Any, str | None]]:
     """A part for each combination of the sweeps inside it, with its label. A spec is named after its values."""
     sweeps = {path: choice for path, choice in find_choices(value) if isinstance(choice, Sweep) and path}
     if not sweeps:
         return [(value, label)]
     if is_spec(value) and label is None:
-        label = format_spec(
-            to_json(functools.reduce(lambda spec, path: _put(spec, path, _REMOVED), sweeps, value), (), [])
-        )
+        unswept = functools.reduce(lambda spec, path: _put(spec, path, _REMOVED), sweeps, value)
+        label = format_spec(to_json(unswept, (), []))
     variants = []
     for combination in itertools.product(*(zip(sweep.values, sweep.names, strict=True) for sweep in sweeps.values())):
         variant = value
-        shown = {}
+        option_labels = {}
         for path, (option, name) in zip(sweeps, combination, strict=True):
             variant = _put(variant, path, option)
-            shown[_join(path)] = name or to_json(option, path, [])
-        full_label = format_candidate_name(label or "", shown)
+            option_labels[join_path(path)] = name or to_json(option, path, [])
+        full_label = format_candidate_name(label or "", option_labels)
         variants += expand_inner_sweeps(variant | {"name": full_label} if is_spec(variant) else variant, full_label)
     return variants
 
@@ -149,8 +144,8 @@ def lift_from_config(config: Mapping[str, Any]) -> dict[str, Any]:
         if kind != "task" and len(lifted["tasks"]) * len(parts) > 1:
             expanded = [variant for part in parts for variant, _ in expand_inner_sweeps(part)]
             lifted = _put(lifted, ("tasks", index, kind), expanded)
-    while found := next(find_choices(lifted), None):
-        path, choice = found
+    while first_choice := next(find_choices(lifted), None):
+        path, choice = first_choice
         setting = _to_setting(path, len(lifted.get("tasks", ())))
         if isinstance(choice, Tune) or setting is None:
             raise ConfigError([_describe_misplaced(setting or format_dotted_path(path), choice)])
@@ -163,12 +158,12 @@ def _to_setting(path: Path, task_count: int) -> str | None:
     """The path that sweeps a place of a configuration; None if it would sweep other places, too."""
     match path:
         case ("tasks", _, "task", *inner) if task_count == 1:
-            return _join(("task", *inner))
+            return join_path(("task", *inner))
         case ("tasks", _, "models" | "optimizers" as kinds, _, *inner) if inner:
-            return _join((str(kinds).removesuffix("s"), *inner))
+            return join_path((str(kinds).removesuffix("s"), *inner))
         case ("tasks" | "grid" | "zip", *_):
             return None
-    return _join(path)
+    return join_path(path)
 
 
 def lift_from_overrides(overrides: Mapping[str, Any]) -> dict[str, Any]:
@@ -183,7 +178,7 @@ def lift_from_overrides(overrides: Mapping[str, Any]) -> dict[str, Any]:
         if not isinstance(value, Sweep | Tune):
             lifted[dotted] = value
         for path, choice in find_choices(value):
-            setting = _join((dotted, *path))
+            setting = join_path((dotted, *path))
             part, _, parameter = setting.partition(".params.")
             if isinstance(choice, Sweep):
                 setting = setting.removeprefix("grid.")

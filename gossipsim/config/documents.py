@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path as FilePath
 from typing import Any
@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 from pydantic import TypeAdapter
 
+from gossipsim.config.expansion import Component, TaskGroup
 from gossipsim.config.faults import FAULTS_VARIABLE, Fault, parse_faults
 from gossipsim.config.json_source import Source, parse_json, read_json, to_json
 from gossipsim.config.models import MODELS_ADAPTER, OPTIMIZERS_ADAPTER, SPEC_ADAPTER, Figure, find_shape_errors
@@ -30,18 +31,6 @@ class Document:
     origins: Origins
     folder: str  # base of relative task_dirs
     file: FilePath | None
-
-
-AnchoredSpec = tuple[Any, Anchor]
-
-
-@dataclass
-class TaskEntry:
-    """A task with its models and optimizers and their places; `tasks` is empty if the task is missing."""
-
-    tasks: list[AnchoredSpec]
-    models: list[AnchoredSpec]
-    optimizers: list[AnchoredSpec]
 
 
 def format_path(path: str) -> str:
@@ -97,12 +86,11 @@ def _read_experiment_file(path: str) -> Source:
     return read_json(path, format_path(path))
 
 
-def read_task_entries(document: Document, errors: ErrorCollector) -> list[TaskEntry]:
+def read_task_entries(document: Document, errors: ErrorCollector) -> list[TaskGroup]:
     """The tasks of `task_dirs`, then those of `tasks`."""
-    entries: list[TaskEntry] = []
+    entries: list[TaskGroup] = []
     folders: dict[str, int] = {}
-    task_dirs = document.value.get("task_dirs")
-    for i, folder in enumerate(task_dirs if isinstance(task_dirs, list) else []):
+    for i, folder in _enumerate_list(document.value.get("task_dirs")):
         anchor = document.origins.anchor(("task_dirs", i))
         if not isinstance(folder, str):
             continue
@@ -115,26 +103,25 @@ def read_task_entries(document: Document, errors: ErrorCollector) -> list[TaskEn
         else:
             folders[real] = i
             entries.append(_read_task_directory(path, anchor, errors))
-    return entries + _list_inline_tasks(document)
+    for i, entry in _enumerate_list(document.value.get("tasks")):
+        if isinstance(entry, dict):
+            entries.append(_read_inline_task(entry, ("tasks", i), document.origins))
+    return entries
 
 
-def _read_task_directory(path: str, anchor: Anchor, errors: ErrorCollector) -> TaskEntry:
+def _read_task_directory(path: str, anchor: Anchor, errors: ErrorCollector) -> TaskGroup:
     """Everything readable in a task directory."""
-    task, models, optimizers = (
-        _read_task_file(os.path.join(path, name), adapter, anchor, errors)
-        for name, adapter in (
-            ("task.json", SPEC_ADAPTER),
-            ("models.json", MODELS_ADAPTER),
-            ("optimizers.json", OPTIMIZERS_ADAPTER),
-        )
-    )
-    return TaskEntry([(task.value, Anchor(task))] if task else [], _list_specs(models), _list_specs(optimizers))
+    task = _read_task_file(os.path.join(path, "task.json"), SPEC_ADAPTER, anchor, errors)
+    models = _read_task_file(os.path.join(path, "models.json"), MODELS_ADAPTER, anchor, errors)
+    optimizers = _read_task_file(os.path.join(path, "optimizers.json"), OPTIMIZERS_ADAPTER, anchor, errors)
+    tasks = [Component.as_listed("task", task.value, Anchor(task))] if task else []
+    return TaskGroup(tasks, _list_parts("model", models), _list_parts("optimizer", optimizers))
 
 
-def _list_specs(source: Source | None) -> list[AnchoredSpec]:
-    if source is None or not isinstance(source.value, list):
+def _list_parts(kind: str, source: Source | None) -> list[Component]:
+    if source is None:
         return []
-    return [(spec, Anchor(source, (i,))) for i, spec in enumerate(source.value)]
+    return [Component.as_listed(kind, spec, Anchor(source, (i,))) for i, spec in _enumerate_list(source.value)]
 
 
 def _read_task_file(path: str, adapter: TypeAdapter[Any], anchor: Anchor, errors: ErrorCollector) -> Source | None:
@@ -151,22 +138,20 @@ def _read_task_file(path: str, adapter: TypeAdapter[Any], anchor: Anchor, errors
     return source
 
 
-def _list_inline_tasks(document: Document) -> list[TaskEntry]:
-    """The entries of `tasks`, whose shape is checked with the experiment."""
-    tasks = document.value.get("tasks")
-    entries = []
-    for i, entry in enumerate(tasks if isinstance(tasks, list) else []):
-        if not isinstance(entry, dict):
-            continue
-        entry_path, anchor = ("tasks", i), document.origins.anchor
-        lists = {key: entry.get(key) for key in ("models", "optimizers")}
-        models, optimizers = (
-            [(spec, anchor((*entry_path, key, j))) for j, spec in enumerate(specs if isinstance(specs, list) else [])]
-            for key, specs in lists.items()
-        )
-        task = [(entry["task"], anchor((*entry_path, "task")))] if "task" in entry else []
-        entries.append(TaskEntry(task, models, optimizers))
-    return entries
+def _read_inline_task(entry: dict[str, Any], path: Path, origins: Origins) -> TaskGroup:
+    """An entry of `tasks`, whose shape is checked with the experiment."""
+    group = TaskGroup([], [], [])
+    if "task" in entry:
+        group.tasks.append(Component.as_listed("task", entry["task"], origins.anchor((*path, "task"))))
+    for kind, parts in (("model", group.models), ("optimizer", group.optimizers)):
+        for i, spec in _enumerate_list(entry.get(f"{kind}s")):
+            parts.append(Component.as_listed(kind, spec, origins.anchor((*path, f"{kind}s", i))))
+    return group
+
+
+def _enumerate_list(value: object) -> Iterable[tuple[int, Any]]:
+    """Nothing for any other value than a list, which is reported with the shape of its file."""
+    return enumerate(value if isinstance(value, list) else [])
 
 
 FAULTS_ADAPTER: TypeAdapter[Any] = TypeAdapter(list[Fault])
@@ -223,11 +208,9 @@ def _read_points(path: str) -> dict[str, list[list[float]]]:
     table = read_text_table(path, require_file(path).read_bytes())
     if len(table.values) < 2 or not all(table.names[1:]):
         raise FileError(f"{path}: expected a column with a heading for each line; {table.describe_columns()}")
-    text_columns = [
-        table.describe_column(index) for index, values in enumerate(table.values) if values.dtype.kind != "f"
-    ]
-    if text_columns:
-        raise FileError(f"{path}: expected numbers in {text_columns[0]}, got text")
+    for index, values in enumerate(table.values):
+        if values.dtype.kind != "f":
+            raise FileError(f"{path}: expected numbers in {table.describe_column(index)}, got text")
     x_values, *lines = table.values
     points_by_name = {
         name: [[float(x), float(y)] for x, y in zip(x_values, line, strict=True) if np.isfinite([x, y]).all()]

@@ -14,13 +14,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from gossipsim.config.documents import AnchoredSpec, TaskEntry
 from gossipsim.config.models import TUNING_ADAPTER, find_shape_errors
 from gossipsim.config.names import format_candidate_name, format_spec, number_duplicates
 from gossipsim.config.origins import Anchor, ErrorCollector, Origins
-from gossipsim.config.runs import Spec, finalize_spec, to_canonical_json
+from gossipsim.config.runs import finalize_spec, to_canonical_json
 from gossipsim.config.sweep import TUNED_STRATEGY, set_at_path, split_document_path
 from gossipsim.spec import Path, is_spec
+from gossipsim.spec.build import Spec
 from gossipsim.spec.short_names import expand_short_name
 
 MAX_CANDIDATES = 10_000
@@ -57,6 +57,11 @@ class Component:
     written: tuple[tuple[Path, Anchor], ...]
     tuned: dict[str, Any] = field(default_factory=dict)
 
+    @classmethod
+    def as_listed(cls, kind: str, spec: Any, anchor: Anchor) -> Component:
+        """A part that is written in one place, before any assignment."""
+        return cls(kind, spec, spec, (((kind,), anchor),))
+
     @property
     def origins(self) -> Origins:
         origins = Origins({(self.kind,): self.written[0][1]})
@@ -67,7 +72,7 @@ class Component:
 
 @dataclass(frozen=True)
 class TaskGroup:
-    """The task of one cell, if there is one, with its models and optimizers."""
+    """A task, if there is one, with its models and optimizers: as they are listed, or as a cell has them."""
 
     tasks: list[Component]
     models: list[Component]
@@ -79,7 +84,7 @@ class TaskGroup:
 
 
 def apply_assignments(
-    listed: list[TaskEntry], assignments: Sequence[Assignment], errors: ErrorCollector
+    listed: list[TaskGroup], assignments: Sequence[Assignment], errors: ErrorCollector
 ) -> list[TaskGroup]:
     """Applies `assignments` to the listed specs, outer paths first. Checks and expands nothing yet."""
     task_count = sum(len(entry.tasks) for entry in listed)
@@ -87,27 +92,24 @@ def apply_assignments(
     for entry in listed:
         lists = {"task": entry.tasks, "model": entry.models, "optimizer": entry.optimizers}
         parts = {}
-        for kind, anchored_specs in lists.items():
-            count = task_count if kind == "task" else len(anchored_specs)
+        for kind, components in lists.items():
+            count = task_count if kind == "task" else len(components)
             relevant = [assignment for assignment in assignments if assignment.parts[0] == kind]
             for assignment in relevant:
                 if assignment.parts == (kind,) and count > 1:
                     message = f"a whole {kind} replaces the only one, but {count} are listed"
                     errors.add(assignment.anchor, f"{message}; list them all there, or sweep {kind}.params")
-            parts[kind] = [_build_component(kind, anchored, relevant, errors) for anchored in anchored_specs]
+            parts[kind] = [_build_component(part, relevant, errors) for part in components]
         groups.append(TaskGroup(parts["task"], parts["model"], parts["optimizer"]))
     return groups
 
 
-def _build_component(
-    kind: str, anchored: AnchoredSpec, assignments: Sequence[Assignment], errors: ErrorCollector
-) -> Component:
-    spec, anchor = anchored
-    root = {kind: copy.deepcopy(spec)}
-    written: list[tuple[Path, Anchor]] = [((kind,), anchor)]
+def _build_component(part: Component, assignments: Sequence[Assignment], errors: ErrorCollector) -> Component:
+    kind = part.kind
+    root = {kind: copy.deepcopy(part.spec)}
+    written = list(part.written)
     for assignment in assignments:
-        error = set_at_path(root, assignment.parts, assignment.value)
-        if error:
+        if error := set_at_path(root, assignment.parts, assignment.value):
             errors.add(assignment.anchor, error)
         else:
             written.append((assignment.parts, assignment.anchor))
@@ -117,12 +119,8 @@ def _build_component(
     for assignment in nested:
         if assignment.swept and assignment.parts[1] not in ("class", "name"):
             display_spec = _drop_path(display_spec, assignment.parts[1:])
-    return Component(
-        kind,
-        root[kind],
-        _drop_stale_name(display_spec, [assignment.parts[-1] for assignment in nested]),
-        tuple(written),
-    )
+    display_spec = _drop_stale_name(display_spec, [assignment.parts[-1] for assignment in nested])
+    return Component(kind, root[kind], display_spec, tuple(written))
 
 
 def _drop_path(value: Any, path: Sequence[str]) -> Any:
@@ -150,30 +148,22 @@ class Budget:
         self._errors = errors
         self._first: tuple[int, Anchor] | None = None
 
-    def expand(self, part: Component) -> list[Component]:
-        """The candidates of a part, or the part itself if it is not tuned; none if there are errors."""
-        candidates = _list_candidates(part, self._errors)
-        if candidates and candidates[0].tuned:
+    def expand(self, parts: Sequence[Component]) -> list[Component]:
+        """The candidates of each part, or the part itself if it is not tuned; none for a part with errors."""
+        expanded = []
+        for part in parts:
+            candidates = _list_candidates(part, self._errors)
+            expanded += candidates
+            if not (candidates and candidates[0].tuned):
+                continue
             anchor = part.origins.anchor((part.kind, "tune"))
             self._first = self._first or (len(candidates), anchor)
             count, other = self._first
             if len(candidates) != count:
-                parts = "strategies" if part.kind == "strategy" else "optimizers"
-                self._errors.add(
-                    anchor,
-                    f"{len(candidates)} candidates, but {count} at {other.to_origin(other.path)}; "
-                    f"tuned {parts} need the same number (an equal budget)",
-                )
-        return candidates
-
-
-def expand_tuning(groups: list[TaskGroup], errors: ErrorCollector) -> list[TaskGroup]:
-    """Replaces tuned optimizers by their candidates, equally many for each."""
-    budget = Budget(errors)
-    return [
-        replace(group, optimizers=[candidate for part in group.optimizers for candidate in budget.expand(part)])
-        for group in groups
-    ]
+                kinds = "strategies" if part.kind == "strategy" else "optimizers"
+                problem = f"{len(candidates)} candidates, but {count} at {other.to_origin(other.path)}"
+                self._errors.add(anchor, f"{problem}; tuned {kinds} need the same number (an equal budget)")
+        return expanded
 
 
 def _find_tuning(spec: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
@@ -197,8 +187,8 @@ def _list_candidates(part: Component, errors: ErrorCollector) -> list[Component]
             untuned, spec=_drop_path(untuned.spec, place), display_spec=_drop_path(untuned.display_spec, place)
         )
         if problems := find_shape_errors(TUNING_ADAPTER, tune):
-            for inner, message in problems if path else ():  # the part's own is reported with its shape
-                errors.add(part.origins.anchor((part.kind, *place, *inner)), message)
+            if path:  # the part's own is reported with its shape
+                errors.add_all(part.origins, (part.kind, *place), problems)
             return []
         for name, values in (tune or {}).items():
             anchors = [part.origins.anchor((part.kind, *place, name, i)) for i in range(len(values))]
@@ -221,8 +211,7 @@ def _list_candidates(part: Component, errors: ErrorCollector) -> list[Component]
 def _build_candidate(part: Component, choice: Mapping[str, tuple[Any, Anchor]], errors: ErrorCollector) -> Component:
     root, written = {part.kind: copy.deepcopy(part.spec)}, list(part.written)
     for key, (value, anchor) in choice.items():
-        error = set_at_path(root, _get_param_path(part, key), value)
-        if error:
+        if error := set_at_path(root, _get_param_path(part, key), value):
             errors.add(anchor, error)
         written.append((_get_param_path(part, key), anchor))
     prefix = TUNED_STRATEGY if part.kind == "strategy" else ""

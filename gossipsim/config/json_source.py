@@ -19,9 +19,9 @@ from os import PathLike, fspath
 from typing import Any
 
 from gossipsim.files.cells import detect_encoding
-from gossipsim.given import ObjectPath, PartPath, constant_to_spec, object_to_spec
+from gossipsim.given import constant_to_spec, object_to_spec
 from gossipsim.spec import Path, describe_value
-from gossipsim.spec.built import BuiltPath
+from gossipsim.spec.built import AnnotatedPath
 from gossipsim.spec.text import shorten_name
 
 MAX_BYTES = 4 * 2**20
@@ -36,9 +36,8 @@ _COMMENT = re.compile(r"//[^\n]*|#[^\n]*|/\*.*?\*/", re.DOTALL)
 _NUMBER = re.compile(r"-?(?:0|[1-9]\d*)(\.\d+)?([eE][-+]?\d+)?", re.ASCII)
 _WORD = re.compile(r"[^\s,:\[\]{}\"]+")
 _LITERALS = {"true": True, "false": False, "null": None}
-_NON_JSON_LITERALS = {"True": True, "False": False, "None": None} | dict.fromkeys(
-    ["NaN", "nan", "Infinity", "-Infinity", "inf", "-inf"], ""
-)
+_PYTHON_LITERALS = {"True": True, "False": False, "None": None}
+_NON_FINITE_WORDS = ("NaN", "nan", "Infinity", "-Infinity", "inf", "-inf")
 
 
 @dataclass
@@ -135,13 +134,12 @@ class _JsonParser:
         end = position + len(word)
         if word in _LITERALS:
             return _LITERALS[word], end
-        if word in _NON_JSON_LITERALS:
-            value = _NON_JSON_LITERALS[word]
-            if value == "":
-                self.reject_value(position, path, f"{word} is not JSON; give a finite number")
-                return None, end
-            self.record_problem(position, path, f"{word} is not JSON; write {json.dumps(value)}")
-            return value, end
+        if word in _NON_FINITE_WORDS:
+            self.reject_value(position, path, f"{word} is not JSON; give a finite number")
+            return None, end
+        if word in _PYTHON_LITERALS:
+            self.record_problem(position, path, f"{word} is not JSON; write {json.dumps(_PYTHON_LITERALS[word])}")
+            return _PYTHON_LITERALS[word], end
         if position >= len(self.text):
             raise self.record_fatal(position, path, "the file ends too early: a value, a bracket or a brace is missing")
         token = word or self.text[position]
@@ -158,7 +156,8 @@ class _JsonParser:
             return float(text)
         else:
             limit = "give a finite number"
-        self.reject_value(match.start(), path, f"{_shorten_text(text)} is too large; {limit}")
+        excerpt = text if len(text) <= 24 else f"{text[:20]}..."
+        self.reject_value(match.start(), path, f"{excerpt} is too large; {limit}")
         return None
 
     def read_string(self, position: int, path: Path) -> tuple[str, int]:
@@ -275,7 +274,7 @@ def to_json(value: Any, path: Path, problems: list[tuple[Path, str]]) -> Any:  #
     if len(path) > MAX_DEPTH:
         problems.append((path[:3], f"nested more than {MAX_DEPTH} levels deep"))
         return None
-    if isinstance(value, ObjectPath | PartPath | BuiltPath):
+    if isinstance(value, AnnotatedPath):
         return value
     if path[-2:-1] == ("params",) and path[-1] in _PYTHON_OBJECT_PARAMS and _has_objects(value):
         return constant_to_spec(value)
@@ -294,11 +293,9 @@ def to_json(value: Any, path: Path, problems: list[tuple[Path, str]]) -> Any:  #
     if isinstance(value, PathLike):
         value = fspath(value)
     if (getattr(value, "__module__", None) or type(value).__module__) != "builtins":
-        return to_json(
-            object_to_spec(value, inside=any("params" in str(part) or part == "tune" for part in path)), path, problems
-        )
-    problem = _find_json_problem(value)
-    if problem:
+        is_param = any("params" in str(part) or part == "tune" for part in path)
+        return to_json(object_to_spec(value, inside=is_param), path, problems)
+    if problem := _find_json_problem(value):
         problems.append((path, problem))
         return None
     return value
@@ -350,7 +347,3 @@ def _suggest_escape(reason: str) -> str:
 
 def _has_surrogate(text: str) -> bool:
     return any("\ud800" <= character <= "\udfff" for character in text)
-
-
-def _shorten_text(text: str) -> str:
-    return text if len(text) <= 24 else f"{text[:20]}..."

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Annotated, Any, Literal, get_args, get_origin
 
 from pydantic import (
@@ -28,7 +28,7 @@ from pydantic_core import CoreSchema, PydanticCustomError
 
 from gossipsim.config.faults import Fault
 from gossipsim.spec import Path, describe_value, did_you_mean, is_text
-from gossipsim.spec.formulas import is_single_formula, wrap_formula
+from gossipsim.spec.formulas import is_formula, is_single_formula
 from gossipsim.spec.text import MAX_NAME_LENGTH
 
 DEFAULT_TRAINER = "gossipsim.trainers.SupervisedTrainer"
@@ -82,7 +82,9 @@ class ScheduleSpec(Spec):
 
 def list_swept_values(written: Any) -> Any:
     """The values of an entry of `grid` or `zip`, which can be a list, label -> value, or a formula."""
-    return list(written.values()) if isinstance(written, dict) and "class" not in written else wrap_formula(written)
+    if isinstance(written, dict) and "class" not in written:
+        return list(written.values())
+    return [written] if is_formula(written) else written
 
 
 Values = Annotated[list[Any], Field(min_length=1)]
@@ -283,6 +285,7 @@ def fill_claim_sources(claims: list[Claim]) -> list[Claim]:
     return completed
 
 
+Claims = Annotated[list[Claim], AfterValidator(fill_claim_sources)]
 Pair = Annotated[list[float], Field(min_length=2, max_length=2)]
 Points = Annotated[list[Pair], Field(min_length=1)]
 
@@ -477,8 +480,8 @@ class Selection(Strict):
         return metric
 
 
-class Sections(Strict):
-    """The sections of an experiment that a grid can sweep, besides tasks, models and optimizers."""
+class Experiment(Strict):
+    """An experiment of gossipsim."""
 
     trainer: Spec = Field(Spec.model_validate(DEFAULT_TRAINER), description="Training loop: epochs, batch size, logs.")
     network: NetworkConfig | None = Field(None, description="Default: a single node (ordinary supervised training).")
@@ -486,11 +489,6 @@ class Sections(Strict):
     partition: Spec = Field(
         Spec.model_validate(DEFAULT_PARTITION), description="Distribution of the training samples over the nodes."
     )
-
-
-class Experiment(Sections):
-    """An experiment of gossipsim."""
-
     schema_: str | None = Field(None, alias="$schema", description="Schema for editors, ignored by gossipsim.")
     description: str | None = Field(None, description="Free text, ignored by gossipsim.")
     name: str = Field(description="Name of the experiment, and of its default result folder workflow/<name>.")
@@ -502,7 +500,7 @@ class Experiment(Sections):
     gates: list[Gate] = Field(
         default_factory=list, description="Pass/fail thresholds on the results, for `gossipsim check`."
     )
-    claims: list[Claim] = Field(default_factory=list, description="Published statements, for `gossipsim reproduce`.")
+    claims: Claims = Field(default_factory=list, description="Published statements, for `gossipsim reproduce`.")
     figures: list[Figure] = Field(
         default_factory=list, description="Additional figures of the report, in the style of a paper."
     )
@@ -545,11 +543,6 @@ class Experiment(Sections):
             raise PydanticCustomError("workflow", "use / as separator, which also works on Windows")
         return workflow
 
-    @field_validator("claims")
-    @classmethod
-    def _fill_sources(cls, claims: list[Claim]) -> list[Claim]:
-        return fill_claim_sources(claims)
-
     @field_validator("zip")
     @classmethod
     def _check_zip_lengths(cls, lists: dict[str, list[Any]]) -> dict[str, list[Any]]:
@@ -571,6 +564,7 @@ SECTION_ADAPTERS: dict[str, TypeAdapter[Any]] = {
     "strategy": TypeAdapter(TunableSpec),
     "partition": SPEC_ADAPTER,
 }
+"""The sections of an experiment that a grid can sweep, besides tasks, models and optimizers."""
 COMPONENT_ADAPTERS: dict[str, TypeAdapter[Any]] = {
     "task": SPEC_ADAPTER,
     "model": SPEC_ADAPTER,
@@ -622,12 +616,9 @@ def _reword_error(adapter: TypeAdapter[Any], path: Path, details: Any) -> tuple[
         return path, f"expected 1 to {context.get('max_length', 100)} characters, got {describe_value(value)}"
     if error_type == "literal_error":
         return path, f"expected {context['expected']}, got {describe_value(value)}"
-    suffix = (
-        ""
-        if error_type in ("zip", "seeds", "gate", "claim", "figure", "selection", "fault")
-        else f", got {describe_value(value)}"
-    )
-    return path, f"{details['msg']}{suffix}"
+    if error_type in ("zip", "seeds", "gate", "claim", "figure", "selection", "fault"):
+        return path, details["msg"]
+    return path, f"{details['msg']}, got {describe_value(value)}"
 
 
 def _list_allowed_keys(adapter: TypeAdapter[Any], path: Path) -> list[str]:
@@ -649,5 +640,4 @@ def _list_allowed_keys(adapter: TypeAdapter[Any], path: Path) -> list[str]:
 def _find_model_class(annotation: object) -> type[BaseModel] | None:
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return annotation
-    candidates: Sequence[type[BaseModel] | None] = [_find_model_class(argument) for argument in get_args(annotation)]
-    return next((model for model in candidates if model), None)
+    return next(filter(None, map(_find_model_class, get_args(annotation))), None)

@@ -74,9 +74,7 @@ def sort_issues(issues: Iterable[Issue]) -> list[Issue]:
     """Sorts by file and line, and drops those that read the same. Issues of the command line come last."""
 
     def locate(issue: Issue) -> tuple[bool, str, int]:
-        origin = issue.origin
-        if origin is None:
-            return True, "", 0
+        origin = issue.origin or Origin("", is_override=True)
         return origin.is_override, origin.source, origin.line or 0
 
     return sorted({str(issue): issue for issue in issues}.values(), key=locate)
@@ -146,11 +144,7 @@ class Origins:
     def replaced(self, path: Path, anchor: Anchor) -> Origins:
         """A copy with another origin for a path and everything below it."""
         path = _path_to_key(path)
-        remaining = {
-            other_path: other_anchor
-            for other_path, other_anchor in self._anchors.items()
-            if other_path[: len(path)] != path
-        }
+        remaining = {key: place for key, place in self._anchors.items() if key[: len(path)] != path}
         return Origins(remaining | {path: anchor})
 
     def list_written(self, key: str) -> tuple[tuple[Path, Anchor], ...]:
@@ -165,6 +159,11 @@ class Origins:
             if enclosing is not None:
                 return Anchor(enclosing.source, (*enclosing.path, *path[depth:]), enclosing.is_atomic)
         raise KeyError(path)
+
+    def is_written(self, path: Path) -> bool:
+        """Whether the value at a path was given, and is not a default."""
+        anchor = self.anchor(path)
+        return anchor.find_existing_path() == anchor.path
 
     def of(self, path: str) -> Origin:
         """The origin of the innermost enclosing part that was written."""
@@ -197,9 +196,6 @@ class ErrorCollector:
     def __init__(self) -> None:
         self._issues: list[Issue] = []
 
-    def __bool__(self) -> bool:
-        return bool(self._issues)
-
     def add(self, anchor: Anchor, message: str) -> None:
         """A message about a path of a source; the path is shown in full even if the source lacks it."""
         if anchor.path in anchor.source.broken:
@@ -207,6 +203,11 @@ class ErrorCollector:
         path = anchor.path[:-1] if anchor.is_bare_spec() else anchor.path
         origin = Origin(anchor.source.label, anchor.find_line(), path, anchor.is_atomic)
         self._issues.append(Issue(path, message, origin))
+
+    def add_all(self, origins: Origins, prefix: Path, problems: Iterable[tuple[Path, str]]) -> None:
+        """Messages about paths below `prefix`."""
+        for path, message in problems:
+            self.add(origins.anchor((*prefix, *path)), message)
 
     def add_source(self, source: Source) -> None:
         """Adds the syntax errors of a source."""

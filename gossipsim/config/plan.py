@@ -7,16 +7,12 @@ import inspect
 import math
 import os
 from collections.abc import Mapping, Sequence, Sized
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path as FilePath
 from typing import Any, cast
 
-from pydantic import TypeAdapter
-
 from gossipsim.config.choices import lift_from_config, lift_from_overrides
 from gossipsim.config.documents import (
-    Document,
-    TaskEntry,
     collect_faults,
     load_document,
     load_published_points,
@@ -30,7 +26,6 @@ from gossipsim.config.expansion import (
     Component,
     TaskGroup,
     apply_assignments,
-    expand_tuning,
     list_combinations,
 )
 from gossipsim.config.faults import Fault
@@ -44,6 +39,7 @@ from gossipsim.config.models import (
     list_swept_values,
 )
 from gossipsim.config.names import (
+    canonicalize_spec,
     disambiguate_specs,
     format_cell_label,
     format_spec,
@@ -62,17 +58,7 @@ from gossipsim.config.origins import (
     Origin,
     Origins,
 )
-from gossipsim.config.runs import (
-    Plan,
-    RunSpec,
-    Spec,
-    Stage,
-    Study,
-    finalize_sections,
-    hash_input_files,
-    strip_names,
-    to_canonical_json,
-)
+from gossipsim.config.runs import Plan, RunSpec, Stage, Study, finalize_sections, hash_input_files, to_canonical_json
 from gossipsim.config.sweep import (
     ATTACKS,
     NETWORK_SPECS,
@@ -89,7 +75,6 @@ from gossipsim.config.sweep import (
 from gossipsim.files.paths import resolve_spelling
 from gossipsim.introspection.own_code import OwnCode, iter_class_paths, list_own_folders
 from gossipsim.spec import (
-    LocateError,
     Path,
     allow_only,
     did_you_mean,
@@ -97,13 +82,13 @@ from gossipsim.spec import (
     find_signature_problems,
     format_dotted_path,
     is_spec,
-    locate,
     make_printable,
     use_import_path,
 )
-from gossipsim.spec.build import forwards_arguments
+from gossipsim.spec.build import Spec, forwards_arguments
 from gossipsim.spec.formulas import broadcast_formulas, eval_cell_formulas, stub_formulas
 from gossipsim.spec.kinds import KINDS, Kind
+from gossipsim.spec.locate import locate_or_none
 from gossipsim.spec.short_names import describe_unknown_name, expand_short_name
 
 MAX_RUNS = 100_000
@@ -211,7 +196,7 @@ class _SectionPlanner:
 
     def __init__(self, config: str | os.PathLike[str] | Mapping[str, Any]) -> None:
         self.errors = ErrorCollector()
-        self.document: Document = load_document(config, self.errors)
+        self.document = load_document(config, self.errors)
         self.problem_cache: dict[tuple[str, str], list[tuple[Path, str]]] = {}
 
     def build_sections(self, assignments: list[Assignment]) -> tuple[dict[str, Any], Origins]:
@@ -219,31 +204,29 @@ class _SectionPlanner:
         origins = self.document.origins
         sections = copy.deepcopy({key: self.document.value[key] for key in SECTION_ADAPTERS})
         for assignment in assignments:
-            error = set_at_path(sections, assignment.parts, assignment.value)
-            if error:
+            if error := set_at_path(sections, assignment.parts, assignment.value):
                 self.errors.add(assignment.anchor, error)
             else:
                 origins = origins.replaced(assignment.parts, assignment.anchor)
         fill_defaults(sections, network_is_used=True)
         expand_section_names(sections)
-        if not any(_is_written(origins, ("network", "weights", *key)) for key in ((), ("class",))):
+        if not any(origins.is_written(("network", "weights", *key)) for key in ((), ("class",))):
             use_topology_weights(sections["network"])
         return sections, origins
 
     def check_sections(self, sections: Mapping[str, Any], origins: Origins) -> None:
         for section, value in sections.items():
-            problems = self.find_shape_problems(section, SECTION_ADAPTERS[section], value)
-            self.record_problems(origins, (section,), problems)
+            has_valid_keys = self.check_keys(section, value, origins)
             if section != "network":
                 self.check_spec(section, value, origins, (section,))
             elif isinstance(value, dict):
-                if value.get("nodes") is None and not problems:
+                if value.get("nodes") is None and has_valid_keys:
                     message = "missing: the number of nodes, an integer >= 1"
                     self.errors.add(origins.anchor(("network", "nodes")), message)
                 for part in NETWORK_SPECS:
                     if value.get(part) is not None:
                         self.check_spec(part, value[part], origins, ("network", part))
-                if value.get("byzantine") is not None and not problems:
+                if value.get("byzantine") is not None and has_valid_keys:
                     self.check_attack(value["byzantine"], origins)
 
     def check_attack(self, byzantine: dict[str, Any], origins: Origins) -> None:
@@ -264,17 +247,15 @@ class _SectionPlanner:
         key = (kind, to_canonical_json(spec))
         if key not in self.problem_cache:
             self.problem_cache[key] = find_spec_problems(kind, spec)
-        self.record_problems(origins, path, self.problem_cache[key])
+        self.errors.add_all(origins, path, self.problem_cache[key])
 
-    def find_shape_problems(self, kind: str, adapter: TypeAdapter[Any], value: object) -> list[tuple[Path, str]]:
+    def check_keys(self, kind: str, value: object, origins: Origins) -> bool:
+        """Checks the keys and types of a section, a task, a model or an optimizer. Returns whether they are valid."""
         key = (f"shape of {kind}", to_canonical_json(value))
         if key not in self.problem_cache:
-            self.problem_cache[key] = find_shape_errors(adapter, value)
-        return self.problem_cache[key]
-
-    def record_problems(self, origins: Origins, prefix: Path, problems: list[tuple[Path, str]]) -> None:
-        for path, message in problems:
-            self.errors.add(origins.anchor((*prefix, *path)), message)
+            self.problem_cache[key] = find_shape_errors((SECTION_ADAPTERS | COMPONENT_ADAPTERS)[kind], value)
+        self.errors.add_all(origins, (kind,), self.problem_cache[key])
+        return not self.problem_cache[key]
 
 
 class _Planner(_SectionPlanner):
@@ -379,11 +360,10 @@ class _Planner(_SectionPlanner):
             self.inner_overrides.append(Assignment(path, value, anchor, swept=False))
             return
         parts = split_document_path(path)
-        error = set_at_path(document.value, parts, value)
-        if error:
+        if error := set_at_path(document.value, parts, value):
             self.errors.add(anchor, error)
-            return
-        document.origins = document.origins.replaced(parts, anchor)
+        else:
+            document.origins = document.origins.replaced(parts, anchor)
 
     def list_swept_paths(self) -> list[str]:
         lists = [self.document.value.get(kind) for kind in ("grid", "zip")]
@@ -392,8 +372,7 @@ class _Planner(_SectionPlanner):
     def check_shape(self) -> None:
         """Checks the experiment file. Its sections are checked in each cell, with the swept values."""
         document = self.document
-        for path, message in find_shape_errors(EXPERIMENT_ADAPTER, document.value):
-            self.errors.add(document.origins.anchor(path), message)
+        self.errors.add_all(document.origins, (), find_shape_errors(EXPERIMENT_ADAPTER, document.value))
         if not document.value.get("task_dirs") and not document.value.get("tasks"):
             message = "missing: give at least one directory with task.json, models.json and optimizers.json"
             self.errors.add(document.origins.anchor(("task_dirs",)), f"{message} (or 'tasks' written in place)")
@@ -414,12 +393,9 @@ class _Planner(_SectionPlanner):
         if cache_key not in self.group_cache:
             untuned = apply_assignments(self.task_entries, assignments, self.errors)
             for part in (part for group in untuned for part in group.parts if len(part.written) > 1):
-                self.record_problems(
-                    part.origins,
-                    (part.kind,),
-                    self.find_shape_problems(part.kind, COMPONENT_ADAPTERS[part.kind], part.spec),
-                )
-            groups = expand_tuning(untuned, self.errors)
+                self.check_keys(part.kind, part.spec, part.origins)
+            budget = Budget(self.errors)
+            groups = [replace(group, optimizers=budget.expand(group.optimizers)) for group in untuned]
             self.reject_duplicates([task for group in groups for task in group.tasks])
             for group in groups:
                 for part in group.parts:
@@ -432,12 +408,11 @@ class _Planner(_SectionPlanner):
 
     def reject_duplicates(self, parts: list[Component]) -> None:
         """Rejects equal entries with the same name, whose result would be counted twice."""
-        seen: dict[str, Anchor] = {}
+        seen: dict[tuple[str, str], Anchor] = {}
         for part in parts:
             if not is_checkable(part.spec):
                 continue
-            full = {"params": {}, **({"class": part.spec} if isinstance(part.spec, str) else part.spec)}
-            key = to_canonical_json([format_spec(part.spec), strip_names(full)])
+            key = format_spec(part.spec), canonicalize_spec(part.spec)
             anchor = part.written[0][1]
             if key in seen:
                 first = seen[key]
@@ -504,23 +479,22 @@ class _Planner(_SectionPlanner):
         for written in iter_cells(grid, paired) if run_count <= MAX_RUNS else ():
             origins = self.document.origins
             choice, problems = eval_cell_formulas(written, self.document.value)
-            for location, message in problems:
-                self.errors.add(origins.anchor(location), message)
+            self.errors.add_all(origins, (), problems)
             assignments = [
                 Assignment(str(location[1]), value, origins.anchor(location), swept=True)
                 for location, value in choice.items()
             ]
-            assignments = sorted(
-                [*assignments, *self.inner_overrides], key=lambda assignment: assignment.path.count(".")
-            )
+            assignments += self.inner_overrides
+            assignments.sort(key=lambda assignment: assignment.path.count("."))
             sections, origins = self.build_sections(
                 [assignment for assignment in assignments if assignment.parts[0] in SECTION_ADAPTERS]
             )
-            strategies = self.strategy_budget.expand(
-                Component("strategy", sections["strategy"], sections["strategy"], origins.list_written("strategy"))
-            )
+            listed = Component("strategy", sections["strategy"], sections["strategy"], origins.list_written("strategy"))
+            strategies = self.strategy_budget.expand([listed])
             self.check_sections({name: value for name, value in sections.items() if name != "strategy"}, origins)
-            self.check_strategies(sections["strategy"], origins, strategies)
+            self.check_keys("strategy", sections["strategy"], origins)
+            for candidate in strategies:
+                self.check_spec("strategy", candidate.spec, candidate.origins, ("strategy",))
             cache_key = tuple(
                 (*location, to_canonical_json(value))
                 for location, value in choice.items()
@@ -539,13 +513,7 @@ class _Planner(_SectionPlanner):
             self.errors.add(self.document.origins.anchor(("grid",)), describe_too_many_runs(run_count))
         return built_cells
 
-    def check_strategies(self, written: Any, origins: Origins, candidates: list[Component]) -> None:
-        problems = self.find_shape_problems("strategy", SECTION_ADAPTERS["strategy"], written)
-        self.record_problems(origins, ("strategy",), problems)
-        for candidate in candidates:
-            self.check_spec("strategy", candidate.spec, candidate.origins, ("strategy",))
-
-    def count_runs_per_cell(self, entries: Sequence[TaskEntry | TaskGroup]) -> int:
+    def count_runs_per_cell(self, entries: Sequence[TaskGroup]) -> int:
         seeds = self.document.value.get("seeds", [0])
         combinations = sum(len(entry.models) * len(entry.optimizers) for entry in entries)
         return max(combinations, 1) * max(len(seeds) if isinstance(seeds, list) else 1, 1)
@@ -560,10 +528,8 @@ class _Planner(_SectionPlanner):
             shared = finalize_sections(cell.sections)
             del shared["strategy"]  # each candidate has its own
             for combination in cell_combinations:
-                files, code = (
-                    hash_input_files([combination.specs, shared]),
-                    self.hash_own_code([combination.specs, shared, metrics]),
-                )
+                files = hash_input_files([combination.specs, shared])
+                code = self.hash_own_code([combination.specs, shared, metrics])
                 origins = cell.origins
                 for path, anchor in combination.written:
                     origins = origins.replaced(path, anchor)
@@ -620,12 +586,6 @@ def _label_cells(all_cells: list[_Cell], combinations: list[list[Combination]], 
     return number_duplicates(labels)
 
 
-def _is_written(origins: Origins, path: Path) -> bool:
-    """Whether the value at a path was given, and is not a default."""
-    anchor = origins.anchor(path)
-    return anchor.find_existing_path() == anchor.path
-
-
 # Checks a spec against the kind of part that it stands for, before anything is built.
 
 
@@ -640,11 +600,9 @@ def _describe_plain_return(target: object, kind: Kind) -> str | None:
 
 def is_checkable(spec: object) -> bool:
     """Whether a spec has a class path, and an object as params. Other checks report its other mistakes."""
-    if isinstance(spec, str):
-        return True
-    return (
-        isinstance(spec, Mapping) and isinstance(spec.get("class"), str) and isinstance(spec.get("params", {}), Mapping)
-    )
+    if not isinstance(spec, Mapping):
+        return isinstance(spec, str)
+    return isinstance(spec.get("class"), str) and isinstance(spec.get("params", {}), Mapping)
 
 
 def find_spec_problems(kind_name: str, spec: Any) -> list[tuple[Path, str]]:
@@ -657,10 +615,7 @@ def find_spec_problems(kind_name: str, spec: Any) -> list[tuple[Path, str]]:
     if spec["class"].isidentifier():  # built-in names have been expanded
         return [(("class",), describe_unknown_name(kind_name, spec["class"]))]
     spec = expand_class_paths(spec)
-    try:
-        target = locate(spec["class"])
-    except LocateError:
-        target = None
+    target = locate_or_none(spec["class"])
     problem = kind.problem(target) if inspect.isclass(target) else _describe_plain_return(target, kind)
     if problem:
         return [(("class",), f"'{spec['class']}' cannot be {kind.noun}: it {problem}")]

@@ -6,7 +6,7 @@ import copy
 import hashlib
 import json
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from pathlib import Path as FilePath
@@ -18,10 +18,13 @@ from gossipsim.config.origins import Origins
 from gossipsim.config.sweep import NETWORK_SPECS
 from gossipsim.files.idx import AS_PUBLISHED
 from gossipsim.files.paths import resolve_input_path
-from gossipsim.spec import LocateError, expand_class_paths, is_spec, locate, normalize_spec
+from gossipsim.spec import expand_class_paths, is_spec, normalize_spec
+from gossipsim.spec.build import Spec, iter_specs
+from gossipsim.spec.locate import locate_or_none
 from gossipsim.utils.hooks import get_hook
 
-Spec = dict[str, Any]
+SECTIONS = ("task", "model", "optimizer", "trainer", "strategy", "partition", "network", "seed")
+"""The fields of a run that determine its result."""
 
 Stage = Literal["tuning", "final", "both"]
 """The purpose of a candidate's run if `selection` has seeds: it selects the winner, it is reported, or both."""
@@ -53,17 +56,7 @@ class RunSpec:
 
     def resolved(self) -> dict[str, Any]:
         """The specs that determine the result, without display names, as a copy of plain JSON values."""
-        parts = {
-            "task": self.task,
-            "model": self.model,
-            "optimizer": self.optimizer,
-            "trainer": self.trainer,
-            "strategy": self.strategy,
-            "partition": self.partition,
-            "network": self.network,
-            "seed": self.seed,
-        }
-        return {key: strip_names(part) for key, part in parts.items()}
+        return {name: strip_names(getattr(self, name)) for name in SECTIONS}
 
     @property
     def method(self) -> tuple[str, str, str, str]:
@@ -199,9 +192,8 @@ def finalize_sections(sections: dict[str, Any]) -> dict[str, Any]:
 
 def hash_input_files(value: object) -> dict[str, str]:
     """The files that decide the parts built from specs: every param that is an existing file, and declared data."""
-    return hash_files(
-        text for spec in iter_specs(value) for text in _iter_strings(spec.get("params", {}))
-    ) | collect_declared_files(value)
+    texts = (text for spec in iter_specs(value) for text in _iter_strings(spec.get("params", {})))
+    return hash_files(texts) | collect_declared_files(value)
 
 
 def collect_declared_files(value: object) -> dict[str, str]:
@@ -215,13 +207,10 @@ def collect_declared_files(value: object) -> dict[str, str]:
 
 def get_class_attribute(spec: Mapping[str, Any], name: str) -> Any:
     """An attribute of the class that a spec names; None without one."""
-    try:
-        return getattr(locate(spec["class"]), name, None)
-    except LocateError:
-        return None
+    return getattr(locate_or_none(spec["class"]), name, None)
 
 
-def hash_files(paths: Iterator[str]) -> dict[str, str]:
+def hash_files(paths: Iterable[str]) -> dict[str, str]:
     """Path -> SHA-256, for those that can be read."""
     return {path: sha256 for path in sorted(set(paths)) if (sha256 := hash_file(path)) is not None}
 
@@ -235,23 +224,15 @@ def _iter_strings(value: object) -> Iterator[str]:
             yield from _iter_strings(item)
 
 
-def iter_specs(value: Any) -> Iterator[Mapping[str, Any]]:
-    """All specs in a value, however deep."""
-    if is_spec(value):
-        yield value
-    for item in value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ():
-        yield from iter_specs(item)
-
-
 def hash_file(path: str) -> str | None:
     """The SHA-256 of a file; None if it cannot be read, which its reader will report."""
     file = resolve_input_path(path)
+    if not os.path.isfile(file):
+        return None
     try:
         status = os.stat(file)
-        return (
-            _hash_file_cached(file, status.st_ino, status.st_size, status.st_mtime_ns) if os.path.isfile(file) else None
-        )
-    except (OSError, ValueError):
+        return _hash_file_cached(file, status.st_ino, status.st_size, status.st_mtime_ns)
+    except OSError:
         return None
 
 

@@ -6,19 +6,19 @@ class paths are allowed, with any params.
 
 from __future__ import annotations
 
-import collections.abc
 import copy
 import inspect
 import json
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from importlib import import_module
 from typing import Any, get_args, get_origin
 
 from gossipsim.config import experiment_schema
-from gossipsim.spec import locate
+from gossipsim.spec import is_spec, locate
 from gossipsim.spec.annotations import Schema, annotation_to_schema
+from gossipsim.spec.build import iter_nested
 from gossipsim.spec.kinds import KINDS
 from gossipsim.spec.signature import read_accepted_params
 from gossipsim.spec.topologies import TOPOLOGIES
@@ -31,6 +31,11 @@ DOCUMENTS = ("experiment", "task", "models", "optimizers")
 KIND_NAMES = tuple(kind for kind in KINDS if kind != "metric")
 """The kinds that :func:`list_builtin_parts` lists."""
 
+_TASK_FILE_SCHEMAS: dict[str, Schema] = {
+    "task": {"$ref": "#/$defs/task"},
+    "models": {"type": "array", "minItems": 1, "items": {"$ref": "#/$defs/model"}},
+    "optimizers": {"type": "array", "minItems": 1, "items": {"$ref": "#/$defs/optimizer"}},
+}
 _KIND_OF_KEY = {"models": "model", "optimizers": "optimizer"} | {kind: kind for kind in KIND_NAMES}
 _BASE_OF_KIND = {"optimizer": "OptimizerSpec", "schedule": "ScheduleSpec"}
 _BASE_OF_KIND |= dict.fromkeys(("strategy", "constraint", "regularizer"), "TunableSpec")
@@ -50,7 +55,7 @@ def build_document_schema(document: str) -> Schema:
     for kind in KIND_NAMES:
         definitions |= _build_kind_schemas(kind, bases[_BASE_OF_KIND.get(kind, "Spec")], parts[kind])
     definitions |= _build_params_definitions(parts)
-    root = experiment if document == "experiment" else _build_root_schema(document)
+    root = experiment if document == "experiment" else _TASK_FILE_SCHEMAS[document]
     schema: Schema = {"$schema": experiment["$schema"], **root, "title": f"gossipsim: {document}", "$defs": definitions}
     _link_specs_to_kinds(schema)
     if document == "experiment":
@@ -58,17 +63,10 @@ def build_document_schema(document: str) -> Schema:
     return _drop_unused_definitions(_tidy_schema(schema))
 
 
-def _build_root_schema(document: str) -> Schema:
-    if document == "task":
-        return {"$ref": "#/$defs/task"}
-    kind = _KIND_OF_KEY[document]
-    return {"type": "array", "minItems": 1, "items": {"$ref": f"#/$defs/{kind}"}}
-
-
 def _build_kind_schemas(kind: str, base: Schema, parts: list[BuiltinPart]) -> dict[str, Schema]:
     """Schemas for specs of one kind: a class path or an object, and the object alone for nested specs."""
     text, fields = copy.deepcopy(base["anyOf"])
-    bare = [part for part in parts if not has_required_params(part)]
+    bare = [part for part in parts if "required" not in (build_params_schema(part) or {})]  # a class path is enough
     text["anyOf"] = [*_suggest_class_paths(bare), {"type": "string"}]
     fields["properties"]["class"]["anyOf"] = [*_suggest_class_paths(parts), {"type": "string"}]
     object_name = f"{kind}_object"
@@ -79,7 +77,9 @@ def _build_kind_schemas(kind: str, base: Schema, parts: list[BuiltinPart]) -> di
 
 
 def _suggest_class_paths(parts: list[BuiltinPart]) -> list[Schema]:
-    return [{"const": part.path, "description": summarize_part(part)} for part in parts]
+    """Each path with the first paragraph of its docstring, or of that of its module."""
+    paragraphs = {part.path: (part.text or part.module_text).partition("\n\n")[0] for part in parts}
+    return [{"const": path, "description": strip_markup(" ".join(text.split()))} for path, text in paragraphs.items()]
 
 
 def _build_param_conditions(parts: list[BuiltinPart]) -> Schema:
@@ -123,21 +123,17 @@ def _name_params_definition(part: BuiltinPart) -> str:
 
 def _link_specs_to_kinds(schema: Schema) -> None:
     """Replaces the schema of every spec by that of its kind."""
+    bases = [f"#/$defs/{base}" for base in ("Spec", *_BASE_OF_KIND.values())]
     for holder in [schema, *schema["$defs"].values()]:
-        for key, value in holder.get("properties", {}).items():
-            if key in _KIND_OF_KEY:
-                _replace_reference(value, f"#/$defs/{_KIND_OF_KEY[key]}")
+        for key in holder.get("properties", {}).keys() & _KIND_OF_KEY.keys():
+            for reference in _list_references(holder["properties"][key]):
+                if reference["$ref"] in bases:
+                    reference["$ref"] = f"#/$defs/{_KIND_OF_KEY[key]}"
 
 
-def _replace_reference(value: object, reference: str) -> None:
-    if isinstance(value, list):
-        for child in value:
-            _replace_reference(child, reference)
-    if isinstance(value, dict):
-        if value.get("$ref") in [f"#/$defs/{base}" for base in ("Spec", *_BASE_OF_KIND.values())]:
-            value["$ref"] = reference
-        for child in value.values():
-            _replace_reference(child, reference)
+def _list_references(schema: Schema) -> list[Schema]:
+    """The parts of a schema that refer to a definition."""
+    return [part for part in iter_nested(schema) if isinstance(part, dict) and isinstance(part.get("$ref"), str)]
 
 
 def _suggest_sweeps(schema: Schema) -> None:
@@ -155,15 +151,10 @@ def _suggest_sweeps(schema: Schema) -> None:
     for path, sweep in lists.items():
         sweep |= {"type": ["array", "object"], "minItems": 1, "additionalProperties": sweep["items"]}
         sweep |= {"propertyNames": {"not": {"const": "class"}}}  # an object has labels, and is not a spec
-        if _accepts_formulas(path):
+        if path == "network.nodes" or ".params." in path:  # these accept formulas
             sweep |= {"type": ["array", "object", "string"], "pattern": "^="}
     for key in ("grid", "zip"):
         schema["properties"][key]["properties"] = lists
-
-
-def _accepts_formulas(path: str) -> bool:
-    """Whether a swept path accepts formulas."""
-    return path == "network.nodes" or ".params." in path
 
 
 def _tidy_schema(value: Any) -> Any:
@@ -178,41 +169,28 @@ def _tidy_schema(value: Any) -> Any:
             continue
         if key == "default" and (child is None or (child in ([], {}) and isinstance(child, list | dict))):
             continue
-        tidied[key] = child["class"] if key == "default" and _is_spec(child) else _tidy_schema(child)
+        tidied[key] = child["class"] if key == "default" and is_spec(child) else _tidy_schema(child)
     return tidied
 
 
-def _is_spec(value: object) -> bool:
-    return isinstance(value, dict) and "class" in value
-
-
 def _drop_unused_definitions(schema: Schema) -> Schema:
-    """Removes unused definitions."""
+    root = {key: value for key, value in schema.items() if key != "$defs"}
     used: dict[str, Any] = {}
-    queue = [{key: value for key, value in schema.items() if key != "$defs"}]
+    queue = _list_references(root)
     while queue:
-        for name in _collect_references(queue.pop()):
-            if name not in used:
-                used[name] = schema["$defs"][name]
-                queue.append(used[name])
-    return {**{key: value for key, value in schema.items() if key != "$defs"}, "$defs": dict(sorted(used.items()))}
-
-
-def _collect_references(value: object) -> set[str]:
-    if isinstance(value, list):
-        return {name for child in value for name in _collect_references(child)}
-    if not isinstance(value, dict):
-        return set()
-    direct = {value["$ref"].removeprefix("#/$defs/")} if isinstance(value.get("$ref"), str) else set()
-    return direct | {name for child in value.values() for name in _collect_references(child)}
+        name = queue.pop()["$ref"].removeprefix("#/$defs/")
+        if name not in used:
+            used[name] = schema["$defs"][name]
+            queue += _list_references(used[name])
+    return root | {"$defs": dict(sorted(used.items()))}
 
 
 # The JSON Schema for the params of a class: names, types, defaults and descriptions from its docstring.
 
-_MAPPING_TYPES = (dict, collections.abc.Mapping)
+_MAPPING_TYPES = (dict, Mapping)
 _KIND_OF_CLASS = {name: kind for kind, definition in KINDS.items() for name in definition.annotations}
 
-_ARGUMENT_LINE = re.compile(r"^(?: {4})?(\w+(?:, \w+)*): (.*)$")
+_ARGUMENT_START = re.compile(r"^ {4}(\w+(?:, \w+)*): ", re.MULTILINE)
 
 
 def build_params_schema(part: BuiltinPart) -> Schema | None:
@@ -230,28 +208,24 @@ def build_params_schema(part: BuiltinPart) -> Schema | None:
         properties[name] = _add_default(_build_param_schema(hint, default), default)
         if name in descriptions:
             properties[name]["description"] = descriptions[name]
-    closed = part.ours and not accepted.anything
     required = [name for name in accepted.required if name not in part.offered] if part.ours else []
     schema: Schema = {"type": "object", "properties": properties}
-    if closed:
+    if part.ours and not accepted.anything:
         schema["additionalProperties"] = False
     return schema | ({"required": required} if required else {})
 
 
-def has_required_params(part: BuiltinPart) -> bool:
-    """Whether the part has required params, so a bare class path is not enough."""
-    return bool((build_params_schema(part) or {}).get("required"))
-
-
 def _build_param_schema(hint: Any, default: Any) -> Schema:
     """The schema of a parameter; empty if its type is unknown."""
-    kinds = sorted(_find_part_kinds(hint) | _find_default_kinds(default))
+    kinds = _find_part_kinds(hint)
+    if type(default).__module__ == "gossipsim.data.partition":
+        kinds.add("partition")
     json_schema = _to_json_schema(annotation_to_schema(hint))
     if not kinds:
         if default is None and json_schema and "null" not in json.dumps(json_schema):
             return {"anyOf": [json_schema, {"type": "null"}]}
         return dict(json_schema)
-    specs: list[Schema] = [{"$ref": f"#/$defs/{kind}_object"} for kind in kinds]
+    specs: list[Schema] = [{"$ref": f"#/$defs/{kind}_object"} for kind in sorted(kinds)]
     spec = specs[0] if len(specs) == 1 else {"anyOf": specs}
     if (get_origin(hint) or hint) in _MAPPING_TYPES:
         return {"type": "object", "additionalProperties": spec}
@@ -271,11 +245,6 @@ def _find_part_kinds(hint: Any) -> set[str]:
     return kinds
 
 
-def _find_default_kinds(default: object) -> set[str]:
-    """The kind "partition" if the default is one."""
-    return {"partition"} if type(default).__module__ == "gossipsim.data.partition" else set()
-
-
 def _to_json_schema(schema: Schema) -> Schema:
     """Reduces the schema of an annotation to JSON Schema; empty for Python objects."""
     if "instance" in schema:
@@ -293,9 +262,7 @@ def _to_json_schema(schema: Schema) -> Schema:
 def _add_default(schema: Schema, default: object) -> Schema:
     if isinstance(default, tuple):
         default = list(default)
-    if default is ... or default is None or not isinstance(default, bool | int | float | str | list):
-        return schema
-    return schema | {"default": default}
+    return schema | {"default": default} if isinstance(default, int | float | str | list) else schema
 
 
 def _parse_args_section(text: str, names: Collection[str]) -> dict[str, str]:
@@ -306,33 +273,19 @@ def _parse_args_section(text: str, names: Collection[str]) -> dict[str, str]:
     {'low': 'its bounds.', 'high': 'its bounds.', 'p': 'its norm.'}
     """
     section = re.search(r"^Args:\n((?:(?: {4}.*)?\n?)+)", text, re.MULTILINE)
-    entries: list[tuple[str, str]] = []
-    for line in section.group(1).splitlines() if section else []:
-        start = _ARGUMENT_LINE.match(line)
-        if start and not line.startswith("     "):
-            entries.append((start.group(1), start.group(2)))
-        elif entries and line.strip():
-            entries[-1] = entries[-1][0], f"{entries[-1][1]} {line.strip()}"
+    _, *entries = _ARGUMENT_START.split(section[1] if section else "")
     descriptions: dict[str, str] = {}
-    for described, value in entries:
-        first, *others = re.split(rf"(?<=[.;]) ({'|'.join(names)}): ", value)
-        descriptions |= dict.fromkeys(described.split(", "), strip_markup(first))
-        descriptions |= {
-            name: strip_markup(description) for name, description in zip(others[::2], others[1::2], strict=True)
-        }
-    return descriptions
+    for described, lines in zip(entries[::2], entries[1::2], strict=True):
+        first, *others = re.split(rf"(?<=[.;]) ({'|'.join(names)}): ", " ".join(lines.split()))
+        descriptions |= dict.fromkeys(described.split(", "), first)
+        descriptions.update(zip(others[::2], others[1::2], strict=True))
+    return {name: strip_markup(description) for name, description in descriptions.items()}
 
 
 def strip_markup(text: str) -> str:
     """Removes the markup of reStructuredText."""
     text = re.sub(r":\w+:`~?(?:[\w.]+\.)?(\w+)`", r"\1", text)
     return re.sub(r"``([^`]*)``", r"`\1`", text)
-
-
-def summarize_part(part: BuiltinPart) -> str:
-    """The first sentence of the docstring of a part, or of its module."""
-    text = part.text or part.module_text
-    return strip_markup(" ".join(text.partition("\n\n")[0].split()))
 
 
 # Lists the built-in parts by kind, from the public names of their packages.
@@ -410,34 +363,28 @@ _THIRD_PARTY_PARTS: Mapping[str, list[str]] = {
 """Common parts of other packages."""
 
 
-def _iter_public_members(package: str) -> Iterator[tuple[str, Any]]:
-    module = import_module(package)
-    for name in getattr(module, "__all__", None) or [name for name in vars(module) if not name.startswith("_")]:
-        yield name, getattr(module, name)
-
-
-def _list_topologies() -> list[tuple[str, Any]]:
-    network = import_module("gossipsim.network")
-    listed = [*network.NAMES.values(), network.edge_list, network.Schedule]
-    return [(f"gossipsim.network.{target.__name__}", target) for target in listed]
-
-
 def list_builtin_parts(kind: str) -> list[BuiltinPart]:
     """The parts of a kind by name, those of gossipsim first.
 
     >>> [part.name for part in list_builtin_parts("trainer")]
     ['SupervisedTrainer']
     """
-    package, definition = f"gossipsim.{KINDS[kind].package}", KINDS[kind]
-    members = _list_topologies() if kind == "topology" else []
-    if definition.package and kind != "topology":
-        members = [
-            (f"{package}.{name}", target)
-            for name, target in _iter_public_members(package)
-            if inspect.isclass(target) and not _is_base_class(target)
+    definition = KINDS[kind]
+    package = f"gossipsim.{definition.package}"
+    members: dict[str, Any] = {}
+    if kind == "topology":
+        network = import_module(package)
+        members = {target.__name__: target for target in (*network.NAMES.values(), network.edge_list, network.Schedule)}
+    elif definition.package:
+        module = import_module(package)
+        names = getattr(module, "__all__", None) or [name for name in vars(module) if not name.startswith("_")]
+        members = {
+            name: target
+            for name in names
+            if inspect.isclass(target := getattr(module, name)) and not _is_base_class(target)
             if definition.problem(target) is None and definition.belongs(target)
-        ]
-    parts = [BuiltinPart(path, target, kind) for path, target in sorted(members, key=lambda member: member[0].lower())]
+        }
+    parts = [BuiltinPart(f"{package}.{name}", members[name], kind) for name in sorted(members, key=str.lower)]
     return parts + [BuiltinPart(path, locate(path), kind) for path in _THIRD_PARTY_PARTS.get(kind, ())]
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import inspect
 import itertools
+import math
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -20,8 +21,7 @@ from gossipsim.config.models import (
 )
 from gossipsim.spec import Path, describe_value, did_you_mean, locate
 from gossipsim.spec.short_names import expand_short_name
-
-Cell = dict[str, Any]
+from gossipsim.spec.signature import SPEC_KEYS
 
 OWN_WEIGHTS = "gossipsim.network.Own"
 
@@ -41,21 +41,17 @@ ATTACKS = {
 TUNED_STRATEGY = "strategy."
 """Prefix of a candidate's tuned values that belong to its strategy, and not to its optimizer."""
 
-_SPEC_KEYS = ("class", "params", "name")
-_SCHEDULE_KEYS = (*_SPEC_KEYS, "every")
-_OPTIMIZER_KEYS = (*_SPEC_KEYS, "schedule", "clip_grad_norm", "decay_only")
+_SCHEDULE_KEYS = (*SPEC_KEYS, "every")
+_OPTIMIZER_KEYS = (*SPEC_KEYS, "schedule", "clip_grad_norm", "decay_only")
 _NETWORK_KEYS = ("nodes", *NETWORK_SPECS, "byzantine")
 _ALL_SPEC_KEYS = {*_SCHEDULE_KEYS, *_OPTIMIZER_KEYS, "tune"}
 
 
 def fill_defaults(document: dict[str, Any], network_is_used: bool) -> None:
     """Fills in default sections in place. Without a network there is one node."""
-    for section, default in (
-        ("trainer", DEFAULT_TRAINER),
-        ("strategy", DEFAULT_STRATEGY),
-        ("partition", DEFAULT_PARTITION),
-    ):
-        document.setdefault(section, default)
+    document.setdefault("trainer", DEFAULT_TRAINER)
+    document.setdefault("strategy", DEFAULT_STRATEGY)
+    document.setdefault("partition", DEFAULT_PARTITION)
     if document.get("network") is None:
         document["network"] = {} if network_is_used else {"nodes": 1, "topology": ONE_NODE_TOPOLOGY}
     if isinstance(document["network"], dict):
@@ -142,7 +138,7 @@ def _suggest_full_path(name: str) -> str:
 def _find_spec_key_problem(spec: str, rest: tuple[str, ...]) -> str | None:
     if not rest:
         return None
-    keys = {"optimizer": _OPTIMIZER_KEYS, "optimizer.schedule": _SCHEDULE_KEYS}.get(spec, _SPEC_KEYS)
+    keys = {"optimizer": _OPTIMIZER_KEYS, "optimizer.schedule": _SCHEDULE_KEYS}.get(spec, SPEC_KEYS)
     if rest[0] not in keys:
         params_hint = f"; did you mean '{spec}.params.{'.'.join(rest)}'? Allowed"
         hint = did_you_mean(rest[0], keys)
@@ -170,15 +166,14 @@ def set_at_path(document: Any, path: Path, value: Any) -> str | None:
     """Sets a value in place, creating missing objects and turning bare strings into specs. Returns an error message."""
     container = document
     for depth, part in enumerate(path):
-        is_last = depth == len(path) - 1
         index = part
         if isinstance(container, list):
             if not str(part).isdigit() or int(part) >= len(container):
-                return f"'{_join_path(path[:depth])}' is a list of {len(container)} and has no '{part}'"
+                return f"'{join_path(path[:depth])}' is a list of {len(container)} and has no '{part}'"
             index = int(part)
         elif not isinstance(container, dict):
-            return f"'{_join_path(path[:depth])}' is {describe_value(container)} and has no '{part}'"
-        if is_last:
+            return f"'{join_path(path[:depth])}' is {describe_value(container)} and has no '{part}'"
+        if depth == len(path) - 1:
             container[index] = copy.deepcopy(value)
             return None
         child = container.get(index) if isinstance(container, dict) else container[int(index)]
@@ -191,16 +186,13 @@ def set_at_path(document: Any, path: Path, value: Any) -> str | None:
     return None
 
 
-def _join_path(path: Path) -> str:
+def join_path(path: Path) -> str:
     return ".".join(map(str, path))
 
 
 def count_cells(grid: Mapping[str, list[Any]], paired: Mapping[str, list[Any]]) -> int:
     """The number of cells, without building them."""
-    grid_size = 1
-    for values in grid.values():
-        grid_size *= len(values)
-    return grid_size * len(next(iter(paired.values()), [None]))
+    return math.prod(map(len, grid.values())) * len(next(iter(paired.values()), [None]))
 
 
 def iter_cells(grid: Mapping[str, list[Any]], paired: Mapping[str, list[Any]]) -> Iterator[dict[Path, Any]]:

@@ -101,14 +101,11 @@ class FromFile:
         try:
             file = require_file(self.path)
             stored = READERS[file.suffix.lower()](file, len(labels))
+            owner = stored if isinstance(stored, np.ndarray) else _lists_to_owners(stored, len(labels), nodes)
+            _check_owners(owner, len(labels), nodes)
         except FileError as error:
             raise ValueError(f"path: {error}") from error
         except (ValueError, OSError, EOFError, TypeError, AttributeError) as error:
-            raise ValueError(f"path: {self.path}: {error}") from error
-        try:
-            owner = stored if isinstance(stored, np.ndarray) else _lists_to_owners(stored, len(labels), nodes)
-            _check_owners(owner, len(labels), nodes)
-        except ValueError as error:
             raise ValueError(f"path: {self.path}: {error}") from error
         return _owners_to_shards(owner, nodes, self)
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -13,6 +14,9 @@ from torch.nn import functional
 
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import NonNegativeInt, Positive, PositiveInt, Probability
+
+Generators = torch.Generator | list[torch.Generator]
+"""The generator of a batch, or one for each of its equal parts: the concatenated batches of several nodes."""
 
 
 @checked
@@ -26,7 +30,7 @@ class RandomShift:
 
     pixels: NonNegativeInt = 2
 
-    def __call__(self, batch: Tensor, generator: torch.Generator) -> Tensor:
+    def __call__(self, batch: Tensor, generator: Generators) -> Tensor:
         return _crop_randomly(functional.pad(batch, [self.pixels] * 4, mode="replicate"), batch.shape, generator)
 
 
@@ -41,9 +45,9 @@ class RandomFlip:
 
     probability: Probability = 0.5
 
-    def __call__(self, batch: Tensor, generator: torch.Generator) -> Tensor:
-        draw = torch.rand(len(batch), generator=generator).to(batch.device, non_blocking=True)
-        return torch.where((draw < self.probability).view(-1, 1, 1, 1), batch.flip(-1), batch)
+    def __call__(self, batch: Tensor, generator: Generators) -> Tensor:
+        draws = _draw_per_image(torch.rand, 1, batch, generator)
+        return torch.where((draws < self.probability).view(-1, 1, 1, 1), batch.flip(-1), batch)
 
 
 @checked
@@ -59,7 +63,7 @@ class RandomCrop:
 
     padding: NonNegativeInt = 4
 
-    def __call__(self, batch: Tensor, generator: torch.Generator) -> Tensor:
+    def __call__(self, batch: Tensor, generator: Generators) -> Tensor:
         return _crop_randomly(functional.pad(batch, [self.padding] * 4), batch.shape, generator)
 
 
@@ -76,14 +80,13 @@ class Cutout:
 
     size: PositiveInt = 16
 
-    def __call__(self, batch: Tensor, generator: torch.Generator) -> Tensor:
+    def __call__(self, batch: Tensor, generator: Generators) -> Tensor:
         inside = []
         for length in batch.shape[-2:]:
-            first = torch.randint(0, length, (len(batch), 1), generator=generator) - self.size // 2
-            pixels = torch.arange(length)
+            first = _draw_per_image(partial(torch.randint, length), 1, batch, generator)[0] - self.size // 2
+            pixels = torch.arange(length, device=batch.device)
             inside.append((first <= pixels) & (pixels < first + self.size))
-        cut = (inside[0][:, None, :, None] & inside[1][:, None, None, :]).to(batch.device, non_blocking=True)
-        return batch.masked_fill(cut, 0)
+        return batch.masked_fill(inside[0][:, None, :, None] & inside[1][:, None, None, :], 0)
 
 
 @checked
@@ -118,6 +121,7 @@ class Augmentation:
     Attributes:
         mixes_targets: Whether targets change, too.
         custom: Whether a step is the user's own, and so may draw from global generators.
+        takes_many_nodes: Whether all steps accept a list of :data:`Generators`.
 
     Raises:
         ValueError: A step is neither.
@@ -131,15 +135,14 @@ class Augmentation:
         self.steps = [step() if isinstance(step, type) else step for step in steps]
         self.mixes_targets = any(hasattr(step, "with_targets") for step in self.steps)
         self.custom = any(not type(step).__module__.startswith("gossipsim.data.") for step in self.steps)
+        self.takes_many_nodes = not (self.custom or self.mixes_targets)
 
     @classmethod
     def of(cls, augment: Any) -> Augmentation:
         """The augmentation for a trainer's `augment`: None, one step or a list."""
         return cls(() if augment is None else augment if isinstance(augment, list | tuple) else [augment])
 
-    def __call__(
-        self, batch: Tensor, targets: Tensor, classes: int, generator: torch.Generator
-    ) -> tuple[Tensor, Tensor]:
+    def __call__(self, batch: Tensor, targets: Tensor, classes: int, generator: Generators) -> tuple[Tensor, Tensor]:
         """The new inputs and targets. Class indices that are mixed become probabilities (batch, classes)."""
         for step in self.steps:
             if not hasattr(step, "with_targets"):
@@ -151,11 +154,18 @@ class Augmentation:
         return batch, targets
 
 
-def _crop_randomly(padded: Tensor, shape: torch.Size, generator: torch.Generator) -> Tensor:
+def _draw_per_image(draw: Callable[..., Tensor], count: int, batch: Tensor, generator: Generators) -> Tensor:
+    """Random numbers (count, images, 1) on the device of a batch. They are drawn on the CPU, and copied at once."""
+    generators = generator if isinstance(generator, list) else [generator]
+    shape = count, len(batch) // len(generators), 1
+    return torch.cat([draw(shape, generator=own) for own in generators], 1).to(batch.device, non_blocking=True)
+
+
+def _crop_randomly(padded: Tensor, shape: torch.Size, generator: Generators) -> Tensor:
     """Crops each image to `shape` (batch, channels, height, width), at a random place of its own."""
     count, channels, height, width = shape
     max_offset = padded.shape[-1] - width
-    offsets = torch.randint(0, max_offset + 1, (2, count, 1), generator=generator).to(padded.device, non_blocking=True)
+    offsets = _draw_per_image(partial(torch.randint, max_offset + 1), 2, padded, generator)
     rows = offsets[0] + torch.arange(height, device=padded.device)
     columns = offsets[1] + torch.arange(width, device=padded.device)
     image = torch.arange(count, device=padded.device).view(-1, 1, 1, 1)

@@ -169,11 +169,8 @@ def _load_columns(samples: Samples) -> Sequence[Any]:
     targets = _make_lazy_column(samples, first, 1) if large[1] and has_vector_targets else samples.targets()
     if targets is None:  # one per sample is always held: partitions look at them
         (targets,) = _read_all_samples(samples, slice(1, 2))
-    return [
-        _make_lazy_column(samples, first, 0),
-        targets,
-        *(_make_lazy_column(samples, first, k) for k in range(2, len(first))),
-    ]
+    further_entries = [_make_lazy_column(samples, first, k) for k in range(2, len(first))]
+    return [_make_lazy_column(samples, first, 0), targets, *further_entries]
 
 
 def _make_lazy_column(samples: Samples, first: Sequence[Any], part: int) -> OnDemand:

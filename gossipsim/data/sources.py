@@ -356,7 +356,11 @@ class LoaderBatches(Batches):
         return list(map(torch.from_numpy, batches))
 
     def smallest(self, k: int) -> int:
-        return min(map(len, next(self._iter_passes(k))), default=0)
+        return min(self.list_sizes(k))
+
+    def list_sizes(self, k: int) -> list[int]:
+        """The batch sizes in the first pass of the k-th node; [0] if that is empty."""
+        return list(map(len, next(self._iter_passes(k)))) or [0]
 
     def _iter_passes(self, k: int) -> Iterator[list[Indices]]:
         shard = self.shard(k)

@@ -205,10 +205,6 @@ def _cast_rows(rows: SparseRows, *args: object, **kwargs: object) -> SparseRows:
     return SparseRows(rows.matrix.astype(numpy_dtypes[dtypes[0]]))
 
 
-def _return_unchanged(rows: SparseRows, *_: object, **__: object) -> SparseRows:
-    return rows
-
-
 RULES: dict[str, Callable[..., Any]] = {
     **dict.fromkeys(("matmul", "mm", "mv"), _multiply_by_weights),
     "linear": _apply_linear,
@@ -219,7 +215,7 @@ RULES: dict[str, Callable[..., Any]] = {
     "to": _cast_rows,
     "double": lambda rows: _cast_rows(rows, torch.float64),
     "float": lambda rows: _cast_rows(rows, torch.float32),
-    **dict.fromkeys(("detach", "contiguous", "cpu", "clone"), _return_unchanged),
+    **dict.fromkeys(("detach", "contiguous", "cpu", "clone"), lambda rows, *_, **__: rows),
     "nbytes": lambda rows: rows.matrix.data.nbytes + rows.matrix.indices.nbytes + rows.matrix.indptr.nbytes,
     "data_ptr": lambda rows: rows.matrix.indptr.ctypes.data,
 }

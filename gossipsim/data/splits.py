@@ -72,7 +72,7 @@ class Split:
         """Some samples for a training step."""
         return self.take(index.to(self.device, non_blocking=True))
 
-    def convert(self, samples: Sequence[Any], index: Tensor) -> Batch:
+    def convert(self, samples: Sequence[Any], index: Any = None) -> Batch:
         """Gives samples from the CPU the type and the device of this set.
 
         Args:
@@ -99,9 +99,12 @@ class RandomSplit(Split):
         self._draw = draw
 
     def read_batch(self, index: Tensor, get_stream: GetStream) -> Batch:
-        with redirect_all_rngs(get_stream()):
-            samples = self._draw(index)
-        return self.convert(samples, index)
+        return self.convert(self.draw(index, get_stream()), index)
+
+    def draw(self, index: Tensor, stream: torch.Generator) -> Pair:
+        """Some samples with new transforms, on the CPU."""
+        with redirect_all_rngs(stream):
+            return self._draw(index)
 
 
 class IndexedSplit(Split):

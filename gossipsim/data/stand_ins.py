@@ -44,9 +44,8 @@ def pad_rows(values: Any, start: int, total: int) -> Any:
         matrix, gaps = values.matrix, (start - len(trial), total - start - count)
         before, after = (csr_array((rows, matrix.shape[1]), dtype=matrix.dtype) for rows in gaps)
         return SparseRows(csr_array(vstack([matrix[trial], before, matrix, after])))
-    untouched = np.zeros(
-        total * math.prod(values.shape[1:]) * values.itemsize, np.uint8
-    )  # torch.zeros writes its pages
+    nbytes = total * math.prod(values.shape[1:]) * values.itemsize
+    untouched = np.zeros(nbytes, np.uint8)  # torch.zeros writes its pages
     padded = torch.from_numpy(untouched).view(values.dtype) if len(untouched) else values.new_empty(0)
     padded = padded.view(total, *values.shape[1:])
     padded[: len(trial)], padded[start : start + count] = values[torch.from_numpy(trial)], values

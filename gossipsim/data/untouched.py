@@ -25,7 +25,7 @@ import numpy as np
 from torch import Tensor
 from torch.utils.data import Dataset
 
-from gossipsim.introspection.snapshots import CONTAINERS, Snapshot, find_objects, is_user_class
+from gossipsim.introspection.references import CONTAINERS, Snapshot, find_objects, is_user_class
 
 MAX_SEARCHED_ENTRIES = 64
 """Longer lists and dicts of plain values hold samples. Searching them could take longer than reading them."""

@@ -78,11 +78,8 @@ def accumulate_micro_batches(
     offset = 0
     for inputs in micro_batches:
         micro_gradients = [gradient[offset : offset + len(inputs)] for gradient in gradients]
-        pairs = [
-            (y, g)
-            for y, g in zip(_list_float_tensors(compute(model, inputs)), micro_gradients, strict=True)
-            if y.requires_grad
-        ]
+        micro_outputs = _list_float_tensors(compute(model, inputs))
+        pairs = [(y, g) for y, g in zip(micro_outputs, micro_gradients, strict=True) if y.requires_grad]
         yield LossTerm([y for y, _ in pairs], [g for _, g in pairs], torch.zeros(()))
         offset += len(inputs)
     stream.set_state(end_state)

@@ -53,6 +53,7 @@ class Engine(ABC):
             Then :meth:`compute_objectives` need not be compared with those of one node after the other.
         shares_models: Whether several nodes share a model and an optimizer, so there are no individual nodes.
         autograd_reason: Why a compiled engine has used autograd for a hosted node, or None.
+        separation_reason: Why each node of an engine with compiled layers has a model of its own, or None.
         gradient_evals: Gradients evaluated so far, over the hosted nodes.
         sample_gradients: The sum of their batch sizes.
         optimizers: Optimizers of one or more nodes each.
@@ -63,6 +64,7 @@ class Engine(ABC):
     is_layout_invariant: bool = False
     shares_models: bool = False
     autograd_reason: str | None = None
+    separation_reason: str | None = None
     gradient_evals: int
     sample_gradients: int = 0
     optimizers: list[torch.optim.Optimizer]
@@ -191,6 +193,9 @@ class Engine(ABC):
         """Whether the states of the nodes are equal in all that the engine stores only once."""
         return True
 
+    def separate_nodes(self, reason: str) -> None:  # noqa: B027  most engines have nothing to do
+        """Gives each individual node a model, an optimizer and a scheduler of its own, without changing results."""
+
     def stop_compiling(self) -> None:  # noqa: B027  most engines have nothing to do
         """Makes individual nodes continue as in the plain loop, with the same models and optimizers."""
 
@@ -280,18 +285,24 @@ class EngineContext:
             return int(self.batches.sizes[k])
         return len(inputs)
 
+    def add_noise(self, rows: Iterable[int], gradients: Iterable[torch.Tensor]) -> None:
+        """Adds the task's noise, if it has any, to the gradient (d,) of each of these nodes."""
+        if self.noise is not None:
+            for k, gradient in zip(rows, gradients, strict=True):
+                gradient.add_(self.noise(self.streams.of("noise", k), gradient))
+
     def load_batch(self, index: torch.Tensor, k: int) -> tuple[torch.Tensor, torch.Tensor]:
         """The augmented batch of the k-th node with these samples."""
         # The stream is created only if reading draws from it. A checkpoint stores every stream that exists.
         inputs, targets = self.train.read_batch(index, lambda: self.streams.of("samples", k))
-        return self._augment(inputs, targets, k)
+        return self.augment_batch(inputs, targets, k)
 
     def load_next_batch(self, k: int) -> tuple[torch.Tensor, torch.Tensor]:
         """The next augmented batch of the k-th node."""
         inputs, targets = self.reader.read_next(k)
-        return self._augment(inputs, targets, k)
+        return self.augment_batch(inputs, targets, k)
 
-    def _augment(self, inputs: torch.Tensor, targets: torch.Tensor, k: int) -> tuple[torch.Tensor, torch.Tensor]:
+    def augment_batch(self, inputs: torch.Tensor, targets: torch.Tensor, k: int) -> tuple[torch.Tensor, torch.Tensor]:
         """Applies the augmentation with the random streams of the k-th node."""
         if not self.augment.steps:
             return inputs, targets

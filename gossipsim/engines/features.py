@@ -63,11 +63,11 @@ class RunProfile:
     def __init__(
         self, recipe: NodeConfig, task: Task | None = None, keys: Sequence[int] = (0, 1), *, on_gpu: bool = False
     ) -> None:
-        self.recipe, self.features = recipe, dict(_describe_settings(recipe))
+        self.recipe, self.features = recipe, dict(_describe_settings(recipe, on_gpu))
         self.code, self.module_types, self.elementwise = CodeReport(()), set[type](), False
         self._structure: Hashable = None
         self._stacking = STACKED_ON_GPU if on_gpu else STACKED
-        if recipe.privacy is not None or recipe.plain_loop is not None:
+        if recipe.privacy is not None or Feature.PLAIN_LOOP in self.features:
             return
         model = recipe.initial_model(0)
         buffers = (name for module in model.modules() for name in get_buffer_slots(module))
@@ -88,6 +88,15 @@ class RunProfile:
     def find_stacking_refusal(self, *, requested: bool) -> Refusal | None:
         """Why the engine "stacked" does not support these features on the run's device, or None."""
         return self._stacking.find_refusal(self.features, requested=requested)
+
+    def find_separation_reason(self) -> str | None:
+        """Why nodes with their own optimizer states cannot share a model and the optimizer's settings, or None."""
+        if self.recipe.every_state:
+            return 'optimizer_state is "mixed"'
+        for feature in (Feature.OPTIMIZER_PER_NODE, Feature.INEXACT_OPTIMIZER, Feature.WRAPPED_STEP):
+            if feature in self.features:
+                return self.features[feature]
+        return None if self._is_optimizer_built_in else "the optimizer may keep state in its attributes"
 
     def compute_once(self, subject: Hashable, compute: Callable[[], Result]) -> Result:
         """The result of `compute`, shared by the seeds whose models have the same structure."""
@@ -110,6 +119,7 @@ class RunProfile:
         with global_stream(stream):
             optimizer, scheduler = recipe.optimizer(model)
         self.elementwise = is_elementwise(optimizer)
+        self._is_optimizer_built_in = is_built_in(type(optimizer))
         self._add_features(_describe_modules(model.modules()))
         if watch.has_changed():
             self.features[Feature.OPTIMIZER_CHANGES_MODEL] = "creating the optimizer changes the model"
@@ -122,10 +132,10 @@ class RunProfile:
             self.features[Feature.INEXACT_OPTIMIZER] = reason
 
 
-def _describe_settings(recipe: NodeConfig) -> DescribedFeatures:
+def _describe_settings(recipe: NodeConfig, on_gpu: bool) -> DescribedFeatures:
     settings = {
         Feature.PRIVACY: recipe.privacy is not None and PRIVACY_REASON,
-        Feature.PLAIN_LOOP: recipe.plain_loop,
+        Feature.PLAIN_LOOP: recipe.get_loop_reason(on_gpu=on_gpu),
         Feature.LOADERS: recipe.has_loaders and "a DataLoader defines the batches",
         Feature.BF16: recipe.bf16 and 'precision is "bf16"',
         Feature.SOFT_TARGETS: recipe.loss is not None and "label smoothing or mixup changes the loss",

@@ -13,7 +13,6 @@ import math
 import random
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
 
 import numpy as np
 import torch
@@ -34,7 +33,7 @@ from gossipsim.optim.constraints import OracleSet
 from gossipsim.optim.stacking import EXACT_DTYPES, EXACT_SETS
 from gossipsim.tasks.functions import Array, FunctionTask, NodeObjective
 from gossipsim.utils.torch_private import step_without_hooks
-from gossipsim.utils.trees import Tree
+from gossipsim.utils.trees import Tree, clone_tensors
 
 GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
 
@@ -101,7 +100,7 @@ class FunctionEngine(StackedEngine):
             raise Unstackable("nodes with a non-finite gradient skip their step")
         # The user's oracles run within the step, and may draw or fail.
         start = X.clone()
-        state = {p: _copy_state(entries) for p, entries in block.optimizer.state.items()}
+        state = {p: clone_tensors(entries) for p, entries in block.optimizer.state.items()}
         try:
             with _ForbidDraws():
                 block.parameters[0].grad = self._gradients
@@ -224,10 +223,6 @@ def _copy_to_array(X: Tensor) -> Array:
     copy = torch.empty(n, -(-d // unit) * unit, dtype=X.dtype).numpy()[:, :d]
     copy[:] = X.numpy()
     return copy
-
-
-def _copy_state(entries: dict[str, Any]) -> dict[str, Any]:
-    return {name: value.clone() if isinstance(value, Tensor) else value for name, value in entries.items()}
 
 
 def find_function_refusal(recipe: NodeConfig, code: CodeReport) -> Refusal | None:

@@ -9,8 +9,9 @@ layer of a node therefore begins at a multiple of 64 bytes, whichever nodes shar
 
 from __future__ import annotations
 
+import itertools
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import torch
 from torch import Tensor, nn
@@ -149,17 +150,29 @@ def restore_buffers(model: nn.Module, values: Mapping[str, torch.Tensor | None])
 
 def have_same_values(a: Tensor, b: Tensor) -> bool:
     """`torch.equal`, without reading tensors that share their memory."""
-    if (
-        type(a) in _PLAIN_TENSOR_TYPES
-        and type(b) in _PLAIN_TENSOR_TYPES
-        and a.layout == b.layout == torch.strided
-        and _get_memory_location(a) == _get_memory_location(b)
-    ):
-        return True
-    return torch.equal(a, b.to(a.device))
+    return _share_memory(a, b) or torch.equal(a, b.to(a.device))
 
 
-def _get_memory_location(values: Tensor) -> tuple[object, ...]:
-    """The location of a tensor in memory. `data_ptr()` would count as a write."""
-    address = get_storage_address(values)
-    return values.device, address, values.storage_offset(), values.dtype, values.shape, values.stride()
+def find_unequal(values: Mapping[str, Tensor], others: Iterable[Mapping[str, Tensor]]) -> set[str]:
+    """The names of the tensors that have other values in any of `others`. Waits for a GPU at most once."""
+    unequal: set[str] = set()
+    on_gpu = []
+    for other in others:
+        for name in values.keys() & other.keys() - unequal:
+            a, b = values[name], other[name]
+            if a.is_cuda and a.shape == b.shape and not _share_memory(a, b):
+                on_gpu.append((name, a.ne(b.to(a.device)).any()))
+            elif not have_same_values(a, b):
+                unequal.add(name)
+    if on_gpu:
+        names, flags = zip(*on_gpu, strict=True)
+        unequal.update(itertools.compress(names, torch.stack(flags).tolist()))
+    return unequal
+
+
+def _share_memory(a: Tensor, b: Tensor) -> bool:
+    """Whether two tensors are the same view of the same memory. `data_ptr()` would count as a write."""
+    if not all(type(values) in _PLAIN_TENSOR_TYPES and values.layout == torch.strided for values in (a, b)):
+        return False
+    first, second = ((t.device, get_storage_address(t), t.storage_offset(), t.dtype, t.shape) for t in (a, b))
+    return first == second and a.stride() == b.stride()

@@ -37,7 +37,7 @@ from gossipsim.engines.base import (
     mask_non_finite,
     needs_finite_gradients,
 )
-from gossipsim.engines.layout import aligned, allocate_zero_rows, have_same_values, restore_buffers
+from gossipsim.engines.layout import aligned, allocate_zero_rows, find_unequal, restore_buffers
 from gossipsim.engines.node import (
     BUILT_IN_PACKAGES,
     AttachNodeId,
@@ -70,7 +70,8 @@ class LoopEngine(Engine):
             with AttachNodeId(node_id):
                 self._nodes.append(self._build_node(k, node_id))
         self.optimizers = [node.optimizer for node in self._nodes]
-        self.schedulers = [node.scheduler for node in self._nodes if node.scheduler is not None]
+        schedulers = {id(node.scheduler): node.scheduler for node in self._nodes if node.scheduler is not None}
+        self.schedulers = list(schedulers.values())  # the nodes of a subclass can share one
 
         # The trial before the run misses draws from numpy.random or random that begin in a later step. Seeding these
         # is slow, so it is added only for code that mentions `random`.
@@ -150,8 +151,15 @@ class LoopEngine(Engine):
 
     def draw_batches(self, rows: Sequence[int]) -> None:
         for k in rows:
-            if self._nodes[k].batch is None:
-                self._nodes[k].batch = self._context.load_next_batch(k)
+            with AttachNodeId(self._nodes[k].id):
+                self._get_batch(k)
+
+    def _get_batch(self, k: int) -> tuple[Tensor, Tensor]:
+        """The node's batch. It draws its next one if it has none."""
+        node = self._nodes[k]
+        if node.batch is None:
+            node.batch = self._context.load_next_batch(k)
+        return node.batch
 
     # Gradients: `nodes.grad`.
 
@@ -194,9 +202,7 @@ class LoopEngine(Engine):
                 gradient = gradient.to_dense()
             gradients.append(gradient)
         context.layout.flatten(gradients, out)
-
-        if context.noise is not None:
-            out += context.noise(context.streams.of("noise", k), out)
+        context.add_noise([k], [out])
 
     def _backpropagate(self, k: int) -> None:
         """Adds the node's gradient on its batch to `p.grad`, and notes the loss."""
@@ -225,9 +231,7 @@ class LoopEngine(Engine):
         """The terms to backpropagate for the gradient of the node's batch."""
         node = self._nodes[k]
         context = self._context
-        if node.batch is None:
-            node.batch = context.load_next_batch(k)
-        inputs, targets = node.batch
+        inputs, targets = self._get_batch(k)
 
         # The caller backpropagates each term before it asks for the next, so only one micro-batch has a graph.
         parts = context.recipe.accumulate
@@ -601,6 +605,6 @@ def _select_checkpoint_buffers(
     for key, node_buffers in zip(context.keys, buffers, strict=True):
         if initial is None or recipe.init == "independent":  # otherwise all nodes have started from one model
             initial = context.layout.buffers_of(recipe.initial_model(key, context.X.device))
-        unchanged = {name for name in frozen if have_same_values(node_buffers[name], initial[name])}
+        unchanged = frozen - find_unequal({name: node_buffers[name] for name in frozen}, [initial])
         selected.append({name: value for name, value in node_buffers.items() if name not in unchanged})
     return selected

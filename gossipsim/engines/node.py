@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import inspect
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -15,15 +17,64 @@ from torch import Tensor, nn
 from gossipsim.data.batches import Batches
 from gossipsim.data.sources import LoaderOrder
 from gossipsim.data.sparse import deserialize_batch, serialize_batch
-from gossipsim.engines.frozen_base import FrozenBase
-from gossipsim.engines.layout import RowLayout, list_trainable_parameters, restore_buffers
+from gossipsim.engines.layout import RowLayout, have_same_values, list_trainable_parameters, restore_buffers
 from gossipsim.engines.privacy import Privacy
+from gossipsim.objects.optimizers import list_parameters
 from gossipsim.utils.aliases import forward_members
+from gossipsim.utils.sharing import clone_on_write, copy_sharing, has_adapters
 from gossipsim.utils.stacked_state import stack_entries, unstack_entry
 from gossipsim.utils.streams import generator, global_stream, redirect_all_rngs, seeded
+from gossipsim.utils.torch_private import get_gradient_hooks
 from gossipsim.utils.trees import Tree, is_tree
 
 MakeOptimizer = Callable[[nn.Module], torch.optim.Optimizer]
+
+RANDOM_TRANSFORMS_REASON = "the data set has random transforms"
+
+
+class FrozenBase:
+    """Creates models that share their frozen parameters with the first one; see :mod:`gossipsim.utils.sharing`."""
+
+    def __init__(self) -> None:
+        self._first_models: dict[torch.device | None, tuple[object, nn.Module]] = {}
+
+    def build_model(self, build: Callable[[], nn.Module], rng_key: object, device: torch.device | None) -> nn.Module:
+        """A model that equals `build()`.
+
+        Args:
+            rng_key: Identifies the random numbers of `build`.
+            device: Device of the model. None: the CPU.
+        """
+        device = None if device is None or device.type == "cpu" else device
+        if device not in self._first_models:
+            model = build().to(device or "cpu")
+            if not _get_frozen_parameters(model):
+                return model
+            self._first_models[device] = rng_key, model
+        first_key, first_model = self._first_models[device]
+        base = _get_frozen_parameters(first_model)
+        if rng_key == first_key and _can_be_copied(first_model):  # saves the time and memory of building a large model
+            return copy_sharing(first_model, base.values())
+        model = build().to(device or "cpu")
+        for name, p in _get_frozen_parameters(model).items():
+            if name in base and p is not base[name] and have_same_values(p, base[name]):
+                p.data = clone_on_write(base[name])
+        return model
+
+
+def _get_frozen_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
+    """The frozen parameters that are ordinary dense tensors."""
+    frozen = ((name, p) for name, p in model.named_parameters() if not p.requires_grad)
+    return {name: p for name, p in frozen if type(p) is nn.Parameter and p.layout == torch.strided}
+
+
+def _can_be_copied(model: nn.Module) -> bool:
+    """Whether it is a model with adapters and without closures, whose copies would still refer to the original."""
+    attributes = (value for module in model.modules() for value in vars(module).values())
+    values = (entry for value in attributes for entry in (value.values() if isinstance(value, dict) else [value]))
+    if not has_adapters(model) or any(get_gradient_hooks(p) for p in model.parameters()):
+        return False
+    return not any(getattr(value, "__closure__", None) for value in values)
 
 
 @forward_members
@@ -44,7 +95,7 @@ class NodeConfig:
         clip_grad_norm: Maximum norm of the gradient passed to a node's optimizer, or None.
         uses_non_torch_rng: Whether the model or its loss also draws from numpy.random or random, not only from torch.
         engine: "loop", "stacked", "closed", "fast" or "auto"; see :mod:`~gossipsim.engines.selection`.
-        loop_only: Why every node needs a model and an optimizer of its own, or None.
+        loop_only: Why every node needs an optimizer state of its own, or None.
         unstacked: Why the task does not support the engine "stacked", or None.
         every_state: Step parameters without a gradient as if it were zero, so that all have optimizer state. Otherwise
             they stay unchanged, as in PyTorch.
@@ -95,6 +146,10 @@ class NodeConfig:
         if isinstance(self.order, LoaderOrder):
             return self.order.find_largest_batch(self.batch_size)
         return self.batch_size
+
+    def get_loop_reason(self, *, on_gpu: bool) -> str | None:
+        """:attr:`plain_loop` on a device. A GPU can stack batches that the host has transformed node by node."""
+        return None if on_gpu and self.plain_loop == RANDOM_TRANSFORMS_REASON else self.plain_loop
 
     def casting(self, device: torch.device) -> AbstractContextManager[Any]:
         """A context that computes losses in the requested precision."""
@@ -171,6 +226,16 @@ class Node:
         self.needs_closure: bool
         self.scheduler: Any
         self.batch: tuple[torch.Tensor, torch.Tensor] | None = None
+
+    def copy_with_own_state(self, ident: int) -> Node:
+        """Another new node, which shares the model, the scheduler and the parameter groups of this one."""
+        node = copy.copy(self)
+        node.id = ident
+        node.optimizer = object.__new__(type(self.optimizer))
+        # A scheduler wraps `step` of the instance, and that wrapper would step the original.
+        vars(node.optimizer).update({name: value for name, value in vars(self.optimizer).items() if name != "step"})
+        node.optimizer.state = defaultdict(dict, {p: copy.deepcopy(own) for p, own in self.optimizer.state.items()})
+        return node
 
     def state_dict(self) -> Tree:
         """State between steps: optimizer, scheduler and current batch. Parameters and buffers are stored separately."""
@@ -326,11 +391,11 @@ def optimizer_to_tree(optimizer: torch.optim.Optimizer, row: int | None = None) 
     """
     if _has_own_state_dict(optimizer):
         return optimizer.state_dict()
-    indices = _index_parameters(optimizer)
+    indices = {p: index for index, p in enumerate(list_parameters(optimizer))}
     state = {
         (indices[key] if isinstance(key, Tensor) else key): entries
         if row is None
-        else _extract_row_state(entries, key, row)
+        else {name: unstack_entry(name, value, key, row) for name, value in entries.items()}
         for key, entries in optimizer.state.items()
     }
     groups = [
@@ -345,10 +410,13 @@ def restore_optimizer(optimizer: torch.optim.Optimizer, trees: Sequence[Tree], *
     if _has_own_state_dict(optimizer):
         optimizer.load_state_dict(trees[0])
         return
-    keys: dict[int | str, Any] = {index: p for p, index in _index_parameters(optimizer).items()}
+    keys: dict[int | str, Any] = dict(enumerate(list_parameters(optimizer)))
     optimizer.state.clear()
     for key, entries in trees[0]["state"].items():
-        state = _stack_row_states([tree["state"][key] for tree in trees], keys[key]) if stacked else entries
+        state = entries
+        if stacked:
+            by_row = [tree["state"][key] for tree in trees]
+            state = {name: stack_entries(name, [own[name] for own in by_row], keys[key]) for name in entries}
         optimizer.state[keys.get(key, key)] = state
     for group, values in zip(optimizer.param_groups, trees[0]["groups"], strict=True):
         group.update(values)
@@ -421,33 +489,18 @@ def restore_scheduler(scheduler: Any, tree: Tree) -> None:
         vars(scheduler).update(tree)
 
 
-def _extract_row_state(entries: dict[str, Any], p: Tensor, row: int) -> dict[str, Any]:
-    return {name: unstack_entry(name, value, p, row) for name, value in entries.items()}
-
-
-def _stack_row_states(entries: Sequence[dict[str, Any]], p: Tensor) -> dict[str, Any]:
-    return {name: stack_entries(name, [row_state[name] for row_state in entries], p) for name in entries[0]}
-
-
 def _has_own_state_dict(optimizer: torch.optim.Optimizer) -> bool:
     """Whether the class overrides `state_dict` and `load_state_dict`."""
     cls, base = type(optimizer), torch.optim.Optimizer
     return cls.state_dict is not base.state_dict and cls.load_state_dict is not base.load_state_dict
 
 
-def _index_parameters(optimizer: torch.optim.Optimizer) -> dict[Tensor, int]:
-    """The index of every parameter."""
-    parameters = [p for group in optimizer.param_groups for p in group["params"]]
-    return {p: index for index, p in enumerate(parameters)}
-
-
 def _read_custom_attributes(optimizer: torch.optim.Optimizer) -> dict[str, Tree]:
     """Attributes of third-party optimizers that not every optimizer has."""
     if type(optimizer).__module__.split(".")[0] in BUILT_IN_PACKAGES:
         return {}
-    return _filter_storable(
-        {name: value for name, value in vars(optimizer).items() if name not in _list_common_attributes()}
-    )
+    common = _list_common_attributes()
+    return _filter_storable({name: value for name, value in vars(optimizer).items() if name not in common})
 
 
 def _find_inner_optimizers(optimizer: torch.optim.Optimizer) -> dict[str, torch.optim.Optimizer]:

@@ -11,19 +11,21 @@ whose gradient is not finite adds nothing. A node that has used up its budget re
 
 from __future__ import annotations
 
+import inspect
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.func import functional_call, grad_and_value, vmap
+from torch.nn import functional
+from torch.overrides import TorchFunctionMode
 
 from gossipsim.engines.base import EngineContext
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import read_attributes
 from gossipsim.engines.privacy import Privacy
-from gossipsim.engines.sample_losses import KeepClassWeights
 from gossipsim.utils.trees import Tree
 
 MAX_CHUNK_ENTRIES = 1 << 22
@@ -74,6 +76,39 @@ def format_state_error(names: Sequence[str]) -> str:
         f"epsilon would be invalid, because the forward pass changes {', '.join(names[:3])} without clipping and "
         "noise; leave the model's state to the optimizer, or train without privacy"
     )
+
+
+_SIGNATURES = {loss: inspect.signature(loss) for loss in (functional.cross_entropy, functional.nll_loss)}
+
+
+class KeepClassWeights(TorchFunctionMode):
+    """A context in which `cross_entropy` and `nll_loss` of class indices suit single samples, whoever calls them.
+
+        PyTorch    sum_t w(y_t) l_t / sum_t w(y_t)        over the labels y_t that are not ignored
+        here       sum_t w(y_t) l_t / max(1, their number)
+
+    PyTorch's mean cancels the weight of a single label, and is 0/0 without any. Without weights, they agree otherwise.
+    """
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        if func is not functional.cross_entropy and func is not functional.nll_loss:
+            return func(*args, **(kwargs or {}))
+        call = _SIGNATURES[func].bind(*args, **(kwargs or {}))
+        call.apply_defaults()
+        options = call.arguments
+        target: Tensor = options["target"]
+        if target.is_floating_point() or not _takes_mean(options):
+            return func(**options)
+        total = func(**options | {"reduction": "sum", "size_average": None, "reduce": None})
+        return total / (target != options["ignore_index"]).sum().clamp(min=1)
+
+
+def _takes_mean(options: Mapping[str, Any]) -> bool:
+    """Whether the arguments of a loss ask for the mean. The deprecated ones take precedence."""
+    deprecated = options["size_average"], options["reduce"]
+    return options["reduction"] == "mean" if deprecated == (None, None) else False not in deprecated
 
 
 class PrivateLoopEngine(LoopEngine):
@@ -158,12 +193,8 @@ class PrivateLoopEngine(LoopEngine):
             gradients, losses = self._call_as_node(k, per_sample, weights, *context.load_batch(index, k))
         except (RuntimeError, ValueError, TypeError):  # other errors are raised again one by one
             return []
-        return [
-            (
-                torch.cat([g.reshape(len(index), -1) for g in gradients.values()], dim=1),
-                float(losses.nan_to_num(0.0, 0.0, 0.0).sum()),
-            )
-        ]
+        G = torch.cat([g.reshape(len(index), -1) for g in gradients.values()], dim=1)
+        return [(G, float(losses.nan_to_num(0.0, 0.0, 0.0).sum()))]
 
     def _compute_sequentially(self, k: int, index: Tensor) -> Iterator[tuple[Tensor, float]]:
         node = self._nodes[k]

@@ -39,6 +39,8 @@ class BatchReader:
 
     def read_next(self, k: int) -> Batch:
         """The next batch of the k-th node, as from :meth:`Split.read_batch`."""
+        if isinstance(self._train, RandomSplit):
+            return self._train.convert(self._draw_next(self._train, k))
         index = self._batches.next(k)
         answer = None if self._workers is None else self._workers.take(index, k)
         if answer is None:
@@ -46,9 +48,25 @@ class BatchReader:
         if isinstance(self._train, IndexedSplit):
             seeds, self.loaded = answer
             return index, torch.tensor(seeds)
-        if isinstance(self._train, RandomSplit):
-            answer = self._task.train.convert(answer)
         return self._train.convert(answer, index)
+
+    def read_each(self, nodes: range) -> tuple[list[int], Batch]:
+        """The sizes of the next batches of some nodes, and all their samples, concatenated."""
+        train = self._train
+        if isinstance(train, RandomSplit):
+            inputs, targets = zip(*(self._draw_next(train, k) for k in nodes), strict=True)
+            return list(map(len, inputs)), train.convert([torch.cat(inputs), torch.cat(targets)])
+        if self._workers is not None:
+            inputs, targets = zip(*map(self.read_next, nodes), strict=True)
+            return list(map(len, inputs)), (torch.cat(inputs), torch.cat(targets))
+        sizes, index = self._batches.next_each(nodes)
+        return sizes.tolist(), train.take(index.to(train.device, non_blocking=True))
+
+    def _draw_next(self, train: RandomSplit, k: int) -> Any:
+        """The next batch of the k-th node, on the CPU."""
+        index = self._batches.next(k)
+        answer = None if self._workers is None else self._workers.take(index, k)
+        return train.draw(index, self._get_stream(k)) if answer is None else self._task.train.convert(answer)
 
     @contextmanager
     def use_workers(self) -> Iterator[None]:

@@ -13,7 +13,6 @@ import torch
 
 from gossipsim.engines.base import COMPILED_ENGINES, Engine, EngineContext
 from gossipsim.engines.loop import LoopEngine
-from gossipsim.engines.old_checkpoints import complete_engine_state
 from gossipsim.engines.refusals import GLOBAL_HOOKS_REASON, UNEQUAL_BATCHES, Unstackable, format_refusal
 from gossipsim.introspection.python_code import CodeReport
 from gossipsim.utils.torch_private import may_have_global_hooks, pytree
@@ -62,6 +61,8 @@ class EngineSupervisor:
     def description(self) -> str:
         """The name of the current engine, and why it was selected."""
         description = f"{self._name}: {self._reason}"
+        if self.engine.separation_reason is not None:
+            description += f"; a model per node: {self.engine.separation_reason}"
         autograd_reason = self.engine.autograd_reason
         return description if autograd_reason is None else f"{description}; autograd if {autograd_reason}"
 
@@ -107,9 +108,12 @@ class EngineSupervisor:
     def restore_engine(self, shared: Tree, trees: Sequence[Tree]) -> None:
         """Selects an engine that continues a checkpoint with the bits of an uninterrupted run."""
         is_basic = self.compiled is not None and self.compiled.is_basic
-        state = complete_engine_state(
-            shared, has_basic_network=is_basic, find_mean_batch_size=self._find_mean_batch_size
-        )
+        # Old checkpoints lack some entries. Those without "layers" had compiled layers for exactly the basic networks.
+        state = {"fast": False, "switch": None, "gradient_evals": 0, "layers": is_basic, **shared}
+        if state.get("sample_gradients") is None:
+            sizes = torch.tensor(self._context.batches.sizes, dtype=torch.float64).reshape(-1, 1)
+            mean_size = float(self._world.all_gather(sizes, self._world.nodes).mean())
+            state["sample_gradients"] = round(state["gradient_evals"] * mean_size)
         if self.compiled is not None and state["fast"] and not state["layers"]:
             self._use_choice(self._select(layers=False))
         if self._requested == "auto":
@@ -121,11 +125,6 @@ class EngineSupervisor:
                 self._use_loop("the nodes differ in their buffers or step counts")
         counts = (state["gradient_evals"], state["sample_gradients"]) if self._world.rank == 0 else (0, 0)
         self.engine.gradient_evals, self.engine.sample_gradients = counts
-
-    def _find_mean_batch_size(self) -> float:
-        """Collective."""
-        sizes = torch.tensor(self._context.batches.sizes, dtype=torch.float64).reshape(-1, 1)
-        return float(self._world.all_gather(sizes, self._world.nodes).mean())
 
     def load_node_states(self, trees: Sequence[Tree]) -> None:
         """Restores the states that any engine has stored for the hosted nodes."""

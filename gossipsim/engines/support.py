@@ -21,7 +21,9 @@ class Feature(Enum):
 
     # settings
     PRIVACY = "differential privacy"
-    PLAIN_LOOP = "random transforms, `collate`, `training_step`, TorchScript, or a loss that refers to the model"
+    PLAIN_LOOP = (
+        "random transforms on a CPU, `collate`, `training_step`, TorchScript, or a loss that refers to the model"
+    )
     LOADERS = "DataLoaders, whose batches vary in size"
     SINGLE_NODES = "nodes that miss steps, mixed optimizer state, or an optimizer that is copied for each node"
     SHARD_GRADIENTS = "`sarah`"
@@ -154,6 +156,8 @@ STACKED = Support(
 )
 
 STACKED_ON_GPU = Support(
-    STACKED.always | {Feature.SOFT_TARGETS, Feature.CLIPPING, Feature.FLOAT_BUFFERS, Feature.INEXACT_OPTIMIZER},
+    STACKED.always
+    | {Feature.LOADERS, Feature.BF16, Feature.SOFT_TARGETS, Feature.CLIPPING}
+    | {Feature.FLOAT_BUFFERS, Feature.INEXACT_OPTIMIZER},
     on_request=STACKED.on_request,
 )

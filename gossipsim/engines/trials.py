@@ -20,7 +20,7 @@ from gossipsim.engines.layout import RowLayout, allocate_zero_rows, list_trainab
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig, Streams
 from gossipsim.engines.refusals import Refusal, Unstackable
-from gossipsim.engines.stacked.engine import StackedEngine
+from gossipsim.engines.stacked.engine import StackedEngine, predict_batch_sizes
 from gossipsim.introspection.structure import describe_structure
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator, seeded
@@ -92,17 +92,12 @@ def agrees_with_autograd(
     row, expected = (
         torch.cat([tensor.detach().reshape(-1) for tensor in tensors]) for tensors in (parameters, gradients)
     )
-    return float((gradient(row, inputs, targets) - expected).norm()) <= GRADIENT_TOLERANCE[row.dtype] * float(
-        expected.norm()
-    )
+    difference = float((gradient(row, inputs, targets) - expected).norm())
+    return difference <= GRADIENT_TOLERANCE[row.dtype] * float(expected.norm())
 
 
 def try_steps(
-    make: Callable[[EngineContext], Engine],
-    recipe: NodeConfig,
-    task: Task,
-    train: Split,
-    layout: RowLayout,
+    make: Callable[[EngineContext], Engine], recipe: NodeConfig, task: Task, train: Split, layout: RowLayout
 ) -> Refusal | None:
     """Why an engine does not update two nodes as their own optimizers do, or None; the same on every process.
 
@@ -211,13 +206,16 @@ def _compare_stacked(
 
 def _copy_nodes(context: EngineContext, shards: Sequence[Tensor], rows: list[int]) -> EngineContext:
     """Copies of a few nodes, for trial runs without side effects."""
-    recipe, keys = context.recipe, [context.keys[k] for k in rows]
+    recipe = replace(context.recipe, bf16=False)  # its rounding would hide a difference
+    keys = [context.keys[k] for k in rows]
+    batch_size = int(predict_batch_sizes(context).max()) if recipe.has_loaders else recipe.batch_size
     return replace(
         context,
+        recipe=replace(recipe, order=Batches),
         ids=range(len(rows)),
         keys=keys,
         X=allocate_zero_rows(len(rows), context.layout.d, context.X.dtype, context.X.device),
-        batches=Batches([shards[k] for k in rows], recipe.batch_size, recipe.seed, keys),
+        batches=Batches([shards[k] for k in rows], batch_size, recipe.seed, keys),
         streams=Streams(recipe.seed, keys, context.X.device),
         finiteness=Finiteness(len(rows)),
     )

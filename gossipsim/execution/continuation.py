@@ -47,9 +47,12 @@ class ShorterRuns:
             return ()
         key_fields = run.deciding
         candidates = self._find_shorter(key_fields, schedule=True)
-        if candidates and not (candidates := _select_same_evaluations(candidates, key_fields)):
-            self.refused['eval_every "auto" evaluates the shorter runs at other steps'] += 1
-            return ()
+        if candidates and key_fields["trainer"]["params"].get("eval_every") == "auto":  # only it depends on the length
+            interval = choose_round_interval(_get_length(key_fields)[1] or 1)  # the default length has the interval 1
+            candidates = [s for s in candidates if choose_round_interval(_get_length(s.deciding)[1] or 1) == interval]
+            if not candidates:
+                self.refused['eval_every "auto" evaluates the shorter runs at other steps'] += 1
+                return ()
         reasons = [explain_mismatch(run, fingerprint, changes, shorter) for shorter in candidates]
         if reasons and all(reasons):
             self.refused[str(reasons[0])] += 1
@@ -77,12 +80,11 @@ class ShorterRuns:
     @cached_property
     def _started_keys(self) -> set[str]:
         """Keys of runs that have a result or a checkpoint."""
-        started = (
-            stored
+        return {
+            stored.key
             for stored in self._stored
             if stored.status in RESULT_STATES or CheckpointFolder(stored.directory, stored.key).names()
-        )
-        return {stored.key for stored in started}
+        }
 
     @cached_property
     def _results_by_trajectory(self) -> dict[str, list[StoredRun]]:
@@ -112,14 +114,6 @@ def trajectory(key_fields: Mapping[str, Any], *, schedule: bool) -> str:
     return hash_json(
         {**key_fields, "optimizer": optimizer, "trainer": [trainer["class"], params, _get_length(key_fields)[0]]}
     )
-
-
-def _select_same_evaluations(runs: Sequence[StoredRun], key_fields: Mapping[str, Any]) -> list[StoredRun]:
-    """The runs that are evaluated at the same steps as a longer one. Only "auto" depends on the length."""
-    if key_fields["trainer"]["params"].get("eval_every") != "auto":
-        return list(runs)
-    interval = choose_round_interval(_get_length(key_fields)[1] or 1)  # the default length has the interval 1, too
-    return [run for run in runs if choose_round_interval(_get_length(run.deciding)[1] or 1) == interval]
 
 
 def _get_length(key_fields: Mapping[str, Any]) -> tuple[str, int | None]:

@@ -20,11 +20,12 @@ def warn_not_converged(results: Results) -> list[str]:
     runs = [run for run in reported if _needs_warning(run)]
     if not runs:
         return []
+    outcome = "did not converge" if all(run.verdict for run in runs) else "may not have converged"
     if len(reported) == 1:
-        return [f"the run {_describe_outcome(runs)}{_format_last_measure(runs[0])}: {_advise(runs[0])}"]
+        return [f"the run {outcome}{_format_last_measure(runs[0])}: {_advise(runs[0])}"]
     remedies = Counter(map(_advise, runs)).most_common(MAX_REMEDIES)
     details = "; ".join(f"{count} {remedy}" for remedy, count in remedies)
-    return [f"{len(runs)} of {len(reported)} runs {_describe_outcome(runs)}: {details}"]
+    return [f"{len(runs)} of {len(reported)} runs {outcome}: {details}"]
 
 
 def _needs_warning(run: Run) -> bool:
@@ -40,13 +41,9 @@ def _get_setting(run: Run, name: str) -> Any:
     return run.spec.get("trainer", {}).get("params", {}).get(name)
 
 
-def _describe_outcome(runs: list[Run]) -> str:
-    return "did not converge" if all(run.verdict for run in runs) else "may not have converged"
-
-
 def _format_last_measure(run: Run) -> str:
     measure = get_measure(run.last)
-    if measure is None or measure not in run.history[0] or run.history[0][measure] is None:
+    if measure is None or run.history[0].get(measure) is None:
         return ""
     tol = _get_setting(run, "tol")
     target = f", tol={tol:g}" if isinstance(tol, int | float) else ""

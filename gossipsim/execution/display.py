@@ -16,7 +16,6 @@ from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache, wraps
-from types import TracebackType
 from typing import Any, TextIO
 
 from rich.console import Console, RenderableType
@@ -27,7 +26,7 @@ from rich.table import Table
 from rich.text import Text
 
 from gossipsim.config.names import shorten_paths
-from gossipsim.execution.executor import NullObserver
+from gossipsim.execution.executor import Observer
 from gossipsim.execution.experiment import Experiment, RunEntry
 from gossipsim.execution.progress import (
     STATUS_STYLES,
@@ -48,6 +47,7 @@ from gossipsim.execution.progress import (
     split_labels,
     strip_swept_names,
 )
+from gossipsim.execution.terminal import print_plain
 from gossipsim.results import Results, list_recorded_metrics, mean_table
 from gossipsim.results.cells import format_tuned_values, format_verdicts, name_metric
 from gossipsim.results.columns import format_column
@@ -79,23 +79,17 @@ class _ActiveRun:
     printed: float = 0.0
 
     @property
-    def nodes(self) -> int:
-        nodes: int = self.entry.run.network["nodes"]
-        return nodes
-
-    @property
-    def speed(self) -> float | None:
-        return None if self.pace.speed is None else self.pace.speed * self.nodes
-
-    @property
     def main_metric(self) -> str:
+        """A run that only tunes does not show its test metrics, since they must not guide the search."""
         run = self.entry.run
-        return format_main_metric(self.metrics, {"network": run.network, "trainer": run.trainer})
+        metrics = {name: value for name, value in self.metrics.items() if run.stage != "tuning" or "test_" not in name}
+        return format_main_metric(metrics, {"network": run.network, "trainer": run.trainer})
 
     def remaining(self, now: float) -> float | None:
         return None if self.total is None else self.pace.remaining(self.total, now)
 
     def line(self, now: float) -> Line:
+        speed = self.pace.speed
         return Line(
             self.entry.run.labels,
             self.entry.run.seed,
@@ -103,7 +97,7 @@ class _ActiveRun:
             total=self.total,
             loss=self.loss,
             metric=self.main_metric,
-            speed=self.speed,
+            speed=None if speed is None else speed * self.entry.run.network["nodes"],
             remaining=self.remaining(now),
         )
 
@@ -148,9 +142,7 @@ class Display:
             self.console.show_cursor(True)  # a killed process could not show it again
         return self
 
-    def __exit__(
-        self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.remove_bars()
         self._prompts.close()
         self._update_bar(at_once=True)
@@ -184,7 +176,7 @@ class Display:
             self._print_heartbeat(entry, run.line(now))
 
     def noted(self, entry: RunEntry, text: str) -> None:
-        _print_plain(self.console, f"{self._format_title(entry, len(text) + 2)}: {text}")
+        print_plain(self.console, f"{self._format_title(entry, len(text) + 2)}: {text}")
 
     def ended(self, entry: RunEntry, status: str, failure: Failure | None) -> None:
         with self._lock:
@@ -223,15 +215,14 @@ class Display:
             f": step {line.step}/{line.total}{share}{loss}, {format_speed(line.speed)} node-steps/s, "
             f"ETA {format_duration(line.remaining)}"
         )
-        _print_plain(self.console, f"running {self._format_title(entry, len('running ' + figures))}{figures}")
+        print_plain(self.console, f"running {self._format_title(entry, len('running ' + figures))}{figures}")
 
     def _update_bar(self, *, at_once: bool = False) -> None:
         if self._bar is not None and (at_once or self._bar.is_due()):
             self._bar.show(*self._read_state())
 
     def _render(self) -> RenderableType:
-        lines, overall = self._read_state()
-        return render_progress(lines, overall, self._varying)
+        return render_progress(*self._read_state(), self._varying)
 
     def _read_state(self) -> tuple[list[Line], Overall]:
         """The running runs, and the whole experiment."""
@@ -250,7 +241,7 @@ class Display:
         return lines, overall
 
 
-class FailurePrinter(NullObserver):
+class FailurePrinter(Observer):
     """Observer for ranks other than rank 0 of a torchrun job: prints only their own failures."""
 
     def __init__(self, console: Console) -> None:
@@ -264,7 +255,7 @@ class FailurePrinter(NullObserver):
 def print_failure(console: Console, failure: Failure) -> None:
     """Prints an error with its rank and node. The traceback is printed only for the rank that failed first."""
     if failure.traceback and not failure.secondary:
-        console.print(failure.traceback.rstrip(), markup=False, highlight=False, soft_wrap=True)
+        print_plain(console, failure.traceback.rstrip())
     location = f" at {failure.where()}" if failure.where() else ""
     console.print(f"failed{location}: {failure.message}", markup=False, style="red", soft_wrap=True)
 
@@ -278,18 +269,18 @@ def print_header(console: Console, experiment: Experiment, pending: Sequence[Run
     existing = len(experiment.entries) - len(pending)
     note = f", {existing} already finished" if existing else ""
     runs = f"{len(experiment.entries)} run{'s' if len(experiment.entries) > 1 else ''}"
-    _print_plain(console, f"{experiment.plan.name}: {runs}{note} -> {experiment.directory}")
+    print_plain(console, f"{experiment.plan.name}: {runs}{note} -> {experiment.directory}")
     print_shared_labels(console, experiment.entries)
     if not (existing or new) and (suggestion := experiment.suggest_experiment()) is not None:
-        _print_plain(console, suggestion)
+        print_plain(console, suggestion)
     if (changes := experiment.describe_changes(pending)) is not None:
-        _print_plain(console, changes)
+        print_plain(console, changes)
 
 
 def print_shared_labels(console: Console, entries: Sequence[RunEntry]) -> None:
     """Prints the labels that all runs share, which progress lines and the final table leave out."""
     if entries and (line := format_shared(entries[0].run.labels, entries[0].run.seed, _find_varying_labels(entries))):
-        _print_plain(console, line)
+        print_plain(console, line)
 
 
 def print_warnings(console: Console, warnings: list[str]) -> None:
@@ -299,21 +290,21 @@ def print_warnings(console: Console, warnings: list[str]) -> None:
 
 def print_summary(console: Console, results: Results) -> None:
     """Prints the final table (mean and standard deviation over seeds), failures, and the path of the report."""
-    shown = results.winners if results.winners.runs else results
-    rows = mean_table(shown)
-    metrics = select_headline_metrics(list_recorded_metrics(shown.cells), shown.cells[0].modes)[:MAX_METRICS]
-    table = _build_table(shown, rows, metrics)
+    reported = results.winners if results.winners.runs else results
+    rows = mean_table(reported)
+    metrics = select_headline_metrics(list_recorded_metrics(reported.cells), reported.cells[0].modes)[:MAX_METRICS]
+    table = _build_table(reported, rows, metrics)
     unlimited = console.options.update_width(sys.maxsize)
     while len(metrics) > 1 and Measurement.get(console, unlimited, table).maximum > console.width:
         metrics = metrics[:-1]
-        table = _build_table(shown, rows, metrics)
+        table = _build_table(reported, rows, metrics)
     console.print(table)
     if any(row["n"] > 1 for row in rows):
-        _print_plain(console, "mean ± standard deviation of the last value over n complete seeds")
+        print_plain(console, "mean ± standard deviation of the last value over n complete seeds")
     if results.failed:
         console.print(f"{len(results.failed)} run(s) failed; see the error in run.json of each", style="red")
     output = ("report", results.report) if results.report else ("results", results.directory / "results.csv")
-    _print_plain(console, f"{output[0]}: {output[1]}")
+    print_plain(console, f"{output[0]}: {output[1]}")
 
 
 def _build_table(results: Results, rows: Sequence[Mapping[str, Any]], metrics: Sequence[str]) -> Table:
@@ -323,12 +314,14 @@ def _build_table(results: Results, rows: Sequence[Mapping[str, Any]], metrics: S
     shared, distinct = zip(*(split_labels(row, varying) for row in rows), strict=True)
     columns: list[list[Text]] = []
     for name in distinct[0]:
-        table.add_column(
-            Text(_format_cell_heading(results.swept, shared[0].get("cell", "")) if name == "cell" else name)
-        )
-        columns.append(
-            [Text(strip_swept_names(labels[name]) if name == "cell" else labels[name]) for labels in distinct]
-        )
+        if name == "cell":
+            constants = f", {shared[0].get('cell', '')}"  # swept parameters with the same value in all cells
+            swept = [path for path in shorten_paths(results.swept) if f", {path}=" not in constants]
+            table.add_column(Text(", ".join(swept) or "cell"))
+            columns.append([Text(strip_swept_names(labels[name])) for labels in distinct])
+        else:
+            table.add_column(Text(name))
+            columns.append([Text(labels[name]) for labels in distinct])
     if results.selections:
         table.add_column("tuned")
         columns.append([Text(format_tuned_values(cell)) for cell in results.cells])
@@ -350,22 +343,12 @@ def _build_table(results: Results, rows: Sequence[Mapping[str, Any]], metrics: S
     return table
 
 
-def _format_cell_heading(swept: Sequence[str], shared_settings: str) -> str:
-    """The names of the swept parameters, without those that have the same value in all cells."""
-    names = [name for name in shorten_paths(swept) if f", {name}=" not in f", {shared_settings}"]
-    return ", ".join(names) or "cell"
-
-
 def _find_best_row(rows: Sequence[Mapping[str, Any]], column: str, mode: Mode | None) -> Mapping[str, Any] | None:
     """The row with the best value. None if all are equal, or it is unknown whether higher is better."""
     candidates = [row for row in rows if row.get(column) is not None]
     if mode is None or len({row[column] for row in candidates}) < 2:
         return None
     return (max if mode == "max" else min)(candidates, key=lambda row: row[column])
-
-
-def _print_plain(console: Console, text: str) -> None:
-    console.print(text, markup=False, highlight=False, soft_wrap=True)
 
 
 def warn_undefined_metrics(results: Results) -> list[str]:

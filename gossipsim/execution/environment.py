@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
@@ -30,10 +31,13 @@ GIT_SECONDS = 10
 
 def describe_machine() -> dict[str, Any]:
     """Properties of the machine that affect the exact results and the speed."""
+    names = []
+    with suppress(OSError), open("/proc/cpuinfo") as lines:
+        names = [line.partition(":")[2].strip() for line in lines if line.startswith("model name")]
     return {
         "python": platform.python_version(),
         "platform": platform.platform(),
-        "processor": _read_processor_name(),
+        "processor": names[0] if names else platform.processor() or platform.machine(),
         "cores": os.cpu_count(),
         "threads_per_process": torch.get_num_threads(),
         "packages": {name: _get_version(name) for name in PACKAGES},
@@ -107,13 +111,3 @@ def _get_version(package: str) -> str:
         return version(package)
     except PackageNotFoundError:
         return "not installed"
-
-
-def _read_processor_name() -> str:
-    """Name of the processor, or its architecture if the name is unknown."""
-    try:
-        with open("/proc/cpuinfo") as lines:
-            names = [line.partition(":")[2].strip() for line in lines if line.startswith("model name")]
-    except OSError:
-        names = []
-    return names[0] if names else platform.processor() or platform.machine()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 from gossipsim.builder import Parts, build_components
 from gossipsim.config import RunSpec
@@ -16,18 +16,25 @@ from gossipsim.execution.faults import inject_faults
 from gossipsim.objects.groups import reset_objects
 from gossipsim.results import RESULT_STATES, CannotWrite
 from gossipsim.trainers import SupervisedTrainer
-from gossipsim.trainers.checkpoints import CheckpointFolder, keeps_nodes
+from gossipsim.trainers.checkpoints import keeps_nodes
 from gossipsim.world import Failure, Transport, blocks, deterministic_mode
 from gossipsim.world.launcher import Emit
 
 
 class Observer(Protocol):
-    """Is notified of the progress of runs."""
+    """Is notified of the progress of runs. A subclass ignores the events whose methods it leaves out."""
 
-    def started(self, entry: RunEntry) -> None: ...
-    def progressed(self, entry: RunEntry, message: dict[str, Any]) -> None: ...
-    def noted(self, entry: RunEntry, text: str) -> None: ...
-    def ended(self, entry: RunEntry, status: str, failure: Failure | None) -> None: ...
+    def started(self, entry: RunEntry) -> None:
+        return
+
+    def progressed(self, entry: RunEntry, message: dict[str, Any]) -> None:
+        return
+
+    def noted(self, entry: RunEntry, text: str) -> None:
+        return
+
+    def ended(self, entry: RunEntry, status: str, failure: Failure | None) -> None:
+        return
 
 
 class Executor(Protocol):
@@ -40,26 +47,19 @@ def simulate_run(run: RunSpec, directory: Path, transport: Transport, emit: Emit
     """Builds the components of a run and trains. Returns "complete", "diverged" or "interrupted"."""
     reset_objects()
     if get_class_attribute(run.trainer, "fit") is not SupervisedTrainer.fit:
-        return _call_own_trainer(run, directory, transport, emit)
+        parts: Any = Parts(run)  # the user's trainer gets the components under their released names
+        with (
+            deterministic_mode(transport.device),
+            inject_faults(run.faults, parts.strategy, directory, emit) as parts.strategy,
+        ):
+            return cast(str, parts.trainer.fit(parts, transport, directory, emit))
     components = build_components(run, transport.device)
     with (
         deterministic_mode(transport.device),
         inject_faults(run.faults, components.algorithm.strategy, directory, emit) as strategy,
     ):
         components = replace(components, algorithm=replace(components.algorithm, strategy=strategy))
-        status: str = components.trainer.fit(components, transport, directory, emit)
-    return status
-
-
-def _call_own_trainer(run: RunSpec, directory: Path, transport: Transport, emit: Emit) -> str:
-    """The user's trainer gets the components under their released names."""
-    parts: Any = Parts(run)
-    with (
-        deterministic_mode(transport.device),
-        inject_faults(run.faults, parts.strategy, directory, emit) as parts.strategy,
-    ):
-        status: str = parts.trainer.fit(parts, transport, directory, emit)
-    return status
+        return cast(str, components.trainer.fit(components, transport, directory, emit))
 
 
 def begin_run(entry: RunEntry) -> None:
@@ -69,7 +69,7 @@ def begin_run(entry: RunEntry) -> None:
         CannotWrite: naming the file or directory.
     """
     entry.begin()
-    if entry.shorter and not CheckpointFolder(entry.directory, entry.run.key).names():
+    if entry.shorter and not entry.checkpoints.names():
         continue_from(entry.shorter, entry.run, entry.directory)
 
 
@@ -87,7 +87,7 @@ def end_run(entry: RunEntry, observer: Observer, status: str, failure: Failure |
             end_run(entry, observer, "failed", Failure.of(error))
             return
     if status in RESULT_STATES:
-        CheckpointFolder(entry.directory, entry.run.key).keep_last(wanted=keeps_nodes(entry.run.trainer))
+        entry.checkpoints.keep_last(wanted=keeps_nodes(entry.run.trainer))
     if status != "interrupted":
         observer.ended(entry, status, failure)
 
@@ -147,23 +147,7 @@ class ObserverGroup:
             observer.ended(entry, status, failure)
 
 
-class NullObserver:
-    """An observer that does nothing; a base class for others."""
-
-    def started(self, entry: RunEntry) -> None:
-        pass
-
-    def progressed(self, entry: RunEntry, message: dict[str, Any]) -> None:
-        pass
-
-    def noted(self, entry: RunEntry, text: str) -> None:
-        pass
-
-    def ended(self, entry: RunEntry, status: str, failure: Failure | None) -> None:
-        pass
-
-
-class FailureCollector(NullObserver):
+class FailureCollector(Observer):
     """Collects failed runs, including those whose run.json could not be written."""
 
     def __init__(self) -> None:
@@ -174,7 +158,7 @@ class FailureCollector(NullObserver):
             self.by_directory[entry.directory] = failure
 
 
-class TotalStepsWriter(NullObserver):
+class TotalStepsWriter(Observer):
     """Writes `total_steps` to run.json at a run's first message, for `gossipsim watch`.
 
     If that fails, the run continues; its own next write reports the error.

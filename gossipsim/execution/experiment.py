@@ -118,6 +118,10 @@ class RunEntry:
         fields = {**{name: run.labels[name] for name in LABELS}, "swept": run.cell, "seed": run.seed, "key": run.key}
         return fields | {"spec": run.resolved()} | ({"files": run.files} if run.files else {})
 
+    @property
+    def checkpoints(self) -> CheckpointFolder:
+        return CheckpointFolder(self.directory, self.run.key)
+
     def resolved(self) -> RunEntry:
         """The entry with absolute paths."""
         return replace(self, directory=self.directory.resolve(), shorter=tuple(path.resolve() for path in self.shorter))
@@ -153,9 +157,7 @@ class RunEntry:
 
     def _has_progress(self) -> bool:
         status = self.status()
-        return status in RESULT_STATES or (
-            status != "missing" and bool(CheckpointFolder(self.directory, self.run.key).names())
-        )
+        return status in RESULT_STATES or (status != "missing" and bool(self.checkpoints.names()))
 
     def has_result(self) -> bool:
         """Whether the run has a result with unchanged files."""
@@ -174,7 +176,7 @@ class RunEntry:
         status = self.status()
         resumes = status not in ("missing", *RESULT_STATES)
         if resumes and self.explain_mismatch():  # before run.json gets the new fingerprint
-            CheckpointFolder(self.directory, self.run.key).clear()
+            self.checkpoints.clear()
         changed = bool(self.list_differences()) or (status == "missing" and has_manifest(self.directory))
         with wrap_write_errors(self.directory):
             if not run_to_experiment(self.directory).is_dir():
@@ -184,16 +186,12 @@ class RunEntry:
                 set_aside(self.directory)
         self.mark("running")
         with wrap_write_errors(self.directory):
-            self._remove_outputs(keep_checkpoint=resumes)
-
-    def _remove_outputs(self, *, keep_checkpoint: bool) -> None:
-        checkpoints = CheckpointFolder(self.directory, self.run.key)
-        keeps_records = keep_checkpoint and bool(checkpoints.names())
-        for name in (MANIFEST, *OUTCOME_FILES, *(() if keeps_records else RECORD_FILES)):
-            (self.directory / name).unlink(missing_ok=True)
-        remove_temporaries(self.directory)
-        if not keeps_records:
-            checkpoints.clear()
+            keeps_records = resumes and bool(self.checkpoints.names())
+            for name in (MANIFEST, *OUTCOME_FILES, *(() if keeps_records else RECORD_FILES)):
+                (self.directory / name).unlink(missing_ok=True)
+            remove_temporaries(self.directory)
+            if not keeps_records:
+                self.checkpoints.clear()
 
     def _read_record(self) -> dict[str, Any]:
         """run.json, or {} if it is missing or belongs to another run."""
@@ -224,22 +222,19 @@ class RunEntry:
         fingerprint = dict(self.fingerprint or {})
         if self.changes is not None and self.changes.corrections:  # readers cannot detect what the earlier runs lack
             fingerprint["corrections"] = self.changes.corrections
-        write_json(
-            self.directory / "run.json",
-            {
-                **self.description,
-                "status": status,
-                **({} if total_steps is None else {"total_steps": total_steps}),
-                **({"launcher": Process.this().as_json()} if status == "running" else {}),
-                "error": error,
-                **({"code": self.run.code} if self.run.code else {}),
-                **({"fingerprint": fingerprint} if fingerprint else {}),
-                **({"metrics": metrics} if (metrics := define_metrics(self.run)) else {}),
-                "version": VERSION,
-                "revision": REVISION,
-            },
-            durable=durable,
-        )
+        record = {
+            **self.description,
+            "status": status,
+            **({} if total_steps is None else {"total_steps": total_steps}),
+            **({"launcher": Process.this().as_json()} if status == "running" else {}),
+            "error": error,
+            **({"code": self.run.code} if self.run.code else {}),
+            **({"fingerprint": fingerprint} if fingerprint else {}),
+            **({"metrics": metrics} if (metrics := define_metrics(self.run)) else {}),
+            "version": VERSION,
+            "revision": REVISION,
+        }
+        write_json(self.directory / "run.json", record, durable=durable)
 
 
 class Experiment:
@@ -323,9 +318,7 @@ class Experiment:
         if newest is None or not user_runs:
             return None
         stored = read_stored_runs(newest)
-        unfinished = (newest / UNFINISHED).exists() or any(
-            stored_run.status not in RESULT_STATES for stored_run in stored
-        )
+        unfinished = (newest / UNFINISHED).exists() or any(run.status not in RESULT_STATES for run in stored)
         return newest if unfinished and any(find_changed_inputs(run, stored) for run in user_runs) else None
 
     def _list_other_experiments(self) -> list[Path]:
@@ -397,14 +390,10 @@ class Experiment:
     def find_finished(cls, plan: Plan) -> Path | None:
         """The newest experiment that has all results of a plan, or None."""
         keys = {_compute_plan_key(plan), _compute_plan_key(use_digest_forms(plan))}
-        return next(
-            (
-                directory
-                for directory in reversed(find_experiments(Path(plan.workflow)))
-                if not keys.isdisjoint(read_configurations(directory)) and not cls(plan, directory).pending()
-            ),
-            None,
-        )
+        for directory in reversed(find_experiments(Path(plan.workflow))):
+            if not keys.isdisjoint(read_configurations(directory)) and not cls(plan, directory).pending():
+                return directory
+        return None
 
     @property
     def key(self) -> str:
@@ -457,16 +446,10 @@ class Experiment:
 
     def warnings(self) -> list[str]:
         """Warnings about results with changed files or without a manifest, and about runs that cannot be continued."""
-        results = {
-            entry: differences for entry in self.entries if (differences := entry.list_differences()) is not None
-        }
-        changed = [
-            f"{entry.directory}: {', '.join(differences)}" for entry, differences in results.items() if differences
-        ]
-        lines = [
-            f"{text}; the run will be repeated, and its files moved to {SET_ASIDE_FOLDER}"
-            for text in changed[:MAX_LISTED]
-        ]
+        results = {entry: texts for entry in self.entries if (texts := entry.list_differences()) is not None}
+        changed = [f"{entry.directory}: {', '.join(texts)}" for entry, texts in results.items() if texts]
+        consequence = f"the run will be repeated, and its files moved to {SET_ASIDE_FOLDER}"
+        lines = [f"{text}; {consequence}" for text in changed[:MAX_LISTED]]
         if len(changed) > MAX_LISTED:
             lines.append(f"{len(changed) - MAX_LISTED} more results have changed files")
         if unsealed := sum(not has_manifest(entry.directory) for entry in results):
@@ -492,7 +475,7 @@ class Experiment:
         """Removes all checkpoints and returns all runs, to start them from step 0."""
         self.entries = [replace(entry, shorter=()) for entry in self.entries]
         for entry in self.entries:
-            CheckpointFolder(entry.directory, entry.run.key).clear()
+            entry.checkpoints.clear()
         return self.entries
 
     def write_description(self, command: Sequence[str] | None = None) -> None:
@@ -502,33 +485,26 @@ class Experiment:
             ConfigError: if they cannot be written.
         """
         with _as_config_error(), wrap_write_errors(self.directory):
-            self._remove_leftovers()
-            self._write_description(command)
-
-    def _remove_leftovers(self) -> None:
-        remove_temporaries(self.directory)
-        for entry in self.entries:
-            if entry.has_result():
-                CheckpointFolder(entry.directory, entry.run.key).keep_last(wanted=keeps_nodes(entry.run.trainer))
-
-    def _write_description(self, command: Sequence[str] | None) -> None:
-        stored_directories = [run.directory for run in self._stored_runs]
-        listing = build_listing(self.plan, self.key, self._assignment, self.directory, stored_directories)
-        has_other_runs, pending = bool(self._assignment.others), bool(self.pending())
-        script = find_script()
-        now = describe_environment(command, self.plan.search_paths) | ({"script": script.name} if script else {})
-        # A repository can make git run programs, so that of a file which is not trusted is left alone.
-        source = script or (None if self.plan.allow else self.plan.source)
-        if source is not None and not is_library(source.absolute()):
-            now |= describe_commit(source.parent)
-        env = merge_environment(self.directory, now, pending=pending, adds=has_other_runs)
-        if has_other_runs:
-            archive_configuration(self.directory, self.plan.document)
-        archive_code(self.directory, self.plan.own_files, {script.name: read_script(script)} if script else {})
-        write_json(self.directory / "config.json", self.plan.document)
-        write_json(self.directory / "resolved.json", listing)
-        write_json(self.directory / "env.json", env)
-        mark_as_last_used(self.directory)
+            remove_temporaries(self.directory)
+            for entry in filter(RunEntry.has_result, self.entries):
+                entry.checkpoints.keep_last(wanted=keeps_nodes(entry.run.trainer))
+            stored_directories = [run.directory for run in self._stored_runs]
+            listing = build_listing(self.plan, self.key, self._assignment, self.directory, stored_directories)
+            has_other_runs, pending = bool(self._assignment.others), bool(self.pending())
+            script = find_script()
+            now = describe_environment(command, self.plan.search_paths) | ({"script": script.name} if script else {})
+            # A repository can make git run programs, so that of a file which is not trusted is left alone.
+            source = script or (None if self.plan.allow else self.plan.source)
+            if source is not None and not is_library(source.absolute()):
+                now |= describe_commit(source.parent)
+            env = merge_environment(self.directory, now, pending=pending, adds=has_other_runs)
+            if has_other_runs:
+                archive_configuration(self.directory, self.plan.document)
+            archive_code(self.directory, self.plan.own_files, {script.name: read_script(script)} if script else {})
+            write_json(self.directory / "config.json", self.plan.document)
+            write_json(self.directory / "resolved.json", listing)
+            write_json(self.directory / "env.json", env)
+            mark_as_last_used(self.directory)
 
     @contextmanager
     def hold_lock(self) -> Iterator[None]:

@@ -17,12 +17,15 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
+from unittest import mock
 
 from gossipsim.config.faults import Fault
+from gossipsim.nodes import Nodes
 
-# Fault injection: a strategy whose rounds trigger faults at given steps. Nothing else in a run knows of faults.
+# A strategy whose rounds trigger faults at given steps. Nothing else in a run knows of faults.
 #
 # Each fault is recorded in the run's faults.jsonl before it happens, so that it does not happen again when the run is
 # resumed. Faults of files use Python's audit events for opening and renaming (`sys.addaudithook`), where an
@@ -37,26 +40,10 @@ _FULL_DEVICE = "/dev/full"
 _MORE_THAN_ANY_MEMORY = 1 << 62
 """Bytes."""
 
-_Action = Callable[[Fault, "_Nodes"], object]
+_Action = Callable[[Fault, Nodes], object]
 
-
-class _World(Protocol):
-    rank: int
-    size: int
-    nodes: int
-    transport: Any
-
-
-class _Nodes(Protocol):
-    """The attributes of hosted nodes that faults use."""
-
-    world: _World
-    ids: range
-    step: int
-    between_steps: Callable[[], None]
-
-    @property
-    def X(self) -> Any: ...  # noqa: N802  the field's name for a matrix
+_Hook = Callable[[str, tuple[Any, ...]], None]
+"""Gets an event and its arguments before an operation of this process. An exception prevents the operation."""
 
 
 @contextmanager
@@ -74,35 +61,34 @@ def inject_faults(
     if not faults:
         yield strategy
         return
-    ledger = _Ledger(directory / LEDGER)
-    faulty = _FaultyStrategy(strategy, faults, directory, ledger)
+    faulty = _FaultyStrategy(strategy, faults, directory)
     with install_hooks(faulty.hooks):
         yield faulty
     if faulty.rank == 0:
         for fault in faults:
-            if not (ledger.count(fault) or faulty.was_due_elsewhere(fault)):
+            if not (_count_in_ledger(directory, fault) or faulty.was_due_elsewhere(fault)):
                 emit({"note": f"the fault {fault} did not happen"})
 
 
 class _FaultyStrategy:
     """Forwards to a strategy, and injects the faults that are due before each step."""
 
-    def __init__(self, strategy: Any, faults: Sequence[Fault], directory: Path, ledger: _Ledger) -> None:
+    def __init__(self, strategy: Any, faults: Sequence[Fault], directory: Path) -> None:
         self.__wrapped__ = strategy
         self.rank: int | None = None
         self.hooks: list[_Hook] = []
-        self._nodes: _Nodes | None = None
-        self._strategy, self._directory, self._ledger = strategy, directory, ledger
-        self._pending = [fault for fault in faults if ledger.count(fault) < fault.attempts]
+        self._nodes: Nodes | None = None
+        self._directory = directory
+        self._pending = [fault for fault in faults if _count_in_ledger(directory, fault) < fault.attempts]
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._strategy, name)
+        return getattr(self.__wrapped__, name)
 
-    def round(self, nodes: _Nodes, mix: object) -> None:
+    def round(self, nodes: Nodes, mix: object) -> None:
         if self.rank is None:
             self._attach(nodes)
         self._inject_due(nodes)
-        self._strategy.round(nodes, mix)
+        self.__wrapped__.round(nodes, mix)
 
     def was_due_elsewhere(self, fault: Fault) -> bool:
         """Whether another rank has passed the step of its fault. Its ledger may be on another disk."""
@@ -112,7 +98,7 @@ class _FaultyStrategy:
         exists = (fault.rank or 0) < nodes.world.size if fault.node is None else fault.node < nodes.world.nodes
         return exists and fault.step < nodes.step
 
-    def _attach(self, nodes: _Nodes) -> None:
+    def _attach(self, nodes: Nodes) -> None:
         self._nodes = nodes
         self.rank, original = nodes.world.rank, nodes.between_steps
         self._pending = [fault for fault in self._pending if _is_local_fault(fault, nodes)]
@@ -123,15 +109,15 @@ class _FaultyStrategy:
 
         nodes.between_steps = between_steps
 
-    def _inject_due(self, nodes: _Nodes) -> None:
+    def _inject_due(self, nodes: Nodes) -> None:
         for fault in list(self._pending):
             if fault.step <= nodes.step:
                 self._inject(fault, nodes)
 
-    def _inject(self, fault: Fault, nodes: _Nodes) -> None:
+    def _inject(self, fault: Fault, nodes: Nodes) -> None:
         if fault.fault == "tear":
             self._pending.remove(fault)
-            self.hooks.append(_TornCheckpoint(self._directory, lambda: self._ledger.note(fault)))
+            self.hooks.append(_TornCheckpoint(self._directory, lambda: _add_to_ledger(self._directory, fault)))
             return
         file = _find_target_file(self._directory, fault.file) if fault.fault == "corrupt" else None
         if fault.fault == "corrupt" and file is None:
@@ -139,7 +125,7 @@ class _FaultyStrategy:
         self._pending.remove(fault)
         if self.rank:  # without a shared file system, only rank 0 has the directory
             self._directory.mkdir(parents=True, exist_ok=True)
-        self._ledger.note(fault)
+        _add_to_ledger(self._directory, fault)
         if file is not None:
             _corrupt_file(file)
         elif fault.fault == "disk":
@@ -148,53 +134,42 @@ class _FaultyStrategy:
             _ACTIONS[fault.fault](fault, nodes)
 
 
-def _is_local_fault(fault: Fault, nodes: _Nodes) -> bool:
+def _is_local_fault(fault: Fault, nodes: Nodes) -> bool:
     """Whether a fault happens in this process."""
     return fault.node in nodes.ids if fault.node is not None else nodes.world.rank == (fault.rank or 0)
 
 
-class _Ledger:
-    def __init__(self, path: Path) -> None:
-        self._path = path
-
-    def count(self, fault: Fault) -> int:
-        """Number of times that a fault has happened."""
-        try:
-            return self._path.read_text("utf-8").splitlines().count(_format_ledger_line(fault))
-        except FileNotFoundError:
-            return 0
-
-    def note(self, fault: Fault) -> None:
-        """Records that a fault happens now."""
-        descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
-        try:
-            os.write(descriptor, f"{_format_ledger_line(fault)}\n".encode())
-        finally:
-            os.close(descriptor)
+def _count_in_ledger(directory: Path, fault: Fault) -> int:
+    """Number of times that a fault has happened in a run."""
+    try:
+        return (directory / LEDGER).read_text("utf-8").splitlines().count(json.dumps(fault.record()))
+    except FileNotFoundError:
+        return 0
 
 
-def _format_ledger_line(fault: Fault) -> str:
-    return json.dumps(fault.record())
+def _add_to_ledger(directory: Path, fault: Fault) -> None:
+    with (directory / LEDGER).open("a", encoding="utf-8") as ledger:
+        ledger.write(f"{json.dumps(fault.record())}\n")
 
 
 def _send_signal(name: str) -> _Action:
     return lambda fault, nodes: os.kill(os.getpid(), signal.Signals[name])
 
 
-def _hang_process(fault: Fault, nodes: _Nodes) -> None:
+def _hang_process(fault: Fault, nodes: Nodes) -> None:
     deadline = time.monotonic() + (fault.seconds or math.inf)
     while (remaining := deadline - time.monotonic()) > 0:
         time.sleep(min(remaining, 60))
 
 
-def _raise_error(fault: Fault, nodes: _Nodes) -> None:
+def _raise_error(fault: Fault, nodes: Nodes) -> None:
     error = RuntimeError(f"injected fault {fault}")
     if fault.node is not None:
         error.node = fault.node  # type: ignore[attr-defined]  # like errors of code that runs for one node
     raise error
 
 
-def _slow_transport(fault: Fault, nodes: _Nodes) -> None:
+def _slow_transport(fault: Fault, nodes: Nodes) -> None:
     assert fault.seconds is not None
     nodes.world.transport = _SlowTransport(nodes.world.transport, fault.seconds)
 
@@ -208,21 +183,21 @@ class _SlowTransport:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._transport, name)
 
-    def begin(self, *messages: object) -> object:
+    def begin(self, *messages: object) -> Any:
         time.sleep(self._seconds)
         return self._transport.begin(*messages)
 
-    def lend(self, *messages: object) -> object:
+    def lend(self, *messages: object) -> Any:
         time.sleep(self._seconds)
         return self._transport.lend(*messages)
 
 
-def _inject_nan(fault: Fault, nodes: _Nodes) -> None:
+def _inject_nan(fault: Fault, nodes: Nodes) -> None:
     assert fault.node is not None
     nodes.X[nodes.ids.index(fault.node)] = math.nan
 
 
-def _kill_launcher(fault: Fault, nodes: _Nodes) -> None:
+def _kill_launcher(fault: Fault, nodes: Nodes) -> None:
     """Kills the parent of a rank. A process that is not a rank is its own launcher: its parent is the user's shell."""
     is_rank = multiprocessing.parent_process() is not None or "TORCHELASTIC_RUN_ID" in os.environ
     os.kill(os.getppid() if is_rank else os.getpid(), signal.SIGKILL)
@@ -242,21 +217,13 @@ _ACTIONS: dict[str, _Action] = {
 }
 
 
-class _Hook(Protocol):
-    def __call__(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """Called before an operation of this process; an exception prevents the operation."""
-
-
 _active_hooks: list[Sequence[_Hook]] = []
-_audit_hook_added: list[bool] = []
 
 
 @contextmanager
 def install_hooks(hooks: Sequence[_Hook]) -> Iterator[None]:
     """Calls the hooks for audit events and ``os.fsync`` in this context. Hooks may be added to the list later."""
-    if not _audit_hook_added:
-        sys.addaudithook(_notify_hooks)  # cannot be removed
-        _audit_hook_added.append(True)
+    _add_audit_hook()
     _active_hooks.append(hooks)
     original = os.fsync
 
@@ -264,12 +231,16 @@ def install_hooks(hooks: Sequence[_Hook]) -> Iterator[None]:
         _notify_hooks("os.fsync", (descriptor,))
         original(descriptor)
 
-    os.fsync = fsync  # type: ignore[assignment]
     try:
-        yield
+        with mock.patch.object(os, "fsync", fsync):
+            yield
     finally:
-        os.fsync = original
         _active_hooks.remove(hooks)
+
+
+@cache
+def _add_audit_hook() -> None:
+    sys.addaudithook(_notify_hooks)  # cannot be removed
 
 
 def _notify_hooks(event: str, arguments: tuple[Any, ...]) -> None:
@@ -286,7 +257,7 @@ class _FullDisk:
 
         self._folder = os.path.join(os.path.realpath(folder), "")
         full = os.open(_FULL_DEVICE, os.O_WRONLY)
-        for descriptor in _list_descriptors():
+        for descriptor in [int(link.name) for link in Path("/proc/self/fd").glob("*")]:
             with suppress(OSError):
                 writes = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY
                 if writes and _read_descriptor_path(descriptor).startswith(self._folder):
@@ -304,13 +275,6 @@ class _FullDisk:
 
 def _read_descriptor_path(descriptor: int) -> str:
     return os.readlink(f"/proc/self/fd/{descriptor}")
-
-
-def _list_descriptors() -> list[int]:
-    try:
-        return [int(name) for name in os.listdir("/proc/self/fd")]
-    except OSError:
-        return []
 
 
 class _TornCheckpoint:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import os
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
@@ -21,7 +22,7 @@ from rich.console import Console
 from gossipsim.caller import preserve_process, warn_caller
 from gossipsim.execution.options import Options, parse_allow
 from gossipsim.execution.python_calls import check_execution_options, render_errors, render_in_python
-from gossipsim.execution.terminal import describe_restart, is_main_process, is_under_torchrun, make_console
+from gossipsim.execution.terminal import describe_restart, is_main_process, is_under_torchrun, make_console, print_plain
 from gossipsim.given import is_instance
 from gossipsim.introspection.own_code import describe_edited_modules
 from gossipsim.spec import explain_shadowing, format_error_line
@@ -196,6 +197,15 @@ def _check_process_count(plan: Plan, options: Options) -> list[Issue]:
     return LocalExecutor(options.processes, options.jobs).device_problems(plan.runs)
 
 
+def _merge_projection_warnings(warnings: list[str]) -> list[str]:
+    """Gives all warnings about a projected start the same text. Each seed has its own distance, so they differ."""
+    pattern = re.compile(r"(?<=was projected: its parameters moved by )\S+")
+    distances = {match[0] for match in map(pattern.search, warnings) if match}
+    if len(distances) < 2:
+        return warnings
+    return [pattern.sub(f"up to {max(distances, key=float)}", text) for text in warnings]
+
+
 class _WarningReporter:
     """Reports each warning of an experiment once: on the console, and as a Python warning if `to_python`."""
 
@@ -228,25 +238,22 @@ class _WarningReporter:
         # Stored runs repeat the warnings of their plan, after the file and line of that time.
         known = tuple(issue.message for issue in self._seen)
         stored = [text for run in results.runs for text in run.summary.get("warnings", ())]
-        self.add([text for text in stored if not text.endswith(known)])
+        self.add([text for text in _merge_projection_warnings(stored) if not text.endswith(known)])
         self.add(
             warn_undefined_metrics(results) + format_edge_warnings(results.selections) + warn_not_converged(results)
         )
         self.add(warn_about_missing_winners(results.selections))
         self.add(advise_on_targets(results.cells, results.targets))
         if self._to_python and results.failed:
-            self.add([_describe_failed_runs(results)])
+            reason = (results.failed[0].error or {}).get("message", "see run.json")
+            count = f"{len(results.failed)} of {len(results.runs)}"
+            self.add([f'{count} runs failed ({reason}); on_error="raise" raises the exception'])
 
     def issue(self) -> None:
         """Issues the Python warnings. Filters can turn them into errors, so no other rank may be waiting."""
         messages, self._pending = self._pending, []
         if self._to_python:
             warn_caller(messages, show=self._console.quiet and is_main_process())
-
-
-def _describe_failed_runs(results: Results) -> str:
-    reason = (results.failed[0].error or {}).get("message", "see run.json")
-    return f'{len(results.failed)} of {len(results.runs)} runs failed ({reason}); on_error="raise" raises the exception'
 
 
 @overload
@@ -357,7 +364,7 @@ def _print_reuse(counts: Mapping[Path, int], total: int) -> None:
     """Says how many runs are not trained, even in a call that prints no progress."""
     sources = ", ".join(map(str, counts))
     text = f"reusing {sum(counts.values())} of {total} runs: results of {sources}; new=True trains again"
-    make_console().print(text, markup=False, highlight=False, soft_wrap=True)
+    print_plain(make_console(), text)
 
 
 def _launch_with_torchrun(
@@ -365,10 +372,8 @@ def _launch_with_torchrun(
 ) -> Results | None:
     """Joins the other ranks of a torchrun job for all runs."""
     from gossipsim.config import ConfigError
-    from gossipsim.execution.agreement import require_same_runs
     from gossipsim.execution.experiment import Experiment
-    from gossipsim.execution.result_copies import share_results
-    from gossipsim.execution.torchrun import TorchrunExecutor
+    from gossipsim.execution.torchrun import TorchrunExecutor, require_same_runs, share_results
     from gossipsim.world import join_torchrun
 
     # Before a GPU is taken, and on all ranks, which would otherwise time out waiting for one.
@@ -475,19 +480,18 @@ def _execute_pending(
     from gossipsim.builder.probe import list_jobs
     from gossipsim.execution.display import Display, print_header, print_warnings
     from gossipsim.execution.executor import FailureCollector, ObserverGroup, TotalStepsWriter
-    from gossipsim.execution.trackers import Tracking, open_trackers
+    from gossipsim.execution.trackers import Tracking
 
     warnings.add(experiment.warnings())
     if pending or not experiment.plan.has_next_stage:
         print_header(console, experiment, pending, new=options.new or options.reuse)
     for job in list_jobs(experiment.plan.runs):
-        console.print(job, markup=False, highlight=False, soft_wrap=True)
-    trackers = open_trackers(options.track, experiment.directory, experiment.plan.name)
+        print_plain(console, job)
     failures, finished = FailureCollector(), False
     try:
         with (
             Display(console, experiment.entries, pending) as display,
-            Tracking(trackers, lambda text: print_warnings(console, [text])) as tracking,
+            Tracking(options.track, experiment, lambda text: print_warnings(console, [text])) as tracking,
         ):
             executor.execute(pending, ObserverGroup(display, failures, TotalStepsWriter(), tracking))
         finished = True

@@ -5,7 +5,9 @@ Forked ranks are reused for the next run with the same number of ranks.
 
 from __future__ import annotations
 
+import json
 from collections import Counter, deque
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
@@ -22,8 +24,8 @@ from gossipsim.execution.executor import (
     simulate_run,
 )
 from gossipsim.execution.experiment import RunEntry
-from gossipsim.execution.remote_errors import pack_exception, unpack_exception
 from gossipsim.mixing import compile_kernels
+from gossipsim.utils.containers import group_by
 from gossipsim.world import (
     Failure,
     Ranks,
@@ -82,13 +84,11 @@ class LocalExecutor:
             return 1
         if self.processes == "nodes":
             return nodes
-        if self.processes == "auto":
-            return (
-                1
-                if self.jobs == "auto" or not self._can_fork(run)
-                else max(1, min(nodes, _count_processors(run) // int(self.jobs)))
-            )
-        return int(self.processes)
+        if self.processes != "auto":
+            return int(self.processes)
+        if self.jobs == "auto" or not self._can_fork(run):
+            return 1
+        return max(1, min(nodes, _count_processors(run) // int(self.jobs)))
 
     def device_problems(self, runs: list[RunSpec]) -> list[Issue]:
         """Errors about missing GPUs, and about environment variables that set the transport."""
@@ -117,11 +117,9 @@ class LocalExecutor:
 
     def together(self, entries: list[RunEntry]) -> list[RunEntry]:
         """Sorts runs so that those that can share ranks, and those with the same data, follow each other."""
-        groups: dict[tuple[int, str], dict[str, list[RunEntry]]] = {}
-        for entry in entries:
-            same_ranks = groups.setdefault((self.count(entry.run), _choose_device(entry.run)), {})
-            same_ranks.setdefault(task_key(entry.run), []).append(entry)
-        return [entry for same_ranks in groups.values() for same_data in same_ranks.values() for entry in same_data]
+        by_ranks = group_by(entries, lambda entry: (self.count(entry.run), _choose_device(entry.run)))
+        by_data = [group_by(same_ranks, lambda entry: task_key(entry.run)) for same_ranks in by_ranks.values()]
+        return [entry for groups in by_data for same_data in groups.values() for entry in same_data]
 
     def execute(self, entries: list[RunEntry], observer: Observer) -> None:
         """Executes runs. A failed run is recorded, and the others continue unless the executor `raises`.
@@ -160,9 +158,8 @@ class LocalExecutor:
     def _has_capacity(self, pool: _RankPool, run: RunSpec) -> bool:
         if self.jobs != "auto":
             return len(pool.active) < int(self.jobs)
-        return not pool.active or sum(group.ranks.size for group in pool.active) + self.count(run) <= _count_processors(
-            run
-        )
+        busy_ranks = sum(group.ranks.size for group in pool.active)
+        return not pool.active or busy_ranks + self.count(run) <= _count_processors(run)
 
 
 def _choose_device(run: RunSpec) -> str:
@@ -293,9 +290,8 @@ class _RankPool:
         compile_kernels(entry.run.trainer.get("params", {}).get("dtype"))
         gpu_load = Counter(gpu for group in self.active for gpu in group.gpus)
         gpus = sorted(list_gpus(device), key=lambda gpu: gpu_load[gpu])[:size]
-        return _RankGroup(
-            Ranks(size, self._execute_on_rank, device=device, gpus=gpus), device, gpus, tasks_in_memory(), entry
-        )
+        ranks = Ranks(size, self._execute_on_rank, device=device, gpus=gpus)
+        return _RankGroup(ranks, device, gpus, tasks_in_memory(), entry)
 
     def _execute_on_rank(self, transport: Transport, emit: Emit, index: int) -> None:
         """Executed by each rank: the run at `index` of the entries."""
@@ -323,9 +319,8 @@ def _run_in_process(entry: RunEntry, observer: Observer, request: StopRequest, *
         observer.started(entry)
         begin_run(entry)
         with raise_on_exit():
-            status = simulate_run(
-                entry.run, entry.directory, SingleProcessTransport(_choose_device(entry.run)), handle_message
-            )
+            transport = SingleProcessTransport(_choose_device(entry.run))
+            status = simulate_run(entry.run, entry.directory, transport, handle_message)
     except (Exception, SystemExit) as error:
         end_run(entry, observer, "failed", locate_failure(Failure.of(error, rank=0), entry.run, 1))
         if raises:
@@ -335,3 +330,55 @@ def _run_in_process(entry: RunEntry, observer: Observer, request: StopRequest, *
         raise
     else:
         end_run(entry, observer, status)
+
+
+# An exception travels from a forked rank to this process as JSON, like all messages.
+
+
+def pack_exception(error: BaseException) -> dict[str, Any]:
+    """The classes of an exception, and its arguments and attributes as far as they are JSON values."""
+    return {
+        "classes": [_identify_class(cls) for cls in type(error).__mro__],
+        "args": error.args if _is_json(error.args) else None,
+        "attributes": {name: value for name, value in vars(error).items() if _is_json(value)},
+    }
+
+
+def unpack_exception(packed: dict[str, Any] | None, failure: Failure) -> BaseException:
+    """A copy of the exception of a failure, with its traceback as a note. A RuntimeError if there was none."""
+    error = RuntimeError(failure.message) if packed is None else _rebuild_exception(packed, failure.message)
+    if failure.traceback:
+        error.add_note(f"\nIt was raised in another process ({failure.where()}):\n{failure.traceback.rstrip()}")
+    return error
+
+
+def _rebuild_exception(packed: dict[str, Any], message: str) -> BaseException:
+    """An exception of the same class or, if only the rank has imported that, of its nearest base class."""
+    known = {_identify_class(cls): cls for cls in _iter_subclasses(BaseException)}
+    cls = next(known[name] for name in packed["classes"] if name in known)
+    args = [message.removeprefix(f"{cls.__name__}: ")] if packed["args"] is None else packed["args"]
+    try:
+        error = cls.__new__(cls, *args)  # its constructor may not take its own `args`
+        vars(error).update(packed["attributes"])
+        is_readable = bool(str(error)) or not args
+    except Exception:  # it needs values that are not JSON
+        is_readable = False
+    return error if is_readable else RuntimeError(message)
+
+
+def _identify_class(cls: type) -> str:
+    return f"{cls.__qualname__} {id(cls)}"  # a fork keeps the addresses, and local classes have no path
+
+
+def _iter_subclasses(cls: type[BaseException]) -> Iterator[type[BaseException]]:
+    yield cls
+    for subclass in cls.__subclasses__():
+        yield from _iter_subclasses(subclass)
+
+
+def _is_json(value: object) -> bool:
+    try:
+        json.dumps(value)
+    except (TypeError, ValueError):
+        return False
+    return True

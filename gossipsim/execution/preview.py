@@ -6,7 +6,7 @@ import json
 import math
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -18,11 +18,10 @@ from rich.markup import escape
 from rich.table import Table
 
 from gossipsim.algorithm import Algorithm
-from gossipsim.builder.build import build_node_config
+from gossipsim.builder.build import build_node_config, find_optimum
 from gossipsim.builder.devices import choose_probe_device
 from gossipsim.builder.dry_run import build_nodes, start_dry_run
 from gossipsim.builder.facts import Facts
-from gossipsim.builder.optimum import find_optimum
 from gossipsim.builder.probe import RunObjects, probe
 from gossipsim.builder.warnings import find_stability_eigenvalues
 from gossipsim.config import Plan, RunSpec
@@ -32,6 +31,7 @@ from gossipsim.data.columns import Pair
 from gossipsim.execution.experiment import Experiment, RunEntry
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.options import Options
+from gossipsim.execution.terminal import print_plain
 from gossipsim.network import rows_sent
 from gossipsim.nodes import Nodes
 from gossipsim.optim.roles import record_assignments
@@ -40,6 +40,7 @@ from gossipsim.strategies import rounds_within, stability_limit, steps_after_rou
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.evaluation import ConsensusState, Evaluator, select_evaluated_nodes
 from gossipsim.trainers.merging import COLLECTIVE
+from gossipsim.utils.containers import group_by
 from gossipsim.world import read_synced_clock, select_gpu, single_thread_mode
 from gossipsim.world.processes import count_cores
 
@@ -72,20 +73,19 @@ def print_runs(console: Console, experiment: Experiment, pending: list[RunEntry]
     """Prints a line per run: "run", or "skip" if it has a result."""
     to_do = set(pending)
     lines = [f"{'run ' if entry in to_do else 'skip'}  {entry.title}" for entry in experiment.entries]
-    _print_plain(console, "\n".join(lines))
+    print_plain(console, "\n".join(lines))
     _print_pending(console, experiment.plan, len(pending), len(experiment.entries))
 
 
 def survey_cells(experiment: Experiment, pending: list[RunEntry], options: Options, *, timed: bool) -> dict[str, Any]:
     """All cells as JSON values, with their finished runs and estimated costs."""
-    cells: dict[Path, list[RunEntry]] = {}
-    for entry in experiment.entries:
-        cells.setdefault(entry.directory.parent, []).append(entry)
+    cells = group_by(experiment.entries, lambda entry: entry.directory.parent)
     cost_keys = {compute_cost_key(entries[0].run) for entries in cells.values()}
     estimator = Estimator(len(cost_keys), timed=timed, jobs=options.jobs)
     executor = LocalExecutor(options.processes, options.jobs)
     to_do = set(pending)
     rows = [_survey_cell(entries, to_do, estimator, executor) for entries in cells.values()]
+    families = group_by(experiment.plan.runs, lambda run: run.method[-1])
     untimed = [row for row in rows if row["cost"]["seconds"] is None]
     return {
         "name": experiment.plan.name,
@@ -93,7 +93,7 @@ def survey_cells(experiment: Experiment, pending: list[RunEntry], options: Optio
         "runs": len(experiment.entries),
         "to_do": len(pending),
         "cells": rows,
-        "candidates": _count_candidates(experiment.plan),
+        "candidates": {family: len({run.labels["optimizer"] for run in runs}) for family, runs in families.items()},
         "bytes_sent": sum((row["cost"]["bytes_sent"] or 0) * row["missing"] for row in rows),
         "seconds": _estimate_total_seconds(rows, options.jobs),
         "untimed": len(untimed),
@@ -111,8 +111,10 @@ def _survey_cell(
     processes = executor.count(run)
     missing = sum(entry in to_do for entry in entries)
     certificate = algorithm.network.certificate() if algorithm.claims.over == "graph" else {}
+    measurement = estimator.measure(run)
     return {
         **{name: run.labels[name] for name in LABELS},
+        "method": run.method[-1],
         "swept": run.cell,
         "complete": len(entries) - missing,
         "missing": missing,
@@ -124,8 +126,8 @@ def _survey_cell(
         "parameters": costs["parameters"],
         "bytes_per_round": costs["bytes_per_round"],
         "cost": vars(estimator.cost(run, costs, processes)),
-        "engine": estimator.describe_engine(run),
-        **({"roles": roles} if (roles := estimator.describe_roles(run)) else {}),
+        "engine": measurement and measurement.engine,
+        **({"roles": measurement.roles} if measurement and measurement.roles else {}),
     }
 
 
@@ -142,50 +144,37 @@ def _estimate_total_seconds(rows: list[dict[str, Any]], jobs: int | str) -> floa
     return max(total, longest)
 
 
-def _count_candidates(plan: Plan) -> dict[str, int]:
-    """Number of candidates per optimizer. 1 if it is not tuned."""
-    candidates: dict[str, dict[str, None]] = {}
-    for run in plan.runs:
-        family = run.tuned["optimizer"] if run.tuned else run.labels["optimizer"]
-        candidates.setdefault(family, {})[run.labels["optimizer"]] = None
-    return {family: len(names) for family, names in candidates.items()}
-
-
 def print_cells(console: Console, experiment: Experiment, survey: dict[str, Any]) -> None:
-    """Prints the result of :func:`survey_cells` as a table, with the properties of the strategies."""
-    rows = survey["cells"]
+    """Prints the result of :func:`survey_cells` as a table, with the properties of the strategies.
+
+    The candidates of a method share a row, with the largest of their costs.
+    """
+    rows = [row | row["cost"] | {"optimizer": row["method"]} for row in survey["cells"]]
     labels = [name for name in LABELS if name == "optimizer" or len({row[name] for row in rows}) > 1]
-    table = Table(*labels, "done", "nodes", "λ2", "SLEM", "parameters", "sent/round", "rounds", "sent/run")
-    table.add_column("memory/process")
-    table.add_column("time/run")
-    for row in rows:
-        cost = row["cost"]
-        numbers = [_format_number(row[name]) for name in ("lambda_2", "slem")]
-        sizes = [
-            _format_size(row["bytes_per_round"]),
-            _format_count(cost["rounds"]),
-            _format_size(cost["bytes_sent"]),
-            _format_size(cost["memory"]),
-        ]
-        done = f"{row['complete']}/{row['complete'] + row['missing']}"
-        texts = [done, str(row["nodes"]), *numbers, f"{row['parameters']:,}", *sizes, _format_duration(cost["seconds"])]
-        table.add_row(*[escape(row[name]) for name in labels], *texts)
+    table = Table(*labels, "done", *_COLUMNS)
+    for names, members in group_by(rows, lambda row: tuple(row[name] for name in labels)).items():
+        figures = []
+        for name, to_text in _COLUMNS.values():
+            known = [row[name] for row in members if row[name] is not None]
+            figures.append(to_text(max(known)) if known else "-")
+        complete = sum(row["complete"] for row in members)
+        table.add_row(*map(escape, names), f"{complete}/{complete + sum(row['missing'] for row in members)}", *figures)
     console.print(table)
     _print_claims(console, experiment)
     _print_engines(console, rows, labels)
     for model, text in dict.fromkeys((row["model"], text) for row in rows for text in row.get("roles", ())):
-        _print_plain(console, f"roles in {model}: {text}")
+        print_plain(console, f"roles in {model}: {text}")
     for text in dict.fromkeys(format_phases(row["phases"]) for row in rows if "phases" in row):
-        _print_plain(console, f"phases: {text}")
+        print_plain(console, f"phases: {text}")
     if any(count > 1 for count in survey["candidates"].values()):
         candidates = ", ".join(f"{name} {count}" for name, count in survey["candidates"].items())
-        _print_plain(console, f"candidates: {candidates}")
+        print_plain(console, f"candidates: {candidates}")
     for reason in survey["not_tried"]:
-        _print_plain(console, f"could not be measured: {reason}")
+        print_plain(console, f"could not be measured: {reason}")
     _print_pending(console, experiment.plan, survey["to_do"], survey["runs"])
     if survey["seconds"] is not None:
         extrapolated = f" ({survey['untimed']} cells extrapolated)" if survey["untimed"] else ""
-        _print_plain(console, f"estimated time: {_format_duration(survey['seconds'])}, plus the report{extrapolated}")
+        print_plain(console, f"estimated time: {_format_duration(survey['seconds'])}, plus the report{extrapolated}")
 
 
 def _print_engines(console: Console, rows: list[dict[str, Any]], labels: list[str]) -> None:
@@ -195,7 +184,7 @@ def _print_engines(console: Console, rows: list[dict[str, Any]], labels: list[st
         for label in labels:
             values = dict.fromkeys(row[label] for row in rows if row["engine"] == engine)
             names += values if len(values) < len({row[label] for row in rows}) else ()
-        _print_plain(console, f"engine {engine}" + (f" [{', '.join(names)}]" if names else ""))
+        print_plain(console, f"engine {engine}" + (f" [{', '.join(names)}]" if names else ""))
 
 
 def _print_claims(console: Console, experiment: Experiment) -> None:
@@ -207,25 +196,29 @@ def _print_claims(console: Console, experiment: Experiment) -> None:
         claimed.setdefault(sentence, {}).update(dict.fromkeys(_describe_stability_limits(objects.algorithm)))
     for sentence, limits in claimed.items():
         stable = f"; stable for eta h < {', '.join(limits)}" if limits else ""
-        _print_plain(console, f"{sentence}{stable}")
+        print_plain(console, f"{sentence}{stable}")
 
 
-def _format_number(value: float | None) -> str:
-    return "-" if value is None else f"{round(value, 12):.4g}"
+def _format_number(value: float) -> str:
+    return f"{round(value, 12):.4g}"
 
 
-def _format_count(value: int | None) -> str:
-    return "-" if value is None else f"{value:,}"
-
-
-def _format_size(value: int | None) -> str:
-    return "-" if value is None else decimal(value)
-
-
-def _format_duration(seconds: float | None) -> str:
-    if seconds is None:
-        return "-"
+def _format_duration(seconds: float) -> str:
     return f"{seconds:.2g} s" if seconds < 99.5 else str(timedelta(seconds=round(seconds)))
+
+
+_COLUMNS: dict[str, tuple[str, Callable[[Any], str]]] = {
+    "nodes": ("nodes", str),
+    "λ2": ("lambda_2", _format_number),
+    "SLEM": ("slem", _format_number),
+    "parameters": ("parameters", "{:,}".format),
+    "sent/round": ("bytes_per_round", decimal),
+    "rounds": ("rounds", "{:,}".format),
+    "sent/run": ("bytes_sent", decimal),
+    "memory/process": ("memory", decimal),
+    "time/run": ("seconds", _format_duration),
+}
+"""Heading -> the field of a cell or of its cost, and its format."""
 
 
 def _describe_claims(algorithm: Algorithm, facts: Facts) -> str:
@@ -242,9 +235,8 @@ def _describe_claims(algorithm: Algorithm, facts: Facts) -> str:
         return f"{format_spec(algorithm.strategy_spec)}: the nodes never communicate"
     numbers = f" and {claims.numbers} number" if claims.numbers else ""
     row = "row" if claims.sends == 1 else "rows"
-    route = {"graph": "over each edge", "complete": "to all others", "server": "to a server, which answers"}[
-        claims.over
-    ]
+    routes = {"graph": "over each edge", "complete": "to all others", "server": "to a server, which answers"}
+    route = routes[claims.over]
     if claims.over == "complete" and claims.messages is not None:
         route = "between some nodes"
     if claims.collective is not None:
@@ -265,12 +257,8 @@ def _describe_stability_limits(algorithm: Algorithm) -> list[str]:
 
 def _print_pending(console: Console, plan: Plan, pending: int, runs: int) -> None:
     if plan.study:
-        _print_plain(console, "This is the first stage. `selection` adds further runs according to its results.")
-    _print_plain(console, f"{pending} of {runs} runs pending. Nothing was run or written.")
-
-
-def _print_plain(console: Console, text: str) -> None:
-    console.print(text, markup=False, highlight=False, soft_wrap=True)
+        print_plain(console, "This is the first stage. `selection` adds further runs according to its results.")
+    print_plain(console, f"{pending} of {runs} runs pending. Nothing was run or written.")
 
 
 # Estimates the cost of a run (steps, rounds, bytes, memory, seconds) from a few real rounds.
@@ -309,6 +297,7 @@ class Measurement:
         engine: The engine, and why it was selected.
         setup: Time to build a run. None: times were not measured.
         step, record, evaluation: Time for one step of all nodes, one record of steps.jsonl, and one evaluation.
+        roles: The roles that Muon or Scion give the parameters; empty for other optimizers.
     """
 
     rounds_per_step: float
@@ -320,6 +309,7 @@ class Measurement:
     step: float = 0.0
     record: float = 0.0
     evaluation: float = 0.0
+    roles: list[str] = field(default_factory=list)
 
     def scale_nodes(self, factor: float) -> Measurement:
         """The cost for `factor` as many nodes."""
@@ -345,12 +335,6 @@ def _mask_numbers(value: object) -> object:
     return 0 if isinstance(value, int | float) and not isinstance(value, bool) else value
 
 
-def _build_path_network(nodes: int) -> dict[str, Any]:
-    """A network that works with most strategies."""
-    parts = {"topology": "gossipsim.network.path", "weights": "gossipsim.network.MetropolisHastings"}
-    return {"nodes": nodes, **{name: finalize_spec(spec) for name, spec in parts.items()}}
-
-
 def measure_run(run: RunSpec, seconds: float | None) -> Measurement | None:
     """Runs rounds for `seconds`, or a single one if None, which gives everything except times.
 
@@ -363,7 +347,10 @@ def measure_run(run: RunSpec, seconds: float | None) -> Measurement | None:
         return None
     max_nodes = max(2, MAX_ROW_BYTES // (facts.optimizer.parameters * facts.optimizer.itemsize))
     if max_nodes < algorithm.nodes:
-        measurement = measure_run(replace(run, network=_build_path_network(max_nodes)), seconds)
+        # A path works with most strategies.
+        parts = {"topology": "gossipsim.network.path", "weights": "gossipsim.network.MetropolisHastings"}
+        network = {"nodes": max_nodes, **{name: finalize_spec(spec) for name, spec in parts.items()}}
+        measurement = measure_run(replace(run, network=network), seconds)
         return None if measurement is None else measurement.scale_nodes(algorithm.nodes / max_nodes)
     from gossipsim.utils.torch_private import import_compiler
 
@@ -410,10 +397,8 @@ def _time_evaluations(
     evaluator = Evaluator(nodes, shards, train, subsets, find_optimum(objects), objects.trainer.local_eval)
     models = 1 + len(select_evaluated_nodes(nodes.world.nodes, objects.trainer.local_eval))
     timed_samples, samples = sum(map(len, shards)), sum(map(len, objects.data.shards))
-    optimality_seconds = (
-        _measure_seconds(lambda: evaluator.optimality(nodes.world.mean(nodes.X)), clock) * samples / timed_samples
-    )
-    record = optimality_seconds + _measure_seconds(lambda: evaluator.distances(nodes.world.mean(nodes.X)), clock)
+    record = _measure_seconds(lambda: evaluator.optimality(nodes.world.mean(nodes.X)), clock) * samples / timed_samples
+    record += _measure_seconds(lambda: evaluator.distances(nodes.world.mean(nodes.X)), clock)
     timed_samples += models * sum(len(x) for x, _ in subsets.values())
     samples += models * sum(len(x) for x, _ in held_out.values())
 
@@ -455,7 +440,6 @@ class Estimator:
         self._seconds = min(SECONDS_PER_KIND, TOTAL_SECONDS / max(kinds, 1)) if timed else None
         self._jobs = jobs
         self._measured: dict[str, Measurement | None] = {}
-        self._roles: dict[str, list[str]] = {}
         self._seconds_spent = 0.0
         self.failures: list[str] = []
 
@@ -466,7 +450,7 @@ class Estimator:
             costs: Return value of :meth:`Algorithm.compute_costs`.
         """
         objects, facts = probe(run)
-        measurement = self._measure(run)
+        measurement = self.measure(run)
         trainer = objects.trainer
         algorithm = objects.algorithm
         if not isinstance(trainer, SupervisedTrainer):
@@ -486,21 +470,12 @@ class Estimator:
         seconds = None
         if measurement.setup is not None:
             work = self._estimate_seconds(trainer, measurement, steps, length) * hosted / algorithm.nodes
-            seconds = measurement.setup + work * self._estimate_slowdown(processes)
+            processes_per_core = count_concurrent_runs(self._jobs, processes) * processes / count_cores()
+            seconds = measurement.setup + work * max(1.0, processes_per_core)
         begun = steps_after_rounds(algorithm.strategy, steps) > 0
         sent = algorithm.count_bytes_sent(facts.optimizer, rounds, begun=begun)
         sent += rows_sent(COLLECTIVE, algorithm.nodes) * row if trainer.merge else 0
         return Cost(steps, rounds, sent, memory, seconds)
-
-    def describe_engine(self, run: RunSpec) -> str | None:
-        """The engine of a run in a single process, and why it is selected; None if the run cannot be measured."""
-        measured = self._measure(run)
-        return None if measured is None else measured.engine
-
-    def describe_roles(self, run: RunSpec) -> list[str]:
-        """The roles that Muon or Scion give the parameters; empty for other optimizers."""
-        self._measure(run)
-        return self._roles.get(compute_cost_key(run), [])
 
     def _estimate_seconds(self, trainer: SupervisedTrainer, measurement: Measurement, steps: int, length: int) -> float:
         unit = 1 if trainer.steps is not None else length
@@ -508,19 +483,17 @@ class Estimator:
         records = 1 + math.ceil(steps / min(trainer.frequencies.values()))
         return steps * measurement.step + records * measurement.record + evaluations * measurement.evaluation
 
-    def _estimate_slowdown(self, processes: int) -> float:
-        """Slowdown if there are more processes than cores."""
-        return max(1.0, count_concurrent_runs(self._jobs, processes) * processes / count_cores())
-
-    def _measure(self, run: RunSpec) -> Measurement | None:
+    def measure(self, run: RunSpec) -> Measurement | None:
+        """The measurement for this kind of run; None if it cannot be measured."""
         key = compute_cost_key(run)
         if key not in self._measured:
             seconds = self._seconds if self._seconds_spent < TOTAL_SECONDS else None
             started = time.perf_counter()
             try:
                 with record_assignments() as assignments:
-                    self._measured[key] = measure_run(run, seconds)
-                self._roles[key] = list(dict.fromkeys(assignment.description for assignment in assignments))
+                    measurement = measure_run(run, seconds)
+                roles = list(dict.fromkeys(assignment.description for assignment in assignments))
+                self._measured[key] = measurement and replace(measurement, roles=roles)
             except Exception as error:  # user code can raise anything; the run itself will report it
                 self._measured[key] = None
                 reason = f"{type(error).__name__}: {' '.join(str(error).split())}"

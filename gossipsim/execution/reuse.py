@@ -44,18 +44,18 @@ class Match:
 def find_matches(plan: Plan, runs: Iterable[RunSpec], experiment: Path) -> dict[RunSpec, Match]:
     """The results that an experiment has for some runs of a plan. The files of its other runs are not read."""
     directories = read_run_directories(experiment)
-    found = {}
+    candidates = {}
     for run in runs:
         form = run if run.key in directories else find_digest_form(run) or run
         stored = read_stored_run(directories[form.key]) if form.key in directories else None
         if stored is not None and stored.key == form.key and stored.status in RESULT_STATES:
-            found[run] = form, stored
-    met = replace(plan, runs=[form for form, _ in found.values()])
+            candidates[run] = form, stored
+    met = replace(plan, runs=[form for form, _ in candidates.values()])
     take_fingerprints(met)
-    examine_stored_runs(met, [stored for _, stored in found.values()])
+    examine_stored_runs(met, [stored for _, stored in candidates.values()])
     return {
         run: Match(stored, explain_mismatch(form, plan.fingerprints.get(form.key), plan.changes.get(form.key), stored))
-        for run, (form, stored) in found.items()
+        for run, (form, stored) in candidates.items()
     }
 
 

@@ -32,7 +32,6 @@ from gossipsim.execution.terminal import open_tolerant_stdout
 from gossipsim.introspection.own_code import OwnCode, iter_class_paths, list_own_folders
 from gossipsim.results import RESULT_STATES, lock_experiment, read_json, write_json
 from gossipsim.spec import allow_only, use_import_path
-from gossipsim.trainers.checkpoints import CheckpointFolder
 from gossipsim.utils.allocator import keep_freed_memory
 from gossipsim.utils.installing import format_install_hint
 
@@ -96,12 +95,8 @@ def submit_runs(
         paths = [Path(path).resolve() for path in experiment.plan.search_paths]
         parts = split_runs(pending, job_count=job_count, runs_per_job=runs_per_job)
         resolved_parts = [[entry.resolved() for entry in part] for part in parts]
-        allow = experiment.plan.allow
-        return (
-            cluster.submit([SlurmJob(directory, part, paths, allow, executor) for part in resolved_parts])
-            if resolved_parts
-            else []
-        )
+        jobs = [SlurmJob(directory, part, paths, experiment.plan.allow, executor) for part in resolved_parts]
+        return cluster.submit(jobs) if jobs else []
 
 
 def split_runs(entries: Sequence[RunEntry], *, job_count: int | None, runs_per_job: int | None) -> list[list[RunEntry]]:
@@ -163,10 +158,7 @@ class SlurmJob:
 
     def _read_progress(self) -> list[bool | list[str]]:
         """The progress of all runs on disk: a result, or names of checkpoints."""
-        return [
-            entry.status() in RESULT_STATES or CheckpointFolder(entry.directory, entry.run.key).names()
-            for entry in self.entries
-        ]
+        return [entry.status() in RESULT_STATES or entry.checkpoints.names() for entry in self.entries]
 
 
 @contextmanager
@@ -248,7 +240,11 @@ class Cluster:
             ConfigError: if Slurm rejects them.
         """
         jobs: list[Job[dict[str, int]]] = []
-        max_size = _read_max_array_size() if self.kind == "slurm" else len(slurm_jobs)
+        max_size = len(slurm_jobs)
+        if self.kind == "slurm":
+            config = _run_slurm_command("scontrol", "show", "config") or ""
+            match = re.search(r"^MaxArraySize\s*=\s*(\d+)", config, re.MULTILINE)
+            max_size = max(1, int(match[1])) if match else 1001  # Slurm's default
         for first in range(0, len(slurm_jobs), max_size):
             jobs += self._submit(slurm_jobs[first : first + max_size])
             write_json(self.folder / "jobs.json", {"executor": self.kind, "jobs": [job.job_id for job in jobs]})
@@ -288,14 +284,6 @@ def _read_job_error(job: Job[dict[str, int]]) -> str | None:
             return None if outcome == "success" else str(message).strip().splitlines()[-1]
         time.sleep(1)
     return "cancelled, or ended by the system"
-
-
-def _read_max_array_size() -> int:
-    """Maximum length of a job array: MaxArraySize of the cluster, by default 1001."""
-    match = re.search(
-        r"^MaxArraySize\s*=\s*(\d+)", _run_slurm_command("scontrol", "show", "config") or "", re.MULTILINE
-    )
-    return max(1, int(match[1])) if match else 1001
 
 
 def _run_slurm_command(*command: str) -> str | None:

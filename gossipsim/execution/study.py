@@ -20,6 +20,8 @@ from gossipsim.config.plan import find_spec_problems
 from gossipsim.config.sweep import get_tuned_path, set_at_path
 from gossipsim.results import Results, Selection
 from gossipsim.results.selection import AUTO_RADIUS
+from gossipsim.spec.formulas import stub_formulas
+from gossipsim.utils.containers import group_by
 
 Method = tuple[str, str, str, str]
 
@@ -75,10 +77,7 @@ def _get_values(run: RunSpec) -> dict[str, Any]:
 
 
 def _group_by_method(runs: Sequence[RunSpec]) -> dict[Method, list[RunSpec]]:
-    groups: dict[Method, list[RunSpec]] = {}
-    for run in runs:
-        groups.setdefault(run.method, []).append(run)
-    return groups
+    return group_by(runs, lambda run: run.method)
 
 
 def _merge(runs: Sequence[RunSpec], added: Sequence[RunSpec]) -> list[RunSpec]:
@@ -124,7 +123,7 @@ def _widen(
             value = f"{AUTO_RADIUS}{number:g}" if isinstance(best, str) else number
             added = [_set_value(run, name, value) for run in runs if _get_values(run)[name] == best]
             part = get_tuned_path(name)[0]
-            if find_spec_problems(part, getattr(added[0], part)):
+            if find_spec_problems(part, stub_formulas(getattr(added[0], part))):
                 continue
             try:
                 return added, *_check_runs(plan, added)

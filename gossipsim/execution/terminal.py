@@ -21,6 +21,7 @@ from rich.console import Console
 
 from gossipsim.spec.locate import UNIX_MODULES
 from gossipsim.utils.allocator import keep_freed_memory
+from gossipsim.utils.write_errors import CannotWrite
 
 P = ParamSpec("P")
 
@@ -63,7 +64,9 @@ def run_app(app: typer.Typer) -> None:
     except OSError as error:
         if output.has_failed():
             raise SystemExit(FAILED) from error
-        if _is_cwd_removed():
+        try:
+            os.getcwd()
+        except OSError:
             typer.echo("the working directory has been removed; change to an existing one", err=True)
             raise SystemExit(BAD_CONFIGURATION) from error
         raise
@@ -159,9 +162,14 @@ def make_console(*, quiet: bool = False, lasting: bool = False) -> Console:
     return console
 
 
+def print_plain(console: Console, text: str, style: str = "") -> None:
+    """Prints text without markup or line breaks."""
+    console.print(text, style=style, markup=False, highlight=False, soft_wrap=True)
+
+
 def print_error(text: str, style: str = "") -> None:
-    """Prints a line on stderr, without markup or line breaks."""
-    Console(stderr=True).print(text, style=style, markup=False, highlight=False, soft_wrap=True)
+    """Prints a line on stderr."""
+    print_plain(Console(stderr=True), text, style)
 
 
 @contextmanager
@@ -174,21 +182,9 @@ def exit_on_known_errors() -> Iterator[None]:
             raise
         typer.echo(NEEDS_UNIX, err=True)
         raise SystemExit(BAD_CONFIGURATION) from error
-    except OSError as error:
-        from gossipsim.results import CannotWrite
-
-        if not isinstance(error, CannotWrite):
-            raise
+    except CannotWrite as error:
         typer.echo(str(error), err=True)
         raise SystemExit(FAILED) from error
-
-
-def _is_cwd_removed() -> bool:
-    try:
-        os.getcwd()
-    except OSError:
-        return True
-    return False
 
 
 def open_tolerant_stdout() -> TextIO:

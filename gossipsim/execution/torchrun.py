@@ -1,17 +1,27 @@
-"""Executes runs on the ranks of a torchrun job."""
+"""Executes runs on the ranks of a torchrun job: all ranks agree on the runs, execute them, and get their results."""
 
 from __future__ import annotations
 
+import atexit
+import hashlib
 import json
 import os
+import shutil
 import signal
 import sys
+import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
+from functools import partial
+from pathlib import Path
 from typing import Any, NoReturn
 
+import torch
+
+from gossipsim.config import ConfigError, RunSpec
+from gossipsim.config.runs import hash_json, to_canonical_json
 from gossipsim.execution.executor import (
     Observer,
     begin_run,
@@ -23,7 +33,7 @@ from gossipsim.execution.executor import (
     simulate_run,
 )
 from gossipsim.execution.experiment import RunEntry
-from gossipsim.results import CannotWrite
+from gossipsim.results import MANIFEST, RESULT_FILES, CannotWrite, Results, load, wrap_write_errors
 from gossipsim.world import (
     Failure,
     PeerLost,
@@ -36,9 +46,22 @@ from gossipsim.world import (
     report_to_torchrun,
     single_thread_mode,
 )
-from gossipsim.world.launcher import Emit
 from gossipsim.world.process_group import shares_torchrun_agent
 from gossipsim.world.rendezvous import TorchrunJob
+
+MAX_LISTED = 5
+"""Maximum number of differences that are listed."""
+
+_OBJECT_PREFIX = "gossipsim.given."
+
+CHUNK_BYTES = 1 << 22
+"""Bytes per message, so that neither memory nor the time of one exchange grows with a file."""
+
+EXPERIMENT_FILES = ("resolved.json", "config.json", "env.json", "results.csv", "report.html")
+"""The files of an experiment that are copied, besides those of its runs."""
+
+Listing = dict[str, tuple[int, str]]
+"""Path within the experiment -> size, and for JSON files their SHA-256. Manifests cover the other files."""
 
 
 class TorchrunExecutor:
@@ -70,7 +93,7 @@ class TorchrunExecutor:
                         if self.rank == 0:
                             begin_run(entry)
                         self.agree(None)  # from here on, the run's directory exists
-                        emit = self._make_forwarder(observer, entry, request)
+                        emit = partial(self._forward, observer, entry, request)
                         status = simulate_run(entry.run, entry.directory, self.transport, emit)
                         self.world.all_gather_text("finished")  # torchrun takes a rank that exits early for successful
                     except (Exception, SystemExit) as error:
@@ -80,16 +103,12 @@ class TorchrunExecutor:
                 if status == "interrupted":
                     raise KeyboardInterrupt
 
-    def _make_forwarder(self, observer: Observer, entry: RunEntry, request: StopRequest) -> Emit:
-        """Forwards messages of a run to the observer, on rank 0 only."""
-
-        def forward(message: dict[str, Any]) -> None:
-            if "stopping" in message:
-                request.grant()
-            elif self.rank == 0:
-                forward_message(observer, entry, message)
-
-        return forward
+    def _forward(self, observer: Observer, entry: RunEntry, request: StopRequest, message: dict[str, Any]) -> None:
+        """Forwards a message of a run to the observer, on rank 0 only."""
+        if "stopping" in message:
+            request.grant()
+        elif self.rank == 0:
+            forward_message(observer, entry, message)
 
     @contextmanager
     def _stop_on_signal(self, entry: RunEntry) -> Iterator[StopRequest]:
@@ -154,7 +173,9 @@ class TorchrunExecutor:
         time.sleep(0.1 * min(self.rank, 10))  # not all ranks at the same time
         patience = 0 if lost.process else self.SECONDS_FOR_OTHER_REPORTS
         cause = self._locate_cause(self._failures.find_cause(Failure.of(lost, self.rank), patience), entry)
-        if (self.rank == 0 or self._must_report(lost)) and entry.status() == "running":
+        # A peer may have reported its error itself before it died.
+        is_unreported = lost.peer is not None and not (lost.process and has_reported_to_torchrun(lost.peer))
+        if (self.rank == 0 or is_unreported) and entry.status() == "running":
             end_run(entry, observer, "failed", cause)
             if lost.process and cause.peer == lost.peer:
                 kill_stuck_process(lost.process)  # torchrun would give it 30 s
@@ -173,8 +194,132 @@ class TorchrunExecutor:
             return replace(failure, rank=failure.peer, node=find_only_node(entry.run, size, failure.peer))
         return locate_failure(failure, entry.run, size)
 
-    def _must_report(self, lost: PeerLost) -> bool:
-        """Whether this rank has to report the death of another, which may have reported its error itself."""
-        if lost.peer is None:
-            return self.rank == 0
-        return not (lost.process and has_reported_to_torchrun(lost.peer))
+
+# All ranks must have planned the same runs.
+
+
+def require_same_runs(world: World, runs: Sequence[RunSpec]) -> None:
+    """Compares the runs of every rank with those of rank 0. Collective.
+
+    Raises:
+        ConfigError: on every rank, naming the first rank that differs, and its settings, files, modules or objects.
+    """
+    descriptions = [run.deciding | {"trainer": run.resolved()["trainer"]} for run in runs]  # with checkpoint_every
+    digests = world.all_gather_text(hash_json(descriptions))
+    differing = [rank for rank, digest in enumerate(digests) if digest != digests[0]]
+    if not differing:
+        return
+    rank = differing[0]
+    texts = world.all_gather_text(to_canonical_json(descriptions) if world.rank in (0, rank) else "")
+    differences = list_differences(json.loads(texts[0]), json.loads(texts[rank]))[:MAX_LISTED]
+    lines = [f"rank {rank} differs from rank 0 in {difference}" for difference in differences]
+    if differing[1:]:
+        lines.append(f"further ranks that differ from rank 0: {', '.join(map(str, differing[1:]))}")
+    raise ConfigError(lines)
+
+
+def list_differences(expected: Sequence[dict[str, Any]], actual: Sequence[dict[str, Any]]) -> list[str]:
+    """The differences in the first run that is not as expected.
+
+    >>> list_differences([{"network": {"nodes": 4}, "seed": 0}], [{"network": {"nodes": 8}, "seed": 0}])
+    ['network.nodes: 8 instead of 4']
+    """
+    if len(expected) != len(actual):
+        return [f"the number of runs: {len(actual)} instead of {len(expected)}"]
+    by_run = (list(_compare_values((), *pair)) for pair in zip(expected, actual, strict=True))
+    return next(filter(None, by_run), [])
+
+
+def _compare_values(path: tuple[str, ...], expected: Any, actual: Any) -> Iterator[str]:
+    if to_canonical_json(expected) == to_canonical_json(actual):
+        return
+    if path in (("files",), ("code",)):
+        noun, expected, actual = "file" if path == ("files",) else "module", expected or {}, actual or {}
+        for name in sorted(name for name in expected | actual if expected.get(name) != actual.get(name)):
+            yield f"the {noun} {name}: it must have the same content on all machines"
+    elif isinstance(expected, dict) and isinstance(actual, dict) and expected.get("class") == actual.get("class"):
+        for name in expected | actual:
+            yield from _compare_values((*path, name), expected.get(name), actual.get(name))
+    elif _OBJECT_PREFIX in json.dumps([expected, actual]):
+        remedy = "; for data that differs by machine, use gossipsim.per_node(function)" if path[-1] == "train" else ""
+        yield f"{'.'.join(path)}: this Python object must have the same code and values on all ranks{remedy}"
+    else:
+        yield f"{'.'.join(path)}: {_format_value(actual)} instead of {_format_value(expected)}"
+
+
+def _format_value(value: Any) -> str:
+    if isinstance(value, dict) and "class" in value:
+        return str(value["class"])
+    return "no value" if value is None else json.dumps(value)
+
+
+# Every rank gets the results that rank 0 has written, with or without a shared file system.
+#
+# A rank that sees rank 0's files reads them in place. Any other rank receives a copy in a temporary folder, which is
+# removed when its process ends. An older experiment at the same path on its own disk is neither read nor changed.
+
+
+def share_results(world: World, results: Results | None) -> Results:
+    """The results of rank 0, on every rank. Collective.
+
+    Args:
+        results: None on all ranks but rank 0.
+
+    Raises:
+        CannotWrite: if the copy cannot be written.
+    """
+    header = results and [str(results.directory.resolve()), _list_files(results), results.report is not None]
+    path, listing, has_report = json.loads(world.broadcast_text(json.dumps(header)))
+    directory = Path(path)
+    is_visible = results is not None or all(
+        _describe_file(directory / name) == tuple(description) for name, description in listing.items()
+    )
+    if not all(world.all_gather_text("visible" if is_visible else "")):
+        directory = directory if is_visible else _create_temporary_folder() / directory.name
+        for name, (size, _) in listing.items():
+            _broadcast_file(world, directory / name, size, stores=not is_visible)
+    return results or replace(load(directory), report=directory / "report.html" if has_report else None)
+
+
+def _list_files(results: Results) -> Listing:
+    paths = [results.directory / name for name in EXPERIMENT_FILES]
+    paths += [run.directory / name for run in results.runs for name in ("run.json", MANIFEST, *RESULT_FILES)]
+    descriptions = {path.relative_to(results.directory).as_posix(): _describe_file(path) for path in paths}
+    return {name: description for name, description in descriptions.items() if description is not None}
+
+
+def _describe_file(path: Path) -> tuple[int, str] | None:
+    """An entry of a :data:`Listing`; None if the file cannot be read."""
+    try:
+        return path.stat().st_size, hashlib.sha256(path.read_bytes()).hexdigest() if path.suffix == ".json" else ""
+    except OSError:
+        return None
+
+
+def _create_temporary_folder() -> Path:
+    folder, owner = Path(tempfile.mkdtemp(prefix="gossipsim-results-")), os.getpid()
+
+    def remove_folder() -> None:
+        if os.getpid() == owner:  # forks inherit this handler
+            shutil.rmtree(folder, ignore_errors=True)
+
+    atexit.register(remove_folder)
+    return folder
+
+
+def _broadcast_file(world: World, path: Path, size: int, *, stores: bool) -> None:
+    """Sends rank 0's file `path` to all ranks. Those that `stores` is set for write it to their own `path`."""
+    with ExitStack() as stack:
+        source = stack.enter_context(path.open("rb")) if world.rank == 0 else None
+        target = None
+        if stores:
+            stack.enter_context(wrap_write_errors(path))
+            path.parent.mkdir(parents=True, exist_ok=True)
+            target = stack.enter_context(path.open("wb"))
+        for start in range(0, size, CHUNK_BYTES):
+            chunk = bytearray(min(CHUNK_BYTES, size - start))
+            if source is not None:
+                source.readinto(chunk)
+            world.transport.broadcast(torch.frombuffer(chunk, dtype=torch.uint8), 0)
+            if target is not None:
+                target.write(chunk)

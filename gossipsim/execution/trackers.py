@@ -10,27 +10,22 @@ import importlib
 import json
 import os
 import shutil
+import textwrap
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import Context
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
-from types import ModuleType, TracebackType
-from typing import IO, TYPE_CHECKING, Any, ClassVar, Protocol
+from types import ModuleType
+from typing import IO, TYPE_CHECKING, Any, Protocol
 
 from gossipsim.results import LABELS, is_finite, safe_name
 from gossipsim.utils.installing import format_install_hint
 
 if TYPE_CHECKING:
-    from gossipsim.execution.experiment import RunEntry
+    from gossipsim.execution.experiment import Experiment, RunEntry
     from gossipsim.world import Failure
-
-
-# Tracks runs: checks and opens trackers, and forwards the records of running runs to them.
-
-TRACKERS = ("tensorboard", "wandb", "trackio")
-"""The trackers. Their modules and packages have the same names."""
 
 RECORD_KINDS = ("steps", "history")
 """Files that are read. At the same step, records of steps.jsonl come first."""
@@ -66,36 +61,14 @@ def _log_in_to_wandb() -> None:
         ) from error
 
 
-def open_trackers(names: Sequence[str], experiment: Path, project: str) -> dict[str, Tracker]:
-    """Opens trackers, whose files are stored in the experiment's directory.
-
-    Args:
-        project: Name of the project in wandb and trackio.
-    """
-
-    opened: dict[str, Tracker] = {}
-    for name in names:
-        if name == "tensorboard":
-            opened[name] = TensorBoard(experiment)
-        else:
-            opened[name] = (Wandb if name == "wandb" else Trackio)(experiment, project)
-    return opened
-
-
 class Log(Protocol):
-    """One run in a tracker."""
+    """One run in a tracker, whose files are in the experiment's directory."""
 
     def record(self, kind: str, step: int, values: Mapping[str, float]) -> None:
-        """Logs the finite numbers of a record of "steps" or "history". Steps never decrease."""
+        """Logs the finite numbers of a record as `steps/<field>` or `history/<metric>`. Steps never decrease."""
 
     def end(self, status: str) -> None:
         """Ends the run, with status complete, diverged, failed or interrupted."""
-
-
-class Tracker(Protocol):
-    """A tool that logs runs."""
-
-    def start(self, entry: RunEntry) -> Log: ...
 
 
 class Tracking:
@@ -104,29 +77,28 @@ class Tracking:
     If a tracker raises an error, it is reported once and the tracker is not used any more. The runs continue.
 
     Args:
-        trackers: Trackers by name.
+        trackers: Names of :data:`TRACKERS`.
         warn: Prints a warning.
     """
 
-    def __init__(self, trackers: Mapping[str, Tracker], warn: Callable[[str], None]) -> None:
-        self._trackers = dict(trackers)
+    def __init__(self, trackers: Sequence[str], experiment: Experiment, warn: Callable[[str], None]) -> None:
+        self._trackers = {name: TRACKERS[name] for name in trackers}
+        self._experiment = experiment
         self._warn = warn
         self._runs: dict[RunEntry, _TrackedRun] = {}
 
     def __enter__(self) -> Tracking:
         return self
 
-    def __exit__(
-        self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         for entry in list(self._runs):
             self.ended(entry, "interrupted", None)
 
     def started(self, entry: RunEntry) -> None:
         tracked = self._runs[entry] = _TrackedRun(GrowingRecords(entry.directory), {})
-        for name, tracker in list(self._trackers.items()):
+        for name, start_log in list(self._trackers.items()):
             with self._disable_on_error(name):
-                tracked.logs[name] = tracker.start(entry)
+                tracked.logs[name] = start_log(self._experiment, entry)
 
     def progressed(self, entry: RunEntry, message: dict[str, Any]) -> None:
         self._forward(self._runs[entry], message["step"])
@@ -207,33 +179,17 @@ class GrowingRecords:
         return [json.loads(line) for line in lines]
 
 
-# TensorBoard event files: `<experiment>/tensorboard/<task>/<model>/<optimizer>/<cell>/seed_<s>`.
+class TensorBoardLog:
+    """Event files in `<experiment>/tensorboard/<task>/<model>/<optimizer>/<cell>/seed_<s>`. A rerun replaces them."""
 
-
-class TensorBoard:
-    """Writes a folder of event files per run. Running it again replaces the folder."""
-
-    def __init__(self, experiment: Path) -> None:
-        self.experiment = experiment
-
-    def start(self, entry: RunEntry) -> TensorBoardRun:
+    def __init__(self, experiment: Experiment, entry: RunEntry) -> None:
         from torch.utils.tensorboard import SummaryWriter
 
-        folder = self.experiment / "tensorboard" / entry.directory.relative_to(self.experiment / "runs")
+        folder = experiment.directory / "tensorboard" / entry.directory.relative_to(experiment.directory / "runs")
         shutil.rmtree(folder, ignore_errors=True)
-        writer = SummaryWriter(folder, flush_secs=10)
-        description = {"key": entry.run.key, **entry.run.resolved()}
-        writer.add_text(
-            "run", f"    {json.dumps(description, indent=2)}".replace("\n", "\n    ")
-        )  # a Markdown code block
-        return TensorBoardRun(writer)
-
-
-class TensorBoardRun:
-    """Scalars `steps/<field>` and `history/<metric>`."""
-
-    def __init__(self, writer: Any) -> None:
-        self._writer = writer
+        self._writer: Any = SummaryWriter(folder, flush_secs=10)
+        description = json.dumps({"key": entry.run.key, **entry.run.resolved()}, indent=2)
+        self._writer.add_text("run", textwrap.indent(description, "    "))  # a Markdown code block
 
     def record(self, kind: str, step: int, values: Mapping[str, float]) -> None:
         for name, value in values.items():
@@ -244,78 +200,55 @@ class TensorBoardRun:
         self._writer.close()
 
 
-# Weights & Biases, and Trackio, which has the same interface. Runs are grouped by cell.
-
 _MAX_NAME_LENGTH = 128  # maximum length of a name in wandb
 
 
-class WandbLike:
-    """Shared part of both. Subclasses define additional arguments of `init` and `finish`."""
+class _WandbLikeLog:
+    """A run in Weights & Biases, or in Trackio, which has the same interface. Runs are grouped by cell."""
 
-    library: ClassVar[str]
-
-    def __init__(self, experiment: Path, project: str) -> None:
-        self.experiment = experiment.resolve()
-        self.project = safe_name(project)
-
-    def start(self, entry: RunEntry) -> WandbLikeRun:
-        self.prepare()
-        module = importlib.import_module(self.library)
+    def __init__(self, library: ModuleType, experiment: Experiment, entry: RunEntry, **options: Any) -> None:
         labels = entry.run.labels
         group = " / ".join(labels[name] for name in LABELS if labels[name] != "default")
         arguments = {
-            "project": self.project,
+            "project": safe_name(experiment.plan.name),
             "name": entry.title[-_MAX_NAME_LENGTH:],
             "group": group[-_MAX_NAME_LENGTH:],
             "config": {**entry.run.resolved(), "swept": entry.run.cell, "labels": dict(labels), "key": entry.run.key},
-            **self.init_arguments(module),
         }
-        run = Context().run(lambda: module.init(**arguments))  # trackio would end the previous run of the same context
-        return WandbLikeRun(run, self)
-
-    def prepare(self) -> None:
-        """Called before the library is imported."""
-
-    def init_arguments(self, module: ModuleType) -> dict[str, Any]:
-        return {}
-
-    def finish_arguments(self, failed: bool) -> dict[str, Any]:
-        return {}
-
-
-class Wandb(WandbLike):
-    """Files under `<experiment>/wandb`; WANDB_MODE=offline needs no network and no account."""
-
-    library = "wandb"
-
-    def init_arguments(self, module: ModuleType) -> dict[str, Any]:
-        settings = module.Settings(silent=True, console="off")  # its console capture would record the progress bars
-        return {"dir": str(self.experiment), "reinit": "create_new", "settings": settings}
-
-    def finish_arguments(self, failed: bool) -> dict[str, Any]:
-        return {"exit_code": int(failed)}
-
-
-class Trackio(WandbLike):
-    """A database in `<experiment>/trackio`, or in the folder TRACKIO_DIR."""
-
-    library = "trackio"
-
-    def prepare(self) -> None:
-        os.environ.setdefault("TRACKIO_DIR", str(self.experiment / "trackio"))  # read when trackio is imported
-
-    def init_arguments(self, module: ModuleType) -> dict[str, Any]:
-        return {"embed": False}
-
-
-class WandbLikeRun:
-    """Metrics `steps/<field>` and `history/<metric>` against optimizer steps."""
-
-    def __init__(self, run: Any, tracker: WandbLike) -> None:
-        self._run, self._tracker = run, tracker
+        # trackio would end the previous run of the same context.
+        self._run = Context().run(library.init, **arguments, **options)
 
     def record(self, kind: str, step: int, values: Mapping[str, float]) -> None:
         self._run.log({f"{kind}/{name}": value for name, value in values.items()}, step=step)
 
+
+class WandbLog(_WandbLikeLog):
+    """Files under `<experiment>/wandb`; WANDB_MODE=offline needs no network and no account."""
+
+    def __init__(self, experiment: Experiment, entry: RunEntry) -> None:
+        wandb = importlib.import_module("wandb")
+        settings = wandb.Settings(silent=True, console="off")  # its console capture would record the progress bars
+        folder = str(experiment.directory.resolve())
+        super().__init__(wandb, experiment, entry, dir=folder, reinit="create_new", settings=settings)
+
     def end(self, status: str) -> None:
-        self._run.finish(**self._tracker.finish_arguments(status not in ("complete", "diverged")))
+        self._run.finish(exit_code=int(status not in ("complete", "diverged")))
+
+
+class TrackioLog(_WandbLikeLog):
+    """A database in `<experiment>/trackio`, or in the folder TRACKIO_DIR."""
+
+    def __init__(self, experiment: Experiment, entry: RunEntry) -> None:
+        os.environ.setdefault("TRACKIO_DIR", str(experiment.directory.resolve() / "trackio"))  # read at the import
+        super().__init__(importlib.import_module("trackio"), experiment, entry, embed=False)
+
+    def end(self, status: str) -> None:
+        self._run.finish()
+
+
+TRACKERS: dict[str, Callable[[Experiment, RunEntry], Log]] = {
+    "tensorboard": TensorBoardLog,
+    "wandb": WandbLog,
+    "trackio": TrackioLog,
+}
+"""The trackers. Their modules and packages have the same names."""

@@ -83,11 +83,8 @@ def _table_to_matrix(table: Columns, square: bool) -> Numbers:
     """The numbers of a table, without a column that names the rows."""
     index = int(_has_index(table, square))
     values = table.values[index:]
-    first_invalid = [
-        (_find_invalid_row(column, table.normalize_cell), column_index)
-        for column_index, column in enumerate(values, index)
-    ]
-    if invalid_cells := [(row, column_index) for row, column_index in first_invalid if row is not None]:
+    invalid_rows = [_find_invalid_row(column, table.normalize_cell) for column in values]
+    if invalid_cells := [(row, column) for column, row in enumerate(invalid_rows, index) if row is not None]:
         row, column_index = min(invalid_cells)
         cell = table.cells(row)[column_index]
         content = f"{table.normalize_cell(cell)!r}" if cell else "missing"

@@ -31,9 +31,8 @@ _HEAD_BYTES = 1 << 16
 
 _NUMBER = r"[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?"
 _SVMLIGHT_LINE = re.compile(rf"\s*{_NUMBER}(?:\s+qid:\d+)?(?:\s+\d+:{_NUMBER})*\s*(?:#.*)?")
-_LOOSE_SVMLIGHT_LINE = re.compile(
-    r"\s*(?:[^\s:#]+)?(?:\s+(?:qid|\d+):[^\s:]+)*\s*(?:#.*)?"
-)  # a label may be missing, or several
+# A label may be missing, or several.
+_LOOSE_SVMLIGHT_LINE = re.compile(r"\s*(?:[^\s:#]+)?(?:\s+(?:qid|\d+):[^\s:]+)*\s*(?:#.*)?")
 _SVMLIGHT_PAIR = re.compile(rf"\s\d+:{_NUMBER}(?=\s|$)")
 
 
@@ -63,13 +62,12 @@ def read_tables(
             contents[role] = read_decompressed(require_file(path))
     sparse = [is_svmlight(content) for content in contents.values()]
     if any(sparse):
+        first = next(iter(files.values()))
         if not all(sparse):
             other = list(files)[sparse.index(not sparse[0])]
-            raise FileError(f"{other}: {files[other]} is in another format than {next(iter(files.values()))}")
+            raise FileError(f"{other}: {files[other]} is in another format than {first}")
         if columns.get("leave_out"):
-            raise FileError(
-                f"leave_out: {next(iter(files.values()))} is in SVMlight's format, without names of columns"
-            )
+            raise FileError(f"leave_out: {first} is in SVMlight's format, without names of columns")
         return _read_svmlight_tables(files, contents, target, groups)
     tables, roles = {}, ColumnRoles(target, groups, **columns)
     for role, path in files.items():
@@ -232,10 +230,9 @@ def _check_svmlight_lines(path: str, content: bytes) -> None:
         if not _SVMLIGHT_LINE.fullmatch(line):
             label, *cells = line.split("#")[0].split()
             if not re.fullmatch(_NUMBER, label):
-                is_multilabel = "," in label or ":" in label
-                problem = (
-                    "one label for each sample is needed" if is_multilabel else "labels must be numbers in this format"
-                )
+                problem = "labels must be numbers in this format"
+                if "," in label or ":" in label:
+                    problem = "one label for each sample is needed"
                 raise FileError(f"{location}: the label is {label!r}; {problem}")
             invalid = next(
                 (cell for cell in cells if not re.fullmatch(rf"(qid:\d+|\d+:{_NUMBER})", cell)), line.strip()
@@ -342,13 +339,11 @@ class ColumnRoles:
 
     def classify_columns(self, table: Columns) -> tuple[list[int], list[int]]:
         """The columns to be read as text (see :meth:`find_text_columns`), and the unused ones."""
+        text_columns = self.find_text_columns(table)
         if self._train_table is None:
-            return self.find_text_columns(table), [table.find(name, "leave_out") for name in self.leave_out or ()]
-        used = [
-            *self.find_text_columns(table),
-            *(_find_matching_column(table, self._train_table, column) for column in self._features),
-        ]
-        return self.find_text_columns(table), [column for column in range(len(table.names)) if column not in used]
+            return text_columns, [table.find(name, "leave_out") for name in self.leave_out or ()]
+        used = text_columns + [_find_matching_column(table, self._train_table, column) for column in self._features]
+        return text_columns, [column for column in range(len(table.names)) if column not in used]
 
     def extract_samples(self, table: Columns) -> Table:
         """The samples of a table. The first call gets the training set."""
@@ -387,12 +382,8 @@ class ColumnRoles:
                 f"target: {table.describe_column(target_column)} of {table.path} only numbers the rows; "
                 f"{table.describe_columns()}"
             )
-        excluded = {
-            target_column,
-            index,
-            *group_columns,
-            *(table.find(name, "leave_out") for name in self.leave_out or ()),
-        }
+        left_out = [table.find(name, "leave_out") for name in self.leave_out or ()]
+        excluded = {target_column, index, *group_columns, *left_out}
         feature_columns = [column for column in range(len(table.values)) if column not in excluded]
         if not feature_columns:
             raise FileError(f"{table.path}: no column is left for the features; {table.describe_columns()}")

@@ -11,14 +11,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from gossipsim.config import ConfigError
-from gossipsim.integrations.node import (
-    FrameworkNode,
-    State,
-    read_state,
-    require_package,
-    warn_synchronization,
-    write_state,
-)
+from gossipsim.integrations.node import FrameworkNode, read_state, require_package, warn_synchronization, write_state
 from gossipsim.own_loop.model_hooks import list_held_models
 
 with require_package("accelerate"):
@@ -122,7 +115,6 @@ class _Checkpoints:
     def __init__(self, accelerator: Accelerator, node: FrameworkNode) -> None:
         self._accelerator = accelerator
         self._node = node
-        self._loaded: State | None = None
 
     def install(self) -> None:
         accelerator = self._accelerator
@@ -148,18 +140,16 @@ class _Checkpoints:
 
     def _read_state(self, _models: object, folder: str) -> None:
         if self._node.is_training:
-            self._loaded = read_state(locate_state(folder, self._accelerator.process_index))
+            self._node.resumed_state = read_state(locate_state(folder, self._accelerator.process_index))
 
     def _call_with_mean(self, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         with self._node.mean_model(method.__name__):
             return method(*args, **options)
 
     def _load_state(self, method: Callable[..., Any], /, *args: Any, **options: Any) -> None:
-        self._loaded = None
+        self._node.resumed_state = None
         method(*args, **options)
-        if self._loaded is not None:
-            self._node.load_state_dict(self._loaded)  # type: ignore[unreachable]  # the hook has set it
-            self._loaded = None
+        self._node.resume()
 
     def _end_training(self, method: Callable[[], None]) -> None:
         self._node.finish()

@@ -71,7 +71,6 @@ class _Gossip:
         super().__init__(**{name: settings.pop(name) for name in LAUNCH_OPTIONS if name in settings})
         self._ddp_options = {"find_unused_parameters": settings.pop("find_unused_parameters", False)}
         self._node = FrameworkNode(settings)
-        self._resumed_state: State | None = None
 
     def __repr__(self) -> str:
         """The Trainer of `pytorch_lightning` refuses all classes of `lightning`, and shows only this text."""
@@ -118,11 +117,6 @@ class _Gossip:
     def _locate_state(self, path: Any, name: str) -> str:
         # Lightning reads numbers from the names of all files next to a checkpoint, so these have a folder.
         return os.path.join(os.path.dirname(path), "gossip", f"{name}.rank{self.global_rank}")
-
-    def _resume(self) -> None:
-        if self._resumed_state is not None:
-            self._node.load_state_dict(self._resumed_state)
-            self._resumed_state = None
 
 
 class GossipStrategy(_Gossip, DDPStrategy):
@@ -233,13 +227,13 @@ class GossipStrategy(_Gossip, DDPStrategy):
     def load_checkpoint(self, checkpoint_path: Any, *args: Any, **options: Any) -> dict[str, Any]:
         checkpoint: dict[str, Any] = super().load_checkpoint(checkpoint_path, *args, **options)
         if self.lightning_module.trainer.state.fn == "fit":
-            self._resumed_state = self._read_state(checkpoint_path, checkpoint.get(STATES_KEY))
+            self._node.resumed_state = self._read_state(checkpoint_path, checkpoint.get(STATES_KEY))
         return checkpoint
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
         super().load_optimizer_state_dict(checkpoint)
         self._node.track(list_attributes(self.lightning_module.trainer.callbacks))
-        self._resume()
+        self._node.resume()
 
 
 class _MeanForValidation(Callback):
@@ -289,7 +283,7 @@ class FabricGossipStrategy(_Gossip, FabricDDPStrategy):
         self._node.start(module, optimizers, ranks=self.world_size, scaler=scaler, owns_loop=False)
         self._unexchanged_modules = [other for other in self._unexchanged_modules if other is not module]
         self._node.track(self._unexchanged_modules)
-        self._resume()
+        self._node.resume()
 
     def setup_optimizer(self, optimizer: Optimizer) -> Optimizer:
         if not self._unexchanged_modules:
@@ -316,12 +310,12 @@ class FabricGossipStrategy(_Gossip, FabricDDPStrategy):
         remainder: dict[str, Any] = super().load_checkpoint(path, state, *args, **options)
         name = remainder.pop(STATES_KEY, None)
         if _has_optimizer(state):
-            self._resumed_state = self._read_state(path, name)
+            self._node.resumed_state = self._read_state(path, name)
         elif not state and name is not None and self._node.is_training:
             remedy = 'to resume, call fabric.load(path, {"model": model, "optimizer": optimizer})'
             warn_caller([f"the ranks' states of {path} are not restored; {remedy}"])
         if self._node.is_training:
-            self._resume()
+            self._node.resume()
         return remainder
 
 

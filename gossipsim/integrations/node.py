@@ -53,6 +53,7 @@ class FrameworkNode:
     Attributes:
         gossip: That of the present or the last training. None before the first.
         is_interrupted: Whether an error has ended it, so that the model has this node's weights.
+        resumed_state: This rank's state in a checkpoint that has been read, until :meth:`resume`.
 
     Raises:
         ConfigError: A setting is unknown, or does not work in a framework.
@@ -63,6 +64,7 @@ class FrameworkNode:
             raise ConfigError(problems)
         self.gossip: Decentralized | None = None
         self.is_interrupted = False
+        self.resumed_state: State | None = None
         self._settings = dict(settings)
         self._scaler: Any = None
         self._own_ranks: Any = None  # the process group within this node
@@ -177,6 +179,12 @@ class FrameworkNode:
         self.gossip.load_state_dict(state["gossip"])
         if self._scaler and state["scaler"]:
             self._scaler.load_state_dict(state["scaler"])
+
+    def resume(self) -> None:
+        """Restores `resumed_state` once, if there is one. Collective."""
+        if self.resumed_state is not None:
+            self.load_state_dict(self.resumed_state)
+            self.resumed_state = None
 
 
 def write_state(state: State, path: str) -> None:

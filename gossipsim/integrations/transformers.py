@@ -18,7 +18,6 @@ from gossipsim.integrations.accelerate import (
 )
 from gossipsim.integrations.node import (
     FrameworkNode,
-    State,
     list_attributes,
     read_state,
     require_package,
@@ -53,13 +52,12 @@ class GossipTrainer(Trainer):
 
     def __init__(self, *args: Any, gossip: Mapping[str, Any] | None = None, **options: Any) -> None:
         self._node = FrameworkNode({} if gossip is None else gossip)
-        self._events = _Events(self, self._node)
         super().__init__(*args, **options)
         # On the instance, so that the methods of subclasses run within the mean too.
         for name in ("evaluate", "predict", "evaluation_loop", "save_model"):
             setattr(self, name, self._wrap_in_mean(getattr(self, name)))
         self.callback_handler.on_save = self._wrap_in_mean(self.callback_handler.on_save)
-        self.callback_handler.callbacks.insert(0, self._events)  # first, so that others end with the mean model
+        self.callback_handler.callbacks.insert(0, _Events(self, self._node))  # first: others end with the mean model
 
     @property
     def gossip(self) -> Decentralized | None:
@@ -86,7 +84,7 @@ class GossipTrainer(Trainer):
         folder = resume_from_checkpoint
         if folder is True:
             folder = get_last_checkpoint(self.args.output_dir)
-        self._events.resumed_state = read_state(locate_state(folder, self.args.process_index)) if folder else None
+        self._node.resumed_state = read_state(locate_state(folder, self.args.process_index)) if folder else None
         try:
             return super().train(resume_from_checkpoint, *args, **options)
         finally:
@@ -124,14 +122,9 @@ class GossipTrainer(Trainer):
 
 
 class _Events(TrainerCallback):
-    """Starts and ends the node.
-
-    Attributes:
-        resumed_state: This rank's state in the checkpoint from which the next training starts.
-    """
+    """Starts and ends the node."""
 
     def __init__(self, trainer: Trainer, node: FrameworkNode) -> None:
-        self.resumed_state: State | None = None
         self._trainer = trainer
         self._node = node
 
@@ -142,8 +135,8 @@ class _Events(TrainerCallback):
             trainer.model, [trainer.optimizer], ranks=ranks, scaler=trainer.accelerator.scaler, owns_loop=True
         )
         self._node.track(list_attributes([trainer, *trainer.callback_handler.callbacks]))
-        if self.resumed_state is not None:
-            self._node.load_state_dict(self.resumed_state)
+        if self._node.resumed_state is not None:
+            self._node.load_state_dict(self._node.resumed_state)
         self._vote = StopVote()
         for callback in trainer.callback_handler.callbacks:
             # With `enable_jit_checkpoint`, each rank would save at the step in which it notices SIGTERM.
@@ -163,7 +156,7 @@ class _Events(TrainerCallback):
         if self._vote.stops_at(state.global_step):
             control.should_save = True
             control.should_training_stop = True
-        self.resumed_state = None  # until now, auto_find_batch_size may have started the training again
+        self._node.resumed_state = None  # until now, auto_find_batch_size may have started the training again
 
     def on_train_end(self, args: Any, state: Any, *_: object, **__: object) -> None:
         has_best_model = args.load_best_model_at_end and state.best_model_checkpoint is not None

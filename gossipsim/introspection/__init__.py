@@ -8,6 +8,5 @@ pyproject.toml therefore list the packages that may import this one, and keep `d
     python_code   the verdict on the purity of a model, a loss or a scheduler
     structure     compares and watches the layers and settings of models
     identity      digests of objects, for the keys of runs; frozen
-    own_code      digests of the user's modules, for the keys of runs; frozen
-    loaded_code   detects that a file differs from its imported module
+    own_code      digests of the user's modules as they were imported, for the keys of runs; frozen
 """

@@ -118,10 +118,8 @@ class _ObjectHasher:
         if id(value) not in self._finished:
             self._in_progress[id(value)] = len(self._in_progress)
             try:
-                self._finished[id(value)] = (
-                    value,
-                    _hash_parts([type(value).__qualname__.encode(), *self._split_value(value, path)]),
-                )
+                parts = [type(value).__qualname__.encode(), *self._split_value(value, path)]
+                self._finished[id(value)] = value, _hash_parts(parts)
             finally:
                 del self._in_progress[id(value)]
         return self._finished[id(value)][1]
@@ -134,9 +132,10 @@ class _ObjectHasher:
         if isinstance(value, dict | types.MappingProxyType):
             return self._hash_entries(value, path)
         if (content := _hash_content(value, self._hash_bytes)) is not None:
-            return [*content, *(self.digest(hook, path) for hook in _list_tensor_hooks(value))]
+            hooks = [hook for table in list_hook_tables(value) if table for hook in table.values()]
+            return [*content, *(self.digest(hook, path) for hook in hooks)]
         if isinstance(value, types.ModuleType):
-            return self._hash_module(value)
+            return [find_stored_path(value.__name__).encode(), *self._hash_own_code(value.__name__)]
         if isinstance(value, types.CodeType):
             return self._hash_code(value, path)
         if (parts := split_wrapper(value)) is not None:
@@ -163,9 +162,8 @@ class _ObjectHasher:
     def _hash_definition(self, value: Any, path: str) -> Iterable[bytes]:
         """A function or class: by name if it can be imported, else by its contents."""
         module, name = getattr(value, "__module__", None) or "builtins", value.__qualname__
-        function = value if isinstance(value, types.FunctionType) else None
         if module != "__main__" and "<" not in name and module in sys.modules and not _is_misnamed(value):
-            return [find_stored_path(module, name).encode(), *self._hash_own_code([f"{module}.{name}"])]
+            return [find_stored_path(module, name).encode(), *self._hash_own_code(f"{module}.{name}")]
         if isinstance(value, type):
             members = {key: member for key, member in vars(value).items() if key not in _IGNORED_CLASS_ATTRIBUTES}
             members = {
@@ -174,11 +172,11 @@ class _ObjectHasher:
             if _is_torch_subclass(value, "optim", "Optimizer"):  # torch wraps `step` when the first instance is created
                 members["step"] = inspect.unwrap(value.step, stop=lambda step: not hasattr(step, "hooked"))  # type: ignore[attr-defined]
             return [self.digest(value.__bases__, path), self._hash_variables(members, path)]
-        if function is None:
+        if not isinstance(value, types.FunctionType):
             return [name.encode()]
         parts = [self.digest(part, path) for part in (value.__code__, value.__defaults__, value.__kwdefaults__)]
-        closure, used = read_closure(function), read_globals(function)
-        used |= _read_settings(function, [*closure.values(), *used.values()])
+        closure, used = read_closure(value), read_globals(value)
+        used |= _read_settings(value, [*closure.values(), *used.values()])
         return [*parts, *(self._hash_variables(variables, path) for variables in (closure, used, vars(value)))]
 
     def _hash_code(self, code: types.CodeType, path: str) -> Iterable[bytes]:
@@ -188,12 +186,9 @@ class _ObjectHasher:
         shape = [code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount, code.co_flags]
         return [code.co_code, *(self.digest(part, path) for part in (constants, *names, shape))]
 
-    def _hash_module(self, module: types.ModuleType) -> Iterable[bytes]:
-        return [find_stored_path(module.__name__).encode(), *self._hash_own_code([module.__name__])]
-
-    def _hash_own_code(self, paths: Iterable[str]) -> list[bytes]:
-        """The parts of the user's own modules that definitions need; empty for installed packages."""
-        code = OwnCode(paths, list_own_folders())
+    def _hash_own_code(self, path: str) -> list[bytes]:
+        """The parts of the user's own modules that a definition needs; empty for installed packages."""
+        code = OwnCode([path], list_own_folders())
         return [f"{name} {sha256}".encode() for name, sha256 in code.digests.items()]
 
     def _hash_state(self, value: object, path: str) -> Iterable[bytes]:
@@ -243,10 +238,6 @@ def _is_torch_subclass(cls: type, module: str, name: str) -> bool:
     return issubclass(cls, getattr(sys.modules.get(f"torch.{module}"), name, ()))
 
 
-def _list_tensor_hooks(value: object) -> list[Any]:
-    return [hook for hooks in list_hook_tables(value) if hooks for hook in hooks.values()]
-
-
 def _hash_content(value: Any, hash_bytes: Callable[[Any], bytes]) -> Iterable[bytes] | None:
     """Type, shape and numbers of arrays and tensors, or the fingerprint of a Hugging Face data set; else None."""
     torch, numpy = sys.modules.get("torch"), sys.modules.get("numpy")
@@ -280,15 +271,8 @@ def _hash_bytes(content: Any) -> bytes:
 def _has_docstring(code: types.CodeType) -> bool:
     """Whether the first constant is a docstring, which Python keeps there."""
     first = code.co_consts[0] if code.co_consts else None
-    return isinstance(first, str) and 0 not in _find_used_constants(code)
-
-
-def _find_used_constants(code: types.CodeType) -> set[int]:
-    return {
-        instruction.arg
-        for instruction in dis.get_instructions(code)
-        if instruction.opcode in dis.hasconst and instruction.arg is not None
-    }
+    used = (instruction.arg for instruction in dis.get_instructions(code) if instruction.opcode in dis.hasconst)
+    return isinstance(first, str) and 0 not in used
 
 
 def _read_settings(function: types.FunctionType, variables: Iterable[Any]) -> dict[str, Any]:

@@ -9,8 +9,8 @@ import functools
 import sys
 import types
 import weakref
-from collections import defaultdict
-from collections.abc import Container, Iterable, Mapping
+from collections import defaultdict, deque
+from collections.abc import Callable, Container, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ MAX_ENTRIES = 10_000
 """Larger lists and dicts are data, and are not searched for references to the model."""
 
 ATOMIC_TYPES = (str, bytes, int, float, complex, type, types.NoneType, types.ModuleType, types.BuiltinFunctionType)
+CONTAINERS = (dict, list, set, deque)
 TENSOR_HOOKS = {
     "_backward_hooks": "register_hook",
     "_post_accumulate_grad_hooks": "register_post_accumulate_grad_hook",
@@ -61,9 +62,8 @@ class ReferenceGraph:
     def find_state(self, root: object) -> set[int]:
         """The mutable objects that a deep copy of `root` contains."""
         immutable = types.FunctionType, weakref.ref, tuple
-        return {
-            key for key in _traverse_graph([id(root)], self._children) if not isinstance(self.objects[key], immutable)
-        }
+        contained = _traverse_graph([id(root)], self._children)
+        return {key for key in contained if not isinstance(self.objects[key], immutable)}
 
     def find_referrers(self, addresses: Iterable[int]) -> set[int]:
         """These objects, and all that refer to one of them."""
@@ -147,7 +147,7 @@ def read_user_globals(function: types.FunctionType) -> dict[str, Any]:
 def read_closure(function: types.FunctionType) -> dict[str, Any]:
     """The variables of enclosing functions that a function uses; None for those without a value yet."""
     cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
-    return {name: cell.cell_contents if _is_filled(cell) else None for name, cell in cells}
+    return {name: _read_cell(cell) for name, cell in cells}
 
 
 def read_globals(function: types.FunctionType) -> dict[str, Any]:
@@ -174,9 +174,75 @@ def _list_global_names(code: types.CodeType) -> list[str]:
     return sorted({step.argval for step in iter_instructions(code) if step.opname in ("LOAD_GLOBAL", "LOAD_NAME")})
 
 
-def _is_filled(cell: types.CellType) -> bool:
+def _read_cell(cell: types.CellType) -> Any:
     try:
-        cell.cell_contents  # noqa: B018  raises where the variable has no value yet
-    except ValueError:
-        return False
-    return True
+        return cell.cell_contents
+    except ValueError:  # the variable has no value yet
+        return None
+
+
+def find_objects(roots: Iterable[Any], enters: Callable[[Any], bool]) -> dict[int, Any]:
+    """The objects that can be reached through those for which `enters` holds, by address."""
+    objects: dict[int, Any] = {}
+    waiting = list(roots)
+    while waiting:
+        value = waiting.pop()
+        if not isinstance(value, ATOMIC_TYPES) and id(value) not in objects and enters(value):
+            objects[id(value)] = value
+            waiting += list_referents(value)
+    return objects
+
+
+def is_user_class(cls: type) -> bool:
+    """Whether a class is defined in a script, a notebook or a module of the user."""
+    file = getattr(sys.modules.get(cls.__module__), "__file__", None)
+    return cls.__module__ == "__main__" or not is_library_code(file)
+
+
+class Snapshot:
+    """What some objects contain directly, to put it back later.
+
+    Unlike copies, restored objects keep their identity, so every reference to them stays valid.
+
+    >>> settings = {"file": None}
+    >>> snapshot = Snapshot([settings])
+    >>> settings["file"] = "open"
+    >>> snapshot.list_additions(), snapshot.restore(), settings
+    (['open'], None, {'file': None})
+    """
+
+    def __init__(self, objects: Iterable[Any]) -> None:
+        self.objects = list(objects)
+        holders = [*self.objects, *(getattr(value, "__dict__", None) for value in self.objects)]
+        self._saved: list[tuple[Any, list[Any]]] = [
+            (holder, _list_entries(holder))
+            for holder in holders
+            if isinstance(holder, CONTAINERS) and len(holder) <= MAX_ENTRIES
+        ]
+
+    def list_additions(self) -> list[Any]:
+        """The values that the objects have gained."""
+        additions = []
+        for holder, entries in self._saved:
+            known = set(map(id, entries))
+            additions += [entry for entry in _list_entries(holder) if id(entry) not in known]
+        return additions
+
+    def restore(self) -> None:
+        """Undoes all changes."""
+        for holder, entries in self._saved:
+            if list(map(id, _list_entries(holder))) == list(map(id, entries)):
+                continue
+            holder.clear()
+            if isinstance(holder, dict):
+                for key, value in zip(entries[: len(entries) // 2], entries[len(entries) // 2 :], strict=True):
+                    holder[key] = value
+            elif isinstance(holder, set):
+                holder.update(entries)
+            else:
+                holder.extend(entries)
+
+
+def _list_entries(holder: Any) -> list[Any]:
+    """For a dict, its keys and then its values."""
+    return [*holder, *holder.values()] if isinstance(holder, dict) else list(holder)

@@ -56,9 +56,8 @@ class Average:
         combine: Combine | None = None,
     ) -> None:
         self._world, self._participants, self._combine = world, participants, combine
-        self._rows, self._payloads = (
-            (message.rows, message.payloads) if isinstance(message, Compressed) else (message, None)
-        )
+        self._rows = message.rows if isinstance(message, Compressed) else message
+        self._payloads = message.payloads if isinstance(message, Compressed) else None
         self._counts = world.count_by_rank(participants)
         self.server = max((rank for rank, count in enumerate(self._counts) if count), default=0)
         self._sum_dtype = get_sum_dtype(self._rows.dtype)

@@ -14,9 +14,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from gossipsim.mixing.edges import EMPTY, Edges
-from gossipsim.mixing.messages import Compressed, receive_rows
+from gossipsim.mixing.messages import Compressed, receive_rows, row_bytes
 from gossipsim.mixing.plan import build_mixing_plan
-from gossipsim.mixing.sparse import Message, Sparse, count_bytes
+from gossipsim.mixing.sparse import Message, Sparse
 from gossipsim.mixing.state import MixState
 from gossipsim.network import Matrix
 from gossipsim.network.clock import Ids
@@ -108,7 +108,8 @@ class Route:
         rows = own.expand(-1, edges.width, -1).index_put(self._slots, available[positions])
         if mix.byzantine is not None:
             self._forge(rows, available, masks)
-        mix.record_messages(self._sent, self._arrived, count_bytes(message))
+        nbytes = row_bytes(message) if isinstance(message, Tensor) else message.nbytes
+        mix.record_messages(self._sent, self._arrived, nbytes)
 
         mask = None
         if masks is not None:

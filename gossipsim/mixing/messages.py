@@ -12,7 +12,7 @@ from torch import Tensor
 
 from gossipsim.caller import ExperimentWarning
 from gossipsim.compression import Compressor, Shapes
-from gossipsim.compression.wire import WireFormat, has_fixed_payload
+from gossipsim.compression.compressor import WireFormat, has_fixed_payload
 from gossipsim.mixing.plan import MixingPlan
 from gossipsim.utils.torch_private import get_version
 from gossipsim.world import IncomingRows, World
@@ -209,7 +209,7 @@ class DecodedRows(IncomingRows):
     """
 
     def __init__(self, payloads: IncomingRows, decode: Callable[[Tensor], Tensor], like: Tensor) -> None:
-        super().__init__(_NO_PEERS, like, [], [])
+        super().__init__(SingleProcessTransport(), like, [], [])
         self._payloads: IncomingRows | None = payloads
         self._decode = decode
 
@@ -218,6 +218,3 @@ class DecodedRows(IncomingRows):
             rows, self._payloads = [self._decode(data) for data in self._payloads.wait()], None
             self._halo = torch.stack(rows) if rows else self._halo
         return super().wait()
-
-
-_NO_PEERS = SingleProcessTransport()

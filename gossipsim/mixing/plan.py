@@ -73,13 +73,9 @@ class MixingPlan:
 
         Sums are equal if a row of W has the same entries as the previous one, as in a complete graph.
         """
-        if dtype not in self._sums:
-            weights = self.weights.astype(str(dtype).removeprefix("torch."))
-            self._sums[dtype] = self._deduplicate_sums(weights)
-        return self._sums[dtype]
-
-    def _deduplicate_sums(self, weights: npt.NDArray[Any]) -> tuple[Sums, Sums]:
-        """The two results of :meth:`sums`, with these weights."""
+        if dtype in self._sums:
+            return self._sums[dtype]
+        weights = self.weights.astype(str(dtype).removeprefix("torch."))
         is_repeated = _find_repeated_sums(self.starts, self.positions, weights)
         rows = np.arange(self.rows)
         degrees = np.diff(self.starts)
@@ -102,6 +98,7 @@ class MixingPlan:
             weights=np.ones(len(repeated_rows), dtype=weights.dtype),
             targets=repeated_rows,
         )
+        self._sums[dtype] = distinct, copies
         return distinct, copies
 
     def on_device(self, dtype: torch.dtype) -> list[torch.Tensor]:
@@ -179,7 +176,6 @@ def build_mixing_plan(W: Matrix, world: World) -> MixingPlan:
 
 
 def _locate(sources: Integers, hosted: range, halo: Integers) -> Integers:
-    """The positions of messages in [hosted rows, received rows]."""
     is_local = (sources >= hosted.start) & (sources < hosted.stop)
     return np.where(is_local, sources - hosted.start, len(hosted) + np.searchsorted(halo, sources))
 
@@ -251,14 +247,9 @@ class Sums:
         return int(np.quantile(spans, 0.9)) + 1
 
     @cached_property
-    def addresses(self) -> tuple[int, int, int, int]:
+    def addresses(self) -> tuple[int, ...]:
         """Addresses of the four arrays."""
-        return (
-            get_address(self.starts),
-            get_address(self.positions),
-            get_address(self.weights),
-            get_address(self.targets),
-        )
+        return tuple(get_address(array) for array in (self.starts, self.positions, self.weights, self.targets))
 
 
 @dataclass(frozen=True)

@@ -114,11 +114,6 @@ Message = Tensor | Compressed | Sparse
 """What the hosted nodes send in one exchange."""
 
 
-def count_bytes(message: Message) -> int | Ids:
-    """The size of one message; of each node's (N,) if they are sparse."""
-    return row_bytes(message) if isinstance(message, Tensor) else message.nbytes
-
-
 def _get_wire_values(entries: Compressed) -> Tensor:
     """What travels of one node's entries: the compressor's payload if it is packed, otherwise the numbers."""
     return entries.rows[0] if entries.packed is None else entries.packed.data[0]

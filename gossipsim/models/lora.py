@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import copy
 import math
+import re
 import warnings
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from gossipsim.given import is_instance
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Positive, PositiveInt
+from gossipsim.utils.sharing import is_peft_model
 
 ADAPTS_TIED_LAYERS = ContextVar("adapts_tied_layers", default=False)
 """Whether the default layers include tied ones, as in stored runs without the correction "tied_lora"."""
@@ -172,12 +175,54 @@ def _find_tied_layers(model: nn.Module) -> list[nn.Module]:
 
 def _find_modules(model: nn.Module, names: Sequence[str]) -> list[nn.Module]:
     """The modules whose dotted names end with one of `names`."""
-
-    def match_modules(name: str) -> Iterator[nn.Module]:
-        return (m for path, m in model.named_modules() if f".{path}".endswith(f".{name}"))
-
-    matches = [list(match_modules(name)) for name in names]
-    for name, modules in zip(names, matches, strict=True):
-        if not modules:
+    modules = []
+    for name in names:
+        matches = [module for path, module in model.named_modules() if f".{path}".endswith(f".{name}")]
+        if not matches:
             raise ValueError(f"LoRA: {type(model).__name__} has no module {name!r}")
-    return [module for modules in matches for module in modules]
+        modules += matches
+    return modules
+
+
+# The adapters of a model, whether they are those of peft or of `LoRA`.
+
+_PEFT_WRAPPERS = re.compile(r"^base_model\.model\.|(?<=\.)(base_layer|original_module|modules_to_save\.[^.]+)\.")
+"""What peft adds to the names of the original model."""
+
+
+class Factors(NamedTuple):
+    """An adapter, which adds `scale` B A to a weight. Further dimensions of convolutions count as columns."""
+
+    A: nn.Parameter
+    B: nn.Parameter
+    scale: float
+
+
+def iter_factors(model: nn.Module) -> Iterator[Factors]:
+    """The adapters of all layers."""
+    for module in model.modules():
+        if isinstance(module, LoRA):
+            yield from map(Factors._make, module.list_factors())
+        elif is_instance(module, "peft.tuners.lora", "LoraLayer"):
+            layer: Any = module
+            for name in layer.active_adapters:
+                if name in layer.lora_embedding_A:
+                    yield Factors(layer.lora_embedding_A[name], layer.lora_embedding_B[name], layer.scaling[name])
+                elif name in layer.lora_A:
+                    yield Factors(layer.lora_A[name].weight, layer.lora_B[name].weight, layer.scaling[name])
+
+
+def freeze_random_factors(model: nn.Module) -> None:
+    """Freezes A in all new adapters; B in those of embeddings, whose A starts at zero."""
+    for A, B, _ in iter_factors(model):
+        (A if A.any() else B).requires_grad_(False)
+
+
+def find_base_names(model: nn.Module) -> dict[str, str]:
+    """Maps names in `state_dict()` to those in the model without its adapters, which have none."""
+    if isinstance(model, LoRA):
+        return model.base_names()
+    if not is_peft_model(model):
+        return {name: name for name in model.state_dict()}
+    names = (name for name in model.state_dict() if name.startswith("base_model.model.") and ".lora_" not in name)
+    return {name: _PEFT_WRAPPERS.sub("", name) for name in names}

@@ -54,13 +54,10 @@ class LogNormal:
         self.median, self.sigma = median, sigma
 
     def of_nodes(self, steps: Ids, rng: np.random.Generator) -> Seconds:
-        return self._draw_values(len(steps), rng)
+        return rng.lognormal(math.log(self.median), self.sigma, len(steps))
 
     def of_edges(self, senders: Ids, receivers: Ids, exchange: int, rng: np.random.Generator) -> Seconds:
-        return self._draw_values(len(senders), rng)
-
-    def _draw_values(self, count: int, rng: np.random.Generator) -> Seconds:
-        return rng.lognormal(math.log(self.median), self.sigma, count)
+        return rng.lognormal(math.log(self.median), self.sigma, len(senders))
 
 
 @checked
@@ -192,15 +189,13 @@ class Stragglers:
 
     def of_nodes(self, steps: Ids, rng: np.random.Generator) -> Seconds:
         seconds = self._base.of_nodes(steps, rng)
-        slow = self._select_stragglers(len(steps)) & (rng.random(len(steps)) < self._probability)
-        return np.where(slow, self._slowdown * seconds, seconds)
-
-    def _select_stragglers(self, nodes: int) -> Mask:
         if self._nodes is None:
-            return _draw_stragglers(nodes, 1.0 if self._fraction is None else self._fraction, self._seed)
-        slow = np.zeros(nodes, dtype=bool)
-        slow[list(self._nodes)] = True
-        return slow
+            stragglers = _draw_stragglers(len(steps), 1.0 if self._fraction is None else self._fraction, self._seed)
+        else:
+            stragglers = np.zeros(len(steps), dtype=bool)
+            stragglers[list(self._nodes)] = True
+        slow = stragglers & (rng.random(len(steps)) < self._probability)
+        return np.where(slow, self._slowdown * seconds, seconds)
 
 
 def to_node_model(name: str, value: float | NodeModel) -> NodeModel:

@@ -132,7 +132,9 @@ def _read_edge_list(path: str, text: str) -> Edges:
     cells = _Cells.from_text(path, text)
     columns = _find_columns(cells)
     entries = [_read_endpoints(cells, row, columns) for row in range(columns.start, len(cells.rows))]
-    notes = _note_weight_column(cells, columns) or _note_weights(re.findall(_WEIGHT_ATTRIBUTE, text))
+    weight = columns.weight
+    weights = [row[weight] for row in cells.rows[columns.start :] if weight is not None and len(row) > weight]
+    notes = _note_weights(weights) or _note_weights(re.findall(_WEIGHT_ATTRIBUTE, text))
     if _starts_with_node_count(entries):
         notes.append(f"line {cells.lines[columns.start]} is read as the number of nodes; if it is a node, move it down")
         entries, columns = entries[1:], replace(columns, start=columns.start + 1)
@@ -232,14 +234,10 @@ def _count_heading_rows(rows: Sequence[Sequence[str]]) -> int:
     for row, cells in enumerate(rows[:_MAX_HEADING_ROWS]):
         below = rows[row + 1 :]
         words = [cell.lower().replace(" ", "") for cell in cells]
-        names_both_ends = any(word in words for word in _SENDER_HEADINGS) and any(
-            word in words for word in _RECEIVER_HEADINGS
-        )
+        names_both_ends = all({*words} & {*headings} for headings in (_SENDER_HEADINGS, _RECEIVER_HEADINGS))
         if names_both_ends and not any(cell in cells for other in below for cell in other if cell):
             return row + 1
-        is_edge = (
-            row > 0 and _has_only(cells, numbers=True) and _has_only(rows[0], numbers=True)
-        )  # below nodes or their count
+        is_edge = row > 0 and _has_only([*rows[0], *cells], numbers=True)  # below nodes or their count
         is_pair = len(cells) == 2 and _is_heading_pair(words) and not is_edge
         if is_pair and not any(cell in other for other in below for cell in cells):
             return row + 1
@@ -276,12 +274,6 @@ def _has_weights(edges: Sequence[Sequence[str]]) -> bool:
     return None not in values and (ones or any(value is not None and value % 1 for value in values))
 
 
-def _note_weight_column(cells: _Cells, columns: _Columns) -> list[str]:
-    if columns.weight is None:
-        return []
-    return _note_weights(row[columns.weight] for row in cells.rows[columns.start :] if len(row) > columns.weight)
-
-
 def _note_weights(weights: Iterable[str]) -> list[str]:
     if len(set(weights)) < 2:
         return []
@@ -313,16 +305,13 @@ def detect_format(content: bytes) -> str | None:
     >>> detect_format(b"graph [\\n  node [\\n"), detect_format(b"0 1\\n1 2\\n")
     ('GML', None)
     """
+    start = content[:_DETECTION_BYTES]
     try:
-        text = (
-            decode_text(content[:_DETECTION_BYTES])
-            if not content.startswith(b"%%MatrixMarket")
-            else content[:_DETECTION_BYTES].decode("latin-1")
-        )
+        text = start.decode("latin-1") if start.startswith(b"%%MatrixMarket") else decode_text(start)
     except ValueError:
         return None
     matches = (
-        name for name, start in _FORMAT_PATTERNS.items() if re.match(r"\s*" + start, text, re.IGNORECASE | re.DOTALL)
+        name for name, form in _FORMAT_PATTERNS.items() if re.match(r"\s*" + form, text, re.IGNORECASE | re.DOTALL)
     )
     return next(matches, "METIS" if len(content) > 3 and _is_metis(content) else None)
 

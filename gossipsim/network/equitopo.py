@@ -29,6 +29,7 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy import sparse
 
+from gossipsim.network.pairwise import match_greedily
 from gossipsim.network.spectrum import Matrix, add_self_weights, as_matrix, edges_to_matrix
 from gossipsim.network.topologies import DiGraph, Graph, build_directed, build_undirected
 from gossipsim.spec import checked
@@ -57,7 +58,7 @@ class DEquiStatic:
     period = 1
 
     def __init__(self, n: PositiveInt, M: PositiveInt | None = None, seed: int = 0) -> None:
-        self.n, self.hops = n, _draw_hops(n, _ceil_log2(n) if M is None else M, seed)
+        self.n, self.hops = n, _draw_hops(n, M, seed)
 
     def graph(self, round: int) -> DiGraph:  # noqa: A002  the protocol's name
         """The directed graph, the same in every round."""
@@ -88,7 +89,7 @@ class UEquiStatic:
     period = 1
 
     def __init__(self, n: PositiveInt, M: PositiveInt | None = None, seed: int = 0) -> None:
-        self.n, self.hops = n, _draw_hops(n, _ceil_log2(n) if M is None else M, seed)
+        self.n, self.hops = n, _draw_hops(n, M, seed)
 
     def graph(self, round: int) -> Graph:  # noqa: A002  the protocol's name
         """The graph, the same in every round."""
@@ -194,18 +195,12 @@ class OUEquiDyn:
         return _pair_greedily(self.n, self.hops[rng.integers(len(self.hops))], int(rng.integers(self.n)))
 
 
-def _ceil_log2(n: int) -> int:
-    return max(1, (n - 1).bit_length())
-
-
-def _draw_hops(n: int, count: int, seed: int) -> list[int]:
-    """`count` random numbers from 1 to n - 1, redrawn until they connect all nodes; none for a single node."""
-    if n == 1:
-        return []
-    hops: list[int] = []
+def _draw_hops(n: int, M: int | None, seed: int) -> list[int]:
+    """M, or else ceil(log2 n), random numbers from 1 to n - 1, redrawn until they connect all nodes."""
+    hops: list[int] = []  # enough for a single node
     attempt = 0
     while math.gcd(n, *hops) > 1:
-        hops = draws(seed, "equitopo", attempt).integers(1, n, size=count).tolist()
+        hops = draws(seed, "equitopo", attempt).integers(1, n, size=M or (n - 1).bit_length()).tolist()
         attempt += 1
     return hops
 
@@ -229,14 +224,8 @@ def _average_basis(n: int, hops: list[int]) -> Matrix:
 
 def _pair_greedily(n: int, hop: int, first: int) -> list[tuple[int, int]]:
     """Pairs the nodes greedily, starting with `first`: each with the one `hop` further if both are still free."""
-    unpaired = [True] * n
-    pairs = []
-    for node in itertools.chain(range(first, n), range(first)):
-        other = (node + hop) % n
-        if unpaired[node] and unpaired[other]:
-            unpaired[node] = unpaired[other] = False
-            pairs.append((node, other))
-    return pairs
+    nodes = itertools.chain(range(first, n), range(first))
+    return match_greedily(n, ((node, (node + hop) % n) for node in nodes))
 
 
 def _compute_expected_slem(eigenvalues: NDArray[np.float64]) -> float:

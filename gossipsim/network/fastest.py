@@ -65,7 +65,7 @@ class FMMC:
 
 def _build_fastest_matrix(graph: Graph, name: str, *, nonnegative: bool) -> Matrix:
     A = graph_to_adjacency(graph)
-    require_undirected(A, name, "gossipsim.network.MetropolisHastings")
+    require_undirected(A, name)
     upper = sparse.triu(A, format="coo")
     i, j, n = upper.row, upper.col, A.shape[0]
     if len(i) == 0:
@@ -81,7 +81,10 @@ def _build_fastest_matrix(graph: Graph, name: str, *, nonnegative: bool) -> Matr
 
 def _solve_weights(name: str, i: NDArray[np.int32], j: NDArray[np.int32], n: int, *, nonnegative: bool) -> Vector:
     """The optimal weights of the edges (i, j)."""
-    cp: Any = _import_cvxpy(name)
+    try:
+        cp: Any = importlib.import_module("cvxpy")
+    except ImportError as error:
+        raise ValueError(f"{name} needs cvxpy, which is not installed: {format_install_hint('cvxpy')}") from error
     edges = np.arange(len(i))
     ones = np.ones(len(i))
     incidence = sparse.csr_array((np.concatenate([ones, -ones]), (np.tile(edges, 2), np.concatenate([i, j]))))
@@ -100,10 +103,3 @@ def _solve_weights(name: str, i: NDArray[np.int32], j: NDArray[np.int32], n: int
     if w.value is None:
         raise ValueError(f"{name}: the solver found no weights for this graph of {n} nodes: {problem.status}")
     return np.asarray(w.value, dtype=np.float64)
-
-
-def _import_cvxpy(name: str) -> Any:
-    try:
-        return importlib.import_module("cvxpy")
-    except ImportError as error:
-        raise ValueError(f"{name} needs cvxpy, which is not installed: {format_install_hint('cvxpy')}") from error

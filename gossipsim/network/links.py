@@ -23,7 +23,7 @@ from typing import Any, Literal, TypedDict
 import numpy as np
 from scipy import sparse
 
-from gossipsim.network.clock import Clock, EdgeModel, Ids, Mask, NodeModel, Seconds, list_endpoints
+from gossipsim.network.clock import Clock, EdgeModel, Ids, Mask, NodeModel, list_endpoints
 from gossipsim.network.durations import PerEdge, check_size, to_bandwidth_model, to_edge_model, to_node_model
 from gossipsim.network.spectrum import Matrix, as_matrix
 from gossipsim.spec import checked
@@ -34,7 +34,6 @@ from gossipsim.utils.streams import draw_by_key, draws
 Renormalise = Literal["receiver", "sender"]
 
 _ROUNDING = 1e-12
-_BOTH_SUMS = frozenset({"row_stochastic", "column_stochastic"})
 
 
 class Absence(TypedDict, total=False):
@@ -198,7 +197,8 @@ class Links:
                     "a node that rejoins keeps its old parameters; strategies that average only gradients never "
                     "re-synchronize it"
                 )
-        elif self.loses and (broken_sums := _BOTH_SUMS - self._find_preserved_sums(symmetric=certificate["symmetric"])):
+        elif self.loses and not (certificate["symmetric"] and (self.symmetric or not self.drops)):
+            broken_sums = {"column_stochastic" if self.renormalise == "receiver" else "row_stochastic"}
             if {"column_stochastic", "row_stochastic"} & needs:
                 broken_sums &= needs
             if "column_stochastic" in broken_sums and certificate["column_stochastic"]:
@@ -210,12 +210,6 @@ class Links:
                     "missing messages change the row sums of W, so parameters change even if all nodes agree; use a "
                     'push-sum method, or set renormalise to "receiver"'
                 )
-
-    def _find_preserved_sums(self, *, symmetric: bool) -> frozenset[str]:
-        """The sums of W that drops and absences preserve."""
-        if symmetric and (self.symmetric or not self.drops):
-            return _BOTH_SUMS
-        return frozenset({"row_stochastic" if self.renormalise == "receiver" else "column_stochastic"})
 
     def clock(self, nodes: int, seed: int) -> Clock | None:
         """The clock of a run; None if time is not simulated."""
@@ -272,11 +266,9 @@ class Links:
         off_graph = edges[positions] != pairs
         if off_graph.any():
             numbers[off_graph] = draw_by_key(seed, f"links {round}", pairs[off_graph])
-        delivered: Mask = numbers >= self._get_drop_probabilities(senders, receivers)
+        drop = self._drop.matrix[senders, receivers] if isinstance(self._drop, PerEdge) else self._drop
+        delivered: Mask = numbers >= drop
         return delivered
-
-    def _get_drop_probabilities(self, senders: Ids, receivers: Ids) -> float | Seconds:
-        return self._drop.matrix[senders, receivers] if isinstance(self._drop, PerEdge) else self._drop
 
     def _number_pairs(self, receivers: Ids, senders: Ids, n: int) -> Ids:
         """A number for each pair of nodes, the same for both directions if `symmetric`."""
@@ -286,7 +278,6 @@ class Links:
 
 
 def _check_drop(drop: float | PerEdge, *, symmetric: bool) -> float | PerEdge:
-    """Validates `drop`."""
     if isinstance(drop, PerEdge):
         if drop.matrix.max() >= 1:
             raise ValueError(f"drop must lie in [0, 1), got {drop.matrix.max():g}")
@@ -316,7 +307,6 @@ def _check_absence(entry: Absence) -> Absence:
 
 
 def _check_churn(churn: Churn) -> Churn:
-    """Validates `churn`."""
     if not isinstance(churn, dict) or set(churn) != set(Churn.__annotations__):
         raise ValueError(f'churn must be {{"leave": probability, "back": probability}}, got {churn!r}')
     for key, value in churn.items():

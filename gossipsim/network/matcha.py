@@ -49,12 +49,8 @@ _X = TypeVar("_X")
 _Eigenvalues = tuple[_Dense, Callable[[_Dense], _Dense]]
 """Eigenvalues of sum_j p_j L_j, and a function that returns the gradient by p of a weighted sum of them."""
 
-_SMOOTHING = (
-    1e-1,
-    1e-2,
-    1e-3,
-    1e-4,
-)  # of lambda_2, relative to the mean eigenvalue; each starts at the last solution
+# Of lambda_2, relative to the mean eigenvalue. Each starts at the last solution.
+_SMOOTHING = (1e-1, 1e-2, 1e-3, 1e-4)
 _CONSTANT_SHIFT = 2.0  # added to every entry of a Laplacian it moves the constant vector's eigenvalue from 0 to 2 n
 _DIGITS = 6  # of probabilities and alpha, to hide rounding errors of LAPACK
 
@@ -342,9 +338,8 @@ def _find_lowest_eigenpairs(N: Matrix, preconditioners: list[Any]) -> tuple[_Den
         eigenpairs = [
             lobpcg(N, guess, M=M, Y=constant, largest=False, tol=1e-8, maxiter=_LOBPCG_STEPS) for M in preconditioners
         ]
-    return np.linalg.qr(np.hstack([vectors for _, vectors in eigenpairs]))[0], min(
-        float(values[0]) for values, _ in eigenpairs
-    )
+    basis, _ = np.linalg.qr(np.hstack([vectors for _, vectors in eigenpairs]))
+    return basis, min(float(values[0]) for values, _ in eigenpairs)
 
 
 def _build_shifted_inverse(N: Matrix) -> Any:

@@ -41,7 +41,7 @@ from gossipsim.network.spectrum import (
     exact_after,
     spectrum,
 )
-from gossipsim.network.topologies import Graph, number_nodes
+from gossipsim.network.topologies import Graph, build_directed, build_undirected, number_nodes
 from gossipsim.network.weights import MetropolisHastings, Own, Weights, graph_to_adjacency
 from gossipsim.spec.topologies import PACKAGE, find_topology_family
 
@@ -204,10 +204,11 @@ class Network:
             "spectral_gap": 1 - self._slem,
         }
         if varying:
+            matrices = [self.matrix(r) for r in self._rounds]
             certificate["slem_period"] = self._slem_period
-            certificate["slem_rounds"] = self._slem_rounds
+            certificate["slem_rounds"] = [contraction([W]) for W in matrices]
             if self.nodes <= MAX_NODES_EXACT:
-                certificate["exact_after"] = self._exact_after
+                certificate["exact_after"] = exact_after(matrices) if self._slem_period == 0 else None
         if self.period is None:
             certificate["rounds_examined"] = len(self._rounds)
         if self._expected_slem is not None:
@@ -275,19 +276,11 @@ class Network:
         return spectrum(self.matrix(0))
 
     @cached_property
-    def _slem_rounds(self) -> list[float]:
-        return [contraction([self.matrix(r)]) for r in self._rounds]
-
-    @cached_property
     def _slem_period(self) -> float:
         if self.period == 1:
             return self._spectrum.slem
         product = contraction([self.matrix(r) for r in self._rounds])
         return 0.0 if product < TOLERANCE else product
-
-    @property
-    def _exact_after(self) -> int | None:
-        return exact_after([self.matrix(r) for r in self._rounds]) if self._slem_period == 0 else None
 
     @property
     def _slem(self) -> float:
@@ -389,7 +382,10 @@ class Network:
         )
 
     def _describe_not_contracting(self) -> list[str]:
-        if self._is_primitive() or min(self._slem_period, self._expected_slem or 1) < 1 - 1e-12:
+        # With W >= 0 and a positive diagonal, long products contract even if one period does not.
+        if self._has_property("nonnegative") and all((self.matrix(r).diagonal() > 0).all() for r in self._rounds):
+            return []
+        if min(self._slem_period, self._expected_slem or 1) < 1 - 1e-12:
             return []
         lazy = f"use {PACKAGE}Lazy, or weights with a positive diagonal such as {PACKAGE}MetropolisHastings"
         if self._has_property("nonnegative"):
@@ -397,12 +393,6 @@ class Network:
         else:
             cause = "negative weights amplify differences"
         return [self._describe_field("weights") + f" does not contract (slem = {self._slem:.6g} >= 1): {cause}; {lazy}"]
-
-    def _is_primitive(self) -> bool:
-        """Whether long products contract although one period does not: true for W >= 0 with a positive diagonal."""
-        return self._has_property("nonnegative") and all(
-            bool((self.matrix(r).diagonal() > 0).all()) for r in self._rounds
-        )
 
     # --- building and caching ---
 
@@ -509,13 +499,9 @@ def check_growth(path: str, params: Mapping[str, object], nodes: int) -> None:
 
 def _suggest_topology(generator: str, graph: Graph, nodes: int) -> str | None:
     """The function of this package to suggest if a networkx `generator` returned a graph of another size."""
-    suggested = find_topology_family(generator)
-    return suggested.in_package if suggested and generator != suggested.in_package else _recognize_shape(graph, nodes)
-
-
-def _recognize_shape(graph: Graph, nodes: int) -> str | None:
-    """The function of this package to suggest for a graph whose generator is unknown, by its shape."""
-    count = graph.number_of_nodes()
+    if (family := find_topology_family(generator)) and generator != family.in_package:
+        return family.in_package
+    count = graph.number_of_nodes()  # the generator is unknown, so the shape decides
     if count == nodes + 1 and max(dict(graph.degree).values()) == nodes and graph.number_of_edges() == nodes:
         return "star"
     if nodes < 64 and count == 1 << nodes and graph.number_of_edges() * 2 == nodes * count:
@@ -556,10 +542,8 @@ def _format_near_one(total: float) -> str:
 
 def _normalize_graph(graph: Graph, numbers: dict[Hashable, int]) -> Graph:
     """The graph with renumbered nodes, without self-loops, duplicate edges and attributes."""
-    simple: Graph = nx.DiGraph() if graph.is_directed() else nx.Graph()
-    simple.add_nodes_from(range(len(numbers)))
-    simple.add_edges_from((numbers[u], numbers[v]) for u, v in graph.edges() if u != v)
-    return simple
+    build = build_directed if graph.is_directed() else build_undirected
+    return build(len(numbers), ((numbers[u], numbers[v]) for u, v in graph.edges() if u != v))
 
 
 def _find_stray_entry(W: Matrix, graph: Graph) -> tuple[int, int] | None:

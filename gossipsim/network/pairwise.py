@@ -16,6 +16,7 @@ Theory, 2006.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from typing import Any
 
 import networkx as nx
@@ -106,14 +107,19 @@ class PairwiseGossip:
             return build_undirected(self.n, ())
         if not self.maximal:
             return build_undirected(self.n, [self._edges[rng.integers(len(self._edges))]])
-        unpaired = [True] * self.n
-        pairs = []
-        for index in rng.permutation(len(self._edges)).tolist():
-            i, j = self._edges[index]
-            if unpaired[i] and unpaired[j]:
-                unpaired[i] = unpaired[j] = False
-                pairs.append((i, j))
-        return build_undirected(self.n, pairs)
+        shuffled = (self._edges[index] for index in rng.permutation(len(self._edges)).tolist())
+        return build_undirected(self.n, match_greedily(self.n, shuffled))
+
+
+def match_greedily(n: int, edges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+    """The edges whose ends are both still free, in order."""
+    unpaired = [True] * n
+    pairs = []
+    for i, j in edges:
+        if unpaired[i] and unpaired[j]:
+            unpaired[i] = unpaired[j] = False
+            pairs.append((i, j))
+    return pairs
 
 
 def build_base_graph(family: str, graph: str | Graph, n: int) -> Graph:

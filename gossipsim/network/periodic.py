@@ -34,9 +34,20 @@ from gossipsim.spec.signature import records_arguments
 _Round = dict[tuple[int, int], float]
 
 
+class _Periodic:
+    def __init__(self, n: int, rounds: list[_Round]) -> None:
+        self.n = n
+        self._rounds = rounds or [{}]
+        self.period = len(self._rounds)
+
+    def graph(self, round: int) -> Graph:  # noqa: A002  the protocol's name
+        """The graph of one round; `round` counts from 0."""
+        return build_undirected(self.n, self._rounds[round % self.period])
+
+
 @checked
 @records_arguments
-class HyperHypercube:
+class HyperHypercube(_Periodic):
     """The k-peer hyper-hypercube graph: exact mean after one period, for n without prime factors above k + 1.
 
     Requires Metropolis-Hastings weights, the default.
@@ -60,18 +71,12 @@ class HyperHypercube:
                 f"hyper_hypercube: every prime factor of n must be at most k + 1 = {k + 1}, got n = {n}, which {prime} "
                 f"divides; use k >= {prime - 1}, or gossipsim.network.BaseGraph, which supports every n"
             )
-        self.n = n
-        self._rounds = _build_hyper_hypercube(range(n), k) or [{}]
-        self.period = len(self._rounds)
-
-    def graph(self, round: int) -> Graph:  # noqa: A002  the protocol's name
-        """The graph of one round; `round` counts from 0."""
-        return build_undirected(self.n, self._rounds[round % self.period])
+        super().__init__(n, _build_hyper_hypercube(range(n), k))
 
 
 @checked
 @records_arguments
-class BaseGraph:
+class BaseGraph(_Periodic):
     """The Base-(k+1) graph: exact mean after one period for every n, with at most `k` neighbors per round.
 
     Defines its own W. With other weights the mean is not exact.
@@ -88,13 +93,7 @@ class BaseGraph:
     """
 
     def __init__(self, n: PositiveInt, k: PositiveInt = 1) -> None:
-        self.n = n
-        self._rounds = _build_base_rounds(range(n), k) or [{}]
-        self.period = len(self._rounds)
-
-    def graph(self, round: int) -> Graph:  # noqa: A002  the protocol's name
-        """The graph of one round; `round` counts from 0."""
-        return build_undirected(self.n, self._rounds[round % self.period])
+        super().__init__(n, _build_base_rounds(range(n), k))
 
     def matrix(self, round: int) -> Matrix:  # noqa: A002
         """W (n, n) of one round, symmetric and doubly stochastic."""
@@ -103,7 +102,7 @@ class BaseGraph:
 
 @checked
 @records_arguments
-class SimpleBaseGraph:
+class SimpleBaseGraph(_Periodic):
     """The simple Base-(k+1) graph. :class:`BaseGraph` never has a longer period.
 
     Defines its own W.
@@ -120,13 +119,7 @@ class SimpleBaseGraph:
     """
 
     def __init__(self, n: PositiveInt, k: PositiveInt = 1) -> None:
-        self.n = n
-        self._rounds = _build_simple_base_rounds(range(n), k) or [{}]
-        self.period = len(self._rounds)
-
-    def graph(self, round: int) -> Graph:  # noqa: A002  the protocol's name
-        """The graph of one round; `round` counts from 0."""
-        return build_undirected(self.n, self._rounds[round % self.period])
+        super().__init__(n, _build_simple_base_rounds(range(n), k))
 
     def matrix(self, round: int) -> Matrix:  # noqa: A002
         """W (n, n) of one round, symmetric and doubly stochastic."""
@@ -154,7 +147,7 @@ def _build_simple_base_rounds(nodes: Sequence[int], k: int) -> list[_Round]:
     part_nodes = [list(itertools.chain(*blocks)) for blocks in parts]
     part_schedules = [_build_hyper_hypercube(members, k) for members in part_nodes]
     block_schedules = [_merge_schedules([_build_hyper_hypercube(block, k) for block in blocks]) for blocks in parts]
-    rounds = [_merge_rounds(part_schedules, [time] * len(parts)) for time in range(len(part_schedules[0]))]
+    rounds = _merge_schedules(part_schedules)
     for time in range(1 + len(block_schedules[0])):
         # Part t lends at time t and averages within its blocks afterwards; the last part does not lend.
         finished = min(time, last)
@@ -200,7 +193,7 @@ def _build_clique(members: Sequence[int]) -> _Round:
 
 
 def _merge_schedules(schedules: list[list[_Round]]) -> list[_Round]:
-    """Runs schedules of equal length on disjoint nodes in parallel."""
+    """Runs schedules on disjoint nodes in parallel, for as long as the first one takes."""
     return [_merge_rounds(schedules, [time] * len(schedules)) for time in range(len(schedules[0]))]
 
 

@@ -225,11 +225,8 @@ class GraphByRound:
 def _build_topology(topology: Any, nodes: int, seed: int) -> Any:
     """A topology from its name, its class path, or a function of the number of nodes."""
     if isinstance(topology, str):
-        return build(
-            topology if "." in topology else get_topology_path(topology),
-            seed=seed,
-            **dict.fromkeys(NODE_COUNT_PARAMS, nodes),
-        )
+        path = topology if "." in topology else get_topology_path(topology)
+        return build(path, seed=seed, **dict.fromkeys(NODE_COUNT_PARAMS, nodes))
     return topology(nodes) if callable(topology) else topology
 
 

@@ -42,6 +42,7 @@ _ROW_STOCHASTIC = frozenset({"row_stochastic"})
 SYMMETRIC_STOCHASTIC = frozenset({"row_stochastic", "column_stochastic", "doubly_stochastic", "symmetric"})
 NONNEGATIVE = frozenset({"nonnegative"})
 _COLUMN_STOCHASTIC = frozenset({"column_stochastic"})
+_BY_DEGREES = {"undirected": SYMMETRIC_STOCHASTIC | NONNEGATIVE, "directed": _ROW_STOCHASTIC | NONNEGATIVE}
 _MEASURED: frozenset[str] = frozenset()  # nothing is declared: the network computes the properties of W
 
 _BALANCE_TOLERANCE = 1e-14  # tolerance for |row sum - 1|
@@ -61,10 +62,7 @@ class MetropolisHastings:
     all these degrees are equal (exponential graphs), and row-stochastic otherwise.
     """
 
-    claims: ClassVar[Claims] = {
-        "undirected": SYMMETRIC_STOCHASTIC | NONNEGATIVE,
-        "directed": _ROW_STOCHASTIC | NONNEGATIVE,
-    }
+    claims: ClassVar[Claims] = _BY_DEGREES
 
     def __call__(self, graph: Graph, /) -> Matrix:
         return _weigh_edges(
@@ -80,10 +78,7 @@ class Metropolis:
     in-degree of the receiver and the out-degree of the sender.
     """
 
-    claims: ClassVar[Claims] = {
-        "undirected": SYMMETRIC_STOCHASTIC | NONNEGATIVE,
-        "directed": _ROW_STOCHASTIC | NONNEGATIVE,
-    }
+    claims: ClassVar[Claims] = _BY_DEGREES
 
     def __call__(self, graph: Graph, /) -> Matrix:
         A = graph_to_adjacency(graph)
@@ -111,10 +106,7 @@ class MaxDegree:
     Doubly stochastic on directed graphs if every node has equal in- and out-degree.
     """
 
-    claims: ClassVar[Claims] = {
-        "undirected": SYMMETRIC_STOCHASTIC | NONNEGATIVE,
-        "directed": _ROW_STOCHASTIC | NONNEGATIVE,
-    }
+    claims: ClassVar[Claims] = _BY_DEGREES
 
     def __call__(self, graph: Graph, /) -> Matrix:
         return _weigh_edges(
@@ -136,7 +128,7 @@ class BestConstant:
 
     def __call__(self, graph: Graph, /) -> Matrix:
         neighbors = graph_to_adjacency(graph)
-        require_undirected(neighbors, "BestConstant", "gossipsim.network.MetropolisHastings")
+        require_undirected(neighbors, "BestConstant")
         largest_degree = float(neighbors.sum(axis=1).max())
         if largest_degree == 0:
             return as_matrix(sparse.eye_array(neighbors.shape[0]))
@@ -206,7 +198,7 @@ class Sinkhorn:
 
     def __call__(self, graph: Graph, /) -> Matrix:
         neighbors = graph_to_adjacency(graph)
-        require_undirected(neighbors, "Sinkhorn", "gossipsim.network.MetropolisHastings")
+        require_undirected(neighbors, "Sinkhorn")
         scale = _find_balancing_scale(as_matrix(neighbors + sparse.eye_array(neighbors.shape[0])))
         W = neighbors.copy()
         receivers = np.repeat(np.arange(W.shape[0]), np.diff(W.indptr))
@@ -305,10 +297,11 @@ def _compute_self_weights(W: Matrix) -> Vector:
     return rest
 
 
-def require_undirected(A: Matrix, weights: str, alternative: str) -> None:
+def require_undirected(A: Matrix, weights: str) -> None:
     if abs(A - A.T).nnz:
         raise ValueError(
-            f"{weights} needs an undirected graph, got a directed one; use {alternative} or an undirected topology"
+            f"{weights} needs an undirected graph, got a directed one; use gossipsim.network.MetropolisHastings or an "
+            "undirected topology"
         )
 
 

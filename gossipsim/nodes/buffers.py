@@ -18,13 +18,16 @@ MAX_TRIAL_SAMPLES = 32
 """A trial on a whole shard could need more memory than training, which may split it."""
 
 
-def read_persistent_buffers(model: nn.Module) -> dict[str, Tensor]:
-    """The dense buffers in the `state_dict()` of a model, by name."""
+def list_caches(model: nn.Module) -> set[str]:
+    """The names of the non-persistent buffers."""
     modules = model.named_modules()
-    caches = {f"{path}.{name}".lstrip(".") for path, module in modules for name in list_non_persistent_buffers(module)}
-    return {
-        name: value for name, value in model.named_buffers() if value.layout == torch.strided and name not in caches
-    }
+    return {f"{path}.{name}".lstrip(".") for path, module in modules for name in list_non_persistent_buffers(module)}
+
+
+def read_persistent_buffers(model: nn.Module) -> dict[str, Tensor]:
+    """The dense buffers in the `state_dict()` of a model, by name. Sparse ones are constants."""
+    caches = list_caches(model)
+    return {name: b for name, b in model.named_buffers() if b.layout == torch.strided and name not in caches}
 
 
 def list_running_statistics(model: nn.Module) -> list[str]:

@@ -36,11 +36,10 @@ from gossipsim.engines.supervisor import Choice, EngineSupervisor
 from gossipsim.mixing.messages import Compression, Encoder
 from gossipsim.network import Clock, Mask
 from gossipsim.nodes.buffers import find_changing_buffers, list_running_statistics, view_as_real
-from gossipsim.nodes.objective import ObjectiveOracles
+from gossipsim.nodes.objective import ObjectiveOracles, WorkMeter
 from gossipsim.nodes.records import Records
 from gossipsim.nodes.sample import StepSample
 from gossipsim.nodes.step_clock import Phase, StepClock
-from gossipsim.nodes.work import WorkMeter
 from gossipsim.utils.streams import seeded
 from gossipsim.utils.trees import Tree
 from gossipsim.world import World
@@ -154,6 +153,7 @@ class HostedNodes:
     def __iter__(self) -> Iterator[Node]:
         """The individual nodes; with the engine "auto", this switches to the loop if necessary."""
         self._supervisor.require_individual_nodes()
+        self.engine.separate_nodes("the strategy uses single nodes")
         return iter(self.engine)
 
     # The rows

@@ -20,7 +20,6 @@ import torch
 from numpy.typing import NDArray
 
 from gossipsim.compression import Compressor, Shapes
-from gossipsim.engines.base import Engine
 from gossipsim.engines.node import MakeOptimizer, RowOptimizer, clear_optimizer, starts_without_state
 from gossipsim.engines.queries import Data, Query
 from gossipsim.mixing import Compressed
@@ -104,12 +103,9 @@ class Nodes(HostedNodes):
         self._count_pass("grad", "batch")
         rows = self._list_acting_rows()
         self.sample.drop_stand_ins(rows)
-        self._supervisor.call_engine(self._descend_once, rows)
+        self._supervisor.call_engine(lambda engine, left: engine.descend(left, self.keeps_loss(self.step + 1)), rows)
         self.step_clock.note_apply()
         self.end_step()
-
-    def _descend_once(self, engine: Engine, rows: Sequence[int]) -> None:
-        engine.descend(rows, self.keeps_loss(self.step + 1))
 
     def repeat(self, step: Callable[[], None], count: int) -> None:
         """Takes `count` local steps, as in `nodes.repeat(nodes.descend, 5)`.
@@ -233,7 +229,7 @@ class Nodes(HostedNodes):
         Raises:
             ValueError: The set has no projection, or X does not have the shape of the rows.
         """
-        rows = self._begin_oracle("prox", X, 1, self.oracles.count_projections())
+        rows = self._begin_oracle("prox", X, 1, self.oracles.projections)
         if not isinstance(step, torch.Tensor):
             step = torch.tensor(step, dtype=torch.float64)
         steps = step.expand(X.shape)
@@ -283,9 +279,9 @@ class Nodes(HostedNodes):
                 Default: 2/(t+2).
         """
         oracles = self.oracles
-        if oracles.has_open_loop_rule and self.has_given_step_size:
+        if oracles.open_loop_rule is not None and self.has_given_step_size:
             self.used.add("step_size")
-            gamma = oracles.evaluate_step_rule(self.step)
+            gamma = oracles.open_loop_rule(self.step)
         elif default is not None:
             gamma = default(self.step)
         else:
@@ -354,8 +350,11 @@ class Nodes(HostedNodes):
         """
         optimizers = self._server_optimizers if server else self._node_optimizers
         count = 1 if server else len(self)
-        optimizers[:] = [RowOptimizer(copy.deepcopy(self.template), make) for _ in range(count)]
+        optimizers[:] = [RowOptimizer(self._copy_template(), make) for _ in range(count)]
         return optimizers
+
+    def _copy_template(self) -> torch.nn.Module:
+        return copy.deepcopy(self.template)
 
     def reset_optimizers(self) -> None:
         """Gives the nodes that take part the state of a new optimizer, such as no momentum.

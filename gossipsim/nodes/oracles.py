@@ -32,11 +32,23 @@ class Oracles:
         regularizer: The regularizer, or None.
         belong_to_task: Whether the task defines them, not the optimizer.
         step_rule: The step size of a Frank-Wolfe optimizer, in its first group; None for other optimizers.
+        open_loop_rule: That step size if it depends only on the step, otherwise None.
+        has_default_rule: Whether it is 2/(t+2).
+        has_sets: Whether a parameter has a set, even an unbounded one.
+        is_constrained: Whether a parameter has a bounded set.
+        is_nonsmooth: Whether there is a bounded set or a regularizer.
+        has_projection: Whether all sets have a projection.
+        has_gap: Whether there are bounded sets, and all have the linear oracle that the Frank-Wolfe gap needs.
+        has_violation: Whether there are sets, and their violation can be measured.
+        projections: The projections and proximal steps in one :meth:`prox` of a row.
     """
 
     def __init__(self, task: object, model: nn.Module, optimizer: object) -> None:
         self._layout = RowLayout(model)
         self.step_rule = optimizer.get_step_rule() if isinstance(optimizer, RuledOptimizer) else None
+        self.open_loop_rule = self.step_rule if isinstance(self.step_rule, OpenLoop) else None
+        self.has_default_rule = isinstance(self.step_rule, Agnostic)
+
         named = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
         constraint, self.regularizer = _read_constraint(task), _read_regularizer(Problem(task).proximal)
         self.belong_to_task = constraint is not None or self.regularizer is not None
@@ -54,53 +66,14 @@ class Oracles:
         ]
         self._all_sets: list[ConstraintSet | None] = sets  # also unbounded ones, which have a projection but no oracle
 
-    @property
-    def is_constrained(self) -> bool:
-        """Whether a parameter has a bounded set."""
-        return any(feasible_set is not None for feasible_set in self.sets)
-
-    @property
-    def is_nonsmooth(self) -> bool:
-        """Whether there is a bounded set or a regularizer."""
-        return self.is_constrained or self.regularizer is not None
-
-    @property
-    def has_sets(self) -> bool:
-        """Whether a parameter has a set, even an unbounded one."""
-        return any(feasible_set is not None for feasible_set in self._all_sets)
-
-    @property
-    def has_projection(self) -> bool:
-        """Whether all sets have a projection."""
-        return all(feasible_set.has_projection for feasible_set in self._all_sets if feasible_set is not None)
-
-    @property
-    def has_gap(self) -> bool:
-        """Whether there are bounded sets, and all have the linear oracle that the Frank-Wolfe gap needs."""
-        return self.is_constrained and all(feasible_set.has_lmo for feasible_set in filter(None, self.sets))
-
-    @property
-    def has_violation(self) -> bool:
-        """Whether there are sets, and their violation can be measured."""
-        return self.is_constrained and all(feasible_set.has_violation for feasible_set in filter(None, self.sets))
-
-    @property
-    def has_open_loop_rule(self) -> bool:
-        """Whether :attr:`step_rule` depends only on the step."""
-        return isinstance(self.step_rule, OpenLoop)
-
-    @property
-    def has_default_rule(self) -> bool:
-        """Whether :attr:`step_rule` is 2/(t+2)."""
-        return isinstance(self.step_rule, Agnostic)
-
-    def evaluate_step_rule(self, t: int) -> float:
-        assert isinstance(self.step_rule, OpenLoop)
-        return self.step_rule(t)
-
-    def count_projections(self) -> int:
-        """The projections and proximal steps in one :meth:`prox` of a row."""
-        return len(self.sets) if self.regularizer is not None else sum(map(bool, self.sets))
+        bounded = [feasible_set for feasible_set in self.sets if feasible_set is not None]
+        self.has_sets = any(feasible_set is not None for feasible_set in sets)
+        self.is_constrained = bool(bounded)
+        self.is_nonsmooth = self.is_constrained or self.regularizer is not None
+        self.has_projection = all(feasible_set.has_projection for feasible_set in sets if feasible_set is not None)
+        self.has_gap = self.is_constrained and all(feasible_set.has_lmo for feasible_set in bounded)
+        self.has_violation = self.is_constrained and all(feasible_set.has_violation for feasible_set in bounded)
+        self.projections = len(bounded if self.regularizer is None else sets)
 
     def lmo(self, G: Tensor) -> Tensor:
         """argmin <g, v> over the set for each row of G (n, d). Rows that are not finite give NaN.

@@ -12,7 +12,6 @@ Li et al., "FedBN: Federated Learning on Non-IID Features via Local Batch Normal
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -25,7 +24,6 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.engines.layout import RowLayout, allocate_zero_rows, list_trainable_parameters
-from gossipsim.engines.node import MakeOptimizer, RowOptimizer
 from gossipsim.engines.queries import Data
 from gossipsim.nodes.nodes import Nodes
 
@@ -173,7 +171,7 @@ class SharedNodes(Nodes):
 
     def _copy_template(self) -> nn.Module:
         """A model whose personal parameters are frozen."""
-        template = copy.deepcopy(self.template)
+        template = super()._copy_template()
         for p, is_shared in zip(list_trainable_parameters(template), self._personal.is_shared, strict=True):
             p.requires_grad_(is_shared)
         return template
@@ -276,11 +274,6 @@ class SharedNodes(Nodes):
 
     def compute_step_size(self, default: Callable[[int], float] | None = None) -> float:
         return self._whole.compute_step_size(default)
-
-    def outer_optimizers(self, make: MakeOptimizer, *, server: bool = False) -> Sequence[RowOptimizer]:
-        optimizers = self._server_optimizers if server else self._node_optimizers
-        optimizers[:] = [RowOptimizer(self._copy_template(), make) for _ in range(1 if server else len(self))]
-        return optimizers
 
     def reset_optimizers(self) -> None:
         with self._on_models() as whole:

@@ -16,7 +16,8 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.introspection.references import ReferenceGraph
-from gossipsim.objects.replicas import replace_references
+from gossipsim.objects.replicas import list_model_parts, replace_references
+from gossipsim.utils.streams import list_global_generators
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -32,7 +33,7 @@ def is_on_device(tensor: Tensor, device: torch.device) -> bool:
 
 def find_misplaced(value: object, device: torch.device, models: Iterable[nn.Module] = ()) -> list[Any]:
     """The tensors and TorchScript modules that a value refers to and that are not on a device, except in `models`."""
-    ends = {id(part) for model in models for part in (*model.modules(), *model.parameters(), *model.buffers())}
+    ends = {id(part) for model in models for part in list_model_parts(model)}
     misplaced = []
     for key, part in ReferenceGraph(value, ends).objects.items():
         tensors = part.state_dict().values() if isinstance(part, torch.jit.ScriptModule) else [part]
@@ -60,9 +61,7 @@ def call_on_device(owner: T, device: torch.device, call: Callable[[T], R]) -> R:
     copies = _COPIES.setdefault(owner, {})
     if device in copies:
         return call(copies[device] or owner)
-    generators = [torch.default_generator]
-    if device.type == "cuda":
-        generators.append(torch.cuda.default_generators[device.index])
+    generators = list_global_generators(device)
     states = [generator.get_state() for generator in generators]
     try:
         result = call(owner)

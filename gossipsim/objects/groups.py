@@ -22,14 +22,18 @@ from torch.utils.data import Dataset
 
 from gossipsim.given import is_scheduler, linked_objects
 from gossipsim.introspection.references import (
+    CONTAINERS,
     ReferenceGraph,
+    Snapshot,
+    find_objects,
     is_library_code,
+    is_user_class,
     list_assigned_variables,
     list_referents,
     read_closure,
     read_globals,
 )
-from gossipsim.introspection.snapshots import CONTAINERS, Snapshot, find_objects, is_user_class
+from gossipsim.objects.replicas import list_model_parts
 
 _LINKS = (tuple, types.FunctionType, types.MethodType, partial)
 """Types that lead to state, but have none."""
@@ -124,7 +128,7 @@ def _link(callbacks: Sequence[Any], functions: Sequence[Any], models: Sequence[A
 def _list_parts(model: nn.Module) -> list[Any]:
     """The modules and tensors of a model, and the dicts in which torch keeps them and their hooks."""
     tables = [table for module in model.modules() for name, table in vars(module).items() if name.startswith("_")]
-    return [*model.modules(), *model.parameters(), *model.buffers(), *(t for t in tables if isinstance(t, dict))]
+    return [*list_model_parts(model), *(t for t in tables if isinstance(t, dict))]
 
 
 def _is_searched(value: Any) -> bool:

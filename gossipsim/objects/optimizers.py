@@ -52,11 +52,10 @@ def scheduler_factory(original: Any) -> Callable[..., Any]:
     def for_model(model: nn.Module, optimizer: Optimizer) -> Any:
         for group, old in zip(optimizer.param_groups, original.optimizer.param_groups, strict=True):
             group.update(pytree.tree_map_only(Tensor, torch.clone, {key: old[key] for key in old if key != "params"}))
+        known = {id(original.optimizer): optimizer}
         if "step" not in vars(optimizer) and "step" in vars(original.optimizer):  # torch's scheduler has wrapped it
-            vars(optimizer)["step"] = copy_for_model(
-                original.optimizer.step, model, {id(original.optimizer): optimizer}
-            )
-        return copy_for_model(original, model, {id(original.optimizer): optimizer})
+            vars(optimizer)["step"] = copy_for_model(original.optimizer.step, model, known)
+        return copy_for_model(original, model, known)
 
     def factory(optimizer: Optimizer) -> Any:
         raise TypeError("this scheduler is copied with its model")
@@ -145,10 +144,8 @@ def _has_only_settings(optimizer: Optimizer) -> bool:
 
     def list_settings(instance: Optimizer) -> list[Any]:
         attributes = {name: value for name, value in vars(instance).items() if name not in _NON_SETTING_ATTRIBUTES}
-        if (
-            hasattr(instance.step, "_wrapped_by_lr_sched")
-            and getattr(instance.step, "__wrapped__", None) is type(instance).step
-        ):
+        step = instance.step
+        if hasattr(step, "_wrapped_by_lr_sched") and getattr(step, "__wrapped__", None) is type(instance).step:
             del attributes["step"]
         groups = [{name: group[name] for name in group if name not in ignored} for group in instance.param_groups]
         return [sorted(attributes.items()), groups]

@@ -109,6 +109,10 @@ def forget_original(model: nn.Module) -> None:
         vars(module).pop(REPLICA_ATTRIBUTE, None)
 
 
+def list_model_parts(model: nn.Module) -> list[nn.Module | Tensor]:
+    return [*model.modules(), *model.parameters(), *model.buffers()]
+
+
 def _copy_referrers(root: T, known: Memo, *, owned: bool) -> tuple[T, list[tuple[Any, Any]]]:
     """Copies the objects below `root` that refer to `known` ones. Returns the result, and the new pairs.
 

@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossipsim.optim.constrained import Block, LmoOptimizer, Member, Params, Sets
+from gossipsim.optim.constrained import Block, LmoOptimizer, Member, Params, Sets, split_rows
 from gossipsim.optim.ranges import check_ranges
 from gossipsim.spec.ranges import Momentum, NonNegative, Positive, PositiveInt
 
@@ -69,7 +69,8 @@ class AdaGradSFW(LmoOptimizer):
                 state["momentum"].lerp_(member.g, 1 - momentum)
             m = state["momentum"] if momentum else member.g
             state["sum"].addcmul_(m, m)
-            for part, (total,) in member._replace(g=m).parts(state["sum"]):
+            for x, g, total in split_rows([member.x, m, state["sum"]], self.stacked):
+                part = member._replace(x=x, g=g)
                 self._solve_subproblem(part, total.sqrt().add_(block.group["eps"]), block.group)
 
     def _solve_subproblem(self, member: Member, scale: Tensor, group: dict[str, Any]) -> None:
@@ -86,8 +87,6 @@ class AdaGradSFW(LmoOptimizer):
                 v = self._call_oracle(member._replace(g=gradient))
             direction = v - y
             curvature = member.dots(scale * direction, direction)
-            gamma = torch.where(
-                curvature == 0, torch.zeros_like(curvature), -member.dots(gradient, direction) / curvature
-            )
+            gamma = torch.where(curvature == 0, 0, -member.dots(gradient, direction) / curvature)
             y.lerp_(v, gamma.clamp(0, 1))
         x.copy_(y)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -23,8 +22,20 @@ SetRule = Callable[[str, tuple[int, ...]], ConstraintSet]
 Sets = ConstraintSet | Sequence[ConstraintSet] | SetRule
 
 
-PART_BYTES = 1 << 20
-"""Size of the parts in which stacked parameters are processed on a CPU, to fit into the second-level cache."""
+PART_BYTES = 2 << 20
+"""Size of the parts in which stacked parameters are processed on a CPU, so that their temporaries stay in the cache."""
+
+Gamma = float | Tensor
+"""A step size: one number for all rows, or one per row in a shape that broadcasts to the parameter."""
+
+
+def split_rows(tensors: Sequence[Tensor], stacked: bool, row_bytes: int | None = None) -> Iterable[Sequence[Tensor]]:
+    """Splits stacked tensors on a CPU into parts that fit into the cache, by default for rows of the first tensor."""
+    first = tensors[0]
+    if not stacked or not first.is_cpu:
+        return [tensors]
+    height = max(1, PART_BYTES // max(1, row_bytes or first.nbytes // len(first)))
+    return zip(*[torch.split(tensor, height) for tensor in tensors], strict=True) if height < len(first) else [tensors]
 
 
 class Member(NamedTuple):
@@ -55,18 +66,9 @@ class Member(NamedTuple):
             return [self]
         return [Member(x, g, self.one, self.state) for x, g in zip(self.x, self.g, strict=True)]
 
-    def parts(self, *others: Tensor) -> Iterator[tuple[Self, list[Tensor]]]:
-        """Splits the rows into parts that fit into the cache.
-
-        Args:
-            others: Further tensors like x, to be split in the same way.
-        """
-        count = parts_of([self])
-        if count == 1:
-            yield self, list(others)
-            return
-        for tensors in zip(*[tensor.chunk(count) for tensor in (self.x, self.g, *others)], strict=True):
-            yield self._replace(x=tensors[0], g=tensors[1]), list(tensors[2:])
+    def parts(self) -> list[Member]:
+        """Splits the rows into parts that fit into the cache."""
+        return [Member(x, g, self.one, self.state, self.stacked) for x, g in split_rows([self.x, self.g], self.stacked)]
 
     def lmo(self) -> Tensor:
         """lmo(g), row by row."""
@@ -76,19 +78,27 @@ class Member(NamedTuple):
         """The nearest point to x, row by row."""
         return self.one.project_rows(self.x) if self.stacked else self.one.project(self.x)
 
-    def norms(self, values: Tensor) -> list[float]:
-        """The L2 norm of every row of `values`, which has the shape of x."""
-        return as_vectors(values).norm(dim=1).tolist() if self.stacked else [float(values.norm())]
+    def approach(self, v: Tensor | None, gamma: Gamma) -> None:
+        """x <- x + gamma (v - x), or x <- x - gamma g without a vertex."""
+        if v is not None:
+            self.x.lerp_(v, gamma)
+        elif isinstance(gamma, Tensor):
+            self.x.addcmul_(self.g, gamma, value=-1)
+        else:
+            self.x.add_(self.g, alpha=-gamma)
+
+    def norms(self, values: Tensor) -> Tensor:
+        """The L2 norm of every row of `values`, in float64 and in a shape that broadcasts to x."""
+        norms: Tensor = (
+            as_vectors(values).norm(dim=1).view(-1, *[1] * len(self.shape)) if self.stacked else values.norm()
+        )
+        return norms.double()
 
     def dots(self, a: Tensor, b: Tensor) -> Tensor:
         """<a, b> for every row, in a shape that broadcasts to x."""
         if not self.stacked:
             return dot(a, b)
         return as_vectors(a * b).sum(1).view(-1, *[1] * (self.x.ndim - 1))
-
-    def gamma(self, numbers: list[float]) -> float | Tensor:
-        """One number per row, in a shape that broadcasts to x."""
-        return broadcast_per_row(numbers, self.x) if self.stacked else numbers[0]
 
 
 @dataclass(frozen=True)
@@ -111,26 +121,16 @@ class Block:
 
     def parts(self) -> Iterator[Block]:
         """Splits the rows into parts that fit into the cache."""
-        count = parts_of(self.members)
-        if count == 1:
-            yield self
-            return
-        split = [(member, member.x.chunk(count), member.g.chunk(count)) for member in self.members]
-        for k in range(len(split[0][1])):  # torch can return fewer parts
-            yield replace(self, members=[member._replace(x=x[k], g=g[k]) for member, x, g in split])
+        tensors = [tensor for member in self.members for tensor in (member.x, member.g)]
+        row_bytes = sum(member.x.nbytes // member.height for member in self.members)
+        for part in split_rows(tensors, self.members[0].stacked, row_bytes):
+            pairs = zip(self.members, part[::2], part[1::2], strict=True)
+            yield replace(self, members=[member._replace(x=x, g=g) for member, x, g in pairs])
 
     def rows(self) -> list[Block]:
         """Each row as a separate block; all share `memory`."""
         rows = zip(*[member.rows() for member in self.members], strict=True)
         return [replace(self, members=list(members)) for members in rows]
-
-
-def parts_of(members: Sequence[Member]) -> int:
-    """Number of parts into which the rows of stacked parameters are split."""
-    if not members[0].stacked or members[0].x.device.type != "cpu":
-        return 1
-    num_parts = math.ceil(sum(member.x.nbytes for member in members) / PART_BYTES)
-    return max(1, min(num_parts, members[0].height))
 
 
 class ConstrainedOptimizer(torch.optim.Optimizer):
@@ -236,16 +236,17 @@ class ConstrainedOptimizer(torch.optim.Optimizer):
         self._prepare(objective)
         for index, (group, sets) in enumerate(zip(self.param_groups, self._sets, strict=True)):
             pairs = zip(group["params"], sets, strict=True)
-            members = [self._make_member(p, p.grad, feasible_set) for p, feasible_set in pairs if p.grad is not None]
+            members = [
+                Member(p, make_rows_contiguous(p.grad) if self.stacked else p.grad, one, self.state[p], self.stacked)
+                for p, one in pairs
+                if p.grad is not None
+            ]
             if members:
                 memory = self.state[group["params"][0]]
                 memory.setdefault("t", 0)
                 self._update(Block(index, group, members, memory, objective))
                 memory["t"] += 1
         return loss
-
-    def _make_member(self, p: Tensor, g: Tensor, feasible_set: ConstraintSet) -> Member:
-        return Member(p, make_rows_contiguous(g) if self.stacked else g, feasible_set, self.state[p], self.stacked)
 
     def _prepare(self, objective: Objective | None) -> None:
         """Called before the first group is updated."""
@@ -290,9 +291,6 @@ def _resolve_set(value: object, place: Place) -> ConstraintSet:
 
 # Base classes of methods with a linear minimization oracle: oracle calls, the gap, and step-size rules.
 
-Gamma = float | Tensor
-"""A step size: one number for all rows, or one per row in a shape that broadcasts to the parameter."""
-
 
 class LmoOptimizer(ConstrainedOptimizer):
     """Counts calls of linear minimization oracles and measures the Frank-Wolfe gap.
@@ -301,9 +299,11 @@ class LmoOptimizer(ConstrainedOptimizer):
         fw_gap: <g, x - lmo(g)> of the last step, summed over all constrained parameters and rows, where g is the
             gradient at x or the method's estimate of it. 0 at a stationary point of the constrained problem; an upper
             bound for f - f* if f is convex. NaN before the first step.
+        measures_gap: Whether steps measure `fw_gap`, which takes two passes over the parameters.
     """
 
     lmo_based: ClassVar[bool] = True
+    measures_gap: bool = True
 
     def __init__(self, params: Params, constraint: Sets, defaults: dict[str, Any]) -> None:
         self._gaps: list[Tensor] = []  # of the last step; tensors, to avoid waiting for the device
@@ -333,8 +333,9 @@ class LmoOptimizer(ConstrainedOptimizer):
         if isinstance(member.one, Unconstrained):
             return None
         v = self._call_oracle(member)
-        # BLAS is faster than `dot`, and its last bits may depend on the address: the gap influences nothing
-        self._gaps.append(torch.dot(member.g.reshape(-1), (member.x - v).reshape(-1)))
+        if self.measures_gap:
+            # BLAS is faster than `dot`, and its last bits may depend on the address: the gap influences nothing
+            self._gaps.append(torch.dot(member.g.reshape(-1), (member.x - v).reshape(-1)))
         return v
 
     def _call_oracle(self, member: Member) -> Tensor:
@@ -378,30 +379,20 @@ class RuledOptimizer(LmoOptimizer):
         move = Move(block.memory["t"], pairs, directions, gamma_max, block.memory, block.objective)
         return move.clip(block.group["lr"] * rule.choose(move))
 
-    def _approach_vertices(self, block: Block, gammas: Callable[[Block, list[Tensor | None]], list[Gamma]]) -> None:
-        """x <- x + gamma (lmo(g) - x), or x <- x - gamma g for unconstrained parameters."""
-        for part in block.parts():
-            vertices = [self._find_vertex(member) for member in part.members]
-            for member, v, gamma in zip(part.members, vertices, gammas(part, vertices), strict=True):
-                if v is not None:
-                    member.x.lerp_(v, gamma)
-                elif isinstance(gamma, Tensor):
-                    member.x.addcmul_(member.g, gamma, value=-1)
-                else:
-                    member.x.add_(member.g, alpha=-gamma)
-
-    def _apply_rule(self, block: Block, vertices: list[Tensor | None]) -> list[Gamma]:
-        """The rule's gamma for every parameter, one per row for closed-loop rules."""
-
-        def directions() -> list[Tensor]:
-            pairs = zip(block.members, vertices, strict=True)
-            return [-member.g if v is None else v - member.x for member, v in pairs]
-
-        if not self.stacked or isinstance(self._rules[block.index], OpenLoop):
-            return [self._choose_gamma(block, directions)] * len(vertices)
-        by_row = zip(block.rows(), zip(*directions(), strict=True), strict=True)
-        gammas = [self._choose_gamma(row, partial(list, d)) for row, d in by_row]
-        return [member.gamma(gammas) for member in block.members]
+    def _approach_vertices(self, block: Block) -> None:
+        """x <- x + gamma (lmo(g) - x) with the rule's gamma, or x <- x - gamma g for unconstrained parameters."""
+        if isinstance(self._rules[block.index], OpenLoop):
+            gamma = self._choose_gamma(block, list)
+            for part in (part for member in block.members for part in member.parts()):
+                part.approach(self._find_vertex(part), gamma)
+            return
+        for rows in block.parts():  # a closed-loop rule needs the vertices of all parameters, and gives a gamma per row
+            pairs = [(member, self._find_vertex(member)) for member in rows.members]
+            directions = [-member.g if v is None else v - member.x for member, v in pairs]
+            by_row = zip(*directions, strict=True) if self.stacked else [directions]
+            gammas = [self._choose_gamma(row, partial(list, d)) for row, d in zip(rows.rows(), by_row, strict=True)]
+            for member, v in pairs:
+                member.approach(v, broadcast_per_row(gammas, member.x) if self.stacked else gammas[0])
 
     def __getstate__(self) -> dict[str, Any]:
         return {**super().__getstate__(), "_rule": self._rule, "_rules": self._rules}

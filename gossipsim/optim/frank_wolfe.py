@@ -116,7 +116,7 @@ class FrankWolfe(RuledOptimizer):
         if uses_active_set(block.group):
             self._step_in_active_set(block)
         else:
-            self._approach_vertices(block, self._apply_rule)
+            self._approach_vertices(block)
 
     def _step_in_active_set(self, block: Block) -> None:
         """A step of a variant."""

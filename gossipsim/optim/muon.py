@@ -31,9 +31,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim.adam import adam
 
-from gossipsim.optim.constrained import Params
-from gossipsim.optim.constraints.base import as_matrix, make_rows_contiguous, matrix_shape
-from gossipsim.optim.orthogonalize import Method, check_method, orthogonalize, orthogonalize_all
+from gossipsim.optim.constrained import Params, split_rows
+from gossipsim.optim.constraints.base import as_matrices, make_rows_contiguous, matrix_shape
+from gossipsim.optim.orthogonalize import Method, check_method, orthogonalize_all
 from gossipsim.optim.ranges import check_ranges
 from gossipsim.optim.roles import Roles, choose_by_role
 from gossipsim.spec.ranges import Momentum, NonNegative
@@ -91,8 +91,7 @@ class Muon(torch.optim.Optimizer):
         ns_dtype: Data type of the iterations, "float32", "float64" or "bfloat16". None: that of the gradient.
         adjust_lr: Factor c of a step, for A outputs and B inputs: "original" is sqrt(max(1, A/B)); "match_rms_adamw" is
             0.2 sqrt(max(A, B)), for learning rates of AdamW.
-        adam_lr: Learning rate of the other parameters. A CNN reaches 97.5 % accuracy on the held-out digits after five
-            epochs with 3e-3, and 97.0 % with 1e-3.
+        adam_lr: Learning rate of the other parameters.
         adam_betas: Coefficients of Adam's running averages.
         adam_eps: Adam's constant for numerical stability.
         adam_weight_decay: Decoupled weight decay of the other parameters.
@@ -141,8 +140,8 @@ class Muon(torch.optim.Optimizer):
             "eps": adam_eps,
             "weight_decay": adam_weight_decay,
         }
-        _check_muon_group(self._muon_options)
-        _check_adam_group(self._adam_options)
+        _check_group(self._muon_options, use_muon=True)
+        _check_group(self._adam_options, use_muon=False)
         super().__init__(params, {"lr": lr})
 
     @classmethod
@@ -162,7 +161,7 @@ class Muon(torch.optim.Optimizer):
                     f"{', '.join(defaults)}"
                 )
             super().add_param_group(defaults | group)
-            (_check_muon_group if group["use_muon"] else _check_adam_group)(self.param_groups[-1])
+            _check_group(self.param_groups[-1], use_muon=group["use_muon"])
 
     @torch.no_grad()
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
@@ -184,20 +183,18 @@ class Muon(torch.optim.Optimizer):
         state = self.state[p]
         if not state:
             state["momentum"] = torch.zeros_like(p)
-        g = make_rows_contiguous(g) if self.stacked else g
-        m = state["momentum"].lerp_(g, 1 - group["momentum"])
-        u = g.lerp(m, group["momentum"]) if group["nesterov"] else m
         dtype = None if group["ns_dtype"] is None else _DTYPES[group["ns_dtype"]]
-        p.mul_(1 - group["lr"] * group["weight_decay"])
-        if p.is_cuda:
-            rows = p if self.stacked else p.unsqueeze(0)
-            matrices = u.reshape(len(rows), *matrix_shape(rows.shape[1:]))
-            D = orthogonalize_all(matrices, group["orthogonalization"], steps=group["ns_steps"], dtype=dtype)
-            p.add_(D.reshape(p.shape), alpha=-group["lr"] * _compute_lr_factor(group["adjust_lr"], rows[0]))
-            return
-        for x, direction in zip(p, u, strict=True) if self.stacked else [(p, u)]:
-            d = orthogonalize(as_matrix(direction), group["orthogonalization"], steps=group["ns_steps"], dtype=dtype)
-            x.add_(d.view(x.shape), alpha=-group["lr"] * _compute_lr_factor(group["adjust_lr"], x))
+        if self.stacked:
+            rows = [p, make_rows_contiguous(g), state["momentum"]]
+        else:
+            rows = [p[None], g[None], state["momentum"][None]]
+        for x, gradient, m in split_rows(rows, self.stacked):
+            m.lerp_(gradient, 1 - group["momentum"])
+            u = gradient.lerp(m, group["momentum"]) if group["nesterov"] else m
+            D = orthogonalize_all(as_matrices(u), group["orthogonalization"], steps=group["ns_steps"], dtype=dtype)
+            if group["weight_decay"]:
+                x.mul_(1 - group["lr"] * group["weight_decay"])
+            x.add_(D.view(x.shape), alpha=-group["lr"] * _compute_lr_factor(group["adjust_lr"], x[0]))
 
     def _step_adam(self, params: list[Tensor], group: dict[str, Any]) -> None:
         for p in params:
@@ -245,8 +242,9 @@ def _split_group(group: dict[str, Any]) -> list[dict[str, Any]]:
     if isinstance(params, set):
         raise ValueError("params must have a fixed order; use a list instead of a set")
     entries = [params] if isinstance(params, Tensor) else list(params)
-    matrices = [entry for entry in entries if _get_tensor(entry).ndim >= 2]
-    rest = [entry for entry in entries if _get_tensor(entry).ndim < 2]
+    ndims = [(entry if isinstance(entry, Tensor) else entry[1]).ndim for entry in entries]
+    matrices = [entry for entry, ndim in zip(entries, ndims, strict=True) if ndim >= 2]
+    rest = [entry for entry, ndim in zip(entries, ndims, strict=True) if ndim < 2]
     adam_names = [name for name in group if name.startswith("adam_")]
     muon_names = [name for name in group if name not in ("params", *adam_names)]
     for part, names, description in ((matrices, muon_names, "matrix"), (rest, adam_names, "parameter for Adam")):
@@ -261,19 +259,13 @@ def _split_group(group: dict[str, Any]) -> list[dict[str, Any]]:
     return [part for part in groups if part["params"]]
 
 
-def _get_tensor(entry: Tensor | tuple[str, Tensor]) -> Tensor:
-    return entry if isinstance(entry, Tensor) else entry[1]
-
-
-def _check_muon_group(group: dict[str, Any]) -> None:
-    check_ranges(Muon, group)
+def _check_group(group: dict[str, Any], *, use_muon: bool) -> None:
+    check_ranges(Muon, group, "" if use_muon else "adam_")
+    if not use_muon:
+        return
     check_method(group["orthogonalization"], group["ns_steps"])
     if group["ns_dtype"] is not None:
         check_method(group["orthogonalization"], dtype=_DTYPES[group["ns_dtype"]])
     for p in group.get("params", []):
         if p.ndim == 0:
             raise ValueError("use_muon: a scalar is not a matrix; leave scalars to Adam")
-
-
-def _check_adam_group(group: dict[str, Any]) -> None:
-    check_ranges(Muon, group, "adam_")

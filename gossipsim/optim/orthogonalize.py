@@ -6,29 +6,15 @@ There are two kinds of methods. Exact methods return a point of the ball, as fea
 Frank-Wolfe on a SpectralBall). The iterations of Muon map all singular values to about one and leave the ball, which
 Muon does not need.
 
-Measured in float32: the worst of 7 shapes (20x20 to 512x512, 800x128, 40x600) times 11 spectra (Gaussian, powers -1/2,
--1 and -2, condition numbers 1e2 to 1e6, low rank, one large value among 1e-3); a Gaussian 512x512 matrix; and the time
-relative to torch.linalg.svd on Gaussian matrices, with 1 thread:
-
-| method                 | worst ||D||_2 | worst value, <G, D>/||G||_* | Gaussian: both    | 512^2 | 1024^2 | 3072x768 |
-|------------------------|---------------|-----------------------------|-------------------|-------|--------|----------|
-| svd                    | 1 + 3e-6      | 0.99999                     | 1 + 3e-6, 1.00000 | 1.1   | 1.1    | 1.1      |
-| exact_fast             | 1 + 3e-6      | 0.9996                      | 1 + 2e-6, 1.00000 | 0.93  | 0.95   | 0.85     |
-| newton_schulz          | 1.20          | 0.68 (and 1.13)             | 1.20, 0.954       | 0.84  | 0.94   | 1.42     |
-| polar_express          | 1.14          | 0.88 (and 1.13)             | 1.14, 1.009       | 0.86  | 0.97   | 1.39     |
-| polar_express, 8 steps | 1 + 5e-7      | 0.987                       | 1 + 5e-7, 1.00000 | 1.3   | 1.6    | 2.1      |
-
-In float64 the norms are 1 + 4e-15, and exact_fast reaches 1 - 3e-9 of the value. In bfloat16, Newton-Schulz takes less
-than half the time if the processor has instructions for it, and 35 times as long as the SVD otherwise.
-
-Values above 1 exist only outside the ball. Zero singular values stay zero: if G does not have full rank, the result is
-the partial isometry, which is also a minimizer and does not move dead units.
+Zero singular values stay zero: if G does not have full rank, the result is the partial isometry, which is also a
+minimizer and does not move dead units. docs/benchmarks.md compares the accuracy and time of the methods.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Literal
 
 import torch
@@ -84,33 +70,37 @@ def orthogonalize(
     check_method(method, steps, dtype)
     if G.ndim != 2:
         raise ValueError(f"orthogonalize requires a matrix (m, n), got shape {tuple(G.shape)}; see as_matrix")
-    exact = method in _EXACT_METHODS
-    if dtype is None:
-        dtype = torch.promote_types(G.dtype, torch.float32) if exact else G.dtype
-    largest = float(G.abs().amax()) if G.numel() else 0.0
-    if not math.isfinite(largest):
-        return torch.full_like(G, math.nan)
-    if largest == 0:
-        return torch.zeros_like(G)
-    X = _rescale_exactly(G, largest).to(dtype)
-    X = X.T if len(G) > G.shape[1] else X
-    D = _EXACT_METHODS[method](X) if exact else _ITERATIVE_METHODS[method](X, 5 if steps is None else steps)
-    return (D.T if len(G) > G.shape[1] else D).to(G.dtype).contiguous()
+    return orthogonalize_all(G[None], method, steps=steps, dtype=dtype)[0]
 
 
 def orthogonalize_all(
     G: Tensor, method: Method, *, steps: int | None = None, dtype: torch.dtype | None = None
 ) -> Tensor:
-    """:func:`orthogonalize` for matrices (k, m, n), up to rounding.
+    """:func:`orthogonalize` for matrices (k, m, n).
 
-    The iterations are batched products, and read no number on the host.
+    A CPU takes one at a time, since the bits of batched products would depend on k. Other devices take all at once, and
+    no number is read on the host, except that torch checks the status of a decomposition.
     """
-    if method in _EXACT_METHODS or not G.numel():
-        return torch.stack([orthogonalize(matrix, method, steps=steps, dtype=dtype) for matrix in G])
-    largest, tall = G.abs().amax((1, 2), keepdim=True), G.shape[1] > G.shape[2]
-    X = (G / largest).to(dtype or G.dtype)
-    D = _ITERATIVE_METHODS[method](X.mT if tall else X, 5 if steps is None else steps)
-    return (D.mT if tall else D).to(G.dtype).masked_fill(largest == 0, 0)
+    is_exact = method in _EXACT_METHODS
+    if dtype is None:
+        dtype = torch.promote_types(G.dtype, torch.float32) if is_exact else G.dtype
+
+    def find_factor(scaled: Tensor) -> Tensor:
+        is_tall = G.shape[1] > G.shape[2]
+        X = (scaled.mT if is_tall else scaled).to(dtype)
+        D = _EXACT_METHODS[method](X) if is_exact else _ITERATIVE_METHODS[method](X, 5 if steps is None else steps)
+        return D.mT if is_tall else D
+
+    factors = G.new_empty(G.shape)
+    if not G.numel():
+        return factors
+    largest = G.abs().amax((1, 2), keepdim=True)
+    if not G.is_cpu:
+        # Zero and non-finite matrices pass as zeros, since decompositions refuse NaN. Adding 0 largest restores it.
+        return torch.add(find_factor((G / largest).nan_to_num_()).nan_to_num_(), largest, alpha=0, out=factors)
+    for k, entry in enumerate(largest.flatten().tolist()):
+        factors[k] = find_factor(_rescale_exactly(G[k], entry)) if 0 < entry < math.inf else 0 * entry
+    return factors
 
 
 def check_method(method: str, steps: int | None = None, dtype: torch.dtype | None = None) -> None:
@@ -131,18 +121,18 @@ def _rescale_exactly(G: Tensor, largest: float) -> Tensor:
     """G times the power of two that moves the largest entry into [1/2, 1), which causes no rounding."""
     exponent = math.frexp(largest)[1]
     half = -exponent // 2  # two factors, since a single one may overflow
-    return G * math.ldexp(1.0, half) * math.ldexp(1.0, -exponent - half)
+    return (G * math.ldexp(1.0, half)).mul_(math.ldexp(1.0, -exponent - half))
 
 
 def _polar_by_svd(X: Tensor) -> Tensor:
-    U, s, Vh = torch.linalg.svd(X.T, full_matrices=False)  # of the taller matrix: LAPACK takes twice as long for 1:4
-    factor: Tensor = Vh.T @ (U * _mask_significant(s)).T
+    U, s, Vh = torch.linalg.svd(X.mT, full_matrices=False)  # of the taller matrix: half the time for 1:4
+    factor: Tensor = Vh.mT @ (U * _mask_significant(s).unsqueeze(-2)).mT
     return factor
 
 
 def _mask_significant(values: Tensor) -> Tensor:
     """Mask of singular values above rounding errors, which were up to 5 eps of the largest for low-rank products."""
-    return values > 10 * torch.finfo(values.dtype).eps * values.amax()
+    return values > 10 * torch.finfo(values.dtype).eps * values.amax(-1, keepdim=True)
 
 
 def _polar_by_gram_matrix(X: Tensor) -> Tensor:
@@ -153,6 +143,8 @@ def _polar_by_gram_matrix(X: Tensor) -> Tensor:
     1], so the result lies in the ball, and inaccurate singular values are only too small. The loss is bounded: no D has
     a value above the sum of the row norms of Q^T X. If the result is below (1 - 1e-3) of it, the SVD is used.
     """
+    if not X.is_cpu:
+        return _polar_by_precise_gram_matrix(X)
     if len(X) < _MIN_GRAM_SIDE:
         return _polar_by_svd(X)
     X = X / torch.linalg.vector_norm(X)
@@ -170,12 +162,20 @@ def _polar_by_gram_matrix(X: Tensor) -> Tensor:
     Y *= (_mask_significant(row_norms) / L.clamp(min=noise).sqrt()).unsqueeze(1)
     gram = Y @ Y.T
     first_step = _cubic_factor(gram)
-    two_steps = (
-        _cubic_factor(first_step @ gram @ first_step) @ first_step
-    )  # f(f(.)) as a left factor, on the smaller side
+    two_steps = _cubic_factor(first_step @ gram @ first_step) @ first_step  # f(f(.)) as a left factor
     D: Tensor = (Q @ two_steps) @ Y
     value = torch.linalg.vecdot(X.flatten(), D.flatten())
     return D if value >= (1 - _MAX_VALUE_LOSS) * row_norms.sum() else _polar_by_svd(X)
+
+
+def _polar_by_precise_gram_matrix(X: Tensor) -> Tensor:
+    """Q L^-1/2 Q^T X for matrices (k, m, n). In float64 the loss is too small to need a check, which would wait."""
+    precise = X.double()
+    L, Q = torch.linalg.eigh(precise @ precise.mT)
+    noise = X.shape[1] * torch.finfo(torch.float64).eps * L[:, -1:]  # adding it keeps the result in the ball
+    factors = (L + noise).rsqrt().where(_mask_significant(L.clamp(min=0).sqrt().to(X.dtype)), 0)
+    D: Tensor = ((Q * factors.unsqueeze(1)) @ Q.mT) @ precise
+    return D
 
 
 def _cubic_factor(gram: Tensor) -> Tensor:
@@ -185,33 +185,20 @@ def _cubic_factor(gram: Tensor) -> Tensor:
     return factor
 
 
-def _apply_quintic(X: Tensor, coefficients: tuple[float, float, float]) -> Tensor:
-    a, b, c = coefficients
-    gram, add_product = X @ X.mT, torch.addmm if X.ndim == 2 else torch.baddbmm
-    return add_product(X, add_product(gram, gram, gram, beta=b, alpha=c), X, beta=a)
-
-
-def _frobenius_norm(X: Tensor) -> Tensor:
-    norm: Tensor = X.norm() if X.ndim == 2 else X.norm(dim=(1, 2), keepdim=True)
-    return norm
-
-
-def _newton_schulz(X: Tensor, steps: int) -> Tensor:
-    X = X / _frobenius_norm(X)
-    for _ in range(steps):
-        X = _apply_quintic(X, KELLER_JORDAN)
-    return X
-
-
-def _polar_express(X: Tensor, steps: int) -> Tensor:
-    X = X / (1.02 * _frobenius_norm(X))
+def _iterate_quintic(X: Tensor, steps: int, margin: float, schedule: Sequence[tuple[float, float, float]]) -> Tensor:
+    """Iterates from X / (margin ||X||_F). The last coefficients of the schedule serve all further steps."""
+    norm = X.norm() if X.ndim == 2 else X.norm(dim=(1, 2), keepdim=True)
+    add_product = torch.addmm if X.ndim == 2 else torch.baddbmm
+    X = X / (norm if margin == 1 else margin * norm)
     for step in range(steps):
-        X = _apply_quintic(X, POLAR_EXPRESS[step] if step < len(POLAR_EXPRESS) else CLASSICAL_QUINTIC)
+        a, b, c = schedule[min(step, len(schedule) - 1)]
+        gram = X @ X.mT
+        X = add_product(X, add_product(gram, gram, gram, beta=b, alpha=c), X, beta=a)
     return X
 
 
 _EXACT_METHODS: dict[str, Callable[[Tensor], Tensor]] = {"svd": _polar_by_svd, "exact_fast": _polar_by_gram_matrix}
 _ITERATIVE_METHODS: dict[str, Callable[[Tensor, int], Tensor]] = {
-    "newton_schulz": _newton_schulz,
-    "polar_express": _polar_express,
+    "newton_schulz": partial(_iterate_quintic, margin=1, schedule=[KELLER_JORDAN]),
+    "polar_express": partial(_iterate_quintic, margin=1.02, schedule=[*POLAR_EXPRESS, CLASSICAL_QUINTIC]),
 }

@@ -94,7 +94,7 @@ class ProjectedSGD(ConstrainedOptimizer):
         for member, buffer in zip(members, buffers, strict=True):
             if buffer is not None:
                 member.state["momentum_buffer"] = buffer
-            for part, _ in member.parts():
+            for part in member.parts():
                 part.x.copy_(self._find_nearest(part, block))
             if self._is_counted(member):  # a checkpoint without the counter has one per step
                 earlier = member.state.get("projections", block.memory["t"] * member.height)

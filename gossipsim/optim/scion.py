@@ -36,7 +36,7 @@ import math
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, Self
+from typing import Any, ClassVar, Literal, Self
 
 from torch import Tensor, nn
 
@@ -170,6 +170,8 @@ def scion_sets(
 class _Scion(LmoOptimizer):
     """Base class of both variants: sets by layer, and momentum."""
 
+    _max_lr: ClassVar[float]
+
     def __init__(self, params: Params, constraint: Sets, lr: NonNegative = 2**-8, momentum: Momentum = 0.9) -> None:
         super().__init__(params, constraint, {"lr": lr, "momentum": momentum})
 
@@ -202,8 +204,8 @@ class _Scion(LmoOptimizer):
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         super().add_param_group(param_group)
         group = self.param_groups[-1]
-        if not 0 <= group["lr"] <= self._get_max_lr():
-            raise ValueError(f"lr must lie in [0, {self._get_max_lr()}], got {group['lr']}")
+        if not 0 <= group["lr"] <= self._max_lr:
+            raise ValueError(f"lr must lie in [0, {self._max_lr}], got {group['lr']}")
         check_ranges(_Scion, group, momentum="it is the weight of the old value, 1 - alpha")
 
     def _update(self, block: Block) -> None:
@@ -212,12 +214,8 @@ class _Scion(LmoOptimizer):
             if "momentum" not in member.state:
                 member.state["momentum"] = member.x.new_zeros(member.x.shape)
             member.state["momentum"].lerp_(member.g, 1 - momentum)
-            for part, _ in member._replace(g=member.state["momentum"]).parts():
+            for part in member._replace(g=member.state["momentum"]).parts():
                 self._move_member(part, lr)
-
-    @abstractmethod
-    def _get_max_lr(self) -> float:
-        """The largest valid learning rate."""
 
     @abstractmethod
     def _move_member(self, member: Member, lr: float) -> None:
@@ -231,9 +229,7 @@ class Scion(_Scion):
         params: Tensors or parameter groups.
         constraint: Feasible set for all parameters, a list with one set per parameter, or a function of
             (name, shape). :meth:`for_model` chooses sets by layer.
-        lr: Learning rate in [0, 1], the paper's gamma; steps have length lr * radius. A CNN reaches 97 % accuracy on
-            the held-out digits after five epochs with lr=2^-8, momentum=0.5 and a linear decay to zero, and 98 % with
-            2^-4 and the sets ByShape(SpectralBall(1.0), L2(1.0)).
+        lr: Learning rate in [0, 1], the paper's gamma; steps have length lr * radius.
         momentum: mu in [0, 1), the weight of the old value. 0.9 is the paper's alpha = 0.1.
         recipe: Norms and radii for a type of model, see :func:`scion_sets`. Only without `constraint`.
         radius: Radius rho of all layers except the output. None: that of the recipe.
@@ -245,15 +241,10 @@ class Scion(_Scion):
         ValueError: For an argument out of range.
     """
 
-    def _get_max_lr(self) -> float:
-        return 1.0
+    _max_lr = 1.0
 
     def _move_member(self, member: Member, lr: float) -> None:
-        v = self._find_vertex(member)
-        if v is None:
-            member.x.add_(member.g, alpha=-lr)
-        else:
-            member.x.lerp_(v, lr)
+        member.approach(self._find_vertex(member), lr)
 
 
 class UnconstrainedScion(_Scion):
@@ -277,12 +268,11 @@ class UnconstrainedScion(_Scion):
         ValueError: For an argument out of range.
     """
 
+    _max_lr = math.inf
+
     def constraints(self) -> list[tuple[Tensor, ConstraintSet]]:
         """Empty, since no parameter is constrained."""
         return []
-
-    def _get_max_lr(self) -> float:
-        return math.inf
 
     def _move_member(self, member: Member, lr: float) -> None:
         member.x.add_(self._call_oracle(member), alpha=lr)

@@ -17,7 +17,7 @@ from torch.optim import adadelta, adagrad, adam, adamax, adamw, asgd, nadam, rad
 
 from gossipsim.optim import constraints as sets
 from gossipsim.optim.adagrad_frank_wolfe import AdaGradSFW
-from gossipsim.optim.constrained import ConstrainedOptimizer
+from gossipsim.optim.constrained import ConstrainedOptimizer, LmoOptimizer
 from gossipsim.optim.constraints import ConstraintSet
 from gossipsim.optim.frank_wolfe import FrankWolfe, uses_active_set
 from gossipsim.optim.muon import Muon
@@ -135,15 +135,13 @@ def find_stacking_obstacle(optimizer: torch.optim.Optimizer, *, exact: bool = Tr
     }
     if (obstacle := next((text for text, applies in obstacles.items() if applies), None)) is not None:
         return f"{class_name} {obstacle}"
-    overridden = [
-        feasible_set for feasible_set in _list_sets(optimizer) if not _has_consistent_oracles(type(feasible_set))
-    ]
-    if overridden:
-        return f"{type(overridden[0]).__name__} overrides an oracle for one row, but not the one for many rows"
+    for cls in map(type, _list_sets(optimizer)):
+        if not _has_consistent_oracles(cls):
+            return f"{cls.__name__} overrides an oracle for one row, but not the one for many rows"
     return _explain_inexactness(optimizer) if exact else None
 
 
-def stack_parameters(optimizer: torch.optim.Optimizer, parameters: list[nn.Parameter]) -> None:
+def stack_parameters(optimizer: torch.optim.Optimizer, parameters: list[nn.Parameter], *, gap: bool = True) -> None:
     """Replaces the parameters of an optimizer by stacked ones, before its first step.
 
     `step` then updates every row as if it were alone. The state has the shape (rows, *shape) for each parameter, with
@@ -154,6 +152,7 @@ def stack_parameters(optimizer: torch.optim.Optimizer, parameters: list[nn.Param
         optimizer: Optimizer for the model of one node, without a :func:`find_stacking_obstacle`.
         parameters: Stacked parameters (rows, *shape), in the order of `param_groups`. Can be views of a matrix with one
             row per node.
+        gap: Whether steps still measure `fw_gap`. Runs do not need it, since evaluations measure their own.
 
     Raises:
         ValueError: If the shapes do not match.
@@ -171,15 +170,14 @@ def stack_parameters(optimizer: torch.optim.Optimizer, parameters: list[nn.Param
         group["params"] = [next(remaining) for _ in group["params"]]
     if isinstance(optimizer, ConstrainedOptimizer | Muon):
         optimizer.stacked = True
+    if isinstance(optimizer, LmoOptimizer):
+        optimizer.measures_gap = gap
 
 
 def _list_sets(optimizer: torch.optim.Optimizer) -> list[ConstraintSet]:
     """The feasible sets of all parameters."""
-    return (
-        [feasible_set for group_sets in optimizer._sets for feasible_set in group_sets]
-        if isinstance(optimizer, ConstrainedOptimizer)
-        else []
-    )
+    groups = optimizer._sets if isinstance(optimizer, ConstrainedOptimizer) else []
+    return [feasible_set for group_sets in groups for feasible_set in group_sets]
 
 
 def _has_consistent_oracles(cls: type[ConstraintSet]) -> bool:
@@ -201,7 +199,5 @@ def _explain_inexactness(optimizer: torch.optim.Optimizer) -> str | None:
     dtypes = {p.dtype for group in optimizer.param_groups for p in group["params"]} - set(EXACT_DTYPES)
     if dtypes:
         return f"equal bits are not known for {dtypes.pop()}"
-    unknown = [
-        type(feasible_set).__name__ for feasible_set in _list_sets(optimizer) if type(feasible_set) not in EXACT_SETS
-    ]
+    unknown = [cls.__name__ for cls in map(type, _list_sets(optimizer)) if cls not in EXACT_SETS]
     return f"equal bits are not known for the set {unknown[0]}" if unknown else None

@@ -329,7 +329,11 @@ class Backtracking(StepSize):
     def choose(self, move: Move) -> float:
         if not move.gap > 0:
             return move.clip(move.gap)  # 0, or nan
-        lipschitz = self.eta * move.memory["L"] if "L" in move.memory else _estimate_curvature(move)
+        if "L" in move.memory:
+            lipschitz = self.eta * move.memory["L"]
+        else:
+            distance = 1e-3
+            lipschitz = abs(move.at(distance)[1] + move.gap) / (distance * move.squared_length)
         rounding = 4 * move.eps * abs(move.loss)  # tolerated increase of f
         for _ in range(self._tries):
             gamma = move.short(lipschitz)
@@ -337,16 +341,10 @@ class Backtracking(StepSize):
             if move.at(gamma)[0] <= bound + rounding:
                 move.memory["L"] = lipschitz
                 return gamma
-            full_step_lipschitz = move.gap / (
-                move.gamma_max * move.squared_length
-            )  # any smaller L gives the same step, gamma_max
+            # any smaller L gives the same step, gamma_max
+            full_step_lipschitz = move.gap / (move.gamma_max * move.squared_length)
             lipschitz = max(self.tau * lipschitz, full_step_lipschitz)
         return 0.0 if math.isfinite(move.loss) else math.nan
-
-
-def _estimate_curvature(move: Move, distance: float = 1e-3) -> float:
-    """Estimates the Lipschitz constant from the slope at a short distance."""
-    return abs(move.at(distance)[1] + move.gap) / (distance * move.squared_length)
 
 
 @dataclass(frozen=True)

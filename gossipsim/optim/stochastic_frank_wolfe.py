@@ -142,13 +142,12 @@ class StochasticFrankWolfe(RuledOptimizer):
         group = block.group
         beta = self._get_beta(group)
         members = [member._replace(g=self._estimate_gradient(member, beta, group)) for member in block.members]
-
-        def choose_gammas(part: Block, vertices: list[Tensor | None]) -> list[Gamma]:
-            if self._rules[part.index] is not None:
-                return self._apply_rule(part, vertices)
-            return [_rescale_lr(group, member, v) for member, v in zip(part.members, vertices, strict=True)]
-
-        self._approach_vertices(dataclasses.replace(block, members=members), choose_gammas)
+        if self._rules[block.index] is not None:
+            self._approach_vertices(dataclasses.replace(block, members=members))
+            return
+        for part in (part for member in members for part in member.parts()):
+            v = self._find_vertex(part)
+            part.approach(v, _rescale_lr(group, part, v))
 
     def _estimate_gradient(self, member: Member, beta: float, group: dict[str, Any]) -> Tensor:
         """Updates m and returns d."""
@@ -173,8 +172,10 @@ def _rescale_lr(group: dict[str, Any], member: Member, v: Tensor | None) -> Gamm
     if v is None:
         return lr
     if group["rescale"] == "gradient":
-        lengths = zip(member.norms(member.g), member.norms(member.x - v), strict=True)
-        return member.gamma([min(lr * g / distance if distance != 0 else 0.0, 1.0) for g, distance in lengths])
+        distances = member.norms(member.x - v)
+        gammas = (lr * member.norms(member.g) / distances).clamp(max=1).masked_fill(distances == 0, 0)
+        # A number is not rounded to 16 bits, and a CPU reads it for free.
+        return float(gammas) if gammas.is_cpu and not member.stacked else gammas.to(v.dtype)
     if group["rescale"] == "diameter":
         diameter = member.one.diameter(member.shape)
         return min(lr / diameter, 1.0) if diameter > 0 else 0.0  # the set is a single point

@@ -4,19 +4,15 @@ decentralized   the public class
 driver          what a forward pass, a step and a load of the user mean for the strategy
 model_hooks     the hooks in the model
 steps           the hooks in the optimizers
-collectives     notices communication that is not the strategy's
 optimizers      several optimizers as one, without the wrappers of frameworks
 parameters      the user's parameters as a row
-untrained       buffers, and weights that change without gradients
 placement       the ranks of a node, and the group that connects the nodes
 settings        the algorithm from the arguments, with its checks
-member          one rank among the others: start, waiting, and failures
+member          one rank among the others: start, waiting, loaded weights, and failures
 asynchronous    a member that does not wait for stragglers
-loads           notices loaded weights
 rounds          the strategy's rounds as a coroutine, and their state
-tape            the results within a round, for saving it
 engine          the engine whose gradients come from the user's backward pass
-transfers       copies and means of the model, outside of the rounds
+transfers       copies and means of the model outside of the rounds, and its state that is not trained
 records         the files that `log` writes
 replay          all ranks of a script in one process, following their traces
 """

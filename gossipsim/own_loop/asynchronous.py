@@ -15,14 +15,11 @@ from gossipsim.caller import warn_caller
 from gossipsim.config import ConfigError
 from gossipsim.mixing import Traffic
 from gossipsim.mixing.swaps import Swaps
-from gossipsim.network import Network
 from gossipsim.own_loop.engine import UserStep
-from gossipsim.own_loop.loads import Load
-from gossipsim.own_loop.member import Call, Member
-from gossipsim.own_loop.rounds import Rounds
+from gossipsim.own_loop.member import Call, Load, Member
 from gossipsim.own_loop.settings import Setup
 from gossipsim.utils.trees import Tree
-from gossipsim.world import PeerLost, World
+from gossipsim.world import PeerLost
 from gossipsim.world.team import AsynchronousTeam, Progress
 from gossipsim.world.trace import Trace
 
@@ -41,7 +38,7 @@ class AsynchronousMember(Member):
 
     def __init__(self, setup: Setup, team: AsynchronousTeam, plain_step: Callable[..., Any], trace: Trace) -> None:
         W = setup.algorithm.network.matrix(0)
-        self._swaps = Swaps(W, team.rank, setup.settings.max_age, team.open_mailbox, trace)
+        self._swaps: Swaps = Swaps(W, team.rank, setup.settings.max_age, team.open_mailbox, trace)
         self._count = team.count
         self._loaded_states = 0
         self._earlier_steps = 0  # of all ranks, in the loaded state
@@ -137,13 +134,10 @@ class AsynchronousMember(Member):
         is_uneven = max(steps) >= max(UNEVEN_RATIO * min(steps), MIN_UNEVEN_STEPS)
         if is_uneven and not (self._has_warned or self._setup.algorithm.claims.exact) and self.team.rank == 0:
             self._has_warned = True
-            warn_caller(
-                [
-                    f"rank {np.argmax(steps)} has taken {max(steps)} steps, and rank {np.argmin(steps)} only "
-                    f"{min(steps)}, so the data of fast ranks count more; if the ranks' data differ, use the strategy "
-                    "GradientTracking"
-                ]
-            )
+            fastest = f"rank {np.argmax(steps)} has taken {max(steps)} steps"
+            slowest = f"rank {np.argmin(steps)} only {min(steps)}"
+            remedy = "if the ranks' data differ, use the strategy GradientTracking"
+            warn_caller([f"{fastest}, and {slowest}, so the data of fast ranks count more; {remedy}"])
 
     # Checkpoints
 
@@ -155,10 +149,15 @@ class AsynchronousMember(Member):
 
     def _load_together(self, state: dict[str, Tree]) -> None:
         steps = state.get("steps", [state["step"]] * self.team.size)  # a run that waits has saved only its own
-        _require_one_pause(self._gather(*steps))
+        first, *others = self._gather(*steps)
+        for rank, other in enumerate(others, 1):
+            if other != first:
+                problem = f"rank 0 has saved it after the steps {first} of the ranks, and rank {rank} after {other}"
+                raise ConfigError([f"state: {problem}; load the states of one call of state_dict()"])
         self._replace_rounds(0, 0)
+        mix = state["rounds"]["start"]["mix"]
         with self._swaps.mute():  # a round in progress runs again, but the pause has closed its swaps
-            self._swaps.restore_traffic(_read_traffic(state))
+            self._swaps.restore_traffic(Traffic(*state.get("traffic", (mix["messages"], mix["bytes_sent"]))))
             self.rounds.load_state_dict(state["rounds"])
         self.rounds.mix.traffic = self._swaps.traffic
         self._load_model(state)
@@ -168,10 +167,7 @@ class AsynchronousMember(Member):
         self._loaded_states += 1
         self._granted_step = None
 
-    # Starting and ending
-
-    def _build_rounds(self, world: World, network: Network, step: int, round_: int) -> Rounds:
-        return Rounds(self._setup, world, network, step, round_, self._swaps)
+    # Ending
 
     def _recover(self, error: PeerLost | None) -> NoReturn:
         """Disconnects at once. A rank that only stopped answering would let its neighbors wait for the timeout."""
@@ -183,16 +179,3 @@ class AsynchronousMember(Member):
     def disconnect(self, *, waits: bool) -> None:
         super().disconnect(waits=waits)
         self._swaps.close()
-
-
-def _require_one_pause(steps: list[list[int]]) -> None:
-    """Raises ConfigError unless the states of all ranks list the same steps of the ranks."""
-    for rank, own in enumerate(steps):
-        if own != steps[0]:
-            problem = f"rank 0 has saved it after the steps {steps[0]} of the ranks, and rank {rank} after {own}"
-            raise ConfigError([f"state: {problem}; load the states of one call of state_dict()"])
-
-
-def _read_traffic(state: dict[str, Tree]) -> Traffic:
-    mix = state["rounds"]["start"]["mix"]
-    return Traffic(*state.get("traffic", (mix["messages"], mix["bytes_sent"])))

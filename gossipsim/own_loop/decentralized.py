@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import copy
 import json
 import os
 import sys
@@ -20,8 +21,8 @@ from gossipsim.caller import warn_caller
 from gossipsim.config import ConfigError
 from gossipsim.own_loop.asynchronous import AsynchronousMember
 from gossipsim.own_loop.driver import Driver
-from gossipsim.own_loop.member import Call, MeanModel, Member
-from gossipsim.own_loop.optimizers import list_given_optimizers, list_members, refresh_wrapper, unwrap_optimizer
+from gossipsim.own_loop.member import Call, Member
+from gossipsim.own_loop.optimizers import list_members, refresh_wrapper, unwrap_optimizer
 from gossipsim.own_loop.parameters import UserParameters
 from gossipsim.own_loop.placement import Placement, is_ddp
 from gossipsim.own_loop.replay import REPLAYED_RANK
@@ -34,13 +35,13 @@ from gossipsim.own_loop.settings import (
     drop_caches,
     find_differences,
 )
-from gossipsim.own_loop.steps import StepHooks, are_hooked
+from gossipsim.own_loop.steps import StepHooks, require_unhooked
 from gossipsim.strategies import Claims
 from gossipsim.utils.aliases import forward_names
 from gossipsim.utils.torch_private import describe_lost_behavior, pytree
 from gossipsim.world.elastic_team import StoreLost
 from gossipsim.world.team import AsynchronousTeam, Team
-from gossipsim.world.trace import NoTrace, Trace, TraceWriter
+from gossipsim.world.trace import Trace, TraceWriter
 
 if TYPE_CHECKING:
     from gossipsim.own_loop.records import RunRecords
@@ -123,9 +124,9 @@ class Decentralized:
         )
         if trace is not None and group is not None:
             raise ConfigError(["trace: a replay has no process groups; leave out group"])
-        given = list_given_optimizers(optimizer)
+        given = optimizer if isinstance(optimizer, list | tuple) else [optimizer]
         parameters = UserParameters(model.get_submodule("module") if is_ddp(model) else model)
-        _require_unwrapped(parameters)
+        require_unhooked(parameters.trainable)
         self._placement = Placement(group, is_asynchronous=bool(max_age))
         self._placement.check_model(model, parameters)
         self._replayed = REPLAYED_RANK.get()
@@ -140,7 +141,9 @@ class Decentralized:
             optimizers = list(map(unwrap_optimizer, given))
             self._setup, self._settings = _build_agreed_setup(parameters, optimizers, settings, team)
             step_hooks = StepHooks(list_members(self._setup.optimizer), parameters.trainable)
-            self._member = _build_member(self._setup, team, step_hooks, self._replayed or _open_trace(trace, team))
+            events = self._replayed or _open_trace(trace, team)
+            member_class = AsynchronousMember if self._setup.settings.max_age and team.size > 1 else Member
+            self._member = member_class(self._setup, cast(AsynchronousTeam, team), step_hooks.step_plainly, events)
         except BaseException:
             team.leave()
             raise
@@ -258,8 +261,7 @@ class Decentralized:
         own_state = self._member.state_dict()
         rounds = own_state.pop("rounds")
         own_state["buffers"] |= self._own_buffers
-        settings = {name: texts if name == "model" else texts[:1] for name, texts in self._settings.items()}
-        identity = {"rank": self.rank, "nodes": self.nodes, "settings": settings}
+        identity = {"rank": self.rank, "nodes": self.nodes, "settings": copy.deepcopy(self._settings)}
         return identity | pytree.tree_map_only(Tensor, torch.clone, own_state) | {"rounds": rounds}  # type: ignore[no-any-return]
 
     @_leave_inference_mode()
@@ -277,8 +279,8 @@ class Decentralized:
             return
         saved = {name: texts for name, texts in state["settings"].items() if name not in _FREE_ON_RESUME}
         saved["model"] = drop_caches(saved["model"], self._model)
-        current = {name: texts if name == "model" else texts[:1] for name, texts in self._settings.items()}
-        saved["node"], current["node"] = [f"{state['rank']} of {state['nodes']}"], [f"{self.rank} of {self.nodes}"]
+        saved["node"] = [f"{state['rank']} of {state['nodes']}"]
+        current = self._settings | {"node": [f"{self.rank} of {self.nodes}"]}
         if differences := list(find_differences(saved, current)):
             self._finish(waits=False)  # so that the other ranks do not wait for this one
             raise ConfigError(
@@ -328,14 +330,11 @@ class Decentralized:
                     self._driver.join(Call.CLOSE)
                     has_joined = True
                 if mean_model is not None:
-                    self._keep_model(mean_model)
+                    self._member.rounds.nodes.X[0] = mean_model.row
+                    self._setup.parameters.copy_to_model()
+                    self._member.untrained.restore(mean_model.buffers)
         finally:
             self._finish(waits=has_joined)
-
-    def _keep_model(self, mean: MeanModel) -> None:
-        self._member.rounds.nodes.X[0] = mean.row
-        self._setup.parameters.copy_to_model()
-        self._member.untrained.restore(mean.buffers)
 
     def __enter__(self) -> Self:
         return self
@@ -363,27 +362,9 @@ class Decentralized:
         self._close_records(is_complete=not hasattr(sys, "last_value"))
 
 
-def _require_unwrapped(parameters: UserParameters) -> None:
-    """Raises ConfigError if another wrapper has any of the parameters."""
-    if are_hooked(parameters.trainable):
-        raise ConfigError(
-            [
-                "model: another Decentralized still uses it; call close() on that one first, or pass all optimizers "
-                "of the model to one Decentralized as a list"
-            ]
-        )
-
-
-def _build_member(setup: Setup, team: Team, hooks: StepHooks, trace: Trace) -> Member:
-    """This rank among the others. Collective."""
-    if setup.settings.max_age and team.size > 1:
-        return AsynchronousMember(setup, cast(AsynchronousTeam, team), hooks.step_plainly, trace)
-    return Member(setup, team, hooks.step_plainly, trace)
-
-
 def _open_trace(folder: str | os.PathLike[str] | None, team: Team) -> Trace:
     if folder is None:
-        return NoTrace()
+        return Trace()
     try:
         return TraceWriter(Path(folder), team.rank, team.size)
     except OSError as error:
@@ -400,7 +381,7 @@ def _to_number(name: str, value: Any) -> float:
 def _build_agreed_setup(
     parameters: UserParameters, optimizers: list[Any], settings: Settings, team: Team
 ) -> tuple[Setup, dict[str, list[str]]]:
-    """The setup and its description, once all ranks are known to have the same. Collective."""
+    """The setup and its description in saved states, once all ranks are known to have the same. Collective."""
     try:
         setup = build_setup(parameters, optimizers, settings, team.size)
     except ConfigError as error:
@@ -408,7 +389,7 @@ def _build_agreed_setup(
         raise
     description = describe_settings(setup)
     check_agreement(team.compare_settings(json.dumps(description)))
-    return setup, description
+    return setup, {name: texts if name == "model" else texts[:1] for name, texts in description.items()}
 
 
 forward_names(__name__)  # a model that was pickled whole names its hook

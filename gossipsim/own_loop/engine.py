@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, cast
 
@@ -19,12 +21,15 @@ from gossipsim.engines.queries import Query
 from gossipsim.objects.optimizers import list_parameters
 from gossipsim.own_loop.optimizers import list_members, only_reads_gradients
 from gossipsim.own_loop.parameters import UserParameters
-from gossipsim.own_loop.tape import Tape
+from gossipsim.utils.streams import list_global_generators
+from gossipsim.utils.torch_private import clone_lazily
 from gossipsim.utils.trees import Tree
 
 MAX_BUFFER_BYTES = 1 << 23
 """Rows up to this size keep a buffer for the optimizer's gradients, whose views need not be created in each step."""
 
+MAX_TAPE_BYTES = 1 << 30
+"""The memory for the results of one round. A round that needs more cannot be resumed exactly."""
 
 MISSING_ORACLES = {
     "shard": "evaluates whole shards, but your loop provides only batches",
@@ -46,10 +51,6 @@ class Request(NamedTuple):
     is_own: bool
     point: Tensor | None = None
     is_plain: bool = False
-
-
-_AT_OWN_ROW = Request(is_own=True)
-_PLAIN_STEP = Request(is_own=True, is_plain=True)
 
 
 @dataclass
@@ -84,6 +85,44 @@ class UserStep:
         return loss
 
 
+def copy_on_write(values: Tensor) -> Tensor:
+    """A copy that takes no memory until it or the original changes. The one that changes moves to new memory."""
+    is_plain = type(values) is Tensor and values.layout == torch.strided
+    if is_plain and values.untyped_storage().resizable():  # otherwise numpy has its address
+        with suppress(RuntimeError):  # not all devices and allocators support it
+            return clone_lazily(values)
+    return values.clone()
+
+
+@dataclass
+class Tape:
+    """The results of the engine in the present round, with which the strategy can run again up to the same point.
+
+    Attributes:
+        entries: One per call; None for a result that the strategy cannot see. None as a whole: nothing is recorded.
+        after_result: Hook that runs before a result is recorded.
+        unread: Results to return before anything is computed.
+    """
+
+    entries: list[Tensor | None] | None = None
+    after_result: Callable[[], None] = lambda: None
+    unread: deque[Tensor | None] = field(default_factory=deque)
+    _nbytes: int = 0
+
+    def fill(self, out: Tensor, compute: Callable[[], None], *, is_visible: bool = True) -> None:
+        """Writes the next result into `out`, from the tape or by `compute`."""
+        if not self.unread:
+            compute()
+        elif (entry := self.unread.popleft()) is not None:
+            out.copy_(entry)
+        self.after_result()
+        if self.entries is not None:
+            self._nbytes += out.nbytes * is_visible
+            self.entries.append(out.clone() if is_visible else None)
+            if self._nbytes > max(MAX_TAPE_BYTES, 2 * out.nbytes):
+                self.entries = None
+
+
 class UserLoopEngine(LoopEngine):
     """Pauses the strategy before the first gradient of each step, until the user calls `optimizer.step()`.
 
@@ -109,7 +148,9 @@ class UserLoopEngine(LoopEngine):
         self.node: Node = self._nodes[0]
         for view, value in zip(self.node.views, values, strict=True):
             view.copy_(value)
-        self._sparse_indices = _find_sparse_parameters(self.node.optimizer, parameters.trainable)
+        sparse = [member for member in list_members(self.node.optimizer) if isinstance(member, torch.optim.SparseAdam)]
+        sparse_ids = {id(p) for member in sparse for p in list_parameters(member)}
+        self._sparse_indices = [index for index, p in enumerate(parameters.trainable) if id(p) in sparse_ids]
         self.pause: Callable[[Request], UserStep]
         self.tape, self.hides_row = Tape(), False
         self._request: Request
@@ -153,7 +194,7 @@ class UserLoopEngine(LoopEngine):
 
     def compute_gradients(self, rows: Sequence[int], points: Tensor | None, G: Tensor, keep_losses: bool) -> None:
         point = None if points is None else aligned(points)[0]
-        self._await_gradient(_AT_OWN_ROW if rows and point is None else Request(bool(rows), point))
+        self._await_gradient(Request(bool(rows), point))
         if rows:
             self._fill(G[0], partial(self._copy_gradient, point, G[0]))
 
@@ -178,7 +219,7 @@ class UserLoopEngine(LoopEngine):
             self.tape.fill(self._context.X, partial(self._step_along, G))
 
     def descend(self, rows: Sequence[int], keep_losses: bool) -> None:
-        self._await_gradient(_PLAIN_STEP if rows else Request(is_own=False))
+        self._await_gradient(Request(bool(rows), is_plain=bool(rows)))
         if rows:
             self._fill(self._context.X, self._take_plain_step, is_visible=not self.hides_row)
 
@@ -220,10 +261,7 @@ class UserLoopEngine(LoopEngine):
 
     def _call_closure(self, closure: Callable[[], Any], point: Tensor | None) -> Any:
         """The closure's result at a row (d,). Further calls in a step repeat the first one's draws from torch."""
-        device = self._context.X.device
-        generators = [torch.default_generator]
-        if device.type == "cuda":
-            generators.append(torch.cuda.default_generators[device.index])
+        generators = list_global_generators(self._context.X.device)
         states = [generator.get_state() for generator in generators]
         is_first = self._evaluations == 1 or not self._first_draws
         if is_first:
@@ -340,10 +378,3 @@ class UserLoopEngine(LoopEngine):
 def _set_states(generators: Sequence[torch.Generator], states: Sequence[Tensor]) -> None:
     for generator, state in zip(generators, states, strict=True):
         generator.set_state(state)
-
-
-def _find_sparse_parameters(optimizer: torch.optim.Optimizer, parameters: Sequence[Tensor]) -> list[int]:
-    """The positions of the parameters that need sparse gradients."""
-    members = [member for member in list_members(optimizer) if isinstance(member, torch.optim.SparseAdam)]
-    ids = {id(p) for member in members for p in list_parameters(member)}
-    return [index for index, p in enumerate(parameters) if id(p) in ids]

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping
-from enum import IntEnum
+from enum import Enum, IntEnum
 from typing import Any, NamedTuple, TypeVar
 
 import torch
@@ -16,20 +17,24 @@ from gossipsim.config import ConfigError
 from gossipsim.engines.layout import restore_buffers
 from gossipsim.engines.node import optimizer_to_tree
 from gossipsim.mixing import Traffic
-from gossipsim.network import Network
+from gossipsim.mixing.swaps import Swaps
 from gossipsim.network.survivors import SurvivingNetwork
 from gossipsim.nodes.personal import put_columns, take_columns
 from gossipsim.own_loop.engine import UserStep
-from gossipsim.own_loop.loads import Load, LoadWatch
 from gossipsim.own_loop.rounds import UNRESUMABLE, Rounds
 from gossipsim.own_loop.settings import Setup
-from gossipsim.own_loop.transfers import copy_model, copy_optimizer, hide_optimizer_state, load_optimizer
-from gossipsim.own_loop.untrained import UntrainedState
+from gossipsim.own_loop.transfers import (
+    UntrainedState,
+    copy_model,
+    copy_optimizer,
+    hide_optimizer_state,
+    load_optimizer,
+)
 from gossipsim.utils.trees import Tree
 from gossipsim.world import PeerLost, World
 from gossipsim.world.elastic_team import ElasticTeam, JobFinished, StoreLost
 from gossipsim.world.team import Progress, Team
-from gossipsim.world.trace import Trace
+from gossipsim.world.trace import Trace, compute_checksum
 
 T = TypeVar("T")
 
@@ -50,14 +55,6 @@ class Call(IntEnum):
 
 class _OthersContinue(Exception):
     """Other ranks train on, while this one waits to start again from loaded weights."""
-
-
-class _Arrival(NamedTuple):
-    """Why a rank waits, and whether it has missed steps of its own meanwhile."""
-
-    call: int
-    has_idled: int
-    is_closing: int
 
 
 class MeanModel(NamedTuple):
@@ -88,6 +85,53 @@ class _Standing(NamedTuple):
         return self.call in (Call.JOIN, Call.MEAN_MODEL) and self.joins < joins
 
 
+class Load(Enum):
+    """What has happened to the weights of a rank outside of training."""
+
+    NOTHING = "nothing, or other weights were swapped in and out again"
+    SAME = "it has loaded the weights that it had, as the rank that saved a checkpoint does"
+    LOADED = "it has loaded other weights"
+    ASSIGNED = "they have changed before the first step, without load_state_dict"
+
+
+class LoadWatch:
+    """Compares the weights at the next step with those from which the strategy has derived its state.
+
+    Attributes:
+        is_watching: Whether there is anything to compare.
+    """
+
+    def __init__(self) -> None:
+        self.is_watching = False
+        self._checksum: Tensor | None = None  # None: the weights that the strategy knows are gone
+        self._loads: Counter[int] = Counter()
+
+    def watch(self, row: Tensor | None) -> None:
+        """Begins with the weights (d,) that the strategy knows; None if they have been overwritten already."""
+        self.is_watching = True
+        self._checksum = None if row is None else compute_checksum(row)
+        self._loads.clear()
+
+    def stop(self) -> None:
+        """Accepts the present weights."""
+        self.is_watching = False
+
+    def count_load(self, module: object) -> None:
+        """Notes a call of `load_state_dict`."""
+        self._loads[id(module)] += 1
+
+    def compare(self, row: Tensor) -> Load:
+        """What has happened, given the present weights (d,)."""
+        if not self.is_watching:
+            return Load.NOTHING
+        loads = max(self._loads.values(), default=0)
+        if self._checksum is None:
+            return Load.LOADED
+        if torch.equal(compute_checksum(row), self._checksum):
+            return Load.SAME if loads == 1 else Load.NOTHING
+        return Load.LOADED if loads else Load.ASSIGNED
+
+
 class Member:
     """One rank of the user's job. Creating it is collective.
 
@@ -103,11 +147,15 @@ class Member:
         untrained: The node's state beside its row.
     """
 
+    _swaps: Swaps | None = None  # replace the exchanges that wait
+
     def __init__(self, setup: Setup, team: Team, plain_step: Callable[..., Any], trace: Trace) -> None:
         self.team, self._setup, self._idle_step = team, setup, UserStep(plain_step, has_gradient=False)
         self._trace = trace
         self._model = setup.model
         self._optimizer = setup.optimizer
+        # A mean of updates never repairs a difference, so such strategies must start from one model.
+        self._needs_equal_models = setup.algorithm.claims.over not in ("graph", "none")
         self._progress, self._call, self._generation, self._joins = Progress(), Call.NONE, -1, 0
         self._known_members, self._has_idled, self.has_rejoined = list(range(team.size)), False, False
         self._rounds: Rounds | None = None
@@ -237,12 +285,9 @@ class Member:
             is_exact = False
         elif not is_exact and not isinstance(self.team, ElasticTeam):
             rank = next(rank for rank, point in enumerate(points) if point != points[0] or not point[3])
-            raise ConfigError(
-                [
-                    f"state: rank 0 has saved it at step {points[0][0]}, and rank {rank} at another point, in step "
-                    f"{points[rank][0]}; if loaders differ in length, call join() before state_dict()"
-                ]
-            )
+            problem = f"rank 0 has saved it at step {points[0][0]}, and rank {rank} at another point"
+            remedy = "if loaders differ in length, call join() before state_dict()"
+            raise ConfigError([f"state: {problem}, in step {points[rank][0]}; {remedy}"])
         if is_exact:
             self._replace_rounds(0, 0)
             self.rounds.load_state_dict(state["rounds"])
@@ -283,11 +328,6 @@ class Member:
             raise step.error
 
     # Loaded weights
-
-    @property
-    def _needs_equal_models(self) -> bool:
-        """Whether all ranks must start from one model: a mean of updates never repairs a difference."""
-        return self._setup.algorithm.claims.over not in ("graph", "none")
 
     def _follow_loaded_weights(self) -> None:
         """Starts the strategy again if the ranks have loaded weights, since its state refers to the former ones.
@@ -341,9 +381,13 @@ class Member:
         gathered = self._gather(self._progress.position, self._call, self._idles_now, self.is_closing)
         if len({position for position, *_ in gathered}) > 1:
             raise StoreLost("the ranks have taken different numbers of steps, and the job's store does not answer")
-        arrivals = [_Arrival(*numbers) for _, *numbers in gathered]
-        self._check_arrivals(arrivals)
-        return [arrival.call for arrival in arrivals]
+        stranded = [call == Call.MEAN_MODEL and idled and not is_closing for _, call, idled, is_closing in gathered]
+        if any(stranded) and any(is_closing for *_, is_closing in gathered):
+            raise RuntimeError(
+                f"rank {self.team.members[stranded.index(True)]} has waited in mean_model() without training, "
+                "while other ranks went on to close(); call mean_model() on every rank, and put `if rank == 0:` inside"
+            )
+        return [call for _, call, *_ in gathered]
 
     def _await_arrivals(self) -> None:
         """Posts that this rank waits, and returns when all members do.
@@ -388,15 +432,6 @@ class Member:
             self._take_idle_step()
         return is_behind
 
-    def _check_arrivals(self, arrivals: list[_Arrival]) -> None:
-        """Raises RuntimeError if a rank has waited in `mean_model()` for ranks that never call it."""
-        stranded = _Arrival(Call.MEAN_MODEL, has_idled=True, is_closing=False)
-        if stranded in arrivals and any(arrival.is_closing for arrival in arrivals):
-            raise RuntimeError(
-                f"rank {self.team.members[arrivals.index(stranded)]} has waited in mean_model() without training, "
-                "while other ranks went on to close(); call mean_model() on every rank, and put `if rank == 0:` inside"
-            )
-
     def _take_idle_step(self) -> None:
         is_own = self.rounds.request is not None and self.rounds.request.is_own
         if is_own and self._call in (Call.RESTART, Call.KEEP):
@@ -406,12 +441,8 @@ class Member:
         self._idles_now |= is_own
         if is_own and not self._has_idled:
             self._has_idled = True
-            warn_caller(
-                [
-                    f"rank {self.team.rank} calls {self._call.name.lower()}() at step {self.rounds.nodes.step}, while "
-                    "others still train; it takes part without gradients until they call it too"
-                ]
-            )
+            call = f"rank {self.team.rank} calls {self._call.name.lower()}() at step {self.rounds.nodes.step}"
+            warn_caller([f"{call}, while others still train; it takes part without gradients until they call it too"])
         self._advance(self._idle_step)
 
     def _average(self) -> MeanModel:
@@ -442,7 +473,12 @@ class Member:
         """
         while isinstance(team := self.team, ElasticTeam) and not isinstance(error, StoreLost):
             team.regroup(error)
-            self._progress, own = Progress(), self._describe_standing()
+            self._progress = Progress()
+            own = _Standing()
+            if self._generation >= 0:
+                mix = self.rounds.mix
+                counters = self.rounds.nodes.step, mix.round, mix.traffic.messages, mix.traffic.bytes_sent
+                own = _Standing(self._generation, *counters, self._call, self._joins)
             try:
                 standings = self._restart(own)
                 joins = max(standing.joins for standing in standings)
@@ -458,13 +494,6 @@ class Member:
             return mean if own.is_overdue(joins) else None
         assert error is not None
         raise error
-
-    def _describe_standing(self) -> _Standing:
-        if self._generation < 0:
-            return _Standing()
-        step, mix = self.rounds.nodes.step, self.rounds.mix
-        counters = step, mix.round, mix.traffic.messages, mix.traffic.bytes_sent
-        return _Standing(self._generation, *counters, self._call, self._joins)
 
     def _restart(self, own: _Standing) -> list[_Standing]:
         """Updates the members that are out of date, and starts the strategy from the members' parameters. Collective.
@@ -509,11 +538,9 @@ class Member:
         previous, records = self._rounds, self._rounds is not None and self._rounds.records
         if previous is not None:
             previous.discard()
-        self._rounds = self._build_rounds(World(len(members), self.team.transport), network, step, round_)
+        world = World(len(members), self.team.transport)
+        self._rounds = Rounds(self._setup, world, network, step, round_, self._swaps)
         self._rounds.records |= records
-
-    def _build_rounds(self, world: World, network: Network, step: int, round_: int) -> Rounds:
-        return Rounds(self._setup, world, network, step, round_)
 
     def _warn_about_members(self, standings: list[_Standing]) -> None:
         members, known, step = self.team.members, self._known_members, self.rounds.nodes.step

@@ -11,7 +11,6 @@ from torch.optim import Optimizer
 
 from gossipsim.engines.node import optimizer_to_tree, restore_optimizer
 from gossipsim.given import is_instance
-from gossipsim.objects.optimizers import describe_optimizer
 from gossipsim.utils.torch_private import get_step_hooks
 from gossipsim.utils.trees import Tree
 
@@ -23,11 +22,6 @@ WRAPPERS = (
     *((f"{package}.wrappers", "_FabricOptimizer") for package in ("lightning.fabric", "lightning_fabric")),
 )
 """Classes that forward some calls of `step` to their attribute `optimizer`. Only those calls are steps."""
-
-
-def list_given_optimizers(given: object) -> list[Any]:
-    """The argument `optimizer` as a list."""
-    return list(given) if isinstance(given, list | tuple) else [given]
 
 
 def unwrap_optimizer(optimizer: Any) -> Any:
@@ -82,11 +76,6 @@ def join_optimizers(members: Sequence[Optimizer]) -> Optimizer:
 def list_members(optimizer: object) -> list[Optimizer]:
     """The inverse of :func:`join_optimizers`."""
     return optimizer.members if isinstance(optimizer, OptimizerList) else [cast(Optimizer, optimizer)]
-
-
-def describe_optimizers(optimizer: Optimizer) -> str:
-    """The display name of one optimizer or of a list."""
-    return " + ".join(map(describe_optimizer, list_members(optimizer)))
 
 
 def only_reads_gradients(optimizer: Optimizer) -> bool:

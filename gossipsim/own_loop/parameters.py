@@ -19,6 +19,8 @@ from gossipsim.given import is_instance
 from gossipsim.nodes import list_trainable_parameters
 from gossipsim.utils.torch_private import copy_all, list_versions
 
+_FSDP = "torch.distributed.fsdp"
+
 COMPILER_ALIGNMENT = 16
 """Bytes. `torch.compile` assumes that parameters begin at a multiple of it, and its GPU kernels crash otherwise."""
 
@@ -40,7 +42,8 @@ class UserParameters:
     Attributes:
         trainable: Those that form the row, in its order.
         device, dtype: Those of the row.
-        mirror: The module whose parameters are windows of the row, if that is not the model.
+        row_model: The module whose trainable parameters are windows of the row.
+        mirror: That module if it is not the model, otherwise None.
         windows: The windows of the row: each trainable parameter, or its stand-in.
         unused: The positions of the parameters that have not had a gradient yet.
         apart: The positions of those that the strategy must leave alone. It sees their stand-ins, which are not copied.
@@ -53,7 +56,7 @@ class UserParameters:
         if not isinstance(model, nn.Module):
             raise ConfigError([f"model: expected a torch.nn.Module, got a {type(model).__name__}"])
         self.model = model
-        self._sharded_modules: list[Any] = [m for m in model.modules() if _is_fsdp_module(m)]
+        self._sharded_modules: list[Any] = [m for m in model.modules() if is_instance(m, _FSDP, "FSDPModule")]
         self._reshard()
         self.trainable = list_trainable_parameters(model)
         self._frozen = [p for p in model.parameters() if not p.requires_grad]
@@ -66,6 +69,7 @@ class UserParameters:
         self.mirror: nn.ParameterList | None = None
         if self.is_sharded or any(p.dtype != self.dtype for p in self.trainable):
             self.mirror = nn.ParameterList(get_local(p).to(self.dtype, copy=True) for p in self.trainable)
+        self.row_model = model if self.mirror is None else self.mirror
         self.windows = list(self.mirror or self.trainable)
         self.unused = set() if self.is_sharded else set(range(len(self.trainable)))
         self.apart: set[int] = set()
@@ -76,11 +80,6 @@ class UserParameters:
                 self.windows[index] = nn.Parameter(p.data)
                 self._copied.add(index)
             start += p.numel() * p.itemsize
-
-    @property
-    def row_model(self) -> nn.Module:
-        """The module whose trainable parameters are windows of the row."""
-        return self.model if self.mirror is None else self.mirror
 
     def check_frozen(self) -> None:
         """Raises ValueError if a frozen parameter has become trainable."""
@@ -170,12 +169,8 @@ class UserParameters:
             p.grad = gradient
 
 
-def _is_fsdp_module(module: nn.Module) -> bool:
-    return is_instance(module, "torch.distributed.fsdp", "FSDPModule")
-
-
 def _find_problem(model: nn.Module, parameters: Sequence[nn.Parameter]) -> str | None:
-    if any(is_instance(module, "torch.distributed.fsdp", "FullyShardedDataParallel") for module in model.modules()):
+    if any(is_instance(module, _FSDP, "FullyShardedDataParallel") for module in model.modules()):
         return "FullyShardedDataParallel (FSDP1) is not supported; shard it with fully_shard (FSDP2)"
     if not parameters:
         return "it has no trainable parameters"

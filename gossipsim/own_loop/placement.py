@@ -70,12 +70,9 @@ class Placement:
                 raise ConfigError([f"model: {problem}"])
         meshes: set[Any] = {p.device_mesh for p in self._parameters if is_sharded(p)}  # type: ignore[attr-defined]
         if not all(self._join_node(mesh.mesh.flatten().tolist()) for mesh in meshes):
-            raise ConfigError(
-                [
-                    "model: FSDP shards it over several nodes, so their gradients would still be averaged; give "
-                    'fully_shard the mesh within a node, and pass the other dimension, such as group=mesh["node"]'
-                ]
-            )
+            problem = "FSDP shards it over several nodes, so their gradients would still be averaged"
+            remedy = 'give fully_shard the mesh within a node, and pass the other dimension, such as group=mesh["node"]'
+            raise ConfigError([f"model: {problem}; {remedy}"])
         if self._splits_asynchronous_node:
             raise ConfigError([_SEVERAL_RANKS])
 

@@ -78,16 +78,12 @@ class RunRecords:
             self._workflow.mkdir(parents=True, exist_ok=True)
         with lock_experiment(self._workflow, patience=LOCK_SECONDS):
             self._experiment, self._entry = _begin_run(plan, self._workflow, resumed_from)
+        self.directory = self._entry.directory
         self._recorder = Recorder(self.directory, patience=0.0)
         self._recorder.rewind(resumed_from or 0)
         timing = read_jsonl(self.directory / "timing.jsonl")
         self._started = time.monotonic() - (timing[-1]["train_seconds"] if timing else 0.0)
         write_json(self.directory / "summary.json", self._description, durable=False)  # all that a killed run will have
-
-    @property
-    def directory(self) -> Path:
-        """The directory of the run."""
-        return self._entry.directory
 
     def append(self, record: dict[str, Any]) -> None:
         """Writes a record at once. Records of one step are merged; an earlier step drops the records after it."""
@@ -142,7 +138,13 @@ def _describe_as_plan(setup: Setup, parameters: int) -> Plan:
     """The settings in the format of an experiment with one run."""
     algorithm = setup.algorithm
     name = setup.settings.name or get_script_name()
-    parts = _describe_own_parts(setup, parameters)
+    model = type(setup.model).__name__
+    optimizer = setup.optimizer_name
+    parts = {
+        "task": _name_own_part("OwnData", "data"),
+        "model": _name_own_part("OwnModel", model, description=model, parameters=parameters),
+        "optimizer": _name_own_part("OwnOptimizer", optimizer, description=optimizer),
+    }
     sections: dict[str, Any] = {"strategy": algorithm.strategy_spec, "network": algorithm.network_spec}
     trainer: dict[str, Any] = {"class": OWN_LOOP_TRAINER, "params": {"steps": algorithm.steps}}
     if setup.personal:
@@ -183,20 +185,15 @@ def _describe_as_plan(setup: Setup, parameters: int) -> Plan:
     )
 
 
-def _describe_own_parts(setup: Setup, parameters: int) -> dict[str, Any]:
-    """Specs that name the user's data, model and optimizer. Nothing builds them."""
-    model = type(setup.model).__name__
-    optimizer = setup.optimizer_name
-    model_params = {"description": model, "parameters": parameters}
-    return {
-        "task": {"class": "gossipsim.own_loop.OwnData", "params": {}, "name": "data"},
-        "model": {"class": "gossipsim.own_loop.OwnModel", "params": model_params, "name": model},
-        "optimizer": {
-            "class": "gossipsim.own_loop.OwnOptimizer",
-            "params": {"description": optimizer},
-            "name": optimizer,
-        },
-    }
+def _name_own_part(kind: str, name: str, **params: object) -> Any:
+    """A spec that names the user's data, model or optimizer. Nothing builds it."""
+    return {"class": f"gossipsim.own_loop.{kind}", "params": params, "name": name}
+
+
+def _is_running_elsewhere(run: StoredRun) -> bool:
+    """Whether another process is known to be writing the run."""
+    writer = Process.of(read_json(run.directory / "run.json").get("launcher"))
+    return writer is not None and writer != Process.this() and bool(writer.lives())
 
 
 def _begin_run(plan: Plan, workflow: Path, resumed_from: int | None) -> tuple[Experiment, RunEntry]:
@@ -252,12 +249,6 @@ def _find_resumed_run(run: RunSpec, stored: StoredExperiments) -> StoredRun | No
         if other.status != "missing" and other.deciding | {"trainer": None} in settings
     ]
     return min(matches, key=lambda other: other.key != run.key, default=None)
-
-
-def _is_running_elsewhere(run: StoredRun) -> bool:
-    """Whether another process is known to be writing the run."""
-    writer = Process.of(read_json(run.directory / "run.json").get("launcher"))
-    return writer is not None and writer != Process.this() and bool(writer.lives())
 
 
 def _guess_command() -> list[str]:

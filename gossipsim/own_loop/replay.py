@@ -18,10 +18,9 @@ import torch
 from torch import Tensor
 
 from gossipsim.config.build_errors import abbreviate_names
-from gossipsim.world.in_memory import InMemoryTeam, Wires, initialize_default_group, replace_distributed
+from gossipsim.world.in_memory import InMemoryTeam, ProcessState, Turns, Wires, replace_distributed
 from gossipsim.world.team import SingleRank, Team
-from gossipsim.world.trace import Header, hash_row, read_trace
-from gossipsim.world.turns import ProcessState, Turns
+from gossipsim.world.trace import Header, Trace, hash_row, read_trace
 
 REPLAYED_RANK: ContextVar[ReplayedRank | None] = ContextVar("replayed_rank", default=None)
 """The rank that this thread replays, or None in a real run."""
@@ -55,7 +54,7 @@ class Outcome(NamedTuple):
     error: BaseException | None = None
 
 
-class ReplayedRank:
+class ReplayedRank(Trace):
     """The :class:`~gossipsim.world.trace.Trace` of a rank in a replay. It stops the rank where that leaves the trace.
 
     Attributes:
@@ -94,7 +93,6 @@ class ReplayedRank:
         self._teams += 1
         if self._wires.size == 1:
             return SingleRank(device)
-        initialize_default_group()
         return InMemoryTeam(self._wires, self._teams, device)
 
     def decide(self, event: str, measure: Callable[[], int]) -> int:
@@ -106,9 +104,6 @@ class ReplayedRank:
             self._stop(Difference(place, _OTHER_VALUES.get(event, "the parameters are not those of the trace")))
         if step is not None:
             self.step = step
-
-    def close(self) -> None:
-        pass
 
     def _read_event(self, event: str, step: int) -> int:
         if not self._events:
@@ -151,7 +146,10 @@ def replay_script(folder: Path, script: Path, arguments: Sequence[str]) -> Outco
     size = read_trace(folder, 0)[0].nodes
     traces = [read_trace(folder, rank) for rank in range(size)]
     home = script.resolve().parent
-    states = [ProcessState(_list_variables(header, rank), home) for rank, (header, _) in enumerate(traces)]
+    states = [  # with the environment variables of torchrun that scripts read
+        ProcessState({"RANK": str(rank), "LOCAL_RANK": str(header.local_rank), "WORLD_SIZE": str(header.nodes)}, home)
+        for rank, (header, _) in enumerate(traces)
+    ]
     turns = Turns(states)
     wires = Wires(turns, size)
     ranks = [ReplayedRank(header, events, wires) for header, events in traces]
@@ -163,12 +161,6 @@ def replay_script(folder: Path, script: Path, arguments: Sequence[str]) -> Outco
     ):
         turns.run(lambda rank: ranks[rank].run(script))
     return _describe_outcome(ranks, turns)
-
-
-def _list_variables(header: Header, rank: int) -> dict[str, str]:
-    """The environment variables that torchrun sets, and that scripts read."""
-    numbers = {"RANK": rank, "LOCAL_RANK": header.local_rank, "WORLD_SIZE": header.nodes}
-    return {name: str(number) for name, number in numbers.items()}
 
 
 def _describe_outcome(ranks: Sequence[ReplayedRank], turns: Turns) -> Outcome:

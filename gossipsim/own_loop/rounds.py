@@ -33,9 +33,8 @@ from gossipsim.mixing.swaps import SwappingMix, Swaps, add_correction
 from gossipsim.network import Network
 from gossipsim.nodes import NodeConfig, Nodes, OutOfSteps
 from gossipsim.nodes.oracles import Oracles
-from gossipsim.own_loop.engine import Request, UserLoopEngine, UserStep
+from gossipsim.own_loop.engine import Request, Tape, UserLoopEngine, UserStep, copy_on_write
 from gossipsim.own_loop.settings import Setup
-from gossipsim.own_loop.tape import Tape, copy_on_write
 from gossipsim.strategies import rounds_within
 from gossipsim.strategies.strategy import predict_round_steps
 from gossipsim.utils.torch_private import list_versions, pytree
@@ -67,7 +66,7 @@ class Rounds:
     """
 
     def __init__(
-        self, setup: Setup, world: World, network: Network, step: int = 0, round_: int = 0, swaps: Swaps | None = None
+        self, setup: Setup, world: World, network: Network, step: int, round_: int, swaps: Swaps | None
     ) -> None:
         algorithm = replace(setup.algorithm, network=network)
         self._parameters = parameters = setup.parameters
@@ -117,8 +116,8 @@ class Rounds:
             self._move_to_this_thread()
         self._parameters.copy_to_row()
         if self._start is None and self._resumes == 0 and (self.records or not self.has_begun):
-            self._begin_record(Tape([]))
-        elif self._resumes == self._round_steps and not self.engine.tape.is_replaying:  # the first resume is not a step
+            self._begin_record()
+        elif self._resumes == self._round_steps and not self.engine.tape.unread:  # the first resume is not a step
             if step.closure is None:
                 self._drop_record()
             else:  # it may raise instead of taking the step
@@ -216,7 +215,8 @@ class Rounds:
         self._parameters.copy_to_model()
         self.is_finished = self.nodes.step >= self._clock.total
         if state["resumes"] > 0:
-            self._begin_record(Tape.replaying(state["tape"]))
+            self._begin_record()
+            self.engine.tape.unread.extend(state["tape"])
         while self._resumes < state["resumes"] and not self.is_finished:
             self.resume(UserStep(lambda: None, has_gradient=False))
 
@@ -242,11 +242,11 @@ class Rounds:
         step: UserStep = caller.switch()
         return step
 
-    def _begin_record(self, tape: Tape) -> None:
+    def _begin_record(self) -> None:
         self._round_steps = predict_round_steps(self._strategy, self.mix.round)
         # other strategies would change their state while it is recorded, and they may know its address
         self._start = self._copy_state(torch.clone if self._round_steps is None else copy_on_write)
-        self.engine.tape = tape
+        self.engine.tape = Tape([])
 
     def _drop_record(self) -> None:
         self._start = None

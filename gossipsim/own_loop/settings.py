@@ -48,12 +48,12 @@ from gossipsim.given import find_object_paths
 from gossipsim.introspection.bytecode import walk_code
 from gossipsim.introspection.identity import identify_object
 from gossipsim.network import Network
+from gossipsim.nodes.buffers import list_caches
 from gossipsim.nodes.personal import Personal, read_patterns, select_personal
-from gossipsim.objects.optimizers import list_parameters
+from gossipsim.objects.optimizers import describe_optimizer, list_parameters
 from gossipsim.own_loop.engine import MISSING_ORACLES
-from gossipsim.own_loop.optimizers import describe_optimizers, join_optimizers, list_members
+from gossipsim.own_loop.optimizers import join_optimizers, list_members
 from gossipsim.own_loop.parameters import UserParameters
-from gossipsim.own_loop.transfers import list_caches
 from gossipsim.spec.build import Spec
 from gossipsim.utils.streams import seeded
 
@@ -121,18 +121,8 @@ def build_setup(parameters: UserParameters, optimizers: list[Any], settings: Set
     except ConfigError as error:
         raise ConfigError(list(map(render_for_python, error.issues))) from error.__cause__
     texts = [str(render_for_python(warning)) for warning in warnings]
-    return Setup(model, parameters, optimizer, describe_optimizers(optimizer), algorithm, settings, texts, personal)
-
-
-def _write_sections(settings: Settings, nodes: int) -> dict[str, Any]:
-    """The arguments as the sections "network" and "strategy" of a configuration."""
-    convert_topology(settings.topology)  # refuses a matrix
-    network = {"nodes": nodes, "topology": settings.topology}
-    if settings.mixing is not None:
-        network["weights"] = convert_weights(settings.mixing)
-    if settings.compression is not None:
-        network["compression"] = settings.compression
-    return {"network": network, "strategy": settings.strategy}
+    optimizer_name = " + ".join(map(describe_optimizer, optimizers))
+    return Setup(model, parameters, optimizer, optimizer_name, algorithm, settings, texts, personal)
 
 
 def _build_algorithm(settings: Settings, nodes: int) -> Algorithm:
@@ -141,7 +131,13 @@ def _build_algorithm(settings: Settings, nodes: int) -> Algorithm:
             return Network(1, nx.empty_graph(1), name="one node")
         return build_network(spec, rounds)
 
-    strategy, network = plan_algorithm(_write_sections(settings, nodes))
+    convert_topology(settings.topology)  # refuses a matrix
+    section = {"nodes": nodes, "topology": settings.topology}
+    if settings.mixing is not None:
+        section["weights"] = convert_weights(settings.mixing)
+    if settings.compression is not None:
+        section["compression"] = settings.compression
+    strategy, network = plan_algorithm({"network": section, "strategy": settings.strategy})
     strategy, network = substitute_rounds(strategy, network, {}, settings.seed, settings.steps)
     return build_algorithm(strategy, network, settings.seed, settings.steps, make_network)
 

@@ -19,10 +19,12 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
+from gossipsim.config import ConfigError
 from gossipsim.objects.optimizers import list_parameters
-from gossipsim.own_loop.engine import UserStep
+from gossipsim.own_loop.engine import UserStep, copy_on_write
 from gossipsim.own_loop.parameters import get_local, is_sharded
-from gossipsim.utils.torch_private import HANDLES_LOSS_SCALING, PassiveHook, clone_lazily, mark_as_stepped
+from gossipsim.utils.torch_private import HANDLES_LOSS_SCALING, PassiveHook, mark_as_stepped
+from gossipsim.utils.trees import clone_tensors
 
 Closure = Callable[[], Any]
 
@@ -218,9 +220,11 @@ class _StepWatch:
 _WATCH = _StepWatch()
 
 
-def are_hooked(parameters: Sequence[Tensor]) -> bool:
-    """Whether any of the parameters belongs to :class:`StepHooks` that are installed."""
-    return any(id(p) in _WATCH.owners for p in parameters)
+def require_unhooked(parameters: Sequence[Tensor]) -> None:
+    """Raises ConfigError if any of the parameters belongs to :class:`StepHooks` that are installed."""
+    if any(id(p) in _WATCH.owners for p in parameters):
+        remedy = "call close() on that one first, or pass all optimizers of the model to one Decentralized as a list"
+        raise ConfigError([f"model: another Decentralized still uses it; {remedy}"])
 
 
 def _record_call(optimizer: Optimizer, step: Closure, *, has_gradient: bool, is_last: bool) -> _Call:
@@ -229,21 +233,9 @@ def _record_call(optimizer: Optimizer, step: Closure, *, has_gradient: bool, is_
     gradients = [p.grad if has_gradient else None for p in parameters]
     if not is_last:
         mark_as_stepped(optimizer)
-        gradients = [None if gradient is None else _copy_gradient(gradient) for gradient in gradients]
-    settings = [
-        {
-            name: value.clone() if isinstance(value, Tensor) else value
-            for name, value in group.items()
-            if name != "params"
-        }
-        for group in optimizer.param_groups
-    ]
-    return _Call(step, gradients, settings)
-
-
-def _copy_gradient(gradient: Tensor) -> Tensor:
-    is_plain = type(gradient) is Tensor and gradient.layout == torch.strided
-    return clone_lazily(gradient) if is_plain else gradient.clone()
+        gradients = [None if gradient is None else copy_on_write(gradient) for gradient in gradients]
+    groups = ({name: group[name] for name in group if name != "params"} for group in optimizer.param_groups)
+    return _Call(step, gradients, list(map(clone_tensors, groups)))
 
 
 @contextmanager

@@ -2,47 +2,38 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from gossipsim.caller import warn_caller
+from gossipsim.engines.layout import restore_buffers
 from gossipsim.engines.node import optimizer_to_tree, restore_optimizer
+from gossipsim.nodes.buffers import read_persistent_buffers
 from gossipsim.own_loop.optimizers import list_members
-from gossipsim.own_loop.parameters import get_local
+from gossipsim.own_loop.parameters import UserParameters, get_local
 from gossipsim.trainers.buffers import compute_first_and_mean, flatten_buffers, restore_mean
-from gossipsim.utils.torch_private import list_non_persistent_buffers, pytree
+from gossipsim.utils.torch_private import get_version, pytree
 from gossipsim.utils.trees import PackedTrees, Tree, unflatten_tree
 from gossipsim.world import World
+from gossipsim.world.trace import hash_row
 
 MAX_JOINED_NUMBERS = 1 << 14
 
+TRACKED = "(tracked)"
+"""The first part of the names in modules outside of the model."""
 
-def read_buffers(model: nn.Module) -> dict[str, Tensor]:
-    """The buffers in the state of a model, by name. Sparse ones are constants, and non-persistent ones caches."""
-    caches = list_caches(model)
-    return {name: values for name, values in _read_dense_buffers(model).items() if name not in caches}
-
-
-def list_caches(model: nn.Module) -> set[str]:
-    """The names of the non-persistent buffers."""
-    modules = model.named_modules()
-    return {f"{path}.{name}".lstrip(".") for path, module in modules for name in list_non_persistent_buffers(module)}
-
-
-def _read_dense_buffers(model: nn.Module) -> dict[str, Tensor]:
-    return {name: values for name, values in model.named_buffers() if values.layout == torch.strided}
+CHECKED_STEPS = 3
+"""Steps after which the values of unused parameters are compared. Only that shows writes to `data`, but a GPU waits."""
 
 
 def find_unequal_shapes(buffers: dict[str, Tensor], world: World) -> set[str]:
     """The buffers that do not have one shape and type on all ranks. Collective."""
-    if world.size == 1:
-        return set()
     own = {name: f"{tuple(values.shape)} {values.dtype}" for name, values in buffers.items()}
-    by_rank = [json.loads(text) for text in world.all_gather_text(json.dumps(own))]
+    by_rank = world.all_gather_json(own)
     return {name for forms in by_rank for name in forms if any(other.get(name) != forms[name] for other in by_rank)}
 
 
@@ -65,7 +56,7 @@ def copy_model(model: nn.Module, world: World, donors: dict[int, list[int]], per
         donors: The receivers of each rank that sends its model.
         personal: Names of the parameters and buffers to leave out.
     """
-    buffers = {name: values for name, values in _read_dense_buffers(model).items() if name not in personal}
+    buffers = {name: b for name, b in model.named_buffers() if b.layout == torch.strided and name not in personal}
     unequal = find_unequal_shapes(buffers, world)
     dense = [p for name, p in model.named_parameters() if p.layout == torch.strided and name not in personal]
     tensors = [*dense, *(values for name, values in buffers.items() if name not in unequal)]
@@ -107,3 +98,114 @@ def hide_optimizer_state(optimizer: Optimizer, parameters: Sequence[Tensor]) -> 
 def load_optimizer(optimizer: Optimizer, tree: Tree) -> None:
     """Restores a copy of a state returned by `optimizer_to_tree`, on the devices of the parameters."""
     restore_optimizer(optimizer, [pytree.tree_map_only(Tensor, torch.clone, tree)])
+
+
+class UntrainedState:
+    """A node's state beside its row: buffers, and weights that change without gradients, such as a moving average.
+
+    The strategy does not see this state. Each rank saves its own, and the mean model has its mean. Frozen weights
+    belong to it only once they have changed, since a backbone can be large.
+    """
+
+    def __init__(self, parameters: UserParameters) -> None:
+        self._parameters = parameters
+        self._tracked = nn.ModuleDict({TRACKED: nn.ModuleList()})
+        self._all = nn.ModuleList([parameters.model, self._tracked])  # lists a shared tensor once
+        self._changed: set[str] = set()
+        self._checksums: dict[str, int] = {}  # of the weights outside of the row
+        self._steps = 0
+        self._versions: list[object] = []  # of the trainable parameters after the last step, if some are unused
+        self._unused_checksums: dict[int, int] = {}
+
+    def accept_frozen(self) -> None:
+        """Takes the present frozen weights for those that all ranks have."""
+        self._checksums = {name: _hash(p) for name, p in self._list_weights().items() if not p.requires_grad}
+
+    def track(self, module: nn.Module) -> None:
+        """Includes a module outside of the model."""
+        if module not in (*self._parameters.model.modules(), *self._tracked.modules()):
+            known = self._list_weights()
+            self._tracked.get_submodule(TRACKED).append(module)  # type: ignore[operator]
+            self._checksums |= {name: _hash(p) for name, p in self._list_weights().items() if name not in known}
+
+    def end_step(self) -> None:
+        """Notes the parameters that have had no gradient so far."""
+        parameters = self._parameters
+        parameters.note_gradients()
+        self._steps += 1
+        self._versions = parameters.read_versions() if parameters.unused else []
+        if self._steps <= CHECKED_STEPS:
+            self._unused_checksums = {index: _hash(parameters.trainable[index]) for index in parameters.unused}
+
+    def notice_changes(self) -> None:
+        """Sets those parameters apart that the script has changed since. The model must be bound to its own row."""
+        if not self._versions:
+            return
+        parameters = self._parameters
+        changed = {k for k, p in enumerate(parameters.trainable) if get_version(p) != self._versions[k]}
+        changed |= {k for k, checksum in self._unused_checksums.items() if _hash(parameters.trainable[k]) != checksum}
+        self._unused_checksums = {}  # exchanges will change these values
+        trained = set(range(len(self._versions))) - parameters.unused - parameters.apart
+        if len(changed & trained) <= len(trained) / 2:  # otherwise it has loaded or clipped the whole model
+            parameters.set_apart(changed & parameters.unused)
+
+    def read(self, names: Collection[str] | None = None) -> dict[str, Tensor]:
+        """The buffers and the named weights, without copies. Default: the weights that have changed on this rank."""
+        weights = self._list_weights()
+        if names is None:
+            names = self._find_changed(weights)
+        buffers = {name.partition(".")[2]: values for name, values in read_persistent_buffers(self._all).items()}
+        return buffers | {name: p.detach() for name, p in weights.items() if name in names}
+
+    def average(self, world: World, personal: Collection[str]) -> dict[str, Tensor]:
+        """The state of the mean model, without the personal part. Collective.
+
+        Raises:
+            ValueError: The shape of a buffer differs between the ranks.
+        """
+        changed = self._find_changed(self._list_weights())
+        names = set().union(*world.all_gather_json(sorted(changed)))
+        own = {name: values for name, values in self.read(names).items() if name not in personal}
+        unequal = find_unequal_shapes(own, world)
+        # Many scripts have a moving average only on rank 0.
+        if buffers := sorted(name for name in unequal if not name.startswith(TRACKED)):
+            raise ValueError(
+                f"the buffer {buffers[0]} has no mean, because its shape differs between the ranks; if it is a cache, "
+                "register it with persistent=False"
+            )
+        return average_tensors({name: values for name, values in own.items() if name not in unequal}, world)
+
+    def restore(self, values: Mapping[str, Tensor]) -> None:
+        """Writes a result of :meth:`read` or :meth:`average` into the modules."""
+        restore_buffers(self._tracked, {name: values[name] for name in values if name.startswith(TRACKED)})
+        restore_buffers(self._parameters.model, {name: values[name] for name in values if not name.startswith(TRACKED)})
+
+    def load(self, values: Mapping[str, Tensor]) -> None:
+        """Restores a saved result of :meth:`read`, whose weights then stay part of this state."""
+        known = self.read(values)
+        if missing := [name for name in values if name.startswith(TRACKED) and name not in known]:
+            warn_caller([f"the state's {missing[0]} is not restored; track() the same modules before you load it"])
+        weights = self._list_weights()
+        saved = {id(p) for name, p in weights.items() if name in values}
+        self._parameters.set_apart({k for k, p in enumerate(self._parameters.trainable) if id(p) in saved})
+        self._changed |= self._checksums.keys() & values.keys()
+        self.restore({name: values[name] for name in values if name not in missing})
+
+    def _find_changed(self, weights: Mapping[str, Tensor]) -> set[str]:
+        unchanged = (self._checksums.keys() & weights.keys()) - self._changed
+        self._changed |= {name for name in unchanged if _hash(weights[name]) != self._checksums[name]}
+        apart = {id(self._parameters.trainable[index]) for index in self._parameters.apart}
+        return self._changed | {name for name, p in weights.items() if id(p) in apart}
+
+    def _list_weights(self) -> dict[str, Tensor]:
+        """The parameters that have a mean, by name: not those that are quantized, sparse or sharded."""
+        return {
+            name.partition(".")[2]: p
+            for name, p in self._all.named_parameters()
+            if type(p) is nn.Parameter and p.is_floating_point() and p.itemsize > 1
+            if p.layout == torch.strided and not p.is_meta
+        }
+
+
+def _hash(weights: Tensor) -> int:
+    return hash_row(weights.detach().reshape(-1))

@@ -3,8 +3,6 @@
 Nothing that trains is imported here, and matplotlib only once something is drawn.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from gossipsim.report.provenance import Provenance, write_readme

@@ -5,8 +5,6 @@ Otherwise, as with simulated time, each seed is interpolated linearly over the r
 is then that of the metric at equal time. Seeds whose rounds end at different steps are interpolated, too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
@@ -117,8 +115,7 @@ def build_curve(cell: Cell, x: str, y: str, *, records: str = "history", best_so
         positions, values = _interpolate_seeds([np.array([seed[step] for step in sorted(seed)]) for seed in seeds])
     if len(positions) < 2:
         return None
-    stride = -(-len(positions) // MAX_POINTS)
-    indices = sorted({*range(0, len(positions), stride), len(positions) - 1})
+    indices = thin_indices(len(positions), MAX_POINTS)
     positions, values = positions[indices], values[:, indices]
     return Curve(
         optimizer=cell.labels["optimizer"],
@@ -127,6 +124,11 @@ def build_curve(cell: Cell, x: str, y: str, *, records: str = "history", best_so
         mean=values.mean(axis=0),
         std=values.std(axis=0, ddof=1) if len(seeds) > 1 else None,
     )
+
+
+def thin_indices(length: int, points: int) -> list[int]:
+    """About `points` evenly spaced indices at most, including the last."""
+    return sorted({*range(0, length, -(-length // points)), length - 1})
 
 
 def _share_steps(seeds: Sequence[Sequence[dict[str, Any]]]) -> bool:

@@ -4,14 +4,13 @@ For each combination of the other settings, the best value of a setting is compa
 picked from k values, the p-value of their t-test is multiplied by the k (k - 1) / 2 pairs (Bonferroni).
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import statistics
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from gossipsim.config.names import shorten_paths
 from gossipsim.report.facets import Setting, add_dependent
@@ -21,6 +20,7 @@ from gossipsim.report.provenance import format_count
 from gossipsim.report.tables import compare_cells, get_ranking_mean, get_ranking_mode
 from gossipsim.results import Cell
 from gossipsim.results.statistics import CONFIDENCE
+from gossipsim.utils.containers import group_by
 
 MAX_NAMED = 4  # combinations that a sentence names
 _MIN_NARROWING = 2.0  # ratio of two gaps from which it is worth a sentence
@@ -92,31 +92,29 @@ def measure_effects(cells: Sequence[Cell], settings: Mapping[str, Setting], metr
     """The effect of each setting, methods first. Cells with diverged seeds or without a value are left out."""
     if get_ranking_mode(cells, metric) is None:
         return []
-    means = [get_ranking_mean(cell, metric) for cell in cells]
-    usable = [cell for cell, mean in zip(cells, means, strict=True) if mean is not None and math.isfinite(mean)]
+    usable = [cell for cell in cells if get_ranking_mean(cell, metric) is not None]
     short_names = dict(zip(settings, shorten_paths(list(settings)), strict=True))
     effects: dict[frozenset[str], Effect] = {}
     for path in reversed(list(settings)):
         varied = add_dependent(cells, settings, [path])
-        groups: dict[str, list[Cell]] = {}
-        for cell in rank_cells(usable, metric):
-            groups.setdefault(_name(cell, settings, without=varied), []).append(cell)
-        contexts = dict.fromkeys(_name(cell, settings, without=varied) for cell in usable)  # in configuration order
+        name_context = partial(_name, {other: key for other, key in settings.items() if other not in varied})
+        groups = group_by(rank_cells(usable, metric), name_context)
+        contexts = dict.fromkeys(map(name_context, usable))  # in configuration order
         contrasts = [_contrast(name, groups[name], varied, metric) for name in contexts if len(groups[name]) > 1]
         if contrasts:
             effects.setdefault(frozenset(varied), Effect(" and ".join(map(short_names.__getitem__, varied)), contrasts))
     return list(effects.values())
 
 
-def _name(cell: Cell, settings: Mapping[str, Setting], without: Mapping[str, Setting] | None = None) -> str:
-    return ", ".join(filter(None, (key(cell) for path, key in settings.items() if path not in (without or {}))))
+def _name(settings: Mapping[str, Setting], cell: Cell) -> str:
+    return ", ".join(filter(None, (key(cell) for key in settings.values())))
 
 
 def _contrast(context: str, ranked: Sequence[Cell], varied: Mapping[str, Setting], metric: str) -> Contrast:
     comparison = compare_cells(ranked[0], ranked[-1], metric)
     p = None if comparison is None or comparison.p is None else min(1.0, math.comb(len(ranked), 2) * comparison.p)
     means = [clamp_rounding_error(cell.statistics(metric)[0] or 0.0, metric) for cell in ranked]
-    return Contrast(context, [_name(cell, varied) for cell in ranked], means, p)
+    return Contrast(context, [_name(varied, cell) for cell in ranked], means, p)
 
 
 def describe_winners(effect: Effect, label: str, extreme: str) -> str:

@@ -1,9 +1,7 @@
 """Splits the labels of cells or runs into what all of them share, to be printed once, and what distinguishes them."""
 
-from __future__ import annotations
-
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from gossipsim.config.sweep import is_spec_path
 
@@ -25,6 +23,11 @@ def join_words(words: Sequence[str]) -> str:
     ('a', 'a, b and c')
     """
     return " and ".join(filter(None, (", ".join(words[:-1]), words[-1])))
+
+
+def format_range(counts: Collection[int]) -> str:
+    """Such as "2 to 5", or "3" if all are equal."""
+    return f"{min(counts)} to {max(counts)}" if min(counts) < max(counts) else str(min(counts))
 
 
 def is_name(value: str) -> bool:

@@ -1,12 +1,10 @@
 """Metrics in the report: which ones appear in tables and plots, how cells are ranked, and how numbers are formatted."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Collection, Iterable, Sequence
 
-from gossipsim.results import Cell, list_recorded_metrics
+from gossipsim.results import COUNTERS, Cell, is_number, list_recorded_metrics
 from gossipsim.results.metrics import (
     COLUMN_METRICS,
     CURVE_METRICS,
@@ -74,6 +72,13 @@ def select_curve_metrics(
     local = [name for name in names if (match := _NODE_STATISTIC.match(name)) and match[1] == ranking]
     other = [name for name in names if name not in {*known, *counters} and not _NODE_STATISTIC.match(name)]
     return (known + local + other)[:max_count]
+
+
+def list_step_metrics(cells: Sequence[Cell]) -> list[str]:
+    """The metrics in steps.jsonl of the plotted runs."""
+    records = (record for cell in cells for run in cell.plotted for record in run.steps)
+    logged = dict.fromkeys(name for record in records for name in record if is_number(record[name]))
+    return [name for name in logged if name not in COUNTERS]
 
 
 def select_main_metrics(metrics: Sequence[str], modes: Modes | None = None) -> list[str]:
@@ -159,10 +164,7 @@ def rank_cells(cells: Sequence[Cell], metric: str) -> list[Cell]:
         mean, _ = cell.statistics(metric)
         if mean is None or math.isnan(mean):
             return True, cell.diverged > 0, 0.0
-        return (
-            False,
-            is_biased(cell, metric),
-            {"max": -mean, "min": clamp_rounding_error(mean, metric), None: 0.0}[mode],
-        )
+        rank = {"max": -mean, "min": clamp_rounding_error(mean, metric), None: 0.0}[mode]
+        return False, is_biased(cell, metric), rank
 
     return sorted(cells, key=sort_key)

@@ -1,7 +1,5 @@
 """Scales and limits of plots, the same in the figures and in the interactive curves of the report."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

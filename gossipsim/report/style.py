@@ -12,15 +12,15 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
 from gossipsim.config.names import format_spec, format_swept_value, shorten_paths
 from gossipsim.config.sweep import is_spec_path
 from gossipsim.report.labels import is_name
-from gossipsim.results import Results, Run
-from gossipsim.results.labels import Label
+from gossipsim.results import Cell, Results, Run
+from gossipsim.results.cells import Label
 from gossipsim.spec import is_spec
 from gossipsim.spec.topologies import TOPOLOGIES, find_topology_family
 
@@ -123,7 +123,7 @@ class Styles:
 
     def __call__(self, optimizer: str, cell: str) -> Style:
         slots = self._slots
-        keys = {"optimizer": self.group(optimizer), "topology": self.topology(cell), "rest": self.rest(cell)}
+        keys = self.describe(optimizer, cell)
         color_slot, marker_slot = (
             slots[dimension][keys[dimension]] for dimension in (self.color_dimension, self.marker_dimension)
         )
@@ -134,9 +134,12 @@ class Styles:
             PALETTE[color_slot % len(PALETTE)], DASHES[dash_slot % len(DASHES)], MARKERS[marker_slot % len(MARKERS)]
         )
 
-    def with_rests(self, rests: Mapping[str, str]) -> Styles:
-        """The same styles for a panel, whose title already states some of the swept values; `rests` are the others."""
-        return replace(self, rests=rests)
+    def of(self, cell: Cell) -> Style:
+        return self(cell.labels["optimizer"], cell.labels["cell"])
+
+    def describe(self, optimizer: str, cell: str) -> dict[str, str]:
+        """The name of a line in each dimension."""
+        return {"optimizer": self.group(optimizer), "topology": self.topology(cell), "rest": self.rest(cell)}
 
     def names(self, dimension: str) -> list[str]:
         """All names of a kind (optimizer, topology or rest) in the experiment."""
@@ -153,9 +156,11 @@ class Styles:
         """The swept values of a cell other than its topology."""
         return self.rests.get(cell, cell)
 
-    def sort_key(self, optimizer: str, cell: str) -> tuple[int, int]:
+    def sort_key(self, cell: Cell) -> tuple[int, int]:
         """The position of a line in the order of the configuration, whether or not its runs have results."""
-        return self._order[self.topology(cell), self.rest(cell)], self.names("optimizer").index(self.group(optimizer))
+        label = cell.labels["cell"]
+        optimizer = self.group(cell.labels["optimizer"])
+        return self._order[self.topology(label), self.rest(label)], self.names("optimizer").index(optimizer)
 
     @property
     def color_dimension(self) -> str:

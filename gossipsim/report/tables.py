@@ -17,7 +17,7 @@ from gossipsim.config.models import AXIS_ALIASES
 from gossipsim.config.names import shorten_paths
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.facets import METHODS, Setting, add_dependent, count_values, is_crossed
-from gossipsim.report.labels import join_labels, split_shared_labels
+from gossipsim.report.labels import format_range, join_labels, split_shared_labels
 from gossipsim.results import (
     COUNTERS,
     LABELS,
@@ -33,6 +33,8 @@ from gossipsim.results import (
 )
 from gossipsim.results.cells import format_tuned_values, label_metric
 from gossipsim.results.metrics import DERIVED_COUNTERS, is_cost
+from gossipsim.results.statistics import compare_values
+from gossipsim.utils.containers import group_by
 
 TRAIN_SECONDS = "train_seconds"
 """A column that is read from timing.jsonl, not from the history."""
@@ -171,8 +173,7 @@ class Table:
             best, star: the table's marks for the best value, and for one that is significantly better than the others.
             spread: the statistic after ±.
         """
-        counts = sorted({len(cell.complete) for cell in self.cells if cell.complete})
-        seeds = f"n = {counts[0]}" if len(counts) == 1 else f"n = {counts[0]} to {counts[-1]}" if counts else ""
+        counts = {len(cell.complete) for cell in self.cells if cell.complete}
         marked = any(entry and entry.mark for row in self.rows for entry in row.numbers)
         has_groups = marked and (len({row.block for row in self.rows}) > 1)
         groups_note = "Best values are marked per column and row group." if has_groups else ""
@@ -184,7 +185,7 @@ class Table:
             explain_marks(self.cells, best=best if marked else "", star=star, spread=spread + moment),
             groups_note,
             "Costs cover the seeds that reached the target." if any(map(is_cost, self.metrics)) else "",
-            f"{seeds} seed{'s' * (counts != [1])}." if seeds else "",
+            f"n = {format_range(counts)} seed{'s' * (counts != {1})}." if counts else "",
         )
         return " ".join(filter(None, parts))
 
@@ -206,32 +207,24 @@ def build_cell_table(
     Raises:
         ValueError: for a metric that no complete run has recorded.
     """
-    recorded_metrics = list_recorded_metrics(cells)
-    column_metrics = (
-        _resolve_metrics(metrics, cells)
-        if metrics is not None
-        else report_metrics.select_main_metrics(recorded_metrics, cells[0].modes if cells else None)
-    )
+    if metrics is None:
+        metrics = report_metrics.select_main_metrics(list_recorded_metrics(cells), cells[0].modes if cells else None)
+    column_metrics = _resolve_metrics(metrics, cells)
     if heads is None:
         heads = [label for label in LABELS if label == "optimizer" or len({cell.labels[label] for cell in cells}) > 1]
     if any(cell.tuned for cell in cells):
         heads = [*heads, "tuned"]
     rank_by = next(iter(column_metrics), "") if rank_by is None else rank_by
     rows = []
-    for block, members in _group_blocks(cells).items():
+    for block, members in group_by(cells, get_task_and_model).items():
         ordered = report_metrics.rank_cells(members, rank_by) if rank_by else members
         entries = [_build_entries(ordered, metric) for metric in column_metrics]
         for position, cell in enumerate(ordered):
             numbers = [column[position] for column in entries]
             labels = cell.labels | {"tuned": format_tuned_values(cell)}
             rows.append(Row([*(labels[head] for head in heads), format_seeds(cell)], numbers, block, cell))
-    return Table(
-        [*heads, "n"],
-        [label_metric(metric, cells) for metric in column_metrics],
-        column_metrics,
-        rows,
-        list(cells),
-    )
+    titles = [label_metric(metric, cells) for metric in column_metrics]
+    return Table([*heads, "n"], titles, column_metrics, rows, list(cells))
 
 
 def build_report_table(cells: Sequence[Cell]) -> Table:
@@ -311,13 +304,12 @@ def _build_pivot_rows(
 ) -> list[Row]:
     """The rows, in blocks that differ only in their last `compared` labels; each column of a block has a best entry."""
     rows = []
-    for block in dict.fromkeys(labels[:-compared] for labels in grid):
-        lines = {labels: line for labels, line in grid.items() if labels[:-compared] == block}
+    for block, members in group_by(grid, lambda labels: labels[:-compared]).items():
         columns = []
         for title in titles:
-            present = {labels: line[title] for labels, line in lines.items() if title in line}
+            present = {labels: grid[labels][title] for labels in members if title in grid[labels]}
             columns.append(dict(zip(present, _build_entries(list(present.values()), metric, count=True), strict=True)))
-        rows += [Row(list(labels), [column.get(labels) for column in columns], block) for labels in lines]
+        rows += [Row(list(labels), [column.get(labels) for column in columns], block) for labels in members]
     return rows
 
 
@@ -404,22 +396,12 @@ def _resolve_metrics(metrics: Sequence[str], cells: Sequence[Cell]) -> list[str]
 
 def group_by_folder(results: Results, kind: str) -> dict[Path, list[Cell]]:
     """The cells of each task and model, by their folder below `kind`, such as "plots"."""
-    cells: dict[Path, list[Cell]] = {}
-    for cell in results.cells:
-        _, task, model, *_ = cell.runs[0].directory.relative_to(results.directory).parts
-        cells.setdefault(results.directory / kind / task / model, []).append(cell)
-    return cells
+    groups = group_by(results.cells, lambda cell: cell.runs[0].directory.relative_to(results.directory).parts[1:3])
+    return {results.directory / kind / task / model: cells for (task, model), cells in groups.items()}
 
 
-def _get_block(cell: Cell) -> tuple[str, ...]:
+def get_task_and_model(cell: Cell) -> tuple[str, ...]:
     return cell.labels["task"], cell.labels["model"]
-
-
-def _group_blocks(cells: Sequence[Cell]) -> dict[tuple[str, ...], list[Cell]]:
-    blocks: dict[tuple[str, ...], list[Cell]] = {}
-    for cell in cells:
-        blocks.setdefault(_get_block(cell), []).append(cell)
-    return blocks
 
 
 def format_seeds(cell: Cell, *, reasons: bool = False) -> str:
@@ -479,11 +461,9 @@ def mark_cells(cells: Sequence[Cell], metric: str) -> list[str]:
 def get_ranking_mean(cell: Cell, metric: str) -> float | None:
     """The mean that a cell is ranked by; None if the mean is biased."""
     mean, _ = cell.statistics(metric)
-    return (
-        None
-        if mean is None or report_metrics.is_biased(cell, metric) or not math.isfinite(mean)
-        else report_metrics.clamp_rounding_error(mean, metric)
-    )
+    if mean is None or report_metrics.is_biased(cell, metric) or not math.isfinite(mean):
+        return None
+    return report_metrics.clamp_rounding_error(mean, metric)
 
 
 def _mark_cell(cell: Cell, best: Cell, metric: str, mean: float | None, best_mean: float) -> str:
@@ -503,17 +483,8 @@ def compare_cells(a: Cell, b: Cell, metric: str) -> Comparison | None:
     paired = compare(a, b, metric)
     if paired is None or paired.low is None or paired.high is None or not math.isclose(paired.low, paired.high):
         return paired
-    return compare(a, _Unpaired(b), metric)
-
-
-@dataclass(frozen=True)
-class _Unpaired:
-    """The values of a cell, under seeds that no other cell has."""
-
-    cell: Cell
-
-    def values(self, metric: str) -> dict[int, float]:
-        return {-1 - index: value for index, value in enumerate(self.cell.values(metric).values())}
+    under_other_seeds = {-1 - index: value for index, value in enumerate(b.values(metric).values())}
+    return compare_values(a.values(metric), under_other_seeds)
 
 
 def explain_marks(cells: Sequence[Cell], *, best: str, star: str, spread: str) -> str:

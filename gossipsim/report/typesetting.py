@@ -11,7 +11,7 @@ import re
 import statistics
 import unicodedata
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Literal
 
@@ -19,14 +19,13 @@ from gossipsim.report.facets import list_settings
 from gossipsim.report.style import Composition, Styles
 from gossipsim.report.tables import (
     Entry,
-    Row,
     Table,
     build_cell_table,
     build_comparison_table,
     get_ranking_mode,
     group_by_folder,
 )
-from gossipsim.results import Mode, Results, Summary, safe_name, write_text
+from gossipsim.results import Results, Summary, safe_name, write_text
 from gossipsim.results.tables import format_csv
 from gossipsim.spec import escape_markdown
 
@@ -92,7 +91,7 @@ def _format_tabular(table: Table, spread: Spread) -> str:
     lines = [rf"\begin{{tabular}}{{{'l' * len(table.heads)}{'c' * size}}}", r"\toprule"]
     if table.pivot_metric:
         title = escape_latex(table.label(table.pivot_metric))
-        title += _format_arrow(get_ranking_mode(table.cells, table.pivot_metric), latex=True)
+        title += _format_arrow(table, table.pivot_metric, latex=True)
         lines.append(f"{'& ' * len(table.heads)}\\multicolumn{{{size}}}{{c}}{{{title}}} \\\\")
         lines.append(rf"\cmidrule(l){{{len(table.heads) + 1}-{len(table.heads) + size}}}")
     for start in range(0, max(len(table.columns), 1), max(size, 1)):
@@ -119,34 +118,28 @@ def _count_fitting_columns(table: Table, texts: Sequence[Sequence[_NumberText | 
 def _format_latex_rows(table: Table, texts: Sequence[Sequence[_NumberText | None]], part: slice) -> list[str]:
     """The head and the rows for some of the columns."""
     titles = [
-        escape_latex(title) + _format_arrow(get_ranking_mode(table.cells, metric), latex=True)
-        for title, metric in _list_titles(table)[part]
+        escape_latex(title) + _format_arrow(table, metric, latex=True) for title, metric in _list_titles(table)[part]
     ]
     lines = [" & ".join([*map(escape_latex, table.heads), *titles]) + r" \\", r"\midrule"]
-    previous: Row | None = None
-    for line, row_texts in zip(table.rows, texts, strict=True):
-        if previous is not None and line.block != previous.block:
+    for index, (line, row_texts) in enumerate(zip(table.rows, texts, strict=True)):
+        if index > 0 and line.block != table.rows[index - 1].block:
             lines.append(r"\midrule")
         entries = map(_format_latex_entry, row_texts[part], line.numbers[part])
         first, *others = map(escape_latex, line.labels)
         first = f"{{{first}}}" if first[:1] in ("[", "*") else first  # else an argument of the line break before it
         lines.append(" & ".join([first, *others, *entries]) + r" \\")
-        previous = line
     return lines
 
 
 def format_markdown(table: Table, *, spread: Spread = "std") -> str:
     """A pipe table with a note; best values in bold."""
     table = table.condense()
-    heads = [
-        *table.heads,
-        *(f"{title}{_format_arrow(get_ranking_mode(table.cells, metric))}" for title, metric in _list_titles(table)),
-    ]
+    heads = [*table.heads, *(title + _format_arrow(table, metric) for title, metric in _list_titles(table))]
     rows = [list(map(escape_markdown, heads)), ["---"] * len(table.heads) + ["--:"] * len(table.columns)]
     for line, texts in zip(table.rows, _format_entries(table, spread), strict=True):
         rows.append([*map(escape_markdown, line.labels), *map(_format_markdown_entry, texts, line.numbers)])
     metric = table.pivot_metric
-    title = metric and f"{table.label(metric)}{_format_arrow(get_ranking_mode(table.cells, metric))}"
+    title = metric and table.label(metric) + _format_arrow(table, metric)
     note = replace(table, shared=escape_markdown(table.shared)).note(
         best="**Bold**", star=r"\*", spread=SPREADS[spread]
     )
@@ -156,21 +149,17 @@ def format_markdown(table: Table, *, spread: Spread = "std") -> str:
 
 def table_to_csv(table: Table) -> str:
     """One line per row: labels, then mean, std, ci95, n and mark of each column, unrounded."""
+    titles = [f"{table.pivot_metric}[{title}]" for title in table.columns] if table.pivot_metric else table.metrics
     rows = []
     for line in table.rows:
         row: dict[str, float | str] = dict(zip(table.heads, line.labels, strict=True))
-        for title, entry in zip(_list_csv_titles(table), line.numbers, strict=True):
-            if entry is None:
-                continue
-            summary = entry.summary
-            values = {"mean": summary.mean, "std": summary.std, "ci95": summary.ci95, "n": summary.n}
-            row |= {f"{title}_{name}": value for name, value in values.items() if value is not None}
-            row[f"{title}_mark"] = entry.mark
+        for title, entry in zip(titles, line.numbers, strict=True):
+            if entry is not None:
+                values = asdict(entry.summary) | {"mark": entry.mark}
+                row |= {f"{title}_{name}": value for name, value in values.items() if value is not None}
         rows.append(row)
-    statistic = ("mean", "std", "ci95", "n", "mark")
-    return format_csv(
-        [*table.heads, *(f"{title}_{name}" for title in _list_csv_titles(table) for name in statistic)], rows
-    )
+    columns = [f"{title}_{name}" for title in titles for name in ("mean", "std", "ci95", "n", "mark")]
+    return format_csv([*table.heads, *columns], rows)
 
 
 def escape_latex(text: str) -> str:
@@ -279,38 +268,26 @@ def _choose_formatter(summaries: Sequence[Summary], spread: Spread) -> Callable[
     Four digits without a spread.
     """
     finite = [abs(summary.mean) for summary in summaries if math.isfinite(summary.mean) and summary.mean != 0]
-    spreads = [value for summary in summaries if (value := _get_spread(summary, spread)) and math.isfinite(value)]
+    spreads = [value for summary in summaries if (value := getattr(summary, spread)) and math.isfinite(value)]
     if finite and (not 1e-2 <= statistics.median(finite) < 1e5 or max(finite) > 1e4 * min(finite)):
         return lambda summary: _format_scientific(summary, spread)
     scale = statistics.median(spreads) if spreads else (statistics.median(finite) if finite else 1.0) / 100
     decimals = min(max(1 - math.floor(math.log10(scale)), 0), _MAX_DECIMALS)
 
     def format_summary(summary: Summary) -> _NumberText:
-        width = _get_spread(summary, spread)
-        return _NumberText(
-            _format_fixed(summary.mean, decimals), "" if width is None else _format_fixed(width, decimals)
-        )
+        width = getattr(summary, spread)
+        return _NumberText(f"{summary.mean:.{decimals}f}", "" if width is None else f"{width:.{decimals}f}")
 
     return format_summary
 
 
-def _format_fixed(value: float, decimals: int) -> str:
-    if math.isfinite(value):
-        return f"{value:.{decimals}f}"
-    return "nan" if math.isnan(value) else "inf" if value > 0 else "-inf"
-
-
 def _format_scientific(summary: Summary, spread: Spread) -> _NumberText:
-    width = _get_spread(summary, spread)
+    width = getattr(summary, spread)
     if not math.isfinite(summary.mean) or summary.mean == 0:
-        return _NumberText(_format_fixed(summary.mean, 0), "" if not width else f"{width:.1e}")
+        return _NumberText(f"{summary.mean:.0f}", "" if not width else f"{width:.1e}")
     exponent = int(f"{summary.mean:.3e}".partition("e")[2])
     magnitude = 10.0**exponent
     return _NumberText(f"{summary.mean / magnitude:.2f}", "" if width is None else f"{width / magnitude:.2f}", exponent)
-
-
-def _get_spread(summary: Summary, spread: Spread) -> float | None:
-    return summary.std if spread == "std" else summary.ci95
 
 
 def _format_latex_entry(text: _NumberText | None, entry: Entry | None) -> str:
@@ -337,12 +314,9 @@ def _list_titles(table: Table) -> list[tuple[str, str]]:
     return [(table.label(metric) if metric in table.percent else title, metric) for title, metric in pairs]
 
 
-def _list_csv_titles(table: Table) -> list[str]:
-    return [f"{table.metrics[0]}[{title}]" for title in table.columns] if table.pivot_metric else table.metrics
-
-
-def _format_arrow(mode: Mode | None, *, latex: bool = False) -> str:
+def _format_arrow(table: Table, metric: str, *, latex: bool = False) -> str:
     """Direction of a ranked metric, as an arrow."""
+    mode = get_ranking_mode(table.cells, metric)
     if mode is None:
         return ""
     up = mode == "max"

@@ -3,8 +3,7 @@
 Statistics are taken over the *complete* seeds of a cell; diverged seeds are left out and counted.
 """
 
-from __future__ import annotations
-
+import json
 import math
 import re
 from collections import Counter
@@ -18,12 +17,12 @@ from typing import Any, TypeGuard
 import numpy as np
 from numpy.typing import NDArray
 
-from gossipsim.config.names import format_swept_value, shorten_paths
+from gossipsim.config.names import format_spec, format_swept_value, shorten_paths
 from gossipsim.config.runs import Stage
+from gossipsim.config.sweep import is_spec_path
 from gossipsim.given import find_object_paths
 from gossipsim.results.convergence import Verdict
 from gossipsim.results.files import LABELS, read_jsonl
-from gossipsim.results.labels import Label
 from gossipsim.results.metrics import (
     LATE_COUNTERS,
     RECORDED_COUNTERS,
@@ -36,6 +35,8 @@ from gossipsim.results.metrics import (
     mode_of,
 )
 from gossipsim.results.statistics import Summary, summarize
+from gossipsim.spec import is_spec
+from gossipsim.utils.containers import get_nested
 from gossipsim.utils.hooks import get_hook
 from gossipsim.utils.processes import Process
 
@@ -50,6 +51,51 @@ def is_number(value: object) -> TypeGuard[int | float]:
 
 def is_finite(value: object) -> TypeGuard[int | float]:
     return is_number(value) and math.isfinite(value)
+
+
+class Label(str):
+    """The name of a swept value, which data frames can group and sort. It also gives access to the `value`.
+
+    >>> label = Label.of("strategy", {"class": "mine.Gossip", "name": "gossip"})
+    >>> label, label["class"]
+    ('gossip', 'mine.Gossip')
+    """
+
+    value: Any
+
+    @classmethod
+    def of(cls, path: str, value: Any, name: str | None = None) -> Any:
+        """The label of a swept value. Without a `name`, numbers, None and plain words are their own labels."""
+        if name is None:
+            if is_spec(value) or (isinstance(value, str) and is_spec_path(path)):
+                name = format_spec(value)
+            elif isinstance(value, dict | list):
+                name = json.dumps(value, ensure_ascii=False)
+        if name in (None, value):
+            return value
+        label = cls(name)
+        label.value = value
+        return label
+
+    def __getitem__(self, key: Any) -> Any:
+        is_of_value = isinstance(key, str) or (isinstance(key, int) and isinstance(self.value, list))
+        return self.value[key] if is_of_value else super().__getitem__(key)
+
+    def __getattr__(self, name: str) -> Any:
+        # Not `keys`, by which pandas would take a label for a dict.
+        if name not in ("get", "items", "values"):
+            raise AttributeError(name)
+        return getattr(self.value, name)
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, Label):
+            return str(self) == str(other)
+        return other in (str(self), self.value)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    __hash__ = str.__hash__
 
 
 @dataclass(frozen=True)
@@ -321,10 +367,8 @@ def _count_evaluated_nodes(run: Run, prefix: str) -> tuple[int, int]:
 
 def read_local_nodes(spec: Mapping[str, Any]) -> tuple[int, int]:
     """The number of nodes in the `local_` metrics of a run with this configuration, and that of its honest nodes."""
-    network = spec.get("network", {})
-    honest = network.get("nodes", 1) - len(network.get("byzantine", {}).get("nodes", ()))
-    local_eval = spec.get("trainer", {}).get("params", {}).get("local_eval", True)
-    return count_local_nodes(honest, local_eval), honest
+    honest = get_nested(spec, "network.nodes", 1) - len(get_nested(spec, "network.byzantine.nodes", ()))
+    return count_local_nodes(honest, get_nested(spec, "trainer.params.local_eval", True)), honest
 
 
 def label_metric(metric: str, cells: Iterable[Cell] = ()) -> str:
@@ -373,12 +417,14 @@ def run_matches(run: Run, key: str, wanted: str | float, *, numbered: bool = Fal
         candidates.append(run.seed)
     if key in run.swept:
         candidates += [run.swept[key], run.swept_labels.get(key)]
-    value: Any = run.spec
-    for part in key.split("."):
-        value = value.get(part) if isinstance(value, Mapping) else None
-    candidates.append(value)
+    candidates.append(get_nested(run.spec, key))
     names = {name for candidate in candidates for name in _list_aliases(candidate)}
     return wanted in names or (numbered and wanted in {re.sub(r" #\d+$", "", str(name)) for name in names})
+
+
+def run_matches_all(run: Run, where: Mapping[str, Any], *, numbered: bool = False) -> bool:
+    """Whether a run meets all conditions of :func:`run_matches`."""
+    return all(run_matches(run, key, value, numbered=numbered) for key, value in where.items())
 
 
 def _list_aliases(value: object) -> list[Any]:

@@ -1,7 +1,5 @@
 """Formats columns of means and standard deviations for the terminal."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -3,10 +3,7 @@
 Cells are matched by their labels, runs by their seed. Differences are B minus A, paired by seed if seeds are shared.
 """
 
-from __future__ import annotations
-
 import json
-from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
@@ -17,6 +14,7 @@ from gossipsim.results.metrics import Mode
 from gossipsim.results.reading import Results
 from gossipsim.results.statistics import Comparison, Summary, compare
 from gossipsim.spec import is_spec
+from gossipsim.utils.containers import flatten_nested
 
 Labels = tuple[str, ...]
 
@@ -118,15 +116,7 @@ def _diff_classes(a: Cell, b: Cell) -> dict[str, tuple[str, str]]:
 
 def _diff_json_files(a: Path, b: Path) -> dict[str, tuple[Any, Any]]:
     """The dotted paths at which two JSON files differ."""
-    values_a, values_b = (dict(_flatten_json(read_json(path) if path.is_file() else {}, "")) for path in (a, b))
+    values_a, values_b = (flatten_nested(read_json(path) if path.is_file() else {}) for path in (a, b))
     paths = [path for path in dict.fromkeys([*values_a, *values_b]) if path.partition(".")[0] not in _IGNORED_ENV_KEYS]
     value_pairs = {path: (values_a.get(path, _ABSENT), values_b.get(path, _ABSENT)) for path in paths}
     return {path: values for path, values in value_pairs.items() if values[0] != values[1]}
-
-
-def _flatten_json(value: Any, path: str) -> Iterator[tuple[str, Any]]:
-    if isinstance(value, Mapping):
-        for key, inner in value.items():
-            yield from _flatten_json(inner, f"{path}.{key}" if path else str(key))
-    else:
-        yield path, value

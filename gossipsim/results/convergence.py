@@ -10,8 +10,6 @@ A run has converged if its nodes agree, their mean x is feasible, and one of the
 All comparisons are relative, so the verdict does not depend on the units of f and x. Only `tol` is absolute.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

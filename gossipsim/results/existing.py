@@ -6,7 +6,7 @@ A directory that holds a run is never given to another one.
 1. :func:`read_stored_runs` reads the runs that exist; :func:`assign_runs` assigns a directory to each run of a plan.
 2. :func:`name_cells` labels the cells of several configurations so that all of them differ. A configuration names what
    it sweeps; cells of two configurations may also differ in what neither sweeps, such as ``trainer.params.epochs``.
-   Such paths count as swept by the experiment.
+   Such paths count as swept by the experiment. :func:`join_cells` joins several experiments by the same rules.
 3. :func:`build_listing` and the functions below it write resolved.json, env.json, config_1.json, ... and code/.
 """
 
@@ -31,8 +31,9 @@ from gossipsim.config.names import (
 )
 from gossipsim.config.runs import Plan, RunSpec, Stage, hash_json, select_key_fields, to_canonical_json
 from gossipsim.config.sweep import get_tuned_path, is_spec_path, set_at_path
-from gossipsim.results.cells import RESULT_STATES, get_revision, get_run_state
+from gossipsim.results.cells import RESULT_STATES, Cell, Run, get_revision, get_run_state
 from gossipsim.results.files import LABELS, read_json, run_directory, unique_names, write_bytes, write_json
+from gossipsim.utils.containers import get_nested, group_by
 
 _INPUTS = ("files", "code")
 """The inputs of a run besides its specs."""
@@ -105,15 +106,12 @@ def read_stored_runs(experiment: Path) -> list[StoredRun]:
     parsed = [read_stored_run(directory, listed.get(directory)) for directory in dict.fromkeys([*listed, *on_disk])]
     runs = [run for run in parsed if run is not None]
     begun = {run.directory.parent: run for run in runs if run.deciding}
-    completed = []
-    for run in runs:
+    for index, run in enumerate(runs):
         if not run.deciding and (sibling := begun.get(run.directory.parent)):
-            completed.append(
-                replace(run, deciding=sibling.deciding, fingerprint=sibling.fingerprint, revision=sibling.revision)
+            runs[index] = replace(
+                run, deciding=sibling.deciding, fingerprint=sibling.fingerprint, revision=sibling.revision
             )
-        else:
-            completed.append(run)
-    return completed
+    return runs
 
 
 def read_run_directories(experiment: Path) -> dict[str, Path]:
@@ -129,10 +127,8 @@ def read_stored_run(directory: Path, listed: Mapping[str, Any] | None = None) ->
     try:
         record = read_json(directory / "run.json")
         entry = listed if listed is not None and listed["key"] == record["key"] else record
-        state, key_fields = (
-            get_run_state(record),
-            select_key_fields(record["spec"], record.get("files", {}), record.get("code", {})),
-        )
+        state = get_run_state(record)
+        key_fields = select_key_fields(record["spec"], record.get("files", {}), record.get("code", {}))
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         entry, state, key_fields, record = listed or {}, "missing", {}, {}
     try:
@@ -176,19 +172,13 @@ class RunAssignment:
 def assign_runs(plan: Plan, experiment: Path, stored: Sequence[StoredRun]) -> RunAssignment:
     """Finds or assigns a directory for each run of a plan."""
     keys = {run.key for run in plan.runs} if stored else set()
-    others = [
-        stored_run
-        for stored_run in stored
-        if stored_run.key not in keys and (stored_run.listed or stored_run.status in RESULT_STATES)
-    ]
+    others = [run for run in stored if run.key not in keys and (run.listed or run.status in RESULT_STATES)]
     runs, swept = plan.runs, plan.swept
     if others:
         runs, others, swept = _relabel_runs(plan, others, stored)
     directories = _assign_directories(runs, _build_default_directories(runs, experiment), stored)
     taken = set(directories)
-    return RunAssignment(
-        runs, directories, [stored_run for stored_run in others if stored_run.directory not in taken], swept
-    )
+    return RunAssignment(runs, directories, [run for run in others if run.directory not in taken], swept)
 
 
 def _relabel_runs(
@@ -203,10 +193,8 @@ def _relabel_runs(
             names.setdefault(digest_cell(cells[name].specs), name)
     planned = len(cells)
     for stored_run in others:
-        cells.setdefault(
-            names.setdefault(stored_run.cell, f"{stored_run.cell} {_serialize_labels(stored_run.labels)}"),
-            stored_run.to_named_cell(),
-        )
+        name = names.setdefault(stored_run.cell, f"{stored_run.cell} {_serialize_labels(stored_run.labels)}")
+        cells.setdefault(name, stored_run.to_named_cell())
     if len(cells) == planned:
         named, swept = cells, plan.swept
     else:
@@ -251,9 +239,9 @@ def _assign_directories(runs: Sequence[RunSpec], defaults: Sequence[Path], store
     }
     allocator = _DirectoryAllocator(stored, directories.values())
     unassigned = [k for k in range(len(runs)) if k not in directories]
-    directories |= {
-        k: directory for k in unassigned if (directory := allocator.claim_existing(runs[k].key)) is not None
-    }
+    for k in unassigned:
+        if (directory := allocator.claim_existing(runs[k].key)) is not None:
+            directories[k] = directory
     for k in unassigned:
         if k not in directories:
             directories[k] = allocator.claim_free(defaults[k], digest_cell(runs[k].deciding))
@@ -478,14 +466,47 @@ def _find_differing_paths(path: str, values: Sequence[Any]) -> Iterator[str]:
 
 def _get_spec_value(specs: Mapping[str, Any], path: str) -> Any:
     """The value at a dotted path, as a user would write it; `_ABSENT` if there is none."""
-    value: Any = specs
-    for key in path.split("."):
-        if not isinstance(value, Mapping) or key not in value:
-            return _ABSENT
-        value = value[key]
+    value = get_nested(specs, path, _ABSENT)
     bare = isinstance(value, Mapping) and value.keys() == {"class", "params"} and not value["params"]
     # The spec of a Python object is named without its digest; its class path is not.
     return value["class"] if bare and not value["class"].startswith("gossipsim.given.") else value
+
+
+def join_cells(cells: Sequence[Cell], swept: Sequence[str]) -> tuple[list[Run], list[str]]:
+    """The runs of these cells, each once, with labels that differ if their settings do; and the swept paths.
+
+    Seeds with equal settings form one cell. A setting in which their experiments differ counts as swept.
+    """
+    groups: dict[tuple[str, bool], list[dict[int, Run]]] = {}
+    joined = []
+    for cell in cells:
+        begun = (stored for run in cell.runs if (stored := read_stored_run(run.directory)) and stored.deciding)
+        stored = next(begun, None)
+        equals = groups.setdefault((stored.cell if stored else str(cell.labels), cell.tuned is None), [])
+        seeds = next((seeds for seeds in equals if _can_merge(cell.runs, seeds)), None)
+        if seeds is None:
+            seeds = {}
+            equals.append(seeds)
+            specs = stored.deciding if stored else {}
+            named_cell = NamedCell(cell.labels, cell.swept, specs, cell.tuned, swept_labels=cell.runs[0].swept_labels)
+            joined.append((named_cell, seeds))
+        for run in cell.runs:
+            if run.seed not in seeds or seeds[run.seed].status not in RESULT_STATES:
+                seeds[run.seed] = run
+    named, paths = name_cells([cell for cell, _ in joined], swept)
+    runs = [
+        replace(run, labels=dict(cell.labels), swept=dict(cell.swept), tuned=cell.tuned)
+        for cell, (_, seeds) in zip(named, joined, strict=True)
+        for run in seeds.values()
+    ]
+    return runs, paths
+
+
+def _can_merge(runs: Sequence[Run], seeds: Mapping[int, Run]) -> bool:
+    """Whether runs with equal settings may be averaged: not if changed code can have affected them."""
+    finished = [run for run in (*runs, *seeds.values()) if run.status in RESULT_STATES]
+    outcomes = {(run.seed, run.summary.get("params_sha256")) for run in finished}
+    return len(outcomes) == len({run.seed for run in finished}) and len({run.revision for run in finished}) <= 1
 
 
 Row = dict[str, Any]
@@ -510,9 +531,8 @@ def build_listing(
     if not assignment.others:
         listing = _build_resolved_json(plan, key, plan.swept, rows)
         return listing | ({"configurations": {key: digest_plan_metadata(plan, key)}} if plan.study else {})
-    rows = _sort_rows(
-        [*rows, *(_stored_run_to_row(stored_run, experiment) for stored_run in assignment.others)], experiment, before
-    )
+    rows += [_run_to_row(run, run.directory, experiment) for run in assignment.others]
+    rows = _sort_rows(rows, experiment, before)
     keys = hash_json([row["key"] for row in rows])
     digests = read_configurations(experiment) | {key: digest_plan_metadata(plan, key)}
     return _build_resolved_json(plan, keys, assignment.swept, rows) | {"configurations": digests}
@@ -599,33 +619,21 @@ def _build_resolved_json(plan: Plan, key: str, swept: Sequence[str], rows: list[
     return document | {"runs": rows}
 
 
-def _run_to_row(run: RunSpec, directory: Path, experiment: Path) -> Row:
+def _run_to_row(run: RunSpec | StoredRun, directory: Path, experiment: Path) -> Row:
     row = {
         "directory": directory.relative_to(experiment).as_posix(),
         "key": run.key,
         **{name: run.labels[name] for name in LABELS},
-        "swept": run.cell,
+        "swept": run.swept if isinstance(run, StoredRun) else run.cell,
         "seed": run.seed,
     }
-    return row | _collect_optional_fields(run)
-
-
-def _stored_run_to_row(run: StoredRun, experiment: Path) -> Row:
-    directory = run.directory.relative_to(experiment).as_posix()
-    row = {"directory": directory, "key": run.key, **run.labels, "swept": run.swept, "seed": run.seed}
-    return row | _collect_optional_fields(run)
-
-
-def _collect_optional_fields(run: RunSpec | StoredRun) -> Row:
-    return {name: value for name in ("tuned", "stage", "swept_labels") if (value := getattr(run, name))}
+    return row | {name: value for name in ("tuned", "stage", "swept_labels") if (value := getattr(run, name))}
 
 
 def _sort_rows(rows: list[Row], experiment: Path, before: Sequence[Path]) -> list[Row]:
     """Groups the seeds of each cell; runs that were listed before come first."""
     positions = {directory.relative_to(experiment).as_posix(): k for k, directory in enumerate(before)}
-    cells: dict[tuple[str, ...], list[Row]] = {}
-    for row in rows:
-        cells.setdefault(tuple(row[name] for name in LABELS), []).append(row)
+    cells = group_by(rows, _serialize_labels)
     return [
         row
         for cell in cells.values()

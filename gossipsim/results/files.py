@@ -1,7 +1,5 @@
 """The files of experiments and runs: portable names, atomic writes, paths, and manifests."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os
@@ -105,15 +103,13 @@ def replace_atomically(path: Path, *, durable: bool = True) -> Iterator[IO[bytes
             with suppress(OSError):
                 Path(temporary).unlink()
             raise
-        if durable:
-            _sync_folder(path.parent)
+        if durable and os.name != "nt":  # Windows makes renames durable itself, and cannot open folders
+            _sync_path(path.parent)
 
 
-def _sync_folder(folder: Path) -> None:
-    """Makes renames in a folder durable. Windows does that itself, and cannot open folders."""
-    if os.name == "nt":
-        return
-    descriptor = os.open(folder, os.O_RDONLY)
+def _sync_path(path: Path) -> None:
+    """Makes the contents of a file, or the renames in a folder, durable."""
+    descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
     finally:
@@ -288,9 +284,9 @@ def write_manifest(directory: Path, key: str, status: str, *, durable: bool = Tr
         with wrap_write_errors(path):
             if path.exists():
                 if durable:
-                    _sync_file(path)
-                stat = path.stat()
-                files[path.name] = {"bytes": stat.st_size, "sha256": _hash_file(str(path), stat)}
+                    _sync_path(path)
+                size, sha256 = _hash_file(str(path), path.stat())
+                files[path.name] = {"bytes": size, "sha256": sha256}
     write_json(directory / MANIFEST, {"key": key, "status": status, "files": files})
 
 
@@ -318,9 +314,8 @@ def _describe_change(path: str, name: str, entry: dict[str, Any]) -> str:
     """A description; "" if there is none."""
     try:
         stat, written = os.stat(path), (entry["bytes"], entry["sha256"])
-        if (stat.st_size, _hash_file(path, stat)) == written or (
-            name.endswith(TEXT_SUFFIXES) and _hash_lf_text(path, stat) == written
-        ):
+        is_text = name.endswith(TEXT_SUFFIXES)
+        if _hash_file(path, stat) == written or (is_text and _hash_file(path, stat, lf=True) == written):
             return ""
         if stat.st_size != entry["bytes"]:
             return f"{name} has {stat.st_size:,} bytes, {entry['bytes']:,} were written"
@@ -329,31 +324,21 @@ def _describe_change(path: str, name: str, entry: dict[str, Any]) -> str:
         return f"{name} is missing"
 
 
-def _hash_lf_text(path: str, stat: os.stat_result) -> tuple[int, str]:
-    """Size and SHA-256 of a text with its original line endings (LF)."""
-    return _hash_lf_text_cached(path, stat.st_ino, stat.st_size, stat.st_mtime_ns)
+def _hash_file(path: str, stat: os.stat_result, *, lf: bool = False) -> tuple[int, str]:
+    """Size and SHA-256 of a file; with `lf`, of a text with its original line endings.
+
+    Cached, since a process checks the files of an experiment more than once.
+    """
+    return _hash_file_cached(path, lf, stat.st_size, stat.st_ino, stat.st_mtime_ns)
 
 
 @lru_cache(maxsize=1 << 20)
-def _hash_lf_text_cached(path: str, *_: int) -> tuple[int, str]:
-    text = Path(path).read_bytes().replace(b"\r\n", b"\n")
-    return len(text), hashlib.sha256(text).hexdigest()
-
-
-def _hash_file(path: str, stat: os.stat_result) -> str:
-    """Cached, since a process checks the files of an experiment more than once."""
-    return _hash_file_cached(path, stat.st_ino, stat.st_size, stat.st_mtime_ns)
-
-
-@lru_cache(maxsize=1 << 20)
-def _hash_file_cached(path: str, *_: int) -> str:
+def _hash_file_cached(path: str, lf: bool, size: int, *_: int) -> tuple[int, str]:
     with open(path, "rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
-
-
-def _sync_file(path: Path) -> None:
-    with path.open("rb") as file:
-        os.fsync(file.fileno())
+        if not lf:
+            return size, hashlib.file_digest(file, "sha256").hexdigest()
+        text = file.read().replace(b"\r\n", b"\n")
+    return len(text), hashlib.sha256(text).hexdigest()
 
 
 def set_aside(directory: Path) -> Path:

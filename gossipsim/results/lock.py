@@ -3,8 +3,6 @@
 The operating system releases it when its holder dies. The file records the holders.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os
@@ -61,7 +59,7 @@ def lock_experiment(directory: Path, *, shared: bool = False, patience: float = 
     """Holds an experiment directory exclusively, or shared with jobs that have other runs.
 
     Raises:
-        Occupied: if another process holds it for longer than `patience` seconds.
+        ExperimentLocked: if another process holds it for longer than `patience` seconds.
         CannotWrite: if the directory is not writable.
     """
     path = directory / LOCK_FILE
@@ -102,13 +100,11 @@ def _acquire_lock(file: IO[bytes], directory: Path, *, shared: bool, patience: f
             return
 
 
-def _format_lock_error(directory: Path, lock_holders: list[LockHolder]) -> str:
-    names = "; ".join(map(str, lock_holders[:_MAX_NAMED_HOLDERS])) + (
-        "; ..." if len(lock_holders) > _MAX_NAMED_HOLDERS else ""
-    )
-    reason = (
-        f"another launcher is using this experiment ({names})" if lock_holders else "an unknown process holds its lock"
-    )
+def _format_lock_error(directory: Path, holders: list[LockHolder]) -> str:
+    names = "; ".join(map(str, holders[:_MAX_NAMED_HOLDERS]))
+    if len(holders) > _MAX_NAMED_HOLDERS:
+        names += "; ..."
+    reason = f"another launcher is using this experiment ({names})" if holders else "an unknown process holds its lock"
     return f"{directory}: {reason}; wait for it, or start a new experiment with --new"
 
 

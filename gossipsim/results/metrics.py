@@ -7,8 +7,6 @@ inferred from the words of its name in any spelling: ``F1``, ``top-1``, ``RocAuc
 unknown.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Iterable, Mapping, Sequence

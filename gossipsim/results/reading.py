@@ -20,6 +20,7 @@ from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.results.cells import (
     RESULT_STATES,
     Cell,
+    Label,
     Run,
     format_tuned_values,
     format_verdicts,
@@ -31,9 +32,8 @@ from gossipsim.results.cells import (
     name_metric,
 )
 from gossipsim.results.columns import format_column
+from gossipsim.results.existing import join_cells
 from gossipsim.results.files import LABELS, LAST_USED, find_changed_files, find_experiments, read_json, read_jsonl
-from gossipsim.results.joining import join_cells
-from gossipsim.results.labels import Label
 from gossipsim.results.long_format import Records, iter_long_rows
 from gossipsim.results.metrics import (
     PERSONAL_SPREAD,
@@ -48,6 +48,7 @@ from gossipsim.results.metrics import (
 from gossipsim.results.selection import Selection, get_target_costs, select_candidates, select_cells, target_columns
 from gossipsim.results.within_round import infer_marks
 from gossipsim.spec import did_you_mean
+from gossipsim.utils.containers import group_by
 from gossipsim.utils.hooks import get_hook
 
 
@@ -95,9 +96,7 @@ class Results:
     @cached_property
     def cells(self) -> list[Cell]:
         """Runs that differ only in their seed, grouped."""
-        groups: dict[tuple[str, ...], list[Run]] = {}
-        for run in self.runs:
-            groups.setdefault(tuple(run.labels.values()), []).append(run)
+        groups = group_by(self.runs, lambda run: tuple(run.labels.values()))
         return [Cell(runs[0].labels, runs[0].swept, runs) for runs in groups.values()]
 
     @cached_property
@@ -281,7 +280,7 @@ class Results:
         return frame
 
     def best(self, metric: str | None = None) -> Run:
-        """The complete run with the best final value of a metric.
+        """The complete run with the best final value of a metric, among the :attr:`winners`.
 
         Args:
             metric: default: a held-out accuracy if there is one (validation first), else a loss. With
@@ -298,7 +297,7 @@ class Results:
                 (name for name in (*of_nodes, *held_out) if name in names),
                 "train_loss" if "train_loss" in names else select_primary_metric(names) or "train_loss",
             )
-        runs = [run for run in self.runs if run.status == "complete" and metric in run.last]
+        runs = [run for run in self._select_shown().runs if run.status == "complete" and metric in run.last]
         if not runs:
             raise ValueError(f"no complete run has {metric!r}; there are {', '.join(names)}")
         mode = runs[0].mode(metric)
@@ -461,11 +460,16 @@ def resolve_experiment(directory: Path | str) -> Path:
             return candidate
     if not path.is_dir():
         raise FileNotFoundError(f"{path}: no such directory; give an experiment (exp_0001) or its workflow")
-    enclosing = next((parent for parent in path.resolve().parents if (parent / "resolved.json").is_file()), None)
+    enclosing = find_enclosing_experiment(path)
     raise FileNotFoundError(
         f"{path}: neither an experiment (it has no resolved.json) nor a workflow (no exp_0001, exp_0002, ..."
         f" with one)" + (f"; it belongs to the experiment {enclosing}, give that" if enclosing else "")
     )
+
+
+def find_enclosing_experiment(path: Path) -> Path | None:
+    """The experiment that is or contains this folder."""
+    return next((folder for folder in (path, *path.resolve().parents) if (folder / "resolved.json").is_file()), None)
 
 
 def _read_run(experiment: Path, entry: Mapping[str, Any], declared_modes: Modes) -> Run:

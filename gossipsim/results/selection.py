@@ -41,7 +41,7 @@ AUTO_RADIUS = "auto*"
 
 @dataclass(frozen=True)
 class Candidate:
-    """``optimizer`` is its label, ``params`` its tuned values, ``seeds`` the number of seeds that it is tuned on.
+    """One combination of tuned values, ``params``. ``optimizer`` is its label, and ``seeds`` counts its tuning seeds.
 
     ``validation`` summarizes the metric over those that are complete; None without any. ``lost`` counts those without a
     complete run or without the target, ``diverged`` those that diverged. ``cell`` has all its runs, even final ones.
@@ -58,7 +58,7 @@ class Candidate:
 
 @dataclass(frozen=True)
 class Selection:
-    """The candidates of an optimizer in a task, model and cell; ``chosen`` is None if none of them has a value."""
+    """The ``candidates`` of a method, compared by ``metric``. ``chosen`` is the winner; None if none has a value."""
 
     task: str
     model: str

@@ -9,8 +9,6 @@ Source: Welch, "The generalization of Student's problem when several different p
 Biometrika 34, 1947.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -83,7 +81,7 @@ def summarize(values: Iterable[float]) -> Summary | None:
     if not math.isfinite(mean):
         return Summary(sample.size, mean, math.nan, math.nan)
     std = float(sample.std(ddof=1))
-    return Summary(sample.size, mean, std, _compute_t_quantile(sample.size - 1) * std / math.sqrt(sample.size))
+    return Summary(sample.size, mean, std, compute_t_quantile(sample.size - 1) * std / math.sqrt(sample.size))
 
 
 def compare(a: Sample, b: Sample, metric: str) -> Comparison | None:
@@ -98,7 +96,11 @@ def compare(a: Sample, b: Sample, metric: str) -> Comparison | None:
         None if one of them has no value, or one that is not finite. Without any variance, p is 1 if the values are
         equal, else 0.
     """
-    values_a, values_b = a.values(metric), b.values(metric)
+    return compare_values(a.values(metric), b.values(metric))
+
+
+def compare_values(values_a: Mapping[int, float], values_b: Mapping[int, float]) -> Comparison | None:
+    """:func:`compare` for values by seed."""
     if not values_a or not values_b or not all(map(math.isfinite, [*values_a.values(), *values_b.values()])):
         return None
     shared = [seed for seed in values_a if seed in values_b]
@@ -123,20 +125,15 @@ def _run_t_test(n: int, difference: float, error: float, dof: float, *, paired: 
         return Comparison(n, difference, None, None, None, paired)
     if error == 0:
         return Comparison(n, difference, difference, difference, 1.0 if difference == 0 else 0.0, paired)
-    half = _compute_t_quantile(dof) * error
-    return Comparison(
-        n, difference, difference - half, difference + half, _compute_p_value(difference / error, dof), paired
-    )
+    from scipy import special
+
+    half = compute_t_quantile(dof) * error
+    p = float(2 * special.stdtr(dof, -abs(difference / error)))
+    return Comparison(n, difference, difference - half, difference + half, p, paired)
 
 
-def _compute_t_quantile(dof: float) -> float:
+def compute_t_quantile(dof: float) -> float:
     """97.5% quantile of Student's t distribution."""
     from scipy import special  # imported in a third of the time that scipy.stats takes
 
     return float(special.stdtrit(dof, (1 + CONFIDENCE) / 2))
-
-
-def _compute_p_value(t: float, dof: float) -> float:
-    from scipy import special
-
-    return float(2 * special.stdtr(dof, -abs(t)))

@@ -1,7 +1,5 @@
 """Tables of an experiment: results.csv (runs), results_mean.csv (cells), summary.json, exports in long format."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json
@@ -11,14 +9,14 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from gossipsim.results.cells import Run, is_number
+from gossipsim.results.cells import Label, Run, is_number
 from gossipsim.results.files import LABELS, write_bytes, write_json, write_text
-from gossipsim.results.labels import Label
 from gossipsim.results.long_format import Records, Row, list_long_columns
 from gossipsim.results.metrics import WITHIN_ROUND
 from gossipsim.results.reading import Results, load_whole
 from gossipsim.results.selection import get_target_costs
 from gossipsim.results.statistics import Summary, summarize
+from gossipsim.utils.containers import group_by
 from gossipsim.utils.installing import format_install_hint
 
 
@@ -102,7 +100,7 @@ def to_csv_value(value: Any) -> str | int | float:
 
 
 def _build_summary(results: Results) -> dict[str, Any]:
-    complete = [run for run in results.runs if run.status == "complete"]
+    by_task = group_by(results.runs, lambda run: run.labels["task"])
     verdicts = Counter(run.verdict for run in results.runs if run.verdict)
     return {
         "name": results.name,
@@ -110,20 +108,16 @@ def _build_summary(results: Results) -> dict[str, Any]:
         "runs": len(results.runs),
         "status": dict(Counter(run.status for run in results.runs)),
         **({"verdicts": dict(verdicts)} if verdicts else {}),
-        "best": {task: _find_best_values(complete, task, results.metrics) for task in _list_tasks(results)},
+        "best": {task: _find_best_values(runs, results.metrics) for task, runs in by_task.items()},
         "directories": {run.directory.relative_to(results.directory).as_posix(): run.status for run in results.runs},
     }
 
 
-def _list_tasks(results: Results) -> list[str]:
-    return list(dict.fromkeys(run.labels["task"] for run in results.runs))
-
-
-def _find_best_values(complete: Sequence[Run], task: str, metrics: Sequence[str]) -> dict[str, Any]:
+def _find_best_values(task_runs: Sequence[Run], metrics: Sequence[str]) -> dict[str, Any]:
     """For each metric of a task: its best value at any evaluation of a complete run, and which run had it."""
     best_values: dict[str, Any] = {}
     for metric in metrics:
-        runs = [run for run in complete if run.labels["task"] == task and metric in run.best]
+        runs = [run for run in task_runs if run.status == "complete" and metric in run.best]
         if runs:
             choose = max if runs[0].mode(metric) == "max" else min
             run = choose(runs, key=lambda run: run.best[metric])

@@ -4,8 +4,6 @@ Between two local steps of a round, the mean model is an average that no node or
 sent. On an axis that measures communication, it would favor methods with many local steps.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import pairwise
@@ -14,6 +12,7 @@ from typing import Any
 from gossipsim.results.cells import Cell, Run
 from gossipsim.results.files import LABELS
 from gossipsim.results.metrics import WITHIN_ROUND
+from gossipsim.utils.containers import get_nested
 
 Record = dict[str, Any]
 
@@ -124,20 +123,16 @@ def _find_common_interval(runs: Sequence[Run], lengths: Sequence[int], units: Se
 
 def _get_interval_unit(run: Run) -> int:
     """The steps in one unit of `eval_every`: an epoch, or a step if `steps` is set."""
-    if _get_params(run, "trainer").get("steps") is not None or not run.last.get("epoch"):
+    if get_nested(run.spec, "trainer.params.steps") is not None or not run.last.get("epoch"):
         return 1
     return round(run.last["step"] / run.last["epoch"])
 
 
-def _get_params(run: Run, part: str) -> dict[str, Any]:
-    return dict(run.spec.get(part, {}).get("params", {}))
-
-
 def _find_round_length(run: Run, *, from_records: bool = True) -> int | None:
     """The steps of a round, from the strategy's spec or else the records; None if they vary or are not certain."""
-    name = run.spec.get("strategy", {}).get("class", "").removeprefix("gossipsim.strategies.")
+    name = get_nested(run.spec, "strategy.class", "").removeprefix("gossipsim.strategies.")
     positions = [(record["step"], record.get("round", 0)) for record in run.history]
-    length = _get_params(run, "strategy").get("local_steps", DEFAULT_LOCAL_STEPS.get(name))
+    length = get_nested(run.spec, "strategy.params.local_steps", DEFAULT_LOCAL_STEPS.get(name))
     if length is None and from_records and name != "Scaffnew":  # a few of its random rounds can look regular
         shortest = max(step // (rounds + 1) + 1 for step, rounds in positions)
         longest = min((step // rounds for step, rounds in positions if rounds), default=None)
@@ -164,6 +159,6 @@ def infer_marks(run: Run) -> list[Record]:
         # The number of complete rounds rises at the end of a round, so a record that repeats it is a later one.
         is_within = record["step"] % length != 0 if length else record["round"] == previous["round"]
         marked.append(record | {WITHIN_ROUND: True} if is_within else record)
-    if run.status == "complete" and _get_params(run, "trainer").get("merge"):
+    if run.status == "complete" and get_nested(run.spec, "trainer.params.merge"):
         marked[-1] = history[-1]  # the nodes have paid for their mean
     return marked

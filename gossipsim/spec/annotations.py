@@ -12,13 +12,12 @@ and an integer is a number.
 
 from __future__ import annotations
 
-import collections.abc
 import math
 import os
 import sys
 import types
 import typing
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, MutableMapping, MutableSequence, Sequence
 from numbers import Real
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
@@ -45,13 +44,8 @@ _JSON_TYPES: Mapping[str, tuple[str, Callable[[Any], bool]]] = {
     "object": ("an object", lambda value: isinstance(value, Mapping)),
 }
 _LIST_TYPES = (list, tuple, set, frozenset)
-_ABSTRACT_LIST_TYPES = (
-    collections.abc.Sequence,
-    collections.abc.Iterable,
-    collections.abc.Collection,
-    collections.abc.MutableSequence,
-)
-_MAPPING_TYPES = (dict, collections.abc.Mapping, collections.abc.MutableMapping)
+_ABSTRACT_LIST_TYPES = (Sequence, Iterable, Collection, MutableSequence)
+_MAPPING_TYPES = (dict, Mapping, MutableMapping)
 _BOUND_KEYWORDS = {"ge": "minimum", "gt": "exclusiveMinimum", "le": "maximum", "lt": "exclusiveMaximum"}
 
 
@@ -145,9 +139,8 @@ def checked_argument(value: Any, schema: Schema) -> Any:
     json_value = _to_json(value)
     unlimited = isinstance(json_value, float) and json_value == math.inf and _is_count(schema)
     if _is_valid_argument(sys.maxsize if unlimited else json_value, schema):
-        return (
-            json_value if isinstance(json_value, int) else value
-        )  # numpy's integers overflow, and lack methods of int
+        # numpy's integers overflow, and lack methods of int.
+        return json_value if isinstance(json_value, int) else value
     if _is_valid_argument(converted := _coerce_numbers(json_value), schema):
         return converted
     raise ValueError(_format_mismatch(json_value, schema))
@@ -183,9 +176,8 @@ def _to_json(value: Any) -> Any:
 def is_limited(schema: Schema) -> bool:
     """Whether a schema has a range or a list of choices."""
     inner = [*schema.get("anyOf", ()), *schema.get("prefixItems", ()), schema.get("items", {})]
-    return any(keyword in schema for keyword in ("enum", *_BOUND_KEYWORDS.values())) or any(
-        map(is_limited, filter(None, inner))
-    )
+    has_limits = any(keyword in schema for keyword in ("enum", *_BOUND_KEYWORDS.values()))
+    return has_limits or any(map(is_limited, filter(None, inner)))
 
 
 def is_count(annotation: object) -> bool:
@@ -210,9 +202,8 @@ def expects_object(schema: Schema) -> bool:
     [True, False, False, False]
     """
     members = schema.get("anyOf", [schema])
-    return any("instance" in member for member in members) and not any(
-        _match_schema("", option) is True for option in members
-    )
+    takes_text = any(_match_schema("", member) is True for member in members)
+    return any("instance" in member for member in members) and not takes_text
 
 
 def get_item_schema(schema: Schema) -> Schema:
@@ -318,14 +309,10 @@ def format_range(schema: Schema) -> str:
     >>> format_range({"minimum": 0, "exclusiveMaximum": 1}), format_range({"minimum": 1})
     (' in [0, 1)', ' >= 1')
     """
-    low, high = schema.get("minimum"), schema.get("maximum")
-    above, below = schema.get("exclusiveMinimum"), schema.get("exclusiveMaximum")
-    lower_text, upper_text = (f">= {low:,}" if low is not None else ""), (f"<= {high:,}" if high is not None else "")
-    lower_text, upper_text = (
-        (f"> {above:,}" if above is not None else lower_text),
-        (f"< {below:,}" if below is not None else upper_text),
-    )
-    if lower_text and upper_text:
-        ends = f"{'(' if above is not None else '['}{lower_text.split()[1]}, {upper_text.split()[1]}"
-        return f" in {ends}{')' if below is not None else ']'}"
-    return f" {lower_text or upper_text}" if lower_text or upper_text else ""
+    low = schema.get("exclusiveMinimum", schema.get("minimum"))
+    high = schema.get("exclusiveMaximum", schema.get("maximum"))
+    opening, above = ("(", ">") if "exclusiveMinimum" in schema else ("[", ">=")
+    closing, below = (")", "<") if "exclusiveMaximum" in schema else ("]", "<=")
+    if low is None:
+        return "" if high is None else f" {below} {high:,}"
+    return f" {above} {low:,}" if high is None else f" in {opening}{low:,}, {high:,}{closing}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from gossipsim.spec.built import BuiltPath, skip_noting
@@ -33,6 +33,23 @@ class BuildError(Exception):
 def is_spec(value: object) -> bool:
     """Whether a value is an object with a "class". Strings inside params stay strings."""
     return isinstance(value, Mapping) and "class" in value
+
+
+def iter_nested(value: Any) -> Iterator[Any]:
+    """A JSON value and all values inside it, each before its own entries."""
+    yield value
+    if isinstance(value, Mapping | list):
+        items = value.values() if isinstance(value, Mapping) else value
+        for item in items:
+            if isinstance(item, str | int | float | None):  # most are, and a generator for each would be slow
+                yield item
+            else:
+                yield from iter_nested(item)
+
+
+def iter_specs(value: Any) -> Iterator[Mapping[str, Any]]:
+    """All specs in a value, at any depth."""
+    return filter(is_spec, iter_nested(value))
 
 
 def normalize_spec(value: str | Mapping[str, Any]) -> Spec:

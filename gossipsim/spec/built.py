@@ -15,20 +15,12 @@ import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Self, TypeVar
 
 T = TypeVar("T")
 
-
-class _Note(NamedTuple):
-    """Checksums of an object, and of the files that it may have been built from."""
-
-    state: int
-    sources: int | None
-
-
-_notes: weakref.WeakKeyDictionary[Any, _Note] = weakref.WeakKeyDictionary()
-"""Inside the objects, notes would change their keys."""
+_notes: weakref.WeakKeyDictionary[Any, tuple[int, int | None]] = weakref.WeakKeyDictionary()
+"""Checksums of each object, and of the files that it may have been built from. Inside it, they would change its key."""
 
 _is_noting = ContextVar("is_noting", default=True)
 
@@ -48,7 +40,7 @@ def notes_state(cls: type[T]) -> type[T]:
         # A constructor that has drawn random numbers or changed its arguments may not give the same object again.
         is_repeatable = before is not None and before == _compute_checksum([args, kwargs, torch.get_rng_state()])
         if is_repeatable and (state := _compute_checksum(vars(self))) is not None:
-            _notes[self] = _Note(state, _sum_sources(self))
+            _notes[self] = state, _sum_sources(self)
 
     setattr(cls, "__init__", initialize_and_note)  # noqa: B010  mypy takes no assignment
     return cls
@@ -74,12 +66,23 @@ def check_unchanged(value: Any) -> bool | None:
     note = next((note for noted, note in _notes.items() if noted is value), None)  # it may not be hashable
     if note is None:
         return None
-    if _compute_checksum(vars(value)) != note.state:
+    state, sources = note
+    if _compute_checksum(vars(value)) != state:
         return False
-    return True if _sum_sources(value) == note.sources else None
+    return True if _sum_sources(value) == sources else None
 
 
-class BuiltPath(str):
+class AnnotatedPath(str):
+    """A class path with attributes, which copies keep and pickles lose."""
+
+    def __deepcopy__(self, memo: object) -> Self:
+        return self
+
+    def __reduce__(self) -> tuple[type[str], tuple[str]]:
+        return str, (str.__str__(self),)
+
+
+class BuiltPath(AnnotatedPath):
     """The class path of an unchanged object. It does not keep the object alive."""
 
     _reference: weakref.ref[Any]
@@ -88,12 +91,6 @@ class BuiltPath(str):
         built = super().__new__(cls, path)
         built._reference = weakref.ref(value)
         return built
-
-    def __deepcopy__(self, memo: object) -> BuiltPath:
-        return self
-
-    def __reduce__(self) -> tuple[type[str], tuple[str]]:
-        return str, (str.__str__(self),)
 
     def copy_object(self, params: Mapping[str, Any]) -> Any:
         """A copy of the object if `params` would build an equal one; otherwise None.

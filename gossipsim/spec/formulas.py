@@ -17,8 +17,9 @@ from functools import lru_cache
 from numbers import Real
 from typing import Any, Protocol, get_args
 
-from gossipsim.spec import Path, is_count, read_accepted_params
-from gossipsim.spec.locate import locate_or_none
+from gossipsim.spec import Path, is_count
+from gossipsim.spec.build import iter_nested
+from gossipsim.spec.signature import Problem, read_hints
 
 FUNCTIONS: dict[str, Callable[..., float]] = {
     "sqrt": math.sqrt,
@@ -55,8 +56,6 @@ LENGTH_VARIABLES = ("steps", "epochs")
 
 Swept = Mapping[str, Any]
 """Swept path -> value."""
-
-Problem = tuple[Path, str]
 
 
 def is_formula(value: object) -> bool:
@@ -122,7 +121,7 @@ def _look_up_variable(name: str, swept: Swept) -> float:
 
 def eval_cell_formulas(
     choice: Mapping[Path, Any], sections: Mapping[str, Any]
-) -> tuple[dict[Path, Any], list[tuple[Path, str]]]:
+) -> tuple[dict[Path, Any], list[Problem]]:
     """The values of a cell with its formulas evaluated, and their errors by place.
 
     Args:
@@ -135,13 +134,11 @@ def eval_cell_formulas(
         path = str(location[1])
         if path.partition(".")[0] == "optimizer" and _uses_length(value, swept):
             evaluated[location] = value  # evaluated when the length of the run is known
-            continue
-        if path.partition(".")[0] in ("strategy", "network") and uses_rounds(value, swept):
+        elif path.partition(".")[0] in ("strategy", "network") and uses_rounds(value, swept):
             evaluated[location] = value  # evaluated when the number of rounds is known
-            continue
-        value_problems: list[Problem] = []
-        evaluated[location] = _eval_nested(value, swept, _find_annotation(path, swept, sections), value_problems)
-        problems += [((*location, *inner), message) for inner, message in value_problems]
+        else:
+            annotation = _find_annotation(path, swept, sections)
+            evaluated[location] = _eval_nested(value, swept, annotation, problems, location)
     return evaluated, problems
 
 
@@ -179,11 +176,22 @@ def eval_fraction(value: float | str | ByRound, round_: int, name: str) -> float
     return float(fraction)
 
 
+def _list_formulas(value: object) -> list[str]:
+    return [item for item in iter_nested(value) if is_formula(item)]
+
+
+def _replace_formulas(value: Any, replace: Callable[[str], object]) -> Any:
+    """A copy with the result of a function for each formula, at any depth."""
+    if isinstance(value, Mapping):
+        return {name: _replace_formulas(child, replace) for name, child in value.items()}
+    if isinstance(value, list):
+        return [_replace_formulas(child, replace) for child in value]
+    return replace(value) if is_formula(value) else value
+
+
 def find_variables(value: Any) -> set[str]:
     """The names in the formulas of a value, at any depth, without those of functions."""
-    if isinstance(value, Mapping | list):
-        return set().union(*map(find_variables, value.values() if isinstance(value, Mapping) else value))
-    return set(_VARIABLE.findall(value)) if is_formula(value) else set()
+    return {name for formula in _list_formulas(value) for name in _VARIABLE.findall(formula)}
 
 
 def uses_rounds(value: object, swept: Swept) -> bool:
@@ -200,38 +208,26 @@ def substitute_constants(value: Any, known: Swept) -> Any:
     >>> substitute_constants({"gamma": "=1-round/rounds"}, {"rounds": 50})
     {'gamma': '=1-round/(50.0)'}
     """
-    if isinstance(value, Mapping):
-        return {name: substitute_constants(child, known) for name, child in value.items()}
-    if isinstance(value, list):
-        return [substitute_constants(child, known) for child in value]
-    if not is_formula(value):
-        return value
-    return _VARIABLE.sub(
-        lambda name: "round" if name[0] == "round" else f"({_look_up_variable(name[0], known)})", value
-    )
+
+    def substitute(name: re.Match[str]) -> str:
+        return "round" if name[0] == "round" else f"({_look_up_variable(name[0], known)})"
+
+    return _replace_formulas(value, lambda formula: _VARIABLE.sub(substitute, formula))
 
 
 def has_formulas(value: object) -> bool:
     """Whether a value contains a formula, at any depth."""
-    if isinstance(value, Mapping):
-        return any(map(has_formulas, value.values()))
-    return any(map(has_formulas, value)) if isinstance(value, list) else is_formula(value)
+    return bool(_list_formulas(value))
 
 
 def stub_formulas(value: Any) -> Any:
     """A copy with 1 for each formula, to check the rest."""
-    if isinstance(value, Mapping):
-        return {name: stub_formulas(child) for name, child in value.items()}
-    if isinstance(value, list):
-        return [stub_formulas(child) for child in value]
-    return 1 if is_formula(value) else value
+    return _replace_formulas(value, lambda formula: 1)
 
 
 def _uses_length(value: Any, swept: Swept) -> bool:
     """Whether a value has a formula that uses the length of the run."""
-    if isinstance(value, Mapping | list):
-        return any(_uses_length(child, swept) for child in (value.values() if isinstance(value, Mapping) else value))
-    words = re.findall(r"[\w.]+", value) if is_formula(value) else []
+    words = re.findall(r"[\w.]+", " ".join(_list_formulas(value)))
     return any(name in words and not _is_swept(name, swept) for name in LENGTH_VARIABLES)
 
 
@@ -258,7 +254,7 @@ def _eval_nested(value: Any, known: Swept, annotation: Any, problems: list[Probl
         return [_eval_nested(item, known, item_annotation, problems, (*path, i)) for i, item in enumerate(value)]
     if not isinstance(value, Mapping) or not isinstance(value.get("params", {}), Mapping):
         return value
-    hints = _read_hints(value.get("class"))
+    hints = read_hints(value.get("class"))
     params = {
         name: _eval_nested(item, known, hints.get(name, Any), problems, (*path, "params", name))
         for name, item in value.get("params", {}).items()
@@ -277,18 +273,7 @@ def _find_annotation(path: str, swept: Swept, sections: Mapping[str, Any]) -> An
     spec: Any = swept.get(owner, sections)
     for part in owner.split(".") if spec is sections else ():
         spec = spec.get(part) if isinstance(spec, Mapping) else None
-    return _read_hints(spec.get("class") if isinstance(spec, Mapping) else spec).get(name, Any)
-
-
-def _read_hints(path: Any) -> Mapping[str, Any]:
-    target = locate_or_none(path) if isinstance(path, str) else None
-    accepted = None if target is None else read_accepted_params(target)
-    return accepted.hints if accepted else {}
-
-
-def wrap_formula(values: Any) -> Any:
-    """The values of a swept path; a formula stands for a list of one."""
-    return [values] if is_formula(values) else values
+    return read_hints(spec.get("class") if isinstance(spec, Mapping) else spec).get(name, Any)
 
 
 def is_single_formula(values: object) -> bool:

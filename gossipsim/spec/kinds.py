@@ -62,11 +62,9 @@ def _check_constraint(target: type) -> str | None:
 
 
 def _check_duration(target: type) -> str | None:
-    return (
-        None
-        if has_method(target, "of_edges") or has_method(target, "of_nodes")
-        else "has no method of_edges or of_nodes"
-    )
+    if has_method(target, "of_edges") or has_method(target, "of_nodes"):
+        return None
+    return "has no method of_edges or of_nodes"
 
 
 def _has_labels(target: type) -> bool:
@@ -146,12 +144,7 @@ KINDS = {
     "optimizer": Kind(
         "an optimizer", "optim", _require_subclass("torch.optim", "Optimizer"), annotations=("Optimizer",), leading=1
     ),
-    "constraint": Kind(
-        "a feasible set",
-        "optim.constraints",
-        _check_constraint,
-        annotations=("ConstraintSet",),
-    ),
+    "constraint": Kind("a feasible set", "optim.constraints", _check_constraint, annotations=("ConstraintSet",)),
     "regularizer": Kind("a regularizer", "optim.regularizers", _require_methods("prox"), annotations=("Regularizer",)),
     "step_size": Kind(
         "a step size",
@@ -170,12 +163,7 @@ KINDS = {
     ),
 }
 
-PACKAGES = tuple(
-    sorted(
-        {
-            "cli.bench.jobs",
-            *(kind.package.partition(".")[0] for kind in KINDS.values() if kind.package),
-        }
-    )
-)
+_PART_PACKAGES = {kind.package.partition(".")[0] for kind in KINDS.values() if kind.package}
+
+PACKAGES = tuple(sorted({"cli.bench.jobs", *_PART_PACKAGES}))
 """Packages and modules of gossipsim that hold parts of an experiment. The others run, read and write."""

@@ -65,7 +65,8 @@ def _resolve_path(path: str) -> Any:
         raise LocateError(refusal)
     target: Any = _import_module(parts[0])
     if target is None:
-        raise LocateError(f"no module '{parts[0]}'{did_you_mean(parts[0], _list_top_level_names())}")
+        modules = {module.name for module in pkgutil.iter_modules()} | set(sys.stdlib_module_names)
+        raise LocateError(f"no module '{parts[0]}'{did_you_mean(parts[0], modules)}")
     for position, part in enumerate(parts[1:], start=1):
         parent, owner = target, ".".join(parts[:position])
         target = _get_member(parent, owner, part)
@@ -111,17 +112,12 @@ def explain_shadowing(error: BaseException) -> str:
     others = [folder for folder in sys.path if str(pathlib.Path(folder).absolute()) not in get_import_path()]
     hidden = set(sys.stdlib_module_names) | {module.name for module in pkgutil.iter_modules(others)}
     files = [
-        file
+        pathlib.Path(folder, module.name if module.ispkg else f"{module.name}.py")
         for folder in get_import_path()
         for module in pkgutil.iter_modules([folder])
         if module.name in hidden and re.search(rf"\b{module.name}\b", str(error))
-        for file in [pathlib.Path(folder, module.name if module.ispkg else f"{module.name}.py")]
     ]
     return "".join(f"; {file} hides another module of that name: rename it" for file in files)
-
-
-def _list_top_level_names() -> set[str]:
-    return {module.name for module in pkgutil.iter_modules()} | set(sys.stdlib_module_names)
 
 
 def _suggest_members(parent: object, name: str) -> str:

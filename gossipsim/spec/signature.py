@@ -35,7 +35,8 @@ SPEC_KEYS = ("class", "params", "name")
 
 _CLASS_PATH = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)+")
 
-_KEYWORD_KINDS = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
+
+_cached_signature = functools.lru_cache(maxsize=256)(inspect.signature)
 
 
 @dataclass
@@ -60,14 +61,22 @@ def find_signature_problems(
     >>> find_signature_problems({"class": "fractions.Fraction", "params": {"numerater": 1}})
     [(('params', 'numerater'), "fractions.Fraction takes no 'numerater' (did you mean 'numerator'?)")]
     """
-    path, params = spec["class"], spec.get("params", {})
+    params = spec.get("params", {})
+    problems = _find_target_problems(spec["class"], params, offered, leading)
+    for name, value in params.items():
+        problems += _find_nested_problems(value, ("params", name), inside)
+    return problems
+
+
+def _find_target_problems(
+    path: str, params: Mapping[str, Any], offered: Collection[str], leading: int
+) -> list[Problem]:
     try:
         target = locate(path)
     except LocateError as error:
-        return [(("class",), str(error)), *_find_params_problems(params, inside)]
+        return [(("class",), str(error))]
     if not callable(target):
-        problem = f"'{path}' is a {type(target).__name__}; a class or a function is needed"
-        return [(("class",), problem), *_find_params_problems(params, inside)]
+        return [(("class",), f"'{path}' is a {type(target).__name__}; a class or a function is needed")]
     problems: list[Problem] = []
     if inspect.isclass(target) and inspect.isabstract(target):
         missing = ", ".join(sorted(getattr(target, "__abstractmethods__", ())))
@@ -77,7 +86,7 @@ def find_signature_problems(
         problems += _find_call_problems(path, params, accepted, offered)
     if params.get("allow_pickle") and any(has_prefix(home, ["numpy"]) for home in iter_defining_paths(target)):
         problems.append((("params", "allow_pickle"), "a pickle can run anything; save the array without objects"))
-    return problems + _find_params_problems(params, inside)
+    return problems
 
 
 def is_optimizer_path(path: str) -> bool:
@@ -108,9 +117,7 @@ def read_accepted_params(target: Any, leading: int = 0) -> AcceptedParams | None
     if hook is None:
         return _read_signature(target, leading)
     from_hook, from_class = _read_signature(hook, 1), _read_signature(target, 1)
-    if from_hook is None or not from_hook.anything:
-        return from_hook
-    if from_class is None:
+    if from_hook is None or not from_hook.anything or from_class is None:
         return from_hook
     return AcceptedParams(
         hints=from_class.hints | from_hook.hints,
@@ -145,7 +152,8 @@ def expand_class_paths(value: Any, expected: Schema | None = None) -> Any:
     if isinstance(value.get("class"), str) and value["class"].isidentifier():
         value = {**value, "class": expand_param_name(value["class"], expected)}
     if isinstance(value.get("class"), str) and isinstance(value.get("params"), Mapping):
-        hints = _read_hints(value["class"]) if any(map(_has_class_path, value["params"].values())) else {}
+        needs_hints = any(map(_has_class_path, value["params"].values()))
+        hints = read_hints(value["class"], int(is_optimizer_path(value["class"]))) if needs_hints else {}
         params = {
             name: expand_class_paths(item, annotation_to_schema(hints.get(name, Any)))
             for name, item in value["params"].items()
@@ -172,9 +180,10 @@ def _is_factory_path(path: str) -> bool:
     return inspect.isclass(target) or inspect.isfunction(target)
 
 
-def _read_hints(path: str) -> Mapping[str, Any]:
-    target = locate_or_none(path)
-    accepted = read_accepted_params(target, int(is_optimizer_path(path))) if callable(target) else None
+def read_hints(path: object, leading: int = 0) -> Mapping[str, Any]:
+    """The annotations of the params of a class path; none if it is invalid."""
+    target = locate_or_none(path) if isinstance(path, str) else None
+    accepted = read_accepted_params(target, leading) if callable(target) else None
     return {} if accepted is None else accepted.hints
 
 
@@ -184,18 +193,13 @@ def get_parameters(target: Any) -> Mapping[str, inspect.Parameter]:
     Raises:
         TypeError, ValueError: if it has no signature.
     """
-    return _get_parameters_cached(target) if _is_built_in(target) else inspect.signature(target).parameters
+    return (_cached_signature if _is_built_in(target) else inspect.signature)(target).parameters
 
 
 def _is_built_in(target: object) -> bool:
     """Whether it is a class of gossipsim or torch. Those with a `__signature__` can stand for an object of the user."""
     in_library = inspect.isclass(target) and str(target.__module__).startswith(("gossipsim.", "torch."))
     return in_library and "__signature__" not in vars(target)
-
-
-@functools.lru_cache(maxsize=256)
-def _get_parameters_cached(target: Any) -> Mapping[str, inspect.Parameter]:
-    return inspect.signature(target).parameters
 
 
 def _read_signature(target: Any, leading: int) -> AcceptedParams | None:
@@ -210,23 +214,19 @@ def _read_signature_cached(target: Any, leading: int) -> AcceptedParams | None:
     except (TypeError, ValueError):
         return None
     accepted = AcceptedParams()
-    scope = _get_globals(target)
+    function = target.__init__ if inspect.isclass(target) else target
+    scope = getattr(inspect.unwrap(function), "__globals__", {})
     for parameter in parameters[leading:]:
         if parameter.kind is inspect.Parameter.VAR_KEYWORD:
             # networkx's dispatcher adds **backend_kwargs to every function; they reach backends only.
             accepted.anything |= parameter.name != "backend_kwargs"
-        elif parameter.kind in _KEYWORD_KINDS or parameter.kind is inspect.Parameter.POSITIONAL_ONLY:
+        elif parameter.kind is not inspect.Parameter.VAR_POSITIONAL:
             accepted.hints[parameter.name] = _resolve_annotation(parameter.annotation, scope)
             if parameter.default is inspect.Parameter.empty:
                 accepted.required.append(parameter.name)
             else:
                 accepted.defaults[parameter.name] = parameter.default
     return accepted
-
-
-def _get_globals(target: Any) -> dict[str, Any]:
-    function = target.__init__ if inspect.isclass(target) else target
-    return getattr(inspect.unwrap(function), "__globals__", {})
 
 
 def _resolve_annotation(annotation: Any, scope: dict[str, Any]) -> Any:
@@ -267,12 +267,6 @@ def _find_call_problems(
 def _describe_expected(hint: object) -> str:
     message = describe_mismatch({}, hint) or describe_mismatch("", hint)
     return f" ({message.removeprefix('expected ').rpartition(', got ')[0]})" if message else ""
-
-
-def _find_params_problems(params: Mapping[str, Any], inside: Collection[str]) -> list[Problem]:
-    return [
-        problem for name, value in params.items() for problem in _find_nested_problems(value, ("params", name), inside)
-    ]
 
 
 def _find_nested_problems(value: object, path: Path, inside: Collection[str]) -> list[Problem]:
@@ -335,13 +329,9 @@ def checked(target: F) -> F:
     @functools.cache  # not before the first call: annotations may name what the module defines further down
     def limits() -> tuple[list[str], dict[str, Schema]]:
         """The names of the positional parameters, and the schemas of all parameters to check."""
-        all_schemas = {
-            name: annotation_to_schema(hint)
-            for name, hint in (_read_signature(target, 0) or AcceptedParams()).hints.items()
-        }
-        names = [
-            name for name, param in inspect.signature(target).parameters.items() if param.kind < param.VAR_POSITIONAL
-        ]
+        accepted = _read_signature(target, 0) or AcceptedParams()
+        all_schemas = {name: annotation_to_schema(hint) for name, hint in accepted.hints.items()}
+        names = [name for name, param in get_parameters(target).items() if param.kind < param.VAR_POSITIONAL]
         return names, {name: schema for name, schema in all_schemas.items() if is_limited(schema)}
 
     def check(name: str, value: Any) -> Any:

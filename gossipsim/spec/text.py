@@ -51,14 +51,11 @@ def make_printable(text: str) -> str:
     >>> make_printable("two\nlines and \x1b[31m colours")
     'two lines and \\x1b[31m colours'
     """
-    line = "".join(
-        character if is_text(character) else ascii(character)[1:-1] for character in " ".join(text.splitlines())
-    )
-    return (
-        line
-        if len(line) <= _MAX_LINE_LENGTH
-        else f"{line[: _MAX_LINE_LENGTH // 2]} ... {line[-_MAX_LINE_LENGTH // 2 :]}"
-    )
+    joined = " ".join(text.splitlines())
+    line = "".join(character if is_text(character) else ascii(character)[1:-1] for character in joined)
+    if len(line) <= _MAX_LINE_LENGTH:
+        return line
+    return f"{line[: _MAX_LINE_LENGTH // 2]} ... {line[-_MAX_LINE_LENGTH // 2 :]}"
 
 
 def shorten_name(name: str) -> str:

@@ -6,12 +6,12 @@ it imports neither torch nor networkx.
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
 from gossipsim.spec.locate import locate
+from gossipsim.spec.text import did_you_mean
 
 PACKAGE = "gossipsim.network."
 
@@ -104,8 +104,7 @@ def get_topology_path(name: str) -> str:
     """
     if name in _BY_NAME:
         return f"{PACKAGE}{_BY_NAME[name].in_package}"
-    matches = difflib.get_close_matches(name.lower().replace("-", "_"), _BY_NAME, n=1)
-    hint = f" (did you mean {matches[0]!r}?)" if matches else ""
+    hint = did_you_mean(name.replace("-", "_"), _BY_NAME)
     raise ValueError(f"unknown topology {name!r}{hint}; known: {', '.join(_BY_NAME)}; or give a class path")
 
 

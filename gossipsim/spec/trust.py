@@ -93,25 +93,18 @@ def find_path_refusal(path: str) -> str | None:
     private = [part for part in others if part.startswith("__")]
     if private or (first.startswith("__") and first != "__main__"):
         return f"'{path}': names that begin with two underscores are Python's own"
-    return (
-        None if first == "gossipsim" else _explain_refusal(path, path)
-    )  # no module of ours does anything when imported
+    if first == "gossipsim":  # no module of ours does anything when imported
+        return None
+    return _explain_refusal(path, path)
 
 
 def find_object_refusal(path: str, target: object) -> str | None:
     """Reason for rejecting an object, by the modules that define it and everything that it wraps."""
-    if isinstance(target, ModuleType) or has_prefix(
-        path, ["gossipsim.given"]
-    ):  # an object that this process was handed
+    was_passed = has_prefix(path, ["gossipsim.given"])  # an object that this process was handed
+    if was_passed or isinstance(target, ModuleType):
         return None
-    return next(
-        (
-            refusal
-            for defining_path in iter_defining_paths(target)
-            if (refusal := _explain_refusal(path, defining_path))
-        ),
-        None,
-    )
+    refusals = (_explain_refusal(path, defining_path) for defining_path in iter_defining_paths(target))
+    return next(filter(None, refusals), None)
 
 
 def iter_defining_paths(target: object) -> Iterator[str]:
@@ -153,20 +146,13 @@ def _explain_refusal(path: str, defining_path: str) -> str | None:
     subject = f"'{path}'" if path == defining_path else f"'{path}' ({defining_path})"
     top, _, subpath = defining_path.partition(".")
     if top == "gossipsim":
-        packages = ", ".join(PACKAGES)
-        return (
-            None
-            if has_prefix(subpath, PACKAGES)
-            else f"{subject} is not a part of an experiment; those are in {packages}"
-        )
+        if has_prefix(subpath, PACKAGES):
+            return None
+        return f"{subject} is not a part of an experiment; those are in {', '.join(PACKAGES)}"
     reason = None
     if _is_stdlib_module(top):
-        if top == "builtins":
-            reason = (
-                None
-                if subpath in _ALLOWED_BUILTINS
-                else f"of Python's builtins only {', '.join(_ALLOWED_BUILTINS)} can be named"
-            )
+        if top == "builtins" and subpath not in _ALLOWED_BUILTINS:
+            reason = f"of Python's builtins only {', '.join(_ALLOWED_BUILTINS)} can be named"
         elif top not in ALLOWED_STDLIB_MODULES or has_prefix(defining_path, _DENIED_STDLIB_NAMES):
             reason = f"of the standard library only {', '.join(ALLOWED_STDLIB_MODULES)} can be named"
     elif _DENIED_PATHS.fullmatch(defining_path):

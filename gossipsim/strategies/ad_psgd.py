@@ -18,16 +18,12 @@ computing times are independent and exponential with the same mean, so each even
 probability: the one with the smallest of N uniform numbers, which averages with its neighbor with the smallest number.
 
 Averaging preserves the mean of the nodes. Biased: if the nodes' data differ, the nodes keep moving around a point that
-depends on the step size, and nodes with unequal speeds p_i minimize sum_i p_i f_i. On six unequal quadratics on a ring
-with step size 0.02, the time average of the mean row is 0.013 from the optimum; if one node takes ten times as long per
-step, it is 0.77 from it, and 0.010 from the optimum of that sum. The state consists of the clock and the rows "read".
-One node: the plain optimizer.
+depends on the step size, and nodes with unequal speeds p_i minimize sum_i p_i f_i. The state consists of the clock and
+the rows "read". One node: the plain optimizer.
 
 Source: Lian, Zhang, Zhang and Liu, "Asynchronous Decentralized Parallel Stochastic Gradient Descent", ICML 2018,
 algorithm 1; the clocks: Boyd, Ghosh, Prabhakar and Shah, "Randomized Gossip Algorithms", IEEE TIT 2006.
 """
-
-from __future__ import annotations
 
 from collections.abc import Iterator
 

@@ -13,8 +13,6 @@ With `network.compression` the nodes average Q(G_j), as in QSGD, or with error f
 gradients cannot be added on their way, so each goes to all other nodes, or to the server, which answers uncompressed.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from gossipsim.mixing import Mix

@@ -10,8 +10,6 @@ All entries are also sent if that is shorter. The product of the factors equals 
 formats keep every value.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -13,8 +13,6 @@ Source: Ding, Jin, Ying, Yuan & Yin, "DSGD-CECA: Decentralized SGD with Communic
 Algorithm", ICML 2023.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossipsim import network

@@ -28,8 +28,6 @@ Source: Koloskova, Stich and Jaggi, "Decentralized Stochastic Optimization and G
 Communication", ICML 2019, algorithm 2, theorem 2 for gamma, and the appendix for the memory-efficient form.
 """
 
-from __future__ import annotations
-
 from gossipsim.compression import Compressor
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes

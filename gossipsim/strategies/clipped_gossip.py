@@ -21,8 +21,6 @@ Source: He, Karimireddy and Jaggi, "Byzantine-Robust Decentralized Learning via 
 github.com/epfml/byzantine-robust-decentralized-optimizer.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import torch

@@ -10,8 +10,6 @@ lambda_min is below -1/3. With lazy weights (I + W)/2 this is exact diffusion. O
 Source: Tang, Lian, Yan, Zhang and Liu, "D2: Decentralized Training over Decentralized Data", ICML 2018.
 """
 
-from __future__ import annotations
-
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.strategies.exact_diffusion import take_corrected_half_step

@@ -13,8 +13,6 @@ Source: Yuan, Chen, Huang, Zhang, Pan, Xu and Yin, "DecentLaM: Decentralized Mom
 Training", ICCV 2021, algorithm 2.
 """
 
-from __future__ import annotations
-
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked, keeps_arguments

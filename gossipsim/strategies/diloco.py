@@ -35,8 +35,6 @@ Muon is a practical inner optimizer for DiLoCo", arXiv 2505.23725. Kolehmainen e
 their code, github.com/gensyn-ai/noloco.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Literal

@@ -11,8 +11,6 @@ Source: Yu, Jin and Yang, ICML 2019; Assran et al., "Stochastic Gradient Push fo
 the bias: Yuan et al., "DecentLaM: Decentralized Momentum SGD for Large-batch Deep Training", ICCV 2021, proposition 2.
 """
 
-from __future__ import annotations
-
 import torch
 
 from gossipsim.mixing import Mix

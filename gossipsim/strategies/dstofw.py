@@ -19,8 +19,6 @@ arXiv 2204.10605. The rule and its constants follow the authors' code, github.co
 (binary_classify_GTSPIDER.py), which may differ from the paper.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 

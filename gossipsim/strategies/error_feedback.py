@@ -1,7 +1,5 @@
 """Gossip on estimates Xhat that follow the rows through compressed differences, for CHOCO and MoTEF."""
 
-from __future__ import annotations
-
 import torch
 
 from gossipsim.compression import Compressor

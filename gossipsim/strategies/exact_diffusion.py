@@ -12,8 +12,6 @@ optimizer.
 Source: Yuan, Ying, Zhao and Sayed, "Exact Diffusion for Distributed Optimization and Learning", IEEE TSP 2019.
 """
 
-from __future__ import annotations
-
 import torch
 
 from gossipsim.mixing import Mix

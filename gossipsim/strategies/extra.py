@@ -14,8 +14,6 @@ Source: Shi, Ling, Wu and Yin, "EXTRA: An Exact First-Order Algorithm for Decent
 Optim. 2015, equations (2.13) with W~ = (I + W)/2.
 """
 
-from __future__ import annotations
-
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.strategies.strategy import Claims

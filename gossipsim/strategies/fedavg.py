@@ -28,8 +28,6 @@ Source: McMahan, Moore, Ramage, Hampson and Aguera y Arcas, "Communication-Effic
 Decentralized Data", AISTATS 2017, algorithm 1.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Literal

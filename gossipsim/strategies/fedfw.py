@@ -23,8 +23,6 @@ the paper. The latest code resets x_i to x in every round and takes several step
 x_i, as in its earlier version, and take one step per round, so that one atom describes it.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

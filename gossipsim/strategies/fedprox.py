@@ -11,8 +11,6 @@ Source: Li, Sahu, Zaheer, Sanjabi, Talwalkar and Smith, "Federated Optimization 
 algorithm 2.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Literal
 

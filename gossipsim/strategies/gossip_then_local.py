@@ -9,8 +9,6 @@ from it. One node: the plain optimizer.
 Source: Chen and Sayed, "Diffusion Adaptation Strategies for Distributed Optimization", IEEE TSP 2012.
 """
 
-from __future__ import annotations
-
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.strategies.strategy import Claims

@@ -26,8 +26,6 @@ GT-SARAH: Xin, Khan and Kar, "Fast decentralized non-convex finite-sum optimizat
 arXiv 2008.07428, algorithm 2.1, as implemented in github.com/team-decent/decent-bench.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, Literal
 
 import torch

@@ -18,8 +18,6 @@ Source: Liu, Lin, Koloskova and Stich, "Decentralized gradient tracking with loc
 1, as implemented in github.com/team-decent/decent-bench, with eta_c = eta and eta_s = outer_lr.
 """
 
-from __future__ import annotations
-
 import torch
 
 from gossipsim.mixing import Mix

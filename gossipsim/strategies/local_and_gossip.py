@@ -9,8 +9,6 @@ Source: Nedic and Ozdaglar, "Distributed Subgradient Methods for Multi-Agent Opt
 NeurIPS 2017.
 """
 
-from __future__ import annotations
-
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.strategies.strategy import Claims

@@ -7,8 +7,6 @@ own models. A round is one step, and sends nothing. With `merge`, the run ends w
 plain optimizer.
 """
 
-from __future__ import annotations
-
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.strategies.strategy import Claims

@@ -1,7 +1,5 @@
 """The local steps of a round: a constant number, a rule, or passes over each node's shard."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Protocol

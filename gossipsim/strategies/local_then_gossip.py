@@ -10,8 +10,6 @@ Source: Lian et al., "Can Decentralized Algorithms Outperform Centralized Algori
 Chen and Sayed, IEEE TSP 2012; local steps: Stich, ICLR 2019.
 """
 
-from __future__ import annotations
-
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked

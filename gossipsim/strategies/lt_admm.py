@@ -22,8 +22,6 @@ Source: Ren, Bastianello, Johansson and Parisini, "Communication-Efficient Stoch
 2501.13516, algorithm 1 without variance reduction, as implemented in github.com/team-decent/decent-bench.
 """
 
-from __future__ import annotations
-
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked

@@ -13,8 +13,6 @@ ICLR 2025, as in github.com/mlolab/MoTEF; Zhao, Li, Li, Richtarik and Chi, "BEER
 Nonconvex Optimization with Communication Compression", NeurIPS 2022.
 """
 
-from __future__ import annotations
-
 import torch
 
 from gossipsim.compression import Compressor, Identity

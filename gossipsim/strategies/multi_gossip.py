@@ -11,8 +11,6 @@ Source: Auzinger, Iterative Solution of Large Linear Systems, 2011 (the recurren
 Bubeck, Lee and Massoulie, "Optimal algorithms for smooth and strongly convex distributed optimization", ICML 2017.
 """
 
-from __future__ import annotations
-
 import torch
 
 from gossipsim.mixing import Mix

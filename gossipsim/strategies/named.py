@@ -2,8 +2,6 @@
 
 # ruff: noqa: N802  they are used like classes
 
-from __future__ import annotations
-
 from gossipsim.compression import Compressor
 from gossipsim.given import label_objects
 from gossipsim.spec.ranges import Momentum, NonNegativeInt, Positive, PositiveInt

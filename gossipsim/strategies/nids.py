@@ -18,8 +18,6 @@ Convergence Rates", IEEE TSP 2019. Follows the authors' code, github.com/mingyan
 from the paper.
 """
 
-from __future__ import annotations
-
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.strategies.exact_diffusion import ExactDiffusion

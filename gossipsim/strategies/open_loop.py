@@ -1,7 +1,5 @@
 """Step sizes of strategies that take Frank-Wolfe steps themselves."""
 
-from __future__ import annotations
-
 from gossipsim.nodes import Nodes
 from gossipsim.optim import step_sizes
 from gossipsim.optim.step_sizes import OpenLoop, Rule

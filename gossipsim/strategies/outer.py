@@ -6,8 +6,6 @@
 Momentum SGD is implemented here; any other optimizer of torch steps a separate model.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -16,8 +16,6 @@ Source: Shi, Ling, Wu and Yin, "A Proximal Gradient Algorithm for Decentralized 
 Follows the code of Li, Shi and Yan, github.com/mingyan08/NIDS (fcns/NIDS.m), which may differ from the paper.
 """
 
-from __future__ import annotations
-
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.strategies.extra import EXTRA

@@ -10,8 +10,6 @@ Source: Nedic, Olshevsky and Shi, "Achieving Geometric Convergence for Distribut
 Graphs", SIAM J. Optim. 2017, algorithm 2.
 """
 
-from __future__ import annotations
-
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.strategies.push_sum import NEEDS, init_push_sum, push_sum_step

@@ -12,8 +12,6 @@ Source: Kempe, Dobra and Gehrke, FOCS 2003; Nedic and Olshevsky, "Stochastic Gra
 on Time-Varying Directed Graphs", IEEE TAC 2016; Assran et al., ICML 2019 (SGP).
 """
 
-from __future__ import annotations
-
 import torch
 
 from gossipsim.mixing import Mix

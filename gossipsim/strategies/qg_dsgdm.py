@@ -12,8 +12,6 @@ Source: Lin, Karimireddy, Stich and Jaggi, "Quasi-Global Momentum: Accelerating 
 Heterogeneous Data", ICML 2021, algorithm 1.
 """
 
-from __future__ import annotations
-
 import torch
 
 from gossipsim.mixing import Mix

@@ -14,8 +14,6 @@ at random); Rizk, Yuan and Sayed, "Asynchronous Diffusion Learning with Agent Su
 2024.
 """
 
-from __future__ import annotations
-
 from gossipsim.mixing import Mix, row_bytes
 from gossipsim.network import Mask, among, messages
 from gossipsim.nodes import Nodes

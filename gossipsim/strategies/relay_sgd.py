@@ -23,8 +23,6 @@ Source: Vogels, He, Koloskova, Karimireddy, Lin, Stich and Jaggi, "RelaySum for 
 Heterogeneous Data", NeurIPS 2021, algorithm 1; the start and the division by N: their code, github.com/epfml/relaysgd.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import numpy as np
@@ -62,8 +60,7 @@ class RelaySGD:
     Args:
         divide_by: "nodes" always averages N rows, with the node's initial parameters in place of those that have not
             arrived yet, as the authors' code does. "received" averages the rows that have arrived. They differ until
-            messages have crossed the tree: with "received" the first steps and the consensus error are larger. On the
-            authors' random quadratics on a chain of 48 nodes they take 127 and 88 rounds to reach 1e-6.
+            messages have crossed the tree: with "received" the first steps and the consensus error are larger.
     """
 
     claims = Claims(

@@ -17,8 +17,6 @@ median); Allouah et al., "Fixing by Mixing", AISTATS 2023 (`nnm`). The rules on 
 Karimireddy and Jaggi, arXiv 2202.01545.
 """
 
-from __future__ import annotations
-
 from gossipsim.mixing import Mix
 from gossipsim.mixing.robust import RobustRule, Statistic, Tolerance
 from gossipsim.nodes import Nodes

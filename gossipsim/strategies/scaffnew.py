@@ -20,8 +20,6 @@ Source: Mishchenko, Malinovsky, Stich and Richtarik, "ProxSkip: Yes! Local Gradi
 Acceleration! Finally!", ICML 2022: Scaffnew, and its decentralized form.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from gossipsim.mixing import Mix

@@ -24,8 +24,6 @@ Source: Karimireddy, Kale, Mohri, Reddi, Stich and Suresh, "SCAFFOLD: Stochastic
 Learning", ICML 2020, algorithm 1.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import torch
@@ -34,13 +32,7 @@ from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import Fraction, Positive, PositiveInt
-from gossipsim.strategies.fedavg import (
-    ClientWeights,
-    count_clients,
-    get_client_weights,
-    init_server,
-    sample_clients,
-)
+from gossipsim.strategies.fedavg import ClientWeights, count_clients, get_client_weights, init_server, sample_clients
 from gossipsim.strategies.local_steps import Steps, choose_local_steps, steps_of, train_locally
 from gossipsim.strategies.outer import OuterSGD
 from gossipsim.strategies.server_buffers import average_buffers, send_buffers

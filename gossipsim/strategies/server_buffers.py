@@ -7,8 +7,6 @@ They are part of the messages of the parameters, but are never compressed, and o
 rules do not apply to them. Until the first mean, each client has its own initial buffers.
 """
 
-from __future__ import annotations
-
 import torch
 
 from gossipsim.mixing import Mix, Weights

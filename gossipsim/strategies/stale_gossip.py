@@ -26,8 +26,6 @@ gradients: Tsitsiklis, Bertsekas and Athans, "Distributed Asynchronous Determini
 Optimization Algorithms", IEEE TAC 1986.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from scipy import sparse
 

@@ -23,8 +23,6 @@ Source: Douillard et al., "Streaming DiLoCo with overlapping communication: Towa
 is that of github.com/AI-Hypercomputer/maxtext.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Annotated

@@ -12,8 +12,6 @@ Source: Takezawa and Stich, "Scalable Decentralized Learning with Teleportation"
 the outline in its abstract, so details may differ. The search for k is not included.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -10,8 +10,6 @@ Source: Reisizadeh, Mokhtari, Hassani, Jadbabaie and Pedarsani, "FedPAQ", AISTAT
 Jaggi, "Error Feedback Fixes SignSGD and other Gradient Compression Schemes", ICML 2019.
 """
 
-from __future__ import annotations
-
 import torch
 
 from gossipsim.mixing import Compressed, Mix

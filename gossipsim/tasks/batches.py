@@ -134,9 +134,8 @@ class Unpacking:
     def __call__(self, model: nn.Module, batch: Any) -> tuple[Any, Any]:
         """(output, target) for a batch."""
         if isinstance(self._target, int):
-            return self._call_with_parts(model, [*batch[: self._target], *batch[self._target + 1 :]]), batch[
-                self._target
-            ]
+            inputs = [*batch[: self._target], *batch[self._target + 1 :]]
+            return self._call_with_parts(model, inputs), batch[self._target]
         if not isinstance(batch, Mapping):
             return model(batch), getattr(batch, self._target)
         entries = {name: batch[name] for name in batch if name != self._target or self.passes_labels}

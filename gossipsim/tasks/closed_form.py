@@ -113,5 +113,4 @@ def describes(task: Any, method: str, described: tuple[str, ...]) -> bool:
 
 
 def _find_defining_class(cls: type, name: str) -> type | None:
-    """The class that defines an attribute."""
     return next((base for base in cls.__mro__ if name in vars(base)), None)

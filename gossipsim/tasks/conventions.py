@@ -17,6 +17,7 @@ from torch.nn import functional
 from gossipsim.tasks.outputs import (
     IGNORE_INDEX,
     find_class_dims,
+    find_logits,
     get_logits,
     move_classes_last,
     reshape_as_target,
@@ -122,7 +123,7 @@ def find_call(function: Function, output: object, target: object, *, boolean: bo
         call, copy = Call(function, logits, as_boolean), target.clone()
         if try_call(call, output, copy) is not None:
             return replace(call, copies=may_be_modified(copy), reshaped=_is_broadcasting(call, output, target))
-    return Call(function, logits=try_call(lambda value, _: get_logits(value), output, target) is not None)
+    return Call(function, logits=find_logits(output) is not None)
 
 
 def _is_broadcasting(call: Call, output: object, target: Tensor) -> bool:
@@ -143,7 +144,7 @@ def _is_broadcasting(call: Call, output: object, target: Tensor) -> bool:
 
 def find_default_metric(loss: Call, output: object, target: object, class_dim: int | None) -> DefaultMetric | None:
     """The metric whose meaning is certain for the user's loss: the loss is lower for outputs that it calls better."""
-    scores = try_call(lambda value, _: get_logits(value), output, target)
+    scores = find_logits(output)
     if scores is None or not isinstance(target, Tensor) or not scores.is_floating_point():
         return None
 
@@ -168,11 +169,8 @@ def find_default_metric(loss: Call, output: object, target: object, class_dim: i
             return None
         classes = by_class.shape[-1]
         by_class.copy_(0.9 * functional.one_hot((target.long() + shift) % classes, classes) + 0.1 / classes)
-    return (
-        "accuracy"
-        if loss_at(correct) < loss_at(incorrect) and not _is_close(loss_at(correct), loss_at(incorrect))
-        else None
-    )
+    prefers_correct = loss_at(correct) < loss_at(incorrect) and not _is_close(loss_at(correct), loss_at(incorrect))
+    return "accuracy" if prefers_correct else None
 
 
 def compute_default_metric(

@@ -22,11 +22,7 @@ from torch.nn import functional
 from torch.utils.data import Dataset
 
 from gossipsim.data.columns import Entries
-from gossipsim.data.in_memory import (
-    Held,
-    Randomness,
-    Samples,
-)
+from gossipsim.data.in_memory import Held, Randomness, Samples
 from gossipsim.data.problem import ROLES, Problem
 from gossipsim.data.sources import Collate, Source, Sources
 from gossipsim.data.untouched import release_datasets
@@ -42,11 +38,7 @@ from gossipsim.tasks.outputs import IGNORE_INDEX, get_logits, move_classes_last,
 from gossipsim.tasks.reductions import SAMPLE_MEAN, Reduction
 from gossipsim.tasks.set_reading import hold_sets, index_sets, read_sets, read_texts
 from gossipsim.tasks.sets import Sets
-from gossipsim.tasks.signatures import (
-    list_forward_parameters,
-    takes_any_keyword,
-    takes_by_name,
-)
+from gossipsim.tasks.signatures import list_forward_parameters, takes_any_keyword, takes_by_name
 from gossipsim.tasks.text import compute_perplexity
 from gossipsim.tasks.text_batches import TextCollator, pad_samples
 from gossipsim.tasks.text_samples import TextReading

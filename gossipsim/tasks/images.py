@@ -6,6 +6,9 @@ images evenly spaced over the held-out file, and the validation set of `val_size
 correctly, but 99.5 % of the others.) If both sets together exceed the held-out file, the validation set shrinks:
 60,000/10,000/1,000 gives 60,000/9,000/1,000. `split` contains the actual sizes, and `requested_split` the requested
 ones. Images are float32, normalized with the mean and standard deviation of the training file's pixels.
+
+With `val_from="train"`, the validation set is a fixed random subset of the training file, and the training set shrinks
+instead: 60,000/5,000/10,000 gives 55,000/5,000/10,000.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ import urllib.error
 import urllib.request
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Literal
 
 import numpy as np
 import torch
@@ -30,6 +34,7 @@ from gossipsim.spec import keeps_arguments
 from gossipsim.tasks.classification import Classification
 
 Arrays = tuple[Tensor, Tensor]
+ValidationSource = Literal["test", "train"]
 
 MIN_CLASSES = 10
 """Minimum number of classes, even if custom files have fewer."""
@@ -50,6 +55,7 @@ class ImageTask(Classification):
         mean: Mean of each channel, for pixels from 0 to 1. Default: that of the training images.
         std: Standard deviation of each channel, for pixels from 0 to 1. Default: that of the training images.
         groups: Groups of the images in both files, if known.
+        val_from: The file that gives the validation images.
     """
 
     def __init__(
@@ -61,28 +67,36 @@ class ImageTask(Classification):
         mean: tuple[float, ...] | None = None,
         std: tuple[float, ...] | None = None,
         groups: tuple[Sequence[str], Sequence[str]] | None = None,
+        val_from: ValidationSource = "test",
     ) -> None:
         train_size, val_size, test_size = sizes["train_size"], sizes["val_size"], sizes["test_size"]
         for key, size, available in (
             ("train_size", train_size, len(training[1])),
-            ("val_size", val_size, len(held_out[1])),
+            ("val_size", val_size, len(training[1]) - 1 if val_from == "train" else len(held_out[1])),
             ("test_size", test_size, len(held_out[1])),
         ):
             if size > available:
                 raise ValueError(f"{key} is {size} but {name} has only {available} images for it")
         self.requested_split = {"train": train_size, "val": val_size, "test": test_size}
         test = _space_evenly(len(held_out[1]), test_size)
-        in_test = torch.zeros(len(held_out[1]), dtype=torch.bool)
-        in_test[test] = True
-        rest = (~in_test).nonzero().flatten()
-        val = rest[_space_evenly(len(rest), min(val_size, len(rest)))]
+        train: slice | Tensor
+        if val_from == "train":
+            # Even spacing would pick one group of writers, since they alternate in MNIST's training file.
+            # RandomState gives the same numbers in every version of numpy.
+            order = torch.from_numpy(np.random.RandomState(0).permutation(len(training[1])))
+            val_file, val = training, order[:val_size].sort().values
+            train = order[val_size:].sort().values[:train_size]
+        else:
+            rest = torch.from_numpy(np.setdiff1d(np.arange(len(held_out[1])), test.numpy()))
+            val_file, val = held_out, rest[_space_evenly(len(rest), min(val_size, len(rest)))]
+            train = slice(train_size)
         if groups is not None:
             self.groups, self.test_groups = groups[0][:train_size], [groups[1][index] for index in test.tolist()]
         if mean is None or std is None:
             mean, std = _compute_channel_stats(training[0])
         super().__init__(
-            (_normalize_images(training[0][:train_size], mean, std), training[1][:train_size].long()),
-            (_normalize_images(held_out[0][val], mean, std), held_out[1][val].long()),
+            (_normalize_images(training[0][train], mean, std), training[1][train].long()),
+            (_normalize_images(val_file[0][val], mean, std), val_file[1][val].long()),
             (_normalize_images(held_out[0][test], mean, std), held_out[1][test].long()),
             num_classes=max(
                 MIN_CLASSES, 1 + max(int(labels.max()) for _, labels in (training, held_out) if len(labels))

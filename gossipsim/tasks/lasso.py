@@ -11,9 +11,9 @@ Source: Tibshirani, JRSS B 58, 1996; over networks: Wai, Lafond, Scaglione, Moul
 from __future__ import annotations
 
 import math
+from functools import partial
 
 import torch
-from torch import Tensor
 
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.built import notes_state
@@ -61,23 +61,15 @@ class LassoTask(LeastSquares):
     ) -> None:
         if sparsity > dim:
             raise ValueError(f"sparsity must be at most dim={dim}, got {sparsity}")
-        self.truth = _draw_sparse_signs(dim, sparsity, seed)
-        pairs = [self._draw_node_data(i, rows, measurement_noise, heterogeneity, seed) for i in range(nodes or 1)]
-        super().__init__(torch.stack([A for A, _ in pairs]), torch.stack([b for _, b in pairs]))
-
-    def _draw_node_data(
-        self, node: int, rows: int, noise: float, heterogeneity: float, seed: int
-    ) -> tuple[Tensor, Tensor]:
-        stream = generator(seed, node, "lasso")
-        dim = len(self.truth)
-        A = torch.randn(rows, dim, dtype=torch.float64, generator=stream) / math.sqrt(rows)
-        local_truth = self.truth + heterogeneity * torch.randn(dim, dtype=torch.float64, generator=stream)
-        return A, A @ local_truth + noise * torch.randn(rows, dtype=torch.float64, generator=stream)
-
-
-def _draw_sparse_signs(dim: int, sparsity: int, seed: int) -> Tensor:
-    stream = generator(seed, None, "lasso")
-    truth = torch.zeros(dim, dtype=torch.float64)
-    support = torch.randperm(dim, generator=stream)[:sparsity]
-    truth[support] = torch.randint(0, 2, (sparsity,), generator=stream).double() * 2 - 1
-    return truth
+        stream = generator(seed, None, "lasso")
+        self.truth = torch.zeros(dim, dtype=torch.float64)
+        support = torch.randperm(dim, generator=stream)[:sparsity]
+        self.truth[support] = torch.randint(0, 2, (sparsity,), generator=stream).double() * 2 - 1
+        matrices, targets = [], []
+        for node in range(nodes or 1):
+            draw = partial(torch.randn, dtype=torch.float64, generator=generator(seed, node, "lasso"))
+            A = draw(rows, dim) / math.sqrt(rows)
+            local_truth = self.truth + heterogeneity * draw(dim)
+            matrices.append(A)
+            targets.append(A @ local_truth + measurement_noise * draw(rows))
+        super().__init__(torch.stack(matrices), torch.stack(targets))

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from gossipsim.data.sparse import SparseRows
 from gossipsim.tasks.objectives import Objective
-from gossipsim.tasks.task import Optimum, Project, minimize_projected
+from gossipsim.tasks.task import Optimum, Project, minimize_projected, split_by_parameter
 from gossipsim.utils.streams import generator
 
 _MAX_FACTOR_WORK = 2e11
@@ -38,13 +38,11 @@ def detect_readout(model: nn.Module, input_shape: tuple[int, ...]) -> Readout | 
     stream = generator(0, None, "linear model")
     params = {name: p for name, p in model.named_parameters() if p.requires_grad}
     x = torch.randn(sum(p.numel() for p in params.values()), dtype=torch.float64, generator=stream)
-    pieces = torch.split(x, [p.numel() for p in params.values()])
-    values = {name: piece.view(p.shape) for (name, p), piece in zip(params.items(), pieces, strict=True)}
     inputs = torch.randn(3, *input_shape, dtype=torch.float64, generator=stream)
     training = model.training
     try:
         with torch.no_grad():
-            output = torch.func.functional_call(model.eval(), values, (inputs,))
+            output = torch.func.functional_call(model.eval(), split_by_parameter(x, params), (inputs,))
     finally:
         model.train(training)
     outputs, columns = 1 if output.dim() == 1 else output.shape[1], math.prod(input_shape)
@@ -164,15 +162,11 @@ class Problem:
         rows = SparseRows(abs(features.matrix)) if isinstance(features, SparseRows) else features.abs()
         absolute = replace(self, features=rows, outputs=1)
         ones = torch.ones(1, self.width, dtype=torch.float64)
-        return (
-            loss_curvature * float(absolute.apply_transpose(self.weights.unsqueeze(1) * absolute.apply(ones)).max())
-            + self.l2
-        )
+        row_sums = absolute.apply_transpose(self.weights.unsqueeze(1) * absolute.apply(ones))
+        return loss_curvature * float(row_sums.max()) + self.l2
 
 
 # The optimum of a linear model over all nodes, to rounding error.
-#
-#     f(x) = sum_i w_i loss(<a_i, x>, t_i) + l2/2 ||x||^2,    w_i = 1 / (N m) for a sample of a node with m samples
 #
 # Smooth losses are minimized by Newton's method, with conjugate gradients for its steps (Dembo, Eisenstat, Steihaug,
 # SIAM J. Numer. Anal. 19, 1982). The preconditioner is the triangular factor of the data and the curvature of the
@@ -235,33 +229,36 @@ class _Preconditioner:
         direction = u @ self.T.T
         return direction - direction.mean(0) if len(g) > 1 else direction
 
+    def measure(self, g: Tensor) -> float:
+        """The norm of a gradient."""
+        return math.sqrt(max(0.0, float((g * self(g)).sum())))
+
     def adapt(self, problem: Problem, z: Tensor) -> None:
         """Adapts to the curvature of the losses at the outputs `z`."""
         if self.T is None:
             return
         subset = slice(None, None, max(1, len(z) // (_SAMPLES_PER_COLUMN * self.T.shape[1])))
         A = problem.get_dense_rows(subset) @ self.T
-        weights = problem.weights[subset].unsqueeze(1) * problem.objective.curvatures(
-            z[subset], problem.targets[subset]
-        )
+        curvatures = problem.objective.curvatures(z[subset], problem.targets[subset])
+        weights = problem.weights[subset].unsqueeze(1) * curvatures
         weights *= problem.weights.sum() / problem.weights[subset].sum().clamp(min=1e-300)
-        ridges = (
-            weights.sum(0).clamp(min=1e-9).unsqueeze(1) / 1000 + self.penalty
-        )  # for directions in which these samples are equal
+        # For directions in which these samples are equal.
+        ridges = weights.sum(0).clamp(min=1e-9).unsqueeze(1) / 1000 + self.penalty
         matrices = [(A * w.unsqueeze(1)).T @ A + torch.diag(r) for w, r in zip(weights.T, ridges, strict=True)]
         self.factors = torch.linalg.cholesky(torch.stack(matrices))
 
 
-def find_minimizer(problem: Problem) -> Tensor | None:
-    """The minimizer x (outputs, width) with the least norm; None if f has no minimizer, or it takes too long.
+def find_optimum(problem: Problem) -> Optimum | None:
+    """The minimum of f, at the minimizer with the least norm; None if there is none, or it takes too long.
 
     Without l2, f has no minimizer if some samples are linearly separable from the others.
     """
+    problem = problem.reduce_samples()
     preconditioner = _Preconditioner(problem)
     x: Tensor | None = torch.zeros(problem.outputs, problem.width, dtype=torch.float64)
     for stage in _iter_stages(problem):
         x = None if x is None else _run_newton(stage, preconditioner, x)
-    return x
+    return None if x is None else Optimum(problem.flatten_params(x), problem.value(x))
 
 
 def _iter_stages(problem: Problem) -> Iterator[Problem]:
@@ -286,7 +283,7 @@ def _run_newton(problem: Problem, preconditioner: _Preconditioner, x: Tensor) ->
     attained = problem.l2 > 0 or problem.objective.name in ("least_squares", "huber")
     z = problem.apply(x)
     g, value = problem.gradient(x, z), problem.value(x, z)
-    grad_norm = _measure_gradient(g, preconditioner)
+    grad_norm = preconditioner.measure(g)
     for _ in range(_MAX_NEWTON_STEPS):
         if grad_norm == 0:
             return x
@@ -302,7 +299,7 @@ def _run_newton(problem: Problem, preconditioner: _Preconditioner, x: Tensor) ->
         x_ahead = x - step * direction
         z_ahead = problem.apply(x_ahead)
         g_ahead = problem.gradient(x_ahead, z_ahead)
-        grad_norm_ahead = _measure_gradient(g_ahead, preconditioner)
+        grad_norm_ahead = preconditioner.measure(g_ahead)
         if at_rounding and grad_norm_ahead > grad_norm / 2:
             return x if attained or last_change < _MAX_FINAL_CHANGE else None
         if budget <= 0:
@@ -311,12 +308,8 @@ def _run_newton(problem: Problem, preconditioner: _Preconditioner, x: Tensor) ->
         x, z, g, value, grad_norm = x_ahead, z_ahead, g_ahead, new_value, grad_norm_ahead
         if old_budget - budget > _ADAPT_AFTER_PRODUCTS:
             preconditioner.adapt(problem, z)
-            grad_norm = _measure_gradient(g, preconditioner)
+            grad_norm = preconditioner.measure(g)
     return None
-
-
-def _measure_gradient(g: Tensor, preconditioner: _Preconditioner) -> float:
-    return math.sqrt(max(0.0, float((g * preconditioner(g)).sum())))
 
 
 def _newton_step(
@@ -339,13 +332,6 @@ def _newton_step(
         old_size, size = size, float((residual * preconditioned).sum())
         p = preconditioned + size / old_size * p
     return (step if step.any() else p), budget
-
-
-def find_optimum(problem: Problem) -> Optimum | None:
-    """The minimum of f; None if there is none, or it takes too long."""
-    problem = problem.reduce_samples()
-    x = find_minimizer(problem)
-    return None if x is None else Optimum(problem.flatten_params(x), problem.value(x))
 
 
 def find_constrained_optimum(problem: Problem, project: Project, unconstrained: Optimum | None) -> Optimum | None:
@@ -402,19 +388,10 @@ def _solve_dual(M: Tensor, w: Tensor, l2: float) -> tuple[Tensor, Tensor] | None
         scaled = M / D.unsqueeze(1)
         step = (r - M @ torch.linalg.solve(identity + M.T @ scaled, scaled.T @ r)) / D
         low_step, high_step = (mu - low * step) / a - low, (mu + high * step) / (w - a) - high
-        size = min(
-            _find_max_step(a, step),
-            _find_max_step(w - a, -step),
-            _find_max_step(low, low_step),
-            _find_max_step(high, high_step),
-        )
+        moves = (a, step), (w - a, -step), (low, low_step), (high, high_step)  # these numbers must stay positive
+        size = min(min(1.0, 0.995 / max(float((-change / values).max()), 1e-300)) for values, change in moves)
         a, low, high = a + size * step, low + size * low_step, high + size * high_step
     return None
-
-
-def _find_max_step(values: Tensor, step: Tensor) -> float:
-    """The largest fraction of a step that keeps positive numbers positive."""
-    return min(1.0, 0.995 / max(float((-step / values).max()), 1e-300))
 
 
 def _refine_on_margin(M: Tensor, w: Tensor, l2: float, a: Tensor, x: Tensor) -> Tensor:

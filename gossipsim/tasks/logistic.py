@@ -17,7 +17,7 @@ from gossipsim.spec.built import notes_state
 from gossipsim.spec.ranges import NonNegative, NonNegativeInt, Positive, PositiveInt
 from gossipsim.tasks.classification import accuracy
 from gossipsim.tasks.closed_form import ClosedForm
-from gossipsim.tasks.task import InMemory, Optimum
+from gossipsim.tasks.task import InMemory, Optimum, split_by_parameter
 from gossipsim.utils.streams import generator
 
 _MAX_NEWTON_STEPS = 100
@@ -57,12 +57,11 @@ class LogisticTask(InMemory):
         val_size: NonNegativeInt = 200,
         test_size: NonNegativeInt = 500,
     ) -> None:
-        sizes = {"samples": samples, "val_size": val_size, "test_size": test_size}
+        sizes = {"train": samples, "val": val_size, "test": test_size}
         self.l2 = l2
-        roles = {"samples": "train", "val_size": "val", "test_size": "test"}
-        direction = _draw_normal(dim, seed, "direction")
+        direction = torch.randn(dim, dtype=torch.float64, generator=generator(seed, None, "logistic direction"))
         direction *= scale / direction.norm()
-        train, val, test = (_draw_samples(size, direction, seed, roles[name]) for name, size in sizes.items())
+        train, val, test = (_draw_samples(size, direction, seed, role) for role, size in sizes.items())
         super().__init__(train, val, test, num_classes=2)
 
     def loss_fn(self, output: Tensor, target: Tensor) -> Tensor:
@@ -95,12 +94,13 @@ class LogisticTask(InMemory):
         None if the output of `model` is not affine in its parameters, since f is then not convex.
         """
         inputs, targets = self.train.tensors
+        params = dict(model.named_parameters())
         weights = torch.zeros(len(inputs), dtype=torch.float64)
         for shard in shards:
             weights[shard] += 1 / (len(shards) * len(shard))
 
         def compute_outputs(x: Tensor) -> Tensor:
-            values: Tensor = torch.func.functional_call(model, _unflatten_params(model, x), (inputs,))
+            values: Tensor = torch.func.functional_call(model, split_by_parameter(x, params), (inputs,))
             return values
 
         def objective(x: Tensor) -> Tensor:
@@ -114,7 +114,11 @@ class LogisticTask(InMemory):
         model.eval()
         try:
             start = torch.zeros(sum(p.numel() for p in model.parameters()), dtype=torch.float64)
-            if not _is_affine(compute_outputs, start):
+            stream = generator(0, None, "logistic affine")
+            p, q = (torch.randn(start.shape, dtype=start.dtype, generator=stream) for _ in range(2))
+            with torch.no_grad():
+                at_midpoint, at_p, at_q = map(compute_outputs, ((p + q) / 2, p, q))
+            if not torch.allclose(at_midpoint, (at_p + at_q) / 2, rtol=0, atol=1e-9):
                 return None
             x = _run_newton(objective, start)
             return Optimum(x, float(objective(x)))
@@ -122,28 +126,11 @@ class LogisticTask(InMemory):
             model.train(training)
 
 
-def _draw_normal(dim: int, seed: int, purpose: str) -> Tensor:
-    return torch.randn(dim, dtype=torch.float64, generator=generator(seed, None, f"logistic {purpose}"))
-
-
 def _draw_samples(size: int, direction: Tensor, seed: int, part: str) -> tuple[Tensor, Tensor]:
     stream = generator(seed, None, f"logistic {part}")
     inputs = torch.randn(size, len(direction), dtype=torch.float64, generator=stream)
     uniform = torch.rand(size, dtype=torch.float64, generator=stream)
     return inputs, (uniform < torch.sigmoid(inputs @ direction)).long()
-
-
-def _unflatten_params(model: nn.Module, x: Tensor) -> dict[str, Tensor]:
-    params = dict(model.named_parameters())
-    pieces = torch.split(x, [p.numel() for p in params.values()])
-    return {name: piece.view(p.shape) for (name, p), piece in zip(params.items(), pieces, strict=True)}
-
-
-def _is_affine(function: Callable[[Tensor], Tensor], like: Tensor) -> bool:
-    stream = generator(0, None, "logistic affine")
-    p, q = (torch.randn(like.shape, dtype=like.dtype, generator=stream) for _ in range(2))
-    with torch.no_grad():
-        return torch.allclose(function((p + q) / 2), (function(p) + function(q)) / 2, rtol=0, atol=1e-9)
 
 
 def _run_newton(objective: Callable[[Tensor], Tensor], x: Tensor) -> Tensor:

@@ -71,7 +71,7 @@ class MarkovTextTask(LanguageModeling):
             rng = make_numpy_generator(generator(seed, node, "chain"))
             local_chain = (1 - heterogeneity) * common_chain + heterogeneity * _draw_chain(states, concentration, rng)
             start = _solve_stationary(local_chain)
-            rates.append(_entropy_rate(local_chain, start))
+            rates.append(float(-start @ (local_chain * np.log(local_chain)).sum(1)))
             sequences.append(_draw_sequences(local_chain, start, samples + test_size, context + 1, rng))
         self.entropy_rates = tuple(rates)
         self.train = _build_dataset([tokens[:samples] for tokens in sequences])
@@ -96,10 +96,6 @@ def _solve_stationary(chain: Matrix) -> Matrix:
     equations = np.vstack([chain.T - np.eye(states), np.ones(states)])
     pi: Matrix = np.linalg.lstsq(equations, np.eye(states + 1)[-1], rcond=None)[0]
     return pi
-
-
-def _entropy_rate(chain: Matrix, stationary: Matrix) -> float:
-    return float(-stationary @ (chain * np.log(chain)).sum(1))
 
 
 def _draw_sequences(

@@ -116,10 +116,8 @@ class MatrixCompletionTask(InMemory):
         """
         if project is None:
             return None
-        weights, observed = (
-            torch.zeros(self.truth.numel(), dtype=torch.float64),
-            torch.zeros(self.truth.numel()).double(),
-        )
+        weights = torch.zeros(self.truth.numel(), dtype=torch.float64)
+        observed = torch.zeros_like(weights)
         positions, values = self.train.tensors
         flat = positions[:, 0] * self.truth.shape[1] + positions[:, 1]
         for shard in self.shards:

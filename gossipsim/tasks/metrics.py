@@ -75,23 +75,17 @@ def build_metrics(task: Any, specs: Specs) -> dict[str, Any]:
     definitions |= {
         name: {"class": spec["class"], "params": spec["params"]} for name, spec in specs.items() if spec["class"]
     }
-    metrics = {
-        name: _build_metric(definition, task.num_classes)
-        if isinstance(definition, str) or is_spec(definition)
-        else definition
-        for name, definition in definitions.items()
-    }
+    metrics = dict(definitions)
+    for name, spec in definitions.items():
+        if isinstance(spec, str) or is_spec(spec):  # metrics inside a wrapper get `num_classes` too
+            path = spec if isinstance(spec, str) else spec["class"]
+            classes = max(task.num_classes, 2) if path.startswith("torchmetrics.") else task.num_classes
+            metrics[name] = build_with_inner(spec, num_classes=classes)
     for name, metric in metrics.items():
         missing = [method for method in ("update", "compute", "reset") if not callable(getattr(metric, method, None))]
         if missing:
             raise ValueError(f"the metric {name} is a {type(metric).__name__}, which lacks {' and '.join(missing)}")
     return {name: Adapted(task, metric) if _is_torchmetric(metric) else metric for name, metric in metrics.items()}
-
-
-def _build_metric(spec: str | Mapping[str, Any], outputs: int) -> Any:
-    """Builds a metric from its spec, passing `num_classes` to it and to metrics inside a wrapper."""
-    path = spec if isinstance(spec, str) else spec["class"]
-    return build_with_inner(spec, num_classes=max(outputs, 2) if path.startswith("torchmetrics.") else outputs)
 
 
 def resolve_metric_modes(task: object, specs: Specs, objects: Mapping[str, object]) -> Modes:
@@ -205,9 +199,8 @@ class Adapted:
             warnings.simplefilter("ignore", UserWarning)  # torchmetrics warns about values that become NaN here
             computed = self._current.compute()
         parts = [part for _, parts in self._members for part in parts]
-        if parts and not any(
-            part.is_defined().any() for part in parts
-        ):  # the minimum and maximum without values are infinite
+        # The minimum and maximum without values are infinite.
+        if parts and not any(part.is_defined().any() for part in parts):
             computed = pytree.tree_map(lambda value: value * math.nan, computed)
         return computed
 

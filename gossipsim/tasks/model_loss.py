@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from gossipsim.tasks.outputs import IGNORE_INDEX, move_classes_last
+from gossipsim.tasks.outputs import IGNORE_INDEX, find_logits, move_classes_last
 from gossipsim.tasks.signatures import find_objective
 
 LABELS = "labels"
@@ -43,7 +43,7 @@ class LabelUse:
     def align(self, output: Any, labels: Any) -> tuple[Any, Any]:
         """(output, target), with the label that each position of the output predicts."""
         output = read_model_output(output) if self.has_loss else output
-        logits = _find_logits(output)
+        logits = find_logits(output)
         if self.per_token and logits is not None and logits.shape[1] > labels.shape[1]:  # virtual tokens of peft
             labels = functional.pad(labels, (logits.shape[1] - labels.shape[1], 0), value=IGNORE_INDEX)
         return output, shift_labels(labels) if self.shifts else labels
@@ -52,7 +52,7 @@ class LabelUse:
         """The model's loss. It is 0 without any labels, for which the model would return NaN."""
         if isinstance(output, Tensor):  # metric objects try the loss on logits of their own
             return self.compute_usual_loss(output, target)
-        if self.per_token and not count_labels(target) and (logits := _find_logits(output)) is not None:
+        if self.per_token and (target == IGNORE_INDEX).all() and (logits := find_logits(output)) is not None:
             return logits[..., :1].sum() * 0
         loss: Tensor = output["loss"]
         return loss
@@ -72,11 +72,6 @@ def shift_labels(labels: Tensor) -> Tensor:
     tensor([[   6,    7, -100]])
     """
     return functional.pad(labels[..., 1:], (0, 1), value=IGNORE_INDEX)
-
-
-def count_labels(target: Tensor) -> int:
-    """The number of labels that are not ignored."""
-    return int((target != IGNORE_INDEX).sum())
 
 
 def read_model_output(output: Any) -> Mapping[str, Any]:
@@ -100,7 +95,7 @@ def find_label_use(model: nn.Module, output: Any, labels: Any, relabel: Callable
     output = read_model_output(output)
     if not isinstance(loss := output.get("loss"), Tensor):
         return LabelUse()
-    use, logits = LabelUse(has_loss=True), _find_logits(output)
+    use, logits = LabelUse(has_loss=True), find_logits(output)
     if not isinstance(labels, Tensor):
         return use
     if labels.is_floating_point():
@@ -126,13 +121,13 @@ def has_token_labels(output: Any, labels: Tensor, *, has_prefix: bool = False) -
     """Whether labels are (batch, positions) classes, and the logits, if any, (batch, positions, classes)."""
     if labels.dim() != 2 or labels.is_floating_point():
         return False
-    logits = _find_logits(output)
+    logits = find_logits(output)
     return logits is None or (logits.dim() == 3 and (has_prefix or logits.shape[:2] == labels.shape))
 
 
 def has_logits(output: Any) -> bool:
     """Whether an output has logits for metrics."""
-    return _find_logits(output) is not None
+    return find_logits(output) is not None
 
 
 def is_shifted(batch: Mapping[str, Any]) -> bool:
@@ -154,8 +149,3 @@ def _reproduces_loss(use: LabelUse, output: Mapping[str, Any], labels: Tensor) -
         return are_equal_losses(use.compute_usual_loss(output["logits"], use.align(output, labels)[1]), output["loss"])
     except (KeyError, IndexError, RuntimeError, ValueError):
         return False
-
-
-def _find_logits(output: Any) -> Tensor | None:
-    logits = output.get("logits") if isinstance(output, Mapping) else getattr(output, "logits", output)
-    return logits if isinstance(logits, Tensor) else None

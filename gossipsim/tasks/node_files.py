@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from gossipsim.config.runs import hash_file
 from gossipsim.files.paths import FileError
@@ -75,10 +74,3 @@ def _order_features(name: str, table: Table, columns: list[str]) -> Table:
         differing = ", ".join(sorted({*columns} ^ {*table.names})[:10]) or "their number or order"
         raise FileError(f"{name}: the columns differ from those of node 0 in {differing}; all nodes need the same")
     return replace(table, features=table.features[:, [table.names.index(column) for column in columns]], names=columns)
-
-
-def sum_over_nodes(subject: str, by_node: Sequence[NDArray[Any]], hosting: Hosting) -> NDArray[np.float64]:
-    """The column sums of the rows of all nodes, added in node order. Collective."""
-    sums = hosting.gather_nodes(subject, [np.ascontiguousarray(rows).sum(axis=0).tolist() for rows in by_node])
-    total: NDArray[np.float64] = np.array(sums, dtype=np.float64).sum(axis=0)
-    return total

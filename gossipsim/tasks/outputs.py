@@ -10,16 +10,16 @@ IGNORE_INDEX = -100
 """The label of ignored positions, as in ``torch.nn.functional.cross_entropy``."""
 
 
-def get_logits(output: object) -> Tensor:
-    """The logits of a model's output: the tensor itself, or the entry `logits`, as in the models of transformers.
+def find_logits(output: object) -> Tensor | None:
+    """The logits of a model's output: the tensor itself, or the entry `logits`, as in the models of transformers."""
+    logits = output.get("logits") if isinstance(output, Mapping) else getattr(output, "logits", output)
+    return logits if isinstance(logits, Tensor) else None
 
-    Raises:
-        ValueError: The output has no logits.
-    """
-    if isinstance(output, Tensor):
-        return output
-    logits = output.get("logits") if isinstance(output, Mapping) else getattr(output, "logits", None)
-    if isinstance(logits, Tensor):
+
+def get_logits(output: object) -> Tensor:
+    """Like :func:`find_logits`, but raises ValueError if the output has no logits."""
+    logits = output if isinstance(output, Tensor) else find_logits(output)
+    if logits is not None:
         return logits
     keys_text = f" with {', '.join(map(str, output))}" if isinstance(output, Mapping) else ""
     raise ValueError(
@@ -109,12 +109,7 @@ def reshape_as_target(output: object, target: Tensor) -> Tensor:
 
 def select_labeled(output: object, target: Tensor, class_dim: int | None = None) -> tuple[Tensor, Tensor]:
     """The logits (labels, classes) and class indices (labels,) of all positions whose label is not
-    :data:`IGNORE_INDEX`.
-
-    Args:
-        output: See :func:`move_classes_last`.
-        target: Class indices.
-        class_dim: See :func:`move_classes_last`.
+    :data:`IGNORE_INDEX`. The arguments are those of :func:`move_classes_last`.
 
     >>> import torch
     >>> select_labeled(torch.tensor([[[0.0, 1.0], [2.0, 3.0]]]), torch.tensor([[1, -100]]))

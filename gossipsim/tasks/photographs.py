@@ -19,7 +19,7 @@ from gossipsim.files.idx import get_data_root
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.built import notes_state
 from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
-from gossipsim.tasks.images import Arrays, ImageTask, MissingDataError, ensure_dataset
+from gossipsim.tasks.images import Arrays, ImageTask, MissingDataError, ValidationSource, ensure_dataset
 
 
 @notes_state
@@ -32,8 +32,9 @@ class CIFAR10SupervisedTask(ImageTask):
         root: Folder with ``cifar-10-batches-py``. Default: the environment variable GOSSIPSIM_DATA, or a
             cache folder. Missing files are downloaded.
         train_size: Number of training images, at most 50,000.
-        val_size: Number of validation images, taken from the published test images.
+        val_size: Number of validation images.
         test_size: Number of test images.
+        val_from: Whether validation images are taken from the published "test" or "train" images.
 
     Raises:
         MissingDataError: The files are missing and cannot be downloaded, or damaged.
@@ -46,11 +47,13 @@ class CIFAR10SupervisedTask(ImageTask):
         train_size: PositiveInt = 50_000,
         val_size: NonNegativeInt = 10_000,
         test_size: NonNegativeInt = 1_000,
+        val_from: ValidationSource = "test",
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
         files = [*(f"data_batch_{k}" for k in range(1, 6)), "test_batch", "batches.meta"]
         training, held_out = _load_cifar("CIFAR10", "cifar-10-batches-py", files, get_data_root(root))
-        super().__init__("CIFAR10", training, held_out, sizes, (0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616))
+        mean, std = (0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616)
+        super().__init__("CIFAR10", training, held_out, sizes, mean, std, val_from=val_from)
 
 
 @notes_state
@@ -63,8 +66,9 @@ class CIFAR100SupervisedTask(ImageTask):
         root: Folder with ``cifar-100-python``. Default: the environment variable GOSSIPSIM_DATA, or a
             cache folder. Missing files are downloaded.
         train_size: Number of training images, at most 50,000.
-        val_size: Number of validation images, taken from the published test images.
+        val_size: Number of validation images.
         test_size: Number of test images.
+        val_from: Whether validation images are taken from the published "test" or "train" images.
 
     Raises:
         MissingDataError: The files are missing and cannot be downloaded, or damaged.
@@ -77,10 +81,11 @@ class CIFAR100SupervisedTask(ImageTask):
         train_size: PositiveInt = 50_000,
         val_size: NonNegativeInt = 10_000,
         test_size: NonNegativeInt = 1_000,
+        val_from: ValidationSource = "test",
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
         training, held_out = _load_cifar("CIFAR100", "cifar-100-python", ["train", "test", "meta"], get_data_root(root))
-        super().__init__("CIFAR100", training, held_out, sizes)
+        super().__init__("CIFAR100", training, held_out, sizes, val_from=val_from)
 
 
 @notes_state
@@ -93,8 +98,9 @@ class SVHNSupervisedTask(ImageTask):
         root: Folder with ``train_32x32.mat`` and ``test_32x32.mat``, or with a folder ``SVHN`` that contains them.
             Default: the environment variable GOSSIPSIM_DATA, or a cache folder. Missing files are downloaded.
         train_size: Number of training images, at most 73,257.
-        val_size: Number of validation images, taken from the 26,032 published test images.
+        val_size: Number of validation images.
         test_size: Number of test images.
+        val_from: Whether validation images are taken from the published "test" or "train" images.
 
     Raises:
         MissingDataError: The files are missing and cannot be downloaded, or damaged.
@@ -107,9 +113,10 @@ class SVHNSupervisedTask(ImageTask):
         train_size: PositiveInt = 73_257,
         val_size: NonNegativeInt = 10_000,
         test_size: NonNegativeInt = 10_000,
+        val_from: ValidationSource = "test",
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
-        super().__init__("SVHN", *_load_svhn(get_data_root(root)), sizes)
+        super().__init__("SVHN", *_load_svhn(get_data_root(root)), sizes, val_from=val_from)
 
 
 def _load_cifar(name: str, folder: str, files: list[str], root: Path) -> tuple[Arrays, Arrays]:
@@ -129,10 +136,8 @@ def _load_cifar(name: str, folder: str, files: list[str], root: Path) -> tuple[A
 def _load_svhn(root: Path) -> tuple[Arrays, Arrays]:
     def find_folder(base: Path) -> Path | None:
         files = ("train_32x32.mat", "test_32x32.mat")
-        return next(
-            (candidate for candidate in (base / "SVHN", base) if all((candidate / file).is_file() for file in files)),
-            None,
-        )
+        folders = (base / "SVHN", base)
+        return next((folder for folder in folders if all((folder / file).is_file() for file in files)), None)
 
     def fetch(base: Path) -> None:
         for split in ("train", "test"):

@@ -72,15 +72,10 @@ class QuadraticTask(LeastSquares):
         nodes: PositiveInt | None = None,
         seed: int = 0,
     ) -> None:
+        has_defaults = (dim, condition, heterogeneity) == (_DEFAULT_DIM, _DEFAULT_CONDITION, _DEFAULT_HETEROGENEITY)
         if path is None and centers is None:
             A, b = _generate_quadratics(1 if nodes is None else nodes, dim, condition, heterogeneity, seed, aligned)
-        elif (dim, condition, heterogeneity, seed, aligned) != (
-            _DEFAULT_DIM,
-            _DEFAULT_CONDITION,
-            _DEFAULT_HETEROGENEITY,
-            0,
-            False,
-        ):
+        elif not has_defaults or seed != 0 or aligned:
             option = "path" if centers is None else "centers"
             raise ValueError(
                 f"{option} replaces the generated functions; remove dim, condition, heterogeneity, aligned and seed"

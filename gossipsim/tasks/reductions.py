@@ -100,10 +100,8 @@ def find_reduction(loss: Callable[[Any, Any], Any], output: object, target: obje
     if len(watcher.calls) != 1:
         return SAMPLE_MEAN
     (call,) = watcher.calls
-    if call.options["reduction"] == "sum" and value is call.result:  # otherwise the caller may divide it
-        kind: Literal["mean", "sum"] = "sum"
-    else:
-        kind = "mean"
+    is_sum = call.options["reduction"] == "sum" and value is call.result  # otherwise the caller may divide it
+    kind: Literal["mean", "sum"] = "sum" if is_sum else "mean"
     if not torch.equal(call.target.flatten().to(target), target.flatten()):
         return Reduction(kind)
     per_target = call.options["reduction"] == "mean"

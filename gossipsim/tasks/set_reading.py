@@ -12,11 +12,7 @@ import torch
 from torch.utils.data import TensorDataset
 
 from gossipsim.data.columns import Column, Values
-from gossipsim.data.in_memory import (
-    Held,
-    convert_tensors,
-    to_tensor_dataset,
-)
+from gossipsim.data.in_memory import Held, convert_tensors, to_tensor_dataset
 from gossipsim.data.problem import ROLES
 from gossipsim.data.sources import Collate, Sources
 from gossipsim.data.stand_ins import pad_dataset, pad_targets

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import itertools
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from os import PathLike, fspath
 from typing import Any
 
@@ -130,13 +130,13 @@ class Sets:
 
     def dataset(self, role: str) -> Any:
         """The local samples of a role as one data set. Held-out sets have those that their loaders yield."""
-        datasets = [
-            source.dataset
-            if role == "train" or source.loader is None
-            else _take_subset(source.dataset, source.evaluated)
-            for source in self.sources[role]
-            if not source.is_remote
-        ]
+        datasets = []
+        for source in (source for source in self.sources[role] if not source.is_remote):
+            data = source.dataset
+            is_sampled = role != "train" and source.loader is not None
+            if is_sampled and not torch.equal(source.evaluated, torch.arange(len(data))):
+                data = Subset(data, source.evaluated.tolist())
+            datasets.append(data)
         return datasets[0] if len(datasets) == 1 else ConcatDataset(datasets)
 
     def shards(self, role: str) -> list[Tensor] | None:
@@ -260,7 +260,3 @@ def _read_first_sample(source: Source) -> object:
             return source.dataset[0]
     except (NotImplementedError, TypeError):  # it is read in batches only
         return None
-
-
-def _take_subset(dataset: Sequence[Any], indices: Tensor) -> Any:
-    return dataset if torch.equal(indices, torch.arange(len(dataset))) else Subset(dataset, indices.tolist())  # type: ignore[arg-type]

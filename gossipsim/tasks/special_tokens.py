@@ -26,7 +26,8 @@ def align_model(model: nn.Module, tokenizer: Any, *, has_chats: bool = False) ->
     if objective is None and pad != tokenizer.pad_token_id and (pad is None or hasattr(transformer, "score")):
         tokens[PAD] = tokenizer.pad_token_id
     if objective == "causal":
-        ends = _list_ends(transformer)
+        declared = transformer.generation_config.eos_token_id
+        ends = [declared] if isinstance(declared, int) else list(declared or ())
         names = [tokenizer.eos_token, find_turn_end(tokenizer) if has_chats else None]
         learned = [tokenizer.convert_tokens_to_ids(name) for name in names if name]
         if set(learned) - set(ends):
@@ -47,11 +48,6 @@ def set_special_tokens(tokens: Mapping[str, Any], model: nn.Module) -> None:
 def get_changes(model: nn.Module) -> tuple[dict[str, Any], bool]:
     """The tokens that :func:`align_model` has set, and whether they replace another padding token."""
     return _changes.get(find_transformer(model) or model, ({}, False))
-
-
-def _list_ends(transformer: Any) -> list[int]:
-    ends = transformer.generation_config.eos_token_id
-    return [ends] if isinstance(ends, int) else list(ends or ())
 
 
 def doubles_start(tokenizer: Any, text: object) -> bool:

@@ -58,7 +58,12 @@ class StackedMetrics:
             outputs = outputs.squeeze(2)
         values = {"loss": self._compute_losses(outputs)}
         for name in self._names:
-            values[name] = self._compute_accuracies(outputs) if name == "accuracy" else self._compute_errors(outputs)
+            if name == "rmse":
+                values[name] = (outputs - self._targets).square_().mean(1).sqrt_().tolist()
+            else:
+                scores = outputs.numpy()
+                is_correct = (scores.argmax(2) if scores.ndim == 3 else scores > 0) == self._labels
+                values[name] = (np.add.reduce(is_correct, axis=1) / is_correct.shape[1]).tolist()
         return values
 
     def _compute_losses(self, outputs: Tensor) -> list[float]:
@@ -70,15 +75,6 @@ class StackedMetrics:
         else:
             losses = Objective(form.loss, form.delta).compute_scalar_losses(outputs, targets)
         return [mean * form.scale for mean in losses.mean(1).tolist()]
-
-    def _compute_accuracies(self, outputs: Tensor) -> list[float]:
-        values = outputs.numpy()
-        is_correct = (values.argmax(2) if values.ndim == 3 else values > 0) == self._labels
-        accuracies: list[float] = (np.add.reduce(is_correct, axis=1) / is_correct.shape[1]).tolist()
-        return accuracies
-
-    def _compute_errors(self, outputs: Tensor) -> list[float]:
-        return (outputs - self._targets).square_().mean(1).sqrt_().tolist()
 
 
 def _log_softmax(outputs: Tensor) -> Tensor:

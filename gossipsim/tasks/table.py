@@ -45,13 +45,7 @@ from gossipsim.tasks.linear_problem import (
     find_hinge_optimum,
     find_optimum,
 )
-from gossipsim.tasks.node_files import (
-    check_held_out,
-    is_per_node_path,
-    list_node_paths,
-    read_node_tables,
-    sum_over_nodes,
-)
+from gossipsim.tasks.node_files import check_held_out, is_per_node_path, list_node_paths, read_node_tables
 from gossipsim.tasks.objectives import CLASSIFICATION_LOSSES, Name, Objective
 from gossipsim.tasks.task import InMemory, Optimum, Project
 from gossipsim.world.hosting import Hosting, get_hosting
@@ -170,14 +164,13 @@ class TableTask(InMemory):
         rows = split_rows(len(table.targets), shares)
         sets = {role: (table.features[index], targets.tensor(table)[index]) for role, index in rows.items()}
         for role, samples in tables.items():
-            sets[role] = samples.features, _convert_targets(role, targets, samples)
+            sets[role] = samples.features, targets.tensor(samples, f"{role}: ")
         if options["missing"] == "mean":
             sets = _impute_means(sets)
         if standardize:
             sets = _standardize_sets(sets)
-        to_tensor = (
-            SparseRows if isinstance(table.features, csr_array) and _is_sparse(table.features) else _to_dense_tensor
-        )
+        stays_sparse = isinstance(table.features, csr_array) and _is_sparse(table.features)
+        to_tensor = SparseRows if stays_sparse else _to_dense_tensor
         tensors = {role: (to_tensor(features), labels) for role, (features, labels) in sets.items()}
         super().__init__(tensors["train"], tensors.get("val"), tensors.get("test"), targets.outputs)
         self.groups = _select_groups(table, rows["train"])
@@ -204,7 +197,7 @@ class TableTask(InMemory):
         targets = Targets.of_nodes([tables[name] for name in paths], objective, hosting)
         pieces: dict[str, list[tuple[Any, Tensor]]] = {}
         for name, table in tables.items():
-            labels = _convert_targets(name, targets, table)
+            labels = targets.tensor(table, f"{name}: ")
             by_role = split_rows(len(labels), shares) if name in paths else {name: np.arange(len(labels))}
             for role, index in by_role.items():
                 pieces.setdefault(role, []).append((table.features[index], labels[index]))
@@ -215,7 +208,10 @@ class TableTask(InMemory):
         }
 
         def add_rows(subject: str, values: Any) -> Any:
-            return sum_over_nodes(subject, np.split(values, np.cumsum(sizes["train"])[:-1]), hosting)
+            """The column sums of the rows of all nodes, added in node order."""
+            by_node = np.split(values, np.cumsum(sizes["train"])[:-1])
+            sums = hosting.gather_nodes(subject, [np.ascontiguousarray(rows).sum(axis=0).tolist() for rows in by_node])
+            return np.array(sums, dtype=np.float64).sum(axis=0)
 
         sets = _impute_means(sets, add_rows) if options["missing"] == "mean" else sets
         sets = _standardize_sets(sets, add_rows) if standardize else sets
@@ -308,17 +304,7 @@ def read_pairs(
         counted = list(tables.values())[: count if hosting.rank else None]  # held-out sets count once
         targets = Targets.of_nodes(counted, None, hosting)
     warn_about_indices(next(iter(tables.values())).kept_indices, "remove it from the file")
-    return {
-        name: (_to_dense_tensor(table.features), _convert_targets(name, targets, table))
-        for name, table in tables.items()
-    }
-
-
-def _convert_targets(role: str, targets: Targets, samples: Table) -> Tensor:
-    try:
-        return targets.tensor(samples)
-    except FileError as error:
-        raise FileError(f"{role}: {error}") from error
+    return {name: (_to_dense_tensor(t.features), targets.tensor(t, f"{name}: ")) for name, t in tables.items()}
 
 
 AddRows = Callable[[str, Any], Any]
@@ -452,8 +438,8 @@ class Targets:
         """Number of outputs of a model."""
         return 1 if self.objective == "hinge" else max(len(self.classes), 1)
 
-    def tensor(self, samples: Table) -> Tensor:
-        """The targets for the loss: class indices, or float64.
+    def tensor(self, samples: Table, prefix: str = "") -> Tensor:
+        """The targets for the loss: class indices, or float64. Messages start with `prefix`.
 
         Raises:
             FileError: A label does not occur in the training set.
@@ -461,7 +447,7 @@ class Targets:
         values = samples.targets
         if not self.classes:
             if values.dtype.kind == "O":
-                raise FileError(f"{samples.locate_row(0)}: the target is {values[0]!r}, not a number")
+                raise FileError(f"{prefix}{samples.locate_row(0)}: the target is {values[0]!r}, not a number")
             return torch.from_numpy(values)
         labels, index = _index_labels(samples)
         class_indices = {_normalize_label(label): k for k, label in enumerate(self.classes)}
@@ -472,11 +458,8 @@ class Targets:
         if len(unknown := np.flatnonzero(classes < 0)):
             row = int(unknown[0])
             known = _format_labels(self.classes)
-            raise FileError(
-                f"{samples.locate_row(row)}: the label {labels[index[row]]} does not occur in the training set, "
-                "which has "
-                f"{known}"
-            )
+            problem = f"the label {labels[index[row]]} does not occur in the training set, which has {known}"
+            raise FileError(f"{prefix}{samples.locate_row(row)}: {problem}")
         return torch.from_numpy(classes)
 
 

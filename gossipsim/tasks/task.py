@@ -35,7 +35,7 @@ of most tasks of this package. Optional attributes:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
@@ -96,6 +96,12 @@ Project = Callable[[Tensor], Tensor]
 """Maps x (d,) float64 to the nearest point of a closed convex set."""
 
 
+def split_by_parameter(x: Tensor, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Views of x (d,) with the names and shapes of some parameters."""
+    pieces = torch.split(x, [p.numel() for p in parameters.values()])
+    return {name: piece.view(p.shape) for (name, p), piece in zip(parameters.items(), pieces, strict=True)}
+
+
 def minimize_projected(
     gradient: Callable[[Tensor], Tensor], lipschitz: float, project: Project, start: Tensor, steps: int = 50_000
 ) -> Tensor | None:
@@ -120,9 +126,8 @@ def minimize_projected(
         previous, x, weight = x, x_new, next_weight
         if float((y - x) @ (x - previous)) > 0:
             weight = 1.0
-        if float((x - y).norm()) <= 1e-13 * (1 + float(x.norm())) and float((x - previous).norm()) <= 1e-13 * (
-            1 + float(x.norm())
-        ):
+        tolerance = 1e-13 * (1 + float(x.norm()))
+        if float((x - y).norm()) <= tolerance and float((x - previous).norm()) <= tolerance:
             return x
     return None
 

@@ -62,11 +62,9 @@ class LanguageModeling:
     def derive_metrics(self, loss: float) -> dict[str, float]:
         """The metrics that follow from the loss of a whole set."""
         metrics = {"perplexity": compute_perplexity(loss)}
-        return (
-            metrics
-            if self.bytes_per_token is None
-            else metrics | {"bits_per_byte": loss / math.log(2) / self.bytes_per_token}
-        )
+        if self.bytes_per_token is not None:
+            metrics["bits_per_byte"] = loss / math.log(2) / self.bytes_per_token
+        return metrics
 
 
 @notes_state
@@ -117,7 +115,9 @@ class TextTask(LanguageModeling):
         val, test = (0.0 if isinstance(value, str) else value for value in held_out.values())
         if test + val >= 1:
             raise ValueError(f"test and val must be fractions with a sum below 1, got {test} and {val}")
-        paths: list[Any] = list_node_paths(path, hosting, _hash_text_source) if path and is_per_node else [path]
+        paths: list[Any] = [path]
+        if path and is_per_node:
+            paths = list_node_paths(path, hosting, lambda source: hash_file(source) or hash_texts(source))
         files = {role: value for role, value in held_out.items() if isinstance(value, str)}
         corpora, self.num_classes, self.bytes_per_token = _load_tokens(
             paths, list(files.values()), tokens, groups, num_tokens, hosting
@@ -147,13 +147,10 @@ class TextTask(LanguageModeling):
         return texts if tokens in ("bytes", "characters") else texts | hash_tokenizer_files(tokens)
 
 
-def _hash_text_source(path: str) -> str | None:
-    return hash_file(path) or hash_texts(path)
-
-
 def _split_sequences(parts: dict[str, Tokens], context: int, test: float, val: float) -> dict[str, _Pieces]:
     """The sequences of a text by role. The last ones of each part are held out."""
-    starts_by_part = {name: _list_sequence_starts(len(part), context) for name, part in parts.items()}
+    # A sequence also needs the token after it.
+    starts_by_part = {name: np.arange(0, len(part) - context, context, dtype=np.int64) for name, part in parts.items()}
     if not any(map(len, starts_by_part.values())):
         raise ValueError(f"context is {context}, but no part of the text is longer; reduce it")
     roles: dict[str, list[tuple[str, Tokens]]] = {"train": [], "val": [], "test": []}
@@ -164,17 +161,14 @@ def _split_sequences(parts: dict[str, Tokens], context: int, test: float, val: f
     return {role: _Pieces(parts, selection, context) for role, selection in roles.items()}
 
 
-def _list_sequence_starts(tokens: int, context: int) -> NDArray[np.int64]:
-    """The start of each sequence, which also needs the token after it."""
-    return np.arange(0, tokens - context, context, dtype=np.int64)
-
-
 class _Pieces:
     """Sequences of the texts by index, as (tokens, next tokens)."""
 
     def __init__(self, parts: dict[str, Tokens], selection: Sequence[tuple[str, Tokens]], context: int) -> None:
         self._places = [(parts[name], int(start)) for name, starts in selection for start in starts]
-        self._context, self.groups = context, _build_groups(selection)
+        self._context = context
+        group_index = np.repeat(np.arange(len(selection)), [len(starts) for _, starts in selection])
+        self.groups = Groups(torch.from_numpy(group_index), tuple(name for name, _ in selection))
 
     def __len__(self) -> int:
         return len(self._places)
@@ -191,11 +185,6 @@ def _build_dataset(texts: Sequence[Any]) -> TensorDataset | None:
         return None
     dataset: TensorDataset = to_tensor_dataset(texts[0] if len(texts) == 1 else ConcatDataset(texts))
     return dataset
-
-
-def _build_groups(selection: Sequence[tuple[str, Tokens]]) -> Groups:
-    index = np.repeat(np.arange(len(selection)), [len(starts) for _, starts in selection])
-    return Groups(torch.from_numpy(index), tuple(name for name, _ in selection))
 
 
 def _load_tokens(
@@ -376,7 +365,6 @@ def _read_text(file: Path, root: Path) -> bytes:
 
 
 def _is_visible_file(file: Path, folder: Path) -> bool:
-    """Whether this is a file that is not hidden."""
     return file.is_file() and not any(part.startswith(".") for part in file.relative_to(folder).parts)
 
 

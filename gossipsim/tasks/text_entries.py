@@ -211,7 +211,8 @@ def warn_unused_entries(entries: TextEntries, sample: Sample, recurring: Collect
 def list_messages(entries: TextEntries, sample: Sample) -> list[dict[str, Any]]:
     """A chat or an instruction as messages with role and content."""
     if entries.form == "instruction":
-        messages = [{"role": "user", "content": _join_instruction(entries, sample)}]
+        parts = filter(None, [sample[entries.input], sample.get(entries.context or "")])
+        messages = [{"role": "user", "content": "\n\n".join(map(str, parts))}]
     else:
         messages = _convert_turns(sample[entries.input], "user")
     system = sample.get(entries.system or "")
@@ -229,10 +230,6 @@ def format_instruction(entries: TextEntries, sample: Sample) -> str:
     sections = {"### Instruction:\n": sample[entries.input], "### Input:\n": sample.get(entries.context or "")}
     parts = [sample.get(entries.system or ""), *(f"{heading}{text}" for heading, text in sections.items() if text)]
     return "\n\n".join([*filter(None, parts), "### Response:\n"])
-
-
-def _join_instruction(entries: TextEntries, sample: Sample) -> str:
-    return "\n\n".join(str(part) for part in (sample[entries.input], sample.get(entries.context or "")) if part)
 
 
 def _convert_turns(value: object, role: str) -> list[dict[str, Any]]:

@@ -238,7 +238,9 @@ def find_text_reading(
         entries = find_entries(first, *names[:2])
         seen, recurring = _survey_samples(sources, entries)
     labels = Labels(None)
-    corrections = ["text_entries"] if _has_corrected_entries(entries) else []
+    # This correction applies to chats, instructions, and answers not called "completion".
+    is_answer = entries.form == "completion" and str(entries.target).lower() != "completion"
+    corrections = ["text_entries"] if is_answer or entries.form in ("chat", "instruction") else []
     if entries.has_labels:
         name, seen = str(entries.target), seen.gather(hosting, str(entries.target))
         declared, samples = _read_declared_names(dataset, name), sum(map(len, sources["train"]))
@@ -258,12 +260,6 @@ def find_text_reading(
     unused = {name: value for name, value in first.items() if name != names[2]}
     warnings = filter(None, [*warn_unused_entries(entries, unused, recurring), labels.note])
     return TextReading(entries, labels, has_template, tuple(warnings), tuple(corrections))
-
-
-def _has_corrected_entries(entries: TextEntries) -> bool:
-    """Whether the correction "text_entries" applies: to chats, instructions, and answers not called "completion"."""
-    is_answer = entries.form == "completion" and str(entries.target).lower() != "completion"
-    return entries.form in ("chat", "instruction") or is_answer
 
 
 def _survey_samples(

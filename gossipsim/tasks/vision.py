@@ -15,7 +15,7 @@ from gossipsim.files.paths import FileError, read_decompressed
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.built import notes_state
 from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
-from gossipsim.tasks.images import MIN_CLASSES, Arrays, ImageTask, MissingDataError, ensure_dataset
+from gossipsim.tasks.images import MIN_CLASSES, Arrays, ImageTask, MissingDataError, ValidationSource, ensure_dataset
 
 
 @notes_state
@@ -29,9 +29,10 @@ class MNISTSupervisedTask(ImageTask):
             :mod:`gossipsim.files.idx`. Default: the environment variable GOSSIPSIM_DATA, or a cache folder. Missing
             files are downloaded.
         train_size: Number of training images, at most 60,000.
-        val_size: Number of validation images, taken from the 10,000 published test images.
+        val_size: Number of validation images.
         test_size: Number of test images.
         verify: Treat a file as damaged if it differs from the published one while other files match.
+        val_from: Whether validation images are taken from the published "test" or "train" images.
 
     Raises:
         MissingDataError: The files are missing and cannot be downloaded, or damaged.
@@ -45,10 +46,11 @@ class MNISTSupervisedTask(ImageTask):
         val_size: NonNegativeInt = 10_000,
         test_size: NonNegativeInt = 1_000,
         verify: bool = True,
+        val_from: ValidationSource = "test",
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
         training, held_out = _load_idx_arrays("MNIST", get_data_root(root), verify=verify)
-        super().__init__("MNIST", training, held_out, sizes, (0.1307,), (0.3081,))
+        super().__init__("MNIST", training, held_out, sizes, (0.1307,), (0.3081,), val_from=val_from)
 
     @staticmethod
     def inputs(root: str | None = None, **_: object) -> dict[str, str]:
@@ -67,9 +69,10 @@ class FashionMNISTSupervisedTask(ImageTask):
             see :mod:`gossipsim.files.idx`. Default: the environment variable GOSSIPSIM_DATA, or a cache folder. Missing
             files are downloaded.
         train_size: Number of training images, at most 60,000.
-        val_size: Number of validation images, taken from the 10,000 published test images.
+        val_size: Number of validation images.
         test_size: Number of test images.
         verify: Treat a file as damaged if it differs from the published one while other files match.
+        val_from: Whether validation images are taken from the published "test" or "train" images.
 
     Raises:
         MissingDataError: The files are missing and cannot be downloaded, or damaged.
@@ -83,10 +86,11 @@ class FashionMNISTSupervisedTask(ImageTask):
         val_size: NonNegativeInt = 10_000,
         test_size: NonNegativeInt = 1_000,
         verify: bool = True,
+        val_from: ValidationSource = "test",
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
         training, held_out = _load_idx_arrays("FashionMNIST", get_data_root(root), verify=verify)
-        super().__init__("FashionMNIST", training, held_out, sizes, (0.2860,), (0.3530,))
+        super().__init__("FashionMNIST", training, held_out, sizes, (0.2860,), (0.3530,), val_from=val_from)
 
     @staticmethod
     def inputs(root: str | None = None, **_: object) -> dict[str, str]:
@@ -107,8 +111,9 @@ class EMNISTSupervisedTask(ImageTask):
         split: One of the published splits: "balanced" (47 classes, 112,800 training images), "byclass" (62), "bymerge"
             (47), "letters" (26), "digits" or "mnist" (10).
         train_size: Number of training images. Default: all.
-        val_size: Number of validation images, taken from the published test images.
+        val_size: Number of validation images.
         test_size: Number of test images.
+        val_from: Whether validation images are taken from the published "test" or "train" images.
 
     Raises:
         MissingDataError: The files are missing and cannot be downloaded, or damaged.
@@ -122,6 +127,7 @@ class EMNISTSupervisedTask(ImageTask):
         train_size: PositiveInt | None = None,
         val_size: NonNegativeInt = 10_000,
         test_size: NonNegativeInt = 1_000,
+        val_from: ValidationSource = "test",
     ) -> None:
         arrays = _load_idx_arrays("EMNIST", get_data_root(root), verify=False, split=split)
         training, held_out = (
@@ -129,7 +135,7 @@ class EMNISTSupervisedTask(ImageTask):
         )  # they are stored transposed
         sizes = {"val_size": val_size, "test_size": test_size}
         sizes["train_size"] = len(training[1]) if train_size is None else train_size
-        super().__init__("EMNIST", training, held_out, sizes)
+        super().__init__("EMNIST", training, held_out, sizes, val_from=val_from)
 
 
 def _load_idx_arrays(name: str, root: Path, *, verify: bool, split: str | None = None) -> tuple[Arrays, Arrays]:

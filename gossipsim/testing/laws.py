@@ -15,7 +15,7 @@ import networkx as nx
 import numpy as np
 import torch
 
-from gossipsim.algorithm.constraints import find_infeasibility
+from gossipsim.algorithm.checks import find_infeasibility
 from gossipsim.algorithm.global_draws import is_built_in
 from gossipsim.algorithm.requirements import CLOSURE, PRIVACY
 from gossipsim.builder import Parts
@@ -30,10 +30,9 @@ from gossipsim.mixing import Mix
 from gossipsim.network import Network, spectrum
 from gossipsim.nodes import Nodes
 from gossipsim.results import RECORD_FILES, RESULT_FILES, Run
-from gossipsim.testing.causes import explain_layout
-from gossipsim.testing.operations import count_last_clients, find_operations
+from gossipsim.testing.operations import count_last_clients, explain_layout, find_operations
 from gossipsim.testing.reference_loop import decentralized_loop, plain_loop
-from gossipsim.testing.rounds import states, trace_exchanges, trajectory
+from gossipsim.testing.rounds import states, trajectory
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.utils.streams import generator
 from gossipsim.world import Failure, Ranks, SingleProcessTransport, Transport, World, single_thread_mode, wait_for_ranks
@@ -131,10 +130,10 @@ def light_cone(config: Config, node: int = 0, rounds: int = 3) -> None:
     """After k exchanges, a change at one node has reached exactly the nodes within k hops."""
     parts = parts_of(config)
     _check_mixing_cone(parts, node, rounds)
-    changed = trace_exchanges(parts, rounds, change=node)
-    reference = trace_exchanges(parts, rounds)
-    for (rows, count), (expected, _) in zip(changed, reference, strict=True):
-        reached = set(np.flatnonzero((rows != expected).any(axis=1)).tolist())
+    reference = trajectory(parts, rounds)
+    for (nodes, mix), expected in zip(states(parts, rounds, change=node), reference, strict=True):
+        count = None if mix.averaged else mix.exchanges
+        reached = set(np.flatnonzero((nodes.X.numpy() != expected).any(axis=1)).tolist())
         allowed = _find_reachable(parts.network, node, count)
         assert_law(
             reached <= allowed,
@@ -213,19 +212,15 @@ def _check_claimed_bytes(parts: Parts, rounds: int, sent: int, buffer_bytes: int
         expected = [_compute_claimed_bytes(parts, rounds - 1, buffer_bytes)]
     else:
         # Claims do not say who takes part, whether the server answers with `numbers` too, or whether buffers travel.
-        upload, answer = parts.objects.algorithm.count_message_bytes(parts.facts.optimizer, 0)[0]
-        numbers = claims.numbers * parts.facts.optimizer.itemsize
-        answers = [answer, answer - numbers, parts.traffic_claims.sends * _count_row_bytes(parts)]
+        optimizer = parts.facts.optimizer
+        upload, answer = parts.objects.algorithm.count_message_bytes(optimizer, 0)[0]
+        row_bytes = sum(shape.numel() for shape in optimizer.shared_shapes) * optimizer.itemsize
+        answers = [answer, answer - claims.numbers * optimizer.itemsize, parts.traffic_claims.sends * row_bytes]
         expected = [clients * (upload + size + buffers) for size in answers for buffers in (0, 2 * buffer_bytes)]
     remedy = 'set the claims "sends" (rows per message), "numbers", "messages" or "random_traffic"'
     if clients is not None and claims.over != "server":
         remedy = 'it uses a server, so claim "over": "server"'
     assert_law(sent in expected, f"traffic: a round sends {sent} bytes, the claim is {expected[0]}; {remedy}")
-
-
-def _count_row_bytes(parts: Parts) -> int:
-    optimizer = parts.facts.optimizer
-    return sum(shape.numel() for shape in optimizer.shared_shapes) * optimizer.itemsize
 
 
 def _compute_claimed_bytes(parts: Parts, round_: int, buffer_bytes: int) -> float:

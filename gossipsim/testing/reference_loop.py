@@ -44,10 +44,8 @@ def plain_loop(parts: Parts, steps: int) -> NDArray[np.floating[Any]]:
         optimizer.train()
     draw_batch = _make_batch_reader(parts, 0)
     epoch = parts.epoch_length if parts.count == 1 else trainer.epoch_length(len(parts.shards[0]), 1)
-    direction_rule, states = (
-        parts.claims.single_node_start or parts.claims.single_node_update,
-        [torch.zeros_like(p) for p in _list_shared(parts, model)],
-    )
+    direction_rule = parts.claims.single_node_start or parts.claims.single_node_update
+    states = [torch.zeros_like(p) for p in _list_shared(parts, model)]
     outer = None if parts.claims.outer is None else _OuterOptimizer(parts, model)
     sarah = None if parts.claims.sarah is None else _SarahEstimator(parts, model)
     resets = _list_resets(parts.strategy, steps)
@@ -193,7 +191,7 @@ def _replace_gradients(
     A missing gradient counts as zero. It stays missing if the direction is zero too.
     """
     for k, p in enumerate(parameters):
-        direction, states[k] = direction_rule(states[k], torch.zeros_like(p) if p.grad is None else p.grad)
+        direction, states[k] = direction_rule(states[k], _get_gradient(p))
         if p.grad is not None or direction.any():
             p.grad = direction.clone()  # clipping must not change the state
 
@@ -259,9 +257,8 @@ class _SarahEstimator:
             for name in self.parts.facts.optimizer.personal.parameters:  # both gradients have their present values
                 self.before.get_parameter(name).data.copy_(self.model.get_parameter(name))
             _backpropagate_batch(self.parts, self.before, batch)
-        for k, (p, old) in enumerate(
-            zip(_list_shared(self.parts, self.model), _list_shared(self.parts, self.before), strict=True)
-        ):
+        pairs = zip(_list_shared(self.parts, self.model), _list_shared(self.parts, self.before), strict=True)
+        for k, (p, old) in enumerate(pairs):
             unused, total = p.grad is None, _get_gradient(p)
             if not full_batch:
                 total = total - _get_gradient(old) + self.sums[k]

@@ -31,15 +31,7 @@ def trajectory(
         change: A node to whose initial parameters 1 is added.
         permutation: Another order of the nodes, with their random streams and shards.
     """
-    return [rows for rows, _ in trace_exchanges(parts, rounds, change=change, permutation=permutation)]
-
-
-def trace_exchanges(
-    parts: Parts, rounds: int, *, change: int | None = None, permutation: NDArray[np.int64] | None = None
-) -> list[tuple[NDArray[np.floating[Any]], int | None]]:
-    """After each round: the rows, and the number of exchanges so far (None once all nodes have been averaged)."""
-    rounds_run = states(parts, rounds, change=change, permutation=permutation)
-    return [(nodes.X.numpy().copy(), None if mix.averaged else mix.exchanges) for nodes, mix in rounds_run]
+    return [nodes.X.numpy().copy() for nodes, _ in states(parts, rounds, change=change, permutation=permutation)]
 
 
 def states(

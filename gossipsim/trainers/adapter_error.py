@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from gossipsim.engines.layout import list_trainable_parameters
-from gossipsim.models.adapters import iter_factors
+from gossipsim.models.lora import iter_factors
 from gossipsim.nodes import Nodes
 from gossipsim.trainers.callbacks import Callback, Training
 from gossipsim.trainers.metrics import all_gather_json

@@ -9,13 +9,11 @@ from __future__ import annotations
 
 import copy
 import itertools
-import random
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -35,7 +33,7 @@ from gossipsim.trainers.metrics import (
     flatten_metrics,
     list_tensors,
 )
-from gossipsim.utils.streams import seeded
+from gossipsim.utils.streams import save_generators, seeded
 from gossipsim.world import hide_process_group
 
 
@@ -234,29 +232,19 @@ def _iter_copies(load: Callable[[], Any], count: int) -> Iterator[Any]:
     if count == 1:
         yield load()
         return
-    before = _save_generators()
+    restore_before = save_generators()
     batch = load()
-    after = _save_generators()
+    restore_after = save_generators()
     for _ in range(count - 1):
         try:
             duplicate = copy.deepcopy(batch)
         except Exception:  # it has a file, a lock or a tensor with a graph
-            _restore_generators(before)
+            restore_before()
             duplicate = load()
-        _restore_generators(after)
+        restore_after()
         yield duplicate
-    _restore_generators(after)
+    restore_after()
     yield batch
-
-
-def _save_generators() -> tuple[Any, ...]:
-    return np.random.get_state(), random.getstate(), torch.get_rng_state()
-
-
-def _restore_generators(states: tuple[Any, ...]) -> None:
-    np.random.set_state(states[0])
-    random.setstate(states[1])
-    torch.set_rng_state(states[2])
 
 
 def _join_batches(batches: Iterator[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:

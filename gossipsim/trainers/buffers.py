@@ -68,7 +68,9 @@ def _to_array(values: torch.Tensor) -> NDArray[Any]:
 def read_hosted_attributes(nodes: Nodes) -> list[dict[str, float]]:
     """The numeric attributes of the hosted nodes' modules. Only the loop runs models that change them."""
     if nodes.recipe.user_code and not nodes.engine.shares_models:
-        return [read_attributes(node.model) for node in nodes.engine]
+        models = {id(node.model): node.model for node in nodes.engine}  # compiled nodes can share one
+        attributes = {key: read_attributes(model) for key, model in models.items()}
+        return [attributes[id(node.model)] for node in nodes.engine]
     return [{}] * len(nodes)
 
 

@@ -10,7 +10,7 @@ import json
 import re
 import shutil
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -182,15 +182,10 @@ class CheckpointFolder:
     def _remove_all_but(self, names: list[str]) -> None:
         for name in set(self.names()) - set(names):
             self.remove(name)
-        for path in self._find_leftovers(names):
-            with suppress(OSError):
-                path.unlink()
-
-    def _find_leftovers(self, names: list[str]) -> Iterator[Path]:
-        """Incomplete files of processes that were killed."""
-        for path in self.path.iterdir():
+        for path in self.path.iterdir():  # incomplete files of processes that were killed
             if path.suffix == TEMPORARY_SUFFIX or (path.suffix == ".pt" and path.stem not in names):
-                yield path
+                with suppress(OSError):
+                    path.unlink()
 
 
 def keeps_nodes(trainer: Mapping[str, Any]) -> bool:
@@ -246,15 +241,14 @@ class CheckpointFrequency:
         >>> parse(100).steps, parse("90s").seconds, parse("1.5m").seconds
         (100, 90.0, 90.0)
         """
-        message = (
-            'checkpoint_every must be a number of steps >= 1, a time such as "60s", "5m" or "1h", or null for none, '
-            f"got {every!r}"
-        )
         if isinstance(every, int) and not isinstance(every, bool) and every >= 1:
             return cls(steps=every)
         match = re.fullmatch(r"\s*(\d+\.?\d*|\.\d+)\s*([smh])\s*", every) if isinstance(every, str) else None
         if match is None or float(match[1]) == 0:
-            raise ValueError(message)
+            raise ValueError(
+                'checkpoint_every must be a number of steps >= 1, a time such as "60s", "5m" or "1h", or null for '
+                f"none, got {every!r}"
+            )
         return cls(seconds=float(match[1]) * SECONDS_PER_UNIT[match[2]])
 
     def is_due_by_step(self, step: int) -> bool:

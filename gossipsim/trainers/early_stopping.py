@@ -88,15 +88,17 @@ class MetricWatcher(Callback):
         decides_result = self._patience is not None or self._keeps_model
         if not run.step or (decides_result and WITHIN_ROUND in record):
             return
-        if self._update_best(run.step, value) and self._keeps_model:
-            self._keep_models(run.evaluator)
+        self.stale += 1
+        if self._sign * value < (self._sign * self.best["value"] if self.best else math.inf):
+            self.best = {"step": run.step, "value": value}
+            self.stale = 0
+            if self._keeps_model:
+                evaluator = run.evaluator
+                self.model = gather_mean_model(evaluator)
+                if self._keeps_nodes and (evaluator.has_personal_models or evaluator.server_model is not None):
+                    self.node_models = gather_node_models(evaluator)
         if self.stale == self._patience:
             run.stop()
-
-    def _keep_models(self, evaluator: Evaluator) -> None:
-        self.model = gather_mean_model(evaluator)
-        if self._keeps_nodes and (evaluator.has_personal_models or evaluator.server_model is not None):
-            self.node_models = gather_node_models(evaluator)
 
     def to_arrays(self) -> Arrays:
         """The arrays of the best evaluation for parameters.npz."""
@@ -114,12 +116,6 @@ class MetricWatcher(Callback):
             suggestion = did_you_mean(self.metric, record)
             raise ValueError(f"watch: {self.metric} is not recorded{suggestion}; recorded are {', '.join(record)}")
         return math.nan if record[self.metric] is None else float(record[self.metric])
-
-    def _update_best(self, step: int, value: float) -> bool:
-        """Notes an evaluation, and returns whether it is the best one so far."""
-        better = self._sign * value < (self._sign * self.best["value"] if self.best else math.inf)
-        self.best, self.stale = ({"step": step, "value": value}, 0) if better else (self.best, self.stale + 1)
-        return better
 
     def state_dict(self) -> Tree:
         return {"best": self.best, "model": self.model, "node_models": self.node_models, "stale": self.stale}

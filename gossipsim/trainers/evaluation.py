@@ -20,7 +20,7 @@ from gossipsim.algorithm.server_model import insert_server_model
 from gossipsim.data.columns import Pair
 from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Split
-from gossipsim.engines.layout import aligned, have_same_values
+from gossipsim.engines.layout import aligned, find_unequal
 from gossipsim.engines.node import restore_attributes
 from gossipsim.mixing import Mix
 from gossipsim.mixing.averaging import average_masked
@@ -95,10 +95,6 @@ def _compute_mean(values: NDArray[np.float64]) -> float:
 
 def _add_prefix(prefix: str, metrics: MetricValues) -> MetricValues:
     return {f"{prefix}_{name}": value for name, value in metrics.items()}
-
-
-def _are_same(buffers: Mapping[str, torch.Tensor], others: Mapping[str, torch.Tensor]) -> bool:
-    return buffers.keys() == others.keys() and all(have_same_values(buffers[name], others[name]) for name in buffers)
 
 
 class Evaluator:
@@ -366,11 +362,9 @@ class Evaluator:
         self._model.load_mean_buffers()
         layout = self.nodes.layout
         initial = layout.buffers_of(self.nodes.recipe.initial_model(0, self.world.device)) if layout.frozen else {}
-        return {
-            name: value.to("cpu", copy=True)
-            for name, value in layout.buffers_of(self._model.module).items()
-            if name not in layout.frozen or not have_same_values(value, initial[name])
-        }
+        buffers = layout.buffers_of(self._model.module)
+        unchanged = layout.frozen - find_unequal({name: initial[name] for name in layout.frozen}, [buffers])
+        return {name: value.to("cpu", copy=True) for name, value in buffers.items() if name not in unchanged}
 
     def changed_attributes(self) -> dict[str, torch.Tensor]:
         """The numeric attributes of modules that training has changed, (N,) each, by their names in parameters.npz."""
@@ -393,8 +387,12 @@ class Evaluator:
             _, gradient = self.train_loss(state.model, gradient=True)
             assert gradient is not None
             values["grad_norm"] = float(torch.linalg.vector_norm(gradient.double()))
-        if "fw_gap" in names or "feasibility" in names:
-            values |= self._measure_constraints(state.model, names)
+        if "feasibility" in names and self._oracles.has_violation:
+            values["feasibility"] = self._oracles.compute_violation(state.model)
+        if "fw_gap" in names and self._oracles.has_gap:
+            _, gradient = self.train_loss(state.model, gradient=True)
+            assert gradient is not None
+            values["fw_gap"] = self._oracles.compute_gap(state.model, gradient)
         if any(name.startswith(("val_", "test_")) for name in names):
             values |= self.held_out_metrics(state.model)
         if of_model := [name for name in select_model_metrics(names, ()) if name not in values]:
@@ -463,6 +461,8 @@ class Evaluator:
             and (objectives := self.nodes.engine.compute_objectives(row, self._shards, self._chunk)) is not None
         ):
             return objectives
+        if isinstance(self._objective, Objective):
+            return torch.tensor(self._objective.measure_each(self._shards), dtype=torch.float64)
         return torch.tensor([self._objective(shard) for shard in self._shards], dtype=torch.float64)
 
     def _can_stack(self, row: torch.Tensor) -> bool:
@@ -585,7 +585,7 @@ class Evaluator:
         """The metrics of each hosted node. Neighbors with equal models share their `local_` metrics."""
         X, attributes = self.nodes.X, read_hosted_attributes(self.nodes)
         buffers = [{}] * len(X) if self._model.has_no_buffers else self.nodes.engine.buffers()
-        values = X.numpy() if X.device.type == "cpu" else X
+        first_entries = X[:, :1].tolist()  # they tell most rows apart, with one wait for a GPU
 
         def load_model(k: int) -> None:
             self._model.move_to(X[k])
@@ -594,8 +594,10 @@ class Evaluator:
                 self._model.load_buffers(buffers[k])
 
         def are_equal(k: int, other: int) -> bool:
-            has_same_row = values[k, 0] == values[other, 0] and torch.equal(X[k], X[other])
-            return bool(has_same_row) and attributes[k] == attributes[other] and _are_same(buffers[k], buffers[other])
+            if first_entries[k] != first_entries[other] or attributes[k] != attributes[other]:
+                return False
+            has_same_row = buffers[k].keys() == buffers[other].keys() and torch.equal(X[k], X[other])
+            return has_same_row and not find_unequal(buffers[k], [buffers[other]])
 
         distinct: list[int] = []
         positions = {}
@@ -624,8 +626,11 @@ class Evaluator:
         if (stacked := self._measure_stacked(X if len(rows) == len(X) else aligned(X[rows]), "local_")) is not None:
             return [dict(zip(stacked, values, strict=True)) for values in zip(*stacked.values(), strict=True)]
         loaders: list[LoadModel] = [partial(load_model, k) for k in rows]
-        mean = state.model if state is not None and self._shares_batches_with_mean() else None
-        if mean is not None:
+        # The mean model sees the batches that are read for the nodes, unless several processes divide its work.
+        counts = map(self._metrics.count_models_per_pass, self._held_out.values())
+        mean = None
+        if state is not None and self.world.size == 1 and any(count > 1 for count in counts):
+            mean = state.model
             loaders.append(partial(self.model_at, mean))
         measured: list[MetricValues] = [{} for _ in loaders]
         for split, data in self._held_out.items():
@@ -634,11 +639,6 @@ class Evaluator:
         if mean is not None:
             self._measured_mean = mean, measured.pop()
         return [_add_prefix("local", metrics) for metrics in measured]
-
-    def _shares_batches_with_mean(self) -> bool:
-        """Whether the mean model is measured along with those of the nodes. Several processes divide its work."""
-        counts = map(self._metrics.count_models_per_pass, self._held_out.values())
-        return self.world.size == 1 and any(count > 1 for count in counts)
 
     def _select_node_test_sets(self, test_shards: Sequence[torch.Tensor]) -> dict[int, Split]:
         """The test data of the hosted honest nodes that have some, by their rows."""
@@ -664,15 +664,6 @@ class Evaluator:
         return metrics
 
     # Constraints
-
-    def _measure_constraints(self, row: torch.Tensor, names: list[str]) -> dict[str, float]:
-        """The requested ones of `fw_gap` and `feasibility` at a row (d,); empty without constraints."""
-        values = {"feasibility": self._oracles.compute_violation(row)} if self._oracles.has_violation else {}
-        if "fw_gap" in names and self._oracles.has_gap:
-            _, gradient = self.train_loss(row, gradient=True)
-            assert gradient is not None
-            values["fw_gap"] = self._oracles.compute_gap(row, gradient)
-        return values
 
     def _find_worst_violation(self) -> float:
         """The largest violation of the feasible set by an honest node."""

@@ -32,14 +32,18 @@ MAX_NORM_SAMPLES, NORM_BATCH_SIZE = 10_000, 250
 
 
 class FinalMerge(Callback):
-    """Calls :func:`merge_nodes` after the last step."""
+    """Calls :func:`merge_nodes` after the last step, and counts its bytes as the algorithm's."""
 
     def __init__(self, mix: Mix, inputs: Values, shards: Sequence[torch.Tensor]) -> None:
         self._mix, self._inputs, self._shards = mix, inputs, shards
 
     def on_step(self, run: Training) -> None:
         if run.step >= run.total:
+            self._mix.catch_up()
+            meter = self._mix.world.transport.meter
+            meter.account = "algorithm"
             merge_nodes(run.nodes, self._mix, self._inputs, self._shards)
+            meter.account = "monitoring"
 
 
 def merge_nodes(nodes: Nodes, mix: Mix, inputs: Values, shards: Sequence[torch.Tensor]) -> None:

@@ -19,12 +19,11 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 
 from gossipsim.data.columns import is_read_on_demand
 from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Split
-from gossipsim.engines.layout import have_same_values, restore_buffers
+from gossipsim.engines.layout import find_unequal, restore_buffers
 from gossipsim.engines.node import read_attributes, restore_attributes
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes, list_trainable_parameters
@@ -287,6 +286,23 @@ class Objective:
             self._model.add_gradient(out, [loss], [torch.ones_like(loss)])
         return total
 
+    @torch.no_grad()
+    def measure_each(self, shards: Sequence[torch.Tensor]) -> list[float]:
+        """f_i on several shards. Small ones share a pass through compiled layers, whose outputs do not depend on it."""
+        count = self._metrics.find_chunk_sizes(self._train)[0] // max(map(len, shards), default=1)
+        network = self._model.nodes.compiled
+        if count < 2 or network is None or self._regularizer is not None or not network.accepts(self._train.inputs):
+            return [self(shard) for shard in shards]
+        losses = []
+        for group in split_range(len(shards), count):
+            sizes = [shard.numel() for shard in shards[group]]
+            inputs, targets = self._train.take(torch.cat(list(shards[group])))
+            outputs = torch.split(self._model.forward(inputs), sizes)
+            for output, own in zip(outputs, torch.split(targets, sizes), strict=True):
+                with self._model.drawing(0):
+                    losses.append(self._task.loss_fn(output.clone(), own.clone()).item())  # copies are aligned
+        return losses
+
     def _measure_batch(self, batch: torch.Tensor, out: torch.Tensor | None) -> float:
         """The loss of one batch, as in training."""
         inputs, targets = self._train.take(batch)
@@ -430,10 +446,7 @@ class EvaluationModel:
 
     def load_buffers(self, buffers: Mapping[str, torch.Tensor]) -> None:
         """Takes the buffers and frozen parameters of a node."""
-        current = self.nodes.layout.buffers_of(self.module)
-        self._node_specific |= {
-            name for name in current.keys() & buffers if not have_same_values(current[name], buffers[name])
-        }
+        self._note_differences(self.nodes.layout.buffers_of(self.module), [buffers])
         restore_buffers(self.module, buffers)
 
     def load_mean_buffers(self) -> None:
@@ -469,17 +482,18 @@ class EvaluationModel:
         self, buffers: Mapping[str, torch.Tensor], by_node: Sequence[Mapping[str, torch.Tensor]]
     ) -> list[str]:
         """The names whose value differs from this model's on any node; none for a frozen backbone."""
-        unequal = {
-            name
-            for name, value in buffers.items()
-            if any(not have_same_values(node_buffers[name], value) for node_buffers in by_node)
-        }
-        flags, self._node_specific = (
-            [[float(name in unequal or name in self._node_specific) for name in buffers]],
-            set(),
-        )
+        self._note_differences(buffers, by_node[:1])  # most of those that differ need no further comparison
+        self._note_differences(buffers, by_node[1:])
+        flags = [[float(name in self._node_specific) for name in buffers]]
+        self._node_specific = set()
         counts = self.world.all_gather(torch.tensor(flags, dtype=torch.float64), self.world.size).sum(0).tolist()
         return [name for name, count in zip(buffers, counts, strict=True) if count]
+
+    def _note_differences(
+        self, buffers: Mapping[str, torch.Tensor], by_node: Sequence[Mapping[str, torch.Tensor]]
+    ) -> None:
+        undecided = {name: value for name, value in buffers.items() if name not in self._node_specific}
+        self._node_specific |= find_unequal(undecided, by_node)
 
 
 class PartMetrics(NamedTuple):
@@ -518,11 +532,9 @@ def split_range(samples: int, size: int) -> Iterator[slice]:
 
 def all_gather_json(world: World, values: Sequence[T]) -> list[T]:
     """Gathers JSON values, NaN included, from every rank, in rank order."""
-    return (
-        list(values)
-        if world.size == 1
-        else [value for text in world.all_gather_text(json.dumps(values)) for value in json.loads(text)]
-    )
+    if world.size == 1:
+        return list(values)
+    return [value for text in world.all_gather_text(json.dumps(values)) for value in json.loads(text)]
 
 
 def is_finite(output: object) -> bool:
@@ -550,21 +562,12 @@ def flatten_metrics(values: Mapping[str, Any]) -> Iterator[tuple[str, float]]:
         elif isinstance(value, int | float):
             yield name, float(value)
         else:
-            yield from _flatten_array(
-                name, np.asarray(value.detach().cpu() if isinstance(value, torch.Tensor) else value)
-            )
-
-
-def _flatten_array(name: str, values: NDArray[Any]) -> Iterator[tuple[str, float]]:
-    if values.dtype.kind not in "biuf" or (values.ndim > 1 and values.size > 1):
-        description = (
-            f"a table of {' x '.join(map(str, values.shape))}" if values.ndim > 1 else f"of type {values.dtype}"
-        )
-        raise ValueError(f"the metric {name} is {description}; a metric is a number, or a number for each class")
-    if values.size == 1:
-        yield name, float(values.reshape(-1)[0])
-    else:
-        yield from ((f"{name}_{index}", float(value)) for index, value in enumerate(values))
+            array = np.asarray(value.detach().cpu() if isinstance(value, torch.Tensor) else value)
+            if array.dtype.kind not in "biuf" or (array.ndim > 1 and array.size > 1):
+                kind = f"a table of {' x '.join(map(str, array.shape))}" if array.ndim > 1 else f"of type {array.dtype}"
+                raise ValueError(f"the metric {name} is {kind}; a metric is a number, or a number for each class")
+            for index, number in enumerate(array.reshape(-1)):
+                yield name if array.size == 1 else f"{name}_{index}", float(number)
 
 
 # Outputs of a model: a tensor, or any structure of tensors such as a tuple, a dict or another library's output class.

@@ -10,8 +10,6 @@ from collections.abc import Mapping
 
 import torch
 
-from gossipsim.mixing import Mix
-from gossipsim.trainers.callbacks import Callback, Training
 from gossipsim.world import World
 
 FIELDS = ("algorithm_bytes", "monitoring_bytes", "network_algorithm_bytes", "network_monitoring_bytes")
@@ -71,18 +69,3 @@ class RealTraffic:
             f"records have caused {totals[RECORD_BYTES] / network:.0%} of the bytes over the network; "
             'set trainer.params.monitor to "light" to send only scalars between evaluations (see also eval_every)'
         )
-
-
-class LastExchange(Callback):
-    """Runs a callback that exchanges rows after the last step, and counts its bytes as the algorithm's."""
-
-    def __init__(self, callback: Callback, mix: Mix) -> None:
-        self._callback, self._mix = callback, mix
-
-    def on_step(self, run: Training) -> None:
-        if run.step >= run.total:
-            self._mix.catch_up()
-            meter = self._mix.world.transport.meter
-            meter.account = "algorithm"
-            self._callback.on_step(run)
-            meter.account = "monitoring"

@@ -221,14 +221,10 @@ def make_snapshot(
     step: int, round_: int, distances: Sequence[float], local_metrics: Mapping[str, Sequence[float | None]]
 ) -> dict[str, Any]:
     """A record of nodes.jsonl, with six digits per number: more than a color or a curve can show."""
-    values: dict[str, Sequence[float | None]] = {"distance": distances, **local_metrics}
-    return {"step": step, "round": round_} | {
-        name: [_round_to_six_digits(v) for v in by_node] for name, by_node in values.items()
-    }
-
-
-def _round_to_six_digits(value: float | None) -> float | None:
-    return None if value is None else float(f"{value:.6g}")
+    record: dict[str, Any] = {"step": step, "round": round_}
+    for name, by_node in {"distance": distances, **local_metrics}.items():
+        record[name] = [None if value is None else float(f"{value:.6g}") for value in by_node]
+    return record
 
 
 class EvaluationCost:

@@ -41,15 +41,10 @@ from gossipsim.trainers.callbacks import Callback, MovingAverage, SchedulerStepp
 from gossipsim.trainers.checkpointing import Checkpointing
 from gossipsim.trainers.checkpoints import CheckpointFolder, CheckpointFrequency
 from gossipsim.trainers.components import Components, get_schedule_unit
-from gossipsim.trainers.early_stopping import (
-    MetricWatcher,
-    TargetStopper,
-    ToleranceStopper,
-    gather_mean_model,
-)
+from gossipsim.trainers.early_stopping import MetricWatcher, TargetStopper, ToleranceStopper, gather_mean_model
 from gossipsim.trainers.evaluation import ConsensusState, Evaluator, LocalMetrics
 from gossipsim.trainers.merging import FinalMerge
-from gossipsim.trainers.real_traffic import FIELDS, MIN_ROUNDS, LastExchange, RealTraffic
+from gossipsim.trainers.real_traffic import FIELDS, MIN_ROUNDS, RealTraffic
 from gossipsim.trainers.record_schedule import (
     DEFAULT_LOG_EVERY,
     LOG_SPACED,
@@ -257,7 +252,9 @@ class SupervisedTrainer:
         Returns:
             "complete", "diverged", or "interrupted" if a stop was requested.
         """
-        components = parts if isinstance(parts, Components) else _adapt_parts(self, parts)
+        components = parts
+        if not isinstance(parts, Components):  # the calling trainer may have another batch size
+            components = replace(parts.components, epoch_length=parts.count_epoch_steps(self))
         world = World(components.algorithm.nodes, transport)
         patience = 0.0 if components.run.faults else FLUSH_SECONDS  # injected faults expect earlier records on disk
         recorder = Recorder(directory if world.rank == 0 else None, patience)
@@ -313,12 +310,6 @@ class SupervisedTrainer:
         return frozenset(self.frequencies.keys() - SCALAR_FIELDS - {*self.requested} if self.is_light else ())
 
 
-def _adapt_parts(trainer: SupervisedTrainer, parts: Any) -> Components:
-    """The components for a trainer that another one calls, and whose batch size may differ from that one's."""
-    components: Components = parts.components
-    return replace(components, epoch_length=parts.count_epoch_steps(trainer))
-
-
 class _Diverged(Exception):
     """Ends a diverged run."""
 
@@ -352,7 +343,9 @@ class _Run:
         shards = [components.shards[i].to(world.device) for i in world.hosted]
         self.nodes = Nodes(world, components.task, components.node_config, shards, train)
         self.mix = algorithm.connect(self.nodes)
-        self.mix.defers = self._may_defer_updates()
+        # Mixed state, drift and injected faults use the rows without a call to `catch_up`.
+        reads_rows = trainer.mixes_state or "drift" in trainer.frequencies or components.run.faults
+        self.mix.defers = trainer.is_light and not reads_rows
         self._runner: RoundRunner
         self._personal = select_personal(self.nodes.template, trainer.personal)
         self._clock = self.nodes.step_clock
@@ -383,12 +376,18 @@ class _Run:
         stop_delay = int(trainer.merge or trainer.eval_samples is not None)  # these must know the last step in advance
         self._training = Training(self.nodes, self.evaluator, trainer.total(self.epoch_length), stop_delay)
         self._targets = TargetStopper(trainer.until, self.evaluator.modes)
-        self._watch = self._make_watcher(components.watched) if components.watched else None
+        self._watch: MetricWatcher | None = None
+        if metric := components.watched:
+            keeps = {"keeps_model": trainer.keep_best, "keeps_nodes": trainer.keep_nodes}
+            self._watch = MetricWatcher(metric, self.evaluator.modes, trainer.patience, **keeps)
         self._callbacks = self._list_callbacks(train[0])
         self._callbacks_read_rows = trainer.ema is not None or bool(trainer.callbacks)
 
         # When to record
-        self._plan_records()
+        self._evaluation_fields = trainer.list_evaluation_fields()
+        self._extra_fields = select_extra_fields(trainer.frequencies)
+        self._log_periods = {trainer.frequencies[name] for name in trainer.frequencies.keys() - self._evaluation_fields}
+        self._evaluation_period = trainer.evaluation_length(self.epoch_length) or 0  # 0: never on the way
         self.snapshots = trainer.snapshots(world.nodes, self.epoch_length)
         self.evaluator.watch_drift(self.mix, trainer.frequencies.get("drift"), self.total)
         has_targets = components.run.has_targets or self._targets.has_targets
@@ -409,29 +408,6 @@ class _Run:
         self.train_seconds = 0.0
         self.eval_seconds = 0.0
 
-    def _make_watcher(self, metric: str) -> MetricWatcher:
-        trainer = self.trainer
-        return MetricWatcher(
-            metric,
-            self.evaluator.modes,
-            trainer.patience,
-            keeps_model=trainer.keep_best,
-            keeps_nodes=trainer.keep_nodes,
-        )
-
-    def _plan_records(self) -> None:
-        trainer = self.trainer
-        self._evaluation_fields = trainer.list_evaluation_fields()
-        self._extra_fields = select_extra_fields(trainer.frequencies)
-        self._log_periods = {trainer.frequencies[name] for name in trainer.frequencies.keys() - self._evaluation_fields}
-        self._evaluation_period = trainer.evaluation_length(self.epoch_length) or 0  # 0: never on the way
-
-    def _may_defer_updates(self) -> bool:
-        """Mixed state, drift and injected faults use the rows without a call to `catch_up`."""
-        trainer = self.trainer
-        reads_rows = trainer.mixes_state or "drift" in trainer.frequencies or self.components.run.faults
-        return trainer.is_light and not reads_rows
-
     def _list_callbacks(self, inputs: Values) -> list[Callback]:
         trainer, components = self.trainer, self.components
         callbacks = [
@@ -439,7 +415,7 @@ class _Run:
             SchedulerStepper(self.epoch_length if get_schedule_unit(components.run) == "epoch" else 1),
             AdapterError() if AdapterError.applies_to(self.nodes) else None,
             *trainer.callbacks,
-            LastExchange(FinalMerge(self.mix, inputs, components.shards), self.mix) if trainer.merge else None,
+            FinalMerge(self.mix, inputs, components.shards) if trainer.merge else None,
             self._watch,
             self._targets,
             None if trainer.tol is None else ToleranceStopper(trainer.tol),
@@ -551,7 +527,8 @@ class _Run:
         repeats = self._round_ends.owes_evaluation and not self._clock.is_within_round
         if step < self._next_record and step < self._clock.total and not repeats:
             return
-        self._next_record = self._find_next_record(step)
+        periods = *self._log_periods, self._evaluation_period, self.snapshots.every, self.snapshots.evaluations
+        self._next_record = min(find_next_due(step, period) for period in periods)
         logs = self._is_log_step(step)
         evaluates = repeats or self._is_eval_step(step)
         has_snapshot = self.snapshots.due(step)
@@ -576,11 +553,6 @@ class _Run:
             elif has_snapshot:
                 self._write_snapshot(state, {})
         self._traffic.record_bytes += self._meter.over_network["monitoring"] - sent_before
-
-    def _find_next_record(self, step: int) -> int:
-        """The next step at which a period ends; the last step of the run has records too."""
-        periods = *self._log_periods, self._evaluation_period, self.snapshots.every, self.snapshots.evaluations
-        return min(find_next_due(step, period) for period in periods)
 
     def _may_record(self, step: int) -> bool:
         """Whether a step, which is the next one, has a record with its loss."""
@@ -735,7 +707,7 @@ class _Run:
         """The state between two rounds that is identical on every process, and the recorder's files on rank 0."""
         self.mix.catch_up()
         used = self._runner.list_used_operations()
-        return {
+        state: dict[str, Any] = {
             "real_traffic": self._traffic.sum_over_ranks(),
             "nodes": self.nodes.state_dict(),
             "mix": self.mix.state_dict(),
@@ -749,23 +721,21 @@ class _Run:
             "diverged": self.origin,
             "start_loss": self.start_loss,
             "start": self._targets.start,
-            **({} if self._watch is None else {"watch": self._watch.state_dict()}),
-            **({"callbacks": self._callback_state()} if self.trainer.callbacks else {}),
-            "train_seconds": self.train_seconds + read_synced_clock(self.nodes.world.device) - self.evaluated_at,
-            "eval_seconds": self.eval_seconds,
         }
-
-    def _callback_state(self) -> Tree:
-        """The states of the user's callbacks, and the step at which one has asked to stop."""
-        stop = self.total if self.total < self.trainer.total(self.epoch_length) else None
-        return {"states": [callback.state_dict() for callback in self.trainer.callbacks], "stop": stop}
+        if self._watch is not None:
+            state["watch"] = self._watch.state_dict()
+        if self.trainer.callbacks:
+            stop = self.total if self.total < self.trainer.total(self.epoch_length) else None  # a callback has asked
+            state["callbacks"] = {"states": [each.state_dict() for each in self.trainer.callbacks], "stop": stop}
+        train_seconds = self.train_seconds + read_synced_clock(self.nodes.world.device) - self.evaluated_at
+        return state | {"train_seconds": train_seconds, "eval_seconds": self.eval_seconds}
 
     def load_state_dict(self, shared: Tree, nodes: list[Tree]) -> None:
         """Restores a state returned by :meth:`state_dict`, with the states of the hosted nodes."""
         self.nodes.load_state_dict(shared["nodes"], nodes)
         self.mix.load_state_dict(shared["mix"])
         self._runner.state.load_state_dict(shared.get("strategy", {}))
-        self._runner.load_used_operations(shared.get("used"))
+        self._runner.used_earlier = shared.get("used")
         self._clock.load_stepping(shared.get("observer", {}))
         self._clock.closing_steps = shared.get("closing_steps", self._clock.closing_steps)
         if self._watch is not None:

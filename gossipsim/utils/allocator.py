@@ -26,9 +26,8 @@ def keep_freed_memory() -> None:
     m_trim_threshold, m_mmap_threshold, max_kept_bytes = -1, -3, (1 << 31) - 1
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None) if sys.platform == "linux" else None
     if mallopt is not None:
-        any(
-            mallopt(m_mmap_threshold, threshold) for threshold in (1 << 30, 32 << 20)
-        )  # old versions accept only the second
+        if not mallopt(m_mmap_threshold, 1 << 30):
+            mallopt(m_mmap_threshold, 32 << 20)  # the most that old versions accept
         mallopt(m_trim_threshold, max_kept_bytes)
 
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import hashlib
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import lru_cache
@@ -266,6 +266,25 @@ def _seed_gpus(seed: int) -> Iterator[None]:
     finally:
         for gpu_generator, state in zip(generators, states, strict=True):
             gpu_generator.set_state(state)
+
+
+def save_generators() -> Callable[[], None]:
+    """A function that gives the global generators of torch, numpy.random and random their present states."""
+    states = torch.get_rng_state(), np.random.get_state(legacy=False), random.getstate()
+
+    def restore() -> None:
+        torch.set_rng_state(states[0])
+        np.random.set_state(states[1])
+        random.setstate(states[2])
+
+    return restore
+
+
+def list_global_generators(device: torch.device) -> list[torch.Generator]:
+    """The global generators of torch that code on a device draws from."""
+    if device.type == "cuda":
+        return [torch.default_generator, torch.cuda.default_generators[device.index]]
+    return [torch.default_generator]
 
 
 def get_seeded_node() -> int | None:

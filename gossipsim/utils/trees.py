@@ -13,7 +13,7 @@ import functools
 import json
 import math
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -43,6 +43,11 @@ def is_tree(value: object) -> bool:
     except Unsaveable:
         return False
     return True
+
+
+def clone_tensors(entries: Mapping[str, Any]) -> dict[str, Any]:
+    """A copy of a flat dict with copies of its tensors. Other values stay the same objects."""
+    return {name: value.clone() if isinstance(value, torch.Tensor) else value for name, value in entries.items()}
 
 
 def flatten_tree(tree: Tree) -> tuple[str, list[Numbers]]:
@@ -92,12 +97,7 @@ def unflatten_tree(skeleton: str, row: torch.Tensor, device: torch.device) -> Tr
 
 
 _SCALAR_DTYPES = {"float": torch.float64, "int": torch.int64}
-
-
-@functools.lru_cache(maxsize=256)
-def _parse_skeleton(skeleton: str) -> list[Any]:
-    parsed: list[Any] = json.loads(skeleton)
-    return parsed
+_parse_skeleton = functools.lru_cache(maxsize=256)(json.loads)
 
 
 def _build_skeleton(tree: Tree, numbers: list[Numbers], path: tuple[int | str, ...]) -> list[Any]:  # noqa: PLR0911  one per kind
@@ -154,8 +154,10 @@ class PackedTrees:
         width = max((sum(tensor.nbytes for tensor in numbers) for _, numbers in flat), default=0)
         rows = torch.zeros(len(flat), width, dtype=torch.uint8)
         for row, (_, numbers) in zip(rows.numpy(), flat, strict=True):
-            for span, values in zip(_iter_slices(numbers), numbers, strict=True):
-                row[span] = _view_bytes(values)
+            offset = 0
+            for values in numbers:
+                row[offset : offset + values.nbytes] = _view_bytes(values)
+                offset += values.nbytes
         return cls(list(index_by_skeleton), torch.tensor(indices, dtype=torch.int64).reshape(-1, 1), rows)
 
     def trees(self, device: torch.device = CPU) -> list[Tree]:
@@ -171,11 +173,3 @@ def _view_bytes(values: Numbers) -> NDArray[np.uint8]:
         return np.frombuffer(values.tobytes(), np.uint8)
     flat = values.cpu().contiguous().reshape(-1)
     return flat.as_strided(flat.shape, (1,)).view(torch.uint8).numpy()  # a single number can have any stride
-
-
-def _iter_slices(numbers: Sequence[Numbers]) -> Iterator[slice]:
-    """The slice of a row that holds each tensor."""
-    offset = 0
-    for values in numbers:
-        yield slice(offset, offset + values.nbytes)
-        offset += values.nbytes

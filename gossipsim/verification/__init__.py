@@ -4,8 +4,7 @@ thresholds   gates in a configuration (`gates`, :class:`gossipsim.config.Gate`),
 theory       compares built-in strategies and graphs with theory, for `gossipsim check` without a file
 claims       compares results with published values (`claims`, :class:`gossipsim.config.Claim`)
 papers       runs the experiments of papers, for `gossipsim reproduce`, and draws their figures
-findings     shows the outcome of claims in the terminal and as JSON
-papers_page  stores the outcome of claims and writes their page, for `gossipsim reproduce --output`
+findings     shows the outcome of claims in the terminal, as JSON, and on the page of `gossipsim reproduce --output`
 """
 
 from __future__ import annotations

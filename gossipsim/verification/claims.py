@@ -9,7 +9,7 @@ seed, the value is taken as exact. A claim whose verdict changes with the seeds 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any, Literal, NamedTuple
@@ -17,8 +17,10 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from gossipsim.config import Claim
-from gossipsim.results import RESULT_STATES, Results, Run, compare, get_metric_value, is_number, run_matches, summarize
+from gossipsim.results import RESULT_STATES, Results, Run, get_metric_value, is_number, summarize
+from gossipsim.results.cells import run_matches_all
 from gossipsim.results.selection import read_metric
+from gossipsim.results.statistics import compare_values, compute_t_quantile
 from gossipsim.results.within_round import select_for_axis
 from gossipsim.verification.thresholds import explain_missing_value
 
@@ -65,19 +67,6 @@ class MissingMeasurement(Exception):
     """The results lack the values that a claim needs; see the message."""
 
 
-@dataclass(frozen=True)
-class _SeedValues:
-    """The value of each seed of a cell, for :func:`gossipsim.results.compare`."""
-
-    by_seed: Mapping[int, float]
-
-    def values(self, metric: str) -> Mapping[int, float]:
-        return self.by_seed
-
-    def mean(self) -> Estimate:
-        return _estimate_mean(list(self.by_seed.values()))
-
-
 def evaluate_claims(results: Results, claims: Sequence[Claim]) -> list[Finding]:
     """Evaluates each claim. A claim fails if its runs are missing, or have no such value."""
     return [_evaluate_claim(results, claim) for claim in claims]
@@ -96,8 +85,11 @@ def _evaluate_claim(results: Results, claim: Claim) -> Finding:
     try:
         if claim.kind == "ordering":
             return _evaluate_ordering(results, claim)
-        measures = {"value": _measure_value, "ratio": _measure_ratio, "slope": _measure_slope, "bound": _measure_growth}
-        estimate = measures[claim.kind](results, claim)
+        if claim.kind == "value":
+            estimate = _estimate_mean(_select_cell(results, claim, {}).values())
+        else:
+            measures = {"ratio": _measure_ratio, "slope": _measure_slope, "bound": _measure_growth}
+            estimate = measures[claim.kind](results, claim)
     except MissingMeasurement as missing:
         return Finding(claim, FAIL, reason=str(missing))
     if claim.kind == "bound":
@@ -116,10 +108,6 @@ def _compare_interval(estimate: Estimate, low: float, high: float) -> Verdict:
     return FAIL if estimate.high < low - margin or estimate.low > high + margin else UNCERTAIN
 
 
-def _measure_value(results: Results, claim: Claim) -> Estimate:
-    return _select_cell(results, claim, {}).mean()
-
-
 def _evaluate_ordering(results: Results, claim: Claim) -> Finding:
     """Compares each cell with the next one. The worst verdict counts."""
     cells = [_select_cell(results, claim, where) for where in claim.cells]
@@ -127,30 +115,25 @@ def _evaluate_ordering(results: Results, claim: Claim) -> Finding:
     smallest = math.ulp(0.0)  # equal values are not ordered
     verdicts = [_compare_interval(step, smallest, math.inf) for step in steps]
     worst = max(verdicts, key=(PASS, UNCERTAIN, FAIL).index)
-    return Finding(claim, worst, tuple(cell.mean() for cell in cells))
+    return Finding(claim, worst, tuple(_estimate_mean(cell.values()) for cell in cells))
 
 
 def _measure_ratio(results: Results, claim: Claim) -> Estimate:
     """Computed from the difference of the logarithms, paired by seed."""
     cells = [_select_cell(results, claim, where) for where in claim.cells]
-    if any(value <= 0 for cell in cells for value in cell.by_seed.values()):
+    if any(value <= 0 for cell in cells for value in cell.values()):
         raise MissingMeasurement(f"a ratio needs {claim.metric} above 0")
-    first, second = (_SeedValues({seed: math.log(value) for seed, value in cell.by_seed.items()}) for cell in cells)
+    first, second = ({seed: math.log(value) for seed, value in cell.items()} for cell in cells)
     log_ratio = _estimate_difference(first, second)
     return Estimate(*map(math.exp, log_ratio))
 
 
-def _estimate_difference(a: _SeedValues, b: _SeedValues) -> Estimate:
-    comparison = compare(a, b, "")
+def _estimate_difference(a: Mapping[int, float], b: Mapping[int, float]) -> Estimate:
+    comparison = compare_values(a, b)
     if comparison is None:
         raise MissingMeasurement("a value is not finite")
     ends = (comparison.difference if end is None else end for end in (comparison.low, comparison.high))
     return Estimate(comparison.difference, *ends)
-
-
-def _measure_slope(results: Results, claim: Claim) -> Estimate:
-    """Least-squares fit through the points of all runs."""
-    return _fit_slope(collect_points(results, claim), claim)
 
 
 def _measure_growth(results: Results, claim: Claim) -> Estimate:
@@ -160,7 +143,7 @@ def _measure_growth(results: Results, claim: Claim) -> Estimate:
         raise MissingMeasurement(explain_missing_value(incomplete[0], claim.metric))
     by_seed = [[run for run in runs if run.seed == seed] for seed in sorted({run.seed for run in runs})]
     points = [[point for run in group for point in _iter_run_points(results, run, claim)] for group in by_seed]
-    return Estimate(*map(math.exp, _estimate_mean([_compute_log_growth(each, claim) for each in points])))
+    return Estimate(*map(math.exp, _estimate_mean([_compute_log_growth(of_seed, claim) for of_seed in points])))
 
 
 def _compute_log_growth(points: Sequence[tuple[float, float]], claim: Claim) -> float:
@@ -176,32 +159,20 @@ def _compute_log_growth(points: Sequence[tuple[float, float]], claim: Claim) -> 
     return math.log(late) - math.log(early)
 
 
-def collect_points(results: Results, claim: Claim) -> list[tuple[float, float]]:
-    """The points (over, metric) for the fit of a slope. Points that are invalid on logarithmic axes are left out.
-
-    Raises:
-        Unmeasured: if a run has no value.
-    """
+def _measure_slope(results: Results, claim: Claim) -> Estimate:
+    """Least-squares fit through the points of all runs, without those that are invalid on logarithmic axes."""
     points = [point for run in _select_runs(results, claim, {}) for point in _iter_run_points(results, run, claim)]
     min_x = 0.0 if claim.axes == "log-log" else -math.inf
-    return [(x, y) for x, y in points if min_x < x < math.inf and 0 < y < math.inf]
-
-
-def _fit_slope(points: Sequence[tuple[float, float]], claim: Claim) -> Estimate:
-    """The slope through points (x, y) on the claim's axes, with its 95% confidence interval."""
-    x, y = np.array(points, dtype=float).reshape(-1, 2).T
+    valid = [(x, y) for x, y in points if min_x < x < math.inf and 0 < y < math.inf]
+    x, y = np.array(valid, dtype=float).reshape(-1, 2).T
     if len(np.unique(x)) < 2:
         raise MissingMeasurement(f"a slope over {claim.over} requires at least two points")
     x, y = np.log(x) if claim.axes == "log-log" else x, np.log(y)
     slope, intercept = np.polyfit(x, y, 1)
     if len(x) < 3:
         return Estimate(float(slope), float(slope), float(slope))
-    from scipy import special
-
-    error = math.sqrt(
-        float(np.square(y - slope * x - intercept).sum()) / (len(x) - 2) / float(np.square(x - x.mean()).sum())
-    )
-    half_width = float(special.stdtrit(len(x) - 2, 0.975)) * error
+    residual_variance = float(np.square(y - slope * x - intercept).sum()) / (len(x) - 2)
+    half_width = compute_t_quantile(len(x) - 2) * math.sqrt(residual_variance / float(np.square(x - x.mean()).sum()))
     return Estimate(float(slope), float(slope) - half_width, float(slope) + half_width)
 
 
@@ -220,7 +191,7 @@ def _iter_run_points(results: Results, run: Run, claim: Claim) -> Iterator[tuple
             yield float(record[over]), float(value)
 
 
-def _select_cell(results: Results, claim: Claim, where: Mapping[str, Any]) -> _SeedValues:
+def _select_cell(results: Results, claim: Claim, where: Mapping[str, Any]) -> dict[int, float]:
     """The values of the selected cell, by seed."""
     runs = _select_runs(results, claim, where)
     if len({run.seed for run in runs}) < len(runs):
@@ -228,21 +199,17 @@ def _select_cell(results: Results, claim: Claim, where: Mapping[str, Any]) -> _S
         raise MissingMeasurement(
             f"{_format_selection({**claim.where, **where})} matches {len(cells)} cells instead of one: {cells[0]}, ..."
         )
-    return _SeedValues({run.seed: _read_run_value(results, run, claim) for run in runs})
+    return {run.seed: _read_run_value(results, run, claim) for run in runs}
 
 
 def claim_needs_run(claim: Claim, run: Run) -> bool:
     """Whether a claim reads a value of the run."""
-    return any(_matches_selection(run, claim.where | cell) for cell in claim.cells or [{}])
-
-
-def _matches_selection(run: Run, selection: Mapping[str, Any]) -> bool:
-    return all(run_matches(run, key, value) for key, value in selection.items())
+    return any(run_matches_all(run, claim.where | cell) for cell in claim.cells or [{}])
 
 
 def _select_runs(results: Results, claim: Claim, where: Mapping[str, Any]) -> list[Run]:
     selection = claim.where | dict(where)
-    runs = [run for run in results.runs if _matches_selection(run, selection)]
+    runs = [run for run in results.runs if run_matches_all(run, selection)]
     if not runs:
         raise MissingMeasurement(f"no run matches {_format_selection(selection)}")
     return runs
@@ -257,7 +224,7 @@ def _read_run_value(results: Results, run: Run, claim: Claim) -> float:
     return value
 
 
-def _estimate_mean(values: Sequence[float]) -> Estimate:
+def _estimate_mean(values: Iterable[float]) -> Estimate:
     summary = summarize(values)
     assert summary is not None
     half_width = summary.ci95 or 0.0

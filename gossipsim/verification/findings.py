@@ -1,17 +1,35 @@
-"""Shows the outcome of claims: the cells of a row, a table for the terminal, and JSON."""
+"""Shows the outcome of claims: the cells of a row, a table for the terminal, JSON, and a page of Markdown."""
 
 from __future__ import annotations
 
+import json
 import math
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any
 
+from pydantic import TypeAdapter
 from rich.markup import escape
 from rich.table import Table
 
-from gossipsim.config import Claim
-from gossipsim.verification.claims import FAIL, MAX_GROWTH, PASS, Estimate, Finding
-from gossipsim.verification.papers import Reproduction
+from gossipsim.config import Claim, ConfigError
+from gossipsim.execution.environment import describe_machine
+from gossipsim.results.files import write_bytes
+from gossipsim.spec import escape_markdown
+from gossipsim.verification.claims import (
+    FAIL,
+    INCONCLUSIVE,
+    MAX_GROWTH,
+    PASS,
+    UNCERTAIN,
+    Estimate,
+    Finding,
+    Verdict,
+    combine_findings,
+)
+from gossipsim.verification.papers import Reproduction, draw_figures
 
 _STYLES = {PASS: "green", FAIL: "red"}
 
@@ -36,11 +54,7 @@ def build_comparison_table(reproductions: Sequence[Reproduction]) -> Table:
 
 def reproductions_to_json(reproductions: Sequence[Reproduction]) -> list[dict[str, Any]]:
     """One JSON object per claim. `interval` is the 95% confidence interval of `measured`."""
-    return [
-        _finding_to_json(reproduction.name, finding)
-        for reproduction in reproductions
-        for finding in reproduction.findings
-    ]
+    return [_finding_to_json(paper.name, finding) for paper in reproductions for finding in paper.findings]
 
 
 def _finding_to_json(name: str, finding: Finding) -> dict[str, Any]:
@@ -97,3 +111,152 @@ def _format_estimate(estimate: Estimate, digits: int) -> str:
     is_count = all(float(number).is_integer() and abs(number) < 1e6 for number in estimate)
     value, low, high = (f"{number:.{max(digits, 6) if is_count else digits}g}" for number in estimate)
     return value if estimate.high - estimate.low <= 2e-9 * abs(estimate.value) else f"{value} [{low}, {high}]"
+
+
+# The page of `gossipsim reproduce --output`: one table per category of claims, figures, sources and notes.
+#
+# The findings are stored in a folder with the page's name, along with the figures. A call replaces those that it has
+# measured and keeps the others, so long experiments need not run again.
+
+START_MARKER = "<!-- What follows is written by `gossipsim reproduce --output`. -->"
+END_MARKER = "<!-- End of what `gossipsim reproduce --output` writes. -->"
+"""The text above the first marker and below the second is kept."""
+
+HEADINGS = {"number": "Published numbers", "theory": "Theoretical results", "qualitative": "Qualitative checks"}
+
+NOT_RUN = "not run"
+
+
+@dataclass(frozen=True)
+class Row:
+    """A claim, the fields of its :class:`Finding` and the machine that measured it. No `verdicts`: not run."""
+
+    claim: Claim
+    verdicts: tuple[Verdict, ...] = ()
+    measured: tuple[Estimate, ...] = ()
+    reason: str = ""
+    machine: str = ""
+
+    @property
+    def finding(self) -> Finding | None:
+        findings = [Finding(self.claim, verdict, self.measured, self.reason) for verdict in self.verdicts]
+        return combine_findings(findings) if findings else None
+
+
+@dataclass(frozen=True)
+class Entry:
+    """The rows of an experiment, and the names of its figures."""
+
+    rows: list[Row]
+    figures: list[str] = field(default_factory=list)
+
+
+_STORE = TypeAdapter(dict[str, Entry])
+
+
+class Page:
+    """A Markdown page with its stored findings.
+
+    Raises:
+        ConfigError: The file of stored findings is damaged.
+    """
+
+    def __init__(self, file: Path) -> None:
+        self.file, self._store = file, file.parent / file.stem / "findings.json"
+        self.entries: dict[str, Entry] = {}
+        if self._store.is_file():
+            try:
+                self.entries = _STORE.validate_python(json.loads(self._store.read_bytes()))
+            except ValueError:
+                raise ConfigError([f"{self._store}: cannot read the stored findings; restore or remove it"]) from None
+
+    def update(self, reproduction: Reproduction) -> None:
+        """Stores the findings of an experiment and writes the page."""
+        machine = describe_machine()
+        hardware = f"{machine['processor']}, torch {machine['packages']['torch']}"
+        stored = self.entries.get(reproduction.name, Entry([]))
+        measured = [
+            Row(finding.claim, finding.verdicts or (finding.verdict,), finding.measured, finding.reason, hardware)
+            for finding in reproduction.findings
+        ]
+        is_complete = len(reproduction.findings) == len(reproduction.claims)
+        self.entries[reproduction.name] = Entry(
+            [_find_row(claim, [*measured, *stored.rows]) for claim in reproduction.claims],
+            draw_figures(reproduction, self._store.parent) if is_complete else stored.figures,
+        )
+        self.entries = dict(sorted(self.entries.items()))
+        document = _STORE.dump_python(self.entries, exclude_defaults=True)
+        write_bytes(self._store, (json.dumps(document, indent=1, ensure_ascii=False) + "\n").encode())
+        text = self.file.read_text("utf-8") if self.file.is_file() else ""
+        above, below = text.partition(START_MARKER)[0], text.partition(END_MARKER)[2] or "\n"
+        write_bytes(self.file, f"{above}{START_MARKER}\n\n{self.render()}\n{END_MARKER}{below}".encode())
+
+    def render(self) -> str:
+        """The text between the markers."""
+        rows = [row for entry in self.entries.values() for row in entry.rows]
+        by_category = {name: [row for row in rows if row.claim.category == key] for key, name in HEADINGS.items()}
+        by_category = {name: members for name, members in by_category.items() if members}
+        lines = _format_header("claims", "measured", "sources", PASS, UNCERTAIN, INCONCLUSIVE, FAIL, NOT_RUN)
+        lines += [_format_counts(name, members) for name, members in by_category.items()]
+        for name, members in by_category.items():
+            lines += ["", f"## {name}", "", *_iter_table_lines(members)]
+        if images := list(self._iter_images()):
+            lines += ["", "## Figures", *images]
+        machines = "; ".join(sorted({row.machine for row in rows} - {""}))
+        return "\n".join(
+            [*lines, "", "## Sources and notes", "", f"Measured on {machines}.", "", *self._iter_notes(), ""]
+        )
+
+    def _iter_images(self) -> Iterator[str]:
+        for name, entry in self.entries.items():
+            if entry.figures:
+                yield f"\n**{escape_markdown(format_paper(entry.rows[0].claim))}**"
+            yield from (f"\n![{name}: measured and published]({self.file.stem}/{file})" for file in entry.figures)
+
+    def _iter_notes(self) -> Iterator[str]:
+        for name, entry in self.entries.items():
+            previous = None
+            for claim in (row.claim for row in entry.rows):
+                if claim.source is not None and claim.source != previous:
+                    yield f"- `{name}`, {escape_markdown(format_paper(claim))}: {claim.source.read_in}"
+                if claim.note:
+                    yield f"    - {escape_markdown(claim.statement)}: {claim.note}"
+                previous = claim.source
+
+
+def _find_row(claim: Claim, candidates: Sequence[Row]) -> Row:
+    """The claim with the first finding that has measured it. A finding is dropped if its claim was changed."""
+    remarks = {"source", "category", "note", "known_failure", "seed_dependent", "slow", "long"}
+    for row in candidates:
+        if row.claim.model_dump(exclude=remarks) == claim.model_dump(exclude=remarks):
+            return replace(row, claim=claim)
+    return Row(claim)
+
+
+def _format_header(*columns: str) -> list[str]:
+    return [f"| {' | '.join(columns)} |", f"|{' --- |' * len(columns)}"]
+
+
+def _format_counts(heading: str, rows: Sequence[Row]) -> str:
+    findings = [row.finding for row in rows if row.finding is not None]
+    verdicts = Counter(finding.verdict for finding in findings)
+    counts = [len(findings), len({format_paper(finding.claim) for finding in findings})]
+    counts += [*(verdicts[verdict] for verdict in (PASS, UNCERTAIN, INCONCLUSIVE, FAIL)), len(rows) - len(findings)]
+    return f"| [{heading}](#{heading.lower().replace(' ', '-')}) | {' | '.join(map(str, counts))} |"
+
+
+def _iter_table_lines(rows: Sequence[Row]) -> Iterator[str]:
+    yield from _format_header("paper", "claim", "published", "measured", "passes", "verdict")
+    previous = ""
+    for row in rows:
+        claim, finding, paper = row.claim, row.finding, _link_paper(row.claim)
+        outcome = (format_measured(finding), format_passes(finding), finding.verdict) if finding else ("", "", NOT_RUN)
+        cells = map(escape_markdown, (claim.statement, format_published(claim), *outcome))
+        yield f"| {'' if paper == previous else paper} | {' | '.join(cells)} |"
+        previous = paper
+
+
+def _link_paper(claim: Claim) -> str:
+    assert claim.source is not None
+    paper = escape_markdown(format_paper(claim))
+    return f"[{paper}](https://arxiv.org/abs/{claim.source.arxiv})" if claim.source.arxiv else paper

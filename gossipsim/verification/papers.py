@@ -21,6 +21,7 @@ from gossipsim.report.figures.lines import MAX_LEGEND_LENGTH
 from gossipsim.results import Results, Run, is_number
 from gossipsim.spec import locate
 from gossipsim.spec.signature import read_accepted_params
+from gossipsim.utils.containers import group_by
 from gossipsim.verification.claims import FAIL, Finding, claim_needs_run, combine_findings, evaluate_claims
 
 PAPERS_FOLDER = "papers"
@@ -93,9 +94,8 @@ def reproduce(
     repetitions = [evaluate_claims(results, claims)]
     for repetition in range(1, repeats + 1):
         shifted = _shift_seeds(options, plan, repetition * SEED_STRIDE)
-        repetitions.append(
-            evaluate_claims(_run_for_claims(shifted, make_plan(shifted), claims, is_partial=True), claims)
-        )
+        repeated = _run_for_claims(shifted, make_plan(shifted), claims, is_partial=True)
+        repetitions.append(evaluate_claims(repeated, claims))
     findings = [combine_findings(of_claim) for of_claim in zip(*repetitions, strict=True)]
     folder, with_figures = results.directory / "plots", not (quick or is_partial) and results.directory != Path()
     files = [folder / name for name in write_figures(plan.name, results, plan.figures, folder)] if with_figures else []
@@ -188,74 +188,64 @@ def draw_figures(reproduction: Reproduction, folder: Path) -> list[str]:
 
 def _build_claim_figures(reproduction: Reproduction) -> Iterator[Figure]:
     """Figures of the claims: slopes with the published ones, or else values over the number that selects them."""
-    measured = [finding for finding in reproduction.findings if finding.measured]
-    if slopes := [finding for finding in measured if finding.claim.kind in ("slope", "bound")]:
+    measured = [finding.claim for finding in reproduction.findings if finding.measured]
+    if slopes := [claim for claim in measured if claim.kind in ("slope", "bound")]:
         yield _build_slope_figure(reproduction.name, slopes)
-    elif values := [
-        finding for finding in measured if _find_swept_number(finding) and (finding.claim.published or 0) > 0
-    ]:
+    elif values := [claim for claim in measured if _find_swept_number(claim) and (claim.published or 0) > 0]:
         yield from _build_value_figures(reproduction.name, values)
 
 
-def _build_slope_figure(name: str, findings: Sequence[Finding]) -> Figure:
-    first = findings[0].claim
-    similar = [
-        finding.claim
-        for finding in findings
-        if (finding.claim.metric, finding.claim.over) == (first.metric, first.over)
-    ]
-    names = {id(claim): _format_line_label(claim, "") for claim in similar}
+def _build_slope_figure(name: str, claims: Sequence[Claim]) -> Figure:
+    first = claims[0]
+    similar = [claim for claim in claims if (claim.metric, claim.over) == (first.metric, first.over)]
+    lines = []
+    references = []
+    for claim in similar:
+        line = _format_line_label(claim, "")
+        label = f"published: slope {claim.published:g}".replace("-", "−")
+        lines.append(Line(where=claim.where, name=line))
+        references.append(Reference(slope=claim.published or 0.0, through=line, name=label))
     return Figure(
         name=shorten_name(name),
         metric=first.metric,
         over=first.over or "",
-        lines=[Line(where=claim.where, name=names[id(claim)]) for claim in similar],
+        lines=lines,
         x=Axis(scale="log" if first.axes == "log-log" else "linear"),
         y=Axis(scale="log"),
-        references=[
-            Reference(slope=claim.published or 0.0, through=names[id(claim)], name=_format_slope_label(claim))
-            for claim in similar
-        ],
+        references=references,
     )
 
 
-def _build_value_figures(name: str, findings: Sequence[Finding]) -> Iterator[Figure]:
+def _build_value_figures(name: str, claims: Sequence[Claim]) -> Iterator[Figure]:
     """Measured and published values of a metric."""
-    first = findings[0]
+    first = claims[0]
     over = _find_swept_number(first) or ""
-    lines: dict[str, list[Finding]] = {}
-    for finding in findings:
-        if finding.claim.metric == first.claim.metric and is_number(finding.claim.where.get(over)):
-            lines.setdefault(_format_line_label(finding.claim, over), []).append(finding)
+    similar = [claim for claim in claims if claim.metric == first.metric and is_number(claim.where.get(over))]
+    lines = group_by(similar, lambda claim: _format_line_label(claim, over))
     lines = {line: group for line, group in lines.items() if len(group) > 1}
     if lines:
         yield Figure(
             name=shorten_name(name),
-            metric=first.claim.metric,
+            metric=first.metric,
             over=over,
             lines=[
-                Line(where={path: value for path, value in group[0].claim.where.items() if path != over}, name=line)
+                Line(where={path: value for path, value in group[0].where.items() if path != over}, name=line)
                 for line, group in lines.items()
             ],
             published={
-                line: [[float(finding.claim.where[over]), finding.claim.published or 0.0] for finding in group]
+                line: [[float(claim.where[over]), claim.published or 0.0] for claim in group]
                 for line, group in lines.items()
             },
         )
 
 
-def _format_slope_label(claim: Claim) -> str:
-    return f"published: slope {claim.published:g}".replace("-", "−")
-
-
 def _format_line_label(claim: Claim, over: str) -> str:
     """Label of a line: the selection of the claim, without the number on the x axis."""
-    return shorten_name(
-        ", ".join(str(value) for path, value in claim.where.items() if path != over) or "measured", MAX_LEGEND_LENGTH
-    )
+    selection = ", ".join(str(value) for path, value in claim.where.items() if path != over)
+    return shorten_name(selection or "measured", MAX_LEGEND_LENGTH)
 
 
-def _find_swept_number(finding: Finding) -> str | None:
+def _find_swept_number(claim: Claim) -> str | None:
     """The first swept number in the selection of a claim about a value."""
-    numbers = (path for path, value in finding.claim.where.items() if is_number(value))
-    return next(numbers, None) if finding.claim.kind == "value" else None
+    numbers = (path for path, value in claim.where.items() if is_number(value))
+    return next(numbers, None) if claim.kind == "value" else None

@@ -89,9 +89,8 @@ def check_theory(console: Console, strategies: Sequence[Spec], *, shared: bool, 
     if with_laws:
         for subject in subjects:
             name = format_spec(normalize_spec(subject.spec))
-            outcomes += _print_outcomes(console, name, check_strategy(subject)) + _print_outcomes(
-                console, name, check_laws(subject)
-            )
+            outcomes += _print_outcomes(console, name, check_strategy(subject))
+            outcomes += _print_outcomes(console, name, check_laws(subject))
     else:
         outcomes += _print_in_parallel(console, strategies)
     if shared:  # last, as a process should not fork after a backward pass
@@ -121,10 +120,8 @@ def _print_in_parallel(console: Console, strategies: Sequence[Spec]) -> list[Out
         for _, child_end in pipes:
             child_end.close()
         for index, spec in enumerate(strategies):
-            outcomes = json.loads(pipes[index % workers][0].recv_bytes())
-            printed += _print_outcomes(
-                console, format_spec(normalize_spec(spec)), [Outcome(**fields) for fields in outcomes]
-            )
+            outcomes = [Outcome(**fields) for fields in json.loads(pipes[index % workers][0].recv_bytes())]
+            printed += _print_outcomes(console, format_spec(normalize_spec(spec)), outcomes)
     return printed
 
 
@@ -234,10 +231,8 @@ def check_oracles() -> Iterator[Outcome]:
     """
     for name, predicted in (("LocalThenGossip", 0.0), ("GradientTracking", 1.0)):
         subject = Subject(f"gossipsim.strategies.{name}", "gossipsim.network.complete", Claims())
-        rows = testing.trajectory(
-            _build_parts(subject, _OUTLIER_TASK, init=1.5, optimizer=_MUON, model="Matrix"), ROUNDS
-        )
-        measured = float(np.mean(rows[-10:]))
+        parts = _build_parts(subject, _OUTLIER_TASK, init=1.5, optimizer=_MUON, model="Matrix")
+        measured = float(np.mean(testing.trajectory(parts, ROUNDS)[-10:]))
         gate = f"Muon with {name}, complete graph"
         yield Outcome(abs(measured - predicted) <= 0.1, gate, f"{predicted:g} +- 0.1", f"{measured:.3f}")
 
@@ -246,11 +241,14 @@ def check_strategy(subject: Subject) -> Iterator[Outcome]:
     """Checks the `Claims` of a strategy."""
     gradient_gates = (_check_rate, _check_stability, _check_bias)
     gates = {
-        None: (_check_one_node, *gradient_gates, _check_oracle_bias),
+        None: (*gradient_gates, _check_oracle_bias),
         "gradient": gradient_gates,
         "prox": (*gradient_gates, _check_projected_bias),
         "lmo": (_check_oracle_bias,),
     }
+    if subject.claims.oracle is None:
+        config = _build_config(subject, _HETEROGENEOUS_TASK, steps=12)
+        yield _check_law("one node is a plain PyTorch loop", partial(testing.degenerate, config))
     for gate in gates[subject.claims.oracle]:
         yield from gate(subject)
 
@@ -272,11 +270,6 @@ def _check_law(name: str, law: Callable[[], object]) -> Outcome:
     return Outcome(True, f"law: {name}", "holds", "holds")
 
 
-def _check_one_node(subject: Subject) -> Iterator[Outcome]:
-    config = _build_config(subject, _HETEROGENEOUS_TASK, steps=12)
-    yield _check_law("one node is a plain PyTorch loop", lambda: testing.degenerate(config))
-
-
 def _check_rate(subject: Subject) -> Iterator[Outcome]:
     """Rate of convergence if all f_i are equal: each eigenspace of W follows the characteristic polynomial."""
     a = 0.3
@@ -295,9 +288,8 @@ def _check_rate(subject: Subject) -> Iterator[Outcome]:
     residual = 0.0
     for w, v in zip(eigenvalues, vectors.T, strict=True):
         signal = np.einsum("n,tnd->t", v, rows[:30])
-        residual = max(
-            residual, float(np.abs(np.convolve(signal, subject.claims.characteristic(w, a), mode="valid")).max())
-        )
+        errors = np.convolve(signal, subject.claims.characteristic(w, a), mode="valid")
+        residual = max(residual, float(np.abs(errors).max()))
     yield Outcome(residual < 1e-12, "its recursion in every eigenspace of W", "error <= 1e-12", f"{residual:.1e}")
 
 
@@ -314,24 +306,26 @@ def _check_stability(subject: Subject) -> Iterator[Outcome]:
 
 def _check_bias(subject: Subject) -> Iterator[Outcome]:
     """Distance from the optimum if the nodes' functions and curvatures differ."""
-    optimum = _get_optimum(parts := _build_parts(subject, _HETEROGENEOUS_TASK, lr=0.18))
-    distance = float(np.abs(testing.trajectory(parts, 5 * ROUNDS // 2)[-1] - optimum).max())
+    parts = _build_parts(subject, _HETEROGENEOUS_TASK, lr=0.18)
+    optimum = parts.optimum()
+    assert optimum is not None
+    assert optimum.x is not None
+    distance = float(np.abs(testing.trajectory(parts, 5 * ROUNDS // 2)[-1] - optimum.x.numpy()).max())
     yield _evaluate_distance("distance from the optimum, SGD", subject.claims.exact, distance, exact=1e-8, biased=1e-3)
 
 
 def _check_oracle_bias(subject: Subject) -> Iterator[Outcome]:
     """Distance of Frank-Wolfe from the mean 1, for (x - c_i)^2/2 with c = 0, 0, 0, 4, whose median is 0."""
+    gate = "distance from the mean, Frank-Wolfe"
     parts = _build_parts(subject, _OUTLIER_TASK, optimizer=_FRANK_WOLFE)
     rounds = 4 * ROUNDS if subject.claims.oracle == "lmo" else ROUNDS  # penalty methods converge like 1/sqrt(t)
     try:
         rows = testing.trajectory(parts, rounds)[-1]
     except ValueError as error:
-        yield Outcome(None, "distance from the mean, Frank-Wolfe", "-", f"not possible: {error}"[:60])
+        yield Outcome(None, gate, "-", f"not possible: {error}"[:60])
         return
     distance = abs(float(rows.mean()) - 1)
-    yield _evaluate_distance(
-        "distance from the mean, Frank-Wolfe", subject.claims.exact_lmo, distance, exact=0.1, biased=0.5
-    )
+    yield _evaluate_distance(gate, subject.claims.exact_lmo, distance, exact=0.1, biased=0.5)
 
 
 def _check_projected_bias(subject: Subject) -> Iterator[Outcome]:
@@ -392,14 +386,6 @@ def _compute_eigenpairs(subject: Subject) -> tuple[list[float], Array]:
     """Eigenvalues of W, and its eigenvectors as columns."""
     values, vectors = np.linalg.eigh(_build_parts(subject).network.matrix(0).toarray())
     return [float(value) for value in values], vectors
-
-
-def _get_optimum(parts: Parts) -> Array:
-    optimum = parts.optimum()
-    assert optimum is not None
-    assert optimum.x is not None
-    x: Array = optimum.x.numpy()
-    return x
 
 
 def _build_parts(subject: Subject, task: Mapping[str, Any] = _HETEROGENEOUS_TASK, **settings: Any) -> Parts:

@@ -13,7 +13,8 @@ from rich.markup import escape
 from rich.table import Table
 
 from gossipsim.config import Gate
-from gossipsim.results import Results, Run, get_metric_value, run_matches
+from gossipsim.results import Results, Run, get_metric_value
+from gossipsim.results.cells import run_matches_all
 from gossipsim.spec import escape_markdown
 
 _COMPARISONS: dict[str, Callable[[float, Any], bool]] = {
@@ -64,7 +65,7 @@ def evaluate_gates(results: Results, gates: Sequence[Gate]) -> list[Verdict]:
 
 
 def _evaluate_gate(results: Results, gate: Gate) -> Verdict:
-    runs = [run for run in results.runs if all(run_matches(run, key, value) for key, value in gate.where.items())]
+    runs = [run for run in results.runs if run_matches_all(run, gate.where)]
     if not runs:
         return Verdict(gate, 0, None, False, "no run matches")
     values = []

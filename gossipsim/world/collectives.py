@@ -220,10 +220,9 @@ class Collectives:
 
     def _find_ring_neighbors(self, source: int) -> tuple[int | None, int | None]:
         """The ranks before and after this one on the way from `source` around all ranks."""
+        previous = None if self._rank == source else (self._rank - 1) % self._size
         following = (self._rank + 1) % self._size
-        return None if self._rank == source else (
-            self._rank - 1
-        ) % self._size, None if following == source else following
+        return previous, None if following == source else following
 
     def _split_columns(self, vector: Tensor) -> list[slice]:
         """The chunks of a vector. Shared memory and NCCL gain nothing from more than one."""

@@ -117,7 +117,7 @@ class ElasticTeam:
         """
         self._heartbeats.watch(None)
         self._disconnect()
-        outcome: list[_Connection | Exception] = []
+        outcome: list[tuple[int, list[int], object] | Exception] = []
 
         def connect() -> None:
             try:
@@ -131,10 +131,19 @@ class ElasticTeam:
                 thread.join(HEARTBEAT_SECONDS)
         result = outcome[0] if outcome else TimeoutError()
         if isinstance(result, dist.DistError | TimeoutError):
-            raise StoreLost(_NO_STORE, None if cause is None else cause.peer) from result
+            reason = "and the job's store does not answer, so the other ranks cannot agree on who continues"
+            raise StoreLost(reason, None if cause is None else cause.peer) from result
         if isinstance(result, Exception):
             raise result
-        self._enter_generation(*result)
+
+        generation, members, gloo = result
+        timeout = timedelta(seconds=self.timeout)
+        transport = GroupTransport(gloo, members.index(self.rank), len(members), self._device, timeout, names=members)
+        self.transport, self.control = transport, transport.open_control_channel()
+        transport.before_messages = self._heartbeats.hurry
+        self.generation, self.members, self.has_changed = generation, members, False
+        self.post(Progress())
+        self._heartbeats.watch(_Watch(generation, members, self._disconnect))
 
     def post(self, progress: Progress) -> None:
         self._heartbeats.post(self.generation, progress)
@@ -155,8 +164,8 @@ class ElasticTeam:
         self._heartbeats.stop()
         self._disconnect()
 
-    def _connect(self, *, has_timed_out: bool) -> _Connection:
-        """Takes part in forming generations, until this rank is a connected member of one."""
+    def _connect(self, *, has_timed_out: bool) -> tuple[int, list[int], object]:
+        """Takes part in forming generations, until this rank is in one. Returns its number, members and gloo group."""
         silence = self._heartbeats.silence
         while True:
             generation = next(k for k in itertools.count(self.generation + 1) if self._read_members(k) is None)
@@ -166,16 +175,7 @@ class ElasticTeam:
                 store = dist.PrefixStore(str(generation), self._store)  # type: ignore[attr-defined]
                 with suppress(PeerLost):  # a member has failed in the meantime
                     gloo = connect_gloo(store, members.index(self.rank), len(members), timedelta(seconds=silence))
-                    return _Connection(generation, members, gloo)
-
-    def _enter_generation(self, generation: int, members: list[int], gloo: object) -> None:
-        index, timeout = members.index(self.rank), timedelta(seconds=self.timeout)
-        transport = GroupTransport(gloo, index, len(members), self._device, timeout, names=members)
-        self.transport, self.control = transport, transport.open_control_channel()
-        transport.before_messages = self._heartbeats.hurry
-        self.generation, self.members, self.has_changed = generation, members, False
-        self.post(Progress())
-        self._heartbeats.watch(_Watch(generation, members, self._disconnect))
+                    return generation, members, gloo
 
     def _agree_on_members(self, generation: int, patience: float) -> list[int]:
         """Waits until each member of the previous generation has arrived or is silent, for at most `patience` s.
@@ -221,9 +221,6 @@ class ElasticTeam:
             self.transport.disconnect()
 
 
-_NO_STORE = "and the job's store does not answer, so the other ranks cannot agree on who continues"
-
-
 def _open_store(group: Group | None, timeout: float) -> Store:
     """The store of a group. That of the default group has no prefix, so a restarted rank finds the same keys."""
     if (parent := get_group(group)) is None:
@@ -246,23 +243,6 @@ def _connect_store(rank: int, timeout: float) -> Store:
     store = store or dist.TCPStore(host, port, timeout=patience)  # type: ignore[attr-defined]
     store.set_timeout(timedelta(seconds=timeout))
     return store  # type: ignore[no-any-return]
-
-
-def _open_patient_connection(store: Store) -> Store:
-    """A second connection, which outlasts a frozen store. The first one is busy while gloo waits for a rank."""
-    if not hasattr(store, "clone"):  # older versions of torch
-        return store
-    connection = store.clone()
-    connection.set_timeout(timedelta(days=7))
-    return connection
-
-
-class _Connection(NamedTuple):
-    """A generation with its gloo group."""
-
-    generation: int
-    members: list[int]
-    gloo: object
 
 
 class _Watch(NamedTuple):
@@ -299,7 +279,11 @@ class _Heartbeats:
         self._watch: _Watch | None = None
         self._watch_lock, self._wake, self._is_stopped = threading.Lock(), threading.Event(), False
         with store_errors():
-            self._store = _open_patient_connection(store)
+            self._store = store
+            if hasattr(store, "clone"):  # not in older versions of torch
+                # A second connection, which outlasts a frozen store. The first one is busy while gloo waits for a rank.
+                self._store = store.clone()
+                self._store.set_timeout(timedelta(days=7))
             for key in self._keys:
                 store.compare_set(key, "", json.dumps(_Heartbeat()))
         self._thread = threading.Thread(target=self._run, name="gossipsim-heartbeat", daemon=True)

@@ -82,7 +82,11 @@ class GroupTransport:
             return self._post_messages(sends, receives, self._tag)
         if self._nccl is None:
             buffers = [(peer, torch.empty(tensor.shape, dtype=tensor.dtype)) for peer, tensor in receives]
-            return _StagedTransfer(self._post_messages(_copy_to_cpu(sends), buffers, self._tag), receives, buffers)
+            # Each copy waits for the GPU, so a row for several peers is copied only once.
+            keys = [(tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype) for _, tensor in sends]
+            copies = {key: tensor.cpu() for key, (_, tensor) in dict(zip(keys, sends, strict=True)).items()}
+            staged = [(peer, copies[key]) for key, (peer, _) in zip(keys, sends, strict=True)]
+            return _StagedTransfer(self._post_messages(staged, buffers, self._tag), receives, buffers)
         operations = [
             dist.P2POp(operation, tensor, dist.get_global_rank(self._nccl, peer), self._nccl)
             for operation, messages in ((dist.irecv, receives), (dist.isend, sends))
@@ -188,13 +192,6 @@ class _StagedTransfer:
         self.transfer.wait()
         for (_, tensor), (_, buffer) in zip(self.receives, self.buffers, strict=True):
             tensor.copy_(buffer)
-
-
-def _copy_to_cpu(sends: Messages) -> Messages:
-    """The messages on the CPU. Each copy waits for the GPU, so a row for several peers is copied only once."""
-    keys = [(tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype) for _, tensor in sends]
-    copies = {key: tensor.cpu() for key, (_, tensor) in dict(zip(keys, sends, strict=True)).items()}
-    return [(peer, copies[key]) for key, (peer, _) in zip(keys, sends, strict=True)]
 
 
 def run_collective(communicate: Callable[[], T]) -> T:

@@ -102,4 +102,4 @@ def get_hosting(nodes: int | None) -> Hosting:
 
 def _gather_json(value: Any) -> list[Any]:
     with join_torchrun() as (transport, *_):
-        return [json.loads(text) for text in World(transport.size, transport).all_gather_text(json.dumps(value))]
+        return World(transport.size, transport).all_gather_json(value)

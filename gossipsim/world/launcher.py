@@ -98,19 +98,6 @@ class Ranks:
         """Whether all ranks are running."""
         return not self._dead and all(process.is_alive() for process in self._processes)
 
-    def _fork_ranks(self) -> None:
-        """Starts the ranks."""
-        sys.stdout.flush()
-        try:
-            for process, rank_end in zip(self._processes, self._rank_pipes, strict=True):
-                process.start()
-                rank_end.close()
-        except BaseException:  # e.g. too many processes
-            self.stop()
-            raise
-        finally:
-            self._rank_pipes.clear()
-
     def begin(self, job: object) -> None:
         """Gives every rank the same job. Forks the ranks for the first one.
 
@@ -122,8 +109,18 @@ class Ranks:
         for pipe in self._pipes:
             with suppress(OSError):  # a rank has just died, which poll() detects
                 pipe.send_bytes(json.dumps(job).encode())
-        if self._rank_pipes:
-            self._fork_ranks()
+        if not self._rank_pipes:
+            return
+        sys.stdout.flush()
+        try:
+            for process, rank_end in zip(self._processes, self._rank_pipes, strict=True):
+                process.start()
+                rank_end.close()
+        except BaseException:  # e.g. too many processes
+            self.stop()
+            raise
+        finally:
+            self._rank_pipes.clear()
 
     def ask_to_stop(self) -> None:
         """Requests rank 0 to stop the job, which all ranks do after the same round."""
@@ -145,7 +142,9 @@ class Ranks:
             messages += self._read_messages(rank)
             if ended:
                 self._report_death(rank)
-        self._find_stopped()
+        for rank, process in enumerate([] if self._failures else self._processes):  # stopped ones neither fail nor end
+            if process.pid is not None and self._stopped.includes(process.pid):
+                self._failures.append(Failure(f"rank {rank} hangs: {STOPPED_MESSAGE}", rank=rank))
         if self._failures and self._deadline is None:
             self._deadline = time.monotonic() + REPORT_SECONDS
         if len(self._dead) == self.size or (self._deadline is not None and time.monotonic() > self._deadline):
@@ -188,12 +187,6 @@ class Ranks:
         assert stuck is not None
         request_trace(stuck)
         return replace(first, rank=first.peer, node=None, traceback=self._traces.read(), secondary=False)
-
-    def _find_stopped(self) -> None:
-        """Reports stopped ranks, which neither fail nor end."""
-        for rank, process in enumerate([] if self._failures else self._processes):
-            if process.pid is not None and self._stopped.includes(process.pid):
-                self._failures.append(Failure(f"rank {rank} hangs: {STOPPED_MESSAGE}", rank=rank))
 
     def _read_messages(self, rank: int) -> list[dict[str, Any]]:
         messages = []

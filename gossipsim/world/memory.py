@@ -16,6 +16,9 @@ OWN_CGROUPS = Path("/proc/self/cgroup")
 
 _is_data_limit_temporary = ContextVar("is_data_limit_temporary", default=False)
 
+MAX_MEMORY_PERCENT = 75
+"""Percentage of the free memory that a check may use."""
+
 
 def get_machine_memory() -> int:
     """Size of the machine's memory in bytes."""
@@ -26,7 +29,7 @@ def measure_memory_budget() -> int:
     """Bytes for this process: its share of the job's memory on this host, within `ulimit -d` and `ulimit -v`.
 
     Ranks of torchrun each load the data, while forked ranks share that of their parent. The budget does not depend on
-    the load of the machine, and so neither on :func:`limit_allocations`.
+    the load of the machine, and so neither on :func:`limit_memory`.
     """
     share = _measure_job_memory() // int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
     limits = {"VmSize": resource.getrlimit(resource.RLIMIT_AS)[0]}
@@ -41,15 +44,18 @@ def measure_memory_budget() -> int:
 
 
 @contextmanager
-def limit_allocations(percent: int) -> Iterator[None]:
-    """In this context, allocating more than a percentage of the free memory fails. An existing limit stays."""
+def limit_memory() -> Iterator[None]:
+    """In this context, allocating too much memory raises a MemoryError. Otherwise, Linux would kill the process.
+
+    An existing limit stays.
+    """
     free = min(_read_bytes("/proc/meminfo", "MemAvailable"), _measure_job_memory())
     used = _read_bytes("/proc/self/status", "VmData")
     soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
     if not (free and used and soft_limit == resource.RLIM_INFINITY):
         yield
         return
-    resource.setrlimit(resource.RLIMIT_DATA, (used + percent * free // 100, hard_limit))
+    resource.setrlimit(resource.RLIMIT_DATA, (used + MAX_MEMORY_PERCENT * free // 100, hard_limit))
     token = _is_data_limit_temporary.set(True)
     try:
         yield
@@ -59,16 +65,11 @@ def limit_allocations(percent: int) -> Iterator[None]:
 
 
 def _measure_job_memory() -> int:
-    """Bytes of memory for all processes of the job on this host."""
-    return min([get_machine_memory(), *_read_cgroup_limits()])
-
-
-def _read_cgroup_limits() -> Iterator[int]:
-    """The memory limits of this process's cgroup and of those above it, as Slurm and containers set them."""
-    try:
+    """Bytes for all processes of the job on this host. Slurm and containers limit its cgroup or one above it."""
+    limits = [get_machine_memory()]
+    groups = []
+    with suppress(OSError):
         groups = [line.split(":", 2) for line in OWN_CGROUPS.read_text().splitlines()]
-    except OSError:
-        return
     for _, controllers, path in groups:
         if controllers and "memory" not in controllers.split(","):
             continue
@@ -76,7 +77,8 @@ def _read_cgroup_limits() -> Iterator[int]:
         group = Path(path.lstrip("/"))
         for folder in (group, *group.parents):
             with suppress(OSError, ValueError):  # not visible in this container, or "max"
-                yield int((root / folder / name).read_text())
+                limits.append(int((root / folder / name).read_text()))
+    return min(limits)
 
 
 def _read_bytes(file: str, key: str) -> int:

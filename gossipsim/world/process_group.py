@@ -19,7 +19,7 @@ from torch.distributed.distributed_c10d import ProcessGroup as TorchGroup
 from torch.distributed.distributed_c10d import Store
 from torch.distributed.rendezvous import rendezvous
 
-from gossipsim.world.failure_board import FailureBoard
+from gossipsim.world.failure import FailureBoard
 from gossipsim.world.gpus import select_gpu
 from gossipsim.world.group_transport import GroupTransport, run_collective
 from gossipsim.world.transport import PeerLost, Transport, read_remote_timeout
@@ -117,9 +117,8 @@ def has_reported_to_torchrun(rank: int) -> bool:
     error_file = Path(os.environ.get("TORCHELASTIC_ERROR_FILE", "missing/0/error.json"))  # .../<local rank>/error.json
     local_rank = rank - int(os.environ["RANK"]) + int(os.environ["LOCAL_RANK"])
     try:
-        message = json.loads((error_file.parents[1] / str(local_rank) / error_file.name).read_text())["message"][
-            "message"
-        ]
+        report_file = error_file.parents[1] / str(local_rank) / error_file.name
+        message = json.loads(report_file.read_text())["message"]["message"]
     except (OSError, ValueError, LookupError, TypeError):
         return False
     return not str(message).startswith(PeerLost.__name__)

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NoReturn
+from unittest import mock
 
 import torch
 from threadpoolctl import ThreadpoolController
@@ -37,16 +38,10 @@ VMSTAT = Path("/proc/vmstat")
 def count_cores() -> int:
     """The number of cores that this process may use, by its affinity and the quota of its container."""
     count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    quota = read_container_limit("cpu.max")
-    return min(count, math.ceil(quota[0] / quota[1])) if quota else count
-
-
-def read_container_limit(name: str) -> list[int]:
-    """The numbers of a limit of the container (cgroup v2); empty without one."""
-    try:
-        return [int(word) for word in (CGROUP / name).read_text().split()]
-    except (OSError, ValueError):  # "max"
-        return []
+    with suppress(OSError, ValueError):  # no cgroup v2, or the quota is "max"
+        quota, period = map(int, (CGROUP / "cpu.max").read_text().split())
+        count = min(count, math.ceil(quota / period))
+    return count
 
 
 def has_ended(process: int) -> bool:
@@ -162,11 +157,8 @@ def raise_on_exit() -> Iterator[None]:
             raise SystemExit(status)
         real_exit(status)
 
-    os._exit = raise_exit
-    try:
+    with mock.patch.object(os, "_exit", raise_exit):
         yield
-    finally:
-        os._exit = real_exit
 
 
 def count_oom_kills() -> int | None:

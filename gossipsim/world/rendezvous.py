@@ -13,7 +13,6 @@ import shutil
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
@@ -21,12 +20,13 @@ import torch
 from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
 
 from gossipsim.utils.processes import BOOT_ID_FILE
-from gossipsim.world.failure_board import FailureBoard
+from gossipsim.world.failure import FailureBoard
 from gossipsim.world.gpus import require_gpus, resolve_device, select_gpu, uses_cuda
 from gossipsim.world.process_group import ProcessGroup
 from gossipsim.world.processes import supervised_by_parent
 from gossipsim.world.shared_memory import SharedMemory, SharedMemoryTransport
 from gossipsim.world.transport import (
+    JointTransfer,
     Loan,
     Messages,
     SingleProcessTransport,
@@ -80,13 +80,9 @@ def join_torchrun(device: str = "cpu") -> Iterator[TorchrunJob]:
 def _join_group(device: str) -> ProcessGroup:
     device = resolve_device(device)
     require_gpus(device, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
-    return ProcessGroup(
-        int(os.environ["RANK"]),
-        int(os.environ["WORLD_SIZE"]),
-        "env://",
-        device=device,
-        local_rank=int(os.environ["LOCAL_RANK"]),
-    )
+    rank = int(os.environ["RANK"])
+    size = int(os.environ["WORLD_SIZE"])
+    return ProcessGroup(rank, size, "env://", device=device, local_rank=int(os.environ["LOCAL_RANK"]))
 
 
 def copy_from_first_rank(tensors: Iterable[torch.Tensor]) -> None:
@@ -116,9 +112,7 @@ def select_transport(group: ProcessGroup) -> Transport:
         ValueError: GOSSIPSIM_TRANSPORT is invalid or not available.
     """
     requested = read_requested_transport()
-    if group.size == 1 or group.device.type != "cpu":
-        return group
-    if any(_gather_flags(group, requested == "gloo")):
+    if group.size == 1 or group.device.type != "cpu" or any(_gather_flags(group, requested == "gloo")):
         return group
     local = _find_local_ranks(group)
     memory = _open_local_memory(group, local)
@@ -130,11 +124,10 @@ def select_transport(group: ProcessGroup) -> Transport:
     if not all(usable[rank] for rank in local):
         memory.close()
         return group
-    return HybridTransport(group, memory, local, alone=len(local) == group.size)
+    return HybridTransport(group, memory, local)
 
 
 def _gather_flags(group: ProcessGroup, flag: bool) -> list[bool]:
-    """Gathers a boolean from every rank."""
     return [bool(answer) for answer in group.gather(torch.tensor(flag))]
 
 
@@ -164,34 +157,22 @@ def _open_local_memory(group: ProcessGroup, local: Sequence[int]) -> SharedMemor
     return memory if memory is not None and memory.mark == mark else None
 
 
-@dataclass
-class _HybridTransfer:
-    """A transfer on two transports."""
-
-    local: Transfer
-    remote: Transfer
-
-    def wait(self) -> None:
-        self.local.wait()
-        self.remote.wait()
-
-
 class HybridTransport:
     """Shared memory between ranks of this machine, and a process group to all others.
 
     Args:
         local: The ranks on this machine.
-        alone: Whether there is no other machine.
     """
 
-    def __init__(self, group: ProcessGroup, memory: SharedMemory, local: Sequence[int], *, alone: bool) -> None:
+    def __init__(self, group: ProcessGroup, memory: SharedMemory, local: Sequence[int]) -> None:
         self.rank, self.size, self.device = group.rank, group.size, group.device
         self.memory = memory
         self._group, self._shared = group, SharedMemoryTransport(memory, local.index(group.rank), local)
         self._local_indices = {rank: index for index, rank in enumerate(local)}
-        self._collective: Transport = self._shared if alone else group
         self.meter = self._shared.meter = group.meter
-        self.uses_network, self.side_channel = not alone, None if alone else group.side_channel
+        self.uses_network = len(local) < group.size
+        self._collective: Transport = group if self.uses_network else self._shared
+        self.side_channel = self._collective.side_channel
 
     def begin(self, sends: Messages, receives: Messages) -> Transfer:
         remote = [
@@ -202,10 +183,10 @@ class HybridTransport:
             [(self._local_indices[rank], tensor) for rank, tensor in messages if rank in self._local_indices]
             for messages in (sends, receives)
         ]
-        remote_transfer = self._group.begin(*remote) if any(remote) else None
-        if remote_transfer is None:
+        if not any(remote):
             return self._shared.begin(*local)
-        return _HybridTransfer(self._shared.begin(*local), remote_transfer)
+        remote_transfer = self._group.begin(*remote)
+        return JointTransfer(self._shared.begin(*local), remote_transfer)
 
     def lend(self, sends: Messages, announced: Sequence[tuple[int, int]]) -> Loan | None:
         if any(rank not in self._local_indices for rank, _ in (*sends, *announced)):
@@ -244,25 +225,35 @@ class Rendezvous:
         self._size, self._device = size, device
         self._gpus = gpus or range(size)
         self._memory = create_shared_memory(size) if shares_memory and size > 1 and device == "cpu" else None
-        self._store = _FileStore() if size > 1 and self._memory is None else None
+        self._resources = ExitStack()
+        if self._memory is not None:
+            self._resources.callback(self._memory.close)
+        elif size > 1:
+            self._store_url = f"file://{self._create_store_file()}"
+
+    def _create_store_file(self) -> str:
+        """The file in which ranks exchange their gloo addresses, which needs no port and is fast even for 64 ranks."""
+        if hasattr(os, "memfd_create"):  # an anonymous file disappears with its last process
+            file = os.memfd_create("gossipsim-rendezvous")
+            self._resources.callback(os.close, file)
+            return f"/proc/self/fd/{file}"
+        folder = tempfile.mkdtemp(prefix="gossipsim-")
+        self._resources.callback(shutil.rmtree, folder, ignore_errors=True)
+        return f"{folder}/rendezvous"
 
     def transport(self, rank: int) -> Transport:
         """Connects a rank to the others."""
         if self._memory is not None:
             return SharedMemoryTransport(self._memory, rank)
-        if self._store is None:
+        if self._size == 1:
             return SingleProcessTransport(select_gpu(self._device, self._gpus[rank]))
         if Path("/sys/class/net/lo").exists():
             os.environ["GLOO_SOCKET_IFNAME"] = os.environ["NCCL_SOCKET_IFNAME"] = "lo"
-        return ProcessGroup(rank, self._size, self._store.url, device=self._device, local_rank=self._gpus[rank])
+        return ProcessGroup(rank, self._size, self._store_url, device=self._device, local_rank=self._gpus[rank])
 
     def close(self) -> None:
         """Releases the memory and the file."""
-        if self._memory is not None:
-            self._memory.close()
-        if self._store is not None:
-            self._store.close()
-        self._memory = self._store = None
+        self._resources.close()
 
 
 def create_shared_memory(size: int) -> SharedMemory | None:
@@ -280,27 +271,3 @@ def create_shared_memory(size: int) -> SharedMemory | None:
         if requested == "shared":
             raise ValueError(f"environment variable GOSSIPSIM_TRANSPORT is 'shared', but {error}") from error
         return None
-
-
-class _FileStore:
-    """The file in which ranks exchange their gloo addresses, which needs no port and is fast even for 64 ranks.
-
-    On Linux it is anonymous, so it disappears with its last process.
-    """
-
-    def __init__(self) -> None:
-        self._file: int | None = None
-        self._folder: Path | None = None
-        if hasattr(os, "memfd_create"):
-            self._file = os.memfd_create("gossipsim-rendezvous")
-            self.url = f"file:///proc/self/fd/{self._file}"
-        else:
-            self._folder = Path(tempfile.mkdtemp(prefix="gossipsim-"))
-            self.url = f"file://{self._folder / 'rendezvous'}"
-
-    def close(self) -> None:
-        if self._file is not None:
-            with suppress(OSError):
-                os.close(self._file)
-        if self._folder is not None:
-            shutil.rmtree(self._folder, ignore_errors=True)

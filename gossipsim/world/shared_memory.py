@@ -73,7 +73,10 @@ class SharedMemory:
         words = self._waits_start + size
         self._length = self._words_start + 8 * words
         self._outboxes = -(-self._length // PAGE_BYTES) * PAGE_BYTES
-        self.file = self._create_file() if file is None else self._check_size(file)
+        if file is not None and os.fstat(file).st_size != self._outboxes + size * OUTBOX_BYTES:
+            os.close(file)
+            raise OSError("the file has a different size")  # accessing memory beyond its end would crash
+        self.file = self._create_file() if file is None else file
         self._address = map_file(self.file, 0, self._length)
         self._windows: list[OutboxWindow] = []
         self._words = memoryview((ctypes.c_uint64 * words).from_address(self._address + self._words_start))
@@ -92,13 +95,6 @@ class SharedMemory:
         except OSError:
             os.close(file)
             raise
-        return file
-
-    def _check_size(self, file: int) -> int:
-        """Checks the size of the file, since accessing memory beyond its end would crash."""
-        if os.fstat(file).st_size != self._outboxes + self.size * OUTBOX_BYTES:
-            os.close(file)
-            raise OSError("the file has a different size")
         return file
 
     @property
@@ -237,9 +233,8 @@ class _Loan:
 
     def take(self) -> None:
         self.copies = [torch.empty(nbytes, dtype=torch.uint8) for _, nbytes in self.announced]
-        _CopyTransfer(
-            self.transport, [(peer, copy) for (peer, _), copy in zip(self.announced, self.copies, strict=True)], 0
-        ).take()
+        receives = [(peer, copy) for (peer, _), copy in zip(self.announced, self.copies, strict=True)]
+        _CopyTransfer(self.transport, receives, 0).take()
 
 
 class SharedMemoryTransport:
@@ -286,8 +281,15 @@ class SharedMemoryTransport:
             key = (tensor.data_ptr(), tensor.nbytes)
             if key not in written:
                 written[key] = self._write_message(tensor)
-            self._post_message(written[key], key[1], peer)
-            self.meter.add(key[1], over_network=False)
+            assert self._waiting[peer] < MAX_IN_FLIGHT, (
+                f"more than {MAX_IN_FLIGHT} unread messages to rank {self._names[peer]}"
+            )
+            self._memory.write_position(self.rank, peer, self._sent[peer], written[key].start, tensor.nbytes)
+            self._sent[peer] += 1
+            self._waiting[peer] += 1
+            written[key].receivers.append(peer)
+            self._semaphores.post(self._memory.locate_semaphore(self.rank, peer, SENT))
+            self.meter.add(tensor.nbytes, over_network=False)
 
     def finish(self, transfer: _CopyTransfer) -> None:
         """Finishes a transfer, after all earlier ones."""
@@ -357,16 +359,6 @@ class SharedMemoryTransport:
         self._written += 1
         self._messages.append(_OutboxMessage(self._written, start, start + padded_bytes))
         return self._messages[-1]
-
-    def _post_message(self, message: _OutboxMessage, nbytes: int, peer: int) -> None:
-        assert self._waiting[peer] < MAX_IN_FLIGHT, (
-            f"more than {MAX_IN_FLIGHT} unread messages to rank {self._names[peer]}"
-        )
-        self._memory.write_position(self.rank, peer, self._sent[peer], message.start, nbytes)
-        self._sent[peer] += 1
-        self._waiting[peer] += 1
-        message.receivers.append(peer)
-        self._semaphores.post(self._memory.locate_semaphore(self.rank, peer, SENT))
 
     def await_message(self, peer: int, nbytes: int) -> int:
         """Waits for the next message of `peer`, and returns its address."""
@@ -444,8 +436,6 @@ class Semaphores:
             seconds: Timeout.
             should_give_up: Called from time to time. True ends the wait early.
         """
-        if self._try(address) == 0:
-            return True
         deadline = time.monotonic() + seconds
         while (remaining := deadline - time.monotonic()) > 0:
             nanoseconds = time.time_ns() + int(min(remaining, WAIT_SLICE_SECONDS) * 1e9)

@@ -9,13 +9,15 @@ from __future__ import annotations
 import atexit
 import json
 import os
+import re
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from typing import NamedTuple, Protocol, cast
+from typing import Any, NamedTuple, Protocol, cast
+from weakref import WeakSet
 
 import torch
 import torch.distributed as dist
@@ -50,7 +52,7 @@ class Progress(NamedTuple):
 
 
 class Team(Protocol):
-    """The ranks that train together.
+    """The ranks that train together. The defaults suit ranks that cannot fail.
 
     Attributes:
         rank: Rank of this process in the job.
@@ -70,6 +72,7 @@ class Team(Protocol):
 
     def compare_settings(self, settings: str) -> dict[int, str]:
         """Shares this rank's settings, and returns those of all ranks that have started."""
+        return dict(enumerate(World(self.size, self.control).all_gather_text(settings)))
 
     def post(self, progress: Progress) -> None:
         """Notes this rank's progress. The others see it once this rank communicates or reads theirs."""
@@ -83,9 +86,11 @@ class Team(Protocol):
 
     def close(self) -> None:
         """Waits for all members, then disconnects."""
+        self.control.close()
 
     def leave(self) -> None:
         """Disconnects without waiting. The other ranks get an error at their next exchange with this one."""
+        return
 
 
 class AsynchronousTeam(Team, Protocol):
@@ -98,7 +103,7 @@ class AsynchronousTeam(Team, Protocol):
         """Adds one to a counter that all ranks share, and returns its new value."""
 
 
-class SingleRank:
+class SingleRank(Team):
     """The team of a script that runs as one process."""
 
     rank, size, timeout = 0, 1, DEFAULT_TIMEOUT
@@ -117,14 +122,8 @@ class SingleRank:
     def read_progress(self) -> list[Progress]:
         return [self._progress]
 
-    def close(self) -> None:
-        pass
 
-    def leave(self) -> None:
-        pass
-
-
-class FixedTeam:
+class FixedTeam(AsynchronousTeam):
     """All ranks of a process group, none of which may fail.
 
     Messages on the CPU use a gloo group of their own, so the script's backend and pending messages do not matter.
@@ -164,9 +163,6 @@ class FixedTeam:
         self._published_at = time.monotonic()
         self._publishing = threading.Lock()
 
-    def compare_settings(self, settings: str) -> dict[int, str]:
-        return dict(enumerate(World(self.size, self.control).all_gather_text(settings)))
-
     def post(self, progress: Progress) -> None:
         self._progress = progress
         if time.monotonic() > self._published_at + MAX_POST_DELAY:
@@ -194,10 +190,8 @@ class FixedTeam:
 
     def leave(self) -> None:
         self._transport.disconnect()
-        try:
+        with suppress(RuntimeError):  # the store has gone with the rank that failed
             self._store.compare_set("left", "", str(self.rank))
-        except RuntimeError:  # the store has gone with the rank that failed
-            return
 
     def _publish(self) -> None:
         with self._publishing:  # the thread of a background exchange could overwrite the progress with an older one
@@ -299,3 +293,41 @@ def store_errors() -> Iterator[None]:
         raise
     except (RuntimeError, TimeoutError) as error:
         raise PeerLost(f"the job's store reports: {str(error).splitlines()[0]}") from error
+
+
+# Observers see the calls that other code makes to process groups, without changing them.
+
+_OPERATION = re.compile("gather|reduce|scatter|broadcast|all_?to_?all|barrier|send|recv")
+
+# Scripts import the functions of torch.distributed by name, but all of these end in a method of the group.
+_METHODS = {name: method for name, method in vars(dist.ProcessGroup).items() if _OPERATION.search(name)}
+
+
+class Observer(Protocol):
+    def notice_operation(self, name: str, group: dist.ProcessGroup, arguments: object) -> None:
+        """Runs before an operation, such as "allreduce"."""
+
+
+_observers: WeakSet[Observer] = WeakSet()
+
+
+def add_observer(observer: Observer) -> None:
+    _observers.add(observer)
+    for name, method in _METHODS.items():
+        setattr(dist.ProcessGroup, name, _observe(name, method))
+
+
+def remove_observer(observer: Observer) -> None:
+    _observers.discard(observer)
+    if not _observers:
+        for name, method in _METHODS.items():
+            setattr(dist.ProcessGroup, name, method)
+
+
+def _observe(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+    def run(group: dist.ProcessGroup, *args: Any, **options: Any) -> Any:
+        for observer in list(_observers):
+            observer.notice_operation(name.strip("_"), group, (args, options))
+        return method(group, *args, **options)
+
+    return run

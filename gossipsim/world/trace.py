@@ -12,7 +12,7 @@ import random
 import zlib
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -27,11 +27,12 @@ _begun_files: set[Path] = set()
 """The files that this process has written. A script that trains several times has one trace."""
 
 
-class Trace(Protocol):
-    """Receives the events of one rank."""
+class Trace:
+    """Receives the events of one rank. Only its subclasses keep or compare them."""
 
     def decide(self, event: str, measure: Callable[[], int]) -> int:
         """A number that depends on timing."""
+        return measure()
 
     def check(self, event: str, row: Tensor, step: int | None = None) -> None:
         """Notes a row (width,) that follows from the decisions so far.
@@ -62,20 +63,7 @@ class Header(NamedTuple):
     random_state: list[Any]
 
 
-class NoTrace:
-    """A trace that keeps nothing."""
-
-    def decide(self, event: str, measure: Callable[[], int]) -> int:
-        return measure()
-
-    def check(self, event: str, row: Tensor, step: int | None = None) -> None:
-        pass
-
-    def close(self) -> None:
-        pass
-
-
-class TraceWriter:
+class TraceWriter(Trace):
     """Writes each event at once, so a run that crashes can be replayed up to its crash.
 
     Raises:
@@ -88,8 +76,19 @@ class TraceWriter:
         is_continued = path in _begun_files and path.exists()
         self._file = path.open("a" if is_continued else "w", buffering=1)
         _begun_files.add(path)
-        if not is_continued:
-            self._write(_describe_process(rank, nodes)._asdict())
+        if is_continued:
+            return
+        algorithm, key, *position = np.random.get_state()
+        header = Header(
+            format=FORMAT,
+            nodes=nodes,
+            local_rank=int(os.environ.get("LOCAL_RANK", rank)),
+            threads=torch.get_num_threads(),
+            torch_seed=torch.initial_seed(),
+            numpy_state=[algorithm, np.asarray(key).tolist(), *position],
+            random_state=list(random.getstate()),
+        )
+        self._write(header._asdict())
 
     def decide(self, event: str, measure: Callable[[], int]) -> int:
         value = measure()
@@ -104,19 +103,6 @@ class TraceWriter:
 
     def _write(self, value: object) -> None:
         self._file.write(json.dumps(value) + "\n")
-
-
-def _describe_process(rank: int, nodes: int) -> Header:
-    algorithm, key, *position = np.random.get_state()
-    return Header(
-        format=FORMAT,
-        nodes=nodes,
-        local_rank=int(os.environ.get("LOCAL_RANK", rank)),
-        threads=torch.get_num_threads(),
-        torch_seed=torch.initial_seed(),
-        numpy_state=[algorithm, np.asarray(key).tolist(), *position],
-        random_state=list(random.getstate()),
-    )
 
 
 def locate_trace(folder: Path, rank: int) -> Path:

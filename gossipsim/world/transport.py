@@ -167,7 +167,7 @@ class SingleProcessTransport:
     def begin(self, sends: Messages, receives: Messages) -> Transfer:
         assert not sends, "one process has no peers"
         assert not receives, "one process has no peers"
-        return FinishedTransfer()
+        return JointTransfer()
 
     def lend(self, sends: Messages, announced: Sequence[tuple[int, int]]) -> None:
         return None
@@ -182,11 +182,15 @@ class SingleProcessTransport:
         pass
 
 
-class FinishedTransfer:
-    """A transfer with nothing to wait for."""
+class JointTransfer:
+    """Any number of transfers as one, which waits for them in order."""
+
+    def __init__(self, *parts: Transfer) -> None:
+        self._parts = parts
 
     def wait(self) -> None:
-        pass
+        for part in self._parts:
+            part.wait()
 
 
 # The environment variables of transports.
@@ -211,11 +215,7 @@ def read_timeout(default: float = DEFAULT_TIMEOUT) -> float:
 
 
 def read_remote_timeout() -> float:
-    """The timeout of an exchange with another machine, shorter so that the whole job ends within :func:`read_timeout`.
-
-    Raises:
-        ValueError: GOSSIPSIM_TIMEOUT is not a positive number.
-    """
+    """:func:`read_timeout` for an exchange with another machine. It is shorter, so the whole job ends in that time."""
     timeout = read_timeout()
     reserve = min(SHUTDOWN_SECONDS, timeout / 2)  # a short timeout keeps at least half for the exchange
     return timeout - reserve

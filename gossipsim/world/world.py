@@ -10,6 +10,7 @@ moves tensors between ranks. Methods that send are collective: all processes con
 from __future__ import annotations
 
 import ctypes
+import json
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -254,6 +255,10 @@ class World:
         padded[: len(data)] = data
         gathered = self.transport.gather(padded)
         return [bytes(encoded[:length].numpy()).decode() for encoded, length in zip(gathered, lengths, strict=True)]
+
+    def all_gather_json(self, value: object) -> list[Any]:
+        """Gathers a JSON value from every rank, in rank order."""
+        return [json.loads(text) for text in self.all_gather_text(json.dumps(value))]
 
     def broadcast_text(self, text: str) -> str:
         """Rank 0's text, on every process (without pickle)."""

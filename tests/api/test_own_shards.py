@@ -116,8 +116,8 @@ Path("errors.json").write_text(json.dumps(errors))
 """
 
 TRIMS = """
-from gossipsim.builder import trimming
-trimming.MIN_TRIMMED_BYTES = 0
+import gossipsim.builder.build
+gossipsim.builder.build.MIN_TRIMMED_BYTES = 0
 
 def note_size(run):
     Path("held").write_text(str(len(run.nodes.task.train)))

@@ -185,6 +185,19 @@ def test_automatic_radius_is_widened():
     assert results.selected_cells[0].runs[0].key == single.key
 
 
+@pytest.mark.slow
+def test_optimizer_with_a_schedule_is_widened():
+    optimizer = {"class": "SGD", "tune": {"lr": [0.001, 0.01]}, "schedule": {"class": "WarmupCosine", "every": "step"}}
+    with pytest.warns(gs.ExperimentWarning, match="is 0.1, the largest value tried"):
+        results = train(optimizer=optimizer, selection={"metric": "val_loss", "widen": 1})
+    assert list_tried(results, "lr") == [0.001, 0.01, 0.1]
+
+
+def test_best_run_is_a_final_run_of_a_winner():
+    results = minimize(lr=gs.tune(0.1, 0.5, 0.9), selection={"seeds": [7]}, seeds=[0])
+    assert (results.best().seed, results.best().tuned_values) == (0, {"lr": 0.5})
+
+
 def test_seed_in_both_lists_is_trained_once_with_a_warning():
     with pytest.warns(gs.ExperimentWarning, match=r"selection.seeds: they overlap .* in \[1\]"):
         results = minimize(lr=gs.tune(0.1, 0.4), selection={"seeds": [1, 5]}, seeds=[0, 1])

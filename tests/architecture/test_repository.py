@@ -110,8 +110,9 @@ def test_readme_counts_the_algorithms_of_the_table_of_methods() -> None:
 
 
 def test_docs_list_every_correction() -> None:
-    text = (ROOT / "docs/reference/limits.md").read_text()
-    assert [row.name for row in CORRECTIONS if f"| `{row.name}` | {row.revision} |" not in text] == []
+    text = (ROOT / "docs/reference/compatibility.md").read_text()
+    listed = re.findall(r"\| `(\w+)` \| (\d+) \|$", text.partition("## Stored results")[2], re.MULTILINE)
+    assert sorted(listed) == sorted((row.name, str(row.revision)) for row in CORRECTIONS)
 
 
 def test_readme_shows_the_quickstart_configuration() -> None:

@@ -26,7 +26,7 @@ POOL_NAMES = ("concurrent.futures.", "multiprocessing.current_process", "multipr
 
 EVALUATES = {
     "gossipsim/spec/signature.py": {"eval"},
-    "gossipsim/introspection/loaded_code.py": {"loader.source_to_code"},
+    "gossipsim/introspection/own_code.py": {"loader.source_to_code"},
 }
 """Both concern modules that are imported already: postponed annotations, and bytecode that is compared but not run."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import math
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -12,7 +13,7 @@ import torch
 from torch import nn
 
 from gossipsim.builder import Parts
-from gossipsim.cli.bench import exchange, many_nodes, networks, one_node, startup
+from gossipsim.cli.bench import exchange, federated, many_nodes, networks, one_node, optimizers, startup
 from gossipsim.cli.bench.jobs import LOGISTIC, MLP, Workers, build_parts, make_images_spec
 from gossipsim.cli.bench.many_nodes import Case, NaiveLoop
 from gossipsim.cli.bench.measuring import Figures
@@ -67,6 +68,31 @@ def test_suite_returns_positive_figures(name: str) -> None:
     assert all(math.isfinite(figure.value) and figure.value > 0 for figure in figures.values())
     assert all(figure.unit for figure in figures.values())
     assert sum(figure.holds is not None for figure in figures.values()) == goals
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("suite", "count"),
+    [
+        (lambda: optimizers.measure_optimizer_rounds(1, nodes=4, rounds=1, inputs=6), 5),
+        (lambda: federated.measure_local_epochs(1, clients=4, rounds=2), 1),
+    ],
+    ids=["optimizer_rounds", "local_epochs"],
+)
+def test_competitors_reach_the_same_parameters(suite: Callable[[], Figures], count: int) -> None:
+    figures = suite()
+    differences = [figures.pop(name) for name in list(figures) if "difference" in name]
+    assert [figure.value for figure in differences] == pytest.approx([0] * count, abs=0.01)
+    assert all(0 < figure.value < math.inf for figure in figures.values())
+
+
+@pytest.mark.slow
+def test_fedavg_names_fedlab_in_every_time() -> None:
+    """With FedLab, the rows are ratios. Without it, they say that it is missing."""
+    figures = federated.measure_fedavg(1, clients=10, samples=20, rounds=1)
+    times = [figure.value for name, figure in figures.items() if "FedLab" in name]
+    assert len(times) == (3 if importlib.util.find_spec("fedlab") else 2)
+    assert min(times) > 0
 
 
 def _bias(model: nn.Module) -> torch.Tensor:

@@ -132,7 +132,9 @@ def test_plan_lists_candidates(place: Workplace) -> None:
     content["tasks"][0]["models"] = [{"class": "gossipsim.models.Vector", "params": {"dim": 10}}]
     content["tasks"][0]["task"] = {"class": "gossipsim.tasks.QuadraticTask", "params": {"dim": 10}}
     assert _plan(place, content, "--no-time")["candidates"] == {"Adam": 2, "SGD(lr=0.05)": 1}
-    assert "candidates: Adam 2, SGD(lr=0.05) 1" in place.call("plan", "c.json", "--no-time").out
+    printed = place.call("plan", "c.json", "--no-time").out
+    assert "candidates: Adam 2, SGD(lr=0.05) 1" in printed
+    assert (printed.count("│ Adam"), printed.count("│ 0/2")) == (1, 1)
     assert place.run(content, "--set", "targets.distance=0.1").code == 0
     resolved = json.loads((place.folder / "wf/exp_0001/resolved.json").read_text())
     assert resolved["targets"] == {"distance": [0.1]}

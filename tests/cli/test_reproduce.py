@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from gossipsim.config import plan
+from gossipsim.verification.findings import HEADINGS, Page
 from gossipsim.verification.papers import list_default_papers, list_papers
-from gossipsim.verification.papers_page import HEADINGS, Page
 from tests.cli.conftest import Workplace
 
 ROOT = Path(__file__).parents[2]

@@ -86,7 +86,7 @@ def test_limit_of_the_checks_counts_only_if_the_allocation_fails(monkeypatch: py
         raise RuntimeError("can't allocate memory")
 
     budget = memory.measure_memory_budget()
-    with memory.limit_allocations(75):
+    with memory.limit_memory():
         assert memory.measure_memory_budget() == pytest.approx(budget, rel=0.01)
     allocate = torch.empty_strided
     monkeypatch.setattr(torch, "empty_strided", lambda size, *a, **k: (refuse if size[1:] else allocate)(size, *a, **k))

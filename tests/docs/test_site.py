@@ -145,6 +145,23 @@ def test_faq_quotes_existing_messages() -> None:
     assert [message for message in quoted if message not in source] == []
 
 
+@pytest.mark.slow
+def test_files_reference_lists_every_field_of_snapshots(tmp_path: Path) -> None:
+    results = gossipsim.train(
+        gossipsim.models.LogisticRegression,
+        gossipsim.tasks.DigitsSupervisedTask,
+        nodes=3,
+        partition=gossipsim.data.Dirichlet(1.0, min_samples=1),
+        steps=2,
+        overrides={"workflow": str(tmp_path), "trainer.params.engine": "loop"},
+    )
+    names = {name for snapshot in results.runs[0].frames() for name in snapshot}
+    written = {re.sub(r"_(loss|accuracy)$", "_<metric>", name) for name in names}
+    section = (ROOT / "docs" / "reference" / "files.md").read_text().partition("### Snapshots of the nodes")[2]
+    first_cells = re.findall(r"^\| (`.+?) \|", section.partition("\n#")[0], re.MULTILINE)
+    assert set(re.findall(r"`(.+?)`", " ".join(first_cells))) == written
+
+
 def test_configuration_reference_lists_every_key(generate: ModuleType) -> None:
     text = generate.configuration()
     for key in experiment_schema()["properties"]:

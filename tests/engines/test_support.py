@@ -195,9 +195,10 @@ def test_optimizers_that_depend_on_their_node_are_not_shared(model, engine, case
     assert compare_with_loop(model=model, **PER_NODE[case])[0].startswith(engine)
 
 
-def test_trial_rejects_a_wrong_step_kernel(monkeypatch):
+@pytest.mark.parametrize("loop_only", [None, "nodes miss steps"])
+def test_trial_rejects_a_wrong_step_kernel(loop_only, monkeypatch):
     monkeypatch.setattr(CompiledStep, "_prepare_sgd", lambda *_: [-0.1, 0, 0, 0])
-    assert compare_with_loop()[0].startswith("fast")
+    assert compare_with_loop(loop_only=loop_only)[0].startswith("fast")
 
 
 class Apply(nn.Module):
@@ -305,7 +306,7 @@ def test_losses_with_state_run_in_the_loop_without_a_trial(loss):
 
 
 def test_a_loss_that_changes_temporary_tensors_is_compiled(monkeypatch):
-    monkeypatch.setattr("gossipsim.engines.candidates.MIN_BATCH_PRODUCTS", 0)
+    monkeypatch.setattr("gossipsim.engines.selection.MIN_BATCH_PRODUCTS", 0)
     weights = torch.arange(3)
 
     def loss(output, target):
@@ -423,6 +424,7 @@ def test_a_strategy_can_change_the_model_of_a_compiled_node(change):
                 change(node.model)
 
     first, last = compare_with_loop(change_model, model=lambda: mlp(nn.Dropout()), loop_only="nodes miss steps")
+    first += "; a model per node: the strategy uses single nodes"
     assert last == first + ("; autograd if the model of a node has changed" if change else "")
 
 
@@ -451,7 +453,7 @@ class RareDrop:
 
 @pytest.mark.parametrize(("model", "engine"), [(mlp, "fast"), (stackable, "stacked")])
 def test_an_augmentation_can_drop_samples(model, engine, monkeypatch):
-    monkeypatch.setattr("gossipsim.engines.candidates.MIN_BATCH_PRODUCTS", 0)
+    monkeypatch.setattr("gossipsim.engines.selection.MIN_BATCH_PRODUCTS", 0)
     first, last = compare_with_loop(model=model, augment=RareDrop(), loss=nn.MSELoss, seed=1)
     assert first.startswith(engine)
     assert last.startswith("loop: the augmentation")

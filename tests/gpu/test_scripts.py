@@ -177,7 +177,7 @@ def test_core_count_follows_the_container_quota(quota, cores, monkeypatch, tmp_p
 
 @pytest.mark.slow
 def test_gpu_benchmark_reports_positive_figures(driver):
-    figures = bench.measure_gpu(1, [("MLP", make_images_spec(64), MLP)], [4], steps=1, d=10)
+    figures = bench.measure_gpu(1, [("MLP", make_images_spec(64), MLP, bench.CROPS)], [4], steps=1, d=10)
     assert [figure.value > 0 for figure in figures.values()] == [True] * 3
 
 

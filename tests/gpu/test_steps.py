@@ -103,7 +103,7 @@ def test_kernels_of_resnet_20_do_not_grow_with_the_nodes(driver):
         assert driver.waits == []
         assert exchange.count == (2 if count > 1 else 0)
         counts[count] = step.count
-    assert counts[8] == counts[4] < 3 * counts[1]  # 456 and 162 with torch 2.15
+    assert counts[8] == counts[4] < 3 * counts[1]  # 378 and 162 with torch 2.15
 
 
 @pytest.mark.slow
@@ -127,12 +127,12 @@ def test_equal_16_bit_rows_stay_as_they_are(dtype, monkeypatch):
         assert torch.equal(found.cpu(), row)
 
 
-@pytest.mark.parametrize("method", ["newton_schulz", "polar_express", "svd"])
+@pytest.mark.parametrize("method", ["newton_schulz", "polar_express", "svd", "exact_fast"])
 @pytest.mark.parametrize("shape", [(3, 7), (7, 3)])
 def test_batched_orthogonalization_equals_single_matrices(method, shape):
     G = torch.randn(4, *shape, dtype=torch.float64) * torch.tensor([1, 0, 1e-30, math.nan]).view(4, 1, 1)
     expected = torch.stack([orthogonalize(each, method) for each in G])
-    torch.testing.assert_close(orthogonalize_all(G, method), expected, equal_nan=True)
+    torch.testing.assert_close(orthogonalize_all(G.cuda(), method).cpu(), expected, equal_nan=True)
 
 
 @pytest.mark.slow

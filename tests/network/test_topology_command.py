@@ -115,7 +115,7 @@ def test_plot_writes_an_image(arguments, wide, tmp_path):
 
 @pytest.mark.slow
 def test_oversized_graph_reports_memory_error(monkeypatch):
-    monkeypatch.setattr("gossipsim.builder.memory.MAX_MEMORY_PERCENT", 1)
+    monkeypatch.setattr("gossipsim.world.memory.MAX_MEMORY_PERCENT", 1)
     outcome = call("complete", "-n", 7000)
     assert outcome.exit_code == 2
     assert "MemoryError: needs more memory than is free" in outcome.output

@@ -138,3 +138,15 @@ def test_unconstrained_parameters_have_no_gap(tmp_path: Path) -> None:
     (run,) = gossipsim.run(config, workflow=tmp_path).runs
     assert run.status == "complete", run.error
     assert run.history[-1]["fw_gap"] > 0
+
+
+@pytest.mark.slow
+def test_projected_starts_of_all_seeds_give_one_warning(tmp_path: Path) -> None:
+    with pytest.warns(gossipsim.ExperimentWarning) as caught:
+        results = gossipsim.run(_config(0.5) | {"seeds": [0, 1, 2]}, workflow=tmp_path)
+    stored = [text for run in results.runs for text in run.summary["warnings"] if "was projected" in text]
+    distances = [float(text.split()[-3]) for text in stored]
+    assert len(distances) == 3
+    assert len(set(distances)) > 1
+    (shown,) = [str(warning.message) for warning in caught if "was projected" in str(warning.message)]
+    assert shown.endswith(f"moved by up to {max(distances):.3g} (L2 norm)")

@@ -46,6 +46,7 @@ from gossipsim.optim.constraints import (
     Unconstrained,
     UnitSimplex,
 )
+from gossipsim.optim.constraints.norms import find_largest
 from gossipsim.optim.stacking import (
     ELEMENTWISE_OPTIMIZERS,
     EXACT_SETS,
@@ -210,3 +211,18 @@ def test_stacking_covers_all_torch_and_built_in_optimizers():
     concrete = {kind for kind in kinds if not kind.__abstractmethods__ and kind.lmo is not ConstraintSet.lmo}
     assert concrete - {constraints.OracleSet} == set(EXACT_SETS)
     assert {type(one) for one in (*SETS.values(), *SQUARES.values())} == set(EXACT_SETS)
+
+
+@pytest.mark.parametrize("k", [None, 1, 20])
+def test_the_search_by_groups_finds_the_entries_of_a_direct_search(k):
+    """With the largest entries in one group or in the tail, with ties, and with NaN."""
+    G = torch.randn(7, 32 * 300 + 5, generator=torch.Generator().manual_seed(0))
+    G[1, 7::300] *= 100
+    G[2, -3:] = torch.tensor([-9.0, 8.0, 7.0])
+    G[3] = G[3].round()
+    G[4] = 0
+    G[5, 4000] = math.nan
+    G[6, [9000, 50]] = torch.tensor([9.0, -9.0])
+    for rows in (G, G[:3], *G.split(1)):
+        expected = rows.abs().argmax(1, keepdim=True) if k is None else rows.abs().topk(k, sorted=False).indices
+        assert torch.equal(find_largest(rows, k).sort().values, expected.sort().values)

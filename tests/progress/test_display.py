@@ -7,6 +7,7 @@ import os
 import pdb
 import re
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -264,3 +265,15 @@ def test_quickstart_output_fits_100_columns(tmp_path: Path, monkeypatch: pytest.
     assert max(map(len, lines)) <= 100
     assert outcome.stdout.count("CNN") == 1
     assert [line.count("±") for line in lines if "│" in line] == [4] * 6
+
+
+@pytest.mark.parametrize(("stage", "shown"), [("tuning", "val_accuracy 0.8"), ("final", "test_accuracy 0.9")])
+def test_candidates_do_not_show_their_test_metrics(stage: Any, shown: str) -> None:
+    planned = plan(config())
+    entries = Experiment(replace(planned, runs=[replace(planned.runs[0], stage=stage)]), Path("exp_0001")).entries
+    output, file = console(100, terminal=False)
+    with Display(output, entries, entries) as display:
+        display.started(entries[0])
+        display.progressed(entries[0], {"step": 6, "total": 6, "metrics": {"val_accuracy": 0.8, "test_accuracy": 0.9}})
+        display.ended(entries[0], "complete", None)
+    assert re.findall(r"\w+_accuracy \S+", file.getvalue()) == [shown]

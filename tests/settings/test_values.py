@@ -272,6 +272,20 @@ def test_black_box_is_refused_for_a_strategy_that_takes_gradients():
     assert "the functions have no gradient" in minimize(BLACK_BOXES, strategy=Averaging(), lr=0.1).messages
 
 
+class PureGossip(Strategy):
+    def round(self, nodes, mix):
+        nodes.X[:] = mix(nodes.X)
+        nodes.end_step()
+
+
+@pytest.mark.parametrize("settings", [{}, {"lr": 0.1, "tol": 1e-6}], ids=["no lr", "tol"])
+def test_consensus_without_a_gradient_converges(settings):
+    starts = gs.per_node(list(CENTERS))
+    run = minimize(lambda x: 0.0, x0=starts, strategy=PureGossip(), steps=40, optimum=0.0, **settings).run
+    np.testing.assert_allclose(run.parameters()[0], CENTERS.mean(0), atol=1e-6)
+    assert run.verdict == "converged"
+
+
 class DescentAscent(Strategy):
     def round(self, nodes, mix):
         nodes.apply(nodes.grad() * torch.tensor([1.0, -1.0]))

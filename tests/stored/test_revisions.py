@@ -7,7 +7,6 @@ import subprocess
 import sys
 import warnings
 from pathlib import Path
-from pkgutil import resolve_name
 from typing import Any
 
 import pytest
@@ -66,7 +65,7 @@ def list_seeds_by_cell(results: gs.Results) -> list[list[int]]:
 def test_table_ends_at_the_current_revision_and_names_existing_detectors() -> None:
     assert max(correction.revision for correction in CORRECTIONS) == revisions.REVISION
     assert len({correction.name for correction in CORRECTIONS}) == len(CORRECTIONS)
-    assert all(callable(resolve_name(f"gossipsim.compat.{row.detector}")) for row in CORRECTIONS if row.detector)
+    assert all(callable(getattr(detectors, row.detector)) for row in CORRECTIONS if row.detector)
 
 
 SCRIPT = """
@@ -76,7 +75,7 @@ import torch
 import gossipsim as gs
 from gossipsim.results import read_json, write_json
 
-LAZY = [f"gossipsim.compat.{name}" for name in ("corrections", "detectors", "strategy_trials")]
+LAZY = [f"gossipsim.compat.{name}" for name in ("corrections", "detectors")]
 
 class Witness:
     def find_spec(self, name, path, target=None):  # it also sees the imports of forks
@@ -103,7 +102,7 @@ def test_detectors_are_imported_only_for_runs_of_an_earlier_revision() -> None:
     Path("script.py").write_text(SCRIPT)
     output = subprocess.run([sys.executable, "script.py"], capture_output=True, text=True, check=False)
     lines = [line for line in output.stdout.splitlines() if line.startswith("imported")]
-    assert lines == [*["imported exp_0001 0"] * 2, "imported exp_0001 3"], output.stderr
+    assert lines == [*["imported exp_0001 0"] * 2, "imported exp_0001 2"], output.stderr
 
 
 def test_current_runs_are_not_searched_for_corrections(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -66,6 +66,24 @@ def test_held_out_images_are_spread_evenly_and_disjoint(tmp_path):
     assert len(torch.cat(pieces).flatten(1).unique(dim=0)) == 40
 
 
+def test_validation_images_can_come_from_the_training_file(tmp_path):
+    fake_mnist(tmp_path, train=60, held_out=40)
+    whole = MNISTSupervisedTask(str(tmp_path), train_size=60, val_size=0, test_size=40)
+    task = MNISTSupervisedTask(str(tmp_path), train_size=60, val_size=20, test_size=40, val_from="train")
+
+    def list_samples(*sets):
+        return sorted((image.flatten().tolist(), int(label)) for part in sets for image, label in part)
+
+    assert task.split == {"train": 40, "val": 20, "test": 40}
+    assert list_samples(task.train, task.val) == list_samples(whole.train)
+    assert list_samples(task.test) == list_samples(whole.test)
+    fewer = MNISTSupervisedTask(str(tmp_path), train_size=5, val_size=20, test_size=1, val_from="train")
+    assert list_samples(fewer.val) == list_samples(task.val)
+    assert fewer.train.tensors[0].equal(task.train.tensors[0][:5])
+    with pytest.raises(ValueError, match="val_size is 60 but MNIST has only 59"):
+        MNISTSupervisedTask(str(tmp_path), train_size=60, val_size=60, test_size=1, val_from="train")
+
+
 def test_splits_are_disjoint():
     task = DigitsSupervisedTask()
     images = torch.cat([part.tensors[0] for part in (task.train, task.val, task.test)])

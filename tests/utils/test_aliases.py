@@ -13,7 +13,7 @@ from gossipsim.config import ConfigError, plan
 from gossipsim.introspection.identity import identify_object
 from gossipsim.strategies import Claims, claims_of
 from gossipsim.utils import streams
-from gossipsim.utils.aliases import ALIASES
+from gossipsim.utils.aliases import ALIASES, find_stored_path
 from tests.helpers import config
 
 MODULES = [path for path in ALIASES if ":" not in path]
@@ -92,3 +92,17 @@ def test_method_that_became_a_function_forwards():
 def test_digest_is_that_of_the_release(value, digest):
     """The digests are those that commit 212389e computes."""
     assert identify_object(value).digest[:12] == digest
+
+
+@pytest.mark.parametrize(
+    ("module", "in_release"),
+    [
+        ("builder.build", "planning.build"),
+        ("execution.local", "execution.local"),
+        ("own_loop.member", "own_loop.member"),
+        ("world.failure", "world.failure"),
+        ("world.gpus", "world.gpus"),
+    ],
+)
+def test_module_that_takes_in_another_keeps_its_path_in_keys(module, in_release):
+    assert find_stored_path(f"gossipsim.{module}", "name") == f"gossipsim.{in_release}.name"

@@ -13,6 +13,7 @@ from rich.table import Table
 
 from gossipsim.cli.bench import (
     exchange,
+    federated,
     functions,
     gpu,
     many_nodes,
@@ -28,6 +29,8 @@ from gossipsim.world import single_thread_mode
 SUITES: dict[str, Callable[[int], Figures]] = {
     "whole_jobs": whole_jobs.measure_whole_jobs,
     "minimize": functions.measure_minimize,
+    "fedavg": federated.measure_fedavg,
+    "local_epochs": federated.measure_local_epochs,
     "one_node": one_node.measure_one_node,
     "many_nodes": many_nodes.measure_many_nodes,
     "engines": many_nodes.measure_engines,
@@ -42,6 +45,7 @@ SUITES: dict[str, Callable[[int], Figures]] = {
     "ddp": exchange.measure_ddp,
     "startup": startup.measure_startup,
     "many_ranks": startup.measure_many_ranks,
+    "optimizer_rounds": optimizers.measure_optimizer_rounds,
     "frank_wolfe_step": optimizers.measure_frank_wolfe_step,
     "nuclear_lmo": optimizers.measure_nuclear_lmo,
     "polar_factor": optimizers.measure_polar_factor,
@@ -76,17 +80,15 @@ def run_benchmarks(
         measured["machine"] = describe_bench_machine()
         for name in suites or [name for name in SUITES if name != "gpu"]:
             on_start(name)
-            measured["suites"][name] = _run_suite(name, repeats)
+            load = BackgroundLoad()
+            started = time.perf_counter()
+            figures = {figure: value.as_dict() for figure, value in SUITES[name](repeats).items()}
+            seconds = time.perf_counter() - started
+            measured["suites"][name] = {"figures": figures, "seconds": seconds, "others": load.cores()}
             others = [suite["others"] for suite in measured["suites"].values()]
             measured["caution"] = warn_background_load(others, measured["machine"]["cores"])
             on_result(measured)
     return measured
-
-
-def _run_suite(name: str, repeats: int) -> dict[str, Any]:
-    others, started = BackgroundLoad(), time.perf_counter()
-    figures = {figure: value.as_dict() for figure, value in SUITES[name](repeats).items()}
-    return {"figures": figures, "seconds": time.perf_counter() - started, "others": others.cores()}
 
 
 def describe_suite(name: str) -> str:

@@ -16,9 +16,10 @@ from gossipsim.cli.bench.jobs import (
     Work,
     Workers,
     build_parts,
+    compare_on_ranks,
     make_images_spec,
     make_no_gossip_spec,
-    time_wall_on_ranks,
+    time_on_ranks,
 )
 from gossipsim.cli.bench.measuring import Figure, Figures, Interleaved, time_calls, time_wall
 from gossipsim.mixing import Mix
@@ -58,14 +59,9 @@ def measure_exchange(repeats: int, size: int = RANKS, rounds: int = 40) -> Figur
 
 def measure_ring_step(repeats: int, size: int = RANKS, steps: int = 120) -> Figures:
     """A training step of an MLP with an exchange, compared with a step without one."""
-    runs = {
-        "ring": build_parts(make_images_spec(), MLP, steps, size, log_every=steps // 2),
-        "alone": build_parts(
-            make_images_spec(), MLP, steps, size, log_every=steps // 2, strategy=make_no_gossip_spec()
-        ),
-    }
-    with Workers(size, {name: time_wall_on_ranks(parts) for name, parts in runs.items()}) as workers:
-        timings = Interleaved({name: workers.max_over_ranks(name) for name in runs}, repeats)
+    build_run = partial(build_parts, make_images_spec(), MLP, steps, size, log_every=steps // 2)
+    work = {"ring": time_on_ranks(build_run()), "alone": time_on_ranks(build_run(strategy=make_no_gossip_spec()))}
+    timings = compare_on_ranks(size, work, repeats)
     return {
         f"{size} ranks: step alone": Figure(timings.median("alone") * 1e3, "ms"),
         f"{size} ranks: step and exchange on a ring": Figure(timings.median("ring") * 1e3, "ms"),
@@ -75,18 +71,10 @@ def measure_ring_step(repeats: int, size: int = RANKS, steps: int = 120) -> Figu
 
 def measure_ddp(repeats: int, size: int = RANKS, steps: int = 60) -> Figures:
     """AllReduce and gossip on a complete graph, compared with PyTorch's DistributedDataParallel over gloo."""
-    runs = {
-        "all_reduce": build_parts(
-            make_images_spec(),
-            MLP,
-            steps,
-            size,
-            log_every=steps // 2,
-            strategy={"class": "gossipsim.strategies.AllReduce"},
-        ),
-        "complete": build_parts(make_images_spec(), MLP, steps, size, "complete", log_every=steps // 2),
-    }
-    gossipsim_work = {name: time_wall_on_ranks(parts) for name, parts in runs.items()}
+    build_run = partial(build_parts, make_images_spec(), MLP, steps, size, log_every=steps // 2)
+    all_reduce = {"class": "gossipsim.strategies.AllReduce"}
+    runs = {"all_reduce": build_run(strategy=all_reduce), "complete": build_run("complete")}
+    gossipsim_work = {name: time_on_ranks(parts) for name, parts in runs.items()}
     ddp_work = partial(time_ddp_step, runs["complete"], max(steps // 4, 2))
     with Workers(size, {"ddp": ddp_work}, "gloo") as gloo, Workers(size, gossipsim_work) as default:
         timings = Interleaved(
@@ -123,15 +111,15 @@ def time_ddp_step(parts: Parts, steps: int, transport: Transport, warm_up: int =
     optimizer = torch.optim.SGD(model.parameters(), lr=LR)
     inputs, targets = parts.task.train.tensors
     shard = parts.shards[transport.rank]
-    started = time.perf_counter()
-    for step in range(warm_up + steps):
-        if step == warm_up:
-            started = time.perf_counter()
+
+    def step() -> None:
         batch = shard[torch.randint(len(shard), (32,))]
         optimizer.zero_grad()
         torch.autograd.backward(parts.task.loss_fn(model(inputs[batch]), targets[batch]))
         optimizer.step()
-    return (time.perf_counter() - started) / steps
+
+    time_calls(step, warm_up)
+    return time_calls(step, steps, time.perf_counter)
 
 
 # `mix(X)`, compared with copying X, which reads and writes all rows once.

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import io
 import json
-import tempfile
-import warnings
 from collections.abc import Callable
-from contextlib import chdir, redirect_stderr, redirect_stdout
+from contextlib import chdir
 from dataclasses import dataclass
 from functools import partial
 from itertools import product
@@ -19,7 +16,7 @@ import torch
 
 from gossipsim.api.arguments import sweep
 from gossipsim.api.minimization import minimize
-from gossipsim.cli.bench.measuring import Figure, Figures, Interleaved, read_own_seconds
+from gossipsim.cli.bench.measuring import Figure, Figures, Interleaved, quiet_folder, read_own_seconds
 from gossipsim.optim.constraints import L1
 from gossipsim.strategies import GradientTracking
 
@@ -172,13 +169,7 @@ def measure_minimize(repeats: int) -> Figures:
 
 def _time_job(run: Callable[[], object]) -> float:
     """The CPU seconds of a call in an empty folder, with those of the processes that it forks."""
-    with (
-        tempfile.TemporaryDirectory(prefix="gossipsim-bench-") as folder,
-        chdir(folder),
-        warnings.catch_warnings(action="ignore"),
-        redirect_stdout(io.StringIO()),
-        redirect_stderr(io.StringIO()),
-    ):
+    with quiet_folder() as folder, chdir(folder):
         started = read_own_seconds()
         run()
         return read_own_seconds() - started

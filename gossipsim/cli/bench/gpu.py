@@ -13,20 +13,32 @@ from typing import Any
 import torch
 
 from gossipsim.builder import Parts
-from gossipsim.cli.bench.jobs import CNN, Work, Workers, build_parts, make_images_spec, make_no_gossip_spec, step_cost
+from gossipsim.cli.bench.jobs import (
+    CNN,
+    Work,
+    Workers,
+    build_parts,
+    compare_on_ranks,
+    make_images_spec,
+    make_no_gossip_spec,
+    step_cost,
+)
 from gossipsim.cli.bench.measuring import Figure, Figures, Interleaved, time_calls
 from gossipsim.cli.bench.networks import CIFAR, RESNET20, PlainLoop
 from gossipsim.cli.bench.one_node import CONTEXT, GPT, MOMENTUM
 from gossipsim.mixing import Mix
 from gossipsim.world import Transport, World, deterministic_mode, list_gpus, read_synced_clock
 
-Case = tuple[str, dict[str, Any], dict[str, Any]]
-"""A name, a task and a model."""
+Case = tuple[str, dict[str, Any], dict[str, Any], dict[str, Any]]
+"""A name, a task, a model, and params of the trainer."""
+
+CROPS = {"augment": ["gossipsim.data.RandomCrop", "gossipsim.data.RandomFlip"]}
 
 CASES: Sequence[Case] = (
-    ("CNN", make_images_spec(8192), CNN),
-    ("GPT", {"class": "gossipsim.tasks.TextTask", "params": {"context": CONTEXT}}, GPT),
-    ("ResNet-20", make_images_spec(8192, shape=list(CIFAR)), RESNET20),
+    ("CNN", make_images_spec(8192), CNN, {}),
+    ("GPT", {"class": "gossipsim.tasks.TextTask", "params": {"context": CONTEXT}}, GPT, {}),
+    ("ResNet-20 with random crops", make_images_spec(8192, shape=list(CIFAR)), RESNET20, CROPS),
+    ("ResNet-20", make_images_spec(8192, shape=list(CIFAR)), RESNET20, {}),
 )
 
 
@@ -36,37 +48,23 @@ def measure_gpu(
     """16 and 64 nodes on a GPU compared with a plain loop, an exchange with a copy, and several GPUs with one."""
 
     def build_run(case: Case, nodes: int, **trainer_params: Any) -> Parts:
-        return build_parts(
-            *case[1:],
-            2 * steps,
-            nodes,
-            momentum=MOMENTUM,
-            batch_size=16,
-            log_every=steps,
-            device="cuda",
-            **trainer_params,
-        )
+        _, task, model, settings = case
+        settings = settings | {"batch_size": 16, "log_every": steps, "device": "cuda"} | trainer_params
+        return build_parts(task, model, 2 * steps, nodes, momentum=MOMENTUM, **settings)
 
     figures: Figures = {}
     for case in cases:
         for nodes in sizes:
             parts = build_run(case, nodes, strategy=make_no_gossip_spec())
-            timings = _time_on_one_gpu(
-                {"ours": partial(_time_step, parts), "plain": _time_plain_loop(parts, steps)}, repeats
-            )
+            work: dict[str, Work] = {"ours": partial(_time_step, parts), "plain": _time_plain_loop(parts, steps)}
+            timings = compare_on_ranks(1, work, repeats, "cuda")
             goal = 10 if nodes == sizes[-1] else None
             figures[f"{case[0]} N={nodes}: times as fast"] = Figure(timings.ratio("plain", "ours"), "x", at_least=goal)
     ring = build_run(cases[0], 8)
-    timings = _time_on_one_gpu(
-        {name: partial(_time_exchange, ring, d, name == "copy") for name in ("mix", "copy")}, repeats
-    )
+    work = {name: partial(_time_exchange, ring, d, name == "copy") for name in ("mix", "copy")}
+    timings = compare_on_ranks(1, work, repeats, "cuda")
     figures[f"exchange of 8 x {d:,}: over a copy"] = Figure(timings.ratio("mix", "copy"), "x", at_most=2)
     return figures | _measure_several_gpus(build_run(cases[-1], sizes[-1]), f"{cases[-1][0]} N={sizes[-1]}", repeats)
-
-
-def _time_on_one_gpu(work: dict[str, Work], repeats: int) -> Interleaved:
-    with Workers(1, work, device="cuda") as workers:
-        return Interleaved({name: workers.max_over_ranks(name) for name in work}, repeats)
 
 
 def _measure_several_gpus(parts: Parts, name: str, repeats: int) -> Figures:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean
-from types import TracebackType
-from typing import Any
+from typing import Any, Literal
+from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -21,7 +21,7 @@ from torch.nn import functional
 from torch.utils.data import TensorDataset
 
 from gossipsim.builder import Parts
-from gossipsim.cli.bench.measuring import Action
+from gossipsim.cli.bench.measuring import Action, Interleaved
 from gossipsim.config import plan
 from gossipsim.data.sparse import SparseDataset
 from gossipsim.mixing import compile_kernels
@@ -105,16 +105,6 @@ def make_images_spec(samples: int = 20_000, **params: Any) -> dict[str, Any]:
     return {"class": f"{__name__}.RandomImages", "params": {"samples": samples, **params}}
 
 
-def make_vectors_spec(samples: int) -> dict[str, Any]:
-    """The spec of :class:`RandomVectors`."""
-    return {"class": f"{__name__}.RandomVectors", "params": {"samples": samples}}
-
-
-def make_sparse_spec(samples: int, dim: int, filled: int) -> dict[str, Any]:
-    """The spec of :class:`SparseVectors`, with `filled` nonzero values per sample."""
-    return {"class": f"{__name__}.SparseVectors", "params": {"samples": samples, "dim": dim, "filled": filled}}
-
-
 def build_parts(
     task: dict[str, Any],
     model: dict[str, Any],
@@ -152,39 +142,24 @@ class Cost:
     cpu: float
 
 
-@dataclass
-class _Clocks:
-    """Receives the messages of a run and measures its time."""
+def train_with_clocks(parts: Parts, transport: Transport | None = None) -> list[tuple[int, float, float]]:
+    """Trains like an ordinary run, with its files. Returns step, wall and CPU clock of the first and last record."""
+    marks: list[tuple[int, float, float]] = []
 
-    on_step: Callable[[int], None] | None = None
-    marks: list[tuple[int, float, float]] = field(default_factory=list)
-
-    def __call__(self, message: dict[str, Any]) -> None:
+    def mark(message: dict[str, Any]) -> None:
         step = message.get("step", 0) if "loss" in message else 0  # otherwise, the message is about an evaluation
-        if step > 0:
-            if not self.marks or step == message["total"]:  # reading the clocks takes longer than a small step
-                self.marks.append((step, time.perf_counter(), time.process_time()))
-            if self.on_step is not None:
-                self.on_step(step)
+        if step > 0 and (not marks or step == message["total"]):  # reading the clocks takes longer than a small step
+            marks.append((step, time.perf_counter(), time.process_time()))
 
-    def cost(self) -> Cost:
-        (first, wall, cpu), (last, wall_after, cpu_after) = self.marks[0], self.marks[-1]
-        return Cost((wall_after - wall) / (last - first), (cpu_after - cpu) / (last - first))
-
-
-def train_with_clocks(
-    parts: Parts, transport: Transport | None = None, on_step: Callable[[int], None] | None = None
-) -> _Clocks:
-    """Trains like an ordinary run, including its files. `on_step` is called with each recorded step."""
-    clocks = _Clocks(on_step)
     with tempfile.TemporaryDirectory(prefix="gossipsim-bench-") as folder:
-        parts.trainer.fit(parts, transport or SingleProcessTransport(), Path(folder), clocks)
-    return clocks
+        parts.trainer.fit(parts, transport or SingleProcessTransport(), Path(folder), mark)
+    return marks
 
 
 def step_cost(parts: Parts, transport: Transport | None = None) -> Cost:
     """Cost of a step in this process, including records, without start and evaluations."""
-    return train_with_clocks(parts, transport).cost()
+    (first, wall, cpu), *_, (last, wall_after, cpu_after) = train_with_clocks(parts, transport)
+    return Cost((wall_after - wall) / (last - first), (cpu_after - cpu) / (last - first))
 
 
 Work = Callable[[Transport], float]
@@ -203,15 +178,13 @@ class Workers:
             emit({"rank": link.rank, "value": work[name](link)})
 
         compile_kernels()
-        with _use_transport(transport):
+        with patch.dict(os.environ, {"GOSSIPSIM_TRANSPORT": transport}) if transport else nullcontext():
             self._ranks = Ranks(size, target, device=device)
 
     def __enter__(self) -> Workers:
         return self
 
-    def __exit__(
-        self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._ranks.stop()
 
     def max_over_ranks(self, name: str) -> Action:
@@ -243,31 +216,16 @@ def time_cpu(parts: Parts) -> Action:
     return lambda: step_cost(parts).cpu
 
 
-def time_wall_on_ranks(parts: Parts) -> Work:
-    """Wall time of a step on ranks. The data is loaded now, so that ranks forked later share it."""
+def time_on_ranks(parts: Parts, clock: Literal["wall", "cpu"] = "wall") -> Work:
+    """Time of a step on ranks. The data is loaded now, so that ranks forked later share it."""
     parts.task  # noqa: B018
-    return lambda transport: step_cost(parts, transport).wall
+    return lambda transport: getattr(step_cost(parts, transport), clock)
 
 
-def time_cpu_on_ranks(parts: Parts) -> Work:
-    """CPU time of a step on ranks, see :func:`time_wall_on_ranks`."""
-    parts.task  # noqa: B018
-    return lambda transport: step_cost(parts, transport).cpu
-
-
-@contextmanager
-def _use_transport(transport: str | None) -> Iterator[None]:
-    name = "GOSSIPSIM_TRANSPORT"
-    before = os.environ.get(name)
-    if transport is not None:
-        os.environ[name] = transport
-    try:
-        yield
-    finally:
-        if transport is not None:
-            os.environ.pop(name)
-            if before is not None:
-                os.environ[name] = before
+def compare_on_ranks(size: int, work: Mapping[str, Work], repeats: int, device: str = "cpu") -> Interleaved:
+    """Measures the pieces of work in turns, by the slowest rank."""
+    with Workers(size, work, device=device) as workers:
+        return Interleaved({name: workers.max_over_ranks(name) for name in work}, repeats)
 
 
 class Residual(nn.Module):

@@ -22,11 +22,8 @@ from gossipsim.cli.bench.jobs import (
     Workers,
     build_parts,
     make_images_spec,
-    make_sparse_spec,
-    make_vectors_spec,
     time_cpu,
-    time_cpu_on_ranks,
-    time_wall_on_ranks,
+    time_on_ranks,
 )
 from gossipsim.cli.bench.measuring import Action, Figure, Figures, Interleaved, time_calls
 
@@ -56,7 +53,7 @@ def measure_many_nodes(repeats: int, cases: tuple[Case, ...] = CASES) -> Figures
         parts = build_parts(make_images_spec(), case.model, case.steps, case.nodes)
         rounds = max(case.steps // 4, 1)
         naive = NaiveLoop(parts)
-        with Workers(PROCESSES, {"ours": time_wall_on_ranks(parts)}) as workers:
+        with Workers(PROCESSES, {"ours": time_on_ranks(parts)}) as workers:
             timings = Interleaved(
                 {"ours": workers.max_over_ranks("ours"), "naive": partial(naive.seconds, rounds)}, repeats
             )
@@ -121,10 +118,15 @@ def measure_engines(
 
 def measure_thousand_nodes(repeats: int, nodes: int = 1000, steps: int = 110) -> Figures:
     """A thousand nodes in one process, with a logistic model of 57 parameters."""
-    parts = build_parts(make_vectors_spec(50 * nodes), VECTOR, steps, nodes)
+    parts = _build_vector_parts(steps, nodes)
     timings = Interleaved({"ours": time_cpu(parts)}, repeats)
     rate = Figure(nodes / timings.median("ours"), "1/s", at_least=200_000)
     return {f"logistic N={nodes} d=57: node-steps per CPU-second": rate}
+
+
+def _build_vector_parts(steps: int, nodes: int, **trainer: Any) -> Parts:
+    task = {"class": "gossipsim.cli.bench.jobs.RandomVectors", "params": {"samples": 50 * nodes}}
+    return build_parts(task, VECTOR, steps, nodes, **trainer)
 
 
 SIZES = (64, 256, 1024, 4096)
@@ -135,10 +137,7 @@ def measure_scaling(repeats: int, sizes: tuple[int, ...] = SIZES, work: int = 1 
 
     The runs differ in their steps, so the checkpoint before the last step is off: it would be spread over them.
     """
-    runs = {
-        n: build_parts(make_vectors_spec(50 * n), VECTOR, max(work // n // 10, 3) * 10, n, checkpoint_every=None)
-        for n in sizes
-    }
+    runs = {n: _build_vector_parts(max(work // n // 10, 3) * 10, n, checkpoint_every=None) for n in sizes}
     timings = Interleaved({str(n): time_cpu(parts) for n, parts in runs.items()}, repeats)
     figures = {f"N={n}: CPU time of a node-step": Figure(timings.median(str(n)) / n * 1e6, "us") for n in sizes}
     first, last = sizes[0], sizes[-1]
@@ -189,7 +188,8 @@ def _measure_sparse(repeats: int, steps: int) -> Figures:
 
 
 def _build_sparse_parts(steps: int, samples: int, dim: int, filled: int, batch_size: int | None) -> Parts:
-    task = make_sparse_spec(samples, dim, filled)
+    params = {"samples": samples, "dim": dim, "filled": filled}
+    task = {"class": "gossipsim.cli.bench.jobs.SparseVectors", "params": params}
     strategy = {"class": "gossipsim.strategies.LocalAndGossip"}
     return build_parts(task, VECTOR, steps, 20, strategy=strategy, dtype="float64", batch_size=batch_size)
 
@@ -213,6 +213,6 @@ def _compare_with_naive(repeats: int, nodes: int, steps: int) -> Figure:
     """CPU time of one process with a naive loop, divided by that of the slower of two ranks that share the nodes."""
     parts = build_parts(make_images_spec(), LOGISTIC, steps, nodes)
     loop = partial(NaiveLoop(parts).seconds, max(steps // 10, 1), time.process_time)
-    with Workers(PROCESSES, {"ours": time_cpu_on_ranks(parts)}) as workers:
+    with Workers(PROCESSES, {"ours": time_on_ranks(parts, "cpu")}) as workers:
         timings = Interleaved({"ours": workers.max_over_ranks("ours"), "naive": loop}, repeats)
     return Figure(timings.ratio("naive", "ours"), "x", at_least=20)

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import io
 import os
+import tempfile
 import time
-from collections.abc import Callable, Iterable
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
+import numpy as np
 import torch
 
 from gossipsim.execution.environment import describe_resources
@@ -57,7 +62,7 @@ class Interleaved:
         actions: Actions by name. Each is executed once before the measurement.
     """
 
-    def __init__(self, actions: dict[str, Action], repeats: int) -> None:
+    def __init__(self, actions: Mapping[str, Action], repeats: int) -> None:
         for action in actions.values():
             action()
         self.rows = [{name: action() for name, action in actions.items()} for _ in range(repeats)]
@@ -84,6 +89,24 @@ def time_wall(action: Callable[[], object]) -> Action:
     return lambda: time_calls(action, 1, time.perf_counter)
 
 
+@contextmanager
+def quiet_folder() -> Iterator[str]:
+    """A temporary folder. Output and warnings are discarded while it exists."""
+    with (
+        tempfile.TemporaryDirectory(prefix="gossipsim-bench-") as folder,
+        warnings.catch_warnings(action="ignore"),
+        redirect_stdout(io.StringIO()),
+        redirect_stderr(io.StringIO()),
+    ):
+        yield folder
+
+
+def compare_rows(actual: Sequence[Any], expected: Sequence[Any]) -> Figure:
+    """The distance between the last rows of two trajectories, relative to how far the expected ones have moved."""
+    distance = np.linalg.norm(actual[-1] - expected[-1]) / np.linalg.norm(expected[-1] - expected[0])
+    return Figure(float(distance), "1", at_most=0.01)
+
+
 def describe_bench_machine() -> dict[str, Any]:
     """Versions, processor and cores of this machine."""
     return describe_resources() | {"cores": count_cores(), "threads per process": torch.get_num_threads()}
@@ -93,11 +116,9 @@ class BackgroundLoad:
     """Measures the number of cores used by other processes since its creation, without this process and its ranks."""
 
     def __init__(self) -> None:
-        self._busy_seconds, self._own_seconds, self._started = (
-            _read_busy_seconds(),
-            read_own_seconds(),
-            time.perf_counter(),
-        )
+        self._busy_seconds = _read_busy_seconds()
+        self._own_seconds = read_own_seconds()
+        self._started = time.perf_counter()
 
     def cores(self) -> float | None:
         """Average number of cores so far. None if it is unknown."""

@@ -13,6 +13,7 @@ from gossipsim.builder import Parts
 from gossipsim.cli.bench.jobs import CNN, MLP, build_parts, make_images_spec, make_no_gossip_spec, time_cpu
 from gossipsim.cli.bench.measuring import Figure, Figures, Interleaved
 from gossipsim.cli.bench.one_node import MOMENTUM, Training
+from gossipsim.data.augment import Augmentation
 from gossipsim.utils.torch_private import has_native_bf16
 
 MNIST, CIFAR = (1, 28, 28), (3, 32, 32)
@@ -92,6 +93,8 @@ class PlainLoop:
     def __init__(self, parts: Parts, device: torch.device | str = "cpu") -> None:
         self._nodes = [(Training(parts, device), shard.to(device)) for shard in parts.shards]
         self._inputs, self._targets = (values.to(device) for values in parts.task.train.tensors)
+        self._augment = Augmentation.of(parts.trainer.augment)
+        self._classes = parts.task.num_classes
 
     def step_seconds(self, steps: int, clock: Callable[[], float] = time.process_time) -> float:
         """The time of one step of all nodes."""
@@ -99,5 +102,6 @@ class PlainLoop:
         for _ in range(steps):
             for node, shard in self._nodes:
                 batch = shard[torch.randint(len(shard), (node.batch,), device=shard.device)]
-                node.step(self._inputs.index_select(0, batch), self._targets.index_select(0, batch))
+                samples = self._inputs.index_select(0, batch), self._targets.index_select(0, batch)
+                node.step(*self._augment(*samples, self._classes, torch.default_generator))
         return (clock() - started) / steps

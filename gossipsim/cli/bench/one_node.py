@@ -111,15 +111,9 @@ def _build_transform() -> Callable[[NDArray[np.uint8]], torch.Tensor]:
     """ToTensor and Normalize of torchvision, or an equivalent function if it is not installed."""
     if importlib.util.find_spec("torchvision") is None:
         return lambda pixels: torch.from_numpy(pixels).unsqueeze(0).float().div(255).sub_(0.1307).div_(0.3081)
-    image, compose, to_tensor, normalize = (
-        locate(path)
-        for path in (
-            "PIL.Image.fromarray",
-            "torchvision.transforms.Compose",
-            "torchvision.transforms.ToTensor",
-            "torchvision.transforms.Normalize",
-        )
-    )
+    image = locate("PIL.Image.fromarray")
+    names = ("Compose", "ToTensor", "Normalize")
+    compose, to_tensor, normalize = (locate(f"torchvision.transforms.{name}") for name in names)
     pipeline = compose([to_tensor(), normalize((0.1307,), (0.3081,))])
     return lambda pixels: pipeline(image(pixels))
 

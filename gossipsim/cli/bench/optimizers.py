@@ -1,23 +1,116 @@
-"""Cost of optimizer steps and matrix oracles, compared with functions of torch."""
+"""Cost of optimizer steps and matrix oracles, compared with functions of torch and with a batched loop."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.func import functional_call, grad, vmap
 
-from gossipsim.cli.bench.measuring import Figure, Figures, Interleaved, time_wall
+from gossipsim.builder import Parts
+from gossipsim.cli.bench import jobs
+from gossipsim.cli.bench.measuring import Action, Figure, Figures, Interleaved, compare_rows, time_calls, time_wall
 from gossipsim.models import MLP
 from gossipsim.optim import StochasticFrankWolfe
 from gossipsim.optim.constraints import L1, L2, Linf, NuclearBall
 from gossipsim.optim.orthogonalize import orthogonalize
+from gossipsim.testing import trajectory
+from gossipsim.utils.streams import seeded
 
 STEPS = 50
 """Optimizer steps per timing."""
 
 POLAR_SHAPES = ((512, 512), (3072, 768))
+
+ROUND_GOALS = {"L2": 0.9, "L1": 0.9, "KSparsePolytope": 0.9, "NuclearBall": 0.35, "Muon": 1.0}
+SETS: dict[str, dict[str, Any]] = {
+    "L2": {"radius": 30.0},
+    "L1": {"radius": 3000.0},
+    "KSparsePolytope": {"radius": 30.0, "k": 100},
+    "NuclearBall": {"radius": 100.0},
+}
+FRANK_WOLFE_STEP = 1e-3
+
+
+def measure_optimizer_rounds(repeats: int, nodes: int = 16, rounds: int = 10, inputs: int = 784) -> Figures:
+    """A round of 16 MLPs on a ring with Frank-Wolfe or Muon, compared with a batched loop: CPU time."""
+    figures: Figures = {}
+    task = jobs.make_images_spec(32 * nodes, shape=[inputs])  # one batch per node, so both see the same samples
+    for name, goal in ROUND_GOALS.items():
+        optimizer: dict[str, Any] = {"class": "gossipsim.optim.Muon"}
+        if name in SETS:
+            ball = {"class": f"gossipsim.optim.constraints.{name}", "params": SETS[name]}
+            params = {"constraint": ball, "lr": FRANK_WOLFE_STEP, "rescale": None}
+            optimizer = {"class": "gossipsim.optim.StochasticFrankWolfe", "params": params}
+        parts = jobs.build_parts(task, jobs.MLP, 2 * rounds, nodes, optimizer=optimizer, log_every=rounds)
+        loop = _BatchedLoop(parts, name)
+        expected = [loop.copy_rows().numpy()]
+        time_calls(loop.run_round, 3)
+        expected.append(loop.copy_rows().numpy())
+        actions: dict[str, Action] = {"ours": jobs.time_cpu(parts), "loop": partial(time_calls, loop.run_round, rounds)}
+        figures[f"{name}: over the loop"] = Figure(Interleaved(actions, repeats).ratio("ours", "loop"), "x", goal)
+        figures[f"{name}: difference of parameters"] = compare_rows(trajectory(parts, 3), expected)
+    return figures
+
+
+class _BatchedLoop:
+    """Gradients by `vmap`, and the update of all nodes at once, for a name of `ROUND_GOALS`."""
+
+    def __init__(self, parts: Parts, name: str) -> None:
+        with seeded(parts.run.seed, 0, "init"):
+            model = parts.model()
+        self._name = name
+        self._W = torch.from_numpy(parts.network.matrix(0).toarray()).float()
+        self._batches = [values[torch.stack(list(parts.shards))] for values in parts.task.train.tensors]
+        self._gradients = vmap(grad(lambda p, x, y: parts.task.loss_fn(functional_call(model, p, x), y)))
+        self._parameters = {key: torch.stack([p.detach()] * parts.count) for key, p in model.named_parameters()}
+        self._hidden, *others = self._parameters.values()
+        self._adam = torch.optim.Adam(others, 3e-3)
+        self._momenta: dict[str, Tensor] = {}
+
+    def copy_rows(self) -> Tensor:
+        return torch.cat([X.flatten(1) for X in self._parameters.values()], 1)
+
+    def run_round(self) -> None:
+        for key, G in self._gradients(self._parameters, *self._batches).items():
+            X = self._parameters[key]
+            if key not in self._momenta:
+                self._momenta[key] = G.clone() if self._name in SETS else torch.zeros_like(G)
+            if self._name in SETS:
+                X.lerp_(self._find_vertices(self._momenta[key].lerp_(G, 0.1)), FRANK_WOLFE_STEP)
+            elif X is self._hidden:
+                direction = _iterate_newton_schulz(G.lerp(self._momenta[key].lerp_(G, 0.05), 0.95))
+                X.add_(direction, alpha=-0.02 * max(1, X.shape[1] / X.shape[2]) ** 0.5)
+            else:
+                X.grad = G
+        self._adam.step()
+        for X in self._parameters.values():
+            X.copy_((self._W @ X.view(len(X), -1)).view_as(X))
+
+    def _find_vertices(self, G: Tensor) -> Tensor:
+        radius: float = SETS[self._name]["radius"]
+        rows = G.flatten(1)
+        if self._name == "L2":
+            vertices = rows * (-radius / rows.norm(dim=1, keepdim=True))
+        elif self._name == "NuclearBall":
+            U, _, Vh = torch.linalg.svd(G.reshape(*G.shape[:2], -1), full_matrices=False)
+            vertices = -radius * U[:, :, :1] * Vh[:, :1]
+        else:
+            largest = rows.abs().topk(min(SETS[self._name].get("k", 1), rows.shape[1]), sorted=False).indices
+            vertices = torch.zeros_like(rows).scatter_(1, largest, -radius * rows.gather(1, largest).sign())
+        return torch.reshape(vertices, G.shape)
+
+
+def _iterate_newton_schulz(G: Tensor) -> Tensor:
+    """Five steps with the coefficients of Jordan et al. (2024), for matrices (n, rows, columns)."""
+    X: Tensor = G / G.norm(dim=(1, 2), keepdim=True)
+    for _ in range(5):
+        A = X @ X.mT
+        X = torch.baddbmm(X, torch.baddbmm(A, A, A, beta=-4.775, alpha=2.0315), X, beta=3.4445)
+    return X
 
 
 def measure_frank_wolfe_step(repeats: int) -> Figures:

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import io
-import tempfile
 import time
-import warnings
 from collections.abc import Callable, Mapping
-from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import dataclass, field, replace
+from statistics import median
 from typing import Any
 
 import torch
@@ -17,7 +14,7 @@ from torch import Tensor, nn
 from gossipsim import models, tasks
 from gossipsim.api.training import train
 from gossipsim.cli.bench.jobs import Residual
-from gossipsim.cli.bench.measuring import Figure, Figures, Interleaved
+from gossipsim.cli.bench.measuring import Figure, Figures, quiet_folder
 from gossipsim.tasks.images import MissingDataError
 
 LEARNING_RATE = 0.05
@@ -29,7 +26,7 @@ SMALL_MLP = {"class": "gossipsim.models.MLP", "params": {"hidden": [32]}}
 
 @dataclass(frozen=True)
 class Job:
-    """Gossip on a ring, in one process.
+    """A call in one process, by default with gossip on a ring.
 
     Attributes:
         data: Builds the task or the training set.
@@ -44,19 +41,14 @@ class Job:
     seeds: int = 1
     arguments: Mapping[str, Any] = field(default_factory=dict)
 
-    def run(self) -> tuple[float, list[float]]:
-        """The CPU seconds of the job, and the final training loss of each seed."""
+    def run(self, metric: str = "train_loss") -> tuple[float, list[float]]:
+        """The CPU seconds of the job, and the last value of a metric for each seed."""
         overrides = {f"trainer.params.{name}": value for name, value in self.settings.items()}
         arguments = {"optimizer": SGD, "nodes": self.nodes, "seeds": range(self.seeds), **self.arguments}
-        with (
-            tempfile.TemporaryDirectory(prefix="gossipsim-bench-") as folder,
-            warnings.catch_warnings(action="ignore"),
-            redirect_stdout(io.StringIO()),
-            redirect_stderr(io.StringIO()),
-        ):
+        with quiet_folder() as folder:
             started, overrides["workflow"] = time.process_time(), folder
             results = train(self.model, self.data(), processes=1, overrides=overrides, **arguments)
-            return time.process_time() - started, [run.last["train_loss"] for run in results.runs]
+            return time.process_time() - started, [run.last[metric] for run in results.runs]
 
 
 def _draw_samples() -> tuple[Tensor, Tensor]:
@@ -84,11 +76,8 @@ def measure_whole_jobs(repeats: int, jobs: Mapping[str, Job] = JOBS) -> Figures:
     figures: Figures = {}
     for name, job in jobs.items():
         try:
-            figures[name] = Figure(_time_job(job, repeats), "s")
+            job.run()  # loads the data and compiles
+            figures[name] = Figure(median(job.run()[0] for _ in range(repeats)), "s")
         except MissingDataError:
             continue
     return figures
-
-
-def _time_job(job: Job, repeats: int) -> float:
-    return Interleaved({"job": lambda: job.run()[0]}, repeats).median("job")

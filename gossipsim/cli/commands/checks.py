@@ -15,7 +15,7 @@ from rich.console import Console
 
 from gossipsim.cli.commands.arguments import Allow, Processes, Seeds, Set, Workflow, exit_on_error, exit_with_error
 from gossipsim.execution.options import Options, collect_overrides, parse_allow, parse_processes, parse_seeds
-from gossipsim.execution.terminal import FAILED, OK, make_console
+from gossipsim.execution.terminal import FAILED, OK, make_console, print_plain
 
 if TYPE_CHECKING:
     from gossipsim.verification.papers import Reproduction
@@ -97,7 +97,7 @@ def check_gates(options: Options, *, as_json: bool = False) -> bool:
     verdicts = evaluate_gates(results, plan.gates)
     write_text(results.directory / "check.md", verdicts_to_markdown(plan.name, verdicts))
     console.print(verdicts_to_table(verdicts))
-    console.print(f"check: {results.directory / 'check.md'}", markup=False, highlight=False, soft_wrap=True)
+    print_plain(console, f"check: {results.directory / 'check.md'}")
     passed = all(verdict.passed for verdict in verdicts) and not results.failed
     if as_json:
         summary = {"passed": passed, "directory": str(results.directory), "failed_runs": len(results.failed)}
@@ -172,8 +172,7 @@ def _reproduce_papers(
     """Reproduces papers one after the other and prints the comparison. Returns whether no claim failed."""
     from gossipsim.report.provenance import format_count
     from gossipsim.verification.claims import FAIL
-    from gossipsim.verification.findings import build_comparison_table, reproductions_to_json
-    from gossipsim.verification.papers_page import Page
+    from gossipsim.verification.findings import Page, build_comparison_table, reproductions_to_json
 
     console = make_console(quiet=as_json)
     page = None if output is None else Page(output)
@@ -188,11 +187,9 @@ def _reproduce_papers(
         typer.echo(json.dumps(reproductions_to_json(reproductions), indent=2))
     console.print(build_comparison_table(reproductions))
     seconds = sum(paper.seconds for paper in reproductions)
-    console.print(
-        f"{format_count(sum(len(paper.findings) for paper in reproductions), 'claim')} in {seconds:.0f} s",
-        highlight=False,
-    )
-    failed = [finding for paper in reproductions for finding in paper.findings if finding.verdict == FAIL]
+    findings = [finding for paper in reproductions for finding in paper.findings]
+    console.print(f"{format_count(len(findings), 'claim')} in {seconds:.0f} s", highlight=False)
+    failed = [finding for finding in findings if finding.verdict == FAIL]
     return all(finding.claim.known_failure and not finding.reason for finding in failed)
 
 
@@ -231,7 +228,7 @@ def bench(
     listing: Annotated[bool, typer.Option("--list", help="List the benchmarks and exit.")] = False,
 ) -> None:
     """Measure speed on this machine, compared with plain PyTorch loops: gossipsim bench --repeats 7"""
-    from gossipsim.cli.bench import SUITES, describe_suite, run_benchmarks
+    from gossipsim.cli.bench import SUITES, build_table, describe_suite, run_benchmarks
 
     if unknown := sorted(set(suites or ()) - set(SUITES)):
         exit_with_error(f"unknown benchmark {', '.join(unknown)}; available: {', '.join(SUITES)}")
@@ -258,8 +255,13 @@ def bench(
         draw_benchmarks(measured, plot)
     if as_json:
         typer.echo(json.dumps(measured, indent=2))
-    else:
-        _print_benchmarks(measured)
+        return
+    console = make_console()
+    console.print(build_table(measured))
+    names = ("processor", "cores", "threads per process", "python", "torch", "numpy", "gossipsim")
+    console.print("; ".join(f"{name}: {measured['machine'][name]}" for name in names), highlight=False)
+    if measured["caution"]:
+        console.print(measured["caution"], style="yellow")
 
 
 def _select_devices(suites: list[str]) -> None:
@@ -273,15 +275,3 @@ def _select_devices(suites: list[str]) -> None:
         exit_with_error("the benchmark gpu needs a command of its own: gossipsim bench gpu")
     elif not list_gpus("cuda"):
         exit_with_error("the benchmark gpu needs a GPU, and this machine has none")
-
-
-def _print_benchmarks(measured: dict[str, Any]) -> None:
-    from gossipsim.cli.bench import build_table
-
-    console = make_console()
-    console.print(build_table(measured))
-    machine = measured["machine"]
-    names = ("processor", "cores", "threads per process", "python", "torch", "numpy", "gossipsim")
-    console.print("; ".join(f"{name}: {machine[name]}" for name in names), highlight=False)
-    if measured["caution"]:
-        console.print(measured["caution"], style="yellow")

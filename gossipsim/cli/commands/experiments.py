@@ -49,6 +49,7 @@ from gossipsim.execution.terminal import (
     is_under_torchrun,
     make_console,
     print_error,
+    print_plain,
     report_interrupt,
 )
 
@@ -247,18 +248,18 @@ def watch(
     every run is complete, diverged or failed; it exits with code 1 if runs remain but no process is executing them. If
     the output is not a terminal, a line is printed whenever a run ends.
     """
-    from gossipsim.execution.progress import read_snapshot
     from gossipsim.results import resolve_experiment
 
     console = make_console()
     try:
-        snapshot = read_snapshot(resolve_experiment(directory))
+        snapshots = _iter_snapshots(resolve_experiment(directory), once, interval)
         if as_json:
-            snapshot = _print_json(snapshot, once, interval)
+            for snapshot in snapshots:
+                typer.echo(json.dumps(snapshot.as_json()))
         elif once:
-            console.print(_render_snapshot(snapshot))
+            console.print(_render_snapshot(snapshot := next(snapshots)))
         else:
-            snapshot = _follow_experiment(console, snapshot, interval)
+            snapshot = _follow_experiment(console, snapshots)
     except (FileNotFoundError, ValueError) as error:
         exit_with_error(str(error))
     except KeyboardInterrupt:  # the usual way to stop watching; the runs continue
@@ -266,40 +267,30 @@ def watch(
     raise typer.Exit(FAILED if snapshot.abandoned and not once else OK)
 
 
-def _print_json(snapshot: Snapshot, once: bool, interval: float) -> Snapshot:
+def _iter_snapshots(directory: Path, once: bool, interval: float) -> Iterator[Snapshot]:
+    """The states of an experiment, until it has ended or no process runs it."""
     from gossipsim.execution.progress import read_snapshot
 
-    typer.echo(json.dumps(snapshot.as_json()))
+    yield (snapshot := read_snapshot(directory))
     while not (once or snapshot.ended or snapshot.abandoned):
         time.sleep(interval)
-        snapshot = read_snapshot(snapshot.directory, snapshot)
-        typer.echo(json.dumps(snapshot.as_json()))
-    return snapshot
+        yield (snapshot := read_snapshot(directory, snapshot))
 
 
-def _follow_experiment(console: Console, snapshot: Snapshot, interval: float) -> Snapshot:
+def _follow_experiment(console: Console, snapshots: Iterator[Snapshot]) -> Snapshot:
     """Updates a display on a terminal, or prints a line whenever a run ends. Returns the last snapshot."""
     from rich.live import Live
 
-    from gossipsim.execution.progress import read_snapshot
-
     printed = None
     with Live(console=console, auto_refresh=False, transient=not console.is_terminal) as live:
-        while True:
+        for snapshot in snapshots:
             if console.is_terminal:
                 live.update(_render_snapshot(snapshot), refresh=True)
             elif printed != (printed := snapshot.statuses):
-                _print_plain(console, snapshot.sentence())
+                print_plain(console, snapshot.sentence())
             if snapshot.abandoned and not console.is_terminal:
-                _print_plain(console, ABANDONED_MESSAGE)
-            if snapshot.ended or snapshot.abandoned:
-                return snapshot
-            time.sleep(interval)
-            snapshot = read_snapshot(snapshot.directory, snapshot)
-
-
-def _print_plain(console: Console, text: str) -> None:
-    console.print(text, markup=False, highlight=False, soft_wrap=True)
+                print_plain(console, ABANDONED_MESSAGE)
+    return snapshot
 
 
 def _render_snapshot(snapshot: Snapshot) -> RenderableType:

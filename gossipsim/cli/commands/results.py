@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import json
 from dataclasses import asdict, replace
-from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
 from gossipsim.cli.commands.arguments import Directory, exit_on_error, exit_with_error
-from gossipsim.execution.terminal import FAILED, make_console
+from gossipsim.execution.terminal import FAILED, make_console, print_plain
 
 if TYPE_CHECKING:
     from gossipsim.results import Results, Run
@@ -42,24 +41,11 @@ def report(
         typer.echo(f"report: {page}")
 
 
-class Format(StrEnum):
-    """Choices of --format."""
-
-    MARKDOWN = "markdown"
-    LATEX = "latex"
-    CSV = "csv"
-
-
-class Spread(StrEnum):
-    """Choices of --spread."""
-
-    STD = "std"
-    CI95 = "ci95"
-
-
 def table(
     directory: Directory,
-    format_: Annotated[Format, typer.Option("--format", help="Output format.")] = Format.MARKDOWN,
+    format_: Annotated[
+        Literal["markdown", "latex", "csv"], typer.Option("--format", help="Output format.")
+    ] = "markdown",
     metrics: Annotated[
         str | None,
         typer.Option(metavar="A,B", help="Metrics, or columns of results.csv, to show. Rows are ranked by the first."),
@@ -82,9 +68,9 @@ def table(
         ),
     ] = None,
     spread: Annotated[
-        Spread,
+        Literal["std", "ci95"],
         typer.Option(help="Value after ±: standard deviation, or half the width of the 95% confidence interval."),
-    ] = Spread.STD,
+    ] = "std",
     percent: Annotated[bool, typer.Option("--percent", help="Show accuracies and other scores in percent.")] = False,
     others: Annotated[list[Path] | None, typer.Argument(help="Further experiments to join with the first.")] = None,
 ) -> None:
@@ -99,7 +85,7 @@ def table(
     from gossipsim.report.typesetting import format_latex, format_markdown, table_to_csv
     from gossipsim.results import load, target_columns
 
-    try:
+    with exit_on_error(FileNotFoundError, ValueError):
         results = load(directory, *(others or ())).winners
         if not results.runs:
             raise ValueError(f"{directory}: no winner of the tuning has a result yet")
@@ -123,30 +109,15 @@ def table(
         elif texts or len(metric_names) > 1:
             raise ValueError(f"--metrics {metrics}: with --columns, give a single metric")
         else:
-            grid = build_pivot_table(
-                cells,
-                results.swept,
-                (rows or "optimizer").split(","),
-                columns,
-                metric_names[0] if metric_names else None,
-            )
+            metric = metric_names[0] if metric_names else None
+            grid = build_pivot_table(cells, results.swept, (rows or "optimizer").split(","), columns, metric)
         if percent:
             grid = grid.to_percent()
-    except (FileNotFoundError, ValueError) as error:
-        exit_with_error(str(error))
-    if format_ is Format.CSV:
+    if format_ == "csv":
         typer.echo(table_to_csv(grid), nl=False)
     else:
-        typeset = format_latex if format_ is Format.LATEX else format_markdown
-        typer.echo(typeset(grid, spread=spread.value), nl=False)
-
-
-class Records(StrEnum):
-    """Choices of --records."""
-
-    HISTORY = "history"
-    STEPS = "steps"
-    RUNS = "runs"
+        typeset = format_latex if format_ == "latex" else format_markdown
+        typer.echo(typeset(grid, spread=spread), nl=False)
 
 
 def export(
@@ -156,9 +127,9 @@ def export(
     folder: Annotated[Path | None, typer.Argument(help="New folder for the trained model.")] = None,
     output: Annotated[Path | None, typer.Option("-o", "--output", help="Table to write: .csv or .parquet.")] = None,
     records: Annotated[
-        Records,
+        Literal["history", "steps", "runs"],
         typer.Option(help="Records to export: evaluations (history), logged steps, or last and best values (runs)."),
-    ] = Records.HISTORY,
+    ] = "history",
     run: Annotated[
         str | None,
         typer.Option("--run", help="Words that select the run of the model by its labels, e.g. 'ring seed_1'."),
@@ -182,11 +153,11 @@ def export(
         exit_with_error(
             "give -o FILE for a table, or a FOLDER for a model; --run, --node, --merged and --best need that"
         )
-    if output is None and records is not Records.HISTORY:
+    if output is None and records != "history":
         exit_with_error("--records has no effect on a model; give -o FILE for a table")
     with exit_on_error(OSError, ValueError, ModuleNotFoundError):
         if output is not None:
-            write(load(directory), output, records.value)
+            write(load(directory), output, records)
             typer.echo(f"{records}: {output}")
         if folder is not None:
             results, matches = _find_runs(directory, run)
@@ -271,22 +242,18 @@ def _print_comparison(compared: ExperimentComparison, title: str, tolerance: flo
     caption = "mean ± standard deviation over complete seeds"
     console.print(f"{title}, last value: {caption}", markup=False, highlight=False)
     console.print(table)
-
-    def print_line(text: str) -> None:
-        console.print(text, markup=False, highlight=False, soft_wrap=True)
-
     for pair in compared.pairs:
         for part, (in_a, in_b) in pair.classes.items():
-            print_line(f"warning: {' · '.join(pair.labels)}: the {part} is {in_a} in A, but {in_b} in B")
+            print_plain(console, f"warning: {' · '.join(pair.labels)}: the {part} is {in_a} in A, but {in_b} in B")
     for name, labels in (("A", compared.only_a), ("B", compared.only_b)):
         for cell in labels:
-            print_line(f"only in {name}: {' · '.join(cell)}")
+            print_plain(console, f"only in {name}: {' · '.join(cell)}")
     for section, differences in (("configuration", compared.configuration), ("environment", compared.environment)):
         for path, (in_a, in_b) in differences.items():
-            print_line(f"{section}: {path}: {json.dumps(in_a)} -> {json.dumps(in_b)}")
+            print_plain(console, f"{section}: {path}: {json.dumps(in_a)} -> {json.dumps(in_b)}")
     worse = sum(pair.worse(compared.metric, tolerance) for pair in compared.pairs)
     same = sum(pair.same_bits == pair.shared > 0 for pair in compared.pairs)
-    print_line(f"{len(compared.pairs)} cells in both: {same} bitwise identical, {worse} worse in B")
+    print_plain(console, f"{len(compared.pairs)} cells in both: {same} bitwise identical, {worse} worse in B")
 
 
 def _format_row(pair: CellPair, metric: str, tolerance: float) -> list[str]:
@@ -323,7 +290,7 @@ def cite(
     try:
         citations, unknown = cite(*read_run_specs(path))
     except ConfigError as error:
-        exit_with_error("\n".join(error.errors))
+        exit_with_error(str(error))
     except (OSError, ValueError) as error:
         exit_with_error(format_error_line(error))
     if as_json:
@@ -371,23 +338,16 @@ def animate(
     from gossipsim.report.figures.animation import AnimationOptions, animate
 
     with exit_on_error(OSError, ValueError):
-        results, selected = _select_run(directory, run)
+        results, matches = _find_runs(directory, run)
+        finished = [match for match in matches if match.status in ("complete", "diverged") and match.frames()]
+        if not finished and not (directory / "run.json").is_file():
+            raise ValueError(
+                f"{directory}: none of the {len(matches)} runs is finished and has snapshots of its nodes (nodes.jsonl)"
+            )
+        selected = min(finished or matches, key=lambda match: match.status != "complete")
         written = animate(results, selected, output, AnimationOptions(metric, value, frames, fps))
     typer.echo(f"run: {selected.directory}")
     typer.echo(f"animation: {written}")
-
-
-def _select_run(directory: Path, selector: str | None) -> tuple[Results, Run]:
-    """The run to animate, and the results of its experiment. Raises as :func:`_find_runs`."""
-    results, matches = _find_runs(directory, selector)
-    if (directory / "run.json").is_file():
-        return results, matches[0]
-    with_frames = [run for run in matches if run.status in ("complete", "diverged") and run.frames()]
-    if not with_frames:
-        raise ValueError(
-            f"{directory}: none of the {len(matches)} runs is finished and has snapshots of its nodes (nodes.jsonl)"
-        )
-    return results, min(with_frames, key=lambda run: run.status != "complete")
 
 
 def _find_runs(directory: Path, selector: str | None) -> tuple[Results, list[Run]]:
@@ -397,12 +357,12 @@ def _find_runs(directory: Path, selector: str | None) -> tuple[Results, list[Run
         ValueError: if no run matches.
         FileNotFoundError: if there is no experiment.
     """
-    from gossipsim.results import load
+    from gossipsim.results.reading import find_enclosing_experiment, load
 
     if (directory / "run.json").is_file():
         if selector is not None:
             raise ValueError(f"--run {selector!r}: {directory} is a single run; omit --run")
-        experiment = next((path for path in directory.resolve().parents if (path / "resolved.json").is_file()), None)
+        experiment = find_enclosing_experiment(directory)
         if experiment is None:
             raise ValueError(f"{directory}: no parent folder of this run is an experiment (with resolved.json)")
         results = load(experiment)

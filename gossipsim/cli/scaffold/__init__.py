@@ -45,12 +45,6 @@ def derive_names(name: str) -> tuple[str, str]:
     return derived
 
 
-def _check_experiment_name(name: str) -> str:
-    if not _EXPERIMENT_NAME.fullmatch(name):
-        raise ValueError(f"NAME: expected up to 100 letters, digits, '_' and '-', such as my_first, got {name!r}")
-    return name
-
-
 def render_starting_files(kind: str, name: str) -> dict[str, str]:
     """File name -> content: the module, its experiment and its tests, in this order, or only the experiment.
 
@@ -58,7 +52,9 @@ def render_starting_files(kind: str, name: str) -> dict[str, str]:
         ValueError: for an invalid name.
     """
     if kind == "experiment":
-        class_, module = "", _check_experiment_name(name)
+        if not _EXPERIMENT_NAME.fullmatch(name):
+            raise ValueError(f"NAME: expected up to 100 letters, digits, '_' and '-', such as my_first, got {name!r}")
+        class_, module = "", name
         targets = {f"{name}.json": "experiment.json"}
     else:
         class_, module = derive_names(name)

@@ -9,7 +9,6 @@ import ctypes
 import itertools
 import math
 from collections.abc import Iterable, Sequence
-from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np
@@ -55,6 +54,7 @@ class ClosedFormEngine(StackedEngine):
         self._scratch = context.X.new_empty(context.X.shape[1])
         self._equal_batches = list(split_into_blocks(context.batches.sizes, count))
         self._usual_starts = _counts_to_offsets(context.batches.sizes.tolist())
+        self._usual_offsets = self._usual_starts.tolist()  # converting them in every step would slow small problems
         self._is_layer = any(type(module) is nn.Linear for module in self.blocks[0].shell.model.modules())
         self._samples_in_use: Samples | None = None
         self._shards: Samples | None = None
@@ -143,11 +143,6 @@ class ClosedFormEngine(StackedEngine):
         starts, index = self._samples_in_use
         return [context.load_batch(samples, k) for k, samples in enumerate(torch.split(index, starts.diff().tolist()))]
 
-    @cached_property
-    def _usual_offsets(self) -> list[int]:
-        """The usual starts as numbers. Converting them in every step would slow down small problems."""
-        return self._usual_starts.tolist()
-
     def _draw_samples(self) -> Samples:
         """The next batches of all nodes."""
         sizes, batches = zip(*map(self._context.batches.next_each, self._equal_batches), strict=True)
@@ -166,9 +161,7 @@ class ClosedFormEngine(StackedEngine):
             self._samples_in_use = self._draw_samples()
         losses = self._loss_buffer if count == self._loss_buffer.shape[0] else self._loss_buffer[first : first + count]
         all_finite = self._problem(self._samples_in_use, X, losses, G, first, rate, exact=keep_losses)
-        if context.noise is not None:
-            for k, row in enumerate(G, first):
-                row.add_(context.noise(context.streams.of("noise", k), row))
+        context.add_noise(range(first, first + count), G)
         in_use = self._samples_in_use[0]
         starts = self._usual_offsets if in_use is self._usual_starts else in_use.tolist()
         self.gradient_evals += count
@@ -268,14 +261,8 @@ class LinearProblem:
         output_arguments = (0, exact, 0, 0)
         if out is not None:
             output_arguments = (1, exact, out.data_ptr(), out.stride(0) if out.dim() == 2 else 0)
-        buffers = (
-            starts.data_ptr() + 8 * first,
-            index.data_ptr(),
-            *self._data_pointers,
-            rows.data_ptr(),
-            stride,
-            *output_arguments,
-        )
+        sample_pointers = starts.data_ptr() + 8 * first, index.data_ptr()
+        buffers = *sample_pointers, *self._data_pointers, rows.data_ptr(), stride, *output_arguments
         self._code(losses.shape[0], *self._settings, *buffers, rate, losses.data_ptr(), *self._scratch_pointers)
         return not self._non_finite.value
 
@@ -294,15 +281,16 @@ def find_linear_kernel(recipe: NodeConfig, task: Task, train: Data) -> LinearKer
         return Refusal("it runs on CPUs only")
     model = recipe.initial_model(0)
     name = type(model).__name__
-    if not inputs.is_floating_point() or (structure := _find_readout(model, inputs)) is None:
+    has_linear_modules = set(map(type, model.modules())) <= LINEAR_MODULES  # their subclasses may do anything
+    may_be_linear = inputs.is_floating_point() and has_linear_modules
+    if not may_be_linear or (readout := detect_readout(model, tuple(inputs.shape[1:]))) is None:
         return Refusal(f"{name} is not a linear model of the inputs")
-    if (form := get_closed_form(task, structure.outputs)) is None or not are_valid_targets(
-        train[1], form, len(inputs), structure.outputs
-    ):
+    form = get_closed_form(task, readout.outputs)
+    if form is None or not are_valid_targets(train[1], form, len(inputs), readout.outputs):
         return Refusal(f"{type(task).__name__} has no closed form for {name} and these targets")
     if (code := _select_kernel(form, inputs).of(inputs.dtype)) is None:
         return Refusal(f"machine code for {str(inputs.dtype).removeprefix('torch.')} is not available")
-    kernel = LinearKernel(form, structure, code)
+    kernel = LinearKernel(form, readout, code)
     agrees = _matches_autograd(LinearProblem(kernel, train), model, task, train)
     return kernel if agrees else Refusal("its gradients differ from PyTorch's")
 
@@ -329,13 +317,6 @@ def are_valid_targets(targets: torch.Tensor, form: ClosedForm, samples: int, out
     if form.loss != "softmax":
         return True
     return not targets.is_floating_point() and int(targets.min()) >= 0 and int(targets.max()) < outputs
-
-
-def _find_readout(model: nn.Module, inputs: torch.Tensor) -> Readout | None:
-    """The structure of a linear model; None for other models, and for those with subclassed modules."""
-    if any(type(module) not in LINEAR_MODULES for module in model.modules()):
-        return None
-    return detect_readout(model, tuple(inputs.shape[1:]))
 
 
 def _matches_autograd(problem: LinearProblem, model: nn.Module, task: Task, train: Data) -> bool:

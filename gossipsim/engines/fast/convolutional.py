@@ -93,11 +93,8 @@ def _convolve_faster(
     elif x.dim() == 4:
         x, strides = x.contiguous(memory_format=torch.channels_last), to_pair(stride)
         is_plain = groups == 1 and to_pair(dilation) == (1, 1) and not isinstance(padding, str)
-        if (
-            is_plain
-            and x.shape[1] >= MIN_WIDE_CHANNELS
-            and x.shape[2:].numel() <= MAX_TINY_PIXELS * strides[0] * strides[1]
-        ):
+        is_tiny = x.shape[2:].numel() <= MAX_TINY_PIXELS * strides[0] * strides[1]
+        if is_plain and is_tiny and x.shape[1] >= MIN_WIDE_CHANNELS:
             return _convolve_by_matmul(x, weight, bias, strides, to_pair(padding))
         if is_plain and strides == to_pair(padding) == (1, 1) and can_use_winograd(x, weight):
             return winograd_convolution(x, weight, bias)

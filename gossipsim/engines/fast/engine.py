@@ -1,23 +1,27 @@
-"""The engine "fast" for compiled networks, with shared optimizers or with one per node."""
+"""The engine "fast" for compiled networks, whose nodes step together or each by itself."""
 
 from __future__ import annotations
 
+import itertools
 import math
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+from functools import cached_property
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from gossipsim.engines.accumulation import LossTerm
 from gossipsim.engines.base import EngineContext, is_finite
 from gossipsim.engines.fast.network import MAX_COMPILED_BATCH, CompiledModel, make_rows_contiguous
 from gossipsim.engines.fast.tape import GRADIENT, ROW, Call, calls_to_program
-from gossipsim.engines.layout import RowLayout, allocate_padded, allocate_zero_rows
+from gossipsim.engines.layout import RowLayout, aligned, allocate_padded, list_trainable_parameters
 from gossipsim.engines.loop import LoopEngine
-from gossipsim.engines.node import AttachNodeId
+from gossipsim.engines.node import AttachNodeId, Node
 from gossipsim.engines.refusals import UNEQUAL_BATCHES, Unstackable
 from gossipsim.engines.stacked.engine import (
     BLOCK_BYTES,
@@ -28,11 +32,12 @@ from gossipsim.engines.stacked.engine import (
     describe_batch,
     split_into_blocks,
 )
-from gossipsim.introspection.structure import ModelWatch, describe_structure
-from gossipsim.native import Address, Floats, native
+from gossipsim.introspection.structure import ModelWatch, describe_structure, describe_value
+from gossipsim.native import Address, Floats, Program, native
 from gossipsim.native.intrinsics import multiply_add
 from gossipsim.optim.stacking import uses_only_options
 from gossipsim.tasks.closed_form import Criterion
+from gossipsim.utils.trees import Tree
 
 KEPT_SHARD_BYTES = 1 << 22
 """Size of the hosted shards up to which a copy in the order of the nodes is kept for evaluations."""
@@ -49,17 +54,16 @@ class CompiledEngine(StackedEngine):
 
     def __init__(self, context: EngineContext, network: CompiledModel) -> None:
         node_bytes = context.X[:1].nbytes + int(context.batches.sizes.max()) * context.train.inputs[:1].nbytes
-        super().__init__(
-            context,
-            bitwise=True,
-            block_ranges=split_into_blocks(context.batches.sizes, BLOCK_BYTES // node_bytes),
-        )
+        block_ranges = split_into_blocks(context.batches.sizes, BLOCK_BYTES // node_bytes)
+        super().__init__(context, bitwise=True, block_ranges=block_ranges)
         self._network, self._gradient = network, torch.empty_like(context.X[0])
         self._steps: list[CompiledStep] = []
         self._shard_parts: list[ShardPart] | None = None
         if type(self.optimizers[0]) in KERNEL_OPTIONS:
-            self._steps = [CompiledStep(block, context.layout, context.X[block.slice]) for block in self.blocks]
-            self._step_program = calls_to_program(self._steps[0].calls, context.X.dtype)
+            self._steps = [
+                CompiledStep(block.optimizer, block.parameters, context.layout, context.X[block.slice])
+                for block in self.blocks
+            ]
 
     def describe_batches(self) -> Tensor:
         checksums = [
@@ -94,10 +98,8 @@ class CompiledEngine(StackedEngine):
         form, l2 = self._network.form, self._network.l2
         if G is not None or form is None or (isinstance(form, Criterion) and form.sums):  # a sum depends on the parts
             return None
-        if (
-            self._shard_parts is None
-            and sum(map(len, shards)) * self._context.train.inputs[:1].nbytes <= KEPT_SHARD_BYTES
-        ):
+        inputs = self._context.train.inputs
+        if self._shard_parts is None and sum(map(len, shards)) * inputs[:1].nbytes <= KEPT_SHARD_BYTES:
             self._shard_parts = list(self._gather_shards(shards, max_samples))
         totals = np.zeros(len(shards))
         for rows, share, batch in self._shard_parts or self._gather_shards(shards, max_samples):
@@ -111,12 +113,12 @@ class CompiledEngine(StackedEngine):
                 yield slice(rows.start, rows.stop), index.shape[1] / lengths[rows.start], self._gather_samples(index)
 
     def _step_block(self, step: CompiledStep, G: Tensor) -> None:
-        self._step_program.run(len(G), step.begin() | {"gradient": G})
+        self._steps[0].program.run(len(G), step.begin() | {"gradient": G})
 
     def _write_gradients(self, block: Block, points: Tensor | None, rows: Tensor, keep_losses: bool) -> None:
         X = self._context.X if points is None else points
         self._backpropagate(block, {"row": X[block.slice], "gradient": rows}, keep_losses)
-        self._add_noise(block, rows)
+        self._context.add_noise(block.rows, rows)
 
     def _backpropagate(
         self, block: Block, tensors: Mapping[str, Tensor], keep_losses: bool, followup_calls: tuple[Call, ...] = ()
@@ -139,15 +141,21 @@ class CompiledEngine(StackedEngine):
             yield block.rows, tensors, self._get_batch(block)
             return
         for k, (inputs, targets) in enumerate(batches):
-            own = {name: values[k : k + 1] if values.dim() == 2 else values for name, values in tensors.items()}
-            yield block.rows[k : k + 1], own, (inputs[None], targets[None])
+            yield block.rows[k : k + 1], _select_rows(tensors, slice(k, k + 1)), (inputs[None], targets[None])
 
 
 class CompiledLoopEngine(LoopEngine):
-    """The loop with compiled gradients, for nodes that miss steps, clip gradients or cannot share an optimizer.
+    """Compiled gradients for nodes that miss steps, clip gradients or cannot share the state of an optimizer.
+
+    If possible, the nodes share one model, one scheduler and the settings of one optimizer. Each has only its own
+    optimizer state, with its step counts. Adjacent nodes then take one call of machine code. The bits are the same as
+    with a model per node, which :meth:`separate_nodes` builds when something needs it.
 
     Strategies and optimizers can change the model of a node. That node then uses autograd, as it does for a batch that
     the network does not accept. Both depend on the node alone, so the processes need not agree on it.
+
+    Args:
+        separation_reason: Why each node needs a model from the start, or None.
 
     Raises:
         Unstackable: The initial models of the nodes differ in their structure.
@@ -155,22 +163,181 @@ class CompiledLoopEngine(LoopEngine):
 
     name = "fast"
 
-    def __init__(self, context: EngineContext, network: CompiledModel) -> None:
+    def __init__(self, context: EngineContext, network: CompiledModel, separation_reason: str | None = None) -> None:
+        self._network = network
+        self.separation_reason = separation_reason
+        self._build_nodes(context)
+
+    def _build_nodes(self, context: EngineContext) -> None:
         super().__init__(context)
-        self._network, self._watches = network, [ModelWatch(node.model) for node in self._nodes]
         self._models = [node.model for node in self._nodes]
-        if context.recipe.init == "independent":
-            structure = describe_structure(context.recipe.initial_model(0))
-            if any(describe_structure(model) != structure for model in self._models):
+        self._watches = [] if self._is_shared else list(map(ModelWatch, self._models))
+        self._kernel_step = None
+        if self._is_shared and HAS_FUSED_ROUNDING and context.recipe.clip_grad_norm is None:
+            first = self._nodes[0]
+            if type(first.optimizer) is torch.optim.SGD:  # the kernel of Adam has other last bits than PyTorch
+                self._kernel_step = CompiledStep(first.optimizer, first.parameters, context.layout, context.X)
+
+    def _build_node(self, k: int, node_id: int) -> Node:
+        context = self._context
+        model = None
+        if k == 0 or not self._is_shared:
+            node = super()._build_node(k, node_id)
+            model = node.model
+        else:
+            node = self._nodes[0].copy_with_own_state(node_id)
+            if context.recipe.init == "same":
+                context.X[k] = context.X[0]
+            else:
+                model = context.recipe.initial_model(context.keys[k])
+        if model is not None and context.recipe.init == "independent":
+            if describe_structure(model) != self._structure:
                 raise Unstackable(UNEQUAL_MODELS)
+            if model is not node.model:
+                context.layout.flatten([p.detach() for p in list_trainable_parameters(model)], context.X[k])
+        return node
+
+    @cached_property
+    def _structure(self) -> Hashable:
+        return describe_structure(self._context.recipe.initial_model(0))
+
+    def separate_nodes(self, reason: str) -> None:
+        if not self._is_shared:
+            return
+        states = self.node_states()
+        rows = self._context.X.clone()
+        gradient_evals = self.gradient_evals
+        self.separation_reason = reason
+        self._build_nodes(self._context)
+        self._context.X.copy_(rows)
+        self.gradient_evals = gradient_evals
+        self.load_state_dict(states)
 
     def stop_compiling(self) -> None:
-        self.name, self.autograd_reason = "loop", None
+        self.separate_nodes("they run in the loop")
+        self.name = "loop"
+        self.autograd_reason = self.separation_reason = None
+
+    def load_state_dict(self, trees: Sequence[Tree]) -> None:
+        if self._is_shared:
+            settings = {describe_value([tree["optimizer"]["groups"], tree["scheduler"]]) for tree in trees}
+            if len(settings) > 1 or any("attributes" in tree for tree in trees):
+                self.separate_nodes("the nodes differ in their settings")
+        super().load_state_dict(trees)
+
+    # Steps of nodes that share a model.
+
+    def draw_batches(self, rows: Sequence[int]) -> None:
+        context = self._context
+        if context.augment.steps or not self._is_shared:
+            super().draw_batches(rows)
+            return
+        by_size: dict[int, dict[int, Tensor]] = defaultdict(dict)
+        for k in rows:
+            if self._nodes[k].batch is None:
+                index = context.batches.next(k)
+                by_size[index.numel()][k] = index
+        for size, indices in by_size.items():
+            samples = context.train.take(torch.cat(list(indices.values())))
+            inputs, targets = (aligned(values.unflatten(0, (-1, size))).unbind() for values in samples)
+            for k, batch in zip(indices, zip(inputs, targets, strict=True), strict=True):
+                self._nodes[k].batch = batch
+
+    def compute_gradients(self, rows: Sequence[int], points: Tensor | None, G: Tensor, keep_losses: bool) -> None:
+        if not self._prepare_shared_batches(rows):
+            super().compute_gradients(rows, points, G, keep_losses)
+            return
+        X = self._context.X if points is None else aligned(points)
+        self._backpropagate_adjacent(rows, {"row": X, "gradient": G})
+        self._context.add_noise(rows, (G[k] for k in rows))
+
+    def step(self, rows: Sequence[int], G: Tensor) -> None:
+        if not self._is_shared:
+            super().step(rows, G)
+        elif (step := self._get_kernel_step()) is not None:
+            tensors = step.begin({k: self.optimizers[k] for k in rows})
+            tensors["gradient"] = make_rows_contiguous(G.to(self._context.X))
+            for k in rows:
+                step.program.run(1, tensors, first=k)
+        else:
+            for k in rows:
+                self._step_shared_model(k, G[k])
+
+    def descend(self, rows: Sequence[int], keep_losses: bool) -> None:
+        if not self._prepare_shared_batches(rows):
+            super().descend(rows, keep_losses)
+        elif self._context.noise is None and (step := self._get_kernel_step()) is not None:
+            tensors = step.begin({k: self.optimizers[k] for k in rows})
+            self._backpropagate_adjacent(rows, tensors | {"gradient": self._gradient}, step.calls)
+        else:
+            G = self._gradient.expand_as(self._context.X)  # one row serves each node in turn
+            for k in rows:
+                self.compute_gradients([k], None, G, keep_losses)
+                self.step([k], G)
+
+    @property
+    def _is_shared(self) -> bool:
+        return self.name == "fast" and self.separation_reason is None
+
+    @cached_property
+    def _gradient(self) -> Tensor:
+        return torch.empty_like(self._context.X[0])
+
+    @cached_property
+    def _gradient_views(self) -> list[Tensor]:
+        return self._get_views(self._gradient)
+
+    def _get_kernel_step(self) -> CompiledStep | None:
+        return self._kernel_step if has_step_kernel(self.optimizers[0]) else None
+
+    def _prepare_shared_batches(self, rows: Sequence[int]) -> bool:
+        """Draws the batches, and returns whether the nodes still share a model. They cannot if one needs autograd."""
+        if not self._is_shared:
+            return False
+        self.draw_batches(rows)
+        for k in rows:
+            inputs, targets = self._get_batch(k)
+            if inputs.shape[0] > MAX_COMPILED_BATCH:
+                self.separate_nodes(f"a batch has more than {MAX_COMPILED_BATCH} samples")
+            elif self._context.augment.custom and not self._network.accepts_batch(inputs, targets):
+                self.separate_nodes(UNEQUAL_BATCHES)
+        return self._is_shared
+
+    def _backpropagate_adjacent(
+        self, rows: Sequence[int], tensors: Mapping[str, Tensor], followup_calls: tuple[Call, ...] = ()
+    ) -> None:
+        """Makes one call for each range of adjacent nodes whose batches can be stacked."""
+
+        def describe_range(entry: tuple[int, int]) -> Hashable:
+            position, k = entry
+            return k - position, [(values.shape, values.dtype) for values in self._get_batch(k)]
+
+        for _, entries in itertools.groupby(enumerate(rows), describe_range):
+            own = [k for _, k in entries]
+            inputs, targets = map(torch.stack, zip(*map(self._get_batch, own), strict=True))
+            own_tensors = _select_rows(tensors, slice(own[0], own[-1] + 1))
+            batch = inputs, targets
+            losses = _backpropagate_nodes(self._network, self._context, own, own_tensors, batch, followup_calls)
+            for k, loss in zip(own, losses.tolist(), strict=True):
+                self._record_loss(k, loss)
+                self._count_gradient(k)
+
+    def _step_shared_model(self, k: int, gradient: Tensor) -> None:
+        """Steps the node's optimizer in PyTorch, with the shared parameters as views into its row."""
+        node = self._nodes[k]
+        self._bind_to_row(node, self._context.X[k])
+        self._gradient.copy_(gradient)  # clipping and some optimizers change it in place
+        for p, view in zip(node.parameters, self._gradient_views, strict=True):
+            p.grad = view
+        with AttachNodeId(node.id):
+            self._step_if_finite(k)
+
+    # Gradients of a single model.
 
     def _can_use_network(self, k: int, inputs: Tensor, targets: Tensor) -> bool:
         if self.name == "loop":
             return False
-        if self._nodes[k].model is not self._models[k] or self._watches[k].has_changed():
+        if not self._is_shared and (self._nodes[k].model is not self._models[k] or self._watches[k].has_changed()):
             self.autograd_reason = "the model of a node has changed"
         elif self._context.augment.custom and not self._network.accepts_batch(inputs, targets):
             self.autograd_reason = UNEQUAL_BATCHES
@@ -180,9 +347,7 @@ class CompiledLoopEngine(LoopEngine):
 
     def _compute_loss_terms(self, k: int) -> Iterator[LossTerm]:
         node, context = self._nodes[k], self._context
-        if node.batch is None:
-            node.batch = context.load_next_batch(k)
-        inputs, targets = node.batch
+        inputs, targets = self._get_batch(k)
         if not self._can_use_network(k, inputs, targets):
             yield from super()._compute_loss_terms(k)
             return
@@ -190,6 +355,11 @@ class CompiledLoopEngine(LoopEngine):
         tensors = {"row": row, "gradient": torch.empty_like(row)}
         (loss,) = _backpropagate_nodes(self._network, context, [k], tensors, (inputs[None], targets[None]))
         yield LossTerm(node.parameters, context.layout.views(tensors["gradient"]), loss)
+
+
+def _select_rows(tensors: Mapping[str, Tensor], rows: slice) -> dict[str, Tensor]:
+    """The tensors of a program for some of its nodes. All nodes share those with one dimension."""
+    return {name: values[rows] if values.dim() == 2 else values for name, values in tensors.items()}
 
 
 def _backpropagate_nodes(
@@ -224,89 +394,85 @@ KERNEL_OPTIONS: dict[type, frozenset[str]] = {
 }
 """The optimizers that have a kernel, and the options that it implements."""
 
+HAS_FUSED_ROUNDING = torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")
+"""Whether PyTorch rounds a product and its sum once on this CPU. The kernel of SGD then has its bits."""
+
 SETTINGS_PER_PARAMETER = 8
 """Numbers that describe the step of one parameter."""
 
 
 class CompiledStep:
-    """The step of a block's optimizer, which must be :func:`has_step_kernel`.
+    """The step of an optimizer on the rows X (n, d). It must be :func:`has_step_kernel`.
 
     Attributes:
         calls: One call per parameter.
     """
 
-    def __init__(self, block: Block, layout: RowLayout, X: Tensor) -> None:
-        self._block, self._layout, self._X = block, layout, X
-        self._is_sgd = type(block.optimizer) is torch.optim.SGD
-        groups = {
-            id(p): group_index
-            for group_index, group in enumerate(block.optimizer.param_groups)
-            for p in group["params"]
-        }
-        self._groups = {index: groups[id(p)] for index, p in enumerate(block.parameters) if id(p) in groups}
-        self._settings = X.new_zeros(len(block.parameters) * SETTINGS_PER_PARAMETER)
+    def __init__(self, optimizer: Optimizer, parameters: Sequence[Tensor], layout: RowLayout, X: Tensor) -> None:
+        self._optimizer, self._parameters, self._layout, self._X = optimizer, parameters, layout, X
+        self._is_sgd = type(optimizer) is torch.optim.SGD
+        groups = {id(p): number for number, group in enumerate(optimizer.param_groups) for p in group["params"]}
+        self._groups = {index: groups[id(p)] for index, p in enumerate(parameters) if id(p) in groups}
+        self._settings = X.new_zeros(len(parameters) * SETTINGS_PER_PARAMETER)
         self._state: dict[str, tuple[Tensor, list[Tensor]]] = {}
         kernel, state = (sgd, ["momentum_buffer"]) if self._is_sgd else (adam, ["exp_avg", "exp_avg_sq"])
         rows = [ROW, GRADIENT, *map(Address, state)]
-        self.calls: tuple[Call, ...] = tuple(
-            (
-                kernel,
-                s.stop - s.start,
-                Address("settings", index * SETTINGS_PER_PARAMETER),
-                *(address + s.start for address in rows),
-            )
-            for index, s in enumerate(layout.slices)
-            if index in self._groups
-        )
+        self.calls: tuple[Call, ...] = ()
+        for index in self._groups:
+            columns = layout.slices[index]
+            settings = Address("settings", index * SETTINGS_PER_PARAMETER)
+            self.calls += ((kernel, columns.stop - columns.start, settings, *(row + columns.start for row in rows)),)
 
-    def begin(self) -> dict[str, Tensor]:
-        """Counts a step, and returns the tensors that the calls need besides the gradient."""
+    @cached_property
+    def program(self) -> Program:
+        """The calls by themselves, without a gradient before them."""
+        return calls_to_program(self.calls, self._X.dtype)
+
+    def begin(self, by_row: Mapping[int, Optimizer] | None = None) -> dict[str, Tensor]:
+        """Counts a step, and returns the tensors that the calls need besides the gradient.
+
+        Args:
+            by_row: For SGD with a state per node: the optimizers of the rows that take the step.
+        """
         settings = self._settings.numpy().reshape(-1, SETTINGS_PER_PARAMETER)
         for index, group_index in self._groups.items():
-            values = (self._prepare_sgd if self._is_sgd else self._prepare_adam)(
-                index, self._block.optimizer.param_groups[group_index]
-            )
+            group = self._optimizer.param_groups[group_index]
+            values = self._prepare_sgd(index, group, by_row) if self._is_sgd else self._prepare_adam(index, group)
             settings[index, : len(values)] = values
-        placeholders = {"momentum_buffer": self._X}
-        return (
-            placeholders
-            | {name: rows for name, (rows, _) in self._state.items()}
-            | {"row": self._X, "settings": self._settings}
-        )
+        state = {name: rows for name, (rows, _) in self._state.items()}
+        return {"momentum_buffer": self._X, "row": self._X, "settings": self._settings} | state  # X is a placeholder
 
-    def _prepare_sgd(self, index: int, group: dict[str, Any]) -> list[float]:
+    def _prepare_sgd(self, index: int, group: dict[str, Any], by_row: Mapping[int, Optimizer] | None) -> list[float]:
         if group["momentum"]:
-            self._bind_state(index, "momentum_buffer")
+            self._bind_state(index, "momentum_buffer", by_row)
         return [-group["lr"], group["weight_decay"], group["momentum"], group["nesterov"]]
 
     def _prepare_adam(self, index: int, group: dict[str, Any]) -> list[float]:
-        state = self._block.optimizer.state[self._block.parameters[index]]
+        state = self._optimizer.state[self._parameters[index]]
         step = state.setdefault("step", torch.tensor(0.0)).add_(1).item()
         self._bind_state(index, "exp_avg")
         self._bind_state(index, "exp_avg_sq")
         lr, decay, (beta1, beta2) = group["lr"], group["weight_decay"], group["betas"]
         decays = [0, 1 - lr * decay] if group["decoupled_weight_decay"] else [decay, 1]
-        return [
-            -lr / (1 - beta1**step),
-            *decays,
-            1 - beta1,
-            beta2,
-            1 - beta2,
-            1 / math.sqrt(1 - beta2**step),
-            group["eps"],
-        ]
+        rate = -lr / (1 - beta1**step)
+        correction = 1 / math.sqrt(1 - beta2**step)
+        return [rate, *decays, 1 - beta1, beta2, 1 - beta2, correction, group["eps"]]
 
-    def _bind_state(self, index: int, name: str) -> None:
-        """Makes an entry of the optimizer's state a view into rows like X."""
+    def _bind_state(self, index: int, name: str, by_row: Mapping[int, Optimizer] | None = None) -> None:
+        """Makes an entry of the optimizer's state, or of those of single rows, a view into rows like X."""
         if name not in self._state:
-            rows = allocate_zero_rows(len(self._X), self._layout.d, self._X.dtype, self._X.device)
+            rows = allocate_padded(self._X.shape, self._X)  # the row of a node takes memory from its first step on
             self._state[name] = rows, self._layout.stacked_views(rows)
-        state, view = self._block.optimizer.state[self._block.parameters[index]], self._state[name][1][index]
-        if (previous := state.get(name)) is not view:  # before the first step, or from a checkpoint
-            state[name] = view.zero_() if previous is None else view.copy_(previous)
+        stacked = self._state[name][1][index]
+        owners = [(self._optimizer, stacked)] if by_row is None else [(own, stacked[k]) for k, own in by_row.items()]
+        for optimizer, view in owners:
+            state = optimizer.state[self._parameters[index]]
+            previous = state.get(name)
+            if previous is None or previous.data_ptr() != view.data_ptr():  # the first step, or from a checkpoint
+                state[name] = view.zero_() if previous is None else view.copy_(previous)
 
 
-def has_step_kernel(optimizer: torch.optim.Optimizer) -> bool:
+def has_step_kernel(optimizer: Optimizer) -> bool:
     """Whether a kernel takes this optimizer's next step. A scheduler can change any option between steps."""
     options = KERNEL_OPTIONS.get(type(optimizer))
     return options is not None and uses_only_options(optimizer, options)

@@ -6,12 +6,14 @@
 from __future__ import annotations
 
 import itertools
+from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Protocol
 
 import numpy as np
+from numpy.lib.stride_tricks import sliding_window_view
 
 from gossipsim.engines.fast import kernels, pointwise
 from gossipsim.engines.fast.tape import (
@@ -34,6 +36,9 @@ Backward = Callable[[Address, bool], Address]
 
 It may overwrite the gradient of the output.
 """
+
+JoinBackward = Callable[[Address], tuple[Address, Address]]
+"""Records a backward pass: gradient of the output -> those of both inputs, in separate memory."""
 
 
 def to_pair(size: int | Iterable[int]) -> Pair:
@@ -68,12 +73,7 @@ class Linear:
         rows, columns = np.arange(self.outputs) * count, np.arange(count)
         inputs, outputs = Matrix(x.address, x.offsets, x.groups), Matrix(y.address, y.offsets, y.groups)
         order = np.argsort(x.offsets)  # flattened images are read twice as fast in the order of memory
-        tape.product(
-            Matrix(ROW + self.weight, rows, order),
-            inputs._replace(rows=x.offsets[order]),
-            outputs,
-            _column_to_address(self.bias),
-        )
+        tape.product(Matrix(ROW + self.weight, rows, order), inputs._replace(rows=x.offsets[order]), outputs, self.bias)
 
         def backward(dy: Address, needs_dx: bool) -> Address:
             slopes = outputs._replace(address=dy)
@@ -113,22 +113,18 @@ class Convolution:
         corners, window = _compute_windows(images, self.size, self.stride, self.dilation)
         y = tape.allocate_features([self.outputs, *corners.shape])
         weight_offsets = np.arange(self.outputs * len(x.offsets) * window.size).reshape(self.outputs, -1, *self.size)
-        weights = Matrix(
-            ROW + self.weight,
-            weight_offsets[:, 0, 0, 0],
-            combine_offsets(weight_offsets[0, 0], weight_offsets[0, :, 0, 0]),
-        )
+        taps = combine_offsets(weight_offsets[0, 0], weight_offsets[0, :, 0, 0])
+        weights = Matrix(ROW + self.weight, weight_offsets[:, 0, 0, 0], taps)
         patches = Matrix(
             images.address, combine_offsets(window, images.offsets[:, 0, 0]), combine_offsets(images.groups, corners)
         )
         outputs = Matrix(y.address, y.offsets[:, 0, 0], combine_offsets(y.groups, y.offsets[0]))
-        tape.product(weights, patches, outputs, _column_to_address(self.bias))
+        tape.product(weights, patches, outputs, self.bias)
 
         def backward(dy: Address, needs_dx: bool) -> Address:
             _record_bias_gradient(tape, y, dy, self.bias)
-            _record_weight_gradient(
-                tape, patches, outputs._replace(address=dy), weights._replace(address=GRADIENT + self.weight)
-            )
+            gradient = weights._replace(address=GRADIENT + self.weight)
+            _record_weight_gradient(tape, patches, outputs._replace(address=dy), gradient)
             return self._record_input_gradient(tape, x, y._replace(address=dy), weight_offsets) if needs_dx else dy
 
         return y, backward
@@ -139,20 +135,14 @@ class Convolution:
         axes = [self._group_by_taps(axis, x.offsets.shape[1 + axis], dy.offsets.shape[1 + axis]) for axis in (0, 1)]
         down, across = dy.offsets[0, :, 0], dy.offsets[0, 0]
         for (rows, row_taps, row_readers), (columns, column_taps, column_readers) in itertools.product(*axes):
-            taps = weight_offsets[0, 0][np.ix_(row_taps, column_taps)]
+            taps = combine_offsets(weight_offsets[0, 0][np.ix_(row_taps, column_taps)], weight_offsets[:, 0, 0, 0])
             shifts = combine_offsets(down[row_readers[0]], across[column_readers[0]])
             pixels = combine_offsets(down[row_readers[:, :1]].sum(1), across[column_readers[:, :1]].sum(1))
-            tape.product(
-                Matrix(
-                    ROW + self.weight, weight_offsets[0, :, 0, 0], combine_offsets(taps, weight_offsets[:, 0, 0, 0])
-                ),
-                Matrix(
-                    dy.address,
-                    combine_offsets(shifts - pixels[0], dy.offsets[:, 0, 0]),
-                    combine_offsets(dy.groups, pixels),
-                ),
-                Matrix(dx, x.offsets[:, 0, 0], combine_offsets(x.groups, x.offsets[0][np.ix_(rows, columns)])),
-            )
+            readers = combine_offsets(shifts - pixels[0], dy.offsets[:, 0, 0])
+            weights = Matrix(ROW + self.weight, weight_offsets[0, :, 0, 0], taps)
+            slopes = Matrix(dy.address, readers, combine_offsets(dy.groups, pixels))
+            out = Matrix(dx, x.offsets[:, 0, 0], combine_offsets(x.groups, x.offsets[0][np.ix_(rows, columns)]))
+            tape.product(weights, slopes, out)
         return dx
 
     def _group_by_taps(self, axis: int, inputs: int, outputs: int) -> list[tuple[Offsets, Offsets, Offsets]]:
@@ -180,9 +170,7 @@ class Pooling:
     def record(self, tape: Tape, x: Features) -> tuple[Features, Backward]:
         _require_images(x)
         padded = np.pad(x.offsets, [(0, 0), *((p, p) for p in self.padding)], "edge")  # repeats change no maximum
-        views = np.lib.stride_tricks.sliding_window_view(padded, (1, *self.size))[
-            :, :: self.stride[0], :: self.stride[1]
-        ]
+        views = sliding_window_view(padded, (1, *self.size))[:, :: self.stride[0], :: self.stride[1]]
         return _record_pooling(tape, x, views.reshape(*views.shape[:3], -1), self.mean)
 
 
@@ -206,12 +194,7 @@ class Rectifier:
     def record(self, tape: Tape, x: Features) -> tuple[Features, Backward]:
         y = tape.allocate_like(x)
         tape.add(kernels.rectify, x.size, self.slope, x.address, x.address, y.address)
-
-        def backward(dy: Address, needs_dx: bool) -> Address:
-            tape.add(kernels.rectify, x.size, self.slope, x.address, dy, dy)
-            return dy
-
-        return y, backward
+        return y, _in_place(lambda dy: tape.add(kernels.rectify, x.size, self.slope, x.address, dy, dy))
 
 
 @dataclass(frozen=True)
@@ -232,7 +215,7 @@ class Activation:
         tape.add(self.kernel, x.size, *self.settings, x.address, y.address, derivatives.address)
         if self.is_probability:
             tape.add(pointwise.round_saturated_slopes, x.size, y.address, derivatives.address)
-        return y, _make_scaling_backward(tape, derivatives)
+        return y, _in_place(lambda dy: tape.add(kernels.multiply, x.size, derivatives.address, dy, dy))
 
 
 @dataclass(frozen=True)
@@ -247,7 +230,7 @@ class Dropout:
         tape.add_read(Address(f"mask {len(tape.masks)}"), mask)
         tape.masks.append(Mask(self.probability, (shape[0], 1, 1) if self.channels else shape, shape))
         tape.add(kernels.multiply, x.size, mask.address, x.address, y.address)
-        return y, _make_scaling_backward(tape, mask)
+        return y, _in_place(lambda dy: tape.add(kernels.multiply, x.size, mask.address, dy, dy))
 
 
 @dataclass(frozen=True)
@@ -275,12 +258,7 @@ class Normalization:
         sets = starts.size, members.shape[1], starts, np.sort(members[0])
         y, scales = tape.allocate_like(x), tape.allocate(starts.size * tape.width)
         tape.add(kernels.normalize, *sets, self.eps, x.address, y.address, scales)
-
-        def backward(dy: Address, needs_dx: bool) -> Address:
-            tape.add(kernels.normalize_backward, *sets, y.address, scales, dy)
-            return dy
-
-        return y, backward
+        return y, _in_place(lambda dy: tape.add(kernels.normalize_backward, *sets, y.address, scales, dy))
 
 
 @dataclass(frozen=True)
@@ -311,13 +289,109 @@ WEIGHTED_LAYERS = Linear, Convolution, Affine
 """The layers with parameters."""
 
 
-def _column_to_address(column: int | None) -> Address | None:
-    return None if column is None else ROW + column
+# Arithmetic with numbers and between the outputs of two layers, and softmax.
 
 
-def _make_scaling_backward(tape: Tape, factors: Features) -> Backward:
+@dataclass(frozen=True)
+class Scaling:
+    """factor x + shift."""
+
+    factor: float
+    shift: float = 0.0
+
+    def record(self, tape: Tape, x: Features) -> tuple[Features, Backward]:
+        y = tape.allocate_like(x)
+        tape.add(pointwise.scale_and_shift, x.size, self.factor, self.shift, x.address, y.address)
+        return y, _in_place(lambda dy: tape.add(pointwise.scale_and_shift, x.size, self.factor, 0.0, dy, dy))
+
+
+@dataclass(frozen=True)
+class Softmax:
+    """The softmax of all numbers of a sample."""
+
+    def record(self, tape: Tape, x: Features) -> tuple[Features, Backward]:
+        y, samples = tape.allocate_like(x), tape.locate_samples(x)
+        sets = samples.size, x.offsets.size, samples, x.offsets.ravel()
+        tape.add(pointwise.softmax, *sets, x.address, y.address)
+        return y, _in_place(lambda dy: tape.add(pointwise.softmax_backward, *sets, y.address, dy))
+
+
+@dataclass(frozen=True)
+class Join(ABC):
+    """A layer with a second input of the same shape.
+
+    Attributes:
+        other: The position of that input among the network's values: its input, then the output of each layer.
+    """
+
+    other: int
+
+    def record(self, tape: Tape, x: Features, other: Features) -> tuple[Features, JoinBackward]:
+        """Records the forward pass, which leaves both inputs unchanged. Returns the output, and the backward pass."""
+        y = tape.allocate_like(x)
+        record_slopes = self._record_aligned(tape, x, _rearrange(tape, other, x), y.address)
+
+        def backward(dy: Address) -> tuple[Address, Address]:
+            slopes = tape.allocate_like(x)
+            record_slopes(dy, slopes.address)
+            return dy, _rearrange(tape, slopes, other)
+
+        return y, backward
+
+    @abstractmethod
+    def _record_aligned(
+        self, tape: Tape, x: Features, other: Address, y: Address
+    ) -> Callable[[Address, Address], None]:
+        """Records the forward pass for equal layouts.
+
+        Returns:
+            The backward pass (dy, out). It writes the gradient of `other` to `out`, and that of x to dy.
+        """
+
+
+@dataclass(frozen=True)
+class Sum(Join):
+    """x + factor other."""
+
+    factor: float = 1.0
+
+    def _record_aligned(
+        self, tape: Tape, x: Features, other: Address, y: Address
+    ) -> Callable[[Address, Address], None]:
+        tape.add(pointwise.add_multiple, x.size, self.factor, x.address, other, y)
+        return lambda dy, out: tape.add(pointwise.scale_and_shift, x.size, self.factor, 0.0, dy, out)
+
+
+@dataclass(frozen=True)
+class Product(Join):
+    """x other, number by number."""
+
+    def _record_aligned(
+        self, tape: Tape, x: Features, other: Address, y: Address
+    ) -> Callable[[Address, Address], None]:
+        tape.add(kernels.multiply, x.size, x.address, other, y)
+
+        def backward(dy: Address, out: Address) -> None:
+            tape.add(kernels.multiply, x.size, x.address, dy, out)
+            tape.add(kernels.multiply, x.size, other, dy, dy)
+
+        return backward
+
+
+def _rearrange(tape: Tape, x: Features, like: Features) -> Address:
+    """The numbers of x in the layout of `like`; a copy if that differs, as between flattened images and vectors."""
+    if np.array_equal(x.offsets.ravel(), like.offsets.ravel()):
+        return x.address
+    out, sources = tape.allocate(x.size), combine_offsets(x.groups, x.offsets.ravel()[np.argsort(like.offsets, None)])
+    tape.add(kernels.gather_vectors, sources.size, x.address, sources, out)
+    return out
+
+
+def _in_place(record: Callable[[Address], None]) -> Backward:
+    """The backward pass of calls that turn the gradient of the output into that of the input."""
+
     def backward(dy: Address, needs_dx: bool) -> Address:
-        tape.add(kernels.multiply, factors.size, factors.address, dy, dy)
+        record(dy)
         return dy
 
     return backward
@@ -362,9 +436,8 @@ def _record_weight_gradient(tape: Tape, patches: Matrix, slopes: Matrix, out: Ma
         samples = combine_offsets(patches.columns[chunk], np.arange(tape.width))
         tape.product(patches._replace(columns=samples), transposed, sums, adds=first > 0)
     sources = combine_offsets(np.arange(out.rows.size), sums.rows)
-    tape.add(
-        kernels.copy_numbers, sources.size, sums.address, sources, out.address, combine_offsets(out.rows, out.columns)
-    )
+    targets = combine_offsets(out.rows, out.columns)
+    tape.add(kernels.copy_numbers, sources.size, sums.address, sources, out.address, targets)
 
 
 def _pad_images(tape: Tape, x: Features, padding: Pair) -> Features:
@@ -382,7 +455,7 @@ def _pad_images(tape: Tape, x: Features, padding: Pair) -> Features:
 def _compute_windows(x: Features, size: Pair, stride: Pair, dilation: Pair) -> tuple[Offsets, Offsets]:
     """The offsets of the first pixel of each window (height, width), and those of the pixels within a window."""
     reach = [(n - 1) * step + 1 for n, step in zip(size, dilation, strict=True)]
-    views = np.lib.stride_tricks.sliding_window_view(x.offsets[0], reach)
+    views = sliding_window_view(x.offsets[0], reach)
     return views[:: stride[0], :: stride[1], 0, 0], views[0, 0, :: dilation[0], :: dilation[1]]
 
 

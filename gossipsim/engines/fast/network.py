@@ -14,8 +14,16 @@ from torch import Tensor
 from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Split
 from gossipsim.engines.fast import kernels, pointwise
-from gossipsim.engines.fast.arithmetic import Join, Softmax
-from gossipsim.engines.fast.layers import WEIGHTED_LAYERS, Activation, Dropout, Layer, Reshape, Unsupported
+from gossipsim.engines.fast.layers import (
+    WEIGHTED_LAYERS,
+    Activation,
+    Dropout,
+    Join,
+    Layer,
+    Reshape,
+    Softmax,
+    Unsupported,
+)
 from gossipsim.engines.fast.losses import LOSS, OUTPUTS, accepts_targets, build_loss_call
 from gossipsim.engines.fast.tape import GRADIENT, ROW, Call, Mask, Tape, calls_to_program, combine_offsets
 from gossipsim.engines.fast.tracing import Architecture, trace_model
@@ -151,12 +159,10 @@ class CompiledModel:
         needs_log_softmax = criterion.name == "nll_loss"
         return criterion.name == "cross_entropy" or all(a.log_softmax == needs_log_softmax for a in architectures)
 
-    def accepts(self, inputs: Tensor) -> bool:
+    def accepts(self, inputs: object) -> bool:
         """Whether :meth:`outputs` works for these inputs."""
-        return type(inputs) is Tensor and (inputs.shape[1:], inputs.dtype) == (
-            self._evaluation.input_shape,
-            self._dtype,
-        )
+        expected = self._evaluation.input_shape, self._dtype
+        return type(inputs) is Tensor and (inputs.shape[1:], inputs.dtype) == expected
 
     def accepts_batch(self, inputs: Tensor, targets: Tensor) -> bool:
         """Whether :meth:`backpropagate` works for this batch of one node."""
@@ -170,14 +176,19 @@ class CompiledModel:
         That of a sample does not depend on the others.
         """
         count, passes = len(inputs), self._evaluation_passes
-        if missing := -count % passes.tape.batch:
-            inputs = torch.cat([inputs, inputs.new_zeros(missing, *inputs.shape[1:])])
-        batches = inputs.contiguous().view((count + missing) // passes.tape.batch, -1)
+        size = passes.tape.batch
+        missing = -count % size
+        whole = count // size
+        parts = [(0, inputs[: whole * size].contiguous())] if whole else []
+        if missing:  # only the last batch is copied to fill it
+            parts.append((whole, torch.cat([inputs[whole * size :], inputs.new_zeros(missing, *inputs.shape[1:])])))
         stacked = make_rows_contiguous(rows.reshape(-1, self._d))
-        outputs = inputs.new_empty(stacked.shape[0], batches.shape[0], *passes.shape)
-        arguments = passes.get_shared_tensors() | {"inputs": batches}
-        for arguments["row"], arguments["outputs"] in zip(stacked.unbind(), outputs.unbind(), strict=True):
-            passes.forward_program.run(batches.shape[0], arguments)
+        outputs = inputs.new_empty(stacked.shape[0], (count + missing) // size, *passes.shape)
+        arguments = passes.get_shared_tensors()
+        for first, part in parts:
+            arguments["inputs"] = batches = part.view(part.shape[0] // size, -1)
+            for arguments["row"], arguments["outputs"] in zip(stacked, outputs[:, first:], strict=True):
+                passes.forward_program.run(batches.shape[0], arguments)
         joined = self._evaluation.apply_head(outputs.flatten(0, 2)).view(-1, count + missing, *passes.shape[1:])
         return joined[:, :count] if rows.dim() == 2 else joined[0, :count]
 
@@ -232,11 +243,11 @@ class CompiledModel:
         inputs, targets = batch
         assert (inputs.shape[2:], inputs.dtype) == (self._training.input_shape, self._dtype)
         count, passes = len(inputs), self._passes(inputs.shape[1])
-        if followup_calls not in passes.programs:
-            passes.programs[followup_calls] = calls_to_program(
-                [*self._list_gradient_calls(passes), *followup_calls], self._dtype
-            )
-        program, losses = passes.programs[followup_calls], inputs.new_empty(count, 1)
+        program = passes.programs.get(followup_calls)
+        if program is None:
+            program = calls_to_program([*self._list_gradient_calls(passes), *followup_calls], self._dtype)
+            passes.programs[followup_calls] = program
+        losses = inputs.new_empty(count, 1)
         arguments = {**tensors, **passes.get_shared_tensors(), "inputs": make_rows_contiguous(inputs), "loss": losses}
         for index, mask in enumerate(passes.tape.masks):
             assert stream is not None

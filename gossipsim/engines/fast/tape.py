@@ -102,9 +102,8 @@ class Tape:
         """Memory for samples of a shape (channels, ...). The channels of a pixel are adjacent."""
         group_size, groups = math.prod(shape) * self.width, math.ceil(self.batch / self.width)
         offsets = np.moveaxis(np.arange(0, group_size, self.width).reshape(*shape[1:], shape[0]), -1, 0)
-        return Features(
-            self.allocate(groups * group_size), np.arange(groups) * group_size, offsets, groups * group_size
-        )
+        size = groups * group_size
+        return Features(self.allocate(size), np.arange(groups) * group_size, offsets, size)
 
     def allocate_like(self, x: Features) -> Features:
         """Memory with the layout of x."""
@@ -114,12 +113,13 @@ class Tape:
         """The offset of each sample, including those that fill the last group."""
         return combine_offsets(x.groups, np.arange(self.width))
 
-    def product(self, a: Matrix, b: Matrix, out: Matrix, bias: Address | None = None, *, adds: bool = False) -> None:
-        """out = a b + bias, or out += a b. The entries of b and `out` are vectors."""
+    def product(self, a: Matrix, b: Matrix, out: Matrix, bias: int | None = None, *, adds: bool = False) -> None:
+        """out = a b + bias, or out += a b. Entries of b and `out` are vectors. `bias` is its column in the row."""
         shape = a.rows.size, a.columns.size, b.columns.size
         fitting = CACHE_BYTES // (max(shape[1], 1) * self.width * self.dtype.itemsize)
         start = kernels.OUTPUT if adds else kernels.ZERO if bias is None else kernels.BIAS
-        self.add(kernels.product, *shape, max(fitting // 3, 2) * 3, *a, *b, *out, start, bias or out.address)
+        biases = out.address if bias is None else ROW + bias
+        self.add(kernels.product, *shape, max(fitting // 3, 2) * 3, *a, *b, *out, start, biases)
         self.products += math.prod(shape) * self.width
 
     def cover_with_vectors(self, count: int) -> Offsets:
@@ -137,14 +137,9 @@ class Tape:
         rows = np.arange(samples.size) * count
         rows[self.batch :] = -count if zeros else 0
         if zeros or count < self.width:
-            self.add(
-                kernels.copy_numbers,
-                out.size,
-                table,
-                combine_offsets(rows, np.arange(count)),
-                out.address,
-                combine_offsets(samples, out.offsets),
-            )
+            sources = combine_offsets(rows, np.arange(count))
+            targets = combine_offsets(samples, out.offsets)
+            self.add(kernels.copy_numbers, out.size, table, sources, out.address, targets)
             return
         by_sample, by_feature = self._locate_squares(rows, out.groups, out.offsets.ravel())
         self.add(kernels.transpose_squares, by_sample.size // self.width, table, by_sample, out.address, by_feature)

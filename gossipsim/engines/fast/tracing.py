@@ -13,8 +13,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from gossipsim.engines.fast import kernels, layers, pointwise
-from gossipsim.engines.fast.arithmetic import Join, Product, Scaling, Softmax, Sum
-from gossipsim.engines.fast.layers import Layer, Unsupported, to_pair
+from gossipsim.engines.fast.layers import Join, Layer, Product, Scaling, Softmax, Sum, Unsupported, to_pair
 from gossipsim.engines.layout import RowLayout, list_trainable_parameters
 from gossipsim.introspection.python_code import CodeReport
 from gossipsim.native import Native
@@ -216,11 +215,8 @@ class _Tracer(TorchFunctionMode):
             return None
         if isinstance(padding, str):
             padding = [n // 2 * step if padding == "same" else 0 for n, step in zip(size, dilation, strict=True)]
-        return [
-            layers.Convolution(
-                *self._pop_columns(weight, bias), len(weight), size, to_pair(stride), to_pair(padding), dilation
-            )
-        ]
+        columns = self._pop_columns(weight, bias)
+        return [layers.Convolution(*columns, len(weight), size, to_pair(stride), to_pair(padding), dilation)]
 
     def on_max_pool2d(
         self,

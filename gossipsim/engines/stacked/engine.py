@@ -4,6 +4,7 @@ The nodes of a block share a model and an optimizer. The model's parameters are
 :class:`~gossipsim.engines.stacked.tensor.Stacked` views of the block's rows, (rows, *shape). A block is as large as the
 cache allows. On CPUs the nodes also share its buffers, so models whose buffers can differ between nodes are not
 stacked. On GPUs, floating-point buffers are stacked too, and a step waits for the GPU only if its losses are recorded.
+There the parameters are contiguous copies of the rows, so that one kernel updates all of them.
 
 A block that meets something unsupported undoes its forward pass and keeps its batches, so the loop can take over.
 """
@@ -11,16 +12,19 @@ A block that meets something unsupported undoes its forward pass and keeps its b
 from __future__ import annotations
 
 import itertools
-from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import cached_property
+from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import nn
 
+from gossipsim.data.sources import LoaderBatches
 from gossipsim.engines.base import (
     Engine,
     EngineContext,
@@ -38,6 +42,7 @@ from gossipsim.engines.queries import Query
 from gossipsim.engines.refusals import UNEQUAL_BATCHES, Unstackable
 from gossipsim.engines.stacked.tensor import NodeStreamContext, Stacked, stack_exactly, unwrap_stacked
 from gossipsim.introspection.structure import describe_structure, describe_value
+from gossipsim.objects.optimizers import list_parameters
 from gossipsim.optim.stacking import stack_parameters
 from gossipsim.utils.stacked_state import SHARED_COUNTERS
 from gossipsim.utils.streams import generator, global_stream
@@ -90,9 +95,7 @@ class StackedEngine(Engine):
         for rows in plan_blocks(context, self._evaluation_model.model) if block_ranges is None else block_ranges:
             model = context.recipe.initial_model(context.keys[0]).to(context.X.device)
             self.blocks.append(Block(context, rows, model))
-        self._has_no_buffers = not any(
-            get_buffer_slots(module) for block in self.blocks[:1] for module in block.shell.model.modules()
-        )
+        self._has_no_buffers = not any(any(block.buffer_slots) for block in self.blocks[:1])
         self._initialize_rows()
         self.optimizers = [block.optimizer for block in self.blocks]
         self.schedulers = [block.scheduler for block in self.blocks if block.scheduler is not None]
@@ -123,19 +126,43 @@ class StackedEngine(Engine):
         self, rows: Sequence[int], points: torch.Tensor | None, G: torch.Tensor, keep_losses: bool
     ) -> None:
         self._require_all_nodes(rows)
+        if self._has_unequal_batches():
+            self._compute_node_gradients(rows, self._context.X if points is None else points, G)
+            return
         points = None if points is None else aligned(points)
         for block in self.blocks:
             self._write_gradients(block, points, G[block.slice], keep_losses)
+
+    def _has_unequal_batches(self) -> bool:
+        """Whether DataLoaders on a GPU give the nodes of a block different batch sizes, as at the end of a pass."""
+        if not (self._context.X.is_cuda and self._context.recipe.has_loaders):
+            return False
+        for block in self.blocks:
+            self._draw_if_needed(block)
+        return any(len(set(map(describe_batch, block.node_batches))) > 1 for block in self.blocks)
+
+    def _compute_node_gradients(self, rows: Sequence[int], points: torch.Tensor, G: torch.Tensor) -> None:
+        """:meth:`compute_gradients` for one node after the other. It waits once, for the losses."""
+        self.draw_batches(rows)
+        with self._use_individual_nodes(rows) as loop:
+            loop.sample_gradients = 0
+            loop.compute_gradients(rows, points, G, keep_losses=True)
+        self.gradient_evals += len(rows)
+        self.sample_gradients += loop.sample_gradients
 
     def draw_batches(self, rows: Sequence[int]) -> None:
         for node, batch in zip(self._individual_nodes, self._draw_node_batches(), strict=True):
             node.batch = batch
 
     def answer(self, rows: Sequence[int], query: Query, out: torch.Tensor) -> None:
-        self._require_all_nodes(rows)
+        with self._use_individual_nodes(rows) as loop:
+            loop.answer(rows, query, out)
+
+    @contextmanager
+    def _use_individual_nodes(self, rows: Sequence[int]) -> Iterator[LoopEngine]:
         loop = self._individual_nodes
         loop.write_pass_states(rows, self.read_pass_states(rows))
-        loop.answer(rows, query, out)
+        yield loop
         self.write_pass_states(rows, loop.read_pass_states(rows))
 
     def read_pass_states(self, rows: Sequence[int]) -> list[PassState]:
@@ -160,6 +187,11 @@ class StackedEngine(Engine):
         """The current batch of each hosted node."""
         return [batch for block in self.blocks for batch in self.draw_block_batches(block)]
 
+    def draw_block_batches(self, block: Block) -> list[Batch]:
+        """The current, augmented batch of each of a block's nodes."""
+        self._draw_if_needed(block)
+        return block.node_batches if block.batch is None else list(zip(*block.batch, strict=True))
+
     def step(self, rows: Sequence[int], G: torch.Tensor) -> None:
         self._require_all_nodes(rows)
         for block in self.blocks:
@@ -168,6 +200,12 @@ class StackedEngine(Engine):
 
     def descend(self, rows: Sequence[int], keep_losses: bool) -> None:
         self._require_all_nodes(rows)
+        if self._has_unequal_batches():
+            G = torch.empty_like(self._context.X)
+            self._compute_node_gradients(rows, self._context.X, G)
+            self.step(rows, G)
+            self.forget_batches(rows)
+            return
         for block in self.blocks:
             if self._context.noise is not None:
                 G = torch.empty_like(self._context.X[block.slice])
@@ -200,19 +238,16 @@ class StackedEngine(Engine):
     def _evaluate_blocks(
         self, row: torch.Tensor, shards: Sequence[torch.Tensor], max_samples: int
     ) -> torch.Tensor | None:
-        model, context, lengths = (
-            self._evaluation_model.model,
-            self._context,
-            np.array([len(shard) for shard in shards]),
-        )
+        model = self._evaluation_model.model
+        context = self._context
+        lengths = np.array([len(shard) for shard in shards])
         sample_bytes = sum(values.nbytes for values in context.train.take(slice(1)))
         totals = torch.zeros(len(shards), dtype=torch.float64)
         views = context.layout.views(row.clone())
         self._evaluation_model.set_parameters(views)
         penalty = 0.0 if context.regularizer is None else context.regularizer(model).item()
-        for rows in split_into_blocks(
-            lengths, BLOCK_BYTES // (sample_bytes * min(max_samples, int(lengths.max(initial=1))))
-        ):
+        node_bytes = sample_bytes * min(max_samples, int(lengths.max(initial=1)))
+        for rows in split_into_blocks(lengths, BLOCK_BYTES // node_bytes):
             length = int(lengths[rows.start])
             self._evaluation_model.set_parameters([Stacked(view.expand(len(rows), *view.shape)) for view in views])
             for start in range(0, length, max_samples):
@@ -248,23 +283,21 @@ class StackedEngine(Engine):
             len({_describe_shared_state(tree, on_gpu) for tree in trees[block.slice]}) == 1 for block in self.blocks
         )
 
-    def draw_block_batches(self, block: Block) -> list[Batch]:
-        """The current, augmented batch of each of a block's nodes."""
-        self._draw_if_needed(block)
-        return block.node_batches if block.batch is None else list(zip(*block.batch, strict=True))
-
     def _draw_if_needed(self, block: Block) -> None:
-        """Gives a block its next batch: stacked, or node by node if it is augmented or its sizes differ."""
+        """Gives a block its next batch: stacked, or node by node if their sizes differ or the augmentation needs it."""
         context = self._context
         if block.batch is not None or block.node_batches:
             return
-        sizes, index = context.batches.next_each(block.rows)
-        index = index.to(context.X.device, non_blocking=True)
-        is_ragged = context.recipe.has_loaders and sizes.min() < sizes.max()
-        if context.recipe.augment is None and not is_ragged:
-            block.batch = self._gather_samples(index.view(len(sizes), -1))
-        else:
-            block.node_batches = list(map(context.load_batch, torch.split(index, sizes.tolist()), block.rows))
+        sizes, (inputs, targets) = context.reader.read_each(block.rows)
+        if len(set(sizes)) > 1 or not context.augment.takes_many_nodes:
+            parts = zip(torch.split(inputs, sizes), torch.split(targets, sizes), block.rows, strict=True)
+            # A copy is aligned like the batch of a node by itself.
+            block.node_batches = [context.augment_batch(x.clone(), y.clone(), k) for x, y, k in parts]
+            return
+        if context.augment.steps:
+            streams = [context.streams.of("augment", k) for k in block.rows]
+            inputs, targets = context.augment(inputs, targets, context.task.num_classes, streams)
+        block.batch = _split_among_nodes((inputs, targets), len(sizes))
 
     def try_forward_pass(self) -> None:
         """Evaluates the loss of the first block on its current batches, without a backward pass.
@@ -288,9 +321,8 @@ class StackedEngine(Engine):
             model = context.recipe.initial_model(key)
             if describe_structure(model) != structure:
                 raise Unstackable(UNEQUAL_MODELS)
-            context.layout.flatten(
-                [p.detach().to(context.X.device) for p in list_trainable_parameters(model)], context.X[k]
-            )
+            parameters = [p.detach().to(context.X.device) for p in list_trainable_parameters(model)]
+            context.layout.flatten(parameters, context.X[k])
 
     @contextmanager
     def _attempt_pass(self, block: Block) -> Iterator[NodeStreamContext | None]:
@@ -306,21 +338,16 @@ class StackedEngine(Engine):
             streams.setdefault(stream, stream.get_state())
             return global_stream(stream)
 
-        modules = () if self._has_no_buffers else block.shell.model.modules()
-        buffers = [
-            (module, name, _copy_buffer(value))
-            for module in modules
-            for name, value in get_buffer_slots(module).items()
-        ]
+        is_requested = self._context.recipe.engine == "stacked"  # then an error ends the run
+        reset_buffers = _save_buffers(() if is_requested else block.buffer_slots)
         try:
             yield use_node_stream if self._context.X.is_cuda else None
         except Exception as error:
-            if self._context.recipe.engine == "stacked":
+            if is_requested:
                 raise
             for stream, state in streams.items():
                 stream.set_state(state)
-            for module, name, value in buffers:
-                get_buffer_slots(module)[name] = value
+            reset_buffers()
             reason = str(error) if isinstance(error, Unstackable) else f"{type(error).__name__} when stacked: {error}"
             raise Unstackable(" ".join(reason.split()), block.rows.start) from error
 
@@ -369,9 +396,7 @@ class StackedEngine(Engine):
 
     def _gather_samples(self, index: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Inputs and targets, (n, batch, ...) each, for indices (n, batch), aligned for every node."""
-        samples = self._context.train.take(index.reshape(-1))
-        inputs, targets = (aligned(values.view(*index.shape, *values.shape[1:])) for values in samples)
-        return inputs, targets
+        return _split_among_nodes(self._context.train.take(index.reshape(-1)), len(index))
 
     def _count_gradients(self, rows: range, inputs: torch.Tensor) -> None:
         """Counts the gradients of some nodes on their stacked inputs."""
@@ -384,7 +409,9 @@ class StackedEngine(Engine):
     def _compute_block_gradients(self, block: Block, points: torch.Tensor | None, keep_losses: bool) -> Gradients:
         """The gradients of a block's nodes on their batches."""
         context, leaves = self._context, block.parameters
-        if points is not None:
+        if context.X.is_cuda:
+            _split_columns((context.X if points is None else points)[block.slice], block.columns)
+        elif points is not None:
             leaves = [nn.Parameter(view) for view in context.layout.stacked_views(points[block.slice])]
         inputs, targets = self._get_batch(block)
         with self._attempt_pass(block) as use_node_stream:
@@ -406,7 +433,8 @@ class StackedEngine(Engine):
     ) -> tuple[torch.Tensor, torch.Tensor, bool]:
         """The stacked output and loss of a block, and whether the loss has the bits of a node by itself."""
         context, (inputs, targets) = self._context, batch
-        with self._forbid_random_draws(), stack_exactly(self._bitwise, use_node_stream) as exactness:
+        casting = context.recipe.casting(context.X.device)
+        with self._forbid_random_draws(), casting, stack_exactly(self._bitwise, use_node_stream) as exactness:
             block.shell.set_parameters([Stacked(p) for p in leaves])
             output = block.shell.model(Stacked(inputs))
             loss = context.loss_fn(output, Stacked(targets))
@@ -435,15 +463,13 @@ class StackedEngine(Engine):
         self, block: Block, points: torch.Tensor | None, rows: torch.Tensor, keep_losses: bool
     ) -> None:
         """Writes the gradients of a block's nodes into `rows`, with the task's gradient noise."""
-        views = self._context.layout.stacked_views(rows)
-        for view, gradient in zip(views, self._compute_block_gradients(block, points, keep_losses), strict=True):
-            view.zero_() if gradient is None else view.copy_(gradient)
-        self._add_noise(block, rows)
-
-    def _add_noise(self, block: Block, rows: torch.Tensor) -> None:
-        noise = self._context.noise
-        for k, row in zip(block.rows, rows, strict=True) if noise is not None else ():
-            row.add_(noise(self._context.streams.of("noise", k), row))
+        gradients = self._compute_block_gradients(block, points, keep_losses)
+        if rows.is_cuda and not block.unused:
+            _join_columns([gradient for gradient in gradients if gradient is not None], rows)
+        else:
+            for view, gradient in zip(self._context.layout.stacked_views(rows), gradients, strict=True):
+                view.zero_() if gradient is None else view.copy_(gradient)
+        self._context.add_noise(block.rows, rows)
 
     def _split_gradients(self, block: Block, G: torch.Tensor) -> Gradients:
         """The gradients for a block's optimizer, from its rows of G.
@@ -454,7 +480,11 @@ class StackedEngine(Engine):
         Raises:
             Unstackable: That applies to only some of the block's nodes.
         """
-        directions: list[torch.Tensor | None] = list(self._context.layout.stacked_views(G))
+        views = self._context.layout.stacked_views(G)
+        if G.is_cuda:
+            views = [G.new_empty(view.shape) for view in views]
+            _split_columns(G, views)
+        directions: list[torch.Tensor | None] = list(views)
         for index in block.unused:
             view = directions[index]
             assert view is not None
@@ -481,9 +511,7 @@ class StackedEngine(Engine):
 
     def _mark_non_finite(self, block: Block, values: Sequence[torch.Tensor]) -> None:
         """Marks the nodes with non-finite values (rows, ...)."""
-        self._context.finiteness.mark_non_finite(
-            (find_non_finite(values).nonzero().flatten() + block.rows.start).tolist()
-        )
+        self._context.finiteness.mark_non_finite(itertools.compress(block.rows, find_non_finite(values).tolist()))
 
     def _clip_and_step(self, block: Block, gradients: Gradients) -> None:
         if (max_norm := self._context.recipe.clip_grad_norm) is not None:
@@ -499,9 +527,16 @@ class StackedEngine(Engine):
             self._step_optimizer(block, gradients)
 
     def _step_optimizer(self, block: Block, gradients: Gradients) -> None:
+        X = self._context.X[block.slice]
+        if X.is_cuda:
+            _split_columns(X, block.columns)
+            # A single gradient with other strides would make torch step the parameters one by one.
+            gradients = [None if gradient is None else gradient.contiguous() for gradient in gradients]
         for p, gradient in zip(block.parameters, gradients, strict=True):
             p.grad = gradient
         block.optimizer.step()
+        if X.is_cuda:
+            _join_columns(block.columns, X)
         for p, address in zip(block.parameters, block.addresses, strict=True):
             p.grad = None
             if p.data_ptr() != address:
@@ -516,14 +551,19 @@ class Block:
 
     def __init__(self, context: EngineContext, rows: range, model: nn.Module) -> None:
         self.rows = rows
+        self.slice = slice(rows.start, rows.stop)
         model_parameters = list_trainable_parameters(model)
         self.optimizer, self.scheduler = context.recipe.optimizer(model)
         self.start = torch.cat([p.detach().reshape(-1) for p in model_parameters])  # an optimizer may have projected it
-        views = context.layout.stacked_views(context.X[rows.start : rows.stop])
+        views = context.layout.stacked_views(context.X[self.slice])
+        self.columns: list[torch.Tensor] = []  # on a GPU: the memory of the parameters, (rows, entries) each
+        if context.X.is_cuda:
+            views = [context.X.new_zeros(view.shape) for view in views]
+            self.columns = [view.view(len(rows), -1) for view in views]
         self.parameters = [nn.Parameter(view) for view in views]
+        self.buffer_slots = [get_buffer_slots(module) for module in model.modules()]
         stacked = dict(zip(map(id, model_parameters), self.parameters, strict=True))
-        groups = self.optimizer.param_groups
-        stack_parameters(self.optimizer, [stacked[id(p)] for group in groups for p in group["params"]])
+        stack_parameters(self.optimizer, [stacked[id(p)] for p in list_parameters(self.optimizer)], gap=False)
         self.addresses = [p.data_ptr() for p in self.parameters]
         self.shell = _ModelWithParameters(model)
         self.shell.set_parameters(self.parameters)  # frees the initial ones
@@ -531,19 +571,14 @@ class Block:
         self.node_batches: list[Batch] = []  # the batches of its nodes until they are stacked
         self.unused: list[int] = []  # indices of the parameters without a gradient in the last backward pass
 
-    @property
-    def slice(self) -> slice:
-        return slice(self.rows.start, self.rows.stop)
-
     def set_buffers(self, by_node: Sequence[Mapping[str, torch.Tensor]]) -> None:
         """Gives the model the buffers of its nodes. Those that are not stacked are equal on all nodes."""
         for name, value in by_node[0].items():
             path, _, attribute = name.rpartition(".")
             module = self.shell.model.get_submodule(path)
             if self.start.is_cuda and value.is_floating_point():
-                get_buffer_slots(module)[attribute] = Stacked(
-                    torch.stack([buffers[name] for buffers in by_node]).to(self.start.device)
-                )
+                values = torch.stack([buffers[name] for buffers in by_node])
+                get_buffer_slots(module)[attribute] = Stacked(values.to(self.start.device))
             else:
                 restore_buffers(self.shell.model, {name: value})
 
@@ -590,10 +625,44 @@ def describe_batch(batch: Batch) -> str:
     return str([(values.shape, values.dtype) for values in batch])
 
 
-def _copy_buffer(value: torch.Tensor | None) -> torch.Tensor | None:
-    if isinstance(value, Stacked):
-        return Stacked(value.nodes.clone())
-    return None if value is None else value.clone()
+def _split_among_nodes(samples: Batch, count: int) -> Batch:
+    """Inputs and targets, (count, batch, ...) each and aligned for every node, from concatenated batches."""
+    inputs, targets = (aligned(values.view(count, len(values) // count, *values.shape[1:])) for values in samples)
+    return inputs, targets
+
+
+def _split_columns(X: torch.Tensor, parts: Sequence[torch.Tensor]) -> None:
+    """Copies rows (n, d) into contiguous parts (n, ...). CUDA has a single kernel for that if X is contiguous."""
+    columns = [part if part.dim() == 2 else part.view(len(X), -1) for part in parts]
+    torch.split_with_sizes_copy(X.contiguous(), [part.shape[1] for part in columns], 1, out=columns)
+
+
+def _join_columns(parts: Sequence[torch.Tensor], X: torch.Tensor) -> None:
+    """Copies parts (n, ...) into rows (n, d)."""
+    X.copy_(torch.cat([part if part.dim() == 2 else part.reshape(len(X), -1) for part in parts], 1))
+
+
+def _save_buffers(buffer_slots: Iterable[dict[str, Any]]) -> Callable[[], None]:
+    """Copies the buffers of some modules, with one operation per type. Returns a function that restores them."""
+    saved = [(slots, name, value) for slots in buffer_slots for name, value in slots.items()]
+    by_type = defaultdict(list)
+    for _, _, value in saved:
+        tensor = unwrap_stacked(value)
+        if isinstance(value, Stacked):
+            value.aliases = None  # in-place operations must write to the saved tensor, not replace it
+        if tensor is not None and tensor.layout == torch.strided:  # sparse ones are constants
+            by_type[tensor.dtype].append(tensor)
+    copies = [(tensors, torch.cat([tensor.flatten() for tensor in tensors])) for tensors in by_type.values()]
+
+    @torch.no_grad()
+    def restore() -> None:
+        for tensors, copy in copies:
+            for tensor, part in zip(tensors, torch.split(copy, [tensor.numel() for tensor in tensors]), strict=True):
+                tensor.copy_(part.view(tensor.shape))
+        for slots, name, value in saved:
+            slots[name] = value
+
+    return restore
 
 
 def _describe_shared_state(tree: Tree, on_gpu: bool) -> Hashable:
@@ -617,12 +686,18 @@ def get_block_bytes(device: torch.device) -> int:
     return int(GPU_MEMORY_SHARE * torch.cuda.mem_get_info(device)[1]) if device.type == "cuda" else BLOCK_BYTES
 
 
+def predict_batch_sizes(context: EngineContext, steps: int = 1000) -> NDArray[np.int64]:
+    """The batch sizes of the hosted nodes if all passes are like the first: (n, steps), or (n, 1) if they are fixed."""
+    batches = context.batches
+    if not isinstance(batches, LoaderBatches):
+        return batches.sizes[:, None]
+    return np.array([np.resize(batches.list_sizes(k), steps) for k in range(len(context.ids))])
+
+
 def plan_blocks(context: EngineContext, model: nn.Module) -> Iterator[range]:
     """Divides the hosted nodes into blocks of at most :func:`get_block_bytes`, with equal batch sizes in each."""
-    row_bytes = context.layout.d * context.X.element_size()
-    node_bytes = row_bytes + ACTIVATION_COPIES * _measure_layer_bytes(
-        model, context.train.take_inputs(slice(int(context.batches.sizes.max(initial=1))))
-    )
+    inputs = context.train.take_inputs(slice(int(predict_batch_sizes(context).max(initial=1))))
+    node_bytes = context.layout.d * context.X.element_size() + ACTIVATION_COPIES * _measure_layer_bytes(model, inputs)
     return split_into_blocks(context.batches.sizes, get_block_bytes(context.X.device) // max(node_bytes, 1))
 
 

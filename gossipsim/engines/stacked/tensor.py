@@ -13,6 +13,7 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -70,7 +71,7 @@ def stack_exactly(required: bool = True, use_node_stream: NodeStreamContext | No
 
     Args:
         required: False only records it, and never raises.
-        use_node_stream: If given, `torch.vmap` replaces the rules. It supports nearly all operations, up to rounding.
+        use_node_stream: If given, `torch.vmap` replaces most rules. It supports nearly all operations, up to rounding.
     """
     global _exactness  # noqa: PLW0603  torch calls the rules, so it cannot be an argument
     previous, _exactness = _exactness, Exactness(required, use_node_stream)
@@ -84,11 +85,6 @@ def report_inexact(operation: str) -> None:
     """Called by rules whose results can differ from a single node's by rounding."""
     if _exactness.required:
         raise Unstackable(f"{operation} is not bitwise reproducible when nodes are stacked")
-    _exactness.losses = False
-
-
-def report_inexact_loss() -> None:
-    """Called by rules whose value, but not its gradient, can differ from a single node's by rounding."""
     _exactness.losses = False
 
 
@@ -107,11 +103,11 @@ class Stacked(Tensor):
 
     Attributes:
         nodes: The tensors, (n, *shape).
-        aliases: All views of the same intermediate result. None for parameters, batches and their views.
+        aliases: Weak references to all views of the same intermediate result. None for parameters and batches.
     """
 
     nodes: Tensor
-    aliases: list[weakref.ref[Stacked]] | None = None
+    aliases: list[Callable[[], object]] | None = None
 
     @staticmethod
     def __new__(cls, nodes: Tensor) -> Stacked:
@@ -131,13 +127,14 @@ class Stacked(Tensor):
         if name in _SAME_FOR_ONE_NODE or (name == "get" and _get_property_name(func) in _SAME_FOR_ONE_NODE):
             with disable_subclass_dispatch():
                 return func(*args, **(kwargs or {}))
-        if _exactness.use_node_stream is not None and name not in _NOT_MAPPED:
-            return (_apply_node_dropout if _is_active_dropout(name, kwargs or {}) else _apply_vmap)(
-                func, args, kwargs or {}
-            )
+        options = dict(kwargs or {})
+        if _exactness.use_node_stream is not None and not _prefers_rule(name, args, options):
+            if name.startswith("dropout") and options.get("p") and options.get("training"):
+                return _apply_node_dropout(func, args, options)
+            return _apply_vmap(func, args, options)
         if name == "get":
             raise Unstackable(f"the property {_get_property_name(func)} is not supported for stacked nodes")
-        return _apply_rule(name, args, dict(kwargs or {}))
+        return _apply_rule(name, args, options)
 
     @classmethod
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
@@ -154,16 +151,41 @@ _SAME_FOR_ONE_NODE = frozenset(
 """Properties and methods that return the value for one node without a rule."""
 
 
-_NOT_MAPPED = frozenset({"view", "contiguous", "to"})
-"""Operations that always use their rule, because the memory of stacked nodes is not laid out like that of one."""
+def _prefers_rule(name: str, args: Sequence[Any], options: Mapping[str, Any]) -> bool:
+    """Whether an operation on a GPU uses its rule instead of `torch.vmap`.
+
+    The layers of a ResNet do. Their images then stay (batch, nodes * channels, height, width) in memory, while
+    `torch.vmap` would rearrange them in each layer.
+    """
+    if name in ("view", "contiguous", "to"):  # the memory of stacked nodes is not laid out like that of one
+        return True
+    tensors = [value for value in (*args, *options.values()) if isinstance(value, Tensor)]
+    if not args or not all(isinstance(tensor, Stacked) for tensor in tensors):
+        return False
+    if name == "conv2d":
+        return bool(args[0].nodes.dim() == 5)
+    if name == "batch_norm":
+        return len(args) == 3  # that of torch.nn.functional
+    if IN_PLACE_OPS.get(name, name) not in ("relu", "add") or options.keys() - {"inplace"} or len(tensors) < len(args):
+        return False
+    are_alike = len({(tensor.nodes.shape, tensor.nodes.dtype) for tensor in args}) == 1
+    is_in_place = name in IN_PLACE_OPS or options.get("inplace")
+    return are_alike and (not is_in_place or (torch.is_grad_enabled() and _has_no_other_view(args[0])))
+
+
+def _has_no_other_view(target: Tensor) -> bool:
+    return sum(alias() is not None for alias in getattr(target, "aliases", None) or ()) == 1
 
 
 def _apply_rule(name: str, args: Sequence[Any], options: dict[str, Any]) -> Any:
-    if IN_PLACE_OPS.get(name, name) not in RULES or options.get("out") is not None:
+    rule = RULES.get(IN_PLACE_OPS.get(name, name))
+    if name == "batch_norm" and _exactness.use_node_stream is not None:  # only on GPUs are its buffers stacked
+        rule = _apply_batch_norm
+    if rule is None or options.get("out") is not None:
         raise Unstackable(f"{name} is not supported for stacked nodes")
     if options.pop("inplace", False) or name in IN_PLACE_OPS:
         return _apply_in_place(name, args, options)
-    result = RULES[name](*args, **options)
+    result = rule(*args, **options)
     if not args or result is not args[0]:
         result.aliases = args[0].aliases if name in VIEW_OPS else []
         if result.aliases is not None:
@@ -176,7 +198,7 @@ def _apply_in_place(name: str, args: Sequence[Any], options: dict[str, Any]) -> 
     target, result = args[0], RULES[IN_PLACE_OPS.get(name, name)](*args, **options)
     if result is target:
         return target
-    if sum(alias() is not None for alias in getattr(target, "aliases", None) or ()) != 1:
+    if not _has_no_other_view(target):
         raise Unstackable(f"in-place {name} of a parameter, batch or view is not supported for stacked nodes")
     old, new = target.nodes, result.nodes
     if (old.shape, old.dtype) != (new.shape, new.dtype) or (old.requires_grad and not new.requires_grad):
@@ -189,6 +211,9 @@ def _apply_vmap(function: Callable[..., Any], args: Sequence[Any], kwargs: Mappi
     """Calls a function once for all nodes."""
     leaves, structure = pytree.tree_flatten((args, kwargs))
     stacked = {id(leaf): leaf.nodes for leaf in leaves if isinstance(leaf, Stacked)}
+    for leaf in leaves:
+        if isinstance(leaf, Stacked) and leaf.aliases is not None:
+            leaf.aliases.append(lambda: True)  # stands for the result, which may be a view
 
     def call_one_node(node_tensors: dict[int, Tensor]) -> Any:
         positional, named = pytree.tree_unflatten([node_tensors.get(id(leaf), leaf) for leaf in leaves], structure)
@@ -204,14 +229,8 @@ def _apply_vmap(function: Callable[..., Any], args: Sequence[Any], kwargs: Mappi
         raise
     except RuntimeError as error:
         raise Unstackable(f"{function.__name__} is not supported for stacked nodes") from error
-    return pytree.tree_unflatten(
-        [Stacked(next(tensors)) if isinstance(leaf_result, Tensor) else leaf_result for leaf_result in results],
-        result_structure[0],
-    )
-
-
-def _is_active_dropout(name: str, kwargs: Mapping[str, Any]) -> bool:
-    return name.startswith("dropout") and bool(kwargs.get("p") and kwargs.get("training"))
+    outputs = [Stacked(next(tensors)) if isinstance(leaf_result, Tensor) else leaf_result for leaf_result in results]
+    return pytree.tree_unflatten(outputs, result_structure[0])
 
 
 def _apply_node_dropout(dropout: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Stacked:
@@ -392,18 +411,8 @@ def _dropout_rule(X: Stacked, p: float = 0.5, training: bool = True) -> Stacked:
 # --- sums ---
 
 
-@register_rule("sum")
-def _sum_rule(X: Stacked, dim: int | Sequence[int] | None = None, keepdim: bool = False) -> Stacked:
-    return _apply_reduction(torch.sum, X, dim, keepdim)
-
-
-@register_rule("mean")
-def _mean_rule(X: Stacked, dim: int | Sequence[int] | None = None, keepdim: bool = False) -> Stacked:
-    return _apply_reduction(torch.mean, X, dim, keepdim)
-
-
 def _apply_reduction(
-    function: Callable[..., Tensor], X: Stacked, dim: int | Sequence[int] | None, keepdim: bool
+    function: Callable[..., Tensor], X: Stacked, dim: int | Sequence[int] | None = None, keepdim: bool = False
 ) -> Stacked:
     if dim is None:
         return Stacked(function(X.nodes.flatten(1), 1) if X.dim() else X.nodes)
@@ -411,6 +420,9 @@ def _apply_reduction(
     dims = [dim] if isinstance(dim, int) else list(dim)
     return Stacked(function(X.nodes, [_shift_dim(axis, X.dim()) for axis in dims], keepdim))
 
+
+RULES["sum"] = partial(_apply_reduction, torch.sum)
+RULES["mean"] = partial(_apply_reduction, torch.mean)
 
 # --- losses ---
 
@@ -424,11 +436,10 @@ def _cross_entropy_rule(output: Stacked, target: Stacked, *args: Any, **kwargs: 
     _require_plain_mean("cross_entropy", target, args, kwargs)
     if output.dim() != 2 or target.dim() != 1:
         raise Unstackable("cross_entropy is supported for stacked nodes only for logits (batch, classes)")
-    report_inexact_loss()
+    _exactness.losses = False
     losses = functional.cross_entropy(output.nodes.flatten(0, 1), target.nodes.flatten(), reduction="none")
-    share = (
-        (target.nodes != _IGNORE_INDEX).double().mean(1).to(losses.dtype)
-    )  # 1 unless labels are ignored, which changes no bit
+    # It is 1 unless labels are ignored, which changes no bit.
+    share = (target.nodes != _IGNORE_INDEX).double().mean(1).to(losses.dtype)
     return Stacked(losses.view(target.nodes.shape).mean(1) / share)
 
 
@@ -490,10 +501,8 @@ def _conv2d_rule(X: Stacked, weight: Stacked, bias: Stacked | None = None, *args
     report_inexact("conv2d")
     options = dict(zip(("stride", "padding", "dilation", "groups"), args, strict=False)) | kwargs
     options["groups"] = X.nodes.shape[0] * options.get("groups", 1)
-    flat_bias = None if bias is None else bias.nodes.flatten()
-    return _apply_to_channels(
-        X, lambda images: functional.conv2d(images, weight.nodes.flatten(0, 1), flat_bias, **options)
-    )
+    parameters = _join_channels(weight), _join_channels(bias)
+    return _apply_to_channels(X, lambda images: functional.conv2d(images, *parameters, **options))
 
 
 @register_rule("max_pool2d")
@@ -501,12 +510,23 @@ def _max_pool2d_rule(X: Stacked, *args: Any, **kwargs: Any) -> Stacked:
     return _apply_to_channels(X, lambda images: functional.max_pool2d(images, *args, **kwargs))
 
 
+def _apply_batch_norm(X: Stacked, *args: Any, **kwargs: Any) -> Stacked:
+    statistics = [_join_channels(value) for value in args]
+    options = {name: _join_channels(value) for name, value in kwargs.items()}
+    return _apply_to_channels(X, lambda images: functional.batch_norm(images, *statistics, **options))
+
+
+def _join_channels(value: Any) -> Any:
+    """(nodes * channels, ...) for a Stacked; other values unchanged."""
+    return value.nodes.flatten(0, 1) if isinstance(value, Stacked) else value
+
+
 def _apply_to_channels(X: Stacked, function: Callable[[Tensor], Tensor]) -> Stacked:
     """Calls a function on images with the channels of all nodes: (batch, nodes * channels, height, width)."""
-    nodes, batch = X.nodes.shape[:2]
-    images = X.nodes.transpose(0, 1).flatten(1, 2).contiguous(memory_format=torch.channels_last)
-    output = function(images)
-    return Stacked(output.view(batch, nodes, -1, *output.shape[2:]).transpose(0, 1))
+    images = X.nodes.transpose(0, 1).flatten(1, 2)
+    if _exactness.use_node_stream is None:  # faster on a CPU
+        images = images.contiguous(memory_format=torch.channels_last)
+    return Stacked(torch.unflatten(function(images), 1, (len(X.nodes), -1)).transpose(0, 1))
 
 
 # --- functions whose forward and backward passes are bitwise identical to those for one node ---

@@ -174,12 +174,8 @@ def read_snapshot(directory: Path, before: Snapshot | None = None) -> Snapshot:
     runs = [_read_run(directory, entry, known.get(entry["directory"]), now) for entry in plan["runs"]]
     began = _read_mtime(directory / "env.json")
     elapsed = max(0.0, now - began) if began else 0.0
-    return Snapshot(directory, plan.get("name", directory.name), runs, elapsed, _has_launcher(directory))
-
-
-def _has_launcher(directory: Path) -> bool:
-    """Whether a process holds the lock, or cluster jobs have been submitted."""
-    return bool(read_lock_holders(directory)) or (directory / "slurm" / "jobs.json").exists()
+    has_launcher = bool(read_lock_holders(directory)) or (directory / "slurm" / "jobs.json").exists()
+    return Snapshot(directory, plan.get("name", directory.name), runs, elapsed, has_launcher)
 
 
 def _read_run(experiment: Path, entry: Mapping[str, Any], known: RunState | None, now: float) -> RunState:
@@ -196,10 +192,8 @@ def _read_run(experiment: Path, entry: Mapping[str, Any], known: RunState | None
     status = get_run_state(record)
     if known is not None and known.status == status and status in FINAL_STATES:
         return known
-    step_record, evaluation = (
-        _read_last_record(directory / "steps.jsonl"),
-        _read_last_record(directory / "history.jsonl"),
-    )
+    step_record = _read_last_record(directory / "steps.jsonl")
+    evaluation = _read_last_record(directory / "history.jsonl")
     timing = _read_last_record(directory / "timing.jsonl")
     steps = [last["step"] for last in (step_record, evaluation) if "step" in last]
     state |= {
@@ -347,9 +341,7 @@ class Estimate:
         """Seconds until all runs have ended, with `jobs` concurrent runs. None if nothing is known yet."""
         under_way = list(under_way)
         source = self if self._rates else self._from_pace(under_way)
-        active_seconds = [
-            run.remaining if run.remaining is not None else source._expect_remaining(run) for run in under_way
-        ]
+        active_seconds = [source._expect_remaining(run) for run in under_way]
         waiting_seconds = [source.expect(work) for work in waiting]
         known = [seconds for seconds in active_seconds + waiting_seconds if seconds is not None]
         if len(known) < len(active_seconds) + len(waiting_seconds):
@@ -357,6 +349,8 @@ class Estimate:
         return max([sum(known) / max(1, jobs), *(seconds for seconds in active_seconds if seconds is not None)])
 
     def _expect_remaining(self, run: UnderWay) -> float | None:
+        if run.remaining is not None:
+            return run.remaining
         expected = self.expect(run.work)
         return None if expected is None else max(0.0, expected - run.elapsed)
 

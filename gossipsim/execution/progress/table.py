@@ -313,16 +313,12 @@ class NotebookBar:
         self._last_update = time.monotonic()
         begun = sum(line.step / line.total for line in lines if line.step and line.total)
         share = (overall.ended + begun) / max(1, overall.total)
-        counts = ", ".join(text for text, _ in overall.counts())
-        time_text = (
-            f"ETA {format_duration(overall.remaining)}"
-            if overall.ended < overall.total
-            else format_duration(overall.elapsed)
-        )
-        figures = [line.metric for line in lines[:1] if line.metric]
-        text = (
-            f"{overall.ended}/{overall.total} runs: {', '.join([*([counts] if counts else []), *figures, time_text])}"
-        )
+        figures = [count for count, _ in overall.counts()] + [line.metric for line in lines[:1] if line.metric]
+        if overall.ended < overall.total:
+            figures.append(f"ETA {format_duration(overall.remaining)}")
+        else:
+            figures.append(format_duration(overall.elapsed))
+        text = f"{overall.ended}/{overall.total} runs: {', '.join(figures)}"
         content = {
             "text/plain": f"{share:.0%} {text}",
             "text/html": f'<progress value="{share:.3f}" style="width: 16em"></progress> {escape(text)}',

@@ -138,22 +138,26 @@ class ConstraintSet(ABC):  # noqa: B024  either lmo or project is enough
 
 
 class VectorSet(ConstraintSet):
-    """A set whose oracle treats a parameter as a vector, with the same code for one row and for many.
+    """A set whose oracle takes flattened parameters, with the same code for one row and for many.
 
     Along the last dimension torch returns bitwise the same for a row among many and by itself, for elementwise
     operations with unique rounding, sums, norms, maxima, sorting and indexing. This does not hold for powers and
     exponentials, which use different code at the end of a tensor, and for matrix products, which depend on the memory
-    address.
+    address. On a CPU, such oracles take one row at a time. On other devices, no oracle reads a number on the host.
     """
+
+    _depends_on_position: ClassVar[bool] = False
 
     @abstractmethod
     def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
-        """`lmo` for vectors (..., numel) along the last dimension, for parameters of this shape."""
+        """`lmo` for vectors (rows, numel), for parameters of this shape."""
 
     def lmo(self, g: Tensor) -> Tensor:
-        return self._find_vertex(g.reshape(-1), g.shape).view_as(g)
+        return self._find_vertex(g.reshape(1, -1), g.shape).view_as(g)
 
     def lmo_rows(self, G: Tensor) -> Tensor:
+        if self._depends_on_position and G.is_cpu:
+            return super().lmo_rows(G)
         return self._find_vertex(as_vectors(G), G.shape[1:]).view_as(G)
 
 
@@ -254,6 +258,11 @@ def as_matrix(x: Tensor) -> Tensor:
     return x.reshape(matrix_shape(x.shape))
 
 
+def as_matrices(X: Tensor) -> Tensor:
+    """:func:`as_matrix` for every row of X (rows, *shape)."""
+    return X.reshape(len(X), *matrix_shape(X.shape[1:]))
+
+
 def matrix_shape(shape: Sequence[int]) -> tuple[int, int]:
     """The shape of :func:`as_matrix` for a tensor of this shape."""
     if len(shape) < 2:
@@ -277,7 +286,7 @@ def stable_norm(x: Tensor, dim: int | None = None) -> Tensor:
 
 def replace_zeros(norm: Tensor) -> Tensor:
     """`norm` with zeros replaced by 1, for dividing zero vectors."""
-    return torch.where(norm == 0, torch.ones_like(norm), norm)
+    return norm.masked_fill(norm == 0, 1)
 
 
 def max_excess(*amounts: Tensor) -> float:

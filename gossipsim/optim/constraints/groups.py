@@ -10,14 +10,22 @@ from typing import ClassVar, Literal
 import torch
 from torch import Tensor
 
-from gossipsim.optim.constraints.base import NormBall, VectorSet, as_matrix, matrix_shape, replace_zeros, stable_norm
-from gossipsim.optim.constraints.projection import clip_to_sum, project_rows_with, project_with
+from gossipsim.optim.constraints.base import (
+    NormBall,
+    VectorSet,
+    as_matrices,
+    as_matrix,
+    matrix_shape,
+    replace_zeros,
+    stable_norm,
+)
+from gossipsim.optim.constraints.projection import ProjectedInFloat64, clip_to_sum, project_rows_with
 
 Groups = Literal["rows", "columns"] | int | Sequence[Sequence[int]]
 
 
 @dataclass(frozen=True)
-class GroupL1(VectorSet, NormBall):
+class GroupL1(VectorSet, ProjectedInFloat64, NormBall):
     """Group lasso ball: the sum over groups of their L2 norms <= radius.
 
     The oracle returns -radius g_G/||g_G|| in the first group with the largest ||g_G||, and 0 for g = 0.
@@ -90,11 +98,8 @@ class GroupL1(VectorSet, NormBall):
     def support(self, g: Tensor) -> Tensor:
         return self.r * stable_norm(self.split_groups(g.reshape(-1), g.shape)[0], -1).amax()
 
-    def project(self, x: Tensor) -> Tensor:
-        """Projects the group norms onto the L1 ball and rescales the groups."""
-        return project_with(self._find_nearest, x, self.violation(x) / self.r)
-
     def _find_nearest(self, x: Tensor) -> Tensor:
+        """Projects the group norms onto the L1 ball and rescales the groups."""
         entries, indices = self.split_groups(x.reshape(-1), x.shape)
         norms = stable_norm(entries, -1)
         factors = clip_to_sum(norms, self.r, self.r)
@@ -108,7 +113,7 @@ class GroupL1(VectorSet, NormBall):
 
 
 @dataclass(frozen=True)
-class _LineNormBall(VectorSet, NormBall):
+class _LineNormBall(VectorSet, ProjectedInFloat64, NormBall):
     """The L2 norm of every row (`along` = 1) or column (0) of the parameter as a matrix <= radius."""
 
     along: ClassVar[int]
@@ -127,19 +132,13 @@ class _LineNormBall(VectorSet, NormBall):
     def support(self, g: Tensor) -> Tensor:
         return self.r * self._compute_norms(as_matrix(g)).sum()
 
-    def project(self, x: Tensor) -> Tensor:
-        return project_with(self._find_nearest, x, self.violation(x) / self.r)
-
     def _find_nearest(self, x: Tensor) -> Tensor:
         return self._clip_norms(as_matrix(x)).view(x.shape)
 
     def project_rows(self, X: Tensor) -> Tensor:
-        def to_matrices(points: Tensor) -> Tensor:
-            return points.reshape(len(points), *matrix_shape(X.shape[1:]))
-
-        norms = self._compute_norms(to_matrices(X.detach().double())).flatten(1).amax(1)
+        norms = self._compute_norms(as_matrices(X.detach().double())).flatten(1).amax(1)
         return project_rows_with(
-            lambda points: self._clip_norms(to_matrices(points)).view_as(points), X, (norms - self.r) / self.r
+            lambda points: self._clip_norms(as_matrices(points)).view_as(points), X, (norms - self.r) / self.r
         )
 
     def _clip_norms(self, matrix: Tensor) -> Tensor:

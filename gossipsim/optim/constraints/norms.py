@@ -10,52 +10,43 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from gossipsim.optim.constraints.base import NormBall, as_vectors, broadcast_per_row, replace_zeros, stable_norm
+from gossipsim.optim.constraints.base import NormBall, VectorSet, as_vectors, replace_zeros, stable_norm
 from gossipsim.optim.constraints.projection import (
+    ProjectedInFloat64,
     clip_to_sum,
     find_root,
     map_over_rows,
     project_rows_with,
-    project_with,
 )
 
-_ARGMAX_BLOCK = 256
+_GROUP_SIZE = 32
+_MIN_GROUPS = 256
+"""With fewer groups, or fewer than 8 per wanted entry, a direct search is as fast."""
 
 
-def blocked_argmax(magnitude: Tensor) -> int:
-    """The index of the first largest entry of a vector, or of a NaN.
+def find_largest(g: Tensor, k: int | None = None) -> Tensor:
+    """Indices (rows, k) of the k largest magnitudes in each row of g (rows, n). None: of the first largest one.
 
-    Works in blocks: on a CPU, torch's argmax takes 290 us for 200,000 entries, 4 times as long as the rest of an
-    oracle, and 53 us in blocks.
+    On a CPU, `topk` and `argmax` are several times slower than `amax`. So the entries are divided into groups, and only
+    the groups with the largest maxima are searched.
     """
-    tail_start = len(magnitude) // _ARGMAX_BLOCK * _ARGMAX_BLOCK
-    if tail_start <= _ARGMAX_BLOCK:
-        return int(magnitude.argmax())
-    blocks = magnitude[:tail_start].view(-1, _ARGMAX_BLOCK)
-    block = int(blocks.amax(1).argmax())
-    k = block * _ARGMAX_BLOCK + int(blocks[block].argmax())
-    if tail_start < len(magnitude):
-        tail_index = tail_start + int(magnitude[tail_start:].argmax())
-        candidates = magnitude[[k, tail_index]]
-        k = (k, tail_index)[int(candidates.argmax())]
-    return k
-
-
-def blocked_argmax_rows(magnitude: Tensor) -> Tensor:
-    """:func:`blocked_argmax` of vectors (..., n): (..., 1)."""
-    n = magnitude.shape[-1]
-    if n < 2 * _ARGMAX_BLOCK or not magnitude.is_cpu:
-        return magnitude.argmax(-1, keepdim=True)
-    return torch.tensor([blocked_argmax(row) for row in magnitude.view(-1, n)]).view(*magnitude.shape[:-1], 1)
-
-
-def _is_safe_divisor(norm: float) -> bool:
-    """Whether dividing by the norm is far from overflow."""
-    return 1e-30 < norm < 1e30
+    magnitude = g.abs()
+    count = k or 1
+    num_groups = g.shape[1] // _GROUP_SIZE
+    if g.is_cpu and num_groups >= max(_MIN_GROUPS, 8 * count):
+        tail_start = num_groups * _GROUP_SIZE
+        maxima = magnitude[:, :tail_start].view(len(g), _GROUP_SIZE, num_groups).amax(1)
+        groups = maxima.topk(count + 1, sorted=False).indices
+        members = (groups.unsqueeze(2) + torch.arange(0, tail_start, num_groups)).flatten(1)
+        candidates = torch.cat([members, torch.arange(tail_start, g.shape[1]).expand(len(g), -1)], 1)
+        values, order = magnitude.gather(1, candidates).topk(count + 1)
+        if (values[:, -2] > values[:, -1]).all():  # a tie is broken by the direct search
+            return candidates.gather(1, order[:, :-1])
+    return magnitude.argmax(1, keepdim=True) if k is None else magnitude.topk(k, sorted=False).indices
 
 
 @dataclass(frozen=True)
-class L1(NormBall):
+class L1(VectorSet, ProjectedInFloat64, NormBall):
     """Sum of magnitudes <= radius. The oracle returns -radius sign(g_k) at the first largest |g_k|, else 0."""
 
     polytope: ClassVar[bool] = True
@@ -63,34 +54,21 @@ class L1(NormBall):
     def norm(self, x: Tensor) -> Tensor:
         return x.abs().sum()
 
-    def lmo(self, g: Tensor) -> Tensor:
-        flat = g.reshape(-1)
-        k = blocked_argmax(flat.abs())
-        vertex = torch.zeros_like(flat)
-        vertex[k] = self._get_vertex_entry(float(flat[k]))
-        return vertex.view(g.shape)
-
-    def lmo_rows(self, G: Tensor) -> Tensor:
-        flat = as_vectors(G)
-        k = blocked_argmax_rows(flat.abs())
-        entries = [self._get_vertex_entry(largest) for largest in flat.gather(1, k).squeeze(1).tolist()]
-        return torch.zeros_like(flat).scatter_(1, k, broadcast_per_row(entries, flat)).view_as(G)
-
-    def _get_vertex_entry(self, largest: float) -> float:
-        return 0 * largest - math.copysign(self.r, largest)  # NaN for a NaN
+    def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
+        index = find_largest(g)
+        largest = g.gather(1, index)
+        entry = torch.full_like(largest, self.r).copysign_(-largest).add_(largest, alpha=0)  # adding 0 g restores NaN
+        return torch.zeros_like(g).scatter_(1, index, entry)
 
     def support(self, g: Tensor) -> Tensor:
         return self.r * g.abs().amax()
-
-    def project(self, x: Tensor) -> Tensor:
-        """By sorting (Duchi et al., ICML 2008, figure 1), in float64."""
-        return project_with(self._find_nearest, x, self.violation(x) / self.r)
 
     def project_rows(self, X: Tensor) -> Tensor:
         norms = as_vectors(X.detach().double()).abs().sum(1)
         return project_rows_with(map_over_rows(self._find_nearest), X, (norms - self.r) / self.r)
 
     def _find_nearest(self, x: Tensor) -> Tensor:
+        """By sorting (Duchi et al., ICML 2008, figure 1)."""
         return torch.copysign(clip_to_sum(x.abs().reshape(-1), self.r, self.r).view(x.shape), x)
 
     def diameter(self, shape: Sequence[int]) -> float:
@@ -98,29 +76,28 @@ class L1(NormBall):
 
 
 @dataclass(frozen=True)
-class L2(NormBall):
+class L2(VectorSet, ProjectedInFloat64, NormBall):
     """Euclidean (Frobenius) norm <= radius. The oracle returns -radius g/||g||, and 0 for g = 0."""
 
     def norm(self, x: Tensor) -> Tensor:
         return stable_norm(x)
 
-    def lmo(self, g: Tensor) -> Tensor:
-        norm = float(stable_norm(g))
-        if _is_safe_divisor(norm):
-            return g * (-self.r / norm)
-        return (g / (norm or 1.0)).mul_(-self.r)  # -radius/norm could overflow or underflow
-
-    def lmo_rows(self, G: Tensor) -> Tensor:
-        norms = stable_norm(as_vectors(G), -1).tolist()
-        if all(map(_is_safe_divisor, norms)):
-            return G * broadcast_per_row([-self.r / norm for norm in norms], G)
-        return super().lmo_rows(G)
+    def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
+        norms = stable_norm(g, 1)
+        if g.is_cpu:  # reading the norms is free here, and saves a pass
+            numbers = norms.tolist()
+            if all(1e-30 < norm < 1e30 for norm in numbers):  # otherwise, -radius/norm could overflow or underflow
+                dtype = torch.promote_types(g.dtype, torch.float32)
+                return (g * g.new_tensor([-self.r / norm for norm in numbers], dtype=dtype).unsqueeze(1)).to(g.dtype)
+            if len(g) > 1:
+                return torch.cat([self._find_vertex(row, shape) for row in torch.split(g, 1)])
+        return (g / replace_zeros(norms).unsqueeze(1)).mul_(-self.r)
 
     def support(self, g: Tensor) -> Tensor:
         return self.r * stable_norm(g)
 
-    def project(self, x: Tensor) -> Tensor:
-        return project_with(lambda y: (y / stable_norm(y)).mul_(self.r), x, self.violation(x) / self.r)
+    def _find_nearest(self, x: Tensor) -> Tensor:
+        return (x / stable_norm(x)).mul_(self.r)
 
     def project_rows(self, X: Tensor) -> Tensor:
         def find_nearest(points: Tensor) -> Tensor:
@@ -135,7 +112,7 @@ class L2(NormBall):
 
 
 @dataclass(frozen=True)
-class Linf(NormBall):
+class Linf(VectorSet, NormBall):
     """Largest magnitude <= radius: a box. The oracle returns -radius sign(g), and 0 where g = 0."""
 
     polytope: ClassVar[bool] = True
@@ -143,11 +120,8 @@ class Linf(NormBall):
     def norm(self, x: Tensor) -> Tensor:
         return x.abs().amax()
 
-    def lmo(self, g: Tensor) -> Tensor:
+    def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
         return g.sign().mul_(-self.r).add_(g, alpha=0)  # sign(NaN) is 0; adding 0 g restores NaN
-
-    def lmo_rows(self, G: Tensor) -> Tensor:
-        return self.lmo(G)
 
     def support(self, g: Tensor) -> Tensor:
         return self.r * g.abs().sum()
@@ -163,7 +137,7 @@ class Linf(NormBall):
 
 
 @dataclass(frozen=True)
-class Lp(NormBall):
+class Lp(VectorSet, ProjectedInFloat64, NormBall):
     """The l_p ball: (sum |x_i|^p)^(1/p) <= radius.
 
     The oracle returns -radius sign(g) |g|^(q-1) / || |g|^(q-1) ||_p with 1/p + 1/q = 1, and 0 for g = 0. For p = 1, 2
@@ -184,6 +158,8 @@ class Lp(NormBall):
 
     p: float | str
 
+    _depends_on_position: ClassVar[bool] = True
+
     def __post_init__(self) -> None:
         super().__post_init__()
         p = math.inf if self.p == "inf" else self.p
@@ -192,19 +168,21 @@ class Lp(NormBall):
         object.__setattr__(self, "p", float(p))
 
     @property
-    def _special_case(self) -> NormBall | None:
-        balls: dict[float | str, type[NormBall]] = {1.0: L1, 2.0: L2, math.inf: Linf}
+    def _special_case(self) -> L1 | L2 | Linf | None:
+        balls: dict[float | str, type[L1 | L2 | Linf]] = {1.0: L1, 2.0: L2, math.inf: Linf}
         return balls[self.p](self.radius) if self.p in balls else None
 
     def norm(self, x: Tensor) -> Tensor:
         return _power_norm(x, float(self.p))
 
-    def lmo(self, g: Tensor) -> Tensor:
+    def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
         if self._special_case is not None:
-            return self._special_case.lmo(g)
+            return self._special_case._find_vertex(g, shape)
+        p = float(self.p)
         magnitude = g.double().abs()
-        power = (magnitude / replace_zeros(magnitude.amax())) ** (1 / (float(self.p) - 1))  # the exponent is q - 1
-        direction = power / replace_zeros(_power_norm(power, float(self.p)))
+        # The exponent is q - 1. The largest power is 1, so their norm cannot overflow.
+        power = (magnitude / replace_zeros(magnitude.amax(1, keepdim=True))) ** (1 / (p - 1))
+        direction = power / replace_zeros(power.pow(p).sum(1, keepdim=True).pow(1 / p))
         return (torch.copysign(direction, g) * -self.r).to(g.dtype)
 
     def support(self, g: Tensor) -> Tensor:
@@ -212,9 +190,7 @@ class Lp(NormBall):
         return self.r * _power_norm(g, math.inf if p == 1 else 1.0 if p == math.inf else p / (p - 1))
 
     def project(self, x: Tensor) -> Tensor:
-        if self._special_case is not None:
-            return self._special_case.project(x)
-        return project_with(self._find_nearest, x, self.violation(x) / self.r)
+        return super().project(x) if self._special_case is None else self._special_case.project(x)
 
     def _find_nearest(self, x: Tensor) -> Tensor:
         p = float(self.p)

@@ -22,8 +22,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from gossipsim.optim.constraints.base import NormBall, VectorSet, entries_like, freeze_entries, max_excess
-from gossipsim.optim.constraints.norms import blocked_argmax_rows
-from gossipsim.optim.constraints.projection import project_with
+from gossipsim.optim.constraints.norms import L1
+from gossipsim.optim.constraints.projection import ProjectedInFloat64, project_with
 from gossipsim.optim.constraints.simplices import check_count, resolve_count
 
 Array = NDArray[np.float64]
@@ -34,7 +34,7 @@ entries that differ by less than 1e-8 of the largest."""
 
 
 @dataclass(frozen=True)
-class _OrderedBall(NormBall):
+class _OrderedBall(ProjectedInFloat64, NormBall):
     """Base class of balls {J_w(x) <= radius}; subclasses define the weights."""
 
     polytope: ClassVar[bool] = True
@@ -43,15 +43,12 @@ class _OrderedBall(NormBall):
     def _get_weights(self, x: Tensor) -> Tensor:
         """Non-increasing weights (numel,), with the dtype and device of `x`."""
 
-    def project(self, x: Tensor) -> Tensor:
+    def _find_nearest(self, x: Tensor) -> Tensor:
         """By Newton's method on the piecewise linear equation J_w(prox(x; lambda)) = radius.
 
         The result is feasible up to rounding. Its distance to the exact projection is about 1e-16 times the largest
         |x_i|, and at most 1e-8 radii.
         """
-        return project_with(self._find_nearest, x, self.violation(x) / self.r)
-
-    def _find_nearest(self, x: Tensor) -> Tensor:
         largest, order = x.abs().reshape(-1).sort(descending=True, stable=True)
         weights = self._get_weights(x).cpu().numpy()
         shrunk = _project_ordered_ball(largest.cpu().numpy() / self.r, weights) * self.r
@@ -91,13 +88,11 @@ class KNormBall(VectorSet, _OrderedBall):
         return x.abs().reshape(-1).topk(self._resolve_k(x.shape)).values.sum()
 
     def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
-        k, magnitude = self._resolve_k(shape), g.abs()
-        index = blocked_argmax_rows(magnitude)
-        entry = torch.copysign(entries_like(self, "radius", g), g.gather(-1, index))
-        l1_vertex = torch.zeros_like(g).scatter_(-1, index, entry)
-        linf_vertex = g.sign() * (self.r / k)
-        l1_is_better = k * magnitude.gather(-1, index) >= magnitude.sum(-1, keepdim=True)
-        return -torch.where(l1_is_better, l1_vertex, linf_vertex).add_(g, alpha=0)
+        k = self._resolve_k(shape)
+        magnitude = g.abs()
+        l1_is_better = k * magnitude.amax(1, keepdim=True) >= magnitude.sum(1, keepdim=True)
+        l1_vertex = L1(self.r)._find_vertex(-g, shape)
+        return -torch.where(l1_is_better, l1_vertex, g.sign() * (self.r / k)).add_(g, alpha=0)
 
     def support(self, g: Tensor) -> Tensor:
         magnitude = g.abs()
@@ -144,10 +139,10 @@ class OrderedWeightedL1(VectorSet, _OrderedBall):
     def _average_prefixes(self, g: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """For the k largest |g|, for every k: sum / sum of weights; 1 / sum of weights; and their indices.
 
-        For vectors (..., numel), the first and the last have this shape, the second is (numel,).
+        For vectors (rows, numel), the first and the last have this shape, the second is (numel,).
         """
         largest, order = g.abs().sort(dim=-1, descending=True, stable=True)
-        scales = 1 / self._get_weights(_get_first_vector(g)).cumsum(0)
+        scales = 1 / self._get_weights(g[0]).cumsum(0)
         return largest.cumsum(-1) * scales, scales, order
 
     def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
@@ -158,7 +153,7 @@ class OrderedWeightedL1(VectorSet, _OrderedBall):
         return torch.empty_like(g).scatter_(-1, order, -magnitudes * sorted_g.sign() + 0 * sorted_g)
 
     def support(self, g: Tensor) -> Tensor:
-        return self.r * self._average_prefixes(g.reshape(-1))[0].amax()
+        return self.r * self._average_prefixes(g.reshape(1, -1))[0].amax()
 
     def diameter(self, shape: Sequence[int]) -> float:
         sums = self._get_weights(torch.empty(shape, dtype=torch.float64)).cumsum(0)
@@ -195,7 +190,7 @@ class Permutahedron(VectorSet):
 
     def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
         order = g.sort(dim=-1, stable=True).indices
-        weights = self._sort_weights(_get_first_vector(g)).expand_as(g)
+        weights = self._sort_weights(g[0]).expand_as(g)
         return torch.empty_like(g).scatter_(-1, order, weights).add_(g, alpha=0)
 
     def support(self, g: Tensor) -> Tensor:
@@ -224,11 +219,6 @@ class Permutahedron(VectorSet):
     def diameter(self, shape: Sequence[int]) -> float:
         weights = self._sort_weights(torch.empty(shape, dtype=torch.float64))
         return float((weights - weights.flip(0)).norm())
-
-
-def _get_first_vector(vectors: Tensor) -> Tensor:
-    """The first of vectors (..., numel)."""
-    return vectors[(0,) * (vectors.ndim - 1)]
 
 
 def _pool_adjacent_violators(values: Array) -> Any:

@@ -11,14 +11,28 @@ hypersimplex and the K-sparse polytope.
 from __future__ import annotations
 
 import math
+from abc import abstractmethod
 from collections.abc import Callable
 
 import scipy  # loads subpackages on first use
 import torch
 from torch import Tensor
 
+from gossipsim.optim.constraints.base import Scaled
+
 FEASIBLE_ULPS = 4
 """Relative violation, in units of rounding, up to which a point counts as feasible."""
+
+
+class ProjectedInFloat64(Scaled):
+    """A set that uses :func:`project_with`, with violations relative to its radius."""
+
+    @abstractmethod
+    def _find_nearest(self, x: Tensor) -> Tensor:
+        """The projection of an infeasible point in float64."""
+
+    def project(self, x: Tensor) -> Tensor:
+        return project_with(self._find_nearest, x, self.violation(x) / self.r)
 
 
 def project_with(nearest: Callable[[Tensor], Tensor], x: Tensor, violation: float) -> Tensor:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from abc import abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar
@@ -11,7 +12,14 @@ import torch
 from torch import Tensor
 
 from gossipsim.optim.constraints.base import Radius, Scaled, VectorSet, as_vectors, max_excess
-from gossipsim.optim.constraints.projection import clip_to_sum, map_over_rows, project_rows_with, project_with
+from gossipsim.optim.constraints.norms import find_largest
+from gossipsim.optim.constraints.projection import (
+    ProjectedInFloat64,
+    clip_to_sum,
+    map_over_rows,
+    project_rows_with,
+    project_with,
+)
 
 
 def check_count(k: float) -> None:
@@ -27,16 +35,37 @@ def resolve_count(k: float, numel: int) -> int:
 
 
 @dataclass(frozen=True)
-class ProbabilitySimplex(VectorSet, Scaled):
+class _Simplex(VectorSet, ProjectedInFloat64):
+    """x >= 0 with a condition on sum x."""
+
+    radius: Radius = 1.0
+
+    polytope: ClassVar[bool] = True
+
+    @abstractmethod
+    def _measure_sum(self, total: Tensor) -> Tensor:
+        """The violation of the condition on the sum."""
+
+    def project_rows(self, X: Tensor) -> Tensor:
+        vectors = as_vectors(X.detach().double())
+        violations = torch.maximum((-vectors).amax(1), self._measure_sum(vectors.sum(1)))
+        return project_rows_with(map_over_rows(self._find_nearest), X, violations / self.r)
+
+    def _find_nearest(self, x: Tensor) -> Tensor:
+        return clip_to_sum(x.reshape(-1), self.r, self.r).view(x.shape)
+
+    def violation(self, x: Tensor) -> float:
+        precise = x.detach().double()
+        return max_excess(-precise, self._measure_sum(precise.sum()))
+
+
+@dataclass(frozen=True)
+class ProbabilitySimplex(_Simplex):
     """x >= 0, sum x = radius. The oracle returns one nonzero entry, radius at the first smallest g_k.
 
     >>> ProbabilitySimplex().project(torch.tensor([1.0, 0.5, -3.0]))
     tensor([0.7500, 0.2500, 0.0000])
     """
-
-    radius: Radius = 1.0
-
-    polytope: ClassVar[bool] = True
 
     def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
         k = g.argmin(-1, keepdim=True)
@@ -45,32 +74,16 @@ class ProbabilitySimplex(VectorSet, Scaled):
     def support(self, g: Tensor) -> Tensor:
         return self.r * g.amax()
 
-    def project(self, x: Tensor) -> Tensor:
-        return project_with(self._find_nearest, x, self.violation(x) / self.r)
-
-    def project_rows(self, X: Tensor) -> Tensor:
-        vectors = as_vectors(X.detach().double())
-        violations = torch.maximum((-vectors).amax(1), (vectors.sum(1) - self.r).abs())
-        return project_rows_with(map_over_rows(self._find_nearest), X, violations / self.r)
-
-    def _find_nearest(self, x: Tensor) -> Tensor:
-        return clip_to_sum(x.reshape(-1), self.r, self.r).view(x.shape)
-
-    def violation(self, x: Tensor) -> float:
-        precise = x.detach().double()
-        return max_excess(-precise, (precise.sum() - self.r).abs())
+    def _measure_sum(self, total: Tensor) -> Tensor:
+        return (total - self.r).abs()
 
     def diameter(self, shape: Sequence[int]) -> float:
         return math.sqrt(2) * self.r if math.prod(shape) > 1 else 0.0
 
 
 @dataclass(frozen=True)
-class UnitSimplex(VectorSet, Scaled):
+class UnitSimplex(_Simplex):
     """x >= 0, sum x <= radius. The oracle returns radius at the first smallest g_k, or 0 if no g_k is negative."""
-
-    radius: Radius = 1.0
-
-    polytope: ClassVar[bool] = True
 
     def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
         k = g.argmin(-1, keepdim=True)
@@ -80,23 +93,12 @@ class UnitSimplex(VectorSet, Scaled):
     def support(self, g: Tensor) -> Tensor:
         return self.r * g.amax().clamp(min=0)
 
-    def project(self, x: Tensor) -> Tensor:
-        return project_with(self._find_nearest, x, self.violation(x) / self.r)
-
-    def project_rows(self, X: Tensor) -> Tensor:
-        vectors = as_vectors(X.detach().double())
-        violations = torch.maximum((-vectors).amax(1), vectors.sum(1) - self.r)
-        return project_rows_with(map_over_rows(self._find_nearest), X, violations / self.r)
+    def _measure_sum(self, total: Tensor) -> Tensor:
+        return total - self.r
 
     def _find_nearest(self, x: Tensor) -> Tensor:
         positive = x.clamp(min=0)
-        if float(positive.sum()) <= self.r:
-            return positive
-        return clip_to_sum(x.reshape(-1), self.r, self.r).view(x.shape)
-
-    def violation(self, x: Tensor) -> float:
-        precise = x.detach().double()
-        return max_excess(-precise, precise.sum() - self.r)
+        return positive if float(positive.sum()) <= self.r else super()._find_nearest(x)
 
     def diameter(self, shape: Sequence[int]) -> float:
         return math.sqrt(2) * self.r if math.prod(shape) > 1 else self.r
@@ -188,7 +190,7 @@ class KSparsePolytope(VectorSet, Scaled):
         return min(resolve_count(self.k, math.prod(shape)), math.prod(shape))
 
     def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
-        largest = g.abs().topk(self._resolve_k(shape), sorted=False).indices
+        largest = find_largest(g, self._resolve_k(shape))
         entries = g.gather(-1, largest)
         return torch.zeros_like(g).scatter_(-1, largest, -self.r * entries.sign() + 0 * entries)
 

@@ -11,7 +11,9 @@ import functools
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import ClassVar
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -19,6 +21,8 @@ from gossipsim.optim.constraints.base import (
     NormBall,
     Radius,
     Scaled,
+    VectorSet,
+    as_matrices,
     as_matrix,
     matrix_shape,
     max_excess,
@@ -26,7 +30,7 @@ from gossipsim.optim.constraints.base import (
     stable_norm,
 )
 from gossipsim.optim.constraints.projection import FEASIBLE_ULPS, clip_to_sum, project_with
-from gossipsim.optim.orthogonalize import Method, orthogonalize
+from gossipsim.optim.orthogonalize import Method, orthogonalize_all
 from gossipsim.spec import checked
 
 _EPS = torch.finfo(torch.float64).eps
@@ -76,20 +80,24 @@ def _clip_by_gram_matrix(x: Tensor, r: float) -> Tensor | None:
 
 
 @dataclass(frozen=True)
-class NuclearBall(NormBall):
+class NuclearBall(VectorSet, NormBall):
     """The sum of the singular values <= radius: the convex hull of radius u v^T with unit vectors u and v.
 
-    The oracle returns -radius u v^T with the top singular vectors of g. It is exact if the smaller side is at most 64.
-    Otherwise the Lanczos method (:func:`top_singular`) reaches at least 0.9999 of the best value, in 3 % of the time of
-    an SVD for 1024 x 1024. `support` is exact.
+    The oracle returns -radius u v^T with the top singular vectors of g, and at least 0.9999 of the best value. A CPU
+    uses :func:`top_singular`. Other devices square the Gram matrices of all rows, and return 0 for g = 0. `support` is
+    exact.
     """
 
     def norm(self, x: Tensor) -> Tensor:
         return _singular_values(x).sum()
 
-    def lmo(self, g: Tensor) -> Tensor:
-        left, _, right = top_singular(as_matrix(g))
-        return torch.outer(left * -self.r, right).view(g.shape)
+    def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
+        matrices = g.view(len(g), *matrix_shape(shape))
+        if g.is_cpu:  # the bits of batched products would depend on the number of rows
+            left, _, right = map(torch.stack, zip(*map(top_singular, matrices), strict=True))
+        else:
+            left, right = _find_top_vectors_by_squaring(matrices)
+        return ((left * -self.r).unsqueeze(2) * right.unsqueeze(1)).flatten(1)
 
     def support(self, g: Tensor) -> Tensor:
         return self.r * _singular_values(g).amax()
@@ -123,7 +131,10 @@ class SpectralBall(NormBall):
         return _singular_values(x).amax()
 
     def lmo(self, g: Tensor) -> Tensor:
-        return orthogonalize(as_matrix(g), self.method).mul_(-self.r).view(g.shape)
+        return SpectralBall.lmo_rows(self, g[None])[0]
+
+    def lmo_rows(self, G: Tensor) -> Tensor:
+        return orthogonalize_all(as_matrices(G), self.method).mul_(-self.r).view(G.shape)
 
     def support(self, g: Tensor) -> Tensor:
         return self.r * _singular_values(g).sum()
@@ -154,7 +165,7 @@ def check_square(set_name: str, shape: Sequence[int]) -> int:
 
 
 @dataclass(frozen=True)
-class Spectraplex(Scaled):
+class Spectraplex(VectorSet, Scaled):
     """Symmetric positive semidefinite matrices with trace = radius: the convex hull of radius v v^T with unit vectors
     v.
 
@@ -166,12 +177,14 @@ class Spectraplex(Scaled):
 
     radius: Radius = 1.0
 
-    def lmo(self, g: Tensor) -> Tensor:
-        symmetric = self._symmetrize(g)
-        if not g.isfinite().all():
-            return torch.full_like(g, math.nan)
-        vector = torch.linalg.eigh(symmetric).eigenvectors[:, 0]
-        return (torch.outer(vector, vector) * self.r).view(g.shape)
+    _depends_on_position: ClassVar[bool] = True
+
+    def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
+        side = check_square("Spectraplex", shape)
+        is_finite = g.isfinite().all(1, keepdim=True)
+        halves = g.where(is_finite, 0).view(-1, side, side) / 2  # LAPACK would raise for NaN
+        vectors: Tensor = torch.linalg.eigh(halves + halves.mT).eigenvectors[:, :, :1]
+        return (vectors * vectors.mT * self.r).flatten(1).where(is_finite, math.nan)
 
     def support(self, g: Tensor) -> Tensor:
         return self.r * self._compute_eigenvalues(g).amax()
@@ -206,6 +219,31 @@ class Spectraplex(Scaled):
         return math.sqrt(2) * self.r if check_square("Spectraplex", shape) > 1 else 0.0
 
 
+_SQUARINGS = 14
+"""Singular values that the power 2^14 of the Gram matrix does not separate differ by less than 1e-4."""
+
+
+def _find_top_vectors_by_squaring(A: Tensor) -> tuple[Tensor, Tensor]:
+    """The top singular vectors (k, m) and (k, n) of matrices (k, m, n), without reading a number on the host."""
+    if A.shape[1] > A.shape[2]:
+        return _find_top_vectors_by_squaring(A.mT)[::-1]
+    wide = _normalize_matrices(A.to(torch.promote_types(A.dtype, torch.float32)))
+    if A.shape[1] == 1:
+        return A.new_ones(len(A), 1), wide.flatten(1).to(A.dtype)
+    power = wide @ wide.mT
+    for step in range(_SQUARINGS):
+        power = power @ power
+        if step % 2 == 0:  # often enough to prevent underflow
+            power = power / power.norm(dim=(1, 2), keepdim=True).clamp(min=1e-30)
+    longest = power.diagonal(dim1=1, dim2=2).argmax(1).view(-1, 1, 1)
+    left = _normalize_matrices(power @ power.take_along_dim(longest, 2))
+    return left.flatten(1).to(A.dtype), _normalize_matrices(left.mT @ wide).flatten(1).to(A.dtype)
+
+
+def _normalize_matrices(A: Tensor) -> Tensor:
+    return A / replace_zeros(stable_norm(A.flatten(1), 1)).view(-1, 1, 1)
+
+
 # The top singular pair of a matrix, by Golub-Kahan-Lanczos bidiagonalization with full reorthogonalization.
 #
 #     A V_k = U_k B_k,   A^T U_k = V_k B_k^T + beta_k v_{k+1} e_k^T,   B_k upper bidiagonal (k, k)
@@ -233,10 +271,8 @@ _SAFE_RANGE = 1e-10, 1e10
 def top_singular(matrix: Tensor) -> tuple[Tensor, Tensor, Tensor]:
     """The top singular vectors u (m,) and v (n,), and the singular value sigma, returned as (u, sigma, v).
 
-    Exact if the smaller side is at most 64. Otherwise sigma was at least 0.9999 times the largest singular value in all
-    measurements (Gaussian, power-law, graded and low-rank matrices, ties and near ties at the top). Most errors were
-    below 1e-6; the largest, 1.4e-5, occurred for values that cluster at the top like 1 - (i/512)^2. Deterministic. All
-    results are NaN if `matrix` has a non-finite entry; the zero matrix gives arbitrary unit vectors.
+    Exact if the smaller side is at most 64. Otherwise the Lanczos method reaches 0.9999 of the largest singular value.
+    Deterministic. All results are NaN if `matrix` has a non-finite entry; the zero matrix gives arbitrary unit vectors.
     """
     low, high = torch.aminmax(matrix)
     largest = max(-float(low), float(high))  # NaN in both where there is one
@@ -244,21 +280,20 @@ def top_singular(matrix: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         u, v = torch.full_like(matrix[:, 0], math.nan), torch.full_like(matrix[0], math.nan)
         return u, u[0].clone(), v
     scale = largest if largest > 0 and not _SAFE_RANGE[0] < largest < _SAFE_RANGE[1] else 1.0
-    a = _align_matrix(matrix) if scale == 1.0 else matrix / scale
+    a = matrix
+    if scale != 1.0:
+        a = matrix / scale
+    elif not matrix.is_contiguous() or matrix.data_ptr() % _ALIGNMENT:  # the bits of BLAS depend on the address
+        a = matrix.clone(memory_format=torch.contiguous_format)
     if min(a.shape) > MAX_EXACT_SIDE:
         v = _find_right_vector(a)
+        v = v / replace_zeros(stable_norm(v))
         u = a @ v
         sigma = stable_norm(u)
         if float(sigma) > 0:
             return u / sigma, sigma * scale, v
     left, values, right = torch.linalg.svd(a, full_matrices=False)
     return left[:, 0].clone(), values[0] * scale, right[0].clone()
-
-
-def _align_matrix(matrix: Tensor) -> Tensor:
-    """The matrix, copied unless it is aligned and contiguous: the bits of BLAS depend on the address."""
-    is_aligned = matrix.is_contiguous() and matrix.data_ptr() % _ALIGNMENT == 0
-    return matrix if is_aligned else matrix.clone(memory_format=torch.contiguous_format)
 
 
 @functools.lru_cache(maxsize=32)
@@ -268,36 +303,45 @@ def _make_start_vector(n: int, dtype: torch.dtype, device: torch.device) -> Tens
     return unit.to(device=device, dtype=dtype)
 
 
-def _reorthogonalize(vector: Tensor, basis: Tensor, scale: float) -> tuple[Tensor, float]:
-    """Orthogonalizes `vector` to the rows of `basis`; returns the unit vector and its length, or zeros if none is left.
+def _extend_basis(basis: Tensor, k: int, vector: Tensor, scale: float) -> tuple[Tensor, float]:
+    """Orthogonalizes `vector` to the first k rows of `basis`, and stores its direction as the next row.
 
     In two passes: with one, rounding errors grow from step to step, and after 100 steps in float32 nothing is
     orthogonal.
+
+    Returns:
+        The new row and the length of the vector; zeros if nothing is left of it.
     """
+    rows = basis[:k]
+    columns = rows.t()
     for _ in range(2):
-        vector = torch.addmv(vector, basis.T, basis @ vector, alpha=-1)
-    length = float(torch.linalg.vector_norm(vector))
-    is_negligible = length <= torch.finfo(vector.dtype).eps * scale
-    return (torch.zeros_like(vector), 0.0) if is_negligible else (vector / length, length)
+        vector.addmv_(columns, rows.mv(vector), alpha=-1)
+    norm = torch.linalg.vector_norm(vector)
+    length = norm.item()
+    if length <= torch.finfo(vector.dtype).eps * scale:
+        return basis[k].zero_(), 0.0
+    return torch.div(vector, norm, out=basis[k]), length
 
 
+@torch.inference_mode()  # halves the overhead of these small operations
 def _find_right_vector(a: Tensor) -> Tensor:
-    """The best right singular vector in the Krylov space."""
+    """The best right singular vector in the Krylov space, not yet normalized."""
     steps = min(*a.shape, _MAX_STEPS)
-    left, right = a.new_zeros(steps, a.shape[0]), a.new_zeros(steps + 1, a.shape[1])
-    right[0] = _make_start_vector(a.shape[1], a.dtype, a.device)
-    bidiagonal = torch.zeros(steps, steps + 1, dtype=torch.float64)
+    left, right = a.new_empty(steps, a.shape[0]), a.new_empty(steps + 1, a.shape[1])
+    v = right[0].copy_(_make_start_vector(a.shape[1], a.dtype, a.device))
+    transposed = a.t()
+    bidiagonal = np.zeros((steps, steps + 1))
     estimates, scale = [0.0, 0.0], 0.0
     for k in range(steps):
-        left[k], alpha = _reorthogonalize(a @ right[k], left[:k], scale)
-        right[k + 1], beta = _reorthogonalize(a.T @ left[k], right[: k + 1], scale)
-        bidiagonal[k, k], bidiagonal[k, k + 1], scale = alpha, beta, max(scale, alpha, beta)
+        u, alpha = _extend_basis(left, k, a.mv(v), scale)
+        v, beta = _extend_basis(right, k + 1, transposed.mv(u), scale)
+        bidiagonal[k, k : k + 2] = alpha, beta
+        scale = max(scale, alpha, beta)
         if alpha == 0 or beta == 0:
             break
         if k % _CHECK_INTERVAL == _CHECK_INTERVAL - 1:
-            estimates.append(float(torch.linalg.svdvals(bidiagonal[: k + 1, : k + 1])[0]))
+            estimates.append(torch.linalg.svdvals(torch.from_numpy(bidiagonal[: k + 1, : k + 1])).tolist()[0])
             if estimates[-1] - estimates[-3] <= _MIN_GAIN * estimates[-1]:
                 break
-    rows = torch.linalg.svd(bidiagonal[: k + 1, : k + 1]).Vh
-    v: Tensor = right[: k + 1].T @ rows[0].to(dtype=a.dtype, device=a.device)
-    return v.div_(replace_zeros(stable_norm(v)))
+    rows: Tensor = torch.linalg.svd(torch.from_numpy(bidiagonal[: k + 1, : k + 1])).Vh
+    return right[: k + 1].T @ rows[0].to(a)

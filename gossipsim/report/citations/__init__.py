@@ -4,8 +4,6 @@
 ``ignores_graph.json`` lists the strategies that use neither topology nor weights, always or for some params.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import re
@@ -17,8 +15,8 @@ from typing import Any
 
 from gossipsim.config.shipped import find_experiment_file
 from gossipsim.results import read_json, resolve_experiment
-
-# Finds the citations for the components of runs: strategies, optimizers, models, tasks, ..., software.
+from gossipsim.results.reading import find_enclosing_experiment
+from gossipsim.spec.build import iter_specs
 
 Spec = Mapping[str, Any]
 
@@ -137,25 +135,13 @@ def _iter_used_parts(run: Spec) -> Iterator[tuple[str, Spec, list[str]]]:
     used = {role: spec for role, spec in parts.items() if spec and role not in skipped}
     paths = [spec["class"] for spec in used.values()]
     for role, spec in used.items():
-        for nested in _iter_nested_specs(spec):
+        for nested in iter_specs(spec):
             yield role, nested, paths
 
 
 def _ignores_graph(strategy: Spec) -> bool:
     conditions = _read_data("ignores_graph.json").get(_shorten_path(strategy["class"]))
     return conditions is not None and _rule_applies({"params": conditions}, strategy.get("params") or {}, set())
-
-
-def _iter_nested_specs(value: object) -> Iterator[Spec]:
-    """Yields a spec and the specs inside it, outermost first."""
-    if isinstance(value, Mapping):
-        if isinstance(value.get("class"), str):
-            yield value
-        for child in value.values():
-            yield from _iter_nested_specs(child)
-    elif isinstance(value, list):
-        for child in value:
-            yield from _iter_nested_specs(child)
 
 
 def read_run_specs(path: Path) -> tuple[list[dict[str, Any]], dict[str, str]]:
@@ -188,9 +174,7 @@ def read_run_specs(path: Path) -> tuple[list[dict[str, Any]], dict[str, str]]:
 
 def _read_package_versions(directory: Path) -> dict[str, str]:
     """Package versions in the env.json of the experiment that contains a directory."""
-    for folder in (directory, *directory.resolve().parents):
-        if (folder / "resolved.json").is_file():
-            environment = folder / "env.json"
-            packages: dict[str, str] = read_json(environment)["packages"] if environment.is_file() else {}
-            return packages
+    experiment = find_enclosing_experiment(directory)
+    if experiment is not None and (experiment / "env.json").is_file():
+        return dict(read_json(experiment / "env.json")["packages"])
     return {}

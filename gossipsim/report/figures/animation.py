@@ -9,6 +9,7 @@ from __future__ import annotations
 import io
 import shutil
 import subprocess
+import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -31,6 +32,7 @@ from gossipsim.report.figures.axes import scale_horizontally, scale_vertically
 from gossipsim.report.figures.settings import configure_matplotlib
 from gossipsim.report.figures.topology import SHADES, GraphArtists
 from gossipsim.report.graphs import Drawing, summary_to_graph
+from gossipsim.report.labels import join_labels
 from gossipsim.report.scales import compute_distance_limits
 from gossipsim.report.style import Styles
 from gossipsim.results import Mode, Results, Run, is_finite, safe_name
@@ -112,16 +114,15 @@ def _render_frames(film: Film) -> list[Image.Image]:
         artist.set_animated(True)
     canvas.draw()
     background = canvas.copy_from_bbox(figure.bbox)
-    return [_render_frame(figure, canvas, background, panels, index) for index in range(len(film.rounds))]
-
-
-def _render_frame(figure: Figure, canvas: Any, background: Any, panels: Sequence[Panel], index: int) -> Image.Image:
-    canvas.restore_region(background)
-    for panel in panels:
-        panel.show(index)
-        for artist in panel.moving:
-            figure.draw_artist(artist)
-    return Image.fromarray(np.asarray(canvas.buffer_rgba())[..., :3].copy())
+    pictures = []
+    for index in range(len(film.rounds)):
+        canvas.restore_region(background)
+        for panel in panels:
+            panel.show(index)
+            for artist in panel.moving:
+                figure.draw_artist(artist)
+        pictures.append(Image.fromarray(np.asarray(canvas.buffer_rgba())[..., :3].copy()))
+    return pictures
 
 
 def _encode_gif(pictures: Sequence[Image.Image], film: Film, fps: float) -> bytes:
@@ -137,26 +138,12 @@ def _encode_gif(pictures: Sequence[Image.Image], film: Film, fps: float) -> byte
 
 def _encode_mp4(pictures: Sequence[Image.Image], fps: float) -> bytes:
     """H.264 in a widely supported pixel format. ffmpeg has to write to a file, not a pipe."""
-    import tempfile
-
     width, height = pictures[0].size
-    even_scale = f"scale={width - width % 2}:{height - height % 2}"
+    input_options = f"-f rawvideo -pix_fmt rgb24 -s {width}x{height} -r {fps:g} -i -"
+    output_options = f"-vf scale={width - width % 2}:{height - height % 2} -pix_fmt yuv420p -movflags +faststart"
     with tempfile.TemporaryDirectory(prefix="gossipsim-") as folder:
         file = Path(folder) / "out.mp4"
-        command = ["ffmpeg", "-loglevel", "error", "-f", "rawvideo", "-pix_fmt", "rgb24", "-s", f"{width}x{height}"]
-        command += [
-            "-r",
-            f"{fps:g}",
-            "-i",
-            "-",
-            "-vf",
-            even_scale,
-            "-pix_fmt",
-            "yuv420p",
-            "-movflags",
-            "+faststart",
-            str(file),
-        ]
+        command = ["ffmpeg", "-loglevel", "error", *input_options.split(), *output_options.split(), str(file)]
         held_frames = [pictures[-1]] * round(fps * _HOLD_SECONDS)
         raw = b"".join(picture.tobytes() for picture in (*pictures, *held_frames))
         process = subprocess.run(command, input=raw, capture_output=True, check=False)
@@ -210,16 +197,17 @@ def build_film(results: Results, run: Run, metric: str | None, value: str, max_f
     metric = metric or report_metrics.select_primary_metric(run.last, run.modes) or "train_loss"
     curve = [(r["round"], r[metric]) for r in select_for_axis(run.history, "round") if is_finite(r.get(metric))]
     if not curve:
-        raise ValueError(f"--metric {metric}: not recorded; known here are {', '.join(_list_metrics(run))}")
+        recorded = [name for name in run.last if name not in ("epoch", "step", "round")]
+        raise ValueError(f"--metric {metric}: not recorded; known here are {', '.join(recorded)}")
     available = list(dict.fromkeys(name for frame in frames for name in frame if name not in ("step", "round")))
     if value not in available:
         raise ValueError(f"--value {value}: not recorded; known here are {', '.join(available)}")
     indices = sorted({round(k) for k in np.linspace(0, len(frames) - 1, min(max_frames, len(frames)))})
     labels = run.labels
-    styles = Styles.from_results(results)
+    cell = Cell(labels, run.swept, [run])
     return Film(
-        title=" · ".join(filter(None, (labels["task"], labels["model"], labels["optimizer"]))),
-        subtitle=" · ".join(filter(None, (labels["cell"], f"seed {run.seed}"))),
+        title=join_labels([labels["task"], labels["model"], labels["optimizer"]]),
+        subtitle=join_labels([labels["cell"], f"seed {run.seed}"]),
         graph=summary_to_graph(len(frames[0][DISTANCE]), run.summary["graph"]),
         rounds=np.array([float(frames[k]["round"]) for k in indices]),
         value=value,
@@ -227,27 +215,20 @@ def build_film(results: Results, run: Run, metric: str | None, value: str, max_f
         values=_fill_forward(frames, value)[indices],
         distances=_fill_forward(frames, DISTANCE)[indices],
         metric=metric,
-        cell=Cell(labels, run.swept, [run]),
+        cell=cell,
         curve=(np.array([x for x, _ in curve], dtype=float), np.array([y for _, y in curve], dtype=float)),
-        color=styles(labels["optimizer"], labels["cell"]).color,
+        color=Styles.from_results(results).of(cell).color,
     )
-
-
-def _list_metrics(run: Run) -> list[str]:
-    return [name for name in run.last if name not in ("epoch", "step", "round")]
 
 
 def _fill_forward(frames: Sequence[Mapping[str, Any]], name: str) -> Numbers:
     """(frames, nodes); a frame without the value repeats the last one."""
-    rows: list[Numbers] = []
+    values = [None] * len(frames[0][DISTANCE])
+    rows = []
     for frame in frames:
-        if name in frame or not rows:
-            nodes = len(frame[DISTANCE])
-            values = frame.get(name, [None] * nodes)
-            rows.append(np.array([np.nan if v is None else float(v) for v in values]))
-        else:
-            rows.append(rows[-1])
-    return np.array(rows)
+        values = frame.get(name, values)
+        rows.append(values)
+    return np.array(rows, dtype=float)  # None becomes NaN
 
 
 def build_stage(film: Film) -> tuple[Figure, list[Panel]]:

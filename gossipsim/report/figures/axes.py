@@ -1,7 +1,5 @@
 """Applies scales, limits and ticks to matplotlib axes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Literal
@@ -29,7 +27,7 @@ from gossipsim.results.metrics import COST_AXES
 
 _MIN_INTEGER_RANGE = 3  # range of whole numbers from which they have whole ticks
 _WIDE_AXIS_INCHES = 2.0  # inches, of an axis with room for many ticks
-_DIGIT_WIDTH, _LABEL_GAP = 0.062, 0.05  # inches, of tick labels
+_DIGIT_WIDTH, LABEL_GAP = 0.062, 0.05  # inches, of tick labels
 _UNITS = {"bytes_sent": "B", "bits_sent": "bit"}
 _MAX_PLAIN_COUNT = 1e5  # larger counts on a linear axis are written with k, M, ...
 OVERHANG = 0.08  # inches, that a tick label may reach beyond its axis: the next panel is near
@@ -174,6 +172,8 @@ def apply_axis_config(
     if config.limits is None and logarithmic == (axis.get_scale() == "log"):
         return
     visible = values[(values > 0) & np.isfinite(values)] if logarithmic else values[np.isfinite(values)]
+    if config.limits is None and not visible.size:
+        return
     low, high = config.limits or (float(visible.min()), float(visible.max()))
     if config.limits is None:  # some room
         low, high = (low / 1.2, high * 1.2) if logarithmic else add_margin(low, high)
@@ -213,7 +213,7 @@ def thin_ticks(axes: Axes) -> None:
     for stride in range(1, len(inside) + 1):
         for first in range(stride):
             indices = inside[first::stride]
-            if (np.diff(inches[indices]) >= half_widths[indices][1:] + half_widths[indices][:-1] + _LABEL_GAP).all():
+            if (np.diff(inches[indices]) >= half_widths[indices][1:] + half_widths[indices][:-1] + LABEL_GAP).all():
                 axis.set_major_locator(FixedLocator([ticks[index] for index in indices]))
                 return
 

@@ -1,7 +1,5 @@
 """The figures of `gossipsim bench` as a picture: against their goals, and cost against nodes; else as they are."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sized
 from functools import partial

@@ -1,7 +1,5 @@
 """Draws one figure from its lines: scales, fits, reference slopes, and published points."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -13,7 +11,6 @@ import matplotlib as mpl
 import matplotlib.figure
 import numpy as np
 from matplotlib.axes import Axes
-from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.lines import Line2D
 from numpy.typing import NDArray
 
@@ -32,27 +29,29 @@ from gossipsim.report.figures.axes import (
 from gossipsim.report.figures.final_values import prefers_log_axis, set_numeric_ticks
 from gossipsim.report.figures.frame import MUTED, NEUTRAL, build_frame
 from gossipsim.report.figures.lines import (
+    MIN_SAMPLES,
     AxisPositions,
     Line,
     LineGroup,
     build_curve_lines,
     build_measure,
     build_sweep_lines,
-    cell_matches,
     format_axis_notes,
     format_notes,
     group_custom_lines,
     group_lines,
     measure_seeds,
     position_cells,
-    to_axis_coordinates,
 )
 from gossipsim.report.figures.settings import FONT_SIZE, Plot, configure_matplotlib, save_plot
 from gossipsim.report.provenance import Provenance
 from gossipsim.report.scales import spans_decades
 from gossipsim.report.style import MARKERS, Composition, Styles
 from gossipsim.results import COUNTERS, Cell, Results, unique_names
+from gossipsim.results.cells import run_matches_all
 from gossipsim.results.within_round import advise_on_axis
+
+Numbers = NDArray[np.float64]
 
 MAX_BANDS = 12  # curves in a panel; more bands than that hide each other
 _DASHED = (0, (4, 2))
@@ -64,8 +63,8 @@ class _PublishedPoints:
     """Points of a paper that belong to a line, or to none that was measured."""
 
     name: str
-    x: NDArray[np.float64]
-    y: NDArray[np.float64]
+    x: Numbers
+    y: Numbers
     color: str
     marker: str
     panels: frozenset[str]
@@ -81,14 +80,24 @@ class _Scales:
     log_x: bool
     log_y: bool
 
-    def fit(self, line: Line) -> tuple[float, float] | None:
-        return line.fit(log_x=self.log_x, log_y=self.log_y)
+    def to_coordinates(self, x: Numbers, y: Numbers) -> tuple[Numbers, Numbers]:
+        """Coordinates of points in a figure, without those that do not fit on a log axis."""
+        valid = np.isfinite(x) & np.isfinite(y) & ((x > 0) | (not self.log_x)) & ((y > 0) | (not self.log_y))
+        return (np.log(x[valid]) if self.log_x else x[valid]), (np.log(y[valid]) if self.log_y else y[valid])
 
-    def space_evenly(self, low: float, high: float) -> NDArray[np.float64]:
+    def fit(self, line: Line) -> tuple[float, float] | None:
+        """Slope and offset by least squares, on the logarithms for log axes; None with too few points."""
+        x, y = self.to_coordinates(line.x, line.mean)
+        if len(np.unique(x)) < MIN_SAMPLES:
+            return None
+        slope, offset = np.polyfit(x, y, 1)
+        return float(slope), float(offset)
+
+    def space_evenly(self, low: float, high: float) -> Numbers:
         """Places from one end to the other."""
         return np.exp(np.linspace(np.log(low), np.log(high), 50)) if self.log_x else np.linspace(low, high, 50)
 
-    def evaluate_line(self, x: NDArray[np.float64], slope: float, offset: float) -> NDArray[np.float64]:
+    def evaluate_line(self, x: Numbers, slope: float, offset: float) -> Numbers:
         y = slope * (np.log(x) if self.log_x else x) + offset
         return np.exp(y) if self.log_y else y
 
@@ -113,7 +122,6 @@ def compose_figure(
         handles=list(_iter_legend_handles(figure, lines, published, scales)),
         width=figure.width,
     )
-    FigureCanvasAgg(figure_frame.figure)
     for panel, axes in figure_frame.panels.items():
         _scale_axes(axes, figure, all_curves, cells, scales)
         panel_lines = [line for line in lines if line.panel == panel]
@@ -248,7 +256,7 @@ def _draw_reference(axes: Axes, reference: Reference, lines: Sequence[Line], sca
         x, y = line.x, line.mean
     else:
         return
-    x, y = to_axis_coordinates(x, y, log_x=scales.log_x, log_y=scales.log_y)
+    x, y = scales.to_coordinates(x, y)
     if not len(x):
         return
     positions = scales.space_evenly(*axes.get_xlim())
@@ -367,7 +375,9 @@ def _select_cells(results: Results, figure: Figure) -> list[Cell]:
     """The cells that a figure, or one of its lines, selects."""
     conditions = [figure.where | line.where for line in figure.lines] or [figure.where]
     complete = [cell for cell in results.selected_cells if cell.complete]
-    return [cell for cell in complete if any(cell_matches(cell, where, numbered=True) for where in conditions)]
+    return [
+        cell for cell in complete if any(run_matches_all(cell.runs[0], where, numbered=True) for where in conditions)
+    ]
 
 
 def _warn_of_namesakes(figure: Figure, cells: Sequence[Cell], groups: Sequence[LineGroup]) -> list[str]:
@@ -385,9 +395,8 @@ def _choose_facets(cells: list[Cell], figure: Figure, styles: Styles, parts: Com
     """The panels given in the configuration, else as many as the lines need."""
     without = () if figure.over in COUNTERS else (figure.over, *parts.find_dependent_paths(figure.over))
     if figure.panels is not None:
-        return Facets.split(
-            styles, parts, {figure.panels: partial(read_setting, figure.panels, styles, parts)}, without
-        )
+        titled = {figure.panels: partial(read_setting, figure.panels, styles, parts)}
+        return Facets.split(styles, parts, titled, without)
     if figure.lines:
         return Facets.split(styles, parts, {}, without)
     # Panels shorten the names of lines, to which published points and references may refer.

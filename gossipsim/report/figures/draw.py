@@ -5,23 +5,19 @@ networks under ``plots/``. Their captions are in the report. Drawing is most of 
 legend are made once per set of cells and the curves in it replaced.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 import matplotlib as mpl
 from matplotlib.axes import Axes
-from matplotlib.backends.backend_agg import FigureCanvasAgg
 
 from gossipsim.config import Figure
 from gossipsim.config.models import Axis
 from gossipsim.config.names import shorten_paths
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.curves import Curve, build_curve, choose_x_axis, list_extra_axes
-from gossipsim.report.facets import Facets, choose_facets
+from gossipsim.report.facets import choose_facets
 from gossipsim.report.figures.compose import collect_texts, compose_figure, draw_custom_figures, draw_panels
 from gossipsim.report.figures.final_values import draw_finals
 from gossipsim.report.figures.frame import GUIDE_DASH, MUTED, Frame, build_frame
@@ -42,32 +38,18 @@ from gossipsim.report.figures.partition import collect_placements, draw_heat_map
 from gossipsim.report.figures.settings import Plot, configure_matplotlib, save_plot
 from gossipsim.report.figures.theory import GUIDE_LABEL, build_guides, has_guide
 from gossipsim.report.figures.topology import draw_networks
+from gossipsim.report.labels import format_range
 from gossipsim.report.provenance import Provenance, format_count
 from gossipsim.report.style import Composition, Styles
 from gossipsim.report.tables import group_by_folder
 from gossipsim.report.tuning import sweep_candidates
-from gossipsim.results import COUNTERS, Cell, Results, is_number, safe_name
+from gossipsim.results import COUNTERS, Cell, Results, safe_name
 from gossipsim.results.cells import count_incomplete_plotted, label_metric, list_plotted_metrics
 
 MAX_METRICS = 14  # per task and model
 MAX_STEP_METRICS = 6
 _MINOR_AXES = ("step", "gradient_evals", "sample_gradients", "projections")  # with plots of two metrics only
 _GUIDE_AXES = ("epoch", "step", "round")  # the axes along which mixing is a straight line
-
-
-@dataclass(frozen=True)
-class _CellGroup:
-    """The cells of one task and model that are drawn together; ``visible`` are those with a curve."""
-
-    directory: Path
-    cells: list[Cell]
-    visible: list[Cell]
-    notes: list[str]
-    facets: Facets
-
-    @property
-    def labels(self) -> dict[str, str]:
-        return self.cells[0].labels
 
 
 def draw_plots(results: Results, provenance: Provenance) -> list[Plot]:
@@ -83,7 +65,7 @@ def _iter_plots(results: Results, provenance: Provenance) -> Iterator[Plot]:
     styles = Styles.from_results(results.winners)
     parts = Composition.from_results(results.winners)
     for directory, cells in group_by_folder(results.winners, "plots").items():
-        yield from _draw_group(_build_group(directory, cells, styles, parts), provenance)
+        yield from _draw_metrics(directory, cells, styles, parts, provenance)
         yield from draw_finals(directory, cells, styles, parts, results.swept, provenance)
         yield from draw_costs(directory, cells, styles, parts, results.swept, results.targets, provenance)
     yield from _draw_tuning(results, provenance)
@@ -107,7 +89,8 @@ def _draw_tuning(results: Results, provenance: Provenance) -> Iterator[Plot]:
                 yield from draw_finals(directory, cells, styles, parts, [name], provenance, metric)
 
 
-def _build_group(directory: Path, members: list[Cell], styles: Styles, parts: Composition) -> _CellGroup:
+def _list_run_notes(members: Sequence[Cell]) -> list[str]:
+    """The runs that the curves of these cells show, and those that they leave out."""
     notes = [_format_seeds_note(members)]
     if any(cell.tuned for cell in members):
         notes.append("Tuned optimizers: the candidate selected by validation.")
@@ -118,64 +101,63 @@ def _build_group(directory: Path, members: list[Cell], styles: Styles, parts: Co
         notes.append(f"{format_count(absent, 'run')} without a result.")
     if unfinished := count_incomplete_plotted(members):
         notes.append(f"{format_count(unfinished, 'incomplete run')} drawn up to the last record.")
-    plotted = [cell for cell in members if cell.plotted]
-    layout = choose_facets(plotted, styles, parts)
-    groups, not_shown = limit_lines(group_lines(plotted, AxisPositions.for_curves(plotted), layout))
-    visible = [cell for group in groups for _, cell in group.members]
-    return _CellGroup(directory, members, visible, [*notes, *not_shown], layout)
+    return notes
 
 
 def _format_seeds_note(members: Sequence[Cell]) -> str:
-    seeds = sorted({len(cell.plotted) for cell in members} - {0})
-    if not seeds or seeds[-1] == 1:
+    seeds = {len(cell.plotted) for cell in members} - {0}
+    if seeds <= {1}:
         return "One seed." if seeds else "No complete run."
-    count = f"{seeds[0]} to {seeds[-1]}" if len(seeds) > 1 else str(seeds[0])
-    return f"Mean over {count} seeds; band: one standard deviation."
+    return f"Mean over {format_range(seeds)} seeds; band: one standard deviation."
 
 
-def _draw_group(group: _CellGroup, provenance: Provenance) -> Iterator[Plot]:
-    labels = group.labels
-    main_axis = choose_x_axis(run for cell in group.cells for run in cell.plotted)
+def _draw_metrics(
+    directory: Path, cells: Sequence[Cell], styles: Styles, parts: Composition, provenance: Provenance
+) -> Iterator[Plot]:
+    """The curves of the cells of one task and model."""
+    labels = cells[0].labels
+    plotted = [cell for cell in cells if cell.plotted]
+    facets = choose_facets(plotted, styles, parts)
+    groups, not_shown = limit_lines(group_lines(plotted, AxisPositions.for_curves(plotted), facets))
+    visible = [cell for group in groups for _, cell in group.members]
+    main_axis = choose_x_axis(run for cell in cells for run in cell.plotted)
     frames: dict[tuple[object, ...], Frame] = {}  # by their cells: not every cell has every metric
-    for section, metric, x, records in _plan_figures(group.cells):
-        lines = [(cell, build_curve(cell, x, metric, records=records)) for cell in group.visible]
+    for section, metric, x, records in _plan_figures(cells, main_axis):
+        lines = [(cell, build_curve(cell, x, metric, records=records)) for cell in visible]
         cell_curves = [(cell, line) for cell, line in lines if line is not None and line.advances]
         if not cell_curves or (
             report_metrics.is_never_negative(metric) and not any((line.mean > 0).any() for _, line in cell_curves)
         ):
             continue
         guided = metric == "consensus" and x in _GUIDE_AXES and any(has_guide(*pair) for pair in cell_curves)
-        notes = [*group.notes, *format_axis_notes(group.visible, x)]
+        notes = [*_list_run_notes(cells), *not_shown, *format_axis_notes(visible, x)]
         present = (guided, *(id(cell) for cell, _ in cell_curves))
         if present not in frames:
-            cells = [cell for cell, _ in cell_curves]
-            frames[present] = build_frame(cells, group.facets, guide=GUIDE_LABEL if guided else "")
-            FigureCanvasAgg(frames[present].figure)
+            frames[present] = build_frame(
+                [cell for cell, _ in cell_curves], facets, guide=GUIDE_LABEL if guided else ""
+            )
         figure_frame = frames[present]
         _draw_curves(figure_frame, cell_curves, metric, x)
         suffix = "" if x == main_axis or section == "steps" else f"_vs_{x}"
-        folder = group.directory / "steps" if section == "steps" else group.directory
-        title = f"{label_metric(metric, group.visible)} against {report_metrics.format_label(x)}"
+        folder = directory / "steps" if section == "steps" else directory
+        title = f"{label_metric(metric, visible)} against {report_metrics.format_label(x)}"
         png = folder / f"{safe_name(metric)}{suffix}.png"
         plot = Plot(labels["task"], labels["model"], section, title, x, png, " ".join(notes))
         save_plot(figure_frame.figure, plot, provenance)
         yield plot
 
 
-def _plan_figures(cells: Sequence[Cell]) -> Iterator[tuple[str, str, str, str]]:
+def _plan_figures(cells: Sequence[Cell], main_axis: str) -> Iterator[tuple[str, str, str, str]]:
     """(section, metric, horizontal axis, kind of records) of each figure."""
     runs = [run for cell in cells for run in cell.plotted]
     metrics = report_metrics.select_curve_metrics(list_plotted_metrics(cells), COUNTERS, MAX_METRICS, cells[0].modes)
-    main_axis = choose_x_axis(runs)
     for metric in metrics:
         yield "curves", metric, main_axis, "history"
     for axis in list_extra_axes(runs, main_axis):
-        for metric in report_metrics.select_main_metrics(metrics, cells[0].modes)[
-            : 2 if axis in _MINOR_AXES else report_metrics.MAX_MAIN_METRICS
-        ]:
+        count = 2 if axis in _MINOR_AXES else report_metrics.MAX_MAIN_METRICS
+        for metric in report_metrics.select_main_metrics(metrics, cells[0].modes)[:count]:
             yield "curves", metric, axis, "history"
-    logged = dict.fromkeys(name for run in runs for record in run.steps for name in record if is_number(record[name]))
-    for metric in [name for name in logged if name not in COUNTERS][:MAX_STEP_METRICS]:
+    for metric in report_metrics.list_step_metrics(cells)[:MAX_STEP_METRICS]:
         yield "steps", metric, "step", "steps"
 
 
@@ -186,7 +168,7 @@ def _draw_curves(figure_frame: Frame, cell_curves: Sequence[tuple[Cell, Curve]],
         for artist in [*axes.lines, *axes.collections, *axes.texts]:
             artist.remove()
     for cell, curve in cell_curves:
-        line = Line.from_curve("", facets.get_title(cell), facets.styles(curve.optimizer, curve.cell), curve)
+        line = Line.from_curve("", facets.get_title(cell), facets.styles.of(cell), curve)
         panels[figure_frame.panels[line.panel]].append(line)
     draw_panels(panels, [cell for cell, _ in cell_curves], metric, x)
     if figure_frame.guided:
@@ -239,6 +221,5 @@ def draw_costs(
             notes = [*format_notes(figure, lines, with_values, len(cells) - len(with_values)), *not_shown]
             png = directory / f"rounds_to_{safe_name(target)}_vs_{safe_name(short)}.png"
             plot = Plot(labels["task"], labels["model"], "final", title, short, png, " ".join(notes))
-            image = compose_figure(figure, lines, with_values, layout)
-            save_plot(image, plot, provenance)
+            save_plot(compose_figure(figure, lines, with_values, layout), plot, provenance)
             yield plot

@@ -5,17 +5,15 @@ one standard deviation). Other values are placed side by side, with a dot for ea
 interval. Files: ``final_<metric>_vs_<path>``.
 """
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 from matplotlib.axes import Axes
-from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.ticker import NullLocator
 from numpy.typing import NDArray
 
@@ -24,6 +22,7 @@ from gossipsim.report import metrics as report_metrics
 from gossipsim.report.curves import Curve
 from gossipsim.report.facets import Facets, choose_facets
 from gossipsim.report.figures.axes import (
+    LABEL_GAP,
     OVERHANG,
     estimate_label_widths,
     measure_width,
@@ -33,6 +32,7 @@ from gossipsim.report.figures.axes import (
 )
 from gossipsim.report.figures.frame import HALF_WIDTH, build_frame, shorten_names
 from gossipsim.report.figures.lines import (
+    MIN_SAMPLES,
     AxisPositions,
     LineGroup,
     format_missing_note,
@@ -48,10 +48,8 @@ from gossipsim.results.cells import label_metric
 
 MAX_CATEGORIES = 12  # side by side
 _MIN_LOG_RATIO = 7.0  # ratio of the largest to the smallest value from which the small ones need a log axis
-_MIN_SEEDS = 3  # for a useful interval
 _WORD_BOUNDARY = re.compile(r"(?<=[a-z])(?=[A-Z])")  # of a class name
 _CATEGORY_WIDTH = 0.7  # of a place on the axis, for what stands side by side in it
-_LABEL_GAP = 0.05  # inches, between tick labels
 _SMALL_LETTER_WIDTH, _MAX_LABEL_LINES = 0.042, 3  # inches; of a label that is too long for one line
 _MIN_LINE_LETTERS = 6  # in a line
 
@@ -98,7 +96,8 @@ def draw_finals(
     labels = cells[0].labels
     for path, short in zip(swept, shorten_paths(swept), strict=True):
         positions = position_cells(with_values, path, parts)
-        if not len(set(positions.words)) >= 2 or (not positions.numeric and len(set(positions.words)) > MAX_CATEGORIES):
+        value_count = len(set(positions.words))
+        if value_count < 2 or (not positions.numeric and value_count > MAX_CATEGORIES):
             continue
         without = (path, *(parts.find_dependent_paths(path) if positions.numeric else ()))
         layout = choose_facets(with_values, styles, parts, without=without)
@@ -113,11 +112,8 @@ def draw_finals(
             *format_missing_note(len(cells) - len(with_values)),
             *not_shown,
         ]
-        crowded = (
-            not positions.numeric and len(set(positions.words)) * _MIN_LINE_LETTERS * _SMALL_LETTER_WIDTH > HALF_WIDTH
-        )
+        crowded = not positions.numeric and value_count * _MIN_LINE_LETTERS * _SMALL_LETTER_WIDTH > HALF_WIDTH
         figure_frame = build_frame(drawn_cells, layout, dashes=positions.numeric, stacked=crowded)
-        FigureCanvasAgg(figure_frame.figure)
         for name, axes in figure_frame.panels.items():
             _scale_axes(axes, lines, metric, drawn_cells, positions, short)
             if tuned_by and axes.get_xscale() == "log":  # the methods' grids interleave, so their values are poor ticks
@@ -126,15 +122,8 @@ def draw_finals(
             _draw_series(axes, [series for series in lines if series.panel == name], numeric=positions.numeric)
         figure_frame.label()
         png = directory / f"{kind}_{safe_name(metric)}_vs_{safe_name(short)}.png"
-        plot = Plot(
-            labels["task"],
-            labels["model"],
-            kind,
-            f"final {label_metric(metric, drawn_cells)} against {short}",
-            short,
-            png,
-            " ".join(notes),
-        )
+        title = f"final {label_metric(metric, drawn_cells)} against {short}"
+        plot = Plot(labels["task"], labels["model"], kind, title, short, png, " ".join(notes))
         save_plot(figure_frame.figure, plot, provenance)
         yield plot
 
@@ -146,7 +135,7 @@ def _mark_topologies(cells: Sequence[Cell], layout: Facets) -> Facets:
     if len({styles.topology(label) for label in labels}) == 1:
         return layout
     both = {label: ", ".join(filter(None, (styles.topology(label), styles.rest(label)))) for label in styles.cells}
-    return replace(layout, styles=styles.with_rests(both))
+    return replace(layout, styles=replace(styles, rests=both))
 
 
 def build_series(groups: Sequence[LineGroup], metric: str) -> list[Series]:
@@ -154,18 +143,16 @@ def build_series(groups: Sequence[LineGroup], metric: str) -> list[Series]:
     lines = []
     for _, panel, style, members in groups:
         summaries = [summary for _, cell in members if (summary := cell.summary(metric)) is not None]
+        clamp = partial(report_metrics.clamp_rounding_error, metric=metric)
         lines.append(
             Series(
                 panel,
                 style,
                 np.array([value for value, _ in members]),
-                [
-                    [report_metrics.clamp_rounding_error(value, metric) for value in cell.values(metric).values()]
-                    for _, cell in members
-                ],
-                np.array([report_metrics.clamp_rounding_error(summary.mean, metric) for summary in summaries]),
+                [list(map(clamp, cell.values(metric).values())) for _, cell in members],
+                np.array([clamp(summary.mean) for summary in summaries]),
                 np.array([summary.std or 0.0 for summary in summaries]),
-                np.array([summary.ci95 or 0.0 if summary.n >= _MIN_SEEDS else 0.0 for summary in summaries]),
+                np.array([summary.ci95 or 0.0 if summary.n >= MIN_SAMPLES else 0.0 for summary in summaries]),
             )
         )
     return lines
@@ -177,7 +164,7 @@ def _format_note(cells: Sequence[Cell], *, numeric: bool) -> str:
         return "One seed."
     if numeric:
         return f"Mean over {max_seeds} seeds, bars of one standard deviation."
-    interval = "; bar: 95% confidence interval (Student t)" if max_seeds >= _MIN_SEEDS else ""
+    interval = "; bar: 95% confidence interval (Student t)" if max_seeds >= MIN_SAMPLES else ""
     return f"Small dots: {max_seeds} seeds; large: their mean{interval}."
 
 
@@ -222,7 +209,7 @@ def set_numeric_ticks(axes: Axes, values: list[float], *, logarithmic: bool | No
     inches = (scaled - ends[0]) / float(np.ptp(ends)) * measure_width(axes)
     indices = [0]
     for index in range(1, len(values)):
-        if inches[index] - inches[indices[-1]] > (widths[index] + widths[indices[-1]]) / 2 + _LABEL_GAP:
+        if inches[index] - inches[indices[-1]] > (widths[index] + widths[indices[-1]]) / 2 + LABEL_GAP:
             indices.append(index)
     axes.set_xticks([values[index] for index in indices], [f"{values[index]:g}" for index in indices])
 
@@ -230,7 +217,7 @@ def set_numeric_ticks(axes: Axes, values: list[float], *, logarithmic: bool | No
 def _set_category_ticks(axes: Axes, words: list[str]) -> None:
     """Places values side by side, with small labels in several lines if they do not fit into one."""
     axes.set_xlim(-0.5, len(words) - 0.5)
-    if max(estimate_label_widths(words)) + _LABEL_GAP <= measure_width(axes) / len(words):
+    if max(estimate_label_widths(words)) + LABEL_GAP <= measure_width(axes) / len(words):
         axes.set_xticks(range(len(words)), words)
         return
     letters = int(measure_width(axes) / len(words) / _SMALL_LETTER_WIDTH)
@@ -275,16 +262,8 @@ def _draw_series(axes: Axes, lines: Sequence[Series], *, numeric: bool) -> None:
         step = _CATEGORY_WIDTH / len(lines)
         positions = series.values + (index - (len(lines) - 1) / 2) * step
         for x, seed_values in zip(positions, series.seeds, strict=True):
-            dot_x = x + step * 0.22
-            axes.plot(
-                [dot_x] * len(seed_values),
-                seed_values,
-                ".",
-                color=color,
-                markersize=3.4,
-                markeredgewidth=0,
-                alpha=0.6,
-            )
+            dot_x = [x + step * 0.22] * len(seed_values)
+            axes.plot(dot_x, seed_values, ".", color=color, markersize=3.4, markeredgewidth=0, alpha=0.6)
         axes.vlines(
             positions, series.mean - series.ci95, series.mean + series.ci95, color=color, linewidth=0.9, alpha=0.8
         )

@@ -3,16 +3,16 @@
 The space for tick labels and the legend is computed here, since matplotlib's layout engine draws everything twice.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 import textwrap
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from os.path import commonprefix
 from typing import Any
 
 from matplotlib.axes import Axes
+from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties
 from matplotlib.lines import Line2D
@@ -23,6 +23,7 @@ from gossipsim.config.names import number_duplicates
 from gossipsim.report.facets import Facets
 from gossipsim.report.style import Style, Styles
 from gossipsim.results import Cell
+from gossipsim.utils.containers import group_by
 
 # Inches. The default width is a column of a two-column paper; three or four panels in a row take both.
 WIDTH = 3.5
@@ -149,6 +150,7 @@ def build_frame(
         margin = _TOP
     height = margin + panels_height + below
     figure = Figure(figsize=(width, height))
+    FigureCanvasAgg(figure)
     panels = _add_panels(figure, names, columns, top=below + panels_height, plot_height=plot_height, above=above)
     # Labels at fixed places: to find places, matplotlib measures every tick label again.
     middle = (_LEFT + width - _RIGHT) / 2 / width
@@ -171,7 +173,7 @@ def _arrange_panels(
 ) -> tuple[list[str], int]:
     """The titles of the panels, and the number of columns that fit the width."""
     names, columns = facets.arrange(cells)
-    lines = {(facets.get_title(cell), facets.styles(cell.labels["optimizer"], cell.labels["cell"])) for cell in cells}
+    lines = {(facets.get_title(cell), facets.styles.of(cell)) for cell in cells}
     if stacked or (len(names) == 2 and len(lines) > 2 * _MAX_HALF_PANEL_CURVES and width is None):
         return names, 1
     room = (width or 2 * WIDTH) - _LEFT - _RIGHT + _COLUMN_GAP
@@ -222,29 +224,17 @@ def build_legend_handles(cells: Sequence[Cell], facets: Facets, *, dashes: bool 
     Leaves out kinds with a single value, and those in the titles of the panels.
     """
     styles = facets.styles
-    names = {"optimizer": styles.group, "topology": styles.topology, "rest": styles.rest}
-    used_styles: dict[str, dict[str, Style]] = {dimension: {} for dimension in names}
-    for cell in cells:
-        style = styles(cell.labels["optimizer"], cell.labels["cell"])
-        for dimension, name in names.items():
-            used_styles[dimension].setdefault(
-                name(cell.labels["optimizer" if dimension == "optimizer" else "cell"]), style
-            )
     blocks = []
-    for dimension in dict.fromkeys(
-        (styles.color_dimension, *(["topology"] if dashes else []), styles.marker_dimension)
-    ):
-        in_titles = dimension in styles.titled
+    dimensions = (styles.color_dimension, *(["topology"] if dashes else []), styles.marker_dimension)
+    for dimension in dict.fromkeys(dimensions):
+        used: dict[str, Style] = {}
+        for cell in cells:
+            used.setdefault(styles.describe(cell.labels["optimizer"], cell.labels["cell"])[dimension], styles.of(cell))
         names_method = dimension == "optimizer" or (bool(styles.paired) and dimension == styles.color_dimension)
-        if not in_titles and (len(used_styles[dimension]) > 1 or names_method):
+        if dimension not in styles.titled and (len(used) > 1 or names_method):
             short = shorten_names(styles.names(dimension))  # the same in all figures, whichever names are in them
-            present = [name for name in short if name in used_styles[dimension]]
-            blocks.append(
-                [
-                    _build_handle(dimension, short[name], used_styles[dimension][name], styles, dashes)
-                    for name in present
-                ]
-            )
+            present = [name for name in short if name in used]
+            blocks.append([_build_handle(dimension, short[name], used[name], styles, dashes) for name in present])
     return blocks
 
 
@@ -317,10 +307,7 @@ def shorten_compound_names(rows: Sequence[Sequence[str]], max_length: int = MAX_
 
 
 def _find_collisions(short_names: dict[str, str]) -> list[list[str]]:
-    groups: dict[str, list[str]] = {}
-    for name, text in short_names.items():
-        groups.setdefault(text, []).append(name)
-    return [group for group in groups.values() if len(group) > 1]
+    return [group for group in group_by(short_names, short_names.get).values() if len(group) > 1]
 
 
 def _keep_differences(names: Sequence[str], max_length: int) -> list[str]:
@@ -342,14 +329,9 @@ def _align_words(rows: list[list[str]]) -> list[list[str]]:
     """Rows with equal numbers of words: if they differ, everything between the common ends counts as one word."""
     if len(set(map(len, rows))) == 1:
         return rows
-    start = _count_common_prefix(rows)
-    end = _count_common_prefix([row[start:][::-1] for row in rows])
+    start = len(commonprefix(rows))  # noqa: RUF071  of lists, word by word
+    end = len(commonprefix([row[start:][::-1] for row in rows]))  # noqa: RUF071
     return [[*row[:start], "".join(row[start : len(row) - end]), *row[len(row) - end :]] for row in rows]
-
-
-def _count_common_prefix(rows: list[list[str]]) -> int:
-    """How many words rows have in common at their beginning."""
-    return sum(1 for _ in itertools.takewhile(lambda words: len(set(words)) == 1, zip(*rows, strict=False)))
 
 
 def _join_with_ellipses(words: Sequence[str], kept_columns: set[int]) -> str:

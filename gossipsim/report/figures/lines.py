@@ -23,9 +23,11 @@ from gossipsim.report.figures.frame import shorten_compound_names, shorten_name
 from gossipsim.report.labels import name_lines
 from gossipsim.report.provenance import format_count
 from gossipsim.report.style import PALETTE, TOPOLOGY, Composition, Style
-from gossipsim.results import Cell, Run, get_metric_value, is_number, run_matches, summarize
+from gossipsim.results import Cell, Run, get_metric_value, is_number, summarize
+from gossipsim.results.cells import run_matches_all
 from gossipsim.results.selection import Targets
 from gossipsim.results.within_round import advise_on_axis
+from gossipsim.utils.containers import group_by
 
 MAX_LEGEND_LENGTH = 39  # characters of a name in the legend, before its slope
 MIN_SAMPLES = 3  # points for a slope, seeds for an interval
@@ -66,22 +68,6 @@ class Line:
     @property
     def curve(self) -> Curve:
         return Curve("", "", self.x, self.mean, self.spread)
-
-    def fit(self, *, log_x: bool, log_y: bool) -> tuple[float, float] | None:
-        """Slope and offset by least squares, on the logarithms for log axes; None with too few points."""
-        x, y = to_axis_coordinates(self.x, self.mean, log_x=log_x, log_y=log_y)
-        if len(np.unique(x)) < MIN_SAMPLES:
-            return None
-        slope, offset = np.polyfit(x, y, 1)
-        return float(slope), float(offset)
-
-
-def to_axis_coordinates(
-    x: NDArray[np.float64], y: NDArray[np.float64], *, log_x: bool, log_y: bool
-) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    """Coordinates of points in a figure, without those that do not fit on a log axis."""
-    valid = np.isfinite(x) & np.isfinite(y) & ((x > 0) | (not log_x)) & ((y > 0) | (not log_y))
-    return (np.log(x[valid]) if log_x else x[valid]), (np.log(y[valid]) if log_y else y[valid])
 
 
 @dataclass(frozen=True)
@@ -124,20 +110,14 @@ def _join_cells(
     """
     styles = layout.styles
     groups: dict[tuple[str, ...], list[tuple[float, Cell]]] = {}
-    in_order = sorted(
-        zip(cells, positions.values, strict=True),
-        key=lambda pair: styles.sort_key(pair[0].labels["optimizer"], pair[0].labels["cell"]),
-    )
+    in_order = sorted(zip(cells, positions.values, strict=True), key=lambda pair: styles.sort_key(pair[0]))
     for cell, value in in_order:
-        label = cell.labels["cell"]
-        style = styles(cell.labels["optimizer"], label)
+        style = styles.of(cell)
         look = (style.color, str(style.dash) if positions.numeric else "", style.marker)
-        line_names = (
-            styles.group(cell.labels["optimizer"]),
-            styles.topology(label) * positions.numeric,
-            styles.rest(label),
-        )
-        groups.setdefault((layout.get_title(cell), *look, *line_names), []).append((value, cell))
+        names = styles.describe(cell.labels["optimizer"], cell.labels["cell"])
+        if not positions.numeric:
+            names["topology"] = ""
+        groups.setdefault((layout.get_title(cell), *look, *names.values()), []).append((value, cell))
     return {key: sorted(members, key=lambda member: member[0]) for key, members in groups.items()}
 
 
@@ -148,16 +128,14 @@ def group_lines(cells: Sequence[Cell], positions: AxisPositions, layout: Facets)
         for position, cell in members:
             key = (panel, cell.labels["task"], cell.labels["model"], optimizer, topology, rest)
             lines.setdefault(key, []).append((position, cell))
-    panels: dict[str, list[tuple[str, ...]]] = {}
-    for panel, *parts in lines:
-        panels.setdefault(panel, []).append(tuple(parts))
-    differing = [k for k in range(5) if any(len({part[k] for part in parts}) > 1 for parts in panels.values())]
-    names = shorten_compound_names([[parts[k] for k in differing] for _, *parts in lines], MAX_LEGEND_LENGTH)
+    panels = group_by(lines, lambda key: key[0]).values()
+    differing = [k for k in range(1, 6) if any(len({key[k] for key in keys}) > 1 for keys in panels)]
+    names = shorten_compound_names([[key[k] for k in differing] for key in lines], MAX_LEGEND_LENGTH)
     groups = []
     for name, (panel, *_), members in zip(names, lines, lines.values(), strict=True):
-        first = members[0][1].labels
-        style = layout.styles(first["optimizer"], first["cell"])
-        groups.append(LineGroup(name or shorten_name(first["optimizer"], MAX_LEGEND_LENGTH), panel, style, members))
+        _, first = members[0]
+        label = name or shorten_name(first.labels["optimizer"], MAX_LEGEND_LENGTH)
+        groups.append(LineGroup(label, panel, layout.styles.of(first), members))
     return groups
 
 
@@ -193,19 +171,13 @@ def group_custom_lines(
         color = line.colour
         marker = None
         for panel, members in panels.items():
-            first = members[0][1].labels
-            style = layout.styles(first["optimizer"], first["cell"])
+            style = layout.styles.of(members[0][1])
             if color is None:
                 color = style.color if style.color in free else free[0]
                 free = [other for other in free if other != color] or list(PALETTE)
             marker = marker or style.marker  # the legend has one entry for all panels
             style = replace(style, color=color, marker=marker)
             yield LineGroup(name, panel, style, sorted(members, key=lambda member: member[0]))
-
-
-def cell_matches(cell: Cell, where: Mapping[str, Any], *, numbered: bool) -> bool:
-    """Whether a cell meets all conditions; with `numbered`, the name "SGD" includes "SGD #2"."""
-    return all(run_matches(cell.runs[0], key, value, numbered=numbered) for key, value in where.items())
 
 
 def _place_cells(
@@ -218,11 +190,11 @@ def _place_cells(
     places = [((layout.get_title(cell), x), cell) for x, cell in zip(positions.values, cells, strict=True)]
     chosen: dict[tuple[str, float], Cell] = {}
     for place, cell in places:
-        if cell_matches(cell, where, numbered=False):
+        if run_matches_all(cell.runs[0], where):
             chosen.setdefault(place, cell)
     for place, cell in places:
-        is_named = any(cell_matches(cell, line.where, numbered=False) for line in figure.lines)
-        if not is_named and cell_matches(cell, where, numbered=True):
+        is_named = any(run_matches_all(cell.runs[0], line.where) for line in figure.lines)
+        if not is_named and run_matches_all(cell.runs[0], where, numbered=True):
             chosen.setdefault(place, cell)
     return chosen
 
@@ -288,13 +260,10 @@ def format_notes(figure: Figure, lines: Sequence[Line], cells: Sequence[Cell], l
         left_out: number of cells not shown.
     """
     max_seeds = max(len(cell.complete) for cell in cells)
-    spread = "95% confidence interval" if lines[0].dotted else "one standard deviation"
-    spread_note = f"; {'bars' if lines[0].dotted else 'band'}: {spread}"
-    notes = [
-        "One seed."
-        if max_seeds == 1
-        else f"Mean over {max_seeds} seeds{spread_note if max_seeds >= MIN_SAMPLES else ''}."
-    ]
+    spread = ""
+    if max_seeds >= MIN_SAMPLES:
+        spread = "; bars: 95% confidence interval" if lines[0].dotted else "; band: one standard deviation"
+    notes = ["One seed." if max_seeds == 1 else f"Mean over {max_seeds} seeds{spread}."]
     notes += format_missing_note(left_out)
     if figure.fit and lines[0].dotted:
         notes.append("Lines: fitted.")

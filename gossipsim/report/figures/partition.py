@@ -4,14 +4,11 @@ One figure per distinct partition of a task, ``plots/<task>/partition_<cell>``. 
 with a result is shown.
 """
 
-from __future__ import annotations
-
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 from matplotlib.axes import Axes
@@ -21,9 +18,11 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import FixedLocator
 from numpy.typing import NDArray
 
+from gossipsim.report.labels import format_range
 from gossipsim.report.provenance import format_count
 from gossipsim.report.style import PALETTE
-from gossipsim.results import Results
+from gossipsim.results import Results, Run
+from gossipsim.utils.containers import group_by
 
 # Drawn; the counts of all are in the summaries of their runs.
 MAX_PARTITIONS = 16
@@ -68,15 +67,10 @@ class Placement:
 
     def facts(self) -> dict[str, str]:
         """The statistics in words."""
-        min_size, max_size = min(self.sizes), max(self.sizes)
-        size_range = f"{min_size}" if min_size == max_size else f"{min_size} to {max_size}"
-        facts = {"nodes": f"{len(self.sizes)}", "samples of a node": size_range}
+        facts = {"nodes": f"{len(self.sizes)}", "samples of a node": format_range(self.sizes)}
         if self.counts and self.distances:
             class_counts = [sum(count > 0 for count in row) for row in self.counts]
-            min_classes, max_classes = min(class_counts), max(class_counts)
-            facts[f"{_PLURALS[self.kind]} of a node"] = (
-                f"{min_classes}" if min_classes == max_classes else f"{min_classes} to {max_classes}"
-            )
+            facts[f"{_PLURALS[self.kind]} of a node"] = format_range(class_counts)
             farthest = int(np.argmax(self.distances))
             facts["total-variation distance"] = (
                 f"mean {np.mean(self.distances):.3f}, largest {self.distances[farthest]:.3f} (node {farthest})"
@@ -86,36 +80,28 @@ class Placement:
 
 def collect_placements(results: Results) -> list[Placement]:
     """One entry per distinct partition, in the order of the runs."""
-    paths_by_partition: dict[str, dict[str, Path]] = {}
-    seen: set[tuple[str, str]] = set()
-    for run in results.runs:
-        task_and_cell = run.labels["task"], run.labels["cell"]
-        if task_and_cell in seen or not run.summary.get("shard_sizes"):
-            continue
-        seen.add(task_and_cell)
-        identity = json.dumps([run.labels["task"], run.seed, *_extract_counts(run.summary)])
-        task, _, _, cell, _ = run.directory.relative_to(results.directory / "runs").parts
-        name = f"partition_{cell}" if run.labels["cell"] else "partition"
-        paths_by_partition.setdefault(identity, {})[run.labels["cell"]] = (
-            results.directory / "plots" / task / f"{name}.png"
-        )
+    with_shards = [run for run in results.runs if run.summary.get("shard_sizes")]
+    by_cell = group_by(with_shards, lambda run: (run.labels["task"], run.labels["cell"]))
+    partitions = group_by((runs[0] for runs in by_cell.values()), _serialize_partition)
+    tasks = [runs[0].labels["task"] for runs in partitions.values()]
     distinct = []
-    tasks = [json.loads(identity)[0] for identity in paths_by_partition]
-    for identity, cells in paths_by_partition.items():
+    for identity, runs in partitions.items():
         task, seed, sizes, split, kind, counts, distances = json.loads(identity)
-        png, cell_labels = next(iter(cells.values())), list(cells)
-        if tasks.count(task) == 1:
-            png, cell_labels = png.with_name("partition.png"), []
-        distinct.append(Placement(task, cell_labels, seed, sizes, split or {}, counts, distances, png, kind))
+        cells = [run.labels["cell"] for run in runs] if tasks.count(task) > 1 else []
+        task_folder, _, _, cell_folder, _ = runs[0].directory.relative_to(results.directory / "runs").parts
+        name = f"partition_{cell_folder}" if cells and cells[0] else "partition"
+        png = results.directory / "plots" / task_folder / f"{name}.png"
+        distinct.append(Placement(task, cells, seed, sizes, split or {}, counts, distances, png, kind))
     return distinct
 
 
-def _extract_counts(summary: Mapping[str, Any]) -> list[Any]:
-    """Sizes, split, and the number of samples of each class (or group, if nodes own groups) on each node."""
-    sizes, split = summary["shard_sizes"], summary.get("split")
+def _serialize_partition(run: Run) -> str:
+    """Task, seed, sizes, split, and the samples of each class (or group, if nodes own groups) on each node."""
+    summary = run.summary
+    counts = ["class", summary.get("class_histogram"), summary.get("total_variation")]
     if groups := summary.get("groups"):
-        return [sizes, split, "group", groups["histogram"], groups["total_variation"]]
-    return [sizes, split, "class", summary.get("class_histogram"), summary.get("total_variation")]
+        counts = ["group", groups["histogram"], groups["total_variation"]]
+    return json.dumps([run.labels["task"], run.seed, summary["shard_sizes"], summary.get("split"), *counts])
 
 
 def select_drawable(partitions: list[Placement]) -> list[Placement]:

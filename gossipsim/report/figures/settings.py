@@ -1,7 +1,5 @@
 """matplotlib settings of all figures, fonts for names in any script, and the files of a figure."""
 
-from __future__ import annotations
-
 import unicodedata
 import warnings
 import zlib

@@ -5,8 +5,6 @@ to the mean at the end of a run, else by the total variation between their class
 by their degree.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import textwrap

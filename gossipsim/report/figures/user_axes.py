@@ -1,7 +1,5 @@
 """Curves of an experiment on the user's own matplotlib axes, for notebooks and papers: :meth:`Results.plot`."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Sequence
 from typing import Any
@@ -98,10 +96,7 @@ def _build_lines(
     """The lines, and the names of cells without one, with the reason. Namesakes look the same in all panels."""
     names = _name_in_panels(cells, facets) if facets.paths else name_lines([cell.labels for cell in cells])
     short_names = shorten_names(names)
-    styles = {
-        name: facets.styles(cell.labels["optimizer"], cell.labels["cell"])
-        for name, cell in zip(names, cells, strict=True)
-    }
+    styles = {name: facets.styles.of(cell) for name, cell in zip(names, cells, strict=True)}
     looks = dict(zip(styles, make_distinct(list(styles.values())), strict=True))
     lines = []
     remarks = []

@@ -3,8 +3,6 @@
 The numbers contain no names, which could otherwise be taken for code. The script refers to curves by position.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re
@@ -16,15 +14,14 @@ from markupsafe import Markup
 
 from gossipsim.config.names import format_spec, shorten_paths
 from gossipsim.report import metrics as report_metrics
-from gossipsim.report.curves import Curve, build_curve, choose_x_axis
+from gossipsim.report.curves import Curve, build_curve, choose_x_axis, thin_indices
 from gossipsim.report.facets import MAX_LINES, Facets
-from gossipsim.report.labels import is_name
+from gossipsim.report.labels import is_name, join_labels
 from gossipsim.report.page import svg
 from gossipsim.report.scales import compute_limits, shows_start, spans_decades
 from gossipsim.report.style import Style
-from gossipsim.results import COUNTERS, LABELS, Cell, is_finite, is_number
-from gossipsim.results.cells import count_incomplete_plotted, label_metric, list_plotted_metrics
-from gossipsim.results.labels import Label
+from gossipsim.results import COUNTERS, LABELS, Cell, is_finite
+from gossipsim.results.cells import Label, count_incomplete_plotted, label_metric, list_plotted_metrics
 from gossipsim.results.metrics import CURVE_AXES
 from gossipsim.results.within_round import select_for_axis
 from gossipsim.spec import is_spec
@@ -62,7 +59,6 @@ class LegendGroup:
     """The curves of one optimizer, or of one panel."""
 
     title: str
-    color: str | None
     items: list[LegendItem]
 
 
@@ -117,13 +113,12 @@ def build_explorer(cells: Sequence[Cell], facets: Facets, swept: Sequence[str], 
         if len(choices) >= report_metrics.MAX_MAIN_METRICS and pool.size > max_numbers:
             left_out.append(label_metric(metric, plotted_cells))
             continue
-        lines = _pool_lines(plotted_cells, positions, metric, records, pool, points)
-        if lines:
+        step_curves = [build_curve(cell, "step", metric, records=records) for cell in plotted_cells]
+        curves = {index: curve for index, curve in enumerate(step_curves) if curve}
+        if lines := _pool_lines(plotted_cells, curves, positions, metric, records, pool, points):
             choices.append(Choice(label_metric(metric, plotted_cells), records == "steps"))
-            step_curves = [
-                line for cell in plotted_cells if (line := build_curve(cell, "step", metric, records=records))
-            ]
-            payload.append({"scale": "log" if spans_decades(step_curves, metric) else "linear", "lines": lines})
+            scale = "log" if spans_decades(list(curves.values()), metric) else "linear"
+            payload.append({"scale": scale, "lines": lines})
     if not choices:
         return None
     main_axis = choose_x_axis([run for cell in plotted_cells for run in cell.plotted])
@@ -131,14 +126,14 @@ def build_explorer(cells: Sequence[Cell], facets: Facets, swept: Sequence[str], 
     if any(run.own_loop for cell in plotted_cells for run in cell.plotted):  # whose seconds include more than training
         available.discard("train_seconds")
     axes = sorted((axis for axis in CURVE_AXES if axis in available), key=lambda axis: axis != main_axis)
-    cell_styles = [facets.styles(cell.labels["optimizer"], cell.labels["cell"]) for cell in plotted_cells]
+    cell_styles = [facets.styles.of(cell) for cell in plotted_cells]
     filters, groups = _build_legend(plotted_cells, cell_styles, swept, facets)
     panels, columns = facets.arrange(plotted_cells)
-    curves = [
+    looks = [
         _style_to_json(style, cell) | {"panel": panels.index(facets.get_title(cell))}
         for style, cell in zip(cell_styles, plotted_cells, strict=True)
     ]
-    data = format_script_json(arrays=pool.arrays, metrics=payload, curves=curves)
+    data = format_script_json(arrays=pool.arrays, metrics=payload, curves=looks)
     return Explorer(choices, axes, filters, groups, left_out, data, panels, columns, count_incomplete_plotted(cells))
 
 
@@ -200,16 +195,11 @@ class _ArrayPool:
 
 def _iter_metrics(cells: Sequence[Cell]) -> Iterator[tuple[str, str]]:
     """(kind of records, metric), most important first."""
-    runs = [run for cell in cells for run in cell.plotted]
-    plotted = report_metrics.select_curve_metrics(
-        list_plotted_metrics(cells), COUNTERS, MAX_METRICS, cells[0].modes if cells else None
-    )
+    recorded = list_plotted_metrics(cells)
+    plotted = report_metrics.select_curve_metrics(recorded, COUNTERS, MAX_METRICS, cells[0].modes if cells else None)
     yield from (("history", name) for name in plotted)
-    logged = dict.fromkeys(name for run in runs for record in run.steps for name in record if is_number(record[name]))
-    yield from (("steps", name) for name in logged if name not in COUNTERS)
-    local = [
-        name for name in list_plotted_metrics(cells) if name.startswith(("local_", "own_")) and name not in plotted
-    ]
+    yield from (("steps", name) for name in report_metrics.list_step_metrics(cells))
+    local = [name for name in recorded if name.startswith(("local_", "own_")) and name not in plotted]
     yield from (("history", name) for name in local)
 
 
@@ -230,17 +220,15 @@ def _map_step_positions(cell: Cell) -> dict[str, dict[int, float]]:
 
 def _pool_lines(
     cells: Sequence[Cell],
+    curves: Mapping[int, Curve],
     positions: Sequence[Mapping[str, Mapping[int, float]]],
     metric: str,
     records: str,
     pool: _ArrayPool,
     points: int,
 ) -> dict[str, dict[int, list[int | None]]]:
-    """For each axis and curve the positions of x, mean, std and axis limits in the pool."""
+    """For each axis and curve the positions of x, mean, std and axis limits in the pool. `curves` are over steps."""
     lines: dict[str, dict[int, list[int | None]]] = {}
-    curves = {
-        index: line for index, cell in enumerate(cells) if (line := build_curve(cell, "step", metric, records=records))
-    }
     start = not curves or shows_start(list(curves.values()))
     for index, by_step in curves.items():
         cell = cells[index]
@@ -257,24 +245,17 @@ def _pool_lines(
             else:
                 continue
             if x[-1] > x[0]:
-                indices = _thin_indices(len(x), points)
-                lines.setdefault(axis, {})[index] = [
-                    pool.add(round_values((x[k] for k in indices), digits=8)),
-                    *y_arrays,
-                ]
+                x_array = pool.add(round_values((x[k] for k in thin_indices(len(x), points)), digits=8))
+                lines.setdefault(axis, {})[index] = [x_array, *y_arrays]
     return lines
 
 
 def _pool_heights(line: Curve, pool: _ArrayPool, points: int, *, start: bool) -> tuple[int, int | None, int]:
     """The positions of mean, std and axis limits in the pool."""
-    indices = _thin_indices(len(line.x), points)
+    indices = thin_indices(len(line.x), points)
     std = None if line.std is None else pool.add(round_values(line.std[indices].tolist(), digits=3))
     ends = round_values(math.nan if end is None else end for end in compute_limits(line, start=start))
     return pool.add(round_values(line.mean[indices].tolist())), std, pool.add(ends)
-
-
-def _thin_indices(length: int, points: int) -> list[int]:
-    return sorted({*range(0, length, -(-length // points)), length - 1})
 
 
 def _style_to_json(style: Style, cell: Cell) -> dict[str, Any]:
@@ -304,7 +285,7 @@ def _build_legend(
     present = {cell.labels["optimizer"] for cell in cells}
     optimizers = [optimizer for optimizer in facets.styles.optimizers if optimizer in present]
     by_panel = bool(facets.paths) and len(optimizers) == 1
-    groups = {name: LegendGroup(name, None, []) for name in (facets.arrange(cells)[0] if by_panel else optimizers)}
+    groups = {name: LegendGroup(name, []) for name in (facets.arrange(cells)[0] if by_panel else optimizers)}
     differing = [cell_values.title for cell_values in filters if cell_values.title != "optimizer"]
     for index, (cell, style, value) in enumerate(zip(cells, cell_styles, values, strict=True)):
         optimizer, label = cell.labels["optimizer"], cell.labels["cell"]
@@ -313,7 +294,7 @@ def _build_legend(
         item = LegendItem(
             index,
             " · ".join(parts) or (label if len(cells) > len(optimizers) else ""),
-            " · ".join(filter(None, (optimizer, label))),
+            join_labels([optimizer, label]),
             svg.draw_legend_sample(style),
             [dimension.values.index(value.get(dimension.title, "–")) for dimension in filters],
             index < MAX_LINES,

@@ -4,8 +4,6 @@ Distances are stored as 16-bit levels of a logarithmic scale, finer than colors 
 one run. Runs that do not fit are left out and counted.
 """
 
-from __future__ import annotations
-
 import base64
 import math
 from collections.abc import Mapping, Sequence
@@ -20,11 +18,13 @@ from numpy.typing import NDArray
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.curves import Curve
 from gossipsim.report.figures.topology import SHADES
+from gossipsim.report.labels import join_labels
 from gossipsim.report.page import svg
 from gossipsim.report.page.explorer import format_script_json, round_values
 from gossipsim.report.scales import compute_distance_limits, compute_limits
-from gossipsim.results import Results, Run
+from gossipsim.results import RESULT_STATES, Results, Run
 from gossipsim.results.metrics import PRIMARY_METRICS
+from gossipsim.utils.containers import group_by
 
 MAX_BYTES = 900_000
 MAX_FRAMES = 120  # of a run
@@ -54,10 +54,7 @@ class Player:
 
     @property
     def groups(self) -> dict[str, list[PlayableRun]]:
-        groups: dict[str, list[PlayableRun]] = {}
-        for film in self.films:
-            groups.setdefault(film.group, []).append(film)
-        return groups
+        return group_by(self.films, lambda film: film.group)
 
 
 def build_player(results: Results) -> Player | None:
@@ -83,19 +80,20 @@ def build_player(results: Results) -> Player | None:
         data.append({"graph": graphs[graph_key], **encoded})
         labels = run.labels
         group = " · ".join((labels["task"], labels["model"], labels["optimizer"]))
-        films.append(PlayableRun(len(films), group, " · ".join(filter(None, (labels["cell"], f"seed {run.seed}")))))
+        films.append(PlayableRun(len(films), group, join_labels([labels["cell"], f"seed {run.seed}"])))
     if not films:
         return None
     shades = [to_hex(shade) for shade in SHADES(np.linspace(0, 1, 10))]
     script_json = format_script_json(graphs=drawings, films=data, shades=shades)
-    return Player(films, [_format_local_label(name) for name in metrics], len(runs), script_json)
+    metric_labels = [report_metrics.format_label(name.removeprefix(_LOCAL_PREFIX)) for name in metrics]
+    return Player(films, metric_labels, len(runs), script_json)
 
 
 def _find_playable_runs(results: Results) -> list[Run]:
     """The first run of each cell that has a result and frames."""
     playable = []
     for cell in results.selected_cells:
-        runs = (run for run in cell.runs if run.status in ("complete", "diverged"))
+        runs = (run for run in cell.runs if run.status in RESULT_STATES)
         if run := next((run for run in runs if (run.directory / "nodes.jsonl").is_file()), None):
             playable.append(run)
     return playable
@@ -115,7 +113,7 @@ def _thin_frames(frames: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
 
 def _encode_run(run: Run, frames: Sequence[Mapping[str, Any]], metrics: list[str]) -> dict[str, Any]:
     """The data of a run; appends new metrics to `metrics`."""
-    distances = np.array([[_none_to_nan(value) for value in frame["distance"]] for frame in frames])
+    distances = np.array([frame["distance"] for frame in frames], dtype=float)  # None becomes NaN
     low, high, levels = quantize_distances(distances)
     consensus = np.square(distances).mean(axis=1)
     local_metrics = sorted(
@@ -124,7 +122,7 @@ def _encode_run(run: Run, frames: Sequence[Mapping[str, Any]], metrics: list[str
     metrics += [name for name in local_metrics[:MAX_METRICS] if name not in metrics]
     local = {
         metrics.index(name): {
-            index: round_values((_none_to_nan(value) for value in frame[name]), digits=4)
+            index: round_values(np.array(frame[name], dtype=float), digits=4)
             for index, frame in enumerate(frames)
             if name in frame
         }
@@ -156,14 +154,6 @@ def quantize_distances(distances: NDArray[np.float64]) -> tuple[float, float, ND
     return low, high, np.where(np.isnan(levels), _LEVELS, np.round(levels)).astype(np.int64)
 
 
-def _none_to_nan(value: float | None) -> float:
-    return float("nan") if value is None else float(value)
-
-
 def _rank_metric(name: str) -> tuple[int, str]:
     metric = name.removeprefix(_LOCAL_PREFIX)
     return PRIMARY_METRICS.index(metric) if metric in PRIMARY_METRICS else len(PRIMARY_METRICS), name
-
-
-def _format_local_label(name: str) -> str:
-    return report_metrics.format_label(name.removeprefix(_LOCAL_PREFIX))

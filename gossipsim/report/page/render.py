@@ -1,7 +1,5 @@
 """Renders report.html, a single file that loads nothing else."""
 
-from __future__ import annotations
-
 import base64
 import gzip
 import hashlib
@@ -11,13 +9,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
+from typing import Any
 
-from jinja2 import Environment, FileSystemLoader, StrictUndefined
+from jinja2 import Environment, FileSystemLoader, StrictUndefined, Template
 from markupsafe import Markup
 
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.facets import choose_facets, list_settings
-from gossipsim.report.figures.partition import collect_placements
+from gossipsim.report.figures.partition import Placement, collect_placements
 from gossipsim.report.figures.settings import Plot, is_wide
 from gossipsim.report.labels import join_labels, split_shared_labels
 from gossipsim.report.page import sections, svg
@@ -33,12 +32,14 @@ from gossipsim.report.tables import (
     build_comparison_table,
     build_report_table,
     format_seeds,
+    get_task_and_model,
 )
 from gossipsim.results import Results, Summary, read_json
 from gossipsim.results.cells import format_verdicts, label_metric
 from gossipsim.results.metrics import COST_AXES
 from gossipsim.results.selection import format_edge_warnings
 from gossipsim.results.within_round import advise_on_axis, advise_on_targets
+from gossipsim.utils.containers import flatten_nested, group_by
 
 # These keep the page below 8 MB, whatever the experiment; what is beyond them is linked, or in the CSV files.
 MAX_EMBEDDED_BYTES = 2_400_000  # bytes of images
@@ -84,8 +85,8 @@ class Shards:
 
     title: str
     split: str
-    facts: dict[str, str]
-    heat: sections.HeatMap | None
+    placement: Placement
+    shades: list[list[float]] | None
     picture: Picture | None
 
 
@@ -102,44 +103,43 @@ def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance)
             for _ in selection.candidates
         ]
     )
-    return (
-        _build_environment()
-        .get_template("report.html")
-        .render(
-            results=results,
-            provenance=provenance,
-            description=_read_description(results.directory),
-            states=count_states(results),
-            tiles=sections.build_tiles(results),
-            sections=parts,
-            player=film,
-            selections=results.selections,
-            candidate_labels=candidate_labels,
-            shared_by_candidates=shared_by_candidates,
-            tuning_pictures=[pictures[plot.png] for plot in plots if plot.section == "tuning"],
-            edges=format_edge_warnings(results.selections),
-            networks=sections.build_networks(results.runs),
-            asked_pictures=[pictures[plot.png] for plot in plots if plot.section == "asked"],
-            network_pictures=[pictures[plot.png] for plot in plots if plot.section == "network"],
-            shards=_build_shards(results, pictures),
-            failures=sections.list_failures(results.runs),
-            warnings=sections.count_warnings(results.runs),
-            environment=sections.flatten_values(provenance.environment),
-            config=_read_configuration(results.directory),
-            runs=results.runs[:MAX_RUNS],
-            run_names=[join_labels(labels.values()) for labels in run_labels],
-            shared_by_runs=shared_by_runs,
-            primary=report_metrics.select_primary_metric(
-                results.metrics, results.cells[0].modes if results.cells else None
-            ),
-            scripts=build_scripts(with_plotly=film is not None or any(part.explorer for part in parts)),
-        )
+    environment = flatten_nested(provenance.environment)
+    config_path = results.directory / "config.json"
+    config = read_json(config_path) if config_path.is_file() else None
+    return _load_template().render(
+        results=results,
+        provenance=provenance,
+        description=str((config or {}).get("description") or ""),
+        states=count_states(results),
+        tiles=sections.build_tiles(results),
+        sections=parts,
+        player=film,
+        selections=results.selections,
+        candidate_labels=candidate_labels,
+        shared_by_candidates=shared_by_candidates,
+        tuning_pictures=[pictures[plot.png] for plot in plots if plot.section == "tuning"],
+        edges=format_edge_warnings(results.selections),
+        networks=sections.build_networks(results.runs),
+        asked_pictures=[pictures[plot.png] for plot in plots if plot.section == "asked"],
+        network_pictures=[pictures[plot.png] for plot in plots if plot.section == "network"],
+        shards=_build_shards(results, pictures),
+        failures=sections.list_failures(results.runs),
+        warnings=sections.count_warnings(results.runs),
+        environment={path: sections.format_property(value) for path, value in environment.items()},
+        config=None if config is None else _format_configuration(config),
+        runs=results.runs[:MAX_RUNS],
+        run_names=[join_labels(labels.values()) for labels in run_labels],
+        shared_by_runs=shared_by_runs,
+        primary=report_metrics.select_primary_metric(
+            results.metrics, results.cells[0].modes if results.cells else None
+        ),
+        scripts=build_scripts(with_plotly=film is not None or any(part.explorer for part in parts)),
     )
 
 
-def _build_environment() -> Environment:
+def _load_template() -> Template:
     environment = Environment(
-        loader=FileSystemLoader(Path(__file__).parent / "templates"),
+        loader=FileSystemLoader(_TEMPLATES),
         autoescape=True,
         undefined=StrictUndefined,
         trim_blocks=True,
@@ -155,7 +155,7 @@ def _build_environment() -> Environment:
         "seeds": format_seeds,
         "verdicts": format_verdicts,
     }
-    return environment
+    return environment.get_template("report.html")
 
 
 def _format_summary(summary: Summary | None, metric: str | None) -> str:
@@ -184,16 +184,12 @@ def _embed_pictures(directory: Path, plots: Sequence[Plot]) -> dict[Path, Pictur
 
 def _build_sections(results: Results, plots: Sequence[Plot], pictures: Mapping[Path, Picture]) -> list[Section]:
     styles, parts = Styles.from_results(results), Composition.from_results(results)
-    groups = dict.fromkeys((cell.labels["task"], cell.labels["model"]) for cell in results.cells)
+    groups = group_by(results.cells, get_task_and_model)
     page_sections = []
-    for index, (task, model) in enumerate(groups):
-        cells = [cell for cell in results.cells if (cell.labels["task"], cell.labels["model"]) == (task, model)]
+    for index, ((task, model), cells) in enumerate(groups.items()):
         table, settings = build_report_table(cells), list_settings(cells, styles, parts)
         metric = report_metrics.select_ranking_metric(cells)
         facets = choose_facets([cell for cell in cells if cell.plotted], styles, parts)
-        row_styles = [
-            facets.styles(cell.labels["optimizer"], cell.labels["cell"]) for row in table.rows if (cell := row.cell)
-        ]
         page_sections.append(
             Section(
                 anchor=f"section-{index}",
@@ -205,7 +201,7 @@ def _build_sections(results: Results, plots: Sequence[Plot], pictures: Mapping[P
                 costs=sections.build_cost_table(cells, results.targets),
                 traffic=sections.build_traffic_table(cells),
                 used_network=sections.has_network_traffic(cells),
-                colors=[style.color for style in row_styles],
+                colors=[facets.styles.of(row.cell).color for row in table.rows if row.cell],
                 pictures=[pictures[plot.png] for plot in plots if (plot.task, plot.model) == (task, model)],
                 advice=advise_on_axis(cells, "round") + advise_on_targets(cells, results.targets),
             )
@@ -219,24 +215,16 @@ def _build_shards(results: Results, pictures: Mapping[Path, Picture]) -> list[Sh
         Shards(
             sections.format_shards_title(placement, results),
             ", ".join(f"{key} {value}" for key, value in placement.split.items()),
-            placement.facts(),
-            sections.build_heat_map(placement),
+            placement,
+            sections.compute_shades(placement),
             pictures.get(placement.png),
         )
         for placement in collect_placements(results)
     ]
 
 
-def _read_description(directory: Path) -> str:
-    document = read_json(directory / "config.json") if (directory / "config.json").is_file() else {}
-    return str(document.get("description") or "")
-
-
-def _read_configuration(directory: Path) -> str | None:
-    path = directory / "config.json"
-    if not path.is_file():
-        return None
-    text = json.dumps(read_json(path), indent=2, ensure_ascii=False)
+def _format_configuration(config: Mapping[str, Any]) -> str:
+    text = json.dumps(config, indent=2, ensure_ascii=False)
     return text if len(text) <= MAX_CONFIG_CHARS else f"{text[:MAX_CONFIG_CHARS]}\n... (all of it in config.json)"
 
 

@@ -1,12 +1,9 @@
 """The text sections of report.html: setup, networks, data, tuning, problems, and headlines."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from markupsafe import Markup
 
@@ -27,6 +24,7 @@ from gossipsim.report.page.explorer import format_swept_value, name_dimensions
 from gossipsim.report.tables import TRAIN_SECONDS, Entry, Row, Table
 from gossipsim.results import Cell, Results, Run, get_target_costs, summarize, target_columns
 from gossipsim.results.cells import label_metric
+from gossipsim.utils.containers import get_nested, group_by
 
 MAX_DRAWINGS = 16
 MAX_FAILURES = 100
@@ -67,17 +65,6 @@ class NetworkSection:
 
 
 @dataclass(frozen=True)
-class HeatMap:
-    """Samples of each class at each node; ``shades`` are from 0 to 1, ``distances`` the total variation."""
-
-    counts: list[list[int]]
-    shades: list[list[float]]
-    sizes: list[int]
-    distances: list[float]
-    largest: int
-
-
-@dataclass(frozen=True)
 class Failure:
     """A run with an error."""
 
@@ -111,43 +98,30 @@ def build_tiles(results: Results) -> list[Tile]:
 
 
 def _list_distinct_values(runs: Sequence[Run], path: str) -> list[str]:
-    values = (_get_nested(run.spec, path) for run in runs)
+    values = (get_nested(run.spec, path) for run in runs)
     return list(dict.fromkeys(format_swept_value(value) for value in values if value is not None))
 
 
 def _describe_training(runs: Sequence[Run]) -> list[str]:
     descriptions = []
     for run in runs:
-        params = _get_nested(run.spec, "trainer.params") or {}
+        params = get_nested(run.spec, "trainer.params") or {}
         length = "steps" if params.get("steps") is not None else "epochs"
         fields = (("{} " + length, params.get(length)), ("batch size {}", params.get("batch_size")))
         descriptions.append(", ".join(text.format(value) for text, value in fields if value is not None))
     return [text for text in dict.fromkeys(descriptions) if text]
 
 
-def _get_nested(values: Any, path: str) -> Any:
-    for part in path.split("."):
-        if not isinstance(values, Mapping):
-            return None
-        values = values.get(part)
-    return values
-
-
 def build_networks(runs: Sequence[Run]) -> list[NetworkSection]:
     """One entry per distinct network, in the order of the runs."""
-    cells_by_network: dict[str, dict[str, None]] = {}
-    for run in runs:
-        if properties := run.summary.get("network"):
-            identity = json.dumps([properties, run.summary.get("graph")])
-            cells_by_network.setdefault(identity, {})[run.labels["cell"]] = None
-    network_sections = []
-    for index, (identity, cells) in enumerate(cells_by_network.items()):
-        properties, graph = json.loads(identity)
-        network_sections.append(_build_network(properties, graph, list(cells), with_drawing=index < MAX_DRAWINGS))
-    return network_sections
+    with_network = [run for run in runs if run.summary.get("network")]
+    groups = group_by(with_network, lambda run: json.dumps([run.summary["network"], run.summary.get("graph")]))
+    return [_build_network(group, with_drawing=index < MAX_DRAWINGS) for index, group in enumerate(groups.values())]
 
 
-def _build_network(properties: dict[str, Any], graph: Any, cells: list[str], *, with_drawing: bool) -> NetworkSection:
+def _build_network(runs: Sequence[Run], *, with_drawing: bool) -> NetworkSection:
+    properties = runs[0].summary["network"]
+    graph = runs[0].summary.get("graph")
     if "phases" in properties:
         properties = properties | {"phases": format_phases(properties["phases"])}
     drawing = None
@@ -156,7 +130,7 @@ def _build_network(properties: dict[str, Any], graph: Any, cells: list[str], *, 
     special_keys = {*_BOOLEAN_KEYS, *_MIXING_KEYS, "name", "slem_rounds"}
     return NetworkSection(
         title=format_swept_value(str(properties["name"])),
-        cells=cells,
+        cells=list(dict.fromkeys(run.labels["cell"] for run in runs)),
         holds={_key_to_label(key): bool(properties[key]) for key in _BOOLEAN_KEYS if key in properties},
         gap=min(1.0, max(0.0, float(properties.get("spectral_gap") or 0.0))),
         speed={_key_to_label(key): format_property(properties[key]) for key in _MIXING_KEYS if key in properties},
@@ -179,16 +153,15 @@ def format_shards_title(placement: Placement, results: Results) -> str:
     return f"{placement.task}: {', '.join(common)} (seed {placement.seed})" if common else placement.title
 
 
-def build_heat_map(placement: Placement) -> HeatMap | None:
-    """Data for a heat map in the page's own colors; None if the picture is better."""
+def compute_shades(placement: Placement) -> list[list[float]] | None:
+    """The counts scaled to [0, 1], for a heat map in the page's own colors; None if the picture is better."""
     if not placement.counts or not placement.distances:
         return None
     nodes, classes = len(placement.counts), len(placement.counts[0])
     if classes > MAX_MAP_CLASSES or nodes * classes > MAX_MAP_ENTRIES:
         return None
     largest = max(map(max, placement.counts))
-    shades = [[round(count / max(largest, 1), 2) for count in row] for row in placement.counts]
-    return HeatMap(placement.counts, shades, placement.sizes, placement.distances, largest)
+    return [[round(count / max(largest, 1), 2) for count in row] for row in placement.counts]
 
 
 def build_cost_table(cells: Sequence[Cell], targets: Mapping[str, Sequence[float]]) -> Table | None:
@@ -258,7 +231,7 @@ def list_failures(runs: Sequence[Run]) -> list[Failure]:
     all_failures = [
         Failure(
             status=run.status,
-            run=" · ".join([*filter(None, run.labels.values()), f"seed {run.seed}"]),
+            run=join_labels([*run.labels.values(), f"seed {run.seed}"]),
             message=str(run.error.get("message", "")),
             location=", ".join(f"{key} {run.error[key]}" for key in ("node", "rank") if run.error.get(key) is not None),
             traceback=str(run.error.get("traceback") or "")[-MAX_TRACEBACK_CHARS:],
@@ -272,17 +245,6 @@ def list_failures(runs: Sequence[Run]) -> list[Failure]:
 def count_warnings(runs: Sequence[Run]) -> list[tuple[str, int]]:
     """Each distinct warning with its number of runs."""
     return Counter(text for run in runs for text in dict.fromkeys(run.summary.get("warnings", ()))).most_common()
-
-
-def flatten_values(values: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
-    """Nested values as one mapping of dotted paths."""
-    flattened: dict[str, str] = {}
-    for key, value in values.items():
-        if isinstance(value, Mapping):
-            flattened |= flatten_values(value, f"{prefix}{key}.")
-        else:
-            flattened[f"{prefix}{key}"] = format_property(value)
-    return flattened
 
 
 def format_property(value: object) -> str:

@@ -1,7 +1,5 @@
 """Graphs and legend samples as inline SVG in the colors of the page."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 
@@ -46,10 +44,10 @@ def _to_svg_coordinates(shapes: Points) -> list[list[int]]:
 
 def draw_legend_sample(style: Style) -> Markup:
     """A piece of a curve for the legend: its color, dashes and marker."""
-    dashes = _DASHES.get(style.plotly_dash, style.plotly_dash.replace("px", ""))
     dashed = ""
-    if dashes:  # the marker at 18 lies on a dash, so that it hides no gap
-        offset = float(dashes.replace(",", " ").split()[0]) / 2 - 18
+    if style.plotly_dash != "solid":  # the marker at 18 lies on a dash, so that it hides no gap
+        dashes = style.plotly_dash.replace("px", "")
+        offset = float(dashes.split(",")[0]) / 2 - 18
         dashed = f' stroke-dasharray="{escape(dashes)}" stroke-dashoffset="{offset:g}"'
     return Markup(
         f'<svg class="sample" viewBox="0 0 36 12" style="--curve:{to_css_color(style.color)}" aria-hidden="true">'
@@ -69,7 +67,7 @@ def to_css_color(color: str) -> str:
 
 def _outline_marker(symbol: str) -> str:
     """Outline of a plotly marker around (18, 6); a circle if unknown."""
-    points = _MARKERS.get(symbol.removesuffix("-open"))
+    points = _MARKERS.get(symbol)
     if points is None:
         return "M18 2.6a3.4 3.4 0 1 1-.01 0Z"
     return "M" + "L".join(f"{18 + x:g} {6 + y:g}" for x, y in points) + "Z"
@@ -81,8 +79,6 @@ def _outline_star(points: int, inner: float) -> list[tuple[float, float]]:
     return [(round(r * math.cos(angle), 2), round(r * math.sin(angle), 2)) for r, angle in corners]
 
 
-_DASHES = {"solid": "", "dot": "2 3", "dash": "8 4", "longdash": "14 5", "dashdot": "9 4 2 4"}
-_DASHES["longdashdot"] = "14 5 2 5"
 _PLUS = [(-1.3, -4), (1.3, -4), (1.3, -1.3), (4, -1.3), (4, 1.3), (1.3, 1.3)]
 _PLUS += [(-x, -y) for x, y in _PLUS]
 _MARKERS: dict[str, list[tuple[float, float]]] = {

@@ -1,0 +1,108 @@
+"""Compiled nodes that miss steps share a model, and have the bits of nodes with a model each.
+
+missed_steps.tar.gz was written by 663b52b: `<name>/cut` is `make_config(name)` interrupted after step 4, and
+`<name>/whole/parameters.npz` is the result without an interruption.
+"""
+
+from __future__ import annotations
+
+import tarfile
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.optim import SGD, Adagrad, Adam, lr_scheduler
+
+from gossipsim import testing
+from gossipsim.config import plan
+from gossipsim.optim import Muon, StochasticFrankWolfe, constraints
+from gossipsim.testing.laws import _Attempt
+from tests import helpers
+from tests.engines.test_support import build_nodes, mlp
+
+OPTIMIZERS = {
+    "SGD": lambda model: SGD(model.parameters(), lr=0.1, momentum=0.5, weight_decay=0.01),
+    "Adam": lambda model: Adam(model.parameters(), lr=0.01),
+    "Adagrad": lambda model: Adagrad(model.parameters(), initial_accumulator_value=0.1),
+    "Muon": Muon.for_model,
+    "Frank-Wolfe": partial(StochasticFrankWolfe.for_model, constraint=constraints.L2(1.0)),
+}
+PARTICIPANTS = np.array([[1, 1, 0, 0], [0, 1, 1, 1], [1, 0, 0, 1], [0, 0, 0, 0], [1, 1, 1, 1]], dtype=bool)
+STORED_OPTIMIZERS = {
+    "SGD": helpers.spec("torch.optim.SGD", lr=0.05, momentum=0.9),
+    "Adam": helpers.spec("torch.optim.Adam", lr=0.01),
+}
+
+
+def build_clients(engine, **options):
+    schedule = partial(lr_scheduler.StepLR, step_size=2, gamma=0.5)
+    return build_nodes(engine, schedule=schedule, loop_only="nodes miss steps", **options)
+
+
+def train(nodes, before_round=lambda _: None):
+    for number, participants in enumerate(PARTICIPANTS):
+        before_round(number)
+        with nodes.only(participants):
+            nodes.apply(nodes.grad() + nodes.grad(nodes.X / 2))
+            if number == 2:
+                nodes.reset_optimizers()
+            nodes.repeat_epochs(nodes.descend, 1)
+        nodes.step_schedulers()
+    return [nodes.X, nodes.losses(), nodes.gradient_evals, nodes.engine.sample_gradients, nodes.state_bytes()]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_a_shared_model_has_the_bits_of_a_model_per_node(name):
+    build = partial(build_clients, model=lambda: mlp(nn.Dropout(0.1)), optimizer=OPTIMIZERS[name])
+    shared, early, late = (build("auto") for _ in range(3))
+    results = train(shared)
+    torch.testing.assert_close(results, train(early, lambda _: list(early)), rtol=0, atol=0)
+    torch.testing.assert_close(results, train(late, lambda number: number == 2 and list(late)), rtol=0, atol=0)
+    assert shared.engine_choice == "fast: compiled layers, equal up to rounding"
+    assert late.engine_choice == f"{shared.engine_choice}; a model per node: the strategy uses single nodes"
+    assert [len({id(node.model) for node in nodes.engine}) for nodes in (shared, late)] == [1, 4]
+    torch.testing.assert_close(results, train(build("loop")))
+
+
+@pytest.mark.slow
+def test_nodes_with_a_shared_model_start_from_their_own_parameters():
+    shared, loop = (build_clients(engine, init="independent") for engine in ("auto", "loop"))
+    assert len({id(node.model) for node in shared.engine}) == 1
+    assert torch.equal(shared.X, loop.X)
+
+
+@pytest.mark.slow
+def test_a_checkpoint_keeps_the_learning_rate_of_each_node():
+    stored, resumed = (build_clients("auto") for _ in range(2))
+    list(stored)[1].optimizer.param_groups[0]["lr"] = 0.3
+    resumed.load_state_dict(stored.state_dict(), stored.node_states())
+    assert resumed.learning_rates()[:, 0].tolist() == [0.1, 0.3, 0.1, 0.1]
+
+
+def make_config(name, **strategy):
+    trainer = {"steps": 12, "batch_size": 8, "eval_every": 4, "dtype": "float64"}
+    model = helpers.spec("gossipsim.models.MLP", hidden=[3])
+    fedavg = helpers.spec("gossipsim.strategies.FedAvg", participation=0.4, **strategy or {"local_steps": 2})
+    return helpers.config(helpers.DIGITS, model, STORED_OPTIMIZERS[name], nodes=5, trainer=trainer, strategy=fedavg)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", STORED_OPTIMIZERS)
+def test_local_epochs_do_not_depend_on_the_number_of_processes_or_on_interruptions(name):
+    assert testing.resume(make_config(name, local_epochs=1), hosted=((2, "auto"), (1, "auto"), (3, "auto")))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", STORED_OPTIMIZERS)
+def test_runs_of_663b52b_resume(name, tmp_path):
+    with tarfile.open(Path(__file__).with_name("missed_steps.tar.gz")) as archive:
+        archive.extractall(tmp_path, filter="data")
+    messages = _Attempt(plan(make_config(name)).runs[0], tmp_path / name / "cut").train(1, "auto")
+    assert any("resuming from" in message.get("note", "") for message in messages)
+    resumed, whole = (np.load(tmp_path / name / part / "parameters.npz") for part in ("cut", "whole"))
+    for key in whole:  # another CPU rounds differently
+        np.testing.assert_allclose(resumed[key], whole[key], rtol=1e-10, atol=1e-12)

@@ -1,0 +1,178 @@
+"""A GPU gets one batch of work for all nodes, with the samples and the results of the loop."""
+
+import random
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, Dataset
+
+import gossipsim as gs
+from gossipsim.engines.node import NodeConfig
+from gossipsim.engines.reading import BatchReader
+from gossipsim.engines.stacked.engine import StackedEngine
+from tests.gpu import pretended
+from tests.gpu.test_steps import BATCH_NORM, GPT, IMAGES, TEXT, start
+from tests.helpers import spec
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("gpu", "no_report")]
+
+AUGMENT = [gs.data.RandomCrop(1), gs.data.RandomFlip(), gs.data.RandomShift(1), gs.data.Cutout(2)]
+
+
+@pytest.fixture
+def no_report(monkeypatch, tmp_path):
+    monkeypatch.setattr("gossipsim.report.build", lambda results, **_: results.directory)
+    monkeypatch.chdir(tmp_path)
+
+
+class Images(Dataset):
+    def __init__(self, count, noise=lambda: torch.rand(4, 4) + random.random()):
+        self.images = torch.randn(count, 3, 4, 4, generator=torch.Generator().manual_seed(0))
+        self.noise = noise
+
+    def __len__(self):
+        return len(self.images)
+
+    def __getitem__(self, index):
+        return self.images[index] + self.noise(), index % 3
+
+
+class Residual(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.conv = nn.Conv2d(3, 3, 3, padding=1)
+        self.norm = nn.BatchNorm2d(3)
+        self.head = nn.Linear(48, 3)
+
+    def forward(self, x):
+        out = self.norm(self.conv(x))
+        out += x
+        return self.head(nn.functional.relu(out, inplace=True).flatten(1))
+
+
+class WritesBehindAView(Residual):
+    def forward(self, x):
+        out = self.conv(x)
+        view = out.flatten(1)
+        out.relu_()
+        return self.head(view + self.norm(x).flatten(1))
+
+
+def make_groups(parameters):
+    first, *others = parameters
+    return torch.optim.SGD([{"params": others}, {"params": [first], "lr": 0.01}], lr=0.05, momentum=0.9)
+
+
+def train(data, engine="auto", model=Residual, **options):
+    options = {"nodes": 4, "steps": 4, "eval_every": None, "overrides": {"trainer.params.dtype": "float64"}} | options
+    (run,) = gs.train(
+        model, data, engine=engine, device="cuda", processes=1, on_error="raise", new=True, **options
+    ).runs
+    return run
+
+
+def get_engine(run):
+    return [record["engine"] for record in run.timing if "engine" in record][-1]
+
+
+CASES = {
+    "fixed samples": lambda: {"data": DataLoader(Images(32, int), 4, shuffle=True)},
+    "random transforms": lambda: {"data": Images(32), "batch_size": 4},
+    "workers": lambda: {"data": DataLoader(Images(32), 4, shuffle=True, num_workers=2)},
+    "unequal batches": lambda: {"data": DataLoader(Images(42), 4, shuffle=True), "augment": AUGMENT},
+    "augment": lambda: {"data": Images(32, int), "batch_size": 4, "augment": AUGMENT},
+    "groups": lambda: {"data": Images(32, int), "batch_size": 4, "optimizer": make_groups},
+    "views": lambda: {"data": Images(32, int), "batch_size": 4, "model": WritesBehindAView},
+    "gradient tracking": lambda: {"data": DataLoader(Images(42), 4), "strategy": gs.strategies.GradientTracking()},
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_stacked_run_equals_the_loop(case):
+    auto, loop = (train(engine=engine, **CASES[case]()) for engine in ("auto", "loop"))
+    assert get_engine(auto).startswith("stacked"), get_engine(auto)
+    torch.testing.assert_close(auto.parameters(), loop.parameters())
+    torch.testing.assert_close(auto.model().state_dict(), loop.model().state_dict())
+    assert auto.last == pytest.approx(loop.last, nan_ok=True)
+
+
+def test_loop_remains_for_own_generators_and_mostly_unequal_batches():
+    noise = partial(torch.rand, 1, generator=torch.Generator().manual_seed(0))
+    assert get_engine(train(Images(32, noise), batch_size=4)).startswith("loop: the data set has random transforms")
+    assert "differ in size in most steps" in get_engine(train(DataLoader(Images(14), 4)))
+
+
+@pytest.mark.parametrize("writer", ["stacked", "loop"])
+def test_stacked_nodes_continue_a_checkpoint_of_either_engine(writer):
+    settings = {"dtype": "float64", "optimizer": spec("torch.optim.AdamW", eps=1e-3)}
+    first, resumed = (start(IMAGES, BATCH_NORM, engine=engine, **settings)[0] for engine in (writer, "auto"))
+    first.descend()
+    states = torch.utils._pytree.tree_map_only(torch.Tensor, torch.clone, first.node_states())
+    resumed.load_state_dict(first.state_dict(), states)
+    for nodes in (first, resumed):
+        nodes.descend()
+    assert resumed.engine.name == "stacked"
+    torch.testing.assert_close([resumed.X, resumed.engine.buffers()], [first.X, first.engine.buffers()])
+
+
+class GpuKernels(pretended.Kernels):
+    """Leaves out random draws, which run on the host."""
+
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        before = self.count
+        result = super().__torch_dispatch__(func, types, args, kwargs)
+        if func.__name__.startswith("rand"):
+            self.count = before
+        return result
+
+
+def test_resnet_20_with_augment_takes_at_most_300_operations():
+    augment = ["gossipsim.data.RandomCrop", "gossipsim.data.RandomFlip"]
+    nodes, _ = start(IMAGES, BATCH_NORM, 16, engine="stacked", augment=augment)
+    nodes.keeps_loss = lambda _: False
+    nodes.descend()
+    with GpuKernels() as kernels:
+        nodes.descend()
+    assert kernels.count <= 300
+
+
+def test_operations_with_a_loader_and_transforms_do_not_grow_with_the_nodes(gpu, monkeypatch):
+    counts = {}
+    descend = StackedEngine.descend
+    draw = BatchReader._draw_next
+
+    def count_descend(engine, rows, keep_losses):
+        gpu.waits.clear()
+        with GpuKernels() as kernels:
+            descend(engine, rows, False)
+        counts[len(rows)] = kernels.count, len(gpu.waits)
+
+    def draw_uncounted(*arguments):
+        with torch.utils._python_dispatch._disable_current_modes():
+            return draw(*arguments)
+
+    monkeypatch.setattr(StackedEngine, "descend", count_descend)
+    monkeypatch.setattr(BatchReader, "_draw_next", draw_uncounted)
+    gpu.use()  # keeps the runs in this process
+    for nodes in (4, 16):
+        train(DataLoader(Images(8 * nodes), 4), nodes=nodes, steps=2, augment=AUGMENT)
+    assert counts[4] == counts[16]
+    assert counts[16][1] == 0
+
+
+def test_bfloat16_is_stacked_with_at_most_twice_the_operations(gpu, monkeypatch):
+    if gpu is pretended.driver:  # simulated tensors follow the autocast of the CPU
+        monkeypatch.setattr(NodeConfig, "casting", lambda self, _: torch.autocast("cpu", enabled=self.bf16))
+    counts, gradients = [], []
+    for engine, settings in (("auto", {}), ("auto", {"precision": "bf16"}), ("loop", {"precision": "bf16"})):
+        nodes, _ = start(TEXT, GPT, 16, engine=engine, **settings)
+        assert nodes.engine.name == engine.replace("auto", "stacked")
+        with pretended.Kernels() as kernels:
+            gradients.append(nodes.grad().clone())
+        counts.append(kernels.count)
+    exact, stacked, loop = gradients
+    assert counts[0] < counts[1] <= 2 * counts[0]
+    assert (stacked - exact).norm() > 0
+    assert (stacked - loop).norm() < 4 * torch.finfo(torch.bfloat16).eps * loop.norm()
