@@ -110,6 +110,15 @@ def _few_finders() -> None:
     sys.path_importer_cache.clear()
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _no_import_path() -> None:
+    """A test that plans outside of a public call leaves its import path open. If that has the repository, the tests
+    count as the user's code, which changes the digests of their objects."""
+    from gossipsim.spec import use_import_path
+
+    use_import_path([])
+
+
 @pytest.fixture(autouse=True, scope="session")
 def _interruptible() -> None:
     """Commands that a shell has put into the background, or that nohup has started, ignore Ctrl-C, and so would all
