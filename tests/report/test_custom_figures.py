@@ -15,8 +15,10 @@ from matplotlib.lines import Line2D
 import gossipsim
 from gossipsim import report
 from gossipsim.config import Figure
+from gossipsim.config.models import Axis
 from gossipsim.execution.launch import make_plan
 from gossipsim.execution.options import Options
+from gossipsim.report.figures.axes import apply_axis_config
 from gossipsim.report.figures.compose import build_custom_figure
 from gossipsim.report.style import Composition, Styles
 from gossipsim.results import load
@@ -161,6 +163,14 @@ def test_a_reference_has_its_slope_on_the_axes_of_the_figure(experiment: Path) -
     on_the_curve = np.interp(np.log(curve[0, 1:]), *np.log(two))
     assert on_the_curve == pytest.approx(np.log(curve[1, 1:])), "it goes through the middle of the first line"
     assert {"slope −2", "O(1/t)"} <= set(texts(figure))
+
+
+@pytest.mark.parametrize("values", [[], [np.nan], [0.0, -1.0]])
+def test_logarithmic_axis_without_visible_values_keeps_its_limits(values: list[float]) -> None:
+    axes = matplotlib.figure.Figure().subplots()
+    axes.set_ylim(-2, 3)
+    apply_axis_config(axes, "y", Axis(scale="log", label="loss"), np.array(values), logarithmic=True)
+    assert (axes.get_ylim(), axes.get_ylabel()) == ((-2, 3), "loss")
 
 
 def test_figure_has_a_panel_per_value(experiment: Path) -> None:
