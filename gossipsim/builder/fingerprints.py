@@ -224,7 +224,8 @@ def _digest_samples(objects: RunObjects) -> str:
     """One digest for the samples of all sets, including those of other ranks."""
     task: Any = objects.data.task
     contents: list[object] = []
-    for identity in _identify_samples(task.batches.sources if Problem(task).loads_batches else ()):
+    sources = task.batches.sources if Problem(task).loads_batches else ()
+    for identity in _identify_samples(sources):
         if identity.unknown:
             raise ValueError(f"the samples contain {identity.unknown[0]}")
         contents.append(identity.digest)

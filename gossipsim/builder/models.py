@@ -110,8 +110,11 @@ def prepare_model(model: nn.Module, dtype: torch.dtype, task: Any, *, keeps_bflo
         register_casts(model, kept)
 
     def convert(tensor: Tensor) -> Tensor:
-        is_converted = (tensor.is_complex() or tensor.is_floating_point()) and id(tensor) not in kept
-        return tensor.to(dtype.to_complex() if tensor.is_complex() else dtype) if is_converted else tensor
+        if id(tensor) in kept:
+            return tensor
+        if tensor.is_complex():
+            return tensor.to(dtype.to_complex())
+        return tensor.to(dtype) if tensor.is_floating_point() else tensor
 
     convert_tensors(model, convert)  # `to` makes complex numbers real
     if any(map(is_lazy, (*model.parameters(), *model.buffers()))):

@@ -187,7 +187,10 @@ class RunEntry:
         self.mark("running")
         with wrap_write_errors(self.directory):
             keeps_records = resumes and bool(self.checkpoints.names())
-            for name in (MANIFEST, *OUTCOME_FILES, *(() if keeps_records else RECORD_FILES)):
+            outdated = [MANIFEST, *OUTCOME_FILES]
+            if not keeps_records:
+                outdated += RECORD_FILES
+            for name in outdated:
                 (self.directory / name).unlink(missing_ok=True)
             remove_temporaries(self.directory)
             if not keeps_records:

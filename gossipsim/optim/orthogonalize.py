@@ -88,7 +88,8 @@ def orthogonalize_all(
     def find_factor(scaled: Tensor) -> Tensor:
         is_tall = G.shape[1] > G.shape[2]
         X = (scaled.mT if is_tall else scaled).to(dtype)
-        D = _EXACT_METHODS[method](X) if is_exact else _ITERATIVE_METHODS[method](X, 5 if steps is None else steps)
+        iterations = 5 if steps is None else steps
+        D = _EXACT_METHODS[method](X) if is_exact else _ITERATIVE_METHODS[method](X, iterations)
         return D.mT if is_tall else D
 
     factors = G.new_empty(G.shape)

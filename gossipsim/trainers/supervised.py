@@ -726,7 +726,8 @@ class _Run:
             state["watch"] = self._watch.state_dict()
         if self.trainer.callbacks:
             stop = self.total if self.total < self.trainer.total(self.epoch_length) else None  # a callback has asked
-            state["callbacks"] = {"states": [each.state_dict() for each in self.trainer.callbacks], "stop": stop}
+            states = [callback.state_dict() for callback in self.trainer.callbacks]
+            state["callbacks"] = {"states": states, "stop": stop}
         train_seconds = self.train_seconds + read_synced_clock(self.nodes.world.device) - self.evaluated_at
         return state | {"train_seconds": train_seconds, "eval_seconds": self.eval_seconds}
 

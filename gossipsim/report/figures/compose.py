@@ -83,7 +83,12 @@ class _Scales:
     def to_coordinates(self, x: Numbers, y: Numbers) -> tuple[Numbers, Numbers]:
         """Coordinates of points in a figure, without those that do not fit on a log axis."""
         valid = np.isfinite(x) & np.isfinite(y) & ((x > 0) | (not self.log_x)) & ((y > 0) | (not self.log_y))
-        return (np.log(x[valid]) if self.log_x else x[valid]), (np.log(y[valid]) if self.log_y else y[valid])
+        x, y = x[valid], y[valid]
+        if self.log_x:
+            x = np.log(x)
+        if self.log_y:
+            y = np.log(y)
+        return x, y
 
     def fit(self, line: Line) -> tuple[float, float] | None:
         """Slope and offset by least squares, on the logarithms for log axes; None with too few points."""
