@@ -21,9 +21,11 @@ from gossipsim.compat.keys import use_digest_forms, use_recorded_keys
 from gossipsim.compat.revisions import REVISION, Changes, examine_stored_runs, explain_mismatch, warn_about_other_seeds
 from gossipsim.config import ConfigError, Plan, RunSpec
 from gossipsim.config.runs import to_canonical_json
+from gossipsim.execution.code_folder import store_code
 from gossipsim.execution.continuation import ShorterRuns
-from gossipsim.execution.environment import describe_commit, describe_environment, find_script, read_script
-from gossipsim.execution.reuse import copy_result, define_metrics, find_matches, read_origin
+from gossipsim.execution.copies import copy_result, read_origin
+from gossipsim.execution.environment import describe_commit, describe_environment, find_script
+from gossipsim.execution.reuse import define_metrics, find_matches
 from gossipsim.results import (
     LABELS,
     MANIFEST,
@@ -55,7 +57,6 @@ from gossipsim.results import (
 from gossipsim.results.existing import (
     RunAssignment,
     StoredRun,
-    archive_code,
     archive_configuration,
     assign_runs,
     build_listing,
@@ -503,7 +504,7 @@ class Experiment:
             env = merge_environment(self.directory, now, pending=pending, adds=has_other_runs)
             if has_other_runs:
                 archive_configuration(self.directory, self.plan.document)
-            archive_code(self.directory, self.plan.own_files, {script.name: read_script(script)} if script else {})
+            store_code(self.plan, self.directory)
             write_json(self.directory / "config.json", self.plan.document)
             write_json(self.directory / "resolved.json", listing)
             write_json(self.directory / "env.json", env)
