@@ -39,7 +39,7 @@ from gossipsim.spec.build import iter_specs
 from gossipsim.spec.imports import is_known_current, is_user_file, list_own_folders
 from gossipsim.utils.processes import Process
 
-__all__ = ["OwnCode", "describe_edited_modules", "iter_class_paths", "list_own_folders"]
+__all__ = ["OwnCode", "describe_edited_modules", "hash_source", "iter_class_paths", "list_own_folders"]
 
 _DYNAMIC_NAMES = {"globals", "vars", "eval", "exec", "__import__", "import_module", "modules"}
 """Names through which code can use any definition of its module."""
@@ -50,6 +50,20 @@ Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
 def iter_class_paths(value: object) -> Iterator[str]:
     """The class paths of all specs in a value, at any depth."""
     return (spec["class"] for spec in iter_specs(value) if isinstance(spec["class"], str))
+
+
+def hash_source(file: Path) -> str:
+    """The SHA-256 of all statements of a file on disk, without comments and docstrings.
+
+    A compiled module, or a file with a syntax error, is hashed by its bytes.
+
+    Raises:
+        OSError: If the file cannot be read.
+    """
+    try:
+        return _load_source(file.absolute()).hash_code()
+    except (SyntaxError, ValueError):
+        return hashlib.sha256(file.read_bytes()).hexdigest()
 
 
 class OwnCode:
@@ -171,6 +185,14 @@ class _ModuleSource:
         if names is None or any(name not in self.defined for name in names):
             return list(range(len(self.statements)))
         return [index for name in names for index in self.defined[name]]
+
+    def hash_code(self) -> str:
+        """The SHA-256 of all statements but the docstrings of the module and of its variables."""
+        return self.hash_statements(
+            index
+            for index, statement in enumerate(self.statements)
+            if not (isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant))
+        )
 
     def hash_statements(self, indices: Iterable[int]) -> str:
         """The SHA-256 of some statements, or of the file for a compiled module."""
