@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from gossipsim.utils.aliases import DeprecatedModules
 from gossipsim.utils.hooks import register_hook
+from gossipsim.utils.imported_texts import keep_imported_texts
 
 if TYPE_CHECKING:
     from gossipsim import compression as compression
@@ -72,6 +73,7 @@ _SUBPACKAGES = ("compression", "data", "models", "network", "optim", "strategies
 os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
 
 sys.meta_path.insert(0, DeprecatedModules())  # first: a leftover __pycache__ would import as an empty package
+keep_imported_texts()
 
 register_hook("Run.model", "gossipsim.builder.trained.load_trained_model")
 register_hook("Run.export", "gossipsim.builder.trained.export_model")

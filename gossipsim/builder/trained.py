@@ -111,9 +111,23 @@ def rebuilding(run: Run) -> Iterator[None]:
         with undo_import_effects(), importing_from(folders, record.get("code", ())), locate_errors(_find_origins(run)):
             yield
     except ConfigError as error:
-        raise ValueError(f"{error}; a class of your own must be importable: put its folder on sys.path") from error
+        raise ValueError(f"{error}; {_describe_remedy(run, str(error))}") from error
     finally:
         clear_caches()
+
+
+def _describe_remedy(run: Run, problem: str) -> str:
+    """Says how to get the code of a part that cannot be built. Stored code runs only if the user asks for it."""
+    folder = run_to_experiment(run.directory).absolute() / "code"
+    if "gossipsim.given" in problem:
+        remedy = "it was a Python object, so build the model yourself; run.parameters() has the trained weights"
+        return f"{remedy}, and {folder}/ the experiment's code" if folder.is_dir() else remedy
+    if not folder.is_dir():
+        return "a class of your own must be importable: put its folder on sys.path"
+    location = f"{folder}/ has the experiment's code"
+    if earlier := sorted(f"{path.name}/" for path in folder.parent.glob("code_*")):
+        location += f" (earlier runs may need {' or '.join(earlier)} instead)"
+    return f"{location}; if you trust it, repeat the call after: import sys; sys.path.insert(0, {str(folder)!r})"
 
 
 def _load_model(run: Run, rows: torch.Tensor, arrays: Arrays, node: int | None) -> nn.Module:

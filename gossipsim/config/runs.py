@@ -112,6 +112,7 @@ class Plan:
     claims: list[Claim] = field(default_factory=list)
     figures: list[Figure] = field(default_factory=list)
     own_files: dict[str, FilePath] = field(default_factory=dict)  # the user's own modules that runs need -> their files
+    own_texts: dict[FilePath, bytes] = field(default_factory=dict)  # see gossipsim.execution.code_folder
     fingerprints: dict[str, dict[str, Any]] = field(default_factory=dict)  # see gossipsim.builder.fingerprints
     changes: dict[str, Any] = field(default_factory=dict)  # by key; see gossipsim.compat.revisions
     study: Study | None = None  # if `selection` has "seeds" or "widen", and something is tuned

@@ -1,13 +1,134 @@
-"""The folder code/ of an experiment: the user's script and modules."""
+"""The folder code/ of an experiment: the user's script and modules, with the texts that the runs have used.
 
+It has every own module that this process or a run has imported, and those that their import statements name. If the
+text of ``helper.py`` cannot be known, ``helper.py.unknown`` takes its place and says so.
+"""
+
+import os
+import sys
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
+from gossipsim.caller import warn_caller
 from gossipsim.config import Plan
-from gossipsim.execution.environment import find_script, read_script
-from gossipsim.results.existing import archive_code
+from gossipsim.config.runs import SECTIONS
+from gossipsim.execution.environment import find_script
+from gossipsim.given import find_object_paths
+from gossipsim.introspection.own_code import (
+    OwnCode,
+    hash_text,
+    iter_class_paths,
+    read_running_script,
+    read_running_texts,
+)
+from gossipsim.results.existing import module_to_path
+from gossipsim.results.files import read_json, write_bytes
+from gossipsim.spec.imports import is_user_file, list_own_folders
+from gossipsim.utils.imported_texts import iter_loaded_files
+
+_UNKNOWN_SUFFIX = ".unknown"
+_UNKNOWN_REASON = "the file was edited, and no known version of it matches all the code in use"
+
+Texts = dict[Path, bytes | None]
+"""Path in code/ -> text; None if it is unknown."""
 
 
 def store_code(plan: Plan, experiment: Path) -> None:
-    """Writes the code of a plan's runs to an experiment."""
-    script = find_script()
-    archive_code(experiment, plan.own_files, {script.name: read_script(script)} if script else {})
+    """Writes the code of a plan's runs to an experiment. A call after the runs adds the modules that they imported."""
+    folders = [Path(folder).absolute() for folder in (*map(str, plan.search_paths), *list_own_folders())]
+    specs = [getattr(run, section) for run in plan.runs for section in SECTIONS]
+    objects = [path.value for path in find_object_paths(specs)]
+    needed = _list_needed_modules(specs, objects)
+    main = sys.modules.get("__main__")
+    modules = {
+        _choose_path(name, Path(file), folders): module
+        for name, module, file in iter_loaded_files()
+        if module is not main and (name in needed or is_user_file(Path(file), folders))
+    }
+    texts = _read_named_modules(plan, [module.__name__ for module in modules.values()], folders)
+    for file, digests in _read_recorded_modules(plan, experiment).items():
+        path = _choose_path("", file, [*folders, *map(Path, sys.path)])
+        versions = [texts.get(path), _read_file(experiment / "code" / path), _read_file(file)]
+        matches = (text for text in versions if text is not None and digests == {hash_text(text, file)[:16]})
+        texts[path] = next(matches, None)
+    running = read_running_texts(modules.values(), objects)
+    texts |= {path: running[module] for path, module in modules.items()}
+    if script := find_script():
+        name = getattr(getattr(main, "__spec__", None), "name", script.stem)  # with `python -m`, it has a package
+        texts[_choose_path(name, script, folders)] = read_running_script(script)
+    _write_texts(experiment, texts)
+
+
+def _list_needed_modules(specs: object, objects: list[object]) -> set[str]:
+    """The modules of the parts in any folder, such as ../src for a notebook, and the modules that these import."""
+    definitions = [value.func if isinstance(value, partial) else value for value in objects]
+    modules = {str(getattr(value, "__module__", "builtins")) for value in definitions} - {"__main__"}
+    try:
+        files = OwnCode([*iter_class_paths(specs), *modules], [os.sep]).files
+    except (OSError, SyntaxError):
+        return set()
+    return {name.rsplit(".", depth)[0] for name in files for depth in range(name.count(".") + 1)}  # with their packages
+
+
+def _choose_path(name: str, file: Path, folders: Iterable[Path]) -> Path:
+    """The path of a file in code/: by the name of its module, or else below the nearest of the folders."""
+    parts = (file.parent if file.stem == "__init__" else file.with_suffix("")).parts
+    if ".".join(parts).endswith(f".{name}"):
+        return module_to_path(name, file)
+    file = Path(os.path.abspath(file))
+    paths = [file.relative_to(folder) for folder in map(os.path.abspath, folders) if file.is_relative_to(folder)]
+    return min(paths, key=lambda path: len(path.parts), default=Path(file.name))
+
+
+def _read_named_modules(plan: Plan, imported: list[str], folders: list[Path]) -> Texts:
+    """The modules that a run may import later, as they were when the study began."""
+    files = dict(plan.own_files)
+    with suppress(OSError, SyntaxError):  # a run that imports such a module reports it
+        files |= OwnCode(imported, map(str, folders)).files
+    for name, file in files.items():
+        if (text := _read_file(file)) is not None:
+            plan.own_texts.setdefault(module_to_path(name, file), text)
+    return dict(plan.own_texts)
+
+
+def _read_recorded_modules(plan: Plan, experiment: Path) -> dict[Path, set[str]]:
+    """The files of the modules that the plan's runs have imported in any process, with their digests at that time."""
+    keys = {run.key for run in plan.runs}
+    digests: dict[Path, set[str]] = {}
+    for record in experiment.glob("runs/**/inputs.json"):
+        with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):  # a damaged run is trained again
+            reads = [read for rank in read_json(record)["ranks"] for read in rank["reads"].items()]
+            imports = [(name, digest) for name, digest in reads if name.startswith("module:") and digest != "missing"]
+            if imports and read_json(record.with_name("run.json"))["key"] in keys:
+                for name, digest in imports:
+                    digests.setdefault(Path(name.removeprefix("module:")).absolute(), set()).add(digest)
+    return digests
+
+
+def _read_file(file: Path) -> bytes | None:
+    try:
+        return file.read_bytes()
+    except OSError:
+        return None
+
+
+def _write_texts(experiment: Path, texts: Mapping[Path, bytes | None]) -> None:
+    """Adds texts to code/. If it has another version of one, the folder first moves to code_1/, code_2/, ..."""
+    folder = experiment / "code"
+    contents: Texts = {}
+    for path, text in texts.items():
+        note = f"{path} is not stored: {_UNKNOWN_REASON}.\n".encode()
+        contents[folder / path] = text
+        contents[folder / f"{path}{_UNKNOWN_SUFFIX}"] = note if text is None else None
+    if any(_read_file(target) not in (None, content) for target, content in contents.items()):
+        numbers = [path.name.removeprefix("code_") for path in experiment.glob("code_*")]
+        last = max(map(int, filter(str.isdecimal, numbers)), default=0)
+        folder.rename(experiment / f"code_{last + 1}")
+    for target, content in contents.items():
+        if content is not None and not target.is_file():
+            write_bytes(target, content)
+            if target.suffix == _UNKNOWN_SUFFIX:
+                remedy = "to store it, restart Python and repeat the call"
+                warn_caller([f"{target.with_suffix('')} is not stored: {_UNKNOWN_REASON}; {remedy}"])

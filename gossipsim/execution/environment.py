@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 
-from gossipsim.execution.terminal import format_command
+from gossipsim.execution.terminal import format_command, is_interactive
 from gossipsim.spec.imports import is_library
 
 PACKAGES = ("gossipsim", "torch", "numpy", "networkx", "scipy", "numba", "llvmlite")
@@ -51,8 +51,13 @@ def describe_environment(command: Sequence[str] | None = None, import_path: Sequ
     Args:
         import_path: Folders that were searched for the user's own classes.
     """
+    origin: dict[str, Any]
+    if is_interactive():
+        origin = {"command": "", "interactive": True}
+    else:
+        origin = {"command": shlex.join(command) if command else format_command(sys.argv)}
     return {
-        "command": shlex.join(command) if command else format_command(sys.argv),
+        **origin,
         "date": f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC",
         **describe_machine(),
         **({"import_path": [str(folder.resolve()) for folder in import_path]} if import_path else {}),
@@ -63,12 +68,6 @@ def find_script() -> Path | None:
     """The user's script that Python is running; None in a notebook, or in an installed program."""
     file = Path(getattr(sys.modules.get("__main__"), "__file__", None) or "").absolute()
     return file if file.suffix == ".py" and file.is_file() and not is_library(file) else None
-
-
-@cache
-def read_script(script: Path) -> bytes:
-    """The text of a script at its first call. Later edits do not change what is running."""
-    return script.read_bytes()
 
 
 def describe_commit(folder: Path) -> dict[str, Any]:

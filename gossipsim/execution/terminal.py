@@ -89,10 +89,21 @@ def is_main_process() -> bool:
     return not is_under_torchrun() or os.environ["RANK"] == "0"
 
 
+def is_interactive() -> bool:
+    """Whether the calling code is in no file that a command could run: a notebook, a prompt or `python -c`."""
+    main = sys.modules.get("__main__")
+    if hasattr(main, "get_ipython") and not hasattr(main, "__file__"):
+        return True  # kernels have many names, and notebooks replace sys.argv for argparse
+    return not sys.argv or Path(sys.argv[0]).name in _INTERACTIVE_PROGRAMS
+
+
 def format_command(command: Sequence[str]) -> str:
     """The command line in `sys.argv`, in a form that can be typed again."""
     program, *arguments = command
     other = ["python", program] if program.endswith(".py") else [Path(program).name]
+    spec = getattr(sys.modules.get("__main__"), "__spec__", None)
+    if spec is not None and spec.parent and spec.origin == program:  # as a file, it could not import its package
+        other = ["python", "-m", spec.name.removesuffix(".__main__")]
     return shlex.join([*(_name_own_program(program) or other), *arguments])
 
 
@@ -113,9 +124,9 @@ def describe_restart(*, new: bool = False, resumes: bool = True) -> str:
         new: Whether a new experiment was requested, which must not be requested again.
         resumes: Whether a command of gossipsim would continue from saved progress. A script always does.
     """
-    program, *arguments = sys.argv or [""]
-    if Path(program).name in _INTERACTIVE_PROGRAMS:
+    if is_interactive():
         return "to resume, repeat the call without new=True" if new else "to resume, repeat the call"
+    program, *arguments = sys.argv
     if (words := _name_own_program(program)) is None:
         goal = "to resume, remove new=True and run" if new else "to resume, run"
         command = sys.orig_argv  # it has the options of Python, and the name of a module after -m

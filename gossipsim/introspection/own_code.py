@@ -8,7 +8,8 @@ modules, and on all statements of these modules that do more than define a name,
 digest is that of the syntax tree, without comments, docstrings and formatting. It misses indirect dependencies, such as
 files that the code opens, or computed names in `getattr`.
 
-Digests describe the code that runs: a module that is already imported keeps its digest when its file is edited.
+Digests describe the code that runs: a module that is already imported keeps its digest when its file is edited,
+until it is reloaded or patched in place, as by IPython's `%autoreload`.
 
 This hashing is frozen, like that of :mod:`~gossipsim.introspection.identity`: the keys of stored runs contain its
 digests, so no change may alter one.
@@ -22,12 +23,16 @@ import hashlib
 import inspect
 import os
 import sys
+import textwrap
 import time
+import traceback
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from functools import lru_cache
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property, lru_cache, partial
 from importlib.machinery import PathFinder, SourceFileLoader
 from importlib.util import find_spec, resolve_name
+from itertools import chain
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
@@ -37,6 +42,7 @@ from gossipsim.introspection.bytecode import walk_code
 from gossipsim.introspection.references import list_defaults
 from gossipsim.spec.build import iter_specs
 from gossipsim.spec.imports import is_known_current, is_user_file, list_own_folders
+from gossipsim.utils.imported_texts import get_imported_text, read_first_text
 from gossipsim.utils.processes import Process
 
 __all__ = ["OwnCode", "describe_edited_modules", "hash_source", "iter_class_paths", "list_own_folders"]
@@ -60,10 +66,15 @@ def hash_source(file: Path) -> str:
     Raises:
         OSError: If the file cannot be read.
     """
+    return hash_text(file.read_bytes(), file)
+
+
+def hash_text(content: bytes, file: Path) -> str:
+    """The :func:`hash_source` that a file has with this content."""
     try:
-        return _load_source(file.absolute()).hash_code()
+        return _parse_source(content, readable=file.suffix == ".py").hash_code()
     except (SyntaxError, ValueError):
-        return hashlib.sha256(file.read_bytes()).hexdigest()
+        return hashlib.sha256(content).hexdigest()
 
 
 class OwnCode:
@@ -164,10 +175,13 @@ class _ModuleSource:
         side_effects: Indices of the statements that do more than define a name, and are always needed.
         defined: Name -> indices of the statements that define it.
         differences: Index of a statement -> the code that was imported instead of it.
+        is_exact: Whether the text was read at the import. A constant that differs has then been assigned later.
     """
 
     def __init__(self, content: bytes, *, readable: bool) -> None:
-        self._content, self._readable = content, readable
+        self.content = content
+        self.is_exact = False
+        self._readable = readable
         self.statements: list[ast.stmt] = ast.parse(content).body if readable else []
         self.has_content = bool(self.statements) or not readable
         self.side_effects: list[int] = []
@@ -197,7 +211,7 @@ class _ModuleSource:
     def hash_statements(self, indices: Iterable[int]) -> str:
         """The SHA-256 of some statements, or of the file for a compiled module."""
         if not self._readable:
-            return hashlib.sha256(self._content).hexdigest()
+            return hashlib.sha256(self.content).hexdigest()
         indices = sorted(indices)
         digest = _hash_statements(*(self.statements[index] for index in indices))
         loaded = [self.differences[index] for index in indices if index in self.differences]
@@ -290,11 +304,68 @@ def _find_running_source(name: str, file: Path) -> _ModuleSource:
     module = sys.modules.get(name)
     if not isinstance(module, ModuleType) or getattr(module, "__file__", None) is None:
         return _load_source(file)
-    if module not in _imported_sources or _imported_sources[module][0] is not module.__spec__:
-        source = copy.copy(_load_source(file))
-        source.differences = {} if is_known_current(module) else find_differences(module, file, source.statements)
-        _imported_sources[module] = module.__spec__, source
-    return _imported_sources[module][1]
+    return _find_loaded_source(module, file)
+
+
+def _find_loaded_source(module: ModuleType, file: Path) -> _ModuleSource:
+    """The source of the last import, reload or patch of a module."""
+    spec, source = _imported_sources.get(module, (None, None))
+    if source is None or spec is not module.__spec__:
+        try:
+            source = _read_imported_source(module, file)
+        except SyntaxError:  # a reload that fails has replaced the spec, but none of the code
+            if source is None:
+                raise
+    with suppress(OSError, SyntaxError):
+        stored = _load_source(file)
+        if stored.content != source.content and _is_patched(module, source, stored):
+            source = stored
+    _imported_sources[module] = module.__spec__, source
+    return source
+
+
+def _read_imported_source(module: ModuleType, file: Path) -> _ModuleSource:
+    text = get_imported_text(module)
+    source = copy.copy(_load_source(file) if text is None else _parse_source(text.content, readable=True))
+    source.is_exact = text is not None and text.is_exact
+    if not is_known_current(module) and _may_be_edited(module):
+        comparison = _prepare_comparison(source.content, str(module.__file__))
+        source.differences = comparison.compare_block(source.statements, vars(module))
+    return source
+
+
+def read_running_texts(modules: Collection[ModuleType], objects: Sequence[object]) -> dict[ModuleType, bytes | None]:
+    """The text of each imported module as it is in memory; None if no known text matches.
+
+    Args:
+        objects: Objects in use. Like names from `from ... import`, they keep their old code when a module is reloaded.
+    """
+    texts: dict[ModuleType, bytes | None] = dict.fromkeys(modules)
+    for module in modules:
+        with suppress(OSError, SyntaxError):
+            source = _find_loaded_source(module, Path(str(module.__file__)))
+            # The module itself is left out: after a reload, it still has the definitions that were deleted.
+            values = chain(objects, *(list(vars(other).values()) for other in modules if other is not module))
+            if _describes_module(source, module) and not _has_other_code(source, module, values):
+                texts[module] = source.content
+    return texts
+
+
+def read_running_script(script: Path) -> bytes | None:
+    """The text of the script that is running; None if no known text matches."""
+    running = [
+        _describe_code(frame.f_code)
+        for frame, _ in traceback.walk_stack(inspect.currentframe())
+        if frame.f_code.co_name == "<module>" and Path(frame.f_code.co_filename).absolute() == script
+    ]
+    first = read_first_text(str(script))
+    if not running or script.stat().st_ctime < _read_process_start():
+        return first
+    for text in (first, script.read_bytes()):  # IPython's %run executes several versions in one process
+        with suppress(SyntaxError):
+            if _describe_code(_compile_text(text, str(script))) in running:
+                return text
+    return None
 
 
 def describe_edited_modules() -> list[str]:
@@ -303,46 +374,87 @@ def describe_edited_modules() -> list[str]:
     return [
         f"{file} differs from the module that this process has imported, and the imported code is used; "
         f"to use the file, call importlib.reload({module.__name__}) or restart Python"
-        for module, (spec, source) in list(_imported_sources.items())
-        if sys.modules.get(module.__name__) is module and module.__spec__ is spec
-        if is_user_file(file := Path(str(module.__file__)), folders) and _differs_from_file(source, file)
+        for module in list(_imported_sources)
+        if sys.modules.get(module.__name__) is module
+        if is_user_file(file := Path(str(module.__file__)), folders) and _differs_from_file(module, file)
     ]
 
 
-def _differs_from_file(source: _ModuleSource, file: Path) -> bool:
+def _differs_from_file(module: ModuleType, file: Path) -> bool:
     try:
         stored = _load_source(file)
+        source = _find_loaded_source(module, file)
     except (OSError, SyntaxError) as error:
         return isinstance(error, SyntaxError)
-    return source.hash_statements(source.find_statements(None)) != stored.hash_statements(stored.find_statements(None))
+    return hash_text(source.content, file) != stored.hash_code() or not _describes_module(source, module)
 
 
 def _load_source(file: Path) -> _ModuleSource:
-    status = file.stat()
-    return _load_source_cached(file, status.st_ino, status.st_size, status.st_mtime_ns)
+    return _parse_source(b"" if file.is_dir() else file.read_bytes(), readable=file.is_dir() or file.suffix == ".py")
 
 
 @lru_cache(maxsize=256)
-def _load_source_cached(file: Path, *_: int) -> _ModuleSource:
-    return _ModuleSource(b"" if file.is_dir() else file.read_bytes(), readable=file.is_dir() or file.suffix == ".py")
+def _parse_source(content: bytes, *, readable: bool) -> _ModuleSource:
+    return _ModuleSource(content, readable=readable)
 
 
-# Detects that a file was edited after its module had been imported.
-#
-# Python does not keep the source of a module, so the file is compared with what the import has left: the bytecode of
-# functions and methods, and literal defaults and constants. Edits of values that the import computes are not detected.
+# Compares a text with a module in memory: with the bytecode of its functions and methods, and with its literal defaults
+# and constants. Values that the import computes are not compared.
 
 _LITERALS = (bool, int, float, str, bytes, tuple, list, dict, type(None))
 
 
-def find_differences(module: ModuleType, file: Path, statements: list[ast.stmt]) -> dict[int, str]:
-    """Index of each top-level statement that does not match the loaded module -> description of the loaded code."""
-    loader = module.__loader__  # other loaders, such as pytest's, rewrite code
-    if type(loader) is not SourceFileLoader or file.stat().st_ctime < _read_process_start():
-        return {}
-    tree = ast.Module(statements, [])
-    comparison = _Comparison(tree, loader.source_to_code(tree, str(module.__file__)))  # never executed
-    return comparison.compare_block(statements, vars(module))
+def _may_be_edited(module: ModuleType) -> bool:
+    """Whether a module can be compared with a text, and its file has changed since this process started."""
+    if type(module.__loader__) is not SourceFileLoader:  # other loaders, such as pytest's, rewrite code
+        return False
+    file = Path(str(module.__file__))
+    return not file.exists() or file.stat().st_ctime >= _read_process_start()
+
+
+def _describes_module(source: _ModuleSource, module: ModuleType) -> bool:
+    """Whether a module has the code of a source."""
+    if source.differences and not source.is_exact:
+        return False
+    return not _has_other_code(source, module, [vars(module).get(name) for name in source.defined])
+
+
+def _has_other_code(source: _ModuleSource, module: ModuleType, values: Iterable[object]) -> bool:
+    """Whether any function, class or instance has code from another version of a module."""
+    if not _may_be_edited(module):
+        return False
+    comparison = _prepare_comparison(source.content, str(module.__file__))
+    return any(map(comparison.has_other_code, values))
+
+
+def _is_patched(module: ModuleType, old: _ModuleSource, new: _ModuleSource) -> bool:
+    """Whether a module has been changed in place from one source to another."""
+    if not _may_be_edited(module) or not _describes_module(new, module):
+        return False
+    from_old = _prepare_comparison(old.content, str(module.__file__)).list_differences(old.statements, vars(module))
+    from_new = _prepare_comparison(new.content, str(module.__file__)).list_differences(new.statements, vars(module))
+    # A constant that the caller has assigned differs from both. If both match equally well, only IPython knows.
+    return from_new < from_old or (from_new == from_old and _is_autoreloaded(module))
+
+
+def _is_autoreloaded(module: ModuleType) -> bool:
+    """Whether IPython's `%autoreload` has handled the present file of a module."""
+    try:
+        reloader = sys.modules["IPython"].get_ipython().magics_manager.registry["AutoreloadMagics"]._reloader
+        is_current = reloader.modules_mtimes[module.__name__] == os.stat(str(module.__file__)).st_mtime
+        return bool(is_current) and module.__file__ not in reloader.failed
+    except (KeyError, AttributeError):
+        return False
+
+
+@lru_cache(maxsize=256)
+def _prepare_comparison(content: bytes, filename: str) -> _Comparison:
+    return _Comparison(ast.parse(content), _compile_text(content, filename))
+
+
+def _compile_text(text: bytes | str, filename: str) -> CodeType:
+    loader = SourceFileLoader("", filename)
+    return loader.source_to_code(text, filename)  # never executed
 
 
 def _read_process_start() -> float:
@@ -356,20 +468,49 @@ class _Comparison:
     """Compares the definitions in a file with loaded objects. Skips names that the file itself modifies."""
 
     def __init__(self, tree: ast.Module, code: CodeType) -> None:
+        self._tree = tree
         self._filename = code.co_filename
         self._compiled = set(map(_describe_code, walk_code(code)))
         self._modified = {name for node in ast.walk(tree) for name in _list_modified_names(node)}
 
+    @cached_property
+    def _compiled_alone(self) -> set[str]:
+        """The functions as `%autoreload` compiles them: without their module, which changes their bytecode."""
+        descriptions: set[str] = set()
+        for node in ast.walk(self._tree):
+            if isinstance(node, Definition):
+                alone = textwrap.dedent(ast.unparse(node))
+                for text in (alone, f"class __autoreload_class__:\n{textwrap.indent(alone, '    ')}"):
+                    with suppress(SyntaxError):  # an inner function with `nonlocal`
+                        descriptions.update(map(_describe_code, walk_code(_compile_text(text, self._filename))))
+        return descriptions
+
+    def has_other_code(self, value: Any) -> bool:
+        """Whether a function, a partial, a class or an instance has code of this file that the text lacks."""
+        if type(value) is partial:
+            value = value.func
+        cls = value if issubclass(type(value), type) else type(value)
+        members = [value, *(member for base in cls.__mro__ for member in vars(base).values())]
+        # By type, since isinstance() would evaluate lazy objects.
+        routines = [member for member in members if type(member) in (FunctionType, staticmethod, classmethod, property)]
+        return any(any(self._compare_code(function)) for function in map(self._unwrap_function, routines) if function)
+
     def compare_block(self, statements: Sequence[ast.stmt], namespace: Mapping[str, Any]) -> dict[int, str]:
-        """The differences in the body of a module or class, by index of the statement."""
+        """The differences in the body of a module, by index of the statement."""
+        return {index: " ".join(texts) for index, texts in self._compare_body(statements, namespace).items() if texts}
+
+    def list_differences(self, statements: Sequence[ast.stmt], namespace: Mapping[str, Any]) -> set[str]:
+        """The differences in the body of a module, one by one."""
+        return {text for texts in self._compare_body(statements, namespace).values() for text in texts}
+
+    def _compare_body(self, statements: Sequence[ast.stmt], namespace: Mapping[str, Any]) -> dict[int, list[str]]:
         bindings = Counter(name for statement in statements for name in _list_bound_names(statement))
-        differences = {
-            index: " ".join(self._compare_statement(statement, name, namespace))
+        return {
+            index: list(self._compare_statement(statement, name, namespace))
             for index, statement in enumerate(statements)
             for name in _list_bound_names(statement)
             if bindings[name] == 1 and (name.endswith("__") or not name.startswith("__"))
         }
-        return {index: text for index, text in differences.items() if text}
 
     def _compare_statement(self, statement: ast.stmt, name: str, namespace: Mapping[str, Any]) -> Iterator[str]:
         loaded = namespace.get(name)
@@ -382,7 +523,8 @@ class _Comparison:
                 for expression, default in zip(written, list_defaults(function), strict=False):
                     yield from _compare_literal(expression, default)
             case ast.ClassDef(body=body) if isinstance(loaded, type):
-                yield from self.compare_block(body, vars(loaded)).values()
+                for texts in self._compare_body(body, vars(loaded)).values():
+                    yield from texts
                 for method in filter(None, map(self._unwrap_function, vars(loaded).values())):
                     yield from self._compare_code(method)  # the file may no longer have it
             case ast.Assign(targets=[ast.Name()], value=value) | ast.AnnAssign(value=ast.expr() as value):
@@ -390,7 +532,8 @@ class _Comparison:
                     yield from _compare_literal(value, loaded)
 
     def _compare_code(self, function: FunctionType) -> Iterator[str]:
-        if (description := _describe_code(function.__code__)) not in self._compiled:
+        description = _describe_code(function.__code__)
+        if description not in self._compiled and description not in self._compiled_alone:
             yield description
 
     def _unwrap_function(self, value: object) -> FunctionType | None:

@@ -54,6 +54,8 @@ _README = """\
 Diverged runs count as results. Means exclude them, and their number is reported.
 """
 
+_NO_COMMAND = "come from a notebook or other interactive code, which is not stored. Repeat the call there."
+
 _KEY_MEANING = """\
 the hash of everything that determines the results.
 - Runs with the same key produce bitwise identical results on the same CPU type and software versions, in one process,
@@ -80,10 +82,14 @@ class Provenance:
         """Reads env.json; an experiment without one is reproduced from its configuration."""
         path = results.directory / "env.json"
         environment = read_json(path) if path.is_file() else {}
-        command = environment.get("command") or "gossipsim run config.json"
+        command = environment.get("command") or ""
+        if not isinstance(command, str):
+            command = shlex.join(map(str, command))
+        if environment.get("interactive"):
+            command = f"{command}  # Other runs {_NO_COMMAND}" if command else f"# The runs {_NO_COMMAND}"
         versions = (run.version for run in results.runs if run.version)
         return cls(
-            command=command if isinstance(command, str) else shlex.join(map(str, command)),
+            command=command or "gossipsim run config.json",
             key=results.key,
             version=next(versions, str(environment.get("version", "unknown"))),
             date=str(environment.get("date", "")),

@@ -19,7 +19,7 @@ from gossipsim.utils.containers import flatten_nested
 Labels = tuple[str, ...]
 
 _ABSENT = "(absent)"
-_IGNORED_ENV_KEYS = ("command", "import_path")  # keys of env.json that depend on where an experiment was run
+_IGNORED_ENV_KEYS = ("command", "interactive", "import_path")  # they depend on where an experiment was run
 
 
 @dataclass(frozen=True)

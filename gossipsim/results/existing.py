@@ -7,7 +7,7 @@ A directory that holds a run is never given to another one.
 2. :func:`name_cells` labels the cells of several configurations so that all of them differ. A configuration names what
    it sweeps; cells of two configurations may also differ in what neither sweeps, such as ``trainer.params.epochs``.
    Such paths count as swept by the experiment. :func:`join_cells` joins several experiments by the same rules.
-3. :func:`build_listing` and the functions below it write resolved.json, env.json, config_1.json, ... and code/.
+3. :func:`build_listing` and the functions below it write resolved.json, env.json and config_1.json, ...
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from gossipsim.config.names import (
 from gossipsim.config.runs import Plan, RunSpec, Stage, hash_json, select_key_fields, to_canonical_json
 from gossipsim.config.sweep import get_tuned_path, is_spec_path, set_at_path
 from gossipsim.results.cells import RESULT_STATES, Cell, Run, get_revision, get_run_state
-from gossipsim.results.files import LABELS, read_json, run_directory, unique_names, write_bytes, write_json
+from gossipsim.results.files import LABELS, read_json, run_directory, unique_names, write_json
 from gossipsim.utils.containers import get_nested, group_by
 
 _INPUTS = ("files", "code")
@@ -568,24 +568,6 @@ def archive_configuration(experiment: Path, document: Mapping[str, Any]) -> None
         write_json(experiment / f"config_{len(archived) + 1}.json", previous)
 
 
-def archive_code(experiment: Path, modules: Mapping[str, Path], scripts: Mapping[str, bytes]) -> None:
-    """Copies the user's own code to code/. If a file has changed, the earlier copies move to code_1/, code_2/, ...
-
-    Args:
-        modules: dotted name -> file.
-        scripts: file name -> text.
-    """
-    folder = experiment / "code"
-    texts = {folder / name: text for name, text in scripts.items()}
-    texts |= {folder / module_to_path(name, file): file.read_bytes() for name, file in modules.items()}
-    if any(target.is_file() and target.read_bytes() != text for target, text in texts.items()):
-        folder.rename(experiment / f"code_{1 + len(list(experiment.glob('code_*')))}")
-    for target, text in texts.items():
-        if not target.is_file():
-            target.parent.mkdir(parents=True, exist_ok=True)
-            write_bytes(target, text)
-
-
 def module_to_path(module: str, file: Path) -> Path:
     """Path of a module relative to the folder of its top-level package."""
     packages = module.split(".")
@@ -606,7 +588,11 @@ def merge_environment(experiment: Path, now: Mapping[str, Any], *, pending: bool
     except (OSError, ValueError, KeyError, TypeError):
         return dict(now)
     commands += [] if now["command"] in commands else [now["command"]]
-    return {**(now if pending else previous), "command": _COMMAND_SEPARATOR.join(commands)}
+    merged = {**(now if pending else previous), "command": _COMMAND_SEPARATOR.join(filter(None, commands))}
+    merged.pop("interactive", None)
+    if now.get("interactive") or (adds and previous.get("interactive")):
+        merged["interactive"] = True
+    return merged
 
 
 def _build_resolved_json(plan: Plan, key: str, swept: Sequence[str], rows: list[Row]) -> dict[str, Any]:

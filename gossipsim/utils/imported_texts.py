@@ -1,0 +1,81 @@
+"""Keeps the text that a module had when it was imported. Python does not, and the file may be edited at any time."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import cache
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import ModuleType
+from typing import NamedTuple
+
+_ATTRIBUTE = "_gossipsim_text"
+"""The attribute of a module's `__spec__` with its text. Each import and each reload makes a new spec."""
+
+_LIBRARY_FOLDERS = os.path.dirname(os.__file__) + os.sep, os.path.dirname(os.path.dirname(__file__)) + os.sep
+
+
+class ImportedText(NamedTuple):
+    """The text of a module, and whether it was read at its import, rather than at the later import of gossipsim."""
+
+    content: bytes
+    is_exact: bool
+
+
+def keep_imported_texts() -> None:
+    """Keeps the texts of the script, and of all present and future modules that are not libraries."""
+    for name, module, file in iter_loaded_files():
+        if name == "__main__":
+            with suppress(OSError):
+                read_first_text(file)
+        else:
+            _keep_text(module.__spec__, is_exact=False)
+    if PathFinder in sys.meta_path:
+        sys.meta_path.insert(sys.meta_path.index(PathFinder), _TextFinder())
+
+
+def get_imported_text(module: ModuleType) -> ImportedText | None:
+    """The text of a module; None if another finder than Python's own has found it."""
+    return getattr(module.__spec__, _ATTRIBUTE, None)
+
+
+@cache
+def read_first_text(file: str) -> bytes:
+    """The text that a file had at the first call."""
+    with open(file, "rb") as stream:
+        return stream.read()
+
+
+def iter_loaded_files() -> Iterator[tuple[str, ModuleType, str]]:
+    """Name, module and file of each imported module that is not a library."""
+    for name, module in list(sys.modules.items()):
+        if issubclass(type(module), ModuleType):
+            file = object.__getattribute__(module, "__dict__").get("__file__")  # getattr would load a lazy module
+            if isinstance(file, str) and os.path.isabs(file) and not _is_installed(file):
+                yield name, module, file
+
+
+class _TextFinder:
+    """Finds the modules that Python's next finder would find, and reads their texts."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if path is not None and all(_is_installed(f"{folder}{os.sep}") for folder in path):
+            return None
+        if (self, PathFinder) not in zip(sys.meta_path, sys.meta_path[1:], strict=False):
+            return None  # a finder in between must get its turn
+        spec = PathFinder.find_spec(name, path, target)
+        _keep_text(spec, is_exact=True)
+        return spec
+
+
+def _keep_text(spec: ModuleSpec | None, *, is_exact: bool) -> None:
+    if spec is not None and type(spec.loader) is SourceFileLoader and not _is_installed(spec.loader.path):
+        with suppress(OSError):
+            vars(spec)[_ATTRIBUTE] = ImportedText(spec.loader.get_data(spec.loader.path), is_exact)
+
+
+def _is_installed(file: str) -> bool:
+    """Like :func:`gossipsim.spec.imports.is_library`, but fast enough for thousands of modules."""
+    return "site-packages" in file or "dist-packages" in file or file.startswith(_LIBRARY_FOLDERS)

@@ -1,0 +1,215 @@
+"""code/ has the user's modules with the texts that the runs have used."""
+
+import importlib
+import json
+import shutil
+import subprocess
+import sys
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch
+
+import gossipsim as gs
+from gossipsim.config import plan
+from gossipsim.execution.code_folder import store_code
+from gossipsim.introspection.own_code import describe_edited_modules, hash_source
+from gossipsim.report.provenance import Provenance
+from gossipsim.results.existing import merge_environment
+from gossipsim.spec import use_import_path
+from tests.helpers import config
+
+HELPER = """import math
+
+WARMUP = 10
+THIRD = 1 / 3
+
+def damping():
+    return math.sqrt(0.75)
+"""
+METHOD = """import torch
+from anchor.helper import damping
+
+class Damped:
+    claims = {"sends": 1}
+
+    def init(self, nodes, mix): ...
+
+    def round(self, nodes, mix):
+        nodes.apply(nodes.grad())
+        nodes.X[:] = torch.lerp(nodes.X, mix(nodes.X), damping() / 2)
+
+def net():
+    return torch.nn.Linear(4, 2)
+"""
+FILES = {"anchor/__init__.py": "", "anchor/helper.py": HELPER, "anchor/method.py": METHOD}
+DATA = torch.linspace(0, 1, 64).reshape(16, 4), torch.arange(16) % 2
+
+
+def forget_modules():
+    use_import_path([])
+    for name in ("anchor", "anchor.helper", "anchor.method"):
+        sys.modules.pop(name, None)
+
+
+@pytest.fixture(autouse=True)
+def method(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    Path("anchor").mkdir()
+    for name, text in (FILES | {"late.py": "A = 1\n"}).items():
+        Path(name).write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+    yield importlib.import_module("anchor.method")
+    forget_modules()
+
+
+def train(model=None, **options):
+    return gs.train(model or torch.nn.Linear(4, 2), DATA, nodes=2, steps=2, batch_size=4, engine="loop", **options)
+
+
+def read_code(experiment):
+    folder = Path(experiment, "code")
+    return {str(file.relative_to(folder)): file.read_text() for file in folder.rglob("*") if file.is_file()}
+
+
+def store():
+    store_code(plan(config()), Path("exp"))
+    return read_code("exp")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", [lambda cls: cls(), lambda cls: cls, partial, lambda _: "anchor.method.Damped"])
+def test_modules_are_stored_however_a_part_is_passed(method, form):
+    assert read_code(train(strategy=form(method.Damped)).directory) == FILES
+
+
+@pytest.mark.parametrize(("old", "new"), [("0.75", "0.5"), ("10", "5"), ("1 / 3", "1 / 4"), ("def", "d e f")])
+def test_edit_after_the_import_is_not_stored(old, new):
+    Path("anchor/helper.py").write_text(HELPER.replace(old, new))
+    assert store() == FILES
+    assert len(describe_edited_modules()) == 1
+    Path("anchor/helper.py").unlink()
+    assert store() == FILES
+
+
+def test_assigned_constant_is_not_an_edit():
+    sys.modules["anchor.helper"].WARMUP = 5
+    assert store() == FILES
+    assert describe_edited_modules() == []
+
+
+def test_reloaded_text_is_stored_once_the_old_code_is_unused(method):
+    store()
+    edited = HELPER.replace("0.75", "0.5")
+    Path("anchor/helper.py").write_text(edited)
+    importlib.reload(sys.modules["anchor.helper"])
+    with pytest.warns(gs.ExperimentWarning, match="helper.py is not stored"):
+        assert store().keys() ^ FILES.keys() == {"anchor/helper.py", "anchor/helper.py.unknown"}
+    importlib.reload(method)
+    assert store() == FILES | {"anchor/helper.py": edited}
+    assert Path("exp/code_1/anchor/helper.py").read_text() == HELPER
+
+
+def test_module_that_a_fork_has_imported_is_stored_by_its_digest():
+    run = Path("exp/runs/seed_0")
+    run.mkdir(parents=True)
+    (run / "run.json").write_text(json.dumps({"key": plan(config()).runs[0].key}))
+    reads = {"module:late.py": hash_source(Path("late.py"))[:16]}
+    (run / "inputs.json").write_text(json.dumps({"ranks": [{"reads": {}}, {"reads": reads}]}))
+    assert store()["late.py"] == "A = 1\n"
+    Path("late.py").write_text("A = 2\n")
+    assert store()["late.py"] == "A = 1\n"
+    shutil.rmtree("exp/code")
+    assert store().keys() - FILES.keys() == {"late.py.unknown"}
+
+
+AUTORELOAD = """
+import os, sys, time
+from pathlib import Path
+from IPython.core.interactiveshell import InteractiveShell
+from gossipsim.introspection.own_code import OwnCode, describe_edited_modules, read_running_texts
+
+shell = InteractiveShell.instance()
+shell.run_cell("%load_ext autoreload\\n%autoreload 2")
+shell.run_cell("import anchor.method")
+modules = {name: sys.modules[f"anchor.{name}"] for name in ("helper", "method")}
+edits = [
+    ("helper", "0.75", "0.5"), ("method", "/ 2", "/ 4"), ("helper", "10", "5"), ("helper", "1 / 3", "1 / 4"),
+    ("helper", "def ", "def added():\\n    return 7\\ndef "), ("helper", "return 7", "return 8"),
+    ("helper", "WARMUP", "print()\\nWARMUP"),
+]
+for seconds, (name, old, new) in enumerate(edits, start=1):
+    file = Path(modules[name].__file__)
+    before, digests = file.read_text(), OwnCode([f"anchor.{name}"], ["."]).digests
+    file.write_text(before.replace(old, new))
+    os.utime(file, (time.time() + seconds,) * 2)
+    assert read_running_texts(modules.values(), [])[modules[name]] == before.encode(), new
+    assert describe_edited_modules(), new
+    shell.run_cell("pass")
+    assert read_running_texts(modules.values(), [])[modules[name]] == file.read_bytes(), new
+    assert not describe_edited_modules(), new
+    assert OwnCode([f"anchor.{name}"], ["."]).digests != digests, new
+"""
+
+
+def run_python(*arguments):
+    done = subprocess.run([sys.executable, "-B", *arguments], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+@pytest.mark.slow
+def test_text_key_and_warning_follow_autoreload(monkeypatch, tmp_path):
+    monkeypatch.setenv("IPYTHONDIR", str(tmp_path / "ipython"))
+    run_python("-c", AUTORELOAD)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first_line", ["import gossipsim", ""])
+def test_script_that_is_edited_before_its_call_is_not_replaced(first_line):
+    text = f"""{first_line}
+import pathlib, sys
+pathlib.Path(__file__).write_text("edited = 1")
+from gossipsim.execution.terminal import format_command
+from gossipsim.introspection.own_code import read_running_script
+print(format_command(sys.argv), read_running_script(pathlib.Path(__file__)))
+"""
+    Path("anchor/study.py").write_text(text)
+    assert run_python("-m", "anchor.study") == f"python -m anchor.study {text.encode() if first_line else None}\n"
+
+
+def test_co_author_gets_a_line_that_loads_the_model(method):
+    results = train(method.net)
+    expected = results.model().weight
+    shutil.rmtree("anchor")
+    forget_modules()
+    with pytest.raises(ValueError, match="code/ has") as raised:
+        gs.load(results.directory).model()
+    assert "anchor" not in sys.modules
+    exec(str(raised.value).rpartition("after: ")[2])
+    assert torch.equal(gs.load(results.directory).model().weight, expected)
+
+
+@pytest.mark.parametrize("argv", [["/lib/ipykernel_launcher.py", "-f", "kernel.json"], ["-c"], [""]])
+def test_interactive_call_has_no_command(monkeypatch, argv):
+    monkeypatch.setattr(sys, "argv", argv)
+    results = train()
+    assert Provenance.of(results).command.startswith("# The runs come from a notebook")
+    merged = merge_environment(results.directory, {"command": "python a.py"}, pending=True, adds=True)
+    assert merged == {"command": "python a.py", "interactive": True}
+
+
+def test_part_from_outside_the_working_directory_is_stored(method, monkeypatch):
+    Path("notebooks").mkdir()
+    monkeypatch.chdir("notebooks")
+    assert read_code(train(strategy=method.Damped()).directory) == FILES
+
+
+def test_model_that_was_an_object_gets_no_import_path(monkeypatch):
+    directory = train().directory
+    monkeypatch.setattr("gossipsim.given._paths", {})
+    monkeypatch.setattr("gossipsim.given._models", {})
+    with pytest.raises(ValueError, match=r"build the model yourself.*code/ the experiment's code$"):
+        gs.load(directory).model()
