@@ -1,7 +1,8 @@
 """Lets a longer run continue from the last checkpoint of a shorter one that is otherwise the same.
 
-:class:`ShorterRuns` finds the candidates among the results of an experiment. :func:`continue_from` copies a checkpoint
-and the records up to it into the directory of the longer run, which then resumes as if it had been interrupted there.
+:class:`ShorterRuns` finds the candidates among the results of an experiment, and :func:`find_shorter_elsewhere` among
+the other experiments of its name. :func:`continue_from` copies a checkpoint and the records up to it into the directory
+of the longer run, which then resumes as if it had been interrupted there.
 The shorter run is not changed.
 """
 
@@ -10,22 +11,24 @@ from __future__ import annotations
 import hashlib
 import json
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from gossipsim.builder.fingerprints import Fingerprint
 from gossipsim.builder.probe import depends_on_length, probe
-from gossipsim.compat.revisions import LENGTH_PARAMS, Changes, explain_mismatch
-from gossipsim.config import RunSpec
+from gossipsim.compat.revisions import LENGTH_PARAMS, Changes, examine_stored_runs, explain_mismatch
+from gossipsim.config import Plan, RunSpec
 from gossipsim.config.runs import hash_json
-from gossipsim.results import RESULT_STATES, read_json, replace_atomically
-from gossipsim.results.existing import StoredRun
+from gossipsim.execution.copies import INPUTS
+from gossipsim.execution.reuse import define_metrics
+from gossipsim.results import RESULT_STATES, read_json, replace_atomically, run_to_experiment
+from gossipsim.results.existing import StoredRun, read_run_directories, read_stored_run
 from gossipsim.trainers.checkpoints import Checkpoint, CheckpointFolder, DamagedCheckpoint
 from gossipsim.trainers.record_schedule import Snapshots, choose_round_interval
 from gossipsim.trainers.supervised import SupervisedTrainer
-from gossipsim.utils.trees import PackedTrees
+from gossipsim.utils.trees import PackedTrees, Tree
 
 
 class ShorterRuns:
@@ -101,6 +104,62 @@ class ShorterRuns:
         return [stored for stored in candidates if length is None or (_get_length(stored.deciding)[1] or 0) < length]
 
 
+def find_shorter_elsewhere(
+    plan: Plan, runs: Sequence[RunSpec], experiments: Sequence[Path], fresh: Collection[Path] = ()
+) -> dict[RunSpec, tuple[Path, ...]]:
+    """For some runs of a plan, the directories of shorter runs with a checkpoint: longest first, then newest first.
+
+    Args:
+        experiments: The experiments to search, newest first.
+        fresh: Those that were started with `new`. Their runs replace the older ones of any length.
+    """
+    stored = examine_stored_runs(plan, list(_read_other_lengths(runs, experiments, fresh)))
+    # A result with the key of a pending run has been passed over, so it does not mean that the run has started.
+    keys = {run.key for run in runs}
+    shorter_runs = ShorterRuns([other for other in stored if other.key not in keys])
+    by_run = {}
+    for run in runs:
+        fingerprint = plan.fingerprints.get(run.key)
+        if fingerprint and (fingerprint.get("shared") or fingerprint.get("unsaved")):
+            continue  # training changes state that checkpoints omit
+        directories = shorter_runs.of(run, fingerprint, plan.changes.get(run.key))
+        if usable := tuple(directory for directory in directories if _has_same_metrics(run, directory)):
+            by_run[run] = usable
+    return by_run
+
+
+def _read_other_lengths(
+    runs: Sequence[RunSpec], experiments: Sequence[Path], fresh: Collection[Path]
+) -> Iterator[StoredRun]:
+    """The results that differ from one of the runs in length at most, and have not been replaced."""
+    wanted = {trajectory(run.deciding, schedule=True) for run in runs}
+    unrelated_keys = set()  # most runs are in many experiments, and need to be read only once
+    for experiment in experiments:
+        if not wanted:
+            return
+        present = set()
+        for key, directory in read_run_directories(experiment).items():
+            stored = None if key in unrelated_keys else read_stored_run(directory)
+            if stored is None or stored.status not in RESULT_STATES:
+                continue
+            digest = trajectory(stored.deciding, schedule=True)
+            if digest in wanted:
+                present.add(digest)
+                yield stored
+            else:
+                unrelated_keys.add(stored.key)
+        if experiment in fresh:
+            wanted -= present
+
+
+def _has_same_metrics(run: RunSpec, directory: Path) -> bool:
+    """Whether a stored run has recorded the `metrics` that this one would. They are not part of the key."""
+    try:
+        return bool(read_json(directory / "run.json").get("metrics", {}) == define_metrics(run))
+    except (OSError, ValueError):
+        return False
+
+
 def trajectory(key_fields: Mapping[str, Any], *, schedule: bool) -> str:
     """A digest that is equal for runs that differ in length only, and so pass through the same states.
 
@@ -127,7 +186,7 @@ def continue_from(shorter: Sequence[Path], run: RunSpec, directory: Path) -> Non
     """Gives a run the newest usable checkpoint of shorter runs. Does nothing if there is none.
 
     Args:
-        shorter: Directories from :meth:`ShorterRuns.of`.
+        shorter: Directories from :meth:`ShorterRuns.of` or :func:`find_shorter_elsewhere`.
         run: The longer run.
         directory: Directory of the longer run, which has been marked as running.
 
@@ -142,23 +201,43 @@ def continue_from(shorter: Sequence[Path], run: RunSpec, directory: Path) -> Non
     total = trainer.total(facts.epoch_length)
     snapshots = trainer.snapshots(objects.algorithm.nodes, facts.epoch_length)
     for source in shorter:
-        folder = CheckpointFolder.of_result(source, read_json(source / "run.json")["key"])
+        stored = read_stored_run(source)
+        if stored is None:  # its experiment has been deleted since it was chosen
+            continue
+        is_elsewhere = run_to_experiment(source) != run_to_experiment(directory)
+        folder = CheckpointFolder.of_result(source, stored.key)
         for name in folder.names():
             try:
                 checkpoint = folder.read(name)
                 (shared,) = checkpoint.shared.trees()
                 if checkpoint.step >= total or not snapshots.is_subset_of(Snapshots(*shared["frames"])):
                     continue
+                if not _can_continue(shared, is_elsewhere=is_elsewhere):
+                    continue
                 records = _read_records(source, shared["recorder"], snapshots)
+                files = {f"{kind}.jsonl": content for kind, content in records.items()}
+                if (source / INPUTS).exists():
+                    files[INPUTS] = (source / INPUTS).read_bytes()
             except (DamagedCheckpoint, OSError, ValueError, KeyError):
                 continue
-            for file, content in records.items():
-                with replace_atomically(directory / f"{file}.jsonl") as out:
+            for file, content in files.items():
+                with replace_atomically(directory / file) as out:
                     out.write(content)
             shared |= {"frames": (snapshots.every, snapshots.evaluations), "recorder": _compute_seals(records)}
             state = Checkpoint(checkpoint.step, checkpoint.round, PackedTrees.of([shared]), checkpoint.nodes)
             CheckpointFolder(directory, run.key).write(state)
             return
+
+
+def _can_continue(shared: Tree, *, is_elsewhere: bool) -> bool:
+    """Whether a checkpoint has the whole state of its strategy, and no callback has asked for the length of its run."""
+    strategy = shared.get("strategy")
+    if isinstance(strategy, dict) and strategy.keys() == {"attributes", "lost"} and strategy["lost"]:
+        return False
+    if "callbacks" not in shared:
+        return True
+    # Checkpoints of earlier releases lack the entry. They count only in the experiment that the user has named.
+    return not shared["callbacks"].get("depends_on_total", is_elsewhere)
 
 
 def _read_records(source: Path, seals: Mapping[str, Mapping[str, Any]], snapshots: Snapshots) -> dict[str, bytes]:

@@ -1,20 +1,31 @@
 """Copies a result into another experiment.
 
-Files are copied and not linked, so nothing that happens to one experiment can change another.
+Finished files are hard links, so they take no further space and outlive the folder that they came from. A run that is
+repeated removes or replaces its files, and never writes into them. They are write-protected against other programs.
 """
 
 from __future__ import annotations
 
 import os
 import shutil
+import stat
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from gossipsim.builder.fingerprints import Fingerprint
-from gossipsim.results import read_json, write_json, write_manifest
+from gossipsim.results import MANIFEST, read_json, write_json, write_manifest
 from gossipsim.results.existing import StoredRun
+from gossipsim.results.files import RESULT_FILES
 from gossipsim.trainers.checkpoints import CHECKPOINT_FOLDER, CheckpointFolder
+
+INPUTS = "inputs.json"
+
+SHARED_FILES = (*RESULT_FILES, MANIFEST, INPUTS)
+"""The files of a run that experiments share. Any other may be a log that the user's code appends to."""
+
+WRITE_PERMISSIONS = stat.S_IWUSR | stat.S_IWGRP | stat.S_IWOTH
 
 
 def read_origin(experiment: Path) -> dict[str, Any]:
@@ -38,22 +49,41 @@ def copy_result(
     record = {"origin": origin} | read_json(stored.directory / "run.json") | fields
     if directory.exists():  # an attempt has failed or was interrupted
         shutil.rmtree(directory)
-    _copy_folder(stored.directory, directory)
+    _copy_folder(stored.directory, directory, SHARED_FILES)
     if record["key"] == stored.key:
         with suppress(OSError):  # without its last state, a longer run starts from step 0
-            _copy_folder(*(CheckpointFolder.of_result(path, stored.key).path for path in (stored.directory, directory)))
+            states = CheckpointFolder.of_result(stored.directory, stored.key).path
+            _copy_folder(states, CheckpointFolder.of_result(directory, stored.key).path, os.listdir(states))
     else:
         write_manifest(directory, record["key"], stored.status, durable=False)
         record["fingerprint"] = {**(fingerprint or {}), "corrections": stored.corrections}
     write_json(directory / "run.json", record, durable=False)
 
 
-def _copy_folder(source: Path, target: Path) -> None:
-    """Copies contents without permissions, since the source may be write-protected."""
+def _copy_folder(source: Path, target: Path, shared: Collection[str] = ()) -> None:
+    """Links the files named in `shared`. Copies others without permissions, since the source may be write-protected."""
     entries = [entry for entry in os.scandir(source) if entry.name not in ("run.json", CHECKPOINT_FOLDER)]
     target.mkdir(parents=True, exist_ok=True)
     for entry in entries:
+        original = source / entry.name
+        copy = target / entry.name
         if entry.is_dir():
-            _copy_folder(source / entry.name, target / entry.name)
-        else:
-            shutil.copyfile(entry.path, os.path.join(target, entry.name))
+            _copy_folder(original, copy)
+            continue
+        copy.unlink(missing_ok=True)  # a state that an earlier attempt has left may be shared
+        if entry.name not in shared or not _try_to_link(original, copy):
+            shutil.copyfile(original, copy)
+
+
+def _try_to_link(original: Path, link: Path) -> bool:
+    """Gives a file a second name and write-protects it. Returns whether that was possible."""
+    # Windows cannot delete write-protected files, and a symbolic link may point into a folder that gets deleted.
+    if os.name == "nt" or original.is_symlink():
+        return False
+    try:
+        os.link(original, link)
+        link.chmod(link.stat().st_mode & ~WRITE_PERMISSIONS)
+    except OSError:  # a file system without links, another file system, or another user's file
+        link.unlink(missing_ok=True)
+        return False
+    return True

@@ -29,6 +29,7 @@ class Training:
 
     Attributes:
         nodes: The nodes of this process.
+        depends_on_total: Whether a user's callback has read :attr:`total`. No longer run continues from this one then.
     """
 
     def __init__(self, nodes: Nodes, evaluator: Evaluator, total: int, stop_delay: int) -> None:
@@ -37,10 +38,13 @@ class Training:
         self.evaluator = evaluator
         self.total = total
         self._stop_delay = stop_delay
+        self.depends_on_total = False
+        self._is_in_users_hook = False
 
     @property
     def total(self) -> int:
         """Steps of the run."""
+        self.depends_on_total |= self._is_in_users_hook
         return int(self.nodes.step_clock.total)
 
     @total.setter
@@ -63,7 +67,7 @@ class Training:
 
     def stop(self) -> None:
         """Completes the run at this step; with `merge` or `eval_samples` at the next one."""
-        self.total = min(self.total, self.step + self._stop_delay)
+        self.total = int(min(self.nodes.step_clock.total, self.step + self._stop_delay))
 
 
 class Callback:
@@ -139,7 +143,9 @@ class UserCallback(Callback):
             return None
         precedes_workers = changing_datasets() if run.step == 0 else nullcontext()
         with precedes_workers, seeded(run.nodes.recipe.seed, None, f"{hook} at step {run.step}"):
+            run._is_in_users_hook = True
             result = self._hooks[hook](run, *arguments)
+            run._is_in_users_hook = False
         (run.total,) = run.nodes.world.agree(run.total)
         return result
 

@@ -727,7 +727,7 @@ class _Run:
         if self.trainer.callbacks:
             stop = self.total if self.total < self.trainer.total(self.epoch_length) else None  # a callback has asked
             states = [callback.state_dict() for callback in self.trainer.callbacks]
-            state["callbacks"] = {"states": states, "stop": stop}
+            state["callbacks"] = {"states": states, "stop": stop, "depends_on_total": self._training.depends_on_total}
         train_seconds = self.train_seconds + read_synced_clock(self.nodes.world.device) - self.evaluated_at
         return state | {"train_seconds": train_seconds, "eval_seconds": self.eval_seconds}
 
@@ -743,6 +743,7 @@ class _Run:
             self._watch.load_state_dict(shared["watch"])
         if self.trainer.callbacks:
             self._training.total = shared["callbacks"]["stop"] or self.total
+            self._training.depends_on_total = shared["callbacks"].get("depends_on_total", True)
             for callback, state in zip(self.trainer.callbacks, shared["callbacks"]["states"], strict=True):
                 callback.load_state_dict(state)
         if "frames" in shared:

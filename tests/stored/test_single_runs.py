@@ -1,6 +1,7 @@
 """A call takes single runs from the other experiments of its name. Measured seconds show which runs were trained."""
 
 import json
+import os
 import shutil
 import warnings
 from functools import partial
@@ -70,13 +71,41 @@ def test_folder_is_complete_by_itself(capsys):
     first, second = gs.run(study([0])), gs.run(study([0, 1]))
     files = read_files(second.directory)
     command(study([0, 5]), exp_id=1, skip_existing=False)
-    for path in read_files(first.directory):
-        (first.directory / path).write_bytes(b"overwritten in place")
-    assert read_files(second.directory) == files
     shutil.rmtree(first.directory)
+    assert read_files(second.directory) == files
     assert gs.load(second.directory).table() == second.table()
     command(study([0]), overrides={"trainer.params.steps": 9}, exp_id=2)
     assert "resuming from step" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_reused_run_shares_its_finished_files(has_links, monkeypatch):
+    def refuse(*_):
+        raise OSError("not supported")
+
+    if not has_links:
+        monkeypatch.setattr(os, "link", refuse)
+    first = gs.run(study([0]))
+    (first.runs[0].directory / "notes.txt").write_text("mine")
+    second = gs.run(study([0, 1]))
+    files = [*first.runs[0].directory.iterdir(), *first.directory.glob("last_states/*/*")]
+    assert {".pt", ".npz", ".jsonl"} <= {path.suffix for path in files}
+    for path in files:
+        copy = second.directory / path.relative_to(first.directory)
+        is_shared = has_links and path.name not in ("run.json", "notes.txt")
+        assert copy.samefile(path) == is_shared
+        assert bool(copy.stat().st_mode & 0o222) != is_shared
+        assert path.name == "run.json" or copy.read_bytes() == path.read_bytes()
+
+
+@pytest.mark.slow
+def test_forced_edit_of_a_shared_file_is_never_returned():
+    first = gs.run(study([0]))
+    history = list(gs.run(study([0, 1])).runs[0].history)
+    path = first.runs[0].directory / "history.jsonl"
+    path.chmod(0o644)
+    path.write_text("")
+    assert gs.run(study([0, 1])).runs[0].history == history
 
 
 @pytest.mark.slow
