@@ -1,6 +1,7 @@
-"""Finds out whether a user's strategy draws from the global random generators of torch, numpy or random.
+"""Seeds the global random generators of torch, numpy and random for a user's strategy, and notices its draws.
 
-Such numbers ignore the seed, repeat in every process, and are in no checkpoint.
+All processes get the same numbers in a round. That is right for a decision of all nodes, but numbers for the hosted
+rows depend on the layout. The two cannot be told apart, so any draw causes a warning.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import torch
 from numpy.random.mtrand import get_bit_generator
 
 from gossipsim.nodes import Nodes
-from gossipsim.utils.streams import list_global_generators
+from gossipsim.utils.streams import NonTorchRngs, global_stream, list_global_generators, stream_key
 
 FIRST_ROUNDS = 16
 """Rounds that are watched at the start of a run, and after it resumes. Each costs about 0.5 ms."""
@@ -44,7 +45,17 @@ class GlobalDraws:
         self.is_enabled = not is_built_in(strategy)
         self.has_drawn = False
         self._rounds = 0
+        self._non_torch_rngs = NonTorchRngs()
+        self._stream = torch.Generator()
         self._states: object = None  # None while other code than the strategy's runs
+
+    @contextmanager
+    def seed(self, nodes: Nodes, round_: int) -> Iterator[None]:
+        """A context in which the global generators on the CPU depend only on the run's seed and the round."""
+        seed = (stream_key(nodes.recipe.seed, None, "strategy")[0] + round_) % 2**64
+        with self._non_torch_rngs, global_stream(self._stream.manual_seed(seed)):
+            self._non_torch_rngs.seed(seed)
+            yield
 
     def is_due(self) -> bool:
         """Counts a round, and returns whether to watch it."""
@@ -97,5 +108,5 @@ def describe_global_draws(name: str) -> str:
     """The warning about a strategy that draws from a global generator."""
     return (
         f"{name} draws from a global random generator (torch, numpy.random or random) in its round. These numbers "
-        "ignore the seed and depend on the number of processes; use nodes.rand or nodes.randn"
+        "repeat in every process, so the result can depend on the number of processes; use nodes.rand or nodes.randn"
     )

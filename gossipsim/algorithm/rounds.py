@@ -7,6 +7,7 @@ This is the loop's inner part, and the same for every caller: the trainer, `Dece
 from __future__ import annotations
 
 import hashlib
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -69,8 +70,14 @@ class RoundRunner:
         nodes.step_clock.strategy_name = self.name
         self.used_earlier: list[str] | None = []  # the operations before the run was resumed; None if they are unknown
         mix.share_buffers = partial(share_with_model, nodes)
-        self._personalized.init(nodes, mix)
+        # A user's own loop runs within the rounds, and the global generators stay its own.
+        self._seeds_draws = self.draws.is_enabled and nodes.engine.get_users_model() is None
+        with self._seed_draws(-1):
+            self._personalized.init(nodes, mix)
         self.state = StrategyState(self.strategy)
+
+    def _seed_draws(self, round_: int) -> AbstractContextManager[None]:
+        return self.draws.seed(self.nodes, round_) if self._seeds_draws else nullcontext()
 
     def run_round(self) -> None:
         """Runs one round of the strategy on the nodes that are online; without any, the round passes idle.
@@ -106,10 +113,8 @@ class RoundRunner:
         # A strategy that never calls `apply` shows its steps only by writing to the rows.
         mark = None if clock.knows_stepping else RowsMark(nodes)
 
-        if self.draws.is_due():
-            with self.draws.watch(nodes):
-                self._personalized.round(nodes, self.mix)
-        else:
+        watching = self.draws.watch(nodes) if self.draws.is_due() else nullcontext()
+        with self._seed_draws(self.mix.round), watching:
             self._personalized.round(nodes, self.mix)
 
         def only_initializes() -> bool:

@@ -13,7 +13,7 @@ import math
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -29,10 +29,10 @@ from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Split
 from gossipsim.engines.accumulation import is_mean_over_samples
 from gossipsim.engines.layout import RowLayout
-from gossipsim.engines.node import Node, NodeConfig, Streams
+from gossipsim.engines.node import LATE_DRAWS, Node, NodeConfig, Streams
 from gossipsim.engines.queries import Query
 from gossipsim.engines.reading import BatchReader
-from gossipsim.utils.streams import redirect_all_rngs
+from gossipsim.utils.streams import NonTorchRngs, draw_seed, redirect_all_rngs
 from gossipsim.utils.trees import Tree
 
 if TYPE_CHECKING:
@@ -240,6 +240,20 @@ class EngineContext:
     streams: Streams
     finiteness: Finiteness
     closure_calls: Counter[int] = field(default_factory=Counter)
+
+    @cached_property
+    def non_torch_rngs(self) -> NonTorchRngs:
+        """The generators of numpy.random and random for the user's model and loss."""
+        return NonTorchRngs()
+
+    def borrow_rngs(self) -> AbstractContextManager[object]:
+        """The context for :meth:`seed_late_draws`. A seed lasts until the outermost one ends, or until the next."""
+        return self.non_torch_rngs if self.recipe.user_code else nullcontext()
+
+    def seed_late_draws(self, k: int) -> None:
+        """Seeds numpy.random and random for the k-th node, since the user's code may begin to draw at any step."""
+        if self.recipe.user_code:
+            self.non_torch_rngs.seed(draw_seed(self.streams.of(LATE_DRAWS, k)))
 
     @cached_property
     def loss_fn(self) -> Callable[[Any, torch.Tensor], torch.Tensor]:

@@ -102,7 +102,7 @@ class FunctionEngine(StackedEngine):
         start = X.clone()
         state = {p: clone_tensors(entries) for p, entries in block.optimizer.state.items()}
         try:
-            with _ForbidDraws():
+            with self._forbid_random_draws():
                 block.parameters[0].grad = self._gradients
                 step_without_hooks(block.optimizer)
         except Exception as error:
@@ -171,7 +171,7 @@ class FunctionEngine(StackedEngine):
         batches: Sequence[Tensor | None] = positions or [None] * len(points)
         call = self._call_numpy if self._takes_numpy else self._call_torch
         try:
-            with _ForbidDraws(), torch.set_grad_enabled(G is not None):
+            with self._forbid_random_draws(), torch.set_grad_enabled(G is not None):
                 losses = call(points.detach(), batches, G)
         except Unstackable:
             raise
@@ -204,18 +204,6 @@ class FunctionEngine(StackedEngine):
         return values
 
 
-class _ForbidDraws:
-    """Undoes any draw from torch's global generator, and raises `Unstackable` for it."""
-
-    def __enter__(self) -> None:
-        self._state = torch.default_generator.get_state()
-
-    def __exit__(self, *_: object) -> None:
-        if torch.default_generator.get_state().numpy().tobytes() != self._state.numpy().tobytes():
-            torch.default_generator.set_state(self._state)
-            raise Unstackable("a function draws random numbers")
-
-
 def _copy_to_array(X: Tensor) -> Array:
     """A copy of X (n, d) with aligned rows, since the bits of a product can depend on its address."""
     n, d = X.shape
@@ -236,6 +224,7 @@ def find_function_refusal(recipe: NodeConfig, code: CodeReport) -> Refusal | Non
         return refusal
     optimizer, _ = recipe.optimizer(recipe.initial_model(0))
     sets = {type(feasible_set) for _, feasible_set in getattr(optimizer, "constraints", list)()}
+    # A shortcut for functions that are likely to draw. The engine observes the draws of all others.
     draws = "random" in code.custom_names or any(isinstance(value, GENERATORS) for value in code.objects.values())
     reasons = {
         f"a function {code.state}": code.state is not None,

@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -39,7 +39,7 @@ from gossipsim.engines.base import (
 )
 from gossipsim.engines.layout import aligned, allocate_zero_rows, find_unequal, restore_buffers
 from gossipsim.engines.node import (
-    BUILT_IN_PACKAGES,
+    LATE_DRAWS,
     AttachNodeId,
     Node,
     has_train_eval_modes,
@@ -48,9 +48,9 @@ from gossipsim.engines.node import (
     restore_attributes,
 )
 from gossipsim.engines.queries import Query, copy_buffers, differentiate_losses, use_evaluation_mode
-from gossipsim.introspection.python_code import CodeReport
 from gossipsim.objects.optimizers import list_parameters
-from gossipsim.utils.streams import global_stream, redirect_all_rngs
+from gossipsim.utils.streams import NonTorchRngs, draw_seed, global_stream, redirect_all_rngs
+from gossipsim.utils.torch_private import get_step_hooks, may_have_global_hooks
 from gossipsim.utils.trees import Tree
 
 
@@ -72,13 +72,7 @@ class LoopEngine(Engine):
         self.optimizers = [node.optimizer for node in self._nodes]
         schedulers = {id(node.scheduler): node.scheduler for node in self._nodes if node.scheduler is not None}
         self.schedulers = list(schedulers.values())  # the nodes of a subclass can share one
-
-        # The trial before the run misses draws from numpy.random or random that begin in a later step. Seeding these
-        # is slow, so it is added only for code that mentions `random`.
-        self._may_draw_later = False
-        if self._nodes and context.recipe.user_code and not context.recipe.uses_non_torch_rng:
-            code = CodeReport([self._nodes[0].model, context.loss_fn])
-            self._may_draw_later = "random" in code.custom_names
+        self._step_rngs = NonTorchRngs()  # apart from the model's, which a closure seeds within the step
 
         # The user's loss may refer to the original model. For each node, it must refer to that node's copy.
         self._tasks: dict[int, Any] = {}  # by the id of the model
@@ -168,16 +162,17 @@ class LoopEngine(Engine):
     ) -> None:
         if points is not None:
             points = aligned(points)  # so that a point gives the same bits there as in X
-        for k in rows:
-            node = self._nodes[k]
-            with AttachNodeId(node.id):
-                # The parameters become views into the other point for a moment, and X stays as it is.
-                if points is not None:
-                    self._bind_to_row(node, points[k])
-                self._write_gradient(k, G[k])
-                if points is not None:
-                    self._bind_to_row(node, self._context.X[k])
-            self._count_gradient(k)
+        with self._context.borrow_rngs():  # the backward pass continues the draws of the forward pass
+            for k in rows:
+                node = self._nodes[k]
+                with AttachNodeId(node.id):
+                    # The parameters become views into the other point for a moment, and X stays as it is.
+                    if points is not None:
+                        self._bind_to_row(node, points[k])
+                    self._write_gradient(k, G[k])
+                    if points is not None:
+                        self._bind_to_row(node, self._context.X[k])
+                self._count_gradient(k)
         if keep_losses:
             self._read_losses()
 
@@ -274,12 +269,10 @@ class LoopEngine(Engine):
         """Calls a function with the node's random stream, in the requested precision."""
         context = self._context
         stream = context.streams.of("model", k)
-        late_draws: AbstractContextManager[None] = nullcontext()
-        if self._may_draw_later:
-            late_draws = redirect_all_rngs(context.streams.of("late draws", k))
-        # The inner context wins, so torch always draws from the model's stream.
-        with late_draws, context.recipe.drawing(stream), context.recipe.casting(context.X.device):
-            return function(*arguments)
+        with context.borrow_rngs():
+            context.seed_late_draws(k)
+            with context.recipe.drawing(stream), context.recipe.casting(context.X.device):
+                return function(*arguments)
 
     def _count_gradient(self, k: int) -> None:
         self.gradient_evals += 1
@@ -312,29 +305,30 @@ class LoopEngine(Engine):
             self.compute_gradients(rows, None, G, keep_losses)
             self.step(rows, G)
             return
-        for k in rows:
-            node = self._nodes[k]
-            with AttachNodeId(node.id):
-                if node.gradients is not None:  # autograd would add to them
+        with self._context.borrow_rngs():
+            for k in rows:
+                node = self._nodes[k]
+                with AttachNodeId(node.id):
+                    if node.gradients is not None:  # autograd would add to them
+                        for p in node.parameters:
+                            p.grad = None
+                    self._backpropagate(k)
+
+                    node.unused = []
+                    for index, p in enumerate(node.parameters):
+                        if p.grad is None:
+                            node.unused.append(index)
+                        elif not p.grad.is_contiguous() and not p.grad.is_sparse:
+                            p.grad = p.grad.contiguous()  # the bits of matrix products depend on strides
+                    if node.unused and self._context.recipe.every_state:
+                        # Mixing the states of optimizers requires that all nodes have one for every parameter.
+                        for index in node.unused:
+                            node.parameters[index].grad = torch.zeros_like(node.parameters[index])
+
+                    self._step_if_finite(k)
                     for p in node.parameters:
-                        p.grad = None
-                self._backpropagate(k)
-
-                node.unused = []
-                for index, p in enumerate(node.parameters):
-                    if p.grad is None:
-                        node.unused.append(index)
-                    elif not p.grad.is_contiguous() and not p.grad.is_sparse:
-                        p.grad = p.grad.contiguous()  # the bits of matrix products depend on strides
-                if node.unused and self._context.recipe.every_state:
-                    # Mixing the states of optimizers requires that all nodes have one for every parameter.
-                    for index in node.unused:
-                        node.parameters[index].grad = torch.zeros_like(node.parameters[index])
-
-                self._step_if_finite(k)
-                for p in node.parameters:
-                    p.grad = None  # returns the memory before the next backward pass asks for it
-            self._count_gradient(k)
+                        p.grad = None  # returns the memory before the next backward pass asks for it
+                self._count_gradient(k)
         if keep_losses:
             self._read_losses()
 
@@ -402,17 +396,18 @@ class LoopEngine(Engine):
         """A context in which an optimizer and its hooks draw from the node's streams. A closure uses the model's."""
         node = self._nodes[k]
         streams = self._context.streams
-        is_built_in = type(node.optimizer).__module__.partition(".")[0] in BUILT_IN_PACKAGES
+        is_from_torch = type(node.optimizer).__module__.partition(".")[0] == "torch"
         if node.needs_closure:
             # The closure enters the model's stream itself, so the step around it needs another one.
             with redirect_all_rngs(streams.of("step", k)):
                 yield
-        elif is_built_in:
+        elif is_from_torch and not get_step_hooks(node.optimizer) and not may_have_global_hooks():
             with global_stream(streams.of("model", k)):
                 yield
         else:
-            # The user's optimizer may also draw from numpy.random and random, which are slow to seed.
-            with redirect_all_rngs(streams.of("step", k)), global_stream(streams.of("model", k)):
+            # The user's optimizer, hooks and oracles may also draw from numpy.random and random.
+            with self._step_rngs, global_stream(streams.of("model", k)):
+                self._step_rngs.seed(draw_seed(streams.of("step", k)))
                 yield
 
     def _make_closure(self, k: int) -> Callable[[], float]:
@@ -421,7 +416,7 @@ class LoopEngine(Engine):
         row = self._get_gradient_buffer()[k]  # `node.gradients` are views into it
 
         def closure() -> float:
-            with torch.enable_grad():  # `step` usually runs under `no_grad`
+            with torch.enable_grad(), self._context.borrow_rngs():  # `step` usually runs under `no_grad`
                 self._write_gradient(k, row)
             self._count_gradient(k)
             self._context.closure_calls[k] += 1
@@ -478,7 +473,7 @@ class LoopEngine(Engine):
             batch = node.batch
             self._bind_to_row(node, query.points[k])
             try:
-                with AttachNodeId(node.id):
+                with AttachNodeId(node.id), self._context.borrow_rngs():
                     if query.read_samples is not None:  # its shard or its validation samples stand in for the batch
                         node.batch = query.read_samples(k)
                     self._answer_node(k, query, out[k])
@@ -580,6 +575,16 @@ class LoopEngine(Engine):
     def load_state_dict(self, trees: Sequence[Tree]) -> None:
         for node, tree in zip(self._nodes, trees, strict=True):
             node.load_state_dict(tree)
+        if self.name == "loop" and self._context.recipe.user_code:
+            self._skip_unused_seeds()
+
+    def _skip_unused_seeds(self) -> None:
+        """Advances the late draws by the steps that another engine has taken without seeding them."""
+        streams = self._context.streams
+        for k, node in enumerate(self._nodes):
+            if node.loss is not None and (LATE_DRAWS, k) not in streams.generators:
+                for _ in range(self._context.finiteness.step - 1):
+                    draw_seed(streams.of(LATE_DRAWS, k))
 
 
 def _disable_rnn_flattening(model: nn.Module) -> None:

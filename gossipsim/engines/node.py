@@ -173,6 +173,9 @@ class NodeConfig:
 COMMON = "common"
 """The purpose of streams that are identical for all nodes."""
 
+LATE_DRAWS = "late draws"
+"""The purpose of the stream that seeds numpy.random and random for each pass through the user's code."""
+
 
 class Streams:
     """The random streams of the hosted nodes, created on first use.

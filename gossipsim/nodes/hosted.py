@@ -40,7 +40,7 @@ from gossipsim.nodes.objective import ObjectiveOracles, WorkMeter
 from gossipsim.nodes.records import Records
 from gossipsim.nodes.sample import StepSample
 from gossipsim.nodes.step_clock import Phase, StepClock
-from gossipsim.utils.streams import seeded
+from gossipsim.utils.streams import seeded, stream_key
 from gossipsim.utils.trees import Tree
 from gossipsim.world import World
 
@@ -430,9 +430,11 @@ class HostedNodes:
         """Steps every node's lr_scheduler. Ignores torch's warning for nodes that have not taken part yet."""
         if not self.engine.schedulers:
             return
-        with warnings.catch_warnings():
+        with warnings.catch_warnings(), self._context.borrow_rngs():
             warnings.filterwarnings("ignore", r"Detected call of `lr_scheduler\.step\(\)` before", UserWarning)
             for scheduler in self.engine.schedulers:
+                if self.recipe.user_code:  # all nodes get the same numbers, since they may share one scheduler
+                    self._context.non_torch_rngs.seed(stream_key(self.recipe.seed, None, "schedule")[0] + self.step)
                 scheduler.step()
 
     def _rebuild_optimizers(self, rows: Sequence[int]) -> None:

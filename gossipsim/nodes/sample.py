@@ -17,11 +17,12 @@ import torch
 from torch import Tensor
 
 from gossipsim.engines.base import EngineContext, PassState
+from gossipsim.engines.node import LATE_DRAWS
 from gossipsim.engines.queries import Query
 from gossipsim.engines.supervisor import EngineSupervisor
 from gossipsim.utils.trees import Tree
 
-REPEATED_STREAMS = frozenset({"model", "late draws", "noise"})
+REPEATED_STREAMS = frozenset({"model", LATE_DRAWS, "noise"})
 """The purposes of the streams from which a loss and its gradient draw."""
 
 StreamStates = dict[int, dict[str, Tensor]]

@@ -436,10 +436,14 @@ class Evaluator:
         engine = self.nodes.engine
         G = torch.zeros_like(self.nodes.X) if gradient else None
         at_once = engine.is_layout_invariant and self._shards is self._full_sets[0]
+        # A user's function may make only some processes leave the shortcut, so what is collective comes first.
+        may_disagree = self.world.size > 1 and self.nodes.recipe.user_code
+        if may_disagree:
+            self.model_at(row)
         if at_once and (objectives := engine.compute_objectives(row, self._shards, self._chunk, G)) is not None:
             return self._average_over_nodes(objectives), None if G is None else self.mean(G)
-        self._model.move_to(row)
-        self._model.load_mean_buffers()
+        if not may_disagree:
+            self.model_at(row)
         if G is None:
             return self._average_over_nodes(self._evaluate_objectives(row)), None
         losses = torch.zeros(len(self._shards), dtype=torch.float64)

@@ -14,7 +14,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
@@ -33,7 +33,7 @@ from gossipsim.tasks.signatures import choose_eval_batch_size
 from gossipsim.tasks.stacked_metrics import StackedMetrics
 from gossipsim.tasks.task import Task
 from gossipsim.trainers.buffers import compute_first_and_mean, flatten_buffers, read_hosted_attributes, restore_mean
-from gossipsim.utils.streams import generator
+from gossipsim.utils.streams import NonTorchRngs, generator, stream_key
 from gossipsim.utils.torch_private import get_buffer_slots, pytree
 from gossipsim.world import World, hide_process_group, release_freed_memory
 
@@ -364,6 +364,7 @@ class EvaluationModel:
         self._has_small_batches = choose_eval_batch_size(self.module, nodes.recipe.batch_size) is not None
         self.initial_attributes = read_attributes(self.module)
         self._node_specific: set[str] = set()  # buffers that may differ from those on other ranks
+        self._non_torch_rngs = NonTorchRngs()
         self._streams: dict[int, tuple[torch.Generator, torch.Tensor]] = {}
         self._initial_buffers = frozenset(nodes.layout.buffers_of(self.module))
         self.has_no_buffers = not self._initial_buffers and not any(
@@ -470,13 +471,19 @@ class EvaluationModel:
             row.copy_(flatten_buffers(node_buffers, names))
         restore_mean(buffers, names, *compute_first_and_mean(self.world, rows, self._honest))
 
-    def drawing(self, piece: int) -> AbstractContextManager[object]:
+    @contextmanager
+    def drawing(self, piece: int) -> Iterator[None]:
         """A context in which random numbers depend only on the piece of data, not on the evaluation or the process."""
         if piece not in self._streams:
             stream = generator(self.nodes.recipe.seed, None, f"evaluation {piece}", self.world.device)
             self._streams[piece] = stream, stream.get_state()
         stream, state = self._streams[piece]
-        return self.nodes.recipe.drawing(stream.set_state(state))
+        recipe = self.nodes.recipe
+        with ExitStack() as stack:
+            if recipe.user_code and not Problem(self.nodes.task).loads_batches:  # loading a batch seeds them
+                stack.enter_context(self._non_torch_rngs).seed(stream_key(recipe.seed, None, "evaluation")[0] + piece)
+            stack.enter_context(recipe.drawing(stream.set_state(state)))
+            yield
 
     def _find_changed_buffers(
         self, buffers: Mapping[str, torch.Tensor], by_node: Sequence[Mapping[str, torch.Tensor]]

@@ -15,6 +15,7 @@ with probability one half. The 624 words of the Mersenne Twister are therefore f
 
 from __future__ import annotations
 
+import ctypes
 import hashlib
 import random
 from collections.abc import Callable, Iterator
@@ -35,6 +36,12 @@ _seeded_node: ContextVar[int | None] = ContextVar("seeded node", default=None)
 _MT_WORDS = 624
 _STATE_OFFSET = 24  # bytes before the words in torch's CPU generator state: seed, left, seeded, next
 _GOLDEN_GAMMA = np.uint64(0x9E3779B97F4A7C15)  # the increment of SplitMix64
+
+# The constants with which `SeedSequence.generate_state` expands its pool. numpy guarantees that they stay.
+_POOL_WORDS = 4
+_POOL_HASHES = np.cumprod([0x8B51F9DD] + [0x58F38DED] * _MT_WORDS, dtype=np.uint32)
+_POOL_MASKS = _POOL_HASHES[:-1].reshape(-1, _POOL_WORDS)
+_POOL_FACTORS = _POOL_HASHES[1:].reshape(-1, _POOL_WORDS)
 
 
 def derive_seed_sequence(seed: int, node: int | None, purpose: str) -> np.random.SeedSequence:
@@ -219,12 +226,63 @@ class seed_non_torch_rngs:  # noqa: N801  as global_stream
         return random.getstate() != random.Random(self._seed).getstate()
 
 
+class NonTorchRngs:
+    """Borrows the global generators of numpy.random and random, for code that runs in every step.
+
+    The numbers are those of :class:`seed_non_torch_rngs`, in a fraction of its time. Blocks can be nested. Only the
+    outermost one saves and restores the generators, so a block around all nodes pays for that once.
+    """
+
+    def __init__(self) -> None:
+        self._depth = 0
+        self._numpy = np.random.MT19937(0)
+        # numpy seeds and copies the state word by word in Python. This is a view of the words and of the position.
+        memory = (ctypes.c_uint32 * (_MT_WORDS + 1)).from_address(self._numpy.ctypes.state_address)
+        self._state = np.frombuffer(memoryview(memory), np.uint32)
+        self._words = self._state[:_MT_WORDS].reshape(-1, _POOL_WORDS)
+
+    def __reduce__(self) -> tuple[type[NonTorchRngs], tuple[()]]:
+        return NonTorchRngs, ()  # a copy of the view would not belong to the copy of the generator
+
+    def __enter__(self) -> NonTorchRngs:
+        if self._depth == 0:
+            self._outside_numpy = get_bit_generator()
+            self._outside_python = random.getstate()
+            self._first_state = self._state.tobytes()
+            set_bit_generator(self._numpy)
+        self._depth += 1
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._depth -= 1
+        if self._depth == 0:
+            set_bit_generator(self._outside_numpy)
+            random.setstate(self._outside_python)
+
+    def seed(self, seed: int) -> None:
+        """Within a block: seeds both generators."""
+        words = (np.random.SeedSequence(seed).pool ^ _POOL_MASKS) * _POOL_FACTORS
+        np.bitwise_xor(words, words >> 16, out=self._words)
+        self._state[0] = 1 << 31  # as numpy's MT19937 does
+        self._state[_MT_WORDS] = _MT_WORDS - 1
+        set_bit_generator(self._numpy)  # drops a normal number that numpy has kept from its last pair
+        random.seed(seed)
+
+    def has_changed(self) -> bool:
+        """Within a block: whether a generator has been seeded or drawn from."""
+        return self._state.tobytes() != self._first_state or random.getstate() != self._outside_python
+
+
+def draw_seed(stream: torch.Generator) -> int:
+    """The next number of a stream, as a seed for other generators."""
+    return int(torch.randint(2**63 - 1, (), generator=stream, device=stream.device))
+
+
 @contextmanager
 def redirect_all_rngs(stream: torch.Generator) -> Iterator[None]:
     """As :class:`global_stream`, also for numpy.random and random, which are seeded by a number from the stream."""
     # With a new seed for each block, the stream is all the state that a checkpoint needs.
-    seed = int(torch.randint(2**63 - 1, (), generator=stream, device=stream.device))
-    with seed_non_torch_rngs(seed), global_stream(stream):
+    with seed_non_torch_rngs(draw_seed(stream)), global_stream(stream):
         yield
 
 

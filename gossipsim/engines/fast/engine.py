@@ -376,10 +376,12 @@ def _backpropagate_nodes(
         return context.streams.of("model", rows[k])
 
     def loss(k: int, outputs: Tensor, targets: Tensor) -> Tensor:
+        context.seed_late_draws(rows[k])
         with AttachNodeId(context.ids[rows[k]]), context.recipe.drawing(stream(k)):
             return context.loss_fn(outputs, targets)
 
-    return network.backpropagate(tensors, batch, stream, loss, followup_calls)
+    with context.borrow_rngs():
+        return network.backpropagate(tensors, batch, stream, loss, followup_calls)
 
 
 # Steps of SGD, Adam and AdamW as machine code: one pass over a node's parameters, while its gradient is in the cache.

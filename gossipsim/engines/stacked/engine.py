@@ -504,9 +504,11 @@ class StackedEngine(Engine):
         """
         stream = self._unused_stream
         before = stream.get_state()
-        with global_stream(stream):
+        context = self._context
+        with global_stream(stream), context.borrow_rngs():
             yield
-        if not torch.equal(stream.get_state(), before):
+            has_drawn = context.recipe.user_code and context.non_torch_rngs.has_changed()
+        if has_drawn or not torch.equal(stream.get_state(), before):
             raise Unstackable("the model or its loss draws random numbers")
 
     def _mark_non_finite(self, block: Block, values: Sequence[torch.Tensor]) -> None:
