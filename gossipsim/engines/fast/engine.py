@@ -7,6 +7,7 @@ import math
 import zlib
 from collections import defaultdict
 from collections.abc import Hashable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from functools import cached_property
 from typing import Any
 
@@ -380,7 +381,8 @@ def _backpropagate_nodes(
         with AttachNodeId(context.ids[rows[k]]), context.recipe.drawing(stream(k)):
             return context.loss_fn(outputs, targets)
 
-    with context.borrow_rngs():
+    rngs = context.borrow_rngs() if network.form is None else nullcontext()  # a compiled loss runs no Python
+    with rngs:
         return network.backpropagate(tensors, batch, stream, loss, followup_calls)
 
 
