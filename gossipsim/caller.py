@@ -61,6 +61,8 @@ def preserve_process() -> Iterator[None]:
 def _release_parts() -> None:
     if (builder := sys.modules.get("gossipsim.builder")) is not None:  # importing it would load torch
         builder.clear_caches()
+    if (inputs := sys.modules.get("gossipsim.builder.inputs")) is not None:
+        inputs.release_inputs()
 
 
 def warn_caller(messages: Iterable[str], *, show: bool = True) -> None:

@@ -1,7 +1,8 @@
 """Fingerprints of what the user's code builds. Results and checkpoints are used again only if they are unchanged.
 
-A run's key covers the code and the objects that it names. It cannot cover files that this code opens, or settings that
-it looks up. A fingerprint therefore describes the outcome: samples, model, learning rates, graph and the first updates.
+A run's key and its record (:mod:`gossipsim.builder.inputs`) cover what Python can observe. They miss a file that a C
+library opens, or the code of a package. A fingerprint therefore describes the outcome: samples, model, learning rates,
+graph and the first updates.
 
 Fingerprints are taken in a forked process, so that the trial steps leave no trace in the user's objects.
 """
@@ -26,9 +27,10 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.builder.build import build_node_config
-from gossipsim.builder.cache import cached, select_specs
+from gossipsim.builder.cache import cache_key, cached, select_specs
 from gossipsim.builder.dry_run import TRIAL_SAMPLES, build_nodes, build_trial_config, can_try_all_nodes, run_first_steps
 from gossipsim.builder.facts import Facts
+from gossipsim.builder.inputs import explain_changed_inputs
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.builder.probe import RunObjects, probe
 from gossipsim.config import ConfigError, Plan, RunSpec
@@ -42,6 +44,8 @@ from gossipsim.given import find_object_paths
 from gossipsim.introspection.identity import Identity, identify_object
 from gossipsim.introspection.references import find_reachable, is_library_code, read_closure, read_globals
 from gossipsim.nodes import NodeConfig, Nodes
+from gossipsim.results.existing import read_run_directories, read_stored_run
+from gossipsim.results.files import INPUTS, find_experiments
 from gossipsim.spec import format_error_line
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.outputs import get_logits
@@ -49,12 +53,13 @@ from gossipsim.trainers.components import Samples
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.metrics import MetricValues, list_tensors
 from gossipsim.trainers.supervised import SupervisedTrainer
+from gossipsim.utils.containers import group_by
 from gossipsim.utils.streams import seeded
 from gossipsim.world import deterministic_mode, single_thread_mode
 from gossipsim.world.isolation import call_isolated
 
 Fingerprint = dict[str, Any]
-"""The "digests" by subject, the "platform", and the numbers "loss" and "outputs"; or an "error".
+"""The "digests" by subject, the "platform", the "witness", and the numbers "loss" and "outputs"; or an "error".
 
 Without code of the user it has only the digest of a chat template. In run.json it may also list "corrections"."""
 
@@ -74,11 +79,57 @@ ROUNDING_TOLERANCE = 1e-3
 def take_fingerprints(plan: Plan) -> Mapping[str, Fingerprint]:
     """The fingerprints of the runs with code of the user or with chats, by key. They are kept in the plan."""
     runs = [run for run in plan.runs if run.key not in plan.fingerprints]
-    fingerprints = try_runs([run for run in runs if has_user_code(run.deciding)])
+    fingerprints = _try_or_recall(plan, [run for run in runs if has_user_code(run.deciding)])
     for run in runs:
         if fingerprint := fingerprints.get(run) or _describe_template(run):
             plan.fingerprints.update({form.key: fingerprint for form in (run, *run.earlier)})
     return plan.fingerprints
+
+
+def _try_or_recall(plan: Plan, runs: Sequence[RunSpec]) -> dict[RunSpec, Fingerprint]:
+    """The fingerprints of runs, without a trial for each stored seed and candidate.
+
+    What a record misses belongs to the user's parts. So the first run with the same parts is the witness of the others:
+    while its trial gives what it gave when they were stored, they keep their fingerprints.
+    """
+    if not runs:
+        return {}
+    by_parts = group_by([*plan.first_stage.runs, *plan.runs], _describe_user_parts)
+    witnesses = {run: by_parts[_describe_user_parts(run)][0].key for run in runs}
+    stored = _read_fingerprints(plan, [run for run in runs if run.key != witnesses[run]])
+    fingerprints = try_runs([run for run in runs if run not in stored])
+    known = plan.fingerprints | {run.key: fingerprint for run, fingerprint in fingerprints.items()}
+    digests = {key: _compute_digest(key, known.get(key, {}).get("digests")) for key in set(witnesses.values())}
+    for run, fingerprint in stored.items():
+        if fingerprint["witness"] == digests[witnesses[run]] and "digests" in known.get(witnesses[run], {}):
+            fingerprints[run] = fingerprint
+    fingerprints |= try_runs([run for run in runs if run not in fingerprints])
+    return {run: fingerprints[run] | {"witness": digests[witnesses[run]]} for run in runs}
+
+
+def _describe_user_parts(run: RunSpec) -> str:
+    parts = [run.deciding[name] for name in ("optimizer", "trainer", "strategy", "partition", "network")]
+    return cache_key([run.deciding["task"], run.deciding["model"], *filter(has_user_code, parts)])
+
+
+def _read_fingerprints(plan: Plan, runs: Sequence[RunSpec]) -> dict[RunSpec, Fingerprint]:
+    """The newest stored fingerprints that have a witness, from this platform, of runs whose records hold."""
+    fingerprints: dict[RunSpec, Fingerprint] = {}
+    for experiment in reversed(find_experiments(Path(plan.workflow))):
+        if len(fingerprints) == len(runs):
+            break
+        directories = read_run_directories(experiment)
+        for run in runs:
+            if run in fingerprints or run.key not in directories:
+                continue
+            stored = read_stored_run(directories[run.key])
+            if stored is None or stored.key != run.key or not (stored.directory / INPUTS).exists():
+                continue
+            fingerprint = stored.fingerprint or {}
+            is_comparable = "witness" in fingerprint and fingerprint.get("platform") == _digest_platform()
+            if is_comparable and not explain_changed_inputs(run, stored.directory):
+                fingerprints[run] = fingerprint
+    return fingerprints
 
 
 def try_runs(

@@ -1,8 +1,8 @@
 """Compares the runs of a plan with stored runs of an earlier revision.
 
-run.json has the revision of the code that has written it. Runs of this revision are compared by key and fingerprint
-alone. Only if a plan meets a run of an earlier one does :func:`examine_stored_runs` find out which corrections affect
-it, and only then are the corrections and their detectors imported.
+run.json has the revision of the code that has written it. Runs of this revision are compared by key, record and
+fingerprint. Only if a plan meets a run of an earlier one does :func:`examine_stored_runs` find out which corrections
+affect it, and only then are the corrections and their detectors imported.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 from gossipsim.builder.fingerprints import Fingerprint, find_mismatch
+from gossipsim.builder.inputs import explain_changed_inputs
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.config import Plan, RunSpec
 from gossipsim.results.existing import StoredRun, digest_cell
@@ -78,7 +79,7 @@ def explain_mismatch(
             return explain_missing(missing)
         if stored.revision == 0 and changes.first_fingerprint is not None:
             fingerprint = changes.first_fingerprint
-    return find_mismatch(run, fingerprint, stored.fingerprint)
+    return explain_changed_inputs(run, stored.directory) or find_mismatch(run, fingerprint, stored.fingerprint)
 
 
 def warn_about_other_seeds(plan: Plan, others: Sequence[StoredRun]) -> list[str]:

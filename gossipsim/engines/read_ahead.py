@@ -30,6 +30,7 @@ from gossipsim.caller import warn_caller
 from gossipsim.data.sources import LoaderBatches
 from gossipsim.data.untouched import close_datasets
 from gossipsim.introspection.identity import identify_object
+from gossipsim.introspection.reads import ReadWatch, get_watch
 from gossipsim.spec import format_error_line
 from gossipsim.world.isolation import fork_problems
 from gossipsim.world.processes import die_with_parent, reopen_files
@@ -137,7 +138,8 @@ class ReadAhead:
         if method == "forkserver" and multiprocessing.parent_process():  # a rank cannot use the server of its parent
             method = "spawn"
         context = multiprocessing.get_context(method)
-        self._pool = ProcessPoolExecutor(self._loader.num_workers, context, _prepare_worker, (self._read, os.getpid()))
+        arguments = self._read, os.getpid(), get_watch()
+        self._pool = ProcessPoolExecutor(self._loader.num_workers, context, _prepare_worker, arguments)
         try:
             check = self._submit(_inspect_reading, first, self._skip)
         except OSError:
@@ -238,7 +240,8 @@ def _restore_state(stream: torch.Generator, state: bytes) -> torch.Generator:
 _read_in_worker: Read
 
 
-def _prepare_worker(read: Read, parent: int) -> None:
+def _prepare_worker(read: Read, parent: int, _watch: ReadWatch | None) -> None:
+    """Sets up a worker. A spawned one has started the watch by unpickling it."""
     global _read_in_worker  # noqa: PLW0603  inherited by the fork, so that data sets need not be picklable
     _read_in_worker = read
     if os.getppid() == parent:

@@ -8,11 +8,13 @@ from pathlib import Path
 from typing import Any, Protocol, cast
 
 from gossipsim.builder import Parts, build_components
+from gossipsim.builder.inputs import record_inputs
 from gossipsim.config import RunSpec
 from gossipsim.config.runs import get_class_attribute
 from gossipsim.execution.continuation import continue_from
 from gossipsim.execution.experiment import RunEntry
 from gossipsim.execution.faults import inject_faults
+from gossipsim.execution.terminal import is_under_torchrun
 from gossipsim.objects.groups import reset_objects
 from gossipsim.results import RESULT_STATES, CannotWrite
 from gossipsim.trainers import SupervisedTrainer
@@ -46,6 +48,18 @@ class Executor(Protocol):
 def simulate_run(run: RunSpec, directory: Path, transport: Transport, emit: Emit) -> str:
     """Builds the components of a run and trains. Returns "complete", "diverged" or "interrupted"."""
     reset_objects()
+    with record_inputs(run, directory, transport, by_rank=is_under_torchrun()) as save_inputs:
+
+        def handle_message(message: dict[str, Any]) -> None:
+            if "saving" in message:  # a checkpoint must never be ahead of the record
+                save_inputs()
+            else:
+                emit(message)
+
+        return _fit(run, directory, transport, handle_message)
+
+
+def _fit(run: RunSpec, directory: Path, transport: Transport, emit: Emit) -> str:
     if get_class_attribute(run.trainer, "fit") is not SupervisedTrainer.fit:
         parts: Any = Parts(run)  # the user's trainer gets the components under their released names
         with (

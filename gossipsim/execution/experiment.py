@@ -17,14 +17,18 @@ from pathlib import Path
 from typing import Any
 
 from gossipsim.builder.fingerprints import Fingerprint, take_fingerprints, warn_about_trials
+from gossipsim.builder.inputs import explain_changed_inputs
+from gossipsim.builder.inspection import has_user_code
 from gossipsim.compat.keys import use_digest_forms, use_recorded_keys
 from gossipsim.compat.revisions import REVISION, Changes, examine_stored_runs, explain_mismatch, warn_about_other_seeds
 from gossipsim.config import ConfigError, Plan, RunSpec
 from gossipsim.config.runs import to_canonical_json
+from gossipsim.execution.changes import describe_changes
 from gossipsim.execution.code_folder import store_code
 from gossipsim.execution.continuation import ShorterRuns
 from gossipsim.execution.copies import copy_result, read_origin
 from gossipsim.execution.environment import describe_commit, describe_environment, find_script
+from gossipsim.execution.newest import date_result, find_newest, find_replaced
 from gossipsim.execution.reuse import define_metrics, find_matches
 from gossipsim.results import (
     LABELS,
@@ -60,15 +64,15 @@ from gossipsim.results.existing import (
     archive_configuration,
     assign_runs,
     build_listing,
+    digest_cell,
     digest_plan_metadata,
     find_changed_inputs,
     merge_environment,
-    module_to_path,
     read_configurations,
     read_stored_run,
     read_stored_runs,
 )
-from gossipsim.results.files import SET_ASIDE_FOLDER, mark_as_last_used, set_aside
+from gossipsim.results.files import INPUTS, SET_ASIDE_FOLDER, mark_as_last_used, set_aside
 from gossipsim.spec.imports import is_library
 from gossipsim.trainers.checkpoints import CheckpointFolder, keeps_nodes
 from gossipsim.world import Failure
@@ -84,10 +88,6 @@ VERSION = version("gossipsim")
 
 MAX_LISTED = 10
 """Maximum number of damaged results that are listed one by one."""
-
-
-MAX_SEARCHED_EXPERIMENTS = 5
-"""Maximum number of earlier experiments that are searched for the same runs with other input files."""
 
 
 @dataclass(frozen=True)
@@ -144,7 +144,8 @@ class RunEntry:
 
     def explain_mismatch(self) -> str | None:
         """Why the result or the checkpoints do not belong to what the code builds now; None if they do."""
-        if (self.fingerprint is None and self.changes is None) or not self._has_progress():
+        is_checked = self.fingerprint is not None or self.changes is not None or (self.directory / INPUTS).exists()
+        if not is_checked or not self._has_progress():
             return None
         stored = read_stored_run(self.directory)
         if stored is None:
@@ -152,9 +153,9 @@ class RunEntry:
         return explain_mismatch(self.run, self.fingerprint, self.changes, stored)
 
     def is_unverified(self) -> bool:
-        """Whether a result or a checkpoint of the user's code is used, although it has no fingerprint."""
-        unknown = self.fingerprint is not None and "fingerprint" not in self._read_record()
-        return unknown and self._has_progress() and not self.explain_mismatch()
+        """Whether a result or a checkpoint of the user's code is used, although it has no record of its inputs."""
+        unknown = self.fingerprint is not None and not (self.directory / INPUTS).exists()
+        return unknown and has_user_code(self.run.deciding) and self._has_progress() and not self.explain_mismatch()
 
     def _has_progress(self) -> bool:
         status = self.status()
@@ -190,7 +191,7 @@ class RunEntry:
             keeps_records = resumes and bool(self.checkpoints.names())
             outdated = [MANIFEST, *OUTCOME_FILES]
             if not keeps_records:
-                outdated += RECORD_FILES
+                outdated += [*RECORD_FILES, INPUTS]
             for name in outdated:
                 (self.directory / name).unlink(missing_ok=True)
             remove_temporaries(self.directory)
@@ -231,6 +232,7 @@ class RunEntry:
             "status": status,
             **({} if total_steps is None else {"total_steps": total_steps}),
             **({"launcher": Process.this().as_json()} if status == "running" else {}),
+            **(date_result(self.directory) if status in RESULT_STATES else {}),
             "error": error,
             **({"code": self.run.code} if self.run.code else {}),
             **({"fingerprint": fingerprint} if fingerprint else {}),
@@ -342,20 +344,40 @@ class Experiment:
             return list(pending)
         # A result with changed files is set aside when its run begins, and is never overwritten.
         wanted = [entry for entry in pending if not has_manifest(entry.directory)]
-        taken = set()
         if sources is None:
             sources = self._list_other_experiments()
-        for source in sources:
-            matches = find_matches(self.plan, [entry.run for entry in wanted], source)
-            origin = read_origin(source)
-            for entry in wanted:
-                if (match := matches.get(entry.run)) and match.is_usable():
-                    with _as_config_error(), wrap_write_errors(entry.directory):
-                        copy_result(match.stored, entry.directory, entry.description, entry.fingerprint, origin)
-                    taken.add(entry)
-                    self.taken[source] += 1
-            wanted = [entry for entry in wanted if entry not in taken]
-        return [entry for entry in pending if entry not in taken]
+        newest = find_newest(self.plan, [entry.run for entry in wanted], sources)
+        for entry in wanted:
+            if stored := newest.get(entry.run):
+                source = run_to_experiment(stored.directory)
+                with _as_config_error(), wrap_write_errors(entry.directory):
+                    copy_result(stored, entry.directory, entry.description, entry.fingerprint, read_origin(source))
+                self.taken[source] += 1
+        return [entry for entry in pending if entry.run not in newest]
+
+    def list_replaced(self) -> list[RunEntry]:
+        """The runs whose results differ from those of a later training in another experiment."""
+        results = {entry.run: entry.directory for entry in self.entries if entry.status() in RESULT_STATES}
+        replaced = find_replaced(self.plan, results, self.directory)
+        return [entry for entry in self.entries if entry.run in replaced]
+
+    def set_aside_stale_results(self, *, replaced: bool) -> list[str]:
+        """Moves away the results that no run of the plan would overwrite, but that must not count. Returns warnings.
+
+        These are other seeds of the plan's cells with other inputs, which would be averaged with the new runs.
+
+        Args:
+            replaced: Whether those of :meth:`list_replaced` are among them, to be taken again.
+        """
+        stale = {entry.directory: "a later run has replaced it" for entry in self.list_replaced()} if replaced else {}
+        others = [stored for stored in self._assignment.others if stored.status in RESULT_STATES]
+        by_cell = {digest_cell(run.deciding): run for run in self.plan.runs} if others else {}
+        for stored in others:
+            if stored.cell in by_cell and (reason := explain_changed_inputs(by_cell[stored.cell], stored.directory)):
+                stale[stored.directory] = reason
+        with _as_config_error(), wrap_write_errors(self.directory):
+            moved = {path: set_aside(path) for path in stale}
+        return [f"{path}: {stale[path]}; it is moved to {target}" for path, target in moved.items()][:MAX_LISTED]
 
     @classmethod
     def choose_directory(cls, plan: Plan, *, exp_id: int | None = None, new: bool = False) -> Path | None:
@@ -381,7 +403,7 @@ class Experiment:
         for directory in reversed([] if new else existing):
             configurations, experiment = read_configurations(directory), cls(plan, directory)
             key = plan_key if experiment.plan is plan else experiment.key
-            if key not in configurations or experiment.explain_mismatch():
+            if key not in configurations or experiment.explain_mismatch() or experiment.list_replaced():
                 continue
             if (directory / UNFINISHED).exists() or experiment.pending():
                 return directory
@@ -395,8 +417,10 @@ class Experiment:
         """The newest experiment that has all results of a plan, or None."""
         keys = {_compute_plan_key(plan), _compute_plan_key(use_digest_forms(plan))}
         for directory in reversed(find_experiments(Path(plan.workflow))):
-            if not keys.isdisjoint(read_configurations(directory)) and not cls(plan, directory).pending():
-                return directory
+            if not keys.isdisjoint(read_configurations(directory)):
+                experiment = cls(plan, directory)
+                if not experiment.pending() and not experiment.list_replaced():
+                    return directory
         return None
 
     @property
@@ -431,22 +455,7 @@ class Experiment:
 
     def describe_changes(self, pending: Sequence[RunEntry]) -> str | None:
         """Names what has changed since the same runs were last executed: files, modules, or what these build."""
-        unmatched = [entry.run for entry in pending]
-        for source in self._list_other_experiments():
-            matches = find_matches(self.plan, unmatched, source)
-            if reason := next((match.mismatch for match in matches.values() if match.mismatch), None):
-                return f"training again instead of using {source}: {reason}; its results are kept"
-            unmatched = [run for run in unmatched if run not in matches]
-        runs = {to_canonical_json([entry.run.files, entry.run.code]): entry.run for entry in reversed(pending)}
-        with_inputs = [run for run in runs.values() if run.files or run.code]
-        earlier = [path for path in find_experiments(self.directory.parent) if path < self.directory]
-        for directory in (self.directory, *reversed(earlier[-MAX_SEARCHED_EXPERIMENTS:])) if with_inputs else ():
-            stored = self._stored_runs if directory == self.directory else read_stored_runs(directory)
-            if names := {name: None for run in with_inputs for name in find_changed_inputs(run, stored)}:
-                files = {name: str(module_to_path(name, file)) for name, file in self.plan.own_files.items()}
-                changed = ", ".join(files.get(name, name) for name in names)
-                return f"changed since {directory}: {changed}; its results are kept"
-        return None
+        return describe_changes(self.plan, [entry.run for entry in pending], self.directory)
 
     def warnings(self) -> list[str]:
         """Warnings about results with changed files or without a manifest, and about runs that cannot be continued."""
@@ -470,8 +479,8 @@ class Experiment:
         lines = [f"{path}: {reason}; it starts from step 0" for path, reason in reasons.items() if reason][:MAX_LISTED]
         if unverified := sum(entry.is_unverified() for entry in entries):
             lines.append(
-                f"{unverified} stored runs with your own code have no fingerprint: they are used unverified, and may "
-                "differ from runs of this version; --new trains them again"
+                f"{unverified} stored runs with your own code come from an earlier version, and have no record of "
+                "their inputs: they are used unverified; --new trains them again"
             )
         return lines + warn_about_trials(self.plan.fingerprints.values())
 

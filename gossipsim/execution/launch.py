@@ -147,12 +147,14 @@ def make_plan(options: Options) -> Planned:
 
     refuse_own_loop(options.config)
     planned = plan(options.config, overrides=options.overrides, seeds=options.seeds, allow=options.allow)
+    from gossipsim.builder.inputs import watch_inputs
     from gossipsim.builder.preflight import preflight
     from gossipsim.utils.torch_private import defer_compiler
     from gossipsim.world.isolation import fork_problems
 
     if is_under_torchrun() and (problems := _check_process_count(planned, options)):
         raise ConfigError(problems)  # before the ranks connect to load their data
+    watch_inputs(planned.runs)
     try:
         with defer_compiler():
             warnings = preflight(planned)
@@ -293,6 +295,7 @@ def launch(
             options = replace(options, reuse=False)
         warnings.add(messages)
         warnings.issue()
+        from gossipsim.execution.newest import warn_about_conflicts
         from gossipsim.execution.reuse import warn_about_stored_metrics
         from gossipsim.utils.torch_private import defer_compiler
 
@@ -308,6 +311,8 @@ def launch(
             results = _launch_stage(options, plan, warnings, console, everywhere=everywhere)
         if results is not None:
             warnings.add(warn_about_stored_metrics(plan, results))
+            if is_main_process():
+                warnings.add(warn_about_conflicts(plan, results))
             warnings.add_from_results(results)
         warnings.issue()
         return results
@@ -332,7 +337,7 @@ def _launch_locally(options: Options, plan: Plan, warnings: _WarningReporter, co
     if is_forked and (len(plan.runs) > 1 or executor.count(plan.runs[0]) > _FEW_RANKS):
         # Some engines import it. Once here is faster than in every rank.
         import_module("torch.fx.experimental.symbolic_shapes")
-    with _open_experiment(plan, options) as (experiment, pending):
+    with _open_experiment(plan, options, warnings) as (experiment, pending):
         return _execute_pending(experiment, pending, warnings, executor, options, console)
 
 
@@ -341,7 +346,7 @@ def _load_finished(plan: Plan, options: Options, warnings: _WarningReporter, con
     from gossipsim.compat.revisions import REVISION
     from gossipsim.execution.experiment import Experiment
     from gossipsim.results import CannotWrite, load
-    from gossipsim.results.files import mark_as_last_used
+    from gossipsim.results.files import INPUTS, mark_as_last_used
 
     directory = Experiment.find_finished(plan) if Experiment.choose_directory(plan) is None else None
     if directory is None:
@@ -353,7 +358,8 @@ def _load_finished(plan: Plan, options: Options, warnings: _WarningReporter, con
     except CannotWrite as error:
         warnings.add([f"gs.load of {directory.parent} may not return {directory.name}: {error}"])
     results = load(directory)
-    if any(run.revision < REVISION for run in results.runs):  # they may lack a fingerprint or a manifest
+    lacks_records = any(run.key in plan.fingerprints and not (run.directory / INPUTS).exists() for run in results.runs)
+    if lacks_records or any(run.revision < REVISION for run in results.runs):  # these may also lack a manifest
         warnings.add(Experiment(plan, directory).warnings())
     if not options.report:
         return results
@@ -371,6 +377,7 @@ def _launch_with_torchrun(
     options: Options, plan: Plan, warnings: _WarningReporter, console: Console, *, everywhere: bool
 ) -> Results | None:
     """Joins the other ranks of a torchrun job for all runs."""
+    from gossipsim.builder.inputs import check_other_ranks
     from gossipsim.config import ConfigError
     from gossipsim.execution.experiment import Experiment
     from gossipsim.execution.torchrun import TorchrunExecutor, require_same_runs, share_results
@@ -386,6 +393,7 @@ def _launch_with_torchrun(
             raise ConfigError([str(error)]) from error
         executor, results = TorchrunExecutor(job), None
         require_same_runs(executor.world, plan.runs)
+        check_other_ranks(executor.world, lambda: Path(plan.workflow).glob("exp_*/runs/*/*/*/*/seed_*"))
         if executor.rank == 0:
             results = _launch_rank_0(options, plan, warnings, executor, console, first=job.attempt == 1)
         else:
@@ -412,7 +420,7 @@ def _launch_rank_0(
             finished = _load_finished(plan, options, warnings, console) if options.reuse else None
             if finished is None:
                 continued = options if first else replace(options, new=False, skip_existing=True)
-                experiment, pending = stack.enter_context(_open_experiment(plan, continued))
+                experiment, pending = stack.enter_context(_open_experiment(plan, continued, warnings))
         except BaseException:
             executor.agree(None)
             raise
@@ -453,12 +461,15 @@ def _select_by_key(run: RunSpec, key: str) -> RunSpec:
 
 
 @contextmanager
-def _open_experiment(plan: Plan, options: Options) -> Iterator[tuple[Experiment, list[RunEntry]]]:
+def _open_experiment(
+    plan: Plan, options: Options, warnings: _WarningReporter
+) -> Iterator[tuple[Experiment, list[RunEntry]]]:
     """Locks the experiment that the options choose. Yields it with the runs to execute."""
     from gossipsim.execution.experiment import Experiment
 
     experiment = Experiment.open(plan, exp_id=options.exp_id, new=options.new)
     with experiment.hold_lock():
+        warnings.add(experiment.set_aside_stale_results(replaced=options.reuse))
         experiment.write_description()
         pending = experiment.select_unattempted(experiment.pending() if options.skip_existing else experiment.restart())
         if options.reuse:
@@ -485,6 +496,8 @@ def _execute_pending(
     warnings.add(experiment.warnings())
     if pending or not experiment.plan.has_next_stage:
         print_header(console, experiment, pending, new=options.new or options.reuse)
+    if console.quiet and options.reuse and (changes := experiment.describe_changes(pending)):
+        print_plain(make_console(), changes)  # like the line about reuse
     for job in list_jobs(experiment.plan.runs):
         print_plain(console, job)
     failures, finished = FailureCollector(), False

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any
 
 from rich.console import Console
 
+from gossipsim.builder.inputs import watch_inputs
 from gossipsim.config import ConfigError
 from gossipsim.execution.display import Display, print_shared_labels
 from gossipsim.execution.experiment import Experiment, RunEntry
@@ -124,6 +125,7 @@ class SlurmJob:
         allow_only(self.allow)
         use_import_path([str(path) for path in self.search_paths])
         self._check_code_unchanged()
+        watch_inputs(entry.run for entry in self.entries)
         from gossipsim.utils.torch_private import import_compiler
 
         import_compiler()  # once here, not in every forked rank

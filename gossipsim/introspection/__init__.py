@@ -9,4 +9,7 @@ pyproject.toml therefore list the packages that may import this one, and keep `d
     structure     compares and watches the layers and settings of models
     identity      digests of objects, for the keys of runs; frozen
     own_code      digests of the user's modules as they were imported, for the keys of runs; frozen
+    values        the code and the values in memory that the user's objects name, for the records of runs
+    reads         observes the files and environment variables that the user's code reads
+    outside       digests of those files and variables
 """

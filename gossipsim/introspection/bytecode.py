@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import dis
+from bisect import bisect_left
 from collections.abc import Iterator
 from enum import Enum, auto
 from functools import lru_cache
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from types import CodeType
 from typing import Any, NamedTuple
+
+from gossipsim.utils.containers import group_by
 
 
 class Action(Enum):
@@ -88,3 +91,78 @@ def _classify(instruction: dis.Instruction, code: CodeType) -> Action | None:
     if action is Action.READ_TEXT and not isinstance(instruction.argval, str):
         return None
     return action
+
+
+@lru_cache(maxsize=1024)
+def list_dotted_reads(code: CodeType) -> tuple[tuple[str, ...], ...]:
+    """The global and enclosing variables that a function reads, each with the attributes that follow it.
+
+    A counter or a log is not read by the statement that adds to it.
+
+    >>> list_dotted_reads((lambda: log.append(config.args.lr * scale)).__code__)
+    (('config', 'args', 'lr'), ('scale',))
+    """
+    steps = [step for step in iter_instructions(code) if step.opname != "EXTENDED_ARG"]
+    # In `stats["calls"] += 1`, the variable and the target of the assignment begin at the same place.
+    targets = {_get_start(step) for step in steps if step.opname.startswith("STORE_")} - {None}
+    reads = []
+    for index, step in enumerate(steps):
+        is_variable = step.opname == "LOAD_NAME" or _classify(step, code) is Action.READ_VARIABLE
+        if is_variable and _get_start(step) not in targets:
+            attributes = takewhile(lambda other: other.opname in ("LOAD_ATTR", "LOAD_METHOD"), steps[index + 1 :])
+            reads.append((step.argval, *(attribute.argval for attribute in attributes)))
+    return tuple(names for names in dict.fromkeys(reads) if names[1:][-1:] not in [("append",), ("extend",)])
+
+
+def _get_start(instruction: dis.Instruction) -> tuple[int | None, int] | None:
+    """The line and column at which the source of an instruction begins, if Python has kept them."""
+    place = instruction.positions
+    return None if place is None or place.col_offset is None else (place.lineno, place.col_offset)
+
+
+@lru_cache(maxsize=1024)
+def list_operands(code: CodeType) -> frozenset[str]:
+    """The names on the lines that compare or calculate, unless the line assigns the same name, or an item.
+
+    >>> sorted(list_operands((lambda: self.step > warmup).__code__))
+    ['self', 'step', 'warmup']
+    """
+    operands: set[str] = set()
+    for line in group_by(iter_instructions(code), lambda step: step.positions and step.positions.lineno).values():
+        kinds = {step.opname for step in line}
+        if kinds & {"COMPARE_OP", "BINARY_OP"} and "STORE_SUBSCR" not in kinds:
+            named = [step for step in line if isinstance(step.argval, str) and "FAST" not in step.opname]
+            loaded = {step.argval for step in named if step.opname.startswith("LOAD_")}
+            operands |= loaded - {step.argval for step in named if step.opname.startswith("STORE_")}
+    return frozenset(operands)
+
+
+@lru_cache(maxsize=1024)
+def list_imports(code: CodeType) -> tuple[tuple[str, tuple[str, ...]], ...]:
+    """The modules that a function imports, each with the names that it takes. Relative ones begin with dots."""
+    steps = [step for step in iter_instructions(code) if step.opname != "EXTENDED_ARG"]
+    return tuple(
+        ("." * level.argval + step.argval, names.argval or ())
+        for level, names, step in zip(steps, steps[1:], steps[2:], strict=False)
+        if step.opname == "IMPORT_NAME"
+    )
+
+
+@lru_cache(maxsize=1024)
+def describe_instructions(code: CodeType) -> str:
+    """What a function does, as a text that does not depend on its docstring or on its place in a file."""
+    steps = [step for step in dis.get_instructions(code) if step.opname not in ("NOP", "EXTENDED_ARG")]
+    offsets = [step.offset for step in steps]
+    lines = [repr(code.co_varnames)]
+    for step in steps:
+        argument = step.argval
+        if step.opcode in dis.hasconst and step.arg is not None:
+            argument = code.co_consts[step.arg]  # `dis` of Python 3.11 does not resolve the names of keywords
+        if step.opcode in dis.hasjrel:
+            argument = bisect_left(offsets, argument)
+        elif isinstance(argument, CodeType):
+            argument = describe_instructions(argument)
+        elif isinstance(argument, frozenset):
+            argument = sorted(map(repr, argument))
+        lines.append(f"{step.opname} {argument!r}")
+    return "\n".join(lines)

@@ -6,7 +6,7 @@ in the user's modules, and by name in installed packages. Comments, formatting a
 digest is the same in every process with the same version of Python.
 
 This hashing is frozen: the keys of stored runs contain its digests, so no change may alter one. If it misses a
-difference between two objects, add a check to the fingerprints of runs (:mod:`gossipsim.builder.fingerprints`).
+difference between two objects, add that to the record of inputs (:mod:`gossipsim.introspection.values`).
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def identify_object(value: object) -> Identity:
     >>> identity == identify_object(lambda x: (x + 1)), identity == identify_object(lambda x: x + 2)
     (True, False)
     """
-    return _ObjectHasher(_hash_bytes).identify(value)
+    return ObjectHasher(_hash_bytes).identify(value)
 
 
 def have_same_identity(first: object, second: object) -> bool:
@@ -88,10 +88,10 @@ def have_same_identity(first: object, second: object) -> bool:
         seen.append(content)
         return b"array %d" % (len(seen) - 1)
 
-    return _ObjectHasher(name_bytes).identify(first) == _ObjectHasher(name_bytes).identify(second)
+    return ObjectHasher(name_bytes).identify(first) == ObjectHasher(name_bytes).identify(second)
 
 
-class _ObjectHasher:
+class ObjectHasher:
     """Digests of one object and everything that it refers to.
 
     Args:

@@ -163,7 +163,7 @@ def list_assigned_variables(function: types.FunctionType) -> list[str]:
     return [step.argval for step in stores if step.opname == "STORE_GLOBAL" or step.argval in code.co_freevars]
 
 
-@functools.lru_cache(maxsize=1024)
+@functools.lru_cache(maxsize=1 << 14)
 def is_library_code(file: str | None) -> bool:
     """Whether the file of a function or module, if it has one, belongs to Python, a package or gossipsim."""
     return file is None or file.startswith("<frozen") or is_library(Path(file))

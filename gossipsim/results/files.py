@@ -250,6 +250,9 @@ OUTCOME_FILES = ("parameters.npz", "summary.json")
 RESULT_FILES = (*RECORD_FILES, *OUTCOME_FILES)
 """The files of a result. Some are optional."""
 
+INPUTS = "inputs.json"
+"""The record of what the user's code has read; see :mod:`gossipsim.builder.inputs`."""
+
 TEXT_SUFFIXES = (".json", ".jsonl")
 
 BRIEF_SECONDS = 1.0
@@ -280,7 +283,7 @@ def write_manifest(directory: Path, key: str, status: str, *, durable: bool = Tr
         CannotWrite: naming the file.
     """
     files = {}
-    for path in (directory / name for name in RESULT_FILES):
+    for path in (directory / name for name in (*RESULT_FILES, INPUTS)):
         with wrap_write_errors(path):
             if path.exists():
                 if durable:
@@ -349,7 +352,7 @@ def set_aside(directory: Path) -> Path:
     while (folder := target.with_name(f"{target.name}_{suffix}")).exists():
         suffix += 1
     folder.mkdir(parents=True)
-    for name in (*RESULT_FILES, MANIFEST, "run.json"):
+    for name in (*RESULT_FILES, INPUTS, MANIFEST, "run.json"):
         if (directory / name).exists():
             (directory / name).rename(folder / name)
     return folder

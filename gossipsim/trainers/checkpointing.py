@@ -193,11 +193,12 @@ class Checkpointing:
             if due:
                 raise
             return
-        if rows is not None:
-            try:
+        try:
+            self._emit({"saving": True})
+            if rows is not None:
                 self._folder.write(Checkpoint(nodes.step, run.mix.round, shared, rows), durable=due)
-            except OSError as error:
-                self._notify(run, note=f"no checkpoint at step {nodes.step}: {error}")
+        except OSError as error:
+            self._notify(run, note=f"no checkpoint at step {nodes.step}: {error}")
         frequency.record_save(nodes.step, time.monotonic() - started)
 
     def _notify(self, run: Resumable, **message: object) -> None:

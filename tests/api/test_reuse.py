@@ -14,13 +14,14 @@ import torch
 from torch import nn
 
 import gossipsim as gs
+from gossipsim.builder import fingerprints
 from gossipsim.introspection.identity import identify_object
 from tests.api.small import X, Y, cross_entropy, net, train
 
 
 def setting():
-    """A number that no analysis of the code can see."""
-    return int(Path("setting").read_text())
+    """A number that the record of inputs cannot see, like one that a C library reads."""
+    return int(torch.from_file("setting", size=1, dtype=torch.uint8).numpy().tobytes())
 
 
 @pytest.fixture(autouse=True)
@@ -91,6 +92,20 @@ def test_hidden_change_retrains_and_reports_the_reason(arguments, reason, capsys
     assert f"instead of using workflow/t/exp_0001: it differs in the {reason}" in capsys.readouterr().out
     Path("setting").write_text("1")
     assert train(nodes=2, **arguments).directory == first.directory
+
+
+def test_one_trial_stands_for_all_stored_seeds(monkeypatch):
+    def call():
+        return gs.train(MODELS["forward pass"], (X, Y), steps=2, seeds=range(3), engine="loop", name="t")
+
+    first = call()
+    tried = []
+    try_runs = fingerprints.try_runs
+    monkeypatch.setattr(fingerprints, "try_runs", lambda runs: tried.extend(runs) or try_runs(runs))
+    assert call().directory == first.directory
+    assert [run.seed for run in tried] == [0]
+    Path("setting").write_text("2")
+    assert all(new.last != old.last for new, old in zip(call().runs, first.runs, strict=True))
 
 
 @pytest.mark.sampled(0, slow=1)

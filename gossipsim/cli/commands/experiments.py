@@ -352,6 +352,7 @@ def slurm(
         allowed = parse_allow(allow or [])
     if partition is not None:
         parameters["slurm_partition"] = partition
+    from gossipsim.builder.inputs import watch_inputs
     from gossipsim.builder.preflight import preflight
     from gossipsim.config import ConfigError, plan
     from gossipsim.execution.display import print_warnings
@@ -365,6 +366,7 @@ def slurm(
         planned = plan(config, overrides=overrides, seeds=seed_list, allow=allowed)
         if planned.study and not wait:
             raise ConfigError(["selection: seeds and widen add runs once others have ended, so they need --wait"])
+        watch_inputs(planned.runs)
         warnings = preflight(planned)
         experiment = Experiment.open(planned, exp_id=exp_id, new=new)
         print_warnings(make_console(), [*map(str, warnings), *experiment.warnings()])

@@ -1,0 +1,284 @@
+"""The record of a run's inputs. A result or a checkpoint is used only if its record still holds.
+
+A key has what is known from the arguments. The record has the rest: the values in memory that the user's code names,
+and the files and environment variables that it has read. It is `inputs.json` in the directory of the run.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+from gossipsim.builder.inspection import has_user_code
+from gossipsim.config import RunSpec
+from gossipsim.config.runs import hash_json
+from gossipsim.given import find_object_paths
+from gossipsim.introspection.bytecode import list_operands
+from gossipsim.introspection.outside import describe_name
+from gossipsim.introspection.own_code import iter_class_paths
+from gossipsim.introspection.reads import Reads, ReadWatch
+from gossipsim.introspection.values import UNKNOWN, NamedValues, Value
+from gossipsim.results.files import INPUTS, read_json, write_json
+from gossipsim.spec.locate import locate_or_none
+from gossipsim.world import Transport, World
+
+
+class Record(NamedTuple):
+    """The inputs of a run on one machine. Under torchrun, each rank has its own."""
+
+    values: dict[str, Value]
+    reads: Reads
+
+
+class _Leftover(NamedTuple):
+    """A value that runs have changed, such as a cache. As long as it stays as they left it, it counts as unchanged.
+
+    Attributes:
+        original: The value before those runs; None if they have created it.
+        reads: What they have read. Later runs may get it from this value.
+    """
+
+    left: Value
+    original: Value | None
+    reads: Reads
+
+
+_leftovers: dict[str, _Leftover] = {}
+
+
+class _Snapshot:
+    """The values that the user's parts of some runs name, before the call runs any of their code."""
+
+    def __init__(self, paths: Iterable[str]) -> None:
+        self._roots = [_find_object(path) for path in paths]
+        self.actual = NamedValues(self._roots)
+        self.values: dict[str, Value] = {}
+        self.cached_reads: Reads = {}
+        if self.actual.functions:  # their digests are those of bytecode
+            version = "{}.{}".format(*sys.version_info)
+            self.values["Python"] = Value(version, version)
+        for name, value in self.actual.values.items():
+            leftover = _leftovers.get(name)
+            if leftover is None or leftover.left != value:
+                _leftovers.pop(name, None)
+                self.values[name] = value
+                continue
+            self.cached_reads |= leftover.reads
+            if leftover.original is not None:
+                self.values[name] = leftover.original
+
+    def note_leftovers(self, reads: Reads) -> None:
+        """Notes the values that the call has changed."""
+        operands = {name for code in self.actual.functions for name in list_operands(code)}
+        for name, left in NamedValues(self._roots).values.items():
+            original = self.values.get(name)
+            if left == self.actual.values.get(name):
+                continue
+            is_counter = original is not None and str(original.text).isdigit() and str(left.text).isdigit()
+            if not is_counter:
+                _leftovers[name] = _Leftover(left, original, self.cached_reads | reads)
+            elif re.findall(r"\w+", name)[-1] not in operands:  # one that ends a warm-up is an input of the next call
+                _leftovers[name] = _Leftover(left, original, {})
+
+
+def _find_object(path: str) -> object:
+    given = find_object_paths(path)
+    return given[0].value if given else locate_or_none(path)
+
+
+class _Call:
+    """The inputs of the runs of one call or command.
+
+    Attributes:
+        verdicts: By the digest of another rank's record: why it does not hold there, or None.
+        outer: The call whose run has made this one, as from a callback.
+    """
+
+    def __init__(self, outer: _Call | None = None) -> None:
+        self.outer = outer
+        self.watch = ReadWatch()
+        self.snapshots: dict[tuple[str, ...], _Snapshot] = {}
+        self.verdicts: dict[str, str | None] = {}
+        self._paths: dict[str, tuple[str, ...]] = {}
+
+    def take_snapshot(self, run: RunSpec) -> _Snapshot | None:
+        """The snapshot that a run shares with those of the same parts; None if all its parts are built in."""
+        if run.key not in self._paths:
+            all_paths = dict.fromkeys(iter_class_paths([run.deciding, run.metrics]))
+            self._paths[run.key] = tuple(path for path in sorted(all_paths) if has_user_code({"class": path}))
+        paths = self._paths[run.key]
+        if paths and paths not in self.snapshots:
+            self.snapshots[paths] = _Snapshot(paths)
+        return self.snapshots.get(paths)
+
+    def list_reads(self, snapshot: _Snapshot) -> Reads:
+        """What this process has read for some parts. Runs share data and caches, so all reads of their code count."""
+        known = {code for other in self.snapshots.values() for code in other.actual.functions}
+        reads: Reads = {}
+        for readers, digests in list(self.watch.by_readers.items()):
+            if readers & snapshot.actual.functions or not readers & known:
+                reads = digests | reads
+        return reads
+
+    def explain_changed_reads(self, reads: Reads) -> str | None:
+        for name, digest in reads.items():
+            if digest == UNKNOWN:
+                return f"{describe_name(name)} was changing during the run"
+            if self.watch.outside.digest(name) != digest:
+                return f"{describe_name(name)} has changed"
+        return None
+
+    def explain_change(self, snapshot: _Snapshot, record: Record) -> str | None:
+        return explain_changed_values(record.values, snapshot.values) or self.explain_changed_reads(record.reads)
+
+
+_call: _Call | None = None
+
+
+def watch_inputs(runs: Iterable[RunSpec]) -> None:
+    """Notes the values of some runs, and watches what is read until :func:`release_inputs`. Call it before checks."""
+    global _call  # noqa: PLW0603  like the caches of parts, it lasts for one call, and forks inherit it
+    if _call is not None and not _call.watch.has_journal:  # a plan that was never launched
+        _call.watch.stop()
+        _call = _call.outer
+    _call = _Call(_call)
+    for run in runs:
+        _call.take_snapshot(run)
+    if _call.snapshots:
+        _call.watch.start()
+
+
+def release_inputs() -> None:
+    """Ends the watch of a call."""
+    global _call  # noqa: PLW0603
+    call = _call
+    if call is None or call.watch.has_journal:  # the user's code has called gossipsim during a run
+        return
+    call.watch.stop()
+    _call = call.outer
+    for snapshot in call.snapshots.values():
+        snapshot.note_leftovers(call.list_reads(snapshot))
+    if _call is not None:
+        _call.watch.start()
+
+
+@contextmanager
+def record_inputs(
+    run: RunSpec, directory: Path, transport: Transport, *, by_rank: bool
+) -> Iterator[Callable[[], None]]:
+    """The context of a run. Yields the function that writes its record, as the end of the context does. Collective.
+
+    Args:
+        by_rank: Whether the ranks have their own memory, environment and files, as under torchrun.
+    """
+    call = _call
+    snapshot = call and call.take_snapshot(run)
+    if call is None or snapshot is None:
+        yield lambda: None
+        return
+    world = World(transport.size, transport)
+    resumed = read_records(directory) if transport.rank == 0 else []
+
+    def save() -> None:
+        reads = snapshot.cached_reads | call.watch.add_journal(call.list_reads(snapshot))
+        gathered = world.all_gather_json([snapshot.values if by_rank else {}, reads])
+        if transport.rank != 0:
+            return
+        records = [Record(*pair) for pair in gathered] if by_rank else [Record(snapshot.values, {})]
+        for rank, (_, digests) in [*enumerate(gathered), *enumerate(resumed)]:
+            merged = records[rank % len(records)].reads
+            for name, digest in digests.items():
+                merged[name] = digest if merged.get(name, digest) == digest else UNKNOWN
+        write_json(directory / INPUTS, {"ranks": [record._asdict() for record in records]}, durable=False)
+
+    with call.watch.keep_journal():
+        yield save
+        save()
+
+
+def read_records(directory: Path) -> list[Record]:
+    """The records of a stored run by rank. Empty if it has none. A damaged one never holds."""
+    try:
+        return [_parse_record(**rank) for rank in read_json(directory / INPUTS)["ranks"]]
+    except FileNotFoundError:
+        return []
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+        return [Record({INPUTS: Value(UNKNOWN)}, {})]
+
+
+def _parse_record(values: Mapping[str, Sequence[str]], reads: Reads) -> Record:
+    return Record({name: Value(*value) for name, value in values.items()}, dict(reads))
+
+
+def explain_changed_inputs(run: RunSpec, directory: Path) -> str | None:
+    """Why the record of a stored run does not hold for a current run; None if it does, or if there is none."""
+    call = _call or _Call()
+    snapshot = call.take_snapshot(run)
+    if snapshot is None:
+        return None
+    for rank, record in enumerate(read_records(directory)):
+        if rank == 0:
+            reason = call.explain_change(snapshot, record)
+        elif (digest := hash_json([rank, record])) in call.verdicts:
+            reason = call.verdicts[digest]
+        else:  # this job has fewer ranks
+            reason = call.explain_changed_reads(record.reads)
+        if reason is not None:
+            return reason
+    return None
+
+
+def check_other_ranks(world: World, stored: Callable[[], Iterable[Path]]) -> None:
+    """Lets each rank of a torchrun job check its own records, for :func:`explain_changed_inputs`. Collective.
+
+    Args:
+        stored: Lists the directories of the stored runs, on rank 0.
+    """
+    call = _call
+    if call is None or not call.snapshots:
+        return
+    records = {}
+    if world.rank == 0:
+        records = {hash_json(pair): pair for path in stored() for pair in enumerate(read_records(path)) if pair[0]}
+    verdicts = {}
+    for digest, (rank, fields) in world.all_gather_json(records)[0].items():
+        if rank == world.rank:
+            record = _parse_record(*fields)
+            # Rank 0 decides which parts a record belongs to. Here, the most similar ones stand in.
+            snapshot = min(call.snapshots.values(), key=lambda known: len(known.values.items() ^ record.values.items()))
+            reason = call.explain_change(snapshot, record)
+            verdicts[digest] = reason and f"{reason} on rank {rank}"
+    for answers in world.all_gather_json(verdicts):
+        call.verdicts |= answers
+
+
+def explain_changed_key(run: RunSpec, directory: Path) -> str | None:
+    """A value in which a run differs from a stored one with another key; None if the records do not show one."""
+    snapshot = (_call or _Call()).take_snapshot(run)
+    records = read_records(directory)
+    if snapshot is None or not records:
+        return None
+    current = snapshot.actual.values
+    stored = {name: value for name, value in records[0].values.items() if name in current}
+    return explain_changed_values(stored, {name: current[name] for name in stored})
+
+
+def explain_changed_values(stored: Mapping[str, Value], current: Mapping[str, Value]) -> str | None:
+    """Names the most telling difference; None if there is none.
+
+    >>> explain_changed_values({"config.WARMUP": Value("4a", "10")}, {"config.WARMUP": Value("ef", "5")})
+    'config.WARMUP has changed from 10 to 5'
+    """
+    changed = [name for name in current if name in stored and stored[name].digest != current[name].digest]
+    for name in changed:
+        if stored[name].text and current[name].text:
+            return f"{name} has changed from {stored[name].text} to {current[name].text}"
+    for name, value in [*current.items(), *stored.items()]:
+        if value.digest == UNKNOWN:
+            return f"{name} cannot be compared"
+    changed += sorted(stored.keys() ^ current.keys())
+    return f"{changed[0]} has changed" if changed else None

@@ -1,0 +1,167 @@
+"""A user's project in which one value, the length of a warm-up, lives in one of many places."""
+
+import importlib
+import os
+import sys
+from pathlib import Path
+
+CONFIG = """
+import argparse, functools, os, sqlite3, threading
+from pathlib import Path
+
+WARMUP = 5
+SETTINGS = {"warmup": 5}
+args = argparse.Namespace(warmup=5, seeds=1)
+
+class Defaults:
+    warmup = 5
+
+class Holder:
+    def __init__(self):
+        self.lock = threading.Lock()
+        self.warmup = 5
+
+    def get(self):
+        return self.warmup
+
+holder = Holder()
+
+def get_warmup():
+    return 5
+
+def with_default(warmup=5):
+    return warmup
+
+@functools.cache
+def read_once():
+    return int(Path("warmup.txt").read_text())
+
+def query():
+    return sqlite3.connect("warmup.db").execute("pragma user_version").fetchone()[0] or 5
+"""
+
+# Place -> the expression that reads it, the statement that changes it, and the words of the message.
+PLACES = {
+    "global": ("WARMUP", "parts.WARMUP = 4", "parts.WARMUP has changed from 5 to 4"),
+    "module": ("config.WARMUP", "config.WARMUP = 4", "config.WARMUP has changed from 5 to 4"),
+    "computed name": ("getattr(config, 'warmup'.upper())", "config.WARMUP = 4", "config.WARMUP has changed"),
+    "dict": ("config.SETTINGS['warmup']", "config.SETTINGS['warmup'] = 4", "config.SETTINGS['warmup'] has changed"),
+    "namespace": ("config.args.warmup", "config.args.warmup = 4", "config.args.warmup has changed"),
+    "class": ("config.Defaults.warmup", "config.Defaults.warmup = 4", "config.Defaults.warmup has changed"),
+    "instance": ("config.holder.get()", "config.holder.warmup = 4", "config.holder.warmup has changed"),
+    "patched": ("config.get_warmup()", "config.get_warmup = lambda: 4", "config.get_warmup has changed"),
+    "reloaded": ("config.get_warmup()", "config.get_warmup.__code__ = (lambda: 4).__code__", "config.get_warmup has"),
+    "default": ("config.with_default()", "config.with_default.__defaults__ = (4,)", "config.with_default has"),
+    "variable": ("int(os.getenv('WARMUP', 5))", "os.environ['WARMUP'] = '4'", "variable WARMUP has changed"),
+    "file": ("int(Path('warmup.txt').read_text())", "Path('warmup.txt').write_text('4')", "file warmup.txt has"),
+    "cached file": (
+        "config.read_once()",
+        "Path('warmup.txt').write_text('4'); config.read_once.cache_clear()",
+        "file warmup.txt has",
+    ),
+    "folder": ("5 - len(os.listdir('flags'))", "Path('flags/short').touch()", "folder flags has changed"),
+    "database": (
+        "config.query()",
+        "config.sqlite3.connect('warmup.db').execute('pragma user_version = 4')",
+        "file warmup.db has",
+    ),
+}
+
+PARTS = """
+import logging, os
+from pathlib import Path
+import torch
+import config
+
+WARMUP = 5
+CALLS = 0
+LOG = []
+logger = logging.getLogger("parts")
+
+def scale(step):
+    '''First reads the value after the trial steps. Also keeps a counter and three kinds of logs.'''
+    global CALLS
+    CALLS += 1
+    LOG.append(step)
+    logger.debug("step %d", step)
+    if step < 4:
+        return 1.0
+    if step == 7 and Path("fail").exists():
+        raise RuntimeError("as requested")
+    with open("steps.log", "a") as log:
+        print(step, file=log)
+    return 1.0 if step <= EXPRESSION else 0.25
+
+class Strategy:
+    claims = {"sends": 1}
+    rounds = 0
+
+    def __init__(self, factor=1.0):
+        self.factor = factor
+
+    def init(self, nodes, mix):
+        pass
+
+    def round(self, nodes, mix):
+        type(self).rounds += 1
+        nodes.apply(nodes.grad())
+        nodes.X[:] += self.factor * scale(nodes.step) * (mix(nodes.X) - nodes.X)
+
+class Model(torch.nn.Linear):
+    def __init__(self, factor=1.0):
+        super().__init__(4, 2)
+        self.factor = factor
+        self.register_buffer("steps", torch.tensor(0))
+
+    def forward(self, x):
+        if not self.training:
+            return super().forward(x)
+        self.steps += 1
+        return super().forward(x) * self.factor * scale(int(self.steps))
+
+class Optimizer(torch.optim.Optimizer):
+    def __init__(self, params, lr=0.1, factor=1.0):
+        super().__init__(params, {"lr": lr, "factor": factor, "steps": 0})
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            group["steps"] += 1
+            for p in group["params"]:
+                p -= group["lr"] * group["factor"] * scale(group["steps"]) * p.grad
+"""
+
+
+class Project:
+    """The modules `config` and `parts` in the working directory, which must be on `sys.path`."""
+
+    def __init__(self, expression):
+        Path("config.py").write_text(CONFIG)
+        Path("parts.py").write_text(PARTS.replace("EXPRESSION", expression))
+        Path("warmup.txt").write_text("5")
+        Path("warmup.db").touch()
+        Path("flags").mkdir()
+        self.restart()
+
+    def restart(self):
+        """Imports the modules again, as a new process would."""
+        forget_modules()
+        importlib.invalidate_caches()
+        self.parts = importlib.import_module("parts")
+        self.config = self.parts.config
+
+    def execute(self, statement):
+        exec(statement, {"__name__": "__main__", "parts": self.parts, "config": self.config, "os": os, "Path": Path})
+
+
+def forget_modules():
+    for name in ("config", "parts", "late"):
+        sys.modules.pop(name, None)
+
+
+def take_trained_steps():
+    """The steps after the trial that any process has taken since the last question."""
+    log = Path("steps.log")
+    steps = set(map(int, log.read_text().split())) if log.exists() else set()
+    log.unlink(missing_ok=True)
+    return steps

@@ -1,0 +1,276 @@
+"""A stored result is returned only if training would give it now."""
+
+import itertools
+import json
+import os
+import shutil
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from typer.testing import CliRunner
+
+import gossipsim as gs
+from gossipsim.caller import preserve_process
+from gossipsim.cli import app
+from gossipsim.results import write_manifest
+from tests.stored.projects import PLACES, Project, forget_modules, take_trained_steps
+
+X = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
+Y = (X[:, 0] > 0).long()
+OPTIONS = {"nodes": 2, "steps": 8, "engine": "loop", "name": "t"}
+UNSEEN = "5 - Path('short').exists()"
+
+
+@pytest.fixture(autouse=True)
+def _in_a_project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    yield
+    forget_modules()
+    os.environ.pop("WARMUP", None)
+
+
+def train(model=gs.models.LogisticRegression, data=(X, Y), **options):
+    return gs.train(model, data, **OPTIONS | {"eval_every": None} | options)
+
+
+def minimize(**options):
+    objectives = [lambda x: (x - 1).square().sum(), lambda x: 3 * x.square().sum()]
+    return gs.minimize(objectives, torch.zeros(2), steps=8, name="t", **{"lr": 0.1} | options)
+
+
+def make_config(model="gossipsim.models.LogisticRegression", optimizer=None, strategy="LocalThenGossip"):
+    np.savetxt("table.csv", torch.column_stack([X, Y]), "%g", ",", header="a,b,c,d,y", comments="")
+    task = {"class": "gossipsim.tasks.TableTask", "params": {"path": "table.csv"}}
+    optimizer = optimizer or {"class": "torch.optim.SGD", "params": {"lr": 0.1}}
+    return {
+        "name": "t",
+        "tasks": [{"task": task, "models": [model], "optimizers": [optimizer]}],
+        "trainer": {"class": "gossipsim.trainers.SupervisedTrainer", "params": {"steps": 8, "engine": "loop"}},
+        "network": {"nodes": 2},
+        "strategy": strategy,
+    }
+
+
+def run(new=False, **parts):
+    return gs.run(make_config(**parts), new=new)
+
+
+def command(*flags, new=False, **parts):
+    Path("t.json").write_text(json.dumps(make_config(**parts)))
+    choice = ["--new"] if new or not Path("workflow").exists() else ["--exp-id", "1"]
+    with preserve_process():
+        done = CliRunner().invoke(app, ["run", "t.json", "--processes", "1", "--no-plots", *choice, *flags])
+    assert done.exit_code == 0, done.output
+    print(done.output)
+    return gs.load("workflow/t")
+
+
+ENTRANCES = {
+    "train": train,
+    "minimize": minimize,
+    "run": run,
+    "command": command,
+    "resume": partial(train, overrides={"trainer.params.checkpoint_every": 1}),
+    "jobs": partial(train, jobs=2, seeds=range(3)),
+    "ranks": partial(train, processes=2),
+}
+
+
+def pass_part(project, part, form):
+    cls = getattr(project.parts, part.title())
+    if form == "instance" and part == "optimizer":
+        model = torch.nn.Linear(4, 2)
+        return {"model": model, part: cls(model.parameters())}
+    forms = {"instance": cls, "class": lambda: cls, "partial": lambda: partial(cls, factor=0.5)}
+    return {part: f"parts.{part.title()}" if form == "path" else forms[form]()}
+
+
+def is_possible(_, part, form, entrance):
+    if entrance == "minimize":
+        return part == "strategy" or (part == "optimizer" and form != "instance")
+    return entrance != "command" or form == "path"
+
+
+CROSSED = itertools.product(
+    PLACES, ["strategy", "model", "optimizer"], ["instance", "class", "partial", "path"], ENTRANCES
+)
+
+
+def bits(results):
+    return [run.summary["params_sha256"] for run in results.runs]
+
+
+@pytest.mark.sampled(3, slow=20)
+@pytest.mark.parametrize(("place", "part", "form", "entrance"), [case for case in CROSSED if is_possible(*case)])
+def test_result_follows_an_edit_and_is_reused_without_one(place, part, form, entrance, capsys):
+    expression, edit, reason = PLACES[place]
+    project = Project(expression)
+    call = partial(ENTRANCES[entrance], **pass_part(project, part, form))
+    if entrance == "resume":
+        before = bits(call(name="undisturbed"))
+        Path("fail").touch()
+        assert call().failed
+        take_trained_steps()
+        assert call().failed
+        Path("fail").unlink()
+    else:
+        before = bits(call())
+        assert take_trained_steps()
+        assert bits(call()) == before
+    assert not take_trained_steps()
+
+    project.execute(edit)
+    after = bits(call())
+    assert reason in " ".join("".join(capsys.readouterr()).split())
+    assert after == bits(call(new=True)) != before
+
+
+def test_only_the_runs_that_read_a_file_depend_on_it(capsys):
+    strategies = gs.sweep(Project(PLACES["file"][0]).parts.Strategy, "LocalThenGossip")
+    first = train(strategy=strategies)
+    Path("warmup.txt").write_text("4")
+    train(strategy=strategies)
+    assert "reusing 1 of 2 runs" in capsys.readouterr().out
+    Path("warmup.txt").write_text("5")
+    assert train(strategy=strategies).directory == first.directory
+
+
+def test_file_that_an_earlier_call_has_cached_is_an_input():
+    project = Project("config.read_once()")
+    train(strategy=project.parts.Strategy)
+    before = train(strategy=project.parts.Strategy, seeds=[1])
+    project.restart()
+    assert train(strategy=project.parts.Strategy, seeds=[1]).directory == before.directory
+    Path("warmup.txt").write_text("4")
+    assert bits(train(strategy=project.parts.Strategy, seeds=[1])) != bits(before)
+
+
+def test_module_that_a_run_imports_late_is_an_input():
+    project = Project("__import__('la' + 'te').WARMUP")
+    Path("late.py").write_text("WARMUP = 5")
+    before = train(strategy=project.parts.Strategy)
+    project.restart()
+    Path("late.py").write_text("WARMUP = 2 + 2")
+    assert bits(train(strategy=project.parts.Strategy)) != bits(before)
+
+
+def test_counter_that_ends_a_warm_up_is_an_input(capsys):
+    project = Project("(5 if CALLS < 10 else 4)")
+    assert bits(train(strategy=project.parts.Strategy)) != bits(train(strategy=project.parts.Strategy))
+    assert "parts.CALLS has changed from 0 to 8" in capsys.readouterr().out
+
+
+def test_value_that_cannot_be_compared_trains_again(capsys):
+    project = Project("next(config.lengths)")
+    project.config.lengths = (5 for _ in itertools.count())
+    assert train(strategy=project.parts.Strategy).directory != train(strategy=project.parts.Strategy).directory
+    assert "config.lengths cannot be compared" in capsys.readouterr().out
+
+
+def test_changed_key_names_the_flag(capsys):
+    script = {"__name__": "__main__", "torch": torch, "args": Project("5").config.args}
+    exec("def net(): return torch.nn.Linear(4, 2, bias=args.warmup > 0)", script)
+    train(script["net"])
+    script["args"].seeds = 2
+    train(script["net"], seeds=range(2))
+    assert "args.seeds has changed from 1 to 2" in capsys.readouterr().out
+
+
+def test_folder_has_no_value_of_the_environment():
+    os.environ["WARMUP"] = "5.0078125"
+    project = Project("float(os.environ['WARMUP']) + WARMUP - float(config.WARMUP)")
+    project.execute("config.WARMUP = os.environ['WARMUP']; parts.WARMUP = float(config.WARMUP)")
+    files = [path for path in train(strategy=project.parts.Strategy).directory.rglob("*") if path.is_file()]
+    assert [path.name for path in files if b"variable:WARMUP" in path.read_bytes()] == ["inputs.json"]
+    assert not [path for path in files if b"5.0078125" in path.read_bytes()]
+    assert type(os.environ) is os._Environ
+
+
+def test_newest_result_counts_in_every_form_of_the_call():
+    call = partial(train, strategy=Project(UNSEEN).parts.Strategy)
+    before = bits(call())
+    Path("short").touch()
+    with pytest.warns(gs.ExperimentWarning, match="exp_0001 and .*exp_0002 have runs with the same key but different"):
+        after = bits(call(seeds=[0, 1], new=True))[:1]
+    take_trained_steps()
+    assert bits(call()) == after != before
+    assert not take_trained_steps()
+
+
+@pytest.mark.slow
+def test_result_is_newer_than_a_copy_that_was_made_while_it_was_interrupted():
+    call = partial(train, strategy=Project(UNSEEN).parts.Strategy)
+    before = bits(call())
+    Path("short").touch()
+    Path("fail").touch()
+    assert call(new=True).failed
+    Path("fail").unlink()
+    assert bits(call(seeds=[0, 1]))[:1] == before
+    after = bits(call())
+    assert bits(call(seeds=[0, 1]))[:1] == after != before
+
+
+@pytest.mark.slow
+def test_newest_result_counts_in_the_last_stage_of_a_study():
+    call = partial(train, strategy=Project(UNSEEN).parts.Strategy, val=0.25)
+    study = partial(call, lr=gs.tune(0.1, 0.2), selection={"seeds": [100]})
+    winners = study().winners
+    before = bits(winners)
+    Path("short").touch()
+    after = bits(call(lr=winners.runs[0].tuned["params"]["lr"], new=True))
+    assert bits(study().winners) == after != before
+
+
+def test_seeds_with_other_inputs_are_not_averaged():
+    project = Project("config.WARMUP")
+    command(strategy="parts.Strategy")
+    project.config.WARMUP = 4
+    results = command("--seeds", "1", strategy="parts.Strategy")
+    assert [run.seed for run in results.runs if run.status == "complete"] == [1]
+    assert list(results.directory.glob("set_aside/**/summary.json"))
+
+
+def test_run_without_a_record_is_reused_with_a_warning():
+    call = partial(train, strategy=Project("5").parts.Strategy)
+    (stored,) = call().runs
+    (stored.directory / "inputs.json").unlink()
+    write_manifest(stored.directory, stored.key, stored.status)
+    with pytest.warns(gs.ExperimentWarning, match="1 stored runs .* no record of their inputs"):
+        assert call().runs[0].directory == stored.directory
+
+
+def test_moved_project_is_reused(tmp_path_factory, monkeypatch):
+    project = Project("int((Path(__file__).parent / 'warmup.txt').read_text())")
+    train(strategy=project.parts.Strategy)
+    take_trained_steps()
+    moved = shutil.copytree(".", tmp_path_factory.mktemp("moved") / "project")
+    Path("warmup.txt").unlink()
+    monkeypatch.chdir(moved)
+    monkeypatch.syspath_prepend(moved)
+    project.restart()
+    train(strategy=project.parts.Strategy)
+    assert not take_trained_steps()
+
+
+LOADER = """
+import multiprocessing, pathlib, torch
+
+def collate(samples):
+    x, y = torch.utils.data.default_collate(samples)
+    is_worker = multiprocessing.parent_process()
+    return x * (float(pathlib.Path("warmup.txt").read_text()) if is_worker else 1), y
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_file_that_only_a_worker_reads_is_an_input(method):
+    Project("5")
+    Path("late.py").write_text(LOADER)
+    options = {"collate_fn": __import__("late").collate, "num_workers": 1, "multiprocessing_context": method}
+    (stored,) = train(data=torch.utils.data.DataLoader(torch.utils.data.TensorDataset(X, Y), 4, **options)).runs
+    assert "file:warmup.txt" in json.loads((stored.directory / "inputs.json").read_text())["ranks"][0]["reads"]
