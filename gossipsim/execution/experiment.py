@@ -25,7 +25,7 @@ from gossipsim.config import ConfigError, Plan, RunSpec
 from gossipsim.config.runs import to_canonical_json
 from gossipsim.execution.changes import describe_changes
 from gossipsim.execution.code_folder import store_code
-from gossipsim.execution.continuation import ShorterRuns
+from gossipsim.execution.continuation import ShorterRuns, find_shorter_elsewhere
 from gossipsim.execution.copies import copy_result, read_origin
 from gossipsim.execution.environment import describe_commit, describe_environment, find_script
 from gossipsim.execution.newest import date_result, find_newest, find_replaced
@@ -308,6 +308,7 @@ class Experiment:
     def run_trials(cls, plan: Plan, *, exp_id: int | None = None) -> None:
         """Runs now all trials that opening an experiment may need. The plan keeps their outcome."""
         take_fingerprints(plan)
+        find_shorter_elsewhere(plan, plan.runs, find_experiments(Path(plan.workflow)))
         for directory in find_experiments(Path(plan.workflow)):
             find_matches(plan, plan.runs, directory)
             experiment = cls(plan, directory)
@@ -378,6 +379,17 @@ class Experiment:
         with _as_config_error(), wrap_write_errors(self.directory):
             moved = {path: set_aside(path) for path in stale}
         return [f"{path}: {stale[path]}; it is moved to {target}" for path, target in moved.items()][:MAX_LISTED]
+
+    def add_shorter_runs(self, pending: Sequence[RunEntry]) -> list[RunEntry]:
+        """Lets pending runs continue from the shorter runs of other experiments. Returns their new entries."""
+        if (self.directory / FRESH).exists():
+            return list(pending)
+        others = self._list_other_experiments()
+        fresh = [path for path in others if (path / FRESH).exists()]
+        shorter = find_shorter_elsewhere(self.plan, [entry.run for entry in pending], others, fresh)
+        updated = {entry: replace(entry, shorter=entry.shorter + shorter.get(entry.run, ())) for entry in pending}
+        self.entries = [updated.get(entry, entry) for entry in self.entries]
+        return list(updated.values())
 
     @classmethod
     def choose_directory(cls, plan: Plan, *, exp_id: int | None = None, new: bool = False) -> Path | None:

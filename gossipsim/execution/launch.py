@@ -473,7 +473,7 @@ def _open_experiment(
         experiment.write_description()
         pending = experiment.select_unattempted(experiment.pending() if options.skip_existing else experiment.restart())
         if options.reuse:
-            pending = experiment.take_results(pending)
+            pending = experiment.add_shorter_runs(experiment.take_results(pending))
             if experiment.taken:
                 _print_reuse(experiment.taken, experiment.taken.total() + len(pending))
         yield experiment, pending
