@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -54,8 +54,7 @@ class _Snapshot:
     """The values that the user's parts of some runs name, before the call runs any of their code."""
 
     def __init__(self, paths: Iterable[str]) -> None:
-        self._roots = [_find_object(path) for path in paths]
-        self.actual = NamedValues(self._roots)
+        self.actual = NamedValues(map(_find_object, paths))
         self.values: dict[str, Value] = {}
         self.cached_reads: Reads = {}
         if self.actual.functions:  # their digests are those of bytecode
@@ -71,18 +70,29 @@ class _Snapshot:
             if leftover.original is not None:
                 self.values[name] = leftover.original
 
+    def list_changed_state(self) -> list[str]:
+        """The values that runs have changed, except counters that nothing depends on."""
+        changes = self._find_changes().items()
+        return [name for name, value in changes if not self._is_counter(name, value) or self._is_operand(name)]
+
     def note_leftovers(self, reads: Reads) -> None:
         """Notes the values that the call has changed."""
-        operands = {name for code in self.actual.functions for name in list_operands(code)}
-        for name, left in NamedValues(self._roots).values.items():
-            original = self.values.get(name)
-            if left == self.actual.values.get(name):
-                continue
-            is_counter = original is not None and str(original.text).isdigit() and str(left.text).isdigit()
-            if not is_counter:
-                _leftovers[name] = _Leftover(left, original, self.cached_reads | reads)
-            elif re.findall(r"\w+", name)[-1] not in operands:  # one that ends a warm-up is an input of the next call
-                _leftovers[name] = _Leftover(left, original, {})
+        for name, left in self._find_changes().items():
+            if not self._is_counter(name, left):
+                _leftovers[name] = _Leftover(left, self.values.get(name), self.cached_reads | reads)
+            elif not self._is_operand(name):  # a counter that ends a warm-up is an input of the next call
+                _leftovers[name] = _Leftover(left, self.values[name], {})
+
+    def _find_changes(self) -> dict[str, Value]:
+        current = NamedValues(earlier=self.actual).values
+        return {name: value for name, value in current.items() if value != self.actual.values.get(name)}
+
+    def _is_counter(self, name: str, value: Value) -> bool:
+        return name in self.values and str(self.values[name].text).isdigit() and str(value.text).isdigit()
+
+    def _is_operand(self, name: str) -> bool:
+        variable = re.findall(r"\w+", name.partition(" #")[0])[-1]
+        return any(variable in list_operands(code) for code in self.actual.functions)
 
 
 def _find_object(path: str) -> object:
@@ -152,6 +162,12 @@ def watch_inputs(runs: Iterable[RunSpec]) -> None:
         _call.watch.start()
 
 
+def list_named_modules() -> set[str]:
+    """The modules of the user that the runs of this call name."""
+    snapshots = _call.snapshots.values() if _call else ()
+    return {name for snapshot in snapshots for name in snapshot.actual.modules}
+
+
 def release_inputs() -> None:
     """Ends the watch of a call."""
     global _call  # noqa: PLW0603
@@ -176,28 +192,32 @@ def record_inputs(
         by_rank: Whether the ranks have their own memory, environment and files, as under torchrun.
     """
     call = _call
-    snapshot = call and call.take_snapshot(run)
+    snapshot = None if call is None else call.take_snapshot(run)
     if call is None or snapshot is None:
         yield lambda: None
         return
     world = World(transport.size, transport)
     resumed = read_records(directory) if transport.rank == 0 else []
 
-    def save() -> None:
+    def save(*, is_last: bool = False) -> None:
         reads = snapshot.cached_reads | call.watch.add_journal(call.list_reads(snapshot))
-        gathered = world.all_gather_json([snapshot.values if by_rank else {}, reads])
+        changed = snapshot.list_changed_state() if is_last else []
+        answers = world.all_gather_json([snapshot.values if by_rank else {}, reads, changed])
         if transport.rank != 0:
             return
-        records = [Record(*pair) for pair in gathered] if by_rank else [Record(snapshot.values, {})]
+        gathered = [Record(values, reads) for values, reads, _ in answers]
+        records = gathered if by_rank else [Record(snapshot.values, {})]
         for rank, (_, digests) in [*enumerate(gathered), *enumerate(resumed)]:
             merged = records[rank % len(records)].reads
             for name, digest in digests.items():
                 merged[name] = digest if merged.get(name, digest) == digest else UNKNOWN
-        write_json(directory / INPUTS, {"ranks": [record._asdict() for record in records]}, durable=False)
+        changed = sorted({name for *_, names in answers for name in names})
+        content = {"ranks": [record._asdict() for record in records], "changed": changed}
+        write_json(directory / INPUTS, content, durable=False)
 
     with call.watch.keep_journal():
         yield save
-        save()
+        save(is_last=True)
 
 
 def read_records(directory: Path) -> list[Record]:
@@ -208,6 +228,13 @@ def read_records(directory: Path) -> list[Record]:
         return []
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return [Record({INPUTS: Value(UNKNOWN)}, {})]
+
+
+def has_changed_values(directory: Path) -> bool:
+    """Whether a stored run has changed a value that its code reads. Its checkpoints lack that state."""
+    with suppress(OSError, ValueError, AttributeError):
+        return bool(read_json(directory / INPUTS).get("changed"))
+    return False
 
 
 def _parse_record(values: Mapping[str, Sequence[str]], reads: Reads) -> Record:

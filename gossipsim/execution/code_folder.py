@@ -1,6 +1,6 @@
 """The folder code/ of an experiment: the user's script and modules, with the texts that the runs have used.
 
-It has every own module that this process or a run has imported, and those that their import statements name. If the
+It has every own module that a run, or the calling script or notebook, has imported, and those that these name. If the
 text of ``helper.py`` cannot be known, ``helper.py.unknown`` takes its place and says so.
 """
 
@@ -8,14 +8,15 @@ import os
 import sys
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
+from gossipsim.builder.inputs import list_named_modules
 from gossipsim.caller import warn_caller
 from gossipsim.config import Plan
 from gossipsim.config.runs import SECTIONS
 from gossipsim.execution.environment import find_script
 from gossipsim.given import find_object_paths
+from gossipsim.introspection.outside import MISSING
 from gossipsim.introspection.own_code import (
     OwnCode,
     hash_text,
@@ -23,8 +24,9 @@ from gossipsim.introspection.own_code import (
     read_running_script,
     read_running_texts,
 )
+from gossipsim.introspection.values import DIGITS
 from gossipsim.results.existing import module_to_path
-from gossipsim.results.files import read_json, write_bytes
+from gossipsim.results.files import INPUTS, read_json, write_bytes
 from gossipsim.spec.imports import is_user_file, list_own_folders
 from gossipsim.utils.imported_texts import iter_loaded_files
 
@@ -40,18 +42,20 @@ def store_code(plan: Plan, experiment: Path) -> None:
     folders = [Path(folder).absolute() for folder in (*map(str, plan.search_paths), *list_own_folders())]
     specs = [getattr(run, section) for run in plan.runs for section in SECTIONS]
     objects = [path.value for path in find_object_paths(specs)]
-    needed = _list_needed_modules(specs, objects)
+    needed = _list_needed_modules(specs)
     main = sys.modules.get("__main__")
+    # The imports of an installed program, such as pytest, say nothing about the runs.
+    is_called_by_user = find_script() is not None or hasattr(main, "get_ipython")
     modules = {
         _choose_path(name, Path(file), folders): module
         for name, module, file in iter_loaded_files()
-        if module is not main and (name in needed or is_user_file(Path(file), folders))
+        if module is not main and (name in needed or (is_called_by_user and is_user_file(Path(file), folders)))
     }
     texts = _read_named_modules(plan, [module.__name__ for module in modules.values()], folders)
     for file, digests in _read_recorded_modules(plan, experiment).items():
         path = _choose_path("", file, [*folders, *map(Path, sys.path)])
         versions = [texts.get(path), _read_file(experiment / "code" / path), _read_file(file)]
-        matches = (text for text in versions if text is not None and digests == {hash_text(text, file)[:16]})
+        matches = (text for text in versions if text is not None and digests == {hash_text(text, file)[:DIGITS]})
         texts[path] = next(matches, None)
     running = read_running_texts(modules.values(), objects)
     texts |= {path: running[module] for path, module in modules.items()}
@@ -61,15 +65,12 @@ def store_code(plan: Plan, experiment: Path) -> None:
     _write_texts(experiment, texts)
 
 
-def _list_needed_modules(specs: object, objects: list[object]) -> set[str]:
+def _list_needed_modules(specs: object) -> set[str]:
     """The modules of the parts in any folder, such as ../src for a notebook, and the modules that these import."""
-    definitions = [value.func if isinstance(value, partial) else value for value in objects]
-    modules = {str(getattr(value, "__module__", "builtins")) for value in definitions} - {"__main__"}
-    try:
-        files = OwnCode([*iter_class_paths(specs), *modules], [os.sep]).files
-    except (OSError, SyntaxError):
-        return set()
-    return {name.rsplit(".", depth)[0] for name in files for depth in range(name.count(".") + 1)}  # with their packages
+    modules = list_named_modules() - {"__main__"}
+    with suppress(OSError, SyntaxError):
+        modules.update(OwnCode([*iter_class_paths(specs), *modules], [os.sep]).files)
+    return {name.rsplit(".", depth)[0] for name in modules for depth in range(name.count(".") + 1)}  # and packages
 
 
 def _choose_path(name: str, file: Path, folders: Iterable[Path]) -> Path:
@@ -97,10 +98,10 @@ def _read_recorded_modules(plan: Plan, experiment: Path) -> dict[Path, set[str]]
     """The files of the modules that the plan's runs have imported in any process, with their digests at that time."""
     keys = {run.key for run in plan.runs}
     digests: dict[Path, set[str]] = {}
-    for record in experiment.glob("runs/**/inputs.json"):
+    for record in experiment.glob(f"runs/**/{INPUTS}"):
         with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):  # a damaged run is trained again
             reads = [read for rank in read_json(record)["ranks"] for read in rank["reads"].items()]
-            imports = [(name, digest) for name, digest in reads if name.startswith("module:") and digest != "missing"]
+            imports = [(name, digest) for name, digest in reads if name.startswith("module:") and digest != MISSING]
             if imports and read_json(record.with_name("run.json"))["key"] in keys:
                 for name, digest in imports:
                     digests.setdefault(Path(name.removeprefix("module:")).absolute(), set()).add(digest)

@@ -17,14 +17,15 @@ from pathlib import Path
 from typing import Any
 
 from gossipsim.builder.fingerprints import Fingerprint
+from gossipsim.builder.inputs import has_changed_values
 from gossipsim.builder.probe import depends_on_length, probe
 from gossipsim.compat.revisions import LENGTH_PARAMS, Changes, examine_stored_runs, explain_mismatch
 from gossipsim.config import Plan, RunSpec
 from gossipsim.config.runs import hash_json
-from gossipsim.execution.copies import INPUTS
 from gossipsim.execution.reuse import define_metrics
 from gossipsim.results import RESULT_STATES, read_json, replace_atomically, run_to_experiment
 from gossipsim.results.existing import StoredRun, read_run_directories, read_stored_run
+from gossipsim.results.files import INPUTS
 from gossipsim.trainers.checkpoints import Checkpoint, CheckpointFolder, DamagedCheckpoint
 from gossipsim.trainers.record_schedule import Snapshots, choose_round_interval
 from gossipsim.trainers.supervised import SupervisedTrainer
@@ -123,8 +124,9 @@ def find_shorter_elsewhere(
         if fingerprint and (fingerprint.get("shared") or fingerprint.get("unsaved")):
             continue  # training changes state that checkpoints omit
         directories = shorter_runs.of(run, fingerprint, plan.changes.get(run.key))
-        if usable := tuple(directory for directory in directories if _has_same_metrics(run, directory)):
-            by_run[run] = usable
+        usable = [path for path in directories if _has_same_metrics(run, path) and not has_changed_values(path)]
+        if usable:
+            by_run[run] = tuple(usable)
     return by_run
 
 

@@ -17,10 +17,8 @@ from typing import Any
 from gossipsim.builder.fingerprints import Fingerprint
 from gossipsim.results import MANIFEST, read_json, write_json, write_manifest
 from gossipsim.results.existing import StoredRun
-from gossipsim.results.files import RESULT_FILES
+from gossipsim.results.files import INPUTS, RESULT_FILES
 from gossipsim.trainers.checkpoints import CHECKPOINT_FOLDER, CheckpointFolder
-
-INPUTS = "inputs.json"
 
 SHARED_FILES = (*RESULT_FILES, MANIFEST, INPUTS)
 """The files of a run that experiments share. Any other may be a log that the user's code appends to."""

@@ -525,7 +525,8 @@ class Experiment:
             env = merge_environment(self.directory, now, pending=pending, adds=has_other_runs)
             if has_other_runs:
                 archive_configuration(self.directory, self.plan.document)
-            store_code(self.plan, self.directory)
+            if pending or not (self.directory / "code").exists():
+                store_code(self.plan, self.directory)
             write_json(self.directory / "config.json", self.plan.document)
             write_json(self.directory / "resolved.json", listing)
             write_json(self.directory / "env.json", env)

@@ -489,6 +489,7 @@ def _execute_pending(
 ) -> Results:
     """Executes the pending runs, then writes tables and report; after Ctrl-C only tables."""
     from gossipsim.builder.probe import list_jobs
+    from gossipsim.execution.code_folder import store_code
     from gossipsim.execution.display import Display, print_header, print_warnings
     from gossipsim.execution.executor import FailureCollector, ObserverGroup, TotalStepsWriter
     from gossipsim.execution.trackers import Tracking
@@ -507,6 +508,8 @@ def _execute_pending(
             Tracking(options.track, experiment, lambda text: print_warnings(console, [text])) as tracking,
         ):
             executor.execute(pending, ObserverGroup(display, failures, TotalStepsWriter(), tracking))
+        if pending:
+            store_code(experiment.plan, experiment.directory)  # with the modules that the runs have imported
         finished = True
     except KeyboardInterrupt:
         remaining = len(experiment.pending())

@@ -227,7 +227,7 @@ def _find_dependencies(statement: ast.stmt) -> tuple[set[str] | None, list[ast.I
     return None if dynamic else names, [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
 
 
-@lru_cache(maxsize=256)
+@lru_cache(maxsize=4096)
 def _hash_statements(*statements: ast.stmt) -> str:
     return hashlib.sha256(repr(_ast_to_tuples(list(statements))).encode()).hexdigest()
 
@@ -393,7 +393,7 @@ def _load_source(file: Path) -> _ModuleSource:
     return _parse_source(b"" if file.is_dir() else file.read_bytes(), readable=file.is_dir() or file.suffix == ".py")
 
 
-@lru_cache(maxsize=256)
+@lru_cache(maxsize=4096)
 def _parse_source(content: bytes, *, readable: bool) -> _ModuleSource:
     return _ModuleSource(content, readable=readable)
 

@@ -12,6 +12,7 @@ import gc
 import hashlib
 import inspect
 import io
+import math
 import os
 import re
 import sys
@@ -43,6 +44,9 @@ MAX_NAMED_ENTRIES = 256
 MAX_NAMED_DEPTH = 3
 """Settings are recorded entry by entry, so that a message can name one. What is larger or deeper gets one digest."""
 
+LARGE_SIZE = 10_000
+"""Arrays and lists with this many entries hold data rather than state."""
+
 _OUTPUT_MODULES = (
     *("logging", "loguru", "rich", "tqdm", "matplotlib", "tensorboardX", "torch.utils.tensorboard"),
     *("threading", "multiprocessing.synchronize", "concurrent.futures", "wandb.sdk.wandb_run"),
@@ -67,21 +71,26 @@ class NamedValues(ObjectHasher):
 
     Args:
         roots: Classes, functions and instances. The contents of instances are left to the key.
+        earlier: An earlier search, which is repeated instead. Its large arrays and lists are not read again.
 
     Attributes:
         values: By a name such as `config.WARMUP`.
         functions: The code of the user's functions among them.
+        modules: The names of the user's modules among them.
     """
 
-    def __init__(self, roots: Iterable[object]) -> None:
+    def __init__(self, roots: Iterable[object] = (), earlier: NamedValues | None = None) -> None:
         super().__init__(lambda content: b"")  # the roots are only searched for code
         self.values: dict[str, Value] = {}
         self.functions: set[CodeType] = set()
+        self.modules: set[str] = set()
         self._folder = os.getcwd()
         self._waiting: deque[tuple[str, object]] = deque()
         self._queued: dict[tuple[str, int], object] = {}
         self._is_searching = True
-        for root in roots:
+        self._large: dict[tuple[int, int], tuple[object, bytes]] = dict(earlier._large) if earlier else {}
+        self._definitions: list[object] = []
+        for root in earlier._definitions if earlier else roots:
             self.digest(root, "")
 
         super().__init__(lambda content: hashlib.sha256(content).digest())
@@ -110,11 +119,18 @@ class NamedValues(ObjectHasher):
         digest = self.digest(value, name).hex()[:DIGITS]
         self.values[name] = Value(UNKNOWN) if self.unknown else Value(digest, _format_number(value))
 
-    def digest(self, value: object, path: str) -> bytes:
+    def digest(self, value: Any, path: str) -> bytes:
         if isinstance(value, str | PurePath):
             value = str(value).removeprefix(self._folder)  # a project can be moved
         try:
-            return super().digest(value, path)
+            size = len(value) if type(value) in (list, tuple, dict) else 0
+            if type(value).__name__ in ("Tensor", "ndarray", "memmap"):
+                size = math.prod(value.shape)
+            if size < LARGE_SIZE or self._is_searching:
+                return super().digest(value, path)
+            if (id(value), size) not in self._large:
+                self._large[id(value), size] = value, super().digest(value, path)
+            return self._large[id(value), size][1]
         except Exception:  # a proxy can raise anything, even when it is asked for its class
             self.unknown.append(path)
             return b""
@@ -122,6 +138,8 @@ class NamedValues(ObjectHasher):
     def _split_value(self, value: Any, path: str) -> Iterable[bytes]:
         if _is_output(value):
             return []
+        if self._is_searching and isinstance(value, type | FunctionType | ModuleType | _CACHED_FUNCTION):
+            self._definitions.append(value)
         if isinstance(value, ModuleType):
             if _is_own_scope(vars(value)):
                 self._queue_scope(vars(value))
@@ -154,6 +172,7 @@ class NamedValues(ObjectHasher):
 
     def _visit_class(self, cls: type) -> None:
         """Queues all members, since gossipsim and torch call methods that the user's code does not name."""
+        self.modules.add(cls.__module__)
         for name, member in list(vars(cls).items()):
             if name == "step" and hasattr(member, "hooked"):  # torch wraps it when the first optimizer is created
                 member = inspect.unwrap(member, stop=lambda step: not hasattr(step, "hooked"))  # noqa: PLW2901
@@ -166,6 +185,7 @@ class NamedValues(ObjectHasher):
         code = function.__code__
         scope = function.__globals__
         module = scope.get("__name__")
+        self.modules.add(str(module))
         self.functions.update(walk_code(code))
         self._queue(f"{module}.{function.__qualname__}", function)
         closure = read_closure(function)
@@ -197,6 +217,7 @@ class NamedValues(ObjectHasher):
 
     def _queue_scope(self, scope: Mapping[str, Any]) -> None:
         """Queues all variables of a module, if the code does not show which ones it uses."""
+        self.modules.add(str(scope.get("__name__")))
         for name, value in list(scope.items()):
             if not name.startswith("__"):
                 self._queue(f"{scope.get('__name__')}.{name}", value)
@@ -208,6 +229,8 @@ class NamedValues(ObjectHasher):
             if isinstance(value, ModuleType):
                 name = value.__name__
                 is_of_library = not _is_own_scope(vars(value))
+                if not is_of_library:
+                    self.modules.add(name)
             elif hasattr(type(value), attribute) or isinstance(value, type):
                 break
             try:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
@@ -32,7 +33,7 @@ from gossipsim.config.names import (
 from gossipsim.config.runs import Plan, RunSpec, Stage, hash_json, select_key_fields, to_canonical_json
 from gossipsim.config.sweep import get_tuned_path, is_spec_path, set_at_path
 from gossipsim.results.cells import RESULT_STATES, Cell, Run, get_revision, get_run_state
-from gossipsim.results.files import LABELS, read_json, run_directory, unique_names, write_json
+from gossipsim.results.files import INPUTS, LABELS, read_json, run_directory, unique_names, write_json
 from gossipsim.utils.containers import get_nested, group_by
 
 _INPUTS = ("files", "code")
@@ -503,10 +504,21 @@ def join_cells(cells: Sequence[Cell], swept: Sequence[str]) -> tuple[list[Run], 
 
 
 def _can_merge(runs: Sequence[Run], seeds: Mapping[int, Run]) -> bool:
-    """Whether runs with equal settings may be averaged: not if changed code can have affected them."""
+    """Whether runs with equal settings may be averaged: not if changed code or inputs can have affected them."""
     finished = [run for run in (*runs, *seeds.values()) if run.status in RESULT_STATES]
+    inputs = {pair for run in finished for pair in _read_input_digests(run).items()}
+    if len(inputs) > len(dict(inputs)):  # one name has two digests
+        return False
     outcomes = {(run.seed, run.summary.get("params_sha256")) for run in finished}
     return len(outcomes) == len({run.seed for run in finished}) and len({run.revision for run in finished}) <= 1
+
+
+def _read_input_digests(run: Run) -> dict[str, str]:
+    """The digests in the record of a run, by name; empty without one."""
+    with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
+        record = read_json(run.directory / INPUTS)["ranks"][0]
+        return {name: str(digest) for name, (digest, _) in record["values"].items()} | dict(record["reads"])
+    return {}
 
 
 Row = dict[str, Any]

@@ -79,7 +79,8 @@ def test_package_imports_no_pickling_library(library: str) -> None:
 
 
 def test_multiprocessing_is_used_only_for_forks_and_pipes() -> None:
-    used = {name.split(".")[1] for _, _, name in _imported() if name.startswith("multiprocessing.")}
+    imported = {name for _, _, name in _imported()} - {"multiprocessing.reduction.DupFd"}  # a file for a worker
+    used = {name.split(".")[1] for name in imported if name.startswith("multiprocessing.")}
     calls = [text for file, _, text in _calls() if not _serves_the_pool(file, text)]
     used |= {text.split(".")[1] for text in calls if text.startswith("multiprocessing.")}
     assert used <= FORK_ONLY

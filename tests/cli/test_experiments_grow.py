@@ -38,6 +38,7 @@ def trained(**params: Any) -> dict[str, Any]:
 
 def test_further_seeds_are_added(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     content = config(grid={"strategy": ["gossipsim.strategies.LocalThenGossip", GT]})
+    monkeypatch.setattr("sys.argv", ["gossipsim", "begins"])
     assert place.run(content, "--seeds", "0:2").code == 0
     before = files()
     monkeypatch.setattr("sys.argv", ["gossipsim", "adds"])

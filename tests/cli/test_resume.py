@@ -58,6 +58,7 @@ def expected(place: Workplace) -> dict[str, bytes]:
     files = left(Path("uninterrupted"))
     assert sorted(files) == [
         "history.jsonl",
+        "inputs.json",
         "manifest.json",
         "nodes.jsonl",
         "parameters.npz",

@@ -57,6 +57,7 @@ def forget_modules():
 def method(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    monkeypatch.setattr(sys.modules["__main__"], "get_ipython", None, raising=False)  # as in a notebook
     Path("anchor").mkdir()
     for name, text in (FILES | {"late.py": "A = 1\n"}).items():
         Path(name).write_text(text)

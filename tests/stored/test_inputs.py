@@ -16,6 +16,7 @@ import gossipsim as gs
 from gossipsim.caller import preserve_process
 from gossipsim.cli import app
 from gossipsim.results import write_manifest
+from tests.cli.jobs import finish, start
 from tests.stored.projects import PLACES, Project, forget_modules, take_trained_steps
 
 X = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
@@ -152,7 +153,8 @@ def test_file_that_an_earlier_call_has_cached_is_an_input():
 def test_module_that_a_run_imports_late_is_an_input():
     project = Project("__import__('la' + 'te').WARMUP")
     Path("late.py").write_text("WARMUP = 5")
-    before = train(strategy=project.parts.Strategy)
+    before = train(strategy=project.parts.Strategy, processes=2)
+    assert (before.directory / "code/late.py").read_text() == "WARMUP = 5"
     project.restart()
     Path("late.py").write_text("WARMUP = 2 + 2")
     assert bits(train(strategy=project.parts.Strategy)) != bits(before)
@@ -162,6 +164,40 @@ def test_counter_that_ends_a_warm_up_is_an_input(capsys):
     project = Project("(5 if CALLS < 10 else 4)")
     assert bits(train(strategy=project.parts.Strategy)) != bits(train(strategy=project.parts.Strategy))
     assert "parts.CALLS has changed from 0 to 8" in capsys.readouterr().out
+
+
+def test_longer_run_inherits_the_reads_of_its_first_steps():
+    call = partial(train, strategy=Project(f"({PLACES['file'][0]} if step < 6 else 0)").parts.Strategy)
+    call()
+    take_trained_steps()
+    before = bits(call(steps=10))
+    assert min(take_trained_steps()) == 8
+    Path("warmup.txt").write_text("4")
+    assert bits(call(steps=10)) != before
+
+
+def test_run_that_changes_a_global_is_not_continued():
+    project = Project("(20 if CALLS < 6 else 0)")
+    outcomes = []
+    for options in ({}, {"steps": 10}, {"steps": 10, "new": True}):
+        project.restart()
+        outcomes.append(bits(train(strategy=project.parts.Strategy, **options)))
+    assert outcomes[1] == outcomes[2]
+
+
+@pytest.mark.slow
+def test_each_rank_of_torchrun_checks_its_own_inputs(monkeypatch):
+    Project("int(os.environ['WARMUP'])")
+    with open("config.py", "a") as config:  # as if the machines had different environments
+        config.write("os.environ['WARMUP'] = os.environ['BY_RANK'][int(os.environ['RANK'])]")
+    Path("c.json").write_text(json.dumps(make_config(strategy="parts.Strategy")))
+    forget_modules()
+    Path("workflow/t/exp_0001").mkdir(parents=True)
+    for by_rank, trains in [("56", True), ("56", False), ("54", True)]:
+        monkeypatch.setenv("BY_RANK", by_rank)
+        output = finish(start("--nproc_per_node=2", after=["--exp-id", "1"]))
+        assert bool(take_trained_steps()) == trains, output
+    assert "the environment variable WARMUP has changed on rank 1" in output
 
 
 def test_value_that_cannot_be_compared_trains_again(capsys):
@@ -232,6 +268,14 @@ def test_seeds_with_other_inputs_are_not_averaged():
     results = command("--seeds", "1", strategy="parts.Strategy")
     assert [run.seed for run in results.runs if run.status == "complete"] == [1]
     assert list(results.directory.glob("set_aside/**/summary.json"))
+
+
+def test_joined_seeds_with_other_inputs_form_two_cells():
+    project = Project("config.WARMUP")
+    first, second = (train(strategy=project.parts.Strategy, seeds=[seed]).directory for seed in (0, 1))
+    project.config.WARMUP = 4
+    third = train(strategy=project.parts.Strategy, seeds=[2]).directory
+    assert [len(cell.runs) for cell in gs.load(first, second, third).cells] == [2, 1]
 
 
 def test_run_without_a_record_is_reused_with_a_warning():
