@@ -55,7 +55,7 @@ class Falls(LocalThenGossip):
         if nodes.world.rank == nodes.world.size - 1 > 0 and nodes.step == fatal < 30:
             os.kill(os.getpid(), signal.SIGKILL)
         super().round(nodes, mix)
-        time.sleep(float(os.environ.get("PAUSE", "0")))
+        time.sleep(float(os.environb.get(b"PAUSE", b"0")))  # as bytes, it is not an input of the run
 
 
 class Slow(LocalThenGossip):
@@ -63,7 +63,7 @@ class Slow(LocalThenGossip):
 
     def round(self, nodes, mix):
         super().round(nodes, mix)
-        time.sleep(float(os.environ.get("PAUSE", "0")))
+        time.sleep(float(os.environb.get(b"PAUSE", b"0")))  # as bytes, it is not an input of the run
 
 
 class Speaks(LocalThenGossip):
