@@ -39,6 +39,8 @@ Texts = dict[Path, bytes | None]
 
 def store_code(plan: Plan, experiment: Path) -> None:
     """Writes the code of a plan's runs to an experiment. A call after the runs adds the modules that they imported."""
+    if not experiment.is_dir():  # a folder that was deleted during a run must not come back
+        return
     folders = [Path(folder).absolute() for folder in (*map(str, plan.search_paths), *list_own_folders())]
     specs = [getattr(run, section) for run in plan.runs for section in SECTIONS]
     objects = [path.value for path in find_object_paths(specs)]
