@@ -63,6 +63,7 @@ class ReadWatch:
         self.outside = Outside()
         self.by_readers: defaultdict[Readers, Reads] = defaultdict(dict)
         self._written: set[str] = set()
+        self._data_sets: set[tuple[str, str]] = set()
         self._busy_threads: set[int] = set()
         self._journal: int | None = None
         self._journaled: set[tuple[str, str | None]] = set()
@@ -114,6 +115,8 @@ class ReadWatch:
 
     def observe(self, event: str, arguments: tuple[Any, ...], frame: FrameType | None) -> None:
         """Handles an audit event, or the event "variable"."""
+        if event == "open" and self._data_sets and _split_pattern(arguments[0]) in self._data_sets:
+            return  # most samples end here, in about a microsecond
         if (thread := threading.get_ident()) in self._busy_threads:  # taking a digest opens files, too
             return
         self._busy_threads.add(thread)
@@ -138,16 +141,18 @@ class ReadWatch:
             self._note_write(name_path(subject), readers, appends=bool(arguments[2] & os.O_APPEND))
         elif event in ("os.listdir", "os.scandir"):
             self._note_path("folder", name_path(subject or "."), readers)
-        else:
+        elif len(self.by_readers[readers]) < MAX_SINGLE_FILES:
             self._note_path("file", name_path(subject), readers)
+        else:  # without readers, it counts for all runs, so later reads need no look at the stack
+            folder, extension = _split_pattern(name_path(subject))
+            self._note_path("files", f"{folder}*{extension}", frozenset())
+            self._data_sets.add(_split_pattern(subject))
 
     def _note_path(self, kind: str, path: str, readers: Readers) -> None:
         name = f"{kind}:{path}"
         folder = os.path.dirname(path)
         if name in self._written or path.startswith(("/proc/", "/sys/")) or is_library_code(folder):
             return
-        if kind == "file" and len(self.by_readers[readers]) >= MAX_SINGLE_FILES:
-            name = f"files:{os.path.join(folder, '*')}{os.path.splitext(path)[1]}"
         self._note_read(name, readers)
 
     def _note_read(self, name: str, readers: Readers) -> None:
@@ -182,6 +187,16 @@ def _continue_journal(descriptor: Any) -> ReadWatch:
         watch._journal = descriptor.detach()
         watch.start()
     return watch
+
+
+def _split_pattern(path: object) -> tuple[str, str]:
+    """The folder and the extension of a path.
+
+    >>> _split_pattern("images/cat/1.png"), _split_pattern("1")
+    (('images/cat/', '.png'), ('', ''))
+    """
+    folder, slash, name = str(path).rpartition("/")
+    return folder + slash, name[name.rfind(".") :] if "." in name else ""
 
 
 def _find_readers(frame: FrameType | None, event: str) -> Readers | None:
