@@ -77,6 +77,8 @@ keep_imported_texts()
 
 register_hook("Run.model", "gossipsim.builder.trained.load_trained_model")
 register_hook("Run.export", "gossipsim.builder.trained.export_model")
+register_hook("Results.compare", "gossipsim.report.requested.list_differences")
+register_hook("Results.format_table", "gossipsim.report.requested.format_table")
 register_hook("Results.plot", "gossipsim.report.figures.user_axes.plot")
 register_hook("Results.protocol", "gossipsim.report.tuning.describe_protocol")
 register_hook("RunSpec.earlier", "gossipsim.compat.keys.list_earlier_forms")

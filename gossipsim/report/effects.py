@@ -1,7 +1,8 @@
 """The effect of each swept setting on one metric, for the headline of the report.
 
 For each combination of the other settings, the best value of a setting is compared with its worst. Since these two are
-picked from k values, the p-value of their t-test is multiplied by the k (k - 1) / 2 pairs (Bonferroni).
+picked from k values, the p-value of their t-test is multiplied by the k (k - 1) / 2 pairs (Bonferroni). They also
+differ if the best value is significantly better than each of the others, which is the asterisk of the tables.
 """
 
 import itertools
@@ -13,31 +14,35 @@ from dataclasses import dataclass
 from functools import partial
 
 from gossipsim.config.names import shorten_paths
-from gossipsim.report.facets import Setting, add_dependent
+from gossipsim.report.facets import METHODS, Setting, add_dependent
 from gossipsim.report.labels import join_words
 from gossipsim.report.metrics import clamp_rounding_error, format_number, rank_cells
 from gossipsim.report.provenance import format_count
-from gossipsim.report.tables import compare_cells, get_ranking_mean, get_ranking_mode
-from gossipsim.results import Cell
-from gossipsim.results.statistics import CONFIDENCE
+from gossipsim.report.tables import get_ranking_mean, get_ranking_mode, has_clear_winner
+from gossipsim.results import Cell, compare
+from gossipsim.results.statistics import LEVEL, ROUNDING
 from gossipsim.utils.containers import group_by
 
 MAX_NAMED = 4  # combinations that a sentence names
 _MIN_NARROWING = 2.0  # ratio of two gaps from which it is worth a sentence
-_EQUAL = 1e-6  # relative difference that rounding in float32 can explain
 
 
 @dataclass(frozen=True)
 class Contrast:
     """The values of one setting at one combination of the others, the ``context``.
 
-    ``names`` and ``means`` are ordered from best to worst. ``p`` compares the two ends; None without enough seeds.
+    ``names`` and ``means`` are ordered from best to worst. ``p`` compares the two ends; None if they are ``untested``,
+    which is the reason. ``is_clear``: the best is significantly better than each of the others. ``lost_seeds`` counts
+    the runs without a value, also in cells that are left out.
     """
 
     context: str
     names: list[str]
     means: list[float]
     p: float | None
+    untested: str = ""
+    is_clear: bool = False
+    lost_seeds: int = 0
 
     @property
     def gap(self) -> float:
@@ -45,21 +50,27 @@ class Contrast:
 
     @property
     def is_equal(self) -> bool:
-        return math.isclose(self.means[0], self.means[-1], rel_tol=_EQUAL)
+        return math.isclose(self.means[0], self.means[-1], rel_tol=ROUNDING)
 
     @property
     def is_significant(self) -> bool:
-        return self.p is not None and self.p < 1 - CONFIDENCE and not self.is_equal
+        return not self.is_equal and (self.is_clear or (self.p is not None and self.p < LEVEL))
 
     @property
     def winner(self) -> str | None:
         """The best value, unless another one is equal to it."""
-        return None if math.isclose(*self.means[:2], rel_tol=_EQUAL) else self.names[0]
+        return None if math.isclose(*self.means[:2], rel_tol=ROUNDING) else self.names[0]
 
     @property
     def verdict(self) -> str:
+        lost = f"{format_count(self.lost_seeds, 'seed')} lost" if self.lost_seeds else ""
+        return "; ".join(filter(None, (self._describe_test(), lost)))
+
+    def _describe_test(self) -> str:
         if self.p is None or self.is_equal:
             return ""
+        if self.is_clear and len(self.names) > 2:
+            return "significantly better than each of the others"
         p_text = "p < 0.001" if self.p < 0.001 else f"p = {self.p:.2g}"
         return f"{'significant' if self.is_significant else 'not significant'}, {p_text}"
 
@@ -70,6 +81,7 @@ class Effect:
 
     setting: str
     contrasts: list[Contrast]
+    is_method: bool = False
 
     @property
     def size(self) -> float:
@@ -100,21 +112,42 @@ def measure_effects(cells: Sequence[Cell], settings: Mapping[str, Setting], metr
         name_context = partial(_name, {other: key for other, key in settings.items() if other not in varied})
         groups = group_by(rank_cells(usable, metric), name_context)
         contexts = dict.fromkeys(map(name_context, usable))  # in configuration order
-        contrasts = [_contrast(name, groups[name], varied, metric) for name in contexts if len(groups[name]) > 1]
+        whole = group_by(cells, name_context)
+        contrasts = [
+            _contrast(name, groups[name], whole[name], varied, metric) for name in contexts if len(groups[name]) > 1
+        ]
         if contrasts:
-            effects.setdefault(frozenset(varied), Effect(" and ".join(map(short_names.__getitem__, varied)), contrasts))
+            title = " and ".join(map(short_names.__getitem__, varied))
+            is_method = any(name.startswith(METHODS) for name in varied)
+            effects.setdefault(frozenset(varied), Effect(title, contrasts, is_method))
     return list(effects.values())
+
+
+def order_effects(effects: Sequence[Effect]) -> list[Effect]:
+    """Methods and their parameters before graphs, data and other conditions; within each, the largest effect first."""
+    return sorted(effects, key=lambda effect: (not effect.is_method, -effect.size))
 
 
 def _name(settings: Mapping[str, Setting], cell: Cell) -> str:
     return ", ".join(filter(None, (key(cell) for key in settings.values())))
 
 
-def _contrast(context: str, ranked: Sequence[Cell], varied: Mapping[str, Setting], metric: str) -> Contrast:
-    comparison = compare_cells(ranked[0], ranked[-1], metric)
+def _contrast(
+    context: str, ranked: Sequence[Cell], cells: Sequence[Cell], varied: Mapping[str, Setting], metric: str
+) -> Contrast:
+    """`cells` are all cells of the context, even those that cannot be `ranked`."""
+    comparison = compare(ranked[0], ranked[-1], metric)
     p = None if comparison is None or comparison.p is None else min(1.0, math.comb(len(ranked), 2) * comparison.p)
     means = [clamp_rounding_error(cell.statistics(metric)[0] or 0.0, metric) for cell in ranked]
-    return Contrast(context, [_name(varied, cell) for cell in ranked], means, p)
+    return Contrast(
+        context,
+        [_name(varied, cell) for cell in ranked],
+        means,
+        p,
+        untested=comparison.untested if comparison else "",
+        is_clear=has_clear_winner(cells, metric),
+        lost_seeds=sum(len(cell.runs) - len(cell.values(metric)) for cell in cells),
+    )
 
 
 def describe_winners(effect: Effect, label: str, extreme: str) -> str:
@@ -150,14 +183,18 @@ def describe_narrowing(effect: Effect, metric: str, label: str, extreme: str) ->
 
 
 def describe_significance(effects: Sequence[Effect]) -> str:
-    """Whether any difference is significant, and how often that of the first effect is."""
-    differing = [contrast for effect in effects for contrast in effect.contrasts if not contrast.is_equal]
-    tested = [contrast for contrast in differing if contrast.p is not None]
-    if not tested:
-        return "With one seed, these differences may be chance." if differing else ""
-    if not any(contrast.is_significant for contrast in tested):
-        return "No difference is significant at the 5% level; more seeds would show whether they are chance."
+    """How often the best and the worst value of the first setting differ, and how often the best beats all others."""
     first = effects[0]
+    if all(contrast.p is None for contrast in first.contrasts):
+        reasons = {contrast.untested for effect in effects for contrast in effect.contrasts if not contrast.is_equal}
+        if "one seed only" in reasons:
+            return "With one seed, these differences may be chance."
+        return "Differences without variance between seeds have no test." if "no variance" in reasons else ""
     count = sum(contrast.is_significant for contrast in first.contrasts)
     cases = format_count(len(first.contrasts), "case")
-    return f"The effect of {first.setting} is significant at the 5% level in {count} of {cases}."
+    text = (
+        f"The gap between the best and the worst {first.setting} is significant at the 5% level in {count} of {cases}"
+    )
+    if count and any(len(contrast.names) > 2 for contrast in first.contrasts):
+        text += f", and the lead over each of the others in {sum(contrast.is_clear for contrast in first.contrasts)}"
+    return f"{text} (not corrected for the number of cases)."

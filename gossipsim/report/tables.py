@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import math
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
 from pathlib import Path
@@ -22,7 +21,6 @@ from gossipsim.results import (
     COUNTERS,
     LABELS,
     Cell,
-    Comparison,
     Mode,
     Results,
     Summary,
@@ -31,9 +29,8 @@ from gossipsim.results import (
     list_recorded_metrics,
     summarize,
 )
-from gossipsim.results.cells import format_tuned_values, label_metric
+from gossipsim.results.cells import format_seeds, format_tuned_values, label_metric
 from gossipsim.results.metrics import DERIVED_COUNTERS, is_cost
-from gossipsim.results.statistics import compare_values
 from gossipsim.utils.containers import group_by
 
 TRAIN_SECONDS = "train_seconds"
@@ -90,6 +87,9 @@ class Table:
     pivot_metric: str = ""
     percent: frozenset[str] = frozenset()
     """The metrics that are shown in percent."""
+    column_axes: Sequence[str] = ()
+    column_values: Sequence[tuple[str, ...]] = ()
+    """For each column of a pivot table, its values on the `column_axes`."""
 
     def label(self, metric: str) -> str:
         """The title of a metric, with its unit."""
@@ -182,6 +182,7 @@ class Table:
             moment += ", at the last evaluation"
         parts = (
             f"All rows: {self.shared}." if self.shared else "",
+            f"Columns: {', '.join(self.column_axes)}." if len(self.column_axes) > 1 else "",
             explain_marks(self.cells, best=best if marked else "", star=star, spread=spread + moment),
             groups_note,
             "Costs cover the seeds that reached the target." if any(map(is_cost, self.metrics)) else "",
@@ -240,7 +241,7 @@ def build_report_table(cells: Sequence[Cell]) -> Table:
 def build_pivot_table(
     cells: Sequence[Cell], swept: Sequence[str], rows: Sequence[str], columns: str, metric: str | None
 ) -> Table:
-    """One metric, with a row per value of `rows` and a column per value of `columns`.
+    """One metric, with a row per value of `rows` and a column per value of `columns`: axes, separated by commas.
 
     The values of the last axis in `rows` are compared with each other, in each column. The other axes form row groups,
     and so do tasks and models that differ. An axis is task, model, optimizer (without its tuned values), cell, or a
@@ -256,23 +257,34 @@ def build_pivot_table(
     axes = Axes(swept)
     row_axes = [label for label in ("task", "model") if len({cell.labels[label] for cell in cells}) > 1]
     requested = list(map(axes.resolve, rows))
-    row_axes = [label for label in row_axes if label not in {*requested, axes.resolve(columns)}] + requested
-    column_axis = axes.resolve(columns)
+    column_axes = [axes.resolve(name.strip()) for name in columns.split(",")]
+    row_axes = [label for label in row_axes if label not in {*requested, *column_axes}] + requested
+    headings: dict[str, tuple[str, ...]] = {}
     grid: dict[tuple[str, ...], dict[str, Cell]] = {}
     for cell in cells:
         line = grid.setdefault(tuple(axes.value(cell, axis) for axis in row_axes), {})
-        if other := line.get(axes.value(cell, column_axis)):
+        values = tuple(axes.value(cell, axis) for axis in column_axes)
+        title = ", ".join(values)
+        headings[title] = values
+        if other := line.get(title):
             differing = [axis for axis in (*LABELS[:3], *swept) if axes.value(cell, axis) != axes.value(other, axis)]
-            missing = [axis for axis in differing if axis not in {*row_axes, column_axis}] or ["cell"]
+            missing = [axis for axis in differing if axis not in {*row_axes, *column_axes}] or ["cell"]
             raise ValueError(
                 f"several cells in one place of the table: they differ in {', '.join(missing)}; add it to --rows, or "
                 f"take one value: --where '{axes.short(missing[0])}={axes.value(other, missing[0])}'"
             )
-        line[axes.value(cell, column_axis)] = cell
-    titles = list(dict.fromkeys(axes.value(cell, column_axis) for cell in cells))
-    heads = [axes.short(axis) for axis in row_axes]
+        line[title] = cell
+    groups = group_by(headings, lambda title: headings[title][0])
+    titles = [title for group in groups.values() for title in group]
     return Table(
-        heads, titles, [metric] * len(titles), _build_pivot_rows(grid, titles, metric), list(cells), "", metric
+        [axes.short(axis) for axis in row_axes],
+        titles,
+        [metric] * len(titles),
+        _build_pivot_rows(grid, titles, metric),
+        list(cells),
+        pivot_metric=metric,
+        column_axes=[axes.short(axis) for axis in column_axes],
+        column_values=[headings[title] for title in titles],
     )
 
 
@@ -404,23 +416,11 @@ def get_task_and_model(cell: Cell) -> tuple[str, ...]:
     return cell.labels["task"], cell.labels["model"]
 
 
-def format_seeds(cell: Cell, *, reasons: bool = False) -> str:
-    """Number of complete seeds: ``3``, ``1 of 3``, or with reasons ``1 of 3 (1 diverged, 1 failed)``."""
-    complete, planned = len(cell.complete), len(cell.runs)
-    if complete == planned:
-        return str(complete)
-    statuses = Counter(run.status for run in cell.runs if run.status != "complete")
-    detail = f" ({', '.join(f'{count} {status}' for status, count in statuses.items())})" if reasons else ""
-    return f"{complete} of {planned}{detail}"
-
-
 def _build_entries(cells: Sequence[Cell], metric: str, *, count: bool = False) -> list[Entry | None]:
     """The entries of cells that are compared with each other; with `count`, they state missing seeds."""
     marks = mark_cells(cells, metric)
     entries = [_build_entry(cell, metric, mark, count=count) for cell, mark in zip(cells, marks, strict=True)]
-    # A cell with one seed never ties, but is not shown to be worse either.
-    has_intervals = all(entry.summary.n > 1 for entry in entries if entry is not None)
-    is_clear = has_intervals and marks.count("best") == 1 and "tie" not in marks
+    is_clear = has_clear_winner(cells, metric)
     return [entry and replace(entry, significant=is_clear and entry.mark == "best") for entry in entries]
 
 
@@ -471,20 +471,31 @@ def _mark_cell(cell: Cell, best: Cell, metric: str, mean: float | None, best_mea
         return ""
     if math.isclose(mean, best_mean, rel_tol=1e-14):  # equal means of different accuracies can differ by rounding
         return "best"
-    comparison = compare_cells(cell, best, metric)
+    comparison = compare(cell, best, metric)
     return "tie" if comparison is not None and comparison.undecided else ""
 
 
-def compare_cells(a: Cell, b: Cell, metric: str) -> Comparison | None:
-    """`a` minus `b`, paired by seed unless all seeds differ by the same amount.
+def has_clear_winner(cells: Sequence[Cell], metric: str) -> bool:
+    """Whether the best cell is significantly better than each other cell that has a value.
 
-    Accuracies count samples, so a few seeds can do that by chance, and a paired test would then claim certainty.
+    All tests must succeed, so their number needs no correction. A cell that cannot be tested is not shown to be worse.
     """
-    paired = compare(a, b, metric)
-    if paired is None or paired.low is None or paired.high is None or not math.isclose(paired.low, paired.high):
-        return paired
-    under_other_seeds = {-1 - index: value for index, value in enumerate(b.values(metric).values())}
-    return compare_values(a.values(metric), under_other_seeds)
+    mode = get_ranking_mode(cells, metric)
+    ranked = report_metrics.rank_cells([cell for cell in cells if cell.values(metric)], metric)
+    if mode is None or len(ranked) < 2:
+        return False
+    best, *others = ranked
+    for other in others:
+        lead = compare(best, other, metric)
+        # On the seeds that both share, the order can differ from the order of their means.
+        if lead is None or not lead.significant or (lead.difference > 0) != (mode == "max"):
+            return False
+    return get_ranking_mean(best, metric) != get_ranking_mean(others[0], metric)
+
+
+def _has_equal_seeds(cell: Cell) -> bool:
+    runs = cell.complete
+    return len(runs) > 1 and all(run.last == runs[0].last for run in runs)
 
 
 def explain_marks(cells: Sequence[Cell], *, best: str, star: str, spread: str) -> str:
@@ -499,8 +510,11 @@ def explain_marks(cells: Sequence[Cell], *, best: str, star: str, spread: str) -
         sentences |= {
             f"{best}: best value. One seed per cell does not show that others are worse.": bool(best) and not several,
             f"{best}: best mean. {star}: significantly better than each of the others (t-tests at the 5% level, paired "
-            "by seed, or Welch's if seeds are not shared).": bool(best) and several,
+            "by seed, or Welch's if seeds are not shared; not corrected for the number of "
+            "columns and row groups).": bool(best) and several,
             "Cells with one seed cannot be tested.": several and has_single_seed,
+            "Cells whose seeds are identical cannot be tested against each other.": sum(map(_has_equal_seeds, cells))
+            > 1,
             "Cells with diverged seeds are ranked last and not marked.": any(cell.diverged for cell in cells),
         }
     return " ".join(sentence for sentence, applies in sentences.items() if applies)

@@ -6,6 +6,7 @@ become math. Other letters are kept. If pdflatex cannot typeset one, a comment i
 
 from __future__ import annotations
 
+import itertools
 import math
 import re
 import statistics
@@ -107,7 +108,7 @@ def _count_fitting_columns(table: Table, texts: Sequence[Sequence[_NumberText | 
     room = _PAGE_LETTERS - sum(max(map(len, column)) + _COLUMN_GAP for column in labels)
     widths = [
         _COLUMN_GAP + max(len(title), *(len(text.to_text()) if text else 0 for text in column), 0)
-        for title, *column in zip(table.columns, *texts, strict=True)
+        for title, *column in zip(_list_short_titles(table), *texts, strict=True)
     ]
     if sum(widths) <= room or not widths:
         return len(widths)
@@ -120,7 +121,11 @@ def _format_latex_rows(table: Table, texts: Sequence[Sequence[_NumberText | None
     titles = [
         escape_latex(title) + _format_arrow(table, metric, latex=True) for title, metric in _list_titles(table)[part]
     ]
-    lines = [" & ".join([*map(escape_latex, table.heads), *titles]) + r" \\", r"\midrule"]
+    lines = []
+    if len(table.column_axes) > 1:
+        lines += _format_column_groups(table, part)
+        titles = list(map(escape_latex, _list_short_titles(table)[part]))
+    lines += [" & ".join([*map(escape_latex, table.heads), *titles]) + r" \\", r"\midrule"]
     for index, (line, row_texts) in enumerate(zip(table.rows, texts, strict=True)):
         if index > 0 and line.block != table.rows[index - 1].block:
             lines.append(r"\midrule")
@@ -129,6 +134,26 @@ def _format_latex_rows(table: Table, texts: Sequence[Sequence[_NumberText | None
         first = f"{{{first}}}" if first[:1] in ("[", "*") else first  # else an argument of the line break before it
         lines.append(" & ".join([first, *others, *entries]) + r" \\")
     return lines
+
+
+def _list_short_titles(table: Table) -> list[str]:
+    """The column titles, without the value that a heading above them states."""
+    if len(table.column_axes) > 1:
+        return [", ".join(values[1:]) for values in table.column_values]
+    return table.columns
+
+
+def _format_column_groups(table: Table, part: slice) -> list[str]:
+    """A heading and a rule over the columns that share a value of the first axis."""
+    headings = [""] * len(table.heads)
+    rules = []
+    end = len(table.heads)
+    for title, group in itertools.groupby(values[0] for values in table.column_values[part]):
+        width = len(list(group))
+        headings.append(rf"\multicolumn{{{width}}}{{c}}{{{escape_latex(title)}}}")
+        rules.append(rf"\cmidrule(l){{{end + 1}-{end + width}}}")
+        end += width
+    return [" & ".join(headings) + r" \\", " ".join(rules)]
 
 
 def format_markdown(table: Table, *, spread: Spread = "std") -> str:
@@ -145,6 +170,32 @@ def format_markdown(table: Table, *, spread: Spread = "std") -> str:
     )
     pipes = "\n".join(f"| {' | '.join(row)} |" for row in rows)
     return "\n\n".join(filter(None, (title, pipes, note))) + "\n"
+
+
+def format_text_rows(rows: Sequence[Sequence[str]], label_count: int, note: str, *, latex: bool) -> str:
+    """Headings and rows of text, in LaTeX or Markdown. The columns after the first `label_count` hold numbers."""
+    number_count = len(rows[0]) - label_count
+    lines = []
+    for index, row in enumerate(rows):
+        split = label_count if index else len(row)
+        if latex:
+            first, *labels = map(escape_latex, row[:split])
+            numbers = [escape_latex(text).replace("-", "$-$") if text != "–" else "--" for text in row[split:]]
+            lines.append(" & ".join([f"{{{first}}}", *labels, *numbers]) + r" \\")
+        else:
+            lines.append(f"| {' | '.join([*map(escape_markdown, row[:split]), *row[split:]])} |")
+    head, *body = lines
+    if not latex:
+        rule = "| --- " * label_count + "| --: " * number_count + "|"
+        return "\n".join([head, rule, *body, "", escape_markdown(note), ""])
+    comment = rf"% {' '.join(note.split())} Needs \usepackage{{booktabs}}."
+    begin = rf"\begin{{tabular}}{{{'l' * label_count}{'r' * number_count}}}"
+    return "\n".join([comment, begin, r"\toprule", head, r"\midrule", *body, r"\bottomrule", r"\end{tabular}", ""])
+
+
+def format_first_column(table: Table, spread: Spread) -> list[str]:
+    """Mean and spread of each row's first entry, without marks."""
+    return [texts[0].to_text() if texts[0] else "–" for texts in _format_entries(table, spread)]
 
 
 def table_to_csv(table: Table) -> str:

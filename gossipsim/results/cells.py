@@ -335,6 +335,16 @@ def format_tuned_values(cell: Cell) -> str:
     return ", ".join(f"{name}={format_tuned_value(value)}" for name, value in values.items())
 
 
+def format_seeds(cell: Cell, *, reasons: bool = False) -> str:
+    """Number of complete seeds: ``3``, ``1 of 3``, or with reasons ``1 of 3 (1 diverged, 1 failed)``."""
+    complete, planned = len(cell.complete), len(cell.runs)
+    if complete == planned:
+        return str(complete)
+    statuses = Counter(run.status for run in cell.runs if run.status != "complete")
+    detail = f" ({', '.join(f'{count} {status}' for status, count in statuses.items())})" if reasons else ""
+    return f"{complete} of {planned}{detail}"
+
+
 def format_verdicts(runs: Iterable[Run]) -> str:
     """The verdict that runs share, or their counts, such as "2 converged, 1 stalled"; "" if none has one."""
     counts = Counter(run.verdict or "unknown" for run in runs if run.status in RESULT_STATES)

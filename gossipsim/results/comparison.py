@@ -1,10 +1,12 @@
 """Compares two experiments cell by cell, to see the effect of a change of code, version or configuration.
 
-Cells are matched by their labels, runs by their seed. Differences are B minus A, paired by seed if seeds are shared.
+Cells are matched by their labels, winners of tuning by their method, and runs by their seed.
+Differences are B minus A, paired by seed if seeds are shared.
 """
 
 import json
-from dataclasses import asdict, dataclass, field
+import math
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +14,7 @@ from gossipsim.results.cells import Cell
 from gossipsim.results.files import LABELS, read_json
 from gossipsim.results.metrics import Mode
 from gossipsim.results.reading import Results
-from gossipsim.results.statistics import Comparison, Summary, compare
+from gossipsim.results.statistics import LEVEL, ROUNDING, Comparison, Summary, adjust_holm, compare, compute_p_beyond
 from gossipsim.spec import is_spec
 from gossipsim.utils.containers import flatten_nested
 
@@ -32,6 +34,9 @@ class CellPair:
         incomplete: seeds that are complete in A but not in B (diverged, failed, ...).
         mode: direction of the metric; None if unknown, and then only an incomplete seed counts as worse.
         classes: part -> its class in A and in B, if they differ: one label then stands for two methods.
+        declined: whether the mean is worse by more than the tolerance, or only A has a finite one.
+        unchanged: whether both have the same seeds, and each has kept its value within the tolerance.
+        p_holm: p-value of "the difference is within the tolerance", with Holm's correction for all tested cells.
     """
 
     labels: Labels
@@ -43,14 +48,20 @@ class CellPair:
     incomplete: list[int]
     mode: Mode | None = "min"
     classes: dict[str, tuple[str, str]] = field(default_factory=dict)
+    declined: bool = False
+    unchanged: bool = False
+    p_holm: float | None = None
 
-    def worse(self, metric: str, tolerance: float = 0.0) -> bool:
-        """Whether seeds are incomplete, or the whole confidence interval is worse by more than `tolerance`."""
-        if self.incomplete:
-            return True
-        if self.mode is None or self.change is None or self.change.low is None or self.change.high is None:
-            return False
-        return self.change.high < -tolerance if self.mode == "max" else self.change.low > tolerance
+    @property
+    def worse(self) -> bool:
+        """Whether seeds are incomplete, or the decline is significant."""
+        return bool(self.incomplete) or (self.declined and self.p_holm is not None and self.p_holm < LEVEL)
+
+    @property
+    def checked(self) -> bool:
+        """Whether it has a test, or needs none: its values are unchanged, or all seeds agree that it is not worse."""
+        is_constant = self.change is not None and self.change.untested == "no variance"
+        return self.p_holm is not None or self.unchanged or (is_constant and not self.declined)
 
 
 @dataclass(frozen=True)
@@ -64,14 +75,28 @@ class ExperimentComparison:
     configuration: dict[str, tuple[Any, Any]]
     environment: dict[str, tuple[Any, Any]]
 
-    def as_json(self, tolerance: float = 0.0) -> dict[str, Any]:
+    @property
+    def failure(self) -> str:
+        """Why B does not pass the regression gate; "" if it does."""
+        if any(pair.worse for pair in self.pairs):
+            return "B is worse than A"
+        advice = "a test needs finite values of at least two seeds that differ; add seeds, or set --tolerance"
+        for pair in self.pairs:
+            if pair.declined and not pair.checked:
+                return f"{' · '.join(pair.labels)} has declined, and cannot be tested: {advice}"
+        if not any(pair.checked for pair in self.pairs):
+            return f"nothing was tested: {advice}"
+        return ""
+
+    def as_json(self) -> dict[str, Any]:
         """Plain JSON values; NaN becomes null."""
         pairs = []
         for pair in self.pairs:
             entry = asdict(pair) | {"labels": dict(zip(LABELS, pair.labels, strict=True))}
-            pairs.append(entry | {"worse": pair.worse(self.metric, tolerance)})
+            pairs.append(entry | {"worse": pair.worse, "checked": pair.checked})
         document = asdict(self) | {
             "pairs": pairs,
+            "failure": self.failure,
             "only_a": [dict(zip(LABELS, labels, strict=True)) for labels in self.only_a],
             "only_b": [dict(zip(LABELS, labels, strict=True)) for labels in self.only_b],
         }
@@ -79,14 +104,16 @@ class ExperimentComparison:
         return sanitized
 
 
-def compare_experiments(a: Results, b: Results, metric: str) -> ExperimentComparison:
-    """Matches all cells of both."""
-    cells_a, cells_b = _index_cells(a), _index_cells(b)
+def compare_experiments(a: Results, b: Results, metric: str, tolerance: float = 0.0) -> ExperimentComparison:
+    """Matches the winners of both, and tests whether they differ by more than `tolerance`."""
+    cells_a = _index_cells(a)
+    cells_b = _index_cells(b)
+    common = [labels for labels in cells_a if labels in cells_b]
+    pairs = [_compare_cells(labels, cells_a[labels], cells_b[labels], metric, tolerance) for labels in common]
+    adjusted = adjust_holm([compute_p_beyond(pair.change, tolerance) if pair.change else None for pair in pairs])
     return ExperimentComparison(
         metric,
-        pairs=[
-            _compare_cells(labels, cells_a[labels], cells_b[labels], metric) for labels in cells_a if labels in cells_b
-        ],
+        pairs=[replace(pair, p_holm=p) for pair, p in zip(pairs, adjusted, strict=True)],
         only_a=[labels for labels in cells_a if labels not in cells_b],
         only_b=[labels for labels in cells_b if labels not in cells_a],
         configuration=_diff_json_files(a.directory / "config.json", b.directory / "config.json"),
@@ -95,18 +122,47 @@ def compare_experiments(a: Results, b: Results, metric: str) -> ExperimentCompar
 
 
 def _index_cells(results: Results) -> dict[Labels, Cell]:
-    return {tuple(cell.labels[label] for label in LABELS): cell for cell in results.cells}
+    return {tuple(cell.labels[label] for label in LABELS): cell for cell in results.winners.cells}
 
 
-def _compare_cells(labels: Labels, a: Cell, b: Cell, metric: str) -> CellPair:
+def _compare_cells(labels: Labels, a: Cell, b: Cell, metric: str, tolerance: float) -> CellPair:
     hashes = [{run.seed: run.summary.get("params_sha256") for run in cell.runs} for cell in (a, b)]
     shared = [seed for seed, sha256 in hashes[0].items() if sha256 and hashes[1].get(seed)]
     identical = sum(hashes[0][seed] == hashes[1][seed] for seed in shared)
-    statuses_b = {run.seed: run.status for run in b.runs}
-    incomplete = [run.seed for run in a.complete if statuses_b.get(run.seed, "complete") != "complete"]
-    change, mode = compare(b, a, metric), b.mode(metric) or a.mode(metric)
-    summaries = a.summary(metric), b.summary(metric)
-    return CellPair(labels, *summaries, change, identical, len(shared), incomplete, mode, _diff_classes(a, b))
+    values_a = a.values(metric)
+    values_b = b.values(metric)
+    lost_a = {run.seed for run in a.runs if run.status != "complete"}
+    lost_b = {run.seed for run in b.runs if run.status != "complete"}
+    # A seed that A has not run counts against B, unless A loses seeds, too.
+    incomplete = sorted(lost_b & {run.seed for run in a.complete} if lost_a else lost_b)
+    change = compare(b, a, metric)
+    if change is not None and lost_a and lost_b <= lost_a:
+        # Seeds that A has lost already must not hide a regression on the others.
+        survivors = compare(replace(b, runs=b.complete), replace(a, runs=a.complete), metric)
+        change = replace(survivors or change, lost_seeds=change.lost_seeds)
+    mode = b.mode(metric) or a.mode(metric)
+    before = a.summary(metric)
+    declined = before is not None and math.isfinite(before.mean)
+    if change is not None:
+        declined = {"max": -change.difference, "min": change.difference, None: 0.0}[mode] > tolerance
+    unchanged = False
+    if change is not None and values_a.keys() == values_b.keys():
+        unchanged = all(
+            math.isclose(value, values_b[seed], rel_tol=ROUNDING, abs_tol=tolerance) for seed, value in values_a.items()
+        )
+    return CellPair(
+        labels,
+        before,
+        b.summary(metric),
+        change,
+        identical,
+        len(shared),
+        incomplete,
+        mode,
+        _diff_classes(a, b),
+        declined,
+        unchanged,
+    )
 
 
 def _diff_classes(a: Cell, b: Cell) -> dict[str, tuple[str, str]]:

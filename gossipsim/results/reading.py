@@ -17,11 +17,13 @@ from gossipsim.caller import ExperimentWarning
 from gossipsim.config import Figure
 from gossipsim.config.names import shorten_paths
 from gossipsim.introspection.own_code import iter_class_paths
+from gossipsim.results.baselines import REAL_COLUMNS
 from gossipsim.results.cells import (
     RESULT_STATES,
     Cell,
     Label,
     Run,
+    format_seeds,
     format_tuned_values,
     format_verdicts,
     get_revision,
@@ -261,6 +263,69 @@ class Results:
         """A paragraph on the tuning: values tried, candidates, metric, seeds and winners; "" without any."""
         return str(get_hook("Results.protocol")(self))
 
+    def compare(self, metric: str, baseline: Mapping[str, Any]) -> Any:
+        """Compares each of the :attr:`winners` with the baseline that has the same other settings, paired by seed.
+
+        Args:
+            metric: A recorded metric, whose final values are compared, a best value, or the cost of a target.
+            baseline: Its labels, as in :meth:`where`, such as ``{"strategy": "gossip"}``.
+
+        Returns:
+            A ``pandas.DataFrame`` with a row per cell other than the baselines: the swept settings, `difference`
+            (method minus baseline), its 95% interval from `low` to `high`, `p`, `p_holm` (corrected for all tested
+            rows), the number of seeds `n`, and `lost_seeds`, which have no value in one of the two cells. Interval and
+            p-values are NaN with one seed, without variance, or if a seed has diverged.
+
+        Raises:
+            ValueError: for an unknown metric, setting or label, or if several baselines fit a cell.
+        """
+        rows = get_hook("Results.compare")(self, metric, baseline)
+        return import_module("pandas").DataFrame(rows).astype(dict.fromkeys(REAL_COLUMNS, float))
+
+    def to_latex(
+        self,
+        metrics: str | Sequence[str] | None = None,
+        *,
+        rows: str | Sequence[str] | None = None,
+        columns: str | Sequence[str] | None = None,
+        percent: bool = False,
+        spread: str = "std",
+        baseline: Mapping[str, Any] | None = None,
+    ) -> str:
+        """The table of the :attr:`winners` that `gossipsim table` prints, as a ``tabular`` for booktabs.
+
+        Args:
+            metrics: Metrics, or columns of results.csv. Default: the main ones.
+            rows: The settings in the rows, with `columns`. Default: "optimizer".
+            columns: The settings in the columns, for a table of one metric. The first of two groups the columns.
+            percent: Show accuracies and other scores in percent.
+            spread: The value after ±: "std", or "ci95" for half the 95% confidence interval.
+            baseline: Show the differences of :meth:`compare`. With `columns`, they follow the table of means.
+
+        Raises:
+            ValueError: for an unknown metric or setting, or if several cells share an entry.
+        """
+        format_table = get_hook("Results.format_table")
+        return str(
+            format_table(self, "latex", metrics, rows, columns, percent=percent, spread=spread, baseline=baseline)
+        )
+
+    def to_markdown(
+        self,
+        metrics: str | Sequence[str] | None = None,
+        *,
+        rows: str | Sequence[str] | None = None,
+        columns: str | Sequence[str] | None = None,
+        percent: bool = False,
+        spread: str = "std",
+        baseline: Mapping[str, Any] | None = None,
+    ) -> str:
+        """The table of :meth:`to_latex` in Markdown."""
+        format_table = get_hook("Results.format_table")
+        return str(
+            format_table(self, "markdown", metrics, rows, columns, percent=percent, spread=spread, baseline=baseline)
+        )
+
     def to_pandas(self) -> Any:
         """A ``pandas.DataFrame`` with one row per evaluation: labels, swept values, seed and everything recorded.
 
@@ -352,7 +417,7 @@ class Results:
         for cell, names, *values in zip(cells, labels, *columns, strict=True):
             failed = [run.error["message"] for run in cell.runs if run.error]
             notes = [format_verdicts(cell.runs)] * has_verdicts + failed[:1]
-            rows.append([*(names[head] for head in heads), *values, f"{len(cell.complete)}", *notes])
+            rows.append([*(names[head] for head in heads), *values, format_seeds(cell, reasons=True), *notes])
         return rows
 
     def long(self, records: Records = "history") -> Iterator[dict[str, Any]]:

@@ -3,20 +3,22 @@
 For n values with mean m and standard deviation s (n - 1), the 95% confidence interval is m ± t s/√n, where t is the
 97.5% quantile of Student's t distribution with n - 1 degrees of freedom. Two cells that share seeds are compared by a
 paired t-test, which cancels the effect of the seed; others by Welch's t-test, which allows unequal variances. A single
-value has neither a standard deviation nor an interval.
+value has neither a standard deviation nor an interval. All tables, sentences and gates take their tests from `compare`.
 
 Source: Welch, "The generalization of Student's problem when several different population variances are involved",
-Biometrika 34, 1947.
+Biometrika 34, 1947. Holm, "A simple sequentially rejective multiple test procedure", Scand. J. Statist. 6, 1979.
 """
 
 import math
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Protocol
 
 import numpy as np
 
 CONFIDENCE = 0.95
+LEVEL = 0.05
+ROUNDING = 1e-6  # relative difference that rounding in float32 can explain
 
 
 @dataclass(frozen=True)
@@ -36,10 +38,13 @@ class Comparison:
     Attributes:
         n: number of pairs, or of values in the smaller cell.
         difference: mean of the first minus mean of the second, over the shared seeds if paired.
-        low: lower end of the 95% confidence interval of the difference; None with too few seeds.
+        low: lower end of the 95% confidence interval of the difference; None without a test.
         high: its upper end.
-        p: two-sided p-value of "no difference".
+        p: two-sided p-value of "no difference"; None without a test.
         paired: paired by seed; else Welch's test.
+        lost_seeds: number of seeds without a value in one of the cells, for example because they diverged.
+        untested: why there is no test: "one seed only", "no variance" or "lost seeds"; otherwise "".
+        dof: degrees of freedom of the test.
     """
 
     n: int
@@ -48,6 +53,14 @@ class Comparison:
     high: float | None
     p: float | None
     paired: bool
+    lost_seeds: int = 0
+    untested: str = ""
+    dof: float = field(default=0.0, repr=False)
+
+    @property
+    def significant(self) -> bool:
+        """Whether p is below 5%, without a correction for other comparisons."""
+        return self.p is not None and self.p < LEVEL
 
     @property
     def undecided(self) -> bool:
@@ -93,43 +106,104 @@ def compare(a: Sample, b: Sample, metric: str) -> Comparison | None:
         metric: A recorded metric, such as "test_accuracy". Its final values are compared.
 
     Returns:
-        None if one of them has no value, or one that is not finite. Without any variance, p is 1 if the values are
-        equal, else 0.
+        None if one of them has no value, or one that is not finite. There is no p-value with one seed, without
+        variance, or if a seed has diverged or ended without the metric. Seeds that only selected two winners are left
+        out. If all seeds differ by the same amount, the test is Welch's.
     """
-    return compare_values(a.values(metric), b.values(metric))
+    runs = [getattr(sample, "runs", ()) for sample in (a, b)]
+    values = [dict(sample.values(metric)) for sample in (a, b)]
+    are_winners = all(any(run.stage != "tuning" for run in of_cell) for of_cell in runs)
+    lost = []
+    for of_cell, by_seed in zip(runs, values, strict=True):
+        for run in of_cell:
+            if are_winners and run.stage == "tuning":
+                by_seed.pop(run.seed, None)
+            elif run.seed not in by_seed:
+                lost.append(run)
+    comparison = compare_values(*values)
+    if comparison is None:
+        return None
+    if comparison.untested == "no variance" and comparison.difference != 0:
+        # Accuracies count samples, so a few seeds can differ by the same amount by chance.
+        unpaired = _run_welch_test(*values)
+        if unpaired.p is not None:
+            comparison = unpaired
+    if any(run.status in ("diverged", "complete") for run in lost):
+        # The worst seeds are missing, so a test of the survivors would favor the less stable method.
+        comparison = replace(comparison, low=None, high=None, p=None, untested="lost seeds")
+    return replace(comparison, lost_seeds=len({run.seed for run in lost}))
 
 
 def compare_values(values_a: Mapping[int, float], values_b: Mapping[int, float]) -> Comparison | None:
-    """:func:`compare` for values by seed."""
+    """The t-test of values by seed, without the rules of :func:`compare` for lost seeds and equal differences."""
     if not values_a or not values_b or not all(map(math.isfinite, [*values_a.values(), *values_b.values()])):
         return None
     shared = [seed for seed in values_a if seed in values_b]
-    if len(shared) >= 2 or len(shared) == len(values_a) == len(values_b):
-        differences = np.array([values_a[seed] - values_b[seed] for seed in shared])
-        error = float(differences.std(ddof=1)) / math.sqrt(len(shared)) if len(shared) > 1 else math.nan
-        return _run_t_test(len(shared), float(differences.mean()), error, len(shared) - 1, paired=True)
-    first, second = np.array(list(values_a.values())), np.array(list(values_b.values()))
-    difference, n = float(first.mean() - second.mean()), min(first.size, second.size)
-    if n < 2:
-        return _run_t_test(n, difference, math.nan, 0, paired=False)
-    squares = [float(sample.var(ddof=1)) / sample.size for sample in (first, second)]
-    total = sum(squares)
-    share = squares[0] / total if total > 0 else 0.0
-    dof = 1 / (share**2 / (first.size - 1) + (1 - share) ** 2 / (second.size - 1))
-    return _run_t_test(n, difference, math.sqrt(total), dof, paired=False)
+    if len(shared) < 2 and values_a.keys() != values_b.keys():
+        return _run_welch_test(values_a, values_b)
+    pairs = np.array([(values_a[seed], values_b[seed]) for seed in shared])
+    differences = pairs[:, 0] - pairs[:, 1]
+    error = _compute_standard_error(differences.tolist(), float(np.abs(pairs).max()))
+    return _run_t_test(len(shared), float(differences.mean()), error, len(shared) - 1, paired=True)
+
+
+def _run_welch_test(values_a: Mapping[int, float], values_b: Mapping[int, float]) -> Comparison:
+    samples = [list(values.values()) for values in (values_a, values_b)]
+    difference = float(np.mean(samples[0]) - np.mean(samples[1]))
+    errors = [_compute_standard_error(sample, max(map(abs, sample))) for sample in samples]
+    error = math.hypot(*errors)
+    n = min(map(len, samples))
+    dof = 0.0
+    if n > 1 and error > 0:
+        dof = 1 / sum((part / error) ** 4 / (len(sample) - 1) for part, sample in zip(errors, samples, strict=True))
+    return _run_t_test(n, difference, error, dof, paired=False)
+
+
+def _compute_standard_error(values: Sequence[float], magnitude: float) -> float:
+    """The standard error of the mean; 0 if the values differ only by the rounding of numbers of this magnitude."""
+    if max(values) - min(values) <= ROUNDING * magnitude:
+        return 0.0
+    n = len(values)
+    mean = math.fsum(values) / n
+    return math.hypot(*(value - mean for value in values)) / math.sqrt(n * (n - 1))  # squares could underflow
 
 
 def _run_t_test(n: int, difference: float, error: float, dof: float, *, paired: bool) -> Comparison:
     """The t-test of a difference with its standard error."""
-    if math.isnan(error):
-        return Comparison(n, difference, None, None, None, paired)
-    if error == 0:
-        return Comparison(n, difference, difference, difference, 1.0 if difference == 0 else 0.0, paired)
+    if n < 2 or error == 0:
+        return Comparison(n, difference, None, None, None, paired, untested="one seed only" if n < 2 else "no variance")
+    half = compute_t_quantile(dof) * error
+    p = _compute_p(difference / error, dof)
+    return Comparison(n, difference, difference - half, difference + half, p, paired, dof=dof)
+
+
+def _compute_p(t: float, dof: float) -> float:
     from scipy import special
 
-    half = compute_t_quantile(dof) * error
-    p = float(2 * special.stdtr(dof, -abs(difference / error)))
-    return Comparison(n, difference, difference - half, difference + half, p, paired)
+    return float(2 * special.stdtr(dof, -abs(t)))
+
+
+def compute_p_beyond(comparison: Comparison, tolerance: float) -> float | None:
+    """The p-value of "the size of the difference is at most `tolerance`"; None without a test."""
+    if comparison.high is None:
+        return None
+    error = (comparison.high - comparison.difference) / compute_t_quantile(comparison.dof)
+    return _compute_p(max(abs(comparison.difference) - tolerance, 0) / error, comparison.dof)
+
+
+def adjust_holm(p_values: Sequence[float | None]) -> list[float | None]:
+    """The p-values with Holm's correction, which bounds the chance of any false claim. None does not count as a test.
+
+    >>> adjust_holm([0.04, None, 0.01])
+    [0.04, None, 0.02]
+    """
+    ranked = sorted((p, index) for index, p in enumerate(p_values) if p is not None)
+    adjusted = list(p_values)
+    largest = 0.0
+    for rank, (p, index) in enumerate(ranked):
+        largest = max(largest, (len(ranked) - rank) * p)
+        adjusted[index] = min(largest, 1.0)
+    return adjusted
 
 
 def compute_t_quantile(dof: float) -> float:

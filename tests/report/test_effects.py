@@ -47,16 +47,16 @@ def test_headline_states_each_effect_with_its_significance(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("by_graph", "by_method", "first"), [(0.2, 0.02, "star"), (0.02, 0.2, "tracking")])
-def test_headline_begins_with_the_largest_effect(tmp_path: Path, by_graph: float, by_method: float, first: str) -> None:
+@pytest.mark.parametrize(("by_graph", "by_method"), [(0.2, 0.02), (0.02, 0.2)])
+def test_headline_begins_with_the_methods(tmp_path: Path, by_graph: float, by_method: float) -> None:
     accuracies = {
         (graph, method): (0.5 + i * by_graph + j * by_method,)
         for i, graph in enumerate(["ring", "star"])
         for j, method in enumerate(["gossip", "tracking"])
     }
     text = build_headline(tmp_path, accuracies, seeds=1)
-    assert text.startswith(f"digits · M {first} has the highest mean test accuracy")
-    assert (text.index("Effect of topology") < text.index("Effect of strategy")) == (first == "star")
+    assert text.startswith("digits · M tracking has the highest mean test accuracy")
+    assert text.index("Effect of strategy") < text.index("Effect of topology")
 
 
 @pytest.mark.slow
@@ -64,7 +64,9 @@ def test_best_and_worst_of_three_are_corrected_for_three_pairs(tmp_path: Path) -
     accuracies = {("ring", "a"): (0.5, 0.6, 0.7), ("ring", "b"): (0.7, 0.7, 0.7), ("ring", "c"): (0.8, 0.8, 0.88)}
     p = stats.ttest_rel(accuracies["ring", "c"], accuracies["ring", "a"]).pvalue
     assert p < 0.05 < 3 * p
-    assert f"not significant, p = {3 * p:.2g}" in build_headline(tmp_path, accuracies)
+    assert "significantly better than each of the others" in build_headline(tmp_path / "starred", accuracies)
+    accuracies["ring", "b"] = (0.7, 0.8, 0.7)
+    assert f"not significant, p = {3 * p:.2g}" in build_headline(tmp_path / "tied", accuracies)
 
 
 def test_equal_differences_of_all_seeds_are_not_taken_for_certainty(tmp_path: Path) -> None:

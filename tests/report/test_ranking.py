@@ -5,8 +5,9 @@ from typing import Any
 
 import pytest
 
-from gossipsim.report.tables import build_report_table, explain_marks, format_seeds, mark_cells
+from gossipsim.report.tables import build_report_table, explain_marks, mark_cells
 from gossipsim.results import Cell, Run
+from gossipsim.results.cells import format_seeds
 
 
 def cell(name: str, *values: float, first: int = 0, metric: str = "test_accuracy", **more: Any) -> Cell:

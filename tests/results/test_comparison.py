@@ -103,11 +103,11 @@ def test_incomplete_seeds_are_a_regression(tmp_path: Path) -> None:
     assert call(b, a, "--fail-on-regression")[0] == 0
 
 
-def test_one_seed_has_no_interval_and_fails_nothing(tmp_path: Path) -> None:
+def test_decline_of_one_seed_has_no_interval_and_does_not_pass(tmp_path: Path) -> None:
     a, b = (experiment(tmp_path / name, seeds=(0,)) for name in "ab")
     change(b, lambda _, value: value - 0.5)
     code, text = call(a, b, "--fail-on-regression")
-    assert code == 0
+    assert code == 1
     assert "one seed only" in text
 
 

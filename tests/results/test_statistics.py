@@ -75,13 +75,13 @@ def test_unshared_seeds_use_welchs_test() -> None:
 
 
 @pytest.mark.parametrize("first", [0, 10])  # paired, and not
-def test_difference_is_certain_without_variance(first: int) -> None:
+def test_there_is_no_p_value_without_variance(first: int) -> None:
     same = compare(sample(2.0, 2.0), sample(2.0, 2.0, first=first), "m")
     assert same is not None
-    assert (same.p, same.low, same.high, same.undecided) == (1.0, 0.0, 0.0, True)
+    assert (same.p, same.low, same.high, same.undecided) == (None, None, None, False)
     apart = compare(sample(3.0, 3.0), sample(2.0, 2.0, first=first), "m")
     assert apart is not None
-    assert (apart.p, apart.low, apart.high, apart.undecided) == (0.0, 1.0, 1.0, False)
+    assert (apart.p, apart.low, apart.high, apart.undecided) == (None, None, None, False)
 
 
 @pytest.mark.parametrize(("a", "b"), [((1.0,), (3.0,)), ((1.0, 1.5), (3.0,))])

@@ -58,7 +58,7 @@ def table(
         ),
     ] = None,
     columns: Annotated[
-        str | None, typer.Option(metavar="AXIS", help="Column axis, for a table of one metric against two axes.")
+        str | None, typer.Option(metavar="AXIS,...", help="Column axes, for a table of one metric.")
     ] = None,
     where: Annotated[
         list[str] | None,
@@ -72,6 +72,12 @@ def table(
         typer.Option(help="Value after ±: standard deviation, or half the width of the 95% confidence interval."),
     ] = "std",
     percent: Annotated[bool, typer.Option("--percent", help="Show accuracies and other scores in percent.")] = False,
+    baseline: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="AXIS=VALUE", help="Test each method against this one, with Holm's correction. Repeatable."
+        ),
+    ] = None,
     others: Annotated[list[Path] | None, typer.Argument(help="Further experiments to join with the first.")] = None,
 ) -> None:
     """Print results as a table: gossipsim table workflow/quickstart --columns topology --rows strategy,optimizer
@@ -81,43 +87,29 @@ def table(
     cell or a swept parameter. Values are mean ± spread over seeds. The best is bold, with an asterisk if it is
     significantly better than the others.
     """
-    from gossipsim.report.tables import Axes, add_columns, build_cell_table, build_pivot_table, is_summary
-    from gossipsim.report.typesetting import format_latex, format_markdown, table_to_csv
-    from gossipsim.results import load, target_columns
+    from gossipsim.report.requested import format_table
+    from gossipsim.results import load
 
+    labels = {}
+    for condition in baseline or ():
+        name, equals, value = condition.partition("=")
+        if not equals or name in labels:
+            exit_with_error(f"--baseline {condition}: write axis=value, once per axis")
+        labels[name] = value
     with exit_on_error(FileNotFoundError, ValueError):
-        results = load(directory, *(others or ())).winners
-        if not results.runs:
-            raise ValueError(f"{directory}: no winner of the tuning has a result yet")
-        names = metrics.split(",") if metrics else []
-        csv_columns = [name for name in names if name in results.columns and name not in results.metrics]
-        texts = [name for name in csv_columns if not name.startswith("last_") and not is_summary(name)]
-        metric_names = [
-            name.removeprefix("last_") if name in csv_columns else name for name in names if name not in texts
-        ]
-        known = {*results.columns, *target_columns(results.targets)}
-        extended = add_columns(results, [name for name in names if name in known and is_summary(name)])
-        cells = Axes(results.swept).where(extended.cells, where or [])
-        if columns is None and rows is not None:
-            raise ValueError("--rows requires --columns")
-        if columns is None:
-            grid = build_cell_table(cells, metric_names or None)
-            for name in texts:
-                if name not in grid.heads:
-                    values = zip(results.runs, results.table(), strict=True)
-                    grid = grid.add_labels(name, {run.directory: row.get(name, "") for run, row in values})
-        elif texts or len(metric_names) > 1:
-            raise ValueError(f"--metrics {metrics}: with --columns, give a single metric")
-        else:
-            metric = metric_names[0] if metric_names else None
-            grid = build_pivot_table(cells, results.swept, (rows or "optimizer").split(","), columns, metric)
-        if percent:
-            grid = grid.to_percent()
-    if format_ == "csv":
-        typer.echo(table_to_csv(grid), nl=False)
-    else:
-        typeset = format_latex if format_ == "latex" else format_markdown
-        typer.echo(typeset(grid, spread=spread), nl=False)
+        results = load(directory, *(others or ()))
+        text = format_table(
+            results,
+            format_,
+            metrics,
+            rows,
+            columns,
+            percent=percent,
+            spread=spread,
+            baseline=labels or None,
+            where=where or (),
+        )
+    typer.echo(text, nl=False)
 
 
 def export(
@@ -183,7 +175,10 @@ def compare(
     ] = None,
     json_: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
     fail_on_regression: Annotated[
-        bool, typer.Option("--fail-on-regression", help="Exit with code 1 if a cell is worse in B.")
+        bool,
+        typer.Option(
+            "--fail-on-regression", help="Exit with code 1 if a cell is worse in B, or nothing can be tested."
+        ),
     ] = False,
     tolerance: Annotated[float, typer.Option(min=0, help="Allowed regression per cell.")] = 0.0,
 ) -> None:
@@ -191,8 +186,9 @@ def compare(
 
     The table shows, for each cell, the difference B - A of the metric's last value with its 95% confidence interval and
     p-value (paired by seed), and how many runs end with bitwise identical parameters. Below it, differences in
-    configuration and versions are listed. A cell is worse if its whole interval lies beyond the tolerance in the wrong
-    direction, or if it has fewer complete seeds. To try the example, run `gossipsim run quickstart` twice first.
+    configuration and versions are listed. Tuned methods are compared by their winners. A cell is worse if it has
+    lost seeds, or declined significantly beyond the tolerance, with Holm's correction for the number of cells. A
+    decline that cannot be tested also fails the gate. To try the example, run `gossipsim run quickstart` twice first.
     """
     from gossipsim.results import load
     from gossipsim.results.cells import name_metric
@@ -201,17 +197,18 @@ def compare(
 
     with exit_on_error(FileNotFoundError, ValueError):
         first, second = load(a), load(b)
-        compared = compare_experiments(first, second, _choose_metric(first, second, metric))
+        compared = compare_experiments(first, second, _choose_metric(first, second, metric), tolerance)
     if fail_on_regression and any(pair.mode is None for pair in compared.pairs):
         exit_with_error(f"--fail-on-regression: {format_unknown_mode(compared.metric)}")
     if not compared.pairs:
         exit_with_error(f"{a} and {b} have no common cell (same task, model, optimizer and swept values)")
     if json_:
-        typer.echo(json.dumps(compared.as_json(tolerance), indent=2))
+        typer.echo(json.dumps(compared.as_json(), indent=2))
     else:
-        _print_comparison(compared, name_metric(compared.metric, [*first.runs, *second.runs]), tolerance)
-    worse = sum(pair.worse(compared.metric, tolerance) for pair in compared.pairs)
-    raise typer.Exit(FAILED if fail_on_regression and worse else 0)
+        _print_comparison(compared, name_metric(compared.metric, [*first.runs, *second.runs]))
+        if fail_on_regression and compared.failure:
+            typer.echo(f"--fail-on-regression: {compared.failure}", err=True)
+    raise typer.Exit(FAILED if fail_on_regression and compared.failure else 0)
 
 
 def _choose_metric(a: Results, b: Results, metric: str | None) -> str:
@@ -231,14 +228,14 @@ def _choose_metric(a: Results, b: Results, metric: str | None) -> str:
     return selected
 
 
-def _print_comparison(compared: ExperimentComparison, title: str, tolerance: float) -> None:
+def _print_comparison(compared: ExperimentComparison, title: str) -> None:
     from rich.markup import escape
     from rich.table import Table
 
     console = make_console()
-    table = Table("cell", "A", "B", "B - A", "95% interval", "p", "identical", "")
+    table = Table("cell", "A", "B", "B - A", "95% interval", "p", "p (Holm)", "identical", "")
     for pair in compared.pairs:
-        table.add_row(*map(escape, _format_row(pair, compared.metric, tolerance)))
+        table.add_row(*map(escape, _format_row(pair, compared.metric)))
     caption = "mean ± standard deviation over complete seeds"
     console.print(f"{title}, last value: {caption}", markup=False, highlight=False)
     console.print(table)
@@ -251,12 +248,14 @@ def _print_comparison(compared: ExperimentComparison, title: str, tolerance: flo
     for section, differences in (("configuration", compared.configuration), ("environment", compared.environment)):
         for path, (in_a, in_b) in differences.items():
             print_plain(console, f"{section}: {path}: {json.dumps(in_a)} -> {json.dumps(in_b)}")
-    worse = sum(pair.worse(compared.metric, tolerance) for pair in compared.pairs)
+    worse = sum(pair.worse for pair in compared.pairs)
     same = sum(pair.same_bits == pair.shared > 0 for pair in compared.pairs)
+    if unchecked := sum(not (pair.checked or pair.worse) for pair in compared.pairs):
+        print_plain(console, f"{unchecked} of {len(compared.pairs)} cells cannot be tested")
     print_plain(console, f"{len(compared.pairs)} cells in both: {same} bitwise identical, {worse} worse in B")
 
 
-def _format_row(pair: CellPair, metric: str, tolerance: float) -> list[str]:
+def _format_row(pair: CellPair, metric: str) -> list[str]:
     from gossipsim.report.metrics import format_number, format_with_spread
 
     change, labels = pair.change, " · ".join(pair.labels)
@@ -265,11 +264,14 @@ def _format_row(pair: CellPair, metric: str, tolerance: float) -> list[str]:
     if change is not None and change.low is not None and change.high is not None and change.p is not None:
         interval, p = f"[{change.low:+.3g}, {change.high:+.3g}]", f"{change.p:.2g}"
     elif change is not None:
-        interval = "one seed only"
+        interval = change.untested
     missing = f", {len(pair.incomplete)} seeds incomplete" if pair.incomplete else ""
-    verdict = f"worse{missing}" if pair.worse(metric, tolerance) else ""
+    verdict = f"worse{missing}" if pair.worse else ""
+    if change is not None and change.lost_seeds > len(pair.incomplete):
+        verdict = f"{verdict} ({change.lost_seeds} seeds lost)".strip()
+    p_holm = "" if pair.p_holm is None else f"{pair.p_holm:.2g}"
     difference = "" if change is None else f"{'+' if change.difference > 0 else ''}{format_number(change.difference)}"
-    return [labels, *means, difference, interval, p, f"{pair.same_bits}/{pair.shared}", verdict]
+    return [labels, *means, difference, interval, p, p_holm, f"{pair.same_bits}/{pair.shared}", verdict]
 
 
 def cite(

@@ -31,11 +31,10 @@ from gossipsim.report.tables import (
     Table,
     build_comparison_table,
     build_report_table,
-    format_seeds,
     get_task_and_model,
 )
 from gossipsim.results import Results, Summary, read_json
-from gossipsim.results.cells import format_verdicts, label_metric
+from gossipsim.results.cells import format_seeds, format_verdicts, label_metric
 from gossipsim.results.metrics import COST_AXES
 from gossipsim.results.selection import format_edge_warnings
 from gossipsim.results.within_round import advise_on_axis, advise_on_targets

@@ -15,6 +15,7 @@ from gossipsim.report.effects import (
     describe_significance,
     describe_winners,
     measure_effects,
+    order_effects,
 )
 from gossipsim.report.facets import Setting
 from gossipsim.report.figures.partition import Placement
@@ -330,16 +331,16 @@ def build_headline(cells: Sequence[Cell], table: Table, settings: Mapping[str, S
         tied=len(ties),
         diverged=diverged,
         shared=shared,
-        effects=sorted(effects, key=lambda effect: -effect.size),
+        effects=order_effects(effects),
         findings=_list_findings(effects, metric, label_metric(metric, cells), extreme),
     )
 
 
 def _list_findings(effects: Sequence[Effect], metric: str, label: str, extreme: str) -> list[str]:
-    """The winners of the two largest effects, significance, and how a method changes an effect; [] for one setting."""
+    """The winners of the first two effects, significance, and how a method changes an effect; [] for one setting."""
     if len(effects) < 2:
         return []
     narrowing = describe_narrowing(effects[1], metric, label, extreme) if len(effects) == 2 else ""
-    by_size = sorted(effects, key=lambda effect: -effect.size)
-    winners = [describe_winners(effect, label, extreme) for effect in by_size[:2]]
-    return list(filter(None, (*winners, describe_significance(by_size), narrowing)))
+    ordered = order_effects(effects)
+    winners = [describe_winners(effect, label, extreme) for effect in ordered[:2]]
+    return list(filter(None, (*winners, describe_significance(ordered), narrowing)))

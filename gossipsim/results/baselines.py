@@ -1,0 +1,112 @@
+"""Compares each method with the baseline that has the same other settings, with Holm's correction over all of them."""
+
+import json
+import warnings
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from gossipsim.caller import ExperimentWarning
+from gossipsim.config.names import shorten_paths
+from gossipsim.results.cells import Cell
+from gossipsim.results.files import LABELS
+from gossipsim.results.statistics import Comparison, adjust_holm, compare
+from gossipsim.spec import did_you_mean
+from gossipsim.utils.containers import group_by
+
+
+@dataclass(frozen=True)
+class Difference:
+    """A cell minus its baseline. ``comparison`` is None without a baseline, or if one of the two has no value."""
+
+    cell: Cell
+    labels: dict[str, Any]
+    comparison: Comparison | None
+    lost_seeds: int
+    p_holm: float | None = None
+
+    def to_row(self, scale: float = 1.0) -> dict[str, Any]:
+        """Labels and numbers by column, None if undefined. `scale` multiplies the difference and its interval."""
+        row = dict(self.labels)
+        for name in ("difference", "low", "high"):
+            value = getattr(self.comparison, name, None)
+            row[name] = None if value is None else scale * value
+        row["p"] = self.comparison.p if self.comparison else None
+        row["p_holm"] = self.p_holm
+        row["n"] = self.comparison.n if self.comparison else 0
+        row["lost_seeds"] = self.lost_seeds
+        return row
+
+
+REAL_COLUMNS = ("difference", "low", "high", "p", "p_holm")
+
+
+def format_setting(value: Any) -> str:
+    """A swept value as it is typed on the command line."""
+    return str(value) if isinstance(value, str) else json.dumps(value, ensure_ascii=False, default=str)
+
+
+def compare_with_baseline(
+    cells: Sequence[Cell], paths: Sequence[str], metric: str, baseline: Mapping[str, Any]
+) -> list[Difference]:
+    """The difference for each cell that is not a baseline. `paths` are the swept settings.
+
+    Raises:
+        ValueError: if `baseline` names no cell or all of them, or if several baselines fit a cell.
+    """
+    settings = [cell.runs[0].labeled_values | cell.labels for cell in cells]
+    short_names = dict(zip(paths, shorten_paths(paths), strict=True))
+    wanted = _resolve_baseline(baseline, settings, short_names)
+    bases = [k for k, row in enumerate(settings) if all(_has_value(row, *item) for item in wanted.items())]
+    if len(bases) in (0, len(cells)):
+        raise ValueError(f"baseline: {'every' if bases else 'no'} cell has {dict(baseline)}; nothing can be compared")
+    # A setting that the baseline's settings determine, as with zip, is part of the method.
+    methods = group_by(settings, lambda row: tuple(format_setting(row.get(name)) for name in wanted)).values()
+    conditions = [name for name in (*LABELS[:3], *paths) if any(_varies(rows, name) for rows in methods)]
+    titles = {name: name for name in LABELS[:3] if _varies(settings, name)}
+    for path, short in short_names.items():  # a graph's `p` must not replace the p-value
+        titles[path] = path if short in (*LABELS, *REAL_COLUMNS, "n") else short
+    differences = []
+    for index, (cell, row) in enumerate(zip(cells, settings, strict=True)):
+        if index in bases:
+            continue
+        matches = [cells[k] for k in bases if _agree(row, settings[k], conditions)]
+        labels = {title: row.get(name) for name, title in (titles or {"cell": "cell"}).items()}
+        if len(matches) > 1:
+            names = "; ".join(match.labels["cell"] for match in matches)
+            raise ValueError(f"baseline: several cells fit {labels}: {names}; add the setting in which they differ")
+        if not matches:
+            warnings.warn(f"no baseline has the other settings of {labels}", ExperimentWarning, stacklevel=4)
+        lost = {run.seed for each in (cell, *matches) for run in each.runs if run.seed not in each.values(metric)}
+        differences.append(Difference(cell, labels, compare(cell, matches[0], metric) if matches else None, len(lost)))
+    adjusted = adjust_holm([each.comparison.p if each.comparison else None for each in differences])
+    return [replace(each, p_holm=p) for each, p in zip(differences, adjusted, strict=True)]
+
+
+def _resolve_baseline(
+    baseline: Mapping[str, Any], settings: Sequence[Mapping[str, Any]], short_names: Mapping[str, str]
+) -> dict[str, Any]:
+    """The baseline's values by full path."""
+    if not isinstance(baseline, Mapping) or not baseline:
+        raise ValueError(f"baseline must name a setting and its value, like {{'strategy': 'gossip'}}, got {baseline!r}")
+    full = {short: path for path, short in short_names.items()} | {name: name for name in (*LABELS, *short_names)}
+    for name, value in baseline.items():
+        if name not in full:
+            raise ValueError(f"baseline: {name!r} is not swept{did_you_mean(name, full)}; use {', '.join(full)}")
+        if not any(_has_value(row, full[name], value) for row in settings):
+            known = dict.fromkeys(format_setting(row.get(full[name])) for row in settings)
+            raise ValueError(f"baseline: no cell has {name}={value!r}; there are {', '.join(known)}")
+    return {full[name]: value for name, value in baseline.items()}
+
+
+def _has_value(row: Mapping[str, Any], name: str, value: Any) -> bool:
+    return name in row and value in (row[name], format_setting(row[name]))
+
+
+def _varies(rows: Sequence[Mapping[str, Any]], name: str) -> bool:
+    return any(row.get(name) != rows[0].get(name) for row in rows)
+
+
+def _agree(a: Mapping[str, Any], b: Mapping[str, Any], names: Sequence[str]) -> bool:
+    """Whether two cells agree in these settings, apart from those that only one of them has."""
+    return all(a[name] == b[name] for name in names if name in a and name in b)

@@ -1,0 +1,188 @@
+"""All views of a comparison: their values against scipy and statsmodels, and their rates of claims in simulations."""
+
+import io
+import math
+from collections import Counter
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+from scipy import stats
+from typer.testing import CliRunner
+
+from gossipsim.caller import ExperimentWarning
+from gossipsim.cli import app
+from gossipsim.report.effects import measure_effects
+from gossipsim.report.tables import build_cell_table
+from gossipsim.results import Results, Run, compare, load
+from gossipsim.results.baselines import compare_with_baseline
+from gossipsim.results.comparison import compare_experiments
+from gossipsim.results.statistics import adjust_holm
+from tests.results import fake_experiment
+
+METRIC = "test_accuracy"
+FOLDER = Path("unwritten")
+GRID = {
+    ("a", 4): [0.70, 0.72, 0.71],
+    ("a", 8): [0.50, 0.55, 0.51],
+    ("b", 4): [0.80, 0.83, 0.84],
+    ("b", 8): [0.52, 0.51, 0.56],
+}
+
+
+def build(grid):
+    """Results with the values of each (strategy, nodes) by seed. NaN is a seed that has diverged."""
+    runs = []
+    for (strategy, nodes), values in grid.items():
+        labels = {"task": "T", "model": "M", "optimizer": "SGD", "cell": f"strategy={strategy}, nodes={nodes}"}
+        swept = {"strategy": strategy, "network.nodes": nodes}
+        for seed, value in enumerate(values):
+            status = "diverged" if math.isnan(value) else "complete"
+            runs.append(Run(FOLDER, "", seed, labels, swept, status, history=[{"step": 1, METRIC: value}]))
+    return Results(FOLDER, runs, swept=["strategy", "network.nodes"])
+
+
+def build_methods(values):
+    return build({(f"m{k}", 4): row for k, row in enumerate(values)})
+
+
+def test_each_method_meets_the_baseline_with_its_settings():
+    frame = build(GRID).compare(METRIC, baseline={"strategy": "a"})
+    assert list(frame) == ["strategy", "nodes", "difference", "low", "high", "p", "p_holm", "n", "lost_seeds"]
+    assert list(frame.nodes) == [4, 8]
+    for row, factor in zip(frame.itertuples(), (2, 1), strict=True):
+        test = stats.ttest_rel(GRID["b", row.nodes], GRID["a", row.nodes])
+        expected = (*test.confidence_interval(), test.pvalue, factor * test.pvalue)
+        assert (row.low, row.high, row.p, row.p_holm) == pytest.approx(expected)
+
+
+def test_zipped_settings_belong_to_the_method_and_others_must_match():
+    zipped = {key: GRID[key] for key in [("a", 4), ("b", 8)]}
+    assert build(zipped).compare(METRIC, {"strategy": "a"}).difference[0] == pytest.approx(-0.18)
+    with pytest.warns(ExperimentWarning, match="no baseline"):
+        frame = build(zipped | {("b", 4): GRID["b", 4]}).compare(METRIC, {"strategy": "a"})
+    assert list(frame.n) == [0, 3]
+
+
+@pytest.mark.parametrize("baseline", ["a", {}, {"strategi": "a"}, {"strategy": "c"}, {"optimizer": "SGD"}])
+def test_unusable_baseline_is_refused(baseline):
+    with pytest.raises(ValueError, match="baseline"):
+        build(GRID).compare(METRIC, baseline)
+
+
+def test_every_view_carries_a_diverged_seed():
+    results = build_methods([[0.9, 0.91, 0.93, 0.9], [0.5, 0.52, 0.51, math.nan], [0.6, 0.62, 0.61, 0.6]])
+    row = results.compare(METRIC, {"strategy": "m0"}).iloc[0]
+    assert (math.isnan(row.p), row.n, row.lost_seeds) == (True, 3, 1)
+    assert "3 of 4 (1 diverged)" in repr(results)
+    assert "3 (1 lost)" in results.to_markdown(baseline={"strategy": "m0"})
+    assert "rlap" not in results.to_latex()
+    assert measure_contrasts(results)[0].verdict.endswith("1 seed lost")
+
+
+def test_command_prints_the_same_comparison(tmp_path):
+    results = load(fake_experiment.experiment(tmp_path, models=("M",)))
+    command = ["table", str(tmp_path), "--baseline", "nodes=4", "--metrics", METRIC, "--format"]
+    assert CliRunner().invoke(app, [*command, "latex"]).stdout == results.to_latex(METRIC, baseline={"nodes": 4})
+    printed = pd.read_csv(io.StringIO(CliRunner().invoke(app, [*command, "csv"]).stdout))
+    pd.testing.assert_frame_equal(printed, results.compare(METRIC, {"nodes": 4}), check_dtype=False)
+
+
+def test_first_of_two_settings_groups_the_columns():
+    text = build(GRID).to_latex(columns=["nodes", "strategy"], percent=True)
+    assert r" & \multicolumn{2}{c}{4} & \multicolumn{2}{c}{8} \\" in text
+    assert r"optimizer & a & b & a & b \\" in text
+    assert r"SGD & $71.0 \pm 1.0$ & $82.3 \pm 2.1$ & $52.0 \pm 2.6$" in text
+
+
+def test_gate_matches_winners_by_method_without_their_tuning_seeds():
+    def tune(lr, values):
+        results = build_methods([values])
+        labels = results.runs[0].labels | {"optimizer": f"SGD(lr={lr})"}
+        tuned = {"optimizer": "SGD", "params": {"lr": lr}}
+        runs = [
+            replace(run, labels=labels, tuned=tuned, stage="final" if run.seed else "tuning") for run in results.runs
+        ]
+        return replace(results, runs=runs)
+
+    before = tune(0.1, [0.0, 0.96, 0.97, 0.98])
+    after = tune(3.0, [1.0, 0.39, 0.37, 0.38])
+    (pair,) = compare_experiments(before, after, METRIC).pairs
+    assert (pair.worse, pair.change.difference) == (True, pytest.approx(-0.59))
+    assert compare(after.cells[0], before.cells[0], METRIC) == pair.change
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "passes"),
+    [
+        ([0.9], [0.9], True),
+        ([0.9], [0.95], False),
+        ([0.9, 0.9], [0.5, 0.5], False),
+        ([0.9, 0.9], [0.95, 0.95], True),
+        ([math.nan], [math.nan], False),
+        ([0.9, 0.92, math.nan], [0.5, 0.51, math.nan], False),
+        ([0.9, 0.92, math.nan], [0.91, 0.9, math.nan], True),
+    ],
+)
+def test_gate_passes_only_on_evidence(before, after, passes):
+    assert (not compare_experiments(build_methods([before]), build_methods([after]), METRIC).failure) == passes
+
+
+@pytest.mark.slow
+def test_holm_equals_statsmodels():
+    from statsmodels.stats.multitest import multipletests
+
+    for size in (1, 7, 28):
+        p = np.random.default_rng(size).uniform(size=size).round(1) ** 4  # with ties
+        assert adjust_holm(list(p)) == pytest.approx(multipletests(p, method="holm")[1], rel=1e-14)
+
+
+def measure_contrasts(results):
+    effects = measure_effects(results.cells, {"strategy": lambda cell: cell.swept["strategy"]}, METRIC)
+    return [contrast for effect in effects for contrast in effect.contrasts]
+
+
+def count_claims(methods, seeds, noise, trials, lead=0.0):
+    """The trials in which each view claims a difference. The first method has a `lead`, which experiment B lacks."""
+    rng = np.random.default_rng([methods, seeds])
+    counts = Counter()
+    for _ in range(trials):
+        means = np.full((2, methods, seeds), 0.8) + rng.normal(0, 0.01, seeds)
+        means[0, 0] += lead
+        values = rng.normal(means, 0.03) if noise == "normal" else rng.binomial(200, means) / 200
+        if noise == "diverged":
+            # The first method loses the seeds that are worst in both experiments, which flatters its mean.
+            values[:, 0, values[:, 0].mean(axis=0) < 0.78] = math.nan
+        a, b = map(build_methods, values.tolist())
+        pair = compare(*a.cells[:2], METRIC)
+        differences = compare_with_baseline(a.cells, a.paths, METRIC, {"strategy": "m0"})
+        entries = [row.numbers[0] for row in build_cell_table(a.cells, [METRIC]).rows]
+        claims = {
+            "pair": pair is not None and pair.significant,
+            "baseline": any(each.p_holm is not None and each.p_holm < 0.05 for each in differences),
+            "asterisk": any(entry and entry.significant for entry in entries),
+            "headline": any(contrast.is_significant for contrast in measure_contrasts(a)),
+            "gate": any(each.worse for each in compare_experiments(a, b, METRIC).pairs),
+        }
+        assert claims["headline"] or not claims["asterisk"]
+        counts.update({view: int(claim) for view, claim in claims.items()})
+    return counts
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("noise", ["normal", "counts", "diverged"])
+@pytest.mark.parametrize(("methods", "seeds"), [(2, 2), (2, 10), (3, 3), (4, 5), (7, 2), (7, 10)])
+def test_equal_methods_get_at_most_five_percent_false_claims(methods, seeds, noise):
+    counts = count_claims(methods, seeds, noise, trials=300)
+    assert max(counts.values()) <= stats.binom.ppf(0.999, 300, 0.05), counts  # 0.1% for each of 90 counts
+
+
+@pytest.mark.slow
+def test_many_equal_cells_do_not_fail_the_gate():
+    assert count_claims(28, 3, "counts", trials=100)["gate"] <= stats.binom.ppf(0.99, 100, 0.05)
+
+
+def test_every_view_finds_a_real_difference():
+    assert min(count_claims(4, 10, "counts", trials=30, lead=0.08).values()) >= 27
