@@ -38,6 +38,7 @@ from gossipsim.models.pretrained import import_optional, silence_transformers
 from gossipsim.nodes import NodeConfig, RowLayout
 from gossipsim.objects.replicas import forget_original
 from gossipsim.results import Run, read_json, run_to_experiment, write_json
+from gossipsim.results.archive import is_from_archive
 from gossipsim.results.metrics import PERSONAL_SPREAD
 from gossipsim.spec import BuildError, build, importing_from, is_spec
 from gossipsim.tasks.special_tokens import set_special_tokens
@@ -64,6 +65,8 @@ LABELS_FILE = "labels.json"
 
 def load_trained_model(run: Run, node: int | None, best: bool = False) -> nn.Module:
     """See :meth:`gossipsim.results.Run.model`."""
+    if is_from_archive(run.directory):
+        raise FileNotFoundError("an archive has no parameters; load the folder of the experiment, or train it again")
     rows, has_nodes = run.parameters(), keeps_nodes(run.spec["trainer"])
     if node is not None and not has_nodes:
         raise ValueError(f"node {node}: this run has stored only the mean model, because keep_nodes is false")

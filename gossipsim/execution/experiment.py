@@ -58,6 +58,7 @@ from gossipsim.results import (
     write_manifest,
     write_tables,
 )
+from gossipsim.results.derived import remove_derived_files
 from gossipsim.results.existing import (
     RunAssignment,
     StoredRun,
@@ -217,6 +218,7 @@ class RunEntry:
         """
         if status not in NEXT_STATES[self.status()] or not self.directory.is_dir():
             raise Vanished(self.directory / "run.json")
+        remove_derived_files(run_to_experiment(self.directory))  # a report can be made while jobs are running
         durable = total_steps is None and (self.directory / "run.json").exists()  # a new run has nothing to lose
         if status in RESULT_STATES:
             durable = not is_brief(self.directory)
@@ -377,6 +379,8 @@ class Experiment:
             if stored.cell in by_cell and (reason := explain_changed_inputs(by_cell[stored.cell], stored.directory)):
                 stale[stored.directory] = reason
         with _as_config_error(), wrap_write_errors(self.directory):
+            if stale:
+                remove_derived_files(self.directory)
             moved = {path: set_aside(path) for path in stale}
         return [f"{path}: {stale[path]}; it is moved to {target}" for path, target in moved.items()][:MAX_LISTED]
 
@@ -506,6 +510,8 @@ class Experiment:
     def write_description(self, command: Sequence[str] | None = None) -> None:
         """Writes config.json, resolved.json and env.json, and removes temporary files of killed processes.
 
+        Tables, figures and the report are removed if runs are pending, or if the description changes.
+
         Raises:
             ConfigError: if they cannot be written.
         """
@@ -527,10 +533,21 @@ class Experiment:
                 archive_configuration(self.directory, self.plan.document)
             if pending or not (self.directory / "code").exists():
                 store_code(self.plan, self.directory)
+            if pending or not self._is_described_by(listing):
+                remove_derived_files(self.directory)
             write_json(self.directory / "config.json", self.plan.document)
             write_json(self.directory / "resolved.json", listing)
             write_json(self.directory / "env.json", env)
             mark_as_last_used(self.directory)
+
+    def _is_described_by(self, listing: Mapping[str, Any]) -> bool:
+        """Whether the stored resolved.json is this listing, and config.json is the plan's configuration."""
+        try:
+            stored = _serialize_listing(read_json(self.directory / "resolved.json"))
+            document = to_canonical_json(read_json(self.directory / "config.json"))
+            return stored == _serialize_listing(listing) and document == to_canonical_json(self.plan.document)
+        except (OSError, ValueError, LookupError, TypeError):
+            return False
 
     @contextmanager
     def hold_lock(self) -> Iterator[None]:
@@ -582,6 +599,11 @@ def _as_config_error() -> Iterator[None]:
         raise ConfigError([str(error)]) from error
     except CannotWrite as error:
         raise ConfigError([f"{error} (choose another directory with --workflow DIR)"]) from error
+
+
+def _serialize_listing(listing: Mapping[str, Any]) -> str:
+    """Without the experiment's key and the order of the runs, which differ between the stages of a study."""
+    return to_canonical_json({**listing, "key": "", "runs": sorted(map(to_canonical_json, listing["runs"]))})
 
 
 def _compute_plan_key(plan: Plan) -> str:

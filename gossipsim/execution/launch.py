@@ -217,6 +217,11 @@ class _WarningReporter:
         self._to_python = to_python
         self._seen: dict[Issue, None] = {}
         self._pending: list[str] = []
+        self._outputs: set[Path] = set()
+
+    def watch_report(self, experiment: Path) -> None:
+        """Notes the report and plots of an experiment, to warn if they are removed and not made again."""
+        self._outputs.update(path for path in (experiment / "report.html", experiment / "plots") if path.exists())
 
     def add(self, warnings: Sequence[Issue | str]) -> None:
         """Prints new warnings."""
@@ -246,6 +251,9 @@ class _WarningReporter:
         )
         self.add(warn_about_missing_winners(results.selections))
         self.add(advise_on_targets(results.cells, results.targets))
+        if not all(path.exists() for path in self._outputs):
+            remedy = f"`gossipsim report {results.directory}` makes them again"
+            self.add([f"runs or names have changed, so outdated tables, plots and reports were removed; {remedy}"])
         if self._to_python and results.failed:
             reason = (results.failed[0].error or {}).get("message", "see run.json")
             count = f"{len(results.failed)} of {len(results.runs)}"
@@ -361,9 +369,10 @@ def _load_finished(plan: Plan, options: Options, warnings: _WarningReporter, con
     lacks_records = any(run.key in plan.fingerprints and not (run.directory / INPUTS).exists() for run in results.runs)
     if lacks_records or any(run.revision < REVISION for run in results.runs):  # these may also lack a manifest
         warnings.add(Experiment(plan, directory).warnings())
-    if not options.report:
+    has_winners = all((directory / "tables" / name).exists() for name in ("winners.md", "winners.tex"))
+    if not options.report and (has_winners or not results.selections):
         return results
-    return replace(results, report=_make_report(results, console, full=True, plots=options.plots))
+    return replace(results, report=_make_report(results, console, full=options.report, plots=options.plots))
 
 
 def _print_reuse(counts: Mapping[Path, int], total: int) -> None:
@@ -469,6 +478,7 @@ def _open_experiment(
 
     experiment = Experiment.open(plan, exp_id=options.exp_id, new=options.new)
     with experiment.hold_lock():
+        warnings.watch_report(experiment.directory)
         warnings.add(experiment.set_aside_stale_results(replaced=options.reuse))
         experiment.write_description()
         pending = experiment.select_unattempted(experiment.pending() if options.skip_existing else experiment.restart())
@@ -524,7 +534,7 @@ def _execute_pending(
 
 @_reduce_garbage_collection()
 def _make_report(results: Results, console: Console, *, full: bool, plots: bool) -> Path | None:
-    """Writes README.md and, if `full`, report.html, whose path is returned.
+    """Writes README.md, the winners of tuning and, if `full`, report.html, whose path is returned.
 
     An error is printed and not raised: the results are complete, and `gossipsim report` can be run again.
     """

@@ -17,6 +17,7 @@ from gossipsim.caller import ExperimentWarning
 from gossipsim.config import Figure
 from gossipsim.config.names import shorten_paths
 from gossipsim.introspection.own_code import iter_class_paths
+from gossipsim.results.archive import unpack_archive
 from gossipsim.results.baselines import REAL_COLUMNS
 from gossipsim.results.cells import (
     RESULT_STATES,
@@ -446,7 +447,8 @@ def load(directory: Path | str, *others: Path | str) -> Results:
     with all other files that have changed since they were written.
 
     Args:
-        directory: An experiment such as "workflow/quickstart/exp_0001", or its workflow "workflow/quickstart".
+        directory: An experiment such as "workflow/quickstart/exp_0001", its workflow "workflow/quickstart", or an
+            archive "study.zip" from `gossipsim export`.
         others: Further experiments, whose runs are joined with these. Seeds with equal settings form one cell, and a
             setting in which the experiments differ counts as swept.
 
@@ -454,8 +456,9 @@ def load(directory: Path | str, *others: Path | str) -> Results:
         All runs of the experiment, as the call that made it has returned them.
 
     Raises:
-        FileNotFoundError: if `directory` is neither.
-        ValueError: if resolved.json is damaged, or joined experiments select their winners by different rules.
+        FileNotFoundError: if `directory` is none of these.
+        ValueError: if resolved.json is damaged, an archive is refused, or joined experiments select their winners by
+            different rules.
 
     Example:
         The last metrics of the best run::
@@ -465,6 +468,13 @@ def load(directory: Path | str, *others: Path | str) -> Results:
     if others:
         return _join_results([load(path) for path in (directory, *others)])
     path = resolve_experiment(directory)
+    try:
+        return _read_experiment(path)
+    except (LookupError, TypeError, AttributeError, RecursionError) as error:
+        raise ValueError(f"{directory}: the records are damaged ({type(error).__name__}: {error})") from error
+
+
+def _read_experiment(path: Path) -> Results:
     plan = read_json(path / "resolved.json")
     declared_modes: Modes = plan.get("metrics", {})
     runs = [_read_run(path, entry, declared_modes) for entry in plan["runs"]]
@@ -509,7 +519,7 @@ def load_whole(source: Path | str | Results) -> Results:
 
 
 def resolve_experiment(directory: Path | str) -> Path:
-    """The experiment in `directory`: itself, or if it is a workflow, the one that was used last.
+    """The experiment in `directory`: itself, or if it is a workflow, the one that was used last. Unpacks an archive.
 
     Raises:
         FileNotFoundError: if it is neither.
@@ -517,6 +527,10 @@ def resolve_experiment(directory: Path | str) -> Path:
     path = Path(directory)
     if (path / "resolved.json").is_file():
         return path
+    if path.suffix.lower() == ".zip" and not path.is_dir():
+        if not path.is_file():
+            raise FileNotFoundError(f"{path}: no such file")
+        return unpack_archive(path)
     marker = path / LAST_USED
     last_used = marker.read_text(errors="replace").strip() if marker.is_file() else None
     experiments = sorted(find_experiments(path), key=lambda experiment: experiment.name == last_used)

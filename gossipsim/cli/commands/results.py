@@ -22,13 +22,26 @@ def report(
     as_json: Annotated[
         bool, typer.Option("--json", help="Print the paths of the report, plots and tables as JSON.")
     ] = False,
+    others: Annotated[list[Path] | None, typer.Argument(help="Further experiments to join with the first.")] = None,
+    output: Annotated[
+        Path | None,
+        typer.Option(
+            "-o",
+            "--output",
+            help="New folder for the report. Default: the experiment; for a .zip or a join, a temporary folder.",
+        ),
+    ] = None,
 ) -> None:
     """Make the tables, plots and report.html of an experiment again: gossipsim report workflow/quickstart/exp_0001"""
     from gossipsim.report import build, write_readme
     from gossipsim.results import load, write_tables
+    from gossipsim.results.archive import is_from_archive
+    from gossipsim.results.sharing import copy_records
 
     with exit_on_error(FileNotFoundError, ValueError):
-        results = load(directory)
+        results = load(directory, *(others or ()))
+        if others or output is not None or is_from_archive(results.directory):
+            results = copy_records(results, output)
     write_tables(results)
     write_readme(results)
     page = build(results)
@@ -117,7 +130,9 @@ def export(
         Path, typer.Argument(help="Experiment (exp_0001) or workflow directory. For a model also a run (.../seed_0).")
     ],
     folder: Annotated[Path | None, typer.Argument(help="New folder for the trained model.")] = None,
-    output: Annotated[Path | None, typer.Option("-o", "--output", help="Table to write: .csv or .parquet.")] = None,
+    output: Annotated[
+        Path | None, typer.Option("-o", "--output", help="Table (.csv, .parquet) or archive (.zip) to write.")
+    ] = None,
     records: Annotated[
         Literal["history", "steps", "runs"],
         typer.Option(help="Records to export: evaluations (history), logged steps, or last and best values (runs)."),
@@ -130,16 +145,20 @@ def export(
     merged: Annotated[bool, typer.Option("--merged", help="Add the adapters to the weights of the base.")] = False,
     best: Annotated[bool, typer.Option("--best", help="Export the model of the best evaluation (keep_best).")] = False,
 ) -> None:
-    """Export results as a table, or a trained model: gossipsim export workflow/quickstart -o results.csv
+    """Export results as a table or archive, or a trained model: gossipsim export workflow/quickstart -o results.csv
 
     The table is in long format. Each row holds one value: task, model, optimizer, cell, the swept parameters, seed,
     status, step, epoch, round, metric, value. Parquet requires pyarrow (pip install pyarrow).
+
+    With -o study.zip, it writes the records, configuration and code as one small file, without parameters. gs.load,
+    table, compare and report read it.
 
     With FOLDER, it writes the model of the best run that matches --run, with its tokenizer and label names: an adapter
     of peft, a model of transformers or timm, or a state dict. This imports the classes that the results name.
     """
     from gossipsim.results import export as write
     from gossipsim.results import load
+    from gossipsim.results.sharing import write_archive
 
     if folder is None and (output is None or run is not None or node is not None or merged or best):
         exit_with_error(
@@ -148,7 +167,12 @@ def export(
     if output is None and records != "history":
         exit_with_error("--records has no effect on a model; give -o FILE for a table")
     with exit_on_error(OSError, ValueError, ModuleNotFoundError):
-        if output is not None:
+        if output is not None and output.suffix.lower() == ".zip":
+            if records != "history":
+                raise ValueError("--records has no effect on an archive; give -o FILE.csv for a table")
+            write_archive(load(directory), output)
+            typer.echo(f"archive: {output} ({output.stat().st_size / 1000:,.0f} kB)")
+        elif output is not None:
             write(load(directory), output, records)
             typer.echo(f"{records}: {output}")
         if folder is not None:

@@ -1,0 +1,126 @@
+"""Copies of a study for others: the files that tables, figures and comparisons need, without private paths."""
+
+import json
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from gossipsim.caller import warn_caller
+from gossipsim.config.runs import hash_json
+from gossipsim.results.archive import RUN_FILES, encode_archive, write_files
+from gossipsim.results.cells import Run
+from gossipsim.results.files import LABELS, read_json, read_jsonl, unique_names, write_bytes
+from gossipsim.results.private_paths import hide_paths, hide_paths_in_code
+from gossipsim.results.reading import Results, load
+
+_LOCAL_FIELDS = ("import_path", "launcher")
+"""Fields of env.json and run.json with folders and the host name."""
+
+
+def write_archive(results: Results, path: Path) -> None:
+    """Writes an experiment as one file, which `gs.load` reads.
+
+    Raises:
+        ValueError: if files of a run have changed, or the study is too large.
+    """
+    for run in results.runs:
+        if run.doubts:  # an archive has no manifests, so its readers would not be warned
+            raise ValueError(f"{run.directory}: {', '.join(run.doubts)}; run the experiment again before the export")
+    write_bytes(path, encode_archive(_collect_records(results) | _collect_code(results.directory)))
+
+
+def copy_records(results: Results, folder: Path | None) -> Results:
+    """Stores whole or joined results as one experiment, for a report. None: in a new temporary folder, which is kept.
+
+    Raises:
+        ValueError: if the folder is not empty.
+    """
+    if folder is not None and folder.exists() and (folder.is_file() or any(folder.iterdir())):
+        raise ValueError(f"{folder} already exists; give a new or empty folder")
+    files = _collect_records(results)
+    folder = folder or Path(tempfile.mkdtemp(prefix="gossipsim-report-"))
+    write_files(files, folder)
+    return load(folder)
+
+
+def _collect_records(results: Results) -> dict[str, bytes]:
+    folders = _name_folders(results.runs)
+    files = {"resolved.json": _encode(_build_listing(results, folders))}
+    if results.sources:
+        paths = [source.directory / "env.json" for source in results.sources]
+        environments = [_read_public(path) for path in paths if path.is_file()]
+        commands = dict.fromkeys(str(each["command"]) for each in environments if each.get("command"))
+        joined = {f"experiment {number}": each for number, each in enumerate(environments, 1)}
+        is_interactive = any(each.get("interactive") for each in environments)
+        files["env.json"] = _encode({"command": " && ".join(commands), "interactive": is_interactive, **joined})
+    else:
+        for pattern in ("config.json", "config_[0-9]*.json", "env.json"):
+            for path in sorted(results.directory.glob(pattern)):
+                files[path.name] = _encode(_read_public(path), indent=2)
+    winners = {run.directory for run in results.winners.runs}
+    for run, folder in zip(results.runs, folders, strict=True):
+        for name in RUN_FILES:
+            path = run.directory / name
+            # Most runs of a study only tune, and no figure of the report shows their steps.
+            if not path.is_file() or (name == "steps.jsonl" and run.directory not in winners):
+                continue
+            records = read_jsonl(path) if path.suffix == ".jsonl" else [_read_public(path)]
+            files[f"{folder}/{name}"] = b"".join(map(_encode, records))
+    return files
+
+
+def _name_folders(runs: list[Run]) -> list[str]:
+    """A folder for each run. The stored ones can spell out a path, or coincide between joined experiments."""
+    names = {}
+    for label in LABELS:
+        texts = list(dict.fromkeys(run.labels[label] for run in runs))
+        names[label] = dict(zip(texts, unique_names(hide_paths(texts)), strict=True))
+    folders = []
+    for run in runs:
+        parts = [names[label][run.labels[label]] for label in LABELS]
+        folders.append("/".join(["runs", *parts, f"seed_{int(run.seed)}"]))
+    return folders
+
+
+def _build_listing(results: Results, folders: list[str]) -> dict[str, Any]:
+    """The contents of resolved.json."""
+    rows = []
+    for run, folder in zip(results.runs, folders, strict=True):
+        row = {"directory": folder, "key": run.key, **run.labels, "swept": run.swept, "seed": run.seed}
+        rows.append(row | {"tuned": run.tuned, "stage": run.stage, "swept_labels": run.swept_labels})
+    modes = {}
+    for source in results.sources or [results]:
+        modes |= read_json(source.directory / "resolved.json").get("metrics", {})
+    return {
+        "name": results.name,
+        "key": results.key or hash_json([run.key for run in results.runs]),
+        "swept": results.swept,
+        "targets": results.targets,
+        "selection": results.selection,
+        "metrics": modes,
+        "figures": [figure.model_dump(exclude_defaults=True) for figure in results.figures],
+        "runs": rows,
+    }
+
+
+def _collect_code(experiment: Path) -> dict[str, bytes]:
+    files = {}
+    for path in sorted([*experiment.glob("code/**/*"), *experiment.glob("code_[0-9]*/**/*")]):
+        # Bytecode has the path of its source, and a link can lead to any file.
+        if not path.is_file() or path.suffix == ".pyc" or not path.resolve().is_relative_to(experiment.resolve()):
+            continue
+        name = path.relative_to(experiment).as_posix()
+        source = path.read_bytes().decode(errors="surrogateescape")
+        public = hide_paths_in_code(source)
+        if public != source:
+            warn_caller([f"{name} has absolute paths; in the archive, digests replace their folders"])
+        files[name] = public.encode(errors="surrogateescape")
+    return files
+
+
+def _read_public(path: Path) -> dict[str, Any]:
+    return {name: value for name, value in read_json(path).items() if name not in _LOCAL_FIELDS}
+
+
+def _encode(value: Any, indent: int | None = None) -> bytes:
+    return json.dumps(hide_paths(value), indent=indent).encode() + b"\n"
