@@ -176,14 +176,20 @@ def find_figure_errors(plan: Plan) -> list[Issue]:
 
 def _check_figure(plan: Plan, runs: Sequence[Run], figure: Figure) -> Iterator[tuple[str, str]]:
     over_counter = figure.over in COUNTERS
-    if not over_counter and not all(is_number(run.swept.get(figure.over)) for run in runs):
-        suggestion = did_you_mean(figure.over, [*COUNTERS, *plan.swept])
-        yield "over", f"{figure.over!r} is neither a counter ({', '.join(COUNTERS)}) nor a swept number{suggestion}"
+    settings = [*LABELS[:3], *plan.swept]
+    if not over_counter and figure.over not in settings:
+        suggestion = did_you_mean(figure.over, [*COUNTERS, *settings])
+        yield "over", f"{figure.over!r} is neither a counter ({', '.join(COUNTERS)}) nor a swept path{suggestion}"
         return
+    if not over_counter and not all(is_number(run.swept.get(figure.over)) for run in runs):
+        for key in figure.list_line_options():
+            yield key, f"needs numbers on the horizontal axis, but the values of {figure.over!r} are names; remove it"
+        if figure.lines:
+            return
     if error := _find_metric_error(plan, figure, over_counter):
         yield "metric", error
-    if figure.panels is not None and figure.panels not in (*LABELS[:3], *plan.swept):
-        suggestion = did_you_mean(figure.panels, [*LABELS[:3], *plan.swept])
+    if figure.panels is not None and figure.panels not in settings:
+        suggestion = did_you_mean(figure.panels, settings)
         yield "panels", f"{figure.panels!r} is neither swept nor task, model or optimizer{suggestion}"
     figure_runs = _select_runs(runs, figure.where)
     if not figure_runs:
@@ -204,7 +210,7 @@ def _find_metric_error(plan: Plan, figure: Figure, over_counter: bool) -> str | 
     metric = figure.metric
     if is_cost(metric):
         if over_counter:
-            return f"{metric!r} has one value per run; set 'over' to a swept number"
+            return f"{metric!r} has one value per run; set 'over' to a swept path"
         return find_target_error(metric, plan)
     if metric.startswith(NETWORK):
         certificate = probe(plan.runs[0])[0].algorithm.network.certificate()

@@ -347,7 +347,7 @@ AXIS_ALIASES = {"bits": "bits_sent", "seconds": "train_seconds"}
 
 
 class Figure(Strict):
-    """A figure in the report: a metric over a count, such as rounds, or over a swept number."""
+    """A figure in the report: a metric over a count, such as rounds, or its final values over a setting."""
 
     name: str = Field(min_length=1, max_length=48, description="Name of the files, and caption in the report.")
     title: str | None = Field(default=None, description="Text above the figure. Default: none.")
@@ -356,16 +356,16 @@ class Figure(Strict):
         default=None, ge=2, le=20, description="Width in inches. Default: 3.5, or 7 for three or four panels in a row."
     )
     metric: str = Field(
-        description="A field of history.jsonl or steps.jsonl. Over a swept number, also the cost of a target, such as "
+        description="A field of history.jsonl or steps.jsonl. Over a setting, also the cost of a target, such as "
         "rounds_to_test_accuracy_0.9, or a property of the network, such as network.slem."
     )
     over: str = Field(
         description='Horizontal axis: "step", "round", "sample_gradients", "lmo_calls", "bits_sent", "train_seconds", '
-        "..., or a swept number: network.nodes."
+        "..., a swept path such as network.nodes or strategy, or task, model or optimizer."
     )
     best_so_far: bool = Field(default=False, description="Over a counter: draw the best value up to each point.")
     value: Literal["last", "best"] = Field(
-        default="last", description="Value of a run over a swept number: the last or the best one."
+        default="last", description="Value of a run over a setting: the last or the best one."
     )
     where: Where = Field(default_factory=dict, description="Selects runs, like `where` of a gate.")
     lines: list[Line] = Field(
@@ -383,6 +383,11 @@ class Figure(Strict):
         description="Published points, drawn as rings in the color of the line with that name: a CSV file with the "
         "horizontal axis in its first column and a line in each other column, or name -> [[x, y], ...].",
     )
+
+    def list_line_options(self) -> list[str]:
+        """The given keys that need numbers on the horizontal axis."""
+        keys = [key for key in ("best_so_far", "lines", "fit", "references", "published") if getattr(self, key)]
+        return keys + [f"x.{key}" for key in ("scale", "limits") if getattr(self.x, key)]
 
     @field_validator("over")
     @classmethod

@@ -221,7 +221,7 @@ def test_figure_of_an_unrecorded_metric_warns(tmp_path: Path) -> None:
     [
         ({"colour": "red"}, "figures[0].colour: unknown key; allowed: name, title, note, width, metric"),
         ({"over": "network.node"}, "figures[0].over: 'network.node' is neither a counter"),
-        ({"over": "strategy"}, "figures[0].over: 'strategy' is neither a counter"),
+        ({"over": "strategy", "fit": True}, "figures[0].fit: needs numbers on the horizontal axis"),
         (
             {"metric": "suboptimalty"},
             "figures[0].metric: no run records 'suboptimalty' (did you mean 'suboptimality'?)",

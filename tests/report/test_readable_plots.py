@@ -17,7 +17,6 @@ from gossipsim.report.facets import choose_facets
 from gossipsim.report.figures import draw, final_values
 from gossipsim.report.figures.axes import scale_horizontally, scale_vertically
 from gossipsim.report.figures.frame import (
-    HALF_WIDTH,
     MAX_NAME_LENGTH,
     build_legend_handles,
     shorten_names,
@@ -102,8 +101,8 @@ def test_panels_side_by_side_keep_their_labels_apart(x: str, lengths: tuple[floa
     curves = [Curve("o", "c", np.linspace(0, length, 12), np.linspace(1, 2, 12), None) for length in lengths]
     with mpl.rc_context():
         configure_matplotlib([])
-        for left in (0.6, 0.6 + HALF_WIDTH + 0.2):
-            scale_horizontally(figure.add_axes((left / 3.5, 0.2, HALF_WIDTH / 3.5, 0.7)), curves, x)
+        for left in (0.6, 2.1):
+            scale_horizontally(figure.add_axes((left / 3.5, 0.2, 1.3 / 3.5, 0.7)), curves, x)
         (row,) = rows(figure)
     assert len(row) >= 4
     for one, other in pairwise(sorted(row, key=lambda box: box.x0)):

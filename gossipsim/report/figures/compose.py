@@ -26,6 +26,11 @@ from gossipsim.report.figures.axes import (
     scale_horizontally,
     scale_vertically,
 )
+from gossipsim.report.figures.dots import (
+    build_strips,
+    compose_strips,
+    describe_strips,
+)
 from gossipsim.report.figures.final_values import prefers_log_axis, set_numeric_ticks
 from gossipsim.report.figures.frame import MUTED, NEUTRAL, build_frame
 from gossipsim.report.figures.lines import (
@@ -47,7 +52,7 @@ from gossipsim.report.figures.settings import FONT_SIZE, Plot, configure_matplot
 from gossipsim.report.provenance import Provenance
 from gossipsim.report.scales import spans_decades
 from gossipsim.report.style import MARKERS, Composition, Styles
-from gossipsim.results import COUNTERS, Cell, Results, unique_names
+from gossipsim.results import COUNTERS, Cell, Results, is_number, unique_names
 from gossipsim.results.cells import run_matches_all
 from gossipsim.results.within_round import advise_on_axis
 
@@ -356,6 +361,10 @@ def _compose_with_notes(
     """The figure, and the sentences of its caption."""
     cells = _select_cells(results, figure)
     counted, measure = figure.over in COUNTERS, build_measure(figure, results.targets)
+    if not (counted or figure.list_line_options()) and not all(
+        is_number(cell.swept.get(figure.over)) for cell in results.cells
+    ):
+        return _compose_side_by_side(results, figure, captioned=captioned)
     with_values = cells if counted else [cell for cell in cells if measure_seeds(cell, measure)]
     if not with_values:
         return None
@@ -374,6 +383,22 @@ def _compose_with_notes(
     notes += _warn_of_namesakes(figure, with_values, groups)
     texts = (figure.name, " ".join(notes)) if captioned else ()
     return compose_figure(figure, lines, with_values, layout, *texts), notes
+
+
+def _compose_side_by_side(
+    results: Results, figure: Figure, *, captioned: bool
+) -> tuple[matplotlib.figure.Figure, list[str]] | None:
+    """The figure over a setting that is not a number, and its caption."""
+    cells = [cell for cell in results.selected_cells if run_matches_all(cell.runs[0], figure.where, numbered=True)]
+    parts = Composition.from_results(results)
+    layout = _choose_facets(cells, figure, Styles.from_results(results), parts)
+    strips = build_strips(cells, figure.over, layout, parts, build_measure(figure, results.targets))
+    if not any(strip.values for strip in strips):
+        return None
+    note = describe_strips(strips)
+    if captioned:
+        figure = figure.model_copy(update={"title": figure.title or figure.name, "note": figure.note or note})
+    return compose_strips(figure, strips, layout), [note]
 
 
 def _select_cells(results: Results, figure: Figure) -> list[Cell]:

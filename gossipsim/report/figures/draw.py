@@ -17,7 +17,7 @@ from gossipsim.config.models import Axis
 from gossipsim.config.names import shorten_paths
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.curves import Curve, build_curve, choose_x_axis, list_extra_axes
-from gossipsim.report.facets import choose_facets
+from gossipsim.report.facets import METHODS, choose_facets
 from gossipsim.report.figures.compose import collect_texts, compose_figure, draw_custom_figures, draw_panels
 from gossipsim.report.figures.final_values import draw_finals
 from gossipsim.report.figures.frame import GUIDE_DASH, MUTED, Frame, build_frame
@@ -64,9 +64,12 @@ def _iter_plots(results: Results, provenance: Provenance) -> Iterator[Plot]:
     yield from draw_custom_figures(results, Styles.from_results(results), Composition.from_results(results), provenance)
     styles = Styles.from_results(results.winners)
     parts = Composition.from_results(results.winners)
+    settings = list(results.swept)
+    if not {*METHODS} & {*settings}:  # optimizers can be listed without a sweep
+        settings.append("optimizer")
     for directory, cells in group_by_folder(results.winners, "plots").items():
         yield from _draw_metrics(directory, cells, styles, parts, provenance)
-        yield from draw_finals(directory, cells, styles, parts, results.swept, provenance)
+        yield from draw_finals(directory, cells, styles, parts, settings, provenance)
         yield from draw_costs(directory, cells, styles, parts, results.swept, results.targets, provenance)
     yield from _draw_tuning(results, provenance)
     for placement in select_drawable(collect_placements(results)):

@@ -32,8 +32,6 @@ _MIN_PANEL_WIDTH = 1.0
 _PLOT_HEIGHT, _WIDE_ROW_HEIGHT, _ROW_HEIGHT = 1.95, 1.45, 1.15
 _LEFT, _RIGHT, _TOP, _UNTITLED, _BOTTOM = 0.6, 0.1, 0.24, 0.08, 0.4
 _PANEL_TITLE, _COLUMN_GAP = 0.22, 0.2  # the title of a panel; between two columns
-# width of a panel of two columns, in a figure of the default width
-HALF_WIDTH = (WIDTH - _LEFT - _RIGHT - _COLUMN_GAP) / 2
 _NOTE_LETTERS = 76  # of a note, in a line of the default width
 _ENTRY, _NOTE = 0.15, 0.1
 _HANDLE, _DOT, _CHARACTER = 0.42, 0.2, 0.054  # a piece of line, a marker alone, a letter
@@ -115,9 +113,8 @@ def build_frame(
     *,
     title: str = "",
     note: str = "",
-    dashes: bool = True,
     guide: str = "",
-    stacked: bool = False,
+    panel_width: float | None = None,
     handles: list[Line2D] | None = None,
     width: float | None = None,
 ) -> Frame:
@@ -125,15 +122,18 @@ def build_frame(
 
     Args:
         title, note: texts above the panels and below the legend.
-        dashes: whether lines are drawn, so that dashes have a meaning.
         guide: legend entry of the thin dotted line of theory, if there is one.
-        stacked: one panel per row, for tick labels that need the full width.
+        panel_width: inches that each panel needs; default: as for curves.
         handles: legend entries; default: the meaning of colors, dashes and markers.
         width: width of the figure in inches; default: one or two columns of a paper, as the panels need.
     """
-    names, columns = _arrange_panels(cells, facets, width, stacked=stacked)
+    if panel_width and not width:
+        _, columns = facets.arrange(cells)
+        needed = _LEFT + columns * (panel_width + _COLUMN_GAP) - _COLUMN_GAP + _RIGHT
+        width = WIDTH if needed <= WIDTH else 2 * WIDTH
+    names, columns = _arrange_panels(cells, facets, width, panel_width or _MIN_PANEL_WIDTH)
     width = width or (WIDTH if columns <= 2 else 2 * WIDTH)
-    handle_groups = build_legend_handles(cells, facets, dashes=dashes) if handles is None else [handles]
+    handle_groups = build_legend_handles(cells, facets) if handles is None else [handles]
     blocks = [_LegendBlock(entries, width) for entries in handle_groups if entries]
     if guide:
         guide_handle = Line2D([], [], color=MUTED, linestyle=GUIDE_DASH, linewidth=0.9, label=guide)
@@ -169,15 +169,15 @@ def build_frame(
 
 
 def _arrange_panels(
-    cells: Sequence[Cell], facets: Facets, width: float | None, *, stacked: bool
+    cells: Sequence[Cell], facets: Facets, width: float | None, panel_width: float
 ) -> tuple[list[str], int]:
     """The titles of the panels, and the number of columns that fit the width."""
     names, columns = facets.arrange(cells)
     lines = {(facets.get_title(cell), facets.styles.of(cell)) for cell in cells}
-    if stacked or (len(names) == 2 and len(lines) > 2 * _MAX_HALF_PANEL_CURVES and width is None):
+    if len(names) == 2 and len(lines) > 2 * _MAX_HALF_PANEL_CURVES and width is None:
         return names, 1
     room = (width or 2 * WIDTH) - _LEFT - _RIGHT + _COLUMN_GAP
-    return names, max(1, min(columns, int(room / (_MIN_PANEL_WIDTH + _COLUMN_GAP))))
+    return names, max(1, min(columns, int(room / (panel_width + _COLUMN_GAP))))
 
 
 def _add_panels(
@@ -218,14 +218,14 @@ def _fit_font_size(text: str, size: float, inches: float) -> float:
     return size * min(1.0, 72 * inches / max(1.07 * points, 1.0))  # hinting widens text in a PNG
 
 
-def build_legend_handles(cells: Sequence[Cell], facets: Facets, *, dashes: bool = True) -> list[list[Line2D]]:
+def build_legend_handles(cells: Sequence[Cell], facets: Facets) -> list[list[Line2D]]:
     """The meaning of colors, dashes and markers, in the order of the configuration.
 
     Leaves out kinds with a single value, and those in the titles of the panels.
     """
     styles = facets.styles
     blocks = []
-    dimensions = (styles.color_dimension, *(["topology"] if dashes else []), styles.marker_dimension)
+    dimensions = (styles.color_dimension, "topology", styles.marker_dimension)
     for dimension in dict.fromkeys(dimensions):
         used: dict[str, Style] = {}
         for cell in cells:
@@ -234,15 +234,15 @@ def build_legend_handles(cells: Sequence[Cell], facets: Facets, *, dashes: bool 
         if dimension not in styles.titled and (len(used) > 1 or names_method):
             short = shorten_names(styles.names(dimension))  # the same in all figures, whichever names are in them
             present = [name for name in short if name in used]
-            blocks.append([_build_handle(dimension, short[name], used[name], styles, dashes) for name in present])
+            blocks.append([_build_handle(dimension, short[name], used[name], styles) for name in present])
     return blocks
 
 
-def _build_handle(dimension: str, name: str, style: Style, styles: Styles, dashes: bool) -> Line2D:
+def _build_handle(dimension: str, name: str, style: Style, styles: Styles) -> Line2D:
     """A sample of what this kind determines: color, dash or marker."""
     colored, marked = dimension == styles.color_dimension, dimension == styles.marker_dimension
-    dashed = dashes and (colored if styles.dashes_follow_colors else dimension == "topology")
-    linestyle: Any = "-" if colored and (dashes or not marked) else ""
+    dashed = colored if styles.dashes_follow_colors else dimension == "topology"
+    linestyle: Any = "-" if colored else ""
     if dashed:
         linestyle = style.dash
     return Line2D(

@@ -1,14 +1,16 @@
-"""Curves of an experiment on the user's own matplotlib axes, for notebooks and papers: :meth:`Results.plot`."""
+"""Figures of an experiment on the user's own matplotlib axes, for notebooks and papers: :meth:`Results.plot`."""
 
 import warnings
 from collections.abc import Sequence
 from typing import Any
 
+from matplotlib.artist import Artist
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
 from gossipsim.caller import ExperimentWarning
+from gossipsim.config import Figure as FigureConfig
 from gossipsim.config.models import AXIS_ALIASES
 from gossipsim.config.names import shorten_paths
 from gossipsim.report.curves import build_curve, choose_x_axis, explain_missing_axis
@@ -17,11 +19,18 @@ from gossipsim.report.figures.axes import (
     label_best_so_far,
 )
 from gossipsim.report.figures.compose import draw_panels
+from gossipsim.report.figures.dots import (
+    build_handles,
+    build_strips,
+    draw_strips,
+    estimate_panel_width,
+)
 from gossipsim.report.figures.frame import shorten_names
 from gossipsim.report.figures.lines import Line
 from gossipsim.report.labels import name_lines
 from gossipsim.report.style import Composition, Styles, make_distinct
 from gossipsim.results import COUNTERS, Cell, Results
+from gossipsim.results.files import LABELS
 from gossipsim.results.metrics import DERIVED_COUNTERS, format_label, format_unknown_mode
 from gossipsim.results.within_round import advise_on_axis
 from gossipsim.spec import did_you_mean
@@ -30,6 +39,7 @@ _PANEL_WIDTH, _PANEL_HEIGHT, _MARGIN = 2.6, 2.2, 0.8  # inches; the margin holds
 _HANDLE_WIDTH, _LETTER_WIDTH = 0.9, 0.08  # inches, in a legend
 _ENTRY_HEIGHT = 0.22
 _MAX_TITLE_LENGTH = 32
+_MAX_WIDTH = 12.0  # inches, of a row of panels
 
 
 def plot(
@@ -43,6 +53,8 @@ def plot(
 ) -> Axes:
     """Draws a metric against `x`: a line for each cell, the mean over its seeds, in a band of one standard deviation.
 
+    If `x` is a setting, draws the final values instead.
+
     Returns:
         The axes of the first panel. All panels share its limits and scales.
 
@@ -52,6 +64,10 @@ def plot(
     _check_metric(results, metric, best_so_far=best_so_far)
     if ax is not None and panels:
         raise ValueError("panels need a figure of their own; give either panels or ax")
+    if path := _list_axis_settings(results).get(x):
+        if best_so_far:
+            raise ValueError(f"best_so_far needs a counter such as x='step'; x={x!r} shows final values")
+        return _plot_final_values(results, metric, path, ax, panels)
     x, cells = _resolve_axis(results, x), results.cells
     facets = _choose_panels(results, panels)
     lines, remarks = _build_lines(cells, facets, x, metric, best_so_far=best_so_far)
@@ -73,14 +89,44 @@ def plot(
     if others:
         _keep_outer_labels([first, *others])
     if len(cells) > 1:
-        _add_legend([first, *others], remarks)
+        by_name = {handle.get_label(): handle for axes in by_axes for handle in axes.get_legend_handles_labels()[0]}
+        handles = [*by_name.values(), *(Line2D([], [], ls="", label=text) for text in remarks)]
+        _add_legend(first, handles, below=bool(others), handle_length=3.5)  # fits every dash pattern
     return first
 
 
-def _choose_panels(results: Results, panels: str | bool) -> Facets:
+def _list_axis_settings(results: Results) -> dict[str, str]:
+    """The paths of the settings by their names. A counter keeps its name, such as "bits"."""
+    paths = dict(zip(shorten_paths(results.paths), results.paths, strict=True))
+    paths |= {path: path for path in (*LABELS, *results.paths)}
+    return {name: path for name, path in paths.items() if AXIS_ALIASES.get(name, name) not in COUNTERS}
+
+
+def _plot_final_values(results: Results, metric: str, path: str, ax: Axes | None, panels: str | bool) -> Axes:
+    facets = _choose_panels(results, panels, without=[path])
+    parts = Composition.from_results(results)
+    strips = build_strips(results.cells, path, facets, parts, lambda run: run.last.get(metric))
+    if not any(strip.values for strip in strips):
+        raise ValueError(f"no complete run has a final value of {metric}")
+    if ax is None:
+        width = min(max(_PANEL_WIDTH, 1.25 * estimate_panel_width(strips)), _MAX_WIDTH)  # for 10 points instead of 8
+        titles, columns = facets.arrange(results.cells)
+        all_axes = _create_axes(titles, min(columns, int(_MAX_WIDTH / width)), width)
+    else:
+        all_axes = {"": ax}
+    draw_strips(all_axes, strips, FigureConfig(name="final", metric=metric, over=path))
+    first, *others = all_axes.values()
+    if others:
+        _keep_outer_labels([first, *others])
+    if handles := build_handles(strips):
+        _add_legend(first, handles, below=ax is None, handle_length=1.0)  # inside, its marks would look like data
+    return first
+
+
+def _choose_panels(results: Results, panels: str | bool, without: Sequence[str] = ()) -> Facets:
     styles, parts = Styles.from_results(results), Composition.from_results(results)
     if not isinstance(panels, str):
-        return choose_facets(results.cells, styles, parts) if panels else Facets(styles)
+        return choose_facets(results.cells, styles, parts, without=without) if panels else Facets(styles)
     settings = list_settings(results.cells, styles, parts)
     short_names = dict(zip(shorten_paths(list(settings)), settings, strict=True))
     path = short_names.get(panels, panels)
@@ -138,7 +184,11 @@ def _resolve_axis(results: Results, x: str) -> str:
     field = x if x in results.metrics else AXIS_ALIASES.get(x, x)
     if field not in (*results.metrics, *DERIVED_COUNTERS):
         counters = [name for name in COUNTERS if name in (*results.metrics, *DERIVED_COUNTERS)]
-        raise ValueError(f"x: no run has recorded {x!r}{did_you_mean(x, counters)}; there are {', '.join(counters)}")
+        settings = _list_axis_settings(results)
+        raise ValueError(
+            f"x: no run has recorded {x!r}{did_you_mean(x, [*counters, *settings])}; there are {', '.join(counters)}, "
+            f"and for final values {', '.join(settings)}"
+        )
     return field
 
 
@@ -148,13 +198,14 @@ def _explain_missing_curve(cell: Cell, x: str, metric: str) -> str:
     return explain_missing_axis(cell, x) or f"no {format_label(metric)}"
 
 
-def _create_axes(titles: Sequence[str], columns: int) -> dict[str, Axes]:
+def _create_axes(titles: Sequence[str], columns: int, width: float = _PANEL_WIDTH) -> dict[str, Axes]:
     """A figure with axes for each title, which share their scales and limits."""
     from matplotlib import pyplot
 
     rows = -(-len(titles) // columns)
-    size = (_PANEL_WIDTH * columns + _MARGIN, _PANEL_HEIGHT * rows + _MARGIN) if len(titles) > 1 else None
+    size = (width * columns + _MARGIN, _PANEL_HEIGHT * rows + _MARGIN) if len(titles) > 1 else None
     figure = pyplot.figure(figsize=size, layout="constrained")
+    figure.set_figwidth(max(figure.get_figwidth(), width + _MARGIN))
     short_titles = shorten_names(titles, _MAX_TITLE_LENGTH)
     panels: dict[str, Axes] = {}
     for index, title in enumerate(titles):
@@ -180,15 +231,13 @@ def _keep_outer_labels(panels: Sequence[Axes]) -> None:
             axes.set_xlabel("")
 
 
-def _add_legend(panels: Sequence[Axes], remarks: Sequence[str]) -> None:
-    """One legend: in the axes, or below several panels."""
-    by_name = {handle.get_label(): handle for axes in panels for handle in axes.get_legend_handles_labels()[0]}
-    handles = [*by_name.values(), *(Line2D([], [], ls="", label=text) for text in remarks)]
-    options: dict[str, Any] = {"handles": handles, "frameon": False, "handlelength": 3.5}  # fits every dash pattern
-    if len(panels) == 1:
-        panels[0].legend(fontsize="small", **options)
+def _add_legend(axes: Axes, handles: Sequence[Artist], *, below: bool, handle_length: float) -> None:
+    """One legend: in the axes, or below all panels of their figure."""
+    options: dict[str, Any] = {"handles": handles, "frameon": False, "handlelength": handle_length}
+    if not below:
+        axes.legend(fontsize="small", **options)
         return
-    figure = panels[0].figure
+    figure = axes.figure
     assert isinstance(figure, Figure)
     entry_width = _HANDLE_WIDTH + _LETTER_WIDTH * max(len(str(handle.get_label())) for handle in handles)
     rows = -(-len(handles) // max(1, int(figure.bbox.width / figure.dpi / entry_width)))

@@ -67,6 +67,7 @@ class Section:
     anchor: str
     title: str
     headline: Headline
+    opening: Picture | None
     explorer: Explorer | None
     comparison: Table | None
     table: Table
@@ -171,9 +172,9 @@ def _format_entry(entry: Entry | None, metric: str) -> str:
 
 
 def _embed_pictures(directory: Path, plots: Sequence[Plot]) -> dict[Path, Picture]:
-    """Every figure by its file; embedded as far as space allows, plots against cost last."""
+    """Every figure by its file; embedded as far as space allows, final values first and plots against cost last."""
     bytes_left, pictures = MAX_EMBEDDED_BYTES, {}
-    for plot in sorted(plots, key=lambda plot: plot.x in COST_AXES):
+    for plot in sorted(plots, key=lambda plot: (plot.section != "final", plot.x in COST_AXES)):
         bytes_left -= plot.png.stat().st_size
         data = "data:image/png;base64," + base64.b64encode(plot.png.read_bytes()).decode() if bytes_left >= 0 else None
         path = plot.png.relative_to(directory).as_posix()
@@ -189,11 +190,14 @@ def _build_sections(results: Results, plots: Sequence[Plot], pictures: Mapping[P
         table, settings = build_report_table(cells), list_settings(cells, styles, parts)
         metric = report_metrics.select_ranking_metric(cells)
         facets = choose_facets([cell for cell in cells if cell.plotted], styles, parts)
+        own_plots = [plot for plot in plots if (plot.task, plot.model) == (task, model)]
+        opening = _choose_opening(own_plots)
         page_sections.append(
             Section(
                 anchor=f"section-{index}",
                 title=f"{task} · {model}",
                 headline=build_headline(cells, table, settings),
+                opening=pictures[opening.png] if opening else None,
                 explorer=build_explorer(cells, facets, results.swept, max_numbers=MAX_NUMBERS // len(groups)),
                 comparison=build_comparison_table(cells, settings, metric) if metric else None,
                 table=table.drop_shared_labels().split_cell_labels(),
@@ -201,11 +205,17 @@ def _build_sections(results: Results, plots: Sequence[Plot], pictures: Mapping[P
                 traffic=sections.build_traffic_table(cells),
                 used_network=sections.has_network_traffic(cells),
                 colors=[facets.styles.of(row.cell).color for row in table.rows if row.cell],
-                pictures=[pictures[plot.png] for plot in plots if (plot.task, plot.model) == (task, model)],
+                pictures=[pictures[plot.png] for plot in own_plots if plot is not opening],
                 advice=advise_on_axis(cells, "round") + advise_on_targets(cells, results.targets),
             )
         )
     return page_sections
+
+
+def _choose_opening(plots: Sequence[Plot]) -> Plot | None:
+    """The figure at the top of the page: the final values, by method if methods are compared."""
+    finals = [plot for plot in plots if plot.section == "final"]
+    return min(finals, key=lambda plot: (plot.x != "strategy", plot.x != "optimizer"), default=None)
 
 
 def _build_shards(results: Results, pictures: Mapping[Path, Picture]) -> list[Shards]:

@@ -1,0 +1,292 @@
+"""Final values side by side: a dot for each seed, next to the mean and its 95% confidence interval.
+
+One setting forms the horizontal axis, and the others get colors or panels. A cell that has lost seeds keeps its place,
+has a hollow mean, and says how many it has lost.
+"""
+
+import re
+import textwrap
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+import matplotlib as mpl
+import matplotlib.figure
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.font_manager import FontProperties
+from matplotlib.lines import Line2D
+
+from gossipsim.config import Figure
+from gossipsim.config.names import format_swept_value
+from gossipsim.report.curves import Curve
+from gossipsim.report.facets import Facets, count_values, list_settings
+from gossipsim.report.figures.axes import LABEL_GAP, apply_axis_config, measure_width, scale_vertically
+from gossipsim.report.figures.frame import build_frame, shorten_names
+from gossipsim.report.figures.lines import MIN_SAMPLES
+from gossipsim.report.figures.settings import FONT_SIZE
+from gossipsim.report.labels import format_range
+from gossipsim.report.metrics import clamp_rounding_error
+from gossipsim.report.provenance import format_count
+from gossipsim.report.style import MARKERS, Composition, Style, make_distinct
+from gossipsim.results import Cell, Run, is_number, summarize
+from gossipsim.results.cells import format_tuned_values, is_finite
+from gossipsim.utils.containers import group_by
+
+_STRIP_WIDTH = 0.14  # inches, for the mean and the dots of a cell
+_MIN_PLACE_WIDTH = 0.5  # inches, for a word below the axis
+_LETTER_WIDTH = 0.0085  # inches per point of the font size
+_MAX_LABEL_LINES = 3
+_WORD_BOUNDARY = re.compile(r"(?<=[a-z])(?=[A-Z])")  # of a class name
+_OUTLIER_RANGES = 10  # a value this far from the better three quarters would squeeze them into a tenth of the axis
+
+
+@dataclass(frozen=True)
+class Strip:
+    """The final `values` of a cell's seeds. `place` is its label on the axis, and `name` its label in the legend."""
+
+    cell: Cell
+    panel: str
+    place: str
+    name: str
+    style: Style
+    values: list[float]
+
+    @property
+    def lost(self) -> int:
+        return len(self.cell.runs) - len(self.values)
+
+    @property
+    def interval(self) -> list[float]:
+        """The ends of the interval. [] for two seeds, whose interval is 13 times as long as their distance."""
+        summary = summarize(self.values)
+        if summary is None or summary.n < MIN_SAMPLES or not summary.ci95:
+            return []
+        return [summary.mean - summary.ci95, summary.mean + summary.ci95]
+
+
+def read_place(cell: Cell, path: str) -> str:
+    """A cell's label in a setting: a swept path, or task, model, optimizer or cell."""
+    run = cell.runs[0]
+    value = (run.labeled_values | run.method_labels).get(path, "—")
+    if isinstance(value, float):
+        return f"{value:g}"
+    return str(value) if isinstance(value, str) else format_swept_value(value, is_class_path=False)
+
+
+def build_strips(
+    cells: Sequence[Cell], path: str, facets: Facets, parts: Composition, measure: Callable[[Run], float | None]
+) -> list[Strip]:
+    """A strip for each cell, at its value of the setting at `path`."""
+    if all(is_number(cell.swept.get(path)) for cell in cells):
+        cells = sorted(cells, key=lambda cell: cell.swept[path])
+    names = _name_cells(cells, path, facets, parts)
+    styles: dict[str, Style] = {}
+    for cell, name in zip(cells, names, strict=True):
+        styles.setdefault(name, replace(facets.styles.of(cell), marker=MARKERS[len(styles) % len(MARKERS)]))
+    styles = dict(zip(styles, make_distinct(list(styles.values())), strict=True))
+    strips = []
+    for cell, name in zip(cells, names, strict=True):
+        values = [float(value) for value in map(measure, cell.complete) if is_finite(value)]
+        strips.append(Strip(cell, facets.get_title(cell), read_place(cell, path), name, styles[name], values))
+    return strips
+
+
+def _name_cells(cells: Sequence[Cell], path: str, facets: Facets, parts: Composition) -> list[str]:
+    """Names that distinguish the cells at one place of one panel."""
+
+    def locate(cell: Cell) -> str:
+        return f"{facets.get_title(cell)}\n{read_place(cell, path)}"
+
+    settings = list(list_settings(cells, facets.styles, parts).values())
+    settings = [key for key in settings if count_values(cells, [locate, key]) > count_values(cells, [locate])]
+    if count_values(cells, [locate, *settings]) < len(cells):  # candidates of one method
+        settings.append(format_tuned_values)
+    names = []
+    counts = Counter[tuple[str, str]]()
+    for cell in cells:
+        name = ", ".join(filter(None, (setting(cell) for setting in settings)))
+        counts[locate(cell), name] += 1
+        number = counts[locate(cell), name]
+        names.append(name if number == 1 else f"{name} #{number}".strip())
+    return names
+
+
+def estimate_panel_width(strips: Sequence[Strip]) -> float:
+    """The inches that a panel needs."""
+    place_width = _STRIP_WIDTH * (len({strip.name for strip in strips}) + 1)
+    return len({strip.place for strip in strips}) * max(place_width, _MIN_PLACE_WIDTH)
+
+
+def build_handles(strips: Sequence[Strip]) -> list[Line2D]:
+    """The entries of the legend; [] if the axis and the panels name all cells."""
+    styles = {strip.name or "—": strip.style for strip in strips}
+    if len(styles) == 1:
+        return []
+    labels = shorten_names(styles)
+    return [
+        Line2D([], [], color=style.color, marker=style.marker, linestyle="", label=labels[name])
+        for name, style in styles.items()
+    ]
+
+
+def describe_strips(strips: Sequence[Strip]) -> str:
+    """The caption."""
+    counts = {len(strip.cell.runs) for strip in strips}
+    text = "One seed"
+    if max(counts) > 1:
+        text = f"Small dots: {format_range(counts)} seeds; large: their mean"
+    if any(strip.interval for strip in strips):
+        text += "; bar: its 95% confidence interval (Student's t)"
+    if any(strip.lost and strip.values for strip in strips):
+        text += ". A hollow mean leaves out the seeds without a value"
+    return f"{text}."
+
+
+def compose_strips(figure: Figure, strips: Sequence[Strip], facets: Facets) -> matplotlib.figure.Figure:
+    """A figure for one or two columns of a paper."""
+    frame = build_frame(
+        [strip.cell for strip in strips],
+        facets,
+        title=figure.title or "",
+        note=figure.note or "",
+        handles=build_handles(strips),
+        width=figure.width,
+        panel_width=estimate_panel_width(strips),
+    )
+    draw_strips(frame.panels, strips, figure)
+    for axes in frame.panels.values():
+        if any("\n" in label.get_text() for label in axes.get_xticklabels()) and not figure.x.label:
+            next(iter(frame.panels.values())).set_xlabel("")  # further lines need its room
+    frame.label()
+    return frame.figure
+
+
+def draw_strips(panels: Mapping[str, Axes], strips: Sequence[Strip], figure: Figure) -> None:
+    """Draws the strips, at least one of which has a value, on the axes of their panels."""
+    strips = [
+        replace(strip, values=[clamp_rounding_error(value, figure.metric) for value in strip.values])
+        for strip in strips
+    ]
+    places = list(dict.fromkeys(strip.place for strip in strips))
+    names = list(dict.fromkeys(strip.name for strip in strips))
+    step = 1 / (len(names) + 1)  # one empty slot separates the places
+    for title, members in group_by(strips, lambda strip: strip.panel).items():
+        axes = panels[title]
+        _scale_values(axes, strips, figure)
+        _label_places(axes, places)
+        axes.set_xlabel(figure.x.label or figure.over.rpartition(".")[2].replace("_", " "))
+        if len(names) > 1:
+            for index in range(1, len(places), 2):
+                axes.axvspan(index - 0.5, index + 0.5, color="#808080", alpha=0.07, linewidth=0, zorder=0)
+        for strip in members:
+            x = places.index(strip.place) + (names.index(strip.name) - (len(names) - 1) / 2) * step
+            _draw_strip(axes, strip, x, step)
+            _annotate_strip(axes, strip, x, step)
+
+
+def _scale_values(axes: Axes, strips: Sequence[Strip], figure: Figure) -> None:
+    """Fits the vertical axis to the dots and intervals. A linear axis leaves out values that are far worse."""
+    cells = [strip.cell for strip in strips]
+    values = np.sort(np.concatenate([strip.values for strip in strips]))
+    scale_vertically(axes, [Curve("", "", values, values, None)], figure.metric, cells, bands=False)
+    if axes.get_yscale() == "linear":
+        outliers = _find_outliers(strips, figure.metric)
+        kept = np.array([value for value in values if value not in outliers])
+        curves = [Curve("", "", kept, kept, None)]
+        for strip in strips:
+            if strip.interval and outliers.isdisjoint(strip.values):
+                mean = np.mean(strip.values, keepdims=True)
+                curves.append(Curve("", "", mean, mean, strip.interval[1] - mean))
+        scale_vertically(axes, curves, figure.metric, cells, bands=True)
+    apply_axis_config(axes, "y", figure.y, values, logarithmic=(figure.y.scale or axes.get_yscale()) == "log")
+
+
+def _find_outliers(strips: Sequence[Strip], metric: str) -> set[float]:
+    """Values so much worse than the others that they would hide all differences, such as an accuracy at chance."""
+    mode = strips[0].cell.mode(metric)
+    values = sorted((value for strip in strips for value in strip.values), reverse=mode == "max")
+    usual_range = abs(values[len(values) * 3 // 4] - values[0])
+    if mode is None or usual_range == 0:
+        return set()
+    return {value for value in values if abs(value - values[0]) > _OUTLIER_RANGES * usual_range}
+
+
+def _label_places(axes: Axes, places: Sequence[str]) -> None:
+    """Labels that do not fit into one line get several, in a smaller font."""
+    axes.set_xlim(-0.5, len(places) - 0.5)
+    axes.grid(visible=False, axis="x")
+    room = measure_width(axes) / len(places) - LABEL_GAP
+    size = FontProperties(size=mpl.rcParams["xtick.labelsize"]).get_size_in_points()
+    if max(map(len, places)) * size * _LETTER_WIDTH <= room:
+        axes.set_xticks(range(len(places)), places)
+        return
+    size *= 0.85
+    letters = max(2, int(room / (size * _LETTER_WIDTH)))
+    spaced = [_WORD_BOUNDARY.sub(" ", place) if len(place) > letters else place for place in places]
+    short = shorten_names(spaced, _MAX_LABEL_LINES * letters)
+    axes.set_xticks(range(len(places)), [_wrap_label(short[place], letters) for place in spaced])
+    axes.tick_params(axis="x", labelsize=size, pad=1.5)
+
+
+def _wrap_label(text: str, letters: int) -> str:
+    """Breaks between words if possible, else wherever a line is full."""
+    lines = textwrap.wrap(text, letters)
+    if len(lines) > _MAX_LABEL_LINES:
+        lines = [text[begin : begin + letters] for begin in range(0, len(text), letters)]
+    return "\n".join(lines)
+
+
+def _draw_strip(axes: Axes, strip: Strip, x: float, step: float) -> None:
+    if not strip.values:
+        return
+    size = mpl.rcParams["font.size"] / FONT_SIZE  # marks grow with the user's text
+    color = strip.style.color
+    if len(strip.values) > 1:
+        # Each seed has its own offset, so that equal values stay visible.
+        offsets = min(step, 0.25) * np.linspace(0.25, 0.55, len(strip.values))
+        axes.plot(x + offsets, strip.values, ".", color=color, markersize=4 * size, markeredgewidth=0, alpha=0.6)
+    if strip.interval:
+        low, high = strip.interval
+        axes.vlines(x, low, high, color=color, linewidth=size)
+    axes.plot(
+        [x],
+        [np.mean(strip.values)],
+        linestyle="",
+        color=color,
+        marker=strip.style.marker,
+        markersize=3.4 * size,
+        markeredgewidth=0.7 * size,
+        markerfacecolor="white" if strip.lost else color,
+        zorder=3,
+    )
+
+
+def _annotate_strip(axes: Axes, strip: Strip, x: float, step: float) -> None:
+    """States the seeds without a dot: those without a value, and those beyond the axis."""
+    low, high = axes.get_ylim()
+    remarks = []
+    if strip.lost:
+        reason = "diverged" if strip.lost == strip.cell.diverged else "missing"
+        remarks.append(f"{strip.lost}/{len(strip.cell.runs)} {reason}")
+    if below := [value for value in strip.values if value < low]:
+        remarks.append(f"{format_count(len(below), 'seed')} ≤ {max(below):.3g}")
+    if above := [value for value in strip.values if value > high]:
+        remarks.append(f"{format_count(len(above), 'seed')} ≥ {min(above):.3g}")
+    if not remarks:
+        return
+    # The text goes to the end of the axis that the dots leave free.
+    middle = np.sqrt(low * high) if axes.get_yscale() == "log" else (low + high) / 2
+    visible = [value for value in strip.values if low <= value <= high]
+    at_top = np.median(visible) < middle if visible else bool(above)
+    axes.text(
+        x + 0.1 * min(step, 0.25),
+        0.98 if at_top else 0.02,
+        ", ".join(remarks),
+        transform=axes.get_xaxis_transform(),
+        color=strip.style.color,
+        fontsize=0.75 * mpl.rcParams["font.size"],
+        rotation=90,
+        ha="left",
+        va="top" if at_top else "bottom",
+    )

@@ -1,0 +1,102 @@
+"""The figure of final values: a dot per seed, the mean and its interval."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from scipy import stats
+
+from gossipsim import config
+from gossipsim.report.figures.compose import build_custom_figure
+from gossipsim.report.style import Composition, Styles
+from gossipsim.results import Results, Run
+
+VALUES = {
+    ("SGD", "gossip"): [0.961, 0.963, 0.958, 0.960],
+    ("Muon", "gossip"): [0.951, 0.957, 0.944, 0.955],
+    ("SGD", "tracking"): [0.962, 0.966, 0.963, 0.964],
+    ("Muon", "tracking"): [0.971, 0.973, 0.972, 0.970],
+}
+
+
+def build_results(values: Mapping[tuple[str, str], Sequence[float | None]]) -> Results:
+    """None stands for a diverged seed."""
+    runs = []
+    for (optimizer, strategy), accuracies in values.items():
+        labels = {"task": "T", "model": "M", "optimizer": optimizer, "cell": f"strategy={strategy}"}
+        swept = {"strategy": {"class": "a.B", "name": strategy}}
+        for seed, accuracy in enumerate(accuracies):
+            history = [{"step": 0, "test_accuracy": 0.1}, {"step": 9, "test_accuracy": accuracy or 0.1}]
+            status = "complete" if accuracy else "diverged"
+            runs.append(Run(Path(str(len(runs))), "", seed, labels, swept, status, history=history))
+    return Results(Path(), runs, swept=["strategy"])
+
+
+def plot(values: Mapping[tuple[str, str], Sequence[float | None]], x: str = "strategy") -> Axes:
+    return build_results(values).plot("test_accuracy", x=x, ax=Figure().subplots())
+
+
+def read_dots(axes: Axes) -> list[tuple[str, list[float]]]:
+    places = [label.get_text() for label in axes.get_xticklabels()]
+    dots = [line for line in axes.lines if line.get_marker() == "."]
+    return [(places[round(line.get_xdata()[-1])], list(line.get_ydata())) for line in dots]
+
+
+@pytest.mark.parametrize(("x", "index"), [("optimizer", 0), ("strategy", 1)])
+def test_plot_shows_seeds_means_and_intervals(x: str, index: int) -> None:
+    axes = plot(VALUES, x)
+    assert read_dots(axes) == [(key[index], values) for key, values in VALUES.items()]
+    assert {text.get_text() for text in axes.get_legend().texts} == {key[1 - index] for key in VALUES}
+    for bar, mean, values in zip(axes.collections, axes.lines[1::2], VALUES.values(), strict=True):
+        assert mean.get_ydata() == pytest.approx([np.mean(values)])
+        assert bar.get_segments()[0][:, 1] == pytest.approx(stats.ttest_1samp(values, 0).confidence_interval())
+    assert axes.get_ylim() == pytest.approx((0.941, 0.975), abs=0.001)
+
+
+def test_lost_seeds_are_stated_at_their_cell() -> None:
+    axes = plot(VALUES | {("SGD", "gossip"): [0.96, None, 0.95, 0.97], ("SGD", "wild"): [None] * 4})
+    remarks = {text.get_text(): round(text.get_position()[0]) for text in axes.texts}
+    assert remarks == {"1/4 diverged": 0, "4/4 diverged": 2}
+    hollow = [line.get_ydata()[0] for line in axes.lines if line.get_markerfacecolor() == "white"]
+    assert hollow == pytest.approx([0.96])
+
+
+def test_a_seed_at_chance_is_stated_and_does_not_flatten_the_axis() -> None:
+    axes = plot(VALUES | {("SGD", "gossip"): [0.96, 0.11, 0.95, 0.97]})
+    assert axes.get_ylim()[0] > 0.93
+    assert [text.get_text() for text in axes.texts] == ["1 seed ≤ 0.11"]
+
+
+def test_swept_numbers_are_sorted_and_a_counter_keeps_its_name() -> None:
+    runs = build_results(VALUES).runs
+    runs = [replace(run, swept={"a.step": 16 if "gossip" in run.labels["cell"] else 4}) for run in runs]
+    results = Results(Path(), runs, swept=["a.step"])
+    axes = results.plot("test_accuracy", x="a.step", ax=Figure().subplots())
+    assert read_dots(axes)[0] == ("4", VALUES["SGD", "tracking"])
+    assert list(results.plot("test_accuracy", x="step", ax=Figure().subplots()).lines[0].get_xdata()) == [0, 9]
+
+
+def test_plot_refuses_what_it_cannot_draw() -> None:
+    with pytest.raises(ValueError, match="did you mean 'strategy'"):
+        plot(VALUES, "stratgy")
+    with pytest.raises(ValueError, match="no complete run"):
+        plot({("SGD", "wild"): [None]})
+    with pytest.raises(ValueError, match="best_so_far needs a counter"):
+        build_results(VALUES).plot("test_accuracy", x="strategy", best_so_far=True)
+
+
+def test_figures_can_ask_for_final_values() -> None:
+    results = build_results(VALUES)
+    figure = config.Figure(name="f", metric="test_accuracy", over="strategy", panels="optimizer")
+    image = build_custom_figure(results, figure, Styles.from_results(results), Composition.from_results(results))
+    assert read_dots(image.axes[1]) == [(name, VALUES["Muon", name]) for name in ("gossip", "tracking")]
+
+
+@pytest.mark.slow
+def test_report_opens_with_the_final_values(directory: Path) -> None:
+    summary = (directory / "report.html").read_text().partition('id="summary"')[2].partition("</section>")[0]
+    assert 'final_test_accuracy_vs_optimizer.png" title="open the file"><img' in summary
