@@ -534,7 +534,7 @@ def _execute_pending(
 
 @_reduce_garbage_collection()
 def _make_report(results: Results, console: Console, *, full: bool, plots: bool) -> Path | None:
-    """Writes README.md, the winners of tuning and, if `full`, report.html, whose path is returned.
+    """Writes README.md, the tables of a tuned study and, if `full`, report.html, whose path is returned.
 
     An error is printed and not raised: the results are complete, and `gossipsim report` can be run again.
     """
@@ -542,7 +542,13 @@ def _make_report(results: Results, console: Console, *, full: bool, plots: bool)
         from gossipsim.report import build, write_readme
 
         write_readme(results)
-        return build(results, figures=plots) if full else None
+        if full:
+            return build(results, figures=plots)
+        if results.selections:
+            from gossipsim.report.typesetting import write_paper_tables
+
+            write_paper_tables(results)
+        return None
     except Exception as error:
         reason = f"{type(error).__name__}: {format_error_line(error)}{explain_shadowing(error)}"
         warning = f"warning: the report failed ({reason}); try again with `gossipsim report {results.directory}`"

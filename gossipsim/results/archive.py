@@ -55,7 +55,7 @@ def encode_archive(files: Mapping[str, bytes]) -> bytes:
     text = json.dumps({"format": FORMAT, "files": records}).encode()
     _check_size(len(text))
     # pb=0: text has no alignment.
-    members[RECORDS] = lzma.compress(text, filters=[{"id": lzma.FILTER_LZMA2, "nice_len": 273, "pb": 0}])
+    members[RECORDS] = lzma.compress(text, filters=[{"id": lzma.FILTER_LZMA2, "pb": 0}])
     _check_size(len(text) + sum(map(len, members.values())))
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w") as archive:

@@ -88,7 +88,7 @@ def _build_listing(results: Results, folders: list[str]) -> dict[str, Any]:
     for run, folder in zip(results.runs, folders, strict=True):
         row = {"directory": folder, "key": run.key, **run.labels, "swept": run.swept, "seed": run.seed}
         rows.append(row | {"tuned": run.tuned, "stage": run.stage, "swept_labels": run.swept_labels})
-    modes = {}
+    modes: dict[str, str] = {}
     for source in results.sources or [results]:
         modes |= read_json(source.directory / "resolved.json").get("metrics", {})
     return {

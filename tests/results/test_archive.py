@@ -52,12 +52,12 @@ def test_archive_has_the_numbers_of_its_folder(study):
         loaded.model()
 
 
-@pytest.mark.filterwarnings("always:code/")
 def test_archive_has_code_but_no_private_path(study, tmp_path):
     copy = shutil.copytree(study.directory, tmp_path / "copy")
     (copy / "code").mkdir(exist_ok=True)
     (copy / "code/mine.py").write_text(f"raise SystemExit('{tmp_path}/data.csv')")
-    assert "mine.py has absolute paths" in invoke("export", copy, "-o", "study.zip")
+    with pytest.warns(UserWarning, match="mine.py has absolute paths"):
+        invoke("export", copy, "-o", "study.zip")
     texts = {path.name: path.read_text() for path in gs.load("study.zip").directory.rglob("*") if path.is_file()}
     assert texts["mine.py"].endswith(">/data.csv')")
     assert [name for name, text in texts.items() if str(tmp_path.parent) in text] == []
