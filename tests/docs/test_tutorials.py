@@ -114,7 +114,7 @@ def test_file_of_the_quickstart_equals_its_script() -> None:
 def test_paper_compiles_with_the_winners_on_fresh_seeds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     page = blocks(ROOT / "docs" / "tutorials" / "paper.md")
-    script = next(block.text for block in page if block.language == "python")
+    script = "\n".join(block.text for block in page if block.language == "python")
     names: dict[str, Any] = {}
     exec(
         script.replace("steps=80", "steps=10").replace("range(5)", "range(2)").replace('"widen": 3', '"widen": 1'),
