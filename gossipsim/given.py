@@ -256,7 +256,9 @@ def _format_name(value: object) -> str:
         parameters = inspect.signature(type(value)).parameters.values()
     except (TypeError, ValueError):
         return type(value).__name__
-    defaults = {param.name: param.default for param in parameters if param.default is not param.empty}
+    # Required arguments distinguish the variants of a strategy. For models and data, they are mostly sizes.
+    is_strategy = hasattr(type(value), "init") and hasattr(type(value), "round")
+    defaults = {param.name: param.default for param in parameters if is_strategy or param.default is not param.empty}
     arguments = {name: getattr(value, name, default) for name, default in defaults.items()}
     labels = [f"{n}={v}" for n, v in arguments.items() if isinstance(v, int | float | str) and v != defaults[n]]
     return _format_call(type(value).__name__, labels)

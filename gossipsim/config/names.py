@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from gossipsim.config.runs import strip_names, to_canonical_json
-from gossipsim.config.sweep import is_spec_path
+from gossipsim.config.sweep import get_tuned_path, is_spec_path
 from gossipsim.spec import is_spec, make_printable
 
 _MAX_NAME_LENGTH = 60
@@ -99,7 +99,13 @@ def format_candidate_name(family: str, tuned: Mapping[str, Any]) -> str:
 
     >>> format_candidate_name("SGD", {"lr": 0.1}), format_candidate_name("SGD(momentum=0.9)", {"lr": 0.1})
     ('SGD(lr=0.1)', 'SGD(momentum=0.9, lr=0.1)')
+    >>> format_candidate_name("SGD", {"lr": 0.1, "strategy.beta": 0.5})
+    'SGD(lr=0.1), strategy.beta=0.5'
     """
+    of_strategy = {key: _format_value(value) for key, value in tuned.items() if get_tuned_path(key)[0] == "strategy"}
+    if of_strategy:
+        optimizer = format_candidate_name(family, {key: tuned[key] for key in tuned if key not in of_strategy})
+        return f"{optimizer}, {format_cell_label(list(of_strategy), list(of_strategy.values()))}"
     if not tuned:
         return family
     values = format_cell_label(shorten_paths(list(tuned)), list(map(_format_value, tuned.values())))

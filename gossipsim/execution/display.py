@@ -26,6 +26,7 @@ from rich.table import Table
 from rich.text import Text
 
 from gossipsim.config.names import shorten_paths
+from gossipsim.config.runs import Study
 from gossipsim.execution.executor import Observer
 from gossipsim.execution.experiment import Experiment, RunEntry
 from gossipsim.execution.progress import (
@@ -271,10 +272,20 @@ def print_header(console: Console, experiment: Experiment, pending: Sequence[Run
     runs = f"{len(experiment.entries)} run{'s' if len(experiment.entries) > 1 else ''}"
     print_plain(console, f"{experiment.plan.name}: {runs}{note} -> {experiment.directory}")
     print_shared_labels(console, experiment.entries)
+    if pending and experiment.plan.study is not None:
+        print_plain(console, f"stage: {_describe_stage(experiment.plan.study)}")
     if not (existing or new) and (suggestion := experiment.suggest_experiment()) is not None:
         print_plain(console, suggestion)
     if (changes := experiment.describe_changes(pending)) is not None:
         print_plain(console, changes)
+
+
+def _describe_stage(study: Study) -> str:
+    if study.is_last_stage:
+        return "final runs of the winners"
+    if study.first_stage is None:
+        return "tuning the candidates"
+    return "tuning further values, since a winner is at the edge of its grid"
 
 
 def print_shared_labels(console: Console, entries: Sequence[RunEntry]) -> None:

@@ -26,6 +26,7 @@ from gossipsim.report.tables import (
     get_ranking_mode,
     group_by_folder,
 )
+from gossipsim.report.tuning import tabulate_winners
 from gossipsim.results import Results, Summary, safe_name, write_text
 from gossipsim.results.tables import format_csv
 from gossipsim.spec import escape_markdown
@@ -48,7 +49,7 @@ def write_paper_tables(results: Results) -> list[Path]:
     """Writes ``tables/<task>/<model>.tex`` and ``.md``: the main metrics of the selected cells.
 
     If settings form a grid, these files have the metric that ranks, and ``<model>/<metric>.tex`` the others.
-    ``tables/protocol.tex`` and ``.md`` describe the tuning.
+    ``tables/protocol`` and ``tables/winners``, in both formats, describe the tuning.
     """
     results = results.winners
     written = []
@@ -64,11 +65,31 @@ def write_paper_tables(results: Results) -> list[Path]:
                 written.append(path.with_name(path.name + suffix))  # with_suffix would take part of a name with a dot
                 write_text(written[-1], text)
     if protocol := results.protocol():
-        for name, text in (("protocol.tex", escape_latex(protocol)), ("protocol.md", escape_markdown(protocol))):
+        winners = tabulate_winners(results)
+        texts = {
+            "protocol.tex": escape_latex(protocol),
+            "protocol.md": escape_markdown(protocol),
+            "winners.tex": _format_winners_latex(winners),
+            "winners.md": _format_winners_markdown(winners),
+        }
+        for name, text in texts.items():
             written.append(results.directory / "tables" / name)
             written[-1].parent.mkdir(exist_ok=True)
             write_text(written[-1], f"{text}\n")
     return written
+
+
+def _format_winners_latex(rows: Sequence[Sequence[str]]) -> str:
+    # The braces keep a leading bracket from becoming an argument of the line break before it.
+    head, *body = (" & ".join(f"{{{escape_latex(text)}}}" for text in row) + r" \\" for row in rows)
+    begin = r"\begin{tabular}{lrllp{0.25\textwidth}}"  # long lists of values wrap
+    comment = r"% Needs \usepackage{booktabs}."
+    return "\n".join([comment, begin, r"\toprule", head, r"\midrule", *body, r"\bottomrule", r"\end{tabular}"])
+
+
+def _format_winners_markdown(rows: Sequence[Sequence[str]]) -> str:
+    head, *body = (f"| {' | '.join(map(escape_markdown, row))} |" for row in rows)
+    return "\n".join([head, "| --- " * len(rows[0]) + "|", *body])
 
 
 def format_latex(table: Table, *, spread: Spread = "std", origin: str = "") -> str:

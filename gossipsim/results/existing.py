@@ -13,6 +13,7 @@ A directory that holds a run is never given to another one.
 from __future__ import annotations
 
 import copy
+import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -34,6 +35,7 @@ from gossipsim.config.runs import Plan, RunSpec, Stage, hash_json, select_key_fi
 from gossipsim.config.sweep import get_tuned_path, is_spec_path, set_at_path
 from gossipsim.results.cells import RESULT_STATES, Cell, Run, get_revision, get_run_state
 from gossipsim.results.files import INPUTS, LABELS, read_json, run_directory, unique_names, write_json
+from gossipsim.spec import is_spec
 from gossipsim.utils.containers import get_nested, group_by
 
 _INPUTS = ("files", "code")
@@ -320,7 +322,8 @@ class NamedCell:
     """A cell with its labels, its swept values, and the specs that determine it ({} if unknown).
 
     ``tuned`` is that of a candidate, as in :class:`~gossipsim.results.Run`. The labels of ``planned`` cells take
-    precedence over those of stored cells with the same method.
+    precedence over those of stored cells with the same method. ``object_names`` has the display names of Python objects
+    by class path, which the specs lack.
     """
 
     labels: Mapping[str, str]
@@ -329,6 +332,7 @@ class NamedCell:
     tuned: dict[str, Any] | None = None
     planned: bool = False
     swept_labels: Mapping[str, str] = field(default_factory=dict)
+    object_names: Mapping[str, str] = field(default_factory=dict)
 
     def name(self, part: str) -> str:
         """Display name of its task, model or optimizer; for an optimizer without its tuned values."""
@@ -418,7 +422,7 @@ def _disambiguate_part_names(
 
 def _collect_swept_values(path: str, cells: Sequence[NamedCell]) -> list[Any]:
     """The value of each cell at a swept path; different specs get different names."""
-    values = [cell.swept.get(path, _get_spec_value(cell.specs, path)) for cell in cells]
+    values = [cell.swept.get(path, _get_spec_value(cell, path)) for cell in cells]
     if not is_spec_path(path):
         return values
     identities = ["" if value in (None, _ABSENT) else canonicalize_spec(value) for value in values]
@@ -465,9 +469,11 @@ def _find_differing_paths(path: str, values: Sequence[Any]) -> Iterator[str]:
         yield path
 
 
-def _get_spec_value(specs: Mapping[str, Any], path: str) -> Any:
+def _get_spec_value(cell: NamedCell, path: str) -> Any:
     """The value at a dotted path, as a user would write it; `_ABSENT` if there is none."""
-    value = get_nested(specs, path, _ABSENT)
+    value = get_nested(cell.specs, path, _ABSENT)
+    if is_spec(value) and not value.get("params") and value["class"] in cell.object_names:
+        return {**value, "name": cell.object_names[value["class"]]}
     bare = isinstance(value, Mapping) and value.keys() == {"class", "params"} and not value["params"]
     # The spec of a Python object is named without its digest; its class path is not.
     return value["class"] if bare and not value["class"].startswith("gossipsim.given.") else value
@@ -490,7 +496,7 @@ def join_cells(cells: Sequence[Cell], swept: Sequence[str]) -> tuple[list[Run], 
             equals.append(seeds)
             specs = stored.deciding if stored else {}
             named_cell = NamedCell(cell.labels, cell.swept, specs, cell.tuned, swept_labels=cell.runs[0].swept_labels)
-            joined.append((named_cell, seeds))
+            joined.append((replace(named_cell, object_names=_read_object_names(cell.runs[0])), seeds))
         for run in cell.runs:
             if run.seed not in seeds or seeds[run.seed].status not in RESULT_STATES:
                 seeds[run.seed] = run
@@ -501,6 +507,20 @@ def join_cells(cells: Sequence[Cell], swept: Sequence[str]) -> tuple[list[Run], 
         for run in seeds.values()
     ]
     return runs, paths
+
+
+def _read_object_names(run: Run) -> dict[str, str]:
+    """The names of the Python objects in the configuration of a run's experiment, such as "Mine(beta=0.5)"."""
+    names: dict[str, str] = {}
+
+    def collect(spec: dict[str, Any]) -> None:
+        if str(spec.get("class")).startswith("gossipsim.given.") and isinstance(spec.get("name"), str):
+            names[spec["class"]] = spec["name"]
+
+    with suppress(OSError, ValueError, IndexError):
+        experiment = run.directory.parents[len(LABELS) + 1]  # runs/<task>/<model>/<optimizer>/<cell>/<seed>
+        json.loads((experiment / "config.json").read_bytes(), object_hook=collect)
+    return names
 
 
 def _can_merge(runs: Sequence[Run], seeds: Mapping[int, Run]) -> bool:

@@ -227,7 +227,7 @@ def test_candidates_of_strategy_and_optimizer_are_crossed() -> None:
     pairs = [(lr, outer) for lr in (1, 2) for outer in (0.3, 0.7)]
     assert [(run.optimizer["params"]["lr"], run.strategy["params"]["outer_lr"]) for run in runs] == pairs
     assert runs[1].tuned == {"optimizer": "O", "params": {"lr": 1, "strategy.outer_lr": 0.7}}
-    assert runs[1].labels["optimizer"] == "O(lr=1, outer_lr=0.7)"
+    assert runs[1].labels["optimizer"] == "O(lr=1), strategy.outer_lr=0.7"
     assert str(runs[1].origins.of("strategy.params.outer_lr")) == "<config>: strategy.tune.outer_lr[1]"
     assert len(plan(config, overrides={"strategy.params.outer_lr": 0.5}).runs) == 2
     assert len(plan(config, overrides={"strategy.tune.outer_lr": [0.1, 0.2, 0.4]}).runs) == 6

@@ -9,6 +9,7 @@ import textwrap
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import Any
 
 import matplotlib as mpl
 import matplotlib.figure
@@ -16,6 +17,7 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.font_manager import FontProperties
 from matplotlib.lines import Line2D
+from matplotlib.markers import CARETDOWN, CARETUP
 
 from gossipsim.config import Figure
 from gossipsim.config.names import format_swept_value
@@ -199,6 +201,8 @@ def _scale_values(axes: Axes, strips: Sequence[Strip], figure: Figure) -> None:
                 mean = np.mean(strip.values, keepdims=True)
                 curves.append(Curve("", "", mean, mean, strip.interval[1] - mean))
         scale_vertically(axes, curves, figure.metric, cells, bands=True)
+    if axes.get_yscale() == "linear":
+        axes.locator_params(axis="y", nbins=7, steps=[1, 2, 5, 10])  # differences are read off round numbers
     apply_axis_config(axes, "y", figure.y, values, logarithmic=(figure.y.scale or axes.get_yscale()) == "log")
 
 
@@ -249,9 +253,14 @@ def _draw_strip(axes: Axes, strip: Strip, x: float, step: float) -> None:
     if strip.interval:
         low, high = strip.interval
         axes.vlines(x, low, high, color=color, linewidth=size)
+    mean = np.mean(strip.values)
+    bottom, top = axes.get_ylim()
+    if not bottom <= mean <= top:  # an arrowhead points to it
+        arrow: Any = CARETDOWN if mean < bottom else CARETUP
+        axes.plot([x], [np.clip(mean, bottom, top)], marker=arrow, color=color, markersize=5 * size)
     axes.plot(
         [x],
-        [np.mean(strip.values)],
+        [mean],
         linestyle="",
         color=color,
         marker=strip.style.marker,
