@@ -243,9 +243,13 @@ class Results:
         cells without a line, with the reason. Curves over rounds, bytes and time leave out evaluations within a round,
         and warn if too few remain.
 
+        If `x` is a swept setting, the plot shows final values: a dot per seed, the mean and, with three or more seeds,
+        its 95% confidence interval. Seeds without a value, or far beyond the axis, are stated at their cell.
+
         Args:
             metric: a recorded metric, such as "test_accuracy".
-            x: a counter, such as "step", "sample_gradients", "lmo_calls", "projections", "bits" or "seconds".
+            x: a counter, such as "step", "sample_gradients", "lmo_calls", "projections", "bits" or "seconds";
+                or a swept setting as in :meth:`where`, such as "strategy" or "optimizer".
             ax: axes on which all lines are drawn, without panels; None creates a figure.
             best_so_far: draw the best value of each seed up to each point.
             panels: a swept setting, such as "strategy", to get a panel per value. True chooses it as the report does.
