@@ -82,7 +82,7 @@ def write_paper_tables(results: Results) -> list[Path]:
 def _format_winners_latex(rows: Sequence[Sequence[str]]) -> str:
     # The braces keep a leading bracket from becoming an argument of the line break before it.
     head, *body = (" & ".join(f"{{{escape_latex(text)}}}" for text in row) + r" \\" for row in rows)
-    begin = r"\begin{tabular}{lrllp{0.25\textwidth}}"  # long lists of values wrap
+    begin = r"\begin{tabular}{p{0.27\textwidth}rllp{0.22\textwidth}}"  # long names and lists wrap
     comment = r"% Needs \usepackage{booktabs}."
     return "\n".join([comment, begin, r"\toprule", head, r"\midrule", *body, r"\bottomrule", r"\end{tabular}"])
 

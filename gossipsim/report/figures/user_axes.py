@@ -39,6 +39,7 @@ _PANEL_WIDTH, _PANEL_HEIGHT, _MARGIN = 2.6, 2.2, 0.8  # inches; the margin holds
 _HANDLE_WIDTH, _LETTER_WIDTH = 0.9, 0.08  # inches, in a legend
 _ENTRY_HEIGHT = 0.22
 _MAX_TITLE_LENGTH = 32
+_MIN_WIDTH = 3.6  # inches, of final values: scaled to a column of a paper, their text has 8 points
 _MAX_WIDTH = 12.0  # inches, of a row of panels
 
 
@@ -109,7 +110,7 @@ def _plot_final_values(results: Results, metric: str, path: str, ax: Axes | None
     if not any(strip.values for strip in strips):
         raise ValueError(f"no complete run has a final value of {metric}")
     if ax is None:
-        width = min(max(_PANEL_WIDTH, 1.25 * estimate_panel_width(strips)), _MAX_WIDTH)  # for 10 points instead of 8
+        width = min(max(_MIN_WIDTH, 1.25 * estimate_panel_width(strips)), _MAX_WIDTH)  # for 10 points instead of 8
         titles, columns = facets.arrange(results.cells)
         all_axes = _create_axes(titles, min(columns, int(_MAX_WIDTH / width)), width)
     else:
@@ -198,14 +199,15 @@ def _explain_missing_curve(cell: Cell, x: str, metric: str) -> str:
     return explain_missing_axis(cell, x) or f"no {format_label(metric)}"
 
 
-def _create_axes(titles: Sequence[str], columns: int, width: float = _PANEL_WIDTH) -> dict[str, Axes]:
+def _create_axes(titles: Sequence[str], columns: int, width: float | None = None) -> dict[str, Axes]:
     """A figure with axes for each title, which share their scales and limits."""
     from matplotlib import pyplot
 
     rows = -(-len(titles) // columns)
-    size = (width * columns + _MARGIN, _PANEL_HEIGHT * rows + _MARGIN) if len(titles) > 1 else None
+    size = None
+    if width or len(titles) > 1:
+        size = ((width or _PANEL_WIDTH) * columns + _MARGIN, _PANEL_HEIGHT * rows + _MARGIN)
     figure = pyplot.figure(figsize=size, layout="constrained")
-    figure.set_figwidth(max(figure.get_figwidth(), width + _MARGIN))
     short_titles = shorten_names(titles, _MAX_TITLE_LENGTH)
     panels: dict[str, Axes] = {}
     for index, title in enumerate(titles):
