@@ -35,6 +35,7 @@ from gossipsim.config.runs import Plan, RunSpec, Stage, hash_json, select_key_fi
 from gossipsim.config.sweep import get_tuned_path, is_spec_path, set_at_path
 from gossipsim.results.cells import RESULT_STATES, Cell, Run, get_revision, get_run_state
 from gossipsim.results.files import INPUTS, LABELS, read_json, run_directory, unique_names, write_json
+from gossipsim.results.private_paths import hide_paths
 from gossipsim.spec import is_spec
 from gossipsim.utils.containers import get_nested, group_by
 
@@ -489,12 +490,14 @@ def join_cells(cells: Sequence[Cell], swept: Sequence[str]) -> tuple[list[Run], 
     for cell in cells:
         begun = (stored for run in cell.runs if (stored := read_stored_run(run.directory)) and stored.deciding)
         stored = next(begun, None)
-        equals = groups.setdefault((stored.cell if stored else str(cell.labels), cell.tuned is None), [])
+        equals = groups.setdefault(
+            (digest_cell(hide_paths(stored.cell_fields)) if stored else str(cell.labels), cell.tuned is None), []
+        )
         seeds = next((seeds for seeds in equals if _can_merge(cell.runs, seeds)), None)
         if seeds is None:
             seeds = {}
             equals.append(seeds)
-            specs = stored.deciding if stored else {}
+            specs = hide_paths(stored.deciding) if stored else {}  # as in archives
             named_cell = NamedCell(cell.labels, cell.swept, specs, cell.tuned, swept_labels=cell.runs[0].swept_labels)
             joined.append((replace(named_cell, object_names=_read_object_names(cell.runs[0])), seeds))
         for run in cell.runs:
@@ -536,7 +539,7 @@ def _can_merge(runs: Sequence[Run], seeds: Mapping[int, Run]) -> bool:
 def _read_input_digests(run: Run) -> dict[str, str]:
     """The digests in the record of a run, by name; empty without one."""
     with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
-        record = read_json(run.directory / INPUTS)["ranks"][0]
+        record = hide_paths(read_json(run.directory / INPUTS)["ranks"][0])
         return {name: str(digest) for name, (digest, _) in record["values"].items()} | dict(record["reads"])
     return {}
 
