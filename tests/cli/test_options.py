@@ -30,7 +30,8 @@ def _stamps(place: Workplace, experiment: str = "exp_0001") -> dict[str, int]:
 
 
 @pytest.mark.slow
-def test_set_and_seeds_override_the_config(place: Workplace) -> None:
+def test_set_and_seeds_override_the_config(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.argv", ["gossipsim", "run"])  # a worker of xdist looks like `python -c`
     arguments = ["--set", "trainer.params.steps=3", "--set", "strategy=gossipsim.strategies.GradientTracking"]
     outcome = place.run(config(), *arguments, "--seeds", "1:3", "--workflow", "elsewhere")
     assert outcome.code == 0
