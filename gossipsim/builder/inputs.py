@@ -72,25 +72,26 @@ class _Snapshot:
 
     def list_changed_state(self) -> list[str]:
         """The values that runs have changed, except counters that nothing depends on."""
-        changes = self._find_changes().items()
-        return [name for name, value in changes if not self._is_counter(name, value) or self._is_operand(name)]
+        return [name for name in self._find_changes() if not self._is_number(name) or self._steers_training(name)]
 
     def note_leftovers(self, reads: Reads) -> None:
-        """Notes the values that the call has changed."""
+        """Notes the counters, logs and caches that the call has changed."""
         for name, left in self._find_changes().items():
-            if not self._is_counter(name, left):
-                _leftovers[name] = _Leftover(left, self.values.get(name), self.cached_reads | reads)
-            elif not self._is_operand(name):  # a counter that ends a warm-up is an input of the next call
-                _leftovers[name] = _Leftover(left, self.values[name], {})
+            if not self._steers_training(name):
+                cached = {} if self._is_number(name) else self.cached_reads | reads
+                _leftovers[name] = _Leftover(left, self.values.get(name), cached)
 
     def _find_changes(self) -> dict[str, Value]:
         current = NamedValues(earlier=self.actual).values
         return {name: value for name, value in current.items() if value != self.actual.values.get(name)}
 
-    def _is_counter(self, name: str, value: Value) -> bool:
-        return name in self.values and str(self.values[name].text).isdigit() and str(value.text).isdigit()
+    def _is_number(self, name: str) -> bool:
+        return name in self.values and self.values[name].text not in (None, "None")
 
-    def _is_operand(self, name: str) -> bool:
+    def _steers_training(self, name: str) -> bool:
+        """Whether a changed value is an input of the next call, like a generator or a counter that ends a warm-up."""
+        if not self._is_number(name):
+            return name in self.actual.numeric
         variable = re.findall(r"\w+", name.partition(" #")[0])[-1]
         return any(variable in list_operands(code) for code in self.actual.functions)
 
@@ -185,7 +186,7 @@ def release_inputs() -> None:
 @contextmanager
 def record_inputs(
     run: RunSpec, directory: Path, transport: Transport, *, by_rank: bool
-) -> Iterator[Callable[[], None]]:
+) -> Iterator[Callable[[bool], None]]:
     """The context of a run. Yields the function that writes its record, as the end of the context does. Collective.
 
     Args:
@@ -194,30 +195,36 @@ def record_inputs(
     call = _call
     snapshot = None if call is None else call.take_snapshot(run)
     if call is None or snapshot is None:
-        yield lambda: None
+        yield lambda durable: None
         return
     world = World(transport.size, transport)
     resumed = read_records(directory) if transport.rank == 0 else []
 
-    def save(*, is_last: bool = False) -> None:
+    def save(durable: bool, changed: Sequence[str] = ()) -> None:
         reads = snapshot.cached_reads | call.watch.add_journal(call.list_reads(snapshot))
-        changed = snapshot.list_changed_state() if is_last else []
         answers = world.all_gather_json([snapshot.values if by_rank else {}, reads, changed])
         if transport.rank != 0:
             return
         gathered = [Record(values, reads) for values, reads, _ in answers]
         records = gathered if by_rank else [Record(snapshot.values, {})]
-        for rank, (_, digests) in [*enumerate(gathered), *enumerate(resumed)]:
-            merged = records[rank % len(records)].reads
-            for name, digest in digests.items():
-                merged[name] = digest if merged.get(name, digest) == digest else UNKNOWN
+        _merge_reads(records, gathered)
+        _merge_reads(records, resumed)
         changed = sorted({name for *_, names in answers for name in names})
         content = {"ranks": [record._asdict() for record in records], "changed": changed}
-        write_json(directory / INPUTS, content, durable=False)
+        write_json(directory / INPUTS, content, durable=durable)
 
     with call.watch.keep_journal():
         yield save
-        save(is_last=True)
+        save(durable=False, changed=snapshot.list_changed_state())  # the manifest makes it durable
+
+
+def _merge_reads(records: Sequence[Record], others: Sequence[Record]) -> None:
+    """Adds the reads of other records, which may be of more ranks. What has two digests has changed in between."""
+    for rank, other in enumerate(others):
+        reads = records[rank % len(records)].reads
+        for name, digest in other.reads.items():
+            if reads.setdefault(name, digest) != digest:
+                reads[name] = UNKNOWN
 
 
 def read_records(directory: Path) -> list[Record]:

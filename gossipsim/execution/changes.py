@@ -30,20 +30,24 @@ def describe_changes(plan: Plan, runs: Sequence[RunSpec], experiment: Path) -> s
         if reason := next((match.mismatch for match in matches.values() if match.mismatch), None):
             return f"training again instead of using {source}: {reason}; its results are kept"
         unmatched = [run for run in unmatched if run not in matches]
+    earlier = [path for path in others if path < experiment]
+    return _describe_other_keys(plan, unmatched, experiment, earlier[:MAX_SEARCHED_EXPERIMENTS])
+
+
+def _describe_other_keys(plan: Plan, runs: Sequence[RunSpec], experiment: Path, earlier: Sequence[Path]) -> str | None:
+    """Names a difference between runs that have no result anywhere and stored runs with the same settings."""
     with_inputs = [run for run in runs if run.files or has_user_code([run.deciding, run.metrics])]
     if not with_inputs:
         return None
-    earlier = [path for path in others if path < experiment]
-    keys = {run.key for run in plan.runs}
-    for source in (experiment, *earlier[:MAX_SEARCHED_EXPERIMENTS]):
-        stored = [run for run in read_stored_runs(source) if run.deciding and run.status != "missing"]
-        if source == experiment:  # two objects of one sweep are not two versions of one object
-            stored = [run for run in stored if run.key not in keys]
+    planned = {run.key for run in plan.runs}
+    finished = planned - {run.key for run in runs}
+    for source in (experiment, *earlier):
+        # Two objects of one sweep are not two versions of one object.
+        skipped = planned if source == experiment else finished
+        stored = [run for run in read_stored_runs(source) if run.status != "missing" and run.key not in skipped]
         if changed := _list_changed_files(plan, with_inputs, stored):
             return f"changed since {source}: {', '.join(changed)}; its results are kept"
-        pending_keys = {run.key for run in unmatched}
-        abandoned = [run for run in stored if run.key in pending_keys or run.key not in keys]
-        if reason := _explain_changed_objects(unmatched, abandoned):
+        if reason := _explain_changed_objects(with_inputs, stored):
             return f"training again instead of using {source}: {reason}; its results are kept"
     return None
 

@@ -122,7 +122,7 @@ def _get_start(instruction: dis.Instruction) -> tuple[int | None, int] | None:
 
 @lru_cache(maxsize=1024)
 def list_operands(code: CodeType) -> frozenset[str]:
-    """The names on the lines that compare or calculate, unless the line assigns the same name, or an item.
+    """The names on the lines that decide or calculate, unless the line assigns the same name, or an item.
 
     >>> sorted(list_operands((lambda: self.step > warmup).__code__))
     ['self', 'step', 'warmup']
@@ -130,7 +130,8 @@ def list_operands(code: CodeType) -> frozenset[str]:
     operands: set[str] = set()
     for line in group_by(iter_instructions(code), lambda step: step.positions and step.positions.lineno).values():
         kinds = {step.opname for step in line}
-        if kinds & {"COMPARE_OP", "BINARY_OP"} and "STORE_SUBSCR" not in kinds:
+        decides = any(kind.endswith(("_IF_TRUE", "_IF_FALSE")) for kind in kinds)
+        if (decides or kinds & {"COMPARE_OP", "BINARY_OP"}) and "STORE_SUBSCR" not in kinds:
             named = [step for step in line if isinstance(step.argval, str) and "FAST" not in step.opname]
             loaded = {step.argval for step in named if step.opname.startswith("LOAD_")}
             operands |= loaded - {step.argval for step in named if step.opname.startswith("STORE_")}

@@ -77,6 +77,7 @@ class NamedValues(ObjectHasher):
         values: By a name such as `config.WARMUP`.
         functions: The code of the user's functions among them.
         modules: The names of the user's modules among them.
+        numeric: The names of the arrays, models and random generators among them.
     """
 
     def __init__(self, roots: Iterable[object] = (), earlier: NamedValues | None = None) -> None:
@@ -84,6 +85,7 @@ class NamedValues(ObjectHasher):
         self.values: dict[str, Value] = {}
         self.functions: set[CodeType] = set()
         self.modules: set[str] = set()
+        self.numeric: set[str] = set()
         self._folder = os.getcwd()
         self._waiting: deque[tuple[str, object]] = deque()
         self._queued: dict[tuple[str, int], object] = {}
@@ -115,6 +117,8 @@ class NamedValues(ObjectHasher):
             for suffix, entry in entries.items():
                 self._record(name + suffix, entry, depth + 1)
             value = type(value), list(entries)
+        if str(type(value).__module__).partition(".")[0] in ("torch", "numpy", "random", "itertools"):
+            self.numeric.add(name)
         self.unknown.clear()
         digest = self.digest(value, name).hex()[:DIGITS]
         self.values[name] = Value(UNKNOWN) if self.unknown else Value(digest, _format_number(value))
@@ -286,7 +290,7 @@ def _is_setting(value: object) -> bool:
 def _is_output(value: object) -> bool:
     cls = type(value)
     if isinstance(value, io.IOBase):
-        return value.closed or value.writable()
+        return value.closed or not value.readable() or value in (sys.stdout, sys.stderr)
     if is_user_class(cls):
         return False
     return cls.__name__ in _STATELESS_TYPES or any(f"{cls.__module__}.".startswith(f"{m}.") for m in _OUTPUT_MODULES)

@@ -166,6 +166,13 @@ def test_counter_that_ends_a_warm_up_is_an_input(capsys):
     assert "parts.CALLS has changed from 0 to 8" in capsys.readouterr().out
 
 
+def test_generator_that_a_run_has_advanced_is_an_input(capsys):
+    project = Project("config.rng.integers(10)")
+    project.config.rng = np.random.default_rng(0)
+    assert bits(train(strategy=project.parts.Strategy)) != bits(train(strategy=project.parts.Strategy))
+    assert "config.rng has changed" in capsys.readouterr().out
+
+
 def test_longer_run_inherits_the_reads_of_its_first_steps():
     call = partial(train, strategy=Project(f"({PLACES['file'][0]} if step < 6 else 0)").parts.Strategy)
     call()
@@ -261,6 +268,7 @@ def test_newest_result_counts_in_the_last_stage_of_a_study():
     assert bits(study().winners) == after != before
 
 
+@pytest.mark.slow
 def test_seeds_with_other_inputs_are_not_averaged():
     project = Project("config.WARMUP")
     command(strategy="parts.Strategy")
