@@ -1,14 +1,16 @@
 """The decentralized algorithm of a run, whoever computes its gradients: the trainer, or the user's own loop.
 
-algorithm      strategy, network, compressor, links and attackers as one object
-building       that object from its specs
-rounds         one round of the strategy, whether it is a step, and the state in the strategy's attributes
-personal       the strategy on the shared parameters only
-unused         warnings about the settings that a run has not used
-global_draws   whether the strategy draws from global random generators
-optimizers     the facts about the local optimizer that the checks need
-requirements   the settings that a strategy must support
-checks         errors and warnings before a run
+algorithm        strategy, network, compressor, links and attackers as one object
+building         that object from its specs
+rounds           one round of the strategy, and whether it is a step
+attributes       saves the state in the strategy's attributes
+optimizer_state  gossip of momentum and other state of optimizers
+personal         the strategy on the shared parameters only
+unused           warnings about the settings that a run has not used
+global_draws     whether the strategy draws from global random generators
+optimizers       the facts about the local optimizer that the checks need
+requirements     the settings that a strategy must support
+checks           errors and warnings before a run
 """
 
 from typing import TYPE_CHECKING

@@ -25,13 +25,14 @@ from gossipsim.engines.queries import Data, Query
 from gossipsim.mixing import Compressed
 from gossipsim.network import Mask
 from gossipsim.nodes.buffers import fill_buffers, join_buffers
-from gossipsim.nodes.hosted import HostedNodes
+from gossipsim.nodes.resumable import ResumableNodes
 from gossipsim.nodes.step_clock import Phase
+from gossipsim.nodes.stepping import SET_ORACLES
 from gossipsim.utils.aliases import warn_deprecated
 from gossipsim.utils.streams import draws, generator, stream_key
 
 
-class Nodes(HostedNodes):
+class Nodes(ResumableNodes):
     """The nodes that this process hosts: their rows, their oracles and the state of the algorithm.
 
     Attributes:
@@ -213,7 +214,7 @@ class Nodes(HostedNodes):
         Raises:
             ValueError: The problem has no bounded set, or G does not have the shape of X.
         """
-        rows = self._begin_oracle("lmo", G, 0, len(self.oracles.sets))
+        rows = self._begin_set_oracle("lmo", G, calls_per_node=len(self.oracles.sets))
         if rows is None:
             return self.oracles.lmo(G)
         return self.X.index_put((rows,), self.oracles.lmo(G[rows]))
@@ -229,7 +230,7 @@ class Nodes(HostedNodes):
         Raises:
             ValueError: The set has no projection, or X does not have the shape of the rows.
         """
-        rows = self._begin_oracle("prox", X, 1, self.oracles.projections)
+        rows = self._begin_set_oracle("prox", X, calls_per_node=self.oracles.projections)
         if not isinstance(step, torch.Tensor):
             step = torch.tensor(step, dtype=torch.float64)
         steps = step.expand(X.shape)
@@ -237,18 +238,19 @@ class Nodes(HostedNodes):
             return self.oracles.prox(X, steps)
         return X.index_put((rows,), self.oracles.prox(X[rows], steps[rows.to(steps.device)]))
 
-    def _begin_oracle(self, name: str, X: torch.Tensor, counter: int, calls: int) -> torch.Tensor | None:
+    def _begin_set_oracle(self, name: str, X: torch.Tensor, calls_per_node: int) -> torch.Tensor | None:
         """Counts a call, and returns the positions of the nodes that take part; None for all."""
         if X.shape != self.X.shape:
             raise ValueError(f"{name}: expected {tuple(self.X.shape)}, a row per hosted node, not {tuple(X.shape)}")
         self.step_clock.note_set_oracle()
         self.oracle_requests += 1
         self.used.add(name)
+        column = SET_ORACLES.index(name)
         rows = self._list_acting_rows()
         if rows is self._all_rows:
-            self.oracle_calls[:, counter] += calls
+            self.oracle_calls[:, column] += calls_per_node
             return None
-        self.oracle_calls[list(rows), counter] += calls
+        self.oracle_calls[list(rows), column] += calls_per_node
         return torch.tensor(rows, dtype=torch.int64, device=X.device)
 
     def learning_rates(self) -> torch.Tensor:
@@ -299,9 +301,7 @@ class Nodes(HostedNodes):
         Args:
             dtype: Its type, for the first call. Default: that of X.
         """
-        if name not in self._state:
-            self._add_rows(name, self.layout.d if width is None else width, dtype or self.X.dtype)
-        return self._state[name]
+        return self._kept.provide_rows(name, self.layout.d if width is None else width, dtype)
 
     def server(self, name: str, width: int | None = None, dtype: torch.dtype | None = None) -> torch.Tensor:
         """State of a server: a named vector (d,) or (width,), initially zero and identical on every process.
@@ -311,9 +311,7 @@ class Nodes(HostedNodes):
         Args:
             dtype: Its type, for the first call. Default: that of X.
         """
-        if name not in self._server:
-            self._server[name] = self.X.new_zeros(self.layout.d if width is None else width, dtype=dtype)
-        return self._server[name]
+        return self._kept.provide_vector(name, self.layout.d if width is None else width, dtype)
 
     def read_buffers(self) -> torch.Tensor:
         """The `shared_buffers` of each hosted node, such as BatchNorm's statistics: a new matrix (n, b) of float64."""
@@ -348,7 +346,7 @@ class Nodes(HostedNodes):
             make: Builds the optimizer of a model.
             server: A single one for the :meth:`server` instead.
         """
-        optimizers = self._server_optimizers if server else self._node_optimizers
+        optimizers = self._kept.server_optimizers if server else self._kept.node_optimizers
         count = 1 if server else len(self)
         optimizers[:] = [RowOptimizer(self._copy_template(), make) for _ in range(count)]
         return optimizers

@@ -7,7 +7,8 @@ of the optimizer. Each parameter has a set of its own, and the regularizer appli
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
 from typing import Any
 
 import torch
@@ -32,48 +33,72 @@ class Oracles:
         regularizer: The regularizer, or None.
         belong_to_task: Whether the task defines them, not the optimizer.
         step_rule: The step size of a Frank-Wolfe optimizer, in its first group; None for other optimizers.
-        open_loop_rule: That step size if it depends only on the step, otherwise None.
-        has_default_rule: Whether it is 2/(t+2).
-        has_sets: Whether a parameter has a set, even an unbounded one.
-        is_constrained: Whether a parameter has a bounded set.
-        is_nonsmooth: Whether there is a bounded set or a regularizer.
-        has_projection: Whether all sets have a projection.
-        has_gap: Whether there are bounded sets, and all have the linear oracle that the Frank-Wolfe gap needs.
-        has_violation: Whether there are sets, and their violation can be measured.
-        projections: The projections and proximal steps in one :meth:`prox` of a row.
     """
 
     def __init__(self, task: object, model: nn.Module, optimizer: object) -> None:
         self._layout = RowLayout(model)
         self.step_rule = optimizer.get_step_rule() if isinstance(optimizer, RuledOptimizer) else None
-        self.open_loop_rule = self.step_rule if isinstance(self.step_rule, OpenLoop) else None
-        self.has_default_rule = isinstance(self.step_rule, Agnostic)
 
-        named = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
-        constraint, self.regularizer = _read_constraint(task), _read_regularizer(Problem(task).proximal)
+        constraint = _read_constraint(task)
+        self.regularizer = _read_regularizer(Problem(task).proximal)
         self.belong_to_task = constraint is not None or self.regularizer is not None
-        sets: list[Any] = [None] * len(named)
-        if constraint is not None:
-            sets = choose_sets(constraint, [Place.of(name, model) for name, _ in named])
-        elif not self.belong_to_task:
-            pairs: list[tuple[Tensor, Any]] = getattr(optimizer, "constraints", list)()
-            by_parameter = {id(p): as_constraint_set(feasible_set) for p, feasible_set in pairs}
-            sets = [by_parameter.get(id(p)) for _, p in named]
+        if self.belong_to_task:
+            self._all_sets = _assign_task_sets(constraint, model)
+        else:
+            self._all_sets = _read_optimizer_sets(optimizer, model)
             self.regularizer = _read_regularizer(getattr(optimizer, "proximal", None))
-        self.sets: list[ConstraintSet | None] = [
-            None if feasible_set is None or _is_whole_space(feasible_set, shape) else feasible_set
-            for feasible_set, shape in zip(sets, self._layout.shapes, strict=True)
-        ]
-        self._all_sets: list[ConstraintSet | None] = sets  # also unbounded ones, which have a projection but no oracle
 
-        bounded = [feasible_set for feasible_set in self.sets if feasible_set is not None]
-        self.has_sets = any(feasible_set is not None for feasible_set in sets)
-        self.is_constrained = bool(bounded)
-        self.is_nonsmooth = self.is_constrained or self.regularizer is not None
-        self.has_projection = all(feasible_set.has_projection for feasible_set in sets if feasible_set is not None)
-        self.has_gap = self.is_constrained and all(feasible_set.has_lmo for feasible_set in bounded)
-        self.has_violation = self.is_constrained and all(feasible_set.has_violation for feasible_set in bounded)
-        self.projections = len(bounded if self.regularizer is None else sets)
+        # The whole space has a projection, but no linear oracle.
+        self.sets = [
+            None if _is_whole_space(feasible_set, shape) else feasible_set
+            for feasible_set, shape in zip(self._all_sets, self._layout.shapes, strict=True)
+        ]
+        self._bounded_sets = [feasible_set for feasible_set in self.sets if feasible_set is not None]
+
+    @cached_property
+    def open_loop_rule(self) -> OpenLoop | None:
+        """The `step_rule` if it depends only on the step, otherwise None."""
+        return self.step_rule if isinstance(self.step_rule, OpenLoop) else None
+
+    @cached_property
+    def has_default_rule(self) -> bool:
+        """Whether the `step_rule` is 2/(t+2)."""
+        return isinstance(self.step_rule, Agnostic)
+
+    @cached_property
+    def has_sets(self) -> bool:
+        """Whether a parameter has a set, even an unbounded one."""
+        return any(feasible_set is not None for feasible_set in self._all_sets)
+
+    @cached_property
+    def is_constrained(self) -> bool:
+        """Whether a parameter has a bounded set."""
+        return bool(self._bounded_sets)
+
+    @cached_property
+    def is_nonsmooth(self) -> bool:
+        """Whether there is a bounded set or a regularizer."""
+        return self.is_constrained or self.regularizer is not None
+
+    @cached_property
+    def has_projection(self) -> bool:
+        """Whether all sets have a projection."""
+        return all(feasible_set.has_projection for feasible_set in self._all_sets if feasible_set is not None)
+
+    @cached_property
+    def has_gap(self) -> bool:
+        """Whether there are bounded sets, and all have the linear oracle that the Frank-Wolfe gap needs."""
+        return self.is_constrained and all(feasible_set.has_lmo for feasible_set in self._bounded_sets)
+
+    @cached_property
+    def has_violation(self) -> bool:
+        """Whether there are sets, and their violation can be measured."""
+        return self.is_constrained and all(feasible_set.has_violation for feasible_set in self._bounded_sets)
+
+    @cached_property
+    def projections(self) -> int:
+        """The projections and proximal steps in one :meth:`prox` of a row."""
+        return len(self._bounded_sets if self.regularizer is None else self._all_sets)
 
     def lmo(self, G: Tensor) -> Tensor:
         """argmin <g, v> over the set for each row of G (n, d). Rows that are not finite give NaN.
@@ -148,8 +173,25 @@ class Oracles:
         return result if mask is None else result.masked_fill_(~mask, math.nan)
 
 
-def _is_whole_space(feasible_set: ConstraintSet, shape: torch.Size) -> bool:
+def _assign_task_sets(constraint: ConstraintSet | None, model: nn.Module) -> Sequence[ConstraintSet | None]:
+    """The set of each trainable parameter under the task's constraint."""
+    names = [name for name, p in model.named_parameters() if p.requires_grad]
+    if constraint is None:
+        return [None] * len(names)
+    return choose_sets(constraint, [Place.of(name, model) for name in names])
+
+
+def _read_optimizer_sets(optimizer: object, model: nn.Module) -> Sequence[ConstraintSet | None]:
+    """The set that an optimizer has for each trainable parameter."""
+    pairs: list[tuple[Tensor, Any]] = getattr(optimizer, "constraints", list)()
+    by_parameter = {id(p): as_constraint_set(feasible_set) for p, feasible_set in pairs}
+    return [by_parameter.get(id(p)) for p in model.parameters() if p.requires_grad]
+
+
+def _is_whole_space(feasible_set: ConstraintSet | None, shape: torch.Size) -> bool:
     """Whether a set is `Unconstrained` or like it. An unbounded set with only a projection still constrains."""
+    if feasible_set is None:
+        return True
     return feasible_set.has_lmo and math.isinf(feasible_set.diameter(shape))
 
 

@@ -219,7 +219,7 @@ class SharedNodes(Nodes):
         return gradients[:, :-1], gradients[:, -1:]
 
     def _drop_kept_gradients(self) -> None:
-        if (gradients := self._state.get("personal gradients")) is not None:
+        if (gradients := self._kept.rows.get("personal gradients")) is not None:
             gradients.masked_fill_(self.hosting(self.acting), 0)
 
     def grad(self, at: Tensor | None = None, data: Data = "batch") -> Tensor:

@@ -1,10 +1,10 @@
 """A step has one sample: its batch and its random draws, such as dropout masks and gradient noise.
 
-The first gradient on the batch is that of an ordinary training step. It advances the node's random streams, updates its
-buffers and gives its `batch_loss`. Every other call of an oracle gets the same draws, and its effects are undone.
+The first gradient on the batch has the *effects* of an ordinary training step: it advances the node's random streams,
+updates its buffers and sets its `batch_loss`. Every other oracle call gets the same draws, and its effects are undone.
 
-A step may have no such gradient, as in zeroth-order methods. Its first call on training data then stands in: the
-effects of that call are put back when the step is taken.
+A zeroth-order method calls only `loss`, so it would get the same dropout mask forever. In a step without a gradient on
+the batch, the first call on training data is therefore the *stand-in*: its effects are kept, and applied with the step.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class StepSample:
                 self._keep_stand_ins(rows, used_streams, round_)
 
     def _keep_stand_ins(self, rows: Sequence[int], used_streams: StreamStates, round_: int) -> None:
-        """Keeps the effects of the call that has just ended, for the nodes whose step has had no other one."""
+        """Makes the call that has just ended the stand-in of each node for which it is the step's first call."""
         first = [k for k in rows if k not in self.differentiated and not self._has_stand_in(k, round_)]
         if not first:
             return
@@ -87,7 +87,7 @@ class StepSample:
             self._stand_ins[k] = round_, effects
 
     def settle(self, rows: Sequence[int], round_: int) -> None:
-        """Gives those of the nodes that have had no gradient on their batch the effects of the call that stands in."""
+        """Applies the kept effects of the stand-ins of these nodes. A node with a gradient on its batch has none."""
         if not self._stand_ins:
             return
         waiting = [k for k in rows if self._has_stand_in(k, round_)]
@@ -95,7 +95,7 @@ class StepSample:
             self._write_effects(waiting, [self._stand_ins.pop(k)[1] for k in waiting])
 
     def drop_stand_ins(self, rows: Sequence[int]) -> None:
-        """Call it if these nodes get a gradient on their batch."""
+        """Forgets the stand-ins of these nodes, because they get a gradient on their batch."""
         if self._stand_ins:
             for k in rows:
                 self._stand_ins.pop(k, None)

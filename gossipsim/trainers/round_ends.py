@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from gossipsim.algorithm.rounds import RowsMark
 from gossipsim.nodes import Nodes
+from gossipsim.nodes.rows_mark import RowsMark
 from gossipsim.results.metrics import WITHIN_ROUND
 from gossipsim.trainers.recorder import Recorder
 

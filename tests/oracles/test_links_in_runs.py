@@ -129,7 +129,7 @@ def test_absent_node_keeps_its_state_bitwise(problem: str) -> None:
 
     def kept(nodes: Any, i: int) -> list[bytes]:
         node = list(nodes)[i]
-        rows = [nodes.X, *(nodes._state[name] for name in sorted(nodes._state))]
+        rows = [matrix for _, matrix in sorted(nodes.get_named_rows().items())]
         momentum = [node.optimizer.state[p].get("momentum_buffer") for p in node.parameters]
         streams = [nodes.streams.of(purpose, i).get_state() for purpose in ("noise", "model")]
         order = torch.tensor([nodes.batches.passes[i], nodes.batches.positions[i]])

@@ -1,0 +1,53 @@
+"""The state that a strategy keeps between rounds: `nodes.rows`, `nodes.server` and `nodes.outer_optimizers`."""
+
+from __future__ import annotations
+
+import torch
+
+from gossipsim.engines.layout import allocate_zero_rows
+from gossipsim.engines.node import RowOptimizer
+from gossipsim.utils.trees import Tree
+
+
+class KeptState:
+    """Tensors that start at zero when they are first asked for, and further optimizers.
+
+    Args:
+        X: The hosted rows, which give the number of rows, the device and the default type.
+
+    Attributes:
+        rows: Matrices with a row per hosted node, by name.
+        server: Vectors that are identical on every process, by name.
+        node_optimizers: One for each hosted node, or none.
+        server_optimizers: One, or none.
+    """
+
+    def __init__(self, X: torch.Tensor) -> None:
+        self._X = X
+        self.rows: dict[str, torch.Tensor] = {}
+        self.server: dict[str, torch.Tensor] = {}
+        self.node_optimizers: list[RowOptimizer] = []
+        self.server_optimizers: list[RowOptimizer] = []
+
+    def provide_rows(self, name: str, width: int, dtype: torch.dtype | None) -> torch.Tensor:
+        """The matrix of this name. The first call creates it."""
+        if name not in self.rows:
+            self.rows[name] = allocate_zero_rows(len(self._X), width, dtype or self._X.dtype, self._X.device)
+        return self.rows[name]
+
+    def provide_vector(self, name: str, width: int, dtype: torch.dtype | None) -> torch.Tensor:
+        """The server's vector of this name. The first call creates it."""
+        if name not in self.server:
+            self.server[name] = self._X.new_zeros(width, dtype=dtype)
+        return self.server[name]
+
+    def read_server(self) -> dict[str, Tree]:
+        """The state of the server, for a checkpoint."""
+        return {"server": self.server, "server_outer": [optimizer.state_dict() for optimizer in self.server_optimizers]}
+
+    def load_server(self, state: Tree) -> None:
+        """Restores a result of :meth:`read_server` in place, because the strategy may hold the vectors since `init`."""
+        for name, vector in state["server"].items():
+            self.provide_vector(name, len(vector), vector.dtype).copy_(vector)
+        for optimizer, tree in zip(self.server_optimizers, state.get("server_outer", []), strict=True):
+            optimizer.load_state_dict(tree)
