@@ -3,7 +3,7 @@
 probe        builds the objects of a run (`data`, `model_factory`, the algorithm), and returns the `facts` about them
 checks       errors and `warnings`: functions of the run and these facts
 preflight    the probe, the checks and further `trials` for all runs of a plan, before anything is written
-build        the frozen components of one run
+build        the frozen components of one run, with its `node_config`, `optimum` and `summary`, after `trimming`
 dry_run      nodes and rounds outside of a run
 cache        what the runs of an experiment share
 """

@@ -26,12 +26,12 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from gossipsim.builder.build import build_node_config
 from gossipsim.builder.cache import cache_key, cached, select_specs
 from gossipsim.builder.dry_run import TRIAL_SAMPLES, build_nodes, build_trial_config, can_try_all_nodes, run_first_steps
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.inputs import explain_changed_inputs
 from gossipsim.builder.inspection import has_user_code
+from gossipsim.builder.node_config import build_node_config
 from gossipsim.builder.probe import RunObjects, probe
 from gossipsim.config import ConfigError, Plan, RunSpec
 from gossipsim.data.columns import OnDemand, Values, list_parts

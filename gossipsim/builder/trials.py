@@ -11,9 +11,10 @@ import torch
 from gossipsim.algorithm.building import seeded_build
 from gossipsim.algorithm.checks import try_outer_optimizer
 from gossipsim.algorithm.requirements import PRIVACY
-from gossipsim.builder.build import CELL, build_node_config, choose_training_loss, read_samples
+from gossipsim.builder.build import CELL, read_samples
 from gossipsim.builder.cache import cached, select_specs
 from gossipsim.builder.facts import Facts
+from gossipsim.builder.node_config import build_node_config, choose_training_loss
 from gossipsim.builder.privacy import check_budget, try_private_model
 from gossipsim.builder.probe import RunObjects
 from gossipsim.config import ConfigError, Issue

@@ -16,14 +16,10 @@ from gossipsim.config import Plan
 from gossipsim.config.runs import SECTIONS
 from gossipsim.execution.environment import find_script
 from gossipsim.given import find_object_paths
+from gossipsim.introspection.loaded_code import read_running_script, read_running_texts
+from gossipsim.introspection.module_source import hash_text
 from gossipsim.introspection.outside import MISSING
-from gossipsim.introspection.own_code import (
-    OwnCode,
-    hash_text,
-    iter_class_paths,
-    read_running_script,
-    read_running_texts,
-)
+from gossipsim.introspection.own_code import OwnCode, iter_class_paths
 from gossipsim.introspection.values import DIGITS
 from gossipsim.results.existing import module_to_path
 from gossipsim.results.files import INPUTS, read_json, write_bytes

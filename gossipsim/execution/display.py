@@ -28,7 +28,7 @@ from rich.text import Text
 from gossipsim.config.names import shorten_paths
 from gossipsim.config.runs import Study
 from gossipsim.execution.executor import Observer
-from gossipsim.execution.experiment import Experiment, RunEntry
+from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.progress import (
     STATUS_STYLES,
     Estimate,
@@ -48,6 +48,7 @@ from gossipsim.execution.progress import (
     split_labels,
     strip_swept_names,
 )
+from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.terminal import print_plain
 from gossipsim.results import Results, list_recorded_metrics, mean_table
 from gossipsim.results.cells import format_tuned_values, format_verdicts, name_metric

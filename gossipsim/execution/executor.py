@@ -12,8 +12,8 @@ from gossipsim.builder.inputs import record_inputs
 from gossipsim.config import RunSpec
 from gossipsim.config.runs import get_class_attribute
 from gossipsim.execution.continuation import continue_from
-from gossipsim.execution.experiment import RunEntry
 from gossipsim.execution.faults import inject_faults
+from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.terminal import is_under_torchrun
 from gossipsim.objects.groups import reset_objects
 from gossipsim.results import RESULT_STATES, CannotWrite

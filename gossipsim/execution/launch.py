@@ -24,13 +24,14 @@ from gossipsim.execution.options import Options, parse_allow
 from gossipsim.execution.python_calls import check_execution_options, render_errors, render_in_python
 from gossipsim.execution.terminal import describe_restart, is_main_process, is_under_torchrun, make_console, print_plain
 from gossipsim.given import is_instance
-from gossipsim.introspection.own_code import describe_edited_modules
+from gossipsim.introspection.loaded_code import describe_edited_modules
 from gossipsim.spec import explain_shadowing, format_error_line
 
 if TYPE_CHECKING:
     from gossipsim.config import Issue, Plan, RunSpec
     from gossipsim.execution.executor import Executor
-    from gossipsim.execution.experiment import Experiment, RunEntry
+    from gossipsim.execution.experiment import Experiment
+    from gossipsim.execution.run_entry import RunEntry
     from gossipsim.execution.torchrun import TorchrunExecutor
     from gossipsim.results import Results
 
@@ -445,7 +446,7 @@ def _follow_rank_0(plan: Plan, executor: TorchrunExecutor) -> None:
     """Executes the runs that rank 0 names."""
     from gossipsim.config import ConfigError
     from gossipsim.execution.display import FailurePrinter
-    from gossipsim.execution.experiment import RunEntry
+    from gossipsim.execution.run_entry import RunEntry
 
     answer = executor.agree(None)
     if answer is None:

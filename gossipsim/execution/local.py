@@ -23,7 +23,7 @@ from gossipsim.execution.executor import (
     mark_interrupted,
     simulate_run,
 )
-from gossipsim.execution.experiment import RunEntry
+from gossipsim.execution.run_entry import RunEntry
 from gossipsim.mixing import compile_kernels
 from gossipsim.utils.containers import group_by
 from gossipsim.world import (

@@ -18,19 +18,21 @@ from rich.markup import escape
 from rich.table import Table
 
 from gossipsim.algorithm import Algorithm
-from gossipsim.builder.build import build_node_config, find_optimum
 from gossipsim.builder.devices import choose_probe_device
 from gossipsim.builder.dry_run import build_nodes, start_dry_run
 from gossipsim.builder.facts import Facts
+from gossipsim.builder.node_config import build_node_config
+from gossipsim.builder.optimum import find_optimum
 from gossipsim.builder.probe import RunObjects, probe
 from gossipsim.builder.warnings import find_stability_eigenvalues
 from gossipsim.config import Plan, RunSpec
 from gossipsim.config.names import format_phases, format_spec
 from gossipsim.config.runs import finalize_spec
 from gossipsim.data.columns import Pair
-from gossipsim.execution.experiment import Experiment, RunEntry
+from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.options import Options
+from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.terminal import print_plain
 from gossipsim.network import rows_sent
 from gossipsim.nodes import Nodes

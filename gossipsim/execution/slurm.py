@@ -27,8 +27,9 @@ from rich.console import Console
 from gossipsim.builder.inputs import watch_inputs
 from gossipsim.config import ConfigError
 from gossipsim.execution.display import Display, print_shared_labels
-from gossipsim.execution.experiment import Experiment, RunEntry
+from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.local import LocalExecutor
+from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.terminal import open_tolerant_stdout
 from gossipsim.introspection.own_code import OwnCode, iter_class_paths, list_own_folders
 from gossipsim.results import RESULT_STATES, lock_experiment, read_json, write_json

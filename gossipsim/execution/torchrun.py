@@ -32,7 +32,7 @@ from gossipsim.execution.executor import (
     mark_interrupted,
     simulate_run,
 )
-from gossipsim.execution.experiment import RunEntry
+from gossipsim.execution.run_entry import RunEntry
 from gossipsim.results import MANIFEST, RESULT_FILES, CannotWrite, Results, load, wrap_write_errors
 from gossipsim.results.files import INPUTS
 from gossipsim.world import (

@@ -24,7 +24,8 @@ from gossipsim.results import LABELS, is_finite, safe_name
 from gossipsim.utils.installing import format_install_hint
 
 if TYPE_CHECKING:
-    from gossipsim.execution.experiment import Experiment, RunEntry
+    from gossipsim.execution.experiment import Experiment
+    from gossipsim.execution.run_entry import RunEntry
     from gossipsim.world import Failure
 
 RECORD_KINDS = ("steps", "history")

@@ -3,13 +3,16 @@
 What is read here may choose a speed or refuse a reuse. It never decides what a run means. The contracts in
 pyproject.toml therefore list the packages that may import this one, and keep `dis` and `ast` inside it.
 
-    bytecode      what the instructions of a function do
-    references    takes functions, methods, partials and closures apart, for all other modules
-    python_code   the verdict on the purity of a model, a loss or a scheduler
-    structure     compares and watches the layers and settings of models
-    identity      digests of objects, for the keys of runs; frozen
-    own_code      digests of the user's modules as they were imported, for the keys of runs; frozen
-    values        the code and the values in memory that the user's objects name, for the records of runs
-    reads         observes the files and environment variables that the user's code reads
-    outside       digests of those files and variables
+    bytecode         what the instructions of a function do
+    references       takes functions, methods, partials and closures apart, for all other modules
+    python_code      the verdict on the purity of a model, a loss or a scheduler
+    structure        compares and watches the layers and settings of models
+    identity         digests of objects, for the keys of runs; frozen
+    own_code         digests of the user's modules as they were imported, for the keys of runs; frozen
+    module_source    the statements of one module and their digests; frozen
+    loaded_code      the text that a module had when it was imported
+    text_comparison  compares a text with a module in memory
+    values           the code and the values in memory that the user's objects name, for the records of runs
+    reads            observes the files and environment variables that the user's code reads
+    outside          digests of those files and variables
 """

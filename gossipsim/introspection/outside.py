@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from gossipsim.introspection.own_code import hash_source
+from gossipsim.introspection.module_source import hash_source
 from gossipsim.introspection.values import DIGITS, UNKNOWN
 
 MISSING = "missing"

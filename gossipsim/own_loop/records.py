@@ -25,7 +25,8 @@ from gossipsim.config import Origins, Plan, RunSpec
 from gossipsim.config.json_source import Source
 from gossipsim.config.origins import DICT_SOURCE, Anchor
 from gossipsim.config.runs import finalize_spec, hash_input_files
-from gossipsim.execution.experiment import Experiment, RunEntry
+from gossipsim.execution.experiment import Experiment
+from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.terminal import is_under_torchrun, print_error
 from gossipsim.files.paths import resolve_spelling
 from gossipsim.introspection.own_code import OwnCode, iter_class_paths, list_own_folders

@@ -20,7 +20,7 @@ from gossipsim.config.names import format_spec, format_swept_value, shorten_path
 from gossipsim.config.sweep import is_spec_path
 from gossipsim.report.labels import is_name
 from gossipsim.results import Cell, Results, Run
-from gossipsim.results.cells import Label
+from gossipsim.results.labels import Label
 from gossipsim.spec import is_spec
 from gossipsim.spec.topologies import TOPOLOGIES, find_topology_family
 

@@ -3,9 +3,7 @@
 Statistics are taken over the *complete* seeds of a cell; diverged seeds are left out and counted.
 """
 
-import json
 import math
-import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -17,12 +15,12 @@ from typing import Any, TypeGuard
 import numpy as np
 from numpy.typing import NDArray
 
-from gossipsim.config.names import format_spec, format_swept_value, shorten_paths
+from gossipsim.config.names import format_swept_value, shorten_paths
 from gossipsim.config.runs import Stage
-from gossipsim.config.sweep import is_spec_path
 from gossipsim.given import find_object_paths
 from gossipsim.results.convergence import Verdict
-from gossipsim.results.files import LABELS, read_jsonl
+from gossipsim.results.files import read_jsonl
+from gossipsim.results.labels import Label
 from gossipsim.results.metrics import (
     LATE_COUNTERS,
     RECORDED_COUNTERS,
@@ -34,11 +32,10 @@ from gossipsim.results.metrics import (
     get_node_prefix,
     mode_of,
 )
+from gossipsim.results.states import RESULT_STATES
 from gossipsim.results.statistics import Summary, summarize
-from gossipsim.spec import is_spec
 from gossipsim.utils.containers import get_nested
 from gossipsim.utils.hooks import get_hook
-from gossipsim.utils.processes import Process
 
 OWN_LOOP_TRAINER = "gossipsim.own_loop.OwnLoop"
 """The "class" of the trainer in the runs that `gs.Decentralized` has recorded. No such class builds them."""
@@ -51,51 +48,6 @@ def is_number(value: object) -> TypeGuard[int | float]:
 
 def is_finite(value: object) -> TypeGuard[int | float]:
     return is_number(value) and math.isfinite(value)
-
-
-class Label(str):
-    """The name of a swept value, which data frames can group and sort. It also gives access to the `value`.
-
-    >>> label = Label.of("strategy", {"class": "mine.Gossip", "name": "gossip"})
-    >>> label, label["class"]
-    ('gossip', 'mine.Gossip')
-    """
-
-    value: Any
-
-    @classmethod
-    def of(cls, path: str, value: Any, name: str | None = None) -> Any:
-        """The label of a swept value. Without a `name`, numbers, None and plain words are their own labels."""
-        if name is None:
-            if is_spec(value) or (isinstance(value, str) and is_spec_path(path)):
-                name = format_spec(value)
-            elif isinstance(value, dict | list):
-                name = json.dumps(value, ensure_ascii=False)
-        if name in (None, value):
-            return value
-        label = cls(name)
-        label.value = value
-        return label
-
-    def __getitem__(self, key: Any) -> Any:
-        is_of_value = isinstance(key, str) or (isinstance(key, int) and isinstance(self.value, list))
-        return self.value[key] if is_of_value else super().__getitem__(key)
-
-    def __getattr__(self, name: str) -> Any:
-        # Not `keys`, by which pandas would take a label for a dict.
-        if name not in ("get", "items", "values"):
-            raise AttributeError(name)
-        return getattr(self.value, name)
-
-    def __eq__(self, other: object) -> bool:
-        if isinstance(other, Label):
-            return str(self) == str(other)
-        return other in (str(self), self.value)
-
-    def __ne__(self, other: object) -> bool:
-        return not self == other
-
-    __hash__ = str.__hash__
 
 
 @dataclass(frozen=True)
@@ -412,71 +364,3 @@ def has_records_within_rounds(runs: Iterable[Run]) -> bool:
 def count_incomplete_plotted(cells: Iterable[Cell]) -> int:
     """The number of runs that have a curve although they are not complete."""
     return sum(len(cell.plotted) for cell in cells if not cell.complete)
-
-
-def run_matches(run: Run, key: str, wanted: str | float, *, numbered: bool = False) -> bool:
-    """Whether a run's `key` (a label, "seed", or a dotted path into its configuration) is what is wanted.
-
-    A spec is named by its display name, its class path, or the last part of that.
-
-    Args:
-        numbered: whether "SGD" also names "SGD #2", which was given the same name.
-    """
-    candidates: list[Any] = [run.labels[key]] if key in LABELS else []
-    if key == "seed":
-        candidates.append(run.seed)
-    if key in run.swept:
-        candidates += [run.swept[key], run.swept_labels.get(key)]
-    candidates.append(get_nested(run.spec, key))
-    names = {name for candidate in candidates for name in _list_aliases(candidate)}
-    return wanted in names or (numbered and wanted in {re.sub(r" #\d+$", "", str(name)) for name in names})
-
-
-def run_matches_all(run: Run, where: Mapping[str, Any], *, numbered: bool = False) -> bool:
-    """Whether a run meets all conditions of :func:`run_matches`."""
-    return all(run_matches(run, key, value, numbered=numbered) for key, value in where.items())
-
-
-def _list_aliases(value: object) -> list[Any]:
-    if isinstance(value, Mapping):
-        path = str(value.get("class", ""))
-        return [value.get("name"), path, path.rpartition(".")[2]]
-    if isinstance(value, str):
-        return [value, value.rpartition(".")[2]]
-    return [value] if isinstance(value, int | float) else []
-
-
-# The states of a run, and the transitions between them. run.json holds the state; only the lock holder changes it.
-#
-#     missing       no run.json, or that of another run
-#     running       in progress; run.json names the launcher
-#     complete      a result; manifest.json has the digests of its files
-#     diverged      also a result
-#     failed        run.json has the error
-#     interrupted   stopped; resumes from its checkpoint
-#
-# A launcher that is killed leaves "running" behind. If it is known to be dead, that counts as interrupted.
-
-RESULT_STATES = ("complete", "diverged")
-"""States that are results: skipped when the experiment is started again."""
-
-FINAL_STATES = (*RESULT_STATES, "failed")
-"""Final states, unless the run is repeated."""
-
-NEXT_STATES = {"running": ("running", *FINAL_STATES, "interrupted")} | dict.fromkeys(
-    ("missing", *FINAL_STATES, "interrupted"), ("running",)
-)
-"""State -> the states that may follow."""
-
-
-def get_revision(record: Mapping[str, Any]) -> int:
-    """The revision in a run.json. Without one, it is the oldest."""
-    revision = record.get("revision")
-    return revision if isinstance(revision, int) else 0
-
-
-def get_run_state(record: Mapping[str, Any]) -> str:
-    """The state of a run, from the contents of its run.json."""
-    state = str(record.get("status"))
-    launcher = Process.of(record.get("launcher")) if state == "running" else None
-    return "interrupted" if launcher is not None and launcher.lives() is False else state

@@ -33,9 +33,10 @@ from gossipsim.config.names import (
 )
 from gossipsim.config.runs import Plan, RunSpec, Stage, hash_json, select_key_fields, to_canonical_json
 from gossipsim.config.sweep import get_tuned_path, is_spec_path, set_at_path
-from gossipsim.results.cells import RESULT_STATES, Cell, Run, get_revision, get_run_state
+from gossipsim.results.cells import Cell, Run
 from gossipsim.results.files import INPUTS, LABELS, read_json, run_directory, unique_names, write_json
 from gossipsim.results.private_paths import hide_paths
+from gossipsim.results.states import RESULT_STATES, get_revision, get_run_state
 from gossipsim.spec import is_spec
 from gossipsim.utils.containers import get_nested, group_by
 

@@ -20,15 +20,11 @@ from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.results.archive import unpack_archive
 from gossipsim.results.baselines import REAL_COLUMNS
 from gossipsim.results.cells import (
-    RESULT_STATES,
     Cell,
-    Label,
     Run,
     format_seeds,
     format_tuned_values,
     format_verdicts,
-    get_revision,
-    get_run_state,
     has_records_within_rounds,
     is_number,
     list_recorded_metrics,
@@ -37,6 +33,7 @@ from gossipsim.results.cells import (
 from gossipsim.results.columns import format_column
 from gossipsim.results.existing import join_cells
 from gossipsim.results.files import LABELS, LAST_USED, find_changed_files, find_experiments, read_json, read_jsonl
+from gossipsim.results.labels import Label
 from gossipsim.results.long_format import Records, iter_long_rows
 from gossipsim.results.metrics import (
     PERSONAL_SPREAD,
@@ -49,6 +46,7 @@ from gossipsim.results.metrics import (
     select_primary_metric,
 )
 from gossipsim.results.selection import Selection, get_target_costs, select_candidates, select_cells, target_columns
+from gossipsim.results.states import RESULT_STATES, get_revision, get_run_state
 from gossipsim.results.within_round import infer_marks
 from gossipsim.spec import did_you_mean
 from gossipsim.utils.containers import group_by

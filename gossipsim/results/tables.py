@@ -9,8 +9,9 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from gossipsim.results.cells import Label, Run, is_number
+from gossipsim.results.cells import Run, is_number
 from gossipsim.results.files import LABELS, write_bytes, write_json, write_text
+from gossipsim.results.labels import Label
 from gossipsim.results.long_format import Records, Row, list_long_columns
 from gossipsim.results.metrics import WITHIN_ROUND
 from gossipsim.results.reading import Results, load_whole

@@ -33,6 +33,7 @@ from gossipsim.spec.built import is_built_by_user, notes_state
 from gossipsim.tasks.batches import convert_batch, parse_step_results
 from gossipsim.tasks.closed_form import ClosedForm, Criterion, identify_criterion
 from gossipsim.tasks.conventions import Call, Conventions, DefaultMetric, compute_default_metric
+from gossipsim.tasks.fitting import fit_to_batches, fit_to_tensors
 from gossipsim.tasks.model_loss import LABELS, LabelUse
 from gossipsim.tasks.outputs import IGNORE_INDEX, get_logits, move_classes_last, reshape_as_target
 from gossipsim.tasks.reductions import SAMPLE_MEAN, Reduction
@@ -336,8 +337,6 @@ class DatasetTask:
         Raises:
             Exception: from the user's code.
         """
-        from gossipsim.tasks.fitting import fit_to_batches, fit_to_tensors  # it imports this module
-
         if self.batches is None:
             return fit_to_tensors(self, model, samples)
         return fit_to_batches(self, model, samples[0], measured=measured)

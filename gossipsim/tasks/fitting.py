@@ -9,7 +9,7 @@ import itertools
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -18,7 +18,6 @@ from torch.utils.data import TensorDataset
 from gossipsim.data.sources import Sources
 from gossipsim.tasks.batches import Unpacking
 from gossipsim.tasks.conventions import fit_conventions
-from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.model_loss import LabelUse, find_label_use, has_logits, has_token_labels
 from gossipsim.tasks.outputs import IGNORE_INDEX
 from gossipsim.tasks.reductions import Reduction, find_reduction
@@ -26,6 +25,9 @@ from gossipsim.tasks.set_reading import may_ignore
 from gossipsim.tasks.signatures import find_objective, find_transformer
 from gossipsim.tasks.text_samples import TextReading
 from gossipsim.utils.torch_private import may_be_modified
+
+if TYPE_CHECKING:
+    from gossipsim.tasks.dataset import DatasetTask
 
 
 def fit_to_tensors(task: DatasetTask, model: nn.Module, samples: tuple[Tensor, Tensor]) -> DatasetTask:

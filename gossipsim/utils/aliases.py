@@ -19,43 +19,52 @@ T = TypeVar("T")
 
 _PREFIX = "gossipsim."
 
-ALIASES = {
-    # modules, with everything in them
+_MERGED = {
     "algorithm.attacks": "algorithm.checks",
     "algorithm.constraints": "algorithm.checks",
-    "bench": "cli.bench",
     "builder.exporting": "builder.trained",
     "builder.figure_checks": "builder.preflight",
     "builder.memory": "world.memory",
     "builder.model_arguments": "builder.model_factory",
-    "builder.optimum": "builder.build",
     "builder.placement": "builder.preflight",
-    "builder.summary": "builder.build",
-    "builder.trimming": "builder.build",
-    "checkpoints": "trainers.checkpoints",
-    "citations": "report.citations",
-    "commands": "cli.commands",
     "compression.wire": "compression.compressor",
-    "config.formulas": "spec.formulas",
-    "config.topologies": "spec.topologies",
-    "continuation": "execution.continuation",
     "engines.candidates": "engines.selection",
     "engines.fast.arithmetic": "engines.fast.layers",
     "engines.sample_losses": "engines.private_loop",
-    "environment": "execution.environment",
     "execution.agreement": "execution.torchrun",
-    "execution.compiler": "utils.torch_private",
     "execution.remote_errors": "execution.local",
     "execution.result_copies": "execution.torchrun",
+    "models.adapters": "models.lora",
+    "models.hub": "models.pretrained",
+    "own_loop.loads": "own_loop.member",
+    "own_loop.tape": "own_loop.engine",
+    "planning.memory": "world.memory",
+    "planning.preflight": "builder.preflight",
+    "testing.causes": "testing.operations",
+    "verification.papers_page": "verification.findings",
+    "world.failure_board": "world.failure",
+    "world.turns": "world.in_memory",
+}
+"""Modules that are now a part of another one, which keeps its own path in the keys of stored runs."""
+
+ALIASES = {
+    **_MERGED,
+    # modules, with everything in them
+    "bench": "cli.bench",
+    "checkpoints": "trainers.checkpoints",
+    "citations": "report.citations",
+    "commands": "cli.commands",
+    "config.formulas": "spec.formulas",
+    "config.topologies": "spec.topologies",
+    "continuation": "execution.continuation",
+    "environment": "execution.environment",
+    "execution.compiler": "utils.torch_private",
     "experiment": "execution.experiment",
     "faults": "execution.faults",
     "gates": "verification",
     "gates.gates": "verification.thresholds",
     "hooks": "utils.hooks",
-    "introspection.loaded_code": "introspection.own_code",
     "launch": "execution.launch",
-    "models.adapters": "models.lora",
-    "models.hub": "models.pretrained",
     "models.sharing": "utils.sharing",
     "nodes.accumulation": "engines.accumulation",
     "nodes.closed": "engines.closed",
@@ -69,12 +78,8 @@ ALIASES = {
     "nodes.stacked": "engines.stacked.tensor",
     "nodes.stacked_engine": "engines.stacked.engine",
     "options": "execution.options",
-    "own_loop.loads": "own_loop.member",
-    "own_loop.tape": "own_loop.engine",
     "parts": "builder",
     "planning": "builder",
-    "planning.memory": "world.memory",
-    "planning.preflight": "builder.preflight",
     "planning.preview": "execution.preview",
     "progress": "execution.progress",
     "record": "trainers.recorder",
@@ -85,12 +90,7 @@ ALIASES = {
     "streams": "utils.streams",
     "tasks.problem": "data.problem",
     "terminal": "execution.terminal",
-    "testing.causes": "testing.operations",
     "trackers": "execution.trackers",
-    "verification.papers_page": "verification.findings",
-    "world.attention": "world.gpus",
-    "world.failure_board": "world.failure",
-    "world.turns": "world.in_memory",
     # names
     "execution:Executor": "execution.executor:Executor",
     "execution:Joined": "execution.torchrun:TorchrunExecutor",
@@ -194,15 +194,6 @@ ALIASES = {
 """Deprecated path -> current path, both below `gossipsim`: "module", "module:name" or "module:Class.member"."""
 
 
-_JOINED = {
-    *("algorithm.checks", "builder.build", "builder.model_factory", "builder.preflight", "builder.trained"),
-    *("compression.compressor", "engines.fast.layers", "engines.private_loop", "execution.local", "execution.torchrun"),
-    *("introspection.own_code", "models.lora", "models.pretrained", "own_loop.engine", "own_loop.member"),
-    *("testing.operations", "verification.findings", "world.failure", "world.gpus", "world.in_memory", "world.memory"),
-}
-"""Modules that have taken in others, but were not moved. They keep their own paths in the keys of stored runs."""
-
-
 def find_current_module(module: str) -> str:
     """The current path of a module.
 
@@ -218,7 +209,7 @@ def find_stored_path(module: str, name: str = "") -> str:
     >>> find_stored_path("gossipsim.utils.streams", "generator")
     'gossipsim.streams.generator'
     """
-    first_paths = {current: deprecated for deprecated, current in ALIASES.items() if current not in _JOINED}
+    first_paths = {current: deprecated for deprecated, current in ALIASES.items() if deprecated not in _MERGED}
     if (renamed := first_paths.get(f"{module.removeprefix(_PREFIX)}:{name}")) and module.startswith(_PREFIX):
         name = renamed.partition(":")[2]
     return f"{_translate_module(module, first_paths)}.{name}".rstrip(".")

@@ -18,7 +18,7 @@ import numpy as np
 
 from gossipsim.config import Claim
 from gossipsim.results import RESULT_STATES, Results, Run, get_metric_value, is_number, summarize
-from gossipsim.results.cells import run_matches_all
+from gossipsim.results.matching import run_matches_all
 from gossipsim.results.selection import read_metric
 from gossipsim.results.statistics import compare_values, compute_t_quantile
 from gossipsim.results.within_round import select_for_axis

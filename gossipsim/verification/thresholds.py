@@ -14,7 +14,7 @@ from rich.table import Table
 
 from gossipsim.config import Gate
 from gossipsim.results import Results, Run, get_metric_value
-from gossipsim.results.cells import run_matches_all
+from gossipsim.results.matching import run_matches_all
 from gossipsim.spec import escape_markdown
 
 _COMPARISONS: dict[str, Callable[[float, Any], bool]] = {

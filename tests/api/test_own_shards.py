@@ -117,7 +117,7 @@ Path("errors.json").write_text(json.dumps(errors))
 
 TRIMS = """
 import gossipsim.builder.build
-gossipsim.builder.build.MIN_TRIMMED_BYTES = 0
+gossipsim.builder.trimming.MIN_TRIMMED_BYTES = 0
 
 def note_size(run):
     Path("held").write_text(str(len(run.nodes.task.train)))

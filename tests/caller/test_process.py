@@ -14,7 +14,8 @@ import pytest
 import torch
 
 import gossipsim as gs
-from gossipsim.introspection.own_code import OwnCode, describe_edited_modules
+from gossipsim.introspection.loaded_code import describe_edited_modules
+from gossipsim.introspection.own_code import OwnCode
 from gossipsim.spec import importing_from, locate, use_import_path
 from gossipsim.testing.laws import parts_of
 from tests.caller.state import list_changes, read_state

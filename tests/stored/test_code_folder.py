@@ -14,7 +14,8 @@ import torch
 import gossipsim as gs
 from gossipsim.config import plan
 from gossipsim.execution.code_folder import store_code
-from gossipsim.introspection.own_code import describe_edited_modules, hash_source
+from gossipsim.introspection.loaded_code import describe_edited_modules
+from gossipsim.introspection.module_source import hash_source
 from gossipsim.report.provenance import Provenance
 from gossipsim.results.existing import merge_environment
 from gossipsim.spec import use_import_path

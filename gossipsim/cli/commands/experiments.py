@@ -386,7 +386,7 @@ def _submit_stages(
     from gossipsim.execution.experiment import Experiment
     from gossipsim.execution.study import plan_next_stage
     from gossipsim.results import load
-    from gossipsim.results.cells import FINAL_STATES
+    from gossipsim.results.states import FINAL_STATES
 
     submitted = submit(experiment)
     ids = ", ".join(job.job_id for job in submitted) or "none; every run has a result"

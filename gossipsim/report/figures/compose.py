@@ -53,7 +53,7 @@ from gossipsim.report.provenance import Provenance
 from gossipsim.report.scales import spans_decades
 from gossipsim.report.style import MARKERS, Composition, Styles
 from gossipsim.results import COUNTERS, Cell, Results, is_number, unique_names
-from gossipsim.results.cells import run_matches_all
+from gossipsim.results.matching import run_matches_all
 from gossipsim.results.within_round import advise_on_axis
 
 Numbers = NDArray[np.float64]

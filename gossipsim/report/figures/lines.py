@@ -24,7 +24,7 @@ from gossipsim.report.labels import name_lines
 from gossipsim.report.provenance import format_count
 from gossipsim.report.style import PALETTE, TOPOLOGY, Composition, Style
 from gossipsim.results import Cell, Run, get_metric_value, is_number, summarize
-from gossipsim.results.cells import run_matches_all
+from gossipsim.results.matching import run_matches_all
 from gossipsim.results.selection import Targets
 from gossipsim.results.within_round import advise_on_axis
 from gossipsim.utils.containers import group_by

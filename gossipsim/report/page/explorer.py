@@ -21,7 +21,8 @@ from gossipsim.report.page import svg
 from gossipsim.report.scales import compute_limits, shows_start, spans_decades
 from gossipsim.report.style import Style
 from gossipsim.results import COUNTERS, LABELS, Cell, is_finite
-from gossipsim.results.cells import Label, count_incomplete_plotted, label_metric, list_plotted_metrics
+from gossipsim.results.cells import count_incomplete_plotted, label_metric, list_plotted_metrics
+from gossipsim.results.labels import Label
 from gossipsim.results.metrics import CURVE_AXES
 from gossipsim.results.within_round import select_for_axis
 from gossipsim.spec import is_spec

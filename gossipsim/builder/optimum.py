@@ -1,0 +1,63 @@
+"""Asks a task for the optimum of the honest nodes' objective, with the problem's feasible set and regularizer."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Container
+from typing import Any
+
+import numpy as np
+
+from gossipsim.builder.cache import cached, select_specs
+from gossipsim.builder.data import to_optimum
+from gossipsim.builder.model_factory import build_node_optimizer
+from gossipsim.builder.probe import RunObjects
+from gossipsim.config.build_errors import config_errors_at
+from gossipsim.data.problem import Problem
+from gossipsim.nodes.oracles import Oracles
+from gossipsim.tasks.least_squares import LeastSquares
+from gossipsim.tasks.task import Optimum
+from gossipsim.utils.streams import seeded
+
+
+def find_optimum(objects: RunObjects) -> Optimum | None:
+    """x* and f* of the honest nodes' mean objective; None if the task has none, or the partition changes the inputs."""
+    run = objects.run
+    data = objects.data
+    optimum = Problem(data.task).optimum
+    if optimum is None or hasattr(data.partition, "transform"):
+        return None
+    shards_key = None if data.partition is None else [run.partition, run.seed]
+    key = [select_specs(run, "model", "optimizer"), shards_key, run.network.get("byzantine")]
+    return cached("optimum", key, lambda: _ask_task(objects, optimum))
+
+
+def _ask_task(objects: RunObjects, optimum: Callable[..., Any]) -> Optimum | None:
+    """Calls the task's `optimum` with the arguments that it names."""
+    task = objects.data.task
+    shards = objects.data.shards
+    with config_errors_at("task"), seeded(objects.run.seed, 0, "init"):
+        model = objects.models.build_model().double()
+        oracles = Oracles(task, model, build_node_optimizer(objects.run.optimizer, model)[0])
+        arguments = {"model": model, "shards": shards, "project": None, "regularizer": oracles.regularizer}
+        if oracles.has_sets:
+            arguments["project"] = oracles.project
+        if (byzantine := objects.algorithm.byzantine) is not None:
+            honest = np.flatnonzero(byzantine.honest).tolist()
+            arguments["shards"] = [shards[i] for i in honest]
+            if isinstance(task, LeastSquares) and type(task).optimum is LeastSquares.optimum:
+                optimum = LeastSquares(task.A[honest], task.b[honest]).optimum
+            elif "shards" not in inspect.signature(optimum).parameters:
+                return None
+        accepted = inspect.signature(optimum).parameters
+        if not _can_solve(accepted, oracles):
+            return None
+        return to_optimum(optimum(**{name: value for name, value in arguments.items() if name in accepted}))
+
+
+def _can_solve(accepted: Container[str], oracles: Oracles) -> bool:
+    """Whether the task's function can account for the optimizer's regularizer, and for a set without a projection."""
+    if oracles.belong_to_task and "project" not in accepted:
+        return True
+    regularizer = oracles.regularizer
+    return oracles.has_projection and (regularizer is None or ("regularizer" in accepted and regularizer.has_value))
