@@ -100,7 +100,11 @@ def _ready_to_fork() -> Iterator[None]:
     threadpoolctl.threadpool_limits(1, user_api="blas")
     gc.freeze()
     yield
-    if not IS_WORKER:
+    if IS_WORKER:
+        # pytest collects garbage after a worker's last report, and execnet interrupts a worker that takes more than
+        # five seconds to end. That would print a traceback, so the collector gets nothing to visit.
+        gc.freeze()
+    else:
         gc.unfreeze()  # extension modules report frozen objects as leaks at exit
 
 
