@@ -14,6 +14,7 @@ from gossipsim.mixing import Mix, Traffic
 from gossipsim.mixing.messages import Compression, Encoder
 from gossipsim.network import ALittleIsEnough, Byzantine, Dissensus, Links, Network, Noise, SignFlip
 from gossipsim.world import World
+from tests.mixing.threads import on_threads
 from tests.world.test_world import on_ranks
 
 KITE = nx.Graph([(0, 1), (0, 2), (0, 3), (1, 2), (3, 4)])
@@ -106,7 +107,6 @@ def test_sparse_messages_take_the_time_of_their_size():
     assert np.allclose(mix.clock.seconds, nx.to_numpy_array(KITE, range(5)) @ MASK_BYTES / 100, atol=1e-5)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("attack", [None, SignFlip(), Noise(), ALittleIsEnough(1.0), Dissensus()])
 @pytest.mark.parametrize("symmetric", [True, False])
 def test_losses_attacks_and_time_are_those_of_mix(attack, symmetric):
@@ -228,3 +228,11 @@ def test_exchanges_have_the_same_bits_on_any_number_of_processes(ranks, transpor
 
 def _exchange_on_rank(nodes, transport):
     return exchange_everything(World(nodes, transport))
+
+
+@pytest.mark.parametrize("ranks", [3])
+def test_exchanges_have_the_same_bits_over_a_network(ranks):
+    expected, counters = exchange_everything(World(5))
+    results = on_threads(ranks, 5, exchange_everything)
+    assert ["".join(rows for rows, _ in results)] == [expected]
+    assert all(theirs == counters for _, theirs in results)

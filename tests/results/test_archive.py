@@ -2,6 +2,7 @@
 
 import json
 import lzma
+import re
 import shutil
 import tempfile
 import zipfile
@@ -150,3 +151,36 @@ def test_hide_paths_keeps_other_text():
     assert hide_paths(texts) == texts
     source = "#!/usr/bin/env python\nx = a /rows/columns"
     assert hide_paths_in_code(source) == source
+
+
+def test_hide_paths_keeps_file_names_and_arguments():
+    texts = ["file:/data/my set/x.csv", "/usr/bin/run -o a/b", "/usr/bin/run /data/x", "/home/zoe"]
+    hidden = [re.sub("<[0-9a-f]{8}>", "*", text) for text in hide_paths(texts)]
+    assert hidden == ["file:*/x.csv", "*/run -o a/b", "*/run */x", "*/"]
+
+
+def test_limits_count_members_records_and_folders_together(monkeypatch):
+    files = {"code/a/b.py": b" " * 6000, "resolved.json": b'{"runs": []}' + b" " * 6000}
+    Path("study.zip").write_bytes(archive.encode_archive(files))
+    for name, limit in {"MAX_BYTES": 10_000, "MAX_FILES": 3}.items():
+        with monkeypatch.context() as patch:
+            patch.setattr(archive, name, limit)
+            with pytest.raises(ValueError, match="the limit"):
+                archive.encode_archive(files)
+            with pytest.raises(ValueError, match="the limit"):
+                gs.load("study.zip")
+    monkeypatch.setattr(archive, "MAX_FILES", 4)
+    folder = gs.load("study.zip").directory
+    assert gs.load("study.zip").directory == folder
+    shutil.rmtree(folder)
+    assert (gs.load("study.zip").directory / "code/a/b.py").read_bytes() == files["code/a/b.py"]
+
+
+def test_archive_leaves_out_bytecode_and_linked_files(study, tmp_path):
+    code = shutil.copytree(study.directory, tmp_path / "copy") / "code_1"
+    code.mkdir()
+    for path in (code / "a.py", code / "a.pyc", tmp_path / "private.py"):
+        path.touch()
+    (code / "link.py").symlink_to(tmp_path / "private.py")
+    invoke("export", code.parent, "-o", "study.zip")
+    assert [path.name for path in gs.load("study.zip").directory.glob("code_1/*")] == ["a.py"]

@@ -75,7 +75,6 @@ def test_compare_difference_matches_the_raw_files(pair: tuple[Path, Path]) -> No
     assert ring["change"]["high"] == pytest.approx(wanted.confidence_interval(0.95).high)
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("accuracy", "more", "code"),
     [
@@ -111,7 +110,6 @@ def test_decline_of_one_seed_has_no_interval_and_does_not_pass(tmp_path: Path) -
     assert "one seed only" in text
 
 
-@pytest.mark.slow
 def test_compare_lists_unmatched_cells_and_changed_settings(tmp_path: Path) -> None:
     a = experiment(tmp_path / "a", cells={"ring": {"t": "ring"}, "path": {"t": "path"}})
     b = experiment(tmp_path / "b", name="another")

@@ -57,7 +57,6 @@ def test_parquet_holds_every_number(results: Results, tmp_path: Path, records: A
         assert {row["epoch"] for row in rows} == {None}
 
 
-@pytest.mark.slow
 def test_csv_export_holds_the_same_numbers(results: Results, tmp_path: Path) -> None:
     export(results, tmp_path / "out.csv")
     export(results, tmp_path / "out.parquet")

@@ -39,7 +39,6 @@ HOSTILE = [
 ]
 
 
-@pytest.mark.slow
 @settings(deadline=None)
 @given(st.one_of(st.text(), st.sampled_from(HOSTILE)))
 def test_safe_name_is_one_harmless_component(display: str) -> None:
@@ -54,7 +53,6 @@ def test_safe_name_is_one_harmless_component(display: str) -> None:
     assert safe_name(name) == name
 
 
-@pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(st.one_of(st.text(max_size=5), st.sampled_from([*HOSTILE, "SGD", "sgd", "SGD_2"]))))
 def test_unique_names_differ_if_case_is_ignored(displays: list[str]) -> None:
@@ -116,7 +114,6 @@ def test_read_jsonl_tolerates_truncation_at_any_byte(tmp_path: Path) -> None:
         assert read_jsonl(path) == records[:complete]
 
 
-@pytest.mark.slow
 def test_read_jsonl_refuses_damage_before_the_last_line(tmp_path: Path) -> None:
     path = tmp_path / "history.jsonl"
     path.write_text('{"step": 0}\n{"st\n{"step": 2}\n')
@@ -148,3 +145,19 @@ def test_two_launchers_never_get_the_same_experiment(tmp_path: Path) -> None:
     for thread in threads:
         thread.join()
     assert sorted(path.name for path in got) == [f"exp_{number:04d}" for number in range(1, 17)]
+
+
+def test_reserved_and_long_names_are_made_safe() -> None:
+    assert [safe_name(name) for name in ("nul.txt", "é", "aßb", "a☃b")] == ["x-nul.txt", "e", "a-b", "a-b"]
+    assert unique_names(["a" * 200] * 2) == ["a" * 100, "a" * 98 + "_2"]
+
+
+def test_read_jsonl_limits_the_length_of_a_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossipsim.results.files._MAX_RECORD_BYTES", 9)
+    path = tmp_path / "history.jsonl"
+    assert read_jsonl(path) == []
+    path.write_text('{"a": 1}\n{"a": 123')
+    assert read_jsonl(path) == [{"a": 1}]
+    path.write_text('{"a": 12}\n')
+    with pytest.raises(ValueError, match="longer than"):
+        read_jsonl(path)
