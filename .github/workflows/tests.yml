@@ -4,19 +4,22 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 3 * * 1" # Mondays
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }} # a push does not cancel the slow tests
   cancel-in-progress: true
 
 jobs:
   tests:
     name: Python ${{ matrix.python }}
     runs-on: ubuntu-latest
-    timeout-minutes: 45
+    timeout-minutes: 150
     strategy:
       fail-fast: false
       matrix:
@@ -47,8 +50,17 @@ jobs:
           ruff format --check .
           mypy gossipsim
       - name: Run the fast tests
+        timeout-minutes: 40
         run: pytest -n auto --dist worksteal
       - name: Check the released names
         run: pytest -m slow tests/architecture/test_released_names.py
         env:
           TEST_FORBID_SKIPS: "1"
+      - name: Run the slow tests
+        if: matrix.python == '3.11' && (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch')
+        run: |
+          python -c 'import gossipsim; gossipsim.tasks.MNISTSupervisedTask()' # downloads it
+          pytest -m slow -n 3 --dist worksteal
+        env:
+          GOSSIPSIM_DATA: ${{ github.workspace }}/data
+          TEST_ROTATION: ${{ github.run_id }} # other cases in each run, even without a new commit
