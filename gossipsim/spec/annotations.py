@@ -18,6 +18,7 @@ import sys
 import types
 import typing
 from collections.abc import Callable, Collection, Iterable, Mapping, MutableMapping, MutableSequence, Sequence
+from enum import IntEnum
 from numbers import Real
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
@@ -49,6 +50,14 @@ _MAPPING_TYPES = (dict, Mapping, MutableMapping)
 _BOUND_KEYWORDS = {"ge": "minimum", "gt": "exclusiveMinimum", "le": "maximum", "lt": "exclusiveMaximum"}
 
 
+class _Fit(IntEnum):
+    """Whether a value fits a schema. A container fits as well as its worst item, and a union as its best member."""
+
+    NO = 0
+    UNKNOWN = 1  # only building the object can show it
+    YES = 2
+
+
 def annotation_to_schema(annotation: Any) -> Schema:  # noqa: PLR0911  one case after the other
     """The JSON Schema of an annotation; empty if anything fits.
 
@@ -60,11 +69,12 @@ def annotation_to_schema(annotation: Any) -> Schema:  # noqa: PLR0911  one case 
     if get_origin(annotation) is Annotated:
         inner, *metadata = get_args(annotation)
         return _add_bounds(annotation_to_schema(inner), _read_bounds(metadata))
-    if hasattr(annotation, "__supertype__"):
+    if hasattr(annotation, "__supertype__"):  # a NewType
         return annotation_to_schema(annotation.__supertype__)
-    if type(annotation).__name__ == "TypeAliasType":
+    if type(annotation).__name__ == "TypeAliasType":  # by name, because Python 3.11 lacks the class
         return annotation_to_schema(annotation.__value__)
-    origin, arguments = get_origin(annotation) or annotation, get_args(annotation)
+    origin = get_origin(annotation) or annotation
+    arguments = get_args(annotation)
     if annotation is None:
         return {"type": "null"}
     if origin is Literal:
@@ -88,7 +98,10 @@ def _build_list_schema(origin: Any, arguments: tuple[Any, ...]) -> Schema:
         return {"type": "array", "prefixItems": [annotation_to_schema(argument) for argument in arguments]}
     items = annotation_to_schema(arguments[0]) if arguments else {}
     schema: Schema = {"type": "array", "items": items} if items else {"type": "array"}
-    return schema | ({"text": True} if origin in _ABSTRACT_LIST_TYPES and _match_schema("", items) is not False else {})
+    # A string is a sequence of strings.
+    if origin in _ABSTRACT_LIST_TYPES and _match_schema("", items) is not _Fit.NO:
+        schema["text"] = True
+    return schema
 
 
 def _read_bounds(metadata: Iterable[Any]) -> Schema:
@@ -122,7 +135,7 @@ def describe_mismatch(value: object, annotation: object) -> str | None:
     'expected a number in [0, 1), got 1.5'
     """
     schema = annotation_to_schema(annotation)
-    return _format_mismatch(value, schema) if _match_schema(value, schema) is False else None
+    return _format_mismatch(value, schema) if _match_schema(value, schema) is _Fit.NO else None
 
 
 def checked_argument(value: Any, schema: Schema) -> Any:
@@ -151,9 +164,9 @@ def _is_valid_argument(value: object, schema: Schema) -> bool:
     objects = [member for member in members if not member or "instance" in member]
     if isinstance(value, Real | str):
         others = [member for member in members if member not in objects]
-        return not others or _match_schema(value, {"anyOf": others}) is not False
+        return not others or _match_schema(value, {"anyOf": others}) is not _Fit.NO
     if isinstance(value, list | Mapping) or value is None:
-        return _match_schema(value, schema) is not False
+        return _match_schema(value, schema) is not _Fit.NO
     return bool(objects)
 
 
@@ -202,7 +215,7 @@ def expects_object(schema: Schema) -> bool:
     [True, False, False, False]
     """
     members = schema.get("anyOf", [schema])
-    takes_text = any(_match_schema("", member) is True for member in members)
+    takes_text = any(_match_schema("", member) is _Fit.YES for member in members)
     return any("instance" in member for member in members) and not takes_text
 
 
@@ -216,37 +229,61 @@ def get_item_schema(schema: Schema) -> Schema:
     return next(iter(item_schemas), {})
 
 
-def _match_schema(value: Any, schema: Schema) -> bool | None:  # noqa: PLR0911
-    """True, False, or None if only building the object can show it."""
-    if not schema or (isinstance(value, Mapping) and "class" in value):
-        return None
+def _match_schema(value: Any, schema: Schema) -> _Fit:
+    """Whether a JSON value fits a schema."""
+    describes_object = isinstance(value, Mapping) and "class" in value
+    if not schema or describes_object:
+        return _Fit.UNKNOWN
     if "anyOf" in schema:
-        answers = [_match_schema(value, member) for member in schema["anyOf"]]
-        if True in answers:
-            return True
-        out_of_range = any(_is_out_of_range(value, member) for member in schema["anyOf"])
-        return None if None in answers and not out_of_range else False
+        return _match_union(value, schema["anyOf"])
     if "instance" in schema:
-        is_wrong = _is_tensor(schema["instance"]) or (isinstance(value, list | tuple) and _is_rule(schema["instance"]))
-        return False if is_wrong else None
+        return _match_instance(value, schema["instance"])
     if "enum" in schema:
-        return any(value == choice and type(value) is type(choice) for choice in schema["enum"])
-    if not _JSON_TYPES[schema["type"]][1](value) or _is_out_of_range(value, schema):
-        return None if "text" in schema and isinstance(value, str) else False
+        # The type counts, because True == 1 == 1.0.
+        is_choice = any(value == choice and type(value) is type(choice) for choice in schema["enum"])
+        return _Fit.YES if is_choice else _Fit.NO
+    return _match_json_type(value, schema)
+
+
+def _match_union(value: Any, members: Sequence[Schema]) -> _Fit:
+    best = max((_match_schema(value, member) for member in members), default=_Fit.NO)
+    # For "a positive number or a function", -1 is a wrong number, not a possible function.
+    if best is _Fit.UNKNOWN and any(_is_out_of_range(value, member) for member in members):
+        return _Fit.NO
+    return best
+
+
+def _match_instance(value: Any, annotation: object) -> _Fit:
+    """A constructor may convert a JSON value to the object that it needs, so only known mistakes are rejected."""
+    if _is_tensor(annotation):
+        return _Fit.NO
+    if isinstance(value, list | tuple) and _is_rule(annotation):  # values per node or round, instead of a function
+        return _Fit.NO
+    return _Fit.UNKNOWN
+
+
+def _match_json_type(value: Any, schema: Schema) -> _Fit:
+    if "text" in schema and isinstance(value, str):
+        return _Fit.UNKNOWN
+    _, has_type = _JSON_TYPES[schema["type"]]
+    if not has_type(value) or _is_out_of_range(value, schema):
+        return _Fit.NO
+    if "pattern" in schema and not value.startswith("="):  # only formulas have a pattern
+        return _Fit.NO
+    if "prefixItems" in schema and len(value) != len(schema["prefixItems"]):
+        return _Fit.NO
+    return min(_match_items(value, schema), default=_Fit.YES)
+
+
+def _match_items(value: Any, schema: Schema) -> list[_Fit]:
+    """The fit of each item of a tuple, list or mapping; empty if the schema does not restrict items."""
     if "prefixItems" in schema:
-        pairs = list(zip(value, schema["prefixItems"], strict=False))
-        return _combine_answers([len(value) == len(schema["prefixItems"]), *(_match_schema(*pair) for pair in pairs)])
+        return list(map(_match_schema, value, schema["prefixItems"]))
     if "items" in schema:
-        return _combine_answers([_match_schema(item, schema["items"]) for item in value])
+        return [_match_schema(item, schema["items"]) for item in value]
     if "additionalProperties" in schema:
-        return _combine_answers([_match_schema(item, schema["additionalProperties"]) for item in value.values()])
-    return "pattern" not in schema or value.startswith("=")
-
-
-def _combine_answers(answers: list[bool | None]) -> bool | None:
-    if False in answers:
-        return False
-    return None if None in answers else True
+        return [_match_schema(item, schema["additionalProperties"]) for item in value.values()]
+    return []
 
 
 def _is_out_of_range(value: Any, schema: Schema) -> bool:
