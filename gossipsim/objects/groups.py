@@ -58,6 +58,24 @@ class Group(NamedTuple):
     refers_to_model: bool = False
 
 
+class _Reach(NamedTuple):
+    """The objects that the callbacks, the task's functions and the models of a run can use, by id.
+
+    Attributes:
+        users: The number of callbacks and functions that can use each object.
+    """
+
+    callbacks: dict[int, Any]
+    functions: dict[int, Any]
+    models: dict[int, Any]
+    users: Counter[int]
+
+    @property
+    def steering(self) -> set[int]:
+        """The objects through which a callback can change the training."""
+        return self.callbacks.keys() & (self.functions.keys() | self.models.keys())
+
+
 _groups: dict[tuple[tuple[int, ...], ...], Group] = {}
 _before_each_run: list[Callable[[], object]] = []
 _after_last_run: list[Callable[[], object]] = []
@@ -86,43 +104,69 @@ def release_objects() -> None:
 
 
 def _link(callbacks: Sequence[Any], functions: Sequence[Any], models: Sequence[Any]) -> Group:
-    parts = {id(part) for model in models if isinstance(model, nn.Module) for part in _list_parts(model)}
-    by_member = [_find_reachable(member, parts) for member in (*callbacks, *functions)]
-    of_callbacks = {key: value for found in by_member[: len(callbacks)] for key, value in found.items()}
-    of_training = {key: value for found in by_member[len(callbacks) :] for key, value in found.items()}
-    of_models = {key: value for model in models for key, value in _find_reachable(model, ()).items()}
-    steering = of_callbacks.keys() & (of_training.keys() | of_models.keys())
-
+    """Finds the shared objects, and notes how to reset them. All sets and dicts hold objects by id."""
     members = [*callbacks, *functions, *models]
-    passed = [member for member in members if not (inspect.isroutine(member) or inspect.isclass(member))]
-    copied = find_objects(passed, lambda value: _is_searched(value) and not inspect.isfunction(value)).keys()
-    counts = Counter(key for found in by_member for key in found)
-    # What only the model and functions share, such as the outputs of a hook, is copied for each node.
-    keys = steering | {key for key in copied if counts[key] > 1 and key not in of_models}
-    if parts:  # each node needs its own copy of an object that refers to the model
-        keys -= ReferenceGraph(members, parts).find_referrers(parts)
-    reachable = of_callbacks | of_training
-    shared = {key: reachable[key] for key in keys if not isinstance(reachable[key], _LINKS)}
+    model_parts = {id(part) for model in models if isinstance(model, nn.Module) for part in _list_parts(model)}
+    reach = _find_reach(callbacks, functions, models, model_parts)
+    copied = _find_copied(members)
+    shared = _select_shared(reach, copied, members, model_parts)
 
-    variables = _note_variables(of_callbacks.values(), [*of_training.values(), *of_models.values()])
+    variables = _note_variables(reach.callbacks.values(), [*reach.functions.values(), *reach.models.values()])
     linked_objects.update(shared)
     _before_each_run.extend([*_note_state(shared.values()), *variables])
+    _after_last_run.extend(_note_state(_select_restored(shared, copied)))
+
+    # An array that only functions refer to counts as data, not as state.
+    with_callbacks = shared.keys() & reach.callbacks.keys()
+    state = {key for key in with_callbacks if key in copied or not isinstance(shared[key], _ARRAYS)}
+    referents = (referent for value in reach.callbacks.values() for referent in list_referents(value))
+    return Group(
+        shares_state=bool(state or variables),
+        steers_training=bool(state & reach.steering & copied),
+        refers_to_model=any(id(referent) in model_parts for referent in referents),
+    )
+
+
+def _find_reach(
+    callbacks: Sequence[Any], functions: Sequence[Any], models: Sequence[Any], model_parts: set[int]
+) -> _Reach:
+    """Searches from each member. Searches from callbacks and functions end at the model, which is always copied."""
+    reach = _Reach(callbacks={}, functions={}, models={}, users=Counter())
+    for members, objects in ((callbacks, reach.callbacks), (functions, reach.functions)):
+        for member in members:
+            reachable = _find_reachable(member, model_parts)
+            objects.update(reachable)
+            reach.users.update(reachable.keys())
+    for model in models:
+        reach.models.update(_find_reachable(model, ()))
+    return reach
+
+
+def _find_copied(members: Sequence[Any]) -> set[int]:
+    """The objects that copies of the members would duplicate. Copying stops at functions and classes."""
+    instances = [member for member in members if not (inspect.isroutine(member) or inspect.isclass(member))]
+    return set(find_objects(instances, lambda value: _is_searched(value) and not inspect.isfunction(value)))
+
+
+def _select_shared(reach: _Reach, copied: set[int], members: list[Any], model_parts: set[int]) -> dict[int, Any]:
+    """The objects that must not be copied."""
+    # What only the model and functions share, such as the outputs of a hook, is copied for each node.
+    keys = reach.steering | {key for key in copied if reach.users[key] > 1 and key not in reach.models}
+    if model_parts:  # each node needs its own copy of an object that refers to the model
+        keys -= ReferenceGraph(members, model_parts).find_referrers(model_parts)
+    reachable = reach.callbacks | reach.functions
+    return {key: reachable[key] for key in keys if not isinstance(reachable[key], _LINKS)}
+
+
+def _select_restored(shared: dict[int, Any], copied: set[int]) -> Iterable[Any]:
+    """The shared objects that get their first state back after the last run."""
     # Lists, dicts and objects that only functions refer to may be logs, which the script reads afterwards.
     restored = [
         value
         for key, value in shared.items()
         if isinstance(value, nn.Module) or (key in copied and not isinstance(value, CONTAINERS))
     ]
-    _after_last_run.extend(_note_state(find_objects(restored, lambda value: id(value) in shared).values()))
-
-    with_callbacks = shared.keys() & of_callbacks.keys()
-    state = {key for key in with_callbacks if key in copied or not isinstance(shared[key], _ARRAYS)}
-    referents = (referent for value in of_callbacks.values() for referent in list_referents(value))
-    return Group(
-        shares_state=bool(state or variables),
-        steers_training=bool(state & steering & copied),
-        refers_to_model=any(id(referent) in parts for referent in referents),
-    )
+    return find_objects(restored, lambda value: id(value) in shared).values()
 
 
 def _list_parts(model: nn.Module) -> list[Any]:
