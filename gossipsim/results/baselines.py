@@ -40,6 +40,9 @@ class Difference:
 
 REAL_COLUMNS = ("difference", "low", "high", "p", "p_holm")
 
+_COMPONENTS = LABELS[:3]
+"""The labels of task, model and optimizer."""
+
 
 def format_setting(value: Any) -> str:
     """A swept value as it is typed on the command line."""
@@ -57,28 +60,58 @@ def compare_with_baseline(
     settings = [cell.runs[0].labeled_values | cell.labels for cell in cells]
     short_names = dict(zip(paths, shorten_paths(paths), strict=True))
     wanted = _resolve_baseline(baseline, settings, short_names)
-    bases = [k for k, row in enumerate(settings) if all(_has_value(row, *item) for item in wanted.items())]
-    if len(bases) in (0, len(cells)):
-        raise ValueError(f"baseline: {'every' if bases else 'no'} cell has {dict(baseline)}; nothing can be compared")
-    # A setting that the baseline's settings determine, as with zip, is part of the method.
-    methods = group_by(settings, lambda row: tuple(format_setting(row.get(name)) for name in wanted)).values()
-    conditions = [name for name in (*LABELS[:3], *paths) if any(_varies(rows, name) for rows in methods)]
-    titles = {name: name for name in LABELS[:3] if _varies(settings, name)}
-    for path, short in short_names.items():  # a graph's `p` must not replace the p-value
-        titles[path] = path if short in (*LABELS, *REAL_COLUMNS, "n") else short
+    bases = _find_baselines(settings, wanted)
+    if not bases:
+        raise ValueError(f"baseline: no cell has {dict(baseline)}; nothing can be compared")
+    if len(bases) == len(cells):
+        raise ValueError(f"baseline: every cell has {dict(baseline)}; nothing can be compared")
+    conditions = _list_conditions(settings, paths, wanted)
+    titles = _choose_titles(settings, short_names)
+
     differences = []
     for index, (cell, row) in enumerate(zip(cells, settings, strict=True)):
         if index in bases:
             continue
         matches = [cells[k] for k in bases if _agree(row, settings[k], conditions)]
-        labels = {title: row.get(name) for name, title in (titles or {"cell": "cell"}).items()}
+        labels = {title: row.get(name) for name, title in titles.items()}
         if len(matches) > 1:
             names = "; ".join(match.labels["cell"] for match in matches)
             raise ValueError(f"baseline: several cells fit {labels}: {names}; add the setting in which they differ")
         if not matches:
             warnings.warn(f"no baseline has the other settings of {labels}", ExperimentWarning, stacklevel=4)
-        lost = {run.seed for each in (cell, *matches) for run in each.runs if run.seed not in each.values(metric)}
-        differences.append(Difference(cell, labels, compare(cell, matches[0], metric) if matches else None, len(lost)))
+        comparison = compare(cell, matches[0], metric) if matches else None
+        differences.append(Difference(cell, labels, comparison, _count_lost_seeds([cell, *matches], metric)))
+    return _add_holm_correction(differences)
+
+
+def _find_baselines(settings: Sequence[Mapping[str, Any]], wanted: Mapping[str, Any]) -> list[int]:
+    """The indices of the cells that have all wanted values."""
+    return [k for k, row in enumerate(settings) if all(_has_value(row, name, value) for name, value in wanted.items())]
+
+
+def _list_conditions(
+    settings: Sequence[Mapping[str, Any]], paths: Sequence[str], wanted: Mapping[str, Any]
+) -> list[str]:
+    """The settings in which a cell and its baseline must agree."""
+    # A setting that the baseline's settings determine, as with zip, is part of the method.
+    methods = group_by(settings, lambda row: tuple(format_setting(row.get(name)) for name in wanted)).values()
+    return [name for name in (*_COMPONENTS, *paths) if any(_varies(rows, name) for rows in methods)]
+
+
+def _choose_titles(settings: Sequence[Mapping[str, Any]], short_names: Mapping[str, str]) -> dict[str, str]:
+    """The column title of each setting that distinguishes cells."""
+    titles = {name: name for name in _COMPONENTS if _varies(settings, name)}
+    for path, short in short_names.items():  # a graph's `p` must not replace the p-value
+        titles[path] = path if short in (*LABELS, *REAL_COLUMNS, "n") else short
+    return titles or {"cell": "cell"}
+
+
+def _count_lost_seeds(cells: Sequence[Cell], metric: str) -> int:
+    """The number of seeds whose run has no value in at least one of the cells."""
+    return len({run.seed for cell in cells for run in cell.runs if run.seed not in cell.values(metric)})
+
+
+def _add_holm_correction(differences: Sequence[Difference]) -> list[Difference]:
     adjusted = adjust_holm([each.comparison.p if each.comparison else None for each in differences])
     return [replace(each, p_holm=p) for each, p in zip(differences, adjusted, strict=True)]
 
