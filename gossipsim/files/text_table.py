@@ -36,6 +36,8 @@ _HEAD_LINES = 200
 """Number of lines used to detect the header."""
 _MAX_SAMPLED_CELLS = 100_000
 """Number of cells used to detect the types of columns."""
+_MAX_UNIT_LENGTH = 4
+"""Number of characters in a long unit, such as km/h."""
 
 _NAMED_DELIMITERS = {"tab": "\t", "comma": ",", "semicolon": ";", "space": " "}
 _BLANKS, _BLANKS_OR_COMMAS = " ", " ,"
@@ -123,28 +125,39 @@ class Lines:
     """
 
     def __init__(self, path: str, content: bytes, delimiter: str | None = None, *, comments: bool = False) -> None:
-        self.path, self._comments = path, comments
+        self.path = path
+        self._comments = comments
         if comments and any(sign in content for sign in b"#%`"):
             content = _COMMENT.sub(lambda match: match[1] or "", content.decode()).encode()
         self.content = content
         self.first_lines = [line[0].decode() for line in islice(re.finditer(rb".*\n|.+", content), _HEAD_LINES)] or [""]
-        declared = re.fullmatch(r"\"?sep=(.)\"?\s*", self.first_lines[0], re.IGNORECASE)  # as Excel writes and reads it
-        if declared:
-            self.content, self.first_lines[0] = content[len(self.first_lines[0].encode()) - 1 :], "\n"
+        declared = self._pop_declared_delimiter()
+
         nonempty = [line for line in self.first_lines if not _EMPTY_LINE.fullmatch(line)]
-        table = [line for line in nonempty if not _COMMENT_START.match(line)] or nonempty or [""]
+        uncommented = [line for line in nonempty if not _COMMENT_START.match(line)]
+        # If all lines look like comments, they are values, such as the color #ff0000.
+        table = uncommented or nonempty or [""]
         if table[0].lower().startswith("@relation"):
             raise FileError(f"{path}: is in the format ARFF; save it as CSV")
-        self.delimiter = (
-            _NAMED_DELIMITERS.get(delimiter or "", delimiter) or (declared and declared[1]) or _detect_delimiter(table)
-        )
+        self.delimiter = _NAMED_DELIMITERS.get(delimiter or "", delimiter) or declared or _detect_delimiter(table)
         if len(self.delimiter.strip(" ")) > 1:
             raise FileError(f"delimiter must be one character, or {', '.join(_NAMED_DELIMITERS)}, got {delimiter!r}")
         self.head = [(row, line) for row, line in _split_rows(self.first_lines, self.delimiter) if any(row)]
-        sizes = Counter(
-            len(row) for row, _ in self.head if not _COMMENT_START.match(row[0]) or len(table) == len(nonempty)
-        )
-        self.width = max(sizes.items(), key=lambda item: (item[1], item[0]), default=(0, 0))[0]
+        self.width = self._find_width(has_comments=len(table) != len(nonempty))
+
+    def _pop_declared_delimiter(self) -> str | None:
+        """The delimiter of a first line such as Excel's ``sep=;``. Empties that line, which keeps the line numbers."""
+        declared = re.fullmatch(r"\"?sep=(.)\"?\s*", self.first_lines[0], re.IGNORECASE)
+        if not declared:
+            return None
+        self.content = self.content[len(self.first_lines[0].encode()) - 1 :]
+        self.first_lines[0] = "\n"
+        return declared[1]
+
+    def _find_width(self, *, has_comments: bool) -> int:
+        """The most common number of cells. The larger one wins a tie, since titles are shorter than rows."""
+        counts = Counter(len(row) for row, _ in self.head if not (has_comments and _COMMENT_START.match(row[0])))
+        return max(counts, key=lambda width: (counts[width], width), default=0)
 
     def rows(self, start: int = 0) -> Iterator[tuple[list[str], int]]:
         """The rows after line `start`, each with the number of its last line; without comments and empty rows."""
@@ -154,12 +167,7 @@ class Lines:
 
     def read_table(self, header: Header, classify: ClassifyColumns) -> Columns:
         """The table, without empty columns and rows."""
-        names, first = header.names or [""] * self.width, 0
-        if len(names) == self.width - 1:
-            names, first = ["", *names], 1  # written by R: no name above the names of the rows, which are no column
-        if len(names) != self.width:
-            problem = f"{len(names)} names of columns above rows of {self.width} cells"
-            raise FileError(f"{self.path}:{header.start}: {problem}; give each column one")
+        names, first = self._align_names(header)
         below = [row for row, line in self.head if line > header.start and len(row) == self.width]
         present = [i for i in range(first, self.width) if names[i] or any(row[i] for row in below)]
 
@@ -177,20 +185,28 @@ class Lines:
         )
         as_written, unused = ({present[i] for i in indices} for indices in classify(table))
         all_columns, decimal = self._read_columns(header.start, below, as_written)
-        for i in set(range(first, self.width)).difference(present):
-            if (rows := mask_present(all_columns[i])).any():
-                location = locate_row(int(rows.argmax()))
-                raise FileError(f"{location}: column {i} has a value here and none above; name it, or remove it")
-        normalize_cell = detect_number_format(
-            [values for i, values in enumerate(all_columns) if i not in unused], decimal, locate_row
-        )
-        if decimal == "." and normalize_cell("0,5") == "0.5":
+        _check_empty(all_columns, set(range(first, self.width)).difference(present), locate_row)
+
+        used_columns = [values for i, values in enumerate(all_columns) if i not in unused]
+        normalize_cell = detect_number_format(used_columns, decimal, locate_row)
+        has_decimal_commas = normalize_cell("0,5") == "0.5"
+        if has_decimal_commas and decimal == ".":  # the first rows did not show them
             all_columns, _ = self._read_columns(header.start, below, as_written, ",")
         values = [
             all_columns[i] if i in as_written | unused else infer_column_type(all_columns[i], normalize_cell)
             for i in present
         ]
         return replace(table, values=values, normalize_cell=normalize_cell)
+
+    def _align_names(self, header: Header) -> tuple[list[str], int]:
+        """A name for each cell of a row, and the index of the first column with data."""
+        names = header.names or [""] * self.width
+        if len(names) == self.width - 1:  # R writes no name above the row names, which are not data
+            return ["", *names], 1
+        if len(names) != self.width:
+            problem = f"{len(names)} names of columns above rows of {self.width} cells"
+            raise FileError(f"{self.path}:{header.start}: {problem}; give each column one")
+        return names, 0
 
     def _find_row(self, start: int, row: int) -> tuple[list[str], int]:
         return next(islice(self.rows(start), row, None))
@@ -205,16 +221,18 @@ class Lines:
         """All columns, and the decimal sign: by default, that of the first rows."""
         first = zip(*below[: 1 + _MAX_SAMPLED_CELLS // self.width], strict=True)
         columns = {i: cells for i, cells in enumerate(first) if all(map(_looks_numeric, cells))}
-        commas = (cell for cells in columns.values() for cell in cells if "," in cell)
-        is_decimal = any(_DECIMAL_COMMA.fullmatch(cell) and not _THOUSANDS_COMMA.fullmatch(cell) for cell in commas)
-        decimal = decimal or ("," if is_decimal else ".")
+        if not decimal:
+            commas = (cell for cells in columns.values() for cell in cells if "," in cell)
+            decimal = "," if any(map(_proves_decimal_comma, commas)) else "."
         numbers = [
             i for i, cells in columns.items() if i not in texts and all(not cell or _is_number(cell) for cell in cells)
         ]
         table = self._read_frame(start, decimal, {i: object for i in range(self.width) if i not in numbers})
         if late := [i for i in numbers if table[i].dtype.kind not in "biuf"]:  # read in parts of several types
             return self._read_columns(start, below, {*texts, *late}, decimal)
-        if table[(numbers or [0])[0]].isna().any() and (empty := table.isna().all(axis=1)).any():
+        # Searching all columns for empty rows is slow. One column without gaps rules them out.
+        first_numeric = numbers[0] if numbers else 0
+        if table[first_numeric].isna().any() and (empty := table.isna().all(axis=1)).any():
             table = table[~empty]
         return [to_column(table[i]) for i in table], decimal
 
@@ -247,6 +265,15 @@ class Lines:
                 csv.writer(clean).writerow(row)
             clean.seek(0)
             return pd.read_csv(clean, **options)
+
+
+def _check_empty(columns: Sequence[Column], indices: Iterable[int], locate_row: Callable[[int], str]) -> None:
+    """Raises FileError for a value in a column that was left out because its first rows are empty."""
+    for i in indices:
+        has_value = mask_present(columns[i])
+        if has_value.any():
+            location = locate_row(int(has_value.argmax()))
+            raise FileError(f"{location}: column {i} has a value here and none above; name it, or remove it")
 
 
 def _detect_delimiter(lines: Sequence[str]) -> str:
@@ -287,26 +314,52 @@ def detect_number_format(
     Raises:
         FileError: if a comma may be either, as in ``1,234`` alone, or is both.
     """
-    texts = {i: values.categories.tolist() for i, values in enumerate(columns) if is_text(values)}
-    numbers = {i: cells for i, cells in texts.items() if all(map(_looks_numeric, cells))}
-    commas = [(cell, i) for i, cells in numbers.items() for cell in cells if "," in cell]
-    decimals = [
-        cell for cell in commas if _DECIMAL_COMMA.fullmatch(cell[0]) and not _THOUSANDS_COMMA.fullmatch(cell[0])
-    ]
-    grouped = [cell for cell in commas if _THOUSANDS_COMMA.fullmatch(cell[0]) and not _DECIMAL_COMMA.fullmatch(cell[0])]
-    is_decimal = bool(decimals) or decimal == ","
-    if commas and not is_decimal and not grouped:  # 1,234 beside 0.5
-        points = any((values % 1 > 0).any() for values in columns if not is_text(values))
-        grouped = commas if points or any("." in cell for cells in numbers.values() for cell in cells) else []
-    if commas and is_decimal == bool(grouped):
-        cell, i = (grouped or commas)[0]
-        row = next(row for row, value in enumerate(columns[i]) if value == cell)
-        problem = f"the comma of {cell} may stand for decimals or for thousands"
-        raise FileError(f"{locate_row(row)}: {problem}; write a decimal point, or leave the comma out")
+    numbers = _list_numeric_texts(columns)
+    commas = [(cell, column) for cell, column in numbers if "," in cell]
+    is_decimal = decimal == "," or any(_proves_decimal_comma(cell) for cell, _ in commas)
+    thousands = [(cell, column) for cell, column in commas if _proves_thousands_comma(cell)]
+    if is_decimal and thousands:  # a file has one notation
+        raise _build_comma_error(*thousands[0], locate_row)
     if is_decimal:
         dotted = any(re.search(r"\.\d{3},", cell) for cell, _ in commas)
         return lambda cell: _replace_decimal_comma(cell, dotted)
-    return (lambda cell: cell.replace(",", "") if _THOUSANDS_COMMA.fullmatch(cell) else cell) if grouped else str
+    if not commas:
+        return str
+    if thousands or _has_decimal_points(columns, numbers):  # beside 0.5, the comma of 1,234 is not a decimal sign
+        return lambda cell: cell.replace(",", "") if _THOUSANDS_COMMA.fullmatch(cell) else cell
+    raise _build_comma_error(*commas[0], locate_row)
+
+
+def _list_numeric_texts(columns: Sequence[Column]) -> list[tuple[str, Column]]:
+    """The distinct cells of the text columns that look numeric throughout, each with its column."""
+    numbers: list[tuple[str, Column]] = []
+    for column in columns:
+        if is_text(column):
+            cells = column.categories.tolist()
+            if all(map(_looks_numeric, cells)):
+                numbers.extend((cell, column) for cell in cells)
+    return numbers
+
+
+def _proves_decimal_comma(cell: str) -> bool:
+    """True for 0,5 and 1.234,5, but not for 1,234, which has two readings."""
+    return bool(_DECIMAL_COMMA.fullmatch(cell)) and not _THOUSANDS_COMMA.fullmatch(cell)
+
+
+def _proves_thousands_comma(cell: str) -> bool:
+    """True for 1,234.5 and 1,234,567, but not for 1,234."""
+    return bool(_THOUSANDS_COMMA.fullmatch(cell)) and not _DECIMAL_COMMA.fullmatch(cell)
+
+
+def _has_decimal_points(columns: Sequence[Column], numeric_texts: Sequence[tuple[str, Column]]) -> bool:
+    has_fractions = any((values % 1 > 0).any() for values in columns if not is_text(values))
+    return has_fractions or any("." in cell for cell, _ in numeric_texts)
+
+
+def _build_comma_error(cell: str, column: Column, locate_row: Callable[[int], str]) -> FileError:
+    row = next(row for row, value in enumerate(column) if value == cell)
+    problem = f"the comma of {cell} may stand for decimals or for thousands"
+    return FileError(f"{locate_row(row)}: {problem}; write a decimal point, or leave the comma out")
 
 
 def _replace_decimal_comma(cell: str, dotted: bool) -> str:
@@ -336,9 +389,11 @@ def find_header(lines: Lines, has_header: bool | None, *, matrix: bool = False, 
     Raises:
         FileError: if the first row may have names or values.
     """
-    index, head, width = 0, lines.head, lines.width
+    head = lines.head
+    width = lines.width
     if not head:
         raise FileError(f"{lines.path}: there is no table in it")
+    index = 0
     while index < len(head) - 1 and _is_preamble(head[index][0], width):
         index += 1
     row, line = head[index]
@@ -348,19 +403,38 @@ def find_header(lines: Lines, has_header: bool | None, *, matrix: bool = False, 
     except ValueError as error:
         raise FileError(f"{lines.path}:{line}: {error}") from None
     if has_names:
-        names, start = [" ".join(cell.split()) for cell in row], line
-        if len(below) > 1 and (_has_units(below) or (matrix and _is_second_header(below[0]))):
-            start = head[index + 1][1]
-            if lines.delimiter.startswith(" ") and max(map(len, below[0])) > 4:  # too long for units below a title
-                names = below[0]
-        is_guess = start > line or (has_header is None and not _is_certain_header(row, below))
-        preview = ", ".join(names[:4]) + (", ..." if len(names) > 4 else "")
-        return Header(list(names), start, f"header: {preview}" if is_guess else "")
-    start = head[index - 1][1] if index else 0
-    comment = head[index - 1][0] if index and _COMMENT_START.match(head[index - 1][0][0]) else []
-    if has_header is None and len(comment) == width > 1 and not any(map(_is_number, comment)):
-        return Header([comment[0].lstrip("#").strip() or comment[0], *comment[1:]], start)  # as by numpy.savetxt
-    return Header([], start)
+        return _read_names(lines, index, below, is_detected=has_header is None, matrix=matrix)
+    if index == 0:
+        return Header([], 0)
+    above, start = head[index - 1]
+    names = _read_commented_names(above, width) if has_header is None else []
+    return Header(names, start)
+
+
+def _read_names(lines: Lines, index: int, below: Sequence[Row], *, is_detected: bool, matrix: bool) -> Header:
+    """The header that begins at ``lines.head[index]``. It includes a second row of units or names."""
+    row, start = lines.head[index]
+    names = [" ".join(cell.split()) for cell in row]
+    has_second_row = len(below) > 1 and (_has_units(below) or (matrix and _is_second_header(below[0])))
+    if has_second_row:
+        _, start = lines.head[index + 1]
+        # Split at blanks, a title can have one word per column. Long words below it are the names, not units.
+        if lines.delimiter.startswith(" ") and max(map(len, below[0])) > _MAX_UNIT_LENGTH:
+            names = list(below[0])
+    is_guess = has_second_row or (is_detected and not _is_certain_header(row, below))
+    if not is_guess:
+        return Header(names, start)
+    preview = ", ".join(names[:4]) + (", ..." if len(names) > 4 else "")
+    return Header(names, start, f"header: {preview}")
+
+
+def _read_commented_names(row: Row, width: int) -> list[str]:
+    """The names in a comment above the values, as numpy.savetxt writes them; empty for any other row."""
+    fits_columns = width > 1 and len(row) == width  # any comment would fit a single column
+    if not fits_columns or not _COMMENT_START.match(row[0]) or any(map(_is_number, row)):
+        return []
+    first_name = row[0].lstrip("#").strip() or row[0]  # "#" alone is a name
+    return [first_name, *row[1:]]
 
 
 def _is_preamble(row: Row, width: int) -> bool:
@@ -375,29 +449,52 @@ def _has_names(row: Row, below: Sequence[Row], matrix: bool, square: bool) -> bo
     Raises:
         ValueError: if it may have values as well.
     """
-    numbers, words = [cell for cell in row if _is_number(cell)], [cell for cell in row if _is_word(cell)]
+    numbers = list(filter(_is_number, row))
     if not below:
         if numbers or matrix:
             return False
         raise ValueError("there are no rows below the names of the columns")
-    index, *_ = columns = list(zip(*below, strict=True))
-    columns = columns[max(len(columns) - len(row), 0) :]
-    labels = not numbers or find_count_start(numbers) == 0 or _are_numeric_names(row, columns)
-    numbered = find_count_start(sorted(index, key=lambda label: (len(label), label))) is not None
-    if _has_unnamed_index(row, below) and labels and (numbered or all(map(_is_word, index))):
-        return True
-    if not words:
-        return (
-            len(numbers) > 1 and find_count_start(row) is not None and _is_counting_header(row, below, matrix, square)
-        )
+    all_columns = list(zip(*below, strict=True))
+    columns = all_columns[-len(row) :]  # R writes no cell above the row names
+    if _has_unnamed_index(row, below) and _is_index(all_columns[0]):
+        # Beside other numbers, an empty first cell may be a missing value.
+        are_names = not numbers or find_count_start(numbers) == 0 or _are_numeric_names(row, columns)
+        if are_names:
+            return True
+    if any(map(_is_word, row)):
+        return _are_words_names(row, columns)
+    is_counting = len(numbers) > 1 and find_count_start(row) is not None
+    return is_counting and _is_counting_header(row, below, matrix, square)
+
+
+def _is_index(column: Row) -> bool:
+    """Whether a column can label the rows: words, or consecutive numbers in any order."""
+    in_numeric_order = sorted(column, key=lambda label: (len(label), label))
+    return find_count_start(in_numeric_order) is not None or all(map(_is_word, column))
+
+
+def _are_words_names(row: Row, columns: Sequence[Row]) -> bool:
+    """Whether a first row with at least one word has names. Raises ValueError if it may have values as well."""
+    numbers = list(filter(_is_number, row))
     above = [cell for cell, column in zip(row, columns, strict=False) if _is_word(cell) and _is_mostly_numeric(column)]
-    recurs = any(cell and cell in column for cell, column in zip(row, columns, strict=False))
-    if numbers and above and not _are_numeric_names(row, columns):
+    if above:
+        # A word above numbers is a name. Beside an ordinary number, it may also be a mistyped value.
+        if not numbers or _are_numeric_names(row, columns):
+            return True
         problem = f"{above[0]!r} stands above numbers, beside the number {numbers[0]}: correct it if it is a value"
         raise ValueError(f"{problem}; if these are names of columns, begin each with a letter; or else remove the line")
-    if numbers and not above:
-        return len(numbers) > 2 and not recurs and _are_numeric_names(row, columns)
-    return bool(above) or (len(set(words)) == len(words) and not recurs)
+    if _recurs_below(row, columns):
+        return False
+    if numbers:  # as in "country, 2019, 2020, 2021"; two numbers often ascend by chance
+        return len(numbers) > 2 and _are_numeric_names(row, columns)
+    # With words above words, the only evidence left is that names are distinct.
+    words = list(filter(_is_word, row))
+    return len(set(words)) == len(words)
+
+
+def _recurs_below(row: Row, columns: Sequence[Row]) -> bool:
+    """Whether a cell occurs again in its column, as values do, but names and units do not."""
+    return any(cell and cell in column for cell, column in zip(row, columns, strict=False))
 
 
 def _has_unnamed_index(row: Row, below: Sequence[Row]) -> bool:
@@ -443,8 +540,9 @@ def _has_units(below: Sequence[Row]) -> bool:
     """Whether the row under the names has units, such as `cm, kg`, and is not a sample."""
     row, columns = below[0], list(zip(*below[1:], strict=True))
     units = [cell for cell, column in zip(row, columns, strict=True) if _is_mostly_numeric(column)]
-    recurs = any(cell and cell in column for cell, column in zip(row, columns, strict=True))
-    return not recurs and any(map(_is_word, units)) and not any(re.search(r"\d", cell) for cell in units)
+    if _recurs_below(row, columns):
+        return False
+    return any(map(_is_word, units)) and not any(re.search(r"\d", cell) for cell in units)
 
 
 def _is_second_header(row: Row) -> bool:
