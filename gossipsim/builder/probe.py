@@ -131,13 +131,11 @@ def _probe(run: RunSpec, device: torch.device) -> tuple[RunObjects, Facts]:
     errors = BuildErrors()
     trainer = errors.attempt(build_trainer, run)
     config = TrainerConfig.of(trainer)
-    loaded = errors.attempt(load_task, run)
-    models = errors.attempt(build_model_factory, run, trainer, loaded, device) if loaded is not None else None
-    adapted = models.task if models else loaded
-    data = errors.attempt(split_task, run, adapted) if adapted is not None else None
+    models, data = _load_models_and_data(run, trainer, device, errors)
     epoch_length = count_epoch_steps(trainer, data, run)
     steps = trainer.total(epoch_length) if trainer is not None and epoch_length is not None else None
     if _has_length_formulas(run):
+        # Algorithm and optimizer cannot be built before their formulas have values.
         resolved = None if errors else errors.attempt(_evaluate_formulas, run, steps, epoch_length)
         if resolved is None:
             raise errors.to_error()
@@ -147,20 +145,18 @@ def _probe(run: RunSpec, device: torch.device) -> tuple[RunObjects, Facts]:
     task = errors.attempt(_probe_task, run, models) if models else None
     shards = _probe_shards(data) if data else None
     optimizer = model = schedule = None
-    if models and (following := errors.attempt(follow_optimizer, run, models)):
-        models = following
-        optimizer = errors.attempt(_probe_optimizer, run, models)
-    if models and optimizer and isinstance(trainer, SupervisedTrainer) and trainer.personal:
-        optimizer = errors.attempt(_add_personal, run, models, optimizer, trainer.personal)
-    if models and data:
-        model = errors.attempt(_probe_model, run, config, models, data)
-    if models and optimizer:
-        schedule = errors.attempt(_trace_schedule, run, models, steps, epoch_length)
+    if models:
+        models, optimizer = _try_optimizer(run, trainer, models, errors)
+        if data:
+            model = errors.attempt(_probe_model, run, config, models, data)
+        if optimizer:
+            schedule = errors.attempt(_trace_schedule, run, models, steps, epoch_length)
     is_personal = bool(algorithm and errors.attempt(_has_personal_models, trainer, algorithm))
     watched = _choose_watched_metric(trainer, task, schedule, is_personal=is_personal) if task else None
     settings = _list_settings(trainer, watched, algorithm, task, shards, model, optimizer)
 
     if errors or not (algorithm and data and models and task and shards and model and optimizer):
+        # Without facts, no later check runs. Add the conflicts between the valid parts, to report all errors at once.
         if algorithm is not None:
             errors.attempt(check_algorithm, algorithm, optimizer)
         errors.extend(find_setting_errors(algorithm, optimizer, settings))
@@ -170,6 +166,32 @@ def _probe(run: RunSpec, device: torch.device) -> tuple[RunObjects, Facts]:
         config, task, shards, model, optimizer, epoch_length, schedule, watched, is_personal, curvature, settings
     )
     return RunObjects(run, trainer, algorithm, data, models), facts
+
+
+def _load_models_and_data(
+    run: RunSpec, trainer: Any, device: torch.device, errors: BuildErrors
+) -> tuple[ModelFactory | None, RunData | None]:
+    task = errors.attempt(load_task, run)
+    if task is None:
+        return None, None
+    models = errors.attempt(build_model_factory, run, trainer, task, device)
+    if models:
+        task = models.task  # adapted to the model
+    # The partition can be checked even if the model is invalid.
+    return models, errors.attempt(split_task, run, task)
+
+
+def _try_optimizer(
+    run: RunSpec, trainer: object, models: ModelFactory, errors: BuildErrors
+) -> tuple[ModelFactory, OptimizerFacts | None]:
+    """The models as adapted to the optimizer, and the optimizer's facts if it is valid."""
+    adapted = errors.attempt(follow_optimizer, run, models)
+    if adapted is None:
+        return models, None
+    optimizer = errors.attempt(_probe_optimizer, run, adapted)
+    if optimizer and isinstance(trainer, SupervisedTrainer) and trainer.personal:
+        optimizer = errors.attempt(_add_personal, run, adapted, optimizer, trainer.personal)
+    return adapted, optimizer
 
 
 def _list_settings(
